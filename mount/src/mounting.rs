@@ -54,6 +54,8 @@ pub struct Mount {
     device: String,
     /// The FUSE descriptor. Tells whether the kernel still has the superblock.
     connection: File,
+    /// Where it was made, and the id that it got: see [`mount_id`].
+    origin: (PathBuf, Option<u64>),
 }
 
 /// Result of an unmount.
@@ -227,7 +229,8 @@ pub fn mount(point: &Path, options: &MountOptions) -> Result<(OwnedFd, Mount), S
             point.display()
         ));
     };
-    Ok((connection, Mount { device: mine.device, connection: kept.into() }))
+    let origin = (mine.point, mount_id(point));
+    Ok((connection, Mount { device: mine.device, connection: kept.into(), origin }))
 }
 
 fn check_not_mounted(point: &Path) -> Result<(), String> {
@@ -285,17 +288,22 @@ impl Mount {
         let mounts = mounts().unwrap_or_default().into_iter().rev();
         let mut on_top = mounts.filter(|mount| covered.insert(mount.point.clone()));
         let found = on_top.find(|mount| mount.device == self.device)?;
-        // This check must follow the reading of the table: if the superblock exists now, the device
-        // number in the table was that of this mount.
-        notifier::has_file_system(&self.connection).then_some(found.point)
+        self.is_at(&found.point).then_some(found.point)
+    }
+
+    /// Whether this is the mount that the table has just shown there with its device number. If the
+    /// superblock exists now, it was. If the kernel does not tell, only the id can.
+    fn is_at(&self, path: &Path) -> bool {
+        let (point, id) = &self.origin;
+        let has_same_id = || path == point && mount_id(path) == *id;
+        notifier::has_file_system(&self.connection).unwrap_or_else(has_same_id)
     }
 
     /// The newest path of this mount, covered or not.
     fn newest_path(&self) -> Option<PathBuf> {
         let mut mounts = mounts().unwrap_or_default().into_iter().rev();
         let found = mounts.find(|mount| mount.device == self.device)?;
-        // After the reading of the table, as in `top_path`.
-        notifier::has_file_system(&self.connection).then_some(found.point)
+        self.is_at(&found.point).then_some(found.point)
     }
 
     /// Removes the mount from all its paths. A busy mount is detached. Fails if another mount
@@ -385,14 +393,23 @@ pub fn await_root_permissions(point: &Path) {
 
 /// The permissions of a file that the kernel has, without asking the file system.
 fn cached_mode(path: &Path) -> Option<u32> {
+    cached_status(path, libc::STATX_MODE).map(|found| u32::from(found.stx_mode) & MODE_BITS)
+}
+
+/// The id of the mount at this path. Since Linux 6.8, no later mount gets the same one.
+fn mount_id(path: &Path) -> Option<u64> {
+    cached_status(path, libc::STATX_MNT_ID_UNIQUE).map(|found| found.stx_mnt_id)
+}
+
+fn cached_status(path: &Path, wanted: libc::c_uint) -> Option<libc::statx> {
     let path = CString::new(path.as_os_str().as_bytes()).ok()?;
     // SAFETY: an all-zero statx is valid; the path and the buffer outlive the call.
     let (status, found) = unsafe {
         let mut found: libc::statx = std::mem::zeroed();
-        let flags = libc::AT_STATX_DONT_SYNC;
-        (libc::statx(libc::AT_FDCWD, path.as_ptr(), flags, libc::STATX_MODE, &mut found), found)
+        let flags = libc::AT_STATX_DONT_SYNC | libc::AT_NO_AUTOMOUNT;
+        (libc::statx(libc::AT_FDCWD, path.as_ptr(), flags, wanted, &mut found), found)
     };
-    (status == 0).then_some(u32::from(found.stx_mode) & MODE_BITS)
+    (status == 0).then_some(found)
 }
 
 /// Mounts with mount(2), as root.

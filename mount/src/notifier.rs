@@ -53,7 +53,7 @@ impl Notifier {
             std::thread::Builder::new().name(name.into()).spawn(move || {
                 for (id, invalidation) in queue {
                     let written = write(&device, &invalidation);
-                    if !report(id, has_inode(&invalidation, written)) {
+                    if !report(id, has_inode(&device, &invalidation, written)) {
                         return;
                     }
                 }
@@ -80,11 +80,16 @@ impl Notifier {
 }
 
 /// Whether the kernel still has the file system of this FUSE connection, mounted or detached.
-pub fn has_file_system(connection: &std::fs::File) -> bool {
+/// `None` if it does not tell: newer kernels refuse all invalidations once a connection is closed,
+/// which an abort does, too, and before its handshake.
+pub fn has_file_system(connection: &std::fs::File) -> Option<bool> {
     // The root inode lives as long as the file system.
     let root = KernelInvalidation::Attributes { ino: ROOT };
-    let gone = [Some(libc::ENOENT), Some(libc::ENODEV)];
-    !matches!(write(connection, &root), Err(error) if gone.contains(&error.raw_os_error()))
+    match write(connection, &root).map_err(|error| error.raw_os_error()) {
+        Err(Some(libc::ENOENT | libc::ENODEV)) => Some(false),
+        Err(Some(libc::EINVAL)) => None,
+        _ => Some(true),
+    }
 }
 
 /// Writes an invalidation to the kernel.
@@ -110,7 +115,11 @@ fn write(device: &std::fs::File, invalidation: &KernelInvalidation) -> io::Resul
 }
 
 /// Returns `false` if the kernel does not have the inode.
-fn has_inode(invalidation: &KernelInvalidation, written: io::Result<()>) -> bool {
+fn has_inode(
+    device: &std::fs::File,
+    invalidation: &KernelInvalidation,
+    written: io::Result<()>,
+) -> bool {
     match written {
         Ok(()) => true,
         // For a name this means that it is not cached, so there is nothing to do. No lookup in
@@ -128,6 +137,7 @@ fn has_inode(invalidation: &KernelInvalidation, written: io::Result<()>) -> bool
         {
             true
         }
+        Err(_) if has_file_system(device).is_none() => true,
         Err(error) => {
             tracing::error!(%error, ?invalidation, "the kernel refused an invalidation");
             true
