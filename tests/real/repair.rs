@@ -318,7 +318,7 @@ fn more_nodes_than_keep_the_tree_are_recovered() {
         found.map(|node| node["address"].as_str().expect("text").to_string()).collect::<Vec<_>>()
     };
     wait_until(RECOVERED_WITHIN, "eight nodes keep the tree", || {
-        nodes(&cluster, "tree").len() == TREES_MAX
+        nodes(&cluster, "tree").len() == TREES_MAX && nodes(&cluster, "voter").len() == 5
     });
     cluster.dfs_input(&["put", "-", "/small"], b"in the tree").ok();
     let voters = nodes(&cluster, "voter");
@@ -327,7 +327,9 @@ fn more_nodes_than_keep_the_tree_are_recovered() {
     wait_until(RECOVERED_WITHIN, "the others go on", || {
         let asked = cluster.dfs(&["recover", "--yes"]);
         let refused = asked.code() != 0;
-        assert!(!refused || asked.failed().contains("a moment ago"), "{}", asked.stderr());
+        // A leader that has survived needs a moment to notice that it has no majority.
+        let is_early = |why: String| why.contains("a moment ago") || why.contains("has a leader");
+        assert!(!refused || is_early(asked.failed()), "{}", asked.stderr());
         !refused
     });
     wait_until_recovered(&cluster, 10);
