@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use dfs::types::{InodeId, SessionId};
 
+use super::directory::DEPTH_MAX;
 use super::state::Namespace;
 
 /// Most directories that one search visits. More are only above files with many names.
@@ -37,9 +38,12 @@ impl Namespace {
         false
     }
 
-    /// Whether the directory was removed, or one above it.
+    /// Whether the directory was removed, or one above it. False if that takes too long to find
+    /// out: nothing could be made in a deep directory otherwise.
     pub fn is_in_removed_directory(&self, ino: InodeId) -> bool {
-        self.is_directory(ino) && self.is_in(ino, |directory| self.is_orphan(directory))
+        let above = |at: &InodeId| self.parent(*at).filter(|parent| parent != at);
+        let path = std::iter::successors(Some(ino), above);
+        self.is_directory(ino) && path.take(DEPTH_MAX).any(|directory| self.is_orphan(directory))
     }
 
     /// Whether one of these inodes is the directory, or in it at any depth. `is_one`: whether an

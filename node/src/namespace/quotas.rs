@@ -336,8 +336,12 @@ impl Namespace {
         }
         let target = self.child(to.0, to.1).filter(|_| mode == RenameMode::Exchange);
         for ino in [self.child(from.0, from.1), target].into_iter().flatten() {
-            // After other errors, the sums are not known, and the directory stays.
-            if self.has_content(ino) && self.measure(ino) == Err(Status::Unfinished) {
+            // One that is in use stays anyway, and each change there would start the count again.
+            // After other errors, the sums are not known, and the directory stays, too.
+            if self.has_content(ino)
+                && !self.is_used(ino)
+                && self.measure(ino) == Err(Status::Unfinished)
+            {
                 return Err(Status::Unfinished);
             }
         }
@@ -364,11 +368,16 @@ impl Namespace {
 
     /// Whether this is a directory that cannot come to another quota. See the module.
     fn must_stay(&self, ino: InodeId) -> bool {
-        let used = self.store.writers().map(|(ino, _)| ino).chain(self.store.quotas());
-        let is_used = |ino| self.store.writer(ino).is_some() || self.has_quota(ino);
         self.has_quota(ino)
-            || self.has_content(ino)
-                && (self.known_totals(ino).is_none() || self.contains(ino, used, is_used))
+            || self.has_content(ino) && (self.known_totals(ino).is_none() || self.is_used(ino))
+    }
+
+    /// Whether the directory contains a quota, or something that a session writes alone.
+    fn is_used(&self, directory: InodeId) -> bool {
+        let used = self.store.writers().map(|(ino, _)| ino).chain(self.store.quotas());
+        self.contains(directory, used, |ino| {
+            self.store.writer(ino).is_some() || self.has_quota(ino)
+        })
     }
 
     /// Called when a rename has taken this inode to another quota.

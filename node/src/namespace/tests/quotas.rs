@@ -196,6 +196,19 @@ fn a_changed_directory_goes_among_snapshots_or_gets_no_copy_there() {
 }
 
 #[test]
+fn a_large_directory_in_use_is_refused_at_a_border_before_it_is_counted() {
+    let mut world = world();
+    let top = world.directory(ROOT, "top");
+    world.set_quota(top, unlimited()).unwrap();
+    let out = world.directory(top, "out");
+    let files: Vec<InodeId> = (0..300).map(|at| world.file_of(out, &format!("{at}"), 0)).collect();
+    world.op(Op::AcquireWrite { ino: files[299] }).unwrap();
+    let (from_name, to_name, mode) = (name("out"), name("out"), RenameMode::Replace);
+    let rename = Op::Rename { from_parent: top, from_name, to_parent: ROOT, to_name, mode };
+    assert_eq!(world.op_once(rename), Err(Status::OtherQuota));
+}
+
+#[test]
 fn copies_of_copies_may_have_more_than_a_number_tells() {
     let mut world = world();
     let top = world.directory(ROOT, "top");

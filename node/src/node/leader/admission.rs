@@ -302,12 +302,14 @@ impl Admission {
     }
 
     /// Called before an operation goes into the log. If it makes a file in a directory of which a
-    /// copy is being made, the session does not get the right to write that file alone.
+    /// copy is being made, or whose quota is awaited, the session does not get the right to write
+    /// that file alone.
     fn withhold_write_right(&self, io: &Io, namespace: &Namespace, command: &mut Command) {
         if let Command::Request { op: Op::Create { parent, acquire_write, .. }, .. } = command
             && *acquire_write
         {
-            *acquire_write = !self.is_in_tree(io, namespace, *parent);
+            *acquire_write = !self.is_in_tree(io, namespace, *parent)
+                && !self.is_quota_awaited(namespace, *parent);
         }
     }
 
@@ -361,6 +363,7 @@ impl Admission {
             || gate.recalls.is_write_recalled(session, ino)
             || self.is_in_tree(io, namespace, ino)
             || !namespace.may_write_in_quota(session, ino)
+            || self.is_quota_awaited(namespace, ino)
             || self.locks.is_wanted_by_other(session, ino)
             || namespace.is_locked_by_other(session, ino)
             || namespace.writer(ino).is_some_and(|writer| writer != session)

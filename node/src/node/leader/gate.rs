@@ -95,6 +95,8 @@ pub struct Gate {
     /// Operations that arrived before the log of earlier terms was applied.
     waiting_for_log: BTreeSet<OpId>,
     pub whole_trees: WholeTrees,
+    /// Operations that fit into these quotas only if nobody writes alone there.
+    pub awaited_quotas: BTreeMap<OpId, BTreeSet<InodeId>>,
     /// Operations and reads that may be able to continue.
     ready: VecDeque<Waiter>,
 }
@@ -216,6 +218,7 @@ impl Gate {
         }
         op.awaited.map(|session| self.waiting_for_reports.remove(&(session, id)));
         self.waiting_for_log.remove(&id);
+        self.awaited_quotas.remove(&id);
         let held_back = self.whole_trees.end(id);
         self.make_ready(held_back);
         Some(op)

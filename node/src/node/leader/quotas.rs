@@ -29,6 +29,16 @@ impl Admission {
         recalls.request(io.now, NOBODY, items);
     }
 
+    /// Whether an operation waits until nobody writes alone in the quota that counts this inode. It
+    /// would wait for ever beside a session that gets the right on each new file.
+    pub(super) fn is_quota_awaited(&self, namespace: &Namespace, ino: InodeId) -> bool {
+        let awaited = &self.caching.gate.awaited_quotas;
+        !awaited.is_empty() && {
+            let quotas = namespace.quotas_of(&[ino]);
+            awaited.values().any(|awaited| !awaited.is_disjoint(&quotas))
+        }
+    }
+
     /// Makes an operation wait until others have reported what they add to the same quota. Then it
     /// goes into the log again. Returns false if all of them are silent.
     fn await_quota(
@@ -41,13 +51,14 @@ impl Admission {
         let Command::Request { op, .. } = command else { return false };
         let quotas = replica.namespace.quotas_of(&claims::grown(op));
         let (now, leases) = (io.now, &self.caching.leases);
-        let mut items = recalls_in(&replica.namespace, quotas);
+        let mut items = recalls_in(&replica.namespace, quotas.iter().copied());
         items.retain(|(session, _)| !leases.is_over(now, *session));
         if items.is_empty() {
             return false;
         }
         let reply_to = replica.take_reply(command);
         self.caching.gate.put_back(id, reply_to, command);
+        self.caching.gate.awaited_quotas.insert(id, quotas);
         self.caching.request_recalls(io, replica, Waiter::Copy(id), items);
         true
     }

@@ -1,7 +1,9 @@
 //! How copies and removals of whole directories wait for what sessions have not reported.
 
 use dfs::level::Needs;
-use dfs::wire::namespace::{Fork, RemoveTree};
+use dfs::types::ByteRange;
+use dfs::wire::namespace::{AllocateMode, Fork, RemoveTree};
+use dfs::wire::quota::{QuotaLimits, SetQuota};
 
 use super::*;
 
@@ -147,6 +149,43 @@ fn nothing_is_made_in_a_removed_directory_and_lost() {
     let made = leader.send_op(B, create_in(inner.ino, "new", NewKind::File, false));
     leader.acknowledge(A);
     assert_eq!(leader.answer(B, made), Some(Err(Status::NotFound)));
+}
+
+#[test]
+fn a_deep_directory_is_not_taken_for_a_removed_one() {
+    let (mut leader, mut directory) = with_directory(&[A]);
+    for _ in 0..600 {
+        let made = leader.op(A, create_in(directory, "d", NewKind::Directory, false));
+        let Ok((OpReply::Entry { attributes, .. }, _)) = made else { panic!("{made:?}") };
+        directory = attributes.ino;
+        leader.renew(A).unwrap();
+    }
+    assert!(leader.create_at(A, directory, "file").1, "it may be written alone, too");
+}
+
+#[test]
+fn nobody_begins_to_write_alone_in_a_quota_for_which_an_operation_waits() {
+    let (mut leader, directory) = with_directory(&[A, B]);
+    let limits = Some(QuotaLimits { bytes: Some(500 << 20), files: None });
+    leader.op(A, Op::SetQuota(Needs(SetQuota { ino: directory, limits, user: None }))).unwrap();
+    let made = leader.op(A, create_in(directory, "large", NewKind::File, false)).unwrap();
+    let OpReply::Entry { attributes: large, .. } = made.0 else { panic!("{made:?}") };
+    // It counts once for each name, so a small node has room for it.
+    for link in 1..90 {
+        let name = name(&link.to_string());
+        leader.op(A, Op::Link { ino: large.ino, parent: directory, name }).unwrap();
+    }
+    leader.ask(A, Request::ReturnRights { rights: vec![(directory, KEPT)] }).unwrap();
+    let (first, is_granted) = leader.create_at(B, directory, "first");
+    assert!(is_granted);
+    let range = ByteRange { offset: 0, length: 5 << 20 };
+    let mode = AllocateMode::Reserve { keep_size: false };
+    let allocate = Op::Allocate { ino: large.ino, range, mode, kill_privileges: false };
+    let waiting = leader.send_op(A, allocate);
+    assert_eq!(leader.answer(A, waiting), None, "it fits only if the other one adds little");
+    assert!(!leader.create_at(B, directory, "second").1);
+    leader.return_write(B, first);
+    assert!(leader.answer(A, waiting).is_some_and(|answer| answer.is_ok()));
 }
 
 #[test]
