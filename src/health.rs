@@ -346,6 +346,7 @@ pub mod tests {
             silent_ms: Some(1),
             tree: Default::default(),
             is_store: Default::default(),
+            unreplicated_chunks: Default::default(),
         };
         StatusReport {
             cluster: ClusterId(1),

@@ -72,7 +72,7 @@ impl Level {
     ///   Sessions make hard links and empty files by themselves, and the bytes of a new file, or
     ///   the chunk with them, come with the step that gives it its name. Only some nodes have the
     ///   tree. The leader tells the others which copies they should have, and they ask it before
-    ///   they delete one. Directories may have quotas.
+    ///   they delete one. Directories may have quotas, and their own number of replicas.
     pub const OWN: Level = Level(16);
 
     /// The level with this number; the first one if that is higher.

@@ -87,6 +87,8 @@ pub mod random;
 #[doc(hidden)]
 pub mod recovery;
 #[doc(hidden)]
+pub mod replicas;
+#[doc(hidden)]
 pub mod time;
 #[doc(hidden)]
 pub mod web;

@@ -55,6 +55,7 @@ mod tests {
             data_version: 0,
             parent: InodeId(1),
             xattrs: Default::default(),
+            replicas: Default::default(),
         };
         let entry = |&cookie: &u64| DirectoryEntry {
             name: Name::new(cookie.to_string()).unwrap(),

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::level::Since;
 use crate::limits;
 use crate::status::Status;
 use crate::xattr::XattrFlags;
@@ -236,6 +237,10 @@ pub enum FileKind {
     BlockDevice,
 }
 
+/// A number of replicas. The default stands for that of the cluster. See `src/replicas.rs`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Replicas(pub(crate) u8);
+
 /// What `stat` shows of an inode, and the versions that caches need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attributes {
@@ -263,6 +268,8 @@ pub struct Attributes {
     pub parent: InodeId,
     /// Whether there are extended attributes, and which of those that the kernel often asks for.
     pub xattrs: XattrFlags,
+    /// How many nodes keep the chunks of a file, or of what is made in a directory.
+    pub replicas: Since<16, Replicas>,
 }
 
 /// The bits setuid and setgid of [`Attributes::mode`].

@@ -21,7 +21,6 @@ use sim::panics::caught;
 use sim::plan::Plan;
 use sim::power_loss::{self, Deed, Timeline, leader_and_client_are_cut_off, power_is_lost};
 use sim::quotas::two_clients_fill_a_quota;
-use sim::recovery;
 use sim::run::lying::{ignores_recalls, run_beside_liar, run_plan_beside_liar};
 use sim::run::{Run, run_client_seed, run_drains, run_few_trees, run_seed};
 use sim::scripts::{
@@ -36,6 +35,7 @@ use sim::scripts::{
 use sim::trees;
 use sim::workload::Stats;
 use sim::world::{Death, SECOND};
+use sim::{recovery, replicas};
 
 /// Seeds that every `cargo test` runs.
 const FIXED_SEEDS: u64 = 60;
@@ -269,6 +269,24 @@ fn copies_lie_in_different_zones_also_when_a_node_dies() {
 fn a_chunk_has_as_many_copies_as_asked_for() {
     with_seeds(4, |seed| {
         as_many_copies_as_asked_for(Plan::draw(seed), if seed % 4 < 2 { 1 } else { 3 });
+    });
+}
+
+#[test]
+fn directories_with_three_replicas_get_them_whatever_fails() {
+    with_seeds(6, |seed| replicas::everything_has_three_replicas(Plan::draw(seed)));
+    with_seeds(3, |seed| replicas::everything_has_three_replicas(Plan::with_few_trees(seed)));
+}
+
+#[test]
+fn a_cluster_holds_twice_as_much_with_one_replica_and_a_third_less_with_three() {
+    with_seeds(1, |seed| {
+        let stored =
+            [1, 2, 3].map(|count| replicas::fill(Plan::draw(seed), count) * u64::from(count));
+        assert!(
+            stored.iter().all(|bytes| bytes.abs_diff(stored[1]) < stored[1] / 10),
+            "{stored:?}"
+        );
     });
 }
 

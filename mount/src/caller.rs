@@ -228,6 +228,7 @@ mod tests {
             uid: 7,
             gid: 70,
             xattrs,
+            replicas: Default::default(),
             ..crate::translate::attributes_for_test()
         };
         let read = OpenMode { read: true, ..OpenMode::default() };

@@ -189,6 +189,12 @@ fn reason_to_stay(report: &StatusReport, member: &MemberReport) -> Option<String
     if member.recorded_chunks > 0 && report.replicas < 2 {
         return Some(format!("it holds the only copy of {} chunks", member.recorded_chunks));
     }
+    if let count @ 1.. = member.unreplicated_chunks.0 {
+        return Some(format!(
+            "it holds {count} chunks of directories that keep one copy; `dfs drain`, Ctrl-C or \
+            SIGTERM moves them first"
+        ));
+    }
     if !repair.known {
         return Some(
             "the leader has not looked at all chunks since the last change yet".to_string(),
@@ -246,6 +252,7 @@ pub mod tests {
             silent_ms,
             tree: Default::default(),
             is_store: Default::default(),
+            unreplicated_chunks: Default::default(),
         }
     }
 

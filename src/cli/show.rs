@@ -503,6 +503,7 @@ mod tests {
                 data_version: 0,
                 parent: dfs::types::InodeId(0),
                 xattrs: Default::default(),
+                replicas: Default::default(),
             }
         };
         for (kind, mode, text) in [

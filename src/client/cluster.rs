@@ -2,13 +2,14 @@
 //! [`super::Core`] lends it to the modules that write and lock files.
 
 use crate::level::{Level, Since};
+use crate::replicas::{REPLICAS_ATTRIBUTE, REPLICAS_SINCE};
 use crate::status::Status;
 use crate::time::Time;
 use crate::types::InodeId;
 use crate::wire::message::{Request, Response};
 use crate::wire::namespace::{Op, Query};
 
-use super::interface::{Output, Reply};
+use super::interface::{Call, Output, Reply};
 use super::io::Io;
 use super::metadata::Metadata;
 use super::requests::{Completed, RequestPurpose, Requests, Target};
@@ -28,6 +29,12 @@ impl Cluster {
     /// The level of the cluster, as far as this session knows.
     pub(crate) fn level(&self) -> Level {
         self.io.map.as_ref().map_or(Level::FIRST, |map| map.level.0)
+    }
+
+    /// Whether the nodes are too old for this call, and would still answer that they have done it.
+    pub(crate) fn would_ignore(&self, call: &Call) -> bool {
+        matches!(call, Call::Op(Op::SetXattr { name, .. }) if name.as_bytes() == REPLICAS_ATTRIBUTE)
+            && self.level() < REPLICAS_SINCE
     }
 
     /// Answers a call.

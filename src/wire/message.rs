@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::cluster_map::{ClusterMap, Member};
 use crate::level::{Level, Needs, Since};
 use crate::locks::LockKind;
+use crate::replicas::Replicas;
 use crate::status::Status;
 use crate::time::Time;
 use crate::types::{
@@ -195,6 +196,8 @@ pub struct CopyOrder {
     pub holders: Vec<NodeId>,
     /// Orders with a lower rank are more urgent.
     pub rank: u8,
+    /// How many replicas the chunk should have.
+    pub replicas: Replicas,
 }
 
 /// A copy that a node has, and that matches its hash.
@@ -568,6 +571,8 @@ pub struct MemberReport {
     pub tree: Since<13, TreeReport>,
     /// The member keeps no tree, only chunks.
     pub is_store: Since<16, bool>,
+    /// The recorded chunks for which their directories have asked for one replica.
+    pub unreplicated_chunks: Since<16, u64>,
 }
 
 /// The answer to `Request::Status`, which `dfs status` shows.

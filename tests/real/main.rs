@@ -29,6 +29,7 @@ mod options;
 mod processes;
 mod quotas;
 mod repair;
+mod replicas;
 mod save;
 mod save_of_instant;
 mod secrets;

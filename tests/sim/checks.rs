@@ -337,7 +337,10 @@ fn why_chunks_not_at_rest(leader: &Node, nodes: &[&Node], expected: &Expected) -
         let living: Vec<NodeId> =
             record.holders.iter().copied().filter(|holder| by_id.contains_key(holder)).collect();
         let stuck = expected.tight && !living.is_empty() && fits_nowhere(record, &living, &by_id);
-        if living.len() < expected.copies && !stuck {
+        let replicas = leader.namespace().placed_chunk(&record.hash).map(|chunk| chunk.replicas);
+        let chosen = replicas.filter(|replicas| replicas.chosen().is_some());
+        let copies = chosen.map_or(expected.copies, |replicas| replicas.needed(leader.map()));
+        if living.len() < copies && !stuck {
             let rooms: Vec<_> = by_id
                 .values()
                 .map(|node| {

@@ -18,6 +18,7 @@ pub mod power_loss;
 pub mod process;
 pub mod quotas;
 pub mod recovery;
+pub mod replicas;
 pub mod run;
 pub mod scripts;
 pub mod trees;

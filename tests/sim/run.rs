@@ -722,6 +722,10 @@ impl Run {
 
     pub fn run_all_phases(&mut self) -> Report {
         self.form();
+        self.run_after_forming()
+    }
+
+    pub fn run_after_forming(&mut self) -> Report {
         self.prepare();
         self.work();
         self.heal();

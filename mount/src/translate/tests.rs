@@ -29,6 +29,7 @@ pub(super) fn attributes(ino: InodeId, kind: FileKind) -> Attributes {
         data_version: 1,
         parent: ROOT,
         xattrs: Default::default(),
+        replicas: Default::default(),
     }
 }
 

@@ -9,6 +9,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
 use dfs::placement::PlacementTable;
+use dfs::replicas::Replicas;
 use dfs::status::Status;
 use dfs::types::{Name, Timestamp};
 use dfs::wire::namespace::OpReply;
@@ -28,6 +29,7 @@ enum OldHeader {
         last_inode: u64,
         last_range: u32,
         last_frozen: u64,
+        replicas_max: Replicas,
     },
     Whole(Box<Header>),
 }
@@ -49,6 +51,7 @@ impl OldHeader {
                 last_inode: header.last_inode,
                 last_range: header.last_range,
                 last_frozen: header.last_frozen.0,
+                replicas_max: header.replicas_max.0,
             },
             _ => OldHeader::Whole(Box::new(header.clone())),
         }
@@ -91,11 +94,18 @@ impl Namespace {
             resume_unwind(panic);
         }
         match header {
-            OldHeader::Numbers { applied, time, last_inode, last_range, last_frozen } => {
+            OldHeader::Numbers {
+                applied,
+                time,
+                last_inode,
+                last_range,
+                last_frozen,
+                replicas_max,
+            } => {
                 let header = &mut self.header;
                 (header.applied, header.time) = (applied, time);
                 (header.last_inode, header.last_range) = (last_inode, last_range);
-                header.last_frozen.0 = last_frozen;
+                (header.last_frozen.0, header.replicas_max.0) = (last_frozen, replicas_max);
             }
             OldHeader::Whole(header) => {
                 self.header = *header;

@@ -9,13 +9,16 @@ use std::collections::BTreeMap;
 
 use dfs::capacity::chunk_charge;
 use dfs::cluster_map::{ClusterMap, Member};
+use dfs::level::Since;
 use dfs::limits;
+use dfs::replicas::Replicas;
 use dfs::status::Status;
 use dfs::types::{ChunkHash, NodeId, SessionId, UploadId};
 use dfs::wire::message::Verdict;
 use dfs::wire::namespace::{ChunkClaim, ChunkPlace};
 
 use super::command::Effect;
+use super::holders::count_replicas;
 use super::state::Namespace;
 use super::tables::{ChunkRecord, References};
 
@@ -130,14 +133,14 @@ impl Namespace {
     pub(super) fn check_claims(
         &self,
         claims: &Claims,
-        references: &References,
+        (references, replicas): (&References, Replicas),
         is_step: bool,
     ) -> Result<(), Status> {
         for (hash, claim) in claims {
             if !references.contains_key(hash) {
                 continue;
             }
-            let needed = self.header.map.replicas_needed();
+            let needed = replicas.required(&self.header.map);
             if needed == 0 {
                 return Err(Status::NoSpace);
             }
@@ -166,24 +169,33 @@ impl Namespace {
     pub(super) fn check_capacity(
         &self,
         claims: &Claims,
-        references: &References,
+        (references, replicas): (&References, Replicas),
         charge_change: ChargeChange,
         reason: SpaceReason,
     ) -> Result<u64, Status> {
         let (mut added, mut freed, mut claimed_bytes) =
             (charge_change.added, charge_change.freed, 0);
         let mut record_growth = charge_change.record_growth;
+        let charge = |length: u32, replicas: Replicas| {
+            replicas.charge(chunk_charge(u64::from(length)), self.map())
+        };
         for (hash, &change) in references {
             match (self.store.chunk(hash), claims.get(hash)) {
                 (None, Some(claim)) if change > 0 => {
                     let record = ChunkRecord::memory_bytes_with(claim.receipts.len());
-                    added += chunk_charge(u64::from(claim.length)) + record;
+                    added += charge(claim.length, replicas) + record;
                     record_growth += record as i64;
                     claimed_bytes += u64::from(claim.length);
                 }
                 (Some(chunk), _) if chunk.references as i64 + change == 0 => {
-                    freed += chunk_charge(u64::from(chunk.length)) + chunk.memory_bytes();
+                    freed += charge(chunk.length, chunk.replicas.0) + chunk.memory_bytes();
                     record_growth -= chunk.memory_bytes() as i64;
+                }
+                (Some(chunk), Some(_)) if change > 0 => {
+                    let before = charge(chunk.length, chunk.replicas.0);
+                    let more = charge(chunk.length, replicas).saturating_sub(before);
+                    added += more;
+                    claimed_bytes += if more > 0 { u64::from(chunk.length) } else { 0 };
                 }
                 _ => {}
             }
@@ -214,8 +226,19 @@ impl Namespace {
         Ok(growth)
     }
 
-    /// Applies the changes of references. The claims have been checked.
-    pub(super) fn apply_references(&mut self, references: References, claims: &Claims) {
+    /// Gives up references to chunks.
+    pub(super) fn drop_references(&mut self, references: References) {
+        self.apply_references(references, &Claims::new(), Replicas::default());
+    }
+
+    /// Applies the changes of references by a file that wants so many replicas. The claims have
+    /// been checked.
+    pub(super) fn apply_references(
+        &mut self,
+        references: References,
+        claims: &Claims,
+        wanted: Replicas,
+    ) {
         for (hash, change) in references {
             // `dfs fsck` must know that the references have changed, even if their number is the
             // same: another extent may refer to the chunk now.
@@ -240,11 +263,25 @@ impl Namespace {
             };
             assert!(count >= 0, "more references given up than held");
             if count > 0 {
+                let (map, before) = (&self.header.map, old.map(|chunk| chunk.replicas.0));
+                let replicas = match before {
+                    Some(before) if change > 0 => before.or_more(wanted, map),
+                    before => before.unwrap_or(wanted),
+                };
+                let is_special =
+                    replicas.chosen().is_some() || before.is_some_and(|old| old != replicas);
+                if change > 0 && is_special {
+                    let (present, needed) = (count_replicas(map, &holders), replicas.needed(map));
+                    if present != needed {
+                        self.effects.push(Effect::WrongReplicas { is_weak: present < needed });
+                    }
+                }
                 let record = ChunkRecord {
                     upload_id,
                     length,
                     references: count as u64,
                     holders: holders.into(),
+                    replicas: Since(replicas),
                 };
                 self.store.put_chunk(hash, Some(record));
             } else {

@@ -157,6 +157,9 @@ pub enum Effect {
     /// These holders may delete this upload: nothing refers to the chunk any more, or enough other
     /// copies exist.
     Deleted { hash: ChunkHash, upload_id: UploadId, holders: Vec<NodeId> },
+    /// A chunk has more or fewer holders than its directory has asked for, because the client did
+    /// not know that, or found nodes full. Followers start repair for it, too.
+    WrongReplicas { is_weak: bool },
     /// The cluster map has a new epoch.
     MapChanged,
     /// The session exists and is open.

@@ -106,7 +106,7 @@ impl Namespace {
         // A write into space that the file has reserved needs no new space, but may add records. So
         // may chunks that replace bytes, until the slot is compacted. But no program expects to be
         // refused when it overwrites what a file has, least of all one that writes to a mapping.
-        let charge_change = plan.charge_change();
+        let charge_change = plan.charge_change(|bytes| bytes);
         let is_new = plan.adds_blocks() || charge_change.adds_bytes;
         if is_new && charge_change.unreserved == 0 && !plan.reserved_by_session {
             self.check_namespace_limit()?;

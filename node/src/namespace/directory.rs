@@ -156,7 +156,8 @@ impl Namespace {
             gid = parent.gid;
             mode |= if is_directory { SET_GROUP_ID } else { 0 };
         }
-        let inode = Inode::new(new.kind.clone(), place.parent, mode, (new.uid, gid), now);
+        let mut inode = Inode::new(new.kind.clone(), place.parent, mode, (new.uid, gid), now);
+        inode.replicas = parent.replicas;
         let ino = match new.ino {
             Some(ino) => ino,
             None => self.header.assign_inode()?,

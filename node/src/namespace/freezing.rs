@@ -18,7 +18,6 @@ use dfs::wire::namespace::{Op, Totals};
 use dfs::wire::quota::SetQuota;
 use dfs::xattr::XattrFlags;
 
-use super::chunks::Claims;
 use super::measuring::{LEVELS_MAX, NAMES_VISITED, add_name, in_one_entry, totals_of_file};
 use super::state::Namespace;
 use super::tables::{
@@ -538,7 +537,7 @@ impl Namespace {
             indexes.push(index);
         }
         indexes.into_iter().for_each(|index| self.store.put_slot(ino, index, None));
-        self.apply_references(references, &Claims::new());
+        self.drop_references(references);
         self.store.last_own_slot(ino).is_none()
     }
 }

@@ -383,7 +383,7 @@ impl Namespace {
         let map = &self.header.map;
         if !chunk.holders.iter().any(|&holder| map.is_living(holder)) {
             unreadable.push(*hash);
-        } else if count_replicas(map, &chunk.holders) < map.replicas_needed() {
+        } else if count_replicas(map, &chunk.holders) < chunk.replicas.0.needed(map) {
             weak.push(*hash);
         }
     }
@@ -505,6 +505,9 @@ fn add_sums(sums: &mut Sums, usage: Usage, digest: u64) {
         referenced_bytes,
         referenced_chunks,
         charged_bytes,
+        // Parts of `charged_bytes`, which change with it.
+        chosen_bytes: _,
+        chosen_replica_bytes: _,
         namespace_bytes,
         inline_bytes,
         reserved_bytes,

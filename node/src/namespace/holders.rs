@@ -9,6 +9,7 @@ use dfs::cluster_map::{ClusterMap, MemberState, TREES_SINCE};
 use dfs::level::Needs;
 use dfs::limits;
 use dfs::placement;
+use dfs::replicas::Replicas;
 use dfs::types::{ChunkHash, NodeId, UploadId};
 use dfs::wire::message::{HeldCopy, Verdict};
 
@@ -25,6 +26,7 @@ pub struct PlacedChunk<'a> {
     pub upload_id: UploadId,
     /// Recorded holders, including dead ones.
     pub holders: &'a [NodeId],
+    pub replicas: Replicas,
 }
 
 /// How many of these nodes count as replicas: the living ones that are not leaving.
@@ -41,8 +43,7 @@ pub fn count_replicas(map: &ClusterMap, holders: &[NodeId]) -> usize {
 /// the storage nodes in the order of `placement`, which begins with the owners of the chunk. Those
 /// are the last to become surplus, and before them the copies that are alone in their zone. While
 /// there are fewer replicas than needed, all holders stay that a record has room for.
-fn surplus(map: &ClusterMap, order: &[NodeId], holders: &[NodeId]) -> Vec<NodeId> {
-    let needed = map.replicas_needed();
+fn surplus(map: &ClusterMap, order: &[NodeId], holders: &[NodeId], needed: usize) -> Vec<NodeId> {
     let has_enough = needed > 0 && count_replicas(map, holders) >= needed;
     let kept = if has_enough { needed } else { limits::HOLDERS_MAX };
     let storing: Vec<NodeId> =
@@ -70,7 +71,12 @@ impl Namespace {
 
     /// How many chunks the node holds according to the records.
     pub fn chunks_on(&self, node: NodeId) -> u64 {
-        self.store.chunks_on(node)
+        self.store.held_by(node).chunks
+    }
+
+    /// For how many of them their directories have asked for one replica.
+    pub fn unreplicated_on(&self, node: NodeId) -> u64 {
+        self.store.held_by(node).unreplicated
     }
 
     /// Bytes of the copies that nodes have reported since this process started. Not replicated.
@@ -108,16 +114,16 @@ impl Namespace {
         let order = self.placement.order(map, placement::group_of(hash));
         let mut holders: Vec<NodeId> =
             chunk.holders.iter().copied().filter(|&holder| map.is_living(holder)).collect();
-        let known = holders.contains(&node);
+        let (known, needed) = (holders.contains(&node), chunk.replicas.0.needed(map));
         if !known {
-            let wanted = count_replicas(map, &holders) < map.replicas_needed()
-                || order.iter().take(map.replicas as usize).any(|&owner| owner == node);
+            let wanted = count_replicas(map, &holders) < needed
+                || order.iter().take(needed).any(|&owner| owner == node);
             if !wanted {
                 return;
             }
             holders.push(node);
         }
-        let surplus = surplus(map, order, &holders);
+        let surplus = surplus(map, order, &holders, needed);
         holders.retain(|holder| !surplus.contains(holder));
         holders.sort_unstable();
         if holders[..] == chunk.holders[..] {
@@ -158,11 +164,12 @@ impl Namespace {
     pub(super) fn is_copy_wanted(&mut self, node: NodeId, hash: &ChunkHash) -> bool {
         let map = &self.header.map;
         let Some(chunk) = self.store.chunk(hash) else { return false };
+        let needed = chunk.replicas.0.needed(map);
         // A node that was declared dead may ask before the cluster has taken it back. Its copies
         // may be needed once it is back.
         !map.member(node).is_some_and(|member| member.takes_chunks())
-            || count_replicas(map, &chunk.holders) < map.replicas_needed()
-            || self.placement.owners(map, placement::group_of(hash)).contains(&node)
+            || count_replicas(map, &chunk.holders) < needed
+            || self.placement.order(map, placement::group_of(hash))[..needed].contains(&node)
     }
 }
 
@@ -172,5 +179,6 @@ fn placed(hash: ChunkHash, record: &ChunkRecord) -> PlacedChunk<'_> {
         length: record.length,
         upload_id: record.upload_id,
         holders: &record.holders,
+        replicas: record.replicas.0,
     }
 }

@@ -32,6 +32,7 @@ mod numbers;
 mod places;
 mod query;
 mod quotas;
+mod replicas;
 mod seek;
 mod session;
 mod snapshot;

@@ -80,6 +80,7 @@ fn effect_bytes(effect: &Effect) -> Vec<u8> {
         Effect::Truncated(ino) => encode(&(5, ino)),
         Effect::Unlocked(ino) => encode(&(6, ino)),
         Effect::Crowded(ino) => encode(&(7, ino)),
+        Effect::WrongReplicas { is_weak } => encode(&(8, is_weak)),
     }
 }
 

@@ -10,6 +10,7 @@ use dfs::cluster_map::ClusterMap;
 use dfs::level::{Level, Since};
 use dfs::limits;
 use dfs::placement::PlacementTable;
+use dfs::replicas::Replicas;
 use dfs::status::Status;
 use dfs::types::{
     Attributes, ChunkHash, ClusterId, FileKind, InodeId, Name, NodeId, ROOT, SessionId, Timestamp,
@@ -57,6 +58,8 @@ pub(super) struct Header {
     pub(super) lineage: VecDeque<ClusterId>,
     /// How many frozen inodes were made. They have numbers of their own.
     pub(super) last_frozen: Since<16, u64>,
+    /// The most replicas that any directory has asked for so far.
+    pub(super) replicas_max: Since<16, Replicas>,
 }
 
 /// A snapshot that is being sent.
@@ -159,6 +162,7 @@ impl Namespace {
             died_while_leaving: BTreeSet::new(),
             lineage: VecDeque::new(),
             last_frozen: Since(0),
+            replicas_max: Since::default(),
         };
         let mut namespace = Namespace::from_header(header);
         // As on /dev/shm: everybody may create files, and only their owner may remove them.
@@ -199,13 +203,13 @@ impl Namespace {
     /// The part of the capacity that is used. This includes the namespace, because nodes keep it in
     /// the same memory.
     fn used(&self) -> u64 {
-        let (usage, replicas) = (self.store.usage(), self.map().replicas);
-        usage.charged_bytes + self.rooms.namespace_charge(replicas, usage.namespace_bytes)
+        let (usage, map) = (self.store.usage(), self.map());
+        self.content_charge(map) + self.rooms.namespace_charge(map.replicas, usage.namespace_bytes)
     }
 
     /// The part of the capacity that is neither used nor reserved by a session.
     pub fn spare(&self) -> u64 {
-        self.capacity.saturating_sub(self.used() + self.store.usage().reserved_bytes)
+        self.capacity.saturating_sub(self.used() + self.reserved_charge())
     }
 
     /// The part of the spare capacity that new content may take. The rest is kept for changes of

@@ -21,6 +21,7 @@ mod fsck;
 mod names;
 mod numbers;
 mod quotas;
+mod replicas;
 mod senseless;
 mod space;
 mod steps;

@@ -117,7 +117,7 @@ impl Namespace {
         // all sessions reserve space for them.
         let left = 2 * dfs::capacity::kept_for_changes(self.capacity());
         let more = self.check_namespace_limit().map_or(0, |()| self.spare().saturating_sub(left));
-        let bytes = bytes.min(own + more);
+        let bytes = bytes.min(own + self.reservable(more));
         if bytes != own {
             self.change_session(session, |session| session.reserved = bytes);
         }

@@ -6,6 +6,7 @@
 
 use bytes::Bytes;
 use dfs::limits;
+use dfs::replicas::Replicas;
 use dfs::status::Status;
 use dfs::types::{FileKind, InodeId, SET_GROUP_ID, Timestamp};
 use dfs::wire::namespace::{NewKind, OpReply, QueryReply};
@@ -69,6 +70,9 @@ impl Namespace {
         match class {
             XattrClass::AccessAcl => self.set_access_acl(ino, new, now)?,
             XattrClass::DefaultAcl => self.set_default_acl(ino, new, now)?,
+            _ if self.is_replicas_attribute(new.name) => {
+                self.set_replicas(ino, Replicas::parse(new.value)?, new.condition, now)?
+            }
             _ => {
                 let exists = self.store.xattr(ino, new.name.as_bytes()).is_some();
                 if exists && new.condition.create {
@@ -95,6 +99,10 @@ impl Namespace {
         name.check()?;
         let class = name.class()?;
         check_kind(class, inode.kind())?;
+        if self.is_replicas_attribute(name) && inode.replicas.0.chosen().is_some() {
+            self.set_replicas(ino, Replicas::default(), XattrCondition::default(), now)?;
+            return Ok(OpReply::Attributes(self.attributes(ino)?));
+        }
         if self.store.xattr(ino, name.as_bytes()).is_none() {
             // Removing an ACL that does not exist succeeds. The kernel leaves that to the file
             // system.
@@ -114,6 +122,11 @@ impl Namespace {
         self.store.inode(ino).ok_or(Status::Stale)?;
         name.check()?;
         name.class()?;
+        if self.is_replicas_attribute(name)
+            && let Some(count) = self.replicas_of(ino).chosen()
+        {
+            return Ok(QueryReply::Xattr(count.to_string().into()));
+        }
         let value = self.store.xattr(ino, name.as_bytes()).ok_or(Status::NoData)?;
         Ok(QueryReply::Xattr(Bytes::copy_from_slice(value)))
     }

@@ -198,6 +198,9 @@ impl Node {
                 let map = self.replica.namespace.map().clone();
                 self.adopt_map(&map);
             }
+            if let Effect::WrongReplicas { is_weak } = effect {
+                self.storage.repair.on_copies_lost(self.io.now, u64::from(is_weak));
+            }
             if let Some(leader) = &mut self.leading {
                 leader.on_effect(&self.io, &mut self.replica, effect, by);
             }

@@ -101,7 +101,12 @@ impl Errands {
                     // The claim was refused, perhaps because an earlier one was false. If the node
                     // has the bytes, it knows the true length. If not, it must not fetch them: the
                     // client may have made up the claim.
-                    let order = CopyOrder { copy, holders: Vec::new(), rank: 0 };
+                    let order = CopyOrder {
+                        copy,
+                        holders: Vec::new(),
+                        rank: 0,
+                        replicas: Default::default(),
+                    };
                     orders.entry(node).or_default().push(order);
                 }
             }

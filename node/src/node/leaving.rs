@@ -441,7 +441,8 @@ pub(super) fn check_removable(replica: &Replica, node: NodeId) -> Result<(), Sta
     }
     let usage = replica.namespace.usage();
     let namespace = namespace_charge(&map, usage.namespace_bytes);
-    let used = usage.charged_bytes + namespace + usage.reserved_bytes;
+    let used =
+        replica.namespace.content_charge(&map) + namespace + replica.namespace.reserved_charge();
     if used > capacity(&map) { Err(Status::NoSpace) } else { Ok(()) }
 }
 

@@ -231,7 +231,7 @@ impl Repair {
         task: Task,
         has_tree: bool,
     ) {
-        let Task { hash, upload_id, length, .. } = task;
+        let Task { hash, upload_id, length, replicas, .. } = task;
         if io.is_sabotaged(Sabotage::RepairSkipsPlacementGroups)
             && placement::group_of(&hash).0 % 4 == 1
         {
@@ -241,7 +241,7 @@ impl Repair {
         let placed = if has_tree {
             namespace.placed_chunk(&hash).filter(|placed| placed.upload_id == upload_id)
         } else {
-            Some(PlacedChunk { hash, length, upload_id, holders: &task.holders })
+            Some(PlacedChunk { hash, length, upload_id, holders: &task.holders, replicas })
         };
         let Some(placed) = placed else { return };
         if !has_tree && chunks.length(&hash).is_some_and(|held| held != length) {
@@ -346,7 +346,8 @@ impl Repair {
                 // The source is busy with clients: try again after a pause.
                 let Pull { upload_id, length, source } = pull;
                 self.budget.refund(u64::from(length));
-                self.planner.put_back(Task { hash, upload_id, length, holders: [source].into() });
+                let (holders, replicas) = ([source].into(), Default::default());
+                self.planner.put_back(Task { hash, upload_id, length, holders, replicas });
                 self.pull_after = now + BUSY_PAUSE;
             }
             // If this node went on to request as much at a time, all copies might come too late.
@@ -369,7 +370,8 @@ impl Repair {
 
     /// Adds a task that announces bytes which are here, under the upload that the log records.
     pub fn announce_held(&mut self, hash: ChunkHash, upload_id: UploadId, length: u32) {
-        self.planner.put_back(Task { hash, upload_id, length, holders: Box::default() });
+        let (holders, replicas) = Default::default();
+        self.planner.put_back(Task { hash, upload_id, length, holders, replicas });
     }
 
     /// Called on a node without the tree, when the leader has answered questions from its state
@@ -426,8 +428,8 @@ impl Repair {
         self.announcements.on_failure(now + limits::LEADER_RETRY);
     }
 
-    /// Called when a node has lost `count` copies. Starts a walk to check whether this node has to
-    /// make them again.
+    /// Called when `count` copies are newly missing. Starts a walk to check whether this node has
+    /// to make them.
     pub fn on_copies_lost(&mut self, now: Time, count: u64) {
         self.planner.on_copies_lost(now, count);
     }

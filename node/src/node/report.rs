@@ -82,6 +82,7 @@ impl Node {
             silent_ms: None,
             tree: Default::default(),
             is_store: Since(!self.io.map.has_tree(node)),
+            unreplicated_chunks: Since(self.replica.namespace.unreplicated_on(node)),
             member: member.clone(),
         };
         if node == self.io.id {

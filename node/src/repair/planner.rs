@@ -23,6 +23,7 @@ use dfs::capacity::chunk_charge;
 use dfs::cluster_map::{ClusterMap, MemberState};
 use dfs::limits::{REPAIR_MARGIN_SHARE, REPAIR_WALK_VISITS};
 use dfs::placement::{self, PlacementTable};
+use dfs::replicas::Replicas;
 use dfs::time::Time;
 use dfs::types::{ChunkHash, Epoch, NodeId, UploadId};
 use dfs::wire::message::{CopyOrder, HeldCopy};
@@ -70,6 +71,8 @@ pub struct Task {
     /// The nodes that have the chunk, if this is an order of the leader. Otherwise the tree names
     /// them.
     pub holders: Box<[NodeId]>,
+    /// The same for the replicas that it should have.
+    pub replicas: Replicas,
 }
 
 /// The place of a task in the queue, the lowest first. For weak chunks it is the number of readable
@@ -188,7 +191,13 @@ impl Planner {
     /// Adds a task that the leader has sent.
     pub fn add_order(&mut self, order: CopyOrder) {
         let HeldCopy { hash, upload_id, length } = order.copy;
-        let task = Task { hash, upload_id, length, holders: order.holders.into() };
+        let task = Task {
+            hash,
+            upload_id,
+            length,
+            holders: order.holders.into(),
+            replicas: order.replicas,
+        };
         self.add_task(order.rank, task);
     }
 
@@ -338,7 +347,7 @@ impl Planner {
         let is_doubted =
             |node: &NodeId| !map.has_tree(*node) && self.returned.get(node).is_some_and(is_new);
         placed.holders.iter().any(is_doubted)
-            && count_replicas(map, placed.holders) > map.replicas_needed()
+            && count_replicas(map, placed.holders) > placed.replicas.needed(map)
     }
 
     fn add_task(&mut self, rank: Rank, task: Task) {
@@ -381,7 +390,7 @@ fn remind(
 /// Space that a node needs to make a copy. If enough copies exist, it also keeps a margin free.
 pub fn space_needed(map: &ClusterMap, node: NodeId, placed: &PlacedChunk) -> u64 {
     let memory = map.member(node).map_or(0, |member| member.memory);
-    let is_weak = count_replicas(map, placed.holders) < map.replicas_needed();
+    let is_weak = count_replicas(map, placed.holders) < placed.replicas.needed(map);
     chunk_charge(u64::from(placed.length)) + if is_weak { 0 } else { memory / REPAIR_MARGIN_SHARE }
 }
 
@@ -397,15 +406,15 @@ pub(super) fn judge(
     overdue: &mut Overdue,
 ) -> Option<(Rank, Task)> {
     let Findings { backlog, orders, only_on, .. } = found;
-    let needed = map.replicas_needed();
+    let needed = placed.replicas.needed(map);
     let present = count_replicas(map, placed.holders);
     let is_holder = placed.holders.contains(&here.id);
-    let PlacedChunk { hash, upload_id, length, .. } = *placed;
-    let task = Task { hash, upload_id, length, holders: Box::default() };
+    let PlacedChunk { hash, upload_id, length, replicas, .. } = *placed;
+    let task = Task { hash, upload_id, length, holders: Box::default(), replicas };
     let mut give_order = |node: &NodeId, rank: Rank| {
         if here.without_tree.contains(node) {
             let copy = HeldCopy { hash, upload_id, length };
-            let order = CopyOrder { copy, holders: placed.holders.into(), rank };
+            let order = CopyOrder { copy, holders: placed.holders.into(), rank, replicas };
             orders.entry(*node).or_default().push(order);
         }
     };
@@ -447,7 +456,7 @@ pub(super) fn judge(
             && chosen.into_iter().any(|node| overdue.note(now, (node, source), placed.hash));
         return (is_chosen || is_overdue).then_some((rank, task));
     }
-    let mut owners = order.iter().take(map.replicas as usize);
+    let mut owners = order.iter().take(needed);
     let surplus = placed.holders.iter().filter(|&&holder| map.is_living(holder)).count() > needed;
     let fits = |owner: NodeId| here.has_space(owner, space_needed(map, owner, placed));
     let owner_wants_copy =

@@ -129,7 +129,13 @@ fn a_new_copy_lies_in_another_zone_although_the_first_node_there_is_full() {
     let map = ClusterMap { replicas: 2, members, ..ClusterMap::default() };
     let order = [1, 2, 3, 4].map(NodeId);
     let (hash, upload_id) = item(1);
-    let placed = PlacedChunk { hash, length: 1000, upload_id, holders: &[NodeId(2)] };
+    let placed = PlacedChunk {
+        hash,
+        length: 1000,
+        upload_id,
+        holders: &[NodeId(2)],
+        replicas: Default::default(),
+    };
     let (low_on_space, contains) = (BTreeMap::from([(NodeId(1), 0)]), |_: &ChunkHash| false);
     let makes_copy = |id: &NodeId| {
         let here = LocalNode {
@@ -164,7 +170,13 @@ fn the_leader_finds_the_tasks_of_nodes_without_the_tree() {
     let here = LocalNode { contains: &|_| false, without_tree: &without_tree, ..HERE };
     let orders = |holders: &[u64]| {
         let holders: Vec<NodeId> = holders.iter().copied().map(NodeId).collect();
-        let placed = PlacedChunk { hash, length: 1000, upload_id, holders: &holders };
+        let placed = PlacedChunk {
+            hash,
+            length: 1000,
+            upload_id,
+            holders: &holders,
+            replicas: Default::default(),
+        };
         let (mut found, mut overdue) = (Findings::default(), Overdue::default());
         judge(Time(1), &map, &order, &placed, &here, &mut found, &mut overdue);
         let ordered = found.orders.into_keys().map(|node| node.0).collect::<Vec<u64>>();
@@ -191,7 +203,13 @@ const HERE: LocalNode = LocalNode {
 #[test]
 fn a_task_that_was_put_back_outlives_a_change_of_the_map() {
     let (hash, upload_id) = item(1);
-    let task = Task { hash, upload_id, length: 1000, holders: Box::default() };
+    let task = Task {
+        hash,
+        upload_id,
+        length: 1000,
+        holders: Box::default(),
+        replicas: Default::default(),
+    };
     let mut planner = Planner::default();
     planner.put_back(task.clone());
     let mut namespace = Namespace::new(SpaceLimits::default());
@@ -208,7 +226,7 @@ fn a_task_that_was_put_back_outlives_a_change_of_the_map() {
 fn a_node_without_the_tree_forgets_orders_when_the_members_change() {
     let (hash, upload_id) = item(1);
     let copy = HeldCopy { hash, upload_id, length: 1000 };
-    let order = CopyOrder { copy, holders: vec![NodeId(2)], rank: 1 };
+    let order = CopyOrder { copy, holders: vec![NodeId(2)], rank: 1, replicas: Default::default() };
     let mut planner = Planner::default();
     planner.forget_old_orders(Epoch(5));
     planner.add_order(order.clone());
@@ -234,7 +252,13 @@ fn a_new_leader_first_walks_over_all_records() {
 fn walks_become_rare_again_after_more_tasks_than_fit_the_queue() {
     let mut planner = Planner::default();
     for (hash, upload_id) in (0..=TASKS_MAX).map(item) {
-        planner.put_back(Task { hash, upload_id, length: 1000, holders: Box::default() });
+        planner.put_back(Task {
+            hash,
+            upload_id,
+            length: 1000,
+            holders: Box::default(),
+            replicas: Default::default(),
+        });
     }
     let now = Time(1);
     while planner.pop(now).is_some() {}

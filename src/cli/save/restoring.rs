@@ -109,7 +109,13 @@ fn restore(
     check_space(store, &needed)?;
     interrupt::defer_exit().map_err(|error| Failure::local("cannot handle signals", &error))?;
     let client = store.client();
+    // Files keep the number of replicas with which they are made.
+    let there = path.with_parents().filter_map(|part| store.lookup(&part).ok()).last();
+    let replicas = there.map(|there| there.replicas.0);
     let ino = make_workplace(client)?;
+    if let Some(Err(status)) = replicas.map(|replicas| write::set_replicas(client, ino, replicas)) {
+        return Err(clean_up(client, ino, Failure::status(WORKPLACE, status)));
+    }
     let planter = Planter::new(client, packs, Progress::on_terminal(Some(needed.bytes)));
     let filled = match place {
         Place::New => make_new(client, planter, ino, &wanted, &path, &parents),

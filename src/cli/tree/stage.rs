@@ -73,7 +73,7 @@ pub struct Plan {
 }
 
 struct Move {
-    from: Name,
+    from: (InodeId, Name),
     to: (InodeId, Name),
     shown: String,
     changes_kind: bool,
@@ -91,6 +91,8 @@ pub struct Stage<'a> {
     staged: (usize, u64),
     moves: Vec<Move>,
     next_name: u64,
+    /// The directory that got the last name, and where in the workplace its names are made.
+    last_parent: Option<(InodeId, InodeId)>,
 }
 
 impl<'a> Stage<'a> {
@@ -106,6 +108,7 @@ impl<'a> Stage<'a> {
             staged: (0, 0),
             moves: Vec::new(),
             next_name: 0,
+            last_parent: None,
         }
     }
 
@@ -142,29 +145,38 @@ impl<'a> Stage<'a> {
         let Plan { parent, name, shown, traits, link, changes_kind } = plan;
         let mut new = New { parent: parent.ino, name, shown, traits, link, ino: None };
         if parent.stage != self.number {
-            let (workplace, from) = self.next_name()?;
+            let from = self.next_name(parent.ino)?;
             let (to, shown) = ((parent.ino, new.name), new.shown.clone());
             self.moves.push(Move { from: from.clone(), to, shown, changes_kind });
-            (new.parent, new.name) = (workplace, from);
+            (new.parent, new.name) = from;
         }
         Ok(new)
     }
 
-    /// Returns the workplace, and a name that is free there.
-    fn next_name(&mut self) -> Result<(InodeId, Name), Failure> {
+    /// Returns a place in the workplace for something that belongs into `parent`.
+    fn next_name(&mut self, parent: InodeId) -> Result<(InodeId, Name), Failure> {
         let failed =
             |status| Failure::status("cannot make a directory for temporary files", status);
         self.next_name += 1;
         let name = Name::new(self.next_name.to_string()).map_err(failed)?;
-        if let Some(workplace) = &self.workplace {
-            return Ok((workplace.ino, name));
+        if let Some((_, directory)) = self.last_parent.filter(|(last, _)| *last == parent) {
+            return Ok((directory, name));
         }
-        workplace::remove_abandoned(self.client, PUT_PREFIX.as_bytes()).map_err(failed)?;
-        let unique = entropy::draw().map_err(|error| Failure::local("random numbers", &error))?;
-        let own = format!("{PUT_PREFIX}{:016x}", u64::from_ne_bytes(unique));
-        let own = Name::new(own).and_then(|own| Workplace::begin(self.client, own));
-        let ino = self.workplace.insert(own.map_err(failed)?).ino;
-        Ok((ino, name))
+        let workplace = match &mut self.workplace {
+            Some(workplace) => workplace,
+            none => {
+                workplace::remove_abandoned(self.client, PUT_PREFIX.as_bytes()).map_err(failed)?;
+                let unique =
+                    entropy::draw().map_err(|error| Failure::local("random numbers", &error))?;
+                let own = format!("{PUT_PREFIX}{:016x}", u64::from_ne_bytes(unique));
+                let own = Name::new(own).and_then(|own| Workplace::begin(self.client, own));
+                none.insert(own.map_err(failed)?)
+            }
+        };
+        let replicas = write::replicas_of(self.client, parent).map_err(failed)?;
+        let directory = workplace.directory_for(replicas).map_err(failed)?;
+        self.last_parent = Some((parent, directory));
+        Ok((directory, name))
     }
 
     /// Makes the names that were added. Returns what has become of each, in their order. `on_bytes`
@@ -190,11 +202,8 @@ impl<'a> Stage<'a> {
             None => Made::Nothing,
         });
         let made = made.collect();
-        // Names below new directories may be like those in the workplace.
-        let workplace = self.workplace.as_ref().map(|workplace| workplace.ino);
-        let is_lost = |new: &&New| new.ino.is_none() && Some(new.parent) == workplace;
-        for lost in names.iter().filter(is_lost) {
-            self.moves.retain(|one| one.from != lost.name);
+        for lost in names.iter().filter(|new| new.ino.is_none()) {
+            self.moves.retain(|one| (one.from.0, &one.from.1) != (lost.parent, &lost.name));
         }
         let (count, bytes) = self.staged;
         self.staged = (count + names.len(), bytes + std::mem::take(&mut self.bytes));
@@ -222,10 +231,8 @@ impl<'a> Stage<'a> {
 
     fn carry_out(&self, moves: Vec<Move>, mode: RenameMode) -> Result<(), Failure> {
         let failed = |shown: &str, status| Failure::status(format!("cannot make {shown}"), status);
-        let workplace = self.workplace.as_ref().map(|workplace| workplace.ino);
-        let calls = moves.into_iter().filter_map(|one| {
-            Some((one.shown, 0, write::rename((workplace?, one.from), one.to, mode)))
-        });
+        let calls =
+            moves.into_iter().map(|one| (one.shown, 0, write::rename(one.from, one.to, mode)));
         for (shown, moved) in pipelined(self.client, CtrlC::Ends, calls) {
             moved.map_err(|status| failed(&shown, status))?;
         }

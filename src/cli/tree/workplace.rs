@@ -3,11 +3,13 @@
 //! not complete is removed then. But if all was made, and the names were being moved to their
 //! place, the others follow. So half of a tree is never left there.
 
+use std::collections::BTreeMap;
 use std::process;
 use std::time::Duration;
 
 use dfs::client::{Call, Client, Reply};
 use dfs::locks::{LockKind, LockMode, LockRange};
+use dfs::replicas::Replicas;
 use dfs::status::Status;
 use dfs::types::{Attributes, FileKind, InodeId, Name, ROOT};
 use dfs::wire::namespace::{
@@ -37,6 +39,8 @@ pub struct Workplace<'a> {
     client: &'a Client,
     pub name: Name,
     pub ino: InodeId,
+    /// Itself, and the directories in it that have other numbers of replicas.
+    by_replicas: BTreeMap<Replicas, InodeId>,
 }
 
 impl<'a> Workplace<'a> {
@@ -46,7 +50,8 @@ impl<'a> Workplace<'a> {
         let Reply::Op(OpReply::Entry { attributes, .. }) = client.call(call)? else {
             return Err(Status::Malformed);
         };
-        let workplace = Workplace { client, name, ino: attributes.ino };
+        let by_replicas = [(attributes.replicas.0, attributes.ino)].into();
+        let workplace = Workplace { client, name, ino: attributes.ino, by_replicas };
         let ready = lock(client, attributes.ino);
         match ready.and_then(|()| write::remove_acls(client, attributes.ino)) {
             Ok(()) => Ok(workplace),
@@ -55,6 +60,21 @@ impl<'a> Workplace<'a> {
                 Err(status)
             }
         }
+    }
+
+    /// A directory in it for what shall get so many replicas. Moving a file does not change them.
+    pub fn directory_for(&mut self, replicas: Replicas) -> Result<InodeId, Status> {
+        if let Some(known) = self.by_replicas.get(&replicas) {
+            return Ok(*known);
+        }
+        let name = Name::new(format!("replicas-{}", replicas.chosen().unwrap_or(0)))?;
+        let call = write::create((self.ino, name), NewKind::Directory, 0o700, (0, 0));
+        let Reply::Op(OpReply::Entry { attributes, .. }) = self.client.call(call)? else {
+            return Err(Status::Malformed);
+        };
+        write::set_replicas(self.client, attributes.ino, replicas)?;
+        self.by_replicas.insert(replicas, attributes.ino);
+        Ok(attributes.ino)
     }
 
     /// Removes it, with all that is still in it.

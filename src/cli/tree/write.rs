@@ -7,9 +7,10 @@ use std::path::Path;
 use bytes::Bytes;
 
 use dfs::client::{Call, Client, Reply};
+use dfs::replicas::{REPLICAS_ATTRIBUTE, Replicas};
 use dfs::status::Status;
 use dfs::types::{FileKind, InodeId, Name, Timestamp};
-use dfs::wire::namespace::{NewKind, Op, RenameMode, SetAttributes, SetTime};
+use dfs::wire::namespace::{NewKind, Op, Query, QueryReply, RenameMode, SetAttributes, SetTime};
 use dfs::xattr::{ACCESS_ACL, DEFAULT_ACL, XattrCondition, XattrName};
 
 use crate::pipelined::{CtrlC, pipelined};
@@ -62,6 +63,27 @@ pub fn set_xattr(ino: InodeId, name: XattrName, value: Bytes) -> Call {
     let condition = XattrCondition::default();
     let (kill_setgid, required_owner) = (false, None);
     Call::Op(Op::SetXattr { ino, name, value, condition, kill_setgid, required_owner })
+}
+
+/// How many replicas the files get that are made in this directory.
+pub fn replicas_of(client: &Client, ino: InodeId) -> Result<Replicas, Status> {
+    match client.query(Query::Attributes { ino })? {
+        QueryReply::Attributes(of) => Ok(of.replicas.0),
+        _ => Err(Status::Malformed),
+    }
+}
+
+/// Gives a directory this number of replicas, if it has another one.
+pub fn set_replicas(client: &Client, ino: InodeId, replicas: Replicas) -> Result<(), Status> {
+    if replicas_of(client, ino)? == replicas {
+        return Ok(());
+    }
+    let name = XattrName::new(REPLICAS_ATTRIBUTE)?;
+    let call = match replicas.chosen() {
+        Some(count) => set_xattr(ino, name, count.to_string().into()),
+        None => Call::Op(Op::RemoveXattr { ino, name, required_owner: None }),
+    };
+    client.call(call).map(drop)
 }
 
 /// Moves a name.

@@ -58,7 +58,8 @@ impl DataPath {
     /// name is lost, but a commit stores its bytes again. So there must be two copies, because a
     /// node may leave before the step is applied, and nodes that are not full.
     fn may_store_before_name(&self, cluster: &Cluster, ino: InodeId) -> bool {
-        let has_copies = cluster.io.map.as_ref().is_some_and(|map| map.replicas_needed() > 1);
+        let replicas = cluster.metadata.cache.replicas(ino);
+        let has_copies = cluster.io.map.as_ref().is_some_and(|map| replicas.required(map) > 1);
         let bytes_max = self.planner.chunk_max(cluster.now(), 0);
         has_copies
             && bytes_max == limits::CHUNK_BYTES_MAX
@@ -92,7 +93,7 @@ impl DataPath {
         let hash = ChunkHash::of(&bytes);
         self.chunks.cache.insert(hash, 0, bytes.clone());
         let chunk = NewChunk { hash, bytes, upload_id, receipts: Vec::new() };
-        self.chunks.upload(&mut cluster.io, id, chunk);
+        self.chunks.upload(&mut cluster.io, id, chunk, cluster.metadata.cache.replicas(ino));
         Some(id)
     }
 

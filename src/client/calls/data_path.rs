@@ -413,10 +413,11 @@ impl DataPath {
     /// Commits of bytes that were accepted earlier are only marked as ready:
     /// [`super::Calls::send_commits`] sends them.
     pub(super) fn store(&mut self, cluster: &mut Cluster, id: u64, chunks: Vec<NewChunk>) -> Ended {
-        for chunk in chunks {
-            self.chunks.upload(&mut cluster.io, id, chunk);
-        }
         let write = self.table.write_mut(id)?;
+        for chunk in chunks {
+            let replicas = cluster.metadata.cache.replicas(write.ino);
+            self.chunks.upload(&mut cluster.io, id, chunk, replicas);
+        }
         let is_writeback = matches!(write.purpose, WritePurpose::Writeback(_));
         // A planted bug. Not for a commit that the cluster may refuse as too early: its bytes would
         // be lost, which is another bug.

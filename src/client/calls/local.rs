@@ -247,6 +247,7 @@ impl DataPath {
                 true => XattrFlags::LIMITED,
                 false => XattrFlags::default(),
             },
+            replicas: directory.replicas,
         };
         let cache = &mut cluster.metadata.cache;
         cache.rights.add_new(new);

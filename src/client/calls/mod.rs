@@ -145,7 +145,7 @@ impl Calls {
                 }
             }
         }
-        if self.data.is_copied_by_writing(cluster, &call) {
+        if self.data.is_copied_by_writing(cluster, &call) || cluster.would_ignore(&call) {
             return cluster.answer(token, Err(Status::NotSupported));
         }
         if !self.data.writeback.dirty.is_empty() {

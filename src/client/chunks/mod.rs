@@ -13,6 +13,7 @@ use bytes::Bytes;
 
 use crate::client::io::Io;
 use crate::peers::Ticket;
+use crate::replicas::Replicas;
 use crate::status::Status;
 use crate::types::{ByteRange, NodeId};
 use crate::wire::message::Response;
@@ -67,9 +68,9 @@ impl Chunks {
         self.fetches.outstanding()
     }
 
-    /// Stores a chunk on as many nodes as the cluster requires.
-    pub(crate) fn upload(&mut self, io: &mut Io, call: u64, chunk: NewChunk) {
-        self.uploads.begin(io, &mut self.loads, call, chunk);
+    /// Stores a chunk on so many nodes.
+    pub(crate) fn upload(&mut self, io: &mut Io, call: u64, chunk: NewChunk, replicas: Replicas) {
+        self.uploads.begin(io, &mut self.loads, call, (chunk, replicas));
     }
 
     /// Cancels the uploads of a call that has ended.
@@ -202,7 +203,7 @@ mod tests {
     #[test]
     fn an_upload_goes_past_a_full_node() {
         let (mut io, mut chunks) = (io(), Chunks::new(0));
-        chunks.upload(&mut io, CALL, new_chunk(Bytes::from_static(b"bytes")));
+        chunks.upload(&mut io, CALL, new_chunk(Bytes::from_static(b"bytes")), Replicas::default());
         let mut answer = |io: &mut Io, result| {
             let (ticket, waiter) = io.unanswered().remove(0);
             let Waiter::Upload(id) = waiter else { panic!("{waiter:?}") };
@@ -228,7 +229,7 @@ mod tests {
     #[test]
     fn an_upload_goes_on_if_a_node_that_has_confirmed_it_is_leaving() {
         let (mut io, mut chunks) = (io(), Chunks::new(0));
-        chunks.upload(&mut io, CALL, new_chunk(Bytes::from_static(b"bytes")));
+        chunks.upload(&mut io, CALL, new_chunk(Bytes::from_static(b"bytes")), Replicas::default());
         let confirm = |io: &mut Io, chunks: &mut Chunks, node: NodeId| {
             let (ticket, waiter) = io.unanswered().remove(0);
             let Waiter::Upload(id) = waiter else { panic!("{waiter:?}") };
@@ -252,7 +253,7 @@ mod tests {
     #[test]
     fn a_slow_network_does_not_spread_a_chunk_over_all_nodes() {
         let (mut io, mut chunks) = (io_with(9), Chunks::new(0));
-        chunks.upload(&mut io, CALL, new_chunk(Bytes::from_static(b"bytes")));
+        chunks.upload(&mut io, CALL, new_chunk(Bytes::from_static(b"bytes")), Replicas::default());
         for _ in 0..8 {
             io.now = io.now + limits::ATTEMPT_TIMEOUT / 2;
             while let Some(Timer::Upload(id)) = io.take_due() {
@@ -267,7 +268,8 @@ mod tests {
         let (mut io, mut chunks) = (io_with(2), Chunks::new(0));
         let chunk = new_chunk(Bytes::from(vec![0; limits::CHUNK_BYTES_MAX]));
         let at_a_time = limits::CLIENT_UPLOAD_BYTES_MAX / limits::CHUNK_BYTES_MAX;
-        (0..2 * at_a_time as u64).for_each(|call| chunks.upload(&mut io, call, chunk.clone()));
+        (0..2 * at_a_time as u64)
+            .for_each(|call| chunks.upload(&mut io, call, chunk.clone(), Replicas::default()));
         // Each chunk goes to both nodes, in the same order.
         let nodes = asked(&mut io);
         let answer = |io: &mut Io, chunks: &mut Chunks, refused: usize| {
@@ -296,7 +298,7 @@ mod tests {
     fn an_upload_ends_at_its_deadline_although_no_cluster_was_found() {
         let (mut io, mut chunks) = (io(), Chunks::new(0));
         (io.phase, io.map) = (Phase::Finding, None);
-        chunks.upload(&mut io, CALL, new_chunk(Bytes::from_static(b"bytes")));
+        chunks.upload(&mut io, CALL, new_chunk(Bytes::from_static(b"bytes")), Replicas::default());
         io.now = io.op_deadline();
         let Some(Timer::Upload(id)) = io.take_due() else { panic!("nothing ends the upload") };
         chunks.on_upload_timer(&mut io, id);
@@ -311,7 +313,9 @@ mod tests {
         let (mut io, mut chunks) = (io(), Chunks::new(0));
         let chunk = new_chunk(Bytes::from(vec![0; limits::CHUNK_BYTES_MAX]));
         let calls = limits::CLIENT_CALLS_MAX;
-        (0..calls).for_each(|call| chunks.upload(&mut io, call as u64, chunk.clone()));
+        (0..calls).for_each(|call| {
+            chunks.upload(&mut io, call as u64, chunk.clone(), Replicas::default())
+        });
         let members = &mut io.map.as_mut().unwrap().members;
         members.iter_mut().for_each(|member| member.state = MemberState::Dead);
         chunks.on_map(&mut io);

@@ -10,6 +10,7 @@ use crate::cluster_map::{ClusterMap, Member};
 use crate::limits;
 use crate::peers::Ticket;
 use crate::placement::{self, PlacementTable};
+use crate::replicas::Replicas;
 use crate::status::Status;
 use crate::time::Time;
 use crate::types::{ChunkHash, Epoch, NodeId, UploadId};
@@ -61,6 +62,7 @@ struct Upload {
     hash: ChunkHash,
     bytes: Bytes,
     upload_id: UploadId,
+    replicas: Replicas,
     receipts: BTreeSet<NodeId>,
     /// Nodes that were asked in this round.
     tried: BTreeSet<NodeId>,
@@ -124,7 +126,13 @@ impl Uploads {
         }
     }
 
-    pub(super) fn begin(&mut self, io: &mut Io, loads: &mut Loads, call: u64, chunk: NewChunk) {
+    pub(super) fn begin(
+        &mut self,
+        io: &mut Io,
+        loads: &mut Loads,
+        call: u64,
+        (chunk, replicas): (NewChunk, Replicas),
+    ) {
         let NewChunk { hash, bytes, upload_id, receipts } = chunk;
         let id = io.fresh_id();
         let upload = Upload {
@@ -132,6 +140,7 @@ impl Uploads {
             hash,
             bytes,
             upload_id,
+            replicas,
             receipts: receipts.into_iter().collect(),
             tried: BTreeSet::new(),
             pending: BTreeMap::new(),
@@ -241,7 +250,7 @@ impl Uploads {
             }
             return io.arm(upload.deadline, Timer::Upload(id));
         };
-        let needed = map.replicas_needed();
+        let (needed, required) = (upload.replicas.needed(map), upload.replicas.required(map));
         if needed == 0 {
             // The cluster has no node that takes new chunks.
             return self.end(io, loads, id, Err(Status::NoSpace));
@@ -273,6 +282,12 @@ impl Uploads {
         // must end, even if they answer other requests meanwhile.
         if upload.rounds == 0 {
             upload.deadline = upload.deadline.max(io.postpone(upload.pending.keys()));
+        }
+        // The cluster has promised space only for its own number of replicas. Repair makes the
+        // others when it can.
+        let is_full = upload.pending.is_empty() && upload.any_full && !upload.any_failed;
+        if valid >= required && (is_full || io.now >= upload.deadline) {
+            return self.end(io, loads, id, Ok(()));
         }
         if io.now >= upload.deadline {
             let full = upload.any_full && upload.pending.is_empty();

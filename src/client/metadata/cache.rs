@@ -13,10 +13,12 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
+use crate::client::lru::Lru;
 use crate::client::requests::touched::Touched;
 use crate::client::requests::{Body, Completed};
 use crate::level::Needs;
 use crate::limits;
+use crate::replicas::{REPLICAS_ATTRIBUTE, Replicas};
 use crate::status::Status;
 use crate::time::Time;
 use crate::types::{Attributes, Cookie, FileKind, InodeId, Name, Rights, Timestamp};
@@ -43,6 +45,9 @@ struct Moved {
     to: Entry,
 }
 
+/// Of how many files the number of replicas is known without a right.
+const REPLICAS_KNOWN_MAX: usize = 4096;
+
 /// The cache: the rights and what is stored under them, and the changes of this session that are
 /// under way.
 pub(crate) struct MetadataCache {
@@ -56,6 +61,9 @@ pub(crate) struct MetadataCache {
     pub(crate) next_directories: NextInodes,
     /// Inodes that programs will probably change next.
     pub(crate) next_changes: NextInodes,
+    /// Files of directories that have chosen their number of replicas. It never changes, so it
+    /// holds without a right.
+    replicas: Lru<InodeId, Replicas>,
 }
 
 impl MetadataCache {
@@ -68,10 +76,18 @@ impl MetadataCache {
             next_files: NextInodes::new(limits::LAYOUTS_ANSWER_MAX),
             next_directories: NextInodes::new(DIRECTORIES_AHEAD_MAX),
             next_changes: NextInodes::new(limits::ACQUIRED_INODES_MAX),
+            replicas: Lru::new(),
         }
     }
 
     // --- answering
+
+    /// How many nodes should get the chunks of this file. If that is not known, as many as of any
+    /// other: the cluster knows, and repair corrects it.
+    pub(crate) fn replicas(&self, ino: InodeId) -> Replicas {
+        let cached = self.rights.cached_attributes(ino).map(|known| known.replicas.0);
+        self.replicas.get(&ino).copied().or(cached).unwrap_or_default()
+    }
 
     /// Answers a query from the cache, without the effects of uncommitted writes. Returns `None` if
     /// the leader must be asked.
@@ -119,8 +135,13 @@ impl MetadataCache {
             // The attributes tell which extended attributes an inode does not have. The kernel asks
             // for some of those again and again.
             Query::Xattr { ino, name } => {
-                let present = self.attributes(now, *ino)?.xattrs;
-                let absent = !present.has(XattrFlags::of_name(name.as_bytes()));
+                let known = self.attributes(now, *ino)?;
+                if let Some(count) = known.replicas.0.chosen()
+                    && name.as_bytes() == REPLICAS_ATTRIBUTE
+                {
+                    return Some(Ok(QueryReply::Xattr(count.to_string().into())));
+                }
+                let absent = !known.xattrs.has(XattrFlags::of_name(name.as_bytes()));
                 return absent.then_some(Err(Status::NoData));
             }
             Query::Xattrs { ino } if !self.attributes(now, *ino)?.xattrs.has(XattrFlags::ANY) => {
@@ -367,6 +388,29 @@ impl MetadataCache {
             || self.rights.held(ino).contains(Rights::WRITE)
         {
             self.rights.learn_attributes(attributes);
+        }
+    }
+
+    /// Called with each answer, also if nothing else is cached.
+    pub(crate) fn learn_replicas(&mut self, completed: &Completed) {
+        let of = match &completed.result {
+            Ok(Response::OpReply {
+                replied:
+                    OpReply::Entry { attributes, .. }
+                    | OpReply::Written { attributes, .. }
+                    | OpReply::WriteRight { attributes, .. },
+                ..
+            })
+            | Ok(Response::QueryReply { answer: QueryReply::Attributes(attributes), .. }) => {
+                attributes
+            }
+            _ => return,
+        };
+        if of.kind == FileKind::File && of.replicas.0.chosen().is_some() {
+            self.replicas.use_or_insert(of.ino, || of.replicas.0);
+            if self.replicas.len() > REPLICAS_KNOWN_MAX {
+                self.replicas.pop_oldest();
+            }
         }
     }
 

@@ -157,6 +157,7 @@ impl Metadata {
         requests: &mut Requests,
         completed: &mut Completed,
     ) -> Vec<InodeId> {
+        self.cache.learn_replicas(completed);
         if !io.config.caches {
             return Vec::new();
         }

@@ -434,6 +434,7 @@ pub(crate) fn blank_for_test(ino: InodeId) -> Attributes {
         data_version,
         parent,
         xattrs: Default::default(),
+        replicas: Default::default(),
     }
 }
 

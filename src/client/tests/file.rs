@@ -91,5 +91,6 @@ pub(super) fn attributes(ino: InodeId, file: &File) -> Attributes {
         } else {
             XattrFlags::default()
         },
+        replicas: Default::default(),
     }
 }

@@ -327,6 +327,7 @@ fn blank(ino: InodeId) -> Attributes {
         data_version: 0,
         parent: InodeId(0),
         xattrs: Default::default(),
+        replicas: Default::default(),
     }
 }
 

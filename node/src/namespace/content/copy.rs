@@ -75,7 +75,8 @@ impl CopyRange {
 impl Namespace {
     /// Copies the first part of the range, and returns its length: 0 at the end of the source.
     /// Errors: `Busy` if the target's first slot has too many extents and must be compacted first,
-    /// `NotSupported` if there is no space for inline bytes but there may be for chunks.
+    /// `NotSupported` if there is no space for inline bytes but there may be for chunks, or if the
+    /// target wants more replicas than the source has. The program then reads and writes.
     pub(in crate::namespace) fn copy(
         &mut self,
         range: CopyRange,
@@ -91,6 +92,10 @@ impl Namespace {
                 inline: 0,
                 attributes: self.attributes(range.to)?,
             });
+        }
+        let wanted = |ino| self.replicas_of(ino).wanted(self.map());
+        if wanted(range.to) > wanted(range.from) {
+            return Err(Status::NotSupported);
         }
         self.check_namespace_limit()?;
         let mut plan = Plan { shares_chunks: true, ..Plan::new(range.to, target) };

@@ -3,7 +3,9 @@
 
 use std::collections::BTreeMap;
 
+use dfs::level::Since;
 use dfs::limits;
+use dfs::replicas::Replicas;
 use dfs::status::Status;
 use dfs::types::InodeId;
 use dfs::wire::namespace::{Patch, Source, WriteAt};
@@ -71,8 +73,9 @@ impl Plan {
     }
 
     /// Returns how the plan changes the charges for everything but chunks: reservations, and the
-    /// records of the slots with their inline bytes.
-    pub(super) fn charge_change(&self) -> ChargeChange {
+    /// records of the slots with their inline bytes. `charge`: what reserved space takes with all
+    /// its replicas.
+    pub(super) fn charge_change(&self, charge: impl Fn(u64) -> u64) -> ChargeChange {
         let (mut reserved, mut inline, mut memory) = (Reservations::default(), 0, 0);
         for slot in self.slots.values().filter(|slot| !slot.extents().is_empty()) {
             reserved.bytes += slot.reserved().bytes;
@@ -82,8 +85,8 @@ impl Plan {
         }
         let adds_reservation = reserved.bytes > self.old_reserved.bytes;
         ChargeChange {
-            added: reserved.charge + memory,
-            freed: self.old_reserved.charge + self.old_memory,
+            added: charge(reserved.charge) + memory,
+            freed: charge(self.old_reserved.charge) + self.old_memory,
             record_growth: memory as i64 - self.old_memory as i64,
             unreserved: self.old_reserved.bytes.saturating_sub(reserved.bytes),
             adds_bytes: inline > self.old_inline || adds_reservation || self.shares_chunks,
@@ -203,20 +206,25 @@ impl Namespace {
             let before = self.file(plan.ino)?.shown_blocks();
             self.check_growth(plan.ino, file.shown_blocks().saturating_sub(before))?;
         }
-        self.check_claims(claims, &plan.references, plan.is_step)?;
+        let replicas = self.replicas_of(plan.ino);
+        self.check_claims(claims, (&plan.references, replicas), plan.is_step)?;
         let reason = match plan.reserved_by_session {
             true => SpaceReason::Writeback,
             false if plan.adds_blocks() => SpaceReason::New,
             false => SpaceReason::Change,
         };
-        self.check_capacity(claims, &plan.references, plan.charge_change(), reason)
+        let change = plan.charge_change(|bytes| replicas.charge(bytes, self.map()));
+        self.check_capacity(claims, (&plan.references, replicas), change, reason)
     }
 
     /// Stores the slots and references of a plan. The caller stores the inode.
     pub(super) fn store_plan(&mut self, plan: Plan, claims: &Claims) -> File {
         let mut file = plan.file;
         file.blocks -= plan.old_blocks;
-        for (index, slot) in plan.slots {
+        let replicas = self.replicas_of(plan.ino);
+        for (index, mut slot) in plan.slots {
+            let has_reserved = slot.reserved().extents > 0;
+            slot.replicas = Since(if has_reserved { replicas } else { Replicas::default() });
             file.blocks += slot.blocks();
             self.store.put_slot(
                 plan.ino,
@@ -224,7 +232,7 @@ impl Namespace {
                 Some(slot).filter(|slot| !slot.extents().is_empty()),
             );
         }
-        self.apply_references(plan.references, claims);
+        self.apply_references(plan.references, claims, replicas);
         file
     }
 }

@@ -170,7 +170,7 @@ impl Namespace {
         for index in freed {
             self.store.put_slot(ino, index, None);
         }
-        self.apply_references(references, &Claims::new());
+        self.drop_references(references);
         (blocks, next)
     }
 }

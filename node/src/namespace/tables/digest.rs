@@ -3,6 +3,8 @@
 //!
 //! Guards against divergence and corruption, not against an adversary.
 
+use dfs::replicas::Replicas;
+
 const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// What a digest is computed from. Each kind has its own number, so that values of two kinds do not
@@ -51,6 +53,14 @@ impl Digest {
         let rest = pairs.remainder();
         let (low, high) = rest.split_at(rest.len().min(8));
         Digest(mix(state ^ word_of(low), word_of(high)))
+    }
+
+    /// Adds nothing for the default, so that records have the digest that older releases compute.
+    pub fn replicas(self, replicas: Replicas) -> Self {
+        match replicas.chosen() {
+            Some(count) => self.word(count.into()),
+            None => self,
+        }
     }
 
     /// Returns the digest of everything added so far.

@@ -56,24 +56,37 @@ impl LockIndex {
 
 /// The number of chunk records that name each node as a holder.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct HolderIndex(BTreeMap<NodeId, u64>);
+pub struct HolderIndex(BTreeMap<NodeId, Held>);
+
+/// The chunks of one node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Held {
+    pub chunks: u64,
+    /// Those of them for which their directories have asked for one replica.
+    pub unreplicated: u64,
+}
 
 impl HolderIndex {
     pub fn add(&mut self, record: &ChunkRecord) {
-        record.holders.iter().for_each(|holder| *self.0.entry(*holder).or_default() += 1);
+        for holder in &record.holders {
+            let held = self.0.entry(*holder).or_default();
+            held.chunks += 1;
+            held.unreplicated += u64::from(record.replicas.0.chosen() == Some(1));
+        }
     }
 
     pub fn subtract(&mut self, record: &ChunkRecord) {
         for holder in &record.holders {
-            let count = self.0.get_mut(holder).expect("counted when it was recorded");
-            *count -= 1;
-            if *count == 0 {
+            let held = self.0.get_mut(holder).expect("counted when it was recorded");
+            held.chunks -= 1;
+            held.unreplicated -= u64::from(record.replicas.0.chosen() == Some(1));
+            if held.chunks == 0 {
                 self.0.remove(holder);
             }
         }
     }
 
-    pub fn count(&self, node: NodeId) -> u64 {
+    pub fn of(&self, node: NodeId) -> Held {
         self.0.get(&node).copied().unwrap_or_default()
     }
 }

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 
 use dfs::level::Since;
 use dfs::limits;
+use dfs::replicas::Replicas;
 use dfs::status::Status;
 use dfs::types::{Attributes, FileKind, InodeId, MODE_BITS, Timestamp};
 use dfs::wire::namespace::{LayoutVersion, NewKind, SetAttributes, SetTime, Totals};
@@ -72,6 +73,8 @@ pub struct Inode {
     pub quota_epoch: QuotaEpoch,
     pub body: Body,
     pub place: Since<16, Place>,
+    /// That of a file never changes.
+    pub replicas: Since<16, Replicas>,
 }
 
 /// Where the only name of an inode is, which is derived from the names. `tables/sharing.rs`
@@ -354,6 +357,7 @@ impl Inode {
             quota_epoch: QuotaEpoch::default(),
             body,
             place: Since::default(),
+            replicas: Since::default(),
         }
     }
 
@@ -456,6 +460,7 @@ impl Inode {
                 Some(Sharing { is_partial: true, .. }) => self.xattrs.with(XattrFlags::PARTIAL),
                 _ => self.xattrs,
             },
+            replicas: self.replicas,
         }
     }
 
@@ -503,6 +508,7 @@ impl Inode {
         if self.place != Since::default() {
             digest = digest.word(self.place.0.record());
         }
+        digest = digest.replicas(self.replicas.0);
         match &self.body {
             Body::File(file) => {
                 digest = digest

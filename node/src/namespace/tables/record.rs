@@ -6,6 +6,7 @@ use std::sync::Arc;
 use dfs::capacity::chunk_charge;
 use dfs::level::{Needs, Since};
 use dfs::locks::{Lock, LockTable};
+use dfs::replicas::Replicas;
 use dfs::status::Status;
 use dfs::types::{Attributes, ChunkHash, Cookie, InodeId, NodeId, SessionId, UploadId};
 use dfs::wire::namespace::{InodeBlock, OpReply, Totals};
@@ -85,6 +86,10 @@ pub struct Usage {
     /// Memory charged for one copy of all referenced chunks, and for the space that files have
     /// reserved for future chunks.
     pub charged_bytes: u64,
+    /// The part of it for which directories have chosen the number of replicas, and the memory of
+    /// all those replicas.
+    pub chosen_bytes: u64,
+    pub chosen_replica_bytes: u64,
     /// Approximate memory of all records, including inline content.
     pub namespace_bytes: u64,
     /// File content kept in the namespace itself.
@@ -105,6 +110,8 @@ pub struct ChunkRecord {
     /// Nodes that have confirmed the upload, sorted. Dead nodes stay listed until the record
     /// changes.
     pub holders: Box<[NodeId]>,
+    /// The most that any file has wanted which refers to the chunk, or has done so.
+    pub replicas: Since<16, Replicas>,
 }
 
 impl ChunkRecord {
@@ -114,6 +121,7 @@ impl ChunkRecord {
             .word(self.upload_id.session.0)
             .word(self.upload_id.counter);
         let digest = digest.word(u64::from(self.length)).word(self.references);
+        let digest = digest.replicas(self.replicas.0);
         self.holders.iter().fold(digest, |digest, node| digest.word(node.0)).end()
     }
 
@@ -286,6 +294,7 @@ fn end_with_attributes(digest: Digest, attributes: &Attributes) -> u64 {
         data_version,
         parent,
         xattrs,
+        replicas,
     } = *attributes;
     let mut digest =
         digest.word(ino.0).word((kind as u64) << 48 | u64::from(mode) << 32 | u64::from(links));
@@ -298,6 +307,7 @@ fn end_with_attributes(digest: Digest, attributes: &Attributes) -> u64 {
         .word(version)
         .word(data_version)
         .word(parent.0)
+        .replicas(replicas.0)
         .end()
 }
 
@@ -318,6 +328,7 @@ impl Record {
                 .word(slot.version)
                 .word(slot.created_layout)
                 .word(slot.digest())
+                .replicas(slot.replicas.0)
                 .end(),
             (Key::Chunk(hash), Record::Chunk(chunk)) => chunk.digest(hash),
             (Key::Session(id), Record::Session(session)) => session.digest(*id),
@@ -362,13 +373,13 @@ impl Record {
         match self {
             Record::Inode(_) => usage.inodes = 1,
             Record::Slot(slot) => {
-                (usage.inline_bytes, usage.charged_bytes) =
-                    (slot.inline_bytes(), slot.reserved().charge)
+                usage.inline_bytes = slot.inline_bytes();
+                usage.charge(slot.reserved().charge, slot.replicas.0);
             }
             Record::Chunk(chunk) => {
                 let length = u64::from(chunk.length);
-                (usage.referenced_chunks, usage.referenced_bytes, usage.charged_bytes) =
-                    (1, length, chunk_charge(length));
+                (usage.referenced_chunks, usage.referenced_bytes) = (1, length);
+                usage.charge(chunk_charge(length), chunk.replicas.0);
             }
             Record::Session(session) => usage.reserved_bytes = session.reserved,
             _ => {}
@@ -378,11 +389,20 @@ impl Record {
 }
 
 impl Usage {
+    fn charge(&mut self, bytes: u64, replicas: Replicas) {
+        self.charged_bytes = bytes;
+        if let Some(count) = replicas.chosen() {
+            (self.chosen_bytes, self.chosen_replica_bytes) = (bytes, bytes * u64::from(count));
+        }
+    }
+
     pub fn add(&mut self, other: Usage) {
         self.inodes += other.inodes;
         self.referenced_bytes += other.referenced_bytes;
         self.referenced_chunks += other.referenced_chunks;
         self.charged_bytes += other.charged_bytes;
+        self.chosen_bytes += other.chosen_bytes;
+        self.chosen_replica_bytes += other.chosen_replica_bytes;
         self.namespace_bytes += other.namespace_bytes;
         self.inline_bytes += other.inline_bytes;
         self.reserved_bytes += other.reserved_bytes;
@@ -393,6 +413,8 @@ impl Usage {
         self.referenced_bytes -= other.referenced_bytes;
         self.referenced_chunks -= other.referenced_chunks;
         self.charged_bytes -= other.charged_bytes;
+        self.chosen_bytes -= other.chosen_bytes;
+        self.chosen_replica_bytes -= other.chosen_replica_bytes;
         self.namespace_bytes -= other.namespace_bytes;
         self.inline_bytes -= other.inline_bytes;
         self.reserved_bytes -= other.reserved_bytes;

@@ -8,8 +8,10 @@ use std::collections::BTreeMap;
 
 use bytes::{Bytes, BytesMut};
 use dfs::capacity::reservation_charge;
+use dfs::level::Since;
 use dfs::limits;
 use dfs::pages;
+use dfs::replicas::Replicas;
 use dfs::types::ChunkHash;
 use dfs::wire::namespace::Source;
 use serde::{Deserialize, Serialize};
@@ -75,6 +77,8 @@ pub struct Slot {
     reserved: Reservations,
     #[serde(skip)]
     digest: u64,
+    /// For how many replicas the reserved extents are charged; the default if there are none.
+    pub replicas: Since<16, Replicas>,
 }
 
 /// Totals of the reserved extents of a slot.

@@ -10,7 +10,7 @@ use dfs::locks::LockTable;
 use dfs::types::{ChunkHash, Cookie, InodeId, NodeId, SessionId};
 use dfs::xattr::{ACCESS_ACL, CAPABILITY, DEFAULT_ACL, XattrFlags};
 
-use super::index::{HolderIndex, LockIndex, XattrIndex, XattrSums};
+use super::index::{Held, HolderIndex, LockIndex, XattrIndex, XattrSums};
 use super::inode::Inode;
 use super::record::{ChunkRecord, Entry, Key, NameBytes, Outcome, Record, Session, Usage, Writer};
 use super::slot::Slot;
@@ -508,9 +508,9 @@ impl Store {
             .map(|(hash, chunk)| (*hash, chunk))
     }
 
-    /// The number of chunks with this node as a recorded holder.
-    pub fn chunks_on(&self, node: NodeId) -> u64 {
-        self.holders.count(node)
+    /// The chunks with this node as a recorded holder.
+    pub fn held_by(&self, node: NodeId) -> Held {
+        self.holders.of(node)
     }
 
     /// Slots of all files, after the given one.

@@ -520,6 +520,7 @@ impl Leader {
                 locks.on_session_ended(session);
                 replica.tasks.run_round_at(now);
             }
+            Effect::WrongReplicas { .. } => {}
             Effect::Unlocked(ino) => locks.on_changed(ino),
             Effect::Orphaned(ino) => {
                 let is_recalled = caching.recall_removed(now, ino, by);

@@ -165,7 +165,7 @@ impl Shortage {
             Op::Compact { .. } => capacity::chunk_charge(limits::CHUNK_BYTES_MAX as u64),
             Op::SetReservation { bytes, .. } => *bytes,
             Op::Allocate { range, .. }
-                if range.length > namespace.spare_for_new() + usage.reserved_bytes =>
+                if range.length > namespace.spare_for_new() + namespace.reserved_charge() =>
             {
                 return false;
             }
@@ -175,7 +175,7 @@ impl Shortage {
                 limits::WRITE_PATCHES_MAX as u64,
             ),
         };
-        if namespace.spare_for_new() >= needed {
+        if namespace.reservable(namespace.spare_for_new()) >= needed {
             return false;
         }
         let is_metadata_full = usage.namespace_bytes >= limit.namespace_bytes_max

@@ -1,0 +1,78 @@
+//! Directories that choose their number of replicas.
+
+use bytes::Bytes;
+
+use dfs::client::Call;
+use dfs::replicas::REPLICAS_ATTRIBUTE;
+use dfs::status::Status;
+use dfs::types::{InodeId, ROOT};
+use dfs::wire::namespace::{NewKind, Op, Query, WriteAt};
+use dfs::xattr::{XattrCondition, XattrName};
+
+use super::checks::why_not_at_rest;
+use super::network::Pid;
+use super::plan::Plan;
+use super::run::Run;
+use super::scripts::make_owned;
+use super::world::SECOND;
+
+/// Returns a cluster in which directories can choose.
+fn formed(plan: Plan) -> Run {
+    let mut run = Run::new(Plan { older_nodes: 0, ..plan }, None);
+    run.form();
+    // Until then, the leader waits for nodes of an older release.
+    run.run_for(14 * SECOND);
+    run
+}
+
+fn choose(run: &mut Run, client: Pid, ino: InodeId, count: u8) {
+    // With the first answer, a client learns the level of the cluster.
+    run.call(client, Call::Query(Query::Attributes { ino })).expect("a directory");
+    let (name, value) = (XattrName::new(REPLICAS_ATTRIBUTE).unwrap(), count.to_string().into());
+    let (condition, kill_setgid, required_owner) = (XattrCondition::default(), false, None);
+    let op = Op::SetXattr { ino, name, value, condition, kill_setgid, required_owner };
+    run.call(client, Call::Op(op)).expect("the cluster knows the attribute");
+}
+
+/// The whole workload with all its faults, and three replicas of everything.
+pub fn everything_has_three_replicas(plan: Plan) {
+    let nodes = plan.nodes.iter().map(|&memory| if memory > 0 { 256 << 20 } else { 0 }).collect();
+    let mut run = formed(Plan { nodes, replicas: 2, ..plan });
+    // None of those that the workload and its checks use.
+    let client = run.start_client(run.plan.clients + 4);
+    choose(&mut run, client, ROOT, 3);
+    run.run_after_forming();
+}
+
+/// A client writes until the cluster is full. All that it was told is stored, on as many nodes as
+/// the directory says. Returns how many bytes that is.
+pub fn fill(plan: Plan, count: u8) -> u64 {
+    const LENGTH: u64 = 256 << 10;
+    let (nodes, zones) = (vec![32 << 20; 4], vec![""; 4]);
+    let plan = Plan { nodes, zones, replicas: 2, mounts: false, ..plan.calm() };
+    let mut run = formed(plan);
+    (run.world.caches, run.world.writeback) = (true, true);
+    let client = run.start_client(0);
+    let top = make_owned(&mut run, client, ROOT, "top", NewKind::Directory);
+    choose(&mut run, client, top, count);
+    let below = make_owned(&mut run, client, top, "below", NewKind::Directory);
+    let ino = make_owned(&mut run, client, below, "file", NewKind::File);
+    let mut written: u64 = 0;
+    loop {
+        let bytes = Bytes::from((written + 1).to_le_bytes().repeat(LENGTH as usize / 8));
+        let write = Call::Write { ino, at: WriteAt::End, bytes, kill_privileges: false };
+        match run.call(client, write) {
+            Ok(_) => written += LENGTH,
+            Err(Status::NoSpace) => break,
+            Err(status) => panic!("a write answered {status:?}"),
+        }
+    }
+    run.call(client, Call::Flush).expect("all that was answered fits");
+    let stored: u64 = run.world.nodes().map(|(_, node)| node.chunks().usage().stored).sum();
+    let (least, most) = (written * u64::from(count), (written + 8 * LENGTH) * u64::from(count));
+    assert!((least..most).contains(&stored), "{stored} bytes for {count} times {written}");
+    run.run_until(90 * SECOND, "coming to rest", |run| {
+        why_not_at_rest(&run.world, &run.expected())
+    });
+    written
+}
