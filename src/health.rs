@@ -151,10 +151,19 @@ pub fn sentence(report: &StatusReport, problems: &[Problem]) -> String {
     let living = report.members.iter().filter(|one| one.member.state != MemberState::Dead);
     let nodes = count(living.count() as u64, "node", "nodes");
     let copies = count(report.replicas.into(), "copy", "copies");
+    let copies = copies + &unreplicated_text(report);
     if report.repair.known {
         format!("Healthy: {nodes}, every chunk has {copies}.")
     } else {
         format!("Healthy: {nodes}, which check that every chunk has {copies}.")
+    }
+}
+
+/// Ends a sentence about the copies of all chunks, if directories have asked for only one of some.
+pub fn unreplicated_text(report: &StatusReport) -> String {
+    match report.members.iter().map(|one| one.unreplicated_chunks.0).sum::<u64>() {
+        0 => String::new(),
+        chunks => format!(", but for {chunks} of directories that keep one"),
     }
 }
 

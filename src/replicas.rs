@@ -59,12 +59,14 @@ impl Replicas {
     }
 
     /// The part of the capacity that the replicas of `bytes` take. The capacity counts what is kept
-    /// as often as the cluster says, so one copy in place of two takes half.
+    /// as often as the cluster says, so one copy in place of two takes half. But not where each
+    /// node must have a copy of all other files: the fullest one decides there, and no room is
+    /// spare to even them out.
     pub fn charge(self, bytes: u64, map: &ClusterMap) -> u64 {
-        if self.chosen().is_none() || map.replicas_needed() == 0 {
+        if self.chosen().is_none() || map.storage_nodes().count() <= map.replicas.into() {
             return bytes;
         }
-        bytes.saturating_mul(self.needed(map) as u64).div_ceil(map.replicas_needed() as u64)
+        bytes.saturating_mul(self.needed(map) as u64).div_ceil(map.replicas.max(1).into())
     }
 }
 

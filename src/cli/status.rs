@@ -110,9 +110,10 @@ fn status_text(
     let chunks = report.referenced_chunks;
     let nodes = if report.replicas == 1 { "node" } else { "nodes" };
     out += &format!(
-        "stored   {} in {chunks} chunks, each on {} {nodes}\n",
+        "stored   {} in {chunks} chunks, each on {} {nodes}{}\n",
         size_text(report.referenced_bytes),
-        report.replicas
+        report.replicas,
+        dfs::health::unreplicated_text(report)
     );
     out += &format!("repair   {}\n", repair_text(&report.repair));
     let namespace = size_text(report.namespace_bytes);
@@ -244,6 +245,7 @@ fn status_json(report: &StatusReport, why_no_leader: Option<&str>, problems: &[P
             "voter": node.voter,
             "leader": node.leader,
             "tree": !node.is_store.0,
+            "unreplicated_chunks": node.unreplicated_chunks.0,
             "stored": node.stored,
             "chunks": node.chunks,
             "recorded": node.recorded_chunks,

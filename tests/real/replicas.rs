@@ -81,6 +81,8 @@ fn one_replica_outlives_a_restart_and_three_the_death_of_two_nodes() {
     let (scratch, precious) = (random_bytes(1, LENGTH), random_bytes(2, 8 * LENGTH));
     write_synced(&mount.path().join("one/file"), &scratch);
     let holder = cluster.holders("/one/file").remove(0);
+    let status = cluster.dfs(&["status"]).stdout();
+    assert!(status.contains("but for 3 of directories that keep one"), "{status}");
     let why = cluster.dfs(&["can-stop", &holder]).failed();
     assert!(why.contains("directories that keep one copy"), "{why}");
     cluster.node(&holder).signal(libc::SIGTERM);

@@ -21,7 +21,7 @@ impl Namespace {
     }
 
     /// How many nodes keep the chunks of this file, or of what is made in this directory.
-    pub(super) fn replicas_of(&self, ino: InodeId) -> Replicas {
+    pub fn replicas_of(&self, ino: InodeId) -> Replicas {
         // Spares each commit a look-up in clusters in which no directory has asked.
         let inode = self.header.replicas_max.0.chosen().and_then(|_| self.store.inode(ino));
         inode.map(|inode| inode.replicas.0).unwrap_or_default()
@@ -60,12 +60,13 @@ impl Namespace {
     /// files have reserved for them.
     pub fn content_charge(&self, map: &ClusterMap) -> u64 {
         let usage = self.store.usage();
-        if usage.chosen_bytes == 0 {
+        let nodes = || map.storage_nodes().count() as u64;
+        // As in `Replicas::charge`.
+        if usage.chosen_bytes == 0 || nodes() <= map.replicas.into() {
             return usage.charged_bytes;
         }
-        let nodes = map.storage_nodes().count().max(1) as u64;
-        let stored = usage.chosen_replica_bytes.min(usage.chosen_bytes.saturating_mul(nodes));
-        let charge = stored.div_ceil(map.replicas_needed().max(1) as u64);
+        let stored = usage.chosen_replica_bytes.min(usage.chosen_bytes.saturating_mul(nodes()));
+        let charge = stored.div_ceil(map.replicas.max(1).into());
         usage.charged_bytes - usage.chosen_bytes + charge
     }
 

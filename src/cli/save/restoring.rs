@@ -10,7 +10,8 @@ use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use dfs::client::Client;
+use dfs::client::{Call, Client, Reply};
+use dfs::replicas::Replicas;
 use dfs::status::Status;
 use dfs::types::{Attributes, FileKind, InodeId, Name, ROOT};
 use dfs::wire::namespace::{Query, QueryReply};
@@ -106,14 +107,15 @@ fn restore(
     if !needed.lost.is_empty() && !options.partial {
         return Err(refuse(&name, &needed.lost, &missing));
     }
-    check_space(store, &needed)?;
+    // Files keep the number of replicas with which they are made.
+    let above = std::iter::once(TreePath::root()).chain(path.with_parents());
+    let there = above.filter_map(|part| store.lookup(&part).ok()).last();
+    let replicas = there.map(|there| there.replicas.0).unwrap_or_default();
+    check_space(store, &needed, replicas)?;
     interrupt::defer_exit().map_err(|error| Failure::local("cannot handle signals", &error))?;
     let client = store.client();
-    // Files keep the number of replicas with which they are made.
-    let there = path.with_parents().filter_map(|part| store.lookup(&part).ok()).last();
-    let replicas = there.map(|there| there.replicas.0);
     let ino = make_workplace(client)?;
-    if let Some(Err(status)) = replicas.map(|replicas| write::set_replicas(client, ino, replicas)) {
+    if let Err(status) = write::set_replicas(client, ino, replicas) {
         return Err(clean_up(client, ino, Failure::status(WORKPLACE, status)));
     }
     let planter = Planter::new(client, packs, Progress::on_terminal(Some(needed.bytes)));
@@ -296,9 +298,14 @@ fn refuse(save: &str, lost: &[String], packs: &[String]) -> Failure {
     ))
 }
 
-fn check_space(store: &Store, needed: &Needed) -> Result<(), Failure> {
+fn check_space(store: &Store, needed: &Needed, replicas: Replicas) -> Result<(), Failure> {
     let space = store.space()?;
-    let (stored, inodes) = (needed.stored, needed.inodes);
+    let (mut stored, inodes) = (needed.stored, needed.inodes);
+    if replicas.chosen().is_some()
+        && let Ok(Reply::Map(map)) = store.client().call(Call::Map)
+    {
+        stored = replicas.charge(stored, &map);
+    }
     if stored <= space.available && inodes <= space.inodes_available {
         return Ok(());
     }

@@ -46,7 +46,7 @@ impl Namespace {
             AllocateMode::Reserve { .. } | AllocateMode::Zero { .. } => {
                 // The range may have all blocks of the file already.
                 let missing = range.length.saturating_sub(file.blocks.saturating_mul(512));
-                self.check_reservable(missing)?;
+                self.check_reservable(ino, missing)?;
                 self.check_growth(ino, missing / 512)?;
                 self.plan_reservation(
                     &mut plan,
@@ -100,12 +100,13 @@ impl Namespace {
 
     /// Checks whether that many more bytes could be reserved at all, so that a far too large range
     /// is refused at once, and not after all space is used up.
-    fn check_reservable(&self, missing: u64) -> Result<(), Status> {
+    fn check_reservable(&self, ino: InodeId, missing: u64) -> Result<(), Status> {
         self.check_namespace_limit()?;
         let (usage, limits) = (self.store.usage(), self.header.limits);
         let records = missing / limits::SLOT_BYTES * RESERVED_SLOT_BYTES;
         let charge = dfs::capacity::namespace_charge(self.map(), records);
-        let fits = missing.saturating_add(charge) <= self.spare_for_new()
+        let content = self.replicas_of(ino).charge(missing, self.map());
+        let fits = content.saturating_add(charge) <= self.spare_for_new()
             && usage.namespace_bytes.saturating_add(records) <= limits.namespace_bytes_max;
         if fits || missing == 0 { Ok(()) } else { Err(Status::NoSpace) }
     }

@@ -130,6 +130,18 @@ fn a_shared_chunk_has_the_most_replicas_that_a_file_wants() {
 }
 
 #[test]
+fn one_replica_saves_space_only_if_there_are_more_nodes_than_other_files_need() {
+    let (mut world, [one, _]) = world();
+    let ino = world.file_in(one, "file");
+    let range = ByteRange { offset: 0, length: world.namespace.capacity() / 2 * 3 };
+    let mode = AllocateMode::Reserve { keep_size: true };
+    world.op(Op::Allocate { ino, range, mode, kill_privileges: false }).unwrap();
+    let half = world.content_charge();
+    (3..=4).for_each(|node| world.leave(node));
+    assert_eq!(world.content_charge(), 2 * half);
+}
+
+#[test]
 fn reserved_space_counts_with_all_its_replicas() {
     let (mut world, [one, three]) = world();
     let mut charges = Vec::new();

@@ -448,6 +448,7 @@ impl Members {
                 // A new leader does not know yet.
                 loses_records: has_chunks
                     && answered.is_none_or(|contact| contact.load.has_left_group),
+                has_only_copies: replica.namespace.unreplicated_on(member.id) > 0,
                 lot: lot_of(member),
             });
         }

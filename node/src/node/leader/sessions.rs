@@ -164,8 +164,9 @@ impl Shortage {
         let needed = match op {
             Op::Compact { .. } => capacity::chunk_charge(limits::CHUNK_BYTES_MAX as u64),
             Op::SetReservation { bytes, .. } => *bytes,
-            Op::Allocate { range, .. }
-                if range.length > namespace.spare_for_new() + namespace.reserved_charge() =>
+            Op::Allocate { ino, range, .. }
+                if namespace.replicas_of(*ino).charge(range.length, namespace.map())
+                    > namespace.spare_for_new() + namespace.reserved_charge() =>
             {
                 return false;
             }

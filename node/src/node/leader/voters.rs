@@ -59,6 +59,8 @@ pub struct MemberStatus<'a> {
     /// It has given up its log, and has chunks. To get a log again, it has to join anew, and then
     /// nobody finds these chunks until it has announced them.
     pub loses_records: bool,
+    /// Some of its chunks have no other copy, because their directories have asked for one.
+    pub has_only_copies: bool,
     /// Decides between equal members.
     pub lot: u64,
 }
@@ -127,7 +129,11 @@ fn plan_learners(
         let is_spare = |one: &&MemberStatus| one.living && one.able && !one.loses_records;
         let is_urgent = voters.iter().any(has_gone) && !staying.iter().any(is_spare);
         let zones = zones_of(members, voters);
-        let mut spares = choose_spares(present, &staying, zones, count, is_calm || is_urgent);
+        // Their files could not be read while they join anew.
+        let must_stay = |one: &MemberStatus| one.loses_records && one.has_only_copies;
+        let may_come = |one: &&MemberStatus| is_urgent || has_log(one) || !must_stay(one);
+        let among: Vec<_> = staying.iter().copied().filter(may_come).collect();
+        let mut spares = choose_spares(present, &among, zones, count, is_calm || is_urgent);
         // The others keep their log until these have caught up, or if there are too few.
         if voting.len() + spares.len() < limits::VOTERS || spares.iter().any(|one| !one.caught_up) {
             spares.extend(staying.iter().copied().filter(has_log));
@@ -333,6 +339,7 @@ mod tests {
             strong: true,
             halted: false,
             loses_records: false,
+            has_only_copies: false,
             lot: node,
         }
     }
@@ -552,6 +559,8 @@ mod tests {
         assert_eq!(plan(&before, &members, false), ids(&[6]), "copies are missing");
         let next = present(&[1, 2, 3, 4, 5], &[6, 9]);
         assert_eq!(plan(&before, &members, true), next.learners);
+        members[8].has_only_copies = true;
+        assert_eq!(plan(&before, &members, true), ids(&[6, 10]));
         assert_eq!(plan(&next, &members, true), next.learners, "it has not taken its new id yet");
         // It has: its old id is dead, and the new one is chosen before any other store.
         members[8] = MemberStatus { loses_records: true, ..silent(9) };
