@@ -84,6 +84,9 @@ pub struct Args {
     /// Let clients damage chunks here (`dfs debug`), to see what the cluster does about it
     #[arg(long, hide = true)]
     pub debug_faults: bool,
+    /// All nodes have this release, as those of `dfs up`: do not wait for older ones
+    #[arg(long, hide = true)]
+    pub one_release: bool,
     /// Print the memory limit that suits these options, for systemd or a container, and exit
     #[arg(long = "memory-limit")]
     pub print_memory_limit: bool,
@@ -118,6 +121,8 @@ pub struct Options {
     pub rate: Option<u64>,
     /// Whether clients may damage chunks.
     pub debug_faults: bool,
+    /// Whether no node of an older release will join.
+    pub one_release: bool,
     /// With a secret, the node talks only to those who have it, and encrypts everything.
     pub secret: Option<SecretFile>,
     /// Function that returns freed memory to the system. Only for a process that runs nothing but
@@ -165,6 +170,7 @@ impl Options {
             http: None,
             rate: None,
             debug_faults: false,
+            one_release: false,
             secret,
             return_memory: None,
             watchdog: None,
@@ -255,6 +261,7 @@ impl Args {
             http: self.http.clone(),
             rate: self.rate.map(|size| size.0).filter(|&rate| rate > 0),
             debug_faults: self.debug_faults,
+            one_release: self.one_release,
             secret,
             return_memory: None,
             watchdog: None,

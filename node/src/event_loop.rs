@@ -134,7 +134,7 @@ pub fn serve(
     net.set_secret(options.secret.clone());
     let listen =
         net.listen(&options.listen).map_err(|error| cannot_listen(&options.listen, &error))?;
-    let config = NodeConfig {
+    let mut config = NodeConfig {
         rate: options.rate,
         zone: options.zone.clone(),
         ..NodeConfig::new(
@@ -143,6 +143,9 @@ pub fn serve(
             options.start.clone(),
         )
     };
+    if options.one_release {
+        config.raise_after = Duration::ZERO;
+    }
     // The node draws its incarnation and all its random choices from this seed.
     let seed = entropy::draw().map(u64::from_ne_bytes).map_err(|error| error.to_string())?;
     let secret = options.secret.as_ref().map(SecretFile::path);

@@ -171,6 +171,10 @@ fn a_job_has_one_directory_on_its_hosts_and_leaves_nothing_there() {
             .for_each(|other| assert_eq!(hosts.ok(other, "cat /tmp/x/job/*").len(), 2 * host + 1));
     }
     assert!(hosts.ok(1, "dfs status").starts_with("Healthy: 3 nodes"));
+    // The job does not have to wait for what only the newest release can do.
+    let number =
+        hosts.ok(1, "bash -c 'cd /tmp/x/job; mkdir d; touch d/f; stat -c %i d/f; rm -r d'");
+    assert!(number.parse::<u32>().is_ok(), "32-bit programs cannot use inode {number}");
     let secret = hosts.ok(1, "cat /tmp/dfs-job-2001-b-*/secret");
     assert!(
         !hosts

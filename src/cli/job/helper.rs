@@ -201,7 +201,7 @@ impl Helper {
         command.arg("--secret-file").arg(self.place.secret());
         command.arg("--listen").arg(std::net::SocketAddr::new(address, port).to_string());
         match &join {
-            None => command.arg("--bootstrap"),
+            None => command.args(["--bootstrap", "--one-release"]),
             Some(founder) => {
                 network::check_reach(std::slice::from_ref(founder))?;
                 command.arg("--join").arg(founder.to_string())
