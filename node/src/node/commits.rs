@@ -19,7 +19,7 @@ use super::tasks::LeaderTask;
 use crate::namespace::{Command, Effect, LogEntry};
 use crate::raft::{Configuration, Output};
 
-/// How much of an entry is logged when it has made the program panic.
+/// How much of an entry that has made the program panic is logged in a line: logs cut long ones.
 const LOGGED_BYTES_MAX: usize = 4096;
 
 impl Node {
@@ -292,8 +292,9 @@ impl Node {
 
 /// Logs an entry that has made the program panic, with what is needed to apply it again.
 fn log_panic(index: u64, data: &[u8]) {
-    let shown = &data[..data.len().min(LOGGED_BYTES_MAX)];
-    let entry: String = shown.iter().map(|byte| format!("{byte:02x}")).collect();
+    let hex = |part: &[u8]| part.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+    let mut parts = data.chunks(LOGGED_BYTES_MAX).map(hex);
+    let entry = parts.next().unwrap_or_default();
     tracing::error!(
         index,
         bytes = data.len(),
@@ -301,4 +302,5 @@ fn log_panic(index: u64, data: &[u8]) {
         "this node has halted at a log entry that \
         makes the program panic; please report this line and the one before"
     );
+    parts.for_each(|entry| tracing::error!(index, entry, "the same entry goes on"));
 }
