@@ -418,6 +418,31 @@ fn overlayfs_keeps_its_changes_on_a_mount() {
     assert_eq!(fs::read(image.path().join("removed")).unwrap(), b"old\n");
 }
 
+/// Else an image that is built there would get a `su` that does not work.
+#[test]
+fn overlayfs_copies_files_up_with_setuid_and_setgid() {
+    let cluster = Cluster::start(1);
+    let (image, point) = (TempDir::new(), TempDir::new());
+    let script = r#"
+        "$1" --nodes "$4" "$3"
+        install -m 4755 /dev/null "$2/su"
+        install -m 2755 -g 42 /dev/null "$2/chage"
+        cd "$3"
+        mkdir layer work merged
+        mount -t overlay -o "lowerdir=$2,upperdir=layer,workdir=work" overlay merged
+        touch merged/*
+        umount merged
+        stat -c %a layer/*
+        chown 0:0 layer/*
+        stat -c %a layer/*
+        cd /
+        umount "$3"
+    "#;
+    let mut command = in_own_namespace(script);
+    command.args([image.path(), point.path()]).arg(cluster.addresses());
+    assert_eq!(printed(command.output()), "2755\n4755\n755\n755\n", "chown(2) takes them away");
+}
+
 /// `mount -t dfs` and lines of fstab with that type, as the packages offer them by a link.
 #[test]
 fn the_type_dfs_mounts_and_waits_for_a_cluster_that_starts_later() {

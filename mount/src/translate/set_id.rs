@@ -30,6 +30,7 @@ struct Seen {
     version: u64,
     kind: FileKind,
     mode: u16,
+    uid: u32,
     gid: u32,
 }
 
@@ -60,8 +61,8 @@ impl SetIdBits {
     /// Stores attributes, unless newer ones are there. Returns whether the inode has lost setuid or
     /// setgid.
     pub fn note(&mut self, attributes: &Attributes) -> bool {
-        let Attributes { ino, version, kind, mode, gid, .. } = *attributes;
-        let new = Seen { version, kind, mode, gid };
+        let Attributes { ino, version, kind, mode, uid, gid, .. } = *attributes;
+        let new = Seen { version, kind, mode, uid, gid };
         let seen = self.inodes.entry(ino).or_insert(new);
         if seen.version > version {
             return false;
@@ -114,6 +115,9 @@ impl SetIdBits {
         context: Context,
         set: SetAttributes,
     ) -> SetAttributes {
+        if let Some(mode) = self.mode_of_copy_up(ino, context, &set) {
+            return SetAttributes { mode: Some(mode), ..set };
+        }
         let changes_owner = set.uid.is_some() || set.gid.is_some();
         let clears_bits = set.size.is_some() || changes_owner;
         let empty = set == SetAttributes::default();
@@ -135,6 +139,18 @@ impl SetIdBits {
             set.mode = set.mode.map(|mode| mode & !SET_GROUP_ID);
         }
         set
+    }
+
+    /// The mode that must outlast this change of the owner: overlayfs sets setuid and setgid first
+    /// when it copies a file up. For chown(2), Linux has just asked for the mode, and sends one
+    /// without these bits. Only for root's files, on which no other user can have set them.
+    fn mode_of_copy_up(&self, ino: InodeId, context: Context, set: &SetAttributes) -> Option<u16> {
+        let seen = self.inodes.get(&ino).filter(|seen| seen.kind == FileKind::File)?;
+        let setgid = SET_GROUP_ID | GROUP_EXECUTE;
+        let has_bits = seen.mode & SET_USER_ID != 0 || seen.mode & setgid == setgid;
+        let is_only_owner =
+            matches!((set.uid, set.gid, set.mode, set.size), (Some(_), Some(_), None, None));
+        (has_bits && is_only_owner && context.uid == 0 && seen.uid == 0).then_some(seen.mode)
     }
 
     /// Whether a program wants this mode that comes with a new owner. The NFS server of the kernel
