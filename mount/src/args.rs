@@ -291,6 +291,9 @@ fn with_long_options(mut words: Vec<OsString>) -> Result<RawArgs, clap::Error> {
 
 /// `--op-timeout=20s` for `op_timeout=20s`.
 fn long_option(word: &str) -> Option<OsString> {
+    if word == "insecure" {
+        return Some("--insecure".into());
+    }
     let (name, value) = word.split_once('=')?;
     let name = name.replace('_', "-");
     LONG_OPTIONS.contains(&name.as_str()).then(|| format!("--{name}={value}").into())
@@ -440,8 +443,9 @@ mod tests {
             assert_eq!(secret_file(&line), PathBuf::from("/g"));
         }
         assert_eq!(secret_file("dfs-mount --secret-file h -o secret=g /mnt"), PathBuf::from("h"));
-        let open = parse("dfs-mount --insecure /mnt".split(' ').map(Into::into), secret).unwrap();
-        assert_eq!(open.secret_file, None);
+        for line in ["dfs-mount --insecure /mnt", "dfs-mount a /mnt -o rw,insecure"] {
+            assert_eq!(parse(line.split(' ').map(Into::into), secret).unwrap().secret_file, None);
+        }
     }
 
     #[test]
