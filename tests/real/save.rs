@@ -567,7 +567,8 @@ fn recorded() -> PathBuf {
 #[test]
 fn record_a_save() {
     let Ok(name) = std::env::var("DFS_RECORD") else { return };
-    let cluster = Cluster::start(1);
+    // At a socket it has the newest level at once, so the save is made from a snapshot.
+    let cluster = Cluster::start_with(1, Options { unix: true, ..Options::default() });
     let mount = Mount::new(&cluster);
     plant(mount.path());
     fs::create_dir_all(recorded()).unwrap();
