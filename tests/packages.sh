@@ -53,7 +53,8 @@ inside apt-get install -y -q /srv/old.deb >"$scratch/log" 2>&1 || { cat "$scratc
 inside test -e /usr/share/man/man1/dfs.1.gz -a -e /usr/share/bash-completion/completions/dfs
 inside systemctl is-active dfs-node && fail "a node must not start before it is configured"
 
-echo "== start"
+echo "== start, with the options of the oldest release"
+git -C "$root" show c51964e:examples/deploy/node.conf >"$tree/etc/dfs/node.conf"
 inside sed -i 's/^#memory = .*/memory = 512MiB/' /etc/dfs/node.conf
 inside systemctl enable --now dfs-node
 inside systemctl status --no-pager dfs-node | grep 'Status: "member of cluster'
@@ -81,6 +82,16 @@ inside sh -c 'echo "127.0.0.1:7400 /mnt/dfs dfs _netdev,nofail 0 0" >>/etc/fstab
 inside mount /mnt/dfs
 inside sh -c 'echo hello >/mnt/dfs/f'
 inside findmnt /mnt/dfs
+
+echo "== the timer saves, and what is removed comes back"
+inside systemctl is-enabled --quiet dfs-save.timer && fail "nobody has asked for saves"
+inside systemctl enable --now dfs-save.timer
+inside systemctl list-timers --no-pager | grep dfs-save
+inside systemctl start dfs-save
+inside dfs status | grep -i 'save'
+inside dfs rm /f
+inside dfs restore /var/lib/dfs/saves /f
+inside systemctl disable --now dfs-save.timer
 
 echo "== upgrade: the node and the mount go on"
 before=$(inside systemctl show dfs-node -p MainPID)

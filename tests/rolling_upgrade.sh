@@ -89,6 +89,10 @@ check() {
     for mount in "$work"/old "$work"/new; do
         (cd "$mount/tree" && sha256sum --quiet --check "$work/sums") || fail "files differ: $mount"
     done
+    # The mounts may answer from their caches.
+    rm -rf "$work/copy"
+    "$new/dfs" --nodes "$nodes" get -r /tree "$work/copy" >/dev/null
+    (cd "$work/copy" && sha256sum --quiet --check "$work/sums") || fail "files differ on the nodes"
     for job in "${jobs[@]}"; do
         kill -0 "$job" 2>/dev/null || { cat "$work"/*.err; fail "a program has ended"; }
     done
@@ -154,13 +158,14 @@ done
 echo "== the whole upgrade"
 for name in b c a; do replace "$name" "$new"; done
 level() { status | python3 -c 'import json, sys; print(json.load(sys.stdin)["level"])'; }
-is_raised() { [[ $(level) -gt 12 ]]; }
+newest=$(sed -n 's/.*const OWN: Level = Level(\(.*\));/\1/p' "$root/src/level.rs")
+is_raised() { [[ $(level) = "$newest" ]]; }
 within is_raised
 echo "   the cluster has level $(level)"
 check
 
-echo "== each node leads once"
-for name in a b c; do replace "$name" "$new"; done
+echo "== the leader is replaced, three times"
+for _ in 1 2 3; do replace "$(leader)" "$new"; done
 
 echo "== the old mount is replaced"
 touch "$work/end"
