@@ -167,7 +167,7 @@ spec:
             - --wait=1h
             - --secret-file=/etc/dfs/secret
             - -o
-            - allow_other
+            - allow_other # For pods with `hostUsers: false`: allow_other,idmap
             - dfs-0.dfs:7400,dfs-1.dfs:7400,dfs-2.dfs:7400
             - /var/lib/dfs/mnt
           resources:
