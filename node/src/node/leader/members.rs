@@ -112,15 +112,17 @@ impl Tree {
     /// A member as large as those for which the limit was made has room. Changes of existing files
     /// may exceed that limit, and nobody may give up the tree for it. A smaller one keeps a tree
     /// that fits its share. To fetch it, it needs twice as much, so that it does not lose the tree
-    /// again after each small change. But it is better than nobody.
+    /// again after each small change. But it is better than nobody. The share of a very small one
+    /// is more than it has, so its memory decides.
     fn fits(&self, member: &Member, has_log: bool, free: Option<u64>) -> Option<bool> {
         // Machines of one model have almost the same memory.
         let about = |bytes: u64| bytes + bytes / 8;
         let share = member.namespace_share();
+        let room = member.memory / 4 * 3;
         let fits_share = if has_log || self.is_rare {
-            member.has_room_for(self.names)
+            member.has_room_for(self.names) && (self.is_rare || room >= self.names)
         } else {
-            share / 2 >= self.names
+            share.min(room) / 2 >= self.names
         };
         if member.memory > 0 && about(share) < self.names_max && !fits_share {
             return Some(false);
@@ -507,6 +509,15 @@ mod tests {
         assert_eq!(fits(8, 23, true, None), Some(false), "a node that lends 8 GiB");
         assert_eq!(fits(64, 150, false, Some(64)), Some(true), "it can grow no larger");
         assert_eq!(fits(0, 150, false, Some(0)), Some(true), "a node that only votes");
+    }
+
+    #[test]
+    fn a_very_small_node_gives_up_the_tree_before_it_exceeds_its_memory() {
+        let fits = |mib: u64, has_log: bool| {
+            let tree = Tree { names: mib << 20, names_max: 1 << 30, is_rare: false };
+            tree.fits(&member(40 << 20), has_log, Some(40 << 20)).unwrap()
+        };
+        assert!(fits(30, true) && !fits(31, true) && fits(15, false) && !fits(16, false));
     }
 
     #[test]
