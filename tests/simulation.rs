@@ -275,6 +275,8 @@ fn a_chunk_has_as_many_copies_as_asked_for() {
 #[test]
 fn directories_with_three_replicas_get_them_whatever_fails() {
     with_seeds(6, |seed| replicas::everything_has_three_replicas(Plan::draw(seed)));
+    // A write was lost after a creation that found its name had overtaken the return of the right.
+    replicas::everything_has_three_replicas(Plan::draw(13));
     with_seeds(3, |seed| replicas::everything_has_three_replicas(Plan::with_few_trees(seed)));
 }
 
