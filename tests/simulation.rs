@@ -278,6 +278,8 @@ fn directories_with_three_replicas_get_them_whatever_fails() {
     // A write was lost after a creation that found its name had overtaken the return of the right.
     replicas::everything_has_three_replicas(Plan::draw(13));
     with_seeds(3, |seed| replicas::everything_has_three_replicas(Plan::with_few_trees(seed)));
+    // A new leader still took itself for a node without the tree, and ordered no copies.
+    replicas::everything_has_three_replicas(Plan::with_few_trees(102));
 }
 
 #[test]

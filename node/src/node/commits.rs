@@ -255,6 +255,8 @@ impl Node {
                 self.stop_leading();
             }
             if let Some(term) = leads {
+                // The last leader may have died before it told this node that it keeps the tree.
+                self.replica.outside = None;
                 let predecessor = self.watch.predecessor();
                 let leader = Leader::new(&self.io, &mut self.replica, term, predecessor);
                 self.leading = Some(leader);
