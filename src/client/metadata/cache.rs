@@ -569,8 +569,8 @@ impl MetadataCache {
             return None;
         };
         let ino = attributes.ino;
-        // A creation that finds its name gives no right. It tells of one that the session had, and a
-        // step that returns it may have been overtaken.
+        // A creation that finds its name gives no right. It tells of one that the session had, and
+        // a step that returns it may have been overtaken.
         if is_fresh && matches!(replied, OpReply::Entry { created: false, .. }) {
             return None;
         }
