@@ -163,7 +163,7 @@ pub fn sentence(report: &StatusReport, problems: &[Problem]) -> String {
 pub fn unreplicated_text(report: &StatusReport) -> String {
     match report.members.iter().map(|one| one.unreplicated_chunks.0).sum::<u64>() {
         0 => String::new(),
-        chunks => format!(", but for {chunks} of directories that keep one"),
+        chunks => format!(", except {chunks} in directories that keep one copy"),
     }
 }
 

@@ -82,7 +82,7 @@ fn one_replica_outlives_a_restart_and_three_the_death_of_two_nodes() {
     write_synced(&mount.path().join("one/file"), &scratch);
     let holder = cluster.holders("/one/file").remove(0);
     let status = cluster.dfs(&["status"]).stdout();
-    assert!(status.contains("but for 3 of directories that keep one"), "{status}");
+    assert!(status.contains("except 3 in directories that keep one copy"), "{status}");
     let why = cluster.dfs(&["can-stop", &holder]).failed();
     assert!(why.contains("directories that keep one copy"), "{why}");
     cluster.node(&holder).signal(libc::SIGTERM);

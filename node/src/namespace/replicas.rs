@@ -22,7 +22,7 @@ impl Namespace {
 
     /// How many nodes keep the chunks of this file, or of what is made in this directory.
     pub fn replicas_of(&self, ino: InodeId) -> Replicas {
-        // Spares each commit a look-up in clusters in which no directory has asked.
+        // While no directory has set a number, commits need not look the inode up.
         let inode = self.header.replicas_max.0.chosen().and_then(|_| self.store.inode(ino));
         inode.map(|inode| inode.replicas.0).unwrap_or_default()
     }

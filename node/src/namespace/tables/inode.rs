@@ -73,7 +73,7 @@ pub struct Inode {
     pub quota_epoch: QuotaEpoch,
     pub body: Body,
     pub place: Since<16, Place>,
-    /// That of a file never changes.
+    /// How many nodes keep its chunks. Only directories can change this number.
     pub replicas: Since<16, Replicas>,
 }
 

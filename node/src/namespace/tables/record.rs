@@ -110,7 +110,7 @@ pub struct ChunkRecord {
     /// Nodes that have confirmed the upload, sorted. Dead nodes stay listed until the record
     /// changes.
     pub holders: Box<[NodeId]>,
-    /// The most that any file has wanted which refers to the chunk, or has done so.
+    /// The highest number among the files that have referred to the chunk. It never falls.
     pub replicas: Since<16, Replicas>,
 }
 
