@@ -550,9 +550,18 @@ pub fn unreachable(global: &Global, error: Error) -> Failure {
 /// Fails if no host has an address or answers, or if nothing listens at any of them, also not
 /// within the time that a node may take to start.
 pub fn check_listeners(global: &Global) -> Result<(), Failure> {
-    let why = reach::why_unreachable(&global.nodes, global.op_timeout);
-    let advice = "start a node with dfs-node, or name one with --nodes or DFS_NODES";
-    why.map_or(Ok(()), |found| Err(Failure::new(format!("{}; {advice}", found.why))))
+    let Some(found) = reach::why_unreachable(&global.nodes, global.op_timeout) else {
+        return Ok(());
+    };
+    let advice = match local_node::closed_mount().filter(|_| global.named.is_empty()) {
+        Some(directory) => format!(
+            "for the cluster that root has mounted at {directory}, name a node with --nodes and, \
+            if it has a secret, a key with --secret-file; root makes one with `dfs keygen --role \
+            client`"
+        ),
+        None => "start a node with dfs-node, or name one with --nodes or DFS_NODES".to_string(),
+    };
+    Err(Failure::new(format!("{}; {advice}", found.why)))
 }
 
 fn list(nodes: &[Address]) -> String {

@@ -130,17 +130,28 @@ fn choose_cluster(
 /// Returns the clusters that root has mounted, from the table of mounts. Other accounts could name
 /// any node there.
 fn mounted_by_root(table: &str) -> Vec<LocalCluster> {
-    let nodes = |line: &str| {
+    let sources: BTreeSet<Vec<Address>> = mounts_of_root(table).filter_map(|of| of.1).collect();
+    let cluster = |nodes| LocalCluster { nodes, secrets: BTreeSet::new() };
+    sources.into_iter().map(cluster).collect()
+}
+
+/// Where root has mounted a cluster, each with the nodes that its source names.
+fn mounts_of_root(table: &str) -> impl Iterator<Item = (&str, Option<Vec<Address>>)> {
+    table.lines().filter_map(|line| {
         let mut fields = line.split_once(" - ")?.1.split(' ');
         let (kind, source, options) = (fields.next()?, fields.next()?, fields.next()?);
         let is_ours = kind.starts_with("fuse.dfs") && options.split(',').any(|one| one == ROOT);
         // A name without a port may be any that `-o fsname=` has given to the mount.
         let addresses = source.split(',').map(|one| address::parse(one, None).ok());
-        if is_ours { addresses.collect() } else { None }
-    };
-    let sources: BTreeSet<Vec<Address>> = table.lines().filter_map(nodes).collect();
-    let cluster = |nodes| LocalCluster { nodes, secrets: BTreeSet::new() };
-    sources.into_iter().map(cluster).collect()
+        Some((line.split(' ').nth(4)?, addresses.collect())).filter(|_| is_ours)
+    })
+}
+
+/// A directory at which root has mounted a cluster, if this is another account and cannot see
+/// which nodes that has.
+pub fn closed_mount() -> Option<String> {
+    let table = fs::read_to_string(MOUNTS).ok().filter(|_| private::account() != 0)?;
+    mounts_of_root(&table).find(|(_, nodes)| nodes.is_none()).map(|(at, _)| at.to_string())
 }
 
 /// Returns the nodes to contact first, and the file with the secret. Keeps what the user has named.
@@ -270,5 +281,7 @@ mod tests {
         let found = mounted_by_root(&(table + &mount("dfs", 0)));
         let nodes = parse_addresses("10.0.0.1:7400,10.0.0.2:7400").unwrap();
         assert_eq!(found, [LocalCluster { nodes, secrets: BTreeSet::new() }]);
+        let unnamed = mount("dfs", 1000) + &mount("dfs", 0);
+        assert_eq!(Vec::from_iter(mounts_of_root(&unnamed)), [("/mnt/a", None)]);
     }
 }
