@@ -32,6 +32,7 @@ use dfs::types::{Address, ClusterId, NodeId, Timestamp};
 use dfs::web;
 
 use crate::args::{Options, Progress, Watchdog};
+use crate::memory_ahead::{Memory, MemoryAhead, is_memory_plenty};
 use crate::node::{Node, NodeConfig, NodeOutput, Start};
 use crate::web_pages::Pages;
 
@@ -151,7 +152,8 @@ pub fn serve(
     let secret = options.secret.as_ref().map(SecretFile::path);
     let record = ClusterRecord::create(ClusterId(0), [&config.address], secret);
     // No cluster at a local address outlives a reboot.
-    let create = if config.address.is_local() { Node::new } else { Node::new_or_returning };
+    let is_local = config.address.is_local();
+    let create = if is_local { Node::new } else { Node::new_or_returning };
     let mut node = create(config, clock::now(), clock::wall(), seed);
     if options.debug_faults {
         tracing::warn!("clients may damage chunks here: --debug-faults");
@@ -162,9 +164,13 @@ pub fn serve(
     let freed = options.return_memory.filter(|_| options.memory > 0).map(|return_memory| {
         FreedMemory { memory: options.memory, return_memory, resident_after: 0, next: Time(0) }
     });
+    // Nodes that only this machine reaches are mostly for tests, and many share its memory.
+    let ahead =
+        (freed.is_some() && !is_local).then(|| MemoryAhead::new(clock::now(), options.memory));
     let http = options.http.as_ref().map(open_pages).transpose()?;
     let side_tasks = SideTasks {
         freed,
+        ahead,
         watchdog: options.watchdog,
         notify_at: Time(0),
         on_progress: options.on_progress,
@@ -204,6 +210,7 @@ fn open_pages(address: &Address) -> Result<HttpServer, String> {
 /// What the event loop does besides running the node.
 struct SideTasks {
     freed: Option<FreedMemory>,
+    ahead: Option<MemoryAhead>,
     watchdog: Option<Watchdog>,
     /// When to notify the watchdog again.
     notify_at: Time,
@@ -248,6 +255,15 @@ impl SideTasks {
         }
     }
 
+    /// Touches memory ahead, and returns when to do so again.
+    fn touch_memory(&mut self, now: Time, messages: usize, memory: Memory) -> Time {
+        let Some(ahead) = &mut self.ahead else { return Time::NEVER };
+        if ahead.is_due(now, messages, memory, is_memory_plenty) {
+            ahead.touch(now, clock::now);
+        }
+        ahead.next_deadline()
+    }
+
     /// Answers HTTP requests, and returns how long the loop may sleep until it must do so again.
     fn serve_pages(&mut self, now: Time, node: &mut Node, net: &Net) -> Duration {
         let Some(http) = &mut self.http else { return Duration::MAX };
@@ -290,9 +306,9 @@ fn run(
     let mut ready = Some(ready);
     let mut events: Vec<LinkEvent> = Vec::new();
     let mut leaving = false;
-    let mut resident_at = clock::now();
+    let (mut resident, mut resident_at) = (0, clock::now());
     loop {
-        let (now, wall) = (clock::now(), clock::wall());
+        let (now, wall, messages) = (clock::now(), clock::wall(), events.len());
         events.drain(..).for_each(|event| handle(&mut node, &net, now, wall, event));
         if let Some(host) = net.take_searcher() {
             node.on_searched(now, host);
@@ -308,7 +324,7 @@ fn run(
         }
         if now >= resident_at {
             resident_at = now + RESIDENT_INTERVAL;
-            let resident = resident_bytes();
+            resident = resident_bytes();
             node.set_resident(resident);
             side_tasks.freed.iter_mut().for_each(|freed| freed.return_excess(now, resident));
         }
@@ -346,7 +362,9 @@ fn run(
         node.end_turn(ended);
         side_tasks.report_progress(ended, &node);
         let http_wait = side_tasks.serve_pages(ended, &mut node, &net);
-        let wait = node.next_deadline().since(ended).min(WAIT_MAX).min(http_wait);
+        let memory = Memory { resident, used: node.used_bytes() };
+        let touch_at = side_tasks.touch_memory(ended, messages, memory);
+        let wait = node.next_deadline().min(touch_at).since(ended).min(WAIT_MAX).min(http_wait);
         net.poll(Some(wait), &mut events).map_err(|error| format!("network failed: {error}"))?;
     }
 }

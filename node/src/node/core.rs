@@ -236,6 +236,11 @@ impl Node {
         self.resident = bytes;
     }
 
+    /// The memory that chunks and names take here.
+    pub fn used_bytes(&self) -> u64 {
+        super::repair::used_bytes(&self.storage.chunks, &self.replica.namespace)
+    }
+
     /// Permits debug requests, with which clients can damage chunks on this node. For end-to-end
     /// tests.
     pub fn permit_faults(&mut self) {
