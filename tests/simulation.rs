@@ -583,12 +583,6 @@ fn planted_names_assumed() {
 }
 
 #[test]
-fn planted_refusals_ignored() {
-    let evidence = ["refused: RightLost"];
-    planted_in(run_client_seed, client::Sabotage::RefusalsIgnored, 40, &evidence);
-}
-
-#[test]
 fn planted_others_forgotten() {
     let run = |seed, sabotage| {
         caught(|| logs_are_removed_while_others_read_them(Plan::draw(seed), Some(sabotage)))

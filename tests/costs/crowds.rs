@@ -1,4 +1,5 @@
-//! What an operation costs the leader does not depend on the number of nodes.
+//! What lets one leader carry many machines: an operation costs it the same with any number of
+//! nodes, and none keeps the others waiting.
 
 use super::*;
 
@@ -48,4 +49,19 @@ fn the_leader_sends_as_many_messages_with_thirty_nodes_as_with_ten() {
     for (few, many) in ten.into_iter().zip(thirty) {
         assert!(many < few * 1.1 + 0.3, "{few:.2}, then {many:.2}");
     }
+}
+
+#[test]
+fn a_program_that_keeps_making_names_costs_twenty_log_entries_a_second() {
+    let mut cluster = Cluster::new(22, 3);
+    let client = cluster.writeback_client();
+    let directory = cluster.add_inode(client, creation(ROOT, "own", NewKind::Directory, true));
+    let (_, _, entries) = cluster.costs(client, |cluster| {
+        for number in 0..1000 {
+            let new = creation(directory, &format!("{number}"), NewKind::Directory, true);
+            cluster.add_inode(client, new);
+            cluster.run.run_for(MILLISECOND);
+        }
+    });
+    assert!(entries < 30, "{entries}");
 }

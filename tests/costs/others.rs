@@ -3,6 +3,7 @@
 
 use super::*;
 
+use dfs::client::Sabotage;
 use dfs::locks::{LockKind, LockMode, LockRange};
 use dfs::wire::namespace::{LockWait, RenameMode, SetLock};
 
@@ -28,7 +29,13 @@ fn file(number: u64) -> String {
 }
 
 fn tree(seed: u64) -> Tree {
+    tree_with(seed, None)
+}
+
+/// `sabotage` is planted in both clients.
+fn tree_with(seed: u64, sabotage: Option<Sabotage>) -> Tree {
     let mut cluster = Cluster::new(seed, 3);
+    cluster.run.world.sabotage = sabotage;
     let (maker, client) = (cluster.writeback_client(), cluster.writeback_client());
     let make = |cluster: &mut Cluster, parent, text: &str, kind| {
         cluster.add_inode(maker, creation(parent, text, kind, true))
@@ -148,18 +155,39 @@ fn who_looks_at_changed_files_does_not_ask_for_each() {
     assert!(entries <= FILES / 16, "{entries} log entries for {FILES} files");
 }
 
-#[test]
-fn a_refused_request_for_rights_returns_none() {
-    let mut tree = tree(66);
-    let (maker, client) = (tree.maker, tree.client);
+/// The maker locks the files of the last directory, so nobody else gets rights on them.
+fn lock_files(tree: &mut Tree) -> Vec<InodeId> {
     tree.walk(|_, _, _, _| {});
     let files = tree.directories.last().unwrap().1.clone();
     for &ino in &files {
         let (kind, mode, wait) = (LockKind::Flock, Some(LockMode::Exclusive), LockWait::Never);
         let lock = SetLock { kind, key: 1, range: LockRange::WHOLE, mode, wait, pid: 1 };
-        tree.cluster.call(maker, Call::Lock { ino, lock });
+        tree.cluster.call(tree.maker, Call::Lock { ino, lock });
     }
     tree.cluster.run.run_for(5 * SECOND);
+    files
+}
+
+#[test]
+fn planted_refusals_ignored() {
+    let changes_are_seen = |sabotage| {
+        let mut tree = tree_with(68, sabotage);
+        let set = SetAttributes { mode: Some(0o600), ..SetAttributes::default() };
+        lock_files(&mut tree).into_iter().all(|ino| {
+            let chmod = Op::SetAttributes { ino, set, required_owner: None };
+            tree.cluster.call(tree.client, Call::Op(chmod));
+            tree.cluster.run.run_for(MILLISECOND);
+            let seen = tree.cluster.call(tree.maker, Call::Query(Query::Attributes { ino }));
+            matches!(seen, Reply::Query(QueryReply::Attributes(seen)) if seen.mode == 0o600)
+        })
+    };
+    assert!(changes_are_seen(None) && !changes_are_seen(Some(Sabotage::RefusalsIgnored)));
+}
+
+#[test]
+fn a_refused_request_for_rights_returns_none() {
+    let mut tree = tree(66);
+    let (client, files) = (tree.client, lock_files(&mut tree));
     let set = SetAttributes { mode: Some(0o600), ..SetAttributes::default() };
     let (requests, _, entries) = tree.cluster.costs(client, |cluster| {
         for &ino in &files[..2] {

@@ -36,6 +36,9 @@ const BLOCK_MAX: u64 = 1 << 16;
 /// A client reports what it has changed in its own directories after this time, or at once if
 /// somebody waits for it.
 const BATCH_DELAY: Duration = Duration::from_millis(5);
+/// Unless somebody waits or a batch is full, it follows the last one no sooner than this. A log
+/// entry costs the leader as much as some twenty steps.
+const BATCH_INTERVAL: Duration = Duration::from_millis(50);
 /// A batch that the cluster could not apply is sent again after this time.
 const BATCH_RETRY: Duration = Duration::from_millis(200);
 /// For so long, a step may be refused because of its chunk before it is given up. Nodes that were
@@ -130,6 +133,8 @@ pub(crate) struct Journal {
     growth: u64,
     /// When the next batch has to be sent at the latest. `None` if there is nothing to send.
     due: Option<Time>,
+    /// When the last batch was sent.
+    sent_at: Time,
     /// A step that was refused because of its chunk, and when that began.
     refused: Option<(u64, Time)>,
     /// The latest time that this session has given to a change, or has seen in an answer. The next
@@ -154,6 +159,7 @@ impl Journal {
             growing: VecDeque::new(),
             growth: 0,
             due: None,
+            sent_at: Time(0),
             refused: None,
             clock: Timestamp::default(),
             numbers: VecDeque::new(),
@@ -274,7 +280,7 @@ impl Journal {
         }
         self.note_unreported(&step, number, named);
         self.charge += charge;
-        self.due.get_or_insert(now + BATCH_DELAY);
+        self.due.get_or_insert((now + BATCH_DELAY).max(self.sent_at + BATCH_INTERVAL));
         if self.entries.len() - self.in_flight >= limits::BATCH_STEPS_MAX {
             self.hurry(now);
         }
@@ -514,7 +520,7 @@ impl Journal {
                 .open_orphans
                 .extend(entry.removed.and_then(|Removed { ino, open }| Some((ino, open?))));
         }
-        self.in_flight = batch.steps.len();
+        (self.in_flight, self.sent_at) = (batch.steps.len(), now);
         if self.in_flight == self.entries.len() {
             // Steps that are added from now on wait for others, as the first one did.
             self.due = None;
@@ -708,7 +714,7 @@ mod tests {
         assert_eq!(journal.take(sent).unwrap().steps.len(), 1);
         journal.push(sent, create(200), &[], None);
         journal.on_answer(sent, Ok((1, None)));
-        assert_eq!(journal.due(), Some(sent + BATCH_DELAY));
+        assert_eq!(journal.due(), Some(sent + BATCH_INTERVAL));
         journal.hurry(sent);
         assert_eq!(journal.due(), Some(sent));
         journal.check_invariants();
