@@ -1,6 +1,9 @@
 //! What lets one leader carry many machines: an operation costs it the same with any number of
 //! nodes, and none keeps the others waiting.
 
+use dfs::level::Needs;
+use dfs::wire::namespace::Fork;
+
 use super::*;
 
 const COUNT: u64 = 200;
@@ -64,4 +67,25 @@ fn a_program_that_keeps_making_names_costs_twenty_log_entries_a_second() {
         }
     });
     assert!(entries < 30, "{entries}");
+}
+
+#[test]
+fn the_copy_of_a_tree_at_rest_leaves_room_for_others_after_each_entry() {
+    let mut cluster = Cluster::new(23, 3);
+    let client = cluster.writeback_client();
+    let source = cluster.add_inode(client, creation(ROOT, "source", NewKind::Directory, true));
+    for number in 0..8000 {
+        let link = NewKind::Symlink { target: b"x".to_vec() };
+        cluster.add_inode(client, creation(source, &format!("{number}"), link, true));
+    }
+    cluster.run.run_for(15 * SECOND);
+    let (before, fork) = (cluster.entries(), Fork::new(source, (ROOT, name("copy")), None));
+    let token = cluster.run.send(client, Call::Op(Op::Fork(Needs(fork))));
+    while !cluster.run.is_answered(token) {
+        cluster.run.run_for(10_000);
+        let log = cluster.leader().group().expect("it leads");
+        assert!(log.last_index() - log.applied_index() <= 1);
+    }
+    cluster.run.wait(token).expect("a copy");
+    assert!(cluster.entries() - before >= 8);
 }

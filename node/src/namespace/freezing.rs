@@ -100,6 +100,11 @@ impl Namespace {
         outcome.map(|()| image)
     }
 
+    /// The frozen copy of the directory, finished or not. A change in what it has gives it up.
+    pub fn image(&self, directory: InodeId) -> Option<InodeId> {
+        self.store.image(directory)
+    }
+
     /// Gives all names of a copy records if it has others, too, and its source had hard links. So
     /// no frozen directory has both hard links and names that only look like some.
     fn part_hard_links(&mut self, copy: InodeId, left: &mut usize) -> Result<(), Status> {

@@ -145,7 +145,7 @@ impl Admission {
                 }
                 self.withhold_write_right(io, &replica.namespace, &mut command);
                 let gate = &mut self.caching.gate;
-                let repetitions = gate.whole_trees.begin_round(id) - 1;
+                let repetitions = gate.whole_trees.begin_round(&replica.namespace, id) - 1;
                 let repeated = (repetitions > 0).then(|| command.clone());
                 if !replica.propose_for(io, reply_to, command) {
                     gate.remove_op(id);

@@ -45,8 +45,9 @@ use crate::namespace::Namespace;
 /// if a session has more.
 const VISITS_PER_TURN: usize = 8_000;
 /// An operation on a large directory does a part of its work in each log entry, in some two
-/// milliseconds. After each round of entries, the next round has twice as many. There is nothing
-/// between them, so everybody waits for a round.
+/// milliseconds. There is nothing between the entries of a round, so everybody waits for it. A
+/// round has one entry while a copy gets on undisturbed. Otherwise each has twice as many as the
+/// last one.
 const SHORT_ROUND_MAX: u32 = 4;
 /// After so many rounds, they become longer, up to this.
 const SHORT_ROUNDS: u32 = 32;
@@ -100,8 +101,11 @@ struct Pending {
     /// How often it was set, and whether all sessions are to be looked at when that is applied.
     closings: u32,
     looks_again: bool,
-    /// How many rounds there were, how many log entries the last one had, and how many of them are
-    /// not applied yet.
+    /// The frozen copy that the rounds are making, and whether a change has spoilt one.
+    image: Option<InodeId>,
+    is_disturbed: bool,
+    /// How many rounds there were since then, how many log entries the last one had, and how many
+    /// of them are not applied yet.
     rounds: u32,
     round: u32,
     in_log: u32,
@@ -120,6 +124,8 @@ impl Pending {
             closed_at: None,
             closings: 0,
             looks_again: false,
+            image: None,
+            is_disturbed: false,
             rounds: 0,
             round: 0,
             in_log: 0,
@@ -285,11 +291,22 @@ impl WholeTrees {
     }
 
     /// Returns how many log entries the operation gets now.
-    pub fn begin_round(&mut self, id: OpId) -> u32 {
+    pub fn begin_round(&mut self, namespace: &Namespace, id: OpId) -> u32 {
         let Some(pending) = self.pending.get_mut(&id) else { return 1 };
-        let most = if pending.rounds < SHORT_ROUNDS { SHORT_ROUND_MAX } else { ROUND_MAX };
+        if pending.round > 0 {
+            // Sums and removals make no image, so their progress cannot be seen here.
+            let image = namespace.image(pending.directory);
+            pending.is_disturbed |=
+                image.is_none() || pending.image.is_some_and(|old| image != Some(old));
+            pending.image = image;
+        }
+        let most = match pending.rounds {
+            _ if !pending.is_disturbed => 1,
+            ..SHORT_ROUNDS => SHORT_ROUND_MAX,
+            _ => ROUND_MAX,
+        };
         pending.round = (2 * pending.round).clamp(1, most);
-        pending.rounds += 1;
+        pending.rounds += u32::from(pending.is_disturbed);
         pending.in_log = pending.round;
         pending.full_rounds += u32::from(pending.round == ROUND_MAX);
         if pending.full_rounds == QUIET_ROUNDS.end {
