@@ -110,14 +110,14 @@ fn one_seed() {
     }
 }
 
-/// `DFS_SEED=n` replays one of these seeds, `DFS_SEEDS=n` runs n of them from `DFS_SEEDS_FROM` on.
-#[test]
-fn clusters_in_which_few_nodes_keep_the_tree() {
+/// Runs `count` plans of one kind. `DFS_SEED=n` replays one of them, `DFS_SEEDS=n` runs n of them
+/// from `DFS_SEEDS_FROM` on.
+fn check_plans(count: u64, draw: fn(u64) -> Plan) {
     let (from, count) = match number("DFS_SEED") {
         Some(seed) => (seed, 1),
-        None => (number("DFS_SEEDS_FROM").unwrap_or(0), number("DFS_SEEDS").unwrap_or(20)),
+        None => (number("DFS_SEEDS_FROM").unwrap_or(0), number("DFS_SEEDS").unwrap_or(count)),
     };
-    let failed = |seed: &u64| match run_few_trees(*seed, None) {
+    let failed = |seed: &u64| match caught(|| Run::new(draw(*seed), None).run_all_phases()) {
         Ok(_) => false,
         Err(why) => {
             println!("seed {seed}: {why:.9000}");
@@ -126,6 +126,26 @@ fn clusters_in_which_few_nodes_keep_the_tree() {
     };
     let failures: Vec<u64> = (from..from + count).filter(failed).collect();
     assert!(failures.is_empty(), "seeds {failures:?} failed");
+}
+
+#[test]
+fn clusters_in_which_few_nodes_keep_the_tree() {
+    check_plans(20, Plan::with_few_trees);
+}
+
+#[test]
+fn crowds_of_thirty_nodes_and_more() {
+    check_plans(5, Plan::with_crowd);
+}
+
+#[test]
+fn crowds_that_lose_a_rack() {
+    check_plans(8, Plan::with_failing_rack);
+}
+
+#[test]
+fn a_hundred_listed_peers_form_a_cluster_at_once() {
+    forming::a_hundred_at_once();
 }
 
 #[test]

@@ -21,7 +21,6 @@ use std::time::Duration;
 use dfs::args::is_ignored;
 use dfs::capacity;
 use dfs::entropy;
-use dfs::limits;
 use dfs::link::LinkEvent;
 use dfs::net::cluster_record::ClusterRecord;
 use dfs::net::http::HttpServer;
@@ -33,11 +32,12 @@ use dfs::web;
 
 use crate::args::{Options, Progress, Watchdog};
 use crate::memory_ahead::{Memory, MemoryAhead, is_memory_plenty};
-use crate::node::{Node, NodeConfig, NodeOutput, Start};
+use crate::node::{HEARTBEAT_LATE, Node, NodeConfig, NodeOutput, Start};
 use crate::web_pages::Pages;
 
-/// The loop checks its stop flag at least this often.
-const WAIT_MAX: Duration = limits::HEARTBEAT_INTERVAL;
+/// The loop checks its stop flag at least this often. A heartbeat comes sooner, so an idle node
+/// does not wake for that.
+const WAIT_MAX: Duration = HEARTBEAT_LATE;
 /// A node that has stopped tries for this long to send its queued frames.
 const FINISH_TIMEOUT: Duration = Duration::from_millis(500);
 /// A node that hands over before it stops reports its progress this often.

@@ -25,6 +25,9 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(200);
 /// times, and an answer may come from half a second away.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// Of a longer list, not all nodes are tried unless the first ones fail: in a large job, each mount
+/// has the whole list, and all start at once.
+const ASKED_AT_ONCE_MAX: usize = 8;
 /// How long a node may take to tell its cluster.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -58,6 +61,9 @@ pub struct Unreachable {
 /// connections for as long as a node may take to start, or answers nothing for some seconds. `None`
 /// as soon as one node listens.
 pub fn why_unreachable(addresses: &[Address], op_timeout: Duration) -> Option<Unreachable> {
+    if addresses.len() > ASKED_AT_ONCE_MAX && one_listens(&addresses[..ASKED_AT_ONCE_MAX]) {
+        return None;
+    }
     let start_time = START_TIME.min(op_timeout);
     let silence_max = SILENCE_MAX.min(op_timeout).max(ANSWER_TIMEOUT);
     let (tell, told) = mpsc::channel();
@@ -106,6 +112,13 @@ pub fn why_unreachable(addresses: &[Address], op_timeout: Duration) -> Option<Un
     ];
     let why = parts.into_iter().flatten().collect::<Vec<_>>().join(", and ");
     Some(Unreachable { why, is_refused })
+}
+
+/// Whether one of these listens, as far as that shows within `ANSWER_TIMEOUT`. Tries them in turn.
+fn one_listens(addresses: &[Address]) -> bool {
+    let ((tell, told), addresses) = (mpsc::channel(), addresses.to_vec());
+    std::thread::spawn(move || tell.send(addresses.iter().any(listens)));
+    told.recv_timeout(ANSWER_TIMEOUT) == Ok(true)
 }
 
 /// What came of the attempts to connect to an address. Of several answers, the last one counts.
@@ -241,6 +254,26 @@ mod tests {
     use std::slice;
 
     use super::*;
+
+    #[test]
+    fn of_a_long_list_one_node_is_tried_unless_the_first_ones_fail() {
+        let bind = |_| TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut listeners: Vec<TcpListener> = (0..20).map(bind).collect();
+        let address = |one: &TcpListener| one.local_addr().unwrap().to_string().parse().unwrap();
+        let addresses: Vec<Address> = listeners.iter().map(address).collect();
+        let last = listeners.pop().unwrap();
+        last.set_nonblocking(true).unwrap();
+        // On a busy machine the first one may be too late now and then.
+        let is_spared = |_| {
+            while last.accept().is_ok() {}
+            assert_eq!(why_unreachable(&addresses, SILENCE_MAX), None);
+            std::thread::sleep(ANSWER_TIMEOUT);
+            last.accept().is_err()
+        };
+        assert!((0..5).any(is_spared));
+        drop(listeners);
+        assert_eq!(why_unreachable(&addresses, SILENCE_MAX), None, "the last one listens");
+    }
 
     #[test]
     fn a_listener_that_comes_late_is_found_and_none_is_noticed() {

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use mio::event::Source;
 use mio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use mio::{Interest, Registry, Token};
+use nix::sys::socket::{self, Backlog};
 
 use crate::limits;
 use crate::net::private;
@@ -19,6 +20,10 @@ use crate::types::Address;
 /// Buffer size of Unix sockets, whose buffers do not grow automatically. Those of TCP sockets do,
 /// and setting a size would stop that.
 const UNIX_BUFFER_BYTES: libc::c_int = 4 << 20;
+
+/// Connections that may wait to be accepted. All clients dial a new leader at once, and one that
+/// finds no room loses half a second. So many are served before their dials time out.
+const BACKLOG: i32 = 1024;
 
 /// The kernel ends a TCP connection whose peer has acknowledged nothing for this many milliseconds.
 /// By default it tries again for a quarter of an hour, ever more rarely. A link without requests,
@@ -221,6 +226,8 @@ impl Listener {
                     // Sets SO_REUSEADDR, so that a node can be started again at once.
                     match TcpListener::bind(target) {
                         Ok(listener) => {
+                            let backlog = Backlog::new(BACKLOG).unwrap_or(Backlog::MAXCONN);
+                            socket::listen(&listener, backlog)?;
                             let port = listener.local_addr()?.port();
                             return Ok((
                                 Listener::Tcp(listener),

@@ -55,6 +55,21 @@ fn the_leader_sends_as_many_messages_with_thirty_nodes_as_with_ten() {
 }
 
 #[test]
+fn an_idle_node_without_the_tree_wakes_only_for_heartbeats() {
+    let mut cluster = Cluster::new(21, 10);
+    cluster.run.run_for(5 * SECOND);
+    for _ in 0..200 {
+        cluster.run.run_for(10 * MILLISECOND);
+        let world = &cluster.run.world;
+        for (pid, _) in world.nodes().filter(|(_, node)| node.group().is_none()) {
+            let left = world.processes[&pid].next_deadline().saturating_sub(world.now);
+            assert!(left > 50 * MILLISECOND, "it would wake in {left} ns");
+        }
+    }
+    assert_eq!(cluster.run.world.nodes().filter(|(_, node)| node.group().is_none()).count(), 2);
+}
+
+#[test]
 fn a_program_that_keeps_making_names_costs_twenty_log_entries_a_second() {
     let mut cluster = Cluster::new(22, 3);
     let client = cluster.writeback_client();
@@ -88,4 +103,27 @@ fn the_copy_of_a_tree_at_rest_leaves_room_for_others_after_each_entry() {
     }
     cluster.run.wait(token).expect("a copy");
     assert!(cluster.entries() - before >= 8);
+}
+
+#[test]
+fn many_clients_start_and_lose_their_leader_with_few_links() {
+    let mut cluster = Cluster::new(24, 30);
+    cluster.run.world.caches = true;
+    let clients: Vec<Pid> = (100..160).map(|client| cluster.run.start_client(client)).collect();
+    cluster.run.run_for(5 * SECOND);
+    let leader = cluster.pid_of(cluster.leader().id());
+    let links_of_each = |cluster: &Cluster| {
+        let all = cluster.run.world.network.connections.values().map(|link| &link.ends);
+        let theirs = all.filter(|[from, to]| clients.contains(&from.pid) && to.pid != leader);
+        theirs.filter(|[_, to]| to.pid != 0).count() as f64 / clients.len() as f64
+    };
+    let at_start = links_of_each(&cluster);
+    cluster.run.world.kill(leader, Death::Killed);
+    let ask = |&client: &Pid| cluster.run.send(client, Call::Query(Query::Space));
+    for token in clients.iter().map(ask).collect::<Vec<_>>() {
+        cluster.run.wait(token).expect("the next leader answers");
+    }
+    // One or two members, and the new leader.
+    let more = links_of_each(&cluster) - at_start;
+    assert!(at_start < 5.0 && more < 3.0, "{at_start:.1} links, then {more:.1} more");
 }

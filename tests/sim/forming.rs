@@ -210,6 +210,25 @@ pub fn in_any_order(seed: u64) {
     assert_eq!(formation.until_formed(), cluster, "who comes later joins");
 }
 
+/// Each of them finds the founder without asking all others first. Those that are not to keep the
+/// tree get no snapshot once that is decided.
+pub fn a_hundred_at_once() {
+    let mut formation = Formation::new(1, 100);
+    let begun = formation.world.now;
+    formation.start_all();
+    formation.until("the forming", |formation| !formation.formed.is_empty());
+    let took = formation.world.now - begun;
+    assert!(took < 1500 * MILLISECOND, "{} ms", took / MILLISECOND);
+    let slices = |formation: &Formation| {
+        let sent = formation.world.tally.iter().filter(|((_, kind), _)| *kind == "Snapshot");
+        sent.map(|(_, sent)| sent.frames).sum::<u64>()
+    };
+    formation.run_for(3 * SECOND);
+    let before = slices(&formation);
+    formation.run_for(7 * SECOND);
+    assert!(before > 0 && slices(&formation) == before, "{before}, {}", slices(&formation));
+}
+
 /// The founder dies after `joined` other nodes have joined, and starts again. The cluster that it
 /// had begun must not be used any more.
 pub fn the_founder_dies(seed: u64, joined: usize, death: Death) {

@@ -5,7 +5,7 @@
 //! *victim*) is killed, corrupted or cut off for long. The next one follows only when the remaining
 //! nodes are enough without it (see [`super::attrition`]). All other disturbed nodes come back
 //! before a leader may declare them dead: at the latest [`DEPOSED_FOR`] after a new leader was
-//! elected.
+//! elected. A rack of a cluster with zones counts as one victim.
 
 use dfs::limits;
 use dfs::random::Random;
@@ -133,6 +133,8 @@ pub struct Plan {
     pub older_nodes: usize,
     /// How many nodes keep the tree.
     pub trees: usize,
+    /// How many nodes the faults give reason to declare dead.
+    pub victims: usize,
 }
 
 impl Plan {
@@ -143,6 +145,35 @@ impl Plan {
     /// A larger cluster, in which only some nodes keep the tree.
     pub fn with_few_trees(seed: u64) -> Plan {
         Plan { trees: 5, ..Plan::draw_with(seed, Some(7 + seed as usize % 3)) }
+    }
+
+    /// A cluster of thirty nodes and more.
+    pub fn with_crowd(seed: u64) -> Plan {
+        Plan::draw_with(seed, Some(30 + seed as usize % 7))
+    }
+
+    /// A cluster in four racks. The only fault: all nodes of one rack die, stop or are cut off.
+    pub fn with_failing_rack(seed: u64) -> Plan {
+        const RACKS: [&str; 4] = ["north", "east", "south", "west"];
+        let (mut random, count) = (Random::new(seed ^ 0x7ac4), 12 + seed as usize % 23);
+        let mut plan = Plan::draw_with(seed, Some(count)).calm();
+        (plan.nodes, plan.older_nodes) = (vec![256 << 20; count], 0);
+        plan.zones = (0..count).map(|host| RACKS[host % RACKS.len()]).collect();
+        // The founder stands in the first one, and mostly leads.
+        let failing = RACKS[if random.chance(1, 2) { 0 } else { 1 }];
+        let (rack, others): (Vec<usize>, _) =
+            (0..count + plan.clients).partition(|&host| plan.zones.get(host) == Some(&failing));
+        let (at, length) = (SECOND + random.below(plan.length / 2), random.below(9 * SECOND));
+        let each = |fault: &dyn Fn(usize) -> Fault| rack.iter().map(|&host| fault(host)).collect();
+        let crash = |death| each(&|host| Fault::Crash { host, death, back_after: length });
+        let faults: Vec<Fault> = match random.below(4) {
+            0 => crash(Death::Killed),
+            1 => crash(Death::Silent),
+            2 => each(&|host| Fault::Pause { host, length }),
+            _ => vec![Fault::Partition { from: rack.clone(), to: others, both: true, length }],
+        };
+        plan.faults = faults.into_iter().map(|fault| (at, fault)).collect();
+        Plan { victims: rack.len(), ..plan }
     }
 
     /// `count`: how many nodes there are; drawn if it is `None`.
@@ -213,6 +244,7 @@ impl Plan {
                 _ => 0,
             },
             trees: limits::TREES_MAX,
+            victims: 1,
         }
     }
 

@@ -689,7 +689,7 @@ impl Run {
         // A node that has given up its tree takes a new id when it is needed as a spare.
         let renewed = if self.plan.has_stores() { self.world.renewed } else { 0 };
         assert!(
-            dead.len() <= 1 + self.attrition.gone + renewed,
+            dead.len() <= self.plan.victims + self.attrition.gone + renewed,
             "no fault gave reason to declare {dead:?} dead"
         );
     }

@@ -142,6 +142,7 @@ fn kind(body: &Body) -> &'static str {
         Body::Response(_) => "other response",
         Body::Notice(Notice::Map(_)) => "map notice",
         Body::Notice(Notice::Recall { .. }) => "recall notice",
+        Body::Notice(Notice::Snapshot { .. }) => "Snapshot",
         Body::Notice(_) => "other notice",
     }
 }

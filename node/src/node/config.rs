@@ -6,6 +6,15 @@ use dfs::level::Level;
 use dfs::limits;
 use dfs::types::{Address, NodeId};
 
+/// The next heartbeat of the leader has usually come by then. What an idle node does at intervals,
+/// it does with a heartbeat, or else after this time. So it wakes once for both.
+pub const HEARTBEAT_LATE: Duration = Duration::from_millis(300);
+
+const _: () = assert!(
+    limits::HEARTBEAT_INTERVAL.as_millis() < HEARTBEAT_LATE.as_millis()
+        && 2 * HEARTBEAT_LATE.as_millis() < limits::NODE_PAUSE_MIN.as_millis()
+);
+
 /// How a node gets into a cluster.
 #[derive(Clone, Debug)]
 pub enum Start {

@@ -12,7 +12,7 @@ use dfs::time::Time;
 use dfs::types::{Address, Epoch};
 use dfs::wire::message::Request;
 
-use super::config::{NodeConfig, Start};
+use super::config::{HEARTBEAT_LATE, NodeConfig, Start};
 use super::io::{Io, Purpose};
 
 /// How often a node logs that its address belongs to another one, or that nobody lets it in.
@@ -27,11 +27,14 @@ pub(super) struct Joining {
     /// Addresses from the command line, leaders that other nodes have named, and members in the
     /// maps of earlier incarnations.
     candidates: BTreeSet<Address>,
-    /// The leader that another node has named last.
+    /// The leader that another node has named last. At first, the node that founds a cluster of
+    /// `--peers`: until it has members, nobody else can name it.
     leader: Option<Address>,
     /// The last address of the previous round. The next one continues after it.
     asked: Option<Address>,
     next_round: Time,
+    /// Whether a heartbeat has brought that round forward.
+    follows_heartbeat: bool,
     /// Whether a node that is not in the map has sent a message since the last round. The map may
     /// be outdated.
     pub has_heard_unknown_node: bool,
@@ -51,11 +54,16 @@ impl Joining {
                 addresses.iter().filter(|&address| *address != config.address).cloned().collect()
             }
         };
+        let leader = match &config.start {
+            Start::Peers { peers, .. } => peers.iter().min().filter(|&at| *at != config.address),
+            Start::Bootstrap { .. } | Start::Join(_) => None,
+        };
         Joining {
             candidates,
-            leader: None,
+            leader: leader.cloned(),
             asked: None,
             next_round: now,
+            follows_heartbeat: false,
             has_heard_unknown_node: false,
             warned: None,
             failures: BTreeMap::new(),
@@ -71,9 +79,16 @@ impl Joining {
     pub fn begin_round(&mut self, now: Time) -> bool {
         let is_due = now >= self.next_round;
         if is_due {
-            self.next_round = now + limits::LEADER_RETRY;
+            let expects_heartbeat = std::mem::take(&mut self.follows_heartbeat);
+            self.next_round =
+                now + if expects_heartbeat { HEARTBEAT_LATE } else { limits::LEADER_RETRY };
         }
         is_due
+    }
+
+    /// Called for a heartbeat of the leader while this node serves. The round comes in this turn.
+    pub fn on_heartbeat(&mut self, now: Time) {
+        (self.next_round, self.follows_heartbeat) = (now, true);
     }
 
     /// Called when a survey of the listed nodes has ended (see `forming`). Starts the next round in
@@ -147,7 +162,9 @@ impl Joining {
 
     pub fn ask_to_join(&mut self, io: &mut Io) {
         let member = io.member();
-        let mut addresses = self.next_addresses(self.candidates.clone(), io);
+        let known = &self.candidates | &members(io);
+        let mut addresses =
+            if self.leader.is_some() { some_of(known, io) } else { self.next_addresses(known) };
         addresses.extend(self.leader.clone());
         for address in addresses {
             let purpose = Purpose::Join { candidate: address.clone() };
@@ -161,22 +178,36 @@ impl Joining {
     /// messages do not prove that it is a living member. Its log may not show the change either,
     /// because the other nodes may have removed the entries that it lacks.
     pub fn ask_for_map(&mut self, io: &mut Io) {
-        for address in self.next_addresses(BTreeSet::new(), io) {
+        for address in some_of(members(io), io) {
             io.request_at(address, Request::Map { known: io.map.epoch }, Purpose::FetchMap);
         }
     }
 
-    /// Chooses whom to ask in this round, among these and the members: one part after the other, so
-    /// that each gets its turn.
-    fn next_addresses(&mut self, mut known: BTreeSet<Address>, io: &Io) -> BTreeSet<Address> {
-        let others = io.map.members.iter().filter(|other| other.id != io.id);
-        known.extend(others.map(|other| other.address.clone()));
+    /// Chooses whom to ask in this round if no leader is known: one part of these after the other,
+    /// so that each gets its turn.
+    fn next_addresses(&mut self, known: BTreeSet<Address>) -> BTreeSet<Address> {
         let from = self.asked.clone().map_or(Bound::Unbounded, Bound::Excluded);
         let in_turn = known.range((from, Bound::Unbounded)).chain(&known);
         let next: Vec<&Address> = in_turn.take(limits::SEARCH_ADDRESSES_MAX).collect();
         self.asked = next.last().copied().cloned();
         next.into_iter().cloned().collect()
     }
+}
+
+/// The addresses of the other members.
+fn members(io: &Io) -> BTreeSet<Address> {
+    let others = io.map.members.iter().filter(|other| other.id != io.id);
+    others.map(|other| other.address.clone()).collect()
+}
+
+/// All of a few addresses; of many, one that is drawn. Nearly any member of a large cluster has the
+/// answer. But all nodes may ask at once, and each question to another node needs a handshake.
+fn some_of(known: BTreeSet<Address>, io: &mut Io) -> BTreeSet<Address> {
+    if known.len() <= limits::SEARCH_ADDRESSES_MAX {
+        return known;
+    }
+    let drawn = io.random.below(known.len() as u64) as usize;
+    known.into_iter().skip(drawn).take(1).collect()
 }
 
 /// The status of this incarnation in the cluster map.
@@ -217,8 +248,6 @@ const _: () = assert!(limits::LEADER_RETRY.as_millis() > limits::REDIAL_DELAY_MI
 
 #[cfg(test)]
 mod tests {
-    use dfs::types::Timestamp;
-
     use super::*;
 
     fn address(port: u16) -> Address {
@@ -230,16 +259,15 @@ mod tests {
         let peers: Vec<Address> = (1..=100).map(address).collect();
         let config = NodeConfig::new(address(1), 1 << 30, Start::Join(peers));
         let mut joining = Joining::new(&config, Time(0));
-        let io = Io::new(config, Time(0), Timestamp::default(), 1);
         let mut asked = BTreeSet::new();
         for _ in 0..99_usize.div_ceil(limits::SEARCH_ADDRESSES_MAX) {
-            let round = joining.next_addresses(joining.candidates.clone(), &io);
+            let round = joining.next_addresses(joining.candidates.clone());
             assert_eq!(round.len(), limits::SEARCH_ADDRESSES_MAX);
             asked.extend(round);
         }
         assert_eq!(asked, joining.candidates);
         joining.candidates.retain(|candidate| *candidate < address(7));
-        let round = joining.next_addresses(joining.candidates.clone(), &io);
+        let round = joining.next_addresses(joining.candidates.clone());
         assert_eq!(round, joining.candidates, "few candidates are all asked in each round");
     }
 }

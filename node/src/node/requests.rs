@@ -324,6 +324,9 @@ impl Node {
             } => {
                 if term >= self.replica.term() {
                     (self.watch.heard, self.watch.pinged) = (now, now);
+                    if self.is_ready() {
+                        self.joining.on_heartbeat(now);
+                    }
                     self.replica.on_tree_order(node, tree);
                     self.on_standing(node, term, standing);
                 }

@@ -109,11 +109,17 @@ impl SnapshotTransfers {
 
     /// Sends as many slices as the window allows. Begins and ends transfers.
     pub fn advance(&mut self, io: &mut Io, replica: &mut Replica) {
+        // Nodes that are not to keep the tree take no snapshot, and each would keep the others
+        // waiting until its transfer stalls. After a large cluster has formed, most are of that
+        // kind.
+        let group = replica.group.as_ref();
+        let is_in_group = |node| group.is_some_and(|group| group.configuration().contains(node));
+        self.waiting.retain(|&node| is_in_group(node));
         if let Some(outgoing) = &self.outgoing {
             let delivered = outgoing.ended && outgoing.arrived == outgoing.next;
             // A voter that was declared dead needs the snapshot, too: without its vote there may be
             // no majority, not even to record that it is back.
-            let was_removed = io.map.member(outgoing.to).is_none();
+            let was_removed = io.map.member(outgoing.to).is_none() || !is_in_group(outgoing.to);
             if delivered || was_removed || io.now >= outgoing.heard + STALL_MAX {
                 self.end(replica, delivered);
             }

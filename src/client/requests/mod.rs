@@ -52,8 +52,6 @@ const HINTS_BEFORE_PAUSE: u32 = 4;
 const BUSY_ANSWERS_MAX: u32 = 3;
 /// The pause between two rounds of probes is as long as that after this many failed attempts.
 const PROBE_BACKOFF_ATTEMPTS: u32 = 4;
-/// Maximum number of nodes that one round of probes asks.
-pub(crate) const PROBES_MAX: usize = 64;
 
 #[derive(Clone, Debug)]
 pub(crate) enum Target {
@@ -191,8 +189,6 @@ pub(crate) struct Requests {
     /// Recalls that only wait for bytes to be committed. Each renewal reports the current list to
     /// the leader.
     pub(crate) committing_recalls: Vec<u64>,
-    /// The place in the list of configured nodes at which the next round of probes begins.
-    next_probe: usize,
     /// Configured nodes whose probes have failed.
     probes_failed: BTreeSet<Address>,
     /// Why one of them has refused this client.
@@ -212,11 +208,10 @@ impl Requests {
             session: Session::new(session),
             journal: Journal::new(),
             behind_journal: BTreeSet::new(),
-            router: Router::new(nodes),
+            router: Router::new(nodes, session.0),
             pending: BTreeMap::new(),
             outside_window: VecDeque::new(),
             committing_recalls: Vec::new(),
-            next_probe: 0,
             probes_failed: BTreeSet::new(),
             refusal: None,
             epoch_wanted: Epoch(0),
@@ -501,7 +496,7 @@ impl Requests {
         let peer = match &pending.target {
             Target::Node(peer) => Some(peer.clone()),
             Target::Leader => {
-                self.router.expire_silence(io.now);
+                self.router.set_time(io.now);
                 self.router.target(io.map.as_ref())
             }
         };
@@ -596,18 +591,12 @@ impl Requests {
 
     // --- the session
 
-    /// Asks the configured nodes for the map, except those that have not answered the last probe
-    /// yet. If there are very many, each round asks the next ones.
+    /// Asks configured nodes for the map, except those that have not answered the last probe yet.
     pub(crate) fn probe(&mut self, io: &mut Io) {
         if io.phase != Phase::Finding {
             return;
         }
-        let mut nodes: Vec<Address> = self.router.configured().cloned().collect();
-        let count = nodes.len().min(PROBES_MAX);
-        let begin = self.next_probe % nodes.len().max(1);
-        self.next_probe = begin + count;
-        nodes.rotate_left(begin);
-        nodes.truncate(count);
+        let mut nodes = self.router.next_probes();
         nodes.retain(|address| !io.is_probing(address));
         for address in nodes {
             let peer = Peer { address: address.clone(), node: None };

@@ -1,5 +1,11 @@
 //! Chooses the node for a request to the leader: the leader if it is known, otherwise each
 //! candidate in turn.
+//!
+//! A large cluster may have thousands of clients, and all lose their leader at once. If each went
+//! from node to node, their handshakes would keep the voters from electing another one. So there
+//! each client begins with a member of its own, and asks that one again for as long as it answers.
+//! The price: if that member is cut off from the others, the client learns of a leader a second
+//! later.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,6 +13,7 @@ use std::time::Duration;
 use crate::cluster_map::ClusterMap;
 use crate::limits;
 use crate::peers::Peer;
+use crate::random::Random;
 use crate::status::Status;
 use crate::time::Time;
 use crate::types::{Address, NodeId};
@@ -14,6 +21,12 @@ use crate::types::{Address, NodeId};
 /// For this long after a peer did not answer in time, the others are asked instead. If it was the
 /// leader and has died, they have usually elected another one by then.
 const SILENCE_REMEMBERED: Duration = limits::ELECTION_TIMEOUT.saturating_mul(2);
+
+/// In a large cluster, a candidate that answers and leads to no leader is asked for this long.
+const PATIENCE: Duration = limits::ELECTION_TIMEOUT;
+
+/// Most nodes that one round of probes asks.
+const PROBES_MAX: usize = 64;
 
 /// When one request gets no answer in time, its link is closed, and the others on it fail with
 /// `Disconnected`. Returns `TimedOut` for those that had waited, too.
@@ -31,6 +44,13 @@ pub(super) struct Router {
     leader: Option<Peer>,
     /// Selects the candidate to ask while the leader is unknown. Grows when one is given up.
     next_candidate: usize,
+    /// Selects the member of a large cluster with which this client begins.
+    lot: u64,
+    /// How many probes there were.
+    probes: usize,
+    /// Since when that candidate is asked in vain, and when the last request was sent.
+    asked_since: Option<Time>,
+    now: Time,
     /// Addresses at which another cluster has answered since the newest map of the own one came.
     foreign: BTreeSet<Address>,
     /// Who has last answered as the leader, and when.
@@ -44,11 +64,15 @@ pub(super) struct Router {
 }
 
 impl Router {
-    pub(super) fn new(configured: Vec<Address>) -> Self {
+    pub(super) fn new(configured: Vec<Address>, lot: u64) -> Self {
         Router {
             configured,
             leader: None,
             next_candidate: 0,
+            lot,
+            probes: 0,
+            asked_since: None,
+            now: Time(0),
             foreign: BTreeSet::new(),
             heard: None,
             silent: BTreeMap::new(),
@@ -97,10 +121,23 @@ impl Router {
         self.configured.iter().filter(|address| !self.foreign.contains(address))
     }
 
+    /// The nodes that a client without a map asks in its next round. Of a long list, it begins with
+    /// two of its own, and each round asks twice as many: all mounts of a job start at once.
+    pub(super) fn next_probes(&mut self) -> Vec<Address> {
+        let mut nodes: Vec<Address> = self.configured().cloned().collect();
+        if nodes.len() > limits::SEARCH_ADDRESSES_MAX {
+            let begin = (self.lot as usize).wrapping_add(self.probes) % nodes.len();
+            nodes.rotate_left(begin);
+            nodes.truncate((self.probes + 2).min(PROBES_MAX));
+            self.probes += nodes.len();
+        }
+        nodes
+    }
+
     /// Called when `peer` has answered a request that only a leader can answer.
     pub(super) fn on_leader(&mut self, now: Time, peer: &Peer) {
         self.silent.remove(&peer.address);
-        self.heard = Some((peer.address.clone(), now));
+        (self.heard, self.asked_since) = (Some((peer.address.clone(), now)), None);
         if self.leader.as_ref() != Some(peer) {
             self.leader = Some(peer.clone());
         }
@@ -122,7 +159,9 @@ impl Router {
                 true
             }
             _ => {
-                self.on_failure(from, map);
+                if self.leader.as_ref() == Some(from) || !self.is_patient(map) {
+                    self.on_failure(from, map);
+                }
                 false
             }
         }
@@ -150,7 +189,8 @@ impl Router {
     }
 
     /// Called before a request is sent. Forgets silence that was long ago.
-    pub(super) fn expire_silence(&mut self, now: Time) {
+    pub(super) fn set_time(&mut self, now: Time) {
+        self.now = now;
         self.silent.retain(|_, until| now < *until);
     }
 
@@ -158,13 +198,26 @@ impl Router {
     /// the first failure selects the next candidate. If each did, as many failures as there are
     /// candidates would select the same peer again, and so on until the deadline of the requests.
     pub(super) fn on_failure(&mut self, from: &Peer, map: Option<&ClusterMap>) {
+        if self.leader.as_ref() == Some(from) && self.is_patient(map) {
+            self.leader = None;
+            if self.target(map).as_ref() != Some(from) {
+                return;
+            }
+        }
         // Twice, because a leader that another node has named may also be the next candidate.
         for _ in 0..2 {
             if self.target(map).as_ref() == Some(from) {
                 self.leader = None;
                 self.next_candidate = self.next_candidate.wrapping_add(1);
+                self.asked_since = None;
             }
         }
+    }
+
+    /// Called when the candidate has not led to a leader. Returns whether to ask it again.
+    fn is_patient(&mut self, map: Option<&ClusterMap>) -> bool {
+        let since = *self.asked_since.get_or_insert(self.now);
+        map.is_some_and(is_large) && self.now.since(since) < PATIENCE
     }
 
     /// Called when another cluster answers at the address of `peer`. Returns whether other clusters
@@ -194,10 +247,10 @@ impl Router {
         }
     }
 
-    /// Returns the peers to try, in this order: the voters, the other members, and then any node at
-    /// the configured addresses and at the members' addresses. The last group is needed if all
-    /// members that this client knows were replaced by new incarnations while the client was
-    /// suspended.
+    /// Returns the peers to try, in this order: the members, in a small cluster the voters first,
+    /// and then any node at the configured addresses and at the members' addresses. The last group
+    /// is needed if all members that this client knows were replaced by new incarnations while the
+    /// client was suspended.
     fn candidates(&self, map: Option<&ClusterMap>) -> Vec<Peer> {
         let mut peers = Vec::new();
         if let Some(map) = map {
@@ -209,17 +262,28 @@ impl Router {
                 members
                     .map(|member| Peer { address: member.address.clone(), node: Some(member.id) }),
             );
+            if is_large(map) {
+                // Another order for each client, in which the nodes of a rack are not together.
+                let place = |node: NodeId| Random::new(self.lot ^ node.0).next();
+                peers.sort_by_cached_key(|peer| peer.node.map(place));
+            }
         }
         let known: Vec<Address> = peers.iter().map(|peer: &Peer| peer.address.clone()).collect();
+        let mut listed = BTreeSet::new();
         for address in
             self.configured().chain(known.iter().filter(|address| !self.foreign.contains(address)))
         {
-            if !peers.iter().any(|peer| peer.node.is_none() && peer.address == *address) {
+            if listed.insert(address) {
                 peers.push(Peer { address: address.clone(), node: None });
             }
         }
         peers
     }
+}
+
+/// Whether the cluster has more living nodes than keep the tree.
+fn is_large(map: &ClusterMap) -> bool {
+    map.members.iter().filter(|member| map.is_living(member.id)).count() > limits::TREES_MAX
 }
 
 #[cfg(test)]
@@ -245,7 +309,7 @@ mod tests {
             voters: vec![NodeId(2)],
             ..ClusterMap::default()
         };
-        let mut router = Router::new(vec![address(1), address(3)]);
+        let mut router = Router::new(vec![address(1), address(3)], 0);
         let mut asked = Vec::new();
         for _ in 0..5 {
             let peer = router.target(Some(&map)).unwrap();
@@ -258,9 +322,17 @@ mod tests {
     }
 
     #[test]
+    fn of_a_long_list_few_are_probed_at_first_and_all_soon() {
+        let mut router = Router::new((1..=100).map(address).collect(), 77);
+        let rounds: Vec<Vec<Address>> = (0..6).map(|_| router.next_probes()).collect();
+        assert_eq!(rounds.iter().map(Vec::len).collect::<Vec<_>>(), [2, 4, 8, 16, 32, 64]);
+        assert_eq!(rounds.iter().flatten().collect::<BTreeSet<_>>().len(), 100);
+    }
+
+    #[test]
     fn requests_that_fail_together_go_on_to_the_same_candidate() {
         for requests in 1..=4 {
-            let mut router = Router::new((1..=3).map(address).collect());
+            let mut router = Router::new((1..=3).map(address).collect(), 0);
             let silent = router.target(None).unwrap();
             (0..requests).for_each(|_| router.on_failure(&silent, None));
             assert_eq!(router.target(None).unwrap().address, address(2), "{requests} requests");
@@ -269,7 +341,7 @@ mod tests {
 
     #[test]
     fn who_was_silent_is_not_asked_again_for_a_while_unless_others_name_it() {
-        let mut router = Router::new((1..=3).map(address).collect());
+        let mut router = Router::new((1..=3).map(address).collect(), 0);
         let (sent, now) = (Time(1_000_000_000), Time(1_000_000_000) + limits::ATTEMPT_TIMEOUT);
         let first = router.target(None).unwrap();
         let next = |router: &mut Router| {
@@ -288,13 +360,13 @@ mod tests {
         assert!(router.on_not_leader(&other, Some((NodeId(1), address(1))), None));
         assert_eq!(router.target(None).unwrap().address, first.address);
         router.on_failure(&router.target(None).unwrap(), None);
-        router.expire_silence(now + SILENCE_REMEMBERED);
+        router.set_time(now + SILENCE_REMEMBERED);
         assert!(asked_next(&mut router));
     }
 
     #[test]
     fn if_all_are_silent_each_is_asked_in_turn() {
-        let mut router = Router::new((1..=3).map(address).collect());
+        let mut router = Router::new((1..=3).map(address).collect(), 0);
         let mut asked = BTreeSet::new();
         for _ in 0..6 {
             let peer = router.target(None).unwrap();
@@ -306,7 +378,7 @@ mod tests {
 
     #[test]
     fn a_node_has_another_route_when_it_is_addressed_in_another_way() {
-        let mut router = Router::new(vec![address(1)]);
+        let mut router = Router::new(vec![address(1)], 0);
         let (anyone, member) = (
             Peer { address: address(1), node: None },
             Peer { address: address(1), node: Some(NodeId(1)) },
@@ -324,7 +396,7 @@ mod tests {
 
     #[test]
     fn the_leader_is_followed_and_given_up() {
-        let mut router = Router::new(vec![address(1), address(2)]);
+        let mut router = Router::new(vec![address(1), address(2)], 0);
         let first = router.target(None).unwrap();
         assert_eq!(first, Peer { address: address(1), node: None });
         assert!(router.on_not_leader(&first, Some((NodeId(7), address(7))), None));

@@ -3,7 +3,6 @@
 
 use super::metadata::{create_in, name};
 use super::*;
-use crate::client::requests::PROBES_MAX;
 use crate::wire::namespace::{NewKind, SetTime, SyncStage};
 
 /// The numbers of all operations that were sent.
@@ -402,8 +401,8 @@ fn the_end_of_another_cluster_does_not_end_a_client_that_looks_for_its_own() {
 fn a_node_is_found_behind_many_addresses_at_which_nobody_listens() {
     let mut world = World::new();
     let dead = || Node { dead: true, ..Node::default() };
-    world.nodes.extend((0..PROBES_MAX).map(|_| dead()));
-    let nodes = (0..world.nodes.len() as u16).rev().take(PROBES_MAX).chain([0]);
+    world.nodes.extend((0..64).map(|_| dead()));
+    let nodes = (0..world.nodes.len() as u16).rev().take(64).chain([0]);
     begin_session(&mut world, nodes);
     world.run_until(|world| !world.events.is_empty());
     assert_eq!(world.events, [Event::Ready { cluster: ClusterId(9) }]);
