@@ -1,9 +1,9 @@
 //! Measures how fast a cluster makes the copies of a dead node again, and how much of its
-//! throughput a client keeps meanwhile: four node processes, `kill -9` of one.
+//! throughput a client keeps meanwhile: node processes, `kill -9` of one.
 //!
 //!     cargo run --release --example repair_figures -- --mib 1024 [OPTIONS]
 //!
-//! Options: `--rate 64`, `--load read` or `--load write`, `--rounds 5`.
+//! Options: `--nodes 4`, `--rate 64`, `--load read` or `--load write`, `--rounds 5`.
 //!
 //! `--rate` limits each node to that many MiB a second, each way, so that the processors of
 //! the machine are not what is measured; the time is then compared to the formula `T = detection +
@@ -27,7 +27,6 @@ use dfs::cluster_map::MemberState;
 use dfs::random::Random;
 use dfs::types::Address;
 
-const NODES: u64 = 4;
 const FILE_MIB: u64 = 64;
 /// How long the client's throughput is counted, before the death and again after the repair.
 const WINDOW: Duration = Duration::from_secs(5);
@@ -35,6 +34,9 @@ const WINDOW: Duration = Duration::from_secs(5);
 /// Options of the measurement.
 #[derive(Parser)]
 struct Options {
+    /// How many nodes there are.
+    #[arg(long, default_value_t = 4)]
+    nodes: u64,
     /// What is stored on the node that dies, MiB.
     #[arg(long, default_value_t = 1024)]
     mib: u64,
@@ -135,7 +137,7 @@ fn main() -> Result<(), Error> {
             median(deaths.iter().map(kept))
         );
     } else if let Some(rate) = options.rate {
-        let formula = noticed + options.mib as f64 / ((NODES - 1) * rate) as f64;
+        let formula = noticed + options.mib as f64 / ((options.nodes - 1) * rate) as f64;
         println!(
             "the formula says {formula:.2} s; repair reached {:.2} of the speed that it assumes",
             (formula - noticed) / (whole - noticed)
@@ -157,10 +159,10 @@ fn median(values: impl Iterator<Item = f64>) -> f64 {
 
 /// Starts and fills a cluster, and kills one of its nodes.
 fn measure(options: &Options, round: u64) -> Result<Death, Error> {
-    // Two copies on four nodes; what one node loses the others must take.
-    let (stored, memory) = (options.mib * NODES / 2, (options.mib * 2 + 1024) << 20);
+    // Two copies of everything; what one node loses the others must take.
+    let (stored, memory) = (options.mib * options.nodes / 2, (options.mib * 2 + 1024) << 20);
     let rate = options.rate.map_or(common::UNLIMITED, |mib| mib << 20);
-    let (mut nodes, addresses) = common::start_all(NODES, memory, rate);
+    let (mut nodes, addresses) = common::start_all(options.nodes, memory, rate);
     let client = Client::connect(&addresses, ClientOptions::default())?;
     let (stop, counted, ignored) = (AtomicBool::new(false), AtomicU64::new(0), AtomicU64::new(0));
     for number in 0..stored / FILE_MIB {
@@ -176,7 +178,7 @@ fn measure(options: &Options, round: u64) -> Result<Death, Error> {
             let (stop, counted, addresses) = (&stop, &counted, &addresses);
             scope.spawn(move || run_load(load, addresses, stored / FILE_MIB, round, stop, counted))
         });
-        let death = watch(&client, &mut nodes[NODES as usize - 1], &counted, load.is_some());
+        let death = watch(&client, &mut nodes, &counted, load.is_some());
         stop.store(true, Ordering::Relaxed);
         load.map_or(Ok(()), |thread| thread.join().expect("the load does not panic"))?;
         death
@@ -212,10 +214,10 @@ fn run_load(
     Ok(())
 }
 
-/// Kills the node and watches until every chunk is on two nodes again.
+/// Kills the last node and watches until every chunk is on two nodes again.
 fn watch(
     client: &Client,
-    victim: &mut common::NodeProcess,
+    nodes: &mut [common::NodeProcess],
     counted: &AtomicU64,
     load: bool,
 ) -> Result<Death, Error> {
@@ -232,7 +234,7 @@ fn watch(
     // The load has begun, and the cluster is at rest.
     rate(Duration::from_secs(1));
     let before = rate(WINDOW);
-    victim.kill();
+    nodes.last_mut().expect("there are nodes").kill();
     let killed = Instant::now();
     let mut noticed: Option<(f64, u64)> = None;
     let (whole, moved) = loop {
@@ -240,7 +242,7 @@ fn watch(
         let living =
             report.members.iter().filter(|member| member.member.state == MemberState::Live).count()
                 as u64;
-        if living < NODES && noticed.is_none() {
+        if living < nodes.len() as u64 && noticed.is_none() {
             noticed = Some((killed.elapsed().as_secs_f64(), counted.load(Ordering::Relaxed)));
         }
         if let Some((_, from)) = noticed

@@ -4,6 +4,7 @@
 # builds. Half way, the new nodes are taken back once. In the end the old mount is replaced, too.
 # Nothing may fail, and every file is read under each leader.
 # Needs /dev/fuse, a C compiler, make, and python3 with sqlite3.
+# DFS_COUNT=12 takes so many nodes, not three. All but eight of them then give up the tree.
 # Usage: tests/rolling_upgrade.sh [OLD_PROGRAMS [NEW_PROGRAMS]]
 set -euo pipefail
 oldest=c51964e
@@ -29,7 +30,8 @@ old=$(realpath "$old") new=$(realpath "$new")
 work=$(mktemp -d) jobs=()
 declare -A node=()
 address() { echo "unix:$work/$1.sock"; }
-others() { for name in a b c; do [[ $name = "$1" ]] || address "$name"; done | paste -sd,; }
+read -ra names < <(echo {a..z} | cut -d' ' -f"1-${DFS_COUNT:-3}")
+others() { for name in "${names[@]}"; do [[ $name = "$1" ]] || address "$name"; done | paste -sd,; }
 nodes=$(others none)
 
 end() {
@@ -98,10 +100,9 @@ check() {
     done
 }
 
-echo "== three old nodes, an old mount and a new one"
+echo "== ${#names[@]} old nodes, an old mount and a new one"
 start a "$old" --bootstrap
-start b "$old" --join "$(address a)"
-start c "$old" --join "$(address a)"
+for name in "${names[@]:1}"; do start "$name" "$old" --join "$(address a)"; done
 mkdir "$work/old" "$work/new"
 "$old/dfs-mount" --nodes "$nodes" "$work/old"
 "$new/dfs-mount" --nodes "$nodes" "$work/new"
@@ -151,17 +152,21 @@ jobs+=($!)
 echo "== half of the upgrade, and back"
 replace b "$new"
 replace "$(leader)" "$new"
-for name in a b c; do
+for name in "${names[@]}"; do
     if [[ $(readlink "/proc/${node[$name]}/exe") = "$new"/* ]]; then replace "$name" "$old"; fi
 done
 
 echo "== the whole upgrade"
-for name in b c a; do replace "$name" "$new"; done
+for name in "${names[@]:1}" a; do replace "$name" "$new"; done
 level() { status | python3 -c 'import json, sys; print(json.load(sys.stdin)["level"])'; }
 newest=$(sed -n 's/.*const OWN: Level = Level(\(.*\));/\1/p' "$root/src/level.rs")
 is_raised() { [[ $(level) = "$newest" ]]; }
 within is_raised
-echo "   the cluster has level $(level)"
+trees() { status | python3 -c 'import json, sys
+print(sum(node["state"] == "live" and node["tree"] for node in json.load(sys.stdin)["nodes"]))'; }
+has_few_trees() { (($(trees) <= 8)); }
+within has_few_trees
+echo "   the cluster has level $(level), and $(trees) nodes keep the tree"
 check
 
 echo "== the leader is replaced, three times"

@@ -14,9 +14,9 @@ use crate::proxy::Proxy;
 pub const NODES: usize = 5;
 pub const MOUNTS: usize = 2;
 /// The port at which clients and other nodes reach a node.
-const PORT: u16 = 7400;
+pub const PORT: u16 = 7400;
 /// The port at which a node behind a proxy listens.
-const PORT_BEHIND_PROXY: u16 = 7401;
+pub const PORT_BEHIND_PROXY: u16 = 7401;
 const MEMORY: &str = "512MiB";
 /// The cluster must have recovered from a fault within this time, even on a loaded machine.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -201,7 +201,7 @@ impl Cluster {
 }
 
 /// Puts a proxy before the node of this machine.
-fn start_proxy(host: &Host) -> Proxy {
+pub fn start_proxy(host: &Host) -> Proxy {
     let at = |port| SocketAddr::new(host.address.parse().expect("an IP address"), port);
     let (front, node) = (at(PORT), at(PORT_BEHIND_PROXY));
     let started = host.inside(|| Proxy::start(vec![(TcpListener::bind(front)?, node)]));

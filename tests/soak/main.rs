@@ -4,15 +4,16 @@
 //! Five nodes and two mounts, each in a network of its own. Workers record what they see, and git,
 //! sqlite and fio check what they have stored. Meanwhile faults are drawn from the seed; each
 //! begins when the cluster has recovered from the last one. At the end everything is compared,
-//! checked and stopped. `DFS_SOAK_SECONDS=3600 cargo test --release --test soak -- --nocapture`
+//! checked and stopped. `DFS_SOAK_SECONDS=3600 cargo test --release --test soak p4 -- --nocapture`
 //! goes on for an hour; `DFS_SOAK_SEED=n` draws other faults; `DFS_SOAK_FAULTS=loss,kill` allows
 //! only these faults, `none` allows none; `DFS_SOAK_LOGS=DIRECTORY` keeps the logs of all processes
-//! if it fails.
+//! if it fails. `crowd.rs` is another test on such machines.
 #![allow(clippy::disallowed_methods)]
 
 mod calls;
 #[path = "../common/mod.rs"]
 mod common;
+mod crowd;
 mod faults;
 // The simulation uses all of it. A soak never lists or exchanges names.
 #[allow(dead_code)]

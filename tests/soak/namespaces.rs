@@ -136,6 +136,28 @@ impl Network {
     pub fn heal(&self) {
         self.hosts.iter().for_each(Host::heal);
     }
+
+    /// From now on the switch passes everything but this share of the packets, and nothing between
+    /// the machines that are `apart` and the others. One command does that, so it happens at once.
+    pub fn set_switch(&self, loss_percent: u32, apart: &[&Host]) {
+        let mut rules = format!(
+            "flush ruleset; add table bridge soak; \
+            add chain bridge soak passing {{ type filter hook forward priority 0; }}; \
+            add rule bridge soak passing numgen random mod 100 >= {loss_percent} accept; \
+            add rule bridge soak passing drop"
+        );
+        if !apart.is_empty() {
+            let apart: Vec<&str> = apart.iter().map(|host| host.address.as_str()).collect();
+            let apart = apart.join(", ");
+            for (inside, outside) in [("saddr", "daddr"), ("daddr", "saddr")] {
+                rules += &format!(
+                    "; insert rule bridge soak passing ip {inside} {{ {apart} }} \
+                    ip {outside} != {{ {apart} }} drop"
+                );
+            }
+        }
+        tool("ip", &["netns", "exec", SWITCH, "nft", &rules]);
+    }
 }
 
 impl Drop for Network {

@@ -1,0 +1,404 @@
+//! A crowd of nodes and mounts, as a large job has it. Each node has a machine of its own, in one
+//! of four racks, and all have the same command line. They start at one moment, and idle. Then a
+//! node dies, the leader, and a rack, while a program goes on working. In the end all mounts read.
+//!
+//! No call may fail, and no byte may be lost. Times are printed and not judged: one machine does
+//! the work of all.
+//!
+//!     export DFS_CROWD_NODES=100 DFS_CROWD_MOUNTS=1000
+//!     cargo test --release --test soak crowd -- --nocapture
+//!
+//! With `DFS_CROWD_DISTANT=1` a round trip takes 2 ms more, and one packet in a hundred is lost.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use dfs::Client;
+use dfs::client::Options;
+use dfs::cluster_map::MemberState;
+use dfs::limits;
+use dfs::secret::SecretFile;
+use dfs::wire::message::{MemberReport, StatusReport};
+
+use crate::common::{self, Mount, Node, Starting, TempDir, number, random_bytes};
+use crate::machines::{PORT, PORT_BEHIND_PROXY, start_proxy};
+use crate::namespaces::{Host, Network, SoakLock};
+use crate::proxy::Proxy;
+
+const RACKS: usize = 4;
+/// So many files of `FILE_BYTES` are stored for each node.
+const FILES_PER_NODE: usize = 32;
+const FILE_BYTES: usize = 256 << 10;
+const DISTANCE: Duration = Duration::from_millis(1);
+const LOSS_PERCENT: u32 = 1;
+/// The cluster must be whole again within this time.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
+/// It is at rest when its map has not changed for this long.
+const REST: Duration = Duration::from_secs(3);
+/// How long the processor time of idle nodes is counted.
+const IDLE: Duration = Duration::from_secs(10);
+/// So many of the mounts are started or used at a time.
+const THREADS: usize = 8;
+
+#[test]
+fn p6_a_crowd_starts_at_once_and_outlives_a_node_its_leader_and_a_rack() {
+    let nodes = number("DFS_CROWD_NODES").unwrap_or(20) as usize;
+    let mounts = number("DFS_CROWD_MOUNTS").unwrap_or(20) as usize;
+    common::program("dfs-node");
+    let _lock = SoakLock::take();
+    let mut crowd = Crowd::start(nodes, number("DFS_CROWD_DISTANT") == Some(1));
+    crowd.report_idle();
+    let mut mount = crowd.mount(0);
+    crowd.fill();
+    let root = mount.path();
+
+    crowd.beside_work(root, "nothing happens", |_| thread::sleep(REST));
+    let follower =
+        crowd.find(|member| member.is_store.0 || nodes <= limits::TREES_MAX && !member.leader);
+    crowd.beside_work(root, "a node is killed", |crowd| crowd.kill(&[follower]));
+    crowd.beside_work(root, "it returns", |crowd| crowd.start_nodes(&[follower]));
+    for (what, signal) in [("ends", libc::SIGTERM), ("is killed", libc::SIGKILL)] {
+        let leader = crowd.find(|member| member.leader);
+        crowd.beside_work(root, &format!("the leader {what}"), |crowd| crowd.end(leader, signal));
+        crowd.beside_work(root, "it returns", |crowd| crowd.start_nodes(&[leader]));
+    }
+    let rack = crowd.rack_of_leader();
+    crowd.beside_work(root, "its rack is killed", |crowd| crowd.kill(&rack));
+    crowd.beside_work(root, "it returns", |crowd| crowd.start_nodes(&rack));
+    let rack = crowd.rack_of_leader();
+    crowd.beside_work(root, "its rack is cut off", |crowd| crowd.cut_off(&rack));
+    crowd.beside_work(root, "it returns", |crowd| crowd.cut_off(&[]));
+
+    crowd.read_on_many_mounts(root, mounts);
+    assert!(mount.end().success());
+    crowd.dfs(&["fsck"]);
+    crowd.dfs(&["shutdown", "--yes"]);
+    for node in crowd.nodes.iter_mut().flatten() {
+        assert!(node.wait(Duration::from_secs(30)).success(), "{} exits with 0", node.address);
+    }
+}
+
+/// Fields are dropped in this order: the processes before their network.
+struct Crowd {
+    observer: Client,
+    /// `None` while a node is down.
+    nodes: Vec<Option<Node>>,
+    /// How many of the nodes that run are cut off.
+    cut_off: usize,
+    /// Empty unless the machines are far apart.
+    proxies: Vec<Proxy>,
+    /// A machine for each node, and a last one for commands and the first mount.
+    network: Network,
+    temp: TempDir,
+}
+
+/// Starting and stopping.
+impl Crowd {
+    fn start(count: usize, is_distant: bool) -> Crowd {
+        let names: Vec<String> = (0..=count).map(|index| format!("n{index}")).collect();
+        let (network, temp) = (Network::new(&names), TempDir::new());
+        let secret = temp.path().join("secret");
+        common::run("dfs", &["keygen", &secret.to_string_lossy()], None).ok();
+        let (hosts, own) = (&network.hosts[..count], &network.hosts[count]);
+        let addresses: Vec<_> = hosts.iter().map(|host| address(host).parse().unwrap()).collect();
+        let options = Options { secret: SecretFile::open(&secret).ok(), ..Options::default() };
+        let observer = own.inside(|| Client::connect_in_background(&addresses, options)).unwrap();
+        let proxies: Vec<Proxy> = hosts.iter().filter(|_| is_distant).map(start_proxy).collect();
+        proxies.iter().for_each(|proxy| proxy.delay(DISTANCE));
+        let nodes = hosts.iter().map(|_| None).collect();
+        let mut crowd = Crowd { observer, nodes, cut_off: 0, proxies, network, temp };
+        crowd.cut_off(&[]);
+
+        let begun = Instant::now();
+        crowd.start_nodes(&(0..count).collect::<Vec<_>>());
+        crowd.dfs(&["mkdir", "/files"]);
+        let serves = begun.elapsed();
+        let rests = crowd.wait_for_rest().duration_since(begun);
+        println!("{count} nodes serve after {serves:.2?}, and are at rest after {rests:.2?}");
+        crowd
+    }
+
+    fn hosts(&self) -> &[Host] {
+        &self.network.hosts[..self.nodes.len()]
+    }
+
+    fn addresses(&self) -> String {
+        self.hosts().iter().map(address).collect::<Vec<_>>().join(",")
+    }
+
+    fn secret(&self) -> String {
+        self.temp.path().join("secret").to_string_lossy().into_owned()
+    }
+
+    /// Starts these nodes at one moment, and waits until all are ready.
+    fn start_nodes(&mut self, indices: &[usize]) {
+        let (peers, secret) = (self.addresses(), self.secret());
+        let port = if self.proxies.is_empty() { PORT } else { PORT_BEHIND_PROXY };
+        let start = |&index: &usize| {
+            let host = &self.network.hosts[index];
+            let line = format!(
+                "--secret-file {secret} --peers {peers} --listen {}:{port} --advertise {} \
+                --zone rack{} --memory 256MiB",
+                host.address,
+                address(host),
+                index % RACKS
+            );
+            let log = self.temp.path().join(format!("node{index}.log"));
+            host.inside(|| Starting::spawn(&line.split(' ').collect::<Vec<_>>(), &log))
+        };
+        let starting: Vec<Starting> = indices.iter().map(start).collect();
+        for (&index, node) in indices.iter().zip(starting) {
+            self.nodes[index] = Some(node.ready());
+        }
+    }
+
+    fn kill(&mut self, indices: &[usize]) {
+        let take = |&index: &usize| self.nodes[index].take().expect("it runs");
+        let nodes: Vec<Node> = indices.iter().map(take).collect();
+        nodes.iter().for_each(|node| node.signal(libc::SIGKILL));
+    }
+
+    fn end(&mut self, index: usize, signal: i32) {
+        let mut node = self.nodes[index].take().expect("it runs");
+        node.signal(signal);
+        node.wait(RECOVERY_TIMEOUT);
+    }
+
+    /// These machines, and no others, are cut off from now on, as when the uplink of a rack fails.
+    fn cut_off(&mut self, indices: &[usize]) {
+        let inside: Vec<&Host> = indices.iter().map(|&index| &self.network.hosts[index]).collect();
+        self.network.set_switch(if self.proxies.is_empty() { 0 } else { LOSS_PERCENT }, &inside);
+        self.cut_off = indices.len();
+    }
+
+    /// The first mount has a machine of its own. The others share those of the nodes, and give way
+    /// to them: real nodes would not wait for a processor behind a thousand mounts.
+    fn mount(&self, index: usize) -> Mount {
+        let (nodes, secret) = (self.addresses(), self.secret());
+        let machine = index.checked_sub(1).map_or(self.nodes.len(), |at| at % self.nodes.len());
+        self.network.hosts[machine].inside(|| {
+            // SAFETY: plain system call with numbers. It changes this thread, and what that starts.
+            unsafe { libc::nice(if index == 0 { 0 } else { 19 }) };
+            Mount::with(&["--nodes", &nodes, "--secret-file", &secret])
+        })
+    }
+
+    fn dfs(&self, arguments: &[&str]) {
+        let (nodes, secret) = (self.addresses(), self.secret());
+        let all = [&["--secret-file", &secret], arguments].concat();
+        self.network.hosts[self.nodes.len()].inside(|| common::dfs_with(&nodes, &all, None)).ok();
+    }
+}
+
+/// Watching.
+impl Crowd {
+    fn status(&self) -> Option<Box<StatusReport>> {
+        self.observer.status().ok().filter(|report| report.from_leader)
+    }
+
+    /// The index of a living node of that kind.
+    fn find(&self, wanted: impl Fn(&MemberReport) -> bool) -> usize {
+        let report = self.status().expect("the cluster is at rest");
+        let found = living(&report).find(|member| wanted(member)).expect("there is such a node");
+        let at = found.member.address.to_string();
+        self.hosts().iter().position(|host| address(host) == at).expect("a node of the crowd")
+    }
+
+    fn rack_of_leader(&self) -> Vec<usize> {
+        (self.find(|member| member.leader) % RACKS..self.nodes.len()).step_by(RACKS).collect()
+    }
+
+    /// Whether the members are the nodes that run, no vote is missing, and no copy.
+    fn is_whole(&self, report: &StatusReport) -> bool {
+        let count = self.nodes.iter().flatten().count() - self.cut_off;
+        let voters = living(report).filter(|member| member.voter).count();
+        let repair = report.repair;
+        living(report).count() == count
+            && voters
+                >= if count < limits::VOTERS_MAX { limits::VOTERS } else { limits::VOTERS_MAX }
+            && repair.known
+            && repair.weak_chunks + repair.lost_chunks == 0
+    }
+
+    /// Waits until a status has held for `lasting` under one map. Returns when that began.
+    fn wait_for(&self, lasting: Duration, holds: impl Fn(&StatusReport) -> bool) -> Instant {
+        let (end, mut since) = (Instant::now() + RECOVERY_TIMEOUT, None);
+        loop {
+            let report = self.status();
+            assert!(Instant::now() < end, "the cluster does not come to rest: {report:?}");
+            let epoch = report.filter(|report| holds(report)).map(|report| report.epoch);
+            since = since.filter(|(known, _)| Some(*known) == epoch);
+            since = since.or(epoch.map(|epoch| (epoch, Instant::now())));
+            match since {
+                Some((_, since)) if since.elapsed() >= lasting => return since,
+                _ => thread::sleep(Duration::from_millis(50)),
+            }
+        }
+    }
+
+    /// Waits until all nodes that are to keep the tree have it, no others, and no copy is to move.
+    fn wait_for_rest(&self) -> Instant {
+        self.wait_for(REST, |report| {
+            let trees = living(report).filter(|member| !member.is_store.0).count();
+            self.is_whole(report)
+                && trees == limits::TREES_MAX.min(living(report).count())
+                && report.repair.misplaced_chunks == 0
+        })
+    }
+
+    fn report_idle(&self) {
+        let leader = self.find(|member| member.leader);
+        let times = || self.nodes.iter().flatten().map(|node| processor_time(node.pid()));
+        let before: Vec<Duration> = times().collect();
+        thread::sleep(IDLE);
+        let share =
+            |(after, before): (Duration, _)| 100.0 * (after - before).div_duration_f64(IDLE);
+        let mut shares: Vec<f64> = times().zip(before).map(share).collect();
+        let of_leader = shares[leader];
+        shares.sort_by(f64::total_cmp);
+        let median = shares[shares.len() / 2];
+        println!(
+            "idle: the median node takes {median:.3} % of a processor, the leader {of_leader:.2} %"
+        );
+    }
+}
+
+/// Work.
+impl Crowd {
+    fn files(&self) -> usize {
+        FILES_PER_NODE * self.nodes.len()
+    }
+
+    fn fill(&self) {
+        for number in 0..self.files() {
+            let bytes = random_bytes(number as u64, FILE_BYTES);
+            self.observer.put(format!("/files/{number}").as_bytes(), &mut &bytes[..]).unwrap();
+        }
+        self.wait_for_rest();
+    }
+
+    /// Lets something happen while a program works on a mount, and waits until all is well again.
+    fn beside_work(&mut self, root: &Path, what: &str, event: impl FnOnce(&mut Crowd)) {
+        let (files, is_over) = (self.files(), AtomicBool::new(false));
+        thread::scope(|scope| {
+            let program = scope.spawn(|| work(root, files, &is_over));
+            let end = SetOnDrop(&is_over);
+            let begun = Instant::now();
+            event(self);
+            let whole = self.wait_for(Duration::ZERO, |report| self.is_whole(report)) - begun;
+            let rests = self.wait_for_rest() - begun;
+            drop(end);
+            let (calls, (longest, kind)) = program.join().expect("no call fails");
+            println!(
+                "{what}: whole after {whole:.2?}, at rest after {rests:.2?}; the longest of \
+                {calls} calls takes {longest:.2?} ({kind})"
+            );
+        });
+    }
+
+    /// Mounts `count` times. All of them list and read, also beside a change of the leader.
+    fn read_on_many_mounts(&mut self, root: &Path, count: usize) {
+        let begun = Instant::now();
+        let mut mounts = in_parallel(count - 1, |index| self.mount(index + 1));
+        println!("{count} mounts after {:.2?}", begun.elapsed());
+        self.report_idle();
+        let roots: Vec<PathBuf> = mounts.iter().map(|mount| mount.path().to_path_buf()).collect();
+        let files = self.files();
+        let read = |round: usize| {
+            // Each of them has the old text in its cache, from the round before.
+            let begun = Instant::now();
+            fs::write(root.join("round"), round.to_string()).unwrap();
+            println!("a change of what they have read takes {:.2?}", begun.elapsed());
+            let longest = read_everywhere(&roots, files, round);
+            println!("all list and read in {:.2?}, the slowest in {longest:.2?}", begun.elapsed());
+        };
+        self.beside_work(root, "all mounts read", |_| (0..2).for_each(read));
+        let leader = self.find(|member| member.leader);
+        self.beside_work(root, "the leader is killed", |crowd| {
+            crowd.kill(&[leader]);
+            read(2);
+        });
+        for mount in &mut mounts {
+            assert!(mount.end().success(), "{}", mount.log_text());
+        }
+    }
+}
+
+/// Ends the work of another thread, also if this one panics.
+struct SetOnDrop<'a>(&'a AtomicBool);
+
+impl Drop for SetOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+/// Appends and syncs, stores a file and reads an old one, until it is told to end. Returns the
+/// number of these calls, and the time and kind of the slowest.
+fn work(root: &Path, files: usize, is_over: &AtomicBool) -> (u64, (Duration, &'static str)) {
+    let mut log = File::options().create(true).append(true).open(root.join("log")).unwrap();
+    let (mut calls, mut longest) = (0, (Duration::ZERO, ""));
+    while !is_over.load(Ordering::Relaxed) {
+        // The log grows for as long as the test runs, so its size never repeats.
+        let number = log.metadata().unwrap().len();
+        let begun = Instant::now();
+        let kind = ["read", "store", "append"][number as usize % 3];
+        match kind {
+            "read" => check_file(root, number as usize / 3 % files),
+            "store" => {
+                let mut file = File::create(root.join(format!("new{}", number % 16))).unwrap();
+                file.write_all(&random_bytes(!number, FILE_BYTES)).unwrap();
+                file.sync_all().unwrap();
+            }
+            _ => {}
+        }
+        log.write_all(b".").and_then(|()| log.sync_all()).unwrap();
+        (calls, longest) = (calls + 1, longest.max((begun.elapsed(), kind)));
+        thread::sleep(Duration::from_millis(10));
+    }
+    (calls, longest)
+}
+
+/// Lists the root and reads two files on each mount. Returns how long that took on the slowest.
+fn read_everywhere(roots: &[PathBuf], files: usize, round: usize) -> Duration {
+    let read = |index: usize| {
+        let (root, begun) = (&roots[index], Instant::now());
+        assert!(common::names(root).contains(&"files".to_string()));
+        assert_eq!(fs::read_to_string(root.join("round")).unwrap(), round.to_string());
+        check_file(root, (index + round * roots.len()) % files);
+        begun.elapsed()
+    };
+    in_parallel(roots.len(), read).into_iter().max().unwrap_or_default()
+}
+
+/// Does the work for each number below `count`, in `THREADS` threads.
+fn in_parallel<T: Send>(count: usize, work: impl Fn(usize) -> T + Sync) -> Vec<T> {
+    let part = |first: usize| (first..count).step_by(THREADS).map(&work).collect::<Vec<T>>();
+    thread::scope(|scope| {
+        let parts: Vec<_> = (0..THREADS).map(|first| scope.spawn(move || part(first))).collect();
+        parts.into_iter().flat_map(|part| part.join().expect("no call fails")).collect()
+    })
+}
+
+fn check_file(root: &Path, number: usize) {
+    let bytes = fs::read(root.join(format!("files/{number}"))).unwrap();
+    assert!(bytes == random_bytes(number as u64, FILE_BYTES), "file {number} has other bytes");
+}
+
+fn address(host: &Host) -> String {
+    format!("{}:{PORT}", host.address)
+}
+
+fn living(report: &StatusReport) -> impl Iterator<Item = &MemberReport> {
+    report.members.iter().filter(|member| member.member.state == MemberState::Live)
+}
+
+/// The processor time that the main thread of a process has used.
+fn processor_time(pid: u32) -> Duration {
+    let times = fs::read_to_string(format!("/proc/{pid}/schedstat")).expect("it runs");
+    Duration::from_nanos(times.split(' ').next().and_then(|nanos| nanos.parse().ok()).unwrap())
+}
