@@ -19,6 +19,8 @@ use super::io::{Io, Purpose};
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
 /// A node is silent about failures for this long: the others may just be starting, too.
 const PATIENCE: Duration = Duration::from_secs(2);
+/// For so long, a node of a large cluster asks one member in each round, and then several.
+const FEW_ASKED_FOR: Duration = Duration::from_secs(3);
 
 /// Asks for membership in rounds, until the map contains this node. In each round it asks some of
 /// the nodes that may know the leader.
@@ -32,6 +34,8 @@ pub(super) struct Joining {
     leader: Option<Address>,
     /// The last address of the previous round. The next one continues after it.
     asked: Option<Address>,
+    /// Since when this node asks without a pause, and when it did last.
+    asking: Option<(Time, Time)>,
     next_round: Time,
     /// Whether a heartbeat has brought that round forward.
     follows_heartbeat: bool,
@@ -62,6 +66,7 @@ impl Joining {
             candidates,
             leader: leader.cloned(),
             asked: None,
+            asking: None,
             next_round: now,
             follows_heartbeat: false,
             has_heard_unknown_node: false,
@@ -97,8 +102,9 @@ impl Joining {
         self.next_round = now;
     }
 
-    /// Adds a node to ask, which `dfs recover` has named.
+    /// Adds a node to ask, which `dfs recover` has named. It knows the leader.
     pub fn add_candidate(&mut self, now: Time, address: Address) {
+        self.leader = Some(address.clone());
         if self.candidates.len() < limits::NODES_MAX {
             self.candidates.insert(address);
         }
@@ -109,7 +115,6 @@ impl Joining {
     /// The members of the old cluster are no candidates any more.
     pub fn set_only_candidate(&mut self, now: Time, address: Address) {
         self.candidates.clear();
-        self.leader = None;
         self.add_candidate(now, address);
     }
 
@@ -163,8 +168,10 @@ impl Joining {
     pub fn ask_to_join(&mut self, io: &mut Io) {
         let member = io.member();
         let known = &self.candidates | &members(io);
-        let mut addresses =
-            if self.leader.is_some() { some_of(known, io) } else { self.next_addresses(known) };
+        let mut addresses = match self.leader {
+            Some(_) => self.few_addresses(known, io),
+            None => self.next_addresses(known),
+        };
         addresses.extend(self.leader.clone());
         for address in addresses {
             let purpose = Purpose::Join { candidate: address.clone() };
@@ -178,13 +185,27 @@ impl Joining {
     /// messages do not prove that it is a living member. Its log may not show the change either,
     /// because the other nodes may have removed the entries that it lacks.
     pub fn ask_for_map(&mut self, io: &mut Io) {
-        for address in some_of(members(io), io) {
+        for address in self.few_addresses(members(io), io) {
             io.request_at(address, Request::Map { known: io.map.epoch }, Purpose::FetchMap);
         }
     }
 
-    /// Chooses whom to ask in this round if no leader is known: one part of these after the other,
-    /// so that each gets its turn.
+    /// Chooses whom to ask if nearly any member has the answer. Of many addresses, that is one that
+    /// is drawn: all nodes may ask at once, and each question to another node needs a handshake. If
+    /// that has not helped for a while, most members may be gone.
+    fn few_addresses(&mut self, known: BTreeSet<Address>, io: &mut Io) -> BTreeSet<Address> {
+        let goes_on = |(_, last): &(Time, Time)| io.now.since(*last) < limits::ATTEMPT_TIMEOUT;
+        let since = self.asking.filter(goes_on).map_or(io.now, |(since, _)| since);
+        self.asking = Some((since, io.now));
+        if known.len() <= limits::SEARCH_ADDRESSES_MAX || io.now.since(since) >= FEW_ASKED_FOR {
+            return self.next_addresses(known);
+        }
+        let drawn = io.random.below(known.len() as u64) as usize;
+        known.into_iter().skip(drawn).take(1).collect()
+    }
+
+    /// Chooses whom to ask in this round: one part of these after the other, so that each gets its
+    /// turn.
     fn next_addresses(&mut self, known: BTreeSet<Address>) -> BTreeSet<Address> {
         let from = self.asked.clone().map_or(Bound::Unbounded, Bound::Excluded);
         let in_turn = known.range((from, Bound::Unbounded)).chain(&known);
@@ -198,16 +219,6 @@ impl Joining {
 fn members(io: &Io) -> BTreeSet<Address> {
     let others = io.map.members.iter().filter(|other| other.id != io.id);
     others.map(|other| other.address.clone()).collect()
-}
-
-/// All of a few addresses; of many, one that is drawn. Nearly any member of a large cluster has the
-/// answer. But all nodes may ask at once, and each question to another node needs a handshake.
-fn some_of(known: BTreeSet<Address>, io: &mut Io) -> BTreeSet<Address> {
-    if known.len() <= limits::SEARCH_ADDRESSES_MAX {
-        return known;
-    }
-    let drawn = io.random.below(known.len() as u64) as usize;
-    known.into_iter().skip(drawn).take(1).collect()
 }
 
 /// The status of this incarnation in the cluster map.
@@ -248,10 +259,28 @@ const _: () = assert!(limits::LEADER_RETRY.as_millis() > limits::REDIAL_DELAY_MI
 
 #[cfg(test)]
 mod tests {
+    use dfs::types::Timestamp;
+
     use super::*;
 
     fn address(port: u16) -> Address {
         Address::Tcp { host: "node".into(), port }
+    }
+
+    #[test]
+    fn of_many_one_is_asked_at_first_and_all_if_that_does_not_help() {
+        let known: BTreeSet<Address> = (2..=100).map(address).collect();
+        let config = NodeConfig::new(address(1), 1 << 30, Start::Join(Vec::new()));
+        let mut joining = Joining::new(&config, Time(0));
+        let mut io = Io::new(config, Time(0), Timestamp::default(), 1);
+        let mut round = |after: Duration| {
+            io.now = io.now + after;
+            joining.few_addresses(known.clone(), &mut io)
+        };
+        let rounds: Vec<_> = (0..28).map(|_| round(limits::LEADER_RETRY)).collect();
+        assert!(rounds[..15].iter().all(|asked| asked.len() == 1));
+        assert_eq!(rounds[15..].iter().flatten().cloned().collect::<BTreeSet<_>>(), known);
+        assert_eq!(round(Duration::from_secs(60)).len(), 1, "another occasion");
     }
 
     #[test]

@@ -3,9 +3,8 @@
 //!
 //! A large cluster may have thousands of clients, and all lose their leader at once. If each went
 //! from node to node, their handshakes would keep the voters from electing another one. So there
-//! each client begins with a member of its own, and asks that one again for as long as it answers.
-//! The price: if that member is cut off from the others, the client learns of a leader a second
-//! later.
+//! each client asks two members of its own before the voters, and each of them for a second. The
+//! price: for each that is cut off from the others, the client learns of a leader a second later.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -25,6 +24,8 @@ const SILENCE_REMEMBERED: Duration = limits::ELECTION_TIMEOUT.saturating_mul(2);
 /// In a large cluster, a candidate that answers and leads to no leader is asked for this long.
 const PATIENCE: Duration = limits::ELECTION_TIMEOUT;
 
+/// So many members of a large cluster are asked before the voters.
+const OWN_MEMBERS: usize = 2;
 /// Most nodes that one round of probes asks.
 const PROBES_MAX: usize = 64;
 
@@ -44,7 +45,7 @@ pub(super) struct Router {
     leader: Option<Peer>,
     /// Selects the candidate to ask while the leader is unknown. Grows when one is given up.
     next_candidate: usize,
-    /// Selects the member of a large cluster with which this client begins.
+    /// Selects the members of a large cluster with which this client begins.
     lot: u64,
     /// How many probes there were.
     probes: usize,
@@ -245,6 +246,9 @@ impl Router {
         {
             self.leader = None;
         }
+        if self.leader.is_some() && is_large(map) {
+            self.next_candidate = 0; // Else the next search might begin behind the voters.
+        }
     }
 
     /// Returns the peers to try, in this order: the members, in a small cluster the voters first,
@@ -266,6 +270,9 @@ impl Router {
                 // Another order for each client, in which the nodes of a rack are not together.
                 let place = |node: NodeId| Random::new(self.lot ^ node.0).next();
                 peers.sort_by_cached_key(|peer| peer.node.map(place));
+                // If there is a leader, most voters live, however many others are gone.
+                let votes = |peer: &Peer| peer.node.is_some_and(|node| map.voters.contains(&node));
+                peers[OWN_MEMBERS..].sort_by_key(|peer| !votes(peer));
             }
         }
         let known: Vec<Address> = peers.iter().map(|peer: &Peer| peer.address.clone()).collect();
@@ -319,6 +326,26 @@ mod tests {
         let expected =
             [(2, Some(NodeId(2))), (1, Some(NodeId(1))), (1, None), (3, None), (2, None)];
         assert_eq!(asked, expected.map(|(port, node)| (address(port), node)));
+    }
+
+    #[test]
+    fn in_a_large_cluster_the_voters_follow_two_members_of_the_client() {
+        let member = |id: u16| Member {
+            id: NodeId(id.into()),
+            address: address(id),
+            memory: 1,
+            zone: String::new(),
+            state: MemberState::Live,
+        };
+        let (members, voters) = ((1..=100).map(member).collect(), (1..=5).map(NodeId).collect());
+        let map = ClusterMap { members, voters, ..ClusterMap::default() };
+        let first = |lot: u64| {
+            let asked = Router::new(Vec::new(), lot).candidates(Some(&map));
+            let early: Vec<NodeId> = asked[..7].iter().filter_map(|peer| peer.node).collect();
+            assert!(map.voters.iter().all(|voter| early.contains(voter)));
+            early[0]
+        };
+        assert!((0..100).map(|lot| first(lot << 32)).collect::<BTreeSet<_>>().len() > 50);
     }
 
     #[test]
