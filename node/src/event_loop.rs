@@ -31,7 +31,7 @@ use dfs::types::{Address, ClusterId, NodeId, Timestamp};
 use dfs::web;
 
 use crate::args::{Options, Progress, Watchdog};
-use crate::memory_ahead::{Memory, MemoryAhead, is_memory_plenty};
+use crate::memory_ahead::{Memory, MemoryAhead};
 use crate::node::{HEARTBEAT_LATE, Node, NodeConfig, NodeOutput, Start};
 use crate::web_pages::Pages;
 
@@ -417,6 +417,17 @@ fn cannot_listen(address: &Address, error: &io::Error) -> String {
         }
         _ => format!("cannot listen on {address}: {error}; choose another with --listen"),
     }
+}
+
+/// Whether at least half of the machine's memory is free.
+fn is_memory_plenty() -> bool {
+    let table = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    let field = |name: &str| {
+        let value = table.lines().find_map(|line| line.strip_prefix(name))?;
+        value.trim().trim_end_matches(" kB").parse::<u64>().ok()
+    };
+    let (total, free) = (field("MemTotal:"), field("MemAvailable:"));
+    total.zip(free).is_some_and(|(total, free)| free >= total / 2)
 }
 
 fn resident_bytes() -> u64 {
