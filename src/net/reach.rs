@@ -263,14 +263,10 @@ mod tests {
         let addresses: Vec<Address> = listeners.iter().map(address).collect();
         let last = listeners.pop().unwrap();
         last.set_nonblocking(true).unwrap();
+        (0..20).for_each(|_| assert_eq!(why_unreachable(&addresses, SILENCE_MAX), None));
         // On a busy machine the first one may be too late now and then.
-        let is_spared = |_| {
-            while last.accept().is_ok() {}
-            assert_eq!(why_unreachable(&addresses, SILENCE_MAX), None);
-            std::thread::sleep(ANSWER_TIMEOUT);
-            last.accept().is_err()
-        };
-        assert!((0..5).any(is_spared));
+        let tried = std::iter::from_fn(|| last.accept().ok()).count();
+        assert!(tried < 10, "the last one was tried in {tried} of 20 calls");
         drop(listeners);
         assert_eq!(why_unreachable(&addresses, SILENCE_MAX), None, "the last one listens");
     }

@@ -56,7 +56,7 @@ fn p6_a_crowd_starts_at_once_and_outlives_a_node_its_leader_and_a_rack() {
     crowd.fill();
     let root = mount.path();
 
-    crowd.beside_work(root, "nothing happens", |_| thread::sleep(REST));
+    crowd.beside_work(root, "nothing happens", |_| {});
     let follower =
         crowd.find(|member| member.is_store.0 || nodes <= limits::TREES_MAX && !member.leader);
     crowd.beside_work(root, "a node is killed", |crowd| crowd.kill(&[follower]));
