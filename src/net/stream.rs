@@ -22,7 +22,7 @@ use crate::types::Address;
 const UNIX_BUFFER_BYTES: libc::c_int = 4 << 20;
 
 /// Connections that may wait to be accepted. All clients dial a new leader at once, and one that
-/// finds no room loses half a second. So many are served before their dials time out.
+/// finds no room loses half a second. With many more, dials would time out in the queue.
 const BACKLOG: i32 = 1024;
 
 /// The kernel ends a TCP connection whose peer has acknowledged nothing for this many milliseconds.

@@ -100,7 +100,8 @@ impl Namespace {
         outcome.map(|()| image)
     }
 
-    /// The frozen copy of the directory, finished or not. A change in what it has gives it up.
+    /// The frozen copy of the directory, finished or not. It is dropped when anything in it
+    /// changes.
     pub fn image(&self, directory: InodeId) -> Option<InodeId> {
         self.store.image(directory)
     }

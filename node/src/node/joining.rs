@@ -190,8 +190,8 @@ impl Joining {
         }
     }
 
-    /// Chooses whom to ask if nearly any member has the answer. Of many addresses, that is one that
-    /// is drawn: all nodes may ask at once, and each question to another node needs a handshake. If
+    /// Chooses whom to ask if nearly any member has the answer. Of many addresses, that is a random
+    /// one: all nodes may ask at once, and each question to another node needs a handshake. If
     /// that has not helped for a while, most members may be gone.
     fn few_addresses(&mut self, known: BTreeSet<Address>, io: &mut Io) -> BTreeSet<Address> {
         let goes_on = |(_, last): &(Time, Time)| io.now.since(*last) < limits::ATTEMPT_TIMEOUT;

@@ -36,8 +36,8 @@ const BLOCK_MAX: u64 = 1 << 16;
 /// A client reports what it has changed in its own directories after this time, or at once if
 /// somebody waits for it.
 const BATCH_DELAY: Duration = Duration::from_millis(5);
-/// Unless somebody waits or a batch is full, it follows the last one no sooner than this. A log
-/// entry costs the leader as much as some twenty steps.
+/// A batch that is not full, and for which nobody waits, follows the last one no sooner than this.
+/// A log entry costs the leader as much as some twenty steps.
 const BATCH_INTERVAL: Duration = Duration::from_millis(50);
 /// A batch that the cluster could not apply is sent again after this time.
 const BATCH_RETRY: Duration = Duration::from_millis(200);

@@ -3,8 +3,9 @@
 //!
 //! A large cluster may have thousands of clients, and all lose their leader at once. If each went
 //! from node to node, their handshakes would keep the voters from electing another one. So there
-//! each client asks two members of its own before the voters, and each of them for a second. The
-//! price: for each that is cut off from the others, the client learns of a leader a second later.
+//! each client first asks two members that it has chosen at random, then the voters, each for up to
+//! a second. The price: for each of these that is cut off, the client learns of a leader a second
+//! later.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,7 +22,7 @@ use crate::types::{Address, NodeId};
 /// leader and has died, they have usually elected another one by then.
 const SILENCE_REMEMBERED: Duration = limits::ELECTION_TIMEOUT.saturating_mul(2);
 
-/// In a large cluster, a candidate that answers and leads to no leader is asked for this long.
+/// In a large cluster, a candidate that answers but names no working leader is asked for this long.
 const PATIENCE: Duration = limits::ELECTION_TIMEOUT;
 
 /// So many members of a large cluster are asked before the voters.
@@ -45,12 +46,13 @@ pub(super) struct Router {
     leader: Option<Peer>,
     /// Selects the candidate to ask while the leader is unknown. Grows when one is given up.
     next_candidate: usize,
-    /// Selects the members of a large cluster with which this client begins.
+    /// A random number, which decides in which order this client asks the nodes of a large cluster.
     lot: u64,
     /// How many probes there were.
     probes: usize,
-    /// Since when that candidate is asked in vain, and when the last request was sent.
+    /// Since when the present candidate has been asked without success.
     asked_since: Option<Time>,
+    /// When the last request was sent.
     now: Time,
     /// Addresses at which another cluster has answered since the newest map of the own one came.
     foreign: BTreeSet<Address>,
@@ -123,7 +125,7 @@ impl Router {
     }
 
     /// The nodes that a client without a map asks in its next round. Of a long list, it begins with
-    /// two of its own, and each round asks twice as many: all mounts of a job start at once.
+    /// two random ones, and each round asks twice as many: all mounts of a job start at once.
     pub(super) fn next_probes(&mut self) -> Vec<Address> {
         let mut nodes: Vec<Address> = self.configured().cloned().collect();
         if nodes.len() > limits::SEARCH_ADDRESSES_MAX {
