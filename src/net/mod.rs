@@ -192,6 +192,7 @@ impl Net {
     /// is replaced by a free port.
     pub fn listen(&mut self, address: &Address) -> io::Result<Address> {
         let (mut listener, actual) = Listener::bind(address)?;
+        listener.lengthen_backlog()?;
         listener.register(self.poll.registry(), LISTENER)?;
         self.listener = Some(listener);
         Ok(actual)

@@ -209,6 +209,12 @@ pub enum Listener {
 }
 
 impl Listener {
+    /// Lets `BACKLOG` connections wait. Only for an owner that accepts them as fast as they come.
+    pub fn lengthen_backlog(&self) -> io::Result<()> {
+        let Listener::Tcp(listener) = self else { return Ok(()) };
+        Ok(socket::listen(listener, Backlog::new(BACKLOG).unwrap_or(Backlog::MAXCONN))?)
+    }
+
     /// Starts to listen. Returns the actual address: port 0 is replaced by a free port.
     pub fn bind(address: &Address) -> io::Result<(Listener, Address)> {
         match address {
@@ -226,8 +232,6 @@ impl Listener {
                     // Sets SO_REUSEADDR, so that a node can be started again at once.
                     match TcpListener::bind(target) {
                         Ok(listener) => {
-                            let backlog = Backlog::new(BACKLOG).unwrap_or(Backlog::MAXCONN);
-                            socket::listen(&listener, backlog)?;
                             let port = listener.local_addr()?.port();
                             return Ok((
                                 Listener::Tcp(listener),
