@@ -320,8 +320,10 @@ mod tests {
     fn a_voter_that_was_declared_dead_gets_its_whole_snapshot() {
         let mut io = io();
         io.map.members = vec![Member { id: NodeId(2), state: MemberState::Dead, ..io.member() }];
-        let (random, start) = (io.random.fork(), raft::Start::Founder);
-        let group = RaftGroup::new(io.id, start, random, io.now, Settings::default());
+        let (random, start) = (io.random.fork(), raft::Start::Joiner);
+        let mut group = RaftGroup::new(io.id, start, random, io.now, Settings::default());
+        let both = Configuration { voters: [io.id, NodeId(2)].into(), ..Configuration::default() };
+        assert_eq!(group.install_snapshot(io.now, 5, Term(1), both), Ok(true));
         let mut replica = Replica::new(io.now);
         replica.group = Some(group);
         let mut transfers = SnapshotTransfers::default();
