@@ -158,13 +158,18 @@ impl HttpServer {
     /// sent a request yet: some of these may never send one, and the server cannot tell which.
     fn accept(&mut self, now: Time) {
         for _ in 0..ACCEPTS_PER_TURN {
-            if self.connections.len() >= CONNECTIONS_MAX {
-                let silent = self.connections.iter().position(|connection| !connection.has_request);
-                let Some(silent) = silent else { return };
-                self.connections.remove(silent);
+            // Those of this turn have not been read yet.
+            let is_silent = |of: &Connection| !of.has_request && of.since < now;
+            let silent = self.connections.iter().position(is_silent);
+            let is_full = self.connections.len() >= CONNECTIONS_MAX;
+            if is_full && silent.is_none() {
+                return;
             }
             // Usually nobody is waiting. After any other error, the next turn tries again.
             let Ok((stream, _)) = self.listener.accept() else { return };
+            if let Some(silent) = silent.filter(|_| is_full) {
+                self.connections.remove(silent);
+            }
             let request = Vec::new();
             let connection =
                 Connection { stream, since: now, request, has_request: false, sending: None };
@@ -313,6 +318,26 @@ mod tests {
         let text = ask(&mut server, &address, &long);
         assert!(text.starts_with("HTTP/1.1 431 "), "{text}");
         assert!(server.connections.is_empty());
+    }
+
+    #[test]
+    fn more_requests_than_connections_are_all_answered() {
+        let (mut server, address) = server();
+        let send = |_| {
+            let mut stream = TcpStream::connect(&address).unwrap();
+            stream.write_all(b"GET / HTTP/1.1\r\n\r\n").unwrap();
+            stream
+        };
+        let streams: Vec<TcpStream> = (0..2 * CONNECTIONS_MAX).map(send).collect();
+        for turn in 0..4 * CONNECTIONS_MAX as u32 {
+            server.turn(Time(0) + TURN_INTERVAL * turn, echo);
+        }
+        for mut stream in streams {
+            stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+            let mut text = String::new();
+            stream.read_to_string(&mut text).unwrap();
+            assert!(text.starts_with("HTTP/1.1 200 OK\r\n"), "{text}");
+        }
     }
 
     #[test]
