@@ -148,8 +148,25 @@ impl fmt::Display for ClusterId {
 }
 
 /// BLAKE3 hash of a chunk's bytes. Identifies the chunk, and proves that its bytes are correct.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ChunkHash(pub [u8; 32]);
+
+/// The order of the bytes. The first word nearly always decides, and saves tables a call of
+/// `memcmp` for each key that they pass.
+impl Ord for ChunkHash {
+    #[inline]
+    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
+        let word = |hash: &Self| hash.0.first_chunk().map(|first| u64::from_be_bytes(*first));
+        word(self).cmp(&word(other)).then_with(|| self.0.cmp(&other.0))
+    }
+}
+
+impl PartialOrd for ChunkHash {
+    #[inline]
+    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
+        Some(self.cmp(other))
+    }
+}
 
 impl ChunkHash {
     /// Hashes a whole chunk.
