@@ -2,6 +2,9 @@
 //! a chunk, and 10,000 copies of it. No network.
 //!
 //!     cargo run --release --example fork_figures
+//!
+//! With `-- --trees 100`, what so many such trees take; with `-- --forks 100`, if each is replaced
+//! by a copy.
 #![allow(clippy::disallowed_methods)]
 
 use std::time::Instant;
@@ -18,9 +21,14 @@ use dfs::wire::namespace::{
 };
 use dfs_node::namespace::{Command, LogEntry, Namespace, Raise, SpaceLimits};
 
+/// The allocator of the nodes.
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
 const SESSION: SessionId = SessionId(7);
 const DIRECTORIES: u64 = 2_000;
 const FILES: u64 = 50;
+const NAMES: u64 = DIRECTORIES * (FILES + 1);
 const COPIES: u64 = 10_000;
 
 /// A namespace and the session that uses it.
@@ -95,6 +103,24 @@ impl World {
         self.namespace.child(parent, &Name::new(text)?).ok_or(Status::NotFound)
     }
 
+    /// Makes a tree. Those with different numbers share no chunk.
+    fn make_tree(&mut self, text: &str, number: u64) -> Result<InodeId, Status> {
+        let top = self.create(ROOT, text, NewKind::Directory)?;
+        for directory in 0..DIRECTORIES {
+            let parent = self.create(top, &format!("{directory}"), NewKind::Directory)?;
+            for file in 0..FILES {
+                let ino = self.create(parent, &format!("{file}"), NewKind::File)?;
+                self.write(ino, (number * DIRECTORIES + directory) * FILES + file + 1)?;
+            }
+        }
+        Ok(top)
+    }
+
+    fn remove(&mut self, text: &str) -> Result<(), Status> {
+        let removed = RemoveTree { parent: ROOT, name: Name::new(text)?, required_owner: None };
+        self.op(Op::RemoveTree(Needs(removed))).map(drop)
+    }
+
     /// Frees what is not used any more. Returns in how many entries.
     fn free(&mut self) -> Result<u64, Status> {
         for count in 0.. {
@@ -137,7 +163,7 @@ fn step<R>(
 }
 
 fn main() -> Result<(), Status> {
-    let limits = SpaceLimits { namespace_bytes_max: 8 << 30, inline_bytes_max: 4 << 30 };
+    let limits = SpaceLimits { namespace_bytes_max: 16 << 30, inline_bytes_max: 4 << 30 };
     let mut world =
         World { namespace: Namespace::new(limits), number: 0, entries: 0, longest: 0.0 };
     let (cluster, awaited) = (ClusterId(9), Vec::new());
@@ -153,19 +179,24 @@ fn main() -> Result<(), Status> {
     world.apply(Command::Raise(Needs(raise)))?;
     world.apply(Command::OpenSession { session: SESSION, is_caching: true })?;
 
-    let names = DIRECTORIES * (FILES + 1);
-    let source = world.create(ROOT, "source", NewKind::Directory)?;
-    step(&mut world, "make a name with 100 bytes", names, |world| {
-        for directory in 0..DIRECTORIES {
-            let parent = world.create(source, &format!("{directory}"), NewKind::Directory)?;
-            for file in 0..FILES {
-                let ino = world.create(parent, &format!("{file}"), NewKind::File)?;
-                world.write(ino, directory * FILES + file + 1)?;
-            }
-        }
-        Ok(())
-    })?;
-    step(&mut world, "first copy, each name", names, |world| world.fork(source, "first"))?;
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    if let [option, count] = &arguments[..] {
+        let count: u64 = count.parse().map_err(|_| Status::InvalidArgument)?;
+        return step(&mut world, "each name", count * NAMES, |world| {
+            (0..count).try_for_each(|number| {
+                let text = format!("tree-{number}");
+                let top = world.make_tree(&text, number)?;
+                if option == "--forks" {
+                    world.fork(top, &format!("fork-{number}"))?;
+                    world.remove(&text)?;
+                }
+                world.free().map(drop)
+            })
+        });
+    }
+    let make = |world: &mut World| world.make_tree("source", 0);
+    let source = step(&mut world, "make a name with 100 bytes", NAMES, make)?;
+    step(&mut world, "first copy, each name", NAMES, |world| world.fork(source, "first"))?;
     let first = world.child(ROOT, "first")?;
     step(&mut world, "copy of a copy", 1, |world| world.fork(first, "second"))?;
     let changed = world.child(world.child(source, "7")?, "7")?;
@@ -189,11 +220,7 @@ fn main() -> Result<(), Status> {
         })
     })?;
     step(&mut world, "remove a copy", COPIES, |world| {
-        (0..COPIES).try_for_each(|copy| {
-            let name = Name::new(format!("copy-{copy}"))?;
-            let removed = RemoveTree { parent: ROOT, name, required_owner: None };
-            world.op(Op::RemoveTree(Needs(removed))).map(drop)
-        })
+        (0..COPIES).try_for_each(|copy| world.remove(&format!("copy-{copy}")))
     })?;
     step(&mut world, "free a copy", COPIES, World::free)?;
     Ok(())

@@ -2,7 +2,7 @@
 # A rolling upgrade from the oldest supported release to this one. Nodes are replaced one by one
 # while programs work on an old and a new mount: one appends and syncs, one has a database open, one
 # builds. Half way, the new nodes are taken back once. In the end the old mount is replaced, too.
-# Nothing may fail, and every file is read under each leader.
+# Nothing may fail, and every file is read under each leader. So are forks, once there are any.
 # Needs /dev/fuse, a C compiler, make, and python3 with sqlite3.
 # DFS_COUNT=12 takes so many nodes, not three. All but eight of them then give up the tree.
 # Usage: tests/rolling_upgrade.sh [OLD_PROGRAMS [NEW_PROGRAMS]]
@@ -27,7 +27,7 @@ new=${2:-$root/target/debug}
 
 old=$(realpath "$old") new=$(realpath "$new")
 
-work=$(mktemp -d) jobs=()
+work=$(mktemp -d) jobs=() forks=0
 declare -A node=()
 address() { echo "unix:$work/$1.sock"; }
 read -ra names < <(echo {a..z} | cut -d' ' -f"1-${DFS_COUNT:-3}")
@@ -80,10 +80,17 @@ replace() {
 }
 
 status() { "$new/dfs" --nodes "$nodes" --json status; }
+level() { status | python3 -c 'import json, sys; print(json.load(sys.stdin)["level"])'; }
 leader() {
     status | python3 -c 'import json, sys
 nodes = json.load(sys.stdin)["nodes"]
 print(next((node["address"][-6] for node in nodes if node["leader"]), "nobody"))'
+}
+
+read_from_nodes() {
+    rm -rf "$work/copy"
+    "$new/dfs" --nodes "$nodes" get -r "$1" "$work/copy" >/dev/null
+    (cd "$work/copy" && sha256sum --quiet --check "$work/sums") || fail "$1 differs on the nodes"
 }
 
 # All files are whole on both mounts, and every job still works.
@@ -92,9 +99,14 @@ check() {
         (cd "$mount/tree" && sha256sum --quiet --check "$work/sums") || fail "files differ: $mount"
     done
     # The mounts may answer from their caches.
-    rm -rf "$work/copy"
-    "$new/dfs" --nodes "$nodes" get -r /tree "$work/copy" >/dev/null
-    (cd "$work/copy" && sha256sum --quiet --check "$work/sums") || fail "files differ on the nodes"
+    read_from_nodes /tree
+    if (($(level) >= 16)); then
+        # This copy shares `src` with the first one, which older nodes may have made.
+        find "$work/new/tree/node" -type f -exec touch {} +
+        "$new/dfs" --nodes "$nodes" fork /tree "/fork-$((++forks))"
+        read_from_nodes /fork-1
+        read_from_nodes "/fork-$forks"
+    fi
     for job in "${jobs[@]}"; do
         kill -0 "$job" 2>/dev/null || { cat "$work"/*.err; fail "a program has ended"; }
     done
@@ -149,6 +161,8 @@ jobs+=($!)
 ) 2>"$work/build.err" &
 jobs+=($!)
 
+check
+
 echo "== half of the upgrade, and back"
 replace b "$new"
 replace "$(leader)" "$new"
@@ -158,7 +172,6 @@ done
 
 echo "== the whole upgrade"
 for name in "${names[@]:1}" a; do replace "$name" "$new"; done
-level() { status | python3 -c 'import json, sys; print(json.load(sys.stdin)["level"])'; }
 newest=$(sed -n 's/.*const OWN: Level = Level(\(.*\));/\1/p' "$root/src/level.rs")
 is_raised() { [[ $(level) = "$newest" ]]; }
 within is_raised

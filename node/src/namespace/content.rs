@@ -79,7 +79,7 @@ impl Namespace {
         (patches, claims): (&[Patch], &[ChunkClaim]),
         context: WriteContext,
     ) -> Result<(u64, Attributes), Status> {
-        let mut plan = Plan::new(ino, self.file(ino)?);
+        let mut plan = Plan::new(ino, &self.file(ino)?);
         if patches.is_empty() || patches.len() > limits::WRITE_PATCHES_MAX {
             return Err(Status::InvalidArgument);
         }
@@ -153,11 +153,11 @@ impl Namespace {
             .slot(at.ino, at.index)
             .filter(|slot| !file.hides(at.index, slot.created_layout));
         let old = visible.filter(|slot| slot.version == at.version).ok_or(Status::Conflict)?;
-        if patches.len() > limits::SLOT_EXTENTS_MAX || !covers(patches, old, at.index, file.size) {
+        if patches.len() > limits::SLOT_EXTENTS_MAX || !covers(patches, &old, at.index, file.size) {
             return Err(Status::InvalidArgument);
         }
         let claims = gather_claims(claims, session)?;
-        let mut plan = Plan::new(at.ino, file);
+        let mut plan = Plan::new(at.ino, &file);
         self.plan_slot(&mut plan, at.index);
         plan.change_slot(at.index, |slot, references| {
             slot.splice(0, limits::SLOT_BYTES as u32, None, references)

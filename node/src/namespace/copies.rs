@@ -25,7 +25,7 @@ impl Namespace {
 
     /// Whether this is a directory with the snapshots of its parent.
     pub(super) fn is_snapshots(&self, ino: InodeId) -> bool {
-        self.store.inode(ino).is_some_and(Inode::is_snapshots)
+        self.store.directory(ino).is_some_and(Inode::is_snapshots)
     }
 
     /// Whether there are snapshots of this directory.
@@ -87,7 +87,7 @@ impl Namespace {
     /// snapshots.
     pub(super) fn share_owner(&mut self, directory: InodeId, now: Timestamp) {
         let Some(snapshots) = self.snapshots(directory) else { return };
-        let Some(&Inode { uid, gid, mode, .. }) = self.store.inode(directory) else { return };
+        let Some(&Inode { uid, gid, mode, .. }) = self.store.directory(directory) else { return };
         let new = (uid, gid, snapshots_mode(mode));
         self.store.change_inode(snapshots, |inode| {
             if (inode.uid, inode.gid, inode.mode) != new {
@@ -171,7 +171,7 @@ impl Namespace {
         }
         self.check_space(name.as_bytes().len() as u64 + NAME_CHARGE)?;
         self.check_copy(image, *parent)?;
-        let frozen = self.store.inode(image).and_then(Inode::directory).ok_or(Status::Stale)?;
+        let frozen = self.store.directory(image).and_then(Inode::directory).ok_or(Status::Stale)?;
         let numbers = u32::try_from(frozen.cookie + 1).map_err(|_| Status::TooLong)?;
         let ino = InodeId(self.header.take_block(numbers)?.after.0 + 1);
         self.put_copy(image, ino, *parent);

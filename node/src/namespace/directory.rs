@@ -4,6 +4,8 @@
 //! Every operation validates first and changes only when nothing can fail any more. The checks are
 //! in the same order as in Linux, so that programs get the same errors.
 
+use std::borrow::Cow;
+
 use dfs::limits;
 use dfs::status::Status;
 use dfs::types::{Cookie, InodeId, Name, SET_GROUP_ID, Timestamp};
@@ -58,15 +60,14 @@ pub(super) struct DirectoryChange {
 impl Namespace {
     /// Returns the directory, unless it was removed.
     pub(super) fn living_directory(&self, ino: InodeId) -> Result<&Inode, Status> {
-        let inode = self.store.inode(ino).ok_or(Status::NotFound)?;
-        match inode.directory() {
-            None => Err(Status::NotDirectory),
-            Some(_) if inode.links == 0 => Err(Status::NotFound),
-            Some(_) => Ok(inode),
+        match self.store.directory(ino) {
+            Some(inode) if inode.links > 0 => Ok(inode),
+            None if self.exists(ino) => Err(Status::NotDirectory),
+            _ => Err(Status::NotFound),
         }
     }
 
-    pub(super) fn entry_inode(&self, place: Place) -> Result<(Entry, &Inode), Status> {
+    pub(super) fn entry_inode(&self, place: Place) -> Result<(Entry, Cow<'_, Inode>), Status> {
         place.name.check()?;
         self.living_directory(place.parent)?;
         let entry =
@@ -304,6 +305,7 @@ impl Namespace {
             return Err(Status::InvalidArgument);
         }
         let target_inode = target.and_then(|target| self.store.inode(target.ino));
+        let target_inode = target_inode.as_deref();
         let target_is_directory = target_inode.is_some_and(Inode::is_directory);
         // Only directories may come among snapshots.
         let exchanged = target_inode.filter(|_| mode == RenameMode::Exchange);

@@ -5,24 +5,25 @@
 //! it may, the operation ends with `Unfinished`, and the leader proposes it again. What was done
 //! stays, and nobody can see it.
 //!
-//! The prices: the first copy of a directory takes nearly as much memory as the directory, and a
+//! The prices: the first copy of a directory takes a third as much memory as the directory, and a
 //! change in a copy gives all names in its directory a record, too.
 
+use std::borrow::Cow;
 use std::ops::RangeInclusive;
 
 use dfs::level::{Needs, Since};
 use dfs::limits;
 use dfs::status::Status;
-use dfs::types::{Cookie, InodeId, Name, Timestamp};
+use dfs::types::{ChunkHash, Cookie, InodeId, Name, Timestamp};
 use dfs::wire::namespace::{Op, Totals};
 use dfs::wire::quota::SetQuota;
 use dfs::xattr::XattrFlags;
 
-use super::measuring::{LEVELS_MAX, NAMES_VISITED, add_name, in_one_entry, totals_of_file};
+use super::measuring::{LEVELS_MAX, add_name, in_one_entry, totals_of_file};
 use super::state::Namespace;
 use super::tables::{
-    Body, Directory, Entry, File, Frozen, HardLinks, Inode, NameBytes, Place, References, Sharing,
-    frozen_inode, is_frozen,
+    Body, Directory, Entry, File, Frozen, HardLinks, Inode, NameBytes, PACKED_AFTER, PACKED_SINCE,
+    Place, References, Sharing, frozen_inode, is_frozen,
 };
 
 /// Most names that one entry freezes, and most that it gives records.
@@ -66,7 +67,8 @@ impl Namespace {
         }
         let is_finished = |inode: &Inode| inode.frozen().is_some_and(|of| of.is_finished);
         let begun = self.store.image(directory);
-        if let Some(image) = begun.filter(|image| self.store.inode(*image).is_some_and(is_finished))
+        if let Some(image) =
+            begun.filter(|image| self.store.directory(*image).is_some_and(is_finished))
         {
             return Ok(image);
         }
@@ -86,11 +88,11 @@ impl Namespace {
         if level >= LEVELS_MAX {
             return Err(Status::Loop);
         }
-        let mut copied = self.store.inode(image).cloned().ok_or(Status::Stale)?;
+        let mut copied = self.store.directory(image).cloned().ok_or(Status::Stale)?;
         let outcome = self.freeze_names((directory, image), &mut copied, level, left);
         if let (Ok(()), Some(frozen)) = (outcome, copied.frozen_mut()) {
             // If the last copy is gone, but nothing has changed, this one stands for the same.
-            let last = self.store.inode(directory).and_then(Inode::sharing);
+            let last = self.store.directory(directory).and_then(Inode::sharing);
             let last = last.map(|sharing| sharing.tree).filter(|tree| *tree > 0);
             (frozen.is_finished, frozen.tree) = (true, last.unwrap_or(image.0));
             let tree = frozen.tree;
@@ -108,20 +110,22 @@ impl Namespace {
 
     /// Gives all names of a copy records if it has others, too, and its source had hard links. So
     /// no frozen directory has both hard links and names that only look like some.
+    #[inline(never)] // See `LEVELS_MAX`.
     fn part_hard_links(&mut self, copy: InodeId, left: &mut usize) -> Result<(), Status> {
-        let inode = self.store.inode(copy).ok_or(Status::Stale)?;
+        let inode = self.store.directory(copy).ok_or(Status::Stale)?;
         let (Some(directory), Some(sharing)) = (inode.directory(), inode.sharing()) else {
             return Ok(());
         };
-        let frozen = self.store.inode(sharing.names).and_then(Inode::frozen);
+        let frozen = self.store.directory(sharing.names).and_then(Inode::frozen);
         let has_links = frozen.is_some_and(|frozen| frozen.hard_links != HardLinks::None);
         let has_others = sharing.shared_names < directory.entries;
         if has_links && has_others { self.thaw_names(copy, left) } else { Ok(()) }
     }
 
     /// Makes a frozen copy of a directory without its names.
+    #[inline(never)] // See `LEVELS_MAX`.
     fn begin_image(&mut self, directory: InodeId, left: &mut usize) -> Result<InodeId, Status> {
-        let mut inode = self.store.inode(directory).cloned().ok_or(Status::Stale)?;
+        let mut inode = self.store.inode(directory).map(Cow::into_owned).ok_or(Status::Stale)?;
         let mut frozen = Frozen { images: 1, ..Frozen::default() };
         frozen.totals.owner = Some(inode.uid);
         (inode.links, inode.place) = (2, Since::default());
@@ -135,7 +139,8 @@ impl Namespace {
     }
 
     fn next_frozen(&mut self) -> InodeId {
-        self.header.last_frozen.0 += 1;
+        let least = if self.level() >= PACKED_SINCE { PACKED_AFTER } else { 0 };
+        self.header.last_frozen.0 = self.header.last_frozen.0.max(least) + 1;
         frozen_inode(self.header.last_frozen.0)
     }
 
@@ -149,42 +154,28 @@ impl Namespace {
     ) -> Result<(), Status> {
         let mut last = self.store.last_name(image).cloned().unwrap_or_default();
         loop {
-            let names = self.store.names_after(directory, &last).take(NAMES_VISITED);
-            let names: Vec<(NameBytes, InodeId)> =
-                names.map(|named| (named.name.clone(), named.stored)).collect();
+            let names = self.next_names(directory, &last);
             let Some((newest, _)) = names.last() else { return Ok(()) };
             last = newest.clone();
             for (name, stored) in names {
                 if *left == 0 {
                     return Err(Status::Unfinished);
                 }
-                let Some(inode) = self.store.inode(stored) else { continue };
-                if inode.is_snapshots() {
+                let below = self.store.directory(stored);
+                if below.is_some_and(Inode::is_snapshots) {
                     continue;
                 }
                 if copied.directory().is_some_and(|of| of.cookie >= NUMBERS_MAX) {
                     return Err(Status::TooLong);
                 }
-                let (ino, mut added) = match inode.is_directory() {
-                    true => {
-                        let ino = match is_frozen(stored) {
-                            true => stored,
-                            false => self.freeze_level(stored, level + 1, left)?,
-                        };
-                        (ino, self.store.inode(ino).map(Added::of_directory).unwrap_or_default())
-                    }
-                    false => {
-                        let (inode, mut totals) = (inode.clone(), totals_of_file(inode));
-                        let has_links = inode
-                            .place
-                            .0
-                            .source()
-                            .map_or(inode.links > 1, |(_, had_links)| had_links);
-                        let hard_links = if has_links { HardLinks::Here } else { HardLinks::None };
-                        let (ino, blocks) = self.freeze_file(copied, (inode, stored), left)?;
-                        totals.blocks = blocks;
-                        (ino, Added { totals, hard_links, ..Added::default() })
-                    }
+                let (ino, mut added) = if below.is_some() {
+                    let ino = match is_frozen(stored) {
+                        true => stored,
+                        false => self.freeze_level(stored, level + 1, left)?,
+                    };
+                    (ino, self.store.directory(ino).map(Added::of_directory).unwrap_or_default())
+                } else {
+                    self.freeze_other(copied, stored, left)?
                 };
                 if is_frozen(stored) {
                     // The directory is a copy.
@@ -194,12 +185,28 @@ impl Namespace {
                     if added.is_directory {
                         self.store.change_holders(ino, |frozen| frozen.holders += 1);
                     }
-                    self.store.put_same_name(image, &name, Entry { ino, cookie });
+                    self.store.put_same_name(image, name, Entry { ino, cookie });
                 })?;
                 // Only now: however deep the directories are, each entry adds something.
                 *left = left.saturating_sub(1);
             }
         }
+    }
+
+    /// Freezes what is no directory.
+    #[inline(never)] // See `LEVELS_MAX`.
+    fn freeze_other(
+        &mut self,
+        directory: &mut Inode,
+        stored: InodeId,
+        left: &mut usize,
+    ) -> Result<(InodeId, Added), Status> {
+        let inode = self.store.inode(stored).ok_or(Status::Stale)?.into_owned();
+        let totals = totals_of_file(&inode);
+        let has_links = inode.place.0.source().map_or(inode.links > 1, |(_, had_links)| had_links);
+        let hard_links = if has_links { HardLinks::Here } else { HardLinks::None };
+        let (ino, blocks) = self.freeze_file(directory, (inode, stored), left)?;
+        Ok((ino, Added { totals: Totals { blocks, ..totals }, hard_links, ..Added::default() }))
     }
 
     /// Returns a frozen inode that is like this one, which is no directory, and its blocks. Errors:
@@ -217,17 +224,24 @@ impl Namespace {
         let Some(frozen) = directory.frozen_mut() else { return Err(Status::Stale) };
         let (begun, first) = (frozen.pending, frozen.pending_slot);
         let ino = if begun == InodeId(0) { self.next_frozen() } else { begun };
+        inode.place.0 = Place::copied_from(stored, inode.links > 1);
+        inode.links = 1;
+        let has_xattrs = inode.xattrs != XattrFlags::default();
+        if begun == InodeId(0)
+            && !has_xattrs
+            && let Some((blocks, chunk)) = self.store.put_packed((stored, ino), &inode)
+        {
+            chunk.into_iter().for_each(|hash| self.add_reference(hash));
+            return Ok((ino, blocks));
+        }
         let (mut blocks, mut next) = (0, None);
         if let Some(file) = inode.file() {
             (blocks, next) = self.copy_slots(file, (stored, ino), first, left);
         }
         if begun == InodeId(0) {
-            inode.place.0 = Place::copied_from(stored, inode.links > 1);
-            inode.links = 1;
             if let Some(file) = inode.file_mut() {
                 (file.truncations, file.blocks) = (Box::default(), blocks);
             }
-            let has_xattrs = inode.xattrs != XattrFlags::default();
             self.store.put_inode(ino, inode);
             if has_xattrs {
                 *left = left.saturating_sub(self.copy_xattrs(stored, ino));
@@ -267,7 +281,7 @@ impl Namespace {
 impl Namespace {
     /// The numbers of all inodes that a copy shows without records. They exist as long as the copy.
     pub fn shared_numbers(&self, copy: InodeId) -> Option<RangeInclusive<InodeId>> {
-        let sharing = self.store.inode(copy)?.sharing().filter(|sharing| sharing.shared > 0)?;
+        let sharing = self.store.directory(copy)?.sharing().filter(|sharing| sharing.shared > 0)?;
         Some(copy..=InodeId(copy.0 + sharing.shared))
     }
 
@@ -310,13 +324,15 @@ impl Namespace {
         }
         for (index, slot) in slots {
             blocks += slot.blocks();
-            for hash in slot.chunks() {
-                self.touched_chunks.note(hash, self.header.applied);
-                self.store.add_reference(hash);
-            }
+            slot.chunks().for_each(|hash| self.add_reference(hash));
             self.store.put_slot(to, index, Some(slot));
         }
         (blocks, next)
+    }
+
+    fn add_reference(&mut self, hash: ChunkHash) {
+        self.touched_chunks.note(hash, self.header.applied);
+        self.store.add_reference(hash);
     }
 
     /// Copies extended attributes. Returns for how many names they count.
@@ -330,7 +346,7 @@ impl Namespace {
     /// Makes a directory that looks like the frozen one and shares its names. Returns for how many
     /// names its extended attributes count.
     pub(super) fn put_copy(&mut self, frozen: InodeId, ino: InodeId, parent: InodeId) -> usize {
-        let Some(mut inode) = self.store.inode(frozen).cloned() else { return 0 };
+        let Some(mut inode) = self.store.inode(frozen).map(Cow::into_owned) else { return 0 };
         let shared_directories = inode.links.saturating_sub(2);
         let (mut is_holder, mut image) = (false, frozen);
         if let Some(directory) = inode.directory_mut() {
@@ -421,7 +437,7 @@ impl Namespace {
 
     /// Whether nobody may change the directory, because it is a snapshot.
     fn is_snapshot(&self, ino: InodeId) -> bool {
-        let directory = self.store.inode(ino).and_then(Inode::directory);
+        let directory = self.store.directory(ino).and_then(Inode::directory);
         directory.is_some_and(|directory| self.is_snapshots(directory.parent))
     }
 
@@ -443,9 +459,9 @@ impl Namespace {
 
     /// Whether some names of the copy have records, and others have none.
     fn has_begun_to_thaw(&self, copy: InodeId) -> bool {
-        let sharing = self.store.inode(copy).and_then(Inode::sharing);
+        let sharing = self.store.directory(copy).and_then(Inode::sharing);
         let Some(sharing) = sharing.filter(|sharing| sharing.shared > 0) else { return false };
-        let frozen = self.store.inode(sharing.names).and_then(Inode::directory);
+        let frozen = self.store.directory(sharing.names).and_then(Inode::directory);
         frozen.is_some_and(|frozen| sharing.shared < frozen.cookie)
     }
 
@@ -492,7 +508,7 @@ impl Namespace {
                 self.thaw_file(frozen, ino, left)?;
             }
             *left = left.saturating_sub(1);
-            self.store.put_same_name(copy, &name, Entry { ino, cookie });
+            self.store.put_same_name(copy, name, Entry { ino, cookie });
             let mut released = None;
             self.store.change_sharing(copy, |sharing| {
                 sharing.shared = cookie.0 - 1;
@@ -515,7 +531,7 @@ impl Namespace {
     /// Gives a record to a file, symbolic link or special file. Errors: `Unfinished` if it has many
     /// slots. Those that it has got by then are not used before it has a record.
     fn thaw_file(&mut self, frozen: InodeId, ino: InodeId, left: &mut usize) -> Result<(), Status> {
-        let Some(mut inode) = self.store.inode(frozen).cloned() else { return Ok(()) };
+        let Some(mut inode) = self.store.inode(frozen).map(Cow::into_owned) else { return Ok(()) };
         if let Some(file) = inode.file() {
             let first = self.store.last_own_slot(ino).map_or(0, |last| last + 1);
             if self.copy_slots(file, (frozen, ino), first, left).1.is_some() {
@@ -568,7 +584,7 @@ impl Namespace {
             self.store.own_names(directory).take(budget + 1).collect();
         let is_last = names.len() <= budget;
         let (mut counted, now) = (0, self.header.time);
-        let pending = self.store.inode(directory).and_then(Inode::frozen);
+        let pending = self.store.directory(directory).and_then(Inode::frozen);
         if let Some(pending) = pending.map(|frozen| frozen.pending).filter(|ino| ino.0 > 0) {
             self.store.change_holders(directory, |frozen| frozen.pending = InodeId(0));
             self.store.change_inode(pending, |inode| inode.links -= 1);
@@ -602,7 +618,8 @@ impl Namespace {
 
     /// Called when a removed directory has no names: it no longer refers to frozen ones.
     fn release_frozen(&mut self, directory: InodeId) {
-        let Some(sharing) = self.store.inode(directory).and_then(Inode::sharing).cloned() else {
+        let Some(sharing) = self.store.directory(directory).and_then(Inode::sharing).cloned()
+        else {
             return;
         };
         if sharing.shared > 0 {

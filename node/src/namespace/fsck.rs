@@ -223,9 +223,8 @@ impl Namespace {
                         slice.counts_of(frozen).names += 1;
                     }
                 }
-                let parent = inode.links == 0
-                    || is_frozen(ino)
-                    || matches!(self.body(directory.parent), Some(Body::Directory(_)));
+                let parent =
+                    inode.links == 0 || is_frozen(ino) || self.is_directory(directory.parent);
                 slice.require(parent, key, Rule::ParentIsKnown);
                 slice.require(inode.links != 1, key, Rule::LinksArePossible);
                 let (parents, is_circle) = self.follow_parents(ino);
@@ -294,9 +293,10 @@ impl Namespace {
     ) {
         slice.answer.names += 1;
         slice.require(Name::new(name.to_vec()).is_ok(), key, Rule::NameIsLegal);
-        let body = self.body(entry.ino);
+        let inode = self.store.inode(entry.ino);
+        let body = inode.as_ref().map(|inode| &inode.body);
         slice.require(body.is_some(), key, Rule::NameHasInode);
-        let parent = self.store.inode(directory).and_then(Inode::directory);
+        let parent = self.store.directory(directory).and_then(Inode::directory);
         slice.require(parent.is_some(), key, Rule::NameInDirectory);
         slice.require(
             parent.is_none_or(|parent| (1..=parent.cookie).contains(&entry.cookie.0)),
@@ -334,7 +334,7 @@ impl Namespace {
             // The sums below count on extents in order.
             return 1;
         }
-        let Some(Body::File(file)) = self.body(ino) else {
+        let Ok(file) = self.file(ino) else {
             slice.require(false, key, Rule::SlotInFile);
             return 1;
         };
@@ -418,11 +418,8 @@ impl Namespace {
             }
             visits += 1 + slot.extents().len() / ITEMS_PER_VISIT;
             last = Some((ino, index));
-            let hidden = self
-                .store
-                .inode(ino)
-                .and_then(Inode::file)
-                .is_none_or(|file| file.hides(index, slot.created_layout));
+            let hidden =
+                self.file(ino).ok().is_none_or(|file| file.hides(index, slot.created_layout));
             if !hidden
                 && inos.last() != Some(&ino)
                 && slot.extents().iter().any(|extent| self.is_unreadable(&extent.content))
@@ -452,8 +449,7 @@ impl Namespace {
         let after = after.map(|(directory, name)| (*directory, NameBytes::from(name.as_bytes())));
         for (visits, (directory, bytes, entry)) in self.store.all_entries_after(after).enumerate() {
             let Ok(name) = Name::new(bytes.to_vec()) else { continue };
-            if wanted.binary_search(&entry.ino).is_ok()
-                || self.store.inode(entry.ino).is_some_and(Inode::is_directory)
+            if wanted.binary_search(&entry.ino).is_ok() || self.store.directory(entry.ino).is_some()
             {
                 names.push(FoundName { directory, name: name.clone(), ino: entry.ino });
             }

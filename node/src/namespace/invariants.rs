@@ -54,7 +54,7 @@ impl Namespace {
         if sharing.sums.as_ref().is_some_and(|sums| sums.is_finished) {
             assert_eq!(self.known_totals(ino), Some(self.recount(ino)), "sums of a directory");
         }
-        let image = self.store.inode(sharing.image).and_then(Inode::frozen);
+        let image = self.store.directory(sharing.image).and_then(Inode::frozen);
         if image.is_some_and(|image| image.is_finished) {
             self.check_image(ino, sharing.image);
         }
@@ -68,7 +68,7 @@ impl Namespace {
         for ino in names.filter(|ino| !self.is_snapshots(*ino)) {
             let inode = self.store.inode(ino).expect("a name has an inode");
             let mut added =
-                if inode.is_directory() { self.recount(ino) } else { totals_of_file(inode) };
+                if inode.is_directory() { self.recount(ino) } else { totals_of_file(&inode) };
             added.directories += u64::from(inode.is_directory());
             add_name(&mut totals, added);
         }
@@ -78,7 +78,7 @@ impl Namespace {
     /// Checks that the frozen copy shows the same as the directory, except the times of changes.
     fn check_image(&self, directory: InodeId, image: InodeId) {
         let shown = |ino: InodeId| {
-            let mut inode = self.store.inode(ino).expect("a name has an inode").clone();
+            let mut inode = self.store.inode(ino).expect("a name has an inode").into_owned();
             (inode.ctime, inode.version, inode.place) = (Default::default(), 0, Default::default());
             let slots = self.store.slots_from(ino, 0).filter_map(|(index, slot)| {
                 let is_hidden = inode.file().is_some_and(|of| of.hides(index, slot.created_layout));
@@ -127,10 +127,10 @@ fn check(namespace: &Namespace) {
         match (key, record) {
             (Key::Entry(directory, name), Record::Entry(entry)) => {
                 dfs::types::Name::new(name.to_vec()).expect("a stored name is valid");
-                let body = namespace.body(entry.ino).expect("an entry refers to an existing inode");
-                let Some(Body::Directory(parent)) = namespace.body(directory) else {
-                    panic!("an entry whose parent is not a directory")
-                };
+                let inode = namespace.store.inode(entry.ino).expect("an entry has an inode");
+                let body = &inode.body;
+                let parent = namespace.store.directory(directory).and_then(Inode::directory);
+                let parent = parent.expect("an entry is in a directory");
                 assert!(
                     entry.cookie.0 <= parent.cookie && entry.cookie.0 > 0,
                     "cookies come from the directory's counter"
@@ -157,9 +157,7 @@ fn check(namespace: &Namespace) {
                 }
             }
             (Key::Slot(ino, index), Record::Slot(slot)) => {
-                let Some(Body::File(file)) = namespace.body(ino) else {
-                    panic!("a slot of an inode that is not a file")
-                };
+                let file = namespace.file(ino).expect("a slot is in a file");
                 assert!(
                     !slot.extents().is_empty() && slot.is_well_formed(),
                     "a stored slot is well formed and not empty"

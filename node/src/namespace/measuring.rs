@@ -12,10 +12,11 @@ use super::tables::{Inode, NameBytes, Sums, is_frozen};
 
 /// Most names that one entry counts.
 const COUNTED_MAX: usize = 4096;
-/// Most levels of directories that can be counted or copied.
+/// Most levels of directories that can be counted or copied. Both recurse, and a node inside a
+/// mount has 2 MiB of stack. So what needs much of it is in functions that are not inlined there.
 pub(super) const LEVELS_MAX: u32 = 1000;
 /// Names that are visited at a time.
-pub(super) const NAMES_VISITED: usize = 64;
+const NAMES_VISITED: usize = 64;
 
 /// Tests have small directories, and want to see what happens between two entries.
 pub(super) fn in_one_entry(most: usize) -> usize {
@@ -35,7 +36,7 @@ pub(super) fn add_name(totals: &mut Totals, of: Totals) {
 pub(super) fn totals_of_file(inode: &Inode) -> Totals {
     let mut totals = Totals { owner: Some(inode.uid), ..Totals::default() };
     if let Some(file) = inode.file() {
-        (totals.bytes, totals.blocks) = (file.size, inode.attributes(InodeId(0)).blocks);
+        (totals.bytes, totals.blocks) = (file.size, file.shown_blocks());
     }
     totals
 }
@@ -50,7 +51,7 @@ impl Namespace {
 
     /// The sums of a directory, if they are known.
     pub(super) fn known_totals(&self, ino: InodeId) -> Option<Totals> {
-        let inode = self.store.inode(ino)?;
+        let inode = self.store.directory(ino)?;
         if let Some(frozen) = inode.frozen() {
             return Some(frozen.totals).filter(|_| frozen.is_finished);
         }
@@ -59,7 +60,7 @@ impl Namespace {
             return Some(sums.totals).filter(|_| sums.is_finished);
         }
         // A frozen copy has no reserved space. So only an unchanged copy of it has the same sums.
-        let frozen = self.store.inode(sharing.names).and_then(Inode::frozen)?;
+        let frozen = self.store.directory(sharing.names).and_then(Inode::frozen)?;
         let is_unchanged = sharing.tree == frozen.tree && sharing.shared_names == directory.entries;
         Some(frozen.totals).filter(|_| is_unchanged)
     }
@@ -96,6 +97,15 @@ impl Namespace {
         outcome.map(|()| totals)
     }
 
+    /// Some names of the directory after this one, each with the inode that has the record.
+    #[inline(never)] // See `LEVELS_MAX`.
+    pub(super) fn next_names(&self, directory: InodeId, after: &[u8]) -> Vec<(NameBytes, InodeId)> {
+        let names = self.store.names_after(directory, after).take(NAMES_VISITED);
+        let mut next = Vec::with_capacity(NAMES_VISITED);
+        next.extend(names.map(|named| (named.name.clone(), named.stored)));
+        next
+    }
+
     /// Adds the names that the sums do not contain yet.
     fn count_names(
         &mut self,
@@ -105,9 +115,7 @@ impl Namespace {
         left: &mut usize,
     ) -> Result<(), Status> {
         loop {
-            let names = self.store.names_after(directory, &sums.last).take(NAMES_VISITED);
-            let names: Vec<(NameBytes, InodeId)> =
-                names.map(|named| (named.name.clone(), named.stored)).collect();
+            let names = self.next_names(directory, &sums.last);
             if names.is_empty() {
                 return Ok(());
             }
@@ -120,7 +128,7 @@ impl Namespace {
                     let mut added = match inode.is_directory() {
                         true if is_frozen(stored) => self.known_totals(stored).unwrap_or_default(),
                         true => self.measure_level(stored, level + 1, left)?,
-                        false => totals_of_file(inode),
+                        false => totals_of_file(&inode),
                     };
                     added.directories += u64::from(self.is_directory(stored));
                     add_name(&mut sums.totals, added);

@@ -23,7 +23,6 @@ mod rights;
 mod space;
 mod xattrs;
 
-use super::tables::Body;
 use super::tests::{SESSION, World};
 use super::*;
 use crate::random_tests::{Replay, seeds};

@@ -161,7 +161,7 @@ impl Namespace {
         if known == Some(version) {
             return Ok(QueryReply::Unchanged { attributes });
         }
-        let (layout, truncated) = self.layout(ino, file, range);
+        let (layout, truncated) = self.layout(ino, &file, range);
         let Layout { extents, chunks, compactable, .. } = layout;
         Ok(QueryReply::Extents { attributes, version, extents, chunks, truncated, compactable })
     }
@@ -175,7 +175,7 @@ impl Namespace {
                 continue;
             }
             let whole = ByteRange { offset: 0, length: file.size };
-            let (layout, truncated) = self.layout(ino, file, whole);
+            let (layout, truncated) = self.layout(ino, &file, whole);
             extents_count += layout.extents.len();
             inline_bytes += layout.inline_bytes;
             if extents_count > limits::EXTENTS_ANSWER_MAX
@@ -234,7 +234,7 @@ impl Namespace {
             if file.hides(index, slot.created_layout) {
                 continue;
             }
-            if slot.gains_by_compaction() || self.wastes_chunks(slot) {
+            if slot.gains_by_compaction() || self.wastes_chunks(&slot) {
                 layout.compactable.push((index, slot.version));
             }
             for extent in slot.extents().iter().filter(|extent| !extent.is_reserved()) {

@@ -27,7 +27,7 @@ use dfs::wire::namespace::{OpReply, RenameMode, Space, Totals};
 use dfs::wire::quota::{Counted, Quota, SetQuota};
 
 use super::state::Namespace;
-use super::tables::{DIRECTORIES_MAX, File, Frozen, Inode, OwnQuota};
+use super::tables::{DIRECTORIES_MAX, Frozen, Inode, OwnQuota};
 
 /// What a session may add to a quota before a recall has reached it: all that it may have accepted
 /// and not reported, and as much again while answers and the recall are on their way.
@@ -56,7 +56,7 @@ impl OwnQuota {
 impl Namespace {
     fn own_quota(&self, directory: InodeId) -> Option<(InodeId, &OwnQuota)> {
         let quota = self.store.quota_of(directory)?;
-        Some((quota, self.store.inode(quota)?.quota()?))
+        Some((quota, self.store.directory(quota)?.quota()?))
     }
 
     /// Checks whether so much more may come into the directory. Errors: `QuotaExceeded`, and
@@ -133,7 +133,7 @@ impl Namespace {
             && quotas.into_iter().all(|quota| {
                 let others = self.store.quota_writers(quota).filter(|other| *other != session);
                 let sessions = others.count() as u64 + 1;
-                let own = self.store.inode(quota).and_then(Inode::quota);
+                let own = self.store.directory(quota).and_then(Inode::quota);
                 own.is_none_or(|own| own.has_room(SOMETHING, 2 * sessions))
             })
     }
@@ -141,7 +141,7 @@ impl Namespace {
     /// Whether sessions write alone what this quota counts, although it is nearly used up.
     pub(super) fn is_crowded(&self, quota: InodeId) -> bool {
         let writers = self.store.quota_writers(quota).count() as u64;
-        let own = self.store.inode(quota).and_then(Inode::quota);
+        let own = self.store.directory(quota).and_then(Inode::quota);
         writers > 0 && own.is_some_and(|own| !own.has_room(SOMETHING, writers))
     }
 
@@ -160,7 +160,7 @@ impl Namespace {
     pub fn space_in(&self, ino: InodeId) -> Space {
         let space = self.space();
         let quota = self.store.quotas_with(ino).next();
-        let Some(own) = quota.and_then(|quota| self.store.inode(quota)?.quota()) else {
+        let Some(own) = quota.and_then(|quota| self.store.directory(quota)?.quota()) else {
             return space;
         };
         let used = own.counted.blocks.saturating_mul(512);
@@ -190,7 +190,7 @@ impl Namespace {
     pub(super) fn quota(&self, ino: InodeId) -> Result<Option<Quota>, Status> {
         self.living_directory(ino)?;
         let quota = self.store.quota_of(ino).and_then(|directory| {
-            let own = self.store.inode(directory)?.quota()?;
+            let own = self.store.directory(directory)?.quota()?;
             Some(Quota { directory, limits: own.limits, counted: own.counted })
         });
         Ok(quota)
@@ -236,7 +236,7 @@ impl Namespace {
 
     /// Whether nothing in the directory has a record, except snapshots.
     fn is_unchanged_copy(&self, ino: InodeId) -> bool {
-        let Some(directory) = self.store.inode(ino).and_then(Inode::directory) else {
+        let Some(directory) = self.store.directory(ino).and_then(Inode::directory) else {
             return false;
         };
         let shared = directory.sharing.0.as_ref().map_or(0, |sharing| sharing.shared_names);
@@ -252,7 +252,7 @@ impl Namespace {
             Some(directory) if directory.entries == 0 => Counted::default(),
             Some(directory) => {
                 let names = directory.sharing.0.as_ref().map_or(InodeId(0), |of| of.names);
-                let frozen = self.store.inode(names).and_then(Inode::frozen);
+                let frozen = self.store.directory(names).and_then(Inode::frozen);
                 let frozen = frozen.filter(|_| self.is_unchanged_copy(ino));
                 let totals = frozen.map(|Frozen { totals, .. }| *totals);
                 counted_of(totals.or_else(|| self.known_totals(ino)).unwrap_or_default())
@@ -264,7 +264,7 @@ impl Namespace {
 
     /// The blocks that quotas count for a name of the inode.
     pub(super) fn shown_blocks(&self, ino: InodeId) -> u64 {
-        self.store.inode(ino).and_then(Inode::file).map_or(0, File::shown_blocks)
+        self.file(ino).map_or(0, |file| file.shown_blocks())
     }
 
     /// What the names in a copy add to a quota that have no records, and how many were visited.

@@ -21,7 +21,7 @@ use dfs::xattr::XattrFlags;
 use serde::{Deserialize, Serialize};
 
 use super::command::{Effect, SpaceLimits};
-use super::tables::{Body, Digest, Digested, File, Inode, Named, Store, Usage};
+use super::tables::{Digest, Digested, File, Inode, Named, Store, Usage};
 
 /// Maximum number of chunks whose changed references are recorded during a check. If there are
 /// more, the list is dropped and the check has to count the references again.
@@ -317,16 +317,11 @@ impl Namespace {
         self.store.hash()
     }
 
-    /// The part of an inode that depends on its kind.
-    pub(super) fn body(&self, ino: InodeId) -> Option<&Body> {
-        self.store.inode(ino).map(|inode| &inode.body)
-    }
-
     /// The part of an inode that only regular files have. Errors: `Stale`, `IsDirectory`, and
     /// `InvalidArgument` for other kinds of inodes.
-    pub(super) fn file(&self, ino: InodeId) -> Result<&File, Status> {
+    pub(super) fn file(&self, ino: InodeId) -> Result<File, Status> {
         let inode = self.store.inode(ino).ok_or(Status::Stale)?;
-        inode.file().ok_or(if inode.is_directory() {
+        inode.file().cloned().ok_or(if inode.is_directory() {
             Status::IsDirectory
         } else {
             Status::InvalidArgument
@@ -337,7 +332,7 @@ impl Namespace {
     pub fn attributes(&self, ino: InodeId) -> Result<Attributes, Status> {
         let (inode, shared) = self.store.find(ino).ok_or(Status::Stale)?;
         let shown_in = shared.map(|shared| shared.parent);
-        Ok(self.with_quota(shown_attributes(inode, ino, shown_in)))
+        Ok(self.with_quota(shown_attributes(&inode, ino, shown_in)))
     }
 
     /// Attributes of what has this name in the directory; `Stale` if it is gone.
@@ -349,7 +344,7 @@ impl Namespace {
         let inode = self.store.inode(named.stored).ok_or(Status::Stale)?;
         let is_shared = named.stored != named.entry.ino;
         let shown_in = is_shared.then_some(directory);
-        Ok(self.with_quota(shown_attributes(inode, named.entry.ino, shown_in)))
+        Ok(self.with_quota(shown_attributes(&inode, named.entry.ino, shown_in)))
     }
 
     /// Marks a directory in which a quota counts.
@@ -381,12 +376,12 @@ impl Namespace {
 
     /// Whether the inode exists and is a directory.
     pub fn is_directory(&self, ino: InodeId) -> bool {
-        self.store.inode(ino).is_some_and(Inode::is_directory)
+        self.store.directory(ino).is_some()
     }
 
     /// Whether the inode is a directory with names or snapshots.
     pub fn has_entries(&self, ino: InodeId) -> bool {
-        let directory = self.store.inode(ino).and_then(Inode::directory);
+        let directory = self.store.directory(ino).and_then(Inode::directory);
         directory.is_some_and(|directory| directory.entries > 0) || self.has_snapshots(ino)
     }
 

@@ -20,6 +20,7 @@ mod forks;
 mod fsck;
 mod names;
 mod numbers;
+mod packed;
 mod quotas;
 mod replicas;
 mod senseless;

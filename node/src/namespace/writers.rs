@@ -156,7 +156,8 @@ impl Namespace {
     /// itself. On other inodes it only gets it together with that on a whole directory.
     fn can_grant_writer(&self, session: SessionId, ino: InodeId) -> bool {
         let is_suitable = |inode: &Inode| matches!(inode.body, Body::File(_) | Body::Directory(_));
-        self.store.inode(ino).is_some_and(is_suitable) && self.may_write_alone(session, ino)
+        self.store.inode(ino).as_deref().is_some_and(is_suitable)
+            && self.may_write_alone(session, ino)
     }
 
     /// Inodes may be written by one session alone, except directories in which new files inherit an
@@ -167,7 +168,7 @@ impl Namespace {
             let inherits = inode.is_directory() && inode.xattrs.has(XattrFlags::DEFAULT_ACL);
             !inherits && !inode.is_snapshots()
         };
-        self.store.inode(ino).is_some_and(is_suitable)
+        self.store.inode(ino).as_deref().is_some_and(is_suitable)
             && !self.has_snapshots(ino)
             && !self.is_locked_by_other(session, ino)
             && self.may_write_in_quota(session, ino)

@@ -172,7 +172,7 @@ impl Namespace {
         now: Timestamp,
     ) -> Result<(), Status> {
         let acl = Acl::parse(new.value)?;
-        if !self.store.inode(ino).is_some_and(Inode::is_directory) {
+        if !self.is_directory(ino) {
             return if acl.is_some() { Err(Status::AccessDenied) } else { Ok(()) };
         }
         let stored = acl.as_ref().map(Acl::to_bytes);

@@ -40,7 +40,7 @@ impl Namespace {
         if range.length == 0 {
             return Err(Status::InvalidArgument);
         }
-        let mut plan = Plan::new(ino, file);
+        let mut plan = Plan::new(ino, &file);
         let reached = match mode {
             AllocateMode::Punch => self.plan_punch(&mut plan, range.offset, end)?,
             AllocateMode::Reserve { .. } | AllocateMode::Zero { .. } => {

@@ -98,7 +98,7 @@ impl Namespace {
             return Err(Status::NotSupported);
         }
         self.check_namespace_limit()?;
-        let mut plan = Plan { shares_chunks: true, ..Plan::new(range.to, target) };
+        let mut plan = Plan { shares_chunks: true, ..Plan::new(range.to, &target) };
         let inline_room =
             self.header.limits.inline_bytes_max.saturating_sub(self.store.usage().inline_bytes);
         let mut copying = Copying {
@@ -130,9 +130,7 @@ impl Namespace {
     /// at `copying.at`.
     fn plan_copy(&self, copying: &mut Copying, end: u64) -> Result<(), Stop> {
         let range = copying.range;
-        let Some(source) = self.store.inode(range.from).and_then(|inode| inode.file()) else {
-            return Ok(());
-        };
+        let Ok(source) = self.file(range.from) else { return Ok(()) };
         for (index, slot) in
             self.store.slots_from(range.from, range.from_offset / limits::SLOT_BYTES)
         {

@@ -120,7 +120,7 @@ impl Namespace {
                 stored.unreference(&mut plan.references);
                 return Slot::new(plan.file.layout);
             }
-            let mut slot = stored.clone();
+            let mut slot = stored.into_owned();
             slot.version = plan.file.layout;
             slot
         })

@@ -4,6 +4,8 @@
 //! only records that nothing older than itself counts from an offset on. What this hides is freed
 //! later. The price: the space is free a moment after the call.
 
+use std::borrow::Cow;
+
 use dfs::limits;
 use dfs::status::Status;
 use dfs::types::InodeId;
@@ -12,7 +14,7 @@ use dfs::wire::namespace::OpReply;
 use super::super::chunks::Claims;
 use super::super::command::Effect;
 use super::super::state::Namespace;
-use super::super::tables::{File, Inode, Key, PendingTruncation, References, Slot};
+use super::super::tables::{File, Key, PendingTruncation, References, Slot};
 use super::plan::Plan;
 
 /// Most slots and extents that a truncation frees at once. If there are more, it only hides the
@@ -26,7 +28,7 @@ impl Namespace {
         let file = self.file(ino)?;
         // Reserved space beyond the end is freed even if the size stays the same, as on other file
         // systems.
-        let beyond = |(index, slot): (u64, &Slot)| {
+        let beyond = |(index, slot): (u64, Cow<Slot>)| {
             slot.extents()
                 .last()
                 .is_some_and(|last| index * limits::SLOT_BYTES + u64::from(last.end()) > size)
@@ -37,7 +39,7 @@ impl Namespace {
             return Ok(());
         }
         let shrinks = size <= file.size;
-        let mut plan = Plan::new(ino, file);
+        let mut plan = Plan::new(ino, &file);
         plan.file.size = size;
         plan.file.data_version += 1;
         let (end_slot, end) = (size / limits::SLOT_BYTES, (size % limits::SLOT_BYTES) as u32);
@@ -89,7 +91,7 @@ impl Namespace {
         let mut visits = 0;
         for &ino in inos.iter().take(limits::COMMAND_VISITS_MAX) {
             let orphan = self.store.inode(ino).filter(|inode| inode.links == 0);
-            let Some(is_directory) = orphan.map(Inode::is_directory) else { continue };
+            let Some(is_directory) = orphan.map(|inode| inode.is_directory()) else { continue };
             if is_directory && !self.free_directory(ino, &mut visits) {
                 break;
             }
@@ -119,11 +121,8 @@ impl Namespace {
         let mut visits = 0;
         for &ino in inos.iter().take(limits::COMMAND_VISITS_MAX) {
             self.forget_image(ino, &mut visits);
-            while let Some(truncation) = self
-                .store
-                .inode(ino)
-                .and_then(Inode::file)
-                .and_then(|file| file.truncations.first().copied())
+            while let Some(truncation) =
+                self.file(ino).ok().and_then(|file| file.truncations.first().copied())
             {
                 let hidden = |slot: &Slot| slot.created_layout <= truncation.layout;
                 let (blocks, next) = self.free_slots(ino, truncation.next, &mut visits, hidden);
@@ -160,7 +159,7 @@ impl Namespace {
                 break;
             }
             *visits += 1;
-            if chosen(slot) {
+            if chosen(&slot) {
                 *visits += slot.extents().len();
                 blocks += slot.blocks();
                 slot.unreference(&mut references);

@@ -158,7 +158,7 @@ impl ModelTest {
 
     pub(super) fn compact(&mut self) {
         let ino = self.pick_file();
-        let Some(Body::File(file)) = self.world.namespace.body(InodeId(ino)) else { return };
+        let Ok(file) = self.world.namespace.file(InodeId(ino)) else { return };
         let size = file.size;
         let slots: Vec<(u64, u64)> = self
             .world

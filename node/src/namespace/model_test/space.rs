@@ -169,7 +169,7 @@ impl ModelTest {
 
     /// The extents that no truncation hides: start, end, and whether it is reserved space.
     pub(super) fn extents(&self, ino: u64) -> Vec<(u64, u64, bool)> {
-        let Some(Body::File(file)) = self.world.namespace.body(InodeId(ino)) else {
+        let Ok(file) = self.world.namespace.file(InodeId(ino)) else {
             return Vec::new();
         };
         let slots = self
@@ -180,7 +180,8 @@ impl ModelTest {
             .filter(|(index, slot)| !file.hides(*index, slot.created_layout));
         let at = |index: u64, offset: u32| index * SLOT_BYTES + u64::from(offset);
         let extents = slots.flat_map(|(index, slot)| {
-            slot.extents().iter().map(move |extent| {
+            let extents = slot.extents().to_vec();
+            extents.into_iter().map(move |extent| {
                 (at(index, extent.start), at(index, extent.end()), extent.is_reserved())
             })
         });

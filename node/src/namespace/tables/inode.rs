@@ -36,6 +36,18 @@ const _: () = assert!(size_of::<Inode>() <= 128);
 /// The size that `stat` shows for a directory.
 const DIRECTORY_BYTES: u64 = 4096;
 
+/// The first number of frozen inodes. Sessions would have to choose for centuries to get there.
+const FIRST_FROZEN: u64 = 1 << 63;
+
+pub fn is_frozen(ino: InodeId) -> bool {
+    ino.0 >= FIRST_FROZEN
+}
+
+/// The frozen inode with this number in their own count, from 1.
+pub fn frozen_inode(count: u64) -> InodeId {
+    InodeId(FIRST_FROZEN + count)
+}
+
 /// A timestamp in 12 bytes instead of 16.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PackedTime([u32; 3]);

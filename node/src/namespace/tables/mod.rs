@@ -5,6 +5,9 @@
 mod digest;
 mod index;
 mod inode;
+mod names;
+mod numbered;
+mod packed;
 mod quotas;
 mod record;
 mod sharing;
@@ -16,13 +19,14 @@ mod walk;
 pub use digest::{Digest, Digested};
 pub use inode::{
     Body, Directory, File, Frozen, HardLinks, Inode, OwnQuota, PendingTruncation, Place, Sharing,
-    Sums, check_set_attributes,
+    Sums, check_set_attributes, frozen_inode, is_frozen,
 };
+pub use packed::{PACKED_AFTER, PACKED_SINCE};
 pub use quotas::DIRECTORIES_MAX;
 pub use record::{
     ChunkRecord, Entry, Key, NameBytes, Outcome, Record, Session, SessionState, Usage, Writer,
     XATTR_RECORD_BYTES,
 };
-pub use sharing::{Named, frozen_inode, is_frozen};
+pub use sharing::Named;
 pub use slot::{Content, References, Reservations, Slot, SlotExtent};
 pub use store::Store;

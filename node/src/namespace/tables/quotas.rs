@@ -34,7 +34,7 @@ impl Store {
         };
         at = directory;
         while let Err(above) = self.look_for_quota(at) {
-            if let Some(inode) = self.inodes.get(&at) {
+            if let Some(inode) = self.inodes.get(at) {
                 inode.remember_quota(self.quota_epoch, quota);
             }
             at = above;
@@ -44,7 +44,7 @@ impl Store {
 
     /// Looks at one directory. If it does not know its quota, returns the next one above it.
     fn look_for_quota(&self, directory: InodeId) -> Result<Option<InodeId>, InodeId> {
-        let Some(inode) = self.inodes.get(&directory) else {
+        let Some(inode) = self.inodes.get(directory) else {
             return self.shared(directory).map_or(Ok(None), |shared| Err(shared.copy));
         };
         if let Some(quota) = inode.found_quota(self.quota_epoch) {
@@ -66,7 +66,7 @@ impl Store {
     /// The quotas that count the inode: several if it has names in several directories. Looks at
     /// the first [`DIRECTORIES_MAX`] of them.
     pub fn quotas_with(&self, ino: InodeId) -> impl Iterator<Item = InodeId> {
-        let is_directory = self.inodes.get(&ino).is_some_and(|inode| inode.is_directory());
+        let is_directory = self.inodes.get(ino).is_some_and(|inode| inode.is_directory());
         let itself = (is_directory && !self.quotas.is_empty()).then_some(ino);
         let others = (!is_directory && !self.quotas.is_empty())
             .then(|| self.directories_of(ino).take(DIRECTORIES_MAX));
@@ -89,7 +89,7 @@ impl Store {
     /// that has the least.
     pub(super) fn quota_of_writer(&self, ino: InodeId) -> InodeId {
         let left = |quota: &InodeId| {
-            let own = self.inodes.get(quota).and_then(|inode| inode.quota());
+            let own = self.inodes.get(*quota).and_then(|inode| inode.quota());
             let blocks_max = own.and_then(|own| own.limits.bytes).map(|bytes| bytes / 512);
             blocks_max.map_or(u64::MAX, |most| {
                 most.saturating_sub(own.map_or(0, |own| own.counted.blocks))
@@ -156,7 +156,7 @@ impl Store {
 
     /// How many names a file has in each directory.
     pub fn names_by_directory(&self, ino: InodeId) -> Vec<(InodeId, u64)> {
-        match self.inodes.get(&ino).map_or(NOWHERE, |inode| inode.within()) {
+        match self.inodes.get(ino).map_or(NOWHERE, |inode| inode.within()) {
             SEVERAL => {
                 let names = self.several.range((ino, NOWHERE)..=(ino, SEVERAL));
                 names.map(|((_, directory), names)| (*directory, u64::from(*names))).collect()
@@ -167,7 +167,7 @@ impl Store {
 
     /// Called when the blocks of a file have changed. They count once for each name.
     pub(super) fn count_blocks(&mut self, ino: InodeId, before: u64) {
-        let Some(inode) = self.inodes.get(&ino) else { return };
+        let Some(inode) = self.inodes.get(ino) else { return };
         let now = inode.counted_blocks();
         if now == before || self.quotas.is_empty() {
             return;

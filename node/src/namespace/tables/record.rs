@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::digest::{Digest, Digested};
 use super::inode::Inode;
+use super::packed::{self, PackedFile, PackedSlot, is_packed};
 use super::slot::Slot;
 
 /// Memory of an extended attribute in addition to its name and value.
@@ -322,14 +323,7 @@ impl Record {
                 .word(entry.ino.0)
                 .word(entry.cookie.0)
                 .end(),
-            (Key::Slot(ino, index), Record::Slot(slot)) => Digest::new(Digested::Slot)
-                .word(ino.0)
-                .word(*index)
-                .word(slot.version)
-                .word(slot.created_layout)
-                .word(slot.digest())
-                .replicas(slot.replicas.0)
-                .end(),
+            (Key::Slot(ino, index), Record::Slot(slot)) => digest_of_slot(*ino, *index, slot),
             (Key::Chunk(hash), Record::Chunk(chunk)) => chunk.digest(hash),
             (Key::Session(id), Record::Session(session)) => session.digest(*id),
             (Key::Outcome(session, number), Record::Outcome(outcome)) => {
@@ -350,6 +344,19 @@ impl Record {
     /// Approximate memory of the record, including its place in the tables.
     fn memory_bytes(&self, key: &Key) -> u64 {
         match (key, self) {
+            (Key::Entry(directory, name), _) if is_packed(*directory) => {
+                packed::NAME_BYTES + name.len() as u64
+            }
+            (Key::Inode(ino), Record::Inode(inode)) if is_packed(*ino) => {
+                let whole =
+                    inode.memory_bytes() + u64::from(inode.is_directory()) * packed::LIST_BYTES;
+                PackedFile::of(*ino, inode).map_or(whole, |_| packed::FILE_BYTES)
+            }
+            (Key::Slot(ino, index), Record::Slot(slot))
+                if is_packed(*ino) && PackedSlot::fits(*ino, *index, slot) =>
+            {
+                packed::slot_charge(slot)
+            }
             (Key::Entry(_, name), _) => 168 + name.len() as u64,
             (Key::Xattr(_, name), Record::Xattr(value)) => {
                 (XATTR_RECORD_BYTES + name.len() + value.len()) as u64
@@ -419,6 +426,11 @@ impl Usage {
         self.inline_bytes -= other.inline_bytes;
         self.reserved_bytes -= other.reserved_bytes;
     }
+}
+
+pub(super) fn digest_of_slot(ino: InodeId, index: u64, slot: &Slot) -> u64 {
+    let digest = Digest::new(Digested::Slot).word(ino.0).word(index).word(slot.version);
+    digest.word(slot.created_layout).word(slot.digest()).replicas(slot.replicas.0).end()
 }
 
 fn digest_of_locks(ino: InodeId, table: &LockTable) -> u64 {

@@ -1,7 +1,8 @@
 //! Reading and counting what directories share with their copies.
 //!
-//! A *frozen* inode never changes. Frozen directories are ordinary records, and so are their names,
-//! but nobody reaches them by a path: only copies do, which show them under numbers of their own.
+//! A *frozen* inode never changes. Frozen directories are records like others, and so are their
+//! names, but nobody reaches them by a path: only copies do, which show them under numbers of their
+//! own. `packed.rs` and `names.rs` keep them in less memory.
 //!
 //! A copy is a directory that shares the names of a frozen one (`Sharing::names`). They have no
 //! records there. The number of such a name is that of its directory plus its cookie, and what is
@@ -18,33 +19,21 @@
 //! has to look different when it is frozen itself, so it gets a frozen directory of its own. Only
 //! its first level is new. `Frozen::hard_links` says there that the links are none.
 
-use std::cmp::Ordering;
-use std::iter;
-use std::ops::Bound::{Excluded, Included, Unbounded};
+use std::borrow::Cow;
 
 use dfs::types::{ChunkHash, Cookie, InodeId};
 
-use super::inode::{Frozen, HardLinks, Inode, Sharing};
-use super::record::{Entry, Key, NameBytes, Record};
-use super::store::Store;
+use super::inode::{Frozen, HardLinks, Inode, Sharing, is_frozen};
+use super::packed::{self, PackedFile, PackedSlot};
+use super::record::{Entry, Key, NameBytes, Record, digest_of_slot};
+use super::store::{Store, merged};
 
-/// The first number of frozen inodes. Sessions would have to choose for centuries to get there.
-const FIRST_FROZEN: u64 = 1 << 63;
 /// In `Inode::place`: the inode has no name.
 pub(super) const NOWHERE: InodeId = InodeId(0);
 /// In `Inode::place`: it has several names.
 pub(super) const SEVERAL: InodeId = InodeId(u64::MAX);
 /// Most files in `Store::unshown`.
 const UNSHOWN_MAX: usize = 4096;
-
-pub fn is_frozen(ino: InodeId) -> bool {
-    ino.0 >= FIRST_FROZEN
-}
-
-/// The frozen inode with this number in their own count, from 1.
-pub fn frozen_inode(count: u64) -> InodeId {
-    InodeId(FIRST_FROZEN + count)
-}
 
 /// An inode without a record: one that a copy shows.
 #[derive(Clone, Copy, Debug)]
@@ -66,6 +55,18 @@ pub struct Named<'a> {
     pub stored: InodeId,
 }
 
+impl<'a> Named<'a> {
+    fn own((name, entry): (&'a NameBytes, Entry)) -> Self {
+        Named { name, entry, stored: entry.ino }
+    }
+
+    /// The name of a frozen directory as this directory shows it.
+    fn shown_in(self, directory: InodeId) -> Self {
+        let ino = InodeId(directory.0 + self.entry.cookie.0);
+        Named { entry: Entry { ino, ..self.entry }, ..self }
+    }
+}
+
 /// Reading.
 impl Store {
     /// Whether no directory shares anything, so that all inodes have records.
@@ -74,7 +75,7 @@ impl Store {
     }
 
     pub fn has_record(&self, ino: InodeId) -> bool {
-        self.inodes.contains_key(&ino)
+        self.record(ino).is_some()
     }
 
     /// The inode, if it exists and has no record.
@@ -85,16 +86,15 @@ impl Store {
     /// `pass` is told the frozen directories that lead to the inode.
     fn search(&self, ino: InodeId, mut pass: impl FnMut(InodeId)) -> Option<Shared> {
         let copy = *self.copies.range(..ino).next_back()?;
-        let sharing = self.inodes.get(&copy)?.sharing()?;
+        let sharing = self.inodes.get(copy)?.sharing()?;
         if ino.0 - copy.0 > sharing.shared || self.has_record(ino) {
             return None;
         }
         let (mut names, mut parent) = (sharing.names, copy);
         loop {
             pass(names);
-            let cookies = (names, Cookie(0))..=(names, Cookie(ino.0 - parent.0));
-            let ((_, cookie), name) = self.cookies.range(cookies).next_back()?;
-            let frozen = self.entries.get(&(names, name.clone()))?.ino;
+            let mut before = self.names.listed(names, Cookie(0), Cookie(ino.0 - parent.0));
+            let (_, Entry { ino: frozen, cookie }) = before.next_back()?;
             let found = InodeId(parent.0 + cookie.0);
             if found == ino {
                 return Some(Shared { frozen, parent, copy });
@@ -107,13 +107,13 @@ impl Store {
     /// directory, or this file. Without a copy, what has a record knows it itself.
     pub fn shows_hard_links(&self, ino: InodeId) -> bool {
         let is_here = |frozen: InodeId| {
-            let frozen = self.inodes.get(&frozen).and_then(|inode| inode.frozen());
+            let frozen = self.inodes.get(frozen).and_then(|inode| inode.frozen());
             frozen.is_some_and(|frozen| frozen.hard_links == HardLinks::Here)
         };
         let mut are_all = true;
         match self.search(ino, |names| are_all &= is_here(names)) {
             Some(Shared { frozen, .. }) => {
-                let is_file = self.inodes.get(&frozen).is_some_and(|inode| !inode.is_directory());
+                let is_file = self.record(frozen).is_some_and(|inode| !inode.is_directory());
                 are_all && (is_file || is_here(frozen))
             }
             None => self.shared_names(ino).is_some_and(|(names, _)| is_here(names)),
@@ -133,7 +133,7 @@ impl Store {
         if self.shares_nothing() {
             return None;
         }
-        match self.inodes.get(&directory) {
+        match self.inodes.get(directory) {
             Some(inode) => {
                 let sharing = inode.sharing().filter(|sharing| sharing.shared > 0)?;
                 Some((sharing.names, Cookie(sharing.shared)))
@@ -143,11 +143,7 @@ impl Store {
     }
 
     fn own_names_after(&self, directory: InodeId, after: &[u8]) -> impl Iterator<Item = Named<'_>> {
-        let first = Excluded((directory, NameBytes::from(after)));
-        let names = self.entries.range((first, Unbounded));
-        names
-            .take_while(move |((owner, _), _)| *owner == directory)
-            .map(|((_, name), entry)| Named { name, entry: *entry, stored: entry.ino })
+        self.names.after(directory, after).map(Named::own)
     }
 
     /// The names of a directory after this one, sorted.
@@ -156,23 +152,8 @@ impl Store {
         // Their cookies are in the order of the names.
         let shared =
             self.own_names_after(names, after).take_while(move |of| of.entry.cookie <= last);
-        let mut shared = shared.map(move |named| {
-            let ino = InodeId(directory.0 + named.entry.cookie.0);
-            Named { entry: Entry { ino, ..named.entry }, ..named }
-        });
-        let mut own = self.own_names_after(directory, after);
-        let (mut next_shared, mut next_own) = (shared.next(), own.next());
-        iter::from_fn(move || {
-            let order = match (&next_shared, &next_own) {
-                (Some(shared), Some(own)) => shared.name.cmp(own.name),
-                (Some(_), None) => Ordering::Less,
-                (None, _) => Ordering::Greater,
-            };
-            match order {
-                Ordering::Less => std::mem::replace(&mut next_shared, shared.next()),
-                _ => std::mem::replace(&mut next_own, own.next()),
-            }
-        })
+        let shared = shared.map(move |named| named.shown_in(directory));
+        merged(shared, self.own_names_after(directory, after), |named| named.name)
     }
 
     /// The names of a directory after this cookie, in cookie order.
@@ -181,31 +162,20 @@ impl Store {
         directory: InodeId,
         after: Cookie,
     ) -> impl Iterator<Item = Named<'_>> {
-        // `BTreeMap::range` allows an excluded start that equals the included end: the range is
-        // empty.
-        let listed = |names, last: Cookie| {
-            let cookies = (Excluded((names, after)), Included((names, last.max(after))));
-            self.cookies.range(cookies).filter_map(move |(_, name)| {
-                let entry = *self.entries.get(&(names, name.clone()))?;
-                Some(Named { name, entry, stored: entry.ino })
-            })
-        };
+        let listed = |names, last| self.names.listed(names, after, last).map(Named::own);
         // Names that the directory shares have lower cookies than its own.
         let (names, last) = self.shared_names(directory).unwrap_or_default();
-        let shared = listed(names, last).map(move |named| {
-            let ino = InodeId(directory.0 + named.entry.cookie.0);
-            Named { entry: Entry { ino, ..named.entry }, ..named }
-        });
+        let shared = listed(names, last).map(move |named| named.shown_in(directory));
         shared.chain(listed(directory, Cookie(u64::MAX)))
     }
 
     /// The inode and, if it has no record, who shows it.
-    pub fn find(&self, ino: InodeId) -> Option<(&Inode, Option<Shared>)> {
-        match self.inodes.get(&ino) {
+    pub fn find(&self, ino: InodeId) -> Option<(Cow<'_, Inode>, Option<Shared>)> {
+        match self.record(ino) {
             Some(inode) => Some((inode, None)),
             None => {
                 let shared = self.shared(ino)?;
-                Some((self.inodes.get(&shared.frozen)?, Some(shared)))
+                Some((self.record(shared.frozen)?, Some(shared)))
             }
         }
     }
@@ -213,20 +183,18 @@ impl Store {
     /// The last name that the directory shares, and the frozen inode.
     pub fn last_shared_name(&self, directory: InodeId) -> Option<(Cookie, NameBytes, InodeId)> {
         let (names, last) = self.shared_names(directory)?;
-        let cookies = (Included((names, Cookie(0))), Included((names, last)));
-        let ((_, cookie), name) = self.cookies.range(cookies).next_back()?;
-        Some((*cookie, name.clone(), self.entries.get(&(names, name.clone()))?.ino))
+        let (name, entry) = self.names.listed(names, Cookie(0), last).next_back()?;
+        Some((entry.cookie, name.clone(), entry.ino))
     }
 
     /// The name with the highest cookie that has a record in the directory.
     pub fn last_name(&self, directory: InodeId) -> Option<&NameBytes> {
-        let cookies = (directory, Cookie(0))..=(directory, Cookie(u64::MAX));
-        self.cookies.range(cookies).next_back().map(|(_, name)| name)
+        self.names.listed(directory, Cookie(0), Cookie(u64::MAX)).next_back().map(|(name, _)| name)
     }
 
     /// The directories with a name of the inode, each once.
     pub fn directories_of(&self, ino: InodeId) -> impl Iterator<Item = InodeId> {
-        let within = match self.inodes.get(&ino) {
+        let within = match self.inodes.get(ino) {
             Some(inode) => inode.within(),
             None => self.shared(ino).map_or(NOWHERE, |shared| shared.parent),
         };
@@ -240,7 +208,7 @@ impl Store {
 
     /// The frozen copy of the directory, finished or not.
     pub fn image(&self, directory: InodeId) -> Option<InodeId> {
-        let sharing = self.inodes.get(&directory)?.sharing()?;
+        let sharing = self.inodes.get(directory)?.sharing()?;
         Some(sharing.image).filter(|image| *image != NOWHERE)
     }
 
@@ -257,7 +225,8 @@ impl Store {
 
     /// Whether any of these inodes has a record.
     pub fn has_records_between(&self, first: InodeId, last: InodeId) -> bool {
-        self.inodes.range(first..=last).next().is_some()
+        let before = first.0.checked_sub(1).map(InodeId);
+        self.all_inodes_after(before).next().is_some_and(|(ino, _)| ino <= last)
     }
 
     /// The names that have records in the directory, sorted.
@@ -279,7 +248,7 @@ impl Store {
         if is_frozen(directory) {
             return;
         }
-        let Some(inode) = self.inodes.get_mut(&ino) else { return };
+        let Some(inode) = self.inodes.get_mut(ino) else { return };
         inode.forget_quota();
         let first = inode.within();
         inode.set_within(SEVERAL);
@@ -298,7 +267,7 @@ impl Store {
         if is_frozen(directory) {
             return;
         }
-        let Some(inode) = self.inodes.get_mut(&ino) else { return };
+        let Some(inode) = self.inodes.get_mut(ino) else { return };
         inode.forget_quota();
         if inode.within() != SEVERAL {
             inode.set_within(NOWHERE);
@@ -321,7 +290,7 @@ impl Store {
     /// outdated, and that of itself. Does nothing if the inode has no record.
     pub fn update_inode(&mut self, ino: InodeId, change: impl FnOnce(&mut Inode)) {
         if !self.images.is_empty()
-            && let Some(inode) = self.inodes.get(&ino)
+            && let Some(inode) = self.inodes.get(ino)
         {
             match inode.within() {
                 _ if inode.is_directory() => self.forget_images(ino),
@@ -344,7 +313,7 @@ impl Store {
     /// Gives up the frozen copies and sums of the directory and of those above it.
     pub fn forget_images(&mut self, mut directory: InodeId) {
         // If a directory has any of them, so have all in it. So the first without ends this.
-        while let Some(inode) = self.inodes.get(&directory).filter(|inode| has_marks(inode)) {
+        while let Some(inode) = self.inodes.get(directory).filter(|inode| has_marks(inode)) {
             let above = inode.within();
             self.release_image(directory);
             self.change_sharing(directory, |sharing| (sharing.sums, sharing.tree) = (None, 0));
@@ -380,6 +349,33 @@ impl Store {
                 inode.links = 0;
             }
         });
+    }
+
+    /// Adds a frozen file under a new number, with the slot of the ordinary file `source`, if both
+    /// have short forms. Returns its blocks, and the chunk to which the caller must add a
+    /// reference. The result is that of `put_slot` and `put_inode`, in half the time.
+    pub fn put_packed(
+        &mut self,
+        (source, ino): (InodeId, InodeId),
+        inode: &Inode,
+    ) -> Option<(u64, Option<ChunkHash>)> {
+        let file = PackedFile::of(ino, inode).filter(|_| packed::is_packed(ino))?;
+        let (blocks, mut chunk) = (inode.file()?.blocks, None);
+        if blocks > 0 {
+            // If it has all blocks, there is no other slot.
+            let slot = self.slots.get(&(source, 0)).filter(|slot| slot.blocks() == blocks)?;
+            let short = PackedSlot::of(ino, 0, slot)?;
+            let (digest, inline_bytes) = (digest_of_slot(ino, 0, slot), slot.inline_bytes());
+            let charge = packed::slot_charge(slot);
+            chunk = slot.chunks().next();
+            self.packed_slots.insert(ino, short);
+            self.usage.inline_bytes += inline_bytes;
+            self.note_added(Key::Slot(ino, 0), digest, charge);
+        }
+        self.packed_files.insert(ino, file);
+        self.usage.inodes += 1;
+        self.note_added(Key::Inode(ino), inode.digest(ino), packed::FILE_BYTES);
+        Some((blocks, chunk))
     }
 
     /// Adds a reference to a chunk that has some already.

@@ -192,6 +192,14 @@ impl Slot {
         Slot { version: layout, created_layout: layout, ..Slot::default() }
     }
 
+    /// Creates a slot with one extent at its start.
+    pub fn of_extent(length: u32, content: Content) -> Slot {
+        let extents = vec![SlotExtent { start: 0, length, digest: 0, content }];
+        let mut slot = Slot { extents, ..Slot::default() };
+        slot.restore_sums();
+        slot
+    }
+
     pub fn extents(&self) -> &[SlotExtent] {
         &self.extents
     }

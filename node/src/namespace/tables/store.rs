@@ -1,17 +1,22 @@
 //! All tables of the namespace, and the only functions that change them.
 //!
-//! Every change passes [`Store::put`] or [`Store::update_inode`]. They update the state hash, the
-//! usage and the derived indices, and save the old record for a snapshot in progress.
+//! Every change passes [`Store::put`], [`Store::update_inode`] or [`Store::put_packed`]. They
+//! update the state hash, the usage and the derived indices, and save the old record for a snapshot
+//! in progress.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
 
 use dfs::locks::LockTable;
-use dfs::types::{ChunkHash, Cookie, InodeId, NodeId, SessionId};
+use dfs::types::{ChunkHash, InodeId, NodeId, SessionId};
 use dfs::xattr::{ACCESS_ACL, CAPABILITY, DEFAULT_ACL, XattrFlags};
 
 use super::index::{Held, HolderIndex, LockIndex, XattrIndex, XattrSums};
-use super::inode::Inode;
+use super::inode::{Inode, is_frozen};
+use super::names::Names;
+use super::numbered::Numbered;
+use super::packed::{PackedFile, PackedSlot};
 use super::record::{ChunkRecord, Entry, Key, NameBytes, Outcome, Record, Session, Usage, Writer};
 use super::slot::Slot;
 use super::undo::{self, Undo};
@@ -47,12 +52,18 @@ impl Capture {
     }
 }
 
+/// A slot of a file, after its index.
+type IndexedSlot<'a> = (u64, Cow<'a, Slot>);
+
 /// All tables, their indices and totals.
 #[derive(Debug, Default)]
 pub struct Store {
-    pub(super) inodes: BTreeMap<InodeId, Box<Inode>>,
-    pub(super) entries: BTreeMap<(InodeId, NameBytes), Entry>,
+    pub(super) inodes: Numbered<Box<Inode>>,
+    pub(super) names: Names,
     pub(super) slots: BTreeMap<(InodeId, u64), Box<Slot>>,
+    /// The inodes and slots that have a short form. They are not in the tables above.
+    pub(super) packed_files: Numbered<PackedFile>,
+    pub(super) packed_slots: Numbered<PackedSlot>,
     pub(super) chunks: BTreeMap<ChunkHash, ChunkRecord>,
     /// Derived: the number of chunks on each node.
     pub(super) holders: HolderIndex,
@@ -63,8 +74,6 @@ pub struct Store {
     pub(super) xattrs: BTreeMap<(InodeId, NameBytes), Box<[u8]>>,
     /// Derived: the total sizes of the extended attributes of each inode.
     pub(super) xattr_sums: XattrIndex,
-    /// Derived: the names of each directory by cookie.
-    pub(super) cookies: BTreeMap<(InodeId, Cookie), NameBytes>,
     /// Derived: inodes without a name.
     pub(super) orphans: BTreeSet<InodeId>,
     /// Derived: files with truncated slots that are not freed yet.
@@ -124,11 +133,29 @@ impl Store {
         self.undo.note(key, old);
     }
 
+    /// Called when a record was added that is in no index.
+    pub(super) fn note_added(&mut self, key: Key, digest: u64, memory_bytes: u64) {
+        self.hash = self.hash.wrapping_add(digest);
+        self.usage.namespace_bytes += memory_bytes;
+        if let Some(capture) = &mut self.capture {
+            capture.on_put(key.clone(), None, true);
+        }
+        self.undo.note(key, None);
+        self.undo.panic_if_planted();
+    }
+
     /// Changes an inode in place. Returns whether it has a record.
     pub fn change_inode(&mut self, ino: InodeId, change: impl FnOnce(&mut Inode)) -> bool {
+        if is_frozen(ino) && !self.inodes.get(ino).is_some_and(|inode| inode.is_directory()) {
+            // Its form and its charge may change.
+            let Some(mut inode) = self.record(ino).map(Cow::into_owned) else { return false };
+            change(&mut inode);
+            self.put_inode(ino, inode);
+            return true;
+        }
         self.note_inode(ino);
         let key = Key::Inode(ino);
-        let Some(inode) = self.inodes.get_mut(&ino) else { return false };
+        let Some(inode) = self.inodes.get_mut(ino) else { return false };
         if let Some(capture) = self.capture.as_mut().filter(|capture| capture.wants(&key)) {
             capture.before.insert(key, Some(Record::Inode(inode.clone())));
         }
@@ -148,37 +175,23 @@ impl Store {
     /// Sets or removes one record and updates the indices. Returns the old record.
     fn replace(&mut self, key: Key, record: Option<Record>) -> Option<Record> {
         match (key, record) {
-            (Key::Inode(ino), Some(Record::Inode(inode))) => {
-                let marks = Marks::of(&inode);
-                let old = self.inodes.insert(ino, inode);
-                self.index_inode(ino, old.as_deref().map(Marks::of).unwrap_or_default(), marks);
-                old.map(Record::Inode)
-            }
-            (Key::Inode(ino), None) => {
-                let old = self.inodes.remove(&ino)?;
-                self.index_inode(ino, Marks::of(&old), Marks::default());
-                Some(Record::Inode(old))
-            }
+            (Key::Inode(ino), Some(Record::Inode(inode))) => self.replace_inode(ino, Some(inode)),
+            (Key::Inode(ino), None) => self.replace_inode(ino, None),
             (Key::Entry(directory, name), Some(Record::Entry(entry))) => {
-                let old = self.entries.insert((directory, name.clone()), entry);
-                // If the name was there before, the table keeps its old key. The index must share
-                // that one, else the bytes of the name would be stored twice.
-                let shared = old.and_then(|old| self.cookies.remove(&(directory, old.cookie)));
-                self.cookies.insert((directory, entry.cookie), shared.unwrap_or(name));
+                let old = self.names.insert(directory, name, entry);
                 old.iter().for_each(|old| self.remove_name(directory, old.ino));
                 self.add_name(directory, entry.ino);
                 old.map(Record::Entry)
             }
             (Key::Entry(directory, name), None) => {
-                let old = self.entries.remove(&(directory, name))?;
-                self.cookies.remove(&(directory, old.cookie));
+                let old = self.names.remove(directory, name)?;
                 self.remove_name(directory, old.ino);
                 Some(Record::Entry(old))
             }
             (Key::Slot(ino, index), Some(Record::Slot(slot))) => {
-                self.slots.insert((ino, index), slot).map(Record::Slot)
+                self.replace_slot(ino, index, Some(slot))
             }
-            (Key::Slot(ino, index), None) => self.slots.remove(&(ino, index)).map(Record::Slot),
+            (Key::Slot(ino, index), None) => self.replace_slot(ino, index, None),
             (Key::Chunk(hash), record) => {
                 let chunk = record.map(|record| {
                     if let Record::Chunk(chunk) = record { chunk } else { unreachable!("no chunk") }
@@ -242,6 +255,42 @@ impl Store {
         }
     }
 
+    fn replace_inode(&mut self, ino: InodeId, inode: Option<Box<Inode>>) -> Option<Record> {
+        let marks = inode.as_deref().map(Marks::of).unwrap_or_default();
+        let packed = is_frozen(ino).then(|| self.packed_files.remove(ino)).flatten();
+        let whole = match (inode.as_ref().and_then(|of| PackedFile::of(ino, of)), inode) {
+            (Some(new), _) => {
+                self.packed_files.insert(ino, new);
+                self.inodes.remove(ino)
+            }
+            (None, Some(inode)) => self.inodes.insert(ino, inode),
+            (None, None) => self.inodes.remove(ino),
+        };
+        let old = whole.or(packed.map(|packed| Box::new(packed.unpack())));
+        self.index_inode(ino, old.as_deref().map(Marks::of).unwrap_or_default(), marks);
+        old.map(Record::Inode)
+    }
+
+    fn replace_slot(
+        &mut self,
+        ino: InodeId,
+        index: u64,
+        slot: Option<Box<Slot>>,
+    ) -> Option<Record> {
+        let key = (ino, index);
+        let old = (is_frozen(ino) && index == 0).then(|| self.packed_slots.remove(ino));
+        let whole = match (slot.as_ref().and_then(|of| PackedSlot::of(ino, index, of)), slot) {
+            (Some(packed), _) => {
+                self.packed_slots.insert(ino, packed);
+                self.slots.remove(&key)
+            }
+            (None, Some(slot)) => self.slots.insert(key, slot),
+            (None, None) => self.slots.remove(&key),
+        };
+        let packed = old.flatten();
+        whole.or(packed.map(|packed| Box::new(packed.unpack()))).map(Record::Slot)
+    }
+
     fn unindex_writer(&mut self, ino: InodeId, old: Option<Writer>) {
         let Some(Writer { session, .. }) = old else { return };
         old.into_iter().for_each(|old| self.remove_quota_writer(old));
@@ -283,6 +332,19 @@ impl Store {
             }
         }
     }
+}
+
+/// The items of two sorted sequences, sorted.
+pub(super) fn merged<T, K: Ord>(
+    first: impl Iterator<Item = T>,
+    second: impl Iterator<Item = T>,
+    key: impl Fn(&T) -> K,
+) -> impl Iterator<Item = T> {
+    let (mut first, mut second) = (first.peekable(), second.peekable());
+    std::iter::from_fn(move || {
+        let is_next = |item: &T| second.peek().is_none_or(|other| key(item) < key(other));
+        first.next_if(is_next).or_else(|| second.next())
+    })
 }
 
 /// See `Store::images`.
@@ -355,7 +417,7 @@ impl Store {
     fn note_inode(&mut self, ino: InodeId) {
         let key = Key::Inode(ino);
         if self.undo.wants(&key)
-            && let Some(inode) = self.inodes.get(&ino)
+            && let Some(inode) = self.inodes.get(ino)
         {
             self.undo.note(key, Some(Record::Inode(inode.clone())));
         }
@@ -373,8 +435,8 @@ impl Store {
     }
 
     /// Adds an entry whose name another directory has, too. Its bytes are stored once.
-    pub fn put_same_name(&mut self, directory: InodeId, name: &NameBytes, entry: Entry) {
-        self.put(Key::Entry(directory, name.clone()), Some(Record::Entry(entry)));
+    pub fn put_same_name(&mut self, directory: InodeId, name: NameBytes, entry: Entry) {
+        self.put(Key::Entry(directory, name), Some(Record::Entry(entry)));
     }
 
     pub fn put_slot(&mut self, ino: InodeId, index: u64, slot: Option<Slot>) {
@@ -460,36 +522,74 @@ impl Store {
 
     /// The inode. Of one that a copy shows, some fields are those of the frozen one: see
     /// `Namespace::attributes` and `Namespace::parent`.
-    pub fn inode(&self, ino: InodeId) -> Option<&Inode> {
+    pub fn inode(&self, ino: InodeId) -> Option<Cow<'_, Inode>> {
         self.find(ino).map(|(inode, _)| inode)
     }
 
-    pub fn entry(&self, directory: InodeId, name: &[u8]) -> Option<Entry> {
-        let mut key = (directory, NameBytes::from(name));
-        let own = self.entries.get(&key).copied();
-        if own.is_some() {
-            return own;
-        }
-        let (names, last) = self.shared_names(directory)?;
-        key.0 = names;
-        let entry = self.entries.get(&key).filter(|entry| entry.cookie <= last)?;
-        Some(Entry { ino: InodeId(directory.0 + entry.cookie.0), cookie: entry.cookie })
+    /// The same if it is a directory. These are never packed.
+    pub fn directory(&self, ino: InodeId) -> Option<&Inode> {
+        let inode = self.inodes.get(ino).or_else(|| self.inodes.get(self.shared(ino)?.frozen))?;
+        Some(&**inode).filter(|inode| inode.is_directory())
     }
 
-    pub fn slot(&self, ino: InodeId, index: u64) -> Option<&Slot> {
-        self.slots.get(&(self.stored(ino), index)).map(|slot| &**slot)
+    /// The inode if it has a record.
+    pub(super) fn record(&self, ino: InodeId) -> Option<Cow<'_, Inode>> {
+        match is_frozen(ino).then(|| self.packed_files.get(ino)).flatten() {
+            Some(packed) => Some(Cow::Owned(packed.unpack())),
+            None => self.inodes.get(ino).map(|inode| Cow::Borrowed(&**inode)),
+        }
+    }
+
+    /// Inodes with a record, after the given one.
+    pub(super) fn all_inodes_after(
+        &self,
+        after: Option<InodeId>,
+    ) -> impl Iterator<Item = (InodeId, Cow<'_, Inode>)> {
+        let whole = self.inodes.after(after);
+        let packed = self.packed_files.after(after);
+        merged(
+            whole.map(|(ino, inode)| (ino, Cow::Borrowed(&**inode))),
+            packed.map(|(ino, packed)| (ino, Cow::Owned(packed.unpack()))),
+            |(ino, _)| *ino,
+        )
+    }
+
+    pub fn entry(&self, directory: InodeId, name: &[u8]) -> Option<Entry> {
+        self.names.get(directory, name).or_else(|| {
+            let (names, last) = self.shared_names(directory)?;
+            let entry = self.names.get(names, name).filter(|entry| entry.cookie <= last)?;
+            Some(Entry { ino: InodeId(directory.0 + entry.cookie.0), cookie: entry.cookie })
+        })
+    }
+
+    pub fn slot(&self, ino: InodeId, index: u64) -> Option<Cow<'_, Slot>> {
+        let ino = self.stored(ino);
+        let whole = || self.slots.get(&(ino, index)).map(|slot| Cow::Borrowed(&**slot));
+        self.packed_slot(ino, index).or_else(whole)
+    }
+
+    fn packed_slot(&self, ino: InodeId, index: u64) -> Option<Cow<'_, Slot>> {
+        let packed = (is_frozen(ino) && index == 0).then(|| self.packed_slots.get(ino))??;
+        Some(Cow::Owned(packed.unpack()))
     }
 
     /// Slots of the inode from the index on.
-    pub fn slots_from(&self, ino: InodeId, index: u64) -> impl Iterator<Item = (u64, &Slot)> {
+    pub fn slots_from(&self, ino: InodeId, index: u64) -> impl Iterator<Item = IndexedSlot<'_>> {
         self.own_slots_from(self.stored(ino), index)
     }
 
     /// The same for an inode with a record, or one that gets a record.
-    pub fn own_slots_from(&self, ino: InodeId, index: u64) -> impl Iterator<Item = (u64, &Slot)> {
-        self.slots.range((ino, index)..=(ino, u64::MAX)).map(|((_, index), slot)| (*index, &**slot))
+    pub fn own_slots_from(
+        &self,
+        ino: InodeId,
+        index: u64,
+    ) -> impl Iterator<Item = IndexedSlot<'_>> {
+        let whole = self.slots.range((ino, index)..).take_while(move |((of, _), _)| *of == ino);
+        let whole = whole.map(|((_, index), slot)| (*index, Cow::Borrowed(&**slot)));
+        self.packed_slot(ino, index).map(|slot| (0, slot)).into_iter().chain(whole)
     }
 
+    /// Not for frozen files.
     pub fn last_own_slot(&self, ino: InodeId) -> Option<u64> {
         self.slots.range((ino, 0)..=(ino, u64::MAX)).next_back().map(|((_, index), _)| *index)
     }
@@ -517,10 +617,14 @@ impl Store {
     pub fn all_slots_after(
         &self,
         after: Option<(InodeId, u64)>,
-    ) -> impl Iterator<Item = (InodeId, u64, &Slot)> {
-        self.slots
-            .range((after.map_or(Unbounded, Excluded), Unbounded))
-            .map(|((ino, index), slot)| (*ino, *index, &**slot))
+    ) -> impl Iterator<Item = (InodeId, u64, Cow<'_, Slot>)> {
+        let whole = self.slots.range((after.map_or(Unbounded, Excluded), Unbounded));
+        let packed = self.packed_slots.after(after.map(|(ino, _)| ino));
+        merged(
+            whole.map(|((ino, index), slot)| (*ino, *index, Cow::Borrowed(&**slot))),
+            packed.map(|(ino, packed)| (ino, 0, Cow::Owned(packed.unpack()))),
+            |(ino, index, _)| (*ino, *index),
+        )
     }
 
     /// Names in all directories, after the given one.
@@ -528,9 +632,7 @@ impl Store {
         &self,
         after: Option<(InodeId, NameBytes)>,
     ) -> impl Iterator<Item = (InodeId, &NameBytes, Entry)> {
-        self.entries
-            .range((after.map_or(Unbounded, Excluded), Unbounded))
-            .map(|((directory, name), entry)| (*directory, name, *entry))
+        self.names.all_after(after)
     }
 
     /// Whether the indexes of orphans and of truncated files agree with the inode.
@@ -614,22 +716,7 @@ impl Store {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use super::*;
-
-    #[test]
-    fn the_name_of_a_replaced_entry_is_stored_once() {
-        let mut store = Store::default();
-        for number in [2, 3] {
-            let entry = Entry { ino: InodeId(number), cookie: Cookie(number) };
-            store.put_entry(InodeId(1), b"name", Some(entry));
-        }
-        let ((_, name), _) = store.entries.first_key_value().expect("it was just added");
-        let (_, indexed) = store.cookies.first_key_value().expect("every entry is indexed");
-        assert!(Arc::ptr_eq(name, indexed));
-        assert_eq!((store.entries.len(), store.cookies.len()), (1, 1));
-    }
 
     #[test]
     fn a_snapshot_keeps_nothing_of_records_that_come_and_go_meanwhile() {

@@ -2,8 +2,9 @@
 
 use super::record::{Key, Record, Usage};
 
-/// The list of changes keeps its memory for the next entry if it has at most this many places.
-pub(super) const PLACES_KEPT: usize = 256;
+/// The list of changes keeps its memory for the next entry if it has at most this many places. So
+/// many has an entry that freezes names.
+pub(super) const PLACES_KEPT: usize = 4096;
 
 /// The state of the tables before the present log entry.
 #[derive(Debug, Default)]

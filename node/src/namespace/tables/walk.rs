@@ -1,5 +1,6 @@
 //! Walks over all records in key order: for snapshots, for `dfs fsck`, and to check the indices.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
 
@@ -7,9 +8,9 @@ use dfs::locks::LockTable;
 use dfs::types::{ChunkHash, InodeId, SessionId};
 
 use super::index::{HolderIndex, LockIndex, XattrIndex};
-use super::inode::Inode;
+use super::inode::{Inode, is_frozen};
 use super::record::{ChunkRecord, Entry, Key, NameBytes, Outcome, Record, Session, Usage, Writer};
-use super::sharing::{has_marks, is_frozen};
+use super::sharing::has_marks;
 use super::slot::Slot;
 use super::store::{Capture, Marks, Store};
 
@@ -70,16 +71,18 @@ impl Store {
         for table in rank..9 {
             let after = if table == rank { key.cloned() } else { None };
             let found = match (table, after) {
-                (0, Some(Key::Inode(ino))) => next(&self.inodes, Some(ino)).map(inode_row),
-                (0, _) => next(&self.inodes, None).map(inode_row),
+                (0, Some(Key::Inode(ino))) => {
+                    self.all_inodes_after(Some(ino)).next().map(inode_row)
+                }
+                (0, _) => self.all_inodes_after(None).next().map(inode_row),
                 (1, Some(Key::Entry(directory, name))) => {
-                    next(&self.entries, Some((directory, name))).map(entry_row)
+                    self.all_entries_after(Some((directory, name))).next().map(entry_row)
                 }
-                (1, _) => next(&self.entries, None).map(entry_row),
+                (1, _) => self.all_entries_after(None).next().map(entry_row),
                 (2, Some(Key::Slot(ino, index))) => {
-                    next(&self.slots, Some((ino, index))).map(slot_row)
+                    self.all_slots_after(Some((ino, index))).next().map(slot_row)
                 }
-                (2, _) => next(&self.slots, None).map(slot_row),
+                (2, _) => self.all_slots_after(None).next().map(slot_row),
                 (3, Some(Key::Chunk(hash))) => next(&self.chunks, Some(hash)).map(chunk_row),
                 (3, _) => next(&self.chunks, None).map(chunk_row),
                 (4, Some(Key::Session(id))) => next(&self.sessions, Some(id)).map(session_row),
@@ -105,18 +108,16 @@ impl Store {
     }
 }
 
-#[expect(clippy::borrowed_box, reason = "what the table's iterators give")]
-fn inode_row((ino, inode): (&InodeId, &Box<Inode>)) -> (Key, Record) {
-    (Key::Inode(*ino), Record::Inode(inode.clone()))
+fn inode_row((ino, inode): (InodeId, Cow<Inode>)) -> (Key, Record) {
+    (Key::Inode(ino), Record::Inode(Box::new(inode.into_owned())))
 }
 
-fn entry_row(((directory, name), entry): (&(InodeId, NameBytes), &Entry)) -> (Key, Record) {
-    (Key::Entry(*directory, name.clone()), Record::Entry(*entry))
+fn entry_row((directory, name, entry): (InodeId, &NameBytes, Entry)) -> (Key, Record) {
+    (Key::Entry(directory, name.clone()), Record::Entry(entry))
 }
 
-#[expect(clippy::borrowed_box, reason = "what the table's iterators give")]
-fn slot_row(((ino, index), slot): (&(InodeId, u64), &Box<Slot>)) -> (Key, Record) {
-    (Key::Slot(*ino, *index), Record::Slot(slot.clone()))
+fn slot_row((ino, index, slot): (InodeId, u64, Cow<Slot>)) -> (Key, Record) {
+    (Key::Slot(ino, index), Record::Slot(Box::new(slot.into_owned())))
 }
 
 fn chunk_row((hash, chunk): (&ChunkHash, &ChunkRecord)) -> (Key, Record) {
@@ -150,11 +151,10 @@ fn xattr_row(((ino, name), value): (&(InodeId, NameBytes), &Box<[u8]>)) -> (Key,
 impl Store {
     /// Every record, in key order.
     pub fn records(&self) -> impl Iterator<Item = (Key, Record)> {
-        self.inodes
-            .iter()
+        self.all_inodes_after(None)
             .map(inode_row)
-            .chain(self.entries.iter().map(entry_row))
-            .chain(self.slots.iter().map(slot_row))
+            .chain(self.all_entries_after(None).map(entry_row))
+            .chain(self.all_slots_after(None).map(slot_row))
             .chain(self.chunks.iter().map(chunk_row))
             .chain(self.sessions.iter().map(session_row))
             .chain(self.outcomes.iter().map(outcome_row))
@@ -172,8 +172,7 @@ impl Store {
     /// Asserts that usage, hash and indices agree with the records.
     pub fn check_invariants(&self) {
         let (mut usage, mut hash) = (Usage::default(), 0u64);
-        let (mut orphans, mut truncations, mut cookies) =
-            (BTreeSet::new(), BTreeSet::new(), BTreeMap::new());
+        let (mut orphans, mut truncations) = (BTreeSet::new(), BTreeSet::new());
         let mut quotas = BTreeSet::new();
         let (mut copies, mut lonely, mut images, mut snapshots) =
             (BTreeSet::new(), BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
@@ -203,14 +202,8 @@ impl Store {
                         images.insert((marks.image, ino));
                     }
                 }
-                (Key::Entry(directory, name), Record::Entry(entry)) => {
-                    if !is_frozen(directory) {
-                        *names.entry((entry.ino, directory)).or_default() += 1;
-                    }
-                    assert!(
-                        cookies.insert((directory, entry.cookie), name).is_none(),
-                        "a cookie names two entries"
-                    );
+                (Key::Entry(directory, _), Record::Entry(entry)) if !is_frozen(directory) => {
+                    *names.entry((entry.ino, directory)).or_default() += 1;
                 }
                 (Key::Locks(ino), Record::Locks(table)) => {
                     assert!(
@@ -237,14 +230,14 @@ impl Store {
         for ino in &self.unshown {
             let mut directories = self.directories_of(*ino);
             let is_shown =
-                directories.any(|of| self.inodes.get(&of).is_some_and(|of| has_marks(of)));
+                directories.any(|of| self.inodes.get(of).is_some_and(|of| has_marks(of)));
             assert!(!is_shown, "a file in a frozen directory");
         }
         assert_eq!(quotas, self.quotas, "index of quotas");
-        for ino in self.inodes.keys() {
-            let counted = names.range((*ino, InodeId(0))..=(*ino, InodeId(u64::MAX)));
+        for (ino, _) in self.inodes.after(None) {
+            let counted = names.range((ino, InodeId(0))..=(ino, InodeId(u64::MAX)));
             let counted: Vec<InodeId> = counted.map(|((_, directory), _)| *directory).collect();
-            assert_eq!(self.directories_of(*ino).collect::<Vec<_>>(), counted, "names of {ino:?}");
+            assert_eq!(self.directories_of(ino).collect::<Vec<_>>(), counted, "names of {ino:?}");
         }
         names.retain(|(ino, _), _| {
             self.several
@@ -255,7 +248,7 @@ impl Store {
         assert_eq!(names, self.several, "index of files with several names");
         assert_eq!(lock_index, self.lock_index, "index of locks");
         assert_eq!(holders, self.holders, "index of holders");
-        assert_eq!(cookies, self.cookies, "index of cookies");
+        self.names.check_invariants();
         assert_eq!(xattr_sums, self.xattr_sums, "sums of extended attributes");
         let mut written: BTreeMap<SessionId, BTreeSet<InodeId>> = BTreeMap::new();
         let mut quota_writers = BTreeMap::new();

@@ -3,6 +3,7 @@
 use dfs::level::{Level, Needs};
 
 use super::super::measuring::LEVELS_MAX;
+use super::super::tables::{PACKED_AFTER, frozen_inode};
 use super::*;
 
 /// A world whose cluster has the level of this program.
@@ -14,7 +15,12 @@ pub(super) fn world() -> World {
 }
 
 impl World {
-    fn fork(&mut self, source: InodeId, parent: InodeId, text: &str) -> Result<InodeId, Status> {
+    pub(super) fn fork(
+        &mut self,
+        source: InodeId,
+        parent: InodeId,
+        text: &str,
+    ) -> Result<InodeId, Status> {
         let fork = Fork::new(source, (parent, name(text)), None);
         match self.op(Op::Fork(Needs(fork)))? {
             OpReply::Entry { attributes, created: true, .. } => Ok(attributes.ino),
@@ -22,7 +28,7 @@ impl World {
         }
     }
 
-    fn remove_tree(&mut self, parent: InodeId, text: &str) -> Result<OpReply, Status> {
+    pub(super) fn remove_tree(&mut self, parent: InodeId, text: &str) -> Result<OpReply, Status> {
         let removed = RemoveTree { parent, name: name(text), required_owner: None };
         self.op(Op::RemoveTree(Needs(removed)))
     }
@@ -216,7 +222,7 @@ fn nobody_reaches_frozen_inodes_by_their_numbers() {
     let source = world.directory(ROOT, "source");
     world.create(source, "file", NewKind::File).unwrap();
     world.fork(source, ROOT, "copy").unwrap();
-    let frozen = |count| super::super::tables::frozen_inode(count);
+    let frozen = |count| frozen_inode(PACKED_AFTER + count);
     let (directory, file) = (frozen(1), frozen(2));
     assert!(world.namespace.is_directory(directory) && world.namespace.exists(file));
     let (parent, text, required_owner) = (directory, name("file"), None);
@@ -385,6 +391,12 @@ fn a_copy_of_a_copy_takes_one_entry_and_one_record() {
 
 #[test]
 fn trees_may_be_deep_but_not_without_end() {
+    // A node inside a mount has a third more.
+    let thread = std::thread::Builder::new().stack_size(3 << 19);
+    thread.spawn(copy_and_count_deep_trees).unwrap().join().unwrap();
+}
+
+fn copy_and_count_deep_trees() {
     let mut world = world();
     let (top, mut directories) = (world.directory(ROOT, "top"), Vec::new());
     let mut parent = top;

@@ -21,7 +21,7 @@ impl Namespace {
         from: InodeId,
         (to, parent): (InodeId, InodeId),
     ) -> u64 {
-        let mut inode = self.store.inode(from).unwrap().clone();
+        let mut inode = self.store.inode(from).unwrap().into_owned();
         let names: Vec<_> = self.store.own_names(from).collect();
         let (mut last, mut entries, mut subdirectories) = (0, 0, 0);
         for (name, child) in names {
@@ -56,12 +56,12 @@ const SEEDS: u64 = 20;
 
 impl Namespace {
     fn copy_file_eagerly(&mut self, from: InodeId, to: InodeId) {
-        let mut inode = self.store.inode(from).unwrap().clone();
+        let mut inode = self.store.inode(from).unwrap().into_owned();
         (inode.links, inode.place) = (1, Since::default());
         if let Body::File(file) = &mut inode.body {
             let slots = self.store.slots_from(from, 0);
             let slots = slots.filter(|(index, slot)| !file.hides(*index, slot.created_layout));
-            let slots: Vec<_> = slots.map(|(index, slot)| (index, slot.clone())).collect();
+            let slots: Vec<_> = slots.map(|(index, slot)| (index, slot.into_owned())).collect();
             (file.truncations, file.blocks) = (Box::default(), 0);
             for (index, slot) in slots {
                 let Some(slot) = slot.without_reservations() else { continue };

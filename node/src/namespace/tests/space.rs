@@ -761,7 +761,7 @@ fn an_answer_lists_a_bounded_number_of_slots_to_compact() {
     for hole in 1..=limits::COMPACTION_EXTENTS_MIN as u64 {
         world.allocate(ino, hole * 100_000, 1, AllocateMode::Punch).unwrap();
     }
-    let slot = world.namespace.store.slot(ino, 0).unwrap().clone();
+    let slot = world.namespace.store.slot(ino, 0).unwrap().into_owned();
     (1..slots).for_each(|index| world.namespace.store.put_slot(ino, index, Some(slot.clone())));
     let range = ByteRange { offset: 0, length: u64::MAX };
     match world.namespace.query(&Query::Extents { ino, range, known_version: None }).unwrap() {

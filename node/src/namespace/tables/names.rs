@@ -1,0 +1,160 @@
+//! The names in all directories, by name and by cookie.
+//!
+//! In a frozen directory both orders are the same, and names come at the end and go at the start.
+//! So one list is enough there, in a quarter of the memory.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Bound::{Excluded, Included, Unbounded};
+
+use dfs::types::{Cookie, InodeId};
+
+use super::inode::is_frozen;
+use super::record::{Entry, NameBytes};
+
+/// See the module.
+#[derive(Debug, Default)]
+pub struct Names {
+    /// Those of ordinary directories.
+    entries: BTreeMap<(InodeId, NameBytes), Entry>,
+    /// Derived from `entries`.
+    cookies: BTreeMap<(InodeId, Cookie), NameBytes>,
+    /// No list is empty.
+    frozen: BTreeMap<InodeId, List>,
+}
+
+type List = VecDeque<(NameBytes, Entry)>;
+
+impl Names {
+    pub fn get(&self, directory: InodeId, name: &[u8]) -> Option<Entry> {
+        if is_frozen(directory) {
+            let list = self.frozen.get(&directory)?;
+            return position(list, name).ok().map(|at| list[at].1);
+        }
+        self.entries.get(&(directory, name.into())).copied()
+    }
+
+    /// Returns what had this name.
+    pub fn insert(&mut self, directory: InodeId, name: NameBytes, entry: Entry) -> Option<Entry> {
+        if is_frozen(directory) {
+            let list = self.frozen.entry(directory).or_default();
+            let at = match position(list, &name) {
+                Ok(at) => return Some(std::mem::replace(&mut list[at].1, entry)),
+                Err(at) => at,
+            };
+            if list.len() == list.capacity() {
+                list.reserve_exact(list.len() / 4 + list.len().clamp(1, 4));
+            }
+            list.insert(at, (name, entry));
+            return None;
+        }
+        let old = self.entries.insert((directory, name.clone()), entry);
+        // If the name was there before, the table keeps its old key. The index must share that one,
+        // else the bytes of the name would be stored twice.
+        let shared = old.and_then(|old| self.cookies.remove(&(directory, old.cookie)));
+        self.cookies.insert((directory, entry.cookie), shared.unwrap_or(name));
+        old
+    }
+
+    pub fn remove(&mut self, directory: InodeId, name: NameBytes) -> Option<Entry> {
+        if is_frozen(directory) {
+            let list = self.frozen.get_mut(&directory)?;
+            let (_, old) = list.remove(position(list, &name).ok()?)?;
+            if list.is_empty() {
+                self.frozen.remove(&directory);
+            }
+            return Some(old);
+        }
+        let old = self.entries.remove(&(directory, name))?;
+        self.cookies.remove(&(directory, old.cookie));
+        Some(old)
+    }
+
+    /// The names of a directory after this one, sorted.
+    pub fn after(
+        &self,
+        directory: InodeId,
+        after: &[u8],
+    ) -> impl Iterator<Item = (&NameBytes, Entry)> + use<'_> {
+        let all = self.all_after(Some((directory, after.into())));
+        all.map_while(move |(owner, name, entry)| (owner == directory).then_some((name, entry)))
+    }
+
+    /// The names in all directories, after the given one.
+    pub fn all_after(
+        &self,
+        after: Option<(InodeId, NameBytes)>,
+    ) -> impl Iterator<Item = (InodeId, &NameBytes, Entry)> {
+        let ordinary = self.entries.range((after.clone().map_or(Unbounded, Excluded), Unbounded));
+        let first = after.as_ref().map_or(InodeId(0), |(directory, _)| *directory);
+        let frozen = self.frozen.range(first..).flat_map(move |(&directory, list)| {
+            let passed = after.as_ref().filter(|_| directory == first);
+            let passed = passed.map_or(0, |(_, last)| list.partition_point(|of| of.0 <= *last));
+            list.range(passed..).map(move |(name, entry)| (directory, name, *entry))
+        });
+        ordinary.map(|((directory, name), entry)| (*directory, name, *entry)).chain(frozen)
+    }
+
+    /// The names of a directory with a cookie after the first one and up to the last, in that
+    /// order.
+    pub fn listed(
+        &self,
+        directory: InodeId,
+        after: Cookie,
+        last: Cookie,
+    ) -> impl DoubleEndedIterator<Item = (&NameBytes, Entry)> {
+        // `BTreeMap::range` allows an excluded start that equals the included end.
+        let cookies = (Excluded((directory, after)), Included((directory, last.max(after))));
+        let ordinary = (!is_frozen(directory)).then(|| self.cookies.range(cookies));
+        let ordinary = ordinary.into_iter().flatten().filter_map(move |(_, name)| {
+            Some((name, *self.entries.get(&(directory, name.clone()))?))
+        });
+        let list = is_frozen(directory).then(|| self.frozen.get(&directory)).flatten();
+        let frozen = list.into_iter().flat_map(move |list| {
+            let end = |cookie| list.partition_point(|(_, entry)| entry.cookie <= cookie);
+            let start = end(after);
+            list.range(start..end(last).max(start)).map(|(name, entry)| (name, *entry))
+        });
+        ordinary.chain(frozen)
+    }
+
+    /// Asserts that both orders agree.
+    pub fn check_invariants(&self) {
+        assert_eq!(self.entries.len(), self.cookies.len(), "a cookie for each name");
+        for ((directory, name), entry) in &self.entries {
+            assert_eq!(self.cookies.get(&(*directory, entry.cookie)), Some(name), "its cookie");
+        }
+        for list in self.frozen.values() {
+            let mut pairs = list.iter().zip(list.iter().skip(1));
+            assert!(pairs.all(|(a, b)| a.0 < b.0 && a.1.cookie < b.1.cookie), "frozen in order");
+            assert!(!list.is_empty());
+        }
+    }
+}
+
+/// Where the name is, or where it belongs.
+fn position(list: &List, name: &[u8]) -> Result<usize, usize> {
+    match list.back() {
+        Some((last, _)) if **last < *name => Err(list.len()),
+        _ => list.binary_search_by(|(other, _)| (**other).cmp(name)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+
+    #[test]
+    fn the_name_of_a_replaced_entry_is_stored_once() {
+        let mut names = Names::default();
+        for number in [2, 3] {
+            let entry = Entry { ino: InodeId(number), cookie: Cookie(number) };
+            names.insert(InodeId(1), b"name"[..].into(), entry);
+        }
+        let ((_, name), _) = names.entries.first_key_value().expect("it was just added");
+        let (_, indexed) = names.cookies.first_key_value().expect("every entry is indexed");
+        assert!(Arc::ptr_eq(name, indexed));
+        assert_eq!((names.entries.len(), names.cookies.len()), (1, 1));
+    }
+}

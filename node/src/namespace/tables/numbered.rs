@@ -1,0 +1,131 @@
+//! A table by inode number, for numbers that mostly follow each other. It takes about one byte for
+//! each item besides the item, where a `BTreeMap` takes nearly as much as the item with its key,
+//! and finds it in half as many steps. The price: an item without neighbours takes some 70 bytes
+//! more.
+
+use std::collections::BTreeMap;
+
+use dfs::types::InodeId;
+
+/// Consecutive numbers on a page.
+const PAGE: u64 = u64::BITS as u64;
+
+/// See the module.
+#[derive(Debug)]
+pub struct Numbered<T> {
+    pages: BTreeMap<u64, Page<T>>,
+}
+
+/// Never empty.
+#[derive(Debug)]
+struct Page<T> {
+    /// A bit for each number that has an item.
+    present: u64,
+    items: Vec<T>,
+}
+
+impl<T> Default for Numbered<T> {
+    fn default() -> Self {
+        Numbered { pages: BTreeMap::new() }
+    }
+}
+
+impl<T> Numbered<T> {
+    pub fn get(&self, ino: InodeId) -> Option<&T> {
+        let page = self.pages.get(&(ino.0 / PAGE))?;
+        page.position(ino).ok().map(|at| &page.items[at])
+    }
+
+    pub fn get_mut(&mut self, ino: InodeId) -> Option<&mut T> {
+        let page = self.pages.get_mut(&(ino.0 / PAGE))?;
+        page.position(ino).ok().map(|at| &mut page.items[at])
+    }
+
+    /// Returns the item that had this number.
+    pub fn insert(&mut self, ino: InodeId, item: T) -> Option<T> {
+        let number = ino.0 / PAGE;
+        let page = match self.pages.last_entry() {
+            Some(last) if *last.key() == number => last.into_mut(),
+            Some(last) if *last.key() > number => self.pages.entry(number).or_insert(Page::new(0)),
+            last => {
+                // Only the last page has room to grow.
+                last.into_iter().for_each(|last| last.into_mut().items.shrink_to_fit());
+                self.pages.entry(number).or_insert(Page::new(PAGE as usize))
+            }
+        };
+        let at = match page.position(ino) {
+            Ok(at) => return Some(std::mem::replace(&mut page.items[at], item)),
+            Err(at) => at,
+        };
+        page.items.reserve_exact(1);
+        page.present |= 1 << (ino.0 % PAGE);
+        page.items.insert(at, item);
+        None
+    }
+
+    pub fn remove(&mut self, ino: InodeId) -> Option<T> {
+        let page = self.pages.get_mut(&(ino.0 / PAGE))?;
+        let item = page.items.remove(page.position(ino).ok()?);
+        page.present &= !(1 << (ino.0 % PAGE));
+        if page.present == 0 {
+            self.pages.remove(&(ino.0 / PAGE));
+        } else if page.items.len() <= page.items.capacity() / 2 {
+            page.items.shrink_to_fit();
+        }
+        Some(item)
+    }
+
+    /// The items with a higher number, or all, sorted.
+    pub fn after(&self, after: Option<InodeId>) -> impl Iterator<Item = (InodeId, &T)> {
+        let pages = self.pages.range(after.map_or(0, |after| after.0 / PAGE)..);
+        let items = pages.flat_map(|(number, page)| {
+            let bits = (0..PAGE).filter(|bit| page.present & 1 << bit != 0);
+            bits.map(move |bit| InodeId(number * PAGE + bit)).zip(&page.items)
+        });
+        items.skip_while(move |(ino, _)| Some(*ino) <= after)
+    }
+}
+
+impl<T> Page<T> {
+    fn new(capacity: usize) -> Self {
+        Page { present: 0, items: Vec::with_capacity(capacity) }
+    }
+
+    /// Where the item is, or where it belongs.
+    fn position(&self, ino: InodeId) -> Result<usize, usize> {
+        let bit = 1 << (ino.0 % PAGE);
+        let before = (self.present & (bit - 1)).count_ones() as usize;
+        if self.present & bit != 0 { Ok(before) } else { Err(before) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dfs::random::Random;
+
+    use super::*;
+
+    #[test]
+    fn random_changes_have_the_effect_that_they_have_on_a_map() {
+        for first in [0, u64::MAX - 299] {
+            let (mut table, mut model) = (Numbered::default(), BTreeMap::new());
+            let mut random = Random::new(first);
+            for step in 0..20_000 {
+                let ino = InodeId(first + random.below(300));
+                // It fills and empties by turns.
+                if (random.below(20) == 0) == (step / 2_500 % 2 == 0) {
+                    assert_eq!(table.remove(ino), model.remove(&ino));
+                } else {
+                    assert_eq!(table.insert(ino, step), model.insert(ino, step));
+                }
+                let ino = InodeId(first + random.below(300));
+                assert_eq!(table.get(ino), model.get(&ino));
+                let after = Some(ino).filter(|_| step % 8 > 0);
+                let expected = model.iter().filter(|(ino, _)| Some(**ino) > after);
+                assert!(table.after(after).eq(expected.map(|(ino, item)| (*ino, item))));
+                let is_tight = |page: &Page<_>| page.items.capacity() < 2 * page.items.len();
+                assert!(table.pages.values().rev().skip(1).all(is_tight));
+            }
+        }
+    }
+}

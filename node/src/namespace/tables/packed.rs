@@ -1,0 +1,150 @@
+//! Frozen files in less than half the memory of ordinary ones.
+//!
+//! Most files are small, were written once or a few times, and have one extent. When they are
+//! frozen, the tables keep them in short forms with narrow numbers, and make the record again for
+//! each reader. Whatever does not fit stays an ordinary record. Snapshots, the state hash and
+//! readers see no difference.
+
+use dfs::level::{Level, Since};
+use dfs::replicas::Replicas;
+use dfs::types::{InodeId, Timestamp};
+use dfs::xattr::XattrFlags;
+
+use super::inode::{Body, File, Inode, PackedTime, Place, frozen_inode, is_frozen};
+use super::slot::{Content, Slot};
+
+/// From this level on, frozen inodes are counted from [`PACKED_AFTER`] on. They are charged for
+/// their short forms. Older nodes do not pack, so what they may have frozen keeps its charge.
+pub const PACKED_SINCE: Level = Level::new(17);
+pub const PACKED_AFTER: u64 = 1 << 61;
+
+/// What they are charged: an inode, a slot, what inline content needs besides its bytes, a name
+/// besides its bytes, and the list of names of a directory.
+pub const FILE_BYTES: u64 = 72;
+const SLOT_BYTES: u64 = 56;
+const INLINE_BYTES: u64 = 40;
+pub const NAME_BYTES: u64 = 64;
+pub const LIST_BYTES: u64 = 80;
+const _: () = assert!(size_of::<PackedFile>() + 8 <= FILE_BYTES as usize);
+const _: () = assert!(size_of::<PackedSlot>() + 8 <= SLOT_BYTES as usize);
+
+/// The inode of a frozen regular file. What fits is a rule of `apply`, because it decides the
+/// charge.
+#[derive(Debug)]
+pub struct PackedFile {
+    /// Access, modification and change, in seconds and nanoseconds.
+    times: [[u32; 2]; 3],
+    uid: u32,
+    gid: u32,
+    links: u32,
+    size: u32,
+    /// In halves, which need no alignment.
+    place: [u32; 2],
+    version: u16,
+    data_version: u16,
+    layout: u16,
+    blocks: u16,
+    mode: u16,
+    xattrs: XattrFlags,
+    replicas: Replicas,
+}
+
+/// The first slot of a frozen file, with one extent at its start.
+#[derive(Debug)]
+pub struct PackedSlot {
+    version: u16,
+    created_layout: u16,
+    length: u32,
+    content: Content,
+}
+
+impl PackedFile {
+    pub fn of(ino: InodeId, inode: &Inode) -> Option<PackedFile> {
+        let Inode { version, atime, mtime, ctime, uid, gid, links, mode, xattrs, .. } = *inode;
+        let File { size, blocks, data_version, layout, ref truncations } = *inode.file()?;
+        if !is_frozen(ino) || !truncations.is_empty() {
+            return None;
+        }
+        let time = |time: PackedTime| {
+            let Timestamp { seconds, nanos } = time.into();
+            Some([seconds.try_into().ok()?, nanos])
+        };
+        let place = inode.place.0.0.0;
+        Some(PackedFile {
+            times: [time(atime)?, time(mtime)?, time(ctime)?],
+            uid,
+            gid,
+            links,
+            size: size.try_into().ok()?,
+            place: [(place >> 32) as u32, place as u32],
+            version: version.try_into().ok()?,
+            data_version: data_version.try_into().ok()?,
+            layout: layout.try_into().ok()?,
+            blocks: blocks.try_into().ok()?,
+            mode,
+            xattrs,
+            replicas: inode.replicas.0,
+        })
+    }
+
+    pub fn unpack(&self) -> Inode {
+        let [atime, mtime, ctime] =
+            self.times.map(|[seconds, nanos]| Timestamp { seconds: seconds.into(), nanos }.into());
+        let [high, low] = self.place.map(u64::from);
+        Inode {
+            version: self.version.into(),
+            atime,
+            mtime,
+            ctime,
+            uid: self.uid,
+            gid: self.gid,
+            links: self.links,
+            mode: self.mode,
+            xattrs: self.xattrs,
+            quota_epoch: Default::default(),
+            body: Body::File(File {
+                size: self.size.into(),
+                blocks: self.blocks.into(),
+                data_version: self.data_version.into(),
+                layout: self.layout.into(),
+                truncations: Box::default(),
+            }),
+            place: Since(Place(InodeId(high << 32 | low))),
+            replicas: Since(self.replicas),
+        }
+    }
+}
+
+impl PackedSlot {
+    pub fn fits(ino: InodeId, index: u64, slot: &Slot) -> bool {
+        is_frozen(ino)
+            && index == 0
+            && matches!(slot.extents(), [only] if only.start == 0 && !only.is_reserved())
+            && slot.version.max(slot.created_layout) <= u16::MAX.into()
+            && slot.replicas == Since::default()
+    }
+
+    pub fn of(ino: InodeId, index: u64, slot: &Slot) -> Option<PackedSlot> {
+        let only = slot.extents().first().filter(|_| PackedSlot::fits(ino, index, slot))?;
+        let (version, created_layout) = (slot.version as u16, slot.created_layout as u16);
+        let content = only.content.clone();
+        Some(PackedSlot { version, created_layout, length: only.length, content })
+    }
+
+    pub fn unpack(&self) -> Slot {
+        let mut slot = Slot::of_extent(self.length, self.content.clone());
+        (slot.version, slot.created_layout) = (self.version.into(), self.created_layout.into());
+        slot
+    }
+}
+
+/// Whether the records of this inode are charged for their short forms, if they have any.
+pub fn is_packed(ino: InodeId) -> bool {
+    ino > frozen_inode(PACKED_AFTER)
+}
+
+/// What such a slot is charged.
+pub fn slot_charge(slot: &Slot) -> u64 {
+    let inline = slot.inline_bytes();
+    SLOT_BYTES + inline + if inline > 0 { INLINE_BYTES } else { 0 }
+}

@@ -1,0 +1,93 @@
+//! Frozen files in their short forms.
+
+use dfs::level::{Level, Needs};
+
+use super::*;
+
+const FILES: u64 = 100;
+
+fn raise(world: &mut World, level: u16) {
+    let raise = Raise { level: Level::new(level), epoch: world.namespace.map().epoch };
+    world.apply(Command::Raise(Needs(raise))).unwrap();
+}
+
+/// Makes a directory with files of 100 bytes.
+fn small_files(world: &mut World) -> InodeId {
+    let source = world.directory(ROOT, "source");
+    for number in 0..FILES {
+        let file = world.create(source, &format!("file-{number}"), NewKind::File).unwrap().ino;
+        world.write(file, WriteAt::Offset(0), &[number as u8; 100]).unwrap();
+    }
+    source
+}
+
+fn assert_same_files(world: &World, source: InodeId, copy: InodeId) {
+    let files = |directory| {
+        let names = world.namespace.store.names_after(directory, b"");
+        let file = |ino| {
+            let attributes = Attributes { ino: InodeId(0), ..world.attributes(ino) };
+            (attributes, world.layout(ino).0)
+        };
+        names.map(|named| (named.name.clone(), file(named.entry.ino))).collect::<Vec<_>>()
+    };
+    assert_eq!(files(copy), files(source));
+    world.namespace.check_invariants();
+}
+
+#[test]
+fn a_tree_that_is_replaced_by_its_copy_is_charged_half_as_much() {
+    let percent = |level| {
+        let mut world = World::new();
+        raise(&mut world, level);
+        let charge = |world: &World| world.namespace.usage().namespace_bytes;
+        let (empty, source) = (charge(&world), small_files(&mut world));
+        let ordinary = charge(&world) - empty;
+        world.fork(source, ROOT, "copy").unwrap();
+        world.remove_tree(ROOT, "source").unwrap();
+        world.reap_all();
+        (charge(&world) - empty) * 100 / ordinary
+    };
+    assert!(percent(17) <= 55, "{}", percent(17));
+    assert!(percent(16) >= 100, "older nodes need that much");
+}
+
+#[test]
+fn a_copy_goes_on_when_the_level_rises() {
+    let mut world = World::new();
+    raise(&mut world, 16);
+    let source = small_files(&mut world);
+    let fork = Op::Fork(Needs(Fork::new(source, (ROOT, name("copy")), None)));
+    assert_eq!(world.op_once(fork), Err(Status::Unfinished));
+    raise(&mut world, 17);
+    let copy = world.fork(source, ROOT, "copy").unwrap();
+    assert_same_files(&world, source, copy);
+    world.remove_tree(ROOT, "source").unwrap();
+    world.remove_tree(ROOT, "copy").unwrap();
+    world.reap_all();
+    assert_eq!(world.namespace.usage().inodes, 1);
+}
+
+#[test]
+fn what_has_no_short_form_is_copied_whole() {
+    let mut world = copies::world();
+    let source = world.directory(ROOT, "source");
+    for seconds in [-1, 0, u32::MAX.into(), 1 << 32] {
+        let file = world.create(source, &format!("at {seconds}"), NewKind::File).unwrap().ino;
+        let mtime = Some(SetTime::At(Timestamp { seconds, nanos: 999_999_999 }));
+        world.set_attributes(file, SetAttributes { mtime, ..Default::default() }).unwrap();
+    }
+    for offsets in [&[0][..], &[1], &[0, 9], &[SLOT], &[0, SLOT], &[1 << 32]] {
+        let file = world.create(source, &format!("{offsets:?}"), NewKind::File).unwrap().ino;
+        for offset in offsets {
+            world.write(file, WriteAt::Offset(*offset), b"abc").unwrap();
+        }
+    }
+    let often = world.create(source, "often", NewKind::File).unwrap().ino;
+    world.namespace.store.change_inode(often, |inode| {
+        inode.version += 1 << 16;
+        inode.file_mut().unwrap().layout += 1 << 16;
+    });
+    world.write(often, WriteAt::Offset(0), b"abc").unwrap();
+    let copy = world.fork(source, ROOT, "copy").unwrap();
+    assert_same_files(&world, source, copy);
+}
