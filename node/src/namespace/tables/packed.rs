@@ -4,6 +4,9 @@
 //! frozen, the tables keep them in short forms with narrow numbers, and make the record again for
 //! each reader. Whatever does not fit stays an ordinary record. Snapshots, the state hash and
 //! readers see no difference.
+//!
+//! The prices: each read hashes the inline bytes again. And files that are freed while a snapshot
+//! is being sent stay as whole records until then, which is up to three times their charge.
 
 use dfs::level::{Level, Since};
 use dfs::replicas::Replicas;

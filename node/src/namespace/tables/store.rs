@@ -620,11 +620,12 @@ impl Store {
     ) -> impl Iterator<Item = (InodeId, u64, Cow<'_, Slot>)> {
         let whole = self.slots.range((after.map_or(Unbounded, Excluded), Unbounded));
         let packed = self.packed_slots.after(after.map(|(ino, _)| ino));
-        merged(
-            whole.map(|((ino, index), slot)| (*ino, *index, Cow::Borrowed(&**slot))),
-            packed.map(|(ino, packed)| (ino, 0, Cow::Owned(packed.unpack()))),
-            |(ino, index, _)| (*ino, *index),
-        )
+        // Unpacking hashes inline bytes, so it waits until the slot is wanted.
+        let whole = whole.map(|(key, slot)| (*key, Ok(&**slot)));
+        let all = merged(whole, packed.map(|(ino, slot)| ((ino, 0), Err(slot))), |(key, _)| *key);
+        all.map(|((ino, index), slot)| {
+            (ino, index, slot.map_or_else(|packed| Cow::Owned(packed.unpack()), Cow::Borrowed))
+        })
     }
 
     /// Names in all directories, after the given one.
