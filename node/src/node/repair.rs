@@ -322,6 +322,9 @@ impl Repair {
             io.request(source, request, Purpose::Ignored, limits::ATTEMPT_TIMEOUT);
         }
         self.on_kept(io.now, hash, upload_id, kept);
+        if self.pulls.is_empty() && !self.planner.has_tasks() {
+            self.announcements.hurry(io.now);
+        }
     }
 
     /// Announces a copy that the store has accepted. If this fails, starts another walk, which

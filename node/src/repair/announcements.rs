@@ -4,6 +4,7 @@
 //! deletion that arrives earlier was decided without knowledge of the copy.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use dfs::limits::{
     COMMAND_VISITS_MAX, REPAIR_ANNOUNCE_AFTER, REPAIR_ANNOUNCE_PER_MEMBER, REPAIR_ANNOUNCED_MAX,
@@ -26,6 +27,8 @@ pub struct Announcements {
     recorded: BTreeMap<Item, u64>,
     /// When to announce those that wait.
     due: Option<Time>,
+    /// [`Self::hurry`] makes no request due before that.
+    hurry_from: Time,
     /// How many nodes may announce copies.
     pub nodes: u32,
 }
@@ -40,7 +43,7 @@ impl Announcements {
             return false;
         }
         self.waiting.insert(item);
-        let pause = REPAIR_ANNOUNCE_AFTER.max(REPAIR_ANNOUNCE_PER_MEMBER * self.nodes);
+        let pause = self.pause();
         let due = self.due.get_or_insert(now + pause);
         if self.waiting.len() == COMMAND_VISITS_MAX {
             // The next request is full, so it need not wait for more copies. If even more copies
@@ -48,6 +51,17 @@ impl Announcements {
             *due = now;
         }
         true
+    }
+
+    /// Called when no further copy is to come. Then those that wait need not wait for others,
+    /// unless the leader would get more than one request of this node in each pause.
+    pub fn hurry(&mut self, now: Time) {
+        let soon = self.hurry_from.max(now + REPAIR_ANNOUNCE_AFTER);
+        self.due = self.due.map(|due| due.min(soon));
+    }
+
+    fn pause(&self) -> Duration {
+        REPAIR_ANNOUNCE_AFTER.max(REPAIR_ANNOUNCE_PER_MEMBER * self.nodes)
     }
 
     fn len(&self) -> usize {
@@ -80,6 +94,7 @@ impl Announcements {
             self.in_flight.push(item);
         }
         self.due = (!self.waiting.is_empty()).then_some(now);
+        self.hurry_from = now + self.pause();
         self.in_flight.clone()
     }
 
@@ -93,7 +108,7 @@ impl Announcements {
     pub fn on_failure(&mut self, retry_at: Time) {
         if !self.in_flight.is_empty() {
             self.waiting.extend(self.in_flight.drain(..));
-            self.due = Some(retry_at);
+            (self.due, self.hurry_from) = (Some(retry_at), retry_at);
         }
     }
 

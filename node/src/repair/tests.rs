@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use dfs::cluster_map::{ClusterMap, Member, MemberState};
 use dfs::limits::{
-    COMMAND_VISITS_MAX, REPAIR_ANNOUNCE_AFTER, REPAIR_ANNOUNCED_MAX, REPAIR_CLIENT_QUIET,
-    REPAIR_RATE_BUSY,
+    COMMAND_VISITS_MAX, REPAIR_ANNOUNCE_AFTER, REPAIR_ANNOUNCE_PER_MEMBER, REPAIR_ANNOUNCED_MAX,
+    REPAIR_CLIENT_QUIET, REPAIR_RATE_BUSY,
 };
 use dfs::time::Time;
 use dfs::types::{Address, ChunkHash, ClusterId, Epoch, NodeId, SessionId, Timestamp, UploadId};
@@ -112,6 +112,8 @@ fn a_refused_announcement_waits_for_its_retry_however_many_copies_wait() {
     let retry_at = Time(1) + Duration::from_secs(1);
     all.on_failure(retry_at);
     assert!(all.add(Time(2), item(2 * COMMAND_VISITS_MAX)));
+    all.hurry(Time(2));
+    assert_eq!(all.next_deadline(), retry_at);
     assert!(all.take(Time(2)).is_empty(), "the leader has just refused them");
     assert_eq!(all.take(retry_at).len(), COMMAND_VISITS_MAX);
 }
@@ -278,4 +280,20 @@ fn a_lost_copy_is_reported_before_the_next_walk_finds_it() {
     assert_eq!(weak(&planner), Some(1));
     planner.walk(planner.next_deadline(), &namespace, &HERE);
     assert_eq!(weak(&planner), Some(0), "the chunk is gone meanwhile");
+}
+
+#[test]
+fn the_last_copies_of_a_large_cluster_are_announced_soon_but_not_more_often() {
+    let mut announcements = Announcements::default();
+    announcements.nodes = 100;
+    let (pause, soon) = (REPAIR_ANNOUNCE_PER_MEMBER * 100, REPAIR_ANNOUNCE_AFTER);
+    announcements.add(Time(0), item(1));
+    assert_eq!(announcements.next_deadline(), Time(0) + pause);
+    announcements.hurry(Time(0));
+    let first = Time(0) + soon;
+    assert_eq!(announcements.take(first), [item(1)]);
+    announcements.on_answer(1);
+    announcements.add(first + soon, item(2));
+    announcements.hurry(first + soon);
+    assert_eq!(announcements.next_deadline(), first + pause);
 }
