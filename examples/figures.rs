@@ -4,7 +4,7 @@
 //!
 //!     cargo build --release --workspace
 //!     cargo run --release --example figures -- --baseline ./passthrough_ll -- --tar tree.tar
-//!     cargo run --release --example figures -- --round-trip 500us
+//!     cargo run --release --example figures -- --round-trip 500us --also
 //!     cargo run --release --example figures -- --encryption secure -- --quick
 //!     cargo run --release --example figures -- --cold --baseline ./passthrough_ll
 //!
@@ -62,6 +62,9 @@ struct Options {
     /// Measure how fast a new mount reads, and do not run `dfs bench`.
     #[arg(long, conflicts_with = "bench")]
     cold: bool,
+    /// Mount each cluster twice, and also measure how both mounts work together.
+    #[arg(long, conflicts_with_all = ["cold", "baseline"])]
+    also: bool,
     /// Options of `dfs bench`.
     #[arg(last = true)]
     bench: Vec<OsString>,
@@ -114,6 +117,12 @@ fn main() -> Result<()> {
     let mounts = targets.iter().map(|(_, mount)| mount()).collect::<Result<Vec<Mount>>>()?;
     let mut bench = Command::new(binary("dfs")?);
     bench.arg("bench").args(mounts.iter().map(|mount| &mount.directory)).args(&options.bench);
+    let mut others = Vec::new();
+    for (name, nodes, more) in clusters.iter().filter(|_| options.also) {
+        let directory = scratch.path().join(format!("{name}-also"));
+        others.push(Mount::start(&nodes[0].address, more, &directory)?);
+        bench.arg("--also").arg(directory);
+    }
     let status = bench.status()?;
     if status.success() { Ok(()) } else { Err(format!("dfs bench failed: {status}").into()) }
 }
