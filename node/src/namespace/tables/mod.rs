@@ -12,6 +12,7 @@ mod quotas;
 mod record;
 mod sharing;
 mod slot;
+mod slots;
 mod store;
 mod undo;
 mod walk;

@@ -99,6 +99,19 @@ impl<T> Page<T> {
     }
 }
 
+/// The items of two sorted sequences, sorted.
+pub(super) fn merged<T, K: Ord>(
+    first: impl Iterator<Item = T>,
+    second: impl Iterator<Item = T>,
+    key: impl Fn(&T) -> K,
+) -> impl Iterator<Item = T> {
+    let (mut first, mut second) = (first.peekable(), second.peekable());
+    std::iter::from_fn(move || {
+        let is_next = |item: &T| second.peek().is_none_or(|other| key(item) < key(other));
+        first.next_if(is_next).or_else(|| second.next())
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use dfs::random::Random;

@@ -24,9 +24,10 @@ use std::borrow::Cow;
 use dfs::types::{ChunkHash, Cookie, InodeId};
 
 use super::inode::{Frozen, HardLinks, Inode, Sharing, is_frozen};
+use super::numbered::merged;
 use super::packed::{self, PackedFile, PackedSlot};
 use super::record::{Entry, Key, NameBytes, Record, digest_of_slot};
-use super::store::{Store, merged};
+use super::store::Store;
 
 /// In `Inode::place`: the inode has no name.
 pub(super) const NOWHERE: InodeId = InodeId(0);
@@ -363,18 +364,18 @@ impl Store {
         let (blocks, mut chunk) = (inode.file()?.blocks, None);
         if blocks > 0 {
             // If it has all blocks, there is no other slot.
-            let slot = self.slots.get(&(source, 0)).filter(|slot| slot.blocks() == blocks)?;
+            let slot = self.slots.first.get(source).filter(|slot| slot.blocks() == blocks)?;
             let short = PackedSlot::of(ino, 0, slot)?;
             let (digest, inline_bytes) = (digest_of_slot(ino, 0, slot), slot.inline_bytes());
             let charge = packed::slot_charge(slot);
             chunk = slot.chunks().next();
-            self.packed_slots.insert(ino, short);
+            self.slots.packed.insert(ino, short);
             self.usage.inline_bytes += inline_bytes;
-            self.note_added(Key::Slot(ino, 0), digest, charge);
+            self.note_packed(Key::Slot(ino, 0), digest, charge);
         }
         self.packed_files.insert(ino, file);
         self.usage.inodes += 1;
-        self.note_added(Key::Inode(ino), inode.digest(ino), packed::FILE_BYTES);
+        self.note_packed(Key::Inode(ino), inode.digest(ino), packed::FILE_BYTES);
         Some((blocks, chunk))
     }
 

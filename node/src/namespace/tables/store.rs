@@ -15,10 +15,11 @@ use dfs::xattr::{ACCESS_ACL, CAPABILITY, DEFAULT_ACL, XattrFlags};
 use super::index::{Held, HolderIndex, LockIndex, XattrIndex, XattrSums};
 use super::inode::{Inode, is_frozen};
 use super::names::Names;
-use super::numbered::Numbered;
-use super::packed::{PackedFile, PackedSlot};
+use super::numbered::{Numbered, merged};
+use super::packed::PackedFile;
 use super::record::{ChunkRecord, Entry, Key, NameBytes, Outcome, Record, Session, Usage, Writer};
 use super::slot::Slot;
+use super::slots::Slots;
 use super::undo::{self, Undo};
 
 /// The state of the tables when a snapshot began, while the snapshot is being sent.
@@ -60,10 +61,9 @@ type IndexedSlot<'a> = (u64, Cow<'a, Slot>);
 pub struct Store {
     pub(super) inodes: Numbered<Box<Inode>>,
     pub(super) names: Names,
-    pub(super) slots: BTreeMap<(InodeId, u64), Box<Slot>>,
-    /// The inodes and slots that have a short form. They are not in the tables above.
+    pub(super) slots: Slots,
+    /// The inodes that have a short form. They are not in `inodes`.
     pub(super) packed_files: Numbered<PackedFile>,
-    pub(super) packed_slots: Numbered<PackedSlot>,
     pub(super) chunks: BTreeMap<ChunkHash, ChunkRecord>,
     /// Derived: the number of chunks on each node.
     pub(super) holders: HolderIndex,
@@ -133,8 +133,8 @@ impl Store {
         self.undo.note(key, old);
     }
 
-    /// Called when a record was added that is in no index.
-    pub(super) fn note_added(&mut self, key: Key, digest: u64, memory_bytes: u64) {
+    /// Called when a record of a new packed file was added.
+    pub(super) fn note_packed(&mut self, key: Key, digest: u64, memory_bytes: u64) {
         self.hash = self.hash.wrapping_add(digest);
         self.usage.namespace_bytes += memory_bytes;
         if let Some(capture) = &mut self.capture {
@@ -189,9 +189,9 @@ impl Store {
                 Some(Record::Entry(old))
             }
             (Key::Slot(ino, index), Some(Record::Slot(slot))) => {
-                self.replace_slot(ino, index, Some(slot))
+                self.slots.replace(ino, index, Some(slot)).map(Record::Slot)
             }
-            (Key::Slot(ino, index), None) => self.replace_slot(ino, index, None),
+            (Key::Slot(ino, index), None) => self.slots.replace(ino, index, None).map(Record::Slot),
             (Key::Chunk(hash), record) => {
                 let chunk = record.map(|record| {
                     if let Record::Chunk(chunk) = record { chunk } else { unreachable!("no chunk") }
@@ -271,26 +271,6 @@ impl Store {
         old.map(Record::Inode)
     }
 
-    fn replace_slot(
-        &mut self,
-        ino: InodeId,
-        index: u64,
-        slot: Option<Box<Slot>>,
-    ) -> Option<Record> {
-        let key = (ino, index);
-        let old = (is_frozen(ino) && index == 0).then(|| self.packed_slots.remove(ino));
-        let whole = match (slot.as_ref().and_then(|of| PackedSlot::of(ino, index, of)), slot) {
-            (Some(packed), _) => {
-                self.packed_slots.insert(ino, packed);
-                self.slots.remove(&key)
-            }
-            (None, Some(slot)) => self.slots.insert(key, slot),
-            (None, None) => self.slots.remove(&key),
-        };
-        let packed = old.flatten();
-        whole.or(packed.map(|packed| Box::new(packed.unpack()))).map(Record::Slot)
-    }
-
     fn unindex_writer(&mut self, ino: InodeId, old: Option<Writer>) {
         let Some(Writer { session, .. }) = old else { return };
         old.into_iter().for_each(|old| self.remove_quota_writer(old));
@@ -332,19 +312,6 @@ impl Store {
             }
         }
     }
-}
-
-/// The items of two sorted sequences, sorted.
-pub(super) fn merged<T, K: Ord>(
-    first: impl Iterator<Item = T>,
-    second: impl Iterator<Item = T>,
-    key: impl Fn(&T) -> K,
-) -> impl Iterator<Item = T> {
-    let (mut first, mut second) = (first.peekable(), second.peekable());
-    std::iter::from_fn(move || {
-        let is_next = |item: &T| second.peek().is_none_or(|other| key(item) < key(other));
-        first.next_if(is_next).or_else(|| second.next())
-    })
 }
 
 /// See `Store::images`.
@@ -563,14 +530,7 @@ impl Store {
     }
 
     pub fn slot(&self, ino: InodeId, index: u64) -> Option<Cow<'_, Slot>> {
-        let ino = self.stored(ino);
-        let whole = || self.slots.get(&(ino, index)).map(|slot| Cow::Borrowed(&**slot));
-        self.packed_slot(ino, index).or_else(whole)
-    }
-
-    fn packed_slot(&self, ino: InodeId, index: u64) -> Option<Cow<'_, Slot>> {
-        let packed = (is_frozen(ino) && index == 0).then(|| self.packed_slots.get(ino))??;
-        Some(Cow::Owned(packed.unpack()))
+        self.slots.get(self.stored(ino), index)
     }
 
     /// Slots of the inode from the index on.
@@ -584,14 +544,11 @@ impl Store {
         ino: InodeId,
         index: u64,
     ) -> impl Iterator<Item = IndexedSlot<'_>> {
-        let whole = self.slots.range((ino, index)..).take_while(move |((of, _), _)| *of == ino);
-        let whole = whole.map(|((_, index), slot)| (*index, Cow::Borrowed(&**slot)));
-        self.packed_slot(ino, index).map(|slot| (0, slot)).into_iter().chain(whole)
+        self.slots.of(ino, index)
     }
 
-    /// Not for frozen files.
     pub fn last_own_slot(&self, ino: InodeId) -> Option<u64> {
-        self.slots.range((ino, 0)..=(ino, u64::MAX)).next_back().map(|((_, index), _)| *index)
+        self.slots.of(ino, 0).next_back().map(|(index, _)| index)
     }
 
     pub fn chunk(&self, hash: &ChunkHash) -> Option<&ChunkRecord> {
@@ -618,14 +575,7 @@ impl Store {
         &self,
         after: Option<(InodeId, u64)>,
     ) -> impl Iterator<Item = (InodeId, u64, Cow<'_, Slot>)> {
-        let whole = self.slots.range((after.map_or(Unbounded, Excluded), Unbounded));
-        let packed = self.packed_slots.after(after.map(|(ino, _)| ino));
-        // Unpacking hashes inline bytes, so it waits until the slot is wanted.
-        let whole = whole.map(|(key, slot)| (*key, Ok(&**slot)));
-        let all = merged(whole, packed.map(|(ino, slot)| ((ino, 0), Err(slot))), |(key, _)| *key);
-        all.map(|((ino, index), slot)| {
-            (ino, index, slot.map_or_else(|packed| Cow::Owned(packed.unpack()), Cow::Borrowed))
-        })
+        self.slots.all_after(after)
     }
 
     /// Names in all directories, after the given one.
