@@ -66,7 +66,8 @@ impl Hosts {
             host.args(["--mount", "--uts", "--net", "--pid", "--fork", "--mount-proc"]);
             host.args(["--kill-child", "bash"]);
             host.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/real/job_host.sh"));
-            host.arg(name).arg(hosts.temp.path()).stdin(Stdio::null());
+            host.arg(name).arg(hosts.temp.path()).arg(env!("CARGO_MANIFEST_DIR"));
+            host.arg(program("dfs").parent().expect("a directory")).stdin(Stdio::null());
             host.stdout(Stdio::null()).stderr(fs::File::create(own.join("log")).unwrap());
             hosts.hosts.push(KilledOnDrop(host.spawn().expect("unshare runs")));
         }
@@ -145,7 +146,7 @@ impl Hosts {
     /// What a job has left on the hosts that live: files, mounts and processes.
     fn left(&self) -> String {
         let look = "ls -d /tmp/* /var/tmp/dfs-job-* /dev/shm/dfs-job-* 2>/dev/null | \
-            grep -vx -e /tmp/ann -e '/tmp/dfs-test-.*'; \
+            grep -vxFf /run/tmp-at-start; \
             grep fuse.dfs /proc/mounts; ps -eo comm= | grep ^dfs";
         let living = (0..self.hosts.len()).filter(|&index| !self.pid(index).is_empty());
         let said = living.map(|index| self.command(index, look).output().expect("nsenter runs"));

@@ -2,7 +2,7 @@
 # Becomes a host that one reaches only by ssh: the first process of namespaces of its own, with its
 # own /tmp, home and accounts. Started by `tests/real/job.rs` with the name of the host and the
 # directory of the test, which lies in /tmp and which all hosts share. It has the keys, `hosts` and
-# `known_hosts`.
+# `known_hosts`. Further directories stay in sight if they lie in /tmp, as a clone may.
 set -eu
 name=$1 test=$2 own=$2/$1
 hostname "$name"
@@ -12,8 +12,11 @@ findmnt -rn -o TARGET,FSTYPE | while read -r mounted kind; do
 done
 mkdir "$own/tmp"
 mount -t tmpfs -o mode=1777 none "$own/tmp"
-mkdir "$own/tmp/${test#/tmp/}"
-mount --rbind "$test" "$own/tmp/${test#/tmp/}"
+for kept in "${@:3}" "$test"; do
+    [[ $kept = /tmp/* ]] || continue
+    mkdir -p "$own$kept"
+    mount --rbind "$kept" "$own$kept"
+done
 mount --rbind "$own/tmp" /tmp
 mount -t tmpfs -o mode=755,dev none /run
 
@@ -28,6 +31,7 @@ mount --bind "$test/hosts" /etc/hosts
 mkdir /run/sshd
 install -d -o ann -g ann -m 700 /tmp/ann /tmp/ann/.ssh
 install -o ann -g ann -m 600 "$test/id_ed25519" "$test/known_hosts" /tmp/ann/.ssh
+ls -d /tmp/* >/run/tmp-at-start
 
 ip link set lo up
 cat >/run/sshd_config <<END
