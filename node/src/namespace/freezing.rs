@@ -5,8 +5,8 @@
 //! it may, the operation ends with `Unfinished`, and the leader proposes it again. What was done
 //! stays, and nobody can see it.
 //!
-//! The prices: the first copy of a directory takes a third as much memory as the directory, and a
-//! change in a copy gives all names in its directory a record, too.
+//! The prices: the first copy of a directory takes about a third as much memory as the directory,
+//! and a change in a copy gives all names in its directory a record, too.
 
 use std::borrow::Cow;
 use std::ops::RangeInclusive;
