@@ -165,7 +165,9 @@ fn a_job_has_one_directory_on_its_hosts_and_leaves_nothing_there() {
     let said = hosts.run(0, &format!("{UP} a,b,c /tmp/x/job"));
     assert!(said.status.success(), "{said:?}");
     let said = String::from_utf8_lossy(&said.stderr).into_owned();
-    assert!(said.contains("c: copying the programs") && !said.contains("b: copying"), "{said}");
+    assert!(said.contains("c: copying the programs"), "{said}");
+    // Where everybody may write, somebody else may have put programs on a host.
+    assert_eq!(said.contains("b: copying"), program("dfs").starts_with("/tmp"), "{said}");
     for host in 0..3 {
         hosts.ok(host, &format!("echo {host} >/tmp/x/job/{host}"));
         (0..3)
