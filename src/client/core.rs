@@ -23,8 +23,7 @@ use super::config::Config;
 use super::interface::{Call, Counters, Event, Output};
 use super::io::{Io, Phase, Timer, Waiter};
 use super::locks::Locks;
-use super::metadata::Metadata;
-use super::requests::{Completed, Over, RequestPurpose, Requests};
+use super::requests::{Completed, Over, RequestPurpose};
 use super::writeback::Writeback;
 
 /// The table of file layouts and the table of names may each use this fraction (1/8) of the cache,
@@ -57,11 +56,7 @@ impl Core {
                 Writeback::new(dirty_max),
                 Locks::new(config.session),
             ),
-            cluster: Cluster {
-                requests: Requests::new(config.session, config.nodes.clone()),
-                metadata: Metadata::new(table_max),
-                io: Io::new(config, now, seed),
-            },
+            cluster: Cluster::new(Io::new(config, now, seed), table_max),
         };
         core.cluster.requests.probe(&mut core.cluster.io);
         core.pump();
@@ -102,8 +97,7 @@ impl Core {
     /// Called when an [`Output::Invalidate`] has been carried out.
     pub fn on_invalidated(&mut self, now: Time, id: u64) {
         self.cluster.io.now = now;
-        let Cluster { io, requests, metadata } = &mut self.cluster;
-        metadata.on_invalidated(io, requests, id);
+        self.cluster.on_invalidated(id);
         self.pump();
     }
 
@@ -132,7 +126,7 @@ impl Core {
     /// attributes and bytes that the core last returned for the inode. `None` if they must not use
     /// them.
     pub fn lifetime(&self, ino: InodeId) -> Option<Time> {
-        self.cluster.metadata.cache.lifetime(ino).filter(|_| self.cluster.io.is_ready())
+        self.cluster.cache.lifetime(ino).filter(|_| self.cluster.io.is_ready())
     }
 
     /// Whether this session may write the file alone and has received no recall of that right.
@@ -140,7 +134,7 @@ impl Core {
     /// leader has recalled the right.
     pub fn has_exclusive_write(&self, now: Time, ino: InodeId) -> bool {
         // `may_write_alone` checks the lease, too, but at the time of the last input.
-        self.cluster.metadata.cache.rights.may(now, ino, Rights::WRITE)
+        self.cluster.cache.rights.may(now, ino, Rights::WRITE)
             && self.calls.data.writeback.may_write_alone(&self.cluster, ino)
             && !self.is_write_recalled(ino)
     }
@@ -164,7 +158,7 @@ impl Core {
 
     /// Whether a part of the file may have no space, as far as this client knows.
     pub fn may_have_holes(&self, ino: InodeId) -> bool {
-        let known = self.cluster.metadata.cache.rights.cached_attributes(ino);
+        let known = self.cluster.cache.rights.cached_attributes(ino);
         self.calls.data.writeback.dirty.is_dirty(ino)
             || known.is_none_or(|known| known.blocks < blocks_of(known.size))
     }
@@ -172,7 +166,7 @@ impl Core {
     /// Whether the leader has recalled the right to write the file alone, and this session has not
     /// returned it yet.
     pub fn is_write_recalled(&self, ino: InodeId) -> bool {
-        self.cluster.metadata.is_write_recalled(ino)
+        self.cluster.revocations.is_returning_write(ino)
     }
 
     /// Like [`Core::lifetime`], for attributes of this `version` that the core has just returned.
@@ -180,7 +174,7 @@ impl Core {
     /// have changed the attributes since. That is so if the answer granted no rights, if a newer
     /// answer has arrived, or if an earlier attempt of the request was executed already.
     pub fn attributes_lifetime(&self, ino: InodeId, version: u64) -> Option<Time> {
-        let known = self.cluster.metadata.cache.rights.cached_attributes(ino);
+        let known = self.cluster.cache.rights.cached_attributes(ino);
         let known = known.filter(|known| known.version == version)?;
         // The kernel would keep wrong attributes after the commit has corrected them here.
         self.lifetime(ino).filter(|_| !self.calls.data.writeback.dirty.is_overlay_uncertain(known))
@@ -196,21 +190,21 @@ impl Core {
         name: &Name,
         found: Option<InodeId>,
     ) -> Option<Time> {
-        let until = self.cluster.metadata.cache.name_lifetime(directory, name, found);
+        let until = self.cluster.cache.name_lifetime(directory, name, found);
         until.filter(|_| self.cluster.io.is_ready())
     }
 
     /// The time until which the leader recalls each name of the directory that another session
     /// changes. So the caches above may keep those that they know for certain.
     pub fn names_lifetime(&self, directory: InodeId) -> Option<Time> {
-        let until = self.cluster.metadata.cache.names_until(directory);
+        let until = self.cluster.cache.names_until(directory);
         until.filter(|_| self.cluster.io.is_ready())
     }
 
     /// The time until which the caches above may use a listing of the directory that is requested
     /// now.
     pub fn listing_lifetime(&self, directory: InodeId) -> Option<Time> {
-        let until = self.cluster.metadata.cache.listing_lifetime(directory);
+        let until = self.cluster.cache.listing_lifetime(directory);
         until.filter(|_| self.cluster.io.is_ready())
     }
 
@@ -259,7 +253,7 @@ impl Core {
     /// Asserts what must hold between inputs.
     pub fn check_invariants(&self) {
         self.cluster.io.check_invariants();
-        self.cluster.metadata.check_invariants();
+        self.cluster.check_invariants();
         if !self.cluster.io.is_over() {
             self.cluster.requests.journal.check_invariants();
             self.calls.check_invariants();
@@ -275,7 +269,7 @@ impl Core {
             let (calls, cluster) = (&mut self.calls, &mut self.cluster);
             if let Some(event) = calls.data.locks.poll() {
                 calls.on_lock_event(cluster, event);
-            } else if let Some(ino) = cluster.metadata.poll_write_return() {
+            } else if let Some(ino) = cluster.write_returns.pop_front() {
                 calls.return_recalled(cluster, ino);
             } else if let Some(transfer) = calls.data.chunks.poll() {
                 calls.on_transfer(cluster, transfer);
@@ -283,10 +277,10 @@ impl Core {
                 self.on_message(output);
             } else if !calls.finish_batch(cluster)
                 && !calls.data.start_compaction(cluster)
-                && !self.give_up_surplus_rights()
-                && !self.calls.start_due_commit(&mut self.cluster)
-                && !self.calls.send_commits(&mut self.cluster)
-                && !self.calls.data.send_batch(&mut self.cluster)
+                && !cluster.give_up_surplus()
+                && !calls.start_due_commit(cluster)
+                && !calls.send_commits(cluster)
+                && !calls.data.send_batch(cluster)
             {
                 break;
             }
@@ -295,7 +289,7 @@ impl Core {
 
     fn on_message(&mut self, output: PeersOutput) {
         self.note_committing_recalls();
-        let Cluster { io, requests, metadata } = &mut self.cluster;
+        let Cluster { io, requests, .. } = &mut self.cluster;
         match output {
             PeersOutput::Answered { ticket, from, response, payload } => {
                 io.counters.bulk_bytes_received += payload.len() as u64;
@@ -350,7 +344,7 @@ impl Core {
                 Notice::Map(map) => self.adopt_map(map),
                 Notice::Recall { term, number, items } => {
                     io.counters.recalls += 1;
-                    metadata.on_recall(io, requests, (term, number), items)
+                    self.cluster.on_recall((term, number), items)
                 }
                 // A node of another cluster may answer at one of the configured addresses.
                 Notice::Stop if !io.is_own_node(from) => {}
@@ -399,67 +393,54 @@ impl Core {
         let unlinked = self.cluster.on_completed(&mut completed);
         self.calls.data.writeback.note_unlinked(&unlinked);
         if answered {
-            let Cluster { io, requests, metadata } = &mut self.cluster;
             // A new leader must be told of the session's rights and open inodes.
-            metadata.reclaim(io, requests);
+            self.cluster.reclaim();
         }
         // If this was a request for the map, it still counts as under way here. So after a failure,
         // the next one follows only after a pause.
         self.ask_for_wanted_map();
         let Completed { purpose, result, .. } = completed;
-        let Cluster { io, requests, metadata } = &mut self.cluster;
+        let (calls, cluster) = (&mut self.calls, &mut self.cluster);
         match purpose {
             RequestPurpose::Call(id) => {
-                if self.calls.on_answer(&mut self.cluster, id, result) {
+                if calls.on_answer(cluster, id, result) {
                     self.end(Status::SessionGone, None);
                 }
             }
-            RequestPurpose::Lock(id) => {
-                self.calls.data.locks.on_answer(&mut self.cluster, id, result)
-            }
+            RequestPurpose::Lock(id) => calls.data.locks.on_answer(cluster, id, result),
             RequestPurpose::OpenSession => self.on_session_opened(result),
             RequestPurpose::RenewSession => self.on_session_renewed(result),
             RequestPurpose::Map => self.on_map_answer(result),
-            RequestPurpose::Reclaim => metadata.on_reclaimed(io, requests, result),
+            RequestPurpose::Reclaim => cluster.on_reclaimed(result),
             RequestPurpose::ReportOpen(ino, sequence) => {
-                for (call, status) in self.cluster.on_open_reported((ino, sequence), result) {
-                    self.calls.finish(&mut self.cluster, call, Err(status));
+                for (call, status) in cluster.on_open_reported((ino, sequence), result) {
+                    calls.finish(cluster, call, Err(status));
                 }
             }
-            RequestPurpose::Release(ino, sequence) => {
-                metadata.on_released(io, requests, (ino, sequence), result)
-            }
-            RequestPurpose::Withdrawal => metadata.on_withdrawn(io, requests, result),
-            RequestPurpose::Revocation(id) => metadata.on_revoked(id),
+            RequestPurpose::Release(ino, sequence) => cluster.on_released((ino, sequence), result),
+            RequestPurpose::Withdrawal => cluster.on_withdrawn(result),
+            RequestPurpose::Revocation(id) => cluster.on_revoked(id),
             RequestPurpose::ReturnWrite(ino) => {
-                self.calls.data.writeback.on_right_returned(&mut self.cluster, ino, result.is_ok())
+                calls.data.writeback.on_right_returned(cluster, ino, result.is_ok())
             }
-            RequestPurpose::AcquireWrite(ino) => {
-                self.calls.on_acquired(&mut self.cluster, ino, &result)
-            }
-            RequestPurpose::AcquireWrites(inos) => {
-                self.calls.on_all_acquired(&mut self.cluster, inos)
-            }
-            RequestPurpose::TakeOver(directory) => {
-                self.calls.on_listed(&mut self.cluster, directory, result)
-            }
+            RequestPurpose::AcquireWrite(ino) => calls.on_acquired(cluster, ino, &result),
+            RequestPurpose::AcquireWrites(inos) => calls.on_all_acquired(cluster, inos),
+            RequestPurpose::TakeOver(directory) => calls.on_listed(cluster, directory, result),
             RequestPurpose::NextFiles => {
-                on_next_files(&mut self.cluster, &mut self.calls.data.chunks, result);
+                on_next_files(cluster, &mut calls.data.chunks, result);
             }
-            RequestPurpose::NextNames => metadata.cache.next_directories.on_answer(),
+            RequestPurpose::NextNames => cluster.cache.next_directories.on_answer(),
             RequestPurpose::Existence(ino) => {
-                self.calls.data.writeback.on_existence(&mut self.cluster, ino, result)
+                calls.data.writeback.on_existence(cluster, ino, result)
             }
             RequestPurpose::Reservation => {
-                for call in self.calls.data.writeback.on_reserved(&mut self.cluster, result) {
-                    self.calls.resume(&mut self.cluster, call);
+                for call in calls.data.writeback.on_reserved(cluster, result) {
+                    calls.resume(cluster, call);
                 }
             }
-            RequestPurpose::Barrier => metadata.on_barrier(),
-            RequestPurpose::Journal => self.calls.on_batch_answered(&mut self.cluster, result),
-            RequestPurpose::Commits(calls) => {
-                self.calls.on_commits_ended(&mut self.cluster, calls, result)
-            }
+            RequestPurpose::Barrier => cluster.barrier = false,
+            RequestPurpose::Journal => calls.on_batch_answered(cluster, result),
+            RequestPurpose::Commits(ids) => calls.on_commits_ended(cluster, ids, result),
             RequestPurpose::Nobody => {}
         }
     }
@@ -526,8 +507,8 @@ impl Core {
             tracing::warn!(%status, "the session could not be renewed; retrying");
         }
         self.calls.on_renewed(&mut self.cluster);
-        let Cluster { io, requests, metadata } = &mut self.cluster;
-        let soon = metadata.on_renewed(io, requests);
+        let soon = self.cluster.on_renewed();
+        let io = &mut self.cluster.io;
         let interval = io.config.timing.renew;
         io.arm(io.now + if soon { interval / 4 } else { interval }, Timer::RenewSession);
     }
@@ -535,8 +516,7 @@ impl Core {
     /// Updates the list of recalls that only wait for commits. Called before everything that may
     /// renew the session: a renewal reports the list, so that the leader keeps waiting for them.
     fn note_committing_recalls(&mut self) {
-        let Cluster { requests, metadata, .. } = &mut self.cluster;
-        let data = &self.calls.data;
+        let (requests, data) = (&self.cluster.requests, &self.calls.data);
         // Before the session returns a `WRITE` right, the leader must have applied the whole
         // journal, which may contain thousands of small files. The log must also contain all locks
         // on the file: there may be thousands, and each is a log entry. And the
@@ -548,13 +528,8 @@ impl Core {
                 || requests.journal.last_step().is_some()
                 || requests.session.is_window_full()
         };
-        let recalls = metadata.committing_recalls(requests.session.term, is_committing);
-        requests.committing_recalls = recalls;
-    }
-
-    fn give_up_surplus_rights(&mut self) -> bool {
-        let Cluster { io, requests, metadata } = &mut self.cluster;
-        metadata.give_up_surplus(io, requests)
+        let recalls = self.cluster.revocations.committing(requests.session.term, is_committing);
+        self.cluster.requests.committing_recalls = recalls;
     }
 
     fn ask_for_wanted_map(&mut self) {

@@ -15,11 +15,11 @@
 //! | `calls` | the state of the calls in progress, and what they wait for |
 //! | `locks`, `writeback` | locks; accepted bytes that are not committed, and space for them |
 //! | `chunks` | transfers from and to nodes, and the chunk cache |
-//! | `metadata` | cached metadata and the rights that allow it, open inodes, recalls |
+//! | `cluster` | the tables in `metadata`: what is cached, rights, open inodes, recalls |
 //! | `requests` | control requests until they are answered, and their request numbers |
 //! | `io` | links, timers, random numbers, the cluster map |
 //!
-//! `cluster` bundles the last three for the parts above them. The head of `calls/waiting.rs` lists
+//! `cluster` also lends the last two to the parts above. The head of `calls/waiting.rs` lists
 //! what may wait for what.
 
 mod access;

@@ -30,13 +30,12 @@ impl Calls {
         loses: bool,
     ) -> bool {
         let Some((directory, missing)) = self.missing_rights(cluster, op) else { return false };
-        let Cluster { io, requests, metadata } = cluster;
-        let is_next = metadata.ahead.on_change(io.now);
-        if !is_next && !loses || !metadata.ahead.calls.insert(id) {
+        let is_next = cluster.ahead.on_change(cluster.io.now);
+        if !is_next && !loses || !cluster.ahead.calls.insert(id) {
             return false;
         }
         let ino = missing.last().copied().unwrap_or_default();
-        metadata.acquire(io, requests, missing, (directory, ino));
+        cluster.acquire(missing, (directory, ino));
         true
     }
 
@@ -44,7 +43,7 @@ impl Calls {
     /// out the operation by itself, and the directory in which it changes names. `None` if it
     /// cannot in any case, or must not ask now.
     fn missing_rights(&self, cluster: &Cluster, op: &Op) -> Option<(InodeId, Vec<InodeId>)> {
-        let cache = &cluster.metadata.cache;
+        let cache = &cluster.cache;
         let mut missing = cache.inodes_changed(op)?;
         let directory = *missing.first()?;
         let (changes_names, is_new) = match op {
@@ -68,26 +67,25 @@ impl Calls {
         }
         missing.dedup();
         missing.retain(|ino| !self.data.may_change(cluster, *ino));
-        let Cluster { io, requests, metadata } = cluster;
-        let may_ask = |ino: &InodeId| metadata.may_acquire(io, requests, *ino);
+        let may_ask = |ino: &InodeId| cluster.may_acquire(*ino);
         (!missing.is_empty() && missing.iter().all(may_ask)).then_some((directory, missing))
     }
 
     /// Called when a request for the `WRITE` right on several inodes was answered.
     pub(crate) fn on_all_acquired(&mut self, cluster: &mut Cluster, inos: Vec<InodeId>) {
-        cluster.metadata.cache.next_changes.on_answer();
+        cluster.cache.next_changes.on_answer();
         let mut waiting = BTreeSet::new();
         for ino in inos {
             if cluster.io.is_sabotaged(Sabotage::RefusalsIgnored) {
-                cluster.metadata.cache.rights.grant_write(ino);
+                cluster.cache.rights.grant_write(ino);
             }
-            cluster.metadata.on_acquired_ahead(&cluster.io, ino);
-            if !cluster.metadata.takeovers.contains(ino) {
-                waiting.extend(cluster.metadata.takeovers.end(ino));
+            cluster.on_acquired_ahead(ino);
+            if !cluster.takeovers.contains(ino) {
+                waiting.extend(cluster.takeovers.end(ino));
                 continue;
             }
             if self.data.writeback.may_write_alone(cluster, ino) {
-                let (now, cache) = (cluster.now(), &mut cluster.metadata.cache);
+                let (now, cache) = (cluster.now(), &mut cluster.cache);
                 let skip_check = cluster.io.is_sabotaged(Sabotage::NamesAssumed);
                 if !cache.take_over_listed(now, ino, skip_check) {
                     cluster.query(Takeovers::first_query(ino), RequestPurpose::TakeOver(ino));
@@ -107,16 +105,15 @@ impl Calls {
     /// advance, because the session may not have the right on their directory.
     pub(crate) fn return_recalled(&mut self, cluster: &mut Cluster, ino: InodeId) {
         let mut returns = |cluster: &mut Cluster, other| {
-            !cluster.metadata.cache.owned.contains(other)
-                && self.data.return_if_left_alone(cluster, other)
+            !cluster.cache.owned.contains(other) && self.data.return_if_left_alone(cluster, other)
         };
-        for child in cluster.metadata.cache.owned.children(ino) {
+        for child in cluster.cache.owned.children(ino) {
             returns(cluster, child);
         }
-        if cluster.metadata.cache.rights.is_acquired(ino) {
-            let mut ahead = std::mem::take(&mut cluster.metadata.ahead.granted);
+        if cluster.cache.rights.is_acquired(ino) {
+            let mut ahead = std::mem::take(&mut cluster.ahead.granted);
             ahead.retain(|(_, other)| *other != ino && !returns(cluster, *other));
-            cluster.metadata.ahead.granted = ahead;
+            cluster.ahead.granted = ahead;
         }
         self.return_write_right(cluster, ino);
     }
@@ -128,8 +125,8 @@ impl Calls {
         ino: InodeId,
         result: &Result<Response, Status>,
     ) {
-        cluster.metadata.on_acquired(&cluster.io, ino, result);
-        if !cluster.metadata.takeovers.contains(ino) {
+        cluster.on_acquired(ino, result);
+        if !cluster.takeovers.contains(ino) {
             return;
         }
         if self.data.writeback.may_write_alone(cluster, ino) {
@@ -154,7 +151,7 @@ impl Calls {
                     answer: QueryReply::Directory { entries, newest_cookie, end, attributes },
                     ..
                 }) => {
-                    let listing = cluster.metadata.takeovers.on_listed(directory, entries, end);
+                    let listing = cluster.takeovers.on_listed(directory, entries, end);
                     Some((listing, attributes.parent, newest_cookie))
                 }
                 _ => None,
@@ -164,15 +161,10 @@ impl Calls {
                     return cluster.query(query, RequestPurpose::TakeOver(directory));
                 }
                 Some((Listing::Complete(entries), parent, newest_cookie)) => {
-                    cluster.metadata.cache.owned.take_over(
-                        directory,
-                        parent,
-                        &entries,
-                        newest_cookie,
-                    );
+                    cluster.cache.owned.take_over(directory, parent, &entries, newest_cookie);
                 }
                 Some((Listing::TooLong, ..)) | None => {
-                    cluster.metadata.on_takeover_failed(&cluster.io, directory);
+                    cluster.acquisitions.on_takeover_failed(cluster.now(), directory);
                 }
             }
         }
@@ -190,11 +182,11 @@ impl Calls {
         // If the session has the right but does not know all names, its changes there go through
         // the leader, which would end the right without a recall. So the session returns it first.
         // This includes a right whose lease has expired, because the lease may be renewed later.
-        let cache = &cluster.metadata.cache;
+        let cache = &cluster.cache;
         if !cache.owned.contains(directory) && cache.rights.held(directory).contains(Rights::WRITE)
         {
             self.return_write_right(cluster, directory);
         }
-        cluster.metadata.takeovers.end(directory)
+        cluster.takeovers.end(directory)
     }
 }

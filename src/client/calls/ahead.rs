@@ -17,7 +17,6 @@ use std::sync::Arc;
 
 use crate::client::chunks::Chunks;
 use crate::client::cluster::Cluster;
-use crate::client::metadata::Metadata;
 use crate::client::metadata::layouts::Layout;
 use crate::client::requests::{RequestPurpose, Target};
 use crate::limits;
@@ -33,7 +32,7 @@ pub(super) fn ask_for_next_files(cluster: &mut Cluster, ino: InodeId) {
     if !cluster.io.config.caches {
         return;
     }
-    let Metadata { cache, layouts, .. } = &mut cluster.metadata;
+    let Cluster { cache, layouts, .. } = cluster;
     let files = cache.next_files.choose(ino, |next| layouts.contains(next));
     if !files.is_empty() {
         cache.next_files.on_question();
@@ -44,7 +43,7 @@ pub(super) fn ask_for_next_files(cluster: &mut Cluster, ino: InodeId) {
 /// Called when a program looks up a name or lists a directory. Asks for names that it will probably
 /// need next. `was_known`: the client did not have to ask the leader.
 pub(super) fn ask_for_next_names(cluster: &mut Cluster, query: &Query, was_known: bool) {
-    let (now, cache) = (cluster.io.now, &mut cluster.metadata.cache);
+    let (now, cache) = (cluster.io.now, &mut cluster.cache);
     if !cluster.io.config.caches || !cache.rights.has_room_ahead() {
         return;
     }
@@ -73,7 +72,7 @@ pub(super) fn ask_for_next_names(cluster: &mut Cluster, query: &Query, was_known
 }
 
 fn list_ahead(cluster: &mut Cluster, ino: InodeId, after: Cookie) {
-    cluster.metadata.cache.next_directories.on_question();
+    cluster.cache.next_directories.on_question();
     let query = Query::ReadDirectory { ino, after, limit: limits::READDIR_ENTRIES_MAX as u32 };
     ask(cluster, query, RequestPurpose::NextNames);
 }
@@ -93,23 +92,23 @@ pub(crate) fn on_next_files(
     chunks: &mut Chunks,
     result: Result<Response, Status>,
 ) {
-    cluster.metadata.cache.next_files.on_answer();
+    cluster.cache.next_files.on_answer();
     let Ok(Response::QueryReply { answer: QueryReply::Layouts(files), .. }) = result else {
         return;
     };
     for file in files {
         let FileLayout { ino, version, extents, chunks: places, is_compactable } = file;
         // A layout that is known already may be newer.
-        if cluster.metadata.layouts.contains(ino) {
+        if cluster.layouts.contains(ino) {
             continue;
         }
         let length = extents.last().map_or(0, |last| last.offset + last.length);
         let covered = ByteRange { offset: 0, length };
         let layout = Layout { version, covered, truncated: false, extents, chunks: places };
         let layout = Arc::new(layout);
-        cluster.metadata.layouts.insert(ino, layout.clone());
+        cluster.layouts.insert(ino, layout.clone());
         if is_compactable {
-            cluster.metadata.layouts.note_compactable(ino);
+            cluster.layouts.note_compactable(ino);
         }
         fetch_ahead(cluster, chunks, &layout, covered, false);
     }

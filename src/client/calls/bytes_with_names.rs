@@ -38,7 +38,7 @@ impl DataPath {
         {
             return None;
         }
-        let known = cluster.metadata.cache.rights.cached_attributes(ino);
+        let known = cluster.cache.rights.cached_attributes(ino);
         let is_empty = known.is_some_and(|known| known.size == 0 && known.blocks == 0);
         if cluster.level() < SEVERAL_NAMES_SINCE || !is_empty {
             return Some(LocalOutcome::AwaitBytes(ino));
@@ -58,7 +58,7 @@ impl DataPath {
     /// name is lost, but a commit stores its bytes again. So there must be two copies, because a
     /// node may leave before the step is applied, and nodes that are not full.
     fn may_store_before_name(&self, cluster: &Cluster, ino: InodeId) -> bool {
-        let replicas = cluster.metadata.cache.replicas(ino);
+        let replicas = cluster.cache.replicas(ino);
         let has_copies = cluster.io.map.as_ref().is_some_and(|map| replicas.required(map) > 1);
         let bytes_max = self.planner.chunk_max(cluster.now(), 0);
         has_copies
@@ -93,7 +93,7 @@ impl DataPath {
         let hash = ChunkHash::of(&bytes);
         self.chunks.cache.insert(hash, 0, bytes.clone());
         let chunk = NewChunk { hash, bytes, upload_id, receipts: Vec::new() };
-        self.chunks.upload(&mut cluster.io, id, chunk, cluster.metadata.cache.replicas(ino));
+        self.chunks.upload(&mut cluster.io, id, chunk, cluster.cache.replicas(ino));
         Some(id)
     }
 
@@ -127,8 +127,7 @@ impl DataPath {
             return None;
         }
         let is_stored = self.is_current(ino);
-        let metadata = &mut cluster.metadata;
-        metadata.cache.rights.change_attributes(ino, |known| {
+        cluster.cache.rights.change_attributes(ino, |known| {
             self.writeback.dirty.overlay(known);
             (known.version, known.data_version) = (known.version + 1, known.data_version + 1);
         });
@@ -141,10 +140,10 @@ impl DataPath {
             Some(chunk) => Source::Chunk { hash: chunk.hash, offset: 0 },
             None => Source::Inline(bytes.clone()),
         };
-        if let Some(known) = metadata.cache.rights.cached_attributes(ino) {
+        if let Some(known) = cluster.cache.rights.cached_attributes(ino) {
             let extent = Extent { offset: 0, length, source: source.clone() };
             let chunks = chunk.as_slice();
-            metadata.layouts.learn_whole(ino, known.data_version, vec![extent], chunks);
+            cluster.layouts.learn_whole(ino, known.data_version, vec![extent], chunks);
         }
         let patch = Patch { at: WriteAt::Offset(0), length, source };
         self.planner.note_written(cluster.now(), ino, 0, &[patch], length);

@@ -128,31 +128,29 @@ impl DataPath {
             dirty = self.writeback.dirty.snapshot(ino, range);
             // Without the `WRITE` right another session may have changed the file, so the leader
             // must be asked even if all bytes of the range are dirty here.
-            if cluster.metadata.cache.rights.may(now, ino, Rights::WRITE)
-                && covers(range, &dirty.runs)
-            {
+            if cluster.cache.rights.may(now, ino, Rights::WRITE) && covers(range, &dirty.runs) {
                 let mut bytes = vec![0; range.length as usize];
                 copy_over(&mut bytes, range.offset, &dirty.runs);
                 cluster.answer(token, Ok(Reply::Bytes(bytes.into())));
                 return None;
             }
         }
-        if cluster.metadata.cache.next_files.on_used(ino) {
+        if cluster.cache.next_files.on_used(ino) {
             ask_for_next_files(cluster, ino);
         }
-        if cluster.metadata.layouts.take_compactable(ino) {
+        if cluster.layouts.take_compactable(ino) {
             self.planner.on_suggested(now, ino, &[0], &[]);
         }
-        let known = cluster.metadata.layouts.find(ino, range);
-        let sequential = cluster.metadata.layouts.note_read(ino, range);
+        let known = cluster.layouts.find(ino, range);
+        let sequential = cluster.layouts.note_read(ino, range);
         let mut read = Box::new(Read::new(ino, range, dirty, sequential));
         // The leader need not be asked if the session has a right under which the attributes are
         // valid, and the known layout belongs to them.
-        let attributes = cluster.metadata.cache.attributes(now, ino);
+        let attributes = cluster.cache.attributes(now, ino);
         if let Some(attributes) = attributes.filter(|known| known.kind == FileKind::File) {
             let length = range.end().min(attributes.size).saturating_sub(range.offset);
             let wanted = ByteRange { offset: range.offset, length };
-            let layout = known.clone().or_else(|| cluster.metadata.layouts.find(ino, wanted));
+            let layout = known.clone().or_else(|| cluster.layouts.find(ino, wanted));
             let layout = layout.filter(|layout| layout.version.data == attributes.data_version);
             if layout.is_some() || length == 0 {
                 read.map.fill_from(layout.as_deref(), attributes);
@@ -415,7 +413,7 @@ impl DataPath {
     pub(super) fn store(&mut self, cluster: &mut Cluster, id: u64, chunks: Vec<NewChunk>) -> Ended {
         let write = self.table.write_mut(id)?;
         for chunk in chunks {
-            let replicas = cluster.metadata.cache.replicas(write.ino);
+            let replicas = cluster.cache.replicas(write.ino);
             self.chunks.upload(&mut cluster.io, id, chunk, replicas);
         }
         let is_writeback = matches!(write.purpose, WritePurpose::Writeback(_));
@@ -646,7 +644,7 @@ impl DataPath {
     pub(super) fn note_truncation(&mut self, cluster: &mut Cluster, op: &Op) {
         let Op::SetAttributes { ino, set, .. } = op else { return };
         let (Some(size), now) = (set.size, cluster.now()) else { return };
-        let known = cluster.metadata.cache.attributes(now, *ino);
+        let known = cluster.cache.attributes(now, *ino);
         if known.is_none_or(|known| known.size > size) {
             self.planner.note_hole(now, *ino, ByteRange { offset: size, length: 0 });
         }
@@ -659,7 +657,7 @@ impl DataPath {
             return false;
         }
         let now = cluster.now();
-        cluster.metadata.cache.attributes(now, *from).is_some_and(|mut source| {
+        cluster.cache.attributes(now, *from).is_some_and(|mut source| {
             self.writeback.dirty.overlay(&mut source);
             source.size <= COPY_BY_WRITING_MAX
         })

@@ -21,7 +21,7 @@ impl DataPath {
         (from, to): (Option<InodeId>, InodeId),
         ino: InodeId,
     ) -> Result<u64, Hindrance> {
-        let known = |ino| cluster.metadata.cache.rights.cached_attributes(ino);
+        let known = |ino| cluster.cache.rights.cached_attributes(ino);
         let is_limited = known(to).is_none_or(|of| of.xattrs.has(XattrFlags::LIMITED));
         if from == Some(to) || !is_limited {
             return Ok(0);

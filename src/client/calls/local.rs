@@ -10,7 +10,7 @@
 //! The caches above the client may keep a new inode from the first moment, although the leader has
 //! granted no right on it yet. The answer to the batch that reports the inode usually grants one.
 //! If it does not, those caches have to drop the inode before the client sends anything that waits
-//! for this batch, see [`crate::client::metadata::Metadata::on_batch_applied`].
+//! for this batch, see [`Cluster::on_batch_applied`].
 
 use crate::client::cluster::Cluster;
 use crate::client::config::Sabotage;
@@ -93,7 +93,7 @@ impl DataPath {
         }
         let local = match op {
             Op::Create { parent, name, .. } if self.owns(cluster, *parent) => {
-                match cluster.metadata.cache.owned.child(*parent, name) {
+                match cluster.cache.owned.child(*parent, name) {
                     Some(child) => self.open_existing(cluster, op, child),
                     None => self.create(cluster, op),
                 }
@@ -127,16 +127,16 @@ impl DataPath {
 
     /// Whether the session may change names in the directory by itself.
     fn owns(&self, cluster: &Cluster, directory: InodeId) -> bool {
-        cluster.metadata.cache.owned.contains(directory)
+        cluster.cache.owned.contains(directory)
             && self.writeback.may_write_alone(cluster, directory)
     }
 
     /// Whether the session may change the inode by itself, and names in it if it is a directory.
     pub(super) fn may_change(&self, cluster: &Cluster, ino: InodeId) -> bool {
-        let known = cluster.metadata.cache.rights.cached_attributes(ino);
+        let known = cluster.cache.rights.cached_attributes(ino);
         let is_directory = known.is_some_and(|known| known.kind == FileKind::Directory);
         self.writeback.may_write_alone(cluster, ino)
-            && (!is_directory || cluster.metadata.cache.owned.contains(ino))
+            && (!is_directory || cluster.cache.owned.contains(ino))
     }
 
     /// Whether the session may remove or move this name in a directory that it owns. Others may
@@ -144,7 +144,7 @@ impl DataPath {
     /// the session needs the right to write it. What it has made there itself is known to others
     /// only by a file handle, see name_to_handle_at(2).
     fn may_change_name(&self, cluster: &Cluster, child: Child) -> bool {
-        let cache = &cluster.metadata.cache;
+        let cache = &cluster.cache;
         let is_directory = child.kind == FileKind::Directory;
         let is_shared = !cache.owned.is_private(child.ino)
             || !is_directory && cache.rights.is_acquired(child.ino);
@@ -166,14 +166,14 @@ impl DataPath {
             return LocalOutcome::Done(Err(Status::Exists));
         };
         let now = cluster.now();
-        let Some(mut attributes) = cluster.metadata.cache.attributes(now, child.ino) else {
+        let Some(mut attributes) = cluster.cache.attributes(now, child.ino) else {
             return LEADER;
         };
         self.writeback.dirty.overlay(&mut attributes);
         if *keep_open {
-            cluster.metadata.open_inodes.open(child.ino, UNNUMBERED, ReportedToLeader::No);
+            cluster.open_inodes.open(child.ino, UNNUMBERED, ReportedToLeader::No);
         }
-        let write_granted = cluster.metadata.cache.rights.held(child.ino).contains(Rights::WRITE);
+        let write_granted = cluster.cache.rights.held(child.ino).contains(Rights::WRITE);
         LocalOutcome::Done(Ok(OpReply::Entry { attributes, created: false, write_granted }))
     }
 
@@ -187,7 +187,7 @@ impl DataPath {
             return LEADER; // The leader refuses such a target with the right status.
         }
         let now = cluster.now();
-        let Some(directory) = cluster.metadata.cache.attributes(now, *parent) else {
+        let Some(directory) = cluster.cache.attributes(now, *parent) else {
             return LEADER;
         };
         let file_kind = kind.file_kind();
@@ -249,7 +249,7 @@ impl DataPath {
             },
             replicas: directory.replicas,
         };
-        let cache = &mut cluster.metadata.cache;
+        let cache = &mut cluster.cache;
         cache.rights.add_new(new);
         cache.rights.learn_attributes(&attributes);
         if let NewKind::Symlink { target } = kind {
@@ -261,7 +261,7 @@ impl DataPath {
         cache.owned.create(*parent, name, (new, file_kind));
         cache.change_directory(*parent, at);
         if *keep_open {
-            cluster.metadata.open_inodes.open(new, UNNUMBERED, ReportedToLeader::No);
+            cluster.open_inodes.open(new, UNNUMBERED, ReportedToLeader::No);
         }
         cluster.requests.journal.push(now, Step { at, change }, &[], None);
         LocalOutcome::Done(Ok(OpReply::Entry { attributes, created: true, write_granted: true }))
@@ -273,7 +273,7 @@ impl DataPath {
         (parent, name): (InodeId, &Name),
         is_rmdir: bool,
     ) -> LocalOutcome {
-        let owned = &cluster.metadata.cache.owned;
+        let owned = &cluster.cache.owned;
         let Some(child) = owned.child(parent, name) else {
             return LocalOutcome::Done(Err(Status::NotFound));
         };
@@ -295,7 +295,7 @@ impl DataPath {
             Ok(at) => at,
             Err(hindrance) => return hindrance.into(),
         };
-        let cache = &mut cluster.metadata.cache;
+        let cache = &mut cluster.cache;
         cache.owned.remove(parent, name);
         cache.change_directory(parent, at);
         let (links, removed) = self.lose_name(cluster, child, at);
@@ -306,7 +306,7 @@ impl DataPath {
     }
 
     fn link(&mut self, cluster: &mut Cluster, ino: InodeId, to: (InodeId, &Name)) -> LocalOutcome {
-        let cache = &cluster.metadata.cache;
+        let cache = &cluster.cache;
         if cache.owned.child(to.0, to.1).is_some() {
             return LocalOutcome::Done(Err(Status::Exists));
         }
@@ -332,7 +332,7 @@ impl DataPath {
         };
         let change = self.change_of_name(cluster, new);
         let links = links + 1;
-        let cache = &mut cluster.metadata.cache;
+        let cache = &mut cluster.cache;
         cache.owned.link(to.0, to.1, (ino, kind));
         cache.change_directory(to.0, at);
         cache.rights.change_attributes(ino, |attributes| {
@@ -356,7 +356,7 @@ impl DataPath {
         to: (InodeId, &Name),
         mode: RenameMode,
     ) -> LocalOutcome {
-        let owned = &cluster.metadata.cache.owned;
+        let owned = &cluster.cache.owned;
         let Some(source) = owned.child(from.0, from.1) else {
             return LocalOutcome::Done(Err(Status::NotFound));
         };
@@ -412,7 +412,7 @@ impl DataPath {
             change = self.change_of_name(cluster, new);
         }
         let now = cluster.now();
-        let cache = &mut cluster.metadata.cache;
+        let cache = &mut cluster.cache;
         cache.owned.rename(from, to);
         cache.change_directory(from.0, at);
         cache.change_directory(to.0, at);
@@ -442,23 +442,23 @@ impl DataPath {
         at: Timestamp,
     ) -> (u32, Option<Removed>) {
         let ino = child.ino;
-        let known = cluster.metadata.cache.rights.cached_attributes(ino);
+        let known = cluster.cache.rights.cached_attributes(ino);
         let links = match child.kind {
             FileKind::Directory => 0,
             _ => known.map_or(0, |known| known.links.saturating_sub(1)),
         };
-        cluster.metadata.cache.rights.change_attributes(ino, |attributes| {
+        cluster.cache.rights.change_attributes(ino, |attributes| {
             attributes.version += 1;
             (attributes.ctime, attributes.links) = (at, links);
         });
         if links > 0 {
             return (links, None);
         }
-        let open = cluster.metadata.open_inodes.last_open(ino);
+        let open = cluster.open_inodes.last_open(ino);
         if open.is_some() {
             // The batch tells the leader that the inode is open. So its close must be reported.
-            cluster.metadata.open_inodes.note_reported(ino, ReportedToLeader::Maybe);
-        } else if cluster.metadata.cache.rights.is_acquired(ino)
+            cluster.open_inodes.note_reported(ino, ReportedToLeader::Maybe);
+        } else if cluster.cache.rights.is_acquired(ino)
             && !cluster.io.is_sabotaged(Sabotage::OthersForgotten)
         {
             self.writeback.note_unlinked(&[ino]);
@@ -491,7 +491,7 @@ impl DataPath {
         {
             return LEADER;
         }
-        let Some(committed) = cluster.metadata.cache.attributes(now, ino) else {
+        let Some(committed) = cluster.cache.attributes(now, ino) else {
             return LEADER;
         };
         // No other session can change the owner while this one has the `WRITE` right.
@@ -544,7 +544,7 @@ impl DataPath {
             *set = all;
         }
         self.writeback.dirty.on_attributes_set(ino);
-        cluster.metadata.cache.rights.change_attributes(ino, |attributes| {
+        cluster.cache.rights.change_attributes(ino, |attributes| {
             *attributes =
                 Attributes { size, blocks, data_version, version: attributes.version + 1, ..shown };
         });
@@ -648,22 +648,21 @@ impl DataPath {
     /// Called when the cluster has applied a step. Gives back what this session no longer needs.
     fn on_step_applied(&mut self, cluster: &mut Cluster, entry: JournalEntry) {
         if let Some(Removed { ino, .. }) = entry.removed {
-            if cluster.metadata.open_inodes.is_open(ino) {
+            if cluster.open_inodes.is_open(ino) {
                 return;
             }
             // Others may have the inode open, and need the right. Otherwise it ends with the inode.
-            let is_shared = cluster.metadata.cache.rights.is_acquired(ino);
+            let is_shared = cluster.cache.rights.is_acquired(ino);
             if is_shared {
                 self.return_if_left_alone(cluster, ino);
             }
-            let Cluster { io, requests, metadata } = &mut *cluster;
             if !is_shared {
-                metadata.lose_write(io, requests, ino);
+                cluster.lose_write(ino);
             }
-            return metadata.release_unlinked(io, requests, &[ino], false);
+            return cluster.release_unlinked(&[ino], false);
         }
         // Rights that the session has acquired go back when no program has used them for a while.
-        let rights = &cluster.metadata.cache.rights;
+        let rights = &cluster.cache.rights;
         match entry.step.change {
             Change::ReturnWrite { .. } => return,
             Change::SetAttributes { ino, .. } if rights.is_acquired(ino) => return,
@@ -673,7 +672,7 @@ impl DataPath {
         // would make names there for which it has no right any more.
         let directories: Vec<InodeId> = entry.step.change.directories().collect();
         for ino in entry.inos.into_iter().filter(|ino| !directories.contains(ino)) {
-            let known = cluster.metadata.cache.rights.cached_attributes(ino);
+            let known = cluster.cache.rights.cached_attributes(ino);
             if known.is_none_or(|known| known.kind != FileKind::Directory) {
                 self.return_if_left_alone(cluster, ino);
             }
@@ -685,10 +684,10 @@ impl DataPath {
     /// result is a list of others that the caller has to return.
     pub(super) fn return_idle_rights(&mut self, cluster: &mut Cluster) -> Vec<InodeId> {
         let now = cluster.now();
-        for ino in cluster.metadata.ahead.take_due(now) {
-            let is_used = cluster.metadata.is_in_use(&cluster.requests, now, ino);
+        for ino in cluster.ahead.take_due(now) {
+            let is_used = cluster.is_in_use(now, ino);
             if is_used || !self.return_if_left_alone(cluster, ino) {
-                cluster.metadata.keep_ahead(now, ino);
+                cluster.keep_ahead(now, ino);
             }
         }
         let locks = &self.locks;
@@ -707,22 +706,21 @@ impl DataPath {
         let Some(at) = cluster.requests.cluster_now(cluster.now()) else { return false };
         let at = cluster.requests.journal.time(at);
         let step = Step { at, change: Change::ReturnWrite { ino } };
-        cluster.metadata.cache.end_ownership(ino);
+        cluster.cache.end_ownership(ino);
         cluster.requests.journal.push(cluster.now(), step, &[], None);
-        let Cluster { io, requests, metadata } = cluster;
-        metadata.lose_write(io, requests, ino);
+        cluster.lose_write(ino);
         true
     }
 
     /// Whether the session has `WRITE` on the file and neither needs it now nor will return it with
     /// a commit.
     fn is_left_alone(&self, cluster: &Cluster, ino: InodeId) -> bool {
-        cluster.metadata.cache.rights.held(ino).contains(Rights::WRITE)
+        cluster.cache.rights.held(ino).contains(Rights::WRITE)
             && self.writeback.may_write_alone(cluster, ino)
             && !self.writeback.dirty.is_dirty(ino)
-            && !cluster.metadata.open_inodes.is_open(ino)
+            && !cluster.open_inodes.is_open(ino)
             && !self.locks.has_unpublished(ino)
-            && !cluster.metadata.takeovers.contains(ino)
+            && !cluster.takeovers.contains(ino)
             && cluster.requests.journal.last_step_of(ino).is_none()
     }
 
@@ -740,7 +738,7 @@ impl DataPath {
         let charge = Journal::charge_of(change);
         if charge > 0 {
             // The session gets `WRITE` on each inode that it creates, and their number is limited.
-            if creates && cluster.metadata.cache.rights.writers() >= limits::CLIENT_WRITERS_MAX {
+            if creates && cluster.cache.rights.writers() >= limits::CLIENT_WRITERS_MAX {
                 return Err(Hindrance::Leader);
             }
             match self.writeback.reserve(cluster, charge) {
@@ -762,7 +760,7 @@ impl DataPath {
 /// Returns the owned directories that the leader will change, or that contain what it will change
 /// in a way that other sessions can see.
 fn directories_to_return(cluster: &Cluster, op: &Op) -> Vec<InodeId> {
-    let cache = &cluster.metadata.cache;
+    let cache = &cluster.cache;
     // If the cache does not know which inode the name refers to, it may be any directory that this
     // session owns in `parent`.
     let children = |parent: InodeId, name: &Name| match cache.known_entry(parent, name) {

@@ -55,7 +55,7 @@ pub(crate) struct Calls {
     pub(crate) data: DataPath,
     /// The answer to a batch of the journal, while it waits until the caller's caches (the
     /// kernel's, for a mount) have dropped inodes; see
-    /// [`crate::client::metadata::Metadata::on_batch_applied`].
+    /// [`Cluster::on_batch_applied`].
     batch_answer: Option<Response>,
 }
 
@@ -108,11 +108,11 @@ impl Calls {
             *acquire_write &= cluster.io.config.writeback;
         }
         if let Call::Op(op) = &call {
-            if cluster.metadata.holds_up(op) {
-                cluster.metadata.takeovers.add_waiting(id, op);
+            if cluster.holds_up(op) {
+                cluster.takeovers.add_waiting(id, op);
                 return self.defer(cluster, id, token, call, BTreeMap::new(), Resume::Begin);
             }
-            let changed = cluster.metadata.predicted_change(op);
+            let changed = cluster.predicted_change(op);
             match self.data.run_locally(cluster, op) {
                 LocalOutcome::Done(result) => {
                     cluster.answer(token, result.map(Reply::Op));
@@ -134,12 +134,12 @@ impl Calls {
                 }
                 LocalOutcome::Leader(directories) => {
                     if self.asks_for_rights(cluster, id, op, !directories.is_empty()) {
-                        cluster.metadata.takeovers.add_waiting(id, op);
+                        cluster.takeovers.add_waiting(id, op);
                         let (files, then) = (BTreeMap::new(), Resume::Begin);
                         return self.defer(cluster, id, token, call, files, then);
                     }
                     for directory in directories {
-                        cluster.metadata.on_ownership_ended(&cluster.io, directory);
+                        cluster.acquisitions.on_lost(cluster.now(), directory);
                         self.return_write_right(cluster, directory);
                     }
                 }
@@ -270,7 +270,7 @@ impl Calls {
         let mut opens = None;
         match &query {
             Query::Open { ino, sequence } => {
-                if let Some(known) = cluster.metadata.open(&cluster.io, *ino, *sequence) {
+                if let Some(known) = cluster.open(*ino, *sequence) {
                     let reply =
                         self.with_dirty(cluster, Reply::Query(QueryReply::Attributes(known)));
                     return cluster.answer(token, Ok(reply));
@@ -280,9 +280,7 @@ impl Calls {
                 }
                 opens = Some(Opens::Inode(*ino, *sequence));
             }
-            Query::Release { ino, sequence }
-                if !cluster.metadata.close(&cluster.io, *ino, *sequence) =>
-            {
+            Query::Release { ino, sequence } if !cluster.close(*ino, *sequence) => {
                 return cluster.answer(token, Ok(Reply::Query(QueryReply::Done)));
             }
             Query::Release { ino, .. } => self.data.writeback.on_closed(cluster, *ino),
@@ -300,7 +298,7 @@ impl Calls {
         cluster: &mut Cluster,
         query: &Query,
     ) -> Option<Result<Reply, Status>> {
-        let known = cluster.metadata.answer(&cluster.io, query)?;
+        let known = cluster.cached_answer(query)?;
         cluster.io.counters.metadata_hits += 1;
         Some(known.map(|known| self.with_dirty(cluster, Reply::Query(known))))
     }
@@ -327,7 +325,7 @@ impl Calls {
                 if let Some((ino, sequence, reported)) =
                     opened.and_then(|(opens, ok)| opens.opened(ok))
                 {
-                    cluster.metadata.open_inodes.open(ino, sequence, reported);
+                    cluster.open_inodes.open(ino, sequence, reported);
                 }
                 self.finish(cluster, id, result.and_then(reply_of));
             }
@@ -508,7 +506,7 @@ impl Calls {
     /// Forgets the call, and continues the calls that waited for it.
     fn on_ended(&mut self, cluster: &mut Cluster, id: u64) {
         self.data.writeback.waited_for_all.remove(&id);
-        cluster.metadata.ahead.calls.remove(&id);
+        cluster.ahead.calls.remove(&id);
         for waiting in self.data.table.on_ended(id) {
             self.continue_call(cluster, waiting);
         }
@@ -634,9 +632,8 @@ impl Calls {
     ) {
         if let Ok(Response::OpReply { replied: OpReply::Batch { last_applied, .. }, .. }) = &result
         {
-            let Cluster { io, requests, metadata } = &mut *cluster;
-            let created = requests.journal.created_until(*last_applied);
-            if metadata.on_batch_applied(io, requests, created) {
+            let created = cluster.requests.journal.created_until(*last_applied);
+            if cluster.on_batch_applied(created) {
                 self.batch_answer = result.ok();
                 return;
             }
@@ -647,7 +644,7 @@ impl Calls {
     /// Processes the answer to a batch that had to wait, if it need not wait any longer. Returns
     /// whether there was one.
     pub(crate) fn finish_batch(&mut self, cluster: &mut Cluster) -> bool {
-        if !cluster.metadata.take_batch_answer_due() {
+        if !std::mem::take(&mut cluster.batch_answer_due) {
             return false;
         }
         let Some(answer) = self.batch_answer.take() else { return false };
@@ -661,7 +658,7 @@ impl Calls {
         }
         self.continue_waiting(cluster, JOURNAL);
         // The table may be too large now. Each return removes a directory from it.
-        while let Some(directory) = cluster.metadata.cache.owned.surplus() {
+        while let Some(directory) = cluster.cache.owned.surplus() {
             self.return_write_right(cluster, directory);
         }
     }
@@ -684,7 +681,7 @@ impl Calls {
     /// Returns the `WRITE` right on the inode to the leader, once all that this session has changed
     /// under this right is committed.
     pub(crate) fn return_write_right(&mut self, cluster: &mut Cluster, ino: InodeId) {
-        cluster.metadata.cache.end_ownership(ino);
+        cluster.cache.end_ownership(ino);
         if self.data.writeback.begin_return(ino) {
             self.data.locks.publish(cluster, ino);
         }
@@ -715,7 +712,7 @@ impl Calls {
     fn decides_locks(&self, cluster: &Cluster, ino: InodeId) -> bool {
         cluster.io.config.writeback
             && self.data.locks.may_decide(ino)
-            && !cluster.metadata.cache.changes.is_changing_inode(ino)
+            && !cluster.cache.changes.is_changing_inode(ino)
             && self.data.writeback.may_write_alone(cluster, ino)
     }
 
@@ -730,7 +727,7 @@ impl Calls {
         let decides = self.decides_locks(cluster, ino);
         match self.data.locks.set_delegated(ino, &lock, decides) {
             Delegation::Done => {
-                cluster.metadata.cache.rights.mark_used(ino);
+                cluster.cache.rights.mark_used(ino);
                 return cluster.answer(token, Ok(Reply::Done));
             }
             Delegation::Publish => {
@@ -747,7 +744,7 @@ impl Calls {
         // A client that keeps taking exclusive locks gets the `WRITE` right, so that it can grant
         // them itself. Shared locks do not count: they suggest that other clients read the file,
         // and those would lose their cached data. What is not known may be a directory.
-        let known = cluster.metadata.cache.rights.cached_attributes(ino);
+        let known = cluster.cache.rights.cached_attributes(ino);
         let is_file = known.is_some_and(|known| known.kind == FileKind::File);
         if lock.mode == Some(LockMode::Exclusive) && is_file {
             cluster.on_written_through(ino);

@@ -131,10 +131,8 @@ impl Read {
         let continues = self.sequential || self.map.range.length >= LARGE_BYTES_MIN;
         let ahead = if continues { SLOTS_AHEAD * limits::SLOT_BYTES } else { 0 };
         // Without a right on the file, the client does not know whether the file has changed.
-        match cluster.metadata.cache.attributes(now, ino) {
-            Some(known) => {
-                ahead.max(cluster.metadata.layouts.length_to_ask(ino, known.data_version))
-            }
+        match cluster.cache.attributes(now, ino) {
+            Some(known) => ahead.max(cluster.layouts.length_to_ask(ino, known.data_version)),
             None => ahead,
         }
     }
@@ -142,7 +140,7 @@ impl Read {
     /// Discards the known extents and asks for the whole range again, because the bytes may have
     /// moved.
     pub(crate) fn ask_anew(&mut self, cluster: &mut Cluster, id: u64) {
-        cluster.metadata.layouts.forget(self.map.ino);
+        cluster.layouts.forget(self.map.ino);
         self.map.reset();
         self.ask(cluster, id, None);
     }
@@ -159,7 +157,7 @@ impl Read {
         let (located, learnt) = self.map.on_answer(answer, self.for_program)?;
         if let Some(Learnt { layout, compactable }) = learnt {
             planner.on_suggested(cluster.now(), self.map.ino, &compactable, &layout.extents);
-            cluster.metadata.layouts.insert(self.map.ino, layout);
+            cluster.layouts.insert(self.map.ino, layout);
         }
         if !located {
             self.ask(cluster, id, None);
@@ -187,7 +185,7 @@ impl Read {
         let next = ByteRange { offset: self.map.range.end(), length: 1 };
         if self.sequential
             && self.for_program
-            && let Some(layout) = cluster.metadata.layouts.find(self.map.ino, next)
+            && let Some(layout) = cluster.layouts.find(self.map.ino, next)
         {
             let ahead = ByteRange { length: AHEAD_CHUNKS * limits::SLOT_BYTES, ..next };
             fetch_ahead(cluster, chunks, &layout, ahead, true);

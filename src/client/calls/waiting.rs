@@ -149,7 +149,7 @@ impl Calls {
             None => self.data.table.requests_about(ino),
         };
         let asks = file.is_none() && calls.is_empty();
-        let is_known = cluster.metadata.cache.attributes(cluster.now(), ino).is_some();
+        let is_known = cluster.cache.attributes(cluster.now(), ino).is_some();
         match self.data.writeback.reserve_for(cluster, write) {
             ReserveOutcome::Reserved if !(asks && is_known) => {
                 let then = if asks { Resume::Informed } else { Resume::Begin };
@@ -175,7 +175,7 @@ impl Calls {
             Resume::WriteThrough => self.write_through(cluster, id, token, call),
             Resume::Informed => match call {
                 Call::Write { ino, .. }
-                    if cluster.metadata.cache.attributes(cluster.now(), ino).is_none() =>
+                    if cluster.cache.attributes(cluster.now(), ino).is_none() =>
                 {
                     self.begin_write_through(cluster, id, token, call, ino)
                 }

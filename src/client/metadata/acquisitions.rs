@@ -40,12 +40,12 @@ struct Interest {
 /// The files that this session has written without the `WRITE` right, and the directories in which
 /// it has made files without it.
 #[derive(Debug, Default)]
-pub(super) struct Acquisitions(BTreeMap<InodeId, Interest>);
+pub(crate) struct Acquisitions(BTreeMap<InodeId, Interest>);
 
 impl Acquisitions {
     /// Called when the session has written the file, or made a file in the directory, without the
     /// right. Returns whether to request the right now.
-    pub(super) fn on_written(&mut self, now: Time, ino: InodeId) -> bool {
+    pub(crate) fn on_written(&mut self, now: Time, ino: InodeId) -> bool {
         let interest = self.interest(now, ino);
         interest.writes = if now.since(interest.last) <= WINDOW { interest.writes + 1 } else { 1 };
         interest.last = now;
@@ -57,13 +57,13 @@ impl Acquisitions {
     }
 
     /// Whether the session may request the right now.
-    pub(super) fn may_request(&self, now: Time, ino: InodeId) -> bool {
+    pub(crate) fn may_request(&self, now: Time, ino: InodeId) -> bool {
         self.0.get(&ino).is_none_or(|interest| now >= interest.not_before)
     }
 
     /// Called when another client makes this session return the right, when the leader has refused
     /// it, and when the leader has to change a directory that this session owns.
-    pub(super) fn on_lost(&mut self, now: Time, ino: InodeId) {
+    pub(crate) fn on_lost(&mut self, now: Time, ino: InodeId) {
         let interest = self.interest(now, ino);
         let held = interest.granted.take().map_or(Duration::ZERO, |since| now.since(since));
         let is_contended = held < interest.pause;
@@ -72,13 +72,13 @@ impl Acquisitions {
     }
 
     /// Called when a directory has too many names to be taken over, or could not be listed.
-    pub(super) fn on_takeover_failed(&mut self, now: Time, directory: InodeId) {
+    pub(crate) fn on_takeover_failed(&mut self, now: Time, directory: InodeId) {
         let interest = self.interest(now, directory);
         (interest.pause, interest.not_before) = (PAUSE_MAX, now + PAUSE_MAX);
     }
 
     /// Called when a request for the right was answered.
-    pub(super) fn on_answer(&mut self, now: Time, ino: InodeId, granted: bool) {
+    pub(crate) fn on_answer(&mut self, now: Time, ino: InodeId, granted: bool) {
         if !granted {
             return self.on_lost(now, ino);
         }

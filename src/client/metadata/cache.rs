@@ -660,7 +660,7 @@ impl MetadataCache {
 }
 
 /// All attributes that an answer contains.
-pub(super) fn attributes_in(response: &mut Response) -> Vec<&mut Attributes> {
+pub(crate) fn attributes_in(response: &mut Response) -> Vec<&mut Attributes> {
     match response {
         Response::OpReply { replied, directories, .. } => {
             let mut all: Vec<&mut Attributes> = directories.iter_mut().collect();

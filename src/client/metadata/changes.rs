@@ -104,7 +104,7 @@ impl Changes {
 }
 
 /// The name whose inode may lose its last name through the operation.
-pub(super) fn removed_name(op: &Op) -> Option<(InodeId, &Name)> {
+pub(crate) fn removed_name(op: &Op) -> Option<(InodeId, &Name)> {
     match op {
         Op::Unlink { parent, name }
         | Op::Rmdir { parent, name }
@@ -118,7 +118,7 @@ pub(super) fn removed_name(op: &Op) -> Option<(InodeId, &Name)> {
 
 /// The inodes of which the operation has removed or moved a name, as far as the client knows them.
 /// `true`: there may be another one.
-pub(super) fn unlinked_by(op: &Op, touched: &Touched) -> (Vec<InodeId>, bool) {
+pub(crate) fn unlinked_by(op: &Op, touched: &Touched) -> (Vec<InodeId>, bool) {
     let parents = match op {
         Op::Unlink { parent, .. }
         | Op::Rmdir { parent, .. }

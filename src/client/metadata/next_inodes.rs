@@ -39,7 +39,7 @@ impl NextInodes {
     }
 
     /// Called when the leader has listed these files, or directories, of one directory.
-    pub(super) fn on_listed(&mut self, inos: Vec<InodeId>) {
+    pub(crate) fn on_listed(&mut self, inos: Vec<InodeId>) {
         if inos.is_empty() {
             return;
         }

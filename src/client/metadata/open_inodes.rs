@@ -169,12 +169,12 @@ impl OpenInodes {
 }
 
 /// An operation of a call that waits until the leader knows that these inodes are open.
-pub(super) struct AwaitingReports {
-    pub(super) inos: BTreeSet<InodeId>,
+pub(crate) struct AwaitingReports {
+    pub(crate) inos: BTreeSet<InodeId>,
     /// Whether there may be others, which are reported next: there were too many for one time.
-    pub(super) has_more: bool,
-    pub(super) call: u64,
-    pub(super) op: Op,
+    pub(crate) has_more: bool,
+    pub(crate) call: u64,
+    pub(crate) op: Op,
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ struct Rest {
 
 /// The state of the report.
 #[derive(Debug, Default)]
-pub(super) struct Reclaim {
+pub(crate) struct Reclaim {
     rest: Option<Rest>,
     /// The report under way is no longer complete, so all must be reported again.
     stale: bool,
@@ -34,16 +34,16 @@ pub(super) struct Reclaim {
 }
 
 impl Reclaim {
-    pub(super) fn is_under_way(&self) -> bool {
+    pub(crate) fn is_under_way(&self) -> bool {
         self.rest.is_some()
     }
 
     /// Whether the leader of that term needs a report, and none is under way.
-    pub(super) fn is_due(&self, term: Term) -> bool {
+    pub(crate) fn is_due(&self, term: Term) -> bool {
         self.rest.is_none() && self.done < term
     }
 
-    pub(super) fn begin(
+    pub(crate) fn begin(
         &mut self,
         term: Term,
         open: Vec<(InodeId, u64)>,
@@ -54,7 +54,7 @@ impl Reclaim {
     }
 
     /// Returns the query that reports the next slice.
-    pub(super) fn next_slice(&mut self) -> Option<Query> {
+    pub(crate) fn next_slice(&mut self) -> Option<Query> {
         let Rest { term, open, rights } = self.rest.as_mut()?;
         let (open_slice, rights_slice) = (take(open), take(rights));
         let last = open.is_empty() && rights.is_empty();
@@ -63,20 +63,20 @@ impl Reclaim {
 
     /// Called when the last report, or the one under way, is no longer complete. Everything will be
     /// reported again.
-    pub(super) fn restart(&mut self) {
+    pub(crate) fn restart(&mut self) {
         self.stale = self.is_under_way();
         self.done = Term(0);
     }
 
     /// Called when an inode was released. A report under way may still list it as open.
-    pub(super) fn note_released(&mut self, ino: InodeId, sequence: u64) {
+    pub(crate) fn note_released(&mut self, ino: InodeId, sequence: u64) {
         if self.is_under_way() {
             self.released.insert(ino, sequence);
         }
     }
 
     /// Called when a slice was answered. Returns whether there is another one to send.
-    pub(super) fn on_answer(&mut self, response: Option<&Response>) -> bool {
+    pub(crate) fn on_answer(&mut self, response: Option<&Response>) -> bool {
         let Some(rest) = &self.rest else { return false };
         let told =
             matches!(response, Some(Response::QueryReply { term, .. }) if *term == rest.term);
@@ -91,7 +91,7 @@ impl Reclaim {
     }
 
     /// Removes and returns the releases that must be repeated.
-    pub(super) fn take_released(&mut self) -> BTreeMap<InodeId, u64> {
+    pub(crate) fn take_released(&mut self) -> BTreeMap<InodeId, u64> {
         std::mem::take(&mut self.released)
     }
 }

@@ -18,7 +18,7 @@ use crate::wire::message::Request;
 
 /// Why rights are returned.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Cause {
+pub(crate) enum Cause {
     /// A recall of that number in that term.
     Recall(Term, u64),
     /// The client has more rights than it may keep, and gives up these.
@@ -30,7 +30,7 @@ pub(super) enum Cause {
 
 /// The next step of a revocation.
 #[derive(Debug, PartialEq)]
-pub(super) enum Next {
+pub(crate) enum Next {
     /// The revocation waits for something that is under way.
     Wait,
     /// Commit the changed data of these inodes and return their `WRITE` rights. The caches above
@@ -59,7 +59,7 @@ struct Revocation {
 
 /// The revocations under way.
 #[derive(Debug, Default)]
-pub(super) struct Revocations {
+pub(crate) struct Revocations {
     under_way: BTreeMap<u64, Revocation>,
     /// Recalls under way, until the leader has acknowledged the answer.
     recalls: BTreeMap<(Term, u64), u64>,
@@ -77,7 +77,7 @@ impl Revocations {
     /// Begins to carry out a recall. Returns `None` if it is already under way or if too many
     /// recalls are; otherwise returns whether this client has already answered the same recall
     /// before.
-    pub(super) fn begin_recall(&mut self, id: u64, term: Term, number: u64) -> Option<bool> {
+    pub(crate) fn begin_recall(&mut self, id: u64, term: Term, number: u64) -> Option<bool> {
         if self.recalls.contains_key(&(term, number))
             || self.recalls.len() >= limits::CLIENT_RECALLS_MAX
         {
@@ -88,7 +88,7 @@ impl Revocations {
         Some(self.answered.remove(&(term, number)))
     }
 
-    pub(super) fn begin(&mut self, id: u64, cause: Cause) {
+    pub(crate) fn begin(&mut self, id: u64, cause: Cause) {
         let revocation = Revocation {
             cause,
             invalidations: BTreeSet::new(),
@@ -100,7 +100,7 @@ impl Revocations {
     }
 
     /// Makes the revocation, if any, wait until the caches above have confirmed this invalidation.
-    pub(super) fn await_invalidation(
+    pub(crate) fn await_invalidation(
         &mut self,
         id: Option<u64>,
         invalidation: u64,
@@ -113,39 +113,39 @@ impl Revocations {
     }
 
     /// Makes the revocation, if any, wait until the leader has recorded that the inode is open.
-    pub(super) fn await_open_report(&mut self, id: Option<u64>, ino: InodeId) {
+    pub(crate) fn await_open_report(&mut self, id: Option<u64>, ino: InodeId) {
         if let Some(revocation) = self.get(id) {
             revocation.open_reports.insert(ino);
         }
     }
 
     /// Makes the revocation wait until the `WRITE` right on the inode is returned.
-    pub(super) fn await_write_return(&mut self, id: u64, ino: InodeId) {
+    pub(crate) fn await_write_return(&mut self, id: u64, ino: InodeId) {
         if let Some(revocation) = self.get(Some(id)) {
             revocation.write_returns.insert(ino);
         }
     }
 
     /// Whether a revocation under way includes the `WRITE` right on the inode.
-    pub(super) fn is_returning_write(&self, ino: InodeId) -> bool {
+    pub(crate) fn is_returning_write(&self, ino: InodeId) -> bool {
         self.under_way.values().any(|one| one.write_returns.contains(&ino))
     }
 
     /// The caches above have confirmed the invalidation. Returns the revocation that waited for it.
-    pub(super) fn on_invalidated(&mut self, invalidation: u64) -> Option<u64> {
+    pub(crate) fn on_invalidated(&mut self, invalidation: u64) -> Option<u64> {
         let id = self.invalidations.remove(&invalidation)?.0?;
         self.under_way.get_mut(&id)?.invalidations.remove(&invalidation);
         Some(id)
     }
 
     /// The rights that this client has lost, but under which the caches above may still use data.
-    pub(super) fn not_dropped(&self) -> impl Iterator<Item = (InodeId, Rights)> {
+    pub(crate) fn not_dropped(&self) -> impl Iterator<Item = (InodeId, Rights)> {
         let awaited = self.invalidations.values().filter(|(id, _)| id.is_some());
         awaited.map(|(_, right)| *right)
     }
 
     /// Whether a revocation waits until the caches above have dropped the names of the directory.
-    pub(super) fn is_dropping_names(&self, directory: InodeId) -> bool {
+    pub(crate) fn is_dropping_names(&self, directory: InodeId) -> bool {
         let awaited = self.under_way.values().flat_map(|one| &one.invalidations);
         let mut rights = awaited.filter_map(|id| self.invalidations.get(id));
         rights.any(|(_, right)| *right == (directory, Rights::NAMES))
@@ -153,7 +153,7 @@ impl Revocations {
 
     /// The leader has recorded that the inode is open, or this client no longer reports it. Returns
     /// the revocations that waited for the report.
-    pub(super) fn on_open_reported(&mut self, ino: InodeId) -> Vec<u64> {
+    pub(crate) fn on_open_reported(&mut self, ino: InodeId) -> Vec<u64> {
         let all = self.under_way.iter_mut();
         all.filter_map(|(id, one)| one.open_reports.remove(&ino).then_some(*id)).collect()
     }
@@ -161,7 +161,7 @@ impl Revocations {
     /// The request that returns the `WRITE` right on the inode has ended; its result may be
     /// unknown. Returns the revocations that waited for it. `reports_open`: this client has just
     /// begun to report to the leader that the inode is open, and they wait for that, too.
-    pub(super) fn on_right_returned(&mut self, ino: InodeId, reports_open: bool) -> Vec<u64> {
+    pub(crate) fn on_right_returned(&mut self, ino: InodeId, reports_open: bool) -> Vec<u64> {
         let mut waited = Vec::new();
         for (id, one) in self.under_way.iter_mut().filter(|(_, one)| one.returning) {
             if one.write_returns.remove(&ino) {
@@ -174,7 +174,7 @@ impl Revocations {
 
     /// Returns the next step of a revocation. `skip_invalidations` injects a bug for tests: the
     /// revocation does not wait until the caches above have dropped their data.
-    pub(super) fn next(&mut self, id: u64, skip_invalidations: bool) -> Next {
+    pub(crate) fn next(&mut self, id: u64, skip_invalidations: bool) -> Next {
         let Some(revocation) = self.under_way.get_mut(&id) else { return Next::Wait };
         if !revocation.invalidations.is_empty() && !skip_invalidations {
             return Next::Wait;
@@ -198,7 +198,7 @@ impl Revocations {
     /// Removes a revocation, because the leader has acknowledged it or because a request for it has
     /// failed. If a leader still waits for the recall then, it repeats it. Returns the rights that
     /// this client gave up.
-    pub(super) fn end(&mut self, id: u64) -> Vec<(InodeId, Rights)> {
+    pub(crate) fn end(&mut self, id: u64) -> Vec<(InodeId, Rights)> {
         match self.under_way.remove(&id).map(|revocation| revocation.cause) {
             Some(Cause::Recall(term, number)) => {
                 self.recalls.remove(&(term, number));
@@ -218,7 +218,7 @@ impl Revocations {
 
     /// Returns the recalls of that term that wait for changed data to be committed. Recalls that
     /// still wait for the caches above are left out, because those caches may hang.
-    pub(super) fn committing(&self, term: Term, is_dirty: impl Fn(InodeId) -> bool) -> Vec<u64> {
+    pub(crate) fn committing(&self, term: Term, is_dirty: impl Fn(InodeId) -> bool) -> Vec<u64> {
         let commits = |id: &u64| {
             self.under_way.get(id).is_some_and(|one| {
                 one.returning && one.write_returns.iter().any(|ino| is_dirty(*ino))
@@ -232,7 +232,7 @@ impl Revocations {
         self.under_way.get_mut(&id?)
     }
 
-    pub(super) fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         assert!(self.recalls.len() <= limits::CLIENT_RECALLS_MAX);
         assert!(self.answered.len() <= limits::CLIENT_RECALLS_MAX);
         for (id, revocation) in &self.under_way {

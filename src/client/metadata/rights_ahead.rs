@@ -12,7 +12,7 @@
 //! the session returns what no program has changed for a while. When one is recalled, all files go
 //! back that programs here have left alone: who lists a directory looks at each file in it.
 //!
-//! A pure table. The requests are in [`super::acquire`].
+//! A pure table. The requests are in [`crate::client::cluster`].
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -23,8 +23,8 @@ use crate::types::InodeId;
 /// Two changes within this time justify a request.
 const WINDOW: Duration = Duration::from_secs(2);
 /// The session returns a right on a file, or on a directory, that no program has used for so long.
-pub(super) const UNUSED_FILE: Duration = Duration::from_secs(2);
-pub(super) const UNUSED_DIRECTORY: Duration = Duration::from_secs(10);
+pub(crate) const UNUSED_FILE: Duration = Duration::from_secs(2);
+pub(crate) const UNUSED_DIRECTORY: Duration = Duration::from_secs(10);
 
 /// The rights that were asked for in advance.
 #[derive(Debug, Default)]

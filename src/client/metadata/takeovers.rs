@@ -46,17 +46,17 @@ pub(crate) enum Listing {
 
 impl Takeovers {
     /// Returns `false` if the directory is being taken over already, or may not be now.
-    pub(super) fn begin(&mut self, directory: InodeId) -> bool {
+    pub(crate) fn begin(&mut self, directory: InodeId) -> bool {
         !self.awaits_all && self.listed.insert(directory, Vec::new()).is_none()
     }
 
     /// Whether another takeover may begin now.
-    pub(super) fn may_begin(&self) -> bool {
+    pub(crate) fn may_begin(&self) -> bool {
         !self.awaits_all
     }
 
     /// Called when the session asks for the right on a directory or file, and may do so.
-    pub(super) fn begin_for(&mut self, ino: InodeId, is_directory: bool) {
+    pub(crate) fn begin_for(&mut self, ino: InodeId, is_directory: bool) {
         if is_directory {
             self.listed.insert(ino, Vec::new());
         } else {
@@ -69,7 +69,7 @@ impl Takeovers {
     }
 
     /// Whether the session is about to get the right on this directory or file.
-    pub(super) fn concerns(&self, ino: InodeId) -> bool {
+    pub(crate) fn concerns(&self, ino: InodeId) -> bool {
         self.contains(ino) || self.files.contains(&ino)
     }
 
@@ -146,7 +146,7 @@ impl Takeovers {
         std::mem::take(&mut self.waiting)
     }
 
-    pub(super) fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         let is_any = !self.listed.is_empty() || !self.files.is_empty();
         assert!(is_any || self.waiting.is_empty(), "calls wait for a takeover");
     }

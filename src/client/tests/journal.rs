@@ -5,10 +5,9 @@ use super::content::wait_slowly;
 use super::metadata::{name, rename, stat};
 use super::writeback::committed_by;
 use super::*;
+use crate::client::cluster::Cluster;
 use crate::client::io::Io;
-use crate::client::metadata::Metadata;
 use crate::client::metadata::rights::blank_for_test;
-use crate::client::requests::Requests;
 use crate::wire::namespace::NewKind;
 
 /// Writes the first bytes of a file.
@@ -344,58 +343,61 @@ fn a_directory_stays_owned_when_a_file_is_removed_of_which_only_the_name_is_know
 fn rights_on_thousands_of_closed_files_are_returned_in_a_few_requests() {
     let mut world = World::with_writeback();
     let files = limits::IDLE_WRITERS_MAX as u64 + 500;
-    let rights = &mut world.core.cluster.metadata.cache.rights;
+    let rights = &mut world.core.cluster.cache.rights;
     (0..files).for_each(|n| rights.grant_write(InodeId(10_000 + n)));
     let before = world.count(is_operation);
     world.run_for(2 * limits::SESSION_RENEW_INTERVAL);
-    let left = world.core.cluster.metadata.cache.rights.writers();
+    let left = world.core.cluster.cache.rights.writers();
     assert_eq!(left, limits::IDLE_WRITERS_MAX);
     assert!(world.count(is_operation) - before < 10);
 }
 
-/// The parts of a client that process the answer to a batch.
-fn parts() -> (Io, Requests, Metadata) {
+/// The part of a client that processes the answer to a batch.
+fn cluster() -> Cluster {
     let io = Io::new(Config::new(Vec::new(), SessionId(1)), Time(1 << 40), 1);
-    (io, Requests::new(SessionId(1), Vec::new()), Metadata::new(1 << 20))
+    Cluster::new(io, 1 << 20)
 }
 
 #[test]
 fn the_caches_above_drop_new_inodes_only_if_others_may_change_them() {
-    let (mut io, mut requests, mut metadata) = parts();
+    let mut cluster = cluster();
     let [granted, removed, left] = [10, 11, 12].map(InodeId);
     for ino in [granted, removed, left] {
-        metadata.cache.rights.add_new(ino);
-        metadata.cache.rights.learn_attributes(&blank_for_test(ino));
-        assert!(metadata.cache.lifetime(ino).is_some());
+        cluster.cache.rights.add_new(ino);
+        cluster.cache.rights.learn_attributes(&blank_for_test(ino));
+        assert!(cluster.cache.lifetime(ino).is_some());
     }
-    metadata.cache.rights.change_attributes(removed, |attributes| attributes.links = 0);
-    metadata.cache.rights.grant(Grant { ino: granted, rights: Rights::READ });
+    cluster.cache.rights.change_attributes(removed, |attributes| attributes.links = 0);
+    cluster.cache.rights.grant(Grant { ino: granted, rights: Rights::READ });
     let created = || [granted, removed, left].map(|ino| (ino, FileKind::File)).to_vec();
-    assert!(metadata.on_batch_applied(&mut io, &mut requests, created()));
-    let Some(Output::Invalidate { id, what }) = io.poll_output() else { panic!("nothing dropped") };
+    assert!(cluster.on_batch_applied(created()));
+    let Some(Output::Invalidate { id, what }) = cluster.io.poll_output() else {
+        panic!("nothing dropped")
+    };
     assert_eq!(what, Invalidation::Inode { ino: left });
-    assert!(io.poll_output().is_none() && !metadata.take_batch_answer_due());
-    assert!(metadata.cache.lifetime(left).is_none() && metadata.cache.lifetime(granted).is_some());
-    metadata.on_invalidated(&mut io, &mut requests, id);
-    assert!(metadata.take_batch_answer_due());
-    assert!(!metadata.on_batch_applied(&mut io, &mut requests, created()));
+    assert!(cluster.io.poll_output().is_none() && !cluster.batch_answer_due);
+    assert!(cluster.cache.lifetime(left).is_none() && cluster.cache.lifetime(granted).is_some());
+    cluster.on_invalidated(id);
+    assert!(cluster.batch_answer_due);
+    assert!(!cluster.on_batch_applied(created()));
 }
 
 /// As when a program makes a directory and then hard links in it.
 #[test]
 fn the_caches_above_drop_the_names_of_a_new_directory_although_it_was_returned() {
-    let (mut io, mut requests, mut metadata) = parts();
+    let mut cluster = cluster();
     let directory = InodeId(10);
-    metadata.cache.rights.add_new(directory);
-    metadata.cache.owned.add_empty(directory, DIRECTORY);
-    assert!(metadata.cache.name_lifetime(directory, &name("x"), None).is_some());
-    metadata.cache.end_ownership(directory);
+    cluster.cache.rights.add_new(directory);
+    cluster.cache.owned.add_empty(directory, DIRECTORY);
+    assert!(cluster.cache.name_lifetime(directory, &name("x"), None).is_some());
+    cluster.cache.end_ownership(directory);
     let created = vec![(directory, FileKind::Directory)];
-    assert!(metadata.on_batch_applied(&mut io, &mut requests, created));
-    let dropped = std::iter::from_fn(|| io.poll_output()).filter_map(|output| match output {
-        Output::Invalidate { what, .. } => Some(what),
-        _ => None,
-    });
+    assert!(cluster.on_batch_applied(created));
+    let dropped =
+        std::iter::from_fn(|| cluster.io.poll_output()).filter_map(|output| match output {
+            Output::Invalidate { what, .. } => Some(what),
+            _ => None,
+        });
     let dropped: Vec<Invalidation> = dropped.collect();
     assert!(dropped.contains(&Invalidation::Names { directory }));
 }

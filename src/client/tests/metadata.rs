@@ -504,7 +504,7 @@ fn an_answer_on_its_way_does_not_bring_back_a_name_that_was_removed_here() {
     let mut world = World::with_writeback();
     let ino = world.make(DIRECTORY, "f", NewKind::File);
     // The session owns the directory. It has to ask for the attributes of the file.
-    let cache = &mut world.core.cluster.metadata.cache;
+    let cache = &mut world.core.cluster.cache;
     cache.rights.grant_write(DIRECTORY);
     cache.owned.add_empty(DIRECTORY, DIRECTORY);
     cache.owned.create(DIRECTORY, &name("f"), (ino, FileKind::File));
@@ -597,7 +597,7 @@ fn the_leader_knows_that_a_file_is_open_before_the_right_to_write_it_is_gone() {
     let mut world = World::with_writeback();
     world.cost(stat(INO));
     assert_eq!(world.cost(open(INO, 1)), 0);
-    world.core.cluster.metadata.cache.rights.grant_write(INO);
+    world.core.cluster.cache.rights.grant_write(INO);
     world.held_back = Some(Vec::new());
     world.recall_inode(1, INO);
     world.confirm_invalidations();

@@ -573,7 +573,7 @@ fn a_rename_is_not_kept_waiting_by_one_new_dirty_file_after_another() {
     let (mut world, first) = World::with_file();
     let files = [first, world.create("g")];
     world.put(first, 0, b"0");
-    world.core.cluster.metadata.cache.names.clear();
+    world.core.cluster.cache.names.clear();
     world.held_back = Some(Vec::new());
     let token = world.submit(rename(DIRECTORY, "f", "h"));
     world.drain();
@@ -737,7 +737,7 @@ fn commits_of_files_do_not_count_as_calls() {
         let ino = InodeId(100_000 + n as u64);
         world.files.insert(ino, File::default());
         world.write_rights.insert(ino);
-        let rights = &mut world.core.cluster.metadata.cache.rights;
+        let rights = &mut world.core.cluster.cache.rights;
         rights.grant_write(ino);
         rights.learn_attributes(&attributes(ino, &world.files[&ino]));
         world.submit(write_at(ino, 0, b"x"));

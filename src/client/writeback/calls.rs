@@ -42,7 +42,7 @@ impl Writeback {
             }
             Call::Copy { from, to, .. } => inos.extend([*from, *to]),
             Call::Op(Op::Rename { from_parent, from_name, to_parent, to_name, mode }) => {
-                let names = &mut cluster.metadata.cache.names;
+                let names = &mut cluster.cache.names;
                 let known =
                     [names.entry(*from_parent, from_name), names.entry(*to_parent, to_name)];
                 match known {
@@ -61,7 +61,7 @@ impl Writeback {
     /// Adds the effects of uncommitted writes, and of attributes that were set and not reported
     /// yet, to an answer of the leader.
     pub(crate) fn overlay_reply(&self, cluster: &Cluster, reply: &mut Reply) {
-        let rights = &cluster.metadata.cache.rights;
+        let rights = &cluster.cache.rights;
         let overlay = |attributes: &mut Attributes| {
             let ino = attributes.ino;
             if let Some(known) = rights.cached_attributes(ino)

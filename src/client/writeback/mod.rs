@@ -171,7 +171,7 @@ impl Writeback {
             return Admission::Through;
         }
         // The attributes are needed for the size of the file and for the reply to the write.
-        let known = cluster.metadata.cache.attributes(now, ino);
+        let known = cluster.cache.attributes(now, ino);
         let Some(mut attributes) = known.filter(|_| !self.waits.holds_up_writes(ino)) else {
             return Admission::Hindered;
         };
@@ -292,7 +292,7 @@ impl Writeback {
     /// Whether the session may write the file or directory alone. False as soon as it begins to
     /// return that right.
     pub(crate) fn may_write_alone(&self, cluster: &Cluster, ino: InodeId) -> bool {
-        cluster.metadata.cache.rights.may(cluster.now(), ino, Rights::WRITE)
+        cluster.cache.rights.may(cluster.now(), ino, Rights::WRITE)
             && cluster.io.is_ready()
             && !self.returning.contains(&ino)
             && !self.dirty.may_be_outdated(ino)
@@ -376,7 +376,7 @@ impl Writeback {
     /// Whether a slot of the file must be read before its bytes are committed, see
     /// [`DirtyFiles::begin_fill`]. Returns the slot.
     pub(crate) fn begin_fill(&mut self, cluster: &Cluster, ino: InodeId) -> Option<u64> {
-        let is_alone = cluster.metadata.cache.rights.held(ino).contains(Rights::WRITE);
+        let is_alone = cluster.cache.rights.held(ino).contains(Rights::WRITE);
         // After a recall, the leader counts only commits as progress.
         if !is_alone || self.dirty.may_be_outdated(ino) || self.returning.contains(&ino) {
             return None;
@@ -409,8 +409,7 @@ impl Writeback {
         // If a call needs the right after this commit, the commit need not wait for the answer to
         // the batch that makes the file.
         let left_alone = !self.waits.holds_up_writes(ino)
-            && (self.dirty.is_idle(cluster.now(), ino)
-                || !cluster.metadata.open_inodes.is_open(ino));
+            && (self.dirty.is_idle(cluster.now(), ino) || !cluster.open_inodes.is_open(ino));
         let options = CommitOptions {
             written_at: taken.written_at,
             kill_privileges: taken.kill_privileges,
@@ -464,7 +463,7 @@ impl Writeback {
         let is_needed = has_locks || self.is_kept(cluster, ino) || self.waits.holds_up_writes(ino);
         self.dirty.is_all_taken(ino)
             && !cluster.requests.journal.changes_name_of(ino)
-            && cluster.metadata.cache.rights.held(ino).contains(Rights::WRITE)
+            && cluster.cache.rights.held(ino).contains(Rights::WRITE)
             && (self.returning.contains(&ino) || !is_needed)
     }
 
@@ -474,7 +473,7 @@ impl Writeback {
     }
 
     fn is_kept(&self, cluster: &Cluster, ino: InodeId) -> bool {
-        self.kept.contains(&ino) && cluster.metadata.open_inodes.is_open(ino)
+        self.kept.contains(&ino) && cluster.open_inodes.is_open(ino)
     }
 
     /// Called when a part of a commit has succeeded. `end`: the offset in the file up to which the
@@ -563,8 +562,7 @@ impl Writeback {
                     and leave no room");
                 refused = self.note_lost(cluster, ino, Status::Damaged);
                 self.dirty.on_done(ino);
-                let Cluster { io, metadata, .. } = &mut *cluster;
-                metadata.invalidate(io, None, Invalidation::Inode { ino });
+                cluster.invalidate(None, Invalidation::Inode { ino });
                 if self.returning.contains(&ino) {
                     self.on_right_returned(cluster, ino, false);
                 }
@@ -643,12 +641,11 @@ impl Writeback {
     ) {
         self.returning.remove(&ino);
         self.kept.remove(&ino);
-        let Cluster { io, requests, metadata } = cluster;
         if !given_back && !self.dirty.is_dirty(ino) {
             // The right may be gone nevertheless, so no more writes are accepted under it.
-            metadata.lose_write(io, requests, ino);
+            cluster.lose_write(ino);
         }
-        metadata.on_right_returned(io, requests, ino, given_back);
+        cluster.on_right_returned(ino, given_back);
     }
 
     /// Called after each renewal of the session. Gives unused reserved space back to the cluster.
@@ -660,13 +657,13 @@ impl Writeback {
         has_locks: impl Fn(InodeId) -> bool,
     ) -> Vec<InodeId> {
         // The rights on files that were removed since are gone without a recall.
-        self.kept.retain(|ino| cluster.metadata.open_inodes.is_open(*ino));
+        self.kept.retain(|ino| cluster.open_inodes.is_open(*ino));
         if self.charge(cluster) == 0 {
             self.reservation.is_mapped = false;
             let ask = self.reservation.on_idle(cluster.now());
             cluster.reserve(ask);
         }
-        let cache = &cluster.metadata.cache;
+        let cache = &cluster.cache;
         cache.rights.idle_writers(&cache.owned, |ino| {
             self.dirty.is_dirty(ino)
                 || has_locks(ino)
@@ -687,7 +684,7 @@ impl Writeback {
     /// Called when this session has closed a file. If the file has no name, most probably nobody
     /// needs its bytes any more.
     pub(crate) fn on_closed(&mut self, cluster: &Cluster, ino: InodeId) {
-        let known = cluster.metadata.cache.rights.cached_attributes(ino);
+        let known = cluster.cache.rights.cached_attributes(ino);
         if known.is_some_and(|known| known.links == 0) {
             self.note_unlinked(&[ino]);
         }
@@ -704,7 +701,7 @@ impl Writeback {
     /// drops its bytes, or asks the cluster first whether the file still exists. Returns false if
     /// the commit may begin.
     pub(crate) fn holds_back_commit(&mut self, cluster: &mut Cluster, ino: InodeId) -> bool {
-        if cluster.metadata.open_inodes.is_open(ino) || self.must_become_clean(ino) {
+        if cluster.open_inodes.is_open(ino) || self.must_become_clean(ino) {
             return false;
         }
         if self.dirty.is_abandoned(ino) {

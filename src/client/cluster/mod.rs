@@ -1,0 +1,226 @@
+//! This session as a part of its cluster: links, requests under way, and what it caches under the
+//! rights that the leader grants with its answers. [`super::Core`] lends it to the modules that
+//! read, write and lock files.
+
+mod acquire;
+mod opens;
+mod recalls;
+
+use std::collections::VecDeque;
+
+use crate::level::{Level, Needs, Since};
+use crate::replicas::{REPLICAS_ATTRIBUTE, REPLICAS_SINCE};
+use crate::status::Status;
+use crate::time::Time;
+use crate::types::{InodeId, ROOT};
+use crate::wire::message::{Request, Response};
+use crate::wire::namespace::{Op, Query, QueryReply};
+
+use super::interface::{Call, Output, Reply};
+use super::io::Io;
+use super::metadata::acquisitions::Acquisitions;
+use super::metadata::cache::{MetadataCache, attributes_in};
+use super::metadata::changes::unlinked_by;
+use super::metadata::layouts::Layouts;
+use super::metadata::open_inodes::{AwaitingReports, OpenInodes};
+use super::metadata::reclaim::Reclaim;
+use super::metadata::revocations::Revocations;
+use super::metadata::rights_ahead::RightsAhead;
+use super::metadata::takeovers::Takeovers;
+use super::requests::{Body, Completed, RequestPurpose, Requests, Target};
+
+/// The cluster, as the modules above use it.
+pub(crate) struct Cluster {
+    pub(crate) io: Io,
+    pub(crate) requests: Requests,
+    pub(crate) cache: MetadataCache,
+    pub(crate) layouts: Layouts,
+    pub(crate) open_inodes: OpenInodes,
+    pub(crate) revocations: Revocations,
+    reclaim: Reclaim,
+    /// Decides on which inodes this session requests the `WRITE` right, and when.
+    pub(crate) acquisitions: Acquisitions,
+    pub(crate) takeovers: Takeovers,
+    pub(crate) ahead: RightsAhead,
+    /// Closed inodes to report to the leader, with the sequence number of the close.
+    releases: VecDeque<(InodeId, u64)>,
+    /// Number of such reports that are not answered yet.
+    releasing: usize,
+    awaiting_open_reports: Vec<AwaitingReports>,
+    /// Files to commit, after which their `WRITE` right is returned.
+    pub(crate) write_returns: VecDeque<InodeId>,
+    /// Whether the last renewal prolonged the `READ` and `NAMES` rights.
+    prolonged: bool,
+    /// Whether a barrier is under way: an operation without effect. Once it is answered, the
+    /// cluster refuses all operations that this client has given up before.
+    pub(crate) barrier: bool,
+    /// Whether the answer to a batch of the journal may be processed now, after it has waited for
+    /// the caches above to drop new inodes.
+    pub(crate) batch_answer_due: bool,
+}
+
+impl Cluster {
+    /// `bytes_max` limits the cached names, and separately the cached layouts.
+    pub(crate) fn new(io: Io, bytes_max: usize) -> Self {
+        Cluster {
+            requests: Requests::new(io.config.session, io.config.nodes.clone()),
+            io,
+            cache: MetadataCache::new(bytes_max),
+            layouts: Layouts::new(bytes_max),
+            open_inodes: OpenInodes::default(),
+            revocations: Revocations::default(),
+            reclaim: Reclaim::default(),
+            acquisitions: Acquisitions::default(),
+            takeovers: Takeovers::default(),
+            ahead: RightsAhead::default(),
+            releases: VecDeque::new(),
+            releasing: 0,
+            awaiting_open_reports: Vec::new(),
+            write_returns: VecDeque::new(),
+            prolonged: true,
+            barrier: false,
+            batch_answer_due: false,
+        }
+    }
+
+    pub(crate) fn now(&self) -> Time {
+        self.io.now
+    }
+
+    /// The level of the cluster, as far as this session knows.
+    pub(crate) fn level(&self) -> Level {
+        self.io.map.as_ref().map_or(Level::FIRST, |map| map.level.0)
+    }
+
+    /// Whether the nodes are too old for this call, and would still answer that they have done it.
+    pub(crate) fn would_ignore(&self, call: &Call) -> bool {
+        matches!(call, Call::Op(Op::SetXattr { name, .. }) if name.as_bytes() == REPLICAS_ATTRIBUTE)
+            && self.level() < REPLICAS_SINCE
+    }
+
+    /// Answers a call.
+    pub(crate) fn answer(&mut self, token: u64, result: Result<Reply, Status>) {
+        self.io.output(Output::Done { token, result });
+    }
+
+    /// Sends a query to the leader.
+    pub(crate) fn query(&mut self, query: Query, purpose: RequestPurpose) {
+        self.requests.ask(&mut self.io, Request::Query(query), Target::Leader, purpose);
+    }
+
+    /// Sends a request to the leader, or to a certain node.
+    pub(crate) fn ask(&mut self, request: Request, target: Target, purpose: RequestPurpose) {
+        self.requests.ask(&mut self.io, request, target, purpose);
+    }
+
+    /// Asks the cluster to change the reservation of this session to `bytes` in total, and for more
+    /// inode numbers if it needs them. Does nothing if that is `None`.
+    pub(crate) fn reserve(&mut self, bytes: Option<u64>) {
+        if let Some(bytes) = bytes {
+            let numbers = Since(self.numbers_wanted());
+            self.requests.journal.prepare_numbers(self.level());
+            self.change(Op::SetReservation { bytes, numbers }, RequestPurpose::Reservation);
+        }
+    }
+
+    /// For how many new inodes this session should ask for numbers now.
+    pub(crate) fn numbers_wanted(&self) -> u32 {
+        self.requests.journal.numbers_wanted(self.level())
+    }
+
+    /// The answer from the cache, if it is known and may be used. It does not include uncommitted
+    /// writes.
+    pub(crate) fn cached_answer(&mut self, query: &Query) -> Option<Result<QueryReply, Status>> {
+        if !self.io.config.caches || !self.io.is_ready() {
+            return None;
+        }
+        self.cache.answer(self.io.now, query)
+    }
+
+    /// Sends an operation that changes the tree.
+    pub(crate) fn change(&mut self, op: Op, purpose: RequestPurpose) {
+        let touched = self.io.config.caches.then(|| self.cache.begin_change(self.io.now, &op));
+        self.requests.change(&mut self.io, op, touched, purpose);
+    }
+
+    /// Called when a request has ended. Caches what the answer contains. Returns the inodes that
+    /// lost a name through the request.
+    pub(crate) fn on_completed(&mut self, completed: &mut Completed) -> Vec<InodeId> {
+        self.cache.learn_replicas(completed);
+        if !self.io.config.caches {
+            return Vec::new();
+        }
+        if let Ok(response) = &mut completed.result {
+            self.add_unreported(response);
+        }
+        match &completed.result {
+            Ok(Response::Renewed { term, era, rights_max, .. }) if completed.is_current => {
+                self.cache.rights.set_inodes_max(*rights_max);
+                if self.cache.rights.on_renewed(completed.sent, *term, *era) {
+                    self.void_rights();
+                }
+                self.prolonged = *era != 0; // era 0: the leader has not prolonged them
+            }
+            Ok(response) if completed.is_current => self.cache.on_answer(&completed.body, response),
+            _ => {}
+        }
+        self.layouts.learn_commits(completed);
+        let (Body::Op(op), Some(mut touched)) = (&completed.body, completed.touched.take()) else {
+            return Vec::new();
+        };
+        let was_applied = matches!(completed.result, Ok(Response::OpReply { .. }));
+        if was_applied && self.cache.has_replaced_nothing(op, &touched, completed) {
+            touched.has_unknown_inode = false;
+        }
+        let (unlinked, has_unknown) =
+            if was_applied { unlinked_by(op, &touched) } else { (Vec::new(), false) };
+        // It is uncertain whether the session still has `WRITE` on this file.
+        if let Some(ino) = self.cache.end_change(op, touched, completed) {
+            self.change(Op::ReturnWrite { ino }, RequestPurpose::ReturnWrite(ino));
+        }
+        if let Op::AcquireWrites(Needs(inos)) = op {
+            self.return_doubtful(inos, completed);
+        }
+        self.release_unlinked(&unlinked, has_unknown);
+        if let (Op::Create { parent, .. }, true) = (op, was_applied) {
+            self.on_name_added(*parent);
+        }
+        unlinked
+    }
+
+    /// Adds the changes that this session has carried out by itself to an answer of the leader,
+    /// which does not know them yet.
+    fn add_unreported(&mut self, response: &mut Response) {
+        for answered in attributes_in(response) {
+            if !self.requests.add_unreported(self.io.now, answered) {
+                continue;
+            }
+            answered.links = self.cache.owned.links(answered.ino).unwrap_or(answered.links);
+            // The versions alone do not tell which attributes are newer, because a commit of bytes
+            // may have changed the inode too.
+            if let Some(cached) = self.cache.rights.cached_attributes(answered.ino) {
+                answered.version = answered.version.max(cached.version);
+                answered.data_version = answered.data_version.max(cached.data_version);
+            }
+        }
+    }
+
+    /// Called when the session was renewed. Returns whether the next renewal should come soon: the
+    /// leader prolongs no rights while it waits for a reclaim or for the answer to a recall.
+    pub(crate) fn on_renewed(&mut self) -> bool {
+        if self.cache.changes.has_uncertain() && !self.barrier {
+            self.barrier = true;
+            // This has no effect, because no session has `WRITE` on the root.
+            self.change(Op::ReturnWrite { ino: ROOT }, RequestPurpose::Barrier);
+        }
+        self.io.config.caches && !self.prolonged
+    }
+
+    pub(crate) fn check_invariants(&self) {
+        self.cache.check_invariants();
+        self.layouts.check_invariants();
+        self.open_inodes.check_invariants();
+        self.revocations.check_invariants();
+        self.takeovers.check_invariants();
+    }
+}
