@@ -5,6 +5,7 @@ pub mod activity;
 pub mod batch;
 pub mod check;
 pub mod codec;
+pub mod footprint;
 pub mod frame;
 pub mod fsck;
 pub mod handshake;

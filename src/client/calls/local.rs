@@ -30,9 +30,7 @@ use crate::types::{
 };
 use crate::wire::batch::{Change, NewName, Step};
 use crate::wire::message::Response;
-use crate::wire::namespace::{
-    Fork, NewKind, Op, OpReply, RemoveTree, RenameMode, SetAttributes, SetTime,
-};
+use crate::wire::namespace::{NewKind, Op, OpReply, RenameMode, SetAttributes, SetTime};
 use crate::xattr::XattrFlags;
 
 use super::data_path::DataPath;
@@ -760,34 +758,21 @@ impl DataPath {
 /// Returns the owned directories that the leader will change, or that contain what it will change
 /// in a way that other sessions can see.
 fn directories_to_return(cluster: &Cluster, op: &Op) -> Vec<InodeId> {
-    let cache = &cluster.cache;
-    // If the cache does not know which inode the name refers to, it may be any directory that this
-    // session owns in `parent`.
-    let children = |parent: InodeId, name: &Name| match cache.known_entry(parent, name) {
-        Entry::There(ino) => vec![ino],
-        Entry::Absent => Vec::new(),
-        Entry::Unknown => cache.owned.directories_in(parent),
-    };
-    let mut concerned = match op {
-        Op::Create { parent, .. }
-        | Op::Fork(Needs(Fork { parent, .. }))
-        | Op::OpenSnapshots(Needs(parent)) => vec![*parent],
-        Op::Link { ino, parent, .. } => {
-            [*parent].into_iter().chain(cache.owned.parent(*ino)).collect()
+    let (cache, footprint) = (&cluster.cache, op.footprint());
+    let mut concerned: Vec<InodeId> = footprint.directories().collect();
+    let may_be_directory = !matches!(op, Op::Unlink { .. });
+    for named in footprint.names().filter(|named| named.changes_inode() && may_be_directory) {
+        match cache.known_entry(named.directory, &named.name) {
+            Entry::There(ino) => concerned.push(ino),
+            Entry::Absent => {}
+            Entry::Unknown => concerned.extend(cache.owned.directories_in(named.directory)),
         }
-        Op::Unlink { parent, .. } => vec![*parent],
-        Op::Rmdir { parent, name } | Op::RemoveTree(Needs(RemoveTree { parent, name, .. })) => {
-            [vec![*parent], children(*parent, name)].concat()
-        }
-        Op::Rename { from_parent, from_name, to_parent, to_name, .. } => [
-            vec![*from_parent, *to_parent],
-            children(*from_parent, from_name),
-            children(*to_parent, to_name),
-        ]
-        .concat(),
-        Op::SetXattr { ino, .. } | Op::RemoveXattr { ino, .. } => vec![*ino],
-        _ => return Vec::new(),
-    };
+    }
+    match op {
+        Op::Link { ino, .. } => concerned.extend(cache.owned.parent(*ino)),
+        Op::SetXattr { ino, .. } | Op::RemoveXattr { ino, .. } => concerned.push(*ino),
+        _ => {}
+    }
     concerned.retain(|ino| cache.owned.contains(*ino));
     concerned
 }

@@ -125,12 +125,9 @@ impl Changed {
     }
 
     pub(crate) fn by_op(op: &Op) -> Changed {
-        match op {
-            Op::SetAttributes { ino, .. }
-            | Op::SetXattr { ino, .. }
-            | Op::RemoveXattr { ino, .. } => Changed::Inode(*ino),
-            _ => Changed::Names,
-        }
+        let footprint = op.footprint();
+        let is_of_names = footprint.has_tree || footprint.names().next().is_some();
+        footprint.changed.filter(|_| !is_of_names).map_or(Changed::Names, Changed::Inode)
     }
 }
 

@@ -1,7 +1,6 @@
 //! Tells the leader which inodes are open here, see [`crate::client::metadata::open_inodes`]. A new
 //! leader also learns which rights the session has, see [`crate::client::metadata::reclaim`].
 
-use crate::client::metadata::changes::removed_name;
 use crate::client::metadata::open_inodes::{AwaitingReports, ReportedToLeader, UNNUMBERED};
 use crate::client::requests::RequestPurpose;
 use crate::limits;
@@ -34,10 +33,10 @@ impl Cluster {
     /// The open inodes of which `op` may remove a name, and of which the leader does not know that
     /// they are open, with the sequence numbers of their opens.
     fn unreported_opens(&mut self, op: &Op) -> Vec<(InodeId, u64)> {
-        let Some((directory, name)) = removed_name(op).filter(|_| self.io.config.caches) else {
-            return Vec::new();
-        };
-        self.open_inodes.unreported_with_name(self.cache.names.entry(directory, name))
+        let footprint = op.footprint();
+        let removed = footprint.names().find(|named| named.unlinks_inode());
+        let Some(named) = removed.filter(|_| self.io.config.caches) else { return Vec::new() };
+        self.open_inodes.unreported_with_name(self.cache.names.entry(named.directory, &named.name))
     }
 
     /// Called when inodes have lost a name, which may have been their last one. Tells the leader

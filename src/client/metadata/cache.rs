@@ -22,10 +22,10 @@ use crate::replicas::{REPLICAS_ATTRIBUTE, Replicas};
 use crate::status::Status;
 use crate::time::Time;
 use crate::types::{Attributes, Cookie, FileKind, InodeId, Name, Rights, Timestamp};
+use crate::wire::footprint::{NameUse, Named};
 use crate::wire::message::{Grant, Request, Response};
 use crate::wire::namespace::{
-    DirectoryEntry, Fork, LockOutcome, NewKind, Op, OpReply, Query, QueryReply, RemoveTree,
-    RenameMode,
+    DirectoryEntry, LockOutcome, NewKind, Op, OpReply, Query, QueryReply, RenameMode,
 };
 use crate::xattr::XattrFlags;
 
@@ -179,29 +179,22 @@ impl MetadataCache {
     /// itself. By the last one, the client predicts what follows. `None`: the leader has to carry
     /// it out, or they are not known. If names change, the first one is their directory.
     pub(crate) fn inodes_changed(&self, op: &Op) -> Option<Vec<InodeId>> {
-        let there = |parent: &InodeId, name: &Name| match self.known_entry(*parent, name) {
-            Entry::There(ino) => Some(Some(ino)),
-            Entry::Absent => Some(None),
-            Entry::Unknown => None,
+        let is_local = match op {
+            Op::Rename { mode, .. } => *mode != RenameMode::Exchange,
+            Op::SetAttributes { set, .. } => set.size.is_none_or(|size| size == 0),
+            op => matches!(op, Op::Unlink { .. } | Op::Rmdir { .. } | Op::Link { .. }),
         };
-        match op {
-            Op::Unlink { parent, name } | Op::Rmdir { parent, name } => {
-                Some(vec![*parent, there(parent, name)??])
+        let footprint = is_local.then(|| op.footprint())?;
+        let mut inos: Vec<InodeId> = footprint.directories().chain(footprint.changed).collect();
+        // A file that is replaced comes last, because it is the older one.
+        for named in footprint.names().filter(|named| named.changes_inode()) {
+            match self.known_entry(named.directory, &named.name) {
+                Entry::There(ino) => inos.push(ino),
+                Entry::Absent if named.is_target() => {}
+                Entry::Absent | Entry::Unknown => return None,
             }
-            Op::Rename { from_parent, from_name, to_parent, to_name, mode }
-                if *mode != RenameMode::Exchange =>
-            {
-                let moved = there(from_parent, from_name)??;
-                // The file that is replaced comes last, because it is the older one.
-                let inos = [*from_parent, *to_parent, moved].into_iter();
-                Some(inos.chain(there(to_parent, to_name)?).collect())
-            }
-            Op::Link { ino, parent, .. } => Some(vec![*parent, *ino]),
-            Op::SetAttributes { ino, set, .. } if set.size.is_none_or(|size| size == 0) => {
-                Some(vec![*ino])
-            }
-            _ => None,
         }
+        Some(inos)
     }
 
     /// Called when this session has changed names in a directory that it owns.
@@ -597,39 +590,29 @@ impl MetadataCache {
     /// Stores the result of an operation of this session. Everything that the operation changed has
     /// already been removed from the cache.
     fn learn_change(&mut self, op: &Op, replied: &OpReply, grants: &[Grant], moved: Option<Moved>) {
-        match (op, replied) {
-            (Op::Create { parent, name, kind, .. }, OpReply::Entry { attributes, created, .. }) => {
-                self.learn_name(*parent, name, Entry::There(attributes.ino));
-                if *created && *kind == NewKind::Directory {
-                    if self.rights.held(attributes.ino).contains(Rights::WRITE) {
-                        self.owned.add_empty(attributes.ino, *parent);
-                    } else if self.is_granted(grants, attributes.ino, Rights::NAMES) {
-                        self.names.learn_empty(attributes.ino);
-                    }
+        for Named { directory, name, usage } in op.footprint().names() {
+            let entry = match (usage, replied, moved) {
+                (NameUse::Added, OpReply::Entry { attributes, .. }, _) => {
+                    Entry::There(attributes.ino)
                 }
+                (NameUse::Removed, ..) => Entry::Absent,
+                (NameUse::RenamedFrom, _, Some(moved)) => moved.from,
+                (NameUse::RenamedTo(_), _, Some(moved)) => moved.to,
+                _ => continue,
+            };
+            // If another session changes the name next, the recall arrives after this answer.
+            if self.holds_names(*directory) {
+                self.names.learn(*directory, name, entry);
             }
-            (Op::Fork(Needs(Fork { parent, name, .. })), OpReply::Entry { attributes, .. }) => {
-                self.learn_name(*parent, name, Entry::There(attributes.ino));
+        }
+        if let Op::Create { parent, kind: NewKind::Directory, .. } = op
+            && let OpReply::Entry { attributes, created: true, .. } = replied
+        {
+            if self.rights.held(attributes.ino).contains(Rights::WRITE) {
+                self.owned.add_empty(attributes.ino, *parent);
+            } else if self.is_granted(grants, attributes.ino, Rights::NAMES) {
+                self.names.learn_empty(attributes.ino);
             }
-            (Op::OpenSnapshots(Needs(parent)), OpReply::Entry { attributes, .. }) => {
-                self.learn_name(*parent, &Name::snapshots(), Entry::There(attributes.ino));
-            }
-            (Op::Link { parent, name, ino }, _) => {
-                self.learn_name(*parent, name, Entry::There(*ino))
-            }
-            (
-                Op::Unlink { parent, name }
-                | Op::Rmdir { parent, name }
-                | Op::RemoveTree(Needs(RemoveTree { parent, name, .. })),
-                _,
-            ) => self.learn_name(*parent, name, Entry::Absent),
-            (Op::Rename { from_parent, from_name, to_parent, to_name, .. }, _) => {
-                if let Some(Moved { from, to }) = moved {
-                    self.learn_name(*from_parent, from_name, from);
-                    self.learn_name(*to_parent, to_name, to);
-                }
-            }
-            _ => {}
         }
         if let OpReply::Entry { attributes, .. }
         | OpReply::Attributes(attributes)
@@ -640,14 +623,6 @@ impl MetadataCache {
         }
         if let OpReply::Committed { attributes, .. } = replied {
             attributes.iter().for_each(|committed| self.learn_attributes(committed, grants));
-        }
-    }
-
-    /// Stores a name as this session's own change has left it. If another session changes the name
-    /// next, the recall arrives after this answer.
-    fn learn_name(&mut self, directory: InodeId, name: &Name, entry: Entry) {
-        if self.holds_names(directory) {
-            self.names.learn(directory, name, entry);
         }
     }
 

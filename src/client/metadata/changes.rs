@@ -11,9 +11,9 @@
 use std::collections::BTreeMap;
 
 use crate::client::requests::touched::Touched;
-use crate::level::Needs;
 use crate::types::{InodeId, Name, RequestNumber};
-use crate::wire::namespace::{Op, RemoveTree, RenameMode};
+use crate::wire::footprint::Named;
+use crate::wire::namespace::Op;
 
 /// Maximum number of uncertain operations that are tracked one by one. If there are more, nothing
 /// in the cache may be used.
@@ -103,30 +103,13 @@ impl Changes {
     }
 }
 
-/// The name whose inode may lose its last name through the operation.
-pub(crate) fn removed_name(op: &Op) -> Option<(InodeId, &Name)> {
-    match op {
-        Op::Unlink { parent, name }
-        | Op::Rmdir { parent, name }
-        | Op::RemoveTree(Needs(RemoveTree { parent, name, .. })) => Some((*parent, name)),
-        Op::Rename { to_parent, to_name, mode: RenameMode::Replace, .. } => {
-            Some((*to_parent, to_name))
-        }
-        _ => None,
-    }
-}
-
 /// The inodes of which the operation has removed or moved a name, as far as the client knows them.
 /// `true`: there may be another one.
 pub(crate) fn unlinked_by(op: &Op, touched: &Touched) -> (Vec<InodeId>, bool) {
-    let parents = match op {
-        Op::Unlink { parent, .. }
-        | Op::Rmdir { parent, .. }
-        | Op::RemoveTree(Needs(RemoveTree { parent, .. })) => [*parent; 2],
-        Op::Rename { from_parent, to_parent, .. } => [*from_parent, *to_parent],
-        _ => return (Vec::new(), false),
-    };
-    let known = touched.inodes.iter().copied().filter(|ino| !parents.contains(ino));
+    let footprint = op.footprint();
+    let moves_inode = footprint.names().any(Named::changes_inode);
+    let is_child = |ino: &InodeId| moves_inode && footprint.directories().all(|of| of != *ino);
+    let known = touched.inodes.iter().copied().filter(is_child);
     (known.collect(), touched.has_unknown_inode)
 }
 

@@ -8,10 +8,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::level::Needs;
 use crate::limits;
 use crate::types::{Cookie, InodeId, Name};
-use crate::wire::namespace::{DirectoryEntry, Fork, Op, Query, RemoveTree};
+use crate::wire::footprint::Named;
+use crate::wire::namespace::{DirectoryEntry, Op, Query};
 
 use super::names::Entry;
 
@@ -79,33 +79,15 @@ impl Takeovers {
         if self.listed.is_empty() && self.files.is_empty() {
             return false;
         }
-        let concerns_name = |parent: InodeId, name: &Name| {
-            self.concerns(parent)
-                || match child(parent, name) {
-                    Entry::There(ino) => self.concerns(ino),
-                    Entry::Absent => false,
-                    // It may be a directory that is being taken over.
-                    Entry::Unknown => is_held_up_by_all(op) && !self.listed.is_empty(),
-                }
+        let concerns_child = |named: &Named| match child(named.directory, &named.name) {
+            Entry::There(ino) => self.concerns(ino),
+            Entry::Absent => false,
+            // It may be a directory that is being taken over.
+            Entry::Unknown => is_held_up_by_all(op) && !self.listed.is_empty(),
         };
-        match op {
-            Op::Create { parent, .. }
-            | Op::Fork(Needs(Fork { parent, .. }))
-            | Op::OpenSnapshots(Needs(parent)) => self.concerns(*parent),
-            Op::Link { ino, parent, .. } => self.concerns(*ino) || self.concerns(*parent),
-            Op::Unlink { parent, name }
-            | Op::Rmdir { parent, name }
-            | Op::RemoveTree(Needs(RemoveTree { parent, name, .. })) => {
-                concerns_name(*parent, name)
-            }
-            Op::Rename { from_parent, from_name, to_parent, to_name, .. } => {
-                concerns_name(*from_parent, from_name) || concerns_name(*to_parent, to_name)
-            }
-            Op::SetAttributes { ino, .. }
-            | Op::SetXattr { ino, .. }
-            | Op::RemoveXattr { ino, .. } => self.concerns(*ino),
-            _ => false,
-        }
+        let footprint = op.footprint();
+        footprint.directories().chain(footprint.changed).any(|ino| self.concerns(ino))
+            || footprint.names().any(|named| named.changes_inode() && concerns_child(named))
     }
 
     /// Adds a call whose operation has to wait.

@@ -7,6 +7,7 @@
 //! requests that name such an inode are held back. Only commits of accepted bytes may follow a
 //! batch that has no answer yet: they name the step, and the cluster checks that it is applied.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
@@ -424,36 +425,23 @@ impl Journal {
     /// The last step that the operation must not overtake. `touched`: what it changes, as far as
     /// the client knows.
     pub(super) fn last_before_op(&self, op: &Op, touched: Option<&Touched>) -> Option<u64> {
-        let of_op;
-        let touched = match touched {
-            Some(touched) => touched,
-            None => {
-                of_op = Touched::by(op, |_, _| None);
-                &of_op
-            }
-        };
-        let named = match op {
-            // A commit names the step that it must not overtake, and is refused if it does.
-            Op::Batch(_) | Op::SetReservation { .. } | Op::Commit(_) => return None,
-            Op::Write { ino, .. } | Op::Compact { ino, .. } => return self.last_before_write(*ino),
-            // Another session will see this inode. Whatever happened here before must not look as
-            // if it came later.
-            Op::ReturnWrite { .. }
-            | Op::Fork(_)
-            | Op::RemoveTree(_)
-            | Op::Measure(_)
-            | Op::SetQuota(_) => return self.last_step(),
-            Op::Copy { from, .. } => Some(from),
-            Op::AcquireWrite { ino } | Op::SetLock { ino, .. } => Some(ino),
-            Op::AcquireWrites(Needs(inos)) => {
-                return inos.iter().filter_map(|ino| self.last_step_of(*ino)).max();
-            }
-            _ => None,
-        };
-        if touched.has_unknown_inode {
+        let footprint = op.footprint();
+        if let Op::Write { ino, .. } | Op::Compact { ino, .. } = op {
+            return self.last_before_write(*ino);
+        }
+        // A commit names the step that it must not overtake, and is refused if it does.
+        if let Op::Commit(_) = op {
+            return None;
+        }
+        let touched =
+            touched.map_or_else(|| Cow::Owned(Touched::by(op, |_, _| None)), Cow::Borrowed);
+        // After a return, another session will see the inode. Whatever happened here before must
+        // not look as if it came later.
+        if footprint.has_tree || touched.has_unknown_inode || matches!(op, Op::ReturnWrite { .. }) {
             return self.last_step();
         }
-        touched.inodes.iter().chain(named).filter_map(|ino| self.last_step_of(*ino)).max()
+        let inos = touched.inodes.iter().chain(&footprint.read).chain(footprint.acquired);
+        inos.filter_map(|ino| self.last_step_of(*ino)).max()
     }
 
     /// The last step that the request must not overtake.

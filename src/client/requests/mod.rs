@@ -28,7 +28,6 @@ use crate::client::config::Sabotage;
 use crate::client::interface::Event;
 use crate::client::io::{Io, Phase, Timer, Waiter};
 use crate::cluster_map::ClusterMap;
-use crate::level::Needs;
 use crate::limits;
 use crate::peers::{Peer, Ticket};
 use crate::status::Status;
@@ -309,10 +308,8 @@ impl Requests {
 
     /// Returns whether a pending operation requests the `WRITE` right on this inode.
     pub(crate) fn is_requesting(&self, wanted: InodeId) -> bool {
-        self.pending.values().any(|pending| match &pending.body {
-            Body::Op(Op::AcquireWrite { ino }) => *ino == wanted,
-            Body::Op(Op::AcquireWrites(Needs(inos))) => inos.contains(&wanted),
-            _ => false,
+        self.pending.values().any(|pending| {
+            matches!(&pending.body, Body::Op(op) if op.footprint().acquired.contains(&wanted))
         })
     }
 

@@ -1,10 +1,8 @@
 //! The inodes and names that an operation changes, as far as the client can know. Until the
 //! operation has ended, the cache answers no queries about them.
 
-use crate::level::Needs;
 use crate::types::{InodeId, Name};
-use crate::wire::namespace::{Fork, Op, RemoveTree};
-use crate::wire::quota::SetQuota;
+use crate::wire::namespace::Op;
 
 /// What one operation changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -20,66 +18,27 @@ impl Touched {
     /// it for certain.
     pub(crate) fn by(op: &Op, mut child: impl FnMut(InodeId, &Name) -> Option<InodeId>) -> Touched {
         let mut touched = Touched::default();
+        let footprint = op.footprint();
         match op {
-            Op::Create { parent, name, .. } => {
-                touched.inodes.push(*parent);
-                touched.names.push((*parent, name.clone()));
-            }
-            Op::Fork(Needs(Fork { parent, name, .. })) => {
-                touched.inodes.push(*parent);
-                touched.names.push((*parent, name.clone()));
-            }
-            Op::OpenSnapshots(Needs(parent)) => {
-                touched.inodes.push(*parent);
-                touched.names.push((*parent, Name::snapshots()));
-            }
-            Op::Link { ino, parent, name } => {
-                touched.inodes.extend([*ino, *parent]);
-                touched.names.push((*parent, name.clone()));
-            }
-            Op::Unlink { parent, name }
-            | Op::Rmdir { parent, name }
-            | Op::RemoveTree(Needs(RemoveTree { parent, name, .. })) => {
-                touched.has_unknown_inode =
-                    child(*parent, name).map(|child| touched.inodes.push(child)).is_none();
-                touched.inodes.push(*parent);
-                touched.names.push((*parent, name.clone()));
-            }
-            Op::Rename { from_parent, from_name, to_parent, to_name, .. } => {
-                for (parent, name) in [(*from_parent, from_name), (*to_parent, to_name)] {
-                    touched.has_unknown_inode |=
-                        child(parent, name).map(|child| touched.inodes.push(child)).is_none();
-                    touched.inodes.push(parent);
-                    touched.names.push((parent, name.clone()));
-                }
-            }
-            // As long as the client has the `WRITE` right on a file, it knows what its commits
-            // change. Until a return of the right is answered, it cannot know whether it still has
+            // Until a return of the right is answered, the client cannot know whether it still has
             // the right.
             Op::Commit(commits) => {
                 let returning = commits.iter().filter(|commit| commit.returns_right);
                 touched.inodes.extend(returning.map(|commit| commit.ino));
             }
-            Op::SetAttributes { ino, .. } => {
-                // The directory of snapshots gets the same owner.
-                touched.inodes.extend(child(*ino, &Name::snapshots()));
-                touched.inodes.push(*ino);
+            // The directory of snapshots gets the same owner.
+            Op::SetAttributes { ino, .. } => touched.inodes.extend(child(*ino, &Name::snapshots())),
+            _ => {}
+        }
+        touched.inodes.extend(footprint.changed);
+        for named in footprint.names() {
+            if named.changes_inode() {
+                let ino = child(named.directory, &named.name);
+                touched.has_unknown_inode |= ino.is_none();
+                touched.inodes.extend(ino);
             }
-            Op::ReturnWrite { ino }
-            | Op::SetXattr { ino, .. }
-            | Op::RemoveXattr { ino, .. }
-            | Op::Write { ino, .. }
-            | Op::Compact { ino, .. }
-            | Op::Allocate { ino, .. }
-            | Op::Copy { to: ino, .. }
-            | Op::SetQuota(Needs(SetQuota { ino, .. })) => touched.inodes.push(*ino),
-            // The cache contains the changes of a `Batch` already.
-            Op::AcquireWrite { .. }
-            | Op::AcquireWrites(_)
-            | Op::SetReservation { .. }
-            | Op::SetLock { .. }
-            | Op::Measure(_)
-            | Op::Batch(_) => {}
+            touched.inodes.push(named.directory);
+            touched.names.push((named.directory, named.name.clone().into_owned()));
         }
         touched
     }

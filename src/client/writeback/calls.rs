@@ -22,14 +22,7 @@ impl Writeback {
     ) -> BTreeMap<InodeId, u64> {
         let mut inos: Vec<InodeId> = Vec::new();
         match call {
-            Call::Op(
-                Op::SetAttributes { ino, .. }
-                | Op::SetXattr { ino, .. }
-                | Op::RemoveXattr { ino, .. }
-                | Op::Link { ino, .. }
-                | Op::Write { ino, .. },
-            )
-            | Call::Query(Query::Xattr { ino, .. } | Query::Xattrs { ino })
+            Call::Query(Query::Xattr { ino, .. } | Query::Xattrs { ino })
             | Call::Allocate { ino, .. }
             | Call::Seek { ino, .. }
             | Call::Locate { ino, .. } => inos.push(*ino),
@@ -53,6 +46,7 @@ impl Writeback {
                     _ => {}
                 }
             }
+            Call::Op(op) => inos.extend(op.footprint().changed),
             _ => {}
         }
         inos.into_iter().filter_map(|ino| Some((ino, self.dirty.newest_write(ino)?))).collect()

@@ -6,13 +6,12 @@
 
 use std::time::Duration;
 
-use dfs::level::Needs;
 use dfs::limits;
 use dfs::time::Time;
 use dfs::types::InodeId;
 use dfs::wire::activity::DirectoryActivity;
 use dfs::wire::batch::Change;
-use dfs::wire::namespace::{Fork, Op, Query, RemoveTree};
+use dfs::wire::namespace::{Op, Query};
 
 use crate::namespace::Namespace;
 
@@ -45,24 +44,10 @@ pub struct Busiest {
 impl Busiest {
     /// Counts an operation of a client.
     pub fn on_op(&mut self, now: Time, op: &Op) {
-        match op {
-            Op::Create { parent, .. }
-            | Op::Link { parent, .. }
-            | Op::Unlink { parent, .. }
-            | Op::Rmdir { parent, .. }
-            | Op::Fork(Needs(Fork { parent, .. }))
-            | Op::RemoveTree(Needs(RemoveTree { parent, .. })) => self.count(now, *parent),
-            Op::Rename { from_parent, to_parent, .. } => {
-                self.count(now, *from_parent);
-                if to_parent != from_parent {
-                    self.count(now, *to_parent);
-                }
-            }
-            Op::Batch(batch) => {
-                let directories = batch.steps.iter().map(|step| &step.change);
-                directories.flat_map(Change::directories).for_each(|one| self.count(now, one));
-            }
-            _ => {}
+        op.footprint().directories().for_each(|one| self.count(now, one));
+        if let Op::Batch(batch) = op {
+            let directories = batch.steps.iter().map(|step| &step.change);
+            directories.flat_map(Change::directories).for_each(|one| self.count(now, one));
         }
     }
 

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use dfs::level::Needs;
 use dfs::limits;
 use dfs::types::{InodeId, Name, ROOT, Rights, SessionId};
+use dfs::wire::footprint::Named;
 use dfs::wire::message::Recall;
 use dfs::wire::namespace::{Fork, Op, Query, RemoveTree, RenameMode};
 use dfs::wire::quota::SetQuota;
@@ -48,23 +49,8 @@ pub fn needs_no_recall(op: &Op) -> bool {
 
 /// The names that an operation creates, removes or moves, sorted, each once.
 pub fn names(op: &Op) -> Vec<NameKey> {
-    let mut names = match op {
-        Op::Create { parent, name, .. }
-        | Op::Link { parent, name, .. }
-        | Op::Unlink { parent, name }
-        | Op::Rmdir { parent, name }
-        | Op::Fork(Needs(Fork { parent, name, .. }))
-        | Op::RemoveTree(Needs(RemoveTree { parent, name, .. })) => {
-            vec![(*parent, name.clone())]
-        }
-        Op::OpenSnapshots(Needs(parent)) => {
-            vec![(*parent, Name::snapshots())]
-        }
-        Op::Rename { from_parent, from_name, to_parent, to_name, .. } => {
-            vec![(*from_parent, from_name.clone()), (*to_parent, to_name.clone())]
-        }
-        _ => Vec::new(),
-    };
+    let key = |named: &Named| (named.directory, named.name.clone().into_owned());
+    let mut names: Vec<NameKey> = op.footprint().names().map(key).collect();
     names.sort();
     names.dedup();
     names
@@ -72,8 +58,8 @@ pub fn names(op: &Op) -> Vec<NameKey> {
 
 /// Returns the directories in which the operation may change names.
 pub fn directories(op: &Op) -> Vec<InodeId> {
-    let mut directories: Vec<InodeId> = names(op).into_iter().map(|(ino, _)| ino).collect();
-    directories.dedup();
+    let mut directories: Vec<InodeId> = op.footprint().directories().collect();
+    directories.sort();
     directories
 }
 
@@ -252,14 +238,7 @@ pub fn moves(op: &Op) -> Vec<(InodeId, InodeId)> {
 
 /// The directory that gets a new name.
 pub fn grows(op: &Op) -> Option<InodeId> {
-    match op {
-        Op::Create { parent, .. }
-        | Op::Link { parent, .. }
-        | Op::Rename { to_parent: parent, .. }
-        | Op::Fork(Needs(Fork { parent, .. }))
-        | Op::OpenSnapshots(Needs(parent)) => Some(*parent),
-        _ => None,
-    }
+    op.footprint().names().find(|named| named.is_target()).map(|named| named.directory)
 }
 
 /// The directories and files in which quotas may count more after the operation.
@@ -292,7 +271,7 @@ pub fn nonempty_directory(namespace: &Namespace, op: &Op) -> Option<InodeId> {
     let ino = removed_directory(namespace, op).filter(|ino| namespace.has_entries(*ino))?;
     // What a session has changed by itself, in a directory that it owns, may be in the log and not
     // applied yet.
-    let mut concerned = names(op).into_iter().map(|(parent, _)| parent).chain([ino]);
+    let mut concerned = op.footprint().directories().chain([ino]);
     concerned.all(|ino| namespace.writer(ino).is_none()).then_some(ino)
 }
 
@@ -304,7 +283,7 @@ pub fn recalls_for_names(
     session: SessionId,
     op: &Op,
 ) -> Vec<(SessionId, Recall)> {
-    let mut directories: Vec<InodeId> = names(op).into_iter().map(|(ino, _)| ino).collect();
+    let mut directories = directories(op);
     directories.extend(removed_directory(namespace, op));
     directories.sort();
     directories.dedup();
