@@ -405,11 +405,7 @@ impl Translator {
                 return self.start(token, context, Request::SetAttributes { ino, set });
             }
             Request::MakeNode { parent, name, kind, mode, umask } => {
-                if matches!(&kind, NewKind::Symlink { target }
-                    if target.len() > limits::SYMLINK_BYTES_MAX)
-                {
-                    return Err(Status::NameTooLong);
-                }
+                kind.check()?;
                 let name = Name::new(name)?;
                 if let Some(copy) = self.snapshots.copy(parent, &name, &kind, context) {
                     self.calls.op(token, ReplyKind::Snapshot, copy);

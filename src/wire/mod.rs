@@ -11,5 +11,6 @@ pub mod fsck;
 pub mod handshake;
 pub mod inode;
 pub mod message;
+pub mod names;
 pub mod namespace;
 pub mod quota;

@@ -5,10 +5,11 @@
 //! on each inode whose attributes a step sets, or which gets another name. A file that a step
 //! renames, replaces or removes must have no other name, unless the session has that right on it.
 
-use dfs::level::{Level, Needs};
+use dfs::level::Needs;
 use dfs::status::Status;
 use dfs::types::{InodeId, Name, SessionId, Timestamp};
 use dfs::wire::batch::{Batch, Change, NewContent, NewName, Step, StoredName};
+use dfs::wire::names::SEVERAL_NAMES_SINCE;
 use dfs::wire::namespace::{
     ChunkClaim, OpReply, Patch, RenameMode, SetAttributes, SetTime, Source, WriteAt,
     WritebackCommit,
@@ -18,10 +19,6 @@ use super::content::WriteContext;
 use super::directory::{NewInode, Place};
 use super::numbers::Numbers;
 use super::state::Namespace;
-
-/// The level from which on sessions change files with several names, and empty files, by
-/// themselves.
-const SEVERAL_NAMES_SINCE: Level = Level::new(16);
 
 impl Namespace {
     /// Applies the steps that this session has not applied before. Stops at the first one that

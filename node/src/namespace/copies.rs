@@ -3,9 +3,10 @@
 use dfs::level::Since;
 use dfs::status::Status;
 use dfs::types::{Cookie, InodeId, SNAPSHOTS, Timestamp};
+use dfs::wire::names::LINKS_MAX;
 use dfs::wire::namespace::{Fork, NewKind, OpReply, Origin, RemoveTree, WithSnapshots};
 
-use super::directory::{DirectoryChange, LINKS_MAX, NAME_CHARGE, Place};
+use super::directory::{DirectoryChange, NAME_CHARGE, Place};
 use super::state::Namespace;
 use super::tables::{Entry, Inode, Sharing};
 

@@ -6,18 +6,15 @@
 
 use std::borrow::Cow;
 
-use dfs::limits;
 use dfs::status::Status;
-use dfs::types::{Cookie, InodeId, Name, SET_GROUP_ID, Timestamp};
+use dfs::types::{Cookie, InodeId, Name, Timestamp};
+use dfs::wire::names::{LINKS_MAX, check_removed, renamed_cookie};
 use dfs::wire::namespace::{NewKind, OpReply, RenameMode};
 use dfs::wire::quota::Counted;
 
 use super::command::Effect;
 use super::state::Namespace;
 use super::tables::{Entry, Inode};
-
-/// Most links of one inode.
-pub(super) const LINKS_MAX: u32 = 1_000_000;
 
 /// Maximum depth of the directories between which a directory may be moved. No path that a program
 /// passes is so deep, because it has at most 4,096 bytes.
@@ -135,11 +132,8 @@ impl Namespace {
                 write_granted: false,
             });
         }
-        let mut text_bytes = place.name.as_bytes().len();
-        if let NewKind::Symlink { target } = new.kind {
-            check_target(target)?;
-            text_bytes += target.len();
-        }
+        new.kind.check()?;
+        let text_bytes = place.name.as_bytes().len() + new.kind.target().len();
         if is_directory && parent.links >= LINKS_MAX {
             return Err(Status::TooManyLinks);
         }
@@ -152,11 +146,8 @@ impl Namespace {
         if new.ino.is_none() {
             self.check_quota(place.parent, Counted { names: 1, blocks: 0 })?;
         }
-        let (mut mode, mut gid) = (inherited.mode, new.gid);
-        if parent.mode & SET_GROUP_ID != 0 {
-            gid = parent.gid;
-            mode |= if is_directory { SET_GROUP_ID } else { 0 };
-        }
+        let (mode, gid) =
+            new.kind.mode_and_group((inherited.mode, new.gid), (parent.mode, parent.gid));
         let mut inode = Inode::new(new.kind.clone(), place.parent, mode, (new.uid, gid), now);
         inode.replicas = parent.replicas;
         let ino = match new.ino {
@@ -233,18 +224,14 @@ impl Namespace {
 
     pub(super) fn unlink(&mut self, place: Place, now: Timestamp) -> Result<OpReply, Status> {
         let (entry, inode) = self.entry_inode(place)?;
-        if inode.is_directory() {
-            return Err(Status::IsDirectory);
-        }
+        check_removed(inode.is_directory(), false)?;
         self.remove_entry(place, entry, now);
         Ok(OpReply::Done)
     }
 
     pub(super) fn rmdir(&mut self, place: Place, now: Timestamp) -> Result<OpReply, Status> {
         let (entry, inode) = self.entry_inode(place)?;
-        if !inode.is_directory() {
-            return Err(Status::NotDirectory);
-        }
+        check_removed(inode.is_directory(), true)?;
         let is_snapshots = inode.is_snapshots();
         if self.has_entries(entry.ino) {
             return Err(Status::NotEmpty);
@@ -329,11 +316,7 @@ impl Namespace {
         }
         let exchange = mode == RenameMode::Exchange;
         if let Some(target) = target_inode.filter(|_| !exchange) {
-            match (source_is_directory, target.is_directory()) {
-                (true, false) => return Err(Status::NotDirectory),
-                (false, true) => return Err(Status::IsDirectory),
-                _ => {}
-            }
+            check_removed(target.is_directory(), source_is_directory)?;
         }
         if !exchange && target.is_some_and(|target| self.has_entries(target.ino)) {
             return Err(Status::NotEmpty);
@@ -392,15 +375,8 @@ impl Namespace {
             subdirectories: if replaced { 0 } else { subdirectories },
         };
         let new_cookie = self.update_directory(to.parent, change, now);
-        // If a directory is listed during a rename, each name or file that exists all the time must
-        // be listed exactly once. So a replaced name keeps its cookie, and a file that gets a new
-        // name in the same directory keeps its own. With a new cookie, a program that renames the
-        // files that it lists would see them again and again.
-        let cookie = match target {
-            Some(target) => target.cookie,
-            None if from.parent == to.parent => source.cookie,
-            None => new_cookie,
-        };
+        let moved = (from.parent == to.parent).then_some(source.cookie);
+        let cookie = renamed_cookie(target.map(|target| target.cookie), moved, new_cookie);
         self.store.put_entry(
             to.parent,
             to.name.as_bytes(),
@@ -455,14 +431,5 @@ impl Namespace {
                 directory.parent = parent;
             }
         });
-    }
-}
-
-fn check_target(target: &[u8]) -> Result<(), Status> {
-    match target.len() {
-        0 => Err(Status::NotFound),
-        length if length > limits::SYMLINK_BYTES_MAX => Err(Status::NameTooLong),
-        _ if target.contains(&0) => Err(Status::InvalidArgument),
-        _ => Ok(()),
     }
 }

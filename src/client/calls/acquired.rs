@@ -12,10 +12,10 @@ use crate::client::requests::RequestPurpose;
 use crate::status::Status;
 use crate::types::{FileKind, InodeId, Rights};
 use crate::wire::message::Response;
+use crate::wire::names::SEVERAL_NAMES_SINCE;
 use crate::wire::namespace::{Op, QueryReply};
 
 use super::Calls;
-use super::local::SEVERAL_NAMES_SINCE;
 
 impl Calls {
     /// Called when the leader has to carry out an operation of a program. If this session could do

@@ -16,41 +16,35 @@ use crate::limits;
 use crate::status::Status;
 use crate::types::{ChunkHash, InodeId};
 use crate::wire::batch::{Change, NewContent, NewName, StoredName};
+use crate::wire::names::SEVERAL_NAMES_SINCE;
 use crate::wire::namespace::{ChunkClaim, Extent, Patch, Source, WriteAt};
 
 use super::data_path::DataPath;
-use super::local::{LocalOutcome, SEVERAL_NAMES_SINCE};
+use super::local::Hindrance;
 use super::patches::plan_runs;
 use super::table::{StoredChunk, Work};
 
 impl DataPath {
-    /// What a call has to wait for before the file gets another name, because of bytes that are not
-    /// committed.
-    pub(super) fn awaited_before_name(
-        &self,
-        cluster: &Cluster,
-        ino: InodeId,
-    ) -> Option<LocalOutcome> {
-        let dirty = &self.writeback.dirty;
-        if !dirty.is_dirty(ino)
-            || self.writeback.is_in_journal(ino)
-            || cluster.io.is_sabotaged(Sabotage::NamesWithoutBytes)
-        {
-            return None;
+    /// Fails if the call has to wait before the file gets another name, because of bytes that are
+    /// not committed.
+    pub(super) fn check_bytes(&self, cluster: &Cluster, ino: InodeId) -> Result<(), Hindrance> {
+        if !self.has_bytes_for_name(cluster, ino) {
+            return Ok(());
         }
+        let dirty = &self.writeback.dirty;
         let known = cluster.cache.rights.cached_attributes(ino);
         let is_empty = known.is_some_and(|known| known.size == 0 && known.blocks == 0);
         if cluster.level() < SEVERAL_NAMES_SINCE || !is_empty {
-            return Some(LocalOutcome::AwaitBytes(ino));
+            return Err(Hindrance::Bytes(ino));
         }
         let stored = self.stored.as_ref().filter(|stored| stored.ino == ino);
         match stored.map(|stored| stored.result.as_ref().err()) {
-            _ if dirty.short_run(ino, self.planner.named_max(cluster.now())).is_some() => None,
+            _ if dirty.short_run(ino, self.planner.named_max(cluster.now())).is_some() => Ok(()),
             // Its time is over.
-            Some(Some(Status::Unavailable)) => Some(LocalOutcome::Done(Err(Status::TimedOut))),
-            Some(None) if self.is_current(ino) => None,
-            None if self.may_store_before_name(cluster, ino) => Some(LocalOutcome::AwaitChunk(ino)),
-            _ => Some(LocalOutcome::AwaitBytes(ino)),
+            Some(Some(Status::Unavailable)) => Err(Status::TimedOut.into()),
+            Some(None) if self.is_current(ino) => Ok(()),
+            None if self.may_store_before_name(cluster, ino) => Err(Hindrance::Chunk(ino)),
+            _ => Err(Hindrance::Bytes(ino)),
         }
     }
 

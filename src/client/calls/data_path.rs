@@ -32,7 +32,7 @@ use super::extents::ExtentMap;
 use super::patches::{Piece, plan, plan_compaction, plan_runs, plan_small};
 use super::range::RangeStep;
 use super::read::{Read, ReadStep, fetch_ahead};
-use super::table::{CallTable, Changed, Compaction, Running, StoredChunk, Work};
+use super::table::{CallTable, Changed, Compaction, Running, StoredChunk, Submitted, Work};
 use super::write::{Write, WritePurpose, WriteStep};
 
 /// Longest read in one call.
@@ -146,7 +146,7 @@ impl DataPath {
         let mut read = Box::new(Read::new(ino, range, dirty, sequential));
         // The leader need not be asked if the session has a right under which the attributes are
         // valid, and the known layout belongs to them.
-        let attributes = cluster.cache.attributes(now, ino);
+        let attributes = cluster.attributes(ino);
         if let Some(attributes) = attributes.filter(|known| known.kind == FileKind::File) {
             let length = range.end().min(attributes.size).saturating_sub(range.offset);
             let wanted = ByteRange { offset: range.offset, length };
@@ -283,13 +283,9 @@ impl DataPath {
     // --- writes
 
     /// Writes bytes that are committed before the call is answered.
-    pub(super) fn write_through(
-        &mut self,
-        cluster: &mut Cluster,
-        (id, token): (u64, u64),
-        (ino, at, bytes): (InodeId, WriteAt, Bytes),
-        kill_privileges: bool,
-    ) -> Ended {
+    pub(super) fn write_through(&mut self, cluster: &mut Cluster, new: Submitted) -> Ended {
+        let Submitted { id, token, call } = new;
+        let Call::Write { ino, at, bytes, kill_privileges } = call else { return None };
         let length = bytes.len();
         let beyond = matches!(at, WriteAt::Offset(offset)
             if offset.saturating_add(length as u64) > limits::FILE_BYTES_MAX);
@@ -644,7 +640,7 @@ impl DataPath {
     pub(super) fn note_truncation(&mut self, cluster: &mut Cluster, op: &Op) {
         let Op::SetAttributes { ino, set, .. } = op else { return };
         let (Some(size), now) = (set.size, cluster.now()) else { return };
-        let known = cluster.cache.attributes(now, *ino);
+        let known = cluster.attributes(*ino);
         if known.is_none_or(|known| known.size > size) {
             self.planner.note_hole(now, *ino, ByteRange { offset: size, length: 0 });
         }
@@ -656,8 +652,7 @@ impl DataPath {
         if !self.writeback.may_write_alone(cluster, *to) {
             return false;
         }
-        let now = cluster.now();
-        cluster.cache.attributes(now, *from).is_some_and(|mut source| {
+        cluster.attributes(*from).is_some_and(|mut source| {
             self.writeback.dirty.overlay(&mut source);
             source.size <= COPY_BY_WRITING_MAX
         })

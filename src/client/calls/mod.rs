@@ -7,6 +7,7 @@
 
 mod acquired;
 pub(crate) mod ahead;
+mod batches;
 mod bytes_with_names;
 pub(crate) mod compaction;
 mod data_path;
@@ -20,8 +21,6 @@ mod send_commits;
 mod table;
 mod waiting;
 pub(crate) mod write;
-
-use std::collections::BTreeMap;
 
 use crate::client::chunks::{Chunks, Transfer};
 use crate::client::cluster::Cluster;
@@ -45,9 +44,9 @@ use ahead::ask_for_next_names;
 use compaction::CompactionPlanner;
 use data_path::{DataPath, Ended};
 use extents::ExtentMap;
-use local::LocalOutcome;
+use local::{Hindrance, directories_to_return};
 use range::RangeWork;
-use table::{CallTable, Changed, Opens, Resume, Work, reply_of};
+use table::{CallTable, Changed, Opens, Resume, Submitted, Work, reply_of};
 use write::WritePurpose;
 
 /// All calls of one client.
@@ -82,7 +81,7 @@ impl Calls {
         }
         self.data.last_call = cluster.now();
         let id = cluster.io.fresh_id();
-        self.begin(cluster, id, token, call);
+        self.begin(cluster, Submitted { id, token, call });
     }
 
     /// Whether too many calls are in progress to start this one.
@@ -102,49 +101,46 @@ impl Calls {
     }
 
     /// Starts a new call, or a deferred one again.
-    fn begin(&mut self, cluster: &mut Cluster, id: u64, token: u64, mut call: Call) {
+    fn begin(&mut self, cluster: &mut Cluster, mut new: Submitted) {
+        let Call::Op(op) = &mut new.call else { return self.begin_remote(cluster, new) };
         // Without writeback, this session could not use the `WRITE` right on the new directory.
-        if let Call::Op(Op::Create { kind: NewKind::Directory, acquire_write, .. }) = &mut call {
+        if let Op::Create { kind: NewKind::Directory, acquire_write, .. } = op {
             *acquire_write &= cluster.io.config.writeback;
         }
-        if let Call::Op(op) = &call {
-            if cluster.holds_up(op) {
-                cluster.takeovers.add_waiting(id, op);
-                return self.defer(cluster, id, token, call, BTreeMap::new(), Resume::Begin);
-            }
-            let changed = cluster.predicted_change(op);
-            match self.data.run_locally(cluster, op) {
-                LocalOutcome::Done(result) => {
-                    cluster.answer(token, result.map(Reply::Op));
-                    return changed
-                        .into_iter()
-                        .for_each(|ino| cluster.on_changed_as_predicted(ino));
-                }
-                LocalOutcome::AwaitSpace => return self.await_space(cluster, id, token, call),
-                LocalOutcome::AwaitJournal => {
-                    let last = cluster.requests.journal.last_step().into_iter();
-                    let files = last.map(|last| (JOURNAL, last)).collect();
-                    return self.defer(cluster, id, token, call, files, Resume::Begin);
-                }
-                LocalOutcome::AwaitBytes(ino) => {
-                    return self.await_bytes(cluster, id, token, call, ino);
-                }
-                LocalOutcome::AwaitChunk(ino) => {
-                    return self.await_chunk(cluster, id, token, call, ino);
-                }
-                LocalOutcome::Leader(directories) => {
-                    if self.asks_for_rights(cluster, id, op, !directories.is_empty()) {
-                        cluster.takeovers.add_waiting(id, op);
-                        let (files, then) = (BTreeMap::new(), Resume::Begin);
-                        return self.defer(cluster, id, token, call, files, then);
-                    }
-                    for directory in directories {
-                        cluster.acquisitions.on_lost(cluster.now(), directory);
-                        self.return_write_right(cluster, directory);
-                    }
-                }
-            }
+        if cluster.holds_up(op) {
+            cluster.takeovers.add_waiting(new.id, op);
+            return self.postpone(cluster, new);
         }
+        let changed = cluster.predicted_change(op);
+        let result = match self.data.run_locally(cluster, op) {
+            Ok(replied) => Ok(Reply::Op(replied)),
+            Err(Hindrance::Refused(status)) => Err(status),
+            Err(Hindrance::Space) => return self.await_space(cluster, new),
+            Err(Hindrance::Journal) => {
+                let last = cluster.requests.journal.last_step().map(|last| (JOURNAL, last));
+                return self.defer(cluster, new, last.into_iter().collect(), Resume::Begin);
+            }
+            Err(Hindrance::Bytes(ino)) => return self.await_bytes(cluster, new, ino),
+            Err(Hindrance::Chunk(ino)) => return self.await_chunk(cluster, new, ino),
+            Err(Hindrance::Leader) => {
+                let directories = directories_to_return(cluster, op);
+                if self.asks_for_rights(cluster, new.id, op, !directories.is_empty()) {
+                    cluster.takeovers.add_waiting(new.id, op);
+                    return self.postpone(cluster, new);
+                }
+                for directory in directories {
+                    cluster.acquisitions.on_lost(cluster.now(), directory);
+                    self.return_write_right(cluster, directory);
+                }
+                return self.begin_remote(cluster, new);
+            }
+        };
+        cluster.answer(new.token, result);
+        changed.into_iter().for_each(|ino| cluster.on_changed_as_predicted(ino));
+    }
+
+    /// Starts a call that is no operation which this session carries out by itself.
+    fn begin_remote(&mut self, cluster: &mut Cluster, Submitted { id, token, call }: Submitted) {
         if self.data.is_copied_by_writing(cluster, &call) || cluster.would_ignore(&call) {
             return cluster.answer(token, Err(Status::NotSupported));
         }
@@ -157,7 +153,7 @@ impl Calls {
             }
             let files = self.data.writeback.dirty_before(cluster, id, &call);
             if !files.is_empty() {
-                return self.defer(cluster, id, token, call, files, Resume::Begin);
+                return self.defer(cluster, Submitted { id, token, call }, files, Resume::Begin);
             }
         }
         match call {
@@ -180,7 +176,7 @@ impl Calls {
                 self.data.run(cluster, (id, Some(token)), Work::Locate(Box::new(map)));
                 cluster.query(question, RequestPurpose::Call(id));
             }
-            call @ Call::Write { .. } => self.begin_write(cluster, id, token, call),
+            Call::Write { .. } => self.begin_write(cluster, Submitted { id, token, call }),
             Call::Allocate { .. } | Call::Copy { .. } | Call::Seek { .. } => {
                 let changed = Changed::by(&call);
                 match RangeWork::new(call) {
@@ -196,7 +192,9 @@ impl Calls {
             Call::ReserveMapped { bytes } => {
                 match self.data.writeback.reserve_mapped(cluster, bytes) {
                     ReserveOutcome::Reserved => cluster.answer(token, Ok(Reply::Done)),
-                    ReserveOutcome::Asked => self.await_space(cluster, id, token, call),
+                    ReserveOutcome::Asked => {
+                        self.await_space(cluster, Submitted { id, token, call })
+                    }
                     ReserveOutcome::Refused => cluster.answer(token, Err(Status::NoSpace)),
                 }
             }
@@ -205,7 +203,7 @@ impl Calls {
                 Some(status) => cluster.answer(token, Err(status)),
                 None => self.begin_flush(cluster, id, token, Some(ino)),
             },
-            Call::Lock { ino, lock } => self.begin_lock(cluster, id, token, ino, lock),
+            Call::Lock { ino, lock } => self.begin_lock(cluster, (id, token), ino, lock),
             Call::EndSession => self.data.end_session(cluster, (id, token)),
             Call::Status(address) => {
                 let target = address.map_or(Target::Leader, node_at);
@@ -259,8 +257,8 @@ impl Calls {
             if self.data.locks.has_unpublished(ino) {
                 self.data.locks.publish(cluster, ino);
                 if self.data.locks.await_published(ino, id) {
-                    let (call, files) = (Call::Query(query), BTreeMap::new());
-                    return self.defer(cluster, id, token, call, files, Resume::Begin);
+                    return self
+                        .postpone(cluster, Submitted { id, token, call: Call::Query(query) });
                 }
             }
         } else if let Some(result) = self.answer_known(cluster, &query) {
@@ -526,49 +524,38 @@ impl Calls {
 
     /// Starts a write: accepts it to commit it later, defers it until there is space, or writes it
     /// through to the cluster.
-    fn begin_write(&mut self, cluster: &mut Cluster, id: u64, token: u64, mut call: Call) {
-        let Call::Write { ino, at, bytes, kill_privileges } = &mut call else { return };
-        let ino = *ino;
-        match self.data.writeback.admit(cluster, ino, *at, bytes, *kill_privileges) {
+    fn begin_write(&mut self, cluster: &mut Cluster, mut new: Submitted) {
+        let Call::Write { ino, at, ref mut bytes, kill_privileges } = new.call else { return };
+        let (id, write) = (new.id, (at, bytes.len()));
+        match self.data.writeback.admit(cluster, ino, at, bytes, kill_privileges) {
             Admission::Accepted(replied) => {
                 if self.data.writeback.has_whole_slots(ino) {
                     self.start_commit(cluster, ino, CommitScope::WholeSlots);
                 }
-                cluster.answer(token, Ok(Reply::Op(replied)));
+                cluster.answer(new.token, Ok(Reply::Op(replied)));
             }
             Admission::AwaitSpace => {
-                let write = (*at, bytes.len());
-                self.await_space(cluster, id, token, call);
+                self.await_space(cluster, new);
                 self.data.writeback.keep_space(id, write);
             }
-            Admission::Hindered => self.await_turn(cluster, id, token, call, ino),
-            Admission::Through => self.begin_write_through(cluster, id, token, call, ino),
+            Admission::Hindered => self.await_turn(cluster, new),
+            Admission::Through => self.begin_write_through(cluster, new, ino),
         }
     }
 
     /// Starts to write to the cluster, after everything that has to be committed before.
-    pub(super) fn begin_write_through(
-        &mut self,
-        cluster: &mut Cluster,
-        id: u64,
-        token: u64,
-        call: Call,
-        ino: InodeId,
-    ) {
+    fn begin_write_through(&mut self, cluster: &mut Cluster, new: Submitted, ino: InodeId) {
         let files = self.data.writeback.files_before_write(cluster.now(), ino);
         if files.is_empty() {
-            return self.write_through(cluster, id, token, call);
+            return self.write_through(cluster, new);
         }
-        self.defer(cluster, id, token, call, files, Resume::WriteThrough);
+        self.defer(cluster, new, files, Resume::WriteThrough);
     }
 
-    fn write_through(&mut self, cluster: &mut Cluster, id: u64, token: u64, call: Call) {
-        if let Call::Write { ino, at, bytes, kill_privileges } = call {
-            self.data.writeback.return_space(cluster);
-            let write = (ino, at, bytes);
-            let ended = self.data.write_through(cluster, (id, token), write, kill_privileges);
-            self.end_if(cluster, ended);
-        }
+    fn write_through(&mut self, cluster: &mut Cluster, new: Submitted) {
+        self.data.writeback.return_space(cluster);
+        let ended = self.data.write_through(cluster, new);
+        self.end_if(cluster, ended);
     }
 
     // --- writeback
@@ -719,11 +706,11 @@ impl Calls {
     fn begin_lock(
         &mut self,
         cluster: &mut Cluster,
-        id: u64,
-        token: u64,
+        caller: (u64, u64),
         ino: InodeId,
         lock: SetLock,
     ) {
+        let (id, token) = caller;
         let decides = self.decides_locks(cluster, ino);
         match self.data.locks.set_delegated(ino, &lock, decides) {
             Delegation::Done => {
@@ -735,8 +722,10 @@ impl Calls {
                 // An unlock is not deferred: a deferred call may time out, and the lock would be
                 // published afterwards and stay for ever. It queues behind the publication instead.
                 if lock.mode.is_some() && self.data.locks.await_published(ino, id) {
-                    let (call, files) = (Call::Lock { ino, lock }, BTreeMap::new());
-                    return self.defer(cluster, id, token, call, files, Resume::Begin);
+                    return self.postpone(
+                        cluster,
+                        Submitted { id, token, call: Call::Lock { ino, lock } },
+                    );
                 }
             }
             Delegation::Ask => {}

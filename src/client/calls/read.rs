@@ -127,11 +127,11 @@ impl Read {
 
     /// Returns how much of the layout to ask for, even if this read needs less.
     fn length_to_ask(&self, cluster: &mut Cluster) -> u64 {
-        let (now, ino) = (cluster.now(), self.map.ino);
+        let ino = self.map.ino;
         let continues = self.sequential || self.map.range.length >= LARGE_BYTES_MIN;
         let ahead = if continues { SLOTS_AHEAD * limits::SLOT_BYTES } else { 0 };
         // Without a right on the file, the client does not know whether the file has changed.
-        match cluster.cache.attributes(now, ino) {
+        match cluster.attributes(ino) {
             Some(known) => ahead.max(cluster.layouts.length_to_ask(ino, known.data_version)),
             None => ahead,
         }

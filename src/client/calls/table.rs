@@ -16,6 +16,13 @@ use super::range::RangeWork;
 use super::read::Read;
 use super::write::Write;
 
+/// A call of a program that has not begun: its number, and the token that its answer has to name.
+pub(crate) struct Submitted {
+    pub(crate) id: u64,
+    pub(crate) token: u64,
+    pub(crate) call: Call,
+}
+
 /// What a call does, and how far it has come.
 pub(crate) enum Work {
     /// Sends one request and gets one answer.
@@ -166,11 +173,11 @@ impl CallTable {
     }
 
     /// Removes and returns a call that has not begun yet. Any other call stays in the table.
-    pub(crate) fn take_deferred(&mut self, id: u64) -> Option<(u64, Call, Resume)> {
+    pub(crate) fn take_deferred(&mut self, id: u64) -> Option<(Submitted, Resume)> {
         let Work::Deferred(..) = self.running.get(&id)?.work else { return None };
         match self.running.remove(&id)? {
             Running { token: Some(token), work: Work::Deferred(call, then), .. } => {
-                Some((token, *call, then))
+                Some((Submitted { id, token, call: *call }, then))
             }
             _ => None,
         }

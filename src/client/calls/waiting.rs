@@ -42,7 +42,7 @@ use crate::types::InodeId;
 use crate::wire::namespace::Query;
 
 use super::Calls;
-use super::table::{Changed, Resume, Running, StoredChunk, Work};
+use super::table::{Changed, Resume, Running, StoredChunk, Submitted, Work};
 
 impl Calls {
     /// Defers a call until `files` are committed, each up to the write with this number, or until
@@ -50,16 +50,20 @@ impl Calls {
     pub(super) fn defer(
         &mut self,
         cluster: &mut Cluster,
-        id: u64,
-        token: u64,
-        call: Call,
+        new: Submitted,
         files: BTreeMap<InodeId, u64>,
         then: Resume,
     ) {
+        let Submitted { id, token, call } = new;
         let (changed, purpose) = (Changed::by(&call), WaitPurpose::of_deferred(&call));
         let work = Work::Deferred(Box::new(call), then);
         self.data.run_change(cluster, (id, Some(token)), changed, work);
         self.await_files(cluster, id, files, purpose);
+    }
+
+    /// Defers a call until [`Self::resume`] is called.
+    pub(super) fn postpone(&mut self, cluster: &mut Cluster, new: Submitted) {
+        self.defer(cluster, new, BTreeMap::new(), Resume::Begin);
     }
 
     /// Makes the call wait for these files, and starts to commit them immediately.
@@ -83,38 +87,26 @@ impl Calls {
     }
 
     /// Defers a call until the cluster has reserved space.
-    pub(super) fn await_space(&mut self, cluster: &mut Cluster, id: u64, token: u64, call: Call) {
-        self.defer(cluster, id, token, call, BTreeMap::new(), Resume::Begin);
+    pub(super) fn await_space(&mut self, cluster: &mut Cluster, new: Submitted) {
+        let id = new.id;
+        self.postpone(cluster, new);
         self.data.writeback.awaiting_space.insert(id);
     }
 
     /// Defers a call until the bytes of the file are committed.
-    pub(super) fn await_bytes(
-        &mut self,
-        cluster: &mut Cluster,
-        id: u64,
-        token: u64,
-        call: Call,
-        ino: InodeId,
-    ) {
+    pub(super) fn await_bytes(&mut self, cluster: &mut Cluster, new: Submitted, ino: InodeId) {
         let last = self.data.writeback.dirty.newest_write(ino).into_iter();
         let files = last.map(|last| (ino, last)).collect();
-        self.defer(cluster, id, token, call, files, Resume::Begin);
+        self.defer(cluster, new, files, Resume::Begin);
     }
 
     /// Defers a call until the bytes of the file are stored in a chunk.
-    pub(super) fn await_chunk(
-        &mut self,
-        cluster: &mut Cluster,
-        id: u64,
-        token: u64,
-        call: Call,
-        ino: InodeId,
-    ) {
+    pub(super) fn await_chunk(&mut self, cluster: &mut Cluster, new: Submitted, ino: InodeId) {
         let Some(chunk) = self.data.store_before_name(cluster, ino) else {
-            return self.await_bytes(cluster, id, token, call, ino);
+            return self.await_bytes(cluster, new, ino);
         };
-        self.defer(cluster, id, token, call, BTreeMap::new(), Resume::Begin);
+        let id = new.id;
+        self.postpone(cluster, new);
         self.data.table.await_calls(id, [chunk].into());
     }
 
@@ -133,54 +125,42 @@ impl Calls {
     /// Called when a write cannot be accepted now. If programs store through mappings, the write
     /// may be of such bytes, and relies on the space that was reserved for them. So it waits until
     /// it can be accepted, and keeps that space. Any other write goes through to the cluster.
-    pub(super) fn await_turn(
-        &mut self,
-        cluster: &mut Cluster,
-        id: u64,
-        token: u64,
-        call: Call,
-        ino: InodeId,
-    ) {
-        let Call::Write { at, bytes, .. } = &call else { return };
-        let write = (*at, bytes.len());
+    pub(super) fn await_turn(&mut self, cluster: &mut Cluster, new: Submitted) {
+        let Call::Write { ino, at, ref bytes, .. } = new.call else { return };
+        let (id, write) = (new.id, (at, bytes.len()));
         let file = self.data.writeback.file_before_turn(ino, bytes.len());
         let calls = match file {
             Some(_) => BTreeSet::new(),
             None => self.data.table.requests_about(ino),
         };
         let asks = file.is_none() && calls.is_empty();
-        let is_known = cluster.cache.attributes(cluster.now(), ino).is_some();
+        let is_known = cluster.attributes(ino).is_some();
         match self.data.writeback.reserve_for(cluster, write) {
             ReserveOutcome::Reserved if !(asks && is_known) => {
                 let then = if asks { Resume::Informed } else { Resume::Begin };
-                self.defer(cluster, id, token, call, file.into_iter().collect(), then);
+                self.defer(cluster, new, file.into_iter().collect(), then);
                 self.data.table.await_calls(id, calls);
                 if asks {
                     cluster.query(Query::Attributes { ino }, RequestPurpose::Call(id));
                 }
             }
-            ReserveOutcome::Asked => self.await_space(cluster, id, token, call),
-            _ => return self.begin_write_through(cluster, id, token, call, ino),
+            ReserveOutcome::Asked => self.await_space(cluster, new),
+            _ => return self.begin_write_through(cluster, new, ino),
         }
         self.data.writeback.keep_space(id, write);
     }
 
     /// Continues a deferred call under the same id.
     pub(crate) fn resume(&mut self, cluster: &mut Cluster, id: u64) {
-        let Some((token, call, then)) = self.data.table.take_deferred(id) else { return };
+        let Some((new, then)) = self.data.table.take_deferred(id) else { return };
         self.data.writeback.stop_waiting(id);
         cluster.io.disarm(Timer::Call(id));
-        match then {
-            Resume::Begin => self.begin(cluster, id, token, call),
-            Resume::WriteThrough => self.write_through(cluster, id, token, call),
-            Resume::Informed => match call {
-                Call::Write { ino, .. }
-                    if cluster.cache.attributes(cluster.now(), ino).is_none() =>
-                {
-                    self.begin_write_through(cluster, id, token, call, ino)
-                }
-                call => self.begin(cluster, id, token, call),
-            },
+        match (then, &new.call) {
+            (Resume::WriteThrough, _) => self.write_through(cluster, new),
+            (Resume::Informed, &Call::Write { ino, .. }) if cluster.attributes(ino).is_none() => {
+                self.begin_write_through(cluster, new, ino)
+            }
+            (Resume::Begin | Resume::Informed, _) => self.begin(cluster, new),
         }
         if !self.data.table.contains(id) {
             self.on_ended(cluster, id);

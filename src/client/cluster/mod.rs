@@ -12,7 +12,7 @@ use crate::level::{Level, Needs, Since};
 use crate::replicas::{REPLICAS_ATTRIBUTE, REPLICAS_SINCE};
 use crate::status::Status;
 use crate::time::Time;
-use crate::types::{InodeId, ROOT};
+use crate::types::{Attributes, InodeId, ROOT};
 use crate::wire::message::{Request, Response};
 use crate::wire::namespace::{Op, Query, QueryReply};
 
@@ -126,6 +126,11 @@ impl Cluster {
     /// For how many new inodes this session should ask for numbers now.
     pub(crate) fn numbers_wanted(&self) -> u32 {
         self.requests.journal.numbers_wanted(self.level())
+    }
+
+    /// The cached attributes, if they may be used now. They do not include uncommitted writes.
+    pub(crate) fn attributes(&mut self, ino: InodeId) -> Option<Attributes> {
+        self.cache.attributes(self.io.now, ino)
     }
 
     /// The answer from the cache, if it is known and may be used. It does not include uncommitted

@@ -207,6 +207,15 @@ impl MetadataCache {
         });
     }
 
+    /// Called when this session has added, moved or removed a name of the inode. `links`: how many
+    /// it has now, if that has changed.
+    pub(crate) fn change_names_of(&mut self, ino: InodeId, at: Timestamp, links: Option<u32>) {
+        self.rights.change_attributes(ino, |attributes| {
+            attributes.version += 1;
+            (attributes.ctime, attributes.links) = (at, links.unwrap_or(attributes.links));
+        });
+    }
+
     /// Called when the session is about to lose a directory that it owns. What it knows of the
     /// names stays valid if it has the `NAMES` right, until that is recalled too.
     pub(crate) fn end_ownership(&mut self, directory: InodeId) {

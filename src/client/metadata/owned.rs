@@ -22,6 +22,7 @@ use std::collections::BTreeMap;
 use crate::client::lru::Lru;
 use crate::limits;
 use crate::types::{Cookie, FileKind, InodeId, Name};
+use crate::wire::names::renamed_cookie;
 use crate::wire::namespace::DirectoryEntry;
 
 use super::names::{Entry, ListedName};
@@ -189,23 +190,13 @@ impl OwnedDirectories {
 
     // --- changes
 
-    pub(crate) fn create(
-        &mut self,
-        directory: InodeId,
-        name: &Name,
-        (ino, kind): (InodeId, FileKind),
-    ) {
+    pub(crate) fn create(&mut self, directory: InodeId, name: &Name, ino: InodeId, kind: FileKind) {
         self.parents.insert(ino, (directory, 0));
-        self.link(directory, name, (ino, kind));
+        self.link(directory, name, ino, kind);
     }
 
     /// Called when an inode gets another name, in this directory.
-    pub(crate) fn link(
-        &mut self,
-        directory: InodeId,
-        name: &Name,
-        (ino, kind): (InodeId, FileKind),
-    ) {
+    pub(crate) fn link(&mut self, directory: InodeId, name: &Name, ino: InodeId, kind: FileKind) {
         self.change(directory, |owned| {
             let cookie = owned.next_cookie();
             owned.insert(name, Child { ino, kind, cookie });
@@ -242,11 +233,8 @@ impl OwnedDirectories {
         let replaced = self.change(to.0, |owned| {
             let next = owned.next_cookie();
             let replaced = owned.remove(to.1);
-            let cookie = match replaced {
-                Some(replaced) => replaced.cookie,
-                None if from.0 == to.0 => moved.cookie,
-                None => next,
-            };
+            let stays = (from.0 == to.0).then_some(moved.cookie);
+            let cookie = renamed_cookie(replaced.map(|replaced| replaced.cookie), stays, next);
             owned.insert(to.1, Child { cookie, ..moved });
             replaced
         })?;
@@ -325,10 +313,10 @@ mod tests {
     fn table() -> OwnedDirectories {
         let mut table = OwnedDirectories::new(1 << 20);
         table.add_empty(A, InodeId(1));
-        table.create(A, &name("b"), (B, FileKind::Directory));
+        table.create(A, &name("b"), B, FileKind::Directory);
         table.add_empty(B, A);
         for (ino, text) in [(10, "x"), (11, "y"), (12, "z")] {
-            table.create(A, &name(text), (InodeId(ino), FileKind::File));
+            table.create(A, &name(text), InodeId(ino), FileKind::File);
         }
         table
     }
@@ -355,12 +343,12 @@ mod tests {
     #[test]
     fn an_inode_is_private_while_all_its_names_are_in_one_directory() {
         let (mut table, x) = (table(), InodeId(10));
-        table.link(A, &name("linked"), (x, FileKind::File));
+        table.link(A, &name("linked"), x, FileKind::File);
         assert!(!table.is_private(x) && table.parent(x) == Some(A));
         table.check_invariants();
         table.remove(A, &name("x"));
         assert!(table.is_private(x));
-        table.link(B, &name("x"), (x, FileKind::File));
+        table.link(B, &name("x"), x, FileKind::File);
         assert_eq!(table.parent(x), None);
         table.check_invariants();
         table.remove(B, &name("x"));

@@ -19,7 +19,7 @@ use crate::time::Time;
 use crate::types::{Attributes, FileKind, InodeId, Timestamp};
 use crate::wire::batch::{Batch, Change, NewContent, NewName, Step, StoredName};
 use crate::wire::message::{Grant, Request};
-use crate::wire::namespace::{InodeBlock, NewKind, Op, Query, SetAttributes, SetTime};
+use crate::wire::namespace::{InodeBlock, Op, Query, SetAttributes, SetTime};
 
 use super::touched::Touched;
 
@@ -242,8 +242,7 @@ impl Journal {
     pub(crate) fn charge_of(change: &Change) -> u64 {
         match change {
             Change::Create { name, kind, .. } => {
-                let target = if let NewKind::Symlink { target } = kind { target.len() } else { 0 };
-                NEW_NAME_CHARGE + (name.as_bytes().len() + target) as u64
+                NEW_NAME_CHARGE + (name.as_bytes().len() + kind.target().len()) as u64
             }
             Change::Rename { to_name, .. } => to_name.as_bytes().len() as u64,
             Change::Name(Needs(NewName { name, from, .. }))
@@ -598,6 +597,7 @@ impl Journal {
 mod tests {
     use super::*;
     use crate::types::{Name, Rights};
+    use crate::wire::namespace::NewKind;
 
     const NOW: Time = Time(1 << 40);
     const DIRECTORY: InodeId = InodeId(5);

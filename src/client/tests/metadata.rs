@@ -507,7 +507,7 @@ fn an_answer_on_its_way_does_not_bring_back_a_name_that_was_removed_here() {
     let cache = &mut world.core.cluster.cache;
     cache.rights.grant_write(DIRECTORY);
     cache.owned.add_empty(DIRECTORY, DIRECTORY);
-    cache.owned.create(DIRECTORY, &name("f"), (ino, FileKind::File));
+    cache.owned.create(DIRECTORY, &name("f"), ino, FileKind::File);
     cache.rights.forget_attributes(ino);
     world.held_back = Some(Vec::new());
     let look = world.submit(lookup("f"));

@@ -171,7 +171,7 @@ impl Writeback {
             return Admission::Through;
         }
         // The attributes are needed for the size of the file and for the reply to the write.
-        let known = cluster.cache.attributes(now, ino);
+        let known = cluster.attributes(ino);
         let Some(mut attributes) = known.filter(|_| !self.waits.holds_up_writes(ino)) else {
             return Admission::Hindered;
         };

@@ -8,6 +8,7 @@ use dfs::limits;
 use dfs::replicas::Replicas;
 use dfs::status::Status;
 use dfs::types::{Attributes, FileKind, InodeId, MODE_BITS, Timestamp};
+use dfs::wire::names::DIRECTORY_BYTES;
 use dfs::wire::namespace::{LayoutVersion, NewKind, SetAttributes, SetTime, Totals};
 use dfs::wire::quota::{Counted, QuotaLimits};
 use dfs::xattr::XattrFlags;
@@ -33,8 +34,6 @@ const FROZEN_BYTES: u64 = 112;
 const _: () = assert!(size_of::<Frozen>() + 16 <= FROZEN_BYTES as usize);
 /// Copies must not make all other inodes larger.
 const _: () = assert!(size_of::<Inode>() <= 128);
-/// The size that `stat` shows for a directory.
-const DIRECTORY_BYTES: u64 = 4096;
 
 /// The first number of frozen inodes. Sessions would have to choose for centuries to get there.
 const FIRST_FROZEN: u64 = 1 << 63;
@@ -348,10 +347,7 @@ impl Inode {
             NewKind::File => Body::File(File::default()),
             NewKind::Directory => Body::Directory(Directory { parent, ..Directory::default() }),
             NewKind::Symlink { target } => Body::Symlink(target.into()),
-            NewKind::Fifo => Body::Special { kind: FileKind::Fifo, rdev: 0 },
-            NewKind::Socket => Body::Special { kind: FileKind::Socket, rdev: 0 },
-            NewKind::CharDevice { rdev } => Body::Special { kind: FileKind::CharDevice, rdev },
-            NewKind::BlockDevice { rdev } => Body::Special { kind: FileKind::BlockDevice, rdev },
+            special => Body::Special { kind: special.file_kind(), rdev: special.rdev() },
         };
         let links = if matches!(body, Body::Directory(_)) { 2 } else { 1 };
         let now = now.into();
