@@ -23,7 +23,7 @@ use super::config::Config;
 use super::interface::{Call, Counters, Event, Output};
 use super::io::{Io, Phase, Timer, Waiter};
 use super::locks::Locks;
-use super::requests::{Completed, Over, RequestPurpose};
+use super::requests::{Body, Completed, Over, RequestPurpose};
 use super::writeback::Writeback;
 
 /// The table of file layouts and the table of names may each use this fraction (1/8) of the cache,
@@ -135,7 +135,7 @@ impl Core {
     pub fn has_exclusive_write(&self, now: Time, ino: InodeId) -> bool {
         // `may_write_alone` checks the lease, too, but at the time of the last input.
         self.cluster.cache.rights.may(now, ino, Rights::WRITE)
-            && self.calls.data.writeback.may_write_alone(&self.cluster, ino)
+            && self.cluster.may_write_alone(ino)
             && !self.is_write_recalled(ino)
     }
 
@@ -146,7 +146,7 @@ impl Core {
     pub fn keep_exclusive_write(&mut self, now: Time, ino: InodeId) -> bool {
         let exclusive = self.has_exclusive_write(now, ino);
         if exclusive {
-            self.calls.data.writeback.keep_right(ino);
+            self.cluster.cache.rights.change_write(ino, |state| state.is_kept = true);
         }
         exclusive
     }
@@ -177,7 +177,8 @@ impl Core {
         let known = self.cluster.cache.rights.cached_attributes(ino);
         let known = known.filter(|known| known.version == version)?;
         // The kernel would keep wrong attributes after the commit has corrected them here.
-        self.lifetime(ino).filter(|_| !self.calls.data.writeback.dirty.is_overlay_uncertain(known))
+        let is_uncertain = self.calls.data.writeback.dirty.is_overlay_uncertain(known);
+        self.lifetime(ino).filter(|_| !is_uncertain && !self.cluster.write_state(ino).may_be_gone())
     }
 
     /// The time until which the caches above may use a name that the core has just looked up.
@@ -257,6 +258,9 @@ impl Core {
         if !self.cluster.io.is_over() {
             self.cluster.requests.journal.check_invariants();
             self.calls.check_invariants();
+            for (ino, state) in self.cluster.cache.rights.write_states() {
+                assert!(!state.may_be_gone() || self.calls.data.writeback.dirty.is_dirty(ino));
+            }
         }
     }
 
@@ -399,7 +403,7 @@ impl Core {
         // If this was a request for the map, it still counts as under way here. So after a failure,
         // the next one follows only after a pause.
         self.ask_for_wanted_map();
-        let Completed { purpose, result, .. } = completed;
+        let Completed { purpose, body, result, .. } = completed;
         let (calls, cluster) = (&mut self.calls, &mut self.cluster);
         match purpose {
             RequestPurpose::Call(id) => {
@@ -421,10 +425,14 @@ impl Core {
             RequestPurpose::Withdrawal => cluster.on_withdrawn(result),
             RequestPurpose::Revocation(id) => cluster.on_revoked(id),
             RequestPurpose::ReturnWrite(ino) => {
+                cluster.cache.rights.change_write(ino, |state| state.is_return_sent = false);
                 calls.data.writeback.on_right_returned(cluster, ino, result.is_ok())
             }
-            RequestPurpose::AcquireWrite(ino) => calls.on_acquired(cluster, ino, &result),
-            RequestPurpose::AcquireWrites(inos) => calls.on_all_acquired(cluster, inos),
+            RequestPurpose::Acquire => {
+                if let Body::Op(op) = &body {
+                    calls.on_acquired(cluster, op)
+                }
+            }
             RequestPurpose::TakeOver(directory) => calls.on_listed(cluster, directory, result),
             RequestPurpose::NextFiles => {
                 on_next_files(cluster, &mut calls.data.chunks, result);

@@ -10,12 +10,13 @@ use crate::client::config::Sabotage;
 use crate::client::metadata::takeovers::{Listing, Takeovers};
 use crate::client::requests::RequestPurpose;
 use crate::status::Status;
-use crate::types::{FileKind, InodeId, Rights};
+use crate::types::{FileKind, InodeId};
 use crate::wire::message::Response;
 use crate::wire::names::SEVERAL_NAMES_SINCE;
 use crate::wire::namespace::{Op, QueryReply};
 
 use super::Calls;
+use super::local::may_change;
 
 impl Calls {
     /// Called when the leader has to carry out an operation of a program. If this session could do
@@ -66,37 +67,38 @@ impl Calls {
             }
         }
         missing.dedup();
-        missing.retain(|ino| !self.data.may_change(cluster, *ino));
+        missing.retain(|ino| !may_change(cluster, *ino));
         let may_ask = |ino: &InodeId| cluster.may_acquire(*ino);
         (!missing.is_empty() && missing.iter().all(may_ask)).then_some((directory, missing))
     }
 
-    /// Called when a request for the `WRITE` right on several inodes was answered.
-    pub(crate) fn on_all_acquired(&mut self, cluster: &mut Cluster, inos: Vec<InodeId>) {
-        cluster.cache.next_changes.on_answer();
+    /// Called when a request for `WRITE` rights was answered, or got no answer.
+    pub(crate) fn on_acquired(&mut self, cluster: &mut Cluster, op: &Op) {
+        let (now, is_ahead) = (cluster.now(), matches!(op, Op::AcquireWrites(_)));
+        if is_ahead {
+            cluster.cache.next_changes.on_answer();
+        }
         let mut waiting = BTreeSet::new();
-        for ino in inos {
+        for &ino in op.footprint().acquired {
             if cluster.io.is_sabotaged(Sabotage::RefusalsIgnored) {
                 cluster.cache.rights.grant_write(ino);
             }
-            cluster.on_acquired_ahead(ino);
-            if !cluster.takeovers.contains(ino) {
-                waiting.extend(cluster.takeovers.end(ino));
-                continue;
+            let is_granted = cluster.cache.rights.is_writer(ino);
+            cluster.acquisitions.on_answer(now, ino, is_granted);
+            if is_granted && is_ahead {
+                cluster.ahead.add(now, ino);
             }
-            if self.data.writeback.may_write_alone(cluster, ino) {
-                let (now, cache) = (cluster.now(), &mut cluster.cache);
-                let skip_check = cluster.io.is_sabotaged(Sabotage::NamesAssumed);
-                if !cache.take_over_listed(now, ino, skip_check) {
-                    cluster.query(Takeovers::first_query(ino), RequestPurpose::TakeOver(ino));
-                    continue;
-                }
+            let skip_check = cluster.io.is_sabotaged(Sabotage::NamesAssumed);
+            if cluster.takeovers.contains(ino)
+                && cluster.may_write_alone(ino)
+                && !cluster.cache.take_over_listed(now, ino, skip_check)
+            {
+                cluster.query(Takeovers::first_query(ino), RequestPurpose::TakeOver(ino));
+            } else {
+                waiting.extend(self.end_asking(cluster, ino));
             }
-            waiting.extend(self.settle_takeover(cluster, ino));
         }
-        for call in waiting {
-            self.resume(cluster, call);
-        }
+        waiting.into_iter().for_each(|call| self.resume(cluster, call));
     }
 
     /// Called when another session needs an inode that this one may write alone. Before a directory
@@ -118,24 +120,6 @@ impl Calls {
         self.return_write_right(cluster, ino);
     }
 
-    /// Called when a request for the `WRITE` right on a file or directory was answered.
-    pub(crate) fn on_acquired(
-        &mut self,
-        cluster: &mut Cluster,
-        ino: InodeId,
-        result: &Result<Response, Status>,
-    ) {
-        cluster.on_acquired(ino, result);
-        if !cluster.takeovers.contains(ino) {
-            return;
-        }
-        if self.data.writeback.may_write_alone(cluster, ino) {
-            cluster.query(Takeovers::first_query(ino), RequestPurpose::TakeOver(ino));
-        } else {
-            self.end_takeover(cluster, ino);
-        }
-    }
-
     /// Called when the leader has listed names of a directory on which this session has got the
     /// `WRITE` right.
     pub(crate) fn on_listed(
@@ -144,49 +128,39 @@ impl Calls {
         directory: InodeId,
         result: Result<Response, Status>,
     ) {
-        // If another session has asked for the directory since, the right is on its way back.
-        if self.data.writeback.may_write_alone(cluster, directory) {
-            let listing = match result {
-                Ok(Response::QueryReply {
-                    answer: QueryReply::Directory { entries, newest_cookie, end, attributes },
-                    ..
-                }) => {
-                    let listing = cluster.takeovers.on_listed(directory, entries, end);
-                    Some((listing, attributes.parent, newest_cookie))
-                }
-                _ => None,
-            };
-            match listing {
-                Some((Listing::Next(query), ..)) => {
+        match result {
+            // If another session has asked for the directory since, the right is on its way back.
+            _ if !cluster.may_write_alone(directory) => {}
+            Ok(Response::QueryReply {
+                answer: QueryReply::Directory { entries, newest_cookie, end, attributes },
+                ..
+            }) => match cluster.takeovers.on_listed(directory, entries, end) {
+                Listing::Next(query) => {
                     return cluster.query(query, RequestPurpose::TakeOver(directory));
                 }
-                Some((Listing::Complete(entries), parent, newest_cookie)) => {
-                    cluster.cache.owned.take_over(directory, parent, &entries, newest_cookie);
+                Listing::Complete(all) => {
+                    cluster.cache.owned.take_over(directory, attributes.parent, &all, newest_cookie)
                 }
-                Some((Listing::TooLong, ..)) | None => {
-                    cluster.acquisitions.on_takeover_failed(cluster.now(), directory);
+                Listing::TooLong => {
+                    cluster.acquisitions.on_takeover_failed(cluster.now(), directory)
                 }
-            }
+            },
+            _ => cluster.acquisitions.on_takeover_failed(cluster.now(), directory),
         }
-        self.end_takeover(cluster, directory);
+        self.end_asking(cluster, directory).into_iter().for_each(|call| self.resume(cluster, call));
     }
 
-    fn end_takeover(&mut self, cluster: &mut Cluster, directory: InodeId) {
-        for call in self.settle_takeover(cluster, directory) {
-            self.resume(cluster, call);
-        }
-    }
-
-    /// Ends a takeover. Returns the calls that may continue.
-    fn settle_takeover(&mut self, cluster: &mut Cluster, directory: InodeId) -> BTreeSet<u64> {
+    /// Called when the session has what it has asked for, or will not get it. Returns the calls
+    /// that may continue.
+    fn end_asking(&mut self, cluster: &mut Cluster, ino: InodeId) -> BTreeSet<u64> {
         // If the session has the right but does not know all names, its changes there go through
         // the leader, which would end the right without a recall. So the session returns it first.
         // This includes a right whose lease has expired, because the lease may be renewed later.
-        let cache = &cluster.cache;
-        if !cache.owned.contains(directory) && cache.rights.held(directory).contains(Rights::WRITE)
-        {
-            self.return_write_right(cluster, directory);
+        let is_unlisted = cluster.takeovers.contains(ino) && !cluster.cache.owned.contains(ino);
+        if is_unlisted && cluster.cache.rights.is_writer(ino) {
+            self.return_write_right(cluster, ino);
         }
-        cluster.takeovers.end(directory)
+        cluster.cache.rights.change_write(ino, |state| state.is_asked = false);
+        cluster.takeovers.end(ino)
     }
 }

@@ -7,8 +7,8 @@ use crate::client::requests::RequestPurpose;
 use crate::client::requests::journal::{Entry, Removed};
 use crate::client::writeback::JOURNAL;
 use crate::status::Status;
-use crate::types::{FileKind, InodeId, Rights};
-use crate::wire::batch::{Change, Step};
+use crate::types::{FileKind, InodeId};
+use crate::wire::batch::Change;
 use crate::wire::message::Response;
 use crate::wire::namespace::{Op, OpReply};
 
@@ -151,8 +151,9 @@ impl DataPath {
         let now = cluster.now();
         for ino in cluster.ahead.take_due(now) {
             let is_used = cluster.is_in_use(now, ino);
-            if is_used || !self.return_if_left_alone(cluster, ino) {
-                cluster.keep_ahead(now, ino);
+            let is_returned = !is_used && self.return_if_left_alone(cluster, ino);
+            if !is_returned && cluster.cache.rights.is_writer(ino) {
+                cluster.ahead.add(now, ino);
             }
         }
         let locks = &self.locks;
@@ -168,20 +169,16 @@ impl DataPath {
         if !self.is_left_alone(cluster, ino) {
             return false;
         }
-        let Some(at) = cluster.requests.cluster_now(cluster.now()) else { return false };
-        let at = cluster.requests.journal.time(at);
-        let step = Step { at, change: Change::ReturnWrite { ino } };
         cluster.cache.end_ownership(ino);
-        cluster.requests.journal.push(cluster.now(), step, &[], None);
+        cluster.return_by_step(ino);
         cluster.lose_write(ino);
         true
     }
 
     /// Whether the session has `WRITE` on the file and neither needs it now nor will return it with
     /// a commit.
-    fn is_left_alone(&self, cluster: &Cluster, ino: InodeId) -> bool {
-        cluster.cache.rights.held(ino).contains(Rights::WRITE)
-            && self.writeback.may_write_alone(cluster, ino)
+    pub(super) fn is_left_alone(&self, cluster: &Cluster, ino: InodeId) -> bool {
+        cluster.may_write_alone(ino)
             && !self.writeback.dirty.is_dirty(ino)
             && !cluster.open_inodes.is_open(ino)
             && !self.locks.has_unpublished(ino)

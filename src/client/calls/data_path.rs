@@ -457,7 +457,7 @@ impl DataPath {
 
     /// Returns the next commit of a write if it is ready. If it is the last commit of accepted
     /// bytes, it also returns the `WRITE` right, unless this session still needs that right.
-    pub(super) fn next_commit(&mut self, cluster: &Cluster, id: u64) -> Option<Op> {
+    pub(super) fn next_commit(&mut self, cluster: &mut Cluster, id: u64) -> Option<Op> {
         let write = self.table.write_mut(id)?;
         let ino = write.ino;
         let returns_right = write.is_last_part()
@@ -470,7 +470,7 @@ impl DataPath {
             commits.iter_mut().for_each(|commit| commit.after_step = step);
         }
         if returns_right {
-            self.writeback.dirty.note_returning(ino);
+            cluster.cache.rights.change_write(ino, |state| state.is_in_commit = true);
         }
         Some(op)
     }
@@ -558,8 +558,9 @@ impl DataPath {
                     }
                     _ => write.on_refused(now, status, planner, session),
                 };
+                // A refused commit has not ended the right either. It may be repeated for long.
                 if matches!(purpose, WritePurpose::Writeback(_)) && !write.returned {
-                    self.writeback.dirty.note_refused(ino);
+                    cluster.cache.rights.change_write(ino, |state| state.is_in_commit = false);
                 }
                 return self.on_write_step(cluster, id, step);
             }
@@ -572,7 +573,7 @@ impl DataPath {
         match purpose {
             WritePurpose::Writeback(_) => self.on_part_committed(cluster, ino, part.end),
             WritePurpose::WriteThrough { .. } if matches!(part.reply, Some(Ok(_))) => {
-                cluster.on_written_through(ino)
+                cluster.on_written_through(ino, FileKind::File)
             }
             _ => {}
         }
@@ -649,7 +650,7 @@ impl DataPath {
     /// Whether the caller should read and write instead of this copy.
     pub(super) fn is_copied_by_writing(&self, cluster: &mut Cluster, call: &Call) -> bool {
         let Call::Copy { from, to, .. } = call else { return false };
-        if !self.writeback.may_write_alone(cluster, *to) {
+        if !cluster.may_write_alone(*to) {
             return false;
         }
         cluster.attributes(*from).is_some_and(|mut source| {

@@ -22,7 +22,7 @@ use crate::client::writeback::ReserveOutcome;
 use crate::level::Needs;
 use crate::limits;
 use crate::status::Status;
-use crate::types::{Attributes, FileKind, InodeId, MODE_BITS, Name, Rights, Timestamp};
+use crate::types::{Attributes, FileKind, InodeId, MODE_BITS, Name, Timestamp};
 use crate::wire::batch::{Change, NewName, Step};
 use crate::wire::names::{DIRECTORY_BYTES, LINKS_MAX, SEVERAL_NAMES_SINCE, check_removed};
 use crate::wire::namespace::{NewKind, Op, OpReply, RenameMode, SetAttributes, SetTime};
@@ -66,7 +66,7 @@ impl DataPath {
     /// Carries out the operation if this session may do so.
     pub(super) fn run_locally(&mut self, cluster: &mut Cluster, op: &Op) -> Outcome {
         require(cluster.io.config.writeback && cluster.io.is_ready())?;
-        require(op.footprint().directories().all(|directory| self.owns(cluster, directory)))?;
+        require(op.footprint().directories().all(|directory| owns(cluster, directory)))?;
         match op {
             Op::Create { parent, name, .. } => match cluster.cache.owned.child(*parent, name) {
                 Some(child) => self.open_existing(cluster, op, child),
@@ -85,46 +85,6 @@ impl DataPath {
         }
     }
 
-    /// Whether the session may change names in the directory by itself.
-    fn owns(&self, cluster: &Cluster, directory: InodeId) -> bool {
-        cluster.cache.owned.contains(directory)
-            && self.writeback.may_write_alone(cluster, directory)
-    }
-
-    /// Whether the session may change the inode by itself, and names in it if it is a directory.
-    pub(super) fn may_change(&self, cluster: &Cluster, ino: InodeId) -> bool {
-        let known = cluster.cache.rights.cached_attributes(ino);
-        let is_directory = known.is_some_and(|known| known.kind == FileKind::Directory);
-        self.writeback.may_write_alone(cluster, ino)
-            && (!is_directory || cluster.cache.owned.contains(ino))
-    }
-
-    /// Whether the session may remove or move this name in a directory that it owns. Others may
-    /// know or use an inode that they can find by another name, or that was given back before. Then
-    /// the session needs the right to write it. What it has made there itself is known to others
-    /// only by a file handle, see name_to_handle_at(2).
-    fn may_change_name(&self, cluster: &Cluster, child: Child) -> bool {
-        let cache = &cluster.cache;
-        let is_directory = child.kind == FileKind::Directory;
-        let is_shared = !cache.owned.is_private(child.ino)
-            || !is_directory && cache.rights.is_acquired(child.ino);
-        let known = cache.rights.cached_attributes(child.ino);
-        let are_names_known = is_directory
-            || !cache.changes.is_changing_inode(child.ino)
-                && known.is_some_and(|known| {
-                    known.links == 1 || cluster.level() >= SEVERAL_NAMES_SINCE
-                });
-        !is_shared || are_names_known && self.writeback.may_write_alone(cluster, child.ino)
-    }
-
-    /// Checks that the name of `child` may be removed or replaced.
-    fn check_gone(&self, cluster: &Cluster, child: Child, is_rmdir: bool) -> Result<(), Hindrance> {
-        check_removed(child.kind == FileKind::Directory, is_rmdir)?;
-        require(!is_rmdir || self.owns(cluster, child.ino))?;
-        let is_empty = !is_rmdir || cluster.cache.owned.is_empty(child.ino);
-        if is_empty { Ok(()) } else { Err(Status::NotEmpty.into()) }
-    }
-
     // --- names
 
     /// Answers a `Create` whose name exists: opens the file, or fails if the program wants a new
@@ -138,7 +98,7 @@ impl DataPath {
         if *keep_open {
             cluster.open_inodes.open(child.ino, UNNUMBERED, ReportedToLeader::No);
         }
-        let write_granted = cluster.cache.rights.held(child.ino).contains(Rights::WRITE);
+        let write_granted = cluster.cache.rights.is_writer(child.ino);
         Ok(OpReply::Entry { attributes, created: false, write_granted })
     }
 
@@ -203,8 +163,8 @@ impl DataPath {
 
     fn remove(&mut self, cluster: &mut Cluster, (parent, name): Place, is_rmdir: bool) -> Outcome {
         let child = cluster.cache.owned.child(parent, name).ok_or(Status::NotFound)?;
-        require(self.may_change_name(cluster, child))?;
-        self.check_gone(cluster, child, is_rmdir)?;
+        require(may_change_name(cluster, child))?;
+        check_gone(cluster, child, is_rmdir)?;
         let change = match is_rmdir {
             true => Change::Rmdir { parent, name: name.clone() },
             false => Change::Unlink { parent, name: name.clone() },
@@ -227,7 +187,7 @@ impl DataPath {
         let &Attributes { kind, links, .. } = known.ok_or(Hindrance::Leader)?;
         require(kind != FileKind::Directory && (1..LINKS_MAX).contains(&links))?;
         require(!cluster.cache.changes.is_changing_inode(ino))?;
-        require(self.writeback.may_write_alone(cluster, ino))?;
+        require(cluster.may_write_alone(ino))?;
         self.check_bytes(cluster, ino)?;
         let growth = self.growth(cluster, (None, parent), ino)?;
         let new = NewName { ino, parent, name: name.clone(), from: None, content: None };
@@ -254,11 +214,11 @@ impl DataPath {
         let is_directory = source.kind == FileKind::Directory;
         // A directory must not be moved into itself. Only the leader can rule that out.
         require(mode != RenameMode::Exchange && (!is_directory || from.0 == to.0))?;
-        require(target.into_iter().chain([source]).all(|of| self.may_change_name(cluster, of)))?;
+        require(target.into_iter().chain([source]).all(|of| may_change_name(cluster, of)))?;
         match target {
             Some(_) if mode == RenameMode::NoReplace => return Err(Status::Exists.into()),
             Some(target) if target.ino == source.ino => return Ok(OpReply::Done),
-            Some(target) => self.check_gone(cluster, target, is_directory)?,
+            Some(target) => check_gone(cluster, target, is_directory)?,
             None => {}
         }
         self.check_bytes(cluster, source.ino)?;
@@ -316,7 +276,7 @@ impl DataPath {
         {
             self.writeback.note_unlinked(&[ino]);
         } else {
-            self.writeback.drop_unlinked(cluster.now(), ino);
+            self.writeback.drop_unlinked(cluster, ino);
             self.planner.forget_file(ino);
         }
         (links, Some(Removed { ino, open }))
@@ -334,10 +294,10 @@ impl DataPath {
         let empties = set.size == Some(0) && cluster.level() >= SEVERAL_NAMES_SINCE;
         let is_hindered = match self.writeback.dirty.is_committing(ino) {
             true => empties || !self.writeback.is_in_journal(ino),
-            false => empties && self.writeback.must_become_clean(ino),
+            false => empties && self.writeback.must_become_clean(cluster, ino),
         };
         require((set.size.is_none() || empties) && !is_hindered)?;
-        require(self.writeback.may_write_alone(cluster, ino))?;
+        require(cluster.may_write_alone(ino))?;
         require(!self.writeback.waits.holds_up_writes(ino))?;
         let committed = cluster.attributes(ino).ok_or(Hindrance::Leader)?;
         // No other session can change the owner while this one has the `WRITE` right.
@@ -434,4 +394,41 @@ pub(super) fn directories_to_return(cluster: &Cluster, op: &Op) -> Vec<InodeId> 
     }
     concerned.retain(|ino| cache.owned.contains(*ino));
     concerned
+}
+
+/// Whether the session may change names in the directory by itself.
+fn owns(cluster: &Cluster, directory: InodeId) -> bool {
+    cluster.cache.owned.contains(directory) && cluster.may_write_alone(directory)
+}
+
+/// Whether the session may change the inode by itself, and names in it if it is a directory.
+pub(super) fn may_change(cluster: &Cluster, ino: InodeId) -> bool {
+    let known = cluster.cache.rights.cached_attributes(ino);
+    let is_directory = known.is_some_and(|known| known.kind == FileKind::Directory);
+    cluster.may_write_alone(ino) && (!is_directory || cluster.cache.owned.contains(ino))
+}
+
+/// Whether the session may remove or move this name in a directory that it owns. Others may
+/// know or use an inode that they can find by another name, or that was given back before. Then
+/// the session needs the right to write it. What it has made there itself is known to others
+/// only by a file handle, see name_to_handle_at(2).
+fn may_change_name(cluster: &Cluster, child: Child) -> bool {
+    let cache = &cluster.cache;
+    let is_directory = child.kind == FileKind::Directory;
+    let is_shared =
+        !cache.owned.is_private(child.ino) || !is_directory && cache.rights.is_acquired(child.ino);
+    let known = cache.rights.cached_attributes(child.ino);
+    let are_names_known = is_directory
+        || !cache.changes.is_changing_inode(child.ino)
+            && known
+                .is_some_and(|known| known.links == 1 || cluster.level() >= SEVERAL_NAMES_SINCE);
+    !is_shared || are_names_known && cluster.may_write_alone(child.ino)
+}
+
+/// Checks that the name of `child` may be removed or replaced.
+fn check_gone(cluster: &Cluster, child: Child, is_rmdir: bool) -> Result<(), Hindrance> {
+    check_removed(child.kind == FileKind::Directory, is_rmdir)?;
+    require(!is_rmdir || owns(cluster, child.ino))?;
+    let is_empty = !is_rmdir || cluster.cache.owned.is_empty(child.ino);
+    if is_empty { Ok(()) } else { Err(Status::NotEmpty.into()) }
 }

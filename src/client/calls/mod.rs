@@ -600,7 +600,7 @@ impl Calls {
             return;
         }
         self.continue_waiting(cluster, ino);
-        if result.is_ok() && self.data.writeback.must_become_clean(ino) {
+        if result.is_ok() && self.data.writeback.must_become_clean(cluster, ino) {
             self.start_commit(cluster, ino, CommitScope::All);
             self.continue_return(cluster, ino);
         } else if result.is_ok()
@@ -669,7 +669,8 @@ impl Calls {
     /// under this right is committed.
     pub(crate) fn return_write_right(&mut self, cluster: &mut Cluster, ino: InodeId) {
         cluster.cache.end_ownership(ino);
-        if self.data.writeback.begin_return(ino) {
+        if !cluster.write_state(ino).is_returning {
+            cluster.cache.rights.change_write(ino, |state| state.is_returning = true);
             self.data.locks.publish(cluster, ino);
         }
         if !cluster.io.is_sabotaged(Sabotage::FlushForgotten) {
@@ -700,7 +701,7 @@ impl Calls {
         cluster.io.config.writeback
             && self.data.locks.may_decide(ino)
             && !cluster.cache.changes.is_changing_inode(ino)
-            && self.data.writeback.may_write_alone(cluster, ino)
+            && cluster.may_write_alone(ino)
     }
 
     fn begin_lock(
@@ -736,7 +737,7 @@ impl Calls {
         let known = cluster.cache.rights.cached_attributes(ino);
         let is_file = known.is_some_and(|known| known.kind == FileKind::File);
         if lock.mode == Some(LockMode::Exclusive) && is_file {
-            cluster.on_written_through(ino);
+            cluster.on_written_through(ino, FileKind::File);
         }
         match self.data.locks.begin(cluster, id, ino, &lock) {
             Some(result) => cluster.answer(token, result.map(|()| Reply::Done)),

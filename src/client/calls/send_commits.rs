@@ -82,7 +82,7 @@ impl Calls {
     /// it could have returned the `WRITE` right. If the session still has that right, they need not
     /// wait until a later attempt succeeds.
     fn continue_readers(&mut self, cluster: &mut Cluster, ino: InodeId) {
-        if self.data.writeback.dirty.may_be_outdated(ino) {
+        if cluster.write_state(ino).may_be_gone() {
             return;
         }
         for call in self.data.writeback.waits.readers_of(ino) {

@@ -1,16 +1,17 @@
-//! Asks for the `WRITE` right on many inodes at once, as [`crate::client::metadata::rights_ahead`]
-//! explains, and decides which are worth it.
+//! Asks for the `WRITE` right: on one inode that this session keeps writing, see
+//! [`crate::client::metadata::acquisitions`], or on many at once, see
+//! [`crate::client::metadata::rights_ahead`].
 
+use crate::client::metadata::names::Entry;
 use crate::client::metadata::rights_ahead::{UNUSED_DIRECTORY, UNUSED_FILE};
 use crate::client::requests::{Completed, RequestPurpose};
 use crate::level::{Level, Needs};
 use crate::limits;
-use crate::status::Status;
 use crate::time::Time;
 use crate::types::{FileKind, InodeId, ROOT, Rights};
 use crate::wire::batch::{Change, Step};
-use crate::wire::message::Response;
-use crate::wire::namespace::{Op, OpReply};
+use crate::wire::footprint::Named;
+use crate::wire::namespace::Op;
 
 use super::Cluster;
 
@@ -19,26 +20,34 @@ const SINCE: Level = Level::new(15);
 
 impl Cluster {
     /// Whether the session may ask for the `WRITE` right on the inode now.
-    pub(crate) fn may_acquire(&self, ino: InodeId) -> bool {
-        let cache = &self.cache;
-        let level = self.io.map.as_ref().map_or(Level::FIRST, |map| map.level.0);
-        let Some(known) = cache.rights.cached_attributes(ino) else { return false };
-        // See `on_name_added`.
-        let is_hindered = known.kind == FileKind::Directory
-            && (ino == ROOT
-                || cache.changes.has_uncertain()
-                || !self.awaiting_open_reports.is_empty()
-                || !self.takeovers.may_begin());
+    fn may_ask(&self, ino: InodeId, is_directory: bool) -> bool {
+        // Every mount needs the names of the root all the time. Operations of this session that are
+        // under way, or may still happen, would change names after the leader has listed them.
+        let is_hindered = ino == ROOT
+            || self.cache.changes.has_uncertain()
+            || !self.awaiting_open_reports.is_empty()
+            || self.takeovers.awaits_all;
         self.io.config.writeback
             && self.io.is_ready()
-            && level >= SINCE
-            && !is_hindered
-            && !cache.rights.held(ino).contains(Rights::WRITE)
-            && cache.rights.writers() < limits::CLIENT_WRITERS_MAX / 2
-            && !cache.changes.is_changing_inode(ino)
-            && self.acquisitions.may_request(self.io.now, ino)
-            && !self.takeovers.concerns(ino)
-            && !self.requests.is_requesting(ino)
+            && !(is_directory && is_hindered)
+            && !self.cache.rights.is_writer(ino)
+            && !self.write_state(ino).is_asked
+            // If an earlier return is still under way, it might also return the new right.
+            && !self.cache.changes.is_changing_inode(ino)
+            && self.acquisitions.may_request(self.now(), ino)
+    }
+
+    /// The same, if it asks for many at once.
+    pub(crate) fn may_acquire(&self, ino: InodeId) -> bool {
+        let known = self.cache.rights.cached_attributes(ino);
+        self.level() >= SINCE
+            && self.cache.rights.writers() < limits::CLIENT_WRITERS_MAX / 2
+            && known.is_some_and(|known| self.may_ask(ino, known.kind == FileKind::Directory))
+    }
+
+    /// Whether the `WRITE` right on the file goes back only at a recall.
+    pub(crate) fn is_kept(&self, ino: InodeId) -> bool {
+        self.write_state(ino).is_kept && self.open_inodes.is_open(ino)
     }
 
     /// The inode that the operation changes, if programs may have reached what was asked for in
@@ -48,10 +57,26 @@ impl Cluster {
         self.cache.next_changes.has_unused().then(inos)??.pop()
     }
 
-    /// Whether the operation has to wait, see
-    /// [`crate::client::metadata::takeovers::Takeovers::holds_up`].
+    /// Whether the operation has to wait, because it changes something on which the session has
+    /// asked for the `WRITE` right, or may do so.
     pub(crate) fn holds_up(&self, op: &Op) -> bool {
-        self.takeovers.holds_up(op, |parent, name| self.cache.known_entry(parent, name))
+        let (footprint, is_asked) = (op.footprint(), |ino| self.write_state(ino).is_asked);
+        let is_held_up = |named: &Named| match self.cache.known_entry(named.directory, &named.name)
+        {
+            Entry::There(ino) => is_asked(ino),
+            Entry::Absent => false,
+            Entry::Unknown => self.takeovers.may_concern(op),
+        };
+        self.cache.rights.write_states().next().is_some()
+            && (footprint.directories().chain(footprint.changed).any(is_asked)
+                || footprint.names().any(|named| named.changes_inode() && is_held_up(named)))
+    }
+
+    fn begin_asking(&mut self, ino: InodeId, is_directory: bool) {
+        self.cache.rights.change_write(ino, |state| state.is_asked = true);
+        if is_directory {
+            self.takeovers.begin(ino);
+        }
     }
 
     /// Asks for the `WRITE` right on these inodes. In a request of its own, asks for it on those
@@ -62,12 +87,9 @@ impl Cluster {
         // The leader may have to wait for whoever uses one of these. A program waits only for what
         // it needs itself.
         for inos in [wanted, next].into_iter().filter(|inos| !inos.is_empty()) {
-            for &ino in &inos {
-                self.takeovers.begin_for(ino, self.is_directory(ino));
-            }
+            inos.iter().for_each(|&ino| self.begin_asking(ino, self.is_directory(ino)));
             self.cache.next_changes.on_question();
-            let purpose = RequestPurpose::AcquireWrites(inos.clone());
-            self.change(Op::AcquireWrites(Needs(inos)), purpose);
+            self.change(Op::AcquireWrites(Needs(inos)), RequestPurpose::Acquire);
         }
     }
 
@@ -99,15 +121,6 @@ impl Cluster {
         known.is_some_and(|known| known.kind == FileKind::Directory)
     }
 
-    /// Called when a request for the right on several inodes was answered, for each of them.
-    pub(crate) fn on_acquired_ahead(&mut self, ino: InodeId) {
-        let granted = self.cache.rights.held(ino).contains(Rights::WRITE);
-        self.acquisitions.on_answer(self.io.now, ino, granted);
-        if granted {
-            self.ahead.add(self.io.now, ino);
-        }
-    }
-
     /// Whether a program has changed the inode lately, and may do so again.
     pub(crate) fn is_in_use(&self, now: Time, ino: InodeId) -> bool {
         let Some(known) = self.cache.rights.cached_attributes(ino) else { return false };
@@ -116,34 +129,19 @@ impl Cluster {
         self.requests.cluster_now(now).is_none_or(|now| known.ctime.after(unused) > now)
     }
 
-    /// Called when the session does not return a right that it got in advance yet.
-    pub(crate) fn keep_ahead(&mut self, now: Time, ino: InodeId) {
-        if self.cache.rights.held(ino).contains(Rights::WRITE) {
-            self.ahead.add(now, ino);
-        }
-    }
-
-    /// Called when a request for the right on these inodes has ended. If the session does not know
-    /// which rights it has got, or the leader may have recalled them since, it returns them all.
-    /// The journal repeats that until it is done. Otherwise whoever wants one of them would wait
-    /// until the leader has repeated the recall.
+    /// Called when an operation has ended that may bring the right on these inodes. If the session
+    /// does not know which rights it has got, or the leader may have recalled them since, it
+    /// returns them all. The journal repeats that until it is done. Otherwise whoever wants one of
+    /// them would wait until the leader has repeated the recall.
     pub(crate) fn return_doubtful(&mut self, inos: &[InodeId], completed: &Completed) {
         // A refusal counts as a failed attempt, and grants nothing.
         let is_certain = match &completed.result {
             Ok(_) => completed.is_current && completed.is_first_attempt,
             Err(_) => !completed.is_uncertain,
         };
-        if is_certain {
-            return;
-        }
         for &ino in inos {
-            if !self.cache.rights.held(ino).contains(Rights::WRITE) {
-                let now = self.requests.cluster_now(self.io.now).unwrap_or_default();
-                let step = Step {
-                    at: self.requests.journal.time(now),
-                    change: Change::ReturnWrite { ino },
-                };
-                self.requests.journal.push(self.io.now, step, &[], None);
+            if !is_certain && !self.cache.rights.is_writer(ino) {
+                self.return_by_step(ino);
             }
         }
     }
@@ -156,49 +154,28 @@ impl Cluster {
         }
     }
 
-    /// Called when the cluster, not the local writeback, has executed a write, and when a program
-    /// wants an exclusive lock that only the cluster can grant. A session that keeps doing so
-    /// requests the `WRITE` right on the file. `ino` must not be a directory: with the right on
-    /// one, this session would also have to know all its names, see `on_name_added`.
-    pub(crate) fn on_written_through(&mut self, ino: InodeId) {
-        if !self.io.config.writeback || self.cache.rights.held(ino).contains(Rights::WRITE) {
-            return;
-        }
-        // If an earlier return of the right is still under way, it might also return the new right.
-        if self.acquisitions.on_written(self.io.now, ino)
-            && !self.cache.changes.is_changing_inode(ino)
-            && !self.requests.is_acquiring(ino)
+    /// Called when the leader, and not this session, has written a file, has added a name to a
+    /// directory, or has to grant an exclusive lock. A session that keeps doing so asks for the
+    /// `WRITE` right.
+    pub(crate) fn on_written_through(&mut self, ino: InodeId, kind: FileKind) {
+        let is_directory = kind == FileKind::Directory;
+        if self.io.config.writeback
+            && !self.cache.rights.is_writer(ino)
+            && self.acquisitions.on_written(self.now(), ino)
+            && self.may_ask(ino, is_directory)
+            // The answer to a creation may yet make the session return this right.
+            && (is_directory || !self.requests.is_creating())
         {
-            self.change(Op::AcquireWrite { ino }, RequestPurpose::AcquireWrite(ino));
+            self.begin_asking(ino, is_directory);
+            self.change(Op::AcquireWrite { ino }, RequestPurpose::Acquire);
         }
     }
 
-    /// Called when the leader has added a name. A session that keeps making files in a directory
-    /// asks for the right to change names there by itself.
-    pub(super) fn on_name_added(&mut self, directory: InodeId) {
-        // Every mount needs the names of the root all the time. Operations of this session that are
-        // under way, or may still happen, would change names after the leader has listed them.
-        if !self.io.config.writeback
-            || directory == ROOT
-            || self.cache.rights.held(directory).contains(Rights::WRITE)
-            || !self.acquisitions.on_written(self.io.now, directory)
-            || self.cache.changes.is_changing_inode(directory)
-            || self.cache.changes.has_uncertain()
-            || !self.awaiting_open_reports.is_empty()
-            || !self.takeovers.begin(directory)
-        {
-            return;
-        }
-        let purpose = RequestPurpose::AcquireWrite(directory);
-        self.change(Op::AcquireWrite { ino: directory }, purpose);
-    }
-
-    /// Called when a request for the `WRITE` right was answered.
-    pub(crate) fn on_acquired(&mut self, ino: InodeId, result: &Result<Response, Status>) {
-        let granted = matches!(
-            result,
-            Ok(Response::OpReply { replied: OpReply::WriteRight { granted: true, .. }, .. })
-        );
-        self.acquisitions.on_answer(self.io.now, ino, granted);
+    /// Returns the `WRITE` right with a step of the journal, so that many returns share a request.
+    pub(crate) fn return_by_step(&mut self, ino: InodeId) {
+        let now = self.requests.cluster_now(self.now()).unwrap_or_default();
+        let step =
+            Step { at: self.requests.journal.time(now), change: Change::ReturnWrite { ino } };
+        self.requests.journal.push(self.io.now, step, &[], None);
     }
 }

@@ -8,13 +8,13 @@ mod recalls;
 
 use std::collections::VecDeque;
 
-use crate::level::{Level, Needs, Since};
+use crate::level::{Level, Since};
 use crate::replicas::{REPLICAS_ATTRIBUTE, REPLICAS_SINCE};
 use crate::status::Status;
 use crate::time::Time;
-use crate::types::{Attributes, InodeId, ROOT};
+use crate::types::{Attributes, FileKind, InodeId, ROOT, Rights};
 use crate::wire::message::{Request, Response};
-use crate::wire::namespace::{Op, Query, QueryReply};
+use crate::wire::namespace::{Op, OpReply, Query, QueryReply};
 
 use super::interface::{Call, Output, Reply};
 use super::io::Io;
@@ -27,6 +27,7 @@ use super::metadata::reclaim::Reclaim;
 use super::metadata::revocations::Revocations;
 use super::metadata::rights_ahead::RightsAhead;
 use super::metadata::takeovers::Takeovers;
+use super::metadata::write_state::WriteState;
 use super::requests::{Body, Completed, RequestPurpose, Requests, Target};
 
 /// The cluster, as the modules above use it.
@@ -128,6 +129,18 @@ impl Cluster {
         self.requests.journal.numbers_wanted(self.level())
     }
 
+    /// Whether the session may write the file or directory alone. False as soon as it begins to
+    /// return that right.
+    pub(crate) fn may_write_alone(&self, ino: InodeId) -> bool {
+        self.cache.rights.may(self.now(), ino, Rights::WRITE)
+            && self.io.is_ready()
+            && !self.write_state(ino).is_leaving()
+    }
+
+    pub(crate) fn write_state(&self, ino: InodeId) -> WriteState {
+        self.cache.rights.write_state(ino)
+    }
+
     /// The cached attributes, if they may be used now. They do not include uncommitted writes.
     pub(crate) fn attributes(&mut self, ino: InodeId) -> Option<Attributes> {
         self.cache.attributes(self.io.now, ino)
@@ -179,16 +192,16 @@ impl Cluster {
         }
         let (unlinked, has_unknown) =
             if was_applied { unlinked_by(op, &touched) } else { (Vec::new(), false) };
-        // It is uncertain whether the session still has `WRITE` on this file.
-        if let Some(ino) = self.cache.end_change(op, touched, completed) {
-            self.change(Op::ReturnWrite { ino }, RequestPurpose::ReturnWrite(ino));
-        }
-        if let Op::AcquireWrites(Needs(inos)) = op {
-            self.return_doubtful(inos, completed);
+        self.cache.end_change(op, touched, completed);
+        self.return_doubtful(op.footprint().acquired, completed);
+        if let Ok(Response::OpReply { replied, .. }) = &completed.result
+            && let OpReply::Entry { attributes, write_granted: true, .. } = replied
+        {
+            self.return_doubtful(&[attributes.ino], completed);
         }
         self.release_unlinked(&unlinked, has_unknown);
         if let (Op::Create { parent, .. }, true) = (op, was_applied) {
-            self.on_name_added(*parent);
+            self.on_written_through(*parent, FileKind::Directory);
         }
         unlinked
     }
@@ -226,6 +239,7 @@ impl Cluster {
         self.layouts.check_invariants();
         self.open_inodes.check_invariants();
         self.revocations.check_invariants();
-        self.takeovers.check_invariants();
+        let is_asking = self.cache.rights.write_states().any(|(_, state)| state.is_asked);
+        assert!(is_asking || self.takeovers.waiting.is_empty(), "calls wait for rights");
     }
 }

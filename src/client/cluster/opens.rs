@@ -5,7 +5,7 @@ use crate::client::metadata::open_inodes::{AwaitingReports, ReportedToLeader, UN
 use crate::client::requests::RequestPurpose;
 use crate::limits;
 use crate::status::Status;
-use crate::types::{Attributes, InodeId, Rights};
+use crate::types::{Attributes, InodeId};
 use crate::wire::message::Response;
 use crate::wire::namespace::{Op, OpReply, Query};
 
@@ -60,7 +60,7 @@ impl Cluster {
     pub(crate) fn open(&mut self, ino: InodeId, sequence: u64) -> Option<Attributes> {
         // A reclaim that is under way does not list this open. If it takes too long, the leader
         // voids all rights but `WRITE`, and would not know that the inode is open.
-        if self.reclaim.is_under_way() && !self.cache.rights.held(ino).contains(Rights::WRITE) {
+        if self.reclaim.is_under_way() && !self.cache.rights.is_writer(ino) {
             return None;
         }
         let attributes = self.cache.attributes(self.io.now, ino).filter(|known| known.links > 0)?;

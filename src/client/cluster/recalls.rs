@@ -46,9 +46,11 @@ impl Cluster {
         // leader does know, and repeats the recall. Returning `WRITE` at every recall, although the
         // client most probably does not have it, would cost a log entry each time. A step of the
         // journal may also give the session the right, if it creates the inode, or return it.
-        let may_write = self.cache.rights.held(ino).contains(Rights::WRITE)
-            || self.requests.is_acquiring(ino)
-            || self.requests.is_returning(ino)
+        let state = self.write_state(ino);
+        let may_write = self.cache.rights.is_writer(ino)
+            || state.is_asked
+            || state.is_return_sent
+            || self.requests.is_creating()
             || self.requests.journal.last_step_of(ino).is_some();
         let returns_right = !keep.contains(Rights::WRITE) && (may_write || answered_before);
         // Another session changes an inode that only this one can find by its name. So it has got

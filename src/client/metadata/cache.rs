@@ -16,7 +16,6 @@ use bytes::Bytes;
 use crate::client::lru::Lru;
 use crate::client::requests::touched::Touched;
 use crate::client::requests::{Body, Completed};
-use crate::level::Needs;
 use crate::limits;
 use crate::replicas::{REPLICAS_ATTRIBUTE, Replicas};
 use crate::status::Status;
@@ -386,9 +385,7 @@ impl MetadataCache {
 
     fn learn_attributes(&mut self, attributes: &Attributes, grants: &[Grant]) {
         let ino = attributes.ino;
-        if self.is_granted(grants, ino, Rights::READ)
-            || self.rights.held(ino).contains(Rights::WRITE)
-        {
+        if self.is_granted(grants, ino, Rights::READ) || self.rights.is_writer(ino) {
             self.rights.learn_attributes(attributes);
         }
     }
@@ -434,15 +431,8 @@ impl MetadataCache {
         touched
     }
 
-    /// Called when an operation was answered or given up. If the operation has brought the `WRITE`
-    /// right on an inode, and it is uncertain whether the session still has it, returns the inode.
-    pub(crate) fn end_change(
-        &mut self,
-        op: &Op,
-        touched: Touched,
-        completed: &Completed,
-    ) -> Option<InodeId> {
-        let mut doubtful = None;
+    /// Called when an operation was answered or given up.
+    pub(crate) fn end_change(&mut self, op: &Op, touched: Touched, completed: &Completed) {
         match &completed.result {
             Ok(Response::OpReply { replied, directories, grants, .. }) => {
                 let moved = self.plan_move(op);
@@ -461,19 +451,8 @@ impl MetadataCache {
                 // If the operation was sent only once and the leader of the newest term answered,
                 // the answer is valid until the next recall. Any other answer may describe a state
                 // that another session has changed since.
-                let is_fresh = completed.is_first_attempt && completed.is_current;
-                doubtful = self.learn_writer(replied, is_fresh);
-                if let (Op::AcquireWrites(Needs(inos)), OpReply::Committed { outcomes, .. }, true) =
-                    (op, replied, is_fresh)
-                {
-                    let outcomes = inos.iter().zip(outcomes);
-                    for (ino, _) in outcomes.filter(|(_, outcome)| outcome.is_ok()) {
-                        self.forget_snapshots(*ino);
-                        self.rights.grant_write(*ino);
-                        self.rights.mark_acquired(*ino);
-                    }
-                }
-                if is_fresh {
+                if completed.is_first_attempt && completed.is_current {
+                    self.learn_writers(op, replied);
                     self.learn_change(op, replied, grants, moved);
                     directories.iter().for_each(|changed| self.learn_attributes(changed, grants));
                 }
@@ -500,7 +479,6 @@ impl MetadataCache {
                 self.rights.forget_all_attributes();
             }
         }
-        doubtful
     }
 
     /// Determines what the two names of a successful rename refer to afterwards. `None` if the
@@ -561,38 +539,25 @@ impl MetadataCache {
         }
     }
 
-    /// Records the `WRITE` right that an operation has brought. If the answer is not fresh, the
-    /// leader may have recalled the right before this session knew that it had it. Then returns the
-    /// inode instead, unless the session has the right anyway.
-    fn learn_writer(&mut self, replied: &OpReply, is_fresh: bool) -> Option<InodeId> {
-        let (OpReply::Entry { write_granted: true, attributes, .. }
-        | OpReply::WriteRight { granted: true, attributes }) = replied
-        else {
-            return None;
-        };
-        let ino = attributes.ino;
+    /// Records the `WRITE` rights that an operation has brought.
+    fn learn_writers(&mut self, op: &Op, replied: &OpReply) {
         // A creation that finds its name gives no right. It tells of one that the session had, and
         // a step that returns it may have been overtaken.
-        if is_fresh && matches!(replied, OpReply::Entry { created: false, .. }) {
-            return None;
+        if let OpReply::Entry { attributes, created: true, write_granted: true } = replied {
+            self.rights.grant_write(attributes.ino);
         }
-        if is_fresh {
-            self.rights.grant_write(ino);
-            if matches!(replied, OpReply::WriteRight { .. }) {
-                self.forget_snapshots(ino);
-                self.rights.mark_acquired(ino);
+        for (index, &ino) in op.footprint().acquired.iter().enumerate() {
+            let is_granted = match replied {
+                OpReply::Committed { outcomes, .. } => outcomes.get(index) == Some(&Ok(())),
+                other => matches!(other, OpReply::WriteRight { granted: true, .. }),
+            };
+            if is_granted {
+                self.rights.acquire(ino);
+                // If the inode had an empty directory of snapshots, that is gone.
+                if let Entry::There(_) = self.names.peek(ino, &Name::snapshots()) {
+                    self.names.forget(ino, &Name::snapshots());
+                }
             }
-            return None;
-        }
-        (!self.rights.held(ino).contains(Rights::WRITE)).then_some(ino)
-    }
-
-    /// Called when the session has got the `WRITE` right on something that was there before. If
-    /// that had an empty directory of snapshots, it is gone.
-    fn forget_snapshots(&mut self, ino: InodeId) {
-        let name = Name::snapshots();
-        if matches!(self.names.peek(ino, &name), Entry::There(_)) {
-            self.names.forget(ino, &name);
         }
     }
 
@@ -617,7 +582,7 @@ impl MetadataCache {
         if let Op::Create { parent, kind: NewKind::Directory, .. } = op
             && let OpReply::Entry { attributes, created: true, .. } = replied
         {
-            if self.rights.held(attributes.ino).contains(Rights::WRITE) {
+            if self.rights.is_writer(attributes.ino) {
                 self.owned.add_empty(attributes.ino, *parent);
             } else if self.is_granted(grants, attributes.ino, Rights::NAMES) {
                 self.names.learn_empty(attributes.ino);
@@ -729,7 +694,7 @@ mod tests {
         let touched = cache.begin_change(NOW, &op);
         assert!(touched.inodes.contains(&FILE) && cache.answer(NOW, &query).is_none());
         let completed = completed(&op, 1, Ok(OpReply::Done));
-        assert_eq!(cache.end_change(&op, touched, &completed), None);
+        cache.end_change(&op, touched, &completed);
         assert_eq!(cache.answer(NOW, &query), Some(Err(Status::NotFound)));
         cache.check_invariants();
     }

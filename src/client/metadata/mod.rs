@@ -14,3 +14,4 @@ pub(crate) mod revocations;
 pub(crate) mod rights;
 pub(crate) mod rights_ahead;
 pub(crate) mod takeovers;
+pub(crate) mod write_state;

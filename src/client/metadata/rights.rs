@@ -23,6 +23,7 @@ use crate::types::{Attributes, InodeId, Rights, Term};
 use crate::wire::message::Grant;
 
 use super::owned::OwnedDirectories;
+use super::write_state::WriteState;
 
 /// Rights may be used for this long after a renewal was sent. The leader counts from the arrival of
 /// the renewal, and adds the margin instead of subtracting it.
@@ -40,7 +41,7 @@ const IDLE_WRITERS_RETURNED: usize = 1024;
 const INODES_AHEAD_MIN: usize = 8 * limits::READDIR_ENTRIES_MAX;
 
 /// The rights on one inode, and what is cached under them.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Held {
     /// Never empty.
     rights: Rights,
@@ -78,6 +79,8 @@ pub(crate) struct RightsTable {
     inodes_max: usize,
     /// Number of inodes with `WRITE`.
     writers: usize,
+    /// Only the inodes for which something is under way.
+    writes: BTreeMap<InodeId, WriteState>,
 }
 
 impl RightsTable {
@@ -89,6 +92,7 @@ impl RightsTable {
             giving_up: BTreeMap::new(),
             inodes_max: limits::CLIENT_RIGHTS_MAX,
             writers: 0,
+            writes: BTreeMap::new(),
         }
     }
 
@@ -162,13 +166,9 @@ impl RightsTable {
         }
         let rights = Rights(grant.rights.0 & VOLATILE.0);
         if !rights.is_empty() {
-            self.add(grant.ino, rights);
-            self.end_newness(grant.ino);
-        }
-        if rights.contains(Rights::NAMES)
-            && let Some(held) = self.held.get_mut(&grant.ino)
-        {
-            held.names_changing = false;
+            let held = self.add(grant.ino, rights);
+            held.is_new = false;
+            held.names_changing &= !rights.contains(Rights::NAMES);
         }
     }
 
@@ -177,11 +177,9 @@ impl RightsTable {
         self.add(ino, Rights::WRITE);
     }
 
-    /// Called after [`RightsTable::grant_write`] if the inode existed before.
-    pub(crate) fn mark_acquired(&mut self, ino: InodeId) {
-        if let Some(held) = self.held.get_mut(&ino) {
-            held.is_acquired = true;
-        }
+    /// The same for an inode that existed before.
+    pub(crate) fn acquire(&mut self, ino: InodeId) {
+        self.add(ino, Rights::WRITE).is_acquired = true;
     }
 
     /// Whether the session has the `WRITE` right on an inode that others may have open.
@@ -191,10 +189,7 @@ impl RightsTable {
 
     /// Called when this session has made an inode by itself. It has the `WRITE` right on it.
     pub(crate) fn add_new(&mut self, ino: InodeId) {
-        self.add(ino, Rights::WRITE);
-        if let Some(held) = self.held.get_mut(&ino) {
-            held.is_new = true;
-        }
+        self.add(ino, Rights::WRITE).is_new = true;
     }
 
     /// Called when other sessions may know an inode that this session has made. Returns whether
@@ -210,18 +205,32 @@ impl RightsTable {
         (held.is_new || held.rights.intersects(wanted)).then_some(self.lease.until)
     }
 
-    fn add(&mut self, ino: InodeId, rights: Rights) {
-        let held = self.held.use_or_insert(ino, || Held {
-            rights: Rights::NONE,
-            attributes: None,
-            target: None,
-            names_changing: false,
-            is_new: false,
-            is_acquired: false,
-        });
+    fn add(&mut self, ino: InodeId, rights: Rights) -> &mut Held {
+        let held = self.held.use_or_insert(ino, Held::default);
         self.writers +=
             usize::from(rights.contains(Rights::WRITE) && !held.rights.contains(Rights::WRITE));
         held.rights = held.rights.with(rights);
+        held
+    }
+
+    pub(crate) fn write_state(&self, ino: InodeId) -> WriteState {
+        self.writes.get(&ino).copied().unwrap_or_default()
+    }
+
+    pub(crate) fn change_write(&mut self, ino: InodeId, change: impl FnOnce(&mut WriteState)) {
+        let mut state = self.writes.remove(&ino).unwrap_or_default();
+        change(&mut state);
+        self.writes.extend((state != WriteState::default()).then_some((ino, state)));
+    }
+
+    /// The inodes for whose `WRITE` right something is under way.
+    pub(crate) fn write_states(&self) -> impl Iterator<Item = (InodeId, WriteState)> {
+        self.writes.iter().map(|(ino, state)| (*ino, *state))
+    }
+
+    /// Whether the session has the `WRITE` right, even if the lease has expired.
+    pub(crate) fn is_writer(&self, ino: InodeId) -> bool {
+        self.held(ino).contains(Rights::WRITE)
     }
 
     /// Number of inodes on which the session has `WRITE`.

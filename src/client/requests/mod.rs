@@ -79,10 +79,8 @@ pub(crate) enum RequestPurpose {
     Revocation(u64),
     /// Returns the `WRITE` right on the inode to the leader.
     ReturnWrite(InodeId),
-    /// Requests the `WRITE` right on the inode.
-    AcquireWrite(InodeId),
-    /// Requests the `WRITE` right on several inodes.
-    AcquireWrites(Vec<InodeId>),
+    /// Requests the `WRITE` right on inodes.
+    Acquire,
     /// Lists a directory on which the session has just got the `WRITE` right.
     TakeOver(InodeId),
     /// Asks for the layouts of small files that a program will probably read next.
@@ -298,24 +296,10 @@ impl Requests {
         self.journal.add_unreported(answered)
     }
 
-    /// Returns whether a pending operation may give the session the `WRITE` right on the inode.
-    pub(crate) fn is_acquiring(&self, wanted: InodeId) -> bool {
-        let creates = |pending: &Pending| {
-            matches!(pending.body, Body::Op(Op::Create { acquire_write: true, .. }))
-        };
-        self.pending.values().any(creates) || self.is_requesting(wanted)
-    }
-
-    /// Returns whether a pending operation requests the `WRITE` right on this inode.
-    pub(crate) fn is_requesting(&self, wanted: InodeId) -> bool {
-        self.pending.values().any(|pending| {
-            matches!(&pending.body, Body::Op(op) if op.footprint().acquired.contains(&wanted))
-        })
-    }
-
-    /// Returns whether the session is returning the `WRITE` right on the inode to the leader.
-    pub(crate) fn is_returning(&self, ino: InodeId) -> bool {
-        self.pending.values().any(|pending| pending.purpose == RequestPurpose::ReturnWrite(ino))
+    /// Whether a pending operation may give the session the `WRITE` right on a new inode.
+    pub(crate) fn is_creating(&self) -> bool {
+        let mut bodies = self.pending.values().map(|pending| &pending.body);
+        bodies.any(|body| matches!(body, Body::Op(Op::Create { acquire_write: true, .. })))
     }
 
     /// The last step of the journal that a commit of the file must not overtake, if that step has

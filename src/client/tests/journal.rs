@@ -6,7 +6,7 @@ use super::metadata::{name, rename, stat};
 use super::writeback::committed_by;
 use super::*;
 use crate::client::cluster::Cluster;
-use crate::client::io::Io;
+use crate::client::io::{Io, Phase};
 use crate::client::metadata::rights::blank_for_test;
 use crate::wire::namespace::NewKind;
 
@@ -400,4 +400,22 @@ fn the_caches_above_drop_the_names_of_a_new_directory_although_it_was_returned()
         });
     let dropped: Vec<Invalidation> = dropped.collect();
     assert!(dropped.contains(&Invalidation::Names { directory }));
+}
+
+#[test]
+fn a_call_that_waits_for_all_takeovers_does_not_wait_for_later_ones() {
+    let mut cluster = cluster();
+    (cluster.io.phase, cluster.io.config.writeback) = (Phase::Ready, true);
+    let take_over = |cluster: &mut Cluster, ino| {
+        (0..2).for_each(|_| cluster.on_written_through(ino, FileKind::Directory));
+        cluster.takeovers.contains(ino)
+    };
+    let [first, second] = [InodeId(8), InodeId(9)];
+    assert!(take_over(&mut cluster, first));
+    let op = Op::Rmdir { parent: InodeId(1), name: name("x") };
+    assert!(cluster.holds_up(&op));
+    cluster.takeovers.add_waiting(5, &op);
+    assert!(!take_over(&mut cluster, second));
+    assert_eq!(cluster.takeovers.end(first), [5].into());
+    assert!(!cluster.holds_up(&op) && take_over(&mut cluster, second));
 }

@@ -586,6 +586,21 @@ fn a_rename_is_not_kept_waiting_by_one_new_dirty_file_after_another() {
     assert!(world.done.contains_key(&token), "it never came to its turn");
 }
 
+#[test]
+fn a_file_is_not_cached_while_its_commit_may_have_returned_the_right() {
+    let (mut world, ino) = World::with_file();
+    world.put(ino, 0, b"bytes");
+    world.call(Call::Query(Query::Release { ino, sequence: 1 })).unwrap();
+    world.swallow = u32::MAX;
+    world.run_until(|world| world.core.cluster.write_state(ino).is_unknown);
+    let known = world.core.cluster.cache.rights.cached_attributes(ino).map_or(0, |of| of.version);
+    assert_eq!(world.core.attributes_lifetime(ino, known), None);
+    assert!(!world.core.has_exclusive_write(world.now, ino));
+    world.swallow = 0;
+    world.run_until(|world| !world.is_dirty());
+    assert_eq!(world.core.cluster.cache.rights.write_states().count(), 0);
+}
+
 /// The leader ends a session that answers a recall and keeps the right.
 #[test]
 fn a_right_whose_return_with_a_commit_was_refused_goes_back_at_a_recall() {
@@ -688,10 +703,13 @@ fn a_closed_file_is_not_among_those_whose_right_the_client_keeps() {
     let (mut world, ino) = World::with_file();
     assert!(world.core.keep_exclusive_write(world.now, ino));
     world.run_for(COMMITTED_AFTER);
-    assert!(world.core.calls.data.writeback.kept.contains(&ino));
+    assert!(world.core.cluster.write_state(ino).is_kept);
     world.call(Call::Query(Query::Release { ino, sequence: 1 })).unwrap();
     world.run_for(COMMITTED_AFTER);
-    assert!(world.core.calls.data.writeback.kept.is_empty(), "a mount may run for months");
+    assert!(
+        world.core.cluster.cache.rights.write_states().next().is_none(),
+        "a mount may run for months"
+    );
 }
 
 #[test]
@@ -703,14 +721,16 @@ fn a_recall_that_meets_a_right_on_its_way_back_is_answered_once_it_is_back() {
         let unheard = world.submit(create_to_write("unheard"));
         world.drain();
         world.held_back = Some(Vec::new());
-        while world.count(is_return_write) == 0 {
+        let is_batch =
+            |request: &Request| matches!(request, Request::Namespace { op: Op::Batch(_), .. });
+        while !world.done.contains_key(&unheard) {
             world.run_until(|world| {
                 world.held_back.as_ref().is_some_and(|answers| !answers.is_empty())
             });
             let (link, frame) = world.held_back.as_mut().unwrap().remove(0);
             world.deliver(link, frame);
         }
-        assert!(world.done.contains_key(&unheard));
+        world.run_until(|world| world.count(is_batch) == 1);
         if others_are_made {
             // Until it is answered, the client may have got the right on any file with it.
             world.submit(create_to_write("other"));

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use crate::client::cluster::Cluster;
 use crate::client::interface::{Call, Reply};
 use crate::client::metadata::names::Entry;
-use crate::types::{Attributes, InodeId, Rights};
+use crate::types::{Attributes, InodeId};
 use crate::wire::namespace::{Op, OpReply, Query, QueryReply, RenameMode};
 
 use super::Writeback;
@@ -29,7 +29,7 @@ impl Writeback {
             // Another session may have changed the file since. Then these bytes must not be added
             // to what the leader answers.
             Call::Read { ino, .. } | Call::Query(Query::Attributes { ino })
-                if self.dirty.may_be_outdated(*ino) =>
+                if cluster.write_state(*ino).may_be_gone() =>
             {
                 inos.push(*ino)
             }
@@ -60,7 +60,7 @@ impl Writeback {
             let ino = attributes.ino;
             if let Some(known) = rights.cached_attributes(ino)
                 && known.version > attributes.version
-                && rights.held(ino).contains(Rights::WRITE)
+                && rights.is_writer(ino)
             {
                 *attributes = *known;
             }

@@ -63,7 +63,7 @@ pub(crate) struct Snapshot {
 }
 
 /// The dirty bytes of one file.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct DirtyFile {
     /// Dirty runs that are not being committed yet, by offset. They do not overlap, and none
     /// crosses a slot boundary.
@@ -95,11 +95,6 @@ struct DirtyFile {
     end: u64,
     /// How many slots are completely dirty and not being committed yet.
     whole_slots: usize,
-    /// The commit under way also returns the `WRITE` right.
-    is_returning: bool,
-    /// A commit that also returns the `WRITE` right got no answer. If the cluster now reports that
-    /// the right is gone, that commit has succeeded.
-    may_have_returned: bool,
     /// The error of the last commit, if it failed.
     failed: Option<Status>,
     /// Changes with each commit, and never gets an old value again, even if the file was clean
@@ -114,7 +109,7 @@ struct DirtyFile {
 }
 
 /// The dirty bytes of all files.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct DirtyFiles {
     files: BTreeMap<InodeId, DirtyFile>,
     /// Index of `due`, for files that are not being committed.
@@ -146,14 +141,7 @@ fn due_after_write(now: Time) -> Time {
 
 impl DirtyFiles {
     pub(crate) fn new(bytes_max: usize) -> Self {
-        DirtyFiles {
-            files: BTreeMap::new(),
-            due: BTreeSet::new(),
-            last_number: 0,
-            bytes: 0,
-            runs: 0,
-            bytes_max,
-        }
+        DirtyFiles { bytes_max, ..DirtyFiles::default() }
     }
 
     /// Whether `length` more bytes may be accepted.
@@ -250,7 +238,9 @@ impl DirtyFiles {
         let dirty = self.files.entry(ino).or_insert_with(|| DirtyFile {
             last_commit: number,
             committed: number - 1,
-            ..DirtyFile::new(due_after_write(now))
+            due: due_after_write(now),
+            chunk_max: limits::CHUNK_BYTES_MAX,
+            ..DirtyFile::default()
         });
         if dirty.segments.is_empty() {
             self.due.remove(&(dirty.due, ino));
@@ -340,30 +330,12 @@ impl DirtyFiles {
         writeback_charge((before.0 - after.0) as u64, (before.1 - after.1) as u64)
     }
 
-    /// Called when the commit that also returns the `WRITE` right is sent. From then on other
-    /// sessions may write the file.
-    pub(crate) fn note_returning(&mut self, ino: InodeId) {
-        if let Some(dirty) = self.files.get_mut(&ino) {
-            dirty.is_returning = true;
-        }
-    }
-
-    /// Called when the cluster has refused a part of the commit, and so has not ended the `WRITE`
-    /// right either. The commit may be repeated for long.
-    pub(crate) fn note_refused(&mut self, ino: InodeId) {
-        if let Some(dirty) = self.files.get_mut(&ino) {
-            dirty.is_returning = false;
-        }
-    }
-
     /// Called when all taken runs are committed, or can never be.
     pub(crate) fn on_done(&mut self, ino: InodeId) {
         let Some(dirty) = self.files.get_mut(&ino) else { return };
         let before = dirty.size();
         let left = dirty.in_flight.first().map(|(offset, _)| *offset);
-        (dirty.committing, dirty.in_flight, dirty.in_flight_bytes, dirty.may_have_returned) =
-            (false, Vec::new(), 0, false);
-        dirty.is_returning = false;
+        (dirty.committing, dirty.in_flight, dirty.in_flight_bytes) = (false, Vec::new(), 0);
         left.into_iter().for_each(|from| dirty.count_pages_again(from, u64::MAX));
         dirty.failed = None;
         dirty.committed = dirty.committed.max(dirty.in_flight_to);
@@ -372,24 +344,15 @@ impl DirtyFiles {
         self.reschedule(ino);
     }
 
-    /// Called when a commit has failed. Its uncommitted bytes become dirty again. `returning`: the
-    /// last request of the commit also returned the `WRITE` right, and may have been executed.
+    /// Called when a commit has failed. Its uncommitted bytes become dirty again.
     /// Returns the space that the uncommitted bytes were charged for.
-    pub(crate) fn on_failed(
-        &mut self,
-        now: Time,
-        ino: InodeId,
-        status: Status,
-        returning: bool,
-    ) -> u64 {
+    pub(crate) fn on_failed(&mut self, now: Time, ino: InodeId, status: Status) -> u64 {
         let Some(dirty) = self.files.get_mut(&ino) else { return 0 };
         let before = dirty.size();
         let in_flight =
             writeback_charge(dirty.in_flight_bytes as u64, dirty.in_flight.len() as u64);
         (dirty.committing, dirty.failed) = (false, Some(status));
         dirty.in_flight_to = dirty.committed;
-        dirty.is_returning = false;
-        dirty.may_have_returned |= returning;
         dirty.due = now + limits::WRITEBACK_RETRY;
         let newer = std::mem::take(&mut dirty.segments);
         let older = std::mem::take(&mut dirty.in_flight);
@@ -414,17 +377,6 @@ impl DirtyFiles {
     /// The error of the last commit of any of these files, if one failed.
     pub(crate) fn failure(&self, mut inos: impl Iterator<Item = InodeId>) -> Option<Status> {
         inos.find_map(|ino| self.files.get(&ino)?.failed)
-    }
-
-    /// Whether a commit without an answer may have returned the `WRITE` right.
-    pub(crate) fn may_have_returned(&self, ino: InodeId) -> bool {
-        self.files.get(&ino).is_some_and(|dirty| dirty.may_have_returned)
-    }
-
-    /// Whether other sessions may have written the file since: a commit that also returns the
-    /// `WRITE` right has no answer yet, or got none.
-    pub(crate) fn may_be_outdated(&self, ino: InodeId) -> bool {
-        self.files.get(&ino).is_some_and(|dirty| dirty.is_returning || dirty.may_have_returned)
     }
 
     /// Drops all dirty bytes of the file, because they are all committed or can never be.
@@ -526,11 +478,10 @@ impl DirtyFiles {
     }
 
     /// Whether the attributes that [`DirtyFiles::overlay`] computes may be wrong. The number of
-    /// blocks of a dirty file that has both holes and data may still grow with the commit. And if
-    /// other sessions may have written the file, its dirty bytes may no longer count.
+    /// blocks of a dirty file that has both holes and data may still grow with the commit.
     pub(crate) fn is_overlay_uncertain(&self, committed: &Attributes) -> bool {
         let sparse = (1..pages::blocks_of(committed.size)).contains(&committed.blocks);
-        sparse && self.is_dirty(committed.ino) || self.may_be_outdated(committed.ino)
+        sparse && self.is_dirty(committed.ino)
     }
 
     /// The dirty runs within the range, older runs first.
@@ -627,33 +578,6 @@ impl DirtyFiles {
 }
 
 impl DirtyFile {
-    fn new(due: Time) -> Self {
-        DirtyFile {
-            segments: BTreeMap::new(),
-            segment_bytes: 0,
-            in_flight: Vec::new(),
-            in_flight_bytes: 0,
-            pages: DirtyPages::default(),
-            committing: false,
-            filled_to: 0,
-            newest: 0,
-            in_flight_to: 0,
-            committed: 0,
-            due,
-            last_write: due,
-            written_at: None,
-            kill_privileges: false,
-            end: 0,
-            whole_slots: 0,
-            is_returning: false,
-            may_have_returned: false,
-            failed: None,
-            last_commit: 0,
-            chunk_max: limits::CHUNK_BYTES_MAX,
-            is_abandoned: false,
-        }
-    }
-
     /// Total bytes and number of runs.
     fn size(&self) -> (usize, usize) {
         (self.in_flight_bytes + self.segment_bytes, self.in_flight.len() + self.segments.len())

@@ -44,7 +44,7 @@ use crate::client::requests::RequestPurpose;
 use crate::limits;
 use crate::status::Status;
 use crate::time::Time;
-use crate::types::{InodeId, Rights, Timestamp};
+use crate::types::{InodeId, Timestamp};
 use crate::wire::message::Response;
 use crate::wire::namespace::{Op, OpReply, Query, QueryReply, WriteAt};
 
@@ -96,6 +96,7 @@ pub(crate) struct CommitOptions {
 }
 
 /// The writeback of one session.
+#[derive(Default)]
 pub(crate) struct Writeback {
     pub(crate) dirty: DirtyFiles,
     pub(crate) waits: Waits,
@@ -106,11 +107,6 @@ pub(crate) struct Writeback {
     /// might wait for ever.
     pub(crate) waited_for_all: BTreeSet<u64>,
     reservation: Reservation,
-    /// Files whose `WRITE` right is returned as soon as they are clean.
-    returning: BTreeSet<InodeId>,
-    /// Files whose `WRITE` right is returned only at a recall, as long as they are open here: the
-    /// kernel may have bytes of them that it has not written to this client yet.
-    pub(crate) kept: BTreeSet<InodeId>,
     /// Commits under way.
     commits: usize,
     /// Those of them that can be sent.
@@ -127,22 +123,7 @@ pub(crate) struct Writeback {
 
 impl Writeback {
     pub(crate) fn new(bytes_max: usize) -> Self {
-        Writeback {
-            dirty: DirtyFiles::new(bytes_max),
-            waits: Waits::default(),
-            awaiting_space: BTreeSet::new(),
-            waited_for_all: BTreeSet::new(),
-            reservation: Reservation::default(),
-            returning: BTreeSet::new(),
-            kept: BTreeSet::new(),
-            commits: 0,
-            ready: ReadyCommits::default(),
-            in_journal: BTreeSet::new(),
-            unlinked: Unlinked::default(),
-            dropped: Dropped::default(),
-            lost: BTreeMap::new(),
-            failed_flushes: BTreeMap::new(),
-        }
+        Writeback { dirty: DirtyFiles::new(bytes_max), ..Writeback::default() }
     }
 
     /// Commits under way.
@@ -166,7 +147,7 @@ impl Writeback {
         if !cluster.io.config.writeback
             || length == 0
             || length > limits::WRITEBACK_WRITE_BYTES_MAX
-            || !self.may_write_alone(cluster, ino)
+            || !cluster.may_write_alone(ino)
         {
             return Admission::Through;
         }
@@ -281,21 +262,12 @@ impl Writeback {
 
     /// Called when the only name of a file was removed and no program has the file open. Drops its
     /// bytes soon, unless a program still opens the file.
-    pub(crate) fn drop_unlinked(&mut self, now: Time, ino: InodeId) {
-        if self.dirty.is_committing(ino) || self.must_become_clean(ino) {
+    pub(crate) fn drop_unlinked(&mut self, cluster: &Cluster, ino: InodeId) {
+        if self.dirty.is_committing(ino) || self.must_become_clean(cluster, ino) {
             self.note_unlinked(&[ino]);
         } else {
-            self.dirty.abandon(now, ino);
+            self.dirty.abandon(cluster.now(), ino);
         }
-    }
-
-    /// Whether the session may write the file or directory alone. False as soon as it begins to
-    /// return that right.
-    pub(crate) fn may_write_alone(&self, cluster: &Cluster, ino: InodeId) -> bool {
-        cluster.cache.rights.may(cluster.now(), ino, Rights::WRITE)
-            && cluster.io.is_ready()
-            && !self.returning.contains(&ino)
-            && !self.dirty.may_be_outdated(ino)
     }
 
     /// Processes the answer to a reservation of space. Returns the writes that waited for it.
@@ -376,9 +348,9 @@ impl Writeback {
     /// Whether a slot of the file must be read before its bytes are committed, see
     /// [`DirtyFiles::begin_fill`]. Returns the slot.
     pub(crate) fn begin_fill(&mut self, cluster: &Cluster, ino: InodeId) -> Option<u64> {
-        let is_alone = cluster.cache.rights.held(ino).contains(Rights::WRITE);
+        let is_alone = cluster.cache.rights.is_writer(ino);
         // After a recall, the leader counts only commits as progress.
-        if !is_alone || self.dirty.may_be_outdated(ino) || self.returning.contains(&ino) {
+        if !is_alone || cluster.write_state(ino).is_leaving() {
             return None;
         }
         let slot = self.dirty.begin_fill(ino)?;
@@ -414,10 +386,10 @@ impl Writeback {
             written_at: taken.written_at,
             kill_privileges: taken.kill_privileges,
             returns_right: scope == CommitScope::All
-                && (self.returning.contains(&ino) || left_alone),
+                && (cluster.write_state(ino).is_returning || left_alone),
             chunk_max: taken.chunk_max,
         };
-        Some(Commit { runs: taken.runs, options, awaited: self.must_become_clean(ino) })
+        Some(Commit { runs: taken.runs, options, awaited: self.must_become_clean(cluster, ino) })
     }
 
     /// Takes the bytes of a small file, which is empty in the cluster, to send them with a step of
@@ -440,12 +412,12 @@ impl Writeback {
         if !cluster.io.is_ready() {
             return Vec::new();
         }
-        self.ready.due(|ino| self.must_become_clean(ino))
+        self.ready.due(|ino| self.must_become_clean(cluster, ino))
     }
 
     /// Whether a call waits until the file is clean, or the `WRITE` right is returned when it is.
-    pub(crate) fn must_become_clean(&self, ino: InodeId) -> bool {
-        self.waits.calls_waiting_for(ino).next().is_some() || self.returning.contains(&ino)
+    pub(crate) fn must_become_clean(&self, cluster: &Cluster, ino: InodeId) -> bool {
+        self.waits.calls_waiting_for(ino).next().is_some() || cluster.write_state(ino).is_returning
     }
 
     /// Whether the last part of a commit may also return the `WRITE` right. Writes after that go
@@ -460,20 +432,11 @@ impl Writeback {
         ino: InodeId,
         has_locks: bool,
     ) -> bool {
-        let is_needed = has_locks || self.is_kept(cluster, ino) || self.waits.holds_up_writes(ino);
+        let is_needed = has_locks || cluster.is_kept(ino) || self.waits.holds_up_writes(ino);
         self.dirty.is_all_taken(ino)
             && !cluster.requests.journal.changes_name_of(ino)
-            && cluster.cache.rights.held(ino).contains(Rights::WRITE)
-            && (self.returning.contains(&ino) || !is_needed)
-    }
-
-    /// From now on the `WRITE` right on the file is returned only at a recall.
-    pub(crate) fn keep_right(&mut self, ino: InodeId) {
-        self.kept.insert(ino);
-    }
-
-    fn is_kept(&self, cluster: &Cluster, ino: InodeId) -> bool {
-        self.kept.contains(&ino) && cluster.open_inodes.is_open(ino)
+            && cluster.cache.rights.is_writer(ino)
+            && (cluster.write_state(ino).is_returning || !is_needed)
     }
 
     /// Called when a part of a commit has succeeded. `end`: the offset in the file up to which the
@@ -534,7 +497,12 @@ impl Writeback {
             return Vec::new(); // dirty bytes are lost; `Core::dirty_files` lists their files
         }
         let now = cluster.now();
-        let mut refused = Vec::new();
+        let (mut refused, before) = (Vec::new(), cluster.write_state(ino));
+        let is_over = matches!(result, Ok(()) | Err(Status::Damaged));
+        cluster.cache.rights.change_write(ino, |state| {
+            (state.is_in_commit, state.is_unknown) =
+                (false, !is_over && (returned || state.is_unknown))
+        });
         match result {
             Ok(()) => {
                 self.dirty.on_done(ino);
@@ -542,7 +510,7 @@ impl Writeback {
                     self.on_right_returned(cluster, ino, true);
                 }
             }
-            Err(Status::RightLost) if returned || self.dirty.may_have_returned(ino) => {
+            Err(Status::RightLost) if returned || before.is_unknown => {
                 // A commit whose answer was lost has succeeded: it committed everything and
                 // returned the right.
                 self.forget(cluster, ino);
@@ -563,15 +531,15 @@ impl Writeback {
                 refused = self.note_lost(cluster, ino, Status::Damaged);
                 self.dirty.on_done(ino);
                 cluster.invalidate(None, Invalidation::Inode { ino });
-                if self.returning.contains(&ino) {
+                if before.is_returning {
                     self.on_right_returned(cluster, ino, false);
                 }
             }
             Err(status) => {
                 tracing::warn!(%ino, %status, "written bytes could not be committed yet");
-                let charge = self.dirty.on_failed(now, ino, status, returned);
+                let charge = self.dirty.on_failed(now, ino, status);
                 self.reservation.on_failed(charge);
-                if self.returning.contains(&ino) {
+                if before.is_returning {
                     self.on_right_returned(cluster, ino, false);
                 }
             }
@@ -616,16 +584,12 @@ impl Writeback {
 
     // --- giving `WRITE` back
 
-    /// Requests that the `WRITE` right is returned once everything written under it is committed.
-    /// Returns `false` if that was requested before.
-    pub(crate) fn begin_return(&mut self, ino: InodeId) -> bool {
-        self.returning.insert(ino)
-    }
-
     /// Returns the `WRITE` right to the leader if nothing is left to be committed under it.
     pub(crate) fn continue_return(&mut self, cluster: &mut Cluster, ino: InodeId) {
         let clean = !self.dirty.is_dirty(ino) || cluster.io.is_sabotaged(Sabotage::FlushForgotten);
-        if clean && !cluster.requests.is_returning(ino) && self.returning.contains(&ino) {
+        let state = cluster.write_state(ino);
+        if clean && state.is_returning && !state.is_return_sent {
+            cluster.cache.rights.change_write(ino, |state| state.is_return_sent = true);
             cluster.change(Op::ReturnWrite { ino }, RequestPurpose::ReturnWrite(ino));
         }
     }
@@ -639,9 +603,12 @@ impl Writeback {
         ino: InodeId,
         given_back: bool,
     ) {
-        self.returning.remove(&ino);
-        self.kept.remove(&ino);
-        if !given_back && !self.dirty.is_dirty(ino) {
+        let is_dirty = self.dirty.is_dirty(ino);
+        cluster.cache.rights.change_write(ino, |state| {
+            (state.is_returning, state.is_kept) = (false, false);
+            state.is_unknown &= is_dirty;
+        });
+        if !given_back && !is_dirty {
             // The right may be gone nevertheless, so no more writes are accepted under it.
             cluster.lose_write(ino);
         }
@@ -657,7 +624,11 @@ impl Writeback {
         has_locks: impl Fn(InodeId) -> bool,
     ) -> Vec<InodeId> {
         // The rights on files that were removed since are gone without a recall.
-        self.kept.retain(|ino| cluster.open_inodes.is_open(*ino));
+        let kept = cluster.cache.rights.write_states().filter(|(_, state)| state.is_kept);
+        for (ino, _) in kept.collect::<Vec<_>>() {
+            let is_open = cluster.open_inodes.is_open(ino);
+            cluster.cache.rights.change_write(ino, |state| state.is_kept = is_open);
+        }
         if self.charge(cluster) == 0 {
             self.reservation.is_mapped = false;
             let ask = self.reservation.on_idle(cluster.now());
@@ -667,8 +638,8 @@ impl Writeback {
         cache.rights.idle_writers(&cache.owned, |ino| {
             self.dirty.is_dirty(ino)
                 || has_locks(ino)
-                || self.returning.contains(&ino)
-                || self.is_kept(cluster, ino)
+                || cluster.write_state(ino).is_returning
+                || cluster.is_kept(ino)
         })
     }
 
@@ -701,7 +672,7 @@ impl Writeback {
     /// drops its bytes, or asks the cluster first whether the file still exists. Returns false if
     /// the commit may begin.
     pub(crate) fn holds_back_commit(&mut self, cluster: &mut Cluster, ino: InodeId) -> bool {
-        if cluster.open_inodes.is_open(ino) || self.must_become_clean(ino) {
+        if cluster.open_inodes.is_open(ino) || self.must_become_clean(cluster, ino) {
             return false;
         }
         if self.dirty.is_abandoned(ino) {
@@ -730,7 +701,7 @@ impl Writeback {
             // No session can open the file any more, so its bytes need no commit. If a commit has
             // begun meanwhile, it fails with the same error and drops them.
             Err(Status::Stale | Status::NotFound)
-                if !self.dirty.is_committing(ino) && !self.must_become_clean(ino) =>
+                if !self.dirty.is_committing(ino) && !self.must_become_clean(cluster, ino) =>
             {
                 self.unlinked.forget(ino);
                 self.forget(cluster, ino);

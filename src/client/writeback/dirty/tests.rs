@@ -36,7 +36,7 @@ fn small_writes_become_one_run_and_the_newest_byte_wins() {
     assert_eq!(taken.runs, [(8, Bytes::from_static(b"ddaacccccc"))], "what touches goes as one");
     write(&mut dirty_files, 9, b"X");
     assert_eq!(read(&dirty_files, b"", 18)[8..12], *b"dXaa", "what is on its way is older");
-    dirty_files.on_failed(NOW, INO, Status::TimedOut, false);
+    dirty_files.on_failed(NOW, INO, Status::TimedOut);
     dirty_files.check_invariants();
     assert_eq!(read(&dirty_files, b"", 18)[8..12], *b"dXaa");
     assert_eq!(
@@ -56,7 +56,7 @@ fn nobody_waits_for_abandoned_bytes_before_somebody_needs_them() {
     dirty_files.abandon(NOW, INO);
     assert!(dirty_files.newest_writes().is_empty() && dirty_files.is_committed(INO, last));
     dirty_files.take(INO, CommitScope::All).unwrap();
-    dirty_files.on_failed(NOW, INO, Status::TimedOut, false);
+    dirty_files.on_failed(NOW, INO, Status::TimedOut);
     assert!(!dirty_files.is_committed(INO, last), "the call that needs them waits on");
     dirty_files.check_invariants();
 }
@@ -215,22 +215,6 @@ fn attributes_show_what_was_written() {
 }
 
 #[test]
-fn attributes_are_uncertain_while_others_may_have_written_the_file() {
-    let mut dirty_files = files();
-    write(&mut dirty_files, 0, b"bytes");
-    let committed = crate::client::metadata::rights::blank_for_test(INO);
-    assert!(!dirty_files.is_overlay_uncertain(&committed));
-    dirty_files.take(INO, CommitScope::All).unwrap();
-    dirty_files.note_returning(INO);
-    assert!(dirty_files.is_overlay_uncertain(&committed));
-    dirty_files.on_failed(NOW, INO, Status::TimedOut, true);
-    assert!(dirty_files.is_overlay_uncertain(&committed), "the right may be gone nevertheless");
-    dirty_files.take(INO, CommitScope::All).unwrap();
-    dirty_files.on_done(INO);
-    assert!(!dirty_files.is_overlay_uncertain(&committed));
-}
-
-#[test]
 fn random_writes_read_as_a_plain_array_does() {
     for seed in 0..40 {
         let mut random = Random::new(seed);
@@ -267,7 +251,7 @@ fn random_writes_read_as_a_plain_array_does() {
                         if let Some((at, bytes)) = first.last() {
                             dirty_files.on_part_committed(INO, at + bytes.len() as u64);
                         }
-                        dirty_files.on_failed(NOW, INO, Status::TimedOut, false);
+                        dirty_files.on_failed(NOW, INO, Status::TimedOut);
                     }
                 }
                 _ => {}
