@@ -14,9 +14,10 @@ use crate::time::Time;
 use crate::types::{Address, ClusterId, InodeId, Name, Rights};
 use crate::wire::check;
 use crate::wire::message::{Failure, Notice, Response};
+use crate::wire::namespace::QueryReply;
 
 use super::calls::Calls;
-use super::calls::ahead::on_next_files;
+use super::calls::ahead::{on_listing, on_next_files};
 use super::chunks::Chunks;
 use super::cluster::Cluster;
 use super::config::Config;
@@ -405,6 +406,9 @@ impl Core {
         self.ask_for_wanted_map();
         let Completed { purpose, body, result, .. } = completed;
         let (calls, cluster) = (&mut self.calls, &mut self.cluster);
+        if let Ok(Response::QueryReply { answer: QueryReply::Directory { .. }, .. }) = &result {
+            on_listing(cluster);
+        }
         match purpose {
             RequestPurpose::Call(id) => {
                 if calls.on_answer(cluster, id, result) {
@@ -437,7 +441,7 @@ impl Core {
             RequestPurpose::NextFiles => {
                 on_next_files(cluster, &mut calls.data.chunks, result);
             }
-            RequestPurpose::NextNames => cluster.cache.next_directories.on_answer(),
+            RequestPurpose::NextNames => cluster.cache.next_directories.questions -= 1,
             RequestPurpose::Existence(ino) => {
                 calls.data.writeback.on_existence(cluster, ino, result)
             }

@@ -5,7 +5,8 @@ use super::*;
 
 use dfs::client::Sabotage;
 use dfs::locks::{LockKind, LockMode, LockRange};
-use dfs::wire::namespace::{LockWait, RenameMode, SetLock};
+use dfs::types::FileKind;
+use dfs::wire::namespace::{DirectoryEntry, LockWait, RenameMode, SetLock};
 
 const DIRECTORIES: u64 = 40;
 const FILES_IN_EACH: u64 = 10;
@@ -271,4 +272,70 @@ fn what_was_asked_for_in_advance_goes_back_soon() {
     assert!(writers(&tree) > 0);
     tree.cluster.run.run_for(15 * SECOND);
     assert_eq!(writers(&tree), 0);
+}
+
+/// Makes a tree with three directories and ten files in each directory.
+fn plant(cluster: &mut Cluster, maker: Pid, parent: InodeId, text: &str, depth: u32) -> InodeId {
+    let inner = cluster.add_inode(maker, creation(parent, text, NewKind::Directory, true));
+    for number in 0..FILES_IN_EACH {
+        if depth > 0 && number % 4 == 0 {
+            plant(cluster, maker, inner, &directory(number), depth - 1);
+        }
+        let ino = cluster.add_inode(maker, creation(inner, &file(number), NewKind::File, true));
+        cluster.write(maker, ino, 0, &content(ino.0, 500));
+        cluster.close(maker, ino);
+    }
+    inner
+}
+
+/// Does what `rm -r` does. Returns how many of its calls have waited for the cluster.
+fn remove_all(cluster: &mut Cluster, client: Pid, ino: InodeId) -> u64 {
+    let mut waits = 0;
+    let mut call = |cluster: &mut Cluster, call| {
+        // What the kernel and the program take for a call.
+        cluster.run.run_for(MILLISECOND / 20);
+        let begun = cluster.run.world.now;
+        let reply = cluster.call(client, call);
+        waits += u64::from(cluster.run.world.now != begun);
+        reply
+    };
+    let list = Call::Query(Query::ReadDirectory { ino, after: Cookie(0), limit: 512 });
+    let Reply::Query(QueryReply::Directory { entries, .. }) = call(cluster, list) else { panic!() };
+    let mut below = 0;
+    for DirectoryEntry { name, attributes, .. } in entries {
+        call(cluster, Call::Query(Query::Lookup { parent: ino, name: name.clone() }));
+        if attributes.kind == FileKind::Directory {
+            below += remove_all(cluster, client, attributes.ino);
+            call(cluster, Call::Op(Op::Rmdir { parent: ino, name }));
+        } else {
+            call(cluster, Call::Op(Op::Unlink { parent: ino, name }));
+        }
+    }
+    waits + below
+}
+
+/// The other mount still owns all directories.
+#[test]
+fn who_removes_a_deep_tree_that_another_mount_has_just_made_seldom_waits() {
+    let mut cluster = Cluster::new(69, 3);
+    let (maker, client) = (cluster.writeback_client(), cluster.writeback_client());
+    let top = plant(&mut cluster, maker, ROOT, "top", 5);
+    cluster.call(maker, Call::Flush);
+    let waits = remove_all(&mut cluster, client, top);
+    let (directories, recalls) = (364, cluster.counters(maker).recalls);
+    println!("{waits} waits and {recalls} recalls for {directories} directories");
+    assert!(waits <= directories / 3, "{waits} waits for {directories} directories");
+    assert!(recalls <= directories / 2, "{recalls} recalls");
+}
+
+#[test]
+fn a_look_into_one_directory_takes_no_other_from_its_owner() {
+    let mut cluster = Cluster::new(70, 3);
+    let (maker, client) = (cluster.writeback_client(), cluster.writeback_client());
+    let top = plant(&mut cluster, maker, ROOT, "top", 2);
+    cluster.run.run_for(5 * SECOND);
+    let writers = |cluster: &Cluster| cluster.leader().namespace().writers().count();
+    let before = writers(&cluster);
+    cluster.call(client, Call::Query(Query::Attributes { ino: top }));
+    assert_eq!((before, writers(&cluster)), (13, 12));
 }

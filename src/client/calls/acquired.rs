@@ -76,7 +76,7 @@ impl Calls {
     pub(crate) fn on_acquired(&mut self, cluster: &mut Cluster, op: &Op) {
         let (now, is_ahead) = (cluster.now(), matches!(op, Op::AcquireWrites(_)));
         if is_ahead {
-            cluster.cache.next_changes.on_answer();
+            cluster.cache.next_changes.questions -= 1;
         }
         let mut waiting = BTreeSet::new();
         for &ino in op.footprint().acquired {
@@ -101,23 +101,45 @@ impl Calls {
         waiting.into_iter().for_each(|call| self.resume(cluster, call));
     }
 
-    /// Called when another session needs an inode that this one may write alone. Before a directory
-    /// goes back, the rights on the files there do: who lists it would have to ask for each of
-    /// them. Before an inode that others have made, all files go back that were acquired in
-    /// advance, because the session may not have the right on their directory.
+    /// Called when another session needs an inode that this one may write alone. What it will
+    /// probably need next goes back before, see [`crate::client::metadata::rights_ahead`].
     pub(crate) fn return_recalled(&mut self, cluster: &mut Cluster, ino: InodeId) {
-        let mut returns = |cluster: &mut Cluster, other| {
-            !cluster.cache.owned.contains(other) && self.data.return_if_left_alone(cluster, other)
-        };
-        for child in cluster.cache.owned.children(ino) {
-            returns(cluster, child);
+        if cluster.cache.owned.contains(ino) {
+            let count = cluster.ahead.on_directory_recalled(cluster.now());
+            self.return_children(cluster, ino);
+            for _ in 0..count {
+                let Some(next) = cluster.ahead.below.pop() else { break };
+                if next != ino && self.data.is_left_alone(cluster, next) {
+                    self.return_children(cluster, next);
+                    self.data.return_if_left_alone(cluster, next);
+                }
+            }
         }
+        // The session may not have the right on the directory of these files.
         if cluster.cache.rights.is_acquired(ino) {
             let mut ahead = std::mem::take(&mut cluster.ahead.granted);
-            ahead.retain(|(_, other)| *other != ino && !returns(cluster, *other));
+            ahead.retain(|&(_, other)| {
+                let is_file = !cluster.cache.owned.contains(other);
+                other != ino && !(is_file && self.data.return_if_left_alone(cluster, other))
+            });
             cluster.ahead.granted = ahead;
         }
         self.return_write_right(cluster, ino);
+    }
+
+    /// Called before a directory goes back. Returns the rights on the files there: who lists it
+    /// would have to ask for each of them.
+    fn return_children(&mut self, cluster: &mut Cluster, directory: InodeId) {
+        for child in cluster.cache.owned.children(directory).into_iter().rev() {
+            if cluster.cache.owned.contains(child) {
+                cluster.ahead.below.push(child);
+            } else if !self.data.return_if_left_alone(cluster, child)
+                && !cluster.open_inodes.is_open(child)
+            {
+                // Its last commit returns the right.
+                self.data.writeback.dirty.commit_soon(cluster.now(), child);
+            }
+        }
     }
 
     /// Called when the leader has listed names of a directory on which this session has got the

@@ -4,7 +4,7 @@
 //!
 //! The client remembers what it has listed. While a program reads small files in that order, the
 //! client asks for the layouts of the next ones, up to 64 at a time, and fetches their content.
-//! While a program lists directories, the client lists the next ones, up to 16 at a time. If a
+//! While a program lists directories, the client keeps up to 32 ahead of it. If a
 //! program looks up several unknown names in a directory, the client lists that directory. It asks
 //! for more each time as long as programs use most of it, and otherwise for less. It asks for
 //! nothing that another client is writing. For the same reason, the answer to a change of names
@@ -18,6 +18,7 @@ use std::sync::Arc;
 use crate::client::chunks::Chunks;
 use crate::client::cluster::Cluster;
 use crate::client::metadata::layouts::Layout;
+use crate::client::metadata::next_inodes::Listed;
 use crate::client::requests::{RequestPurpose, Target};
 use crate::limits;
 use crate::status::Status;
@@ -27,15 +28,22 @@ use crate::wire::namespace::{FileLayout, Query, QueryReply};
 
 use super::read::fetch_ahead;
 
+/// How many directories are listed in advance. The number doubles while programs list those, and
+/// halves while they list others.
+const DIRECTORIES_MIN: usize = 2;
+const DIRECTORIES_MAX: usize = 32;
+
 /// Asks for the layouts of small files that a program will probably read after this one.
 pub(super) fn ask_for_next_files(cluster: &mut Cluster, ino: InodeId) {
     if !cluster.io.config.caches {
         return;
     }
     let Cluster { cache, layouts, .. } = cluster;
-    let files = cache.next_files.choose(ino, |next| layouts.contains(next));
+    let following = cache.listings.after(ino, Some(Listed::SmallFile));
+    let unknown = following.filter(|next| !layouts.contains(*next));
+    let files: Vec<_> = unknown.take(cache.next_files.count(limits::LAYOUTS_ANSWER_MAX)).collect();
     if !files.is_empty() {
-        cache.next_files.on_question();
+        cache.next_files.on_asked(&files);
         ask(cluster, Query::Layouts { files }, RequestPurpose::NextFiles);
     }
 }
@@ -43,25 +51,18 @@ pub(super) fn ask_for_next_files(cluster: &mut Cluster, ino: InodeId) {
 /// Called when a program looks up a name or lists a directory. Asks for names that it will probably
 /// need next. `was_known`: the client did not have to ask the leader.
 pub(super) fn ask_for_next_names(cluster: &mut Cluster, query: &Query, was_known: bool) {
-    let (now, cache) = (cluster.io.now, &mut cluster.cache);
+    let cache = &mut cluster.cache;
     if !cluster.io.config.caches || !cache.rights.has_room_ahead() {
         return;
     }
     if let Query::ReadDirectory { ino, after: Cookie(0), .. } = *query {
-        // A listing that the client had to drop before a program needed it was of no use.
-        let is_due = was_known && cache.next_directories.on_used(ino);
-        if is_due || !was_known {
-            let (names, owned, rights) = (&cache.names, &cache.owned, &cache.rights);
-            // Without the right, another session may own the directory by now. The question would
-            // take it away from there, and would end that session if it is silent.
-            let is_left_out = |next: InodeId| {
-                names.has_listing(next)
-                    || owned.contains(next)
-                    || !rights.may(now, next, Rights::READ)
-            };
-            for ino in cache.next_directories.choose(ino, is_left_out) {
-                list_ahead(cluster, ino, Cookie(0));
-            }
+        let next = &mut cache.next_directories;
+        let first = || cache.listings.after(next.last, Some(Listed::Directory)).next();
+        let is_predicted = next.window.contains(&ino) || !was_known && first() == Some(ino);
+        if is_predicted || !was_known {
+            let width = if is_predicted { 2 * next.width } else { next.width / 2 };
+            (next.last, next.width) = (ino, width.clamp(DIRECTORIES_MIN, DIRECTORIES_MAX));
+            list_next_directories(cluster);
         }
     } else if let Query::Lookup { parent, .. } = *query
         && !was_known
@@ -71,8 +72,33 @@ pub(super) fn ask_for_next_names(cluster: &mut Cluster, query: &Query, was_known
     }
 }
 
+/// Called when a listing has arrived. If a program walks through a tree, lists the directories that
+/// it has shown.
+pub(crate) fn on_listing(cluster: &mut Cluster) {
+    if cluster.cache.next_directories.width > DIRECTORIES_MIN {
+        list_next_directories(cluster);
+    }
+}
+
+fn list_next_directories(cluster: &mut Cluster) {
+    let (now, cache) = (cluster.now(), &mut cluster.cache);
+    let next = &mut cache.next_directories;
+    // Without the right, another session may own the directory by now. The question would take it
+    // away from there, and would end that session if it is silent.
+    let following = cache.listings.after(next.last, Some(Listed::Directory));
+    let window = following.filter(|ino| cache.rights.may(now, *ino, Rights::READ)).take(next.width);
+    let before = std::mem::replace(&mut next.window, window.collect());
+    let is_new = |&ino: &InodeId| {
+        !before.contains(&ino) && !cache.names.has_listing(ino) && !cache.owned.contains(ino)
+    };
+    let room = DIRECTORIES_MAX.saturating_sub(next.questions);
+    for ino in next.window.iter().copied().filter(is_new).take(room).collect::<Vec<_>>() {
+        list_ahead(cluster, ino, Cookie(0));
+    }
+}
+
 fn list_ahead(cluster: &mut Cluster, ino: InodeId, after: Cookie) {
-    cluster.cache.next_directories.on_question();
+    cluster.cache.next_directories.questions += 1;
     let query = Query::ReadDirectory { ino, after, limit: limits::READDIR_ENTRIES_MAX as u32 };
     ask(cluster, query, RequestPurpose::NextNames);
 }
@@ -92,7 +118,7 @@ pub(crate) fn on_next_files(
     chunks: &mut Chunks,
     result: Result<Response, Status>,
 ) {
-    cluster.cache.next_files.on_answer();
+    cluster.cache.next_files.questions -= 1;
     let Ok(Response::QueryReply { answer: QueryReply::Layouts(files), .. }) = result else {
         return;
     };

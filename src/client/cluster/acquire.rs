@@ -3,6 +3,7 @@
 //! [`crate::client::metadata::rights_ahead`].
 
 use crate::client::metadata::names::Entry;
+use crate::client::metadata::next_inodes::Listed;
 use crate::client::metadata::rights_ahead::{UNUSED_DIRECTORY, UNUSED_FILE};
 use crate::client::requests::{Completed, RequestPurpose};
 use crate::level::{Level, Needs};
@@ -39,7 +40,7 @@ impl Cluster {
 
     /// The same, if it asks for many at once.
     pub(crate) fn may_acquire(&self, ino: InodeId) -> bool {
-        let known = self.cache.rights.cached_attributes(ino);
+        let known = self.cache.rights.cached_attributes(ino).filter(|known| known.links > 0);
         self.level() >= SINCE
             && self.cache.rights.writers() < limits::CLIENT_WRITERS_MAX / 2
             && known.is_some_and(|known| self.may_ask(ino, known.kind == FileKind::Directory))
@@ -54,7 +55,7 @@ impl Cluster {
     /// advance.
     pub(crate) fn predicted_change(&self, op: &Op) -> Option<InodeId> {
         let inos = || self.cache.inodes_changed(op);
-        self.cache.next_changes.has_unused().then(inos)??.pop()
+        (!self.cache.next_changes.unused.is_empty()).then(inos)??.pop()
     }
 
     /// Whether the operation has to wait, because it changes something on which the session has
@@ -82,37 +83,51 @@ impl Cluster {
     /// Asks for the `WRITE` right on these inodes. In a request of its own, asks for it on those
     /// that a program will probably change after `ino`, whose name may be in this `directory`.
     pub(crate) fn acquire(&mut self, wanted: Vec<InodeId>, (directory, ino): (InodeId, InodeId)) {
-        let mut next = self.next_after((directory, ino));
-        next.retain(|next| !wanted.contains(next));
+        let mut next = self.next_after(ino, &wanted);
+        // The leader has never listed what this session has made.
+        let directory = self.cache.owned.parent(ino).unwrap_or(directory);
+        if next.is_empty()
+            && self.cache.next_changes.questions == 0
+            && self.cache.owned.contains(directory)
+        {
+            let children = self.cache.owned.children(directory).into_iter();
+            self.cache.listings.add(
+                directory,
+                true,
+                children.map(|ino| (ino, Listed::Other)).collect(),
+            );
+            next = self.next_after(ino, &wanted);
+        }
+        if !next.is_empty() {
+            self.cache.next_changes.on_asked(&next);
+        }
+        self.cache.next_changes.questions += usize::from(!wanted.is_empty());
         // The leader may have to wait for whoever uses one of these. A program waits only for what
         // it needs itself.
         for inos in [wanted, next].into_iter().filter(|inos| !inos.is_empty()) {
             inos.iter().for_each(|&ino| self.begin_asking(ino, self.is_directory(ino)));
-            self.cache.next_changes.on_question();
             self.change(Op::AcquireWrites(Needs(inos)), RequestPurpose::Acquire);
         }
     }
 
     /// What a program will probably change after this inode, and this session may not yet.
-    fn next_after(&mut self, (directory, ino): (InodeId, InodeId)) -> Vec<InodeId> {
-        let mut listed = std::mem::take(&mut self.cache.next_changes);
-        let is_left_out = |next| {
-            // Without the right to cache it, another session may write it by now. What is open is
-            // probably used by others, too. Of a directory the session has to know all names.
-            !self.cache.rights.may(self.io.now, next, Rights::READ)
-                || self.open_inodes.is_open(next)
-                || self.is_directory(next) && !self.cache.names.has_all(next)
-                || self.requests.journal.last_step_of(next).is_some()
-                || !self.may_acquire(next)
+    fn next_after(&self, ino: InodeId, wanted: &[InodeId]) -> Vec<InodeId> {
+        // Without the right to cache it, another session may write it by now. What is open is
+        // probably used by others, too. Of a directory the session has to know all names.
+        let is_worth_it = |&next: &InodeId| {
+            self.cache.rights.may(self.io.now, next, Rights::READ)
+                && self.may_acquire(next)
+                && !wanted.contains(&next)
+                && !self.open_inodes.is_open(next)
+                && (!self.is_directory(next) || self.cache.names.has_all(next))
+                && self.requests.journal.last_step_of(next).is_none()
         };
-        let mut next = listed.choose(ino, is_left_out);
-        // The leader has never listed what this session has made.
-        if next.is_empty() {
-            let directory = self.cache.owned.parent(ino).unwrap_or(directory);
-            listed.on_listed(self.cache.owned.children(directory));
-            next = listed.choose(ino, is_left_out);
-        }
-        self.cache.next_changes = listed;
+        let count = self.cache.next_changes.count(limits::ACQUIRED_INODES_MAX);
+        let mut next: Vec<_> =
+            self.cache.listings.after(ino, None).filter(is_worth_it).take(count).collect();
+        // A file with several names is listed several times.
+        next.sort_unstable();
+        next.dedup();
         next
     }
 

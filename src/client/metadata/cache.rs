@@ -30,12 +30,9 @@ use crate::xattr::XattrFlags;
 
 use super::changes::Changes;
 use super::names::{Entry, ListedName, Names};
-use super::next_inodes::NextInodes;
+use super::next_inodes::{Listed, Listings, NextDirectories, NextInodes};
 use super::owned::OwnedDirectories;
 use super::rights::RightsTable;
-
-/// Most directories to list in advance at a time.
-const DIRECTORIES_AHEAD_MAX: usize = 16;
 
 /// What the two names of a rename refer to afterwards.
 #[derive(Clone, Copy, Debug)]
@@ -54,10 +51,11 @@ pub(crate) struct MetadataCache {
     pub(crate) names: Names,
     pub(crate) owned: OwnedDirectories,
     pub(crate) changes: Changes,
+    pub(crate) listings: Listings,
     /// Small files that programs will probably read next.
     pub(crate) next_files: NextInodes,
     /// Directories that programs will probably list next.
-    pub(crate) next_directories: NextInodes,
+    pub(crate) next_directories: NextDirectories,
     /// Inodes that programs will probably change next.
     pub(crate) next_changes: NextInodes,
     /// Files of directories that have chosen their number of replicas. It never changes, so it
@@ -72,9 +70,10 @@ impl MetadataCache {
             names: Names::new(names_bytes_max),
             owned: OwnedDirectories::new(names_bytes_max),
             changes: Changes::default(),
-            next_files: NextInodes::new(limits::LAYOUTS_ANSWER_MAX),
-            next_directories: NextInodes::new(DIRECTORIES_AHEAD_MAX),
-            next_changes: NextInodes::new(limits::ACQUIRED_INODES_MAX),
+            listings: Listings::default(),
+            next_files: NextInodes::default(),
+            next_directories: NextDirectories::default(),
+            next_changes: NextInodes::default(),
             replicas: Lru::new(),
         }
     }
@@ -346,7 +345,8 @@ impl MetadataCache {
                 if self.is_granted(grants, *ino, Rights::NAMES) {
                     self.names.learn_listing(*ino, *after, entries, (*newest_cookie, *end));
                 }
-                self.note_next(*ino, entries);
+                let listed = entries.iter().map(listed).collect();
+                self.listings.add(*ino, *after == Cookie(0), listed);
                 self.learn_attributes(attributes, grants);
                 let given: BTreeMap<InodeId, Rights> =
                     grants.iter().map(|grant| (grant.ino, grant.rights)).collect();
@@ -366,21 +366,6 @@ impl MetadataCache {
             }
             _ => {}
         }
-    }
-
-    /// Remembers what was listed in the directory.
-    fn note_next(&mut self, directory: InodeId, entries: &[DirectoryEntry]) {
-        let those = |wanted: &dyn Fn(&Attributes) -> bool| -> Vec<InodeId> {
-            let valid = entries.iter().filter(|entry| entry.attributes_valid);
-            let attributes = valid.map(|entry| &entry.attributes);
-            attributes.filter(|one| wanted(one)).map(|one| one.ino).collect()
-        };
-        self.next_files.on_listed(those(&|one| {
-            one.kind == FileKind::File && (1..=limits::SMALL_FILE_BYTES_MAX).contains(&one.size)
-        }));
-        self.next_directories.on_listed(those(&|one| one.kind == FileKind::Directory));
-        // To change names, the session also needs the right on the directory.
-        self.next_changes.on_listed([vec![directory], those(&|_| true)].concat());
     }
 
     fn learn_attributes(&mut self, attributes: &Attributes, grants: &[Grant]) {
@@ -605,6 +590,18 @@ impl MetadataCache {
         self.names.check_invariants();
         self.owned.check_invariants();
         self.changes.check_invariants();
+    }
+}
+
+fn listed(
+    DirectoryEntry { attributes, attributes_valid, .. }: &DirectoryEntry,
+) -> (InodeId, Listed) {
+    let is_small =
+        *attributes_valid && (1..=limits::SMALL_FILE_BYTES_MAX).contains(&attributes.size);
+    match attributes.kind {
+        FileKind::Directory => (attributes.ino, Listed::Directory),
+        FileKind::File if is_small => (attributes.ino, Listed::SmallFile),
+        _ => (attributes.ino, Listed::Other),
     }
 }
 

@@ -6,7 +6,7 @@ pub(crate) mod cache;
 pub(crate) mod changes;
 pub(crate) mod layouts;
 pub(crate) mod names;
-mod next_inodes;
+pub(crate) mod next_inodes;
 pub(crate) mod open_inodes;
 pub(crate) mod owned;
 pub(crate) mod reclaim;

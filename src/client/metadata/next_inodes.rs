@@ -1,61 +1,68 @@
 //! Predicts which small files a program reads next, which directories it lists next, or which
-//! inodes it changes next: those that follow in a listing. The client asks the leader for several
-//! at a time, so that a program which walks through a tree does not wait for an answer at each file
-//! and directory.
-
-use std::collections::VecDeque;
+//! inodes it changes next: those that follow in a walk through what was listed. The client asks the
+//! leader for several at a time, so that a program which walks through a tree does not wait for an
+//! answer at each file and directory.
 
 use crate::types::InodeId;
 
 /// Maximum number of inodes in the listings that the client remembers.
 const LISTED_MAX: usize = 1 << 14;
-/// How many of the following inodes the client looks at, for each one that it may ask for. There
-/// may be thousands of which it knows enough.
-const SEARCHED_FOR_EACH: usize = 16;
+/// How many of the following inodes the client looks at. There may be thousands of which it knows
+/// enough.
+const SEARCHED_MAX: usize = 1 << 10;
 
-/// Files or directories that were listed, and how many of them to ask for.
+/// What programs may do with an inode, besides changing it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Listed {
+    Directory,
+    SmallFile,
+    Other,
+}
+
+/// The inodes that were listed last, each with its directory. They are in the order in which
+/// `rm -r` and `cp -r` visit them: what a directory contains follows directly after it.
+#[derive(Debug, Default)]
+pub(crate) struct Listings(Vec<(InodeId, InodeId, Listed)>);
+
+impl Listings {
+    /// Called with entries of a directory. `is_first`: its listing begins with them.
+    pub(crate) fn add(&mut self, directory: InodeId, is_first: bool, new: Vec<(InodeId, Listed)>) {
+        if is_first {
+            self.0.retain(|(_, parent, _)| *parent != directory);
+        }
+        let last = self.0.iter().rposition(|(ino, parent, _)| [*ino, *parent].contains(&directory));
+        let at = last.map_or(self.0.len(), |last| last + 1);
+        self.0.splice(at..at, new.into_iter().map(|(ino, kind)| (ino, directory, kind)));
+        // A program has passed what lies before the new entries.
+        self.0.drain(..self.0.len().saturating_sub(LISTED_MAX).min(at));
+        self.0.truncate(LISTED_MAX);
+    }
+
+    /// The inodes that follow this one: those of a `kind`, or all.
+    pub(crate) fn after(
+        &self,
+        ino: InodeId,
+        kind: Option<Listed>,
+    ) -> impl Iterator<Item = InodeId> {
+        let at = self.0.iter().rposition(|(listed, ..)| *listed == ino).unwrap_or(self.0.len());
+        let following = self.0.iter().skip(at + 1);
+        let wanted = following.filter(move |(.., of)| kind.is_none_or(|kind| kind == *of));
+        wanted.map(|(ino, ..)| *ino).take(SEARCHED_MAX)
+    }
+}
+
+/// How many inodes to ask for in advance.
 #[derive(Debug, Default)]
 pub(crate) struct NextInodes {
-    /// The inodes in each answer about a directory, in the order of the listing. The newest answer
-    /// is the last.
-    listings: VecDeque<Vec<InodeId>>,
-    /// Number of inodes in `listings`.
-    listed: usize,
     /// How many inodes the client has asked for the last time, and which of them no program has
     /// used since.
     asked: usize,
-    unused: Vec<InodeId>,
+    pub(crate) unused: Vec<InodeId>,
     /// Questions that are not answered yet.
-    questions: usize,
-    /// Most inodes to ask for at a time.
-    asked_max: usize,
+    pub(crate) questions: usize,
 }
 
 impl NextInodes {
-    /// Creates an empty table. `asked_max`: most inodes to ask for at a time.
-    pub(super) fn new(asked_max: usize) -> Self {
-        let (listings, unused) = (VecDeque::new(), Vec::new());
-        NextInodes { listings, listed: 0, asked: 0, unused, questions: 0, asked_max }
-    }
-
-    /// Called when the leader has listed these files, or directories, of one directory.
-    pub(crate) fn on_listed(&mut self, inos: Vec<InodeId>) {
-        if inos.is_empty() {
-            return;
-        }
-        self.listed += inos.len();
-        self.listings.push_back(inos);
-        while self.listed > LISTED_MAX {
-            let Some(oldest) = self.listings.pop_front() else { break };
-            self.listed -= oldest.len();
-        }
-    }
-
-    /// Whether programs have not used all inodes yet that were asked for last.
-    pub(crate) fn has_unused(&self) -> bool {
-        !self.unused.is_empty()
-    }
-
     /// Called when a program uses the inode. Returns whether to ask for the next ones now, because
     /// half of those that were asked for last are used.
     pub(crate) fn on_used(&mut self, ino: InodeId) -> bool {
@@ -64,80 +71,81 @@ impl NextInodes {
         self.unused.len() == self.asked / 2
     }
 
-    /// Called when a program uses an inode about which the client has to ask, or when
-    /// [`Self::on_used`] says so. Returns the next ones to ask for, except those of which the
-    /// client knows enough.
-    ///
-    /// Their number doubles each time if programs have used most of the last ones. Otherwise it
-    /// halves.
-    pub(crate) fn choose(
-        &mut self,
-        ino: InodeId,
-        is_known: impl Fn(InodeId) -> bool,
-    ) -> Vec<InodeId> {
-        if self.questions > 0 {
-            return Vec::new();
-        }
-        let position = |listing: &Vec<InodeId>| listing.iter().position(|listed| *listed == ino);
-        let found = (0..self.listings.len())
-            .rev()
-            .find_map(|index| Some((index, position(&self.listings[index])?)));
-        let Some((index, at)) = found else { return Vec::new() };
+    /// For how many inodes to ask when a program uses one about which the client has to ask, or
+    /// when [`Self::on_used`] says so. The number doubles each time if programs have used most of
+    /// the last ones. Otherwise it halves.
+    pub(crate) fn count(&self, most: usize) -> usize {
         let were_useful = 2 * self.unused.len() <= self.asked;
         let count = if were_useful { 2 * self.asked.max(1) } else { self.asked / 2 };
-        let next: Vec<InodeId> = self
-            .listings
-            .range(index..)
-            .flatten()
-            .skip(at + 1)
-            .take(SEARCHED_FOR_EACH * self.asked_max)
-            .copied()
-            .filter(|next| !is_known(*next))
-            .take(count.clamp(1, self.asked_max))
-            .collect();
-        if !next.is_empty() {
-            self.asked = next.len();
-            self.unused.clone_from(&next);
-        }
-        next
+        if self.questions > 0 { 0 } else { count.clamp(1, most) }
     }
 
-    /// Called when the client asks about inodes that were chosen.
-    pub(crate) fn on_question(&mut self) {
+    /// Called when the client asks for these with one question.
+    pub(crate) fn on_asked(&mut self, next: &[InodeId]) {
+        (self.asked, self.unused) = (next.len(), next.to_vec());
         self.questions += 1;
     }
+}
 
-    /// Called when such a question was answered, or has failed.
-    pub(crate) fn on_answer(&mut self) {
-        self.questions -= 1;
-    }
+/// The directories to list in advance. Each needs a question, and each answer shows new ones. So a
+/// window slides over those that follow the one which a program has listed last.
+#[derive(Debug, Default)]
+pub(crate) struct NextDirectories {
+    pub(crate) last: InodeId,
+    pub(crate) width: usize,
+    pub(crate) window: Vec<InodeId>,
+    /// Questions that are not answered yet.
+    pub(crate) questions: usize,
 }
 
 #[cfg(test)]
 mod tests {
+    use std::ops::Range;
+
     use super::*;
 
-    fn inos(range: std::ops::Range<u64>) -> Vec<InodeId> {
-        range.map(InodeId).collect()
+    fn files(range: Range<u64>) -> Vec<(InodeId, Listed)> {
+        range.map(|number| (InodeId(number), Listed::SmallFile)).collect()
+    }
+
+    fn after(listings: &Listings, number: u64) -> Vec<u64> {
+        listings.after(InodeId(number), None).map(|ino| ino.0).collect()
+    }
+
+    #[test]
+    fn what_a_directory_contains_follows_directly_after_it() {
+        let mut listings = Listings::default();
+        listings.add(InodeId(1), true, files(10..14));
+        listings.add(InodeId(12), true, files(30..32));
+        listings.add(InodeId(11), true, files(20..22));
+        listings.add(InodeId(11), false, files(22..23));
+        assert_eq!(after(&listings, 10), [11, 20, 21, 22, 12, 30, 31, 13]);
+        listings.add(InodeId(11), true, files(21..22));
+        assert_eq!(
+            after(&listings, 10),
+            [11, 21, 12, 30, 31, 13],
+            "a new listing replaces the old"
+        );
+        assert_eq!(after(&listings, 99), [0; 0]);
     }
 
     #[test]
     fn a_program_that_uses_everything_soon_gets_many_at_once() {
-        let mut files = NextInodes::new(64);
-        files.on_listed(inos(100..200));
-        files.on_listed(inos(300..500));
-        let (mut known, mut questions) = (vec![], vec![]);
-        let mut misses = 0;
-        for ino in inos(100..200).into_iter().chain(inos(300..500)) {
-            let is_due = files.on_used(ino);
+        let (mut listings, mut next) = (Listings::default(), NextInodes::default());
+        listings.add(InodeId(1), true, files(100..200));
+        listings.add(InodeId(2), true, files(300..500));
+        let (mut known, mut questions, mut misses) = (vec![], vec![], 0);
+        for ino in (100..200).chain(300..500).map(InodeId) {
+            let is_due = next.on_used(ino);
             misses += usize::from(!known.contains(&ino));
             if is_due || !known.contains(&ino) {
-                let next = files.choose(ino, |ino| known.contains(&ino));
-                questions.push(next.len());
-                files.on_question();
-                assert_eq!(files.choose(ino, |_| false), [], "one question at a time");
-                files.on_answer();
-                known.extend(next);
+                let unknown = listings.after(ino, None).filter(|ino| !known.contains(ino));
+                let chosen: Vec<InodeId> = unknown.take(next.count(64)).collect();
+                questions.push(chosen.len());
+                next.on_asked(&chosen);
+                assert_eq!(next.count(64), 0, "one question at a time");
+                next.questions -= 1;
+                known.extend(chosen);
             }
         }
         assert_eq!(questions, [2, 4, 8, 16, 32, 64, 64, 64, 45, 0]);
@@ -146,36 +154,27 @@ mod tests {
 
     #[test]
     fn a_program_that_uses_one_inode_of_each_directory_gets_little_else() {
-        let mut files = NextInodes::new(64);
+        let mut files = NextInodes::default();
         let mut asked = 0;
         for first in (0..100).map(|directory| 1000 * directory) {
-            files.on_listed(inos(first..first + 50));
             files.on_used(InodeId(first));
-            asked += files.choose(InodeId(first), |_| false).len();
+            let following = (first + 1..first + 50).map(InodeId);
+            let chosen: Vec<InodeId> = following.take(files.count(64)).collect();
+            files.on_asked(&chosen);
+            files.questions -= 1;
+            asked += chosen.len();
         }
         assert!(asked <= 101, "{asked}");
     }
 
     #[test]
-    fn a_search_ends_although_the_client_knows_enough_of_all_inodes() {
-        let mut files = NextInodes::new(16);
-        files.on_listed(inos(0..10_000));
-        let searched = std::cell::Cell::new(0);
-        let is_known = |_| {
-            searched.set(searched.get() + 1);
-            true
-        };
-        assert_eq!(files.choose(InodeId(0), is_known), []);
-        assert!(searched.get() <= 1000, "{searched:?}");
-    }
-
-    #[test]
-    fn old_listings_are_forgotten() {
-        let mut files = NextInodes::new(64);
-        for first in (0..2 * LISTED_MAX as u64).step_by(512) {
-            files.on_listed(inos(first..first + 512));
-            assert!(files.listed <= LISTED_MAX);
+    fn searches_and_memory_are_bounded() {
+        let mut listings = Listings::default();
+        for first in (100..2 * LISTED_MAX as u64).step_by(512) {
+            listings.add(InodeId(1), false, files(first..first + 512));
+            assert!(listings.0.len() <= LISTED_MAX);
         }
-        assert_eq!(files.choose(InodeId(0), |_| false), []);
+        assert_eq!(after(&listings, 100), [0; 0], "old listings are forgotten");
+        assert_eq!(after(&listings, LISTED_MAX as u64 + 1000).len(), SEARCHED_MAX);
     }
 }

@@ -12,11 +12,16 @@
 //! the session returns what no program has changed for a while. When one is recalled, all files go
 //! back that programs here have left alone: who lists a directory looks at each file in it.
 //!
+//! Who walks through a tree that this session has just made would wait for a recall at each
+//! directory. So if recalls of directories follow each other closely, each takes more of the
+//! directories below with it, unless programs here are changing them.
+//!
 //! A pure table. The requests are in [`crate::client::cluster`].
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
+use crate::limits;
 use crate::time::Time;
 use crate::types::InodeId;
 
@@ -26,7 +31,10 @@ const WINDOW: Duration = Duration::from_secs(2);
 pub(crate) const UNUSED_FILE: Duration = Duration::from_secs(2);
 pub(crate) const UNUSED_DIRECTORY: Duration = Duration::from_secs(10);
 
-/// The rights that were asked for in advance.
+/// Recalls of directories belong to one walk if each follows the last within this time.
+const WALK_PAUSE_MAX: Duration = Duration::from_millis(250);
+
+/// The rights that were asked for in advance, and those that go back in advance.
 #[derive(Debug, Default)]
 pub(crate) struct RightsAhead {
     /// When the leader last had to carry out a change that this session could make with more
@@ -38,6 +46,10 @@ pub(crate) struct RightsAhead {
     /// What was granted, and since when no program has used it, as far as is known. The oldest is
     /// the first.
     pub(crate) granted: VecDeque<(Time, InodeId)>,
+    /// When a directory was last recalled, and how many others were to go back with it.
+    walk: (Time, usize),
+    /// Owned directories in those that have gone back in this walk. It reaches the last one first.
+    pub(crate) below: Vec<InodeId>,
 }
 
 impl RightsAhead {
@@ -45,6 +57,16 @@ impl RightsAhead {
     /// already.
     pub(crate) fn on_change(&mut self, now: Time) -> bool {
         self.last_change.replace(now).is_some_and(|last| now.since(last) <= WINDOW)
+    }
+
+    /// Returns how many other directories go back together with one that is recalled.
+    pub(crate) fn on_directory_recalled(&mut self, now: Time) -> usize {
+        let (last, count) = self.walk;
+        self.walk = (now, (8 * count).clamp(4, limits::BATCH_STEPS_MAX));
+        if now.since(last) > WALK_PAUSE_MAX {
+            (self.walk.1, self.below) = (0, Vec::new());
+        }
+        self.walk.1
     }
 
     /// Returns the inodes of which it must be decided now whether their right is still used.
