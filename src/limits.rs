@@ -300,9 +300,6 @@ pub const LEAVE_TIME_MAX: Duration = Duration::from_secs(30);
 pub const MOUNT_WRITE_BYTES_MAX: usize = 64 << 20;
 /// Requests that the kernel has handed over to a mount and that are not yet answered.
 pub const MOUNT_REQUESTS_MAX: usize = 2048;
-/// While a mount has this many calls in progress, it postpones those that only tell the leader
-/// which files are open. The rest of `CLIENT_CALLS_MAX` is for the requests of programs.
-pub const MOUNT_REPORTING_CALLS_MAX: usize = 4096;
 /// Locks of one inode, and of one session in all.
 pub const LOCKS_PER_INODE_MAX: usize = 4096;
 pub const LOCKS_PER_SESSION_MAX: u64 = 1 << 16;
@@ -578,7 +575,7 @@ const _: () = assert!(LOCK_POLL.as_millis() * 3 < LOCK_WAITER_SILENCE.as_millis(
 const _: () =
     assert!(2 * SIGNAL_POLL_INTERVAL.as_millis() + LOCK_INTERRUPT_GRACE.as_millis() < 1000);
 const _: () = assert!(CLIENT_LOCK_WAITS_MAX < CLIENT_CALLS_MAX);
-const _: () = assert!(MOUNT_REPORTING_CALLS_MAX + MOUNT_REQUESTS_MAX < CLIENT_CALLS_MAX);
+const _: () = assert!(MOUNT_REQUESTS_MAX < CLIENT_CALLS_MAX);
 const _: () = assert!(MOUNT_WRITE_BYTES_MAX >= CHUNK_BYTES_MAX);
 // The client core refuses what exceeds its own limit.
 const _: () = assert!(MOUNT_WRITE_BYTES_MAX <= CLIENT_WRITE_BYTES_MAX);

@@ -656,11 +656,10 @@ impl Fs {
 fn is_repeatable(call: &Call) -> bool {
     match call {
         Call::Lock { lock, .. } => lock.mode.is_some() && lock.wait != LockWait::Never,
-        Call::Query(query) => !matches!(
-            query,
-            Query::Release { .. } | Query::Reclaim { .. } | Query::LeaveLockQueue { .. }
+        call => matches!(
+            call,
+            Call::Query(_) | Call::Open { .. } | Call::Read { .. } | Call::Seek { .. }
         ),
-        call => matches!(call, Call::Read { .. } | Call::Seek { .. }),
     }
 }
 

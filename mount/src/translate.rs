@@ -120,9 +120,6 @@ impl Translator {
             self.calls.effect(Effect::SetIdCleared { ino });
         }
         let Translator { calls, opens, set_id, .. } = self;
-        if !matches!(result, Err(Status::Busy)) {
-            opens.repeat_postponed(calls);
-        }
         match purpose {
             Purpose::Reply { token, kind } => self.on_answer(token, kind, result),
             // The lock under which the program reads may have been lost since the request.
@@ -190,10 +187,8 @@ impl Translator {
                 result => self.on_answer(token, ReplyKind::Xattr, result),
             },
             Purpose::Space { token } => quotas::on_space(calls, token, result),
-            Purpose::Hold { ino } => opens.on_hold(calls, set_id, ino, result),
-            Purpose::BackgroundHold { ino } => opens.on_background_hold(calls, ino, result),
+            Purpose::Open { ino, opener } => opens.on_opened(calls, set_id, (ino, opener), result),
             Purpose::Truncate { ino, opener } => opens.on_truncated(calls, ino, opener, result),
-            Purpose::Release { ino, sequence } => opens.on_released(calls, ino, sequence, result),
             Purpose::Background | Purpose::Unlock => {}
             Purpose::Lock { token, asks } => self.locks.on_set(calls, (token, asks), result),
             Purpose::List { token, handle, offset, plus } => {
@@ -228,9 +223,6 @@ impl Translator {
             Some(Purpose::Lock { asks: Some((handle, ..)), .. }) => {
                 self.locks.check(*handle).is_ok()
             }
-            // `on_new_session` asks for the holds on all open inodes. This one may be closed by
-            // now, and then nobody would release it.
-            Some(Purpose::BackgroundHold { .. }) => false,
             _ => true,
         }
     }
@@ -340,8 +332,8 @@ impl Translator {
     /// again.
     pub fn on_new_session(&mut self) {
         self.on_change();
-        for ino in self.opens.handles.open_inodes().collect::<Vec<_>>() {
-            self.opens.hold_in_background(&mut self.calls, ino);
+        for ino in self.opens.handles.open_inodes() {
+            self.calls.call(Purpose::Background, client::Call::Hold { ino });
         }
     }
 
@@ -524,14 +516,7 @@ impl Translator {
                 self.calls.query(token, ReplyKind::Lock, query);
             }
             Request::OpenDirectory { ino } => {
-                let handle = self.opens.handles.open_stream(ino);
-                self.calls.reply(token, Reply::Opened(handle));
-                // The reply does not wait until the leader knows that the directory is open. The
-                // cluster keeps a removed directory for a moment anyway.
-                let needs_hold = self.opens.handles.begin_stream(ino);
-                if needs_hold {
-                    self.opens.hold_in_background(&mut self.calls, ino);
-                }
+                self.opens.open_directory(&mut self.calls, token, ino)
             }
             Request::Allocate { ino, handle, range, mode } => {
                 self.check_handle(handle, ino)?;
@@ -783,7 +768,6 @@ fn reply_lacks_mode(purpose: &Purpose) -> bool {
         Purpose::Write { .. }
             | Purpose::ClearSetgid { .. }
             | Purpose::Background
-            | Purpose::BackgroundHold { .. }
             | Purpose::Reply { kind: ReplyKind::Done | ReplyKind::Range, .. }
             | Purpose::ChangeAsOwner { kind: ReplyKind::Done, .. }
     )

@@ -34,7 +34,6 @@ use super::driver::{self, Handle, Machine};
 use super::error::{Error, StreamError, context, failure};
 use super::interface::{Call, Event, Located, Output, Reply};
 use super::lookup::{names_of, retry_if_stale};
-use super::open_files::OpenFiles;
 
 /// Permission bits of a new file, before the umask, unless others are given.
 pub const NEW_FILE_MODE: u16 = 0o644;
@@ -68,7 +67,8 @@ impl Default for Options {
 pub struct Client {
     handle: Handle<Input>,
     thread: Option<JoinHandle<()>>,
-    open_files: Mutex<OpenFiles>,
+    /// The number of readers of each open file.
+    open_files: Mutex<BTreeMap<InodeId, u32>>,
     /// Limits the pieces that all calls of `put` have in flight: contains an item for each
     /// [`Permit`].
     permits: (Sender<()>, Receiver<()>),
@@ -313,7 +313,8 @@ impl Client {
         let opened = {
             // Submit under the lock, so that opens and releases are sent in order.
             let mut files = self.open_files.lock().unwrap_or_else(PoisonError::into_inner);
-            self.submit(Call::Query(files.open(ino)))
+            *files.entry(ino).or_default() += 1;
+            self.submit(Call::Open { ino })
         };
         match opened.and_then(Pending::wait) {
             Ok(_) => Ok(ino),
@@ -326,9 +327,9 @@ impl Client {
 
     fn close(&self, ino: InodeId) {
         let mut files = self.open_files.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(release) = files.close(ino) {
-            // Nobody waits for the answer: the end of the session closes the file, too.
-            let _ = self.submit(Call::Query(release));
+        match files.remove(&ino) {
+            Some(readers @ 2..) => _ = files.insert(ino, readers - 1),
+            _ => _ = self.submit(Call::Close { ino }),
         }
     }
 

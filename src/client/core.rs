@@ -21,7 +21,7 @@ use super::calls::ahead::{on_listing, on_next_files};
 use super::chunks::Chunks;
 use super::cluster::Cluster;
 use super::config::Config;
-use super::interface::{Call, Counters, Event, Output};
+use super::interface::{Call, Counters, Event, Output, Reply};
 use super::io::{Io, Phase, Timer, Waiter};
 use super::locks::Locks;
 use super::requests::{Body, Completed, Over, RequestPurpose};
@@ -420,13 +420,12 @@ impl Core {
             RequestPurpose::RenewSession => self.on_session_renewed(result),
             RequestPurpose::Map => self.on_map_answer(result),
             RequestPurpose::Reclaim => cluster.on_reclaimed(result),
-            RequestPurpose::ReportOpen(ino, sequence) => {
-                for (call, status) in cluster.on_open_reported((ino, sequence), result) {
-                    calls.finish(cluster, call, Err(status));
+            RequestPurpose::ReportOpen(ino) => {
+                for call in cluster.on_open_reported(ino, result.as_ref().err().copied()) {
+                    calls.finish(cluster, call, result.clone().map(|_| Reply::Done));
                 }
             }
-            RequestPurpose::Release(ino, sequence) => cluster.on_released((ino, sequence), result),
-            RequestPurpose::Withdrawal => cluster.on_withdrawn(result),
+            RequestPurpose::Report(ino) => cluster.on_reported(ino, result),
             RequestPurpose::Revocation(id) => cluster.on_revoked(id),
             RequestPurpose::ReturnWrite(ino) => {
                 cluster.cache.rights.change_write(ino, |state| state.is_return_sent = false);
@@ -453,7 +452,7 @@ impl Core {
             RequestPurpose::Barrier => cluster.barrier = false,
             RequestPurpose::Journal => calls.on_batch_answered(cluster, result),
             RequestPurpose::Commits(ids) => calls.on_commits_ended(cluster, ids, result),
-            RequestPurpose::Nobody => {}
+            RequestPurpose::Withdrawal | RequestPurpose::Nobody => {}
         }
     }
 

@@ -18,8 +18,16 @@ use crate::wire::namespace::{
 pub enum Call {
     /// Changes the tree.
     Op(Op),
-    /// Reads the tree.
+    /// Reads the tree. `Query::Open` and `Query::Release` are the same as the next two calls,
+    /// except that a release does nothing if its number is below that of an open.
     Query(Query),
+    /// Opens an inode, so that it exists until it is closed, even without a name. Returns its
+    /// attributes. It counts as open also if this fails. So does what `Op::Create` has opened.
+    Open { ino: InodeId },
+    /// Closes an inode, however often it was opened. Answered at once: the core tells the leader.
+    Close { ino: InodeId },
+    /// Like `Open`, for an inode that is in use already. Answered at once, like `Close`.
+    Hold { ino: InodeId },
     /// Returns verified bytes of a file; fewer than requested only at the file's end.
     Read { ino: InodeId, range: ByteRange },
     /// Writes bytes. Answered when they are replicated and committed. If the session has the

@@ -38,7 +38,6 @@ mod locks;
 mod lookup;
 mod lru;
 mod metadata;
-mod open_files;
 mod quotas;
 mod requests;
 mod whole_trees;

@@ -100,7 +100,7 @@ pub struct Batch {
     pub steps: Vec<Step>,
     /// Inodes that lose their last name in this batch while the session has them open. A session
     /// numbers its opens and closes, because they can overtake each other: each inode comes with
-    /// the number of its last open (`sequence` in `Query::Open`), or with 0 if the session has
+    /// the number of its last open (`sequence` in `Query::Open`). Older sessions say 0 if they have
     /// opened it only by `Op::Create`.
     pub open_orphans: Vec<(InodeId, u64)>,
 }

@@ -30,7 +30,7 @@ pub enum Effect {
     SetIdCleared { ino: InodeId },
 }
 
-/// An open request that waits for the hold on its inode, or for the truncation.
+/// An open request that waits for the client core, or for the truncation.
 #[derive(Debug)]
 pub(super) struct Opener {
     pub token: u64,
@@ -200,24 +200,15 @@ pub(super) enum Purpose {
         token: u64,
         ino: InodeId,
     },
-    /// Get the hold on an inode that requests wait to open.
-    Hold {
+    Open {
         ino: InodeId,
-    },
-    /// Get the hold on an inode that is open already: a directory, or any inode in a new session.
-    /// No request waits for it.
-    BackgroundHold {
-        ino: InodeId,
+        opener: Opener,
     },
     Truncate {
         ino: InodeId,
         opener: Opener,
     },
-    Release {
-        ino: InodeId,
-        sequence: u64,
-    },
-    /// No reply needs the result: clearing setgid.
+    /// No reply needs the result.
     Background,
     List {
         token: u64,

@@ -157,14 +157,14 @@ mod tests {
     /// Checks that the mount closes the file at the leader and refuses the request.
     fn refused(script: &mut Script, token: u64, status: Status) {
         let (_, call) = script.call();
-        assert!(matches!(call, client::Call::Query(Query::Release { .. })), "{call:?}");
+        assert!(matches!(call, client::Call::Close { .. }), "{call:?}");
         assert_eq!(script.reply(), (token, Reply::Error(status)));
         script.quiet();
     }
 
     fn opened(script: &mut Script, token: u64) -> Handle {
         let (id, call) = script.call();
-        assert!(matches!(call, client::Call::Query(Query::Open { ino: INO, .. })), "{call:?}");
+        assert!(matches!(call, client::Call::Open { ino: INO, .. }), "{call:?}");
         script.answer(id, QueryReply::Done);
         match script.reply() {
             (of, Reply::Created(handle, _)) if of == token => handle,
@@ -214,6 +214,7 @@ mod tests {
             find(&mut script, file(OWNER, 0o600));
             let (id, _) = script.call();
             script.done(id, Err(Status::Stale));
+            assert!(matches!(script.call().1, client::Call::Close { ino: INO }));
         }
         let (id, _) = script.call();
         let made = OpReply::Entry {
@@ -230,7 +231,10 @@ mod tests {
     fn a_failed_open_counts_as_the_first_estale() {
         let mut script = Script::new();
         let open = Request::Open { ino: INO, mode: OpenMode::default() };
-        assert_eq!(script.ask_with(open, Err(Status::Stale)), Reply::Error(Status::Stale));
+        let token = script.ask(open);
+        let (id, _) = script.call();
+        script.done(id, Err(Status::Stale));
+        refused(&mut script, token, Status::Stale);
         let token = script.ask(create(false));
         find(&mut script, file(0, 0o600));
         refused(&mut script, token, Status::AccessDenied);

@@ -1,10 +1,5 @@
 //! Open files and directories of the kernel, and how many lookups of each inode it has not
 //! forgotten.
-//!
-//! The leader must know which inodes a mount has open, because it keeps the content of a removed
-//! file until the last close. The first open of an inode asks for a *hold*, and the last close
-//! releases it. All holds and releases of a mount are numbered in one sequence, so that the leader
-//! can ignore a late release.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,13 +11,12 @@ use dfs::wire::namespace::DirectoryEntry;
 use crate::requests::{DOT_ENTRIES, Handle, Listing};
 
 /// An inode that is open, or that a request is opening.
-#[derive(Debug)]
-struct OpenInode<W> {
+#[derive(Debug, Default)]
+struct OpenInode {
     /// Number of handles and of requests that are opening it. Never 0.
     users: u64,
-    /// Requests that wait for the hold; `None` once it is granted, and for directories, whose opens
-    /// do not wait.
-    waiting: Option<Vec<W>>,
+    /// Whether the client core has opened it for one of them.
+    is_held: bool,
 }
 
 /// An open directory. It keeps one batch of entries between two requests.
@@ -47,82 +41,28 @@ struct Batch {
     changes: u64,
 }
 
-/// What a request that opens an inode has to do next.
-#[derive(Debug, PartialEq, Eq)]
-pub enum Opening<W> {
-    /// Continue: the leader has granted the hold.
-    Held(W),
-    /// Ask for the hold with this sequence number. The request waits.
-    Ask { sequence: u64 },
-    /// Wait: another request has asked for the hold.
-    Queued,
-}
-
-/// The tables. `W` is the data that a waiting request keeps.
-#[derive(Debug)]
-pub struct Handles<W> {
+/// The tables.
+#[derive(Debug, Default)]
+pub struct Handles {
     files: BTreeMap<Handle, InodeId>,
     streams: BTreeMap<Handle, Stream>,
-    inodes: BTreeMap<InodeId, OpenInode<W>>,
+    inodes: BTreeMap<InodeId, OpenInode>,
     /// For each inode, the number of lookups that the kernel has not forgotten.
     lookups: BTreeMap<InodeId, u64>,
-    next_handle: u64,
-    next_sequence: u64,
+    last_handle: u64,
 }
 
-impl<W> Default for Handles<W> {
-    fn default() -> Self {
-        Handles {
-            files: BTreeMap::new(),
-            streams: BTreeMap::new(),
-            inodes: BTreeMap::new(),
-            lookups: BTreeMap::new(),
-            next_handle: 1,
-            next_sequence: 1,
-        }
-    }
-}
-
-impl<W> Handles<W> {
-    /// Counts a request that opens the inode. Returns what to do next.
-    pub fn begin_open(&mut self, ino: InodeId, opener: W) -> Opening<W> {
-        let Some(open) = self.inodes.get_mut(&ino) else {
-            self.inodes.insert(ino, OpenInode { users: 1, waiting: Some(vec![opener]) });
-            return Opening::Ask { sequence: self.sequence() };
-        };
+impl Handles {
+    /// Counts a request that opens the inode. Returns whether the client core has it open already.
+    pub fn add_user(&mut self, ino: InodeId) -> bool {
+        let open = self.inodes.entry(ino).or_default();
         open.users += 1;
-        let Some(waiting) = &mut open.waiting else { return Opening::Held(opener) };
-        waiting.push(opener);
-        Opening::Queued
+        open.is_held
     }
 
-    /// Counts an open directory, which does not wait for its hold. Returns whether the caller has
-    /// to ask for the hold, see [`Handles::background_hold`].
-    pub fn begin_stream(&mut self, ino: InodeId) -> bool {
-        if let Some(open) = self.inodes.get_mut(&ino) {
-            open.users += 1;
-            return false;
-        }
-        self.inodes.insert(ino, OpenInode { users: 1, waiting: None });
-        true
-    }
-
-    /// Counts a request that has created the inode or found it by `Op::Create`. The leader has
-    /// granted the hold with its answer.
-    pub fn begin_created(&mut self, ino: InodeId) {
-        self.inodes.entry(ino).or_insert(OpenInode { users: 0, waiting: None }).users += 1;
-    }
-
-    /// Called when the leader has granted the hold, or has not answered and may have granted it.
-    /// Returns the requests that waited for it.
-    pub fn on_held(&mut self, ino: InodeId) -> Vec<W> {
-        self.inodes.get_mut(&ino).and_then(|open| open.waiting.take()).unwrap_or_default()
-    }
-
-    /// Called when the leader has refused the hold, so the inode is not open. Returns the requests
-    /// that waited for it.
-    pub fn on_refused(&mut self, ino: InodeId) -> Vec<W> {
-        self.inodes.remove(&ino).and_then(|open| open.waiting).unwrap_or_default()
+    /// Called when the client core has opened the inode for a request that was counted.
+    pub fn on_held(&mut self, ino: InodeId) {
+        self.inodes.entry(ino).and_modify(|open| open.is_held = true);
     }
 
     /// Returns the handle for a request that was counted before.
@@ -134,15 +74,11 @@ impl<W> Handles<W> {
     }
 
     /// Counts down when a handle was closed, or when a request that was counted could not open the
-    /// inode. Returns a sequence number if this was the last user and the hold has to be released.
-    pub fn remove_user(&mut self, ino: InodeId) -> Option<u64> {
-        let open = self.inodes.get_mut(&ino)?;
+    /// inode. Returns whether this was the last user.
+    pub fn remove_user(&mut self, ino: InodeId) -> bool {
+        let open = self.inodes.get_mut(&ino).expect("each user is counted");
         open.users -= 1;
-        if open.users > 0 {
-            return None;
-        }
-        self.inodes.remove(&ino);
-        Some(self.sequence())
+        open.users == 0 && self.inodes.remove(&ino).is_some()
     }
 
     /// Removes a handle. Returns its inode, which the caller passes to [`Handles::remove_user`].
@@ -168,13 +104,6 @@ impl<W> Handles<W> {
     /// Inodes that are open, or that a request is opening.
     pub fn open_inodes(&self) -> impl Iterator<Item = InodeId> {
         self.inodes.keys().copied()
-    }
-
-    /// Returns the sequence number with which to ask for the hold on an inode that is open already:
-    /// a directory, or any inode in a new session. `None` if it is not open.
-    pub fn background_hold(&mut self, ino: InodeId) -> Option<u64> {
-        self.inodes.get(&ino).filter(|open| open.waiting.is_none())?;
-        Some(self.sequence())
     }
 
     /// Opens a directory.
@@ -286,21 +215,12 @@ impl<W> Handles<W> {
                 open.users >= handles && open.users > 0,
                 "each handle of {ino} counts as a user"
             );
-            let waiting = open.waiting.as_ref().map_or(0, Vec::len) as u64;
-            assert!(handles + waiting <= open.users, "requests that wait for {ino} are counted");
         }
     }
 
     fn handle(&mut self) -> Handle {
-        let handle = Handle(self.next_handle);
-        self.next_handle += 1;
-        handle
-    }
-
-    fn sequence(&mut self) -> u64 {
-        let sequence = self.next_sequence;
-        self.next_sequence += 1;
-        sequence
+        self.last_handle += 1;
+        Handle(self.last_handle)
     }
 }
 
@@ -312,7 +232,7 @@ mod tests {
 
     #[test]
     fn forgetting_more_than_was_known_is_harmless() {
-        let mut handles: Handles<u8> = Handles::default();
+        let mut handles = Handles::default();
         handles.count_lookup(INO);
         handles.count_lookup(INO);
         handles.forget(INO, 1);

@@ -100,7 +100,7 @@ impl Script {
     pub(super) fn open(&mut self) -> Handle {
         let token = self.ask(Request::Open { ino: INO, mode: OpenMode::default() });
         let (id, call) = self.call();
-        assert!(matches!(call, client::Call::Query(Query::Open { ino: INO, .. })));
+        assert!(matches!(call, client::Call::Open { ino: INO, .. }));
         self.answer(id, QueryReply::Done);
         match self.reply() {
             (of, Reply::Opened(handle)) if of == token => handle,
@@ -177,14 +177,14 @@ fn a_lookup_counts_until_the_kernel_forgets_it() {
 }
 
 #[test]
-fn all_opens_share_one_hold_and_the_last_close_releases_it() {
+fn the_core_is_told_of_opens_until_one_has_succeeded_and_of_the_last_close() {
     let mut script = Script::new();
     let open = || Request::Open { ino: INO, mode: OpenMode::default() };
     let (first, second) = (script.ask(open()), script.ask(open()));
-    let (id, call) = script.call();
-    assert!(matches!(call, client::Call::Query(Query::Open { ino: INO, sequence: 1 })));
-    script.quiet();
-    script.answer(id, QueryReply::Done);
+    for (id, call) in [script.call(), script.call()] {
+        assert!(matches!(call, client::Call::Open { ino: INO }));
+        script.answer(id, QueryReply::Done);
+    }
     let third = script.ask(open());
     let handles = [first, second, third].map(|token| match script.reply() {
         (of, Reply::Opened(handle)) if of == token => handle,
@@ -195,40 +195,19 @@ fn all_opens_share_one_hold_and_the_last_close_releases_it() {
         let token = script.ask(Request::Release { handle });
         assert_eq!(script.reply(), (token, Reply::Done));
     }
-    // A release that nobody answers is repeated.
-    for result in [Err(Status::TimedOut), Ok(client::Reply::Query(QueryReply::Done))] {
-        let (id, call) = script.call();
-        assert!(matches!(call, client::Call::Query(Query::Release { ino: INO, sequence: 2 })));
-        script.done(id, result);
-    }
+    let (id, call) = script.call();
+    assert!(matches!(call, client::Call::Close { ino: INO }));
+    script.answer(id, QueryReply::Done);
     script.quiet();
     assert_eq!(script.translator.in_flight(), 0);
 }
 
 #[test]
-fn a_new_session_asks_for_the_hold_of_an_open_file_until_it_has_an_answer() {
+fn a_new_session_is_told_what_is_open() {
     let mut script = Script::new();
-    let handle = script.open();
+    script.open();
     script.translator.on_new_session();
-    let ask = |script: &mut Script| match script.call() {
-        (id, client::Call::Query(Query::Open { ino: INO, .. })) => id,
-        other => panic!("{other:?}"),
-    };
-    let first = ask(&mut script);
-    script.done(first, Err(Status::TimedOut));
-    let second = ask(&mut script);
-    script.done(second, Err(Status::Busy));
-    script.quiet();
-    // The core has room again when another call ends.
-    script.ask(Request::Space { ino: InodeId(1) });
-    let (space, _) = script.call();
-    script.done(space, Err(Status::TimedOut));
-    let third = ask(&mut script);
-    script.reply();
-    script.ask(Request::Release { handle });
-    script.reply();
-    script.call();
-    script.done(third, Err(Status::TimedOut));
+    assert!(matches!(script.call().1, client::Call::Hold { ino: INO }));
     script.quiet();
 }
 
@@ -259,11 +238,10 @@ fn a_lock_that_is_granted_after_a_close_ends_with_the_open_file() {
 }
 
 #[test]
-fn a_refused_hold_or_truncation_leaves_nothing_open() {
+fn a_refused_truncation_leaves_nothing_open() {
     let mut script = Script::new();
     let mode = OpenMode { truncate: true, write: true, ..OpenMode::default() };
     let open = Request::Open { ino: INO, mode };
-    assert_eq!(script.ask_with(open.clone(), Err(Status::Stale)), Reply::Error(Status::Stale));
     let token = script.ask(open);
     let (id, _) = script.call();
     script.answer(id, QueryReply::Done);
@@ -273,107 +251,22 @@ fn a_refused_hold_or_truncation_leaves_nothing_open() {
     assert!(truncates);
     script.done(id, Err(Status::NoSpace));
     assert_eq!(script.reply(), (token, Reply::Error(Status::NoSpace)));
-    assert!(matches!(script.call().1, client::Call::Query(Query::Release { .. })));
+    assert!(matches!(script.call().1, client::Call::Close { .. }));
     assert_eq!(script.translator.opens.handles.open_inodes().count(), 0);
 }
 
 #[test]
-fn a_hold_that_may_have_been_granted_is_released() {
+fn an_open_that_has_failed_is_closed_unless_another_one_goes_on() {
     let mut script = Script::new();
     let open = Request::Open { ino: INO, mode: OpenMode::default() };
     let tokens = [open.clone(), open].map(|open| script.ask(open));
-    let (id, _) = script.call();
-    script.done(id, Err(Status::TimedOut));
-    for token in tokens {
-        assert_eq!(script.reply(), (token, Reply::Error(Status::TimedOut)));
-    }
-    let (_, call) = script.call();
-    assert!(matches!(call, client::Call::Query(Query::Release { ino: INO, sequence: 2 })));
+    let ids = [script.call().0, script.call().0];
+    script.done(ids[0], Err(Status::TimedOut));
+    assert_eq!(script.reply(), (tokens[0], Reply::Error(Status::TimedOut)));
+    script.done(ids[1], Err(Status::TimedOut));
+    assert!(matches!(script.call().1, client::Call::Close { ino: INO }));
+    assert_eq!(script.reply(), (tokens[1], Reply::Error(Status::TimedOut)));
     assert_eq!(script.translator.opens.handles.open_inodes().count(), 0);
-}
-
-#[test]
-fn a_release_for_which_the_core_has_no_room_waits_for_the_end_of_another_call() {
-    let mut script = Script::new();
-    let handle = script.open();
-    let asked = script.ask(Request::GetAttributes { ino: INO });
-    let (other, _) = script.call();
-    let closed = script.ask(Request::Release { handle });
-    assert_eq!(script.reply(), (closed, Reply::Done));
-    let (id, _) = script.call();
-    script.done(id, Err(Status::Busy));
-    script.quiet();
-    script.done(other, Err(Status::TimedOut));
-    let (_, call) = script.call();
-    assert!(matches!(call, client::Call::Query(Query::Release { ino: INO, sequence: 2 })));
-    assert_eq!(script.reply(), (asked, Reply::Error(Status::TimedOut)));
-}
-
-#[test]
-fn closes_that_nobody_answers_leave_room_for_other_calls() {
-    let mut script = Script::new();
-    let (closes, mut released) = (limits::CLIENT_CALLS_MAX as u64, Vec::new());
-    for _ in 0..closes {
-        let handle = script.open();
-        script.ask(Request::Release { handle });
-        script.reply();
-        if let Some(Effect::Call { id, .. }) = script.translator.poll_effect() {
-            released.push(id);
-        }
-    }
-    assert!(script.translator.in_flight() < limits::CLIENT_CALLS_MAX);
-    // One release with the newest number replaces all those that had to wait.
-    script.answer(released[0], QueryReply::Done);
-    let (_, call) = script.call();
-    assert!(matches!(call, client::Call::Query(Query::Release { ino: INO, sequence })
-        if sequence == 2 * closes));
-    script.quiet();
-}
-
-#[test]
-fn directories_that_are_opened_without_a_leader_leave_room_for_other_calls() {
-    let mut script = Script::new();
-    for _ in 0..limits::CLIENT_CALLS_MAX {
-        script.ask(Request::OpenDirectory { ino: INO });
-        let Reply::Opened(handle) = script.reply().1 else { panic!() };
-        script.ask(Request::ReleaseDirectory { handle });
-        while script.translator.poll_effect().is_some() {}
-    }
-    assert!(script.translator.in_flight() < limits::CLIENT_CALLS_MAX);
-}
-
-#[test]
-fn a_postponed_hold_of_a_closed_file_delays_no_release() {
-    let mut script = Script::new();
-    let handle = script.open();
-    let mut asked = Vec::new();
-    for _ in 0..limits::MOUNT_REPORTING_CALLS_MAX {
-        script.ask(Request::GetAttributes { ino: INO });
-        asked.push(script.call().0);
-    }
-    script.translator.on_new_session();
-    script.ask(Request::Release { handle });
-    script.reply();
-    script.quiet();
-    script.done(asked[0], Err(Status::TimedOut));
-    assert!(matches!(script.call().1, client::Call::Query(Query::Release { ino: INO, .. })));
-}
-
-#[test]
-fn a_hold_that_finds_no_room_after_the_close_delays_no_release() {
-    let mut script = Script::new();
-    let handle = script.open();
-    script.translator.on_new_session();
-    let (hold, _) = script.call();
-    script.ask(Request::Release { handle });
-    script.reply();
-    let (release, _) = script.call();
-    script.done(release, Err(Status::Busy));
-    script.done(hold, Err(Status::Busy));
-    script.ask(Request::GetAttributes { ino: INO });
-    let (other, _) = script.call();
-    script.done(other, Err(Status::TimedOut));
-    assert!(matches!(script.call().1, client::Call::Query(Query::Release { ino: INO, .. })));
 }
 
 #[test]
@@ -414,7 +307,7 @@ fn a_creation_includes_the_hold_but_an_existing_file_needs_one() {
     let (id, _) = script.call();
     script.done(id, entry(found, false));
     let (id, call) = script.call();
-    assert!(matches!(call, client::Call::Query(Query::Open { ino: InodeId(10), .. })));
+    assert!(matches!(call, client::Call::Open { ino: InodeId(10), .. }));
     script.answer(id, QueryReply::Done);
     match script.reply() {
         (of, Reply::Created(_, attributes)) if of == token => assert_eq!(attributes, found),
@@ -543,10 +436,7 @@ fn a_directory_stream_keeps_one_batch_and_drops_it_on_rewind() {
     script.ask(Request::OpenDirectory { ino: ROOT });
     let Reply::Opened(handle) = script.reply().1 else { panic!() };
     let (hold, call) = script.call();
-    assert!(
-        matches!(call, client::Call::Query(Query::Open { ino: ROOT, sequence: 1 })),
-        "an open directory needs a hold"
-    );
+    assert!(matches!(call, client::Call::Hold { ino: ROOT }), "an open directory needs a hold");
     script.ask(Request::OpenDirectory { ino: ROOT });
     let Reply::Opened(other) = script.reply().1 else { panic!() };
     script.quiet();
@@ -594,10 +484,7 @@ fn a_directory_stream_keeps_one_batch_and_drops_it_on_rewind() {
     }
     let token = script.ask(Request::ReleaseDirectory { handle });
     assert_eq!(script.reply(), (token, Reply::Done));
-    assert!(matches!(
-        script.call().1,
-        client::Call::Query(Query::Release { ino: ROOT, sequence: 2 })
-    ));
+    assert!(matches!(script.call().1, client::Call::Close { ino: ROOT }));
     let token = script.ask(list(0));
     assert_eq!(script.reply(), (token, Reply::Error(Status::BadHandle)));
 }

@@ -57,8 +57,6 @@ struct Packer<'a, W: Write> {
     torn: Vec<String>,
     /// Whether the archive ends within a file that cannot be read.
     is_cut: bool,
-    /// Numbers the opens and releases of files.
-    sequence: u64,
 }
 
 /// Writes what is at `path` into a file; `-` is standard output.
@@ -94,7 +92,6 @@ fn pack<W: Write>(
         progress: Progress::new(None),
         torn: Vec::new(),
         is_cut: false,
-        sequence: 0,
     };
     let details = read::details(client, [(top, true)].into_iter()).pop();
     let details = details.unwrap_or(Err(Status::Internal));
@@ -191,13 +188,10 @@ impl<W: Write> Packer<'_, W> {
         })?;
         // One more than there are: this completes the last one.
         begin_until(out, items.len() + 1).map_err(failed)?;
-        self.sequence += 1;
-        let sequence = self.sequence;
-        let releases = items.iter().filter(|item| item.traits.size > 0).map(|item| {
-            let query = Query::Release { ino: item.attributes.ino, sequence };
-            ((), 0, Call::Query(query))
-        });
-        // After an error, the end of the session closes them.
+        let releases = items
+            .iter()
+            .filter(|item| item.traits.size > 0)
+            .map(|item| ((), 0, Call::Close { ino: item.attributes.ino }));
         pipelined(self.client, CtrlC::Ends, releases).for_each(drop);
         self.torn.extend(changed.into_iter().map(|index| items[index].path.display().to_string()));
         Ok(())
@@ -206,15 +200,13 @@ impl<W: Write> Packer<'_, W> {
     /// Opens the files, so that they keep their bytes if they lose their names. Leaves out those
     /// that are gone.
     fn open(&mut self, items: Vec<Item>) -> Result<Vec<Item>, Failure> {
-        self.sequence += 1;
-        let sequence = self.sequence;
         let opens = items.into_iter().map(|item| {
             let ino = item.attributes.ino;
-            let query = match item.traits.size {
-                0 => Query::Attributes { ino },
-                _ => Query::Open { ino, sequence },
+            let call = match item.traits.size {
+                0 => Call::Query(Query::Attributes { ino }),
+                _ => Call::Open { ino },
             };
-            (item, 0, Call::Query(query))
+            (item, 0, call)
         });
         let mut there = Vec::new();
         for (mut item, reply) in pipelined(self.client, CtrlC::Ends, opens) {

@@ -72,7 +72,7 @@ impl<'a> Instant<'a> {
         remove_abandoned(store, directory)?;
         let opened = client.snapshot_at(directory, name.clone()).and_then(|(_, top)| {
             let totals = client.totals_at(top.ino)?;
-            client.query(Query::Open { ino: top.ino, sequence: 1 })?;
+            client.call(Call::Open { ino: top.ino })?;
             Ok(Instant { client, top, totals, is_partial: top.xattrs.has(XattrFlags::PARTIAL) })
         });
         // Also after an error: the cluster may still carry out a call that was given up.
@@ -89,7 +89,7 @@ impl<'a> Instant<'a> {
 impl Drop for Instant<'_> {
     fn drop(&mut self) {
         // After an error, the end of the session closes it.
-        let _ = self.client.query(Query::Release { ino: self.top.ino, sequence: 2 });
+        let _ = self.client.call(Call::Close { ino: self.top.ino });
     }
 }
 

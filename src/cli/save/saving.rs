@@ -116,7 +116,6 @@ pub fn run(store: &Store, path: &TreePath, options: &Options) -> Result<Saved, F
             torn: Vec::new(),
             left_out: Vec::new(),
             lookups: BTreeMap::new(),
-            sequence: 0,
             equals: HashMap::new(),
             is_snapshot: instant.is_some(),
             root: instant.as_ref().filter(|_| top.ino == ROOT).map_or(ROOT, |of| of.top.ino),
@@ -164,8 +163,6 @@ struct Saver<'a> {
     left_out: Vec<String>,
     /// How often names were looked up again.
     lookups: BTreeMap<String, u32>,
-    /// Numbers the opens and releases of files.
-    sequence: u64,
     /// Lines of large directories in a snapshot, by what they have in `seen`. Forks that nobody has
     /// changed are equal.
     equals: HashMap<[u64; 4], Entry>,
@@ -668,12 +665,7 @@ impl<'a> Saver<'a> {
         if self.is_snapshot {
             return Ok(()); // It is open as a whole.
         }
-        self.sequence += 1;
-        let sequence = self.sequence;
-        let opens = files.iter().map(|&(index, ino)| {
-            let query = Query::Open { ino, sequence };
-            (index, 0, Call::Query(query))
-        });
+        let opens = files.iter().map(|&(index, ino)| (index, 0, Call::Open { ino }));
         for (index, reply) in pipelined(self.client(), CtrlC::Ends, opens) {
             let status = match reply {
                 Ok(Reply::Query(QueryReply::Attributes(now))) if now.links > 0 => continue,
@@ -688,13 +680,7 @@ impl<'a> Saver<'a> {
         if self.is_snapshot {
             return;
         }
-        self.sequence += 1;
-        let sequence = self.sequence;
-        let releases = files.iter().map(|&(_, ino)| {
-            let query = Query::Release { ino, sequence };
-            ((), 0, Call::Query(query))
-        });
-        // After an error, the end of the session closes them.
+        let releases = files.iter().map(|&(_, ino)| ((), 0, Call::Close { ino }));
         pipelined(self.client(), CtrlC::Ends, releases).for_each(drop);
     }
 

@@ -15,7 +15,7 @@
 use crate::client::cluster::Cluster;
 use crate::client::config::Sabotage;
 use crate::client::metadata::names::Entry;
-use crate::client::metadata::open_inodes::{ReportedToLeader, UNNUMBERED};
+use crate::client::metadata::open_inodes::ReportedToLeader;
 use crate::client::metadata::owned::Child;
 use crate::client::requests::journal::{Journal, Removed};
 use crate::client::writeback::ReserveOutcome;
@@ -96,7 +96,7 @@ impl DataPath {
         let mut attributes = cluster.attributes(child.ino).ok_or(Hindrance::Leader)?;
         self.writeback.dirty.overlay(&mut attributes);
         if *keep_open {
-            cluster.open_inodes.open(child.ino, UNNUMBERED, ReportedToLeader::No);
+            cluster.open_inodes.open(child.ino, ReportedToLeader::No);
         }
         let write_granted = cluster.cache.rights.is_writer(child.ino);
         Ok(OpReply::Entry { attributes, created: false, write_granted })
@@ -155,7 +155,7 @@ impl DataPath {
         cache.owned.create(parent, name, ino, file_kind);
         cache.change_directory(parent, at);
         if keep_open {
-            cluster.open_inodes.open(ino, UNNUMBERED, ReportedToLeader::No);
+            cluster.open_inodes.open(ino, ReportedToLeader::No);
         }
         cluster.requests.journal.push(cluster.now(), Step { at, change }, &[], None);
         Ok(OpReply::Entry { attributes, created: true, write_granted: true })

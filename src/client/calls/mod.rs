@@ -28,6 +28,7 @@ use crate::client::config::Sabotage;
 use crate::client::interface::{Call, Reply};
 use crate::client::io::Timer;
 use crate::client::locks::{Delegation, LockEvent, Locks};
+use crate::client::metadata::open_inodes::ReportedToLeader;
 use crate::client::requests::{RequestPurpose, Target};
 use crate::client::writeback::dirty::CommitScope;
 use crate::client::writeback::{Admission, JOURNAL, ReserveOutcome, Writeback};
@@ -46,7 +47,7 @@ use data_path::{DataPath, Ended};
 use extents::ExtentMap;
 use local::{Hindrance, directories_to_return};
 use range::RangeWork;
-use table::{CallTable, Changed, Opens, Resume, Submitted, Work, reply_of};
+use table::{CallTable, Changed, Resume, Submitted, Work, reply_of};
 use write::WritePurpose;
 
 /// All calls of one client.
@@ -76,12 +77,27 @@ impl Calls {
     /// Starts a call of a program, whose answer will name `token`. Answers `Busy` at once if too
     /// many calls are in progress.
     pub(crate) fn submit(&mut self, cluster: &mut Cluster, token: u64, call: Call) {
-        if self.is_full_for(&call) {
-            return cluster.answer(token, Err(Status::Busy));
+        match call {
+            Call::Query(Query::Open { ino, sequence }) => {
+                self.submit(cluster, token, Call::Open { ino });
+                cluster.open_inodes.note_number(ino, sequence);
+                return;
+            }
+            Call::Query(Query::Release { ino, sequence })
+                if !cluster.open_inodes.note_number(ino, sequence) => {}
+            Call::Close { ino } | Call::Query(Query::Release { ino, .. }) => {
+                cluster.close(ino);
+                self.data.writeback.on_closed(cluster, ino);
+            }
+            Call::Hold { ino } => cluster.hold(ino),
+            _ if self.is_full_for(&call) => return cluster.answer(token, Err(Status::Busy)),
+            _ => {
+                self.data.last_call = cluster.now();
+                let id = cluster.io.fresh_id();
+                return self.begin(cluster, Submitted { id, token, call });
+            }
         }
-        self.data.last_call = cluster.now();
-        let id = cluster.io.fresh_id();
-        self.begin(cluster, Submitted { id, token, call });
+        cluster.answer(token, Ok(Reply::Query(QueryReply::Done)));
     }
 
     /// Whether too many calls are in progress to start this one.
@@ -158,14 +174,17 @@ impl Calls {
         }
         match call {
             Call::Op(op) => {
-                let opens =
-                    matches!(op, Op::Create { keep_open: true, .. }).then_some(Opens::Created);
-                let (changed, work) = (Changed::by_op(&op), Work::Request { opens });
-                self.data.run_change(cluster, (id, Some(token)), changed, work);
+                self.data.run_change(
+                    cluster,
+                    (id, Some(token)),
+                    Changed::by_op(&op),
+                    Work::Request,
+                );
                 self.data.note_truncation(cluster, &op);
                 cluster.change_for_call(op, id);
             }
             Call::Query(query) => self.begin_query(cluster, id, token, query),
+            Call::Open { ino } => self.begin_open(cluster, id, token, ino),
             Call::Read { ino, range } => {
                 let ended = self.data.read(cluster, (id, token), ino, range);
                 self.end_if(cluster, ended);
@@ -241,7 +260,7 @@ impl Calls {
         let Some(target) = target else {
             return cluster.answer(token, Err(Status::Unavailable));
         };
-        self.data.run(cluster, (id, Some(token)), Work::Request { opens: None });
+        self.data.run(cluster, (id, Some(token)), Work::Request);
         cluster.ask(request, target, RequestPurpose::Call(id));
     }
 
@@ -265,29 +284,22 @@ impl Calls {
             cluster.answer(token, result);
             return ask_for_next_names(cluster, &query, true);
         }
-        let mut opens = None;
-        match &query {
-            Query::Open { ino, sequence } => {
-                if let Some(known) = cluster.open(*ino, *sequence) {
-                    let reply =
-                        self.with_dirty(cluster, Reply::Query(QueryReply::Attributes(known)));
-                    return cluster.answer(token, Ok(reply));
-                }
-                if let Err(status) = self.data.writeback.on_open(cluster.now(), *ino) {
-                    return cluster.answer(token, Err(status));
-                }
-                opens = Some(Opens::Inode(*ino, *sequence));
-            }
-            Query::Release { ino, sequence } if !cluster.close(*ino, *sequence) => {
-                return cluster.answer(token, Ok(Reply::Query(QueryReply::Done)));
-            }
-            Query::Release { ino, .. } => self.data.writeback.on_closed(cluster, *ino),
-            _ => {}
-        }
-        self.data.run(cluster, (id, Some(token)), Work::Request { opens });
+        self.data.run(cluster, (id, Some(token)), Work::Request);
         cluster.io.counters.metadata_misses += 1;
         cluster.query(query.clone(), RequestPurpose::Call(id));
         ask_for_next_names(cluster, &query, false);
+    }
+
+    fn begin_open(&mut self, cluster: &mut Cluster, id: u64, token: u64, ino: InodeId) {
+        if let Some(known) = cluster.open(ino) {
+            let reply = self.with_dirty(cluster, Reply::Query(QueryReply::Attributes(known)));
+            return cluster.answer(token, Ok(reply));
+        }
+        if let Err(status) = self.data.writeback.on_open(cluster.now(), ino) {
+            return cluster.answer(token, Err(status));
+        }
+        let sequence = cluster.open_inodes.open(ino, ReportedToLeader::Maybe);
+        self.begin_query(cluster, id, token, Query::Open { ino, sequence });
     }
 
     /// Answers the query from cached metadata, if the session has the answer and may use it.
@@ -318,15 +330,7 @@ impl Calls {
     ) -> bool {
         let Some(running) = self.data.table.get_mut(id) else { return false };
         match &mut running.work {
-            Work::Request { opens } => {
-                let opened = opens.take().zip(result.as_ref().ok());
-                if let Some((ino, sequence, reported)) =
-                    opened.and_then(|(opens, ok)| opens.opened(ok))
-                {
-                    cluster.open_inodes.open(ino, sequence, reported);
-                }
-                self.finish(cluster, id, result.and_then(reply_of));
-            }
+            Work::Request => self.finish(cluster, id, result.and_then(reply_of)),
             Work::Status { first } => {
                 let first = first.take();
                 self.on_status(cluster, id, first, result);

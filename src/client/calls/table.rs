@@ -4,12 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::client::interface::{Call, Reply};
-use crate::client::metadata::open_inodes::{ReportedToLeader, UNNUMBERED};
 use crate::status::Status;
 use crate::time::Time;
 use crate::types::{InodeId, UploadId};
 use crate::wire::message::{Response, StatusReport};
-use crate::wire::namespace::{ChunkClaim, Op, OpReply, QueryReply};
+use crate::wire::namespace::{ChunkClaim, Op, QueryReply};
 
 use super::extents::ExtentMap;
 use super::range::RangeWork;
@@ -26,9 +25,7 @@ pub(crate) struct Submitted {
 /// What a call does, and how far it has come.
 pub(crate) enum Work {
     /// Sends one request and gets one answer.
-    Request {
-        opens: Option<Opens>,
-    },
+    Request,
     /// Asks for a status report. `first`: the report of a node that is not the leader, kept while
     /// the leader is asked.
     Status {
@@ -80,35 +77,6 @@ pub(crate) struct StoredChunk {
     pub(super) newest: Option<u64>,
     pub(super) upload_id: UploadId,
     pub(super) result: Result<ChunkClaim, Status>,
-}
-
-/// What the answer to a request means for the list of open inodes.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Opens {
-    /// The request creates a file and opens it.
-    Created,
-    /// The request opens this inode. The number identifies the open.
-    Inode(InodeId, u64),
-}
-
-impl Opens {
-    /// Returns the opened inode, the number of the open, and whether the leader knows of the open.
-    pub(crate) fn opened(self, response: &Response) -> Option<(InodeId, u64, ReportedToLeader)> {
-        match (self, response) {
-            (
-                Opens::Created,
-                Response::OpReply { replied: OpReply::Entry { attributes, created, .. }, .. },
-            ) => {
-                let reported =
-                    if *created { ReportedToLeader::Yes } else { ReportedToLeader::Maybe };
-                Some((attributes.ino, UNNUMBERED, reported))
-            }
-            (Opens::Inode(ino, sequence), Response::QueryReply { .. }) => {
-                Some((ino, sequence, ReportedToLeader::Yes))
-            }
-            _ => None,
-        }
-    }
 }
 
 /// What a call changes. A flush waits for the calls in progress that change what it flushes.
@@ -241,7 +209,7 @@ impl CallTable {
     /// wait for nobody who may want the file: they change no names, and copy no other file.
     pub(crate) fn requests_about(&self, ino: InodeId) -> BTreeSet<u64> {
         let is_about = |running: &Running| match &running.work {
-            Work::Request { .. } => running.changed == Changed::Inode(ino),
+            Work::Request => running.changed == Changed::Inode(ino),
             Work::Range(work) => running.changed == Changed::Inode(ino) && !work.is_copy(),
             Work::Write(write) => write.ino == ino && write.is_committing(),
             _ => false,

@@ -43,10 +43,6 @@ pub(crate) struct Cluster {
     pub(crate) acquisitions: Acquisitions,
     pub(crate) takeovers: Takeovers,
     pub(crate) ahead: RightsAhead,
-    /// Closed inodes to report to the leader, with the sequence number of the close.
-    releases: VecDeque<(InodeId, u64)>,
-    /// Number of such reports that are not answered yet.
-    releasing: usize,
     awaiting_open_reports: Vec<AwaitingReports>,
     /// Files to commit, after which their `WRITE` right is returned.
     pub(crate) write_returns: VecDeque<InodeId>,
@@ -74,8 +70,6 @@ impl Cluster {
             acquisitions: Acquisitions::default(),
             takeovers: Takeovers::default(),
             ahead: RightsAhead::default(),
-            releases: VecDeque::new(),
-            releasing: 0,
             awaiting_open_reports: Vec::new(),
             write_returns: VecDeque::new(),
             prolonged: true,
@@ -164,6 +158,7 @@ impl Cluster {
     /// Called when a request has ended. Caches what the answer contains. Returns the inodes that
     /// lost a name through the request.
     pub(crate) fn on_completed(&mut self, completed: &mut Completed) -> Vec<InodeId> {
+        self.note_opened(completed);
         self.cache.learn_replicas(completed);
         if !self.io.config.caches {
             return Vec::new();

@@ -1,42 +1,126 @@
 //! Tells the leader which inodes are open here, see [`crate::client::metadata::open_inodes`]. A new
 //! leader also learns which rights the session has, see [`crate::client::metadata::reclaim`].
 
-use crate::client::metadata::open_inodes::{AwaitingReports, ReportedToLeader, UNNUMBERED};
-use crate::client::requests::RequestPurpose;
+use std::collections::BTreeSet;
+
+use crate::client::metadata::names::Entry;
+use crate::client::metadata::open_inodes::{AwaitingReports, ReportedToLeader};
+use crate::client::requests::{Body, Completed, RequestPurpose};
 use crate::limits;
 use crate::status::Status;
 use crate::types::{Attributes, InodeId};
-use crate::wire::message::Response;
+use crate::wire::message::{Request, Response};
 use crate::wire::namespace::{Op, OpReply, Query};
 
 use super::Cluster;
 
-/// Closed files that a client reports to the leader at a time.
-const RELEASES_MAX: usize = 64;
+/// Most reports at a time for which nothing waits. A program that exits may close thousands of
+/// files at once.
+const REPORTS_MAX: usize = 64;
 
 impl Cluster {
+    /// Records an open without a message to the leader, if a right protects the inode from
+    /// deletion. Returns its attributes.
+    pub(crate) fn open(&mut self, ino: InodeId) -> Option<Attributes> {
+        // A reclaim that is under way does not list this open. If it takes too long, the leader
+        // voids all rights but `WRITE`, and would not know that the inode is open.
+        if self.reclaim.is_under_way() && !self.cache.rights.is_writer(ino) {
+            return None;
+        }
+        let attributes = self.attributes(ino).filter(|known| known.links > 0)?;
+        self.open_inodes.open(ino, ReportedToLeader::No);
+        Some(attributes)
+    }
+
+    /// Records an open in any case. If the leader must know of it, tells it until it has answered.
+    pub(crate) fn hold(&mut self, ino: InodeId) {
+        if self.open(ino).is_none() {
+            self.open_inodes.open(ino, ReportedToLeader::No);
+            self.report_soon(ino);
+        }
+    }
+
+    /// Records the last close of an inode.
+    pub(crate) fn close(&mut self, ino: InodeId) {
+        if self.open_inodes.reported(ino) == ReportedToLeader::No {
+            return self.open_inodes.close(ino);
+        }
+        self.open_inodes.close_later(ino);
+        let has_name = self.attributes(ino).is_some_and(|known| known.links > 0);
+        if !has_name || self.reclaim.is_under_way() {
+            self.report_soon(ino);
+        }
+    }
+
+    /// Called when a request has ended. Records what the leader now counts as open.
+    pub(super) fn note_opened(&mut self, Completed { body, result, purpose, .. }: &Completed) {
+        match (body, result) {
+            (Body::Plain(Request::Query(Query::Open { ino, sequence })), Ok(_)) => {
+                self.open_inodes.on_reported(*ino, *sequence)
+            }
+            (Body::Op(op), Ok(Response::OpReply { replied, .. })) => {
+                let OpReply::Entry { attributes, created, .. } = replied else { return };
+                // The leader counts this open without a number. A close of an existing file that
+                // is still on its way would end it.
+                let known = if *created { ReportedToLeader::Yes } else { ReportedToLeader::Maybe };
+                if let Op::Create { keep_open: true, .. } = op {
+                    self.open_inodes.open(attributes.ino, known);
+                } else if *purpose == RequestPurpose::Withdrawal {
+                    // The call has given up, so its program did not get the file.
+                    self.report_soon(attributes.ino);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Tells the leader whether the inode is open, as soon as few such reports are under way.
+    pub(super) fn report_soon(&mut self, ino: InodeId) {
+        self.open_inodes.due.insert(ino);
+        self.reclaim.note_released(ino);
+        self.send_reports();
+    }
+
+    fn send_reports(&mut self) {
+        while self.open_inodes.reporting < REPORTS_MAX
+            && let Some(ino) = self.open_inodes.due.pop_first()
+        {
+            self.open_inodes.reporting += 1;
+            let query = self.open_inodes.report(ino);
+            self.query(query, RequestPurpose::Report(ino));
+        }
+    }
+
+    /// Called when such a report has ended.
+    pub(crate) fn on_reported(&mut self, ino: InodeId, result: Result<Response, Status>) {
+        self.open_inodes.reporting -= 1;
+        // Without the report, an open file would vanish with its last name, or a deleted one would
+        // keep its space until the session ends.
+        if matches!(result, Err(Status::TimedOut | Status::Unavailable | Status::Busy)) {
+            self.open_inodes.due.insert(ino);
+        }
+        self.send_reports();
+    }
+
     /// Sends an operation of a call. If the operation removes a name of an open file, first tells
     /// the leader that the file is open.
     pub(crate) fn change_for_call(&mut self, op: Op, call: u64) {
-        let open = self.unreported_opens(&op);
-        if open.is_empty() {
+        let removed = op.footprint().names().find(|named| named.unlinks_inode()).cloned();
+        let entry = removed.map(|named| self.cache.names.entry(named.directory, &named.name));
+        let inos: BTreeSet<InodeId> = match entry.filter(|_| self.io.config.caches) {
+            Some(Entry::There(ino)) if self.open_inodes.is_unreported(ino) => [ino].into(),
+            // It may be any open inode. If there are many, the others follow after these.
+            Some(Entry::Unknown) => {
+                self.open_inodes.unreported().take(limits::RECLAIM_ITEMS_MAX).collect()
+            }
+            _ => return self.change(op, RequestPurpose::Call(call)),
+        };
+        if inos.is_empty() {
             return self.change(op, RequestPurpose::Call(call));
         }
-        for (ino, sequence) in &open {
-            self.report_open(*ino, *sequence);
-        }
-        let has_more = open.len() == limits::RECLAIM_ITEMS_MAX;
-        let inos = open.into_iter().map(|(ino, _)| ino).collect();
+        inos.iter().for_each(|ino| self.report_open(*ino));
+        let has_more = inos.len() == limits::RECLAIM_ITEMS_MAX;
         self.awaiting_open_reports.push(AwaitingReports { inos, has_more, call, op });
-    }
-
-    /// The open inodes of which `op` may remove a name, and of which the leader does not know that
-    /// they are open, with the sequence numbers of their opens.
-    fn unreported_opens(&mut self, op: &Op) -> Vec<(InodeId, u64)> {
-        let footprint = op.footprint();
-        let removed = footprint.names().find(|named| named.unlinks_inode());
-        let Some(named) = removed.filter(|_| self.io.config.caches) else { return Vec::new() };
-        self.open_inodes.unreported_with_name(self.cache.names.entry(named.directory, &named.name))
     }
 
     /// Called when inodes have lost a name, which may have been their last one. Tells the leader
@@ -45,90 +129,41 @@ impl Cluster {
     /// leader is told of all closed and all open ones.
     pub(crate) fn release_unlinked(&mut self, unlinked: &[InodeId], has_unknown: bool) {
         let closed = if has_unknown { self.open_inodes.closed() } else { unlinked.to_vec() };
-        if has_unknown && self.open_inodes.has_unreported() {
+        if has_unknown && self.open_inodes.unreported().next().is_some() {
             self.reclaim_again();
         }
         for ino in closed {
-            if let Some(sequence) = self.open_inodes.take_closed(ino) {
-                self.release(ino, sequence);
+            if self.open_inodes.is_closed(ino) {
+                self.report_soon(ino);
             }
         }
     }
 
-    /// Records an open without a message to the leader, if a right protects the inode from
-    /// deletion. Returns its attributes.
-    pub(crate) fn open(&mut self, ino: InodeId, sequence: u64) -> Option<Attributes> {
-        // A reclaim that is under way does not list this open. If it takes too long, the leader
-        // voids all rights but `WRITE`, and would not know that the inode is open.
-        if self.reclaim.is_under_way() && !self.cache.rights.is_writer(ino) {
-            return None;
-        }
-        let attributes = self.cache.attributes(self.io.now, ino).filter(|known| known.links > 0)?;
-        self.open_inodes.open(ino, sequence, ReportedToLeader::No);
-        Some(attributes)
+    /// Tells the leader at once that the inode is open, because something waits for that.
+    pub(super) fn report_open(&mut self, ino: InodeId) {
+        let query = self.open_inodes.report(ino);
+        self.query(query, RequestPurpose::ReportOpen(ino));
     }
 
-    /// Records a close. Returns whether the caller has to report it to the leader now.
-    pub(crate) fn close(&mut self, ino: InodeId, sequence: u64) -> bool {
-        // The caller repeats a close that had no answer, and has opened the inode again since. The
-        // leader may not know of the first close. So the client has to report the next one.
-        if self.open_inodes.was_opened_after(ino, sequence) {
-            self.open_inodes.note_reported(ino, ReportedToLeader::Maybe);
-            return false;
-        }
-        if self.io.config.caches {
-            if self.open_inodes.is_open(ino)
-                && self.open_inodes.reported(ino) == ReportedToLeader::No
-            {
-                self.open_inodes.close(ino);
-                return false;
-            }
-            let known = self.cache.attributes(self.io.now, ino);
-            if known.is_some_and(|known| known.links > 0) && !self.reclaim.is_under_way() {
-                self.open_inodes.close_later(ino, sequence);
-                return false;
-            }
-        }
-        // From now on, a reclaim must not list this inode. A reclaim that is under way may have
-        // listed it already.
-        self.open_inodes.close(ino);
-        self.reclaim.note_released(ino, sequence);
-        true
-    }
-
-    pub(super) fn report_open(&mut self, ino: InodeId, sequence: u64) {
-        self.open_inodes.note_reported(ino, ReportedToLeader::Maybe);
-        let query = Query::Open { ino, sequence };
-        self.query(query, RequestPurpose::ReportOpen(ino, sequence));
-    }
-
-    /// Called when the leader has answered the report that the inode is open, or could not be
-    /// reached. Returns the calls that fail because of that.
-    pub(crate) fn on_open_reported(
-        &mut self,
-        (ino, sequence): (InodeId, u64),
-        result: Result<Response, Status>,
-    ) -> Vec<(u64, Status)> {
-        // If the inode was closed and opened again since, the leader may know only of the close.
-        if result.is_ok() && !self.open_inodes.was_opened_after(ino, sequence) {
-            self.open_inodes.note_reported(ino, ReportedToLeader::Yes);
-        }
+    /// Called when the leader has answered that report, or could not be reached. Returns the calls
+    /// that fail because of that.
+    pub(crate) fn on_open_reported(&mut self, ino: InodeId, failure: Option<Status>) -> Vec<u64> {
         // The revocations need not wait any longer. An inode that is gone needs no protection. If
         // no answer came, there is no leader, and the next one is told of all open inodes.
         for id in self.revocations.on_open_reported(ino) {
             self.advance(id);
         }
-        let is_gone = matches!(result, Err(Status::Stale | Status::NotFound));
+        let is_gone = matches!(failure, Some(Status::Stale | Status::NotFound));
         if is_gone {
             self.open_inodes.note_reported(ino, ReportedToLeader::Yes);
         }
-        let failure = result.err().filter(|_| !is_gone);
+        let has_failed = failure.is_some() && !is_gone;
         let is_due = |waiting: &mut AwaitingReports| {
-            waiting.inos.remove(&ino) && (waiting.inos.is_empty() || failure.is_some())
+            waiting.inos.remove(&ino) && (waiting.inos.is_empty() || has_failed)
         };
         let due: Vec<_> = self.awaiting_open_reports.extract_if(.., is_due).collect();
-        if let Some(status) = failure {
-            return due.into_iter().map(|waiting| (waiting.call, status)).collect();
+        if has_failed {
+            return due.into_iter().map(|waiting| waiting.call).collect();
         }
         for AwaitingReports { has_more, call, op, .. } in due {
             if has_more {
@@ -138,52 +173,6 @@ impl Cluster {
             }
         }
         Vec::new()
-    }
-
-    /// Tells the leader that an inode is closed. Sends only a few such reports at a time.
-    pub(super) fn release(&mut self, ino: InodeId, sequence: u64) {
-        self.reclaim.note_released(ino, sequence);
-        self.releases.push_back((ino, sequence));
-        self.release_more();
-    }
-
-    fn release_more(&mut self) {
-        while self.releasing < RELEASES_MAX {
-            let Some((ino, sequence)) = self.releases.pop_front() else { return };
-            self.releasing += 1;
-            let query = Query::Release { ino, sequence };
-            self.query(query, RequestPurpose::Release(ino, sequence));
-        }
-    }
-
-    pub(crate) fn on_released(
-        &mut self,
-        (ino, sequence): (InodeId, u64),
-        result: Result<Response, Status>,
-    ) {
-        self.releasing -= 1;
-        if matches!(result, Err(Status::TimedOut | Status::Unavailable | Status::Busy)) {
-            // A lost release would keep the space of a deleted file until the session ends.
-            self.releases.push_back((ino, sequence));
-        }
-        self.release_more();
-    }
-
-    /// Called when the cluster has told what became of an operation that a call had given up. If it
-    /// has opened a file, the leader counts that as open, although the program did not get it.
-    pub(crate) fn on_withdrawn(&mut self, result: Result<Response, Status>) {
-        let Ok(Response::OpReply { replied: OpReply::Entry { attributes, .. }, .. }) = result
-        else {
-            return;
-        };
-        let ino = attributes.ino;
-        if self.open_inodes.is_open(ino) {
-            // Another call has opened the file. Now the leader must be told of the close.
-            self.open_inodes.note_reported(ino, ReportedToLeader::Maybe);
-        } else {
-            let sequence = self.open_inodes.take_closed(ino).unwrap_or(UNNUMBERED);
-            self.release(ino, sequence);
-        }
     }
 
     // --- reclaim: reporting to a new leader
@@ -221,9 +210,8 @@ impl Cluster {
         if self.reclaim.on_answer(result.as_ref().ok()) {
             return self.send_next_slice();
         }
-        for (ino, sequence) in self.reclaim.take_released() {
-            self.release(ino, sequence);
-        }
+        self.open_inodes.due.append(&mut self.reclaim.released);
+        self.send_reports();
         if matches!(result, Ok(Response::QueryReply { .. })) {
             self.reclaim();
         }

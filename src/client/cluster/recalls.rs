@@ -90,11 +90,11 @@ impl Cluster {
         if !self.cache.rights.held(ino).is_empty() {
             return lost;
         }
-        if let Some(sequence) = self.open_inodes.unreported(ino) {
+        if self.open_inodes.is_unreported(ino) {
             self.revocations.await_open_report(revocation, ino);
-            self.report_open(ino, sequence);
-        } else if let Some(sequence) = self.open_inodes.take_closed(ino) {
-            self.release(ino, sequence);
+            self.report_open(ino);
+        } else if self.open_inodes.is_closed(ino) {
+            self.report_soon(ino);
         }
         lost
     }
@@ -174,7 +174,7 @@ impl Cluster {
         }
         // If that was the last right, the leader must first know whether the inode is open.
         let reports_open =
-            self.cache.rights.held(ino).is_empty() && self.open_inodes.unreported(ino).is_some();
+            self.cache.rights.held(ino).is_empty() && self.open_inodes.is_unreported(ino);
         for id in self.revocations.on_right_returned(ino, reports_open) {
             if given_back { self.advance(id) } else { self.on_revoked(id) }
         }

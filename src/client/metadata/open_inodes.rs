@@ -10,19 +10,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::limits;
 use crate::types::InodeId;
-use crate::wire::namespace::Op;
-
-use super::names::Entry;
-
-/// Stands for the sequence number of an open that comes with `Op::Create`. The caller does not
-/// number those.
-pub(crate) const UNNUMBERED: u64 = 0;
+use crate::wire::namespace::{Op, Query};
 
 /// Whether the leader knows that an inode is open here.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ReportedToLeader {
+    #[default]
     No,
     /// Perhaps: the report is on its way, or its answer was lost. The client must report the open
     /// again if the inode may be unlinked, and must report the close in any case.
@@ -30,11 +24,12 @@ pub(crate) enum ReportedToLeader {
     Yes,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Open {
-    /// The caller numbers all its opens and closes, because they can overtake each other. This is
-    /// the number of the newest one.
+    /// The number of the last open.
     sequence: u64,
+    /// The highest number that a caller has given to an open with `Query::Open`.
+    callers_number: u64,
     /// False after the last close, until the client reports the close.
     is_open: bool,
     reported: ReportedToLeader,
@@ -44,21 +39,30 @@ struct Open {
 #[derive(Debug, Default)]
 pub(crate) struct OpenInodes {
     inodes: BTreeMap<InodeId, Open>,
+    /// Opens and closes are numbered, because their reports can overtake each other.
+    last_sequence: u64,
+    /// Inodes of which the leader must still be told whether they are open, with no call waiting.
+    pub(crate) due: BTreeSet<InodeId>,
+    /// Number of such reports that are not answered yet.
+    pub(crate) reporting: usize,
 }
 
 impl OpenInodes {
-    /// Records that the inode was opened. If the leader already knew that it is open, it still
-    /// does.
-    pub(crate) fn open(&mut self, ino: InodeId, sequence: u64, reported: ReportedToLeader) {
-        let open = self.inodes.entry(ino).or_insert(Open { sequence, is_open: true, reported });
-        // At the leader, an older close that arrives late ends an open without a number. So the
-        // leader must hear of this one, even if it knew of the other.
-        if open.sequence == UNNUMBERED && sequence != UNNUMBERED {
-            open.reported = open.reported.min(ReportedToLeader::Maybe);
-        }
-        open.is_open = true;
-        open.sequence = open.sequence.max(sequence);
+    /// Records that the inode was opened, and returns the number of this open. If the leader
+    /// already knew that it is open, it still does.
+    pub(crate) fn open(&mut self, ino: InodeId, reported: ReportedToLeader) -> u64 {
+        self.last_sequence += 1;
+        let open = self.inodes.entry(ino).or_default();
+        (open.sequence, open.is_open) = (self.last_sequence, true);
         open.reported = open.reported.max(reported);
+        self.last_sequence
+    }
+
+    /// For callers that number their opens and closes. Returns whether this number is the newest.
+    pub(crate) fn note_number(&mut self, ino: InodeId, number: u64) -> bool {
+        let Some(open) = self.inodes.get_mut(&ino) else { return true };
+        open.callers_number = open.callers_number.max(number);
+        open.callers_number == number
     }
 
     /// Records that the inode was closed. The leader does not know of the open, or the client
@@ -67,12 +71,28 @@ impl OpenInodes {
         self.inodes.remove(&ino);
     }
 
-    /// Records that the inode was closed. The client reports the close later. It does so even if it
-    /// knows of no open: the leader may, if the answer to an open or to a close was lost.
-    pub(crate) fn close_later(&mut self, ino: InodeId, sequence: u64) {
-        let closed = Open { sequence, is_open: false, reported: ReportedToLeader::Maybe };
-        let open = self.inodes.entry(ino).or_insert(closed);
-        (open.is_open, open.sequence) = (false, sequence);
+    /// Records that the inode was closed. The client reports the close later.
+    pub(crate) fn close_later(&mut self, ino: InodeId) {
+        self.inodes.entry(ino).and_modify(|open| open.is_open = false);
+    }
+
+    /// Returns the query that tells the leader whether the inode is open.
+    pub(crate) fn report(&mut self, ino: InodeId) -> Query {
+        if let Some(sequence) = self.last_open(ino) {
+            self.note_reported(ino, ReportedToLeader::Maybe);
+            return Query::Open { ino, sequence };
+        }
+        self.close(ino);
+        self.last_sequence += 1;
+        Query::Release { ino, sequence: self.last_sequence }
+    }
+
+    /// Called when the leader has answered the report of this open.
+    pub(crate) fn on_reported(&mut self, ino: InodeId, sequence: u64) {
+        // If the inode was closed and opened again since, the leader may know only of the close.
+        if self.inodes.get(&ino).is_some_and(|open| open.sequence == sequence) {
+            self.note_reported(ino, ReportedToLeader::Yes);
+        }
     }
 
     pub(crate) fn reported(&self, ino: InodeId) -> ReportedToLeader {
@@ -88,34 +108,14 @@ impl OpenInodes {
         self.inodes.get(&ino).filter(|open| open.is_open).map(|open| open.sequence)
     }
 
-    /// If the inode is open and the leader does not know it for certain, returns the sequence
-    /// number with which the client must report the open.
-    pub(crate) fn unreported(&self, ino: InodeId) -> Option<u64> {
-        self.inodes
-            .get(&ino)
-            .filter(|open| open.is_open && open.reported != ReportedToLeader::Yes)
-            .map(|open| open.sequence)
+    /// Whether the inode is open and the leader does not know it for certain.
+    pub(crate) fn is_unreported(&self, ino: InodeId) -> bool {
+        self.is_open(ino) && self.reported(ino) != ReportedToLeader::Yes
     }
 
-    /// The open inodes that may have this name, except those that the leader certainly knows to be
-    /// open. Each comes with the sequence number with which the client must report the open. If the
-    /// client does not know which inode has the name, it may be any open one. Then this returns
-    /// only some of them, and the caller asks again after it has reported these.
-    pub(crate) fn unreported_with_name(&self, name: Entry) -> Vec<(InodeId, u64)> {
-        let unreported = |ino| Some((ino, self.unreported(ino)?));
-        match name {
-            Entry::There(ino) => unreported(ino).into_iter().collect(),
-            Entry::Absent => Vec::new(),
-            Entry::Unknown => {
-                let all = self.inodes.keys().copied().filter_map(unreported);
-                all.take(limits::RECLAIM_ITEMS_MAX).collect()
-            }
-        }
-    }
-
-    /// Whether the inode was opened or closed again after the close with this sequence number.
-    pub(crate) fn was_opened_after(&self, ino: InodeId, sequence: u64) -> bool {
-        self.inodes.get(&ino).is_some_and(|open| open.sequence > sequence)
+    /// The inodes of which that is so.
+    pub(crate) fn unreported(&self) -> impl Iterator<Item = InodeId> {
+        self.inodes.keys().copied().filter(|ino| self.is_unreported(*ino))
     }
 
     /// Records that the client is reporting the open to the leader, or has done so.
@@ -125,13 +125,9 @@ impl OpenInodes {
         }
     }
 
-    /// Removes a closed inode that the leader may still believe to be open. Returns the sequence
-    /// number with which the client must report the close.
-    pub(crate) fn take_closed(&mut self, ino: InodeId) -> Option<u64> {
-        let closed = self.inodes.get(&ino).filter(|open| !open.is_open)?;
-        let sequence = closed.sequence;
-        self.inodes.remove(&ino);
-        Some(sequence)
+    /// Whether the inode is closed, and the leader may still believe it to be open.
+    pub(crate) fn is_closed(&self, ino: InodeId) -> bool {
+        self.inodes.get(&ino).is_some_and(|open| !open.is_open)
     }
 
     /// Returns all open inodes with the sequence numbers of their last opens, for a report to a new
@@ -153,11 +149,6 @@ impl OpenInodes {
     /// Returns the closed inodes that the leader may still believe to be open.
     pub(crate) fn closed(&self) -> Vec<InodeId> {
         self.inodes.iter().filter(|(_, open)| !open.is_open).map(|(ino, _)| *ino).collect()
-    }
-
-    /// Returns whether any inode is open that the leader may not know about.
-    pub(crate) fn has_unreported(&self) -> bool {
-        self.inodes.values().any(|open| open.is_open && open.reported != ReportedToLeader::Yes)
     }
 
     /// Asserts that each inode is open, or that the leader may believe so.
@@ -186,57 +177,30 @@ mod tests {
     #[test]
     fn opens_and_closes_are_reported_late() {
         let mut open_inodes = OpenInodes::default();
-        open_inodes.open(FILE, 1, ReportedToLeader::No);
-        assert_eq!(open_inodes.unreported(FILE), Some(1));
-        open_inodes.note_reported(FILE, ReportedToLeader::Maybe);
-        assert_eq!(open_inodes.unreported(FILE), Some(1), "the answer is missing");
-        open_inodes.note_reported(FILE, ReportedToLeader::Yes);
-        assert_eq!(open_inodes.unreported(FILE), None);
-        assert_eq!(open_inodes.take_closed(FILE), None);
-        open_inodes.close_later(FILE, 2);
-        open_inodes.open(FILE, 3, ReportedToLeader::No);
-        assert_eq!(
-            (open_inodes.reported(FILE), open_inodes.unreported(FILE)),
-            (ReportedToLeader::Yes, None)
-        );
-        open_inodes.close_later(FILE, 4);
+        let sequence = open_inodes.open(FILE, ReportedToLeader::No);
+        assert_eq!(open_inodes.report(FILE), Query::Open { ino: FILE, sequence });
+        assert!(open_inodes.is_unreported(FILE), "the answer is missing");
+        open_inodes.on_reported(FILE, sequence);
+        open_inodes.close_later(FILE);
+        open_inodes.open(FILE, ReportedToLeader::No);
+        assert!(!open_inodes.is_unreported(FILE), "the leader has not heard of the close");
+        open_inodes.close_later(FILE);
         open_inodes.check_invariants();
-        assert_eq!(open_inodes.take_closed(FILE), Some(4));
-        assert_eq!(open_inodes.reported(FILE), ReportedToLeader::No);
-        open_inodes.close_later(FILE, 5);
-        open_inodes.check_invariants();
-        assert_eq!(open_inodes.take_closed(FILE), Some(5), "the answer to an open was lost");
+        assert_eq!(open_inodes.report(FILE), Query::Release { ino: FILE, sequence: 3 });
+        open_inodes.open(FILE, ReportedToLeader::No);
+        open_inodes.on_reported(FILE, sequence);
+        assert!(open_inodes.is_unreported(FILE), "that answer is older than the close");
     }
 
     #[test]
-    fn a_new_leader_is_told_what_is_open() {
-        let mut open_inodes = OpenInodes::default();
-        open_inodes.open(FILE, 1, ReportedToLeader::No);
-        open_inodes.open(InodeId(8), 2, ReportedToLeader::Yes);
-        open_inodes.close_later(InodeId(8), 3);
+    fn a_new_leader_is_told_what_is_open_and_what_is_opened_again() {
+        let (mut open_inodes, closed) = (OpenInodes::default(), InodeId(8));
+        open_inodes.open(FILE, ReportedToLeader::No);
+        open_inodes.open(closed, ReportedToLeader::Yes);
+        open_inodes.close_later(closed);
         assert_eq!(open_inodes.report_all(), [(FILE, 1)]);
-        assert_eq!(open_inodes.reported(FILE), ReportedToLeader::Yes);
-    }
-
-    /// A creation has found an existing file. The caller then opens that file with a number.
-    #[test]
-    fn a_leader_that_knows_an_open_without_its_number_is_told_the_number() {
-        let mut open_inodes = OpenInodes::default();
-        open_inodes.open(FILE, UNNUMBERED, ReportedToLeader::Maybe);
-        assert_eq!(open_inodes.report_all(), [(FILE, UNNUMBERED)]);
-        assert_eq!(open_inodes.unreported(FILE), None);
-        open_inodes.open(FILE, 3, ReportedToLeader::No);
-        assert_eq!(open_inodes.unreported(FILE), Some(3));
-    }
-
-    #[test]
-    fn a_new_leader_is_told_of_a_file_that_was_closed_and_is_opened_again() {
-        let mut open_inodes = OpenInodes::default();
-        open_inodes.open(FILE, 1, ReportedToLeader::Yes);
-        open_inodes.close_later(FILE, 2);
-        assert_eq!(open_inodes.report_all(), []);
-        open_inodes.open(FILE, 3, ReportedToLeader::No);
-        assert_eq!(open_inodes.unreported(FILE), Some(3));
+        open_inodes.open(closed, ReportedToLeader::No);
+        assert_eq!(open_inodes.unreported().collect::<Vec<_>>(), [closed]);
         open_inodes.check_invariants();
     }
 }

@@ -4,7 +4,7 @@
 //! All slices must reach the leader of the same term. Otherwise the whole report is repeated. This
 //! module sends nothing: the caller of `next_slice` sends the queries.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use crate::limits;
 use crate::types::{InodeId, Rights, Term};
@@ -30,7 +30,7 @@ pub(crate) struct Reclaim {
     done: Term,
     /// Releases that were sent during the report. The report may list these inodes as open, so the
     /// releases are repeated afterwards.
-    released: BTreeMap<InodeId, u64>,
+    pub(crate) released: BTreeSet<InodeId>,
 }
 
 impl Reclaim {
@@ -69,10 +69,8 @@ impl Reclaim {
     }
 
     /// Called when an inode was released. A report under way may still list it as open.
-    pub(crate) fn note_released(&mut self, ino: InodeId, sequence: u64) {
-        if self.is_under_way() {
-            self.released.insert(ino, sequence);
-        }
+    pub(crate) fn note_released(&mut self, ino: InodeId) {
+        self.released.extend(self.rest.as_ref().map(|_| ino));
     }
 
     /// Called when a slice was answered. Returns whether there is another one to send.
@@ -88,11 +86,6 @@ impl Reclaim {
         }
         (self.rest, self.stale) = (None, false);
         false
-    }
-
-    /// Removes and returns the releases that must be repeated.
-    pub(crate) fn take_released(&mut self) -> BTreeMap<InodeId, u64> {
-        std::mem::take(&mut self.released)
     }
 }
 
@@ -133,12 +126,12 @@ mod tests {
     #[test]
     fn what_changes_meanwhile_is_told_again() {
         let mut reclaim = Reclaim::default();
-        reclaim.note_released(InodeId(1), 1);
+        reclaim.note_released(InodeId(1));
         reclaim.begin(Term(1), vec![(InodeId(2), 1)], Vec::new());
         reclaim.next_slice();
-        reclaim.note_released(InodeId(2), 9);
+        reclaim.note_released(InodeId(2));
         reclaim.restart();
         assert!(!reclaim.on_answer(Some(&answered(1))) && reclaim.is_due(Term(1)));
-        assert_eq!(reclaim.take_released(), [(InodeId(2), 9)].into());
+        assert_eq!(reclaim.released, [InodeId(2)].into());
     }
 }

@@ -69,10 +69,10 @@ pub(crate) enum RequestPurpose {
     Map,
     /// Tells a new leader which rights the session has and which inodes it has open.
     Reclaim,
-    /// Tells the leader that the inode is open. Contains the sequence number of the open.
-    ReportOpen(InodeId, u64),
-    /// Tells the leader that the inode was closed. Contains the sequence number of the close.
-    Release(InodeId, u64),
+    /// Tells the leader that the inode is open, while a call or a recall waits for that.
+    ReportOpen(InodeId),
+    /// Tells the leader whether the inode is open.
+    Report(InodeId),
     /// Withdraws an operation that a call has given up, and that may leave a file open.
     Withdrawal,
     /// Tells the leader that the session has given up rights.

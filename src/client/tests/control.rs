@@ -426,3 +426,27 @@ fn a_client_learns_that_the_nodes_speak_another_version() {
     }
     panic!("nothing was said");
 }
+
+/// As when a program exits, or a new session hears of all open files.
+#[test]
+fn reports_that_nobody_answers_are_repeated_and_leave_room_for_other_calls() {
+    let mut world = World::new();
+    let inos = || (1000..1300).map(InodeId);
+    inos().for_each(|ino| _ = world.files.insert(ino, File::default()));
+    inos().for_each(|ino| _ = world.call(Call::Open { ino }).unwrap());
+    world.nodes.iter_mut().for_each(|node| node.silent = true);
+    inos().for_each(|ino| _ = world.call(Call::Close { ino }).unwrap());
+    world.call(Call::Hold { ino: INO }).unwrap();
+    assert_eq!(world.core.calls(), 0);
+    world.run_for(3 * limits::OP_TIMEOUT);
+    world.nodes.iter_mut().for_each(|node| node.silent = false);
+    world.log.clear();
+    world.run_until(|world| world.core.cluster.open_inodes.reporting == 0);
+    let told = world.log.iter().filter_map(|(_, request)| match request {
+        Request::Query(Query::Release { ino, .. } | Query::Open { ino: ino @ INO, .. }) => {
+            Some(*ino)
+        }
+        _ => None,
+    });
+    assert_eq!(told.collect::<BTreeSet<_>>(), inos().chain([INO]).collect());
+}

@@ -566,7 +566,7 @@ fn an_open_file_is_reported_when_the_right_goes_and_its_close_late() {
     world.confirm_invalidations();
     assert_eq!((world.count(is_open_report), world.count(is_release)), (1, 1));
     let late = |request: &Request| {
-        matches!(request, Request::Query(Query::Release { ino: INO, sequence: 4 }))
+        matches!(request, Request::Query(Query::Release { ino: INO, sequence: 3.. }))
     };
     assert_eq!(world.count(late), 1);
     // Without a right the leader is told of both at once.
