@@ -411,7 +411,7 @@ impl fmt::Display for Address {
 }
 
 /// A half-open range of bytes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ByteRange {
     pub offset: u64,
     pub length: u64,

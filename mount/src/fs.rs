@@ -20,6 +20,7 @@ use dfs::time::Time;
 use dfs::types::{ClusterId, InodeId, Name, ROOT, SessionId};
 use dfs::wire::namespace::{AllocateMode, LockWait, Query, QueryReply, WriteAt};
 
+use crate::guarded::{Guarded, GuardedRequests};
 use crate::kernel_cache::{CacheOutput, KernelCache, Leases};
 use crate::mapped_pages::MappedPages;
 use crate::mapped_space::{MappedSpace, SpaceOutcome};
@@ -28,7 +29,7 @@ use crate::requests::{
 };
 use crate::translate::{Effect, Options, Translator};
 use failed_writes::FailedWrites;
-use lock_barriers::{Blocked, LockBarriers};
+use lock_barriers::{Blocked, LockBarriers, needs_stores_of};
 
 /// What the caller has to do.
 #[derive(Debug)]
@@ -64,6 +65,9 @@ pub struct Fs {
     core: client::Core,
     translator: Translator,
     kernel_cache: KernelCache,
+    guarded: GuardedRequests,
+    /// How often a guard has acted, by its name.
+    guard_actions: BTreeMap<&'static str, u64>,
     mapped_pages: MappedPages,
     mapped_space: MappedSpace,
     /// Delays some requests and replies until the kernel has written back the pages of a file.
@@ -100,6 +104,8 @@ impl Fs {
         Fs {
             core,
             kernel_cache,
+            guarded: GuardedRequests::new(),
+            guard_actions: BTreeMap::new(),
             mapped_pages: MappedPages::default(),
             mapped_space: MappedSpace::new(options.uses_mapping),
             translator: Translator::new(options),
@@ -136,15 +142,21 @@ impl Fs {
         with_leases(&self.core, now, |leases| {
             self.kernel_cache.on_request(now, token, context.pid, &request, directory, leases)
         });
-        let is_unwanted = self.failed_writes.on_request(token, context.pid, &request);
+        let blank = || Guarded { thread: context.pid, ..Guarded::default() };
+        let mut guarded = blank();
+        let is_unwanted = self.failed_writes.on_request(&mut self.guarded, &mut guarded, &request);
         let request = match request {
             // The reply tells the kernel how long the file is.
-            Request::Truncate { ino, .. } if is_unwanted => Request::GetAttributes { ino },
+            Request::Truncate { ino, .. } if is_unwanted => {
+                self.count("failed_writes");
+                Request::GetAttributes { ino }
+            }
             request => request,
         };
         let core = &self.core;
         if !self.kernel_cache.bypasses_pages(&request) {
-            self.mapped_pages.on_request(token, &request, |ino| core.has_exclusive_write(now, ino));
+            guarded.pages =
+                self.mapped_pages.on_request(&request, |ino| core.has_exclusive_write(now, ino));
             // The kernel may write a page of which there is no copy back whole. So others must not
             // write the file before a recall has made the kernel do so.
             if let Request::Read { ino, .. } | Request::Write { ino, .. } = &request
@@ -154,10 +166,12 @@ impl Fs {
                 self.core.keep_exclusive_write(now, *ino);
             }
         }
-        let (mapped, thread) = (&self.mapped_pages, context.pid);
-        let is_mappable = |ino| mapped.is_mappable(ino);
-        let freed = self.mapped_space.on_request(token, thread, &request, is_mappable);
-        self.core.free_mapped(freed);
+        let is_mappable = |ino| self.mapped_pages.is_mappable(ino);
+        self.core.free_mapped(self.mapped_space.on_request(&mut guarded, &request, is_mappable));
+        if let Request::SetLock { ino, lock, .. } = &request {
+            guarded.locked = lock.mode.map(|_| *ino);
+        }
+        self.guarded.extend((guarded != blank()).then_some((token, guarded)));
         self.start_request(now, token, context, request);
         self.drain(now);
     }
@@ -306,6 +320,15 @@ impl Fs {
         self.mapped_space.lost()
     }
 
+    /// How often each guard has changed or delayed a request, by the name of its module.
+    pub fn guard_actions(&self) -> &BTreeMap<&'static str, u64> {
+        &self.guard_actions
+    }
+
+    fn count(&mut self, guard: &'static str) {
+        *self.guard_actions.entry(guard).or_default() += 1;
+    }
+
     /// Number of inodes whose content the kernel may have cached, as far as this mount knows.
     pub fn tracked_inodes(&self) -> usize {
         self.kernel_cache.len()
@@ -334,8 +357,8 @@ impl Fs {
                             self.queries.insert(id, call.clone());
                         }
                         if let Call::Write { ino, at: WriteAt::Offset(offset), bytes, .. } = &call {
-                            let freed = self.mapped_space.on_write(*ino, *offset, bytes.len());
-                            self.core.free_mapped(freed);
+                            let (space, all) = (&mut self.mapped_space, &self.guarded);
+                            self.core.free_mapped(space.on_write(all, *ino, *offset, bytes.len()));
                         }
                         self.core.submit(now, id, call);
                     }
@@ -421,31 +444,7 @@ impl Fs {
                         self.outputs.push_back(FsOutput::Done { token: token & !OWN_CALL, result });
                     }
                     client::Output::Done { token, result } if token & SPACE != 0 => {
-                        let token = token & !SPACE;
-                        match self.mapped_space.on_space(now, token, result) {
-                            Some(SpaceOutcome::Reply { reply, unused }) => {
-                                self.core.free_mapped(unused);
-                                self.send_reply(now, token, reply);
-                            }
-                            Some(SpaceOutcome::Allocate { ino, range }) => {
-                                let mode = AllocateMode::Reserve { keep_size: true };
-                                let kill_privileges = false;
-                                let call = Call::Allocate { ino, range, mode, kill_privileges };
-                                self.core.submit(now, SPACE | token, call);
-                            }
-                            Some(SpaceOutcome::Drop { parts }) => {
-                                let id = self.lock_barriers.add(Blocked::Space { token });
-                                let timeout = limits::RESERVE_PAUSE;
-                                self.kernel_cache.drop_parts(now, id, parts, timeout);
-                            }
-                            // The kernel stops at the pages that wait for the reply.
-                            Some(SpaceOutcome::WriteBack { ino }) => {
-                                let id = self.lock_barriers.add(Blocked::Space { token });
-                                let timeout = limits::RESERVE_PAUSE;
-                                self.kernel_cache.write_back(now, id, ino, timeout);
-                            }
-                            None => {}
-                        }
+                        self.on_space(now, token & !SPACE, result)
                     }
                     client::Output::Done { token, result } => {
                         match (self.queries.remove(&token), &result) {
@@ -481,7 +480,7 @@ impl Fs {
         {
             return self.finish_request(now, token, Reply::Error(Status::SessionGone));
         }
-        if let Some(ino) = self.lock_barriers.on_request(token, &request)
+        if let Some(ino) = needs_stores_of(&request)
             && self.mapped_pages.is_writable(ino)
             && self.kernel_cache.has_pages(ino)
             && (matches!(request, Request::Seek { .. })
@@ -497,11 +496,15 @@ impl Fs {
     /// Passes on a reply. If the reply grants a lock, and the kernel may have pages of the file
     /// that are stale or were never copied, the kernel drops those pages first.
     fn finish_request(&mut self, now: Time, token: u64, reply: Reply) {
+        let Some(guarded) = self.guarded.get_mut(&token) else {
+            return self.send_reply(now, token, reply);
+        };
         let may_have_holes = |ino| self.core.may_have_holes(ino);
-        if let Some(bytes) = self.mapped_space.on_reply(token, &reply, may_have_holes) {
+        if let Some(bytes) = self.mapped_space.on_reply((token, guarded), &reply, may_have_holes) {
+            self.count("mapped_space");
             return self.core.submit(now, SPACE | token, Call::ReserveMapped { bytes });
         }
-        if let Some(ino) = self.lock_barriers.on_reply(token)
+        if let Some(ino) = guarded.locked
             && reply == Reply::Done
         {
             let exclusive = self.core.has_exclusive_write(now, ino);
@@ -517,7 +520,34 @@ impl Fs {
         self.send_reply(now, token, reply);
     }
 
+    /// Called when space for the pages in the reply to that request was reserved or refused.
+    fn on_space(&mut self, now: Time, token: u64, result: Result<client::Reply, Status>) {
+        let timeout = limits::RESERVE_PAUSE;
+        match self.mapped_space.on_space(now, (token, &self.guarded), result) {
+            Some(SpaceOutcome::Reply { reply, unused }) => {
+                self.core.free_mapped(unused);
+                self.send_reply(now, token, reply);
+            }
+            Some(SpaceOutcome::Allocate { ino, range }) => {
+                let mode = AllocateMode::Reserve { keep_size: true };
+                let call = Call::Allocate { ino, range, mode, kill_privileges: false };
+                self.core.submit(now, SPACE | token, call);
+            }
+            Some(SpaceOutcome::Drop { parts }) => {
+                let id = self.lock_barriers.add(Blocked::Space { token });
+                self.kernel_cache.drop_parts(now, id, parts, timeout);
+            }
+            // The kernel stops at the pages that wait for the reply.
+            Some(SpaceOutcome::WriteBack { ino }) => {
+                let id = self.lock_barriers.add(Blocked::Space { token });
+                self.kernel_cache.write_back(now, id, ino, timeout);
+            }
+            None => {}
+        }
+    }
+
     fn write_back_first(&mut self, now: Time, ino: InodeId, blocked: Blocked) {
+        self.count("lock_barriers");
         self.mapped_pages.on_write_back(ino);
         let id = self.lock_barriers.add(blocked);
         self.kernel_cache.write_back(now, id, ino, self.config.op_timeout);
@@ -553,6 +583,7 @@ impl Fs {
             let parts = self.mapped_space.divide(*ino, parts);
             let whole = matches!(&parts[..], [(_, part)] if part.len() == bytes.len());
             if !whole {
+                self.count("mapped_pages");
                 let range = (*offset, bytes.len() as u32);
                 return self.translator.write_parts(token, (*ino, *handle), range, *sync, parts);
             }
@@ -561,8 +592,10 @@ impl Fs {
     }
 
     fn send_reply(&mut self, now: Time, token: u64, reply: Reply) {
-        self.mapped_pages.on_reply(token, &reply);
-        self.failed_writes.on_reply(token, &reply);
+        if let Some(guarded) = self.guarded.remove(&token) {
+            self.failed_writes.on_reply(&guarded, &reply);
+            self.mapped_pages.on_reply(guarded.pages, &reply);
+        }
         let translator = &self.translator;
         let lookups = |ino| translator.lookups(ino);
         with_leases(&self.core, now, |leases| {

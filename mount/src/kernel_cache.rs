@@ -75,7 +75,7 @@ pub enum CacheOutput {
 }
 
 /// The state machine.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct KernelCache {
     lifetimes: Lifetimes,
     pages: Pages,
@@ -115,22 +115,12 @@ impl KernelCache {
     /// Creates the state for a new mount, when the kernel has cached nothing yet. `relaxed` is the
     /// lifetime that names and attributes get even without a lease.
     pub fn new(relaxed: Duration) -> Self {
+        let lifetimes = Lifetimes::new(relaxed);
         KernelCache {
-            lifetimes: Lifetimes::new(relaxed),
-            pages: Pages::default(),
+            lifetimes,
             invalidations: Invalidations::new(false),
-            requests: InFlightRequests::default(),
-            caching_handles: BTreeSet::new(),
-            listing_handles: BTreeMap::new(),
-            page_drops: PageDrops::default(),
-            readers: ReaderQueue::default(),
-            readers_await_drop: BTreeMap::new(),
-            fake_mtimes: 0,
-            drop_after_reply: Vec::new(),
-            awaiting_mode: BTreeMap::new(),
-            write_back_recalls: BTreeSet::new(),
             can_map_uncached: true,
-            outputs: VecDeque::new(),
+            ..KernelCache::default()
         }
     }
 

@@ -18,6 +18,7 @@ pub mod fs;
 pub mod fuse;
 #[expect(unsafe_code, reason = "system calls")]
 pub mod guard;
+mod guarded;
 pub mod kernel_cache;
 #[expect(unsafe_code, reason = "reads what a library keeps to itself")]
 pub mod lock_request;

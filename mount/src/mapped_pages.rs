@@ -49,9 +49,9 @@ struct PageCopy {
     bytes: Vec<u8>,
 }
 
-/// A request in flight, whose reply changes this table.
-#[derive(Debug)]
-enum InFlight {
+/// What the reply to a request changes in this table.
+#[derive(Debug, PartialEq)]
+pub enum PageChange {
     /// The inode is `None` for a creation: only its reply tells it.
     Opened(Option<InodeId>, OpenMode),
     Read(InodeId, ByteRange),
@@ -80,7 +80,6 @@ pub struct MappedPages {
     /// Files with copies into which programs have stored through mappings. `true`: the kernel was
     /// told to drop the pages, and has read none since of which there is a copy.
     stored: BTreeMap<InodeId, bool>,
-    in_flight: BTreeMap<u64, InFlight>,
     /// By inode and number of the page in the file.
     copies: BTreeMap<(InodeId, u64), PageCopy>,
     /// The same copies by [`PageCopy::sequence`], so the oldest is first.
@@ -132,25 +131,27 @@ impl MappedPages {
     }
 
     /// Processes a request of the kernel. `exclusive` returns whether this mount is the only one
-    /// that can write a file now.
+    /// that can write a file now. Returns what to pass to [`Self::on_reply`].
     pub fn on_request(
         &mut self,
-        token: u64,
         request: &Request,
         exclusive: impl Fn(InodeId) -> bool,
-    ) {
-        let in_flight = match request {
-            Request::Open { ino, mode } if mode.write => InFlight::Opened(Some(*ino), *mode),
-            Request::Create { mode, .. } if mode.write => InFlight::Opened(None, *mode),
-            Request::Release { handle } => return self.close(*handle),
+    ) -> Option<PageChange> {
+        Some(match request {
+            Request::Open { ino, mode } if mode.write => PageChange::Opened(Some(*ino), *mode),
+            Request::Create { mode, .. } if mode.write => PageChange::Opened(None, *mode),
+            Request::Release { handle } => {
+                self.close(*handle);
+                return None;
+            }
             Request::Read { ino, range, paged: true, .. } if self.is_writable(*ino) => {
                 // The kernel reads these pages again, so their copies are outdated.
                 self.forget(*ino, range.offset..range.end());
                 if !self.needs_copies(*ino, exclusive) {
                     self.uncopied.insert(*ino);
-                    return;
+                    return None;
                 }
-                InFlight::Read(*ino, *range)
+                PageChange::Read(*ino, *range)
             }
             Request::Write {
                 ino,
@@ -166,39 +167,38 @@ impl MappedPages {
                     cached = false;
                 }
                 if !cached && !self.has_copies(*ino) {
-                    return;
+                    return None;
                 }
                 if *kind == WriteKind::Mapped {
                     self.stored.entry(*ino).or_default();
                 }
-                InFlight::Written { ino: *ino, offset: *offset, bytes: bytes.clone(), cached }
+                PageChange::Written { ino: *ino, offset: *offset, bytes: bytes.clone(), cached }
             }
             Request::Allocate { ino, range, mode, .. }
                 if self.has_copies(*ino) && !matches!(mode, AllocateMode::Reserve { .. }) =>
             {
-                InFlight::Zeroed(*ino, range.offset..range.end())
+                PageChange::Zeroed(*ino, range.offset..range.end())
             }
             Request::SetAttributes { ino, set: SetAttributes { size: Some(size), .. } }
             | Request::Truncate { ino, set: SetAttributes { size: Some(size), .. }, .. }
                 if self.has_copies(*ino) =>
             {
-                InFlight::Zeroed(*ino, *size..u64::MAX)
+                PageChange::Zeroed(*ino, *size..u64::MAX)
             }
-            _ => return,
-        };
-        self.in_flight.insert(token, in_flight);
+            _ => return None,
+        })
     }
 
     /// Processes the reply to a request.
-    pub fn on_reply(&mut self, token: u64, reply: &Reply) {
-        match (self.in_flight.remove(&token), reply) {
-            (Some(InFlight::Opened(ino, mode)), Reply::Opened(handle)) => {
+    pub fn on_reply(&mut self, change: Option<PageChange>, reply: &Reply) {
+        match (change, reply) {
+            (Some(PageChange::Opened(ino, mode)), Reply::Opened(handle)) => {
                 self.open(*handle, ino, mode)
             }
-            (Some(InFlight::Opened(_, mode)), Reply::Created(handle, found)) => {
+            (Some(PageChange::Opened(_, mode)), Reply::Created(handle, found)) => {
                 self.open(*handle, Some(found.ino), mode)
             }
-            (Some(InFlight::Read(ino, range)), Reply::Bytes(bytes)) if self.is_writable(ino) => {
+            (Some(PageChange::Read(ino, range)), Reply::Bytes(bytes)) if self.is_writable(ino) => {
                 self.stored.remove(&ino);
                 let pages = range.length.div_ceil(PAGE_BYTES as u64) as usize;
                 for page in 0..pages {
@@ -208,10 +208,10 @@ impl MappedPages {
                     self.keep((ino, number), bytes[from..to].to_vec());
                 }
             }
-            (Some(InFlight::Zeroed(ino, range)), Reply::Done | Reply::Attributes(_)) => {
+            (Some(PageChange::Zeroed(ino, range)), Reply::Done | Reply::Attributes(_)) => {
                 self.zero(ino, range)
             }
-            (Some(InFlight::Written { ino, offset, bytes, cached }), Reply::Written(_))
+            (Some(PageChange::Written { ino, offset, bytes, cached }), Reply::Written(_))
                 if self.is_writable(ino) =>
             {
                 for (key, at, part) in pages_of(ino, offset, &bytes) {
@@ -379,8 +379,8 @@ mod tests {
     fn opened() -> MappedPages {
         let mut mapped = MappedPages::default();
         let mode = OpenMode { write: true, ..OpenMode::default() };
-        mapped.on_request(1, &Request::Open { ino: INO, mode }, |_| false);
-        mapped.on_reply(1, &Reply::Opened(HANDLE));
+        let change = mapped.on_request(&Request::Open { ino: INO, mode }, |_| false);
+        mapped.on_reply(change, &Reply::Opened(HANDLE));
         assert!(mapped.is_writable(INO));
         mapped
     }
@@ -388,8 +388,8 @@ mod tests {
     fn read(mapped: &mut MappedPages, offset: u64, length: u64, bytes: Vec<u8>, exclusive: bool) {
         let range = ByteRange { offset, length };
         let request = Request::Read { ino: INO, handle: HANDLE, range, paged: true };
-        mapped.on_request(2, &request, |_| exclusive);
-        mapped.on_reply(2, &Reply::Bytes(bytes.into()));
+        let change = mapped.on_request(&request, |_| exclusive);
+        mapped.on_reply(change, &Reply::Bytes(bytes.into()));
         mapped.check_invariants();
     }
 
@@ -398,8 +398,8 @@ mod tests {
         let parts = mapped.changed(INO, offset, &bytes);
         let kind = WriteKind::Mapped;
         let request = Request::Write { ino: INO, handle: HANDLE, offset, bytes, kind, sync: false };
-        mapped.on_request(3, &request, |_| false);
-        mapped.on_reply(3, &Reply::Written(1));
+        let change = mapped.on_request(&request, |_| false);
+        mapped.on_reply(change, &Reply::Written(1));
         mapped.check_invariants();
         parts.into_iter().map(|(at, bytes)| (at, bytes.to_vec())).collect()
     }
@@ -432,7 +432,7 @@ mod tests {
             "this mount was the only writer, so it kept no copy"
         );
         read(&mut mapped, 0, 4096, vec![0; 4096], false);
-        mapped.on_request(4, &Request::Release { handle: HANDLE }, |_| false);
+        mapped.on_request(&Request::Release { handle: HANDLE }, |_| false);
         assert!(!mapped.is_writable(INO) && !mapped.has_copies(INO));
         mapped.check_invariants();
     }
@@ -446,7 +446,7 @@ mod tests {
         assert!(!mapped.has_uncopied(INO));
         read(&mut mapped, 4096, 4096, vec![0; 4096], true);
         assert!(mapped.has_uncopied(INO), "this mount may not remain the only writer");
-        mapped.on_request(4, &Request::Release { handle: HANDLE }, |_| false);
+        mapped.on_request(&Request::Release { handle: HANDLE }, |_| false);
         assert!(!mapped.has_uncopied(INO));
         mapped.check_invariants();
     }
@@ -478,15 +478,15 @@ mod tests {
         let mut mapped = MappedPages::default();
         for (token, read, direct) in [(7, true, false), (8, false, true)] {
             let mode = OpenMode { read, write: true, direct, ..OpenMode::default() };
-            mapped.on_request(token, &Request::Open { ino: INO, mode }, |_| true);
-            mapped.on_reply(token, &Reply::Opened(Handle(token)));
+            let change = mapped.on_request(&Request::Open { ino: INO, mode }, |_| true);
+            mapped.on_reply(change, &Reply::Opened(Handle(token)));
         }
         // The kernel reads the page before the bytes of the second program are there.
         read(&mut mapped, 0, 4096, vec![0; 4096], true);
         let mut page = vec![0; 4096];
         page[100] = 1;
         assert_eq!(changed(&mut mapped, 0, page), [(100, vec![1])]);
-        mapped.on_request(9, &Request::Release { handle: Handle(8) }, |_| true);
+        mapped.on_request(&Request::Release { handle: Handle(8) }, |_| true);
         read(&mut mapped, 0, 4096, vec![0; 4096], true);
         assert_eq!(changed(&mut mapped, 0, vec![0; 4096]).len(), 1, "no copy is needed any more");
     }
@@ -501,8 +501,8 @@ mod tests {
         for request in [punch, truncate] {
             let mut mapped = opened();
             read(&mut mapped, 0, 4096, vec![7; 200], false);
-            mapped.on_request(4, &request, |_| false);
-            mapped.on_reply(4, &Reply::Done);
+            let change = mapped.on_request(&request, |_| false);
+            mapped.on_reply(change, &Reply::Done);
             let mut page = [vec![7; 100], vec![0; 3996]].concat();
             page[152..160].fill(7);
             assert_eq!(changed(&mut mapped, 0, page), [(152, vec![7; 8])]);

@@ -27,6 +27,7 @@ use dfs::status::Status;
 use dfs::time::Time;
 use dfs::types::{ByteRange, InodeId};
 
+use crate::guarded::{Guarded, GuardedRequests};
 use crate::requests::{KernelInvalidation, Reply, Request, WriteKind};
 
 /// Pages that share an entry of the table.
@@ -97,10 +98,6 @@ fn zero_pages(offset: u64, bytes: &[u8]) -> Vec<u64> {
 #[derive(Debug, Default)]
 pub struct MappedSpace {
     uses_mapping: UsesMapping,
-    /// The thread, file and range of each unanswered read of pages that a mapping may change.
-    reads: BTreeMap<u64, (u32, InodeId, ByteRange)>,
-    /// The file of each unanswered write-back.
-    write_backs: BTreeMap<u64, InodeId>,
     /// Files of which a program uses a mapping, and whether bytes of them were lost.
     mapped: BTreeMap<InodeId, bool>,
     /// Pages of holes that the kernel got for a mapping and has not written back since.
@@ -132,19 +129,16 @@ impl MappedSpace {
     /// for how many bytes no space is needed any more.
     pub fn on_request(
         &mut self,
-        token: u64,
-        thread: u32,
+        new: &mut Guarded,
         request: &Request,
         is_mappable: impl Fn(InodeId) -> bool,
     ) -> u64 {
         let before = self.count;
         match request {
             Request::Read { ino, range, paged: true, .. } if is_mappable(*ino) => {
-                self.reads.insert(token, (thread, *ino, *range));
+                new.read = Some((*ino, *range));
             }
-            Request::Write { ino, kind: WriteKind::Mapped, .. } => {
-                self.write_backs.insert(token, *ino);
-            }
+            Request::Write { ino, kind: WriteKind::Mapped, .. } => new.written_back = Some(*ino),
             Request::Release { .. } if !self.mapped.is_empty() => {
                 let closed: BTreeSet<InodeId> =
                     self.mapped.keys().copied().filter(|ino| !is_mappable(*ino)).collect();
@@ -184,15 +178,15 @@ impl MappedSpace {
     }
 
     /// Called before bytes are written. Returns for how many bytes no space is needed any more.
-    pub fn on_write(&mut self, ino: InodeId, offset: u64, length: usize) -> u64 {
+    pub fn on_write(&mut self, all: &GuardedRequests, ino: InodeId, at: u64, length: usize) -> u64 {
         let before = self.count;
         if self.has_pages(ino) {
-            let end = offset + length as u64;
+            let end = at + length as u64;
             // Of a page that a program writes in part, the kernel keeps the rest, and may write
             // back all of it.
-            let (first, end) = match self.write_backs.values().any(|of| *of == ino) {
-                true => touched(offset, end),
-                false => (offset.div_ceil(PAGE_BYTES), end / PAGE_BYTES),
+            let (first, end) = match all.values().any(|of| of.written_back == Some(ino)) {
+                true => touched(at, end),
+                false => (at.div_ceil(PAGE_BYTES), end / PAGE_BYTES),
             };
             self.set(ino, first..end, false);
         }
@@ -203,14 +197,14 @@ impl MappedSpace {
     /// bytes space is needed first.
     pub fn on_reply(
         &mut self,
-        token: u64,
+        (token, guarded): (u64, &mut Guarded),
         reply: &Reply,
         may_have_holes: impl Fn(InodeId) -> bool,
     ) -> Option<u64> {
-        if let (Some(ino), Reply::Error(status)) = (self.write_backs.remove(&token), reply) {
+        if let (Some(ino), Reply::Error(status)) = (guarded.written_back.take(), reply) {
             self.on_lost(ino, *status);
         }
-        let (thread, ino, range) = self.reads.remove(&token)?;
+        let (thread, (ino, range)) = (guarded.thread, guarded.read.take()?);
         let Reply::Bytes(bytes) = reply else { return None };
         let pages = zero_pages(range.offset, bytes);
         if pages.is_empty() || !may_have_holes(ino) {
@@ -237,7 +231,7 @@ impl MappedSpace {
     pub fn on_space(
         &mut self,
         now: Time,
-        token: u64,
+        (token, all): (u64, &GuardedRequests),
         result: Result<client::Reply, Status>,
     ) -> Option<SpaceOutcome> {
         let delayed = self.delayed.get_mut(&token)?;
@@ -247,7 +241,7 @@ impl MappedSpace {
         let (ino, range) = (delayed.ino, delayed.range);
         let mut last = delayed.attempt;
         if last == Attempt::Session && is_refused && must_reserve {
-            let parts = self.plan_drop(now, token);
+            let parts = self.plan_drop(now, token, all);
             last = Attempt::Dropped;
             self.delayed.get_mut(&token)?.attempt = last;
             if !parts.is_empty() {
@@ -289,8 +283,13 @@ impl MappedSpace {
 
     /// Chooses what the kernel has to drop, so that space is free for the reply to that request. It
     /// would wait for ever at pages that wait for a reply.
-    fn plan_drop(&mut self, now: Time, token: u64) -> Vec<KernelInvalidation> {
-        let reads = self.reads.values().map(|(_, ino, range)| (*ino, *range));
+    fn plan_drop(
+        &mut self,
+        now: Time,
+        token: u64,
+        all: &GuardedRequests,
+    ) -> Vec<KernelInvalidation> {
+        let reads = all.values().filter_map(|guarded| guarded.read);
         let delayed = self.delayed.values().map(|delayed| (delayed.ino, delayed.range));
         let mut locked: BTreeMap<InodeId, BTreeSet<(u64, u64)>> = BTreeMap::new();
         for (ino, range) in reads.chain(delayed) {
@@ -396,7 +395,7 @@ mod tests {
     #[test]
     fn reserved_pages_are_written_back_alone_and_first() {
         const INO: InodeId = InodeId(5);
-        let mut space = MappedSpace::default();
+        let (mut space, mut all) = (MappedSpace::default(), GuardedRequests::new());
         space.set(INO, [1, 64], true);
         let bytes = Bytes::from(vec![7; 70 * 4096 - 10]);
         let divided = space.divide(INO, vec![(10, bytes)]);
@@ -405,39 +404,40 @@ mod tests {
         let reserved = [(page, 4096), (64 * page, 4096)];
         let others = [(10, 4086), (2 * page, sixty_two), (65 * page, 5 * 4096)];
         assert!(parts.eq(reserved.into_iter().chain(others)), "{divided:?}");
-        assert_eq!(space.on_write(INO, page, 100), 0, "the kernel has the rest of the page");
-        assert_eq!(space.on_write(INO, page, 4096), 4096);
-        assert_eq!(space.on_write(INO, page, 4096), 0);
-        space.write_backs.insert(1, INO);
-        assert_eq!(space.on_write(INO, 64 * page, 100), 4096, "there the file ends");
+        assert_eq!(space.on_write(&all, INO, page, 100), 0, "the kernel has the rest of the page");
+        assert_eq!(space.on_write(&all, INO, page, 4096), 4096);
+        assert_eq!(space.on_write(&all, INO, page, 4096), 0);
+        all.insert(1, Guarded { written_back: Some(INO), ..Guarded::default() });
+        assert_eq!(space.on_write(&all, INO, 64 * page, 100), 4096, "there the file ends");
     }
     #[test]
     fn pages_that_were_only_read_are_dropped_around_those_that_wait_for_a_reply() {
         const INO: InodeId = InodeId(5);
-        let (now, page) = (Time(1), PAGE_BYTES);
+        let (now, page, all) = (Time(1), PAGE_BYTES, GuardedRequests::new());
         let mut space = MappedSpace::new(UsesMapping(|_, _| true));
         let read = |space: &mut MappedSpace, token: u64, first: u64| {
             let range = ByteRange { offset: first * page, length: 2 * page };
             let request = Request::Read { ino: INO, handle: Handle(1), range, paged: true };
-            space.on_request(token, 1, &request, |_| true);
+            let mut guarded = Guarded::default();
+            space.on_request(&mut guarded, &request, |_| true);
             let reply = Reply::Bytes(Bytes::from(vec![0; 2 * page as usize]));
-            assert_eq!(space.on_reply(token, &reply, |_| true), Some(2 * page));
+            assert_eq!(space.on_reply((token, &mut guarded), &reply, |_| true), Some(2 * page));
         };
         let granted = || Ok(client::Reply::Done);
         for (token, first) in [(1, 10), (2, 20), (3, 30)] {
             read(&mut space, token, first);
-            let outcome = space.on_space(now, token, granted());
+            let outcome = space.on_space(now, (token, &all), granted());
             assert!(matches!(outcome, Some(SpaceOutcome::Reply { unused: 0, .. })));
         }
         read(&mut space, 4, 24);
-        let outcome = space.on_space(now, 4, Err(Status::NoSpace));
+        let outcome = space.on_space(now, (4, &all), Err(Status::NoSpace));
         let Some(SpaceOutcome::Drop { parts }) = outcome else { panic!("{outcome:?}") };
         let part = |first, end| KernelInvalidation::Pages { ino: INO, first, end };
         assert_eq!(parts, [part(0, 24), part(26, FILE_BYTES_MAX / page)]);
         // Meanwhile a changed page is written back, and the kernel gets two pages again.
-        assert_eq!(space.on_write(INO, 10 * page, page as usize), page);
+        assert_eq!(space.on_write(&all, INO, 10 * page, page as usize), page);
         read(&mut space, 5, 20);
-        space.on_space(now, 5, granted());
+        space.on_space(now, (5, &all), granted());
         assert_eq!(space.on_dropped(now, 4), 3 * page);
         assert!(space.is_reserved(INO, 20) && !space.is_reserved(INO, 11));
         assert_eq!(space.needed(4), Some(2 * page));

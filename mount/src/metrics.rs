@@ -3,35 +3,26 @@
 use std::collections::BTreeMap;
 
 use dfs::activity::Tally;
-use dfs::client;
 use dfs::status::Status;
 use dfs::web::Exposition;
 
-/// What a mount counts.
-pub struct Counts<'a> {
-    /// The requests of the kernel, by kind.
-    pub tallies: &'a BTreeMap<&'static str, Tally>,
-    pub client: client::Counters,
-    pub running: u64,
-    pub dirty_bytes: u64,
-    /// See [`crate::fs::Fs::lost_write_backs`].
-    pub lost_write_backs: u64,
-}
+use crate::fs::Fs;
 
-/// The metrics of a mount.
-pub fn text(counts: &Counts) -> String {
-    let Counts { tallies, client, .. } = counts;
+/// The metrics of a mount. `tallies`: the requests of the kernel that have ended, by kind.
+/// `running`: the number of the others.
+pub fn text(fs: &Fs, tallies: &BTreeMap<&'static str, Tally>, running: usize) -> String {
+    let client = fs.counters();
     let mut exposition = Exposition::default();
     let version = [("version", env!("CARGO_PKG_VERSION"))];
     exposition.gauge("dfs_build_info", "The version of the program.").value(&version, 1);
     let mut durations = exposition
         .histogram("dfs_mount_request_duration_seconds", "Time that calls of programs took.");
-    for (kind, tally) in *tallies {
+    for (kind, tally) in tallies {
         durations.latency(&[("operation", kind)], &tally.latency);
     }
     let mut failures = exposition
         .counter("dfs_mount_request_failures_total", "Calls that ended with this status.");
-    for (kind, tally) in *tallies {
+    for (kind, tally) in tallies {
         for (status, count) in &tally.failures {
             failures.value(&[("operation", kind), ("status", &format!("{status:?}"))], *count);
         }
@@ -43,16 +34,16 @@ pub fn text(counts: &Counts) -> String {
         .value(&[], timeouts.map(|(_, count)| count).sum());
     exposition
         .gauge("dfs_mount_running_requests", "Calls of programs that have no answer yet.")
-        .value(&[], counts.running);
+        .value(&[], running as u64);
     exposition
         .gauge("dfs_mount_dirty_bytes", "Written bytes that are not committed yet.")
-        .value(&[], counts.dirty_bytes);
+        .value(&[], fs.dirty_bytes() as u64);
     exposition
         .counter(
             "dfs_mount_lost_write_backs_total",
             "Times that bytes were lost which a program had stored through a mapping.",
         )
-        .value(&[], counts.lost_write_backs);
+        .value(&[], fs.lost_write_backs());
     exposition
         .counter("dfs_mount_cache_hits_total", "Questions that the mount's caches have answered.")
         .value(&[("cache", "metadata")], client.metadata_hits)
@@ -70,5 +61,10 @@ pub fn text(counts: &Counts) -> String {
     exposition
         .counter("dfs_mount_received_bytes_total", "Bytes of chunks received from nodes.")
         .value(&[], client.bulk_bytes_received);
+    let mut guards = exposition
+        .counter("dfs_mount_guard_actions_total", "Requests that a guard has changed or delayed.");
+    for (guard, count) in fs.guard_actions() {
+        guards.value(&[("guard", guard)], *count);
+    }
     exposition.into_text()
 }

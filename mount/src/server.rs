@@ -5,7 +5,7 @@
 //! network thread handles it. Each thread that runs the server also sends the replies that are
 //! ready.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crossbeam_channel::Sender;
@@ -19,7 +19,7 @@ use dfs::types::InodeId;
 use dfs::wire::namespace::LockWait;
 
 use crate::fs::{Fs, FsOutput};
-use crate::metrics::{self, Counts};
+use crate::metrics;
 use crate::notifier::Notifier;
 use crate::replies::{PendingReply, Permit};
 use crate::requests::{CachePolicy, Context, Reply, Request};
@@ -87,8 +87,6 @@ pub struct Server {
     stopped: bool,
     /// Set once the thread that checks for signals has started.
     watch: Option<SignalWatch>,
-    /// Requests that wait for a lock, whose threads are checked for signals.
-    watched: BTreeSet<u64>,
     /// Tells the main thread why the cluster is gone for good. When it is dropped, the main thread
     /// learns that the network thread has ended, for whatever reason.
     cluster_lost: Sender<Status>,
@@ -101,6 +99,8 @@ struct RunningRequest {
     _permit: Permit,
     kind: &'static str,
     received: Time,
+    /// Whether it waits for a lock, so that its thread is checked for signals.
+    is_watched: bool,
 }
 
 impl Server {
@@ -117,7 +117,6 @@ impl Server {
             suspended: clock::suspended(clock::now()),
             stopped: false,
             watch: None,
-            watched: BTreeSet::new(),
             cluster_lost,
         }
     }
@@ -138,11 +137,9 @@ impl Server {
     }
 
     fn on_reply(&mut self, token: u64, reply: &Reply, policy: &CachePolicy) {
-        if let Some(watch) = self.watch.as_ref().filter(|_| self.watched.remove(&token)) {
-            watch.remove(token);
-        }
-        let RunningRequest { reply_object, _permit, kind, received } =
+        let RunningRequest { reply_object, _permit, kind, received, is_watched } =
             self.requests.remove(&token).expect("every request gets exactly one reply");
+        self.watch.iter().filter(|_| is_watched).for_each(|watch| watch.remove(token));
         let failure = if let Reply::Error(status) = reply { Some(*status) } else { None };
         self.tallies.entry(kind).or_default().add(clock::now().since(received), failure);
         let entries_taken = reply_object.send(reply, policy, self.fs.cluster());
@@ -152,13 +149,7 @@ impl Server {
     }
 
     fn metrics(&self) -> String {
-        metrics::text(&Counts {
-            tallies: &self.tallies,
-            client: self.fs.counters(),
-            running: self.requests.len() as u64,
-            dirty_bytes: self.fs.dirty_bytes() as u64,
-            lost_write_backs: self.fs.lost_write_backs(),
-        })
+        metrics::text(&self.fs, &self.tallies, self.requests.len())
     }
 
     /// Logs how many requests the kernel has made, and how many messages were sent.
@@ -244,16 +235,20 @@ impl Machine for Server {
     fn on_input(&mut self, now: Time, input: Input) {
         match input {
             Input::Request { context, request, reply_object, permit } => {
-                let token = self.token();
-                let kind = kind_name(&request);
-                let running = RunningRequest { reply_object, _permit: permit, kind, received: now };
+                let (token, kind) = (self.token(), kind_name(&request));
+                let is_watched = matches!(&request, Request::SetLock { lock, .. } if lock.wait != LockWait::Never);
+                self.watch
+                    .iter()
+                    .filter(|_| is_watched)
+                    .for_each(|watch| watch.add(token, context.pid));
+                let running = RunningRequest {
+                    reply_object,
+                    _permit: permit,
+                    kind,
+                    received: now,
+                    is_watched,
+                };
                 self.requests.insert(token, running);
-                if let (Some(watch), Request::SetLock { lock, .. }) = (&self.watch, &request)
-                    && lock.wait != LockWait::Never
-                {
-                    self.watched.insert(token);
-                    watch.add(token, context.pid);
-                }
                 self.fs.on_request(now, token, context, request);
             }
             Input::CanForgetAllNames(supported) => self.fs.set_can_forget_all_names(supported),

@@ -20,11 +20,13 @@ pub(crate) struct Lru<K, V> {
     clock: u64,
 }
 
-impl<K: Ord + Copy, V> Lru<K, V> {
-    pub(crate) fn new() -> Self {
+impl<K, V> Default for Lru<K, V> {
+    fn default() -> Self {
         Lru { entries: BTreeMap::new(), by_use: BTreeMap::new(), clock: 0 }
     }
+}
 
+impl<K: Ord + Copy, V> Lru<K, V> {
     pub(crate) fn len(&self) -> usize {
         self.entries.len()
     }
@@ -109,7 +111,7 @@ mod tests {
 
     #[test]
     fn what_was_used_longest_ago_goes_first() {
-        let mut lru = Lru::new();
+        let mut lru = Lru::default();
         for key in 1..=4 {
             *lru.use_or_insert(key, || 0) = key * 10;
         }

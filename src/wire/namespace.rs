@@ -437,6 +437,35 @@ pub enum OpReply {
 }
 
 impl OpReply {
+    /// The attributes of the inode that the operation has made or changed, if it is only one.
+    pub fn attributes(&self) -> Option<&Attributes> {
+        match self {
+            OpReply::Entry { attributes, .. }
+            | OpReply::Attributes(attributes)
+            | OpReply::Written { attributes, .. }
+            | OpReply::WriteRight { attributes, .. }
+            | OpReply::AllocatedOrCopied { attributes, .. } => Some(attributes),
+            _ => None,
+        }
+    }
+
+    /// All attributes in the reply.
+    pub fn attributes_mut(&mut self) -> &mut [Attributes] {
+        match self {
+            OpReply::Entry { attributes, .. }
+            | OpReply::Attributes(attributes)
+            | OpReply::Written { attributes, .. }
+            | OpReply::WriteRight { attributes, .. }
+            | OpReply::AllocatedOrCopied { attributes, .. } => std::slice::from_mut(attributes),
+            OpReply::Committed { attributes, .. } => attributes,
+            OpReply::Done
+            | OpReply::Reserved { .. }
+            | OpReply::Batch { .. }
+            | OpReply::Totals(_)
+            | OpReply::Lock(_) => &mut [],
+        }
+    }
+
     /// Whether this is the answer to [`Op::nothing`]. It differs from that to any other operation.
     pub fn is_of_nothing(&self) -> bool {
         matches!(self, OpReply::Committed { outcomes, .. } if outcomes.is_empty())

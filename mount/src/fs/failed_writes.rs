@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 
 use dfs::types::InodeId;
 
+use crate::guarded::{Guarded, GuardedRequests};
 use crate::requests::{Reply, Request};
 
 /// Most threads that are remembered. Linux truncates the file at once, so few are needed.
@@ -22,8 +23,6 @@ const THREADS_MAX: usize = 256;
 /// The threads whose last write has failed.
 #[derive(Debug, Default)]
 pub(super) struct FailedWrites {
-    /// The thread and the file of each unanswered write that counts, by the token of the request.
-    in_flight: BTreeMap<u64, (u32, InodeId)>,
     /// Threads of which a write has failed, and that have made only writes since, each with the
     /// file.
     threads: BTreeMap<u32, InodeId>,
@@ -32,26 +31,28 @@ pub(super) struct FailedWrites {
 impl FailedWrites {
     /// Called for each request of a thread. Returns whether it is a truncation that no program has
     /// asked for.
-    pub fn on_request(&mut self, token: u64, thread: u32, request: &Request) -> bool {
+    pub fn on_request(
+        &mut self,
+        all: &mut GuardedRequests,
+        new: &mut Guarded,
+        request: &Request,
+    ) -> bool {
         if let Request::Write { ino, .. } = request {
             // The kernel reports threads of other PID namespaces as 0, so they cannot be told
             // apart.
-            if thread != 0 {
-                self.in_flight.insert(token, (thread, *ino));
-            }
+            new.written = (new.thread != 0).then_some(*ino);
             return false;
         }
         if let Request::Xattr { .. } = request {
-            self.in_flight.retain(|_, (of, _)| *of != thread);
+            all.values_mut().filter(|of| of.thread == new.thread).for_each(|of| of.written = None);
         }
-        let failed = self.threads.remove(&thread);
+        let failed = self.threads.remove(&new.thread);
         matches!(request, Request::Truncate { ino, .. } if failed == Some(*ino))
     }
 
     /// Called for each reply.
-    pub fn on_reply(&mut self, token: u64, reply: &Reply) {
-        let Some((thread, ino)) = self.in_flight.remove(&token) else { return };
-        if matches!(reply, Reply::Error(_)) {
+    pub fn on_reply(&mut self, &Guarded { thread, written, .. }: &Guarded, reply: &Reply) {
+        if let (Some(ino), Reply::Error(_)) = (written, reply) {
             if self.threads.len() >= THREADS_MAX {
                 self.threads.pop_first();
             }
@@ -79,13 +80,16 @@ mod tests {
         let ask = Request::Xattr { ino, name: b"security.capability".to_vec() };
         let truncate = Request::Truncate { ino, handle, set: SetAttributes::default() };
         for asks in [false, true] {
-            let mut writes = FailedWrites::default();
-            writes.on_request(1, THREAD, &write);
+            let (mut writes, mut all) = (FailedWrites::default(), GuardedRequests::new());
+            let new = || Guarded { thread: THREAD, ..Guarded::default() };
+            let mut first = new();
+            writes.on_request(&mut all, &mut first, &write);
+            all.insert(1, first);
             if asks {
-                writes.on_request(2, THREAD, &ask);
+                writes.on_request(&mut all, &mut new(), &ask);
             }
-            writes.on_reply(1, &Reply::Error(Status::NoSpace));
-            assert_eq!(writes.on_request(3, THREAD, &truncate), !asks);
+            writes.on_reply(&all[&1], &Reply::Error(Status::NoSpace));
+            assert_eq!(writes.on_request(&mut all, &mut new(), &truncate), !asks);
         }
     }
 }

@@ -43,11 +43,19 @@ pub(super) enum Blocked {
     Stores { ino: InodeId },
 }
 
-/// The unanswered lock requests, and what the barriers delay.
+/// The file, if the request may release a lock on it (an unlock, or a shared lock, which may
+/// replace an exclusive one), or if it searches for data.
+pub(super) fn needs_stores_of(request: &Request) -> Option<InodeId> {
+    match request {
+        Request::SetLock { ino, lock, .. } if lock.mode != Some(LockMode::Exclusive) => Some(*ino),
+        Request::Seek { ino, .. } => Some(*ino),
+        _ => None,
+    }
+}
+
+/// What the barriers delay.
 #[derive(Debug, Default)]
 pub(super) struct LockBarriers {
-    /// The file of each unanswered request for a lock, by the token of the request.
-    locking: BTreeMap<u64, InodeId>,
     /// What the barriers delay or refuse, by their numbers. At most one for each request of the
     /// kernel, and one for each file.
     blocked: BTreeMap<u64, Blocked>,
@@ -56,26 +64,6 @@ pub(super) struct LockBarriers {
 }
 
 impl LockBarriers {
-    /// Records a request of the kernel if it asks for a lock. Returns the file if the request may
-    /// release a lock on it (an unlock, or a shared lock, which may replace an exclusive one), or
-    /// if it searches for data.
-    pub fn on_request(&mut self, token: u64, request: &Request) -> Option<InodeId> {
-        let (ino, lock) = match request {
-            Request::SetLock { ino, lock, .. } => (ino, lock),
-            Request::Seek { ino, .. } => return Some(*ino),
-            _ => return None,
-        };
-        if lock.mode.is_some() {
-            self.locking.insert(token, *ino);
-        }
-        (lock.mode != Some(LockMode::Exclusive)).then_some(*ino)
-    }
-
-    /// Called for each reply. Returns the file if the request had asked for a lock on it.
-    pub fn on_reply(&mut self, token: u64) -> Option<InodeId> {
-        self.locking.remove(&token)
-    }
-
     /// Whether stores into this file are refused.
     pub fn refuses_stores(&self, ino: InodeId) -> bool {
         let is_of_file =

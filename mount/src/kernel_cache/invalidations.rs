@@ -74,7 +74,7 @@ pub enum InvalidationOutput {
 }
 
 /// The invalidations and recalls in progress.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Invalidations {
     /// Whether the kernel supports [`KernelInvalidation::AllNames`].
     can_forget_all_names: bool,
@@ -93,17 +93,7 @@ pub struct Invalidations {
 impl Invalidations {
     /// An empty table.
     pub fn new(can_forget_all_names: bool) -> Self {
-        Invalidations {
-            can_forget_all_names,
-            invalidations: BTreeMap::new(),
-            by_id: BTreeMap::new(),
-            recalls: BTreeMap::new(),
-            deadlines: BTreeSet::new(),
-            retries: BTreeSet::new(),
-            unknown_since: BTreeMap::new(),
-            next_id: 1,
-            outputs: VecDeque::new(),
-        }
+        Invalidations { can_forget_all_names, next_id: 1, ..Invalidations::default() }
     }
 
     /// Sets whether the kernel supports [`KernelInvalidation::AllNames`].

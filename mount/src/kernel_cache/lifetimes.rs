@@ -53,7 +53,7 @@ impl Leases<'static> {
 }
 
 /// The lifetimes that the kernel has received.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Lifetimes {
     /// Shortest lifetime, even without a lease.
     relaxed: Duration,
@@ -71,9 +71,7 @@ impl Lifetimes {
     /// Creates the table for a kernel that has received no lifetimes yet. `relaxed` is the lifetime
     /// without a lease.
     pub fn new(relaxed: Duration) -> Self {
-        let (names_expire, listed) = (BTreeMap::new(), BTreeMap::new());
-        let names_max = limits::KERNEL_NAMES_TTL;
-        Lifetimes { relaxed, names_max, names_expire, listed, lost_leases: None }
+        Lifetimes { relaxed, names_max: limits::KERNEL_NAMES_TTL, ..Lifetimes::default() }
     }
 
     /// Plants a bug for tests: attributes get lifetimes from leases that were lost meanwhile.

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use dfs::client;
 use dfs::status::Status;
 use dfs::types::{Attributes, FileKind, InodeId, ROOT, SET_GROUP_ID, SET_USER_ID};
-use dfs::wire::namespace::{Op, OpReply, QueryReply, SetAttributes, SetTime};
+use dfs::wire::namespace::{Op, QueryReply, SetAttributes, SetTime};
 use dfs::xattr::{ACCESS_ACL, XattrName};
 
 use super::calls::Purpose;
@@ -74,17 +74,12 @@ impl SetIdBits {
     /// Stores the attributes in a reply of the core. Returns the inode if it has lost setuid or
     /// setgid.
     pub fn note_reply(&mut self, reply: &client::Reply) -> Option<InodeId> {
-        let (client::Reply::Query(
-            QueryReply::Attributes(attributes) | QueryReply::Directory { attributes, .. },
-        )
-        | client::Reply::Op(
-            OpReply::Attributes(attributes)
-            | OpReply::Entry { attributes, .. }
-            | OpReply::Written { attributes, .. }
-            | OpReply::AllocatedOrCopied { attributes, .. },
-        )) = reply
-        else {
-            return None;
+        let attributes = match reply {
+            client::Reply::Query(
+                QueryReply::Attributes(attributes) | QueryReply::Directory { attributes, .. },
+            ) => attributes,
+            client::Reply::Op(replied) => replied.attributes()?,
+            _ => return None,
         };
         self.note(attributes).then_some(attributes.ino)
     }
@@ -221,6 +216,7 @@ pub(super) fn checked_name(name: Vec<u8>) -> Result<XattrName, Status> {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use dfs::wire::namespace::OpReply;
     use dfs::xattr::{DEFAULT_ACL, XattrCondition};
 
     use super::super::calls::Effect;

@@ -13,7 +13,7 @@ use crate::wire::namespace::{ChunkPlace, Extent, LayoutVersion, Query, QueryRepl
 const EXTENTS_MAX: usize = 1 << 18;
 
 /// The extents of one range.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ExtentMap {
     pub(crate) ino: InodeId,
     pub(crate) range: ByteRange,
@@ -42,18 +42,7 @@ pub(crate) struct Learnt {
 
 impl ExtentMap {
     pub(crate) fn new(ino: InodeId, range: ByteRange) -> Self {
-        ExtentMap {
-            ino,
-            range,
-            asked: None,
-            extents: Vec::new(),
-            places: BTreeMap::new(),
-            has_new_places: false,
-            gathered: range.offset,
-            attributes: None,
-            version: LayoutVersion::default(),
-            compactable: Vec::new(),
-        }
+        ExtentMap { ino, range, gathered: range.offset, ..ExtentMap::default() }
     }
 
     /// Discards everything that is known, to begin again.

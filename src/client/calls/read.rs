@@ -60,7 +60,7 @@ pub(crate) enum ReadStep {
 }
 
 /// A read in progress.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Read {
     pub(crate) map: ExtentMap,
     /// Whether the read is for a program, not for a compaction.
@@ -95,19 +95,8 @@ struct Part {
 impl Read {
     /// Creates a read. `sequential`: the reader continues where its last read ended.
     pub(crate) fn new(ino: InodeId, range: ByteRange, dirty: Snapshot, sequential: bool) -> Self {
-        Read {
-            map: ExtentMap::new(ino, range),
-            for_program: true,
-            sequential,
-            dirty,
-            restarts: 0,
-            parts: Vec::new(),
-            waiting: 0,
-            failed: None,
-            failed_rounds: 0,
-            definitive_rounds: 0,
-            failed_places: None,
-        }
+        let map = ExtentMap::new(ino, range);
+        Read { map, for_program: true, sequential, dirty, ..Read::default() }
     }
 
     /// Creates a read of a whole slot, for its compaction.

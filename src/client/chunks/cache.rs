@@ -36,7 +36,7 @@ pub(crate) struct ChunkCache {
 
 impl ChunkCache {
     pub(crate) fn new(bytes_max: usize) -> Self {
-        ChunkCache { bytes_max, bytes: 0, entries: Lru::new() }
+        ChunkCache { bytes_max, bytes: 0, entries: Lru::default() }
     }
 
     /// The bytes of a range, if one run contains all of them.

@@ -48,7 +48,7 @@ impl Chunks {
             cache: ChunkCache::new(cache_bytes),
             loads: Loads::default(),
             fetches: Fetches::default(),
-            uploads: Uploads::new(),
+            uploads: Uploads::default(),
         }
     }
 

@@ -87,6 +87,7 @@ struct Upload {
 }
 
 /// The uploads of a client, and the results of those that have ended.
+#[derive(Default)]
 pub(super) struct Uploads {
     /// By the number that also identifies the timer of an upload, and the waiter of its requests.
     under_way: BTreeMap<u64, Upload>,
@@ -113,19 +114,6 @@ struct RecentHashes {
 }
 
 impl Uploads {
-    pub(super) fn new() -> Self {
-        Uploads {
-            under_way: BTreeMap::new(),
-            queue: VecDeque::new(),
-            bytes: 0,
-            refused: BTreeSet::new(),
-            progress_at: Time(0),
-            placement: PlacementTable::new(),
-            recent: RecentHashes::default(),
-            ended: VecDeque::new(),
-        }
-    }
-
     pub(super) fn begin(
         &mut self,
         io: &mut Io,

@@ -101,6 +101,7 @@ struct LockRequest {
 }
 
 /// The locks of one session.
+#[derive(Default)]
 pub(crate) struct Locks {
     session: SessionId,
     /// Locks that the cluster has granted and that were not released.
@@ -149,18 +150,7 @@ impl LockRequest {
 
 impl Locks {
     pub(crate) fn new(session: SessionId) -> Self {
-        Locks {
-            session,
-            granted: BTreeMap::new(),
-            granted_count: 0,
-            delegated: Delegated::default(),
-            publishing: BTreeMap::new(),
-            requests: BTreeMap::new(),
-            owners: BTreeMap::new(),
-            waits: 0,
-            unattended: 0,
-            events: VecDeque::new(),
-        }
+        Locks { session, ..Locks::default() }
     }
 
     /// The next event for the core.

@@ -46,6 +46,7 @@ const REPLICAS_KNOWN_MAX: usize = 4096;
 
 /// The cache: the rights and what is stored under them, and the changes of this session that are
 /// under way.
+#[derive(Default)]
 pub(crate) struct MetadataCache {
     pub(crate) rights: RightsTable,
     pub(crate) names: Names,
@@ -65,17 +66,8 @@ pub(crate) struct MetadataCache {
 
 impl MetadataCache {
     pub(crate) fn new(names_bytes_max: usize) -> Self {
-        MetadataCache {
-            rights: RightsTable::new(),
-            names: Names::new(names_bytes_max),
-            owned: OwnedDirectories::new(names_bytes_max),
-            changes: Changes::default(),
-            listings: Listings::default(),
-            next_files: NextInodes::default(),
-            next_directories: NextDirectories::default(),
-            next_changes: NextInodes::default(),
-            replicas: Lru::new(),
-        }
+        let (names, owned) = (Names::new(names_bytes_max), OwnedDirectories::new(names_bytes_max));
+        MetadataCache { rights: RightsTable::new(), names, owned, ..MetadataCache::default() }
     }
 
     // --- answering
@@ -378,19 +370,13 @@ impl MetadataCache {
     /// Called with each answer, also if nothing else is cached.
     pub(crate) fn learn_replicas(&mut self, completed: &Completed) {
         let of = match &completed.result {
-            Ok(Response::OpReply {
-                replied:
-                    OpReply::Entry { attributes, .. }
-                    | OpReply::Written { attributes, .. }
-                    | OpReply::WriteRight { attributes, .. },
-                ..
-            })
-            | Ok(Response::QueryReply { answer: QueryReply::Attributes(attributes), .. }) => {
-                attributes
-            }
-            _ => return,
+            Ok(Response::OpReply { replied, .. }) => replied.attributes(),
+            Ok(Response::QueryReply { answer: QueryReply::Attributes(found), .. }) => Some(found),
+            _ => None,
         };
-        if of.kind == FileKind::File && of.replicas.0.chosen().is_some() {
+        if let Some(of) =
+            of.filter(|of| of.kind == FileKind::File && of.replicas.0.chosen().is_some())
+        {
             self.replicas.use_or_insert(of.ino, || of.replicas.0);
             if self.replicas.len() > REPLICAS_KNOWN_MAX {
                 self.replicas.pop_oldest();
@@ -573,13 +559,7 @@ impl MetadataCache {
                 self.names.learn_empty(attributes.ino);
             }
         }
-        if let OpReply::Entry { attributes, .. }
-        | OpReply::Attributes(attributes)
-        | OpReply::Written { attributes, .. }
-        | OpReply::WriteRight { attributes, .. } = replied
-        {
-            self.learn_attributes(attributes, grants);
-        }
+        replied.attributes().into_iter().for_each(|new| self.learn_attributes(new, grants));
         if let OpReply::Committed { attributes, .. } = replied {
             attributes.iter().for_each(|committed| self.learn_attributes(committed, grants));
         }
@@ -609,21 +589,7 @@ fn listed(
 pub(crate) fn attributes_in(response: &mut Response) -> Vec<&mut Attributes> {
     match response {
         Response::OpReply { replied, directories, .. } => {
-            let mut all: Vec<&mut Attributes> = directories.iter_mut().collect();
-            match replied {
-                OpReply::Entry { attributes, .. }
-                | OpReply::Attributes(attributes)
-                | OpReply::Written { attributes, .. }
-                | OpReply::WriteRight { attributes, .. }
-                | OpReply::AllocatedOrCopied { attributes, .. } => all.push(attributes),
-                OpReply::Committed { attributes, .. } => all.extend(attributes),
-                OpReply::Done
-                | OpReply::Reserved { .. }
-                | OpReply::Batch { .. }
-                | OpReply::Totals(_)
-                | OpReply::Lock(_) => {}
-            }
-            all
+            directories.iter_mut().chain(replied.attributes_mut()).collect()
         }
         Response::QueryReply { answer, .. } => match answer {
             QueryReply::Attributes(attributes)

@@ -120,7 +120,7 @@ pub(crate) struct Layouts {
 
 impl Layouts {
     pub(crate) fn new(bytes_max: usize) -> Self {
-        Layouts { files: Lru::new(), bytes: 0, bytes_max }
+        Layouts { files: Lru::default(), bytes: 0, bytes_max }
     }
 
     /// The newest layout of the file that covers the range.

@@ -39,7 +39,7 @@ pub(crate) struct ListedName {
     pub(crate) ino: InodeId,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Directory {
     entries: BTreeMap<Name, Entry>,
     /// Whether names that are not in `entries` are known to be absent.
@@ -61,17 +61,7 @@ struct Directory {
 
 impl Directory {
     fn new() -> Self {
-        Directory {
-            entries: BTreeMap::new(),
-            entries_complete: false,
-            listing: Vec::new(),
-            listing_complete: false,
-            newest_cookie: Cookie(0),
-            found: 0,
-            missed: 0,
-            missed_max: MISSED_MIN,
-            bytes: OVERHEAD_BYTES,
-        }
+        Directory { missed_max: MISSED_MIN, bytes: OVERHEAD_BYTES, ..Directory::default() }
     }
 
     fn entry(&self, name: &Name) -> Entry {
@@ -86,7 +76,7 @@ impl Directory {
 }
 
 /// The table.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Names {
     directories: Lru<InodeId, Directory>,
     bytes: usize,
@@ -95,7 +85,7 @@ pub(crate) struct Names {
 
 impl Names {
     pub(crate) fn new(bytes_max: usize) -> Self {
-        Names { directories: Lru::new(), bytes: 0, bytes_max }
+        Names { directories: Lru::default(), bytes: 0, bytes_max }
     }
 
     pub(crate) fn entry(&mut self, directory: InodeId, name: &Name) -> Entry {

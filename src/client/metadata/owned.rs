@@ -76,7 +76,7 @@ fn bytes_of(name: &Name) -> usize {
 }
 
 /// The table.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct OwnedDirectories {
     directories: Lru<InodeId, Directory>,
     /// The inodes that no other session can find: the owned directory with all names of each, and
@@ -89,7 +89,12 @@ pub(crate) struct OwnedDirectories {
 
 impl OwnedDirectories {
     pub(super) fn new(bytes_max: usize) -> Self {
-        OwnedDirectories { directories: Lru::new(), parents: BTreeMap::new(), bytes: 0, bytes_max }
+        OwnedDirectories {
+            directories: Lru::default(),
+            parents: BTreeMap::new(),
+            bytes: 0,
+            bytes_max,
+        }
     }
 
     /// Called when the session has made an empty directory and has the `WRITE` right on it.

@@ -60,7 +60,7 @@ struct Held {
 }
 
 /// The lease of all rights: when it expires, and the term and the era of the last renewal.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Lease {
     term: Term,
     era: u64,
@@ -68,6 +68,7 @@ struct Lease {
 }
 
 /// The rights of one session.
+#[derive(Default)]
 pub(crate) struct RightsTable {
     lease: Lease,
     held: Lru<InodeId, Held>,
@@ -85,15 +86,7 @@ pub(crate) struct RightsTable {
 
 impl RightsTable {
     pub(crate) fn new() -> Self {
-        let lease = Lease { term: Term(0), era: 0, until: Time(0) };
-        RightsTable {
-            lease,
-            held: Lru::new(),
-            giving_up: BTreeMap::new(),
-            inodes_max: limits::CLIENT_RIGHTS_MAX,
-            writers: 0,
-            writes: BTreeMap::new(),
-        }
+        RightsTable { inodes_max: limits::CLIENT_RIGHTS_MAX, ..RightsTable::default() }
     }
 
     // --- the lease

@@ -120,7 +120,7 @@ struct Unreported {
 }
 
 /// The steps without an answer.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Journal {
     entries: VecDeque<Entry>,
     /// Number of the first entry.
@@ -151,21 +151,7 @@ pub(crate) struct Journal {
 
 impl Journal {
     pub(super) fn new() -> Self {
-        Journal {
-            entries: VecDeque::new(),
-            first: 1,
-            in_flight: 0,
-            last: BTreeMap::new(),
-            charge: 0,
-            growing: VecDeque::new(),
-            growth: 0,
-            due: None,
-            sent_at: Time(0),
-            refused: None,
-            clock: Timestamp::default(),
-            numbers: VecDeque::new(),
-            last_block: 0,
-        }
+        Journal { first: 1, ..Journal::default() }
     }
 
     // --- adding steps

@@ -173,6 +173,7 @@ struct Pending {
 }
 
 /// The requests of one session.
+#[derive(Default)]
 pub(crate) struct Requests {
     pub(crate) session: Session,
     pub(crate) journal: Journal,
@@ -201,21 +202,8 @@ pub(crate) struct Requests {
 
 impl Requests {
     pub(crate) fn new(session: SessionId, nodes: Vec<Address>) -> Self {
-        Requests {
-            session: Session::new(session),
-            journal: Journal::new(),
-            behind_journal: BTreeSet::new(),
-            router: Router::new(nodes, session.0),
-            pending: BTreeMap::new(),
-            outside_window: VecDeque::new(),
-            committing_recalls: Vec::new(),
-            probes_failed: BTreeSet::new(),
-            refusal: None,
-            epoch_wanted: Epoch(0),
-            asking_for_map: false,
-            awaiting_map: Vec::new(),
-            cluster_time: None,
-        }
+        let (router, journal) = (Router::new(nodes, session.0), Journal::new());
+        Requests { session: Session::new(session), journal, router, ..Requests::default() }
     }
 
     /// Sends a request, and repeats it until it is answered or the default timeout has passed.

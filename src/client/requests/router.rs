@@ -40,7 +40,7 @@ pub(super) fn seen_as_silence(waited: Duration, status: Status) -> Status {
 }
 
 /// What this client knows about the leader. If that is wrong, requests only take longer.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Router {
     configured: Vec<Address>,
     leader: Option<Peer>,
@@ -68,20 +68,7 @@ pub(super) struct Router {
 
 impl Router {
     pub(super) fn new(configured: Vec<Address>, lot: u64) -> Self {
-        Router {
-            configured,
-            leader: None,
-            next_candidate: 0,
-            lot,
-            probes: 0,
-            asked_since: None,
-            now: Time(0),
-            foreign: BTreeSet::new(),
-            heard: None,
-            silent: BTreeMap::new(),
-            last_target: None,
-            routes: 0,
-        }
+        Router { configured, lot, ..Router::default() }
     }
 
     /// Records that a request for the leader is sent to this peer, and returns the number of the

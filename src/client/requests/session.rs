@@ -8,7 +8,7 @@ use crate::types::{RequestNumber, SessionId, Term, UploadId};
 use crate::wire::message::Request;
 
 /// The counters of a session. The cluster relies on them being exact.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Session {
     pub(crate) id: SessionId,
     next_number: u64,
@@ -27,15 +27,7 @@ pub(crate) struct Session {
 
 impl Session {
     pub(crate) fn new(id: SessionId) -> Self {
-        Session {
-            id,
-            next_number: 1,
-            unanswered: BTreeSet::new(),
-            stragglers_below: 0,
-            next_upload: 1,
-            uploads: BTreeSet::new(),
-            term: Term(0),
-        }
+        Session { id, next_number: 1, next_upload: 1, ..Session::default() }
     }
 
     /// Whether so many numbers are open that the cluster could not remember one more outcome.

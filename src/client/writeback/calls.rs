@@ -7,7 +7,7 @@ use crate::client::cluster::Cluster;
 use crate::client::interface::{Call, Reply};
 use crate::client::metadata::names::Entry;
 use crate::types::{Attributes, InodeId};
-use crate::wire::namespace::{Op, OpReply, Query, QueryReply, RenameMode};
+use crate::wire::namespace::{Op, Query, QueryReply, RenameMode};
 
 use super::Writeback;
 
@@ -67,14 +67,8 @@ impl Writeback {
             self.dirty.overlay(attributes)
         };
         match reply {
-            Reply::Query(QueryReply::Attributes(attributes))
-            | Reply::Op(
-                OpReply::Entry { attributes, .. }
-                | OpReply::Attributes(attributes)
-                | OpReply::Written { attributes, .. }
-                | OpReply::AllocatedOrCopied { attributes, .. }
-                | OpReply::WriteRight { attributes, .. },
-            ) => overlay(attributes),
+            Reply::Query(QueryReply::Attributes(attributes)) => overlay(attributes),
+            Reply::Op(replied) => replied.attributes_mut().iter_mut().for_each(overlay),
             Reply::Query(QueryReply::Space(space)) => {
                 let dirty = self.dirty.bytes() as u64;
                 space.used += dirty;
