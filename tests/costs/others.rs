@@ -339,3 +339,25 @@ fn a_look_into_one_directory_takes_no_other_from_its_owner() {
     cluster.call(client, Call::Query(Query::Attributes { ino: top }));
     assert_eq!((before, writers(&cluster)), (13, 12));
 }
+
+/// One machine drops files into a directory, and another picks each up at once.
+#[test]
+fn new_files_are_committed_at_their_close_while_another_mount_waits_for_such_files() {
+    let mut cluster = Cluster::new(71, 3);
+    let (maker, client) = (cluster.writeback_client(), cluster.writeback_client());
+    let make = |cluster: &mut Cluster, number| {
+        let ino = cluster.add_inode(maker, creation(ROOT, &file(number), NewKind::File, true));
+        cluster.write(maker, ino, 0, &content(number, 500));
+        cluster.call(maker, Call::Close { ino });
+        cluster.run.run_for(SECOND / 50);
+        ino
+    };
+    for number in 0..20 {
+        let ino = make(&mut cluster, number);
+        assert_eq!(cluster.read(client, ino, 0, 500), content(number, 500));
+    }
+    assert_eq!(cluster.counters(maker).recalls, 1);
+    cluster.run.run_for(5 * SECOND);
+    let unwanted = make(&mut cluster, 20);
+    assert!(cluster.leader().namespace().writers().any(|(ino, _)| ino == unwanted));
+}

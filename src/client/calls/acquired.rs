@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use crate::client::cluster::Cluster;
 use crate::client::config::Sabotage;
+use crate::client::metadata::rights_ahead::WINDOW;
 use crate::client::metadata::takeovers::{Listing, Takeovers};
 use crate::client::requests::RequestPurpose;
 use crate::status::Status;
@@ -114,6 +115,9 @@ impl Calls {
                     self.data.return_if_left_alone(cluster, next);
                 }
             }
+        }
+        if self.data.writeback.is_new_and_closed(cluster, ino) {
+            cluster.ahead.hands_over_until = cluster.now() + WINDOW;
         }
         // The session may not have the right on the directory of these files.
         if cluster.cache.rights.is_acquired(ino) {

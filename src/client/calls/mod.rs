@@ -87,7 +87,9 @@ impl Calls {
                 if !cluster.open_inodes.note_number(ino, sequence) => {}
             Call::Close { ino } | Call::Query(Query::Release { ino, .. }) => {
                 cluster.close(ino);
-                self.data.writeback.on_closed(cluster, ino);
+                if self.data.writeback.on_closed(cluster, ino) {
+                    self.return_write_right(cluster, ino);
+                }
             }
             Call::Hold { ino } => cluster.hold(ino),
             _ if self.is_full_for(&call) => return cluster.answer(token, Err(Status::Busy)),

@@ -16,6 +16,9 @@
 //! directory. So if recalls of directories follow each other closely, each takes more of the
 //! directories below with it, unless programs here are changing them.
 //!
+//! Likewise, if another session has just waited for a new file in a directory that both use, the
+//! next such files are committed and go back when they are closed.
+//!
 //! A pure table. The requests are in [`crate::client::cluster`].
 
 use std::collections::{BTreeSet, VecDeque};
@@ -26,7 +29,7 @@ use crate::time::Time;
 use crate::types::InodeId;
 
 /// Two changes within this time justify a request.
-const WINDOW: Duration = Duration::from_secs(2);
+pub(crate) const WINDOW: Duration = Duration::from_secs(2);
 /// The session returns a right on a file, or on a directory, that no program has used for so long.
 pub(crate) const UNUSED_FILE: Duration = Duration::from_secs(2);
 pub(crate) const UNUSED_DIRECTORY: Duration = Duration::from_secs(10);
@@ -50,6 +53,8 @@ pub(crate) struct RightsAhead {
     walk: (Time, usize),
     /// Owned directories in those that have gone back in this walk. It reaches the last one first.
     pub(crate) below: Vec<InodeId>,
+    /// Until then, new files in directories that this session does not own go back at their close.
+    pub(crate) hands_over_until: Time,
 }
 
 impl RightsAhead {

@@ -653,12 +653,21 @@ impl Writeback {
     }
 
     /// Called when this session has closed a file. If the file has no name, most probably nobody
-    /// needs its bytes any more.
-    pub(crate) fn on_closed(&mut self, cluster: &Cluster, ino: InodeId) {
+    /// needs its bytes any more. Returns whether another session will probably ask for them soon.
+    pub(crate) fn on_closed(&mut self, cluster: &Cluster, ino: InodeId) -> bool {
         let known = cluster.cache.rights.cached_attributes(ino);
         if known.is_some_and(|known| known.links == 0) {
             self.note_unlinked(&[ino]);
+            return false;
         }
+        cluster.now() < cluster.ahead.hands_over_until && self.is_new_and_closed(cluster, ino)
+    }
+
+    /// Whether the leader has opened the file, it is closed again, and its first bytes wait here.
+    pub(crate) fn is_new_and_closed(&self, cluster: &Cluster, ino: InodeId) -> bool {
+        let known = cluster.cache.rights.cached_attributes(ino);
+        let is_new = known.is_some_and(|known| known.data_version == 0);
+        is_new && self.dirty.is_dirty(ino) && cluster.open_inodes.is_closed(ino)
     }
 
     /// Called when a program opens a file that may have lost its last name since the program has
