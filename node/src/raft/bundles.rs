@@ -54,16 +54,14 @@ impl RaftGroup {
         }
         for learner in self.learners() {
             self.node.raft.adjust_max_inflight_msgs(learner.0, INFLIGHT_APPENDS_MAX);
-            loop {
-                let progress = self.node.raft.prs().get(learner.0);
-                let is_open = progress.is_some_and(|progress| {
-                    progress.state == ProgressState::Replicate
-                        && !progress.is_paused()
-                        && progress.next_idx <= last
-                });
-                if !is_open {
-                    break;
-                }
+            // The library sends nothing if the log no longer has the next entry.
+            let mut tried = 0;
+            while let Some(progress) = self.node.raft.prs().get(learner.0)
+                && progress.state == ProgressState::Replicate
+                && !progress.is_paused()
+                && (tried + 1..=last).contains(&progress.next_idx)
+            {
+                tried = progress.next_idx;
                 self.node.raft.send_append(learner.0);
             }
             self.node.raft.adjust_max_inflight_msgs(learner.0, 0);
