@@ -66,8 +66,8 @@ pub struct Fs {
     translator: Translator,
     kernel_cache: KernelCache,
     guarded: GuardedRequests,
-    /// How often a guard has acted, by its name.
-    guard_actions: BTreeMap<&'static str, u64>,
+    /// How often a safeguard has acted, by its name.
+    safeguard_actions: BTreeMap<&'static str, u64>,
     mapped_pages: MappedPages,
     mapped_space: MappedSpace,
     /// Delays some requests and replies until the kernel has written back the pages of a file.
@@ -105,7 +105,7 @@ impl Fs {
             core,
             kernel_cache,
             guarded: GuardedRequests::new(),
-            guard_actions: BTreeMap::new(),
+            safeguard_actions: BTreeMap::new(),
             mapped_pages: MappedPages::default(),
             mapped_space: MappedSpace::new(options.uses_mapping),
             translator: Translator::new(options),
@@ -320,13 +320,13 @@ impl Fs {
         self.mapped_space.lost()
     }
 
-    /// How often each guard has changed or delayed a request, by the name of its module.
-    pub fn guard_actions(&self) -> &BTreeMap<&'static str, u64> {
-        &self.guard_actions
+    /// How often each safeguard has changed or delayed a request, by the name of its module.
+    pub fn safeguard_actions(&self) -> &BTreeMap<&'static str, u64> {
+        &self.safeguard_actions
     }
 
-    fn count(&mut self, guard: &'static str) {
-        *self.guard_actions.entry(guard).or_default() += 1;
+    fn count(&mut self, safeguard: &'static str) {
+        *self.safeguard_actions.entry(safeguard).or_default() += 1;
     }
 
     /// Number of inodes whose content the kernel may have cached, as far as this mount knows.

@@ -1,6 +1,6 @@
-//! One record for each unanswered request of the kernel that a *guard* watches. The guards are the
-//! parts of [`crate::fs::Fs`] that make up for what Linux does not tell of mappings and of failed
-//! writes. Most requests need none.
+//! One record for each unanswered request of the kernel that a *safeguard* watches. The safeguards
+//! are the parts of [`crate::fs::Fs`] that make up for what Linux does not tell of mappings and of
+//! failed writes. Most requests need none.
 
 use std::collections::BTreeMap;
 
@@ -11,10 +11,10 @@ use crate::mapped_pages::PageChange;
 /// The records, by the tokens of the requests.
 pub type GuardedRequests = BTreeMap<u64, Guarded>;
 
-/// What the guards need to know when the reply comes.
+/// What the safeguards need to know when the reply comes.
 #[derive(Debug, Default, PartialEq)]
 pub struct Guarded {
-    /// The thread that has made the request, if a guard needs it.
+    /// The thread that has made the request, if a safeguard needs it.
     pub thread: u32,
     /// The file of a write after whose failure Linux may truncate it, see `fs/failed_writes.rs`.
     pub written: Option<InodeId>,

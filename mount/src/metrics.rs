@@ -61,10 +61,10 @@ pub fn text(fs: &Fs, tallies: &BTreeMap<&'static str, Tally>, running: usize) ->
     exposition
         .counter("dfs_mount_received_bytes_total", "Bytes of chunks received from nodes.")
         .value(&[], client.bulk_bytes_received);
-    let mut guards = exposition
-        .counter("dfs_mount_guard_actions_total", "Requests that a guard has changed or delayed.");
-    for (guard, count) in fs.guard_actions() {
-        guards.value(&[("guard", guard)], *count);
+    let mut safeguards = exposition
+        .counter("dfs_mount_safeguard_actions_total", "Requests that a safeguard has acted on.");
+    for (safeguard, count) in fs.safeguard_actions() {
+        safeguards.value(&[("safeguard", safeguard)], *count);
     }
     exposition.into_text()
 }

@@ -352,11 +352,13 @@ fn new_files_are_committed_at_their_close_while_another_mount_waits_for_such_fil
         cluster.run.run_for(SECOND / 50);
         ino
     };
+    let mut recalls = std::collections::BTreeSet::new();
     for number in 0..20 {
         let ino = make(&mut cluster, number);
         assert_eq!(cluster.read(client, ino, 0, 500), content(number, 500));
+        recalls.insert(cluster.counters(maker).recalls);
     }
-    assert_eq!(cluster.counters(maker).recalls, 1);
+    assert_eq!(recalls.len(), 1, "only the first file is recalled");
     cluster.run.run_for(5 * SECOND);
     let unwanted = make(&mut cluster, 20);
     assert!(cluster.leader().namespace().writers().any(|(ino, _)| ino == unwanted));

@@ -208,7 +208,7 @@ impl<W: Write> Packer<'_, W> {
             };
             (item, 0, call)
         });
-        let mut there = Vec::new();
+        let (mut there, mut gone) = (Vec::new(), Vec::new());
         for (mut item, reply) in pipelined(self.client, CtrlC::Ends, opens) {
             match reply {
                 Ok(Reply::Query(QueryReply::Attributes(now))) if now.links > 0 => {
@@ -226,10 +226,13 @@ impl<W: Write> Packer<'_, W> {
                     }
                     there.push(item);
                 }
-                Ok(_) | Err(Status::NotFound | Status::Stale) => {}
+                Ok(_) | Err(Status::NotFound | Status::Stale) => {
+                    gone.push(((), 0, Call::Close { ino: item.attributes.ino }))
+                }
                 Err(status) => return Err(cannot_read(&item.path, status)),
             }
         }
+        pipelined(self.client, CtrlC::Ends, gone.into_iter()).for_each(drop);
         Ok(there)
     }
 }

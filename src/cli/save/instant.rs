@@ -72,8 +72,10 @@ impl<'a> Instant<'a> {
         remove_abandoned(store, directory)?;
         let opened = client.snapshot_at(directory, name.clone()).and_then(|(_, top)| {
             let totals = client.totals_at(top.ino)?;
-            client.call(Call::Open { ino: top.ino })?;
-            Ok(Instant { client, top, totals, is_partial: top.xattrs.has(XattrFlags::PARTIAL) })
+            let is_partial = top.xattrs.has(XattrFlags::PARTIAL);
+            // It needs its close also if the open fails.
+            let instant = Instant { client, top, totals, is_partial };
+            client.call(Call::Open { ino: top.ino }).map(|_| instant)
         });
         // Also after an error: the cluster may still carry out a call that was given up.
         let removed = match remove(client, directory, &name) {

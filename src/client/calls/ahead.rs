@@ -92,9 +92,10 @@ fn list_next_directories(cluster: &mut Cluster) {
         !before.contains(&ino) && !cache.names.has_listing(ino) && !cache.owned.contains(ino)
     };
     let room = DIRECTORIES_MAX.saturating_sub(next.questions);
-    for ino in next.window.iter().copied().filter(is_new).take(room).collect::<Vec<_>>() {
-        list_ahead(cluster, ino, Cookie(0));
-    }
+    let mut new: Vec<InodeId> = next.window.iter().copied().filter(is_new).collect();
+    let later = new.split_off(room.min(new.len()));
+    next.window.retain(|ino| !later.contains(ino));
+    new.into_iter().for_each(|ino| list_ahead(cluster, ino, Cookie(0)));
 }
 
 fn list_ahead(cluster: &mut Cluster, ino: InodeId, after: Cookie) {
