@@ -165,9 +165,9 @@ pub const VOTER_REPLACE_AFTER: Duration = Duration::from_secs(5);
 /// so long for what that mount may have cached: it could be alive and cut off.
 ///
 /// With a shorter lease, mounts would lose the use of their caches in each election: in simulated
-/// clusters, an idle client hears of the new leader 1.2 to 2.7 s after the old one has died, and
-/// may have renewed its lease a second before that. And a mount that is stopped for a few seconds
-/// would lose what it has not synced, if others want the file.
+/// clusters, an idle client hears of the new leader 1.2 to 2.7 s after the old one has lost power,
+/// and may have renewed its lease a second before that. And a mount that is stopped for a few
+/// seconds would lose what it has not synced, if others want the file.
 pub const SESSION_LEASE: Duration = Duration::from_secs(4);
 /// Interval at which a client renews its session.
 pub const SESSION_RENEW_INTERVAL: Duration = Duration::from_secs(1);

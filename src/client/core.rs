@@ -91,6 +91,11 @@ impl Core {
     /// Processes an event of a link that this core has opened.
     pub fn on_link(&mut self, now: Time, event: LinkEvent) {
         self.cluster.io.now = now;
+        // It may have been the leader. The next one holds changes back until all sessions have
+        // reported to it, also the idle ones.
+        if matches!(event, LinkEvent::Down { .. }) {
+            self.cluster.io.hasten(now + limits::ELECTION_TIMEOUT / 2, Timer::RenewSession);
+        }
         self.cluster.io.links.on_event(now, event);
         self.pump();
     }

@@ -153,6 +153,13 @@ impl Io {
         self.timers_by_time.insert((at, timer));
     }
 
+    /// Moves a timer that is set to a later time.
+    pub(crate) fn hasten(&mut self, at: Time, timer: Timer) {
+        if self.timers.get(&timer).is_some_and(|set| *set > at) {
+            self.arm(at, timer);
+        }
+    }
+
     pub(crate) fn disarm(&mut self, timer: Timer) {
         if let Some(at) = self.timers.remove(&timer) {
             self.timers_by_time.remove(&(at, timer));

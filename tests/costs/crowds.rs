@@ -127,3 +127,27 @@ fn many_clients_start_and_lose_their_leader_with_few_links() {
     let more = links_of_each(&cluster) - at_start;
     assert!(at_start < 5.0 && more < 3.0, "{at_start:.1} links, then {more:.1} more");
 }
+
+/// The longest call of a mount that changes what an idle one caches, after the leader was killed.
+fn failover(seed: u64, nodes: usize) -> u64 {
+    let mut cluster = Cluster::new(seed, nodes);
+    let (busy, idle) = (cluster.writeback_client(), cluster.writeback_client());
+    cluster.call(idle, Call::Query(Query::Attributes { ino: ROOT }));
+    cluster.run.run_for(5 * SECOND + seed * SECOND / 17);
+    let (leader, start) = (cluster.pid_of(cluster.leader().id()), cluster.run.world.now);
+    cluster.run.world.kill(leader, Death::Killed);
+    cluster.create(busy);
+    cluster.run.world.now - start
+}
+
+/// The simulation leaves half of all dials to a dead node unanswered, which a kernel does not. That
+/// costs some runs half a second.
+#[test]
+fn a_killed_leader_is_replaced_before_an_election_timeout_ends() {
+    for nodes in [3, 12] {
+        let mut times: Vec<u64> =
+            (0..21).map(|seed| failover(seed, nodes) * 1000 / SECOND).collect();
+        times.sort_unstable();
+        assert!(times[7] < 800 && times[20] < 1400, "{nodes} nodes, ms: {times:?}");
+    }
+}

@@ -28,7 +28,7 @@ use super::snapshots::SnapshotTransfers;
 use super::storage::Storage;
 use crate::chunk::ChunkStore;
 use crate::namespace::Namespace;
-use crate::raft::RaftGroup;
+use crate::raft::{EARLY_ELECTIONS_SINCE, RaftGroup};
 
 /// Maximum number of rounds in a turn. A single voter commits its commands immediately, so without
 /// this limit a long task would keep the node from handling network events.
@@ -122,7 +122,15 @@ impl Node {
                     self.on_session_link(session, link, 0);
                 }
             }
-            LinkEvent::Down { link, .. } => self.io.on_incoming_down(link),
+            LinkEvent::Down { link, .. } => {
+                self.io.on_incoming_down(link);
+                if self.io.leader_link == Some(link)
+                    && self.replica.namespace.level() >= EARLY_ELECTIONS_SINCE
+                    && let Some(group) = &mut self.replica.group
+                {
+                    group.on_leader_link_closed(self.io.now);
+                }
+            }
             LinkEvent::Received { link, frame } => self.on_frame(link, frame),
         }
     }

@@ -15,6 +15,7 @@ mod check;
 mod convert;
 mod halt;
 mod log;
+mod lost_leader;
 mod proof;
 mod settings;
 #[cfg(test)]
@@ -38,6 +39,7 @@ use dfs::wire::message::{RaftKind, RaftMessage};
 
 pub use convert::Configuration;
 use log::Log;
+pub use lost_leader::EARLY_ELECTIONS_SINCE;
 use proof::Proof;
 pub use settings::Settings;
 
@@ -117,6 +119,8 @@ pub struct RaftGroup {
     leader_heard: Time,
     /// The same of the voters that have supported this node: the latest time that is possible.
     supporters_heard: Time,
+    /// The link of the leader has closed, and nothing has come from a leader since.
+    is_leader_lost: bool,
     /// The library's configuration, converted. A change takes effect when its entry is committed,
     /// before the node applies that entry.
     configuration: Configuration,
@@ -170,6 +174,7 @@ impl RaftGroup {
             proof: Proof::default(),
             leader_heard: now,
             supporters_heard: Time(0),
+            is_leader_lost: false,
             configuration,
             transfers: BTreeMap::new(),
             outputs: VecDeque::new(),
@@ -269,7 +274,7 @@ impl RaftGroup {
     /// do anything about it.
     pub fn receive(&mut self, now: Time, from: NodeId, message: RaftMessage) -> Result<(), Status> {
         // Deliver the due ticks before the message. After it, the sender relies on this node to
-        // support no other candidate for a whole election timeout.
+        // support no other candidate for a while.
         self.advance(now);
         check::check(&self.node.raft, &self.configuration, from, &message)?;
         if message.kind == RaftKind::Append && self.is_stuck() {
@@ -289,7 +294,7 @@ impl RaftGroup {
         {
             // Record the send time before `drain_library` creates the answer, which echoes it.
             self.proof.on_leader(term, from, sent);
-            self.leader_heard = self.now;
+            (self.leader_heard, self.is_leader_lost) = (self.now, false);
         }
         self.drain_library();
         if self.is_leader() && self.node.raft.term == term && self.configuration.contains(from) {
@@ -357,11 +362,11 @@ impl RaftGroup {
         (leader != 0).then_some(NodeId(leader))
     }
 
-    /// Like [`RaftGroup::leader`], but `None` if the leader has missed some heartbeats. It has
-    /// probably died, and only the next election will end its term.
+    /// Like [`RaftGroup::leader`], but `None` if the leader has missed some heartbeats or its link
+    /// has closed. It has probably died, and only the next election will end its term.
     pub fn present_leader(&self, now: Time) -> Option<NodeId> {
         let is_silent = now.since(self.leader_heard) > self.settings.election / 2;
-        self.leader().filter(|leader| *leader == self.me || !is_silent)
+        self.leader().filter(|leader| *leader == self.me || !is_silent && !self.is_leader_lost)
     }
 
     /// How long this node has heard from no leader.
@@ -433,19 +438,17 @@ impl RaftGroup {
         self.compact();
     }
 
-    /// As leader: whether a read that arrived at `received` may be answered from the applied state.
-    /// If not, call [`RaftGroup::confirm`] and try again later.
+    /// As leader: whether a read or a session's renewal that arrived at `received` may be answered
+    /// from the applied state. If not, call [`RaftGroup::confirm`] and try again later. Heartbeats
+    /// usually bring the proof in time.
     pub fn can_read(&self, now: Time, received: Time) -> bool {
         // The leader lease: after a majority has echoed a send time, no other node can become the
-        // leader until this long after that time. It is shorter than the election timeout, because
-        // the nodes' clocks may run at different rates.
-        self.is_confirmed(now, received, self.settings.election * 9 / 10)
-    }
-
-    /// The same for the renewal of a session's lease. That needs a newer proof, see
-    /// [`RaftGroup::others_led_until`]. Heartbeats usually bring it in time.
-    pub fn can_renew(&self, now: Time, received: Time) -> bool {
-        self.is_confirmed(now, received, self.settings.heartbeat * 3 / 2)
+        // leader for two heartbeats. It is shorter, because clocks may run at different rates.
+        let (raft, lease) = (&self.node.raft, self.settings.heartbeat * 3 / 2);
+        raft.state == StateRole::Leader
+            && raft.apply_to_current_term()
+            && raft.raft_log.applied >= raft.raft_log.committed
+            && self.proof.covers(now, received, self.me, &self.configuration, lease)
     }
 
     /// As a new leader: no earlier leader was confirmed by a majority after this time. One of that
@@ -453,14 +456,6 @@ impl RaftGroup {
     /// So no session has a lease from a renewal that arrived more than 1.5 heartbeats later.
     pub fn others_led_until(&self) -> Time {
         self.leader_heard.max(self.supporters_heard)
-    }
-
-    fn is_confirmed(&self, now: Time, received: Time, lease: Duration) -> bool {
-        let raft = &self.node.raft;
-        raft.state == StateRole::Leader
-            && raft.apply_to_current_term()
-            && raft.raft_log.applied >= raft.raft_log.committed
-            && self.proof.covers(now, received, self.me, &self.configuration, lease)
     }
 
     /// As leader: sends a heartbeat now, so that the followers' echoes confirm the leadership

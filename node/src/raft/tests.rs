@@ -385,7 +385,7 @@ impl World {
             let mut served = 0;
             let mut delayed = 0;
             let renewed = member.reads.iter().map(|(received, _)| *received);
-            let renewed = renewed.filter(|received| group.can_renew(now, *received)).max();
+            let renewed = renewed.filter(|received| group.can_read(now, *received)).max();
             let term = group.term().0;
             member.reads.retain(|&(received, committed)| {
                 let ready = group.can_read(now, received);
@@ -450,9 +450,24 @@ impl World {
         ids[self.random.below(ids.len() as u64) as usize]
     }
 
+    fn close_links_of_leader(&mut self) {
+        let (now, ids) = (self.now, self.members.keys().copied().collect::<Vec<_>>());
+        for id in ids {
+            if self.is_running(id) {
+                self.group(id).on_leader_link_closed(now);
+                self.drain(id);
+            }
+        }
+    }
+
     fn fault(&mut self) {
         let id = self.random_member();
-        match self.random.below(10) {
+        match self.random.below(12) {
+            // The leader lives, and must not answer reads when another one is elected.
+            10 | 11 => {
+                self.cut = BTreeSet::from_iter(self.leader());
+                self.close_links_of_leader();
+            }
             0 | 1 => self.loss = self.random.below(30),
             2 => self.delay_ms = 1 + self.random.below(60),
             3 => self.cut = BTreeSet::from([id]),

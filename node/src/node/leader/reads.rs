@@ -86,8 +86,6 @@ pub struct PendingRead {
 pub struct Reads {
     /// In order of arrival: proof for a later one is proof for all before it.
     pending: VecDeque<PendingRead>,
-    /// The same for renewals of leases, which need a newer proof.
-    renewals: VecDeque<PendingRead>,
     /// Arrival of the last read for which the followers were asked to confirm the leadership at
     /// once, and not with the next heartbeat.
     confirming: Time,
@@ -102,7 +100,7 @@ pub struct Reads {
 
 impl Reads {
     pub fn len(&self) -> usize {
-        self.pending.len() + self.renewals.len() + self.proven.len()
+        self.pending.len() + self.proven.len()
     }
 
     /// Whether there are reads that could be answered now. Their number was limited for one turn.
@@ -122,9 +120,7 @@ impl Reads {
 
     pub fn push(&mut self, now: Time, reply_to: ReplyTo, read: Read) {
         *self.by_link.entry(reply_to.link).or_default() += 1;
-        let is_renewal = matches!(read, Read::Renew { .. });
-        let queue = if is_renewal { &mut self.renewals } else { &mut self.pending };
-        queue.push_back(PendingRead { reply_to, received: now, read });
+        self.pending.push_back(PendingRead { reply_to, received: now, read });
     }
 
     /// Called at the end of the term. Removes all waiting reads, and returns where to send their
@@ -133,8 +129,7 @@ impl Reads {
         self.rounds.clear();
         self.by_link.clear();
         let proven = std::mem::take(&mut self.proven).into_values();
-        let unproven = self.pending.drain(..).chain(self.renewals.drain(..));
-        proven.chain(unproven).map(|pending| pending.reply_to).collect()
+        proven.chain(self.pending.drain(..)).map(|pending| pending.reply_to).collect()
     }
 
     /// Returns the reads to answer in this turn. If others have no proof yet, asks the followers to
@@ -142,12 +137,9 @@ impl Reads {
     pub fn take_due(&mut self, io: &Io, group: &mut RaftGroup) -> Vec<PendingRead> {
         let is_sabotaged = io.is_sabotaged(Sabotage::ReadFromDeposed);
         let can_read = |read: &PendingRead| group.can_read(io.now, read.received) || is_sabotaged;
-        let can_renew = |read: &PendingRead| group.can_renew(io.now, read.received) || is_sabotaged;
-        let mut proven = take_while(&mut self.pending, can_read);
-        proven.append(&mut take_while(&mut self.renewals, can_renew));
+        let proven = take_while(&mut self.pending, can_read);
         proven.into_iter().for_each(|read| self.add_proven(read));
-        let unproven = [self.pending.back(), self.renewals.back()].into_iter().flatten();
-        if let Some(last) = unproven.map(|read| read.received).max()
+        if let Some(last) = self.pending.back().map(|read| read.received)
             && last > self.confirming
         {
             self.confirming = last;

@@ -107,6 +107,38 @@ fn a_cut_off_leader_stops_reading_before_another_can_commit() {
 }
 
 #[test]
+fn a_leader_whose_links_close_is_replaced_early_but_after_its_last_read() {
+    for seed in 0..30 {
+        let (mut world, [old, ..]) = three(seed);
+        world.cut = BTreeSet::from([old]);
+        // Nothing arrives over a link after it has closed.
+        world.events.clear();
+        let start = world.now;
+        while world.leader() == Some(old) {
+            // However often that is reported.
+            if world.now.since(start) < limits::HEARTBEAT_INTERVAL {
+                world.close_links_of_leader();
+            }
+            world.run(world.now + Duration::from_nanos(MS));
+        }
+        assert!(!world.members[&old].group.can_read(world.now, world.now), "seed {seed}");
+        let took = world.now.since(start);
+        assert!((400..800).contains(&took.as_millis()), "seed {seed}: {took:?}");
+    }
+}
+
+#[test]
+fn links_that_close_and_come_back_change_no_leader() {
+    let (mut world, [old, ..]) = three(5);
+    let term = world.members[&old].group.term();
+    for _ in 0..20 {
+        world.close_links_of_leader();
+        world.run(world.now + Duration::from_nanos(330 * MS));
+    }
+    assert_eq!((world.leader(), world.members[&old].group.term()), (Some(old), term));
+}
+
+#[test]
 fn leadership_moves_on_request_and_reads_wait_for_it() {
     let (mut world, [old, to, _]) = three(6);
     let now = world.now;
@@ -357,6 +389,24 @@ fn members_without_a_vote_get_the_log_in_bundles() {
     let large = Bytes::from(vec![0; 300 << 10]);
     group.propose(group.now, large.clone()).unwrap();
     assert_eq!(apply(&mut group), [(begun + 201, large.len())]);
+}
+
+#[test]
+fn a_learner_whose_next_entry_has_left_the_log_gets_a_snapshot() {
+    let (mut group, begun) = sending_snapshot(super::settings());
+    let (now, answer) = (group.now, accepted(&group, begun));
+    assert_eq!(group.receive(now, LEARNER, answer), Ok(()));
+    // With the next tick, the log keeps nothing more for the transfer.
+    let now = now + limits::RAFT_TICK;
+    group.on_deadline(now);
+    for _ in 0..10 * super::settings().log_entries {
+        group.propose(now, Bytes::from_static(b"entry")).unwrap();
+        apply(&mut group);
+    }
+    assert!(group.node.store().first() > begun + 1);
+    group.on_deadline(now + limits::ELECTION_TIMEOUT / 2);
+    let outputs: Vec<Output> = std::iter::from_fn(|| group.poll_output()).collect();
+    assert!(outputs.iter().any(|output| matches!(output, Output::NeedSnapshot { to: LEARNER })));
 }
 
 #[test]
