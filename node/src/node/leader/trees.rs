@@ -135,8 +135,10 @@ pub fn raise_level(io: &Io, replica: &mut Replica, members: &mut Members, storag
         return;
     }
     let mut level = io.config.level;
-    for report in members.tree_reports(io.now, |_| true).values() {
-        let Some(report) = report else { return };
+    let reports = members.tree_reports(io.now, |_| true);
+    // A silent member has no report. It counts until the map says that it is dead.
+    for node in io.others_living() {
+        let Some(Some(report)) = reports.get(&node) else { return };
         if !io.is_sabotaged(Sabotage::RaiseUnasked) {
             level = level.min(report.level);
         }
