@@ -200,7 +200,7 @@ impl Returning {
     /// As leader: the dead member to call next.
     fn next_dead(&self, io: &Io, replica: &Replica) -> Option<NodeId> {
         // A leader that is cut off does not know who is dead.
-        if !replica.group.as_ref()?.can_read(io.now, io.now) {
+        if !replica.group.as_ref()?.is_followed(io.now) {
             return None;
         }
         let members = io.map.members.iter().filter(|member| member.state == MemberState::Dead);

@@ -127,7 +127,7 @@ fn check_entries(message: &RaftMessage) -> Result<(), Status> {
 
 /// Only members may respond. The library stops following its leader when a response has a newer
 /// term. While this node hears from its leader, such responses are refused: the leader's lease
-/// requires that its followers support no other candidate for an election timeout.
+/// requires that its followers support no other candidate until it has ended.
 fn check_response(
     raft: &Raft<Log>,
     configuration: &Configuration,

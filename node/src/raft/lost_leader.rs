@@ -3,8 +3,8 @@
 //! If the process of the leader dies, its kernel closes its links, and the followers need not wait
 //! for a whole election timeout. But a link may also break while the leader lives and answers
 //! reads. So a follower still supports no candidate until the lease of that leader has ended, see
-//! [`super::proof`]. A living leader has dialled again by then, or the other voters still hear it
-//! and refuse the pre-vote.
+//! [`super::proof`]. A living leader has usually dialled again by then, or the other voters still
+//! hear it and refuse the pre-vote.
 
 use ::raft::StateRole;
 
@@ -33,7 +33,9 @@ impl RaftGroup {
         // first only when the others may support it.
         let leader = NodeId(raft.leader_id);
         let before = self.configuration.voters.range(..self.me).filter(|voter| **voter != leader);
-        self.timeout_ticks = raft.election_timeout() + 1 + before.count();
+        // The library allows no more than twice the shortest timeout.
+        let shortest = raft.election_timeout();
+        self.timeout_ticks = (shortest + 1 + before.count()).min(2 * shortest - 1);
         raft.set_randomized_election_timeout(self.timeout_ticks);
         self.is_leader_lost = true;
     }

@@ -109,7 +109,8 @@ pub struct RaftGroup {
     now: Time,
     next_tick: Time,
     /// Election timeout in ticks. The library draws a timeout from the thread's random generator.
-    /// This one comes from the seeded generator and replaces the library's after every call.
+    /// This one comes from the seeded generator, or from `lost_leader`, and replaces the library's
+    /// after every call.
     timeout_ticks: usize,
     /// Term, role and leader at the last check. If one of them changes, `timeout_ticks` is drawn
     /// again.
@@ -444,7 +445,17 @@ impl RaftGroup {
     pub fn can_read(&self, now: Time, received: Time) -> bool {
         // The leader lease: after a majority has echoed a send time, no other node can become the
         // leader for two heartbeats. It is shorter, because clocks may run at different rates.
-        let (raft, lease) = (&self.node.raft, self.settings.heartbeat * 3 / 2);
+        self.is_confirmed(now, received, self.settings.heartbeat * 3 / 2)
+    }
+
+    /// As leader: whether a majority has answered lately. This proves nothing, but it holds also
+    /// while the answers take longer than the lease.
+    pub fn is_followed(&self, now: Time) -> bool {
+        self.is_confirmed(now, now, self.settings.election * 9 / 10)
+    }
+
+    fn is_confirmed(&self, now: Time, received: Time, lease: Duration) -> bool {
+        let raft = &self.node.raft;
         raft.state == StateRole::Leader
             && raft.apply_to_current_term()
             && raft.raft_log.applied >= raft.raft_log.committed
@@ -576,7 +587,8 @@ impl RaftGroup {
 
     /// Delivers the ticks that are due. If there are too many, this process was paused and received
     /// nothing, which does not mean that the others were silent. Then this delivers so few that no
-    /// election timeout passes, not even with the ticks since the last heartbeat before the pause.
+    /// election timeout passes, not even with the ticks since the last heartbeat before the pause,
+    /// unless the leader's link has closed.
     fn advance(&mut self, now: Time) {
         self.now = self.now.max(now);
         let raft = &self.node.raft;

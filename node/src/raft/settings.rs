@@ -30,7 +30,8 @@ pub struct Settings {
     pub tick: Duration,
     /// Time between two heartbeats of a leader.
     pub heartbeat: Duration,
-    /// A follower waits at least this long, at most twice as long, before it asks for votes.
+    /// A follower waits at least this long, at most twice as long, before it asks for votes. It
+    /// waits less if the leader's link closes, see `lost_leader`.
     pub election: Duration,
     /// When the log exceeds one of these limits, its oldest applied entries are removed.
     pub log_bytes: usize,
@@ -60,7 +61,7 @@ impl Settings {
             heartbeat_tick: ticks(self.heartbeat),
             // One tick more than `election`, because the first tick after a message may follow
             // immediately. A voter must not support another candidate for at least `election` after
-            // a message of its leader.
+            // a message of its leader: older leaders rely on that.
             election_tick: ticks(self.election) + 1,
             applied,
             max_size_per_msg: APPEND_BYTES_MAX as u64,

@@ -294,7 +294,7 @@ impl Members {
         // A leader that is cut off does not hear from any member. If it proposed now that they are
         // dead, these proposals would stay in its log. Should it win the next election with that
         // log, they would be committed, and all other members would be dropped at once.
-        if !replica.group.as_ref().is_some_and(|group| group.can_read(io.now, io.now)) {
+        if !replica.group.as_ref().is_some_and(|group| group.is_followed(io.now)) {
             return;
         }
         for node in dead {

@@ -128,6 +128,18 @@ fn a_leader_whose_links_close_is_replaced_early_but_after_its_last_read() {
 }
 
 #[test]
+fn a_leader_counts_as_followed_for_longer_than_its_lease() {
+    let (mut world, [old, ..]) = three(5);
+    world.cut = BTreeSet::from([old]);
+    let mut after_half_a_timeout = || {
+        world.run(world.now + limits::ELECTION_TIMEOUT / 2);
+        let (group, now) = (&world.members[&old].group, world.now);
+        (group.can_read(now, now), group.is_followed(now))
+    };
+    assert_eq!([after_half_a_timeout(), after_half_a_timeout()], [(false, true), (false, false)]);
+}
+
+#[test]
 fn links_that_close_and_come_back_change_no_leader() {
     let (mut world, [old, ..]) = three(5);
     let term = world.members[&old].group.term();
