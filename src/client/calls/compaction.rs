@@ -90,6 +90,7 @@ enum Priority {
 type Wanted = (InodeId, u64, Option<u64>);
 
 /// The slots that may need compaction.
+#[derive(Default)]
 pub(crate) struct CompactionPlanner {
     counts: BTreeMap<(InodeId, u64), Count>,
     /// Sizes of files, as the last write to each has reported them. If an append is refused because
@@ -115,22 +116,6 @@ pub(crate) struct CompactionPlanner {
 }
 
 impl CompactionPlanner {
-    pub(crate) fn new() -> Self {
-        CompactionPlanner {
-            counts: BTreeMap::new(),
-            sizes: BTreeMap::new(),
-            queue: VecDeque::new(),
-            queued: BTreeSet::new(),
-            running: BTreeSet::new(),
-            resting: BTreeMap::new(),
-            rest_due: BTreeSet::new(),
-            in_hurry: false,
-            last_at_rest: Time(0),
-            inline_full_until: Time(0),
-            suggestions_ignored_until: Time(0),
-        }
-    }
-
     /// Counts the inline patches of a commit whose first patch went to `offset`. `size` is the new
     /// size of the file.
     pub(crate) fn note_written(
@@ -450,7 +435,7 @@ mod tests {
 
     #[test]
     fn many_scattered_writes_or_appended_bytes_are_compacted_as_soon_as_the_writer_pauses() {
-        let (mut planner, mut now) = (CompactionPlanner::new(), NOW);
+        let (mut planner, mut now) = (CompactionPlanner::default(), NOW);
         for n in 0..=COMPACTION_AFTER_BYTES / 1000 {
             now = now + WRITER_PAUSE / 2;
             planner.note_written(now, InodeId(1), n * 100, &[patch(n * 100, 10)], 1 << 20);
@@ -465,7 +450,7 @@ mod tests {
 
     #[test]
     fn a_compaction_that_a_write_made_fail_is_not_repeated_for_each_read() {
-        let mut planner = CompactionPlanner::new();
+        let mut planner = CompactionPlanner::default();
         planner.on_suggested(NOW, InodeId(1), &[0], &many_pieces());
         assert_eq!(planner.next(NOW, true), Some((InodeId(1), 0, None)));
         planner.on_suggested(NOW, InodeId(1), &[0], &many_pieces());
@@ -478,7 +463,7 @@ mod tests {
 
     #[test]
     fn a_client_that_ends_compacts_only_what_it_has_written() {
-        let mut planner = CompactionPlanner::new();
+        let mut planner = CompactionPlanner::default();
         for ino in [1, 2] {
             planner.on_suggested(NOW, InodeId(ino), &[0], &many_pieces()[1..]);
         }
@@ -492,7 +477,7 @@ mod tests {
 
     #[test]
     fn slots_for_which_a_call_waits_are_compacted_first() {
-        let mut planner = CompactionPlanner::new();
+        let mut planner = CompactionPlanner::default();
         for _ in 0..2 {
             planner.on_suggested(NOW, InodeId(2), &[0], &many_pieces());
         }
@@ -516,7 +501,7 @@ mod tests {
 
     #[test]
     fn writes_are_counted_although_many_newer_files_are_written_too() {
-        let mut planner = CompactionPlanner::new();
+        let mut planner = CompactionPlanner::default();
         for n in 0..SLOTS_MAX as u64 {
             planner.note_written(NOW, InodeId(100 + n), 0, &[patch(0, 10)], 10);
         }
@@ -529,7 +514,7 @@ mod tests {
 
     #[test]
     fn small_files_are_compacted_at_rest_and_at_a_limited_rate() {
-        let mut planner = CompactionPlanner::new();
+        let mut planner = CompactionPlanner::default();
         planner.note_written(NOW, InodeId(1), 0, &[patch(0, 1024)], 1024);
         assert_eq!(planner.next_start(false), None, "1 KiB may stay inline");
         for n in 2..10 {
@@ -569,7 +554,7 @@ mod tests {
 
     #[test]
     fn slots_with_many_writes_do_not_wait_for_thousands_of_small_files() {
-        let mut planner = CompactionPlanner::new();
+        let mut planner = CompactionPlanner::default();
         for n in 1..4 {
             planner.note_written(NOW, InodeId(n), 0, &[patch(0, 4096)], 4096);
         }
@@ -588,7 +573,7 @@ mod tests {
 
     #[test]
     fn a_chunk_full_of_holes_is_compacted_at_rest_and_not_while_it_is_read() {
-        let mut planner = CompactionPlanner::new();
+        let mut planner = CompactionPlanner::default();
         let extent = |n: u64| Extent {
             offset: 8192 * n,
             length: 4096,
@@ -602,7 +587,7 @@ mod tests {
 
     #[test]
     fn a_removed_file_is_not_compacted() {
-        let mut planner = CompactionPlanner::new();
+        let mut planner = CompactionPlanner::default();
         for n in 1..4 {
             planner.note_written(NOW, InodeId(n), 0, &[patch(0, 4096)], 4096);
         }

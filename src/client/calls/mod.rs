@@ -61,7 +61,8 @@ pub(crate) struct Calls {
 
 impl Calls {
     pub(crate) fn new(chunks: Chunks, writeback: Writeback, locks: Locks) -> Self {
-        let (planner, table, last_call) = (CompactionPlanner::new(), CallTable::default(), Time(0));
+        let (planner, table, last_call) =
+            (CompactionPlanner::default(), CallTable::default(), Time(0));
         let (stored, ending) = (None, None);
         let data = DataPath { chunks, writeback, locks, planner, table, stored, ending, last_call };
         Calls { data, batch_answer: None }

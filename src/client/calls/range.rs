@@ -203,7 +203,7 @@ mod tests {
     #[test]
     fn a_seek_fails_if_the_leader_answers_something_else() {
         let (ino, term, epoch) = (InodeId(4), Term(1), Epoch(1));
-        let (now, mut planner) = (Time(1), CompactionPlanner::new());
+        let (now, mut planner) = (Time(1), CompactionPlanner::default());
         let mut work = RangeWork::new(Call::Seek { ino, offset: 0, what: Sought::Data }).unwrap();
         let answer = QueryReply::Sought { offset: 4096, found: false };
         let response = Response::QueryReply { answer, grants: Vec::new(), term, epoch };

@@ -446,7 +446,7 @@ mod tests {
     #[test]
     fn a_refused_commit_stores_missing_copies_or_begins_new_uploads() {
         let mut session = Session::new(SessionId(1));
-        let mut planner = CompactionPlanner::new();
+        let mut planner = CompactionPlanner::default();
         let (mut write, chunks) = write(100_000, &mut session);
         for (status, receipts, same) in
             [(Status::MissingReceipts, 2, true), (Status::Conflict, 0, false)]
@@ -465,7 +465,7 @@ mod tests {
     #[test]
     fn a_chunk_that_is_still_being_stored_keeps_its_upload() {
         let mut session = Session::new(SessionId(1));
-        let mut planner = CompactionPlanner::new();
+        let mut planner = CompactionPlanner::default();
         let (mut write, chunks) = write(100_000, &mut session);
         write.on_uploaded(stored(&chunks[0]));
         write.next_commit(false).unwrap();
@@ -482,7 +482,7 @@ mod tests {
     #[test]
     fn a_commit_that_is_refused_has_all_its_slots_compacted() {
         let mut session = Session::new(SessionId(1));
-        let mut planner = CompactionPlanner::new();
+        let mut planner = CompactionPlanner::default();
         let (at, bytes) = (WriteAt::Offset(limits::SLOT_BYTES - 5), Bytes::from(vec![1; 10]));
         let pieces = plan(at, &bytes, limits::INLINE_WRITE_BYTES_MAX);
         let chunk_max = limits::CHUNK_BYTES_MAX;
@@ -498,7 +498,7 @@ mod tests {
     #[test]
     fn a_write_outlasts_a_leader_that_takes_no_operations_for_a_while() {
         let mut session = Session::new(SessionId(1));
-        let mut planner = CompactionPlanner::new();
+        let mut planner = CompactionPlanner::default();
         let (mut write, _) = write(100, &mut session);
         for _ in 0..2 * RETRIES_MAX {
             write.next_commit(false).unwrap();
@@ -514,7 +514,7 @@ mod tests {
     #[test]
     fn inline_content_becomes_a_chunk_if_there_is_no_space_for_it() {
         let mut session = Session::new(SessionId(1));
-        let mut planner = CompactionPlanner::new();
+        let mut planner = CompactionPlanner::default();
         let (mut write, chunks) = write(100, &mut session);
         assert!(chunks.is_empty() && write.next_commit(false).is_some());
         let step = write.on_refused(NOW, Status::NoSpace, &mut planner, &mut session);

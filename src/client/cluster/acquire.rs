@@ -24,13 +24,13 @@ impl Cluster {
     fn may_ask(&self, ino: InodeId, is_directory: bool) -> bool {
         // Every mount needs the names of the root all the time. Operations of this session that are
         // under way, or may still happen, would change names after the leader has listed them.
-        let is_hindered = ino == ROOT
-            || self.cache.changes.has_uncertain()
-            || !self.awaiting_open_reports.is_empty()
-            || self.takeovers.awaits_all;
+        let may_own = ino != ROOT
+            && !self.cache.changes.has_uncertain()
+            && self.awaiting_open_reports.is_empty()
+            && !self.takeovers.awaits_all;
         self.io.config.writeback
             && self.io.is_ready()
-            && !(is_directory && is_hindered)
+            && (may_own || !is_directory)
             && !self.cache.rights.is_writer(ino)
             && !self.write_state(ino).is_asked
             // If an earlier return is still under way, it might also return the new right.
