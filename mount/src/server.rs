@@ -236,7 +236,10 @@ impl Machine for Server {
         match input {
             Input::Request { context, request, reply_object, permit } => {
                 let (token, kind) = (self.token(), kind_name(&request));
-                let is_watched = matches!(&request, Request::SetLock { lock, .. } if lock.wait != LockWait::Never);
+                let is_watched = match &request {
+                    Request::SetLock { lock, .. } => lock.wait != LockWait::Never,
+                    _ => false,
+                };
                 self.watch
                     .iter()
                     .filter(|_| is_watched)
