@@ -430,6 +430,8 @@ const CERTAIN: &[(&str, &str)] = &[
     // A generator with a given seed is a hash function.
     ("dfs::placement", "Random"),
     ("dfs::random", "Random"),
+    // It only looks keys up there. Their order comes from a sorted set.
+    ("dfs_node::namespace::tables::numbered", "HashMap"),
     // Only screens show how long operations took.
     ("dfs::activity", "f64"),
 ];

@@ -139,9 +139,13 @@ impl Namespace {
     }
 
     fn next_frozen(&mut self) -> InodeId {
-        let least = if self.level() >= PACKED_SINCE { PACKED_AFTER } else { 0 };
-        self.header.last_frozen.0 = self.header.last_frozen.0.max(least) + 1;
+        self.header.last_frozen.0 = self.last_frozen() + 1;
         frozen_inode(self.header.last_frozen.0)
+    }
+
+    /// The count after which the next frozen inodes follow.
+    fn last_frozen(&self) -> u64 {
+        self.header.last_frozen.0.max(if self.level() >= PACKED_SINCE { PACKED_AFTER } else { 0 })
     }
 
     /// Adds the names that the image does not have yet. `copied`: its new record.
@@ -157,7 +161,11 @@ impl Namespace {
             let names = self.next_names(directory, &last);
             let Some((newest, _)) = names.last() else { return Ok(()) };
             last = newest.clone();
-            for (name, stored) in names {
+            self.store.prefetch(names.iter().map(|(_, stored)| *stored));
+            let mut rest = &names[..];
+            loop {
+                rest = &rest[self.freeze_small_files((image, copied), rest, left)..];
+                let Some((name, stored)) = rest.split_off_first().cloned() else { break };
                 if *left == 0 {
                     return Err(Status::Unfinished);
                 }
@@ -193,6 +201,34 @@ impl Namespace {
         }
     }
 
+    /// Adds the first of these names to the image, as far as their files have short forms. Returns
+    /// how many these are.
+    #[inline(never)] // See `LEVELS_MAX`.
+    fn freeze_small_files(
+        &mut self,
+        (image, copied): (InodeId, &mut Inode),
+        names: &[(NameBytes, InodeId)],
+        left: &mut usize,
+    ) -> usize {
+        let is_between_files = copied.frozen().is_some_and(|of| of.pending == InodeId(0));
+        let Some(directory) = copied.directory().filter(|_| is_between_files) else { return 0 };
+        let most =
+            names.len().min(*left).min(NUMBERS_MAX.saturating_sub(directory.cookie) as usize);
+        let (last, mut chunks) = (self.last_frozen(), Vec::new());
+        let first = Entry { ino: frozen_inode(last + 1), cookie: Cookie(directory.cookie + 1) };
+        let count = self.store.put_packed((image, first), &names[..most], |inode, chunk| {
+            let blocks = inode.file().map_or(0, |file| file.blocks);
+            Added::of_file(inode, blocks).add_to(copied, |_| {}).expect("there are numbers");
+            chunks.extend(chunk);
+        });
+        chunks.into_iter().for_each(|hash| self.add_reference(hash));
+        if count > 0 {
+            self.header.last_frozen.0 = last + count as u64;
+        }
+        *left -= count;
+        count
+    }
+
     /// Freezes what is no directory.
     #[inline(never)] // See `LEVELS_MAX`.
     fn freeze_other(
@@ -202,11 +238,10 @@ impl Namespace {
         left: &mut usize,
     ) -> Result<(InodeId, Added), Status> {
         let inode = self.store.inode(stored).ok_or(Status::Stale)?.into_owned();
-        let totals = totals_of_file(&inode);
-        let has_links = inode.place.0.source().map_or(inode.links > 1, |(_, had_links)| had_links);
-        let hard_links = if has_links { HardLinks::Here } else { HardLinks::None };
+        let mut added = Added::of_file(&inode, 0);
         let (ino, blocks) = self.freeze_file(directory, (inode, stored), left)?;
-        Ok((ino, Added { totals: Totals { blocks, ..totals }, hard_links, ..Added::default() }))
+        added.totals.blocks = blocks;
+        Ok((ino, added))
     }
 
     /// Returns a frozen inode that is like this one, which is no directory, and its blocks. Errors:
@@ -227,13 +262,6 @@ impl Namespace {
         inode.place.0 = Place::copied_from(stored, inode.links > 1);
         inode.links = 1;
         let has_xattrs = inode.xattrs != XattrFlags::default();
-        if begun == InodeId(0)
-            && !has_xattrs
-            && let Some((blocks, chunk)) = self.store.put_packed((stored, ino), &inode)
-        {
-            chunk.into_iter().for_each(|hash| self.add_reference(hash));
-            return Ok((ino, blocks));
-        }
         let (mut blocks, mut next) = (0, None);
         if let Some(file) = inode.file() {
             (blocks, next) = self.copy_slots(file, (stored, ino), first, left);
@@ -649,6 +677,12 @@ struct Added {
 }
 
 impl Added {
+    fn of_file(inode: &Inode, blocks: u64) -> Added {
+        let has_links = inode.place.0.source().map_or(inode.links > 1, |(_, had_links)| had_links);
+        let hard_links = if has_links { HardLinks::Here } else { HardLinks::None };
+        Added { totals: Totals { blocks, ..totals_of_file(inode) }, hard_links, ..Added::default() }
+    }
+
     fn of_directory(frozen: &Inode) -> Added {
         let (Some(directory), Some(frozen)) = (frozen.directory(), frozen.frozen()) else {
             return Added::default();

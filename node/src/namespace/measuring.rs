@@ -102,8 +102,10 @@ impl Namespace {
     pub(super) fn next_names(&self, directory: InodeId, after: &[u8]) -> Vec<(NameBytes, InodeId)> {
         let names = self.store.names_after(directory, after).take(NAMES_VISITED);
         let mut next = Vec::with_capacity(NAMES_VISITED);
-        next.extend(names.map(|named| (named.name.clone(), named.stored)));
-        next
+        next.extend(names.map(|named| (named.name, named.stored)));
+        // Each clone would wait for the memory by itself. These reads overlap.
+        next.iter().for_each(|(name, _)| _ = std::hint::black_box(NameBytes::strong_count(name)));
+        next.into_iter().map(|(name, stored)| (name.clone(), stored)).collect()
     }
 
     /// Adds the names that the sums do not contain yet.

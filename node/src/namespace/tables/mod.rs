@@ -8,6 +8,7 @@ mod inode;
 mod names;
 mod numbered;
 mod packed;
+mod packing;
 mod quotas;
 mod record;
 mod sharing;

@@ -41,9 +41,7 @@ impl Names {
                 Ok(at) => return Some(std::mem::replace(&mut list[at].1, entry)),
                 Err(at) => at,
             };
-            if list.len() == list.capacity() {
-                list.reserve_exact(list.len() / 4 + list.len().clamp(1, 4));
-            }
+            make_room(list, 1);
             list.insert(at, (name, entry));
             return None;
         }
@@ -53,6 +51,19 @@ impl Names {
         let shared = old.and_then(|old| self.cookies.remove(&(directory, old.cookie)));
         self.cookies.insert((directory, entry.cookie), shared.unwrap_or(name));
         old
+    }
+
+    /// Adds names to a frozen directory. They are sorted, and come after those that it has.
+    pub fn append(
+        &mut self,
+        directory: InodeId,
+        names: impl ExactSizeIterator<Item = (NameBytes, Entry)>,
+    ) {
+        if names.len() > 0 {
+            let list = self.frozen.entry(directory).or_default();
+            make_room(list, names.len());
+            list.extend(names);
+        }
     }
 
     pub fn remove(&mut self, directory: InodeId, name: NameBytes) -> Option<Entry> {
@@ -128,6 +139,13 @@ impl Names {
             assert!(pairs.all(|(a, b)| a.0 < b.0 && a.1.cookie < b.1.cookie), "frozen in order");
             assert!(!list.is_empty());
         }
+    }
+}
+
+/// Lets the list grow by a quarter, or by what it needs for so many more names.
+fn make_room(list: &mut List, more: usize) {
+    if list.len() + more > list.capacity() {
+        list.reserve_exact(more.max(list.len() / 4 + list.len().clamp(1, 4)));
     }
 }
 

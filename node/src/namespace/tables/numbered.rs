@@ -1,9 +1,10 @@
 //! A table by inode number, for numbers that mostly follow each other. It takes about one byte for
 //! each item besides the item, where a `BTreeMap` takes nearly as much as the item with its key,
-//! and finds it in half as many steps. The price: an item without neighbours takes some 70 bytes
-//! more.
+//! and finds it without a search. The price: an item without neighbours takes some 90 bytes more.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeSet, HashMap};
+
+use foldhash::fast::FixedState;
 
 use dfs::types::InodeId;
 
@@ -13,7 +14,9 @@ const PAGE: u64 = u64::BITS as u64;
 /// See the module.
 #[derive(Debug)]
 pub struct Numbered<T> {
-    pages: BTreeMap<u64, Page<T>>,
+    pages: HashMap<u64, Page<T>, FixedState>,
+    /// The keys of `pages`.
+    order: BTreeSet<u64>,
 }
 
 /// Never empty.
@@ -26,7 +29,7 @@ struct Page<T> {
 
 impl<T> Default for Numbered<T> {
     fn default() -> Self {
-        Numbered { pages: BTreeMap::new() }
+        Numbered { pages: HashMap::default(), order: BTreeSet::new() }
     }
 }
 
@@ -44,23 +47,32 @@ impl<T> Numbered<T> {
     /// Returns the item that had this number.
     pub fn insert(&mut self, ino: InodeId, item: T) -> Option<T> {
         let number = ino.0 / PAGE;
-        let page = match self.pages.last_entry() {
-            Some(last) if *last.key() == number => last.into_mut(),
-            Some(last) if *last.key() > number => self.pages.entry(number).or_insert(Page::new(0)),
-            last => {
-                // Only the last page has room to grow.
-                last.into_iter().for_each(|last| last.into_mut().items.shrink_to_fit());
-                self.pages.entry(number).or_insert(Page::new(PAGE as usize))
-            }
+        let page = match self.pages.get_mut(&number) {
+            Some(page) => page,
+            None => self.add_page(number),
         };
         let at = match page.position(ino) {
             Ok(at) => return Some(std::mem::replace(&mut page.items[at], item)),
             Err(at) => at,
         };
-        page.items.reserve_exact(1);
+        if page.items.len() == page.items.capacity() {
+            // Each session fills pages of its own, in order.
+            let left = PAGE - ino.0 % PAGE;
+            page.items.reserve_exact((at / 2).clamp(1, left as usize));
+        }
         page.present |= 1 << (ino.0 % PAGE);
         page.items.insert(at, item);
         None
+    }
+
+    fn add_page(&mut self, number: u64) -> &mut Page<T> {
+        // Only the last page has room for all.
+        let is_last = self.order.last().is_none_or(|last| *last < number);
+        let before =
+            self.order.last().filter(|_| is_last).and_then(|last| self.pages.get_mut(last));
+        before.into_iter().for_each(|before| before.items.shrink_to_fit());
+        self.order.insert(number);
+        self.pages.entry(number).or_insert(Page::new(if is_last { PAGE as usize } else { 0 }))
     }
 
     pub fn remove(&mut self, ino: InodeId) -> Option<T> {
@@ -69,6 +81,10 @@ impl<T> Numbered<T> {
         page.present &= !(1 << (ino.0 % PAGE));
         if page.present == 0 {
             self.pages.remove(&(ino.0 / PAGE));
+            self.order.remove(&(ino.0 / PAGE));
+            if self.pages.len() < self.pages.capacity() / 4 {
+                self.pages.shrink_to(2 * self.pages.len());
+            }
         } else if page.items.len() <= page.items.capacity() / 2 {
             page.items.shrink_to_fit();
         }
@@ -77,8 +93,9 @@ impl<T> Numbered<T> {
 
     /// The items with a higher number, or all, sorted.
     pub fn after(&self, after: Option<InodeId>) -> impl Iterator<Item = (InodeId, &T)> {
-        let pages = self.pages.range(after.map_or(0, |after| after.0 / PAGE)..);
-        let items = pages.flat_map(|(number, page)| {
+        let pages = self.order.range(after.map_or(0, |after| after.0 / PAGE)..);
+        let items = pages.flat_map(|number| {
+            let page = &self.pages[number];
             let bits = (0..PAGE).filter(|bit| page.present & 1 << bit != 0);
             bits.map(move |bit| InodeId(number * PAGE + bit)).zip(&page.items)
         });
@@ -114,6 +131,8 @@ pub(super) fn merged<T, K: Ord>(
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use dfs::random::Random;
 
     use super::*;
@@ -137,7 +156,7 @@ mod tests {
                 let expected = model.iter().filter(|(ino, _)| Some(**ino) > after);
                 assert!(table.after(after).eq(expected.map(|(ino, item)| (*ino, item))));
                 let is_tight = |page: &Page<_>| page.items.capacity() < 2 * page.items.len();
-                assert!(table.pages.values().rev().skip(1).all(is_tight));
+                assert!(table.order.iter().rev().skip(1).all(|of| is_tight(&table.pages[of])));
             }
         }
     }

@@ -167,9 +167,9 @@ impl Store {
 
     /// Called when the blocks of a file have changed. They count once for each name.
     pub(super) fn count_blocks(&mut self, ino: InodeId, before: u64) {
-        let Some(inode) = self.inodes.get(ino) else { return };
+        let Some(inode) = self.has_quotas().then(|| self.inodes.get(ino)).flatten() else { return };
         let now = inode.counted_blocks();
-        if now == before || self.quotas.is_empty() {
+        if now == before {
             return;
         }
         for (directory, names) in self.names_by_directory(ino) {

@@ -25,8 +25,7 @@ use dfs::types::{ChunkHash, Cookie, InodeId};
 
 use super::inode::{Frozen, HardLinks, Inode, Sharing, is_frozen};
 use super::numbered::merged;
-use super::packed::{self, PackedFile, PackedSlot};
-use super::record::{Entry, Key, NameBytes, Record, digest_of_slot};
+use super::record::{Entry, Key, NameBytes, Record};
 use super::store::Store;
 
 /// In `Inode::place`: the inode has no name.
@@ -350,33 +349,6 @@ impl Store {
                 inode.links = 0;
             }
         });
-    }
-
-    /// Adds a frozen file under a new number, with the slot of the ordinary file `source`, if both
-    /// have short forms. Returns its blocks, and the chunk to which the caller must add a
-    /// reference. The result is that of `put_slot` and `put_inode`, in half the time.
-    pub fn put_packed(
-        &mut self,
-        (source, ino): (InodeId, InodeId),
-        inode: &Inode,
-    ) -> Option<(u64, Option<ChunkHash>)> {
-        let file = PackedFile::of(ino, inode).filter(|_| packed::is_packed(ino))?;
-        let (blocks, mut chunk) = (inode.file()?.blocks, None);
-        if blocks > 0 {
-            // If it has all blocks, there is no other slot.
-            let slot = self.slots.first.get(source).filter(|slot| slot.blocks() == blocks)?;
-            let short = PackedSlot::of(ino, 0, slot)?;
-            let (digest, inline_bytes) = (digest_of_slot(ino, 0, slot), slot.inline_bytes());
-            let charge = packed::slot_charge(slot);
-            chunk = slot.chunks().next();
-            self.slots.packed.insert(ino, short);
-            self.usage.inline_bytes += inline_bytes;
-            self.note_packed(Key::Slot(ino, 0), digest, charge);
-        }
-        self.packed_files.insert(ino, file);
-        self.usage.inodes += 1;
-        self.note_packed(Key::Inode(ino), inode.digest(ino), packed::FILE_BYTES);
-        Some((blocks, chunk))
     }
 
     /// Adds a reference to a chunk that has some already.

@@ -257,11 +257,12 @@ impl Slot {
         // extents.
         let (from, count) = (first.saturating_sub(1), new.len());
         self.pages -= pages_of(&self.extents[from..self.extents.len().min(last + 1)]);
+        // Most slots have one extent, but the first insertion would allocate space for four.
+        self.extents.reserve_exact(if self.extents.is_empty() { count } else { 0 });
         for extent in self.extents.splice(first..last, new).collect::<Vec<_>>() {
             self.update_sums(&extent, false, references);
         }
         self.pages += pages_of(&self.extents[from..self.extents.len().min(first + count + 1)]);
-        // Most slots have one extent, but the first insertion allocates space for four.
         if self.extents.capacity() > 2 * self.extents.len() {
             self.extents.shrink_to_fit();
         }

@@ -133,7 +133,7 @@ impl Store {
         self.undo.note(key, old);
     }
 
-    /// Called when a record of a new packed file was added.
+    /// Called when a record of a new packed file, or its name, is added.
     pub(super) fn note_packed(&mut self, key: Key, digest: u64, memory_bytes: u64) {
         self.hash = self.hash.wrapping_add(digest);
         self.usage.namespace_bytes += memory_bytes;
@@ -426,8 +426,8 @@ impl Store {
     }
 
     pub fn put_writer(&mut self, ino: InodeId, session: Option<SessionId>) {
-        let writer = session
-            .map(|session| Record::Writer(Writer { session, quota: self.quota_of_writer(ino) }));
+        let quota = || if self.has_quotas() { self.quota_of_writer(ino) } else { InodeId(0) };
+        let writer = session.map(|session| Record::Writer(Writer { session, quota: quota() }));
         self.put(Key::Writer(ino), writer);
     }
 

@@ -151,8 +151,10 @@ impl RightsTable {
         if rights.is_empty() || is_refused || self.discarded.contains_key(&session) {
             return false;
         }
-        known.inos.insert(ino);
-        let held = self.held.entry((ino, session)).or_default();
+        let held = self.held.entry((ino, session)).or_insert_with(|| {
+            known.inos.insert(ino);
+            Held::default()
+        });
         held.rights = held.rights.with(rights);
         if rights.contains(Rights::NAMES) {
             held.name_recalls = 0;
