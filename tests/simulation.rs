@@ -429,6 +429,16 @@ fn who_shares_nothing_with_a_client_that_died_with_the_leader_does_not_wait_for_
 }
 
 #[test]
+fn a_leader_that_loses_power_holds_nobody_up_for_a_second() {
+    with_seeds(12, |seed| {
+        let nodes = [3, 5, 12][seed as usize % 3];
+        let took = power_loss::leader_loses_power(Plan::draw(seed), nodes);
+        println!("seed {seed}, {nodes} nodes: {took:?}");
+        assert!(took < Duration::from_secs(1), "{took:?} with {nodes} nodes");
+    });
+}
+
+#[test]
 fn a_client_that_is_cut_off_with_the_leader_tells_nothing_old() {
     with_seeds(20, |seed| leader_and_client_are_cut_off(Plan::draw(seed), None));
 }

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use crate::cluster_map::ClusterMap;
+use crate::level::Needs;
 use crate::limits;
 use crate::link::LinkEvent;
 use crate::locks::LockKind;
@@ -357,7 +358,8 @@ impl Core {
                     self.cluster.on_recall((term, number), items)
                 }
                 // A node of another cluster may answer at one of the configured addresses.
-                Notice::Stop if !io.is_own_node(from) => {}
+                Notice::Stop | Notice::Leader(_) if !io.is_own_node(from) => {}
+                Notice::Leader(Needs(leader)) => requests.on_leader_announced(io, leader),
                 // Its nodes stop in a moment, and their data is gone with them.
                 Notice::Stop => {
                     for completed in requests.on_stop(io) {
@@ -382,6 +384,7 @@ impl Core {
             Timer::Probe => requests.probe(io),
             Timer::OpenSession => requests.open_session(io),
             Timer::RenewSession => requests.renew_session(io),
+            Timer::Standby => requests.keep_standby_links(io),
             Timer::Map => io.map_wanted = true,
             Timer::Request(id) => {
                 if let Some(completed) = requests.on_timer(io, id) {
@@ -584,6 +587,7 @@ impl Core {
             Timer::Probe,
             Timer::OpenSession,
             Timer::RenewSession,
+            Timer::Standby,
             Timer::Map,
             Timer::Compaction,
             Timer::Writeback,

@@ -46,7 +46,7 @@ pub(crate) enum Waiter {
     Fetch(u64),
     /// An upload of a chunk.
     Upload(u64),
-    /// No part waits for the answer. Used for reports of corrupt chunks.
+    /// No part waits for the answer. Used for reports of corrupt chunks, and on standby links.
     Nobody,
 }
 
@@ -56,6 +56,7 @@ pub(crate) enum Timer {
     Probe,
     OpenSession,
     RenewSession,
+    Standby,
     Map,
     Request(u64),
     Fetch(u64),
@@ -206,6 +207,7 @@ impl Io {
     ) -> Ticket {
         match request {
             Request::Renew { .. } => self.counters.renewals += 1,
+            Request::Identify if waiter == Waiter::Nobody => {} // It only keeps a link open.
             Request::Put { .. }
             | Request::PutExisting { .. }
             | Request::Get { .. }

@@ -359,7 +359,8 @@ fn notice(notice: &Notice) -> Result<(), Status> {
         | Notice::SnapshotProgress { .. }
         | Notice::SpaceShort
         | Notice::Stop
-        | Notice::LockFree { .. } => Ok(()),
+        | Notice::LockFree { .. }
+        | Notice::Leader(_) => Ok(()),
     }
 }
 

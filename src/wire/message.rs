@@ -23,6 +23,9 @@ use crate::wire::activity::NodeActivity;
 use crate::wire::fsck::{Check, Checked};
 use crate::wire::namespace::{Op, OpReply, Query, QueryReply, Space};
 
+/// The level of [`Notice::Leader`].
+pub const LEADER_ANNOUNCED_SINCE: Level = Level::new(19);
+
 /// What a frame carries besides its payload.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Body {
@@ -485,6 +488,8 @@ pub enum Notice {
     /// `kind` and `key` are those of its `LockOwner`. May be lost: clients also ask again at
     /// intervals.
     LockFree { ino: InodeId, kind: LockKind, key: u64 },
+    /// Any node to its clients: this node leads from this term on. May be lost or late.
+    Leader(Needs<19, (NodeId, Term)>),
 }
 
 /// Kinds of Raft messages. Snapshots travel as [`Notice::Snapshot`].

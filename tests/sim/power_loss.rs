@@ -12,7 +12,7 @@ use dfs::types::{ByteRange, InodeId, ROOT};
 use dfs::wire::namespace::{NewKind, Op, OpReply, Query, SetAttributes};
 use dfs_node::node::Sabotage;
 
-use super::network::Pid;
+use super::network::{Pid, Speed};
 use super::plan::Plan;
 use super::run::Run;
 use super::scripts::write;
@@ -56,9 +56,9 @@ fn make(run: &mut Run, client: Pid, parent: InodeId, text: &str, kind: NewKind) 
     }
 }
 
-/// Forms a cluster of three nodes of this release.
-fn form(plan: Plan, sabotage: Option<Sabotage>) -> Run {
-    let (nodes, zones) = (vec![256 << 20; 3], vec![""; 3]);
+/// Forms a cluster of so many nodes of this release.
+fn form(plan: Plan, count: usize, sabotage: Option<Sabotage>) -> Run {
+    let (nodes, zones) = (vec![256 << 20; count], vec![""; count]);
     let mut run = Run::new(Plan { nodes, zones, older_nodes: 0, ..plan.calm() }, sabotage);
     (run.world.caches, run.world.writeback) = (true, true);
     run.form();
@@ -71,7 +71,7 @@ fn form(plan: Plan, sabotage: Option<Sabotage>) -> Run {
 
 /// The leader and a client die at the same instant, and another client makes a call.
 pub fn power_is_lost(plan: Plan, deed: Deed) -> Timeline {
-    let mut run = form(Plan { clients: 3, mounts: false, ..plan }, None);
+    let mut run = form(Plan { clients: 3, mounts: false, ..plan }, 3, None);
     let [dying, other, third] = [0, 1, 2].map(|client| run.start_client(client));
     let seen = make(&mut run, third, ROOT, "seen", NewKind::Directory);
     let unseen = make(&mut run, third, ROOT, "unseen", NewKind::Directory);
@@ -114,11 +114,32 @@ pub fn power_is_lost(plan: Plan, deed: Deed) -> Timeline {
     Timeline { elected, answered: since(&run) }
 }
 
+/// Only the leader loses power. Returns how long it takes to make a name that idle clients have
+/// cached as missing.
+pub fn leader_loses_power(plan: Plan, nodes: usize) -> Duration {
+    let speed = Speed { latency_ns: 500_000, jitter_ns: 500_000, ns_per_byte: 1 };
+    let mut run = form(Plan { clients: 3, mounts: false, speed, ..plan }, nodes, None);
+    let clients = [0, 1, 2].map(|client| run.start_client(client));
+    let lookup = Call::Query(Query::Lookup { parent: ROOT, name: name("new") });
+    for client in clients {
+        run.call(client, lookup.clone()).expect_err("it is missing");
+    }
+    let pause = 6 * SECOND + run.world.random.below(2 * SECOND);
+    run.run_for(pause);
+    let host = run.leader_host().expect("a whole cluster has a leader");
+    run.world.kill(run.world.pid_on(host).expect("it runs"), Death::Silent);
+    let died = run.world.now;
+    run.call(clients[0], create(ROOT, "new", NewKind::File, 0)).expect("it succeeds");
+    let took = Duration::from_nanos(run.world.now - died);
+    run.call(clients[1], lookup).expect("it is there");
+    took
+}
+
 /// The leader and a client are cut off together, and both live on. The client has cached that a
 /// name is missing. Once another client has made it, the first one must not say so any more.
 pub fn leader_and_client_are_cut_off(plan: Plan, sabotage: Option<Sabotage>) {
     let mounts = plan.seed.is_multiple_of(2);
-    let mut run = form(Plan { clients: 2, mounts, ..plan }, sabotage);
+    let mut run = form(Plan { clients: 2, mounts, ..plan }, 3, sabotage);
     let (far, near) = (run.plan.client_host(0), run.plan.client_host(1));
     let (writer, reader) = (run.start_client(0), run.start_client(1));
     let lookup = Call::Query(Query::Lookup { parent: ROOT, name: name("new") });

@@ -66,6 +66,9 @@ fn p6_a_crowd_starts_at_once_and_outlives_a_node_its_leader_and_a_rack() {
         crowd.beside_work(root, &format!("the leader {what}"), |crowd| crowd.end(leader, signal));
         crowd.beside_work(root, "it returns", |crowd| crowd.start_nodes(&[leader]));
     }
+    let leader = crowd.find(|member| member.leader);
+    crowd.beside_work(root, "the leader is cut off", |crowd| crowd.cut_off(&[leader]));
+    crowd.beside_work(root, "it returns", |crowd| crowd.cut_off(&[]));
     let rack = crowd.rack_of_leader();
     crowd.beside_work(root, "its rack is killed", |crowd| crowd.kill(&rack));
     crowd.beside_work(root, "it returns", |crowd| crowd.start_nodes(&rack));

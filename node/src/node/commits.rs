@@ -267,6 +267,7 @@ impl Node {
             self.watch.heard = self.io.now;
             self.storage.on_new_leader(self.io.now);
             self.snapshots.on_new_leader(leader);
+            self.io.announce_leader(leader, term);
         }
     }
 

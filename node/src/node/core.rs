@@ -28,7 +28,7 @@ use super::snapshots::SnapshotTransfers;
 use super::storage::Storage;
 use crate::chunk::ChunkStore;
 use crate::namespace::Namespace;
-use crate::raft::{EARLY_ELECTIONS_SINCE, RaftGroup};
+use crate::raft::RaftGroup;
 
 /// Maximum number of rounds in a turn. A single voter commits its commands immediately, so without
 /// this limit a long task would keep the node from handling network events.
@@ -125,10 +125,9 @@ impl Node {
             LinkEvent::Down { link, .. } => {
                 self.io.on_incoming_down(link);
                 if self.io.leader_link == Some(link)
-                    && self.replica.namespace.level() >= EARLY_ELECTIONS_SINCE
                     && let Some(group) = &mut self.replica.group
                 {
-                    group.on_leader_link_closed(self.io.now);
+                    group.on_leader_link_closed(self.io.now, self.replica.namespace.level());
                 }
             }
             LinkEvent::Received { link, frame } => self.on_frame(link, frame),

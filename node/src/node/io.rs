@@ -13,17 +13,18 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use dfs::cluster_map::{ClusterMap, Member, MemberState};
-use dfs::level::Level;
+use dfs::level::{Level, Needs};
 use dfs::limits;
 use dfs::link::{Frame, Hello, Lane, LinkAction, LinkEvent, LinkId, ProcessKind, SessionToken};
 use dfs::peers::{Peer, Peers, PeersOutput, Ticket};
 use dfs::random::Random;
 use dfs::time::Time;
-use dfs::types::{Address, ChunkHash, ClusterId, NodeId, SessionId, Timestamp, UploadId};
+use dfs::types::{Address, ChunkHash, ClusterId, NodeId, SessionId, Term, Timestamp, UploadId};
 use dfs::wire::activity::{ClientActivity, Operation};
 use dfs::wire::fsck::Upload;
 use dfs::wire::message::{
-    Body, Failure, HeldCopy, Notice, RaftKind, RaftMessage, Request, Response,
+    Body, Failure, HeldCopy, LEADER_ANNOUNCED_SINCE, Notice, RaftKind, RaftMessage, Request,
+    Response,
 };
 
 use super::activity::{Activity, content_of_answer, failure_of};
@@ -191,6 +192,8 @@ pub(super) struct Io {
     session_links: BTreeMap<SessionId, SessionLink>,
     /// The link over which the leader has sent its last Raft message to this node.
     pub leader_link: Option<LinkId>,
+    /// The newest term whose leader the clients were told.
+    announced: Term,
     outputs: VecDeque<NodeOutput>,
 }
 
@@ -217,6 +220,7 @@ impl Io {
             sweep_at: now + limits::LINK_IDLE_MAX,
             session_links: BTreeMap::new(),
             leader_link: None,
+            announced: Term(0),
             outputs: VecDeque::new(),
         };
         io.announce_identity();
@@ -246,7 +250,7 @@ impl Io {
 
     /// Makes this node part of that cluster.
     pub fn enter_cluster(&mut self, cluster: ClusterId) {
-        self.cluster = cluster;
+        (self.cluster, self.announced) = (cluster, Term(0));
         self.links.set_cluster(cluster);
         self.announce_identity();
     }
@@ -543,6 +547,19 @@ impl Io {
     pub fn notify_session_everywhere(&mut self, session: SessionId, notice: &Notice) {
         let links = self.client_links(None, |peer| peer.sender == session.0).collect::<Vec<_>>();
         links.into_iter().for_each(|link| self.send_notice(link, notice.clone()));
+    }
+
+    /// Tells the clients who leads, once in each term. If the last leader has lost power, they
+    /// would only notice that after a timeout.
+    pub fn announce_leader(&mut self, leader: NodeId, term: Term) {
+        if term > self.announced && self.config.level >= LEADER_ANNOUNCED_SINCE {
+            self.announced = term;
+            let notice = Notice::Leader(Needs((leader, term)));
+            let links = self.client_links(None, |peer| peer.level >= LEADER_ANNOUNCED_SINCE);
+            for link in links.collect::<Vec<_>>() {
+                self.send_notice(link, notice.clone());
+            }
+        }
     }
 
     pub fn notify_all_clients(&mut self, notice: &Notice) {

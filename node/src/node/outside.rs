@@ -94,6 +94,7 @@ impl Node {
         if !before.is_some_and(goes_on) {
             self.watch.last = Some(leader);
             self.storage.on_new_leader(heard);
+            self.io.announce_leader(leader, term);
         }
     }
 

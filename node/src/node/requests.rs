@@ -521,6 +521,7 @@ impl Node {
                 let is_of_leader = matches!(message.kind, RaftKind::Append | RaftKind::Heartbeat);
                 match group.receive(now, from, message) {
                     Ok(()) if is_of_leader && group.leader() == Some(from) => {
+                        group.on_leader_heard(self.replica.namespace.level());
                         self.watch.heard = now;
                         self.io.leader_link = link;
                     }
@@ -541,8 +542,11 @@ impl Node {
                 self.io.notify_all_clients(&Notice::Stop);
                 self.leaving.stop_soon(&self.io, "the cluster was shut down")
             }
-            Notice::Stop | Notice::Recall { .. } | Notice::SpaceShort | Notice::LockFree { .. } => {
-            }
+            Notice::Stop
+            | Notice::Recall { .. }
+            | Notice::SpaceShort
+            | Notice::LockFree { .. }
+            | Notice::Leader(_) => {}
         }
     }
 

@@ -39,7 +39,6 @@ use dfs::wire::message::{RaftKind, RaftMessage};
 
 pub use convert::Configuration;
 use log::Log;
-pub use lost_leader::EARLY_ELECTIONS_SINCE;
 use proof::Proof;
 pub use settings::Settings;
 
@@ -99,6 +98,19 @@ struct Bundle {
     sent_to: u64,
 }
 
+/// What a follower knows of its leader, see `lost_leader`.
+#[derive(Debug, Default)]
+struct Followed {
+    /// Its term, and when its last message arrived.
+    heard: (u64, Time),
+    /// Until this time, silence alone does not shorten the election timeout.
+    patient_until: Time,
+    /// Whether the election timeout is the short one.
+    is_impatient: bool,
+    /// Its link has closed, and nothing has come from a leader since.
+    is_lost: bool,
+}
+
 /// One member of the replicated log.
 pub struct RaftGroup {
     me: NodeId,
@@ -120,8 +132,7 @@ pub struct RaftGroup {
     leader_heard: Time,
     /// The same of the voters that have supported this node: the latest time that is possible.
     supporters_heard: Time,
-    /// The link of the leader has closed, and nothing has come from a leader since.
-    is_leader_lost: bool,
+    followed: Followed,
     /// The library's configuration, converted. A change takes effect when its entry is committed,
     /// before the node applies that entry.
     configuration: Configuration,
@@ -175,7 +186,7 @@ impl RaftGroup {
             proof: Proof::default(),
             leader_heard: now,
             supporters_heard: Time(0),
-            is_leader_lost: false,
+            followed: Followed::default(),
             configuration,
             transfers: BTreeMap::new(),
             outputs: VecDeque::new(),
@@ -295,7 +306,7 @@ impl RaftGroup {
         {
             // Record the send time before `drain_library` creates the answer, which echoes it.
             self.proof.on_leader(term, from, sent);
-            (self.leader_heard, self.is_leader_lost) = (self.now, false);
+            (self.leader_heard, self.followed.is_lost) = (self.now, false);
         }
         self.drain_library();
         if self.is_leader() && self.node.raft.term == term && self.configuration.contains(from) {
@@ -324,8 +335,9 @@ impl RaftGroup {
             StateRole::Leader => (raft.heartbeat_elapsed(), raft.heartbeat_timeout()),
             _ => (raft.election_elapsed, raft.randomized_election_timeout()),
         };
-        // `advance` delivers some more than these. So a call that is a little late loses none.
-        let ticks = timeout.saturating_sub(elapsed).clamp(1, raft.election_timeout() / 2);
+        // A call that is a little late must lose none in `advance`.
+        let ticks_max = self.ticks_max().min(raft.election_timeout() / 2);
+        let ticks = timeout.saturating_sub(elapsed).clamp(1, ticks_max);
         let tick = self.next_tick + self.settings.tick * (ticks as u32 - 1);
         tick.min(self.bundle.due.unwrap_or(Time::NEVER))
     }
@@ -367,7 +379,7 @@ impl RaftGroup {
     /// has closed. It has probably died, and only the next election will end its term.
     pub fn present_leader(&self, now: Time) -> Option<NodeId> {
         let is_silent = now.since(self.leader_heard) > self.settings.election / 2;
-        self.leader().filter(|leader| *leader == self.me || !is_silent && !self.is_leader_lost)
+        self.leader().filter(|leader| *leader == self.me || !is_silent && !self.followed.is_lost)
     }
 
     /// How long this node has heard from no leader.
@@ -586,14 +598,10 @@ impl RaftGroup {
     // --- time
 
     /// Delivers the ticks that are due. If there are too many, this process was paused and received
-    /// nothing, which does not mean that the others were silent. Then this delivers so few that no
-    /// election timeout passes, not even with the ticks since the last heartbeat before the pause,
-    /// unless the leader's link has closed.
+    /// nothing, which does not mean that the others were silent. Then this delivers only a few.
     fn advance(&mut self, now: Time) {
         self.now = self.now.max(now);
-        let raft = &self.node.raft;
-        let ticks_max = raft.election_timeout() - raft.heartbeat_timeout() - 1;
-        let mut ticks = 0;
+        let (mut ticks, ticks_max) = (0, self.ticks_max());
         while self.next_tick <= now {
             if ticks == ticks_max {
                 self.next_tick = now + self.settings.tick;
@@ -617,6 +625,7 @@ impl RaftGroup {
     fn draw_timeout(&mut self) {
         let shortest = self.node.raft.election_timeout();
         self.timeout_ticks = shortest + self.random.below(shortest as u64) as usize;
+        self.followed.is_impatient = false;
     }
 
     // --- the library's outputs

@@ -6,7 +6,7 @@
 //! Every message of a leader contains its send time by the leader's clock, the stamp. A follower
 //! echoes the newest stamp of the leader that it follows. When a majority has echoed a stamp `s`,
 //! no other node was the leader at `s`. Each of these followers also rejects other candidates for
-//! one election timeout after a message of the leader, and for two heartbeats if the link closes.
+//! at least two heartbeats after a message of the leader.
 //! So no other node can become the leader before `s` + two heartbeats. Stamps are compared only
 //! with the clock of the leader that sent them.
 //!

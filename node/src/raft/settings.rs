@@ -31,7 +31,7 @@ pub struct Settings {
     /// Time between two heartbeats of a leader.
     pub heartbeat: Duration,
     /// A follower waits at least this long, at most twice as long, before it asks for votes. It
-    /// waits less if the leader's link closes, see `lost_leader`.
+    /// waits less for a leader that it has followed, see `lost_leader`.
     pub election: Duration,
     /// When the log exceeds one of these limits, its oldest applied entries are removed.
     pub log_bytes: usize,

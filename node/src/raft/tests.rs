@@ -9,11 +9,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use dfs::level::Level;
 use dfs::random::Random;
 use dfs::status::Status;
 use dfs::time::Time;
 use dfs::types::{NodeId, Term};
-use dfs::wire::message::RaftMessage;
+use dfs::wire::message::{RaftKind, RaftMessage};
 
 use super::{Configuration, Output, RaftGroup, Settings, Start};
 use crate::random_tests::{Replay, seeds};
@@ -267,6 +268,10 @@ impl World {
                         Some(Status::Malformed),
                         "an honest message was refused: {message:?}"
                     );
+                    let is_append = matches!(message.kind, RaftKind::Append | RaftKind::Heartbeat);
+                    if is_append && refused.is_none() && self.group(to).leader() == Some(from) {
+                        self.group(to).on_leader_heard(Level::OWN);
+                    }
                     self.drain(to);
                 }
             }
@@ -454,7 +459,7 @@ impl World {
         let (now, ids) = (self.now, self.members.keys().copied().collect::<Vec<_>>());
         for id in ids {
             if self.is_running(id) {
-                self.group(id).on_leader_link_closed(now);
+                self.group(id).on_leader_link_closed(now, Level::OWN);
                 self.drain(id);
             }
         }

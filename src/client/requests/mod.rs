@@ -16,7 +16,9 @@ pub(crate) mod journal;
 mod opens;
 mod router;
 pub(crate) mod session;
+mod standby;
 pub(crate) mod touched;
+mod undone;
 mod withdrawal;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -32,7 +34,9 @@ use crate::limits;
 use crate::peers::{Peer, Ticket};
 use crate::status::Status;
 use crate::time::Time;
-use crate::types::{Address, Attributes, Epoch, InodeId, RequestNumber, SessionId, Timestamp};
+use crate::types::{
+    Address, Attributes, Epoch, InodeId, RequestNumber, SessionId, Term, Timestamp,
+};
 use crate::wire::message::{Failure, Request, Response};
 use crate::wire::namespace::Op;
 
@@ -181,6 +185,8 @@ pub(crate) struct Requests {
     /// the request.
     behind_journal: BTreeSet<(u64, u64)>,
     router: Router,
+    /// The newest term whose leader a member has announced.
+    announced: Term,
     pending: BTreeMap<u64, Pending>,
     /// Operations that wait because the session's window of request numbers is full, in order.
     outside_window: VecDeque<u64>,
@@ -608,6 +614,7 @@ impl Requests {
         for id in self.pending.keys().copied().collect::<Vec<_>>() {
             self.send(io, id);
         }
+        self.use_standby_links_later(io);
     }
 
     pub(crate) fn renew_session(&mut self, io: &mut Io) {

@@ -133,6 +133,28 @@ impl Router {
         }
     }
 
+    /// Called when another node has told that `peer` leads now.
+    pub(super) fn on_announced(&mut self, peer: Peer) {
+        self.silent.remove(&peer.address);
+        // If it is addressed in another way already, a second link would only be a new route.
+        if self.leader.as_ref().is_none_or(|leader| leader.address != peer.address) {
+            (self.leader, self.asked_since) = (Some(peer), None);
+        }
+    }
+
+    /// The members that shall tell this client of the next leader: those that it would ask first.
+    /// They are outside of the leader's zone, if there is another one.
+    pub(super) fn standbys(&self, map: &ClusterMap) -> Vec<Peer> {
+        let leader = self.leader.as_ref().map(|leader| &leader.address);
+        let leading = map.members.iter().find(|member| Some(&member.address) == leader);
+        let mut peers = self.candidates(Some(map));
+        peers.retain(|peer| peer.node.is_some() && Some(&peer.address) != leader);
+        let zone = |peer: &Peer| Some(&map.member(peer.node?)?.zone);
+        peers.sort_by_cached_key(|peer| zone(peer) == leading.map(|member| &member.zone));
+        peers.truncate(OWN_MEMBERS);
+        peers
+    }
+
     /// Called when `from` has answered that it is not the leader. Returns whether it named another
     /// node, so that the request should be sent there immediately.
     pub(super) fn on_not_leader(

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use dfs::level::Since;
+use dfs::level::{Level, Since};
 use dfs::limits;
 use dfs::random::Random;
 use dfs::status::Status;
@@ -128,6 +128,37 @@ fn a_leader_whose_links_close_is_replaced_early_but_after_its_last_read() {
 }
 
 #[test]
+fn a_silent_leader_is_replaced_early_unless_it_is_new() {
+    for (seed, is_new) in (0..30).zip([true, false].into_iter().cycle()) {
+        let (mut world, [old, ..]) = three(seed);
+        world.run(world.now + Duration::from_millis(if is_new { 0 } else { 5000 + 7 * seed }));
+        world.cut = BTreeSet::from([old]);
+        let start = world.now;
+        while world.leader() == Some(old) {
+            world.run(world.now + Duration::from_nanos(MS));
+        }
+        assert!(!world.members[&old].group.can_read(world.now, world.now), "seed {seed}");
+        let took = world.now.since(start);
+        assert_eq!(took.as_millis() >= 800, is_new, "seed {seed}: {took:?}");
+    }
+}
+
+#[test]
+fn a_leader_that_was_late_once_is_waited_for() {
+    for seed in 0..30 {
+        let (mut world, [old, ..]) = three(seed);
+        let term = world.members[&old].group.term();
+        for _ in 0..10 {
+            world.cut = BTreeSet::from([old]);
+            world.run(world.now + Duration::from_millis(600));
+            world.cut.clear();
+            world.run(world.now + Duration::from_secs(7));
+        }
+        assert_eq!((world.leader(), world.members[&old].group.term()), (Some(old), term));
+    }
+}
+
+#[test]
 fn a_leader_counts_as_followed_for_longer_than_its_lease() {
     let (mut world, [old, ..]) = three(5);
     world.cut = BTreeSet::from([old]);
@@ -207,6 +238,14 @@ fn a_pause_of_all_nodes_changes_no_leader() {
     group.timeout_ticks = group.node.raft.election_timeout();
     group.node.raft.set_randomized_election_timeout(group.timeout_ticks);
     group.on_deadline(woken);
+    assert_eq!(group.leader(), Some(leader), "it asks for votes");
+    // The short timeout, of which a heartbeat interval has passed.
+    group.node.raft.election_elapsed = 0;
+    group.followed.heard.1 = woken;
+    group.on_leader_heard(Level::OWN);
+    assert!(group.followed.is_impatient);
+    group.node.raft.election_elapsed += group.node.raft.heartbeat_timeout();
+    group.on_deadline(woken + Duration::from_secs(3600));
     assert_eq!(group.leader(), Some(leader), "it asks for votes");
     // The leader has just checked that a majority answers, and has no newer answers yet.
     let group = world.group(leader);

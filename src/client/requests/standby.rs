@@ -1,0 +1,65 @@
+//! Standby links, over which a client hears of a new leader.
+//!
+//! A leader that loses power closes no link. A client would notice that only when a request has had
+//! no answer for a second, an idle one even later, and the next leader holds changes back until all
+//! have reported to it. So each client keeps links to a few other members, which tell it who leads
+//! as soon as they know.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::client::io::{Io, Timer, Waiter};
+use crate::limits;
+use crate::status::Status;
+use crate::types::{NodeId, Term};
+use crate::wire::message::{LEADER_ANNOUNCED_SINCE, Request};
+
+use super::{Requests, Target};
+
+/// The links are used at this interval, or busy nodes would close them. Short commands end before.
+const STANDBY_INTERVAL: Duration = Duration::from_secs(limits::LINK_IDLE_MAX.as_secs() / 2);
+
+impl Requests {
+    /// Opens the standby links, or uses those that are open.
+    pub(crate) fn keep_standby_links(&mut self, io: &mut Io) {
+        let map = io.map.as_ref().filter(|map| map.level.0 >= LEADER_ANNOUNCED_SINCE);
+        for peer in map.map(|map| self.router.standbys(map)).unwrap_or_default() {
+            io.send(
+                &peer,
+                Request::Identify,
+                Bytes::new(),
+                limits::ATTEMPT_TIMEOUT,
+                Waiter::Nobody,
+            );
+        }
+        self.use_standby_links_later(io);
+    }
+
+    pub(super) fn use_standby_links_later(&self, io: &mut Io) {
+        io.arm(io.now + STANDBY_INTERVAL, Timer::Standby);
+    }
+
+    /// Called when a member has told that this node leads. Sends to it what waits for another one.
+    pub(crate) fn on_leader_announced(&mut self, io: &mut Io, (node, term): (NodeId, Term)) {
+        let is_news = term > self.session.term.max(self.announced);
+        let Some(leader) = io.peer(node).filter(|_| is_news) else { return };
+        self.announced = term;
+        self.router.on_announced(leader.clone());
+        let mut repeated = Vec::new();
+        for (id, pending) in &mut self.pending {
+            if !matches!(pending.target, Target::Leader) {
+                continue;
+            }
+            let given_up = pending.sent.take_if(|(_, peer, _)| peer.address != leader.address);
+            if let Some((ticket, ..)) = given_up {
+                io.cancel(ticket);
+                pending.uncertain |= pending.number.is_some();
+                (pending.attempts, pending.last_failure) = (pending.attempts + 1, Status::TimedOut);
+            }
+            repeated.extend((pending.attempts > 0).then_some(*id));
+        }
+        repeated.into_iter().for_each(|id| self.send(io, id));
+        io.hasten(io.now, Timer::RenewSession);
+    }
+}
