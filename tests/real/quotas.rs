@@ -21,10 +21,14 @@ fn ready(cluster: &Cluster) {
 
 /// Writes until the quota is used up. Returns how much it was.
 fn fill(path: &Path) -> u64 {
-    let (mut file, bytes) = (File::create(path).unwrap(), vec![7; MIB as usize]);
-    let mut written = 0;
+    fill_open(File::create(path).unwrap())
+}
+
+fn fill_open(mut file: File) -> u64 {
+    let (bytes, mut written) = (vec![7; MIB as usize], 0);
     loop {
         match file.write(&bytes) {
+            Ok(_) if written > 1024 * MIB => panic!("nothing ends this"),
             Ok(count) => written += count as u64,
             Err(error) => {
                 assert_eq!(error.kind(), ErrorKind::QuotaExceeded, "{error}");
@@ -85,6 +89,27 @@ fn two_mounts_fill_a_quota_and_go_not_beyond_it() {
     fs::remove_dir_all(b.path().join("box/b")).unwrap();
     fs::remove_dir_all(a.path().join("box/a")).unwrap();
     assert_eq!(used(&cluster, "/box"), (0, 0));
+    cluster.dfs_ok(&["fsck"]);
+}
+
+#[test]
+fn a_file_without_a_name_fills_a_quota_until_it_is_closed() {
+    let cluster = Cluster::start_with(1, Options { memory: "2GiB", ..Options::default() });
+    let mount = Mount::new(&cluster);
+    ready(&cluster);
+    // In the second one, the mount writes alone at first.
+    for (mib, rounds) in [(4, 10), (450, 1)] {
+        let name = format!("/box{mib}");
+        cluster.dfs_ok(&["mkdir", &name]);
+        cluster.dfs_ok(&["quota", &name, &format!("{mib}MiB")]);
+        let path = mount.path().join(&name[1..]).join("temporary");
+        for _ in 0..rounds {
+            let file = File::create(&path).unwrap();
+            fs::remove_file(&path).unwrap();
+            let written = fill_open(file);
+            assert!(((mib - 1) * MIB..=mib * MIB).contains(&written), "{written} of {mib} MiB");
+        }
+    }
     cluster.dfs_ok(&["fsck"]);
 }
 

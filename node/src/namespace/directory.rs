@@ -250,6 +250,7 @@ impl Namespace {
         self.store.put_entry(place.parent, place.name.as_bytes(), None);
         self.update_directory(place.parent, DirectoryChange { entries: -1, subdirectories }, now);
         self.remove_link(entry.ino, now);
+        self.note_removal(place.parent, entry.ino);
     }
 
     /// Whether `ino` is `directory` or one of its ancestors. Errors: `Loop` if `directory` is
@@ -385,6 +386,7 @@ impl Namespace {
         self.update_moved_inode(source.ino, to.parent, now);
         if let Some(target) = target {
             self.remove_link(target.ino, now);
+            self.note_removal(to.parent, target.ino);
         }
     }
 

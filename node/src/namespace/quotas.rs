@@ -19,7 +19,7 @@
 
 use std::collections::BTreeSet;
 
-use dfs::level::Since;
+use dfs::level::{Level, Since};
 use dfs::limits;
 use dfs::status::Status;
 use dfs::types::{InodeId, Name, SessionId, Timestamp};
@@ -27,8 +27,10 @@ use dfs::wire::namespace::{OpReply, RenameMode, Space, Totals};
 use dfs::wire::quota::{Counted, Quota, SetQuota};
 
 use super::state::Namespace;
-use super::tables::{DIRECTORIES_MAX, Frozen, Inode, OwnQuota};
+use super::tables::{DIRECTORIES_MAX, Frozen, Inode, OwnQuota, Place};
 
+/// The level from which on files remember their quota when they are removed.
+const REMOVED_FILES_COUNT_SINCE: Level = Level::new(19);
 /// What a session may add to a quota before a recall has reached it: all that it may have accepted
 /// and not reported, and as much again while answers and the recall are on their way.
 const UNREPORTED: Counted = Counted {
@@ -54,9 +56,9 @@ impl OwnQuota {
 
 /// Limits.
 impl Namespace {
-    fn own_quota(&self, directory: InodeId) -> Option<(InodeId, &OwnQuota)> {
+    fn own_quota(&self, directory: InodeId) -> Option<(InodeId, OwnQuota)> {
         let quota = self.store.quota_of(directory)?;
-        Some((quota, self.store.directory(quota)?.quota()?))
+        Some((quota, self.store.own_quota(quota)?))
     }
 
     /// Checks whether so much more may come into the directory. Errors: `QuotaExceeded`, and
@@ -75,6 +77,10 @@ impl Namespace {
     pub(super) fn check_growth(&self, ino: InodeId, blocks: u64) -> Result<(), Status> {
         if blocks == 0 || !self.store.has_quotas() {
             return Ok(());
+        }
+        if let Some((quota, is_counted)) = self.store.removal_of(ino) {
+            let blocks = blocks.saturating_add(if is_counted { 0 } else { self.shown_blocks(ino) });
+            return self.check_quota(quota, Counted { names: 0, blocks });
         }
         self.store.names_by_directory(ino).into_iter().try_for_each(|(directory, names)| {
             self.check_quota(directory, Counted { names: 0, blocks: names.saturating_mul(blocks) })
@@ -133,7 +139,7 @@ impl Namespace {
             && quotas.into_iter().all(|quota| {
                 let others = self.store.quota_writers(quota).filter(|other| *other != session);
                 let sessions = others.count() as u64 + 1;
-                let own = self.store.directory(quota).and_then(Inode::quota);
+                let own = self.store.own_quota(quota);
                 own.is_none_or(|own| own.has_room(SOMETHING, 2 * sessions))
             })
     }
@@ -141,7 +147,7 @@ impl Namespace {
     /// Whether sessions write alone what this quota counts, although it is nearly used up.
     pub(super) fn is_crowded(&self, quota: InodeId) -> bool {
         let writers = self.store.quota_writers(quota).count() as u64;
-        let own = self.store.directory(quota).and_then(Inode::quota);
+        let own = self.store.own_quota(quota);
         writers > 0 && own.is_some_and(|own| !own.has_room(SOMETHING, writers))
     }
 
@@ -160,7 +166,7 @@ impl Namespace {
     pub fn space_in(&self, ino: InodeId) -> Space {
         let space = self.space();
         let quota = self.store.quotas_with(ino).next();
-        let Some(own) = quota.and_then(|quota| self.store.directory(quota)?.quota()) else {
+        let Some(own) = quota.and_then(|quota| self.store.own_quota(quota)) else {
             return space;
         };
         let used = own.counted.blocks.saturating_mul(512);
@@ -190,7 +196,7 @@ impl Namespace {
     pub(super) fn quota(&self, ino: InodeId) -> Result<Option<Quota>, Status> {
         self.living_directory(ino)?;
         let quota = self.store.quota_of(ino).and_then(|directory| {
-            let own = self.store.directory(directory)?.quota()?;
+            let own = self.store.own_quota(directory)?;
             Some(Quota { directory, limits: own.limits, counted: own.counted })
         });
         Ok(quota)
@@ -307,6 +313,23 @@ impl Namespace {
                 counted.blocks = counted.blocks.saturating_sub(lost.blocks);
             });
         }
+    }
+
+    /// Called after the inode has lost a name in this directory.
+    pub(super) fn note_removal(&mut self, directory: InodeId, ino: InodeId) {
+        let is_removed_file = |inode: &Inode| inode.links == 0 && inode.file().is_some();
+        if let Some(quota) = self.store.quota_of(directory)
+            && self.level() >= REMOVED_FILES_COUNT_SINCE
+            && self.store.inode(ino).as_deref().is_some_and(is_removed_file)
+        {
+            self.store.change_inode(ino, |inode| inode.place.0 = Place::removed_in(quota, false));
+            self.store.note_writer(ino);
+        }
+    }
+
+    /// The quota that counts this removed file until it is freed.
+    pub fn quota_of_removed(&self, ino: InodeId) -> Option<InodeId> {
+        self.store.removal_of(ino).and_then(|(quota, is_counted)| is_counted.then_some(quota))
     }
 
     /// Called before a rename that replaces `target`, if there is one.

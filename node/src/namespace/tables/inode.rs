@@ -90,12 +90,15 @@ pub struct Inode {
 
 /// Where the only name of an inode is, which is derived from the names. `tables/sharing.rs`
 /// explains other numbers. Frozen files belong to several copies. They have this place for
-/// something else, which is a part of their record: from which inode they were copied.
+/// something else, which is a part of their record: from which inode they were copied. Removed
+/// files have it for their quota.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Place(pub InodeId);
 
 /// Set in the place of a frozen file.
 const COPIED: u64 = 1 << 63;
+/// The highest bit in the place of a file that has lost its last name under a quota.
+const REMOVED: u64 = 1 << 62;
 
 impl Place {
     /// `had_links`: whether the copied inode had several names.
@@ -109,9 +112,20 @@ impl Place {
         is_copied.then_some((InodeId((self.0.0 & !COPIED) >> 1), self.0.0 % 2 == 1))
     }
 
+    /// `is_counted`: whether the file has grown since it was removed.
+    pub fn removed_in(quota: InodeId, is_counted: bool) -> Place {
+        Place(InodeId(REMOVED | quota.0 << 1 | u64::from(is_counted)))
+    }
+
+    /// What [`Place::removed_in`] was given.
+    pub fn removal(self) -> Option<(InodeId, bool)> {
+        let is_removed = (REMOVED..COPIED).contains(&self.0.0);
+        is_removed.then_some((InodeId((self.0.0 & !REMOVED) >> 1), self.0.0 % 2 == 1))
+    }
+
     /// What of it belongs to the record.
     fn record(self) -> u64 {
-        self.source().map_or(0, |_| self.0.0)
+        if (REMOVED..u64::MAX).contains(&self.0.0) { self.0.0 } else { 0 }
     }
 }
 
@@ -429,7 +443,7 @@ impl Inode {
     /// The directory with its name: see [`Place`].
     pub fn within(&self) -> InodeId {
         let place = self.place.0;
-        if place.source().is_some() { InodeId(0) } else { place.0 }
+        if place.record() > 0 { InodeId(0) } else { place.0 }
     }
 
     pub fn set_within(&mut self, directory: InodeId) {

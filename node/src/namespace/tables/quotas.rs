@@ -6,10 +6,15 @@
 //! To find the quota of a name, one goes up from its directory. Each directory on the way remembers
 //! what was found, until a quota comes or goes somewhere. So this costs a single look-up, however
 //! deep the directories are.
+//!
+//! A file stops counting with its last name, so that `rm` makes room at once. But a program may
+//! have it open and fill it, as after tmpfile(3). So it remembers its quota, and once it grows, it
+//! counts again until it is freed. That sum is derived from the records of these files.
 
 use dfs::types::{InodeId, SessionId};
 use dfs::wire::quota::Counted;
 
+use super::inode::OwnQuota;
 use super::record::Writer;
 use super::sharing::{NOWHERE, SEVERAL};
 use super::store::Store;
@@ -70,7 +75,40 @@ impl Store {
         let itself = (is_directory && !self.quotas.is_empty()).then_some(ino);
         let others = (!is_directory && !self.quotas.is_empty())
             .then(|| self.directories_of(ino).take(DIRECTORIES_MAX));
-        itself.into_iter().chain(others.into_iter().flatten()).filter_map(|of| self.quota_of(of))
+        let directories = itself.into_iter().chain(others.into_iter().flatten());
+        let removed = self.removal_of(ino).map(|(quota, _)| quota);
+        directories.filter_map(|of| self.quota_of(of)).chain(removed)
+    }
+
+    /// The quota of a removed file, and whether that counts it already.
+    pub fn removal_of(&self, ino: InodeId) -> Option<(InodeId, bool)> {
+        let inode = self.has_quotas().then(|| self.inodes.get(ino))??;
+        inode.place.0.removal().filter(|(quota, _)| self.quotas.contains(quota))
+    }
+
+    /// The quota of this directory, with all that it counts.
+    pub fn own_quota(&self, directory: InodeId) -> Option<OwnQuota> {
+        let mut own = self.directory(directory)?.quota()?.clone();
+        let removed = self.removed_blocks.get(&directory).copied().unwrap_or(0);
+        own.counted.blocks = own.counted.blocks.saturating_add(removed);
+        Some(own)
+    }
+
+    /// Called when a removed file counts with other blocks than before.
+    pub(super) fn count_removed(
+        &mut self,
+        before: Option<(InodeId, u64)>,
+        after: Option<(InodeId, u64)>,
+    ) {
+        if let Some((quota, blocks @ 1..)) = after {
+            *self.removed_blocks.entry(quota).or_default() += blocks;
+            self.grown_quotas.insert(quota);
+        }
+        if let Some((quota, blocks @ 1..)) = before
+            && let Some(sum) = self.removed_blocks.remove(&quota).filter(|sum| *sum > blocks)
+        {
+            self.removed_blocks.insert(quota, sum - blocks);
+        }
     }
 
     /// Sessions that write something alone that this quota counts.
@@ -89,8 +127,8 @@ impl Store {
     /// that has the least.
     pub(super) fn quota_of_writer(&self, ino: InodeId) -> InodeId {
         let left = |quota: &InodeId| {
-            let own = self.inodes.get(*quota).and_then(|inode| inode.quota());
-            let blocks_max = own.and_then(|own| own.limits.bytes).map(|bytes| bytes / 512);
+            let own = self.own_quota(*quota);
+            let blocks_max = own.as_ref().and_then(|own| own.limits.bytes).map(|bytes| bytes / 512);
             blocks_max.map_or(u64::MAX, |most| {
                 most.saturating_sub(own.map_or(0, |own| own.counted.blocks))
             })

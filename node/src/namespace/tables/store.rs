@@ -13,7 +13,7 @@ use dfs::types::{ChunkHash, InodeId, NodeId, SessionId};
 use dfs::xattr::{ACCESS_ACL, CAPABILITY, DEFAULT_ACL, XattrFlags};
 
 use super::index::{Held, HolderIndex, LockIndex, XattrIndex, XattrSums};
-use super::inode::{Inode, is_frozen};
+use super::inode::{Inode, Place, is_frozen};
 use super::names::Names;
 use super::numbered::{Numbered, merged};
 use super::packed::PackedFile;
@@ -92,6 +92,8 @@ pub struct Store {
     pub(super) quota_epoch: u32,
     /// Derived: on how many inodes sessions have the `WRITE` right that a quota counts.
     pub(super) quota_writers: BTreeMap<(InodeId, SessionId), u32>,
+    /// Derived: the blocks of removed files that each quota counts. None is 0.
+    pub(super) removed_blocks: BTreeMap<InodeId, u64>,
     /// Quotas that count more than before, or what more sessions write. Not replicated.
     pub(super) grown_quotas: BTreeSet<InodeId>,
     /// Derived: how many names a file has in each directory, if it has several.
@@ -163,6 +165,11 @@ impl Store {
         self.usage.namespace_bytes -= inode.memory_bytes();
         let (before, blocks) = (Marks::of(inode), inode.counted_blocks());
         change(inode);
+        if let Some((quota, false)) = inode.place.0.removal()
+            && inode.counted_blocks() > blocks
+        {
+            inode.place.0 = Place::removed_in(quota, true);
+        }
         self.undo.panic_if_planted();
         self.hash = self.hash.wrapping_add(inode.digest(ino));
         self.usage.namespace_bytes += inode.memory_bytes();
@@ -301,6 +308,9 @@ impl Store {
                 _ => {}
             }
         }
+        if before.removed != after.removed {
+            self.count_removed(before.removed, after.removed);
+        }
         if before.has_quota != after.has_quota {
             self.forget_found_quotas();
         }
@@ -327,6 +337,8 @@ pub(super) struct Marks {
     pub is_snapshots: bool,
     pub has_quota: bool,
     pub image: InodeId,
+    /// The quota that counts this removed file, and its blocks.
+    pub removed: Option<(InodeId, u64)>,
 }
 
 impl Marks {
@@ -343,6 +355,10 @@ impl Marks {
                 InodeId(0) if sharing.sums.is_some() || sharing.tree > 0 => UNCHANGED,
                 image => image,
             }),
+            removed: match inode.place.0.removal() {
+                Some((quota, true)) => Some((quota, inode.counted_blocks())),
+                _ => None,
+            },
         }
     }
 }

@@ -173,7 +173,7 @@ impl Store {
     pub fn check_invariants(&self) {
         let (mut usage, mut hash) = (Usage::default(), 0u64);
         let (mut orphans, mut truncations) = (BTreeSet::new(), BTreeSet::new());
-        let mut quotas = BTreeSet::new();
+        let (mut quotas, mut removed_blocks) = (BTreeSet::new(), BTreeMap::new());
         let (mut copies, mut lonely, mut images, mut snapshots) =
             (BTreeSet::new(), BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
         let mut names: BTreeMap<(InodeId, InodeId), u32> = BTreeMap::new();
@@ -198,6 +198,9 @@ impl Store {
                             set.insert(ino);
                         }
                     }
+                    if let Some((quota, blocks @ 1..)) = marks.removed {
+                        *removed_blocks.entry(quota).or_default() += blocks;
+                    }
                     if marks.image != InodeId(0) {
                         images.insert((marks.image, ino));
                     }
@@ -219,6 +222,7 @@ impl Store {
                 _ => {}
             }
         }
+        assert_eq!(removed_blocks, self.removed_blocks, "what quotas count of removed files");
         assert_eq!(usage, self.usage, "usage agrees with the records");
         assert_eq!(hash, self.hash, "the state hash agrees with the records");
         assert_eq!(orphans, self.orphans, "index of orphans");

@@ -364,3 +364,29 @@ fn a_session_writes_alone_only_while_all_that_it_may_add_fits() {
     assert_eq!(world.op(reserve(260 * MIB)).map(|_| ()), Err(Status::QuotaExceeded));
     assert_eq!(world.counted(top).0, 2);
 }
+
+#[test]
+fn a_removed_file_counts_again_from_when_it_grows_until_it_is_freed() {
+    let mut world = world();
+    let top = world.directory(ROOT, "top");
+    let limits = QuotaLimits { bytes: Some(4 * 4096), files: None };
+    world.set_quota(top, Some(limits)).unwrap();
+    let (file, at) = (world.file_of(top, "file", 2), |page: u64| WriteAt::Offset(page * 4096));
+    world.op(Op::Unlink { parent: top, name: name("file") }).unwrap();
+    world.write(file, at(0), b"again").unwrap();
+    assert_eq!(world.counted(top), (0, 0));
+    let other = world.file_of(top, "other", 2);
+    assert_eq!(world.write(file, at(2), b"x").err(), Some(Status::QuotaExceeded));
+    world.truncate(other, 4096).unwrap();
+    world.write(file, at(2), b"x").unwrap();
+    assert_eq!(world.counted(top), (1, 4 * PAGE));
+    for ino in [file, other] {
+        assert_eq!(world.write(ino, at(3), b"x").err(), Some(Status::QuotaExceeded));
+    }
+    world.set_quota(top, None).unwrap();
+    world.write(file, at(3), b"x").unwrap();
+    world.set_quota(top, unlimited()).unwrap();
+    assert_eq!(world.counted(top), (1, 5 * PAGE));
+    world.reap_all();
+    assert_eq!(world.counted(top), (1, PAGE));
+}

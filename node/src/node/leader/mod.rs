@@ -633,6 +633,12 @@ impl Leader {
         let refused = Err(Status::NoSpace);
         match result {
             Err(Status::NoSpace) => Err(self.check_refusal(io, namespace, command)),
+            Err(Status::QuotaExceeded) => {
+                let open_files = &self.admission.open_files;
+                let is_coming = matches!(command, Command::Request { op, .. }
+                    if self.orphans.is_quota_coming(namespace, open_files, op));
+                Err(if is_coming { Status::FreeingSpace } else { Status::QuotaExceeded })
+            }
             Ok(OpReply::Committed { mut outcomes, attributes }) if outcomes.contains(&refused) => {
                 let status = self.check_refusal(io, namespace, command);
                 let without_space = outcomes.iter_mut().filter(|outcome| **outcome == refused);

@@ -23,8 +23,10 @@ use std::time::Duration;
 use dfs::limits;
 use dfs::time::Time;
 use dfs::types::{InodeId, RequestNumber, SessionId};
+use dfs::wire::namespace::Op;
 
 use super::caching::Caching;
+use super::claims;
 use super::open_files::OpenFiles;
 use super::recalls::OpId;
 use crate::namespace::{Command, LastInodes, Namespace};
@@ -107,22 +109,42 @@ impl Orphans {
         let next: Vec<InodeId> = namespace.orphans_after(self.position).take(VISITS_MAX).collect();
         let last = next.last().copied().filter(|_| next.len() == VISITS_MAX);
         candidates.extend(next);
-        let all_reported =
-            namespace.sessions().all(|(session, _)| open_files.has_reported(session));
-        let is_new = |ino| self.made_before.as_ref().is_some_and(|last| last.precede(ino));
-        let is_unused = |ino: &InodeId| {
-            (all_reported || is_new(*ino))
-                && !is_any_open(namespace, open_files, *ino)
-                && !self.grace_until.contains_key(ino)
-                && !self.cut_off_until.contains_key(ino)
-                && !self.is_unanswered(namespace, *ino)
-        };
+        let is_unused = self.unused(namespace, open_files);
         let unused: Vec<InodeId> =
             candidates.into_iter().filter(is_unused).take(FREED_MAX).collect();
         if unused.len() < FREED_MAX {
             self.position = last;
         }
         unused
+    }
+
+    /// Tells of an unlinked inode whether it may be freed.
+    fn unused<'a>(
+        &'a self,
+        namespace: &'a Namespace,
+        open_files: &'a OpenFiles,
+    ) -> impl Fn(&InodeId) -> bool {
+        let all_reported =
+            namespace.sessions().all(|(session, _)| open_files.has_reported(session));
+        move |&ino| {
+            let is_new = self.made_before.as_ref().is_some_and(|last| last.precede(ino));
+            let fills_quota =
+                || namespace.quota_of_removed(ino).is_some() && !is_small(namespace, ino);
+            (all_reported || is_new)
+                && !is_any_open(namespace, open_files, ino)
+                && (!self.grace_until.contains_key(&ino) || fills_quota())
+                && !self.cut_off_until.contains_key(&ino)
+                && !self.is_unanswered(namespace, ino)
+        }
+    }
+
+    /// Whether a file is about to be freed that counts in a quota to which the operation adds.
+    pub fn is_quota_coming(&self, namespace: &Namespace, open_files: &OpenFiles, op: &Op) -> bool {
+        let quotas = namespace.quotas_of(&claims::grown(op));
+        let counts =
+            |ino: &InodeId| namespace.quota_of_removed(*ino).is_some_and(|of| quotas.contains(&of));
+        let is_unused = self.unused(namespace, open_files);
+        namespace.orphans().take(VISITS_MAX).filter(counts).any(|ino| is_unused(&ino))
     }
 
     /// Called at intervals. Proposes to free what is no longer needed, a bounded part at a time.
