@@ -1,9 +1,10 @@
 //! Measures what more nodes cost: the processor time of the leader for each operation, in clusters
-//! of the given sizes. All nodes and two mounts run on this machine, so only processor time counts,
+//! of the given sizes. All nodes and mounts run on this machine, so only processor time counts,
 //! and what an idle leader takes is subtracted.
 //!
 //!     cargo build --release --workspace
 //!     cargo run --release --example many_nodes -- 3 10 32 100
+//!     cargo run --release --example many_nodes -- --mounts 32 --memory 1GiB 3 100
 #![allow(clippy::disallowed_methods)]
 
 #[path = "common/programs.rs"]
@@ -11,7 +12,7 @@ mod programs;
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -31,6 +32,8 @@ const STARTS_AT_ONCE: usize = 8;
 const REST: Duration = Duration::from_secs(3);
 /// How long the idle leader is watched.
 const IDLE: Duration = Duration::from_secs(4);
+/// What mounts send within this time after the last operation counts, too.
+const AFTERMATH: Duration = Duration::from_millis(1500);
 
 /// What to measure.
 #[derive(Parser)]
@@ -41,6 +44,10 @@ struct Options {
     /// How many operations are made of each kind.
     #[arg(long, default_value_t = 1000)]
     count: usize,
+    /// So many mounts work at once, each with as many operations. The leader then finds several
+    /// requests each time that it wakes, as when it carries many machines.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
+    mounts: u16,
     /// What each node lends.
     #[arg(long, default_value = "64MiB")]
     memory: String,
@@ -50,10 +57,10 @@ fn main() -> Result<()> {
     let options = Options::parse();
     println!(
         "| nodes | append + `fsync` | create in a directory that two mounts use | file of 1 kB in \
-        an owned directory | most `fsync`s a second | idle leader | resident: leader, \
-        median, least |"
+        an owned directory | the same, removed at once | most `fsync`s a second | idle leader | \
+        resident: leader, median, least |"
     );
-    println!("| --- | --- | --- | --- | --- | --- | --- |");
+    println!("| --- | --- | --- | --- | --- | --- | --- | --- |");
     options.nodes.iter().try_for_each(|&count| measure(count, &options))
 }
 
@@ -69,38 +76,45 @@ fn measure(count: usize, options: &Options) -> Result<()> {
     let leader = wait_for_rest(&client, &nodes)?;
     let scratch = Scratch::new("many-nodes")?;
     let names = addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
-    let mounts = ["a", "b"].map(|name| Mount::start(&names, &[], &scratch.path().join(name)));
-    let [one, other] = mounts;
-    let (one, other) = (one?, other?);
+    let start = |number: u16| Mount::start(&names, &[], &scratch.path().join(number.to_string()));
+    let mounts = (0..options.mounts.max(2)).map(start).collect::<Result<Vec<Mount>>>()?;
+    fs::create_dir(mounts[0].directory.join("shared"))?;
     thread::sleep(REST);
 
     let (began, before) = (Instant::now(), processor_time(leader)?);
     thread::sleep(IDLE);
     let idle = (processor_time(leader)? - before).as_secs_f64() / began.elapsed().as_secs_f64();
     // Microseconds of the leader for each operation.
-    let cost = |work: &dyn Fn(&Path, &Path) -> Result<()>| -> Result<f64> {
+    let cost = |work: fn(Worker) -> Result<()>| -> Result<f64> {
         let (began, before) = (Instant::now(), processor_time(leader)?);
-        work(&one.directory, &other.directory)?;
+        let worker = |number: usize| {
+            let [own, other] = [number, number + 1].map(|of| &*mounts[of % mounts.len()].directory);
+            Worker { number, own, other, count: options.count }
+        };
+        thread::scope(|scope| {
+            let workers = (0..options.mounts.into()).map(worker);
+            let threads: Vec<_> = workers.map(|one| scope.spawn(move || work(one))).collect();
+            threads.into_iter().try_for_each(|thread| thread.join().expect("it does not panic"))
+        })?;
+        thread::sleep(AFTERMATH);
         let used = (processor_time(leader)? - before).as_secs_f64();
         let idle = idle * began.elapsed().as_secs_f64();
-        Ok((used - idle) * 1e6 / options.count as f64)
+        Ok((used - idle) * 1e6 / (options.count * usize::from(options.mounts)) as f64)
     };
-    let synced = cost(&|one, _| append(one, options.count))?;
-    let shared = cost(&|one, other| create_shared(one, other, options.count))?;
-    let owned = cost(&|one, _| write_small(one, options.count))?;
+    let (synced, shared) = (cost(append)?, cost(create_shared)?);
+    let (owned, short) = (cost(write_small)?, cost(write_and_remove)?);
     let mut resident: Vec<f64> = nodes.iter().map(|node| resident_mib(node.pid())).collect();
     resident.sort_by(f64::total_cmp);
     println!(
-        "| {count} | {synced:.0} us | {shared:.0} us | {owned:.0} us | {:.0} | {:.2} % | {:.0}, \
-        {:.0}, {:.0} MiB |",
+        "| {count} | {synced:.0} us | {shared:.0} us | {owned:.1} us | {short:.1} us | {:.0} | \
+        {:.2} % | {:.0}, {:.0}, {:.0} MiB |",
         1e6 / synced,
         idle * 100.0,
         resident_mib(leader),
         resident[count / 2],
         resident[0],
     );
-    one.unmount()?;
-    other.unmount()
+    mounts.into_iter().try_for_each(Mount::unmount)
 }
 
 /// Starts the first node, then the others, some at a time.
@@ -149,31 +163,56 @@ fn processor_time(pid: u32) -> Result<Duration> {
     Ok(Duration::from_nanos(nanos))
 }
 
-fn append(root: &Path, count: usize) -> Result<()> {
-    let mut file = OpenOptions::new().create(true).append(true).open(root.join("log"))?;
-    for _ in 0..count {
+/// A program that makes `count` operations on its own mount.
+#[derive(Clone, Copy)]
+struct Worker<'a> {
+    number: usize,
+    own: &'a Path,
+    other: &'a Path,
+    count: usize,
+}
+
+impl Worker<'_> {
+    fn make_directory(&self, name: &str) -> Result<PathBuf> {
+        let directory = self.own.join(format!("{name}{}", self.number));
+        fs::create_dir(&directory)?;
+        Ok(directory)
+    }
+}
+
+fn append(worker: Worker) -> Result<()> {
+    let path = worker.make_directory("synced")?.join("log");
+    let mut file = OpenOptions::new().create(true).append(true).open(path)?;
+    for _ in 0..worker.count {
         file.write_all(&[b'x'; 100])?;
         file.sync_all()?;
     }
     Ok(())
 }
 
-/// Both mounts make files in one directory, in turn, so that none can own it.
-fn create_shared(one: &Path, other: &Path, count: usize) -> Result<()> {
-    fs::create_dir(one.join("shared"))?;
-    for number in 0..count {
-        let root = if number % 2 == 0 { one } else { other };
-        File::create(root.join("shared").join(number.to_string()))?;
+/// Two mounts make files in one directory, in turn, so that none can own it.
+fn create_shared(worker: Worker) -> Result<()> {
+    for number in 0..worker.count {
+        let root = if number % 2 == 0 { worker.own } else { worker.other };
+        File::create(root.join(format!("shared/{}-{number}", worker.number)))?;
     }
     Ok(())
 }
 
-fn write_small(root: &Path, count: usize) -> Result<()> {
-    let directory = root.join("owned");
-    fs::create_dir(&directory)?;
-    for number in 0..count {
+fn write_small(worker: Worker) -> Result<()> {
+    let directory = worker.make_directory("owned")?;
+    for number in 0..worker.count {
         fs::write(directory.join(number.to_string()), [b'x'; 1000])?;
     }
-    File::open(root)?.sync_all()?;
+    Ok(File::open(worker.own)?.sync_all()?)
+}
+
+fn write_and_remove(worker: Worker) -> Result<()> {
+    let directory = worker.make_directory("temporary")?;
+    for number in 0..worker.count {
+        let path = directory.join(number.to_string());
+        fs::write(&path, [b'x'; 1000])?;
+        fs::remove_file(path)?;
+    }
     Ok(())
 }
