@@ -385,12 +385,13 @@ pub const WRITEBACK_BYTES_MAX: usize = 64 << 20;
 pub const WRITEBACK_WRITE_BYTES_MAX: usize = 4 << 20;
 /// Accepted writes are committed after `WRITEBACK_AGE`. If the file was not written for
 /// `WRITEBACK_IDLE` by then, the commit also returns the `WRITE` right. A commit begins at the next
-/// multiple of `WRITEBACK_GRID`, together with those of other files. A failed commit is repeated
-/// after `WRITEBACK_RETRY`.
+/// multiple of `REPORT_GRID`. A failed commit is repeated after `WRITEBACK_RETRY`.
 pub const WRITEBACK_AGE: Duration = Duration::from_millis(1000);
 pub const WRITEBACK_IDLE: Duration = Duration::from_millis(500);
-pub const WRITEBACK_GRID: Duration = Duration::from_millis(50);
 pub const WRITEBACK_RETRY: Duration = Duration::from_millis(500);
+/// What a busy client reports while nobody waits for it leaves at multiples of this time: commits,
+/// and batches of its journal. A round through the log costs the leader as much as twenty files.
+pub const REPORT_GRID: Duration = Duration::from_millis(200);
 /// Memory that the cluster may need for one run of accepted bytes besides the bytes and their
 /// hashes. The run may need a chunk of its own, and cut an extent in two. These are the records of
 /// the chunk, of its upload and of the two parts, and one more group hash for each of the three.

@@ -21,6 +21,11 @@ impl Time {
     pub fn since(self, earlier: Time) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
+
+    /// This time, or the next one at which a whole number of such intervals is over.
+    pub(crate) fn next_multiple_of(self, interval: Duration) -> Time {
+        Time(self.0.next_multiple_of(interval.as_nanos() as u64))
+    }
 }
 
 impl Add<Duration> for Time {

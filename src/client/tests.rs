@@ -558,7 +558,7 @@ impl World {
                         _ => {}
                     }
                 }
-                self.last_step = batch.first + batch.steps.len() as u64 - 1;
+                self.last_step += batch.steps.iter().map(|step| step.change.numbers()).sum::<u64>();
                 Ok(OpReply::Batch { last_applied: self.last_step, refused: None })
             }
             _ => Ok(OpReply::Done),

@@ -52,6 +52,30 @@ pub enum Change {
     },
     Name(Needs<16, NewName>),
     StoredName(Needs<16, StoredName>),
+    Undone(Needs<19, Undone>),
+}
+
+/// What is left of consecutive steps that only concern inodes which their batch both makes and
+/// removes. The cluster never has these inodes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Undone {
+    /// For how many steps this stands. It takes the numbers of all of them.
+    pub steps: u32,
+    /// The last number that they have given to an inode; 0 if they make none.
+    pub last_inode: InodeId,
+    /// The directories in which they change names, unless these are removed, too.
+    pub directories: Vec<PassedDirectory>,
+}
+
+/// A directory in which names have come and gone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PassedDirectory {
+    pub ino: InodeId,
+    /// How many names were added or removed. Each takes a version and a cookie, as the session has
+    /// shown them to programs.
+    pub changes: u32,
+    /// The time of the last one.
+    pub at: Timestamp,
 }
 
 /// A new name of a file: beside its others, or in place of one of them.
@@ -122,9 +146,27 @@ impl Change {
                 let from = from.as_ref().map(|(directory, _)| *directory);
                 (Some(*parent), from.filter(|from| from != parent))
             }
-            Change::SetAttributes { .. } | Change::ReturnWrite { .. } => (None, None),
+            Change::SetAttributes { .. } | Change::ReturnWrite { .. } | Change::Undone(_) => {
+                (None, None)
+            }
         };
-        one.into_iter().chain(other)
+        one.into_iter().chain(other).chain(self.passed().iter().map(|passed| passed.ino))
+    }
+
+    fn passed(&self) -> &[PassedDirectory] {
+        let Change::Undone(Needs(undone)) = self else { return &[] };
+        &undone.directories
+    }
+
+    /// How many numbers of steps the change takes.
+    pub fn numbers(&self) -> u64 {
+        let Change::Undone(Needs(undone)) = self else { return 1 };
+        undone.steps.into()
+    }
+
+    /// How many of a batch's `BATCH_STEPS_MAX` places the change takes.
+    pub fn places(&self) -> usize {
+        self.passed().len().max(1)
     }
 
     /// The inode that the change names by its number.
@@ -135,7 +177,10 @@ impl Change {
             | Change::ReturnWrite { ino }
             | Change::Name(Needs(NewName { ino, .. }))
             | Change::StoredName(Needs(StoredName { name: NewName { ino, .. }, .. })) => Some(*ino),
-            Change::Unlink { .. } | Change::Rmdir { .. } | Change::Rename { .. } => None,
+            Change::Unlink { .. }
+            | Change::Rmdir { .. }
+            | Change::Rename { .. }
+            | Change::Undone(_) => None,
         }
     }
 

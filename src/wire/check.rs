@@ -74,8 +74,9 @@ pub fn op(op: &Op) -> Result<(), Status> {
         }
         Op::Measure(_) | Op::OpenSnapshots(_) | Op::SetQuota(_) => Ok(()),
         Op::Batch(batch) => {
+            let places: usize = batch.steps.iter().map(|step| step.change.places()).sum();
             require(
-                batch.steps.len() <= limits::BATCH_STEPS_MAX
+                places <= limits::BATCH_STEPS_MAX
                     && batch.open_orphans.len() <= limits::BATCH_STEPS_MAX
                     && batch.first.checked_add(limits::BATCH_STEPS_MAX as u64).is_some(),
             )?;
@@ -130,6 +131,13 @@ fn step(step: &Step) -> Result<(), Status> {
         Change::StoredName(Needs(StoredName { name, chunk })) => {
             claim(chunk)?;
             new_name(name)
+        }
+        Change::Undone(Needs(undone)) => {
+            require((1..=limits::JOURNAL_STEPS_MAX).contains(&(undone.steps as usize)))?;
+            undone.directories.iter().try_for_each(|passed| {
+                require(passed.changes <= undone.steps)?;
+                timestamp(&passed.at)
+            })
         }
     }
 }

@@ -6,6 +6,7 @@ mod crowds;
 mod others;
 mod owned;
 mod ranges;
+mod short_lived;
 mod unlinked;
 mod writeback;
 

@@ -10,7 +10,7 @@ use dfs::wire::namespace::{LockWait, RenameMode, SetLock, SetTime};
 use super::writeback::COMMIT_WITHIN;
 
 /// A change in an owned directory is reported within this time.
-const REPORT_WITHIN: u64 = 100 * MILLISECOND;
+const REPORT_WITHIN: u64 = 250 * MILLISECOND;
 
 fn rename(parent: InodeId, from: &str, to: &str) -> Call {
     Call::Op(Op::Rename {
@@ -82,6 +82,7 @@ fn names_in_an_owned_directory_cost_one_report_for_all() {
     });
     assert_eq!(cost[0], (0, 0, 0), "mkdir and rmdir");
     assert_eq!(cost[1].1, 0);
+    cluster.run.run_for(2 * COMMIT_WITHIN); // Until what was removed is freed.
     let stat = cluster.costs_reported(client, |cluster| {
         cluster.call(client, Call::Query(Query::Lookup { parent: own, name: name("f1") }));
         cluster.call(client, Call::Query(Query::Attributes { ino: files[1] }));

@@ -8,7 +8,7 @@
 use dfs::level::Needs;
 use dfs::status::Status;
 use dfs::types::{InodeId, Name, SessionId, Timestamp};
-use dfs::wire::batch::{Batch, Change, NewContent, NewName, Step, StoredName};
+use dfs::wire::batch::{Batch, Change, NewContent, NewName, Step, StoredName, Undone};
 use dfs::wire::names::SEVERAL_NAMES_SINCE;
 use dfs::wire::namespace::{
     ChunkClaim, OpReply, Patch, RenameMode, SetAttributes, SetTime, Source, WriteAt,
@@ -39,8 +39,10 @@ impl Namespace {
         // Space for chunks. All other space that steps use is that of the namespace.
         let mut chunk_charge: u64 = 0;
         let mut refused = None;
-        for (position, step) in batch.steps.iter().enumerate() {
-            let number = batch.first.saturating_add(position as u64);
+        let mut next = batch.first;
+        for step in &batch.steps {
+            let number = next.saturating_add(step.change.numbers().saturating_sub(1));
+            next = number.saturating_add(1);
             if number <= last_applied {
                 continue;
             }
@@ -145,8 +147,33 @@ impl Namespace {
             Change::StoredName(Needs(StoredName { name, chunk })) => {
                 return self.name(session, (name, Some(chunk)), reserved, at);
             }
+            Change::Undone(Needs(undone)) => self.apply_undone(undone, numbers)?,
         }
         Ok(0)
+    }
+
+    /// Leaves directories and inode numbers as the steps would have that this stands for.
+    fn apply_undone(&mut self, undone: &Undone, numbers: &mut Numbers) -> Result<(), Status> {
+        for passed in &undone.directories {
+            self.living_directory(passed.ino)?;
+        }
+        if undone.last_inode != InodeId(0) {
+            if !numbers.may_choose(undone.last_inode) {
+                return Err(Status::InvalidArgument);
+            }
+            numbers.last = undone.last_inode;
+        }
+        for passed in &undone.directories {
+            let at = self.not_ahead(passed.at);
+            self.store.update_inode(passed.ino, |inode| {
+                inode.version += u64::from(passed.changes);
+                (inode.mtime, inode.ctime) = (at.into(), at.into());
+                if let Some(directory) = inode.directory_mut() {
+                    directory.cookie += u64::from(passed.changes);
+                }
+            });
+        }
+        Ok(())
     }
 
     /// Gives a file its bytes, if they come with the name or in a chunk, and then the name. Returns

@@ -25,8 +25,9 @@ impl DataPath {
         if !cluster.io.is_ready() {
             return false;
         }
+        let level = cluster.level();
         let Cluster { io, requests, .. } = &mut *cluster;
-        match requests.journal.take(io.now) {
+        match requests.journal.take(io.now, level) {
             Some(batch) => {
                 requests.change(io, Op::Batch(batch), None, RequestPurpose::Journal);
                 self.release_commits(cluster);
@@ -81,7 +82,7 @@ impl DataPath {
             Ok((_, Some(status))) if !cluster.requests.journal.may_succeed(now, status) => {
                 // The rules here and in the namespace differ, the session has lost a right, or the
                 // step makes the programs of all nodes panic.
-                let lost = cluster.requests.journal.drop_first();
+                let lost = cluster.requests.journal.drop_refused();
                 tracing::error!(%status, ?lost, "the cluster refused a change that this client had \
                     already confirmed to a program");
                 debug_assert!(status == Status::Internal, "refused: {status:?} {lost:?}");
@@ -130,6 +131,7 @@ impl DataPath {
         let rights = &cluster.cache.rights;
         match entry.step.change {
             Change::ReturnWrite { .. } => return,
+            _ if entry.is_left_out() => return,
             Change::SetAttributes { ino, .. } if rights.is_acquired(ino) => return,
             _ => {}
         }

@@ -2,7 +2,7 @@
 //! owns, and changes of attributes of inodes on which it has the `WRITE` right.
 //!
 //! They take effect in the cache at once, and the program gets its answer. The journal reports them
-//! to the leader some milliseconds later, many in one log entry, or at once if somebody waits. The
+//! to the leader within a second, many in one log entry, or at once if somebody waits. The
 //! rules are those of the namespace, which checks them again. What is rare or needs knowledge of
 //! other sessions goes to the leader: exchanges, moves of directories, truncations that leave
 //! something, and changes of the attributes of an inode with extended attributes.
@@ -17,7 +17,7 @@ use crate::client::config::Sabotage;
 use crate::client::metadata::names::Entry;
 use crate::client::metadata::open_inodes::ReportedToLeader;
 use crate::client::metadata::owned::Child;
-use crate::client::requests::journal::{Journal, Removed};
+use crate::client::requests::journal::{Journal, Removed, SHORT_LIFE};
 use crate::client::writeback::ReserveOutcome;
 use crate::level::Needs;
 use crate::limits;
@@ -173,6 +173,9 @@ impl DataPath {
         cluster.cache.owned.remove(parent, name);
         cluster.cache.change_directory(parent, at);
         let (links, removed) = self.lose_name(cluster, child, at);
+        if removed.is_some_and(|removed| removed.is_short_lived) {
+            cluster.requests.journal.expect_short_lives(cluster.now(), cluster.level());
+        }
         let step = Step { at, change };
         cluster.requests.journal.push(cluster.now(), step, &[(child.ino, Some(links))], removed);
         Ok(OpReply::Done)
@@ -263,6 +266,9 @@ impl DataPath {
             FileKind::Directory => 0,
             _ => known.map_or(0, |known| known.links.saturating_sub(1)),
         };
+        // Access times stand still, so they tell when a file was made.
+        let is_short_lived =
+            known.is_some_and(|known| known.blocks == 0 && at < known.atime.after(SHORT_LIFE));
         cluster.cache.change_names_of(ino, at, Some(links));
         if links > 0 {
             return (links, None);
@@ -279,7 +285,21 @@ impl DataPath {
             self.writeback.drop_unlinked(cluster, ino);
             self.planner.forget_file(ino);
         }
-        (links, Some(Removed { ino, open }))
+        (links, Some(Removed { ino, open, is_short_lived }))
+    }
+
+    /// Records the last close of an inode that was removed while it was open, if the cluster knows
+    /// nothing of it. Returns whether that is so.
+    pub(super) fn close_unreported(&mut self, cluster: &mut Cluster, ino: InodeId) -> bool {
+        // A new leader may have been told that it is open.
+        if cluster.open_inodes.reported(ino) == ReportedToLeader::Yes
+            || !cluster.requests.journal.forget_open(ino)
+        {
+            return false;
+        }
+        cluster.open_inodes.close(ino);
+        self.writeback.drop_unlinked(cluster, ino);
+        true
     }
 
     // --- attributes

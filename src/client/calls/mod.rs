@@ -86,6 +86,7 @@ impl Calls {
             }
             Call::Query(Query::Release { ino, sequence })
                 if !cluster.open_inodes.note_number(ino, sequence) => {}
+            Call::Close { ino } if self.data.close_unreported(cluster, ino) => {}
             Call::Close { ino } | Call::Query(Query::Release { ino, .. }) => {
                 cluster.close(ino);
                 if self.data.writeback.on_closed(cluster, ino) {

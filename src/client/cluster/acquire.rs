@@ -157,6 +157,7 @@ impl Cluster {
         for &ino in inos {
             if !is_certain && !self.cache.rights.is_writer(ino) {
                 self.return_by_step(ino);
+                self.requests.journal.hurry(self.io.now);
             }
         }
     }

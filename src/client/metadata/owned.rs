@@ -11,9 +11,9 @@
 //! So this table, and not the leader, knows what the directory contains. It follows the same rules
 //! as the namespace, which assigns the same cookies when it applies the changes.
 //!
-//! The price: names of the last milliseconds are lost if the process of the client dies. The first
-//! look of another session costs a recall for each directory. And the session has to choose the
-//! numbers of new inodes: the upper half of their 64 bits tells which session it was.
+//! The price: the newest names are lost if the process of the client dies. The first look of
+//! another session costs a recall for each directory. And the session has to choose the numbers of
+//! new inodes.
 //!
 //! A pure table. The attributes of the inodes are in [`super::rights`].
 

@@ -22,6 +22,7 @@ use crate::wire::message::{Grant, Request};
 use crate::wire::namespace::{InodeBlock, Op, Query, SetAttributes, SetTime};
 
 use super::touched::Touched;
+use super::undone::{self, Candidate, Fate};
 
 /// The level from which on sessions take inode numbers in blocks.
 const BLOCKS_SINCE: Level = Level::new(14);
@@ -35,11 +36,14 @@ const AHEAD_MAX: Duration = Duration::from_secs(60);
 const BLOCK_MIN: u64 = 1 << 8;
 const BLOCK_MAX: u64 = 1 << 16;
 /// A client reports what it has changed in its own directories after this time, or at once if
-/// somebody waits for it.
+/// somebody waits for it. If it has just sent a batch, it waits for [`limits::REPORT_GRID`].
 const BATCH_DELAY: Duration = Duration::from_millis(5);
-/// A batch that is not full, and for which nobody waits, follows the last one no sooner than this.
-/// A log entry costs the leader as much as some twenty steps.
-const BATCH_INTERVAL: Duration = Duration::from_millis(50);
+/// The level from which on batches leave out what they undo, see [`undone`].
+const UNDONE_SINCE: Level = Level::new(19);
+/// A session that has just removed a file of less than this age will probably make more such files.
+/// So its steps wait this long, or until there are so many. Commits need them a little later.
+pub(crate) const SHORT_LIFE: Duration = limits::WRITEBACK_AGE.saturating_sub(BATCH_DELAY);
+const HELD_STEPS_MAX: usize = 4 * limits::BATCH_STEPS_MAX;
 /// A batch that the cluster could not apply is sent again after this time.
 const BATCH_RETRY: Duration = Duration::from_millis(200);
 /// For so long, a step may be refused because of its chunk before it is given up. Nodes that were
@@ -62,12 +66,23 @@ pub(crate) struct Entry {
     /// The space that the cluster may need to apply the step, without the bytes of a file.
     charge: u64,
     pub(crate) removed: Option<Removed>,
+    fate: Fate,
 }
 
 impl Entry {
     /// The file whose bytes the step contains.
     pub(crate) fn file_with_bytes(&self) -> Option<InodeId> {
         content_of(&self.step.change).map(|(ino, ..)| ino)
+    }
+
+    /// Whether the cluster never gets the inode that the step concerns, see [`undone`].
+    pub(crate) fn is_left_out(&self) -> bool {
+        self.fate != Fate::Sent
+    }
+
+    fn candidate(&self) -> Candidate<'_> {
+        let ends = self.removed.filter(|removed| removed.open.is_none());
+        Candidate { change: &self.step.change, inos: &self.inos, ends: ends.map(|ended| ended.ino) }
     }
 }
 
@@ -88,6 +103,8 @@ pub(crate) struct Removed {
     pub(crate) ino: InodeId,
     /// If this session has it open: the sequence number of the last open.
     pub(crate) open: Option<u64>,
+    /// Whether it is younger than [`SHORT_LIFE`], and has no bytes in the cluster.
+    pub(crate) is_short_lived: bool,
 }
 
 /// The last steps that concern an inode.
@@ -98,6 +115,8 @@ struct Last {
     /// The last one that a write of the inode must not overtake: it would find no inode, or its
     /// times would replace those that a program has set since.
     before_write: u64,
+    /// The one that makes the inode, or 0.
+    creation: u64,
     unreported: Unreported,
 }
 
@@ -134,6 +153,11 @@ pub(crate) struct Journal {
     growth: u64,
     /// When the next batch has to be sent at the latest. `None` if there is nothing to send.
     due: Option<Time>,
+    /// The fates of the steps up to this one do not change any more: they were sent, or a request
+    /// has waited for them, which may need their inodes.
+    decided: u64,
+    /// Until this time, new steps wait for others that undo them.
+    holds_until: Time,
     /// When the last batch was sent.
     sent_at: Time,
     /// A step that was refused because of its chunk, and when that began.
@@ -263,14 +287,42 @@ impl Journal {
         };
         if let Some(last) = before_write.and_then(|ino| self.last.get_mut(&ino)) {
             last.before_write = number;
+            if matches!(step.change, Change::Create { .. }) {
+                last.creation = number;
+            }
         }
         self.note_unreported(&step, number, named);
         self.charge += charge;
-        self.due.get_or_insert((now + BATCH_DELAY).max(self.sent_at + BATCH_INTERVAL));
-        if self.entries.len() - self.in_flight >= limits::BATCH_STEPS_MAX {
-            self.hurry(now);
+        let is_holding = now < self.holds_until;
+        // Others may need the space that a step frees. And nobody repairs a chunk before its step.
+        let is_urgent = step.change.chunk().is_some()
+            || removed.is_some_and(|removed| !removed.is_short_lived)
+            || matches!(step.change, Change::SetAttributes { set, .. } if set.size.is_some());
+        let unsent_max = if is_holding { HELD_STEPS_MAX } else { limits::BATCH_STEPS_MAX };
+        let due = match self.entries.len() - self.in_flight {
+            unsent if unsent >= unsent_max => now,
+            _ if is_holding && !is_urgent => now + SHORT_LIFE,
+            _ if now.since(self.sent_at) >= limits::REPORT_GRID => now + BATCH_DELAY,
+            _ => (now + BATCH_DELAY).next_multiple_of(limits::REPORT_GRID),
+        };
+        self.send_by(due);
+        self.entries.push_back(Entry { step, inos, charge, removed, fate: Fate::Sent });
+    }
+
+    /// Called before a step is added that removes a short-lived inode.
+    pub(crate) fn expect_short_lives(&mut self, now: Time, cluster: Level) {
+        if cluster >= UNDONE_SINCE {
+            self.holds_until = now + 2 * SHORT_LIFE;
         }
-        self.entries.push_back(Entry { step, inos, charge, removed });
+    }
+
+    /// Called when an inode is closed. If it was removed while it was open, and the cluster knows
+    /// nothing of it yet, it need not learn of that open either. Returns whether that is so.
+    pub(crate) fn forget_open(&mut self, ino: InodeId) -> bool {
+        let last = self.last.get(&ino).filter(|last| last.creation > self.decided);
+        let entry = last.map(|last| &mut self.entries[(last.any - self.first) as usize]);
+        let removed = entry.and_then(|entry| entry.removed.as_mut());
+        removed.is_some_and(|removed| removed.ino == ino && removed.open.take().is_some())
     }
 
     /// Called after a step was added that gives a file another name: by so many bytes the quota of
@@ -463,11 +515,16 @@ impl Journal {
 
     // --- sending
 
-    /// Makes the next batch due now.
+    /// Makes the next batch due now, because somebody waits for steps.
     pub(crate) fn hurry(&mut self, now: Time) {
+        self.decided = self.newest();
         if self.entries.len() > self.in_flight {
-            self.due = Some(self.due.map_or(now, |due| due.min(now)));
+            self.send_by(now);
         }
+    }
+
+    fn send_by(&mut self, at: Time) {
+        self.due = Some(self.due.map_or(at, |due| due.min(at)));
     }
 
     /// When [`Journal::take`] may return the next batch. `None` while a batch is under way or if
@@ -477,28 +534,58 @@ impl Journal {
     }
 
     /// Returns the next batch if it is due.
-    pub(crate) fn take(&mut self, now: Time) -> Option<Batch> {
+    pub(crate) fn take(&mut self, now: Time, cluster: Level) -> Option<Batch> {
         self.due().filter(|due| *due <= now)?;
-        let mut batch = Batch { first: self.first, ..Batch::default() };
-        let mut bytes = 0;
-        for entry in self.entries.iter().take(limits::BATCH_STEPS_MAX) {
-            if bytes >= limits::BATCH_BYTES_MAX {
-                break;
-            }
-            bytes += STEP_BYTES + entry.charge.saturating_sub(NEW_NAME_CHARGE) as usize;
-            bytes +=
-                content_of(&entry.step.change).map_or(0, |(_, content, _)| content.bytes.len());
-            batch.steps.push(entry.step.clone());
-            batch
-                .open_orphans
-                .extend(entry.removed.and_then(|Removed { ino, open }| Some((ino, open?))));
+        if cluster >= UNDONE_SINCE && self.decided < self.first {
+            self.leave_out_undone();
         }
-        (self.in_flight, self.sent_at) = (batch.steps.len(), now);
+        let (batch, count) = self.next_batch();
+        (self.in_flight, self.sent_at) = (count, now);
+        self.decided = self.decided.max(self.first + count as u64 - 1);
         if self.in_flight == self.entries.len() {
             // Steps that are added from now on wait for others, as the first one did.
             self.due = None;
         }
         (self.in_flight > 0).then_some(batch)
+    }
+
+    /// Decides the fates of the first steps: of all that may be held, if these then fit into one
+    /// batch, else of fewer.
+    fn leave_out_undone(&mut self) {
+        if self.entries.iter().take(2 * HELD_STEPS_MAX).all(|entry| entry.removed.is_none()) {
+            return;
+        }
+        for most in [2 * HELD_STEPS_MAX, limits::BATCH_STEPS_MAX] {
+            let steps: Vec<Candidate> =
+                self.entries.iter().take(most).map(Entry::candidate).collect();
+            let fates = undone::choose_fates(&steps);
+            let end = fates.iter().rposition(|fate| *fate != Fate::Sent).map_or(0, |last| last + 1);
+            self.entries.iter_mut().zip(fates).for_each(|(entry, fate)| entry.fate = fate);
+            if end == 0 || self.next_batch().1 >= end {
+                return;
+            }
+            self.entries.iter_mut().take(end).for_each(|entry| entry.fate = Fate::Sent);
+        }
+    }
+
+    /// Returns a batch of the first steps, and how many these are.
+    fn next_batch(&self) -> (Batch, usize) {
+        let mut batch = Batch { first: self.first, ..Batch::default() };
+        let (mut count, mut places, mut bytes) = (0, 0, 0);
+        for entry in &self.entries {
+            if places >= limits::BATCH_STEPS_MAX || bytes >= limits::BATCH_BYTES_MAX {
+                break;
+            }
+            let added = undone::add_step(&mut batch.steps, &entry.step, entry.fate);
+            (count, places, bytes) = (count + 1, places + added, bytes + added * STEP_BYTES);
+            if entry.fate == Fate::Sent {
+                bytes += entry.charge.saturating_sub(NEW_NAME_CHARGE) as usize;
+                bytes += content_of(&entry.step.change).map_or(0, |(_, of, _)| of.bytes.len());
+                let open = |removed: Removed| Some((removed.ino, removed.open?));
+                batch.open_orphans.extend(entry.removed.and_then(open));
+            }
+        }
+        (batch, count)
     }
 
     /// The inodes that the steps up to that number create, and the kind of each.
@@ -554,8 +641,16 @@ impl Journal {
         }
     }
 
-    /// Removes the first step, because it is applied, or because the cluster can never apply it.
-    pub(crate) fn drop_first(&mut self) -> Option<Entry> {
+    /// Removes the first step, which the cluster can never apply, and those that were one with it.
+    pub(crate) fn drop_refused(&mut self) -> Option<Entry> {
+        let refused = self.drop_first()?;
+        while refused.is_left_out() && self.entries.front().is_some_and(Entry::is_left_out) {
+            self.drop_first();
+        }
+        Some(refused)
+    }
+
+    fn drop_first(&mut self) -> Option<Entry> {
         let entry = self.entries.pop_front()?;
         for ino in &entry.inos {
             if self.last.get(ino).is_some_and(|last| last.any == self.first) {
@@ -580,147 +675,4 @@ impl Journal {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::types::{Name, Rights};
-    use crate::wire::namespace::NewKind;
-
-    const NOW: Time = Time(1 << 40);
-    const DIRECTORY: InodeId = InodeId(5);
-
-    fn create(ino: u64) -> Step {
-        let name = Name::new(ino.to_string()).unwrap();
-        let change = Change::Create {
-            ino: InodeId(ino),
-            parent: DIRECTORY,
-            name,
-            kind: NewKind::File,
-            mode: 0o644,
-            uid: 0,
-            gid: 0,
-        };
-        Step { at: Timestamp::default(), change }
-    }
-
-    fn journal(steps: u64) -> Journal {
-        let mut journal = Journal::new();
-        (0..steps).for_each(|n| journal.push(NOW, create(100 + n), &[], None));
-        journal.check_invariants();
-        journal
-    }
-
-    #[test]
-    fn times_of_changes_follow_a_clock_that_was_set_back() {
-        let at = |seconds| Timestamp { seconds, nanos: 0 };
-        let mut journal = Journal::new();
-        journal.note_time(at(3600));
-        assert_eq!(journal.time(at(3595)), at(3600).after(Duration::from_nanos(1)));
-        assert_eq!(journal.time(at(7)), at(7));
-    }
-
-    #[test]
-    fn numbers_for_inodes_are_asked_for_before_they_run_out() {
-        let (mut journal, level) = (Journal::new(), BLOCKS_SINCE);
-        assert_eq!(journal.numbers_wanted(Level::FIRST), 0);
-        let mut after = 10;
-        for size in [256, 1024, 4096, 16384, 65536, 65536] {
-            assert_eq!(journal.numbers_wanted(level), size);
-            let last = after + u64::from(size);
-            journal.learn_numbers(
-                InodeId(9),
-                InodeBlock { after: InodeId(after), last: InodeId(last) },
-            );
-            while journal.numbers_wanted(level) == 0 {
-                assert_eq!(journal.next_inode(), Some(InodeId(after + 1)));
-                after += 1;
-            }
-            while journal.next_inode().is_some() {}
-            after = last;
-        }
-        assert!(!journal.has_inode_numbers());
-    }
-
-    #[test]
-    fn in_a_cluster_of_the_first_levels_a_session_has_one_range() {
-        let (mut journal, none) = (Journal::new(), InodeBlock::default());
-        journal.learn_numbers(InodeId(7 << 32), none);
-        assert_eq!(journal.next_inode(), Some(InodeId((7 << 32) + 1)));
-        // The cluster repeats what it has seen of this session.
-        journal.learn_numbers(InodeId((7 << 32) + 1), none);
-        assert_eq!(journal.next_inode(), Some(InodeId((7 << 32) + 2)));
-        assert_eq!(journal.numbers_wanted(BLOCKS_SINCE), 0);
-        journal.push(NOW, create((7 << 32) + 2), &[], None);
-        assert_eq!(journal.numbers_wanted(RANGES_END), 0, "a new inode is not reported");
-        journal.drop_first();
-        assert_eq!(journal.numbers_wanted(RANGES_END), BLOCK_MIN as u32);
-        journal.prepare_numbers(RANGES_END);
-        assert!(!journal.has_inode_numbers(), "the cluster refuses these from now on");
-        journal.learn_numbers(InodeId(0), InodeBlock { after: InodeId(9), last: InodeId(265) });
-        assert_eq!(journal.next_inode(), Some(InodeId(10)));
-        assert_eq!(journal.numbers_wanted(RANGES_END), 0);
-    }
-
-    #[test]
-    fn steps_go_in_order_and_again_until_they_are_applied() {
-        let mut journal = journal(300);
-        let later = NOW + BATCH_DELAY;
-        let first = journal.take(later).unwrap();
-        assert_eq!((first.first, first.steps.len()), (1, limits::BATCH_STEPS_MAX));
-        assert!(journal.take(later).is_none(), "one batch at a time");
-        assert!(journal.is_sent(256) && !journal.is_sent(257) && !journal.is_applied(256));
-        assert!(journal.on_answer(later, Err(Status::TimedOut)).is_empty());
-        let later = later + BATCH_RETRY;
-        assert_eq!(journal.take(later), Some(first));
-        assert_eq!(journal.on_answer(later, Ok((10, Some(Status::NoSpace)))).len(), 10);
-        let later = later + BATCH_RETRY;
-        assert_eq!(journal.take(later).unwrap().first, 11);
-        journal.check_invariants();
-        assert_eq!(journal.on_answer(later, Ok((266, None))).len(), 256);
-        assert_eq!(journal.take(later).unwrap().steps.len(), 34);
-        assert_eq!(journal.on_answer(later, Ok((300, None))).len(), 34);
-        assert!(journal.due().is_none() && journal.charge() == 0 && journal.last.is_empty());
-    }
-
-    #[test]
-    fn steps_wait_for_others_while_a_batch_is_under_way_too() {
-        let mut journal = journal(1);
-        let sent = NOW + BATCH_DELAY;
-        assert_eq!(journal.take(sent).unwrap().steps.len(), 1);
-        journal.push(sent, create(200), &[], None);
-        journal.on_answer(sent, Ok((1, None)));
-        assert_eq!(journal.due(), Some(sent + BATCH_INTERVAL));
-        journal.hurry(sent);
-        assert_eq!(journal.due(), Some(sent));
-        journal.check_invariants();
-    }
-
-    /// A right to cache the attributes of a new directory alone would hide that the caches above
-    /// may not keep its names.
-    #[test]
-    fn an_answer_grants_nothing_on_what_was_made_or_changed_since_the_question() {
-        let journal = journal(1);
-        let grant = |ino| Grant { ino, rights: Rights::READ };
-        let mut grants = [InodeId(100), DIRECTORY, InodeId(9)].map(grant).to_vec();
-        journal.withhold_grants(&mut grants);
-        assert_eq!(grants, [grant(InodeId(9))]);
-    }
-
-    #[test]
-    fn requests_wait_for_the_steps_that_concern_them() {
-        let mut journal = journal(2);
-        let set = Change::SetAttributes { ino: InodeId(100), set: Default::default() };
-        journal.push(NOW, Step { at: Timestamp::default(), change: set }, &[], None);
-        let last = |ino| {
-            let query = Query::Attributes { ino };
-            journal.last_before_request(&Request::Query(query))
-        };
-        assert_eq!(
-            (last(InodeId(100)), last(InodeId(101)), last(InodeId(9))),
-            (Some(3), Some(2), None)
-        );
-        assert_eq!(last(DIRECTORY), Some(2));
-        let op = Op::ReturnWrite { ino: DIRECTORY };
-        assert_eq!(journal.last_before_op(&op, None), Some(3), "all that happened before");
-        assert!(journal.is_applied(0) && !journal.is_applied(1));
-    }
-}
+mod tests;

@@ -67,7 +67,7 @@ fn a_flush_that_reports_lost_bytes_has_committed_all_others() {
 /// The commit also returns the `WRITE` right. Returns the size that the program sees.
 fn size_during_commit(world: &mut World, ino: InodeId) -> u64 {
     // All other answers are held back, too. So this begins shortly before the commit.
-    world.run_for(limits::WRITEBACK_AGE - limits::WRITEBACK_GRID);
+    world.run_for(limits::WRITEBACK_AGE - limits::REPORT_GRID);
     world.held_back = Some(Vec::new());
     world.run_until(|world| world.count(is_returning_commit) > 0);
     let (sent, call) = (world.now, world.submit(stat(ino)));

@@ -135,8 +135,7 @@ pub(crate) fn charge(at: WriteAt, length: usize) -> u64 {
 /// When to commit what is written now. Files that are written at about the same time are due
 /// together: then all their messages share packets, wake-ups and log writes.
 fn due_after_write(now: Time) -> Time {
-    let grid = limits::WRITEBACK_GRID.as_nanos() as u64;
-    Time((now + limits::WRITEBACK_AGE).0.next_multiple_of(grid))
+    (now + limits::WRITEBACK_AGE).next_multiple_of(limits::REPORT_GRID)
 }
 
 impl DirtyFiles {

@@ -303,6 +303,7 @@ impl Writeback {
     pub(crate) fn on_space_short(&mut self, cluster: &mut Cluster) {
         if self.reservation.on_short(cluster.now()) {
             self.dirty.commit_all_soon(cluster.now());
+            cluster.requests.journal.hurry(cluster.now());
             self.return_space(cluster);
         }
     }

@@ -3,8 +3,9 @@
 //! whether the file still exists, which costs less than a useless upload. If another client still
 //! has the file open, or if it has another name, it exists and is committed like any other.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use crate::client::requests::journal::SHORT_LIFE;
 use crate::limits;
 use crate::time::Time;
 use crate::types::InodeId;
@@ -49,24 +50,33 @@ impl Unlinked {
 /// cluster still has these files, but without the bytes. A program that looked up the name before
 /// must not find an empty file.
 #[derive(Debug, Default)]
-pub(super) struct Dropped(VecDeque<(Time, InodeId)>);
+pub(super) struct Dropped {
+    inos: BTreeSet<InodeId>,
+    /// When each was dropped, oldest first.
+    times: VecDeque<(Time, InodeId)>,
+}
 
 impl Dropped {
     pub(super) fn add(&mut self, now: Time, ino: InodeId) {
         self.forget_old(now);
-        self.0.push_back((now, ino));
+        if self.inos.insert(ino) {
+            self.times.push_back((now, ino));
+        }
     }
 
     pub(super) fn contains(&mut self, now: Time, ino: InodeId) -> bool {
         self.forget_old(now);
-        self.0.iter().any(|(_, dropped)| *dropped == ino)
+        self.inos.contains(&ino)
     }
 
     fn forget_old(&mut self, now: Time) {
-        // The cluster keeps a removed file for `REAP_GRACE`. It may hear of the removal only a
-        // moment after this session has dropped the bytes.
-        while self.0.front().is_some_and(|(at, _)| now.since(*at) > 2 * limits::REAP_GRACE) {
-            self.0.pop_front();
+        // The cluster keeps a removed file for `REAP_GRACE`. It may hear of the removal only when
+        // the journal has held it back, and a moment more.
+        while let Some(&(at, ino)) = self.times.front()
+            && now.since(at) > SHORT_LIFE + 2 * limits::REAP_GRACE
+        {
+            self.times.pop_front();
+            self.inos.remove(&ino);
         }
     }
 }

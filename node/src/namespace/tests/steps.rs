@@ -2,7 +2,7 @@
 
 use dfs::capacity::writeback_charge;
 use dfs::level::{Level, Needs};
-use dfs::wire::batch::{NewContent, NewName, StoredName};
+use dfs::wire::batch::{NewContent, NewName, PassedDirectory, StoredName, Undone};
 
 use super::*;
 
@@ -131,4 +131,22 @@ fn a_session_learns_that_its_next_bytes_should_come_in_chunks() {
     assert_eq!(world.batch(1, vec![Change::Name(Needs(new))]), (1, Some(Status::NoSpace)));
     let unlink = vec![Change::Unlink { parent, name: name("new") }];
     assert_eq!(world.batch(2, unlink), (2, None));
+}
+
+#[test]
+fn undone_steps_change_only_owned_directories_and_only_once() {
+    let (mut world, own, _) = with_two_names();
+    world.raise_level();
+    let undone = |ino, last_inode| {
+        let directories = vec![PassedDirectory { ino, changes: 4, at: Timestamp::default() }];
+        vec![Change::Undone(Needs(Undone { steps: 6, last_inode, directories }))]
+    };
+    let before = world.attributes(own).version;
+    assert_eq!(world.batch(1, undone(ROOT, InodeId(0))), (0, Some(Status::RightLost)));
+    assert_eq!(world.batch(1, undone(own, own)), (0, Some(Status::InvalidArgument)));
+    for _ in 0..2 {
+        assert_eq!(world.batch(1, undone(own, InodeId(0))), (6, None));
+        assert_eq!(world.attributes(own).version, before + 4);
+    }
+    world.namespace.check_invariants();
 }

@@ -1,0 +1,142 @@
+//! Tests of the journal by itself.
+
+use super::*;
+use crate::types::{Name, Rights};
+use crate::wire::namespace::NewKind;
+
+const NOW: Time = Time(1 << 40);
+const DIRECTORY: InodeId = InodeId(5);
+
+fn create(ino: u64) -> Step {
+    let name = Name::new(ino.to_string()).unwrap();
+    let change = Change::Create {
+        ino: InodeId(ino),
+        parent: DIRECTORY,
+        name,
+        kind: NewKind::File,
+        mode: 0o644,
+        uid: 0,
+        gid: 0,
+    };
+    Step { at: Timestamp::default(), change }
+}
+
+fn journal(steps: u64) -> Journal {
+    let mut journal = Journal::new();
+    (0..steps).for_each(|n| journal.push(NOW, create(100 + n), &[], None));
+    journal.check_invariants();
+    journal
+}
+
+#[test]
+fn times_of_changes_follow_a_clock_that_was_set_back() {
+    let at = |seconds| Timestamp { seconds, nanos: 0 };
+    let mut journal = Journal::new();
+    journal.note_time(at(3600));
+    assert_eq!(journal.time(at(3595)), at(3600).after(Duration::from_nanos(1)));
+    assert_eq!(journal.time(at(7)), at(7));
+}
+
+#[test]
+fn numbers_for_inodes_are_asked_for_before_they_run_out() {
+    let (mut journal, level) = (Journal::new(), BLOCKS_SINCE);
+    assert_eq!(journal.numbers_wanted(Level::FIRST), 0);
+    let mut after = 10;
+    for size in [256, 1024, 4096, 16384, 65536, 65536] {
+        assert_eq!(journal.numbers_wanted(level), size);
+        let last = after + u64::from(size);
+        journal
+            .learn_numbers(InodeId(9), InodeBlock { after: InodeId(after), last: InodeId(last) });
+        while journal.numbers_wanted(level) == 0 {
+            assert_eq!(journal.next_inode(), Some(InodeId(after + 1)));
+            after += 1;
+        }
+        while journal.next_inode().is_some() {}
+        after = last;
+    }
+    assert!(!journal.has_inode_numbers());
+}
+
+#[test]
+fn in_a_cluster_of_the_first_levels_a_session_has_one_range() {
+    let (mut journal, none) = (Journal::new(), InodeBlock::default());
+    journal.learn_numbers(InodeId(7 << 32), none);
+    assert_eq!(journal.next_inode(), Some(InodeId((7 << 32) + 1)));
+    // The cluster repeats what it has seen of this session.
+    journal.learn_numbers(InodeId((7 << 32) + 1), none);
+    assert_eq!(journal.next_inode(), Some(InodeId((7 << 32) + 2)));
+    assert_eq!(journal.numbers_wanted(BLOCKS_SINCE), 0);
+    journal.push(NOW, create((7 << 32) + 2), &[], None);
+    assert_eq!(journal.numbers_wanted(RANGES_END), 0, "a new inode is not reported");
+    journal.drop_first();
+    assert_eq!(journal.numbers_wanted(RANGES_END), BLOCK_MIN as u32);
+    journal.prepare_numbers(RANGES_END);
+    assert!(!journal.has_inode_numbers(), "the cluster refuses these from now on");
+    journal.learn_numbers(InodeId(0), InodeBlock { after: InodeId(9), last: InodeId(265) });
+    assert_eq!(journal.next_inode(), Some(InodeId(10)));
+    assert_eq!(journal.numbers_wanted(RANGES_END), 0);
+}
+
+#[test]
+fn steps_go_in_order_and_again_until_they_are_applied() {
+    let mut journal = journal(300);
+    let later = NOW + BATCH_DELAY;
+    let first = journal.take(later, Level::OWN).unwrap();
+    assert_eq!((first.first, first.steps.len()), (1, limits::BATCH_STEPS_MAX));
+    assert!(journal.take(later, Level::OWN).is_none(), "one batch at a time");
+    assert!(journal.is_sent(256) && !journal.is_sent(257) && !journal.is_applied(256));
+    assert!(journal.on_answer(later, Err(Status::TimedOut)).is_empty());
+    let later = later + BATCH_RETRY;
+    assert_eq!(journal.take(later, Level::OWN), Some(first));
+    assert_eq!(journal.on_answer(later, Ok((10, Some(Status::NoSpace)))).len(), 10);
+    let later = later + BATCH_RETRY;
+    assert_eq!(journal.take(later, Level::OWN).unwrap().first, 11);
+    journal.check_invariants();
+    assert_eq!(journal.on_answer(later, Ok((266, None))).len(), 256);
+    assert_eq!(journal.take(later, Level::OWN).unwrap().steps.len(), 34);
+    assert_eq!(journal.on_answer(later, Ok((300, None))).len(), 34);
+    assert!(journal.due().is_none() && journal.charge() == 0 && journal.last.is_empty());
+}
+
+#[test]
+fn steps_wait_for_others_while_a_batch_is_under_way_too() {
+    let mut journal = journal(1);
+    let sent = NOW + BATCH_DELAY;
+    assert_eq!(journal.take(sent, Level::OWN).unwrap().steps.len(), 1);
+    journal.push(sent, create(200), &[], None);
+    journal.on_answer(sent, Ok((1, None)));
+    assert_eq!(journal.due(), Some((sent + BATCH_DELAY).next_multiple_of(limits::REPORT_GRID)));
+    journal.hurry(sent);
+    assert_eq!(journal.due(), Some(sent));
+    journal.check_invariants();
+}
+
+/// A right to cache the attributes of a new directory alone would hide that the caches above
+/// may not keep its names.
+#[test]
+fn an_answer_grants_nothing_on_what_was_made_or_changed_since_the_question() {
+    let journal = journal(1);
+    let grant = |ino| Grant { ino, rights: Rights::READ };
+    let mut grants = [InodeId(100), DIRECTORY, InodeId(9)].map(grant).to_vec();
+    journal.withhold_grants(&mut grants);
+    assert_eq!(grants, [grant(InodeId(9))]);
+}
+
+#[test]
+fn requests_wait_for_the_steps_that_concern_them() {
+    let mut journal = journal(2);
+    let set = Change::SetAttributes { ino: InodeId(100), set: Default::default() };
+    journal.push(NOW, Step { at: Timestamp::default(), change: set }, &[], None);
+    let last = |ino| {
+        let query = Query::Attributes { ino };
+        journal.last_before_request(&Request::Query(query))
+    };
+    assert_eq!(
+        (last(InodeId(100)), last(InodeId(101)), last(InodeId(9))),
+        (Some(3), Some(2), None)
+    );
+    assert_eq!(last(DIRECTORY), Some(2));
+    let op = Op::ReturnWrite { ino: DIRECTORY };
+    assert_eq!(journal.last_before_op(&op, None), Some(3), "all that happened before");
+    assert!(journal.is_applied(0) && !journal.is_applied(1));
+}
