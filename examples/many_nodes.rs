@@ -103,6 +103,9 @@ fn measure(count: usize, options: &Options) -> Result<()> {
     };
     let (synced, shared) = (cost(append)?, cost(create_shared)?);
     let (owned, short) = (cost(write_small)?, cost(write_and_remove)?);
+    if wait_for_rest(&client, &nodes)? != leader {
+        return Err("another node leads now, so the machine is too busy; try fewer mounts".into());
+    }
     let mut resident: Vec<f64> = nodes.iter().map(|node| resident_mib(node.pid())).collect();
     resident.sort_by(f64::total_cmp);
     println!(

@@ -221,6 +221,7 @@ impl Namespace {
             Added::of_file(inode, blocks).add_to(copied, |_| {}).expect("there are numbers");
             chunks.extend(chunk);
         });
+        self.store.prefetch_chunks(&chunks);
         chunks.into_iter().for_each(|hash| self.add_reference(hash));
         if count > 0 {
             self.header.last_frozen.0 = last + count as u64;

@@ -2,6 +2,7 @@
 //!
 //! Whether a change is allowed is not checked here, but by the callers.
 
+mod by_hash;
 mod digest;
 mod index;
 mod inode;

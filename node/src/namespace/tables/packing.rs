@@ -30,6 +30,13 @@ impl Store {
         }
     }
 
+    /// The same for the records of chunks that get a reference.
+    pub fn prefetch_chunks(&self, hashes: &[ChunkHash]) {
+        self.chunks.prefetch(hashes);
+        let chunks: Vec<_> = hashes.iter().filter_map(|hash| self.chunks.get(hash)).collect();
+        chunks.into_iter().for_each(|chunk| _ = black_box(chunk.holders.first().copied()));
+    }
+
     /// Adds frozen copies of the first of these files, as far as they have short forms, behind the
     /// names of the frozen `directory`. Their numbers and cookies count on from `first`. `on_added`
     /// gets each, and the chunk to which the caller must add a reference. Returns how many.

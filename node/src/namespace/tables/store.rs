@@ -12,6 +12,7 @@ use dfs::locks::LockTable;
 use dfs::types::{ChunkHash, InodeId, NodeId, SessionId};
 use dfs::xattr::{ACCESS_ACL, CAPABILITY, DEFAULT_ACL, XattrFlags};
 
+use super::by_hash::ByHash;
 use super::index::{Held, HolderIndex, LockIndex, XattrIndex, XattrSums};
 use super::inode::{Inode, Place, is_frozen};
 use super::names::Names;
@@ -64,7 +65,7 @@ pub struct Store {
     pub(super) slots: Slots,
     /// The inodes that have a short form. They are not in `inodes`.
     pub(super) packed_files: Numbered<PackedFile>,
-    pub(super) chunks: BTreeMap<ChunkHash, ChunkRecord>,
+    pub(super) chunks: ByHash<ChunkRecord>,
     /// Derived: the number of chunks on each node.
     pub(super) holders: HolderIndex,
     pub(super) sessions: BTreeMap<SessionId, Session>,
@@ -576,9 +577,7 @@ impl Store {
         &self,
         after: Option<ChunkHash>,
     ) -> impl Iterator<Item = (ChunkHash, &ChunkRecord)> {
-        self.chunks
-            .range((after.map_or(Unbounded, Excluded), Unbounded))
-            .map(|(hash, chunk)| (*hash, chunk))
+        self.chunks.after(after)
     }
 
     /// The chunks with this node as a recorded holder.

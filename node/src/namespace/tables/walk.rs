@@ -83,8 +83,8 @@ impl Store {
                     self.all_slots_after(Some((ino, index))).next().map(slot_row)
                 }
                 (2, _) => self.all_slots_after(None).next().map(slot_row),
-                (3, Some(Key::Chunk(hash))) => next(&self.chunks, Some(hash)).map(chunk_row),
-                (3, _) => next(&self.chunks, None).map(chunk_row),
+                (3, Some(Key::Chunk(hash))) => self.chunks.after(Some(hash)).next().map(chunk_row),
+                (3, _) => self.chunks.after(None).next().map(chunk_row),
                 (4, Some(Key::Session(id))) => next(&self.sessions, Some(id)).map(session_row),
                 (4, _) => next(&self.sessions, None).map(session_row),
                 (5, Some(Key::Outcome(id, number))) => {
@@ -120,8 +120,8 @@ fn slot_row((ino, index, slot): (InodeId, u64, Cow<Slot>)) -> (Key, Record) {
     (Key::Slot(ino, index), Record::Slot(Box::new(slot.into_owned())))
 }
 
-fn chunk_row((hash, chunk): (&ChunkHash, &ChunkRecord)) -> (Key, Record) {
-    (Key::Chunk(*hash), Record::Chunk(chunk.clone()))
+fn chunk_row((hash, chunk): (ChunkHash, &ChunkRecord)) -> (Key, Record) {
+    (Key::Chunk(hash), Record::Chunk(chunk.clone()))
 }
 
 fn session_row((id, session): (&SessionId, &Session)) -> (Key, Record) {
@@ -155,7 +155,7 @@ impl Store {
             .map(inode_row)
             .chain(self.all_entries_after(None).map(entry_row))
             .chain(self.all_slots_after(None).map(slot_row))
-            .chain(self.chunks.iter().map(chunk_row))
+            .chain(self.chunks.after(None).map(chunk_row))
             .chain(self.sessions.iter().map(session_row))
             .chain(self.outcomes.iter().map(outcome_row))
             .chain(self.writers.iter().map(writer_row))

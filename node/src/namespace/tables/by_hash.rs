@@ -1,0 +1,178 @@
+//! A sorted table by the hash of a chunk. Hashes are spread evenly, so their first bits tell where
+//! they are. That costs one read from memory, and the reads for many hashes can overlap. A
+//! `BTreeMap` needs several in a row, and two thirds more memory.
+//!
+//! This is linear hashing: the table grows and shrinks by one bucket at a time, and never pauses.
+
+use std::collections::BTreeMap;
+use std::hint::black_box;
+use std::ops::Bound::{Excluded, Unbounded};
+
+use dfs::types::ChunkHash;
+
+use super::numbered::merged;
+
+/// Items for each bucket, on average: at least and at most.
+const LOAD_MIN: usize = 2;
+const LOAD_MAX: usize = 4;
+/// Most items in a bucket. More come to one from a client that makes hashes up, and at the start of
+/// a snapshot, which is sorted.
+const BUCKET_MAX: usize = 64;
+
+/// See the module.
+#[derive(Debug)]
+pub struct ByHash<T> {
+    /// Each is sorted. Its index is the first bits of its hashes, reversed.
+    buckets: Vec<Vec<(ChunkHash, T)>>,
+    /// What has found its bucket full.
+    overflow: BTreeMap<ChunkHash, T>,
+    count: usize,
+}
+
+impl<T> Default for ByHash<T> {
+    fn default() -> Self {
+        ByHash { buckets: vec![Vec::new()], overflow: BTreeMap::new(), count: 0 }
+    }
+}
+
+impl<T> ByHash<T> {
+    pub fn get(&self, hash: &ChunkHash) -> Option<&T> {
+        match self.find(hash) {
+            (bucket, Ok(at)) => Some(&self.buckets[bucket][at].1),
+            _ => self.overflow.get(hash),
+        }
+    }
+
+    pub fn get_mut(&mut self, hash: &ChunkHash) -> Option<&mut T> {
+        match self.find(hash) {
+            (bucket, Ok(at)) => Some(&mut self.buckets[bucket][at].1),
+            _ => self.overflow.get_mut(hash),
+        }
+    }
+
+    /// Brings the buckets of these hashes into the cache of the processor.
+    pub fn prefetch(&self, hashes: &[ChunkHash]) {
+        let bucket = |hash| self.buckets[self.bucket_of(start_of(hash)).0].as_slice();
+        let buckets: Vec<_> = hashes.iter().map(bucket).collect();
+        buckets.into_iter().flatten().for_each(|(hash, _)| _ = black_box(hash.0[0]));
+    }
+
+    /// Returns the item that had this hash.
+    pub fn insert(&mut self, hash: ChunkHash, item: T) -> Option<T> {
+        if let Some(old) = self.get_mut(&hash) {
+            return Some(std::mem::replace(old, item));
+        }
+        self.place(hash, item);
+        self.count += 1;
+        if self.count > LOAD_MAX * self.buckets.len() {
+            let split = self.buckets.len() - (1 << self.buckets.len().ilog2());
+            self.buckets.push(Vec::new());
+            let items = std::mem::take(&mut self.buckets[split]);
+            items.into_iter().for_each(|(hash, item)| self.place(hash, item));
+        }
+        None
+    }
+
+    pub fn remove(&mut self, hash: &ChunkHash) -> Option<T> {
+        let item = match self.find(hash) {
+            (bucket, Ok(at)) => {
+                let (_, item) = self.buckets[bucket].remove(at);
+                self.buckets[bucket].shrink_to_fit();
+                item
+            }
+            _ => self.overflow.remove(hash)?,
+        };
+        self.count -= 1;
+        if self.count < LOAD_MIN * (self.buckets.len() - 1) {
+            let items = self.buckets.pop().unwrap_or_default();
+            items.into_iter().for_each(|(hash, item)| self.place(hash, item));
+            if self.buckets.len() < self.buckets.capacity() / 4 {
+                self.buckets.shrink_to(2 * self.buckets.len());
+            }
+        }
+        Some(item)
+    }
+
+    /// The items with a higher hash, or all, sorted.
+    pub fn after(&self, after: Option<ChunkHash>) -> impl Iterator<Item = (ChunkHash, &T)> {
+        let first = after.as_ref().map_or(0, start_of);
+        let next = |start: &u64| (start | u64::MAX >> self.bucket_of(*start).1).checked_add(1);
+        let starts = std::iter::successors(Some(first), next);
+        let items = starts.flat_map(|start| &self.buckets[self.bucket_of(start).0]);
+        let items = items.map(|(hash, item)| (*hash, item));
+        let others = self.overflow.range((after.map_or(Unbounded, Excluded), Unbounded));
+        merged(
+            items.skip_while(move |(hash, _)| Some(*hash) <= after),
+            others.map(|(hash, item)| (*hash, item)),
+            |(hash, _)| *hash,
+        )
+    }
+
+    /// Adds an item whose hash is not in the table.
+    fn place(&mut self, hash: ChunkHash, item: T) {
+        match self.find(&hash) {
+            (bucket, Err(at)) if self.buckets[bucket].len() < BUCKET_MAX => {
+                self.buckets[bucket].reserve_exact(1);
+                self.buckets[bucket].insert(at, (hash, item));
+            }
+            _ => _ = self.overflow.insert(hash, item),
+        }
+    }
+
+    /// The bucket of the hash, and where it is there, or belongs.
+    fn find(&self, hash: &ChunkHash) -> (usize, Result<usize, usize>) {
+        let (bucket, _) = self.bucket_of(start_of(hash));
+        (bucket, self.buckets[bucket].binary_search_by(|(other, _)| other.cmp(hash)))
+    }
+
+    /// The bucket of hashes that start like this, and how many of their bits are the same there.
+    fn bucket_of(&self, start: u64) -> (usize, u32) {
+        let bits = self.buckets.len().ilog2();
+        let (reversed, half) = (start.reverse_bits() as usize, 1 << bits);
+        match reversed & (half - 1) {
+            unsplit if unsplit + half >= self.buckets.len() => (unsplit, bits),
+            _ => (reversed & (2 * half - 1), bits + 1),
+        }
+    }
+}
+
+fn start_of(hash: &ChunkHash) -> u64 {
+    u64::from_be_bytes(*hash.0.first_chunk().expect("a hash has 32 bytes"))
+}
+
+#[cfg(test)]
+mod tests {
+    use dfs::random::Random;
+
+    use super::*;
+
+    #[test]
+    fn random_changes_have_the_effect_that_they_have_on_a_map() {
+        // So many bytes at the start of each second hash are made up.
+        for (made_up, byte) in [(0, 0), (1, 0), (12, 0), (12, 0xff)] {
+            let (mut table, mut model) = (ByHash::default(), BTreeMap::new());
+            let mut random = Random::new(made_up as u64);
+            let hash = |number: u64| {
+                let mut hash = ChunkHash::of(&number.to_le_bytes());
+                hash.0[..made_up * (number % 2) as usize].fill(byte);
+                hash
+            };
+            for step in 0..20_000 {
+                let key = hash(random.below(400));
+                // It fills and empties by turns.
+                if (random.below(50) == 0) == (step / 2_500 % 2 == 0) {
+                    assert_eq!(table.remove(&key), model.remove(&key));
+                } else {
+                    assert_eq!(table.insert(key, step), model.insert(key, step));
+                }
+                let key = hash(random.below(400));
+                assert_eq!(table.get(&key), model.get(&key));
+                let after = Some(key).filter(|_| step % 8 > 0);
+                let expected = model.iter().filter(|(hash, _)| Some(**hash) > after);
+                assert!(table.after(after).eq(expected.map(|(hash, item)| (*hash, item))));
+                assert!(table.buckets.iter().all(|bucket| bucket.len() <= BUCKET_MAX));
+                assert!(table.buckets.len() <= model.len() / LOAD_MIN + 1);
+            }
+        }
+    }
+}
