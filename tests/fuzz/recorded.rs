@@ -1,12 +1,14 @@
 //! Messages of earlier releases, which programs of all later ones must read and write in the same
 //! way. They are in `tests/frozen/`. Before each release, the command that
-//! `node/src/namespace/replay_test.rs` names adds one of every kind.
+//! `node/src/namespace/replay_test.rs` names adds one of every kind. `LEVEL.bodies` is for a link
+//! of that level, the older `NAME.messages` for one of the first.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
+use dfs::level::Level;
 use dfs::random::Random;
 use dfs::types::Lane;
 use dfs::wire::codec;
@@ -31,9 +33,11 @@ fn recorded_messages_are_read_and_written_as_before() {
     let mut count = 0;
     for file in fs::read_dir(directory()).expect("recordings") {
         let path = file.expect("readable").path();
-        if path.extension().is_none_or(|extension| extension != "messages") {
-            continue;
-        }
+        let level = match path.file_name().and_then(|name| name.to_str()?.rsplit_once('.')) {
+            Some((_, "messages")) => Level::FIRST,
+            Some((level, "bodies")) => Level::new(level.parse().expect("a level")),
+            _ => continue,
+        };
         let recording = fs::read(&path).expect("readable");
         let mut rest = &recording[..];
         while let Some((length, after)) = rest.split_first_chunk::<2>() {
@@ -41,11 +45,12 @@ fn recorded_messages_are_read_and_written_as_before() {
             rest = after;
             count += 1;
             let place = format!("message {count}, recorded in {}: {message:02x?}", path.display());
-            let body = codec::decode_body(message, Lane::Control).unwrap_or_else(|status| {
+            let body = level.on_link(|| codec::decode_body(message, Lane::Control));
+            let body = body.unwrap_or_else(|status| {
                 panic!("old programs send this, and it is refused ({status}).\n{place}")
             });
             assert!(
-                encode(&body).as_deref() == Some(message),
+                level.on_link(|| encode(&body)).as_deref() == Some(message),
                 "this has other bytes now.\n{body:?}\n{place}"
             );
         }
@@ -66,8 +71,13 @@ fn kinds(body: &Body) -> BTreeSet<(String, String)> {
 
 #[test]
 fn record_messages() {
-    let Ok(name) = std::env::var("DFS_RECORD") else { return };
-    let path = directory().join(format!("{name}.messages"));
+    if std::env::var_os("DFS_RECORD").is_some() {
+        Level::OWN.on_link(record);
+    }
+}
+
+fn record() {
+    let path = directory().join(format!("{}.bodies", Level::OWN.number()));
     let mut recording = File::create_new(path).expect("a recording is never replaced");
     let (mut random, mut seen) = (Random::new(1), BTreeSet::new());
     for attempt in 0..ATTEMPTS {

@@ -3,9 +3,10 @@
 //!
 //! The recordings are in `tests/frozen/`. Before each release, this command adds one, with what the
 //! other tests of the namespace put into their logs, and with messages of all kinds
-//! (`tests/fuzz/recorded.rs`). It never replaces one:
+//! (`tests/fuzz/recorded.rs`). It never replaces one. `LEVEL.logs` is encoded at that level;
+//! the older `NAME.entries` only have logs that stay at the first one.
 //!
-//!     DFS_RECORD=NAME cargo test -p dfs -p dfs-node --lib --test fuzz record_
+//!     DFS_RECORD=LEVEL cargo test -p dfs -p dfs-node --lib --test fuzz record_
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions};
@@ -119,7 +120,7 @@ fn apply(namespace: &mut Namespace, bytes: &[u8]) -> Applied {
 /// Length and hash of a snapshot. Loads it, too.
 fn snapshot(namespace: &mut Namespace) -> (u64, u64) {
     namespace.begin_snapshot();
-    let (mut bytes, mut loader) = (Vec::new(), SnapshotLoader::new(Level::FIRST));
+    let (mut bytes, mut loader) = (Vec::new(), SnapshotLoader::new(namespace.level()));
     while let Some((slice, _)) = namespace.next_snapshot_slice(1 << 16) {
         loader.push(&slice).expect("a snapshot of our own");
         bytes.extend(slice);
@@ -160,37 +161,44 @@ fn unsqueeze(squeezed: &[u8]) -> Vec<u8> {
 
 #[test]
 fn recorded_entries_have_the_same_results() {
-    let shown = std::env::var("DFS_ENTRY").ok();
     let mut count = 0;
     for file in fs::read_dir(directory()).expect("recordings") {
         let path = file.expect("readable").path();
-        if path.extension().is_none_or(|extension| extension != "entries") {
-            continue;
-        }
-        let recording = path.file_stem().expect("a name").to_string_lossy().into_owned();
+        let recording = path.file_name().expect("a name").to_string_lossy().into_owned();
+        let level = match recording.rsplit_once('.') {
+            Some((_, "entries")) => Level::FIRST,
+            Some((level, "logs")) => Level::new(level.parse().expect("a level")),
+            _ => continue,
+        };
         let bytes = unsqueeze(&fs::read(&path).expect("readable"));
-        let runs: Vec<Run> = codec::decode(&bytes, RECORDING_BYTES_MAX).expect("a recording");
-        for (number, run) in runs.iter().enumerate() {
-            let mut namespace = Namespace::new(run.limits);
-            for (index, step) in (1..).zip(&run.steps) {
-                let place = format!("{recording}.{number}.{index}");
-                let applied = apply(&mut namespace, &step.entry);
-                if shown.as_ref() == Some(&place) {
-                    println!("{}", applied.text());
-                }
-                assert!(applied.result == step.result, "{}", applied.complaint(step, run, &place));
-            }
-            assert_eq!(
-                snapshot(&mut namespace),
-                run.snapshot,
-                "length and hash of a snapshot differ from those that {recording} has recorded in \
-                 {}, although the state is the same. Older nodes could not read it",
-                run.test
-            );
-            count += run.steps.len();
-        }
+        count += level.in_cluster(|| replay(&recording, &bytes));
     }
     assert!(count > 1000, "only {count} entries were found");
+}
+
+/// Returns how many entries the recording has.
+fn replay(recording: &str, bytes: &[u8]) -> usize {
+    let shown = std::env::var("DFS_ENTRY").ok();
+    let runs: Vec<Run> = codec::decode(bytes, RECORDING_BYTES_MAX).expect("a recording");
+    for (number, run) in runs.iter().enumerate() {
+        let mut namespace = Namespace::new(run.limits);
+        for (index, step) in (1..).zip(&run.steps) {
+            let place = format!("{recording}.{number}.{index}");
+            let applied = apply(&mut namespace, &step.entry);
+            if shown.as_ref() == Some(&place) {
+                println!("{}", applied.text());
+            }
+            assert!(applied.result == step.result, "{}", applied.complaint(step, run, &place));
+        }
+        assert_eq!(
+            snapshot(&mut namespace),
+            run.snapshot,
+            "length and hash of a snapshot differ from those that {recording} has recorded in {}, \
+             although the state is the same. Older nodes could not read it",
+            run.test
+        );
+    }
+    runs.iter().map(|run| run.steps.len()).sum()
 }
 
 impl Applied {
@@ -236,16 +244,14 @@ fn kind(entry: &[u8]) -> (u8, Option<u8>, Option<u8>) {
 pub(super) fn offer(limits: SpaceLimits, log: &[(u64, LogEntry)]) {
     let Some(path) = std::env::var_os(RUNS) else { return };
     let test = std::thread::current().name().unwrap_or_default().to_string();
-    let is_random = test.contains("model_test") || test.contains("senseless");
+    let is_random = ["model_test", "senseless", "forks"].iter().any(|word| test.contains(word));
     let entries_max = if is_random { RANDOM_ENTRIES_MAX } else { ENTRIES_MAX };
     let mut run = Run { test, limits, steps: Vec::new(), snapshot: (0, 0) };
     let mut of_kind = BTreeMap::<_, usize>::new();
     // Leaders begin with it.
     let noop = LogEntry::empty();
     for entry in [&noop].into_iter().chain(log.iter().map(|(_, entry)| entry)) {
-        let Ok(entry) = codec::encode(entry, RECORDING_BYTES_MAX) else {
-            return; // The log needs a higher level than recordings have.
-        };
+        let entry = Level::OWN.in_cluster(|| encode(entry));
         let count = of_kind.entry(kind(&entry)).or_default();
         *count += 1;
         if (*count <= ENTRIES_OF_KIND_MAX || is_random)
@@ -256,14 +262,19 @@ pub(super) fn offer(limits: SpaceLimits, log: &[(u64, LogEntry)]) {
         }
     }
     let mut file = OpenOptions::new().append(true).open(path).expect("the file of the recorder");
-    let run = encode(&run);
+    let run = Level::OWN.in_cluster(|| encode(&run));
     file.write_all(&(run.len() as u32).to_le_bytes()).and_then(|()| file.write_all(&run)).unwrap();
 }
 
 #[test]
 fn record_entries() {
-    let Ok(name) = std::env::var("DFS_RECORD") else { return };
-    let path = directory().join(format!("{name}.entries"));
+    if std::env::var_os("DFS_RECORD").is_some() {
+        Level::OWN.in_cluster(record);
+    }
+}
+
+fn record() {
+    let path = directory().join(format!("{}.logs", Level::OWN.number()));
     assert!(!path.exists(), "a recording is never replaced");
     let runs = std::env::temp_dir().join(format!("dfs-runs-{}", std::process::id()));
     File::create(&runs).unwrap();
