@@ -183,7 +183,8 @@ fn nobody_notices_a_client_that_lies() {
     let seeds = from..from + number("DFS_SEEDS").unwrap_or(7);
     // In the last clusters, most nodes have no tree with which they could compare the claims.
     let stores = (1..4).map(|seed| Plan::with_few_trees(5 * seed));
-    for plan in seeds.map(Plan::draw).chain(stores) {
+    // Seed 41 once showed a directory with too few links, while it was being returned.
+    for plan in seeds.chain([41]).map(Plan::draw).chain(stores) {
         let seed = plan.seed;
         let report =
             run_plan_beside_liar(plan, None).unwrap_or_else(|why| panic!("seed {seed}: {why}"));

@@ -158,6 +158,7 @@ impl DataPath {
             cluster.open_inodes.open(ino, ReportedToLeader::No);
         }
         cluster.requests.journal.push(cluster.now(), Step { at, change }, &[], None);
+        note_links(cluster, parent);
         Ok(OpReply::Entry { attributes, created: true, write_granted: true })
     }
 
@@ -178,6 +179,7 @@ impl DataPath {
         }
         let step = Step { at, change };
         cluster.requests.journal.push(cluster.now(), step, &[(child.ino, Some(links))], removed);
+        note_links(cluster, parent);
         Ok(OpReply::Done)
     }
 
@@ -246,6 +248,7 @@ impl DataPath {
             named.push((target.ino, Some(links)));
         }
         cluster.requests.journal.push(cluster.now(), Step { at, change }, &named, removed);
+        note_links(cluster, to.0);
         cluster.requests.journal.note_growth(growth);
         Ok(OpReply::Done)
     }
@@ -414,6 +417,12 @@ pub(super) fn directories_to_return(cluster: &Cluster, op: &Op) -> Vec<InodeId> 
     }
     concerned.retain(|ino| cache.owned.contains(*ino));
     concerned
+}
+
+/// Tells the journal how many links the directory has now. It corrects answers of the leader by
+/// that, also when a recall has ended the ownership before the step is applied.
+fn note_links(cluster: &mut Cluster, directory: InodeId) {
+    cluster.requests.journal.note_links(directory, cluster.cache.owned.links(directory));
 }
 
 /// Whether the session may change names in the directory by itself.

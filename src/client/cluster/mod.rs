@@ -208,7 +208,6 @@ impl Cluster {
             if !self.requests.add_unreported(self.io.now, answered) {
                 continue;
             }
-            answered.links = self.cache.owned.links(answered.ino).unwrap_or(answered.links);
             // The versions alone do not tell which attributes are newer, because a commit of bytes
             // may have changed the inode too.
             if let Some(cached) = self.cache.rights.cached_attributes(answered.ino) {

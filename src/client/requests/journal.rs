@@ -309,6 +309,11 @@ impl Journal {
         self.entries.push_back(Entry { step, inos, charge, removed, fate: Fate::Sent });
     }
 
+    /// Called after a step was added that changes names in the directory.
+    pub(crate) fn note_links(&mut self, directory: InodeId, links: Option<u32>) {
+        self.last.entry(directory).and_modify(|last| last.unreported.links = links);
+    }
+
     /// Called before a step is added that removes a short-lived inode.
     pub(crate) fn expect_short_lives(&mut self, now: Time, cluster: Level) {
         if cluster >= UNDONE_SINCE {
