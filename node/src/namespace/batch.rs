@@ -152,7 +152,7 @@ impl Namespace {
         Ok(0)
     }
 
-    /// Leaves directories and inode numbers as the steps would have that this stands for.
+    /// Changes directories and inode numbers as the steps that were left out would have.
     fn apply_undone(&mut self, undone: &Undone, numbers: &mut Numbers) -> Result<(), Status> {
         for passed in &undone.directories {
             self.living_directory(passed.ino)?;

@@ -128,7 +128,7 @@ impl Namespace {
     /// nodes, `Conflict` if the upload was abandoned or already deleted (the client must upload
     /// again), `MissingReceipts`.
     ///
-    /// `is_step`: a session names the chunk in a step, some milliseconds after it was stored. Nodes
+    /// `is_step`: a session names the chunk in a step, up to 0.2 seconds after it was stored. Nodes
     /// may have died since, as after any commit. So one holder is enough, and repair adds others.
     pub(super) fn check_claims(
         &self,

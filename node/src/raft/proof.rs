@@ -6,9 +6,9 @@
 //! Every message of a leader contains its send time by the leader's clock, the stamp. A follower
 //! echoes the newest stamp of the leader that it follows. When a majority has echoed a stamp `s`,
 //! no other node was the leader at `s`. Each of these followers also rejects other candidates for
-//! at least two heartbeats after a message of the leader.
-//! So no other node can become the leader before `s` + two heartbeats. Stamps are compared only
-//! with the clock of the leader that sent them.
+//! at least two heartbeats after a message of the leader. So no other node can become the leader
+//! before `s` + two heartbeats. Stamps are compared only with the clock of the leader that sent
+//! them.
 //!
 //! So a leader answers reads while a majority has echoed a stamp that is younger than 1.5
 //! heartbeats. That costs no messages. A leader that has just woken up waits for one round.

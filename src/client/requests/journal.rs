@@ -41,8 +41,9 @@ const BATCH_DELAY: Duration = Duration::from_millis(5);
 /// The level from which on batches leave out what they undo, see [`undone`].
 const UNDONE_SINCE: Level = Level::new(19);
 /// A session that has just removed a file of less than this age will probably make more such files.
-/// So its steps wait this long, or until there are so many. Commits need them a little later.
+/// So its steps wait this long: until just before the commits of their files need them.
 pub(crate) const SHORT_LIFE: Duration = limits::WRITEBACK_AGE.saturating_sub(BATCH_DELAY);
+/// Most steps that wait like that.
 const HELD_STEPS_MAX: usize = 4 * limits::BATCH_STEPS_MAX;
 /// A batch that the cluster could not apply is sent again after this time.
 const BATCH_RETRY: Duration = Duration::from_millis(200);
@@ -646,7 +647,7 @@ impl Journal {
         }
     }
 
-    /// Removes the first step, which the cluster can never apply, and those that were one with it.
+    /// Removes the first step, which the cluster can never apply, and others left out with it.
     pub(crate) fn drop_refused(&mut self) -> Option<Entry> {
         let refused = self.drop_first()?;
         while refused.is_left_out() && self.entries.front().is_some_and(Entry::is_left_out) {

@@ -17,7 +17,8 @@ use crate::wire::message::{LEADER_ANNOUNCED_SINCE, Request};
 
 use super::{Requests, Target};
 
-/// The links are used at this interval, or busy nodes would close them. Short commands end before.
+/// The links are used at this interval, or busy nodes would close them. They are first opened after
+/// one interval, so short commands have none.
 const STANDBY_INTERVAL: Duration = Duration::from_secs(limits::LINK_IDLE_MAX.as_secs() / 2);
 
 impl Requests {

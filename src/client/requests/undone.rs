@@ -2,8 +2,8 @@
 //! and directories that they remove a moment later. Of these, the cluster only learns that the
 //! directories around them have changed.
 //!
-//! Both ends of such a life are in one batch. So whatever the cluster has after a batch, the tree
-//! was like that at some moment, also if the client then dies.
+//! Creation and removal must be in the same batch. So after each batch the cluster has a tree that
+//! really existed, also if the client then dies.
 
 use std::collections::BTreeMap;
 
