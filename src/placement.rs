@@ -19,6 +19,10 @@ use crate::types::{Address, ChunkHash, ClusterId, Epoch, NodeId};
 /// Number of placement groups in a cluster.
 pub const PLACEMENT_GROUPS: u32 = 4096;
 
+/// The costs of so many nodes are computed together. Each is a long chain of multiplications, and
+/// the processor can work on several chains at once.
+const LANES: usize = 4;
+
 /// A placement group, below [`PLACEMENT_GROUPS`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PlacementGroup(pub u32);
@@ -41,9 +45,12 @@ pub fn order(map: &ClusterMap, group: PlacementGroup) -> Vec<NodeId> {
 
 /// Like [`order`], for storage nodes whose keys are already computed.
 fn order_of(keyed: &[(u64, &Member)], group: PlacementGroup) -> Vec<NodeId> {
-    let mut ranked: Vec<(u64, &Member)> =
-        keyed.iter().map(|&(key, member)| (cost(key, group), member)).collect();
-    ranked.sort_by(|a, b| compare(*a, *b));
+    let mut ranked: Vec<(u64, &Member)> = Vec::with_capacity(keyed.len());
+    for some in keyed.chunks(LANES) {
+        let keys = std::array::from_fn(|lane| some.get(lane).map_or(0, |(key, _)| *key));
+        ranked.extend(costs(keys, group).into_iter().zip(some.iter().map(|(_, member)| *member)));
+    }
+    ranked.sort_unstable_by(|a, b| compare(*a, *b));
     let mut zones = BTreeSet::new();
     let (first, rest): (Vec<_>, Vec<_>) = ranked
         .into_iter()
@@ -100,7 +107,9 @@ fn key_of(address: &Address) -> u64 {
 pub struct PlacementTable {
     /// The map that `keys` and `orders` belong to.
     version: (ClusterId, Epoch),
-    /// The keys of the map's members, in the same order.
+    /// Its storage nodes. Another map with the same ones has the same orders.
+    nodes: Vec<Member>,
+    /// Their keys, in the same order.
     keys: Vec<u64>,
     orders: Vec<Option<Box<[NodeId]>>>,
 }
@@ -116,16 +125,16 @@ impl PlacementTable {
         let version = (map.cluster, map.epoch);
         if self.version != version || self.orders.is_empty() {
             self.version = version;
-            self.orders.clear();
-            self.orders.resize(PLACEMENT_GROUPS as usize, None);
-            self.keys = map.members.iter().map(|member| key_of(&member.address)).collect();
+            if self.orders.is_empty() || !map.storage_nodes().eq(&self.nodes) {
+                self.orders.clear();
+                self.orders.resize(PLACEMENT_GROUPS as usize, None);
+                self.nodes = map.storage_nodes().cloned().collect();
+                self.keys = self.nodes.iter().map(|member| key_of(&member.address)).collect();
+            }
         }
-        let keys = &self.keys;
-        self.orders[(group.0 % PLACEMENT_GROUPS) as usize].get_or_insert_with(|| {
-            let keyed =
-                keys.iter().copied().zip(&map.members).filter(|(_, member)| member.takes_chunks());
-            order_of(&keyed.collect::<Vec<_>>(), group).into_boxed_slice()
-        })
+        let keyed = self.keys.iter().copied().zip(&self.nodes);
+        self.orders[(group.0 % PLACEMENT_GROUPS) as usize]
+            .get_or_insert_with(|| order_of(&keyed.collect::<Vec<_>>(), group).into_boxed_slice())
     }
 
     /// Like [`owners`], but cached until the map changes.
@@ -143,11 +152,11 @@ fn compare(a: (u64, &Member), b: (u64, &Member)) -> Ordering {
     left.cmp(&right).then(a.1.id.cmp(&b.1.id))
 }
 
-/// Returns -log2 of a pseudo-random number in (0, 1) that depends on the node and the group. These
+/// Returns -log2 of pseudo-random numbers in (0, 1) that depend on the nodes and the group. These
 /// values are exponentially distributed. So each node has the smallest `cost / weight` with a
 /// probability in proportion to its weight (weighted rendezvous hashing).
-fn cost(key: u64, group: PlacementGroup) -> u64 {
-    negative_log2(mix(key ^ mix(group.0 as u64 + 1)))
+fn costs(keys: [u64; LANES], group: PlacementGroup) -> [u64; LANES] {
+    negative_log2(keys.map(|key| mix(key ^ mix(group.0 as u64 + 1))))
 }
 
 /// The first random number for this seed. Different seeds have different ones, so nodes with
@@ -156,22 +165,27 @@ fn mix(seed: u64) -> u64 {
     Random::new(seed).next()
 }
 
-/// Returns `-log2(word / 2^64)` with 32 fractional bits. Never 0.
-fn negative_log2(word: u64) -> u64 {
+/// Returns `-log2(word / 2^64)` of each word, with 32 fractional bits. Never 0.
+fn negative_log2<const N: usize>(words: [u64; N]) -> [u64; N] {
     const FRACTION_BITS: u32 = 32;
-    let word = word.max(1);
-    let zeros = word.leading_zeros();
+    let words = words.map(|word| word.max(1));
     // word / 2^64 = mantissa * 2^(-zeros - 1), mantissa in [1, 2) with 63 fractional bits.
-    let mut mantissa = word << zeros;
-    let mut fraction = 0u64;
+    let mut mantissas = words.map(|word| word << word.leading_zeros());
+    let mut fractions = [0_u64; N];
     // Squaring doubles the logarithm, so it moves the next bit of the fraction before the point.
     for _ in 0..FRACTION_BITS {
-        let square = (mantissa as u128 * mantissa as u128) >> 63;
-        let carry = (square >> 64) as u64 & 1;
-        mantissa = (square >> carry) as u64;
-        fraction = fraction << 1 | carry;
+        for (mantissa, fraction) in mantissas.iter_mut().zip(&mut fractions) {
+            let square = u128::from(*mantissa) * u128::from(*mantissa);
+            let (carry, halved) = ((square >> 127) as u64, (square >> 64) as u64);
+            // No branch: it would be mispredicted half of the time.
+            let whole = (square >> 63) as u64;
+            *mantissa = std::hint::select_unpredictable(carry == 1, halved, whole);
+            *fraction = *fraction << 1 | carry;
+        }
     }
-    (((zeros + 1) as u64) << FRACTION_BITS) - fraction
+    std::array::from_fn(|lane| {
+        (u64::from(words[lane].leading_zeros() + 1) << FRACTION_BITS) - fractions[lane]
+    })
 }
 
 #[cfg(test)]
@@ -194,6 +208,11 @@ mod tests {
         ClusterMap { replicas: 2, epoch: Epoch(1), members, ..ClusterMap::default() }
     }
 
+    fn log_of(word: u64) -> u64 {
+        let [log] = negative_log2([word]);
+        log
+    }
+
     fn equal(count: u64) -> Vec<(u64, u64, &'static str)> {
         (1..=count).map(|index| (mix(index), 1 << 30, "")).collect()
     }
@@ -208,10 +227,10 @@ mod tests {
 
     #[test]
     fn logarithm_is_exact_where_it_can_be_and_close_elsewhere() {
-        assert_eq!(negative_log2(1 << 63), 1 << 32);
-        assert_eq!(negative_log2(1), 64 << 32);
-        assert_eq!(negative_log2(0), 64 << 32);
-        assert_eq!(negative_log2(u64::MAX), 1);
+        assert_eq!(log_of(1 << 63), 1 << 32);
+        assert_eq!(log_of(1), 64 << 32);
+        assert_eq!(log_of(0), 64 << 32);
+        assert_eq!(log_of(u64::MAX), 1);
         for word in [
             3u64,
             12345,
@@ -221,7 +240,7 @@ mod tests {
             u64::MAX - (1 << 50),
         ] {
             let exact = 64.0 - (word as f64).log2();
-            let ours = negative_log2(word) as f64 / 4294967296.0;
+            let ours = log_of(word) as f64 / 4294967296.0;
             assert!((exact - ours).abs() < 1e-8, "{word}: {exact} {ours}");
         }
     }
@@ -230,6 +249,7 @@ mod tests {
     fn golden_values() {
         // Every machine and every version must compute these values. Otherwise clients and nodes
         // disagree about the owners.
+        let cost = |key, group| costs([7, 0, key, u64::MAX], group)[2];
         assert_eq!(cost(1, PlacementGroup(0)), GOLDEN_COSTS[0]);
         assert_eq!(cost(0xdead_beef, PlacementGroup(4095)), GOLDEN_COSTS[1]);
         let map = map(&[(1, 100, ""), (2, 200, ""), (3, 300, ""), (4, 0, "")]);
