@@ -154,6 +154,9 @@ pub(crate) struct Journal {
     growth: u64,
     /// When the next batch has to be sent at the latest. `None` if there is nothing to send.
     due: Option<Time>,
+    /// Whether so many steps wait that the next batch is sent before that. The few that it leaves
+    /// behind wait for others: each batch is a round through the log.
+    has_full_batch: bool,
     /// The fates of the steps up to this one do not change any more: they were sent, or a request
     /// has waited for them, which may need their inodes.
     decided: u64,
@@ -300,11 +303,13 @@ impl Journal {
             || removed.is_some_and(|removed| !removed.is_short_lived)
             || matches!(step.change, Change::SetAttributes { set, .. } if set.size.is_some());
         let unsent_max = if is_holding { HELD_STEPS_MAX } else { limits::BATCH_STEPS_MAX };
-        let due = match self.entries.len() - self.in_flight {
-            unsent if unsent >= unsent_max => now,
-            _ if is_holding && !is_urgent => now + SHORT_LIFE,
-            _ if now.since(self.sent_at) >= limits::REPORT_GRID => now + BATCH_DELAY,
-            _ => (now + BATCH_DELAY).next_multiple_of(limits::REPORT_GRID),
+        self.has_full_batch |= self.entries.len() - self.in_flight >= unsent_max;
+        let due = if is_holding && !is_urgent {
+            now + SHORT_LIFE
+        } else if now.since(self.sent_at) >= limits::REPORT_GRID {
+            now + BATCH_DELAY
+        } else {
+            (now + BATCH_DELAY).next_multiple_of(limits::REPORT_GRID)
         };
         self.send_by(due);
         self.entries.push_back(Entry { step, inos, charge, removed, fate: Fate::Sent });
@@ -536,7 +541,8 @@ impl Journal {
     /// When [`Journal::take`] may return the next batch. `None` while a batch is under way or if
     /// there is nothing to send.
     pub(crate) fn due(&self) -> Option<Time> {
-        self.due.filter(|_| self.in_flight == 0)
+        let due = self.due.filter(|_| self.in_flight == 0)?;
+        Some(if self.has_full_batch { self.sent_at } else { due })
     }
 
     /// Returns the next batch if it is due.
@@ -547,6 +553,7 @@ impl Journal {
         }
         let (batch, count) = self.next_batch();
         (self.in_flight, self.sent_at) = (count, now);
+        self.has_full_batch = self.entries.len() - count >= limits::BATCH_STEPS_MAX;
         self.decided = self.decided.max(self.first + count as u64 - 1);
         if self.in_flight == self.entries.len() {
             // Steps that are added from now on wait for others, as the first one did.
@@ -624,6 +631,7 @@ impl Journal {
         };
         let count = (applied + 1).saturating_sub(self.first).min(sent as u64);
         let changes = (0..count).filter_map(|_| self.drop_first()).collect();
+        self.has_full_batch &= refused.is_none();
         self.due = (!self.entries.is_empty()).then(|| match refused {
             Some(_) => now + BATCH_RETRY,
             None => self.due.unwrap_or(now),

@@ -140,3 +140,15 @@ fn requests_wait_for_the_steps_that_concern_them() {
     assert_eq!(journal.last_before_op(&op, None), Some(3), "all that happened before");
     assert!(journal.is_applied(0) && !journal.is_applied(1));
 }
+
+#[test]
+fn a_full_batch_leaves_at_once_and_the_steps_behind_it_wait_for_others() {
+    let full = limits::BATCH_STEPS_MAX as u64;
+    let mut journal = journal(2 * full + 3);
+    for last in [full, 2 * full] {
+        assert_eq!(journal.take(NOW, Level::OWN).unwrap().steps.len() as u64, full);
+        journal.on_answer(NOW, Ok((last, None)));
+    }
+    assert_eq!(journal.take(NOW, Level::OWN), None);
+    assert_eq!(journal.take(NOW + BATCH_DELAY, Level::OWN).unwrap().steps.len(), 3);
+}
