@@ -8,14 +8,17 @@
 //! A new leader is busy with all clients at once. If it were replaced for that, so would the next
 //! one be. So at first only a closed link counts, which shows that its process has probably died.
 //! The same holds for a minute after a leader was late, as on a slow link or an overloaded machine.
+//! Such a patient voter still supports others: after the loss of a rack, all votes may be needed.
 
 use std::time::Duration;
 
 use ::raft::StateRole;
+use ::raft::eraftpb::Message;
 
 use dfs::level::Level;
 use dfs::time::Time;
 use dfs::types::NodeId;
+use dfs::wire::message::RaftKind;
 
 use super::RaftGroup;
 
@@ -48,8 +51,43 @@ impl RaftGroup {
             tracing::debug!(silence = ?now.since(last), "the leader was late");
             followed.patient_until = now + LATE_FOR;
         }
-        if cluster >= SILENCE_COUNTS_SINCE && now >= followed.patient_until {
+        followed.silence_counts = cluster >= SILENCE_COUNTS_SINCE;
+        if followed.silence_counts && now >= followed.patient_until {
             self.shorten_timeout();
+        }
+    }
+
+    /// Passes a message to the library. That ignores candidates for a whole election timeout after
+    /// a message of the leader, so for this moment it is told that the timeout has passed.
+    pub(super) fn step(&mut self, kind: RaftKind, message: Message) -> ::raft::Result<()> {
+        let raft = &self.node.raft;
+        let (term, elapsed) = (raft.term, raft.election_elapsed);
+        let is_free = matches!(kind, RaftKind::PreVote | RaftKind::Vote)
+            && raft.state == StateRole::Follower
+            && self.followed.silence_counts
+            && self.followed.heard.0 == term
+            && self.now.since(self.leader_heard) > 2 * self.settings.heartbeat;
+        if is_free {
+            self.node.raft.election_elapsed = elapsed.max(raft.election_timeout());
+        }
+        let stepped = self.node.step(message);
+        if is_free && self.node.raft.term == term {
+            self.node.raft.election_elapsed = elapsed;
+        }
+        stepped
+    }
+
+    /// Called after each call of the library. If this node has just lost its leader, and a pre-vote
+    /// has had no result, it soon asks again: the others may have heard the leader a little longer.
+    /// Once votes were given, the term is a new one, and the usual timeouts keep candidates apart.
+    pub(super) fn ask_again_soon(&mut self) {
+        let raft = &mut self.node.raft;
+        if raft.leader_id == 0
+            && self.followed.heard.0 == raft.term
+            && self.now.since(self.leader_heard) < 2 * self.settings.election
+        {
+            let skipped = self.timeout_ticks.saturating_sub(raft.heartbeat_timeout());
+            raft.election_elapsed = raft.election_elapsed.max(skipped);
         }
     }
 

@@ -17,6 +17,7 @@ mod halt;
 mod log;
 mod lost_leader;
 mod proof;
+mod retention;
 mod settings;
 #[cfg(test)]
 mod tests;
@@ -103,6 +104,8 @@ struct Bundle {
 struct Followed {
     /// Its term, and when its last message arrived.
     heard: (u64, Time),
+    /// Whether all nodes are new enough for early elections after silence alone.
+    silence_counts: bool,
     /// Until this time, silence alone does not shorten the election timeout.
     patient_until: Time,
     /// Whether the election timeout is the short one.
@@ -298,7 +301,7 @@ impl RaftGroup {
             let heard = now - Duration::from_millis(message.silent_ms.0);
             self.supporters_heard = self.supporters_heard.max(heard);
         }
-        let stepped = self.node.step(convert::message_from_wire(self.me, from, message));
+        let stepped = self.step(kind, convert::message_from_wire(self.me, from, message));
         let raft = &self.node.raft;
         if matches!(kind, RaftKind::Append | RaftKind::Heartbeat)
             && raft.leader_id == from.0
@@ -670,6 +673,7 @@ impl RaftGroup {
             }
         }
         self.node.raft.set_randomized_election_timeout(self.timeout_ticks);
+        self.ask_again_soon();
     }
 
     /// Reports a committed entry. A change of the configuration takes effect here, immediately and
@@ -733,62 +737,6 @@ impl RaftGroup {
             if proposed.is_ok() {
                 self.drain_library();
             }
-        }
-    }
-
-    /// Requests a snapshot for each follower that has answered recently and needs entries which the
-    /// log no longer has.
-    fn request_snapshots(&mut self) {
-        if !self.is_leader() {
-            return;
-        }
-        let (first, last) = (self.node.store().first(), self.last_index());
-        let behind = |peer: &::raft::Progress| peer.next_idx < first;
-        // A follower that replaces a large tree by the snapshot is silent for seconds, not gone.
-        let (now, silence_max) = (self.now, limits::VOTER_REPLACE_AFTER);
-        let (progress, proof) = (self.node.raft.prs(), &self.proof);
-        self.transfers.retain(|to, transfer| {
-            let is_gone = transfer.again_at.is_some()
-                && proof.heard_at(*to).is_none_or(|at| now.since(at) > silence_max);
-            !is_gone && progress.get(to.0).is_some_and(|peer| peer.matched < last)
-        });
-        let wanting: BTreeSet<NodeId> = progress
-            .iter()
-            .filter(|(id, peer)| **id != self.me.0 && peer.recent_active && behind(peer))
-            .map(|(&id, _)| NodeId(id))
-            .collect();
-        for to in wanting {
-            let waiting = self
-                .transfers
-                .get(&to)
-                .is_some_and(|transfer| transfer.again_at.is_none_or(|at| self.now < at));
-            if !waiting {
-                self.transfers.insert(to, Transfer::default());
-                self.outputs.push_back(Output::NeedSnapshot { to });
-            }
-        }
-    }
-
-    /// Removes applied entries when the log exceeds its limits. Entries that a follower needs after
-    /// its snapshot are kept until the log exceeds `catch_up_factor` times the limits.
-    fn compact(&mut self) {
-        let (bytes, entries) = (self.settings.log_bytes, self.settings.log_entries);
-        let factor = self.settings.catch_up_factor;
-        let applied = self.applied_index();
-        let progress = self.node.raft.prs();
-        let received = self.transfers.iter().filter_map(|(to, transfer)| {
-            let matched = progress.get(to.0).map_or(0, |peer| peer.matched);
-            Some(transfer.index?.max(matched))
-        });
-        let least_received = received.min().unwrap_or(u64::MAX);
-        let log = self.node.mut_store();
-        if log.bytes() > bytes || log.len() > entries {
-            // Compact to half of the limits, so that this is not necessary again for each new
-            // entry.
-            log.compact(applied.min(least_received), bytes / 2, entries / 2);
-        }
-        if log.bytes() > factor * bytes || log.len() > factor * entries {
-            log.compact(applied, bytes / 2, entries / 2);
         }
     }
 }

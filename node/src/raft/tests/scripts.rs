@@ -143,6 +143,64 @@ fn a_silent_leader_is_replaced_early_unless_it_is_new() {
     }
 }
 
+/// Five voters of which two are cut off, as with a rack. `prepare` gets one of the others. Returns
+/// the median of the milliseconds until these have a leader: a few messages are very late.
+fn election_by_the_last_three(prepare: impl Fn(&mut RaftGroup, Time)) -> u128 {
+    let elect = |seed: u64| {
+        let mut world = World::new(seed, 5);
+        world.live(Duration::from_secs(12));
+        let old = world.leader().expect("five healthy nodes have a leader");
+        let others: Vec<NodeId> = world.voters().into_iter().filter(|id| *id != old).collect();
+        world.run(world.now + Duration::from_nanos(seed * 10 * MS));
+        world.cut = BTreeSet::from([old, others[3]]);
+        let start = world.now;
+        prepare(world.group(others[2]), start);
+        while world.leader().is_none_or(|leader| leader == old) {
+            world.run(world.now + Duration::from_nanos(MS));
+        }
+        world.now.since(start).as_millis()
+    };
+    let mut times: Vec<u128> = (0..15).map(elect).collect();
+    times.sort_unstable();
+    times[times.len() / 2]
+}
+
+#[test]
+fn a_patient_voter_supports_those_that_have_lost_their_leader() {
+    let took = election_by_the_last_three(|group, _| {
+        group.node.raft.election_elapsed = 0;
+        group.draw_timeout();
+    });
+    assert!(took < 700, "{took} ms");
+}
+
+#[test]
+fn voters_ask_again_soon_if_one_has_heard_the_leader_for_longer() {
+    let took = election_by_the_last_three(|group, now| {
+        group.leader_heard = now + Duration::from_millis(300);
+        group.node.raft.election_elapsed = 0;
+        group.draw_timeout();
+    });
+    assert!((700..950).contains(&took), "{took} ms");
+}
+
+#[test]
+fn a_leader_keeps_only_the_entries_that_a_member_lacks() {
+    let (mut world, [leader, behind, _]) = three(13);
+    let kept_after_ten = |world: &mut World| {
+        for _ in 0..10 {
+            let now = world.now;
+            world.group(leader).propose(now, Bytes::from_static(b"x")).unwrap();
+            world.drain(leader);
+            world.run(now + Duration::from_nanos(10 * MS));
+        }
+        world.group(leader).node.store().len()
+    };
+    assert!(kept_after_ten(&mut world) <= 1);
+    world.cut = BTreeSet::from([behind]);
+    assert!(kept_after_ten(&mut world) >= 10);
+}
+
 #[test]
 fn a_leader_that_was_late_once_is_waited_for() {
     for seed in 0..30 {
@@ -331,6 +389,8 @@ fn after_a_pause_a_follower_rejects_candidates_for_an_election_timeout_from_the_
     let (mut world, [leader, follower, candidate]) = three(13);
     let woken = world.now + Duration::from_secs(2);
     let group = world.group(follower);
+    // Older leaders rely on this.
+    group.on_leader_heard(Level::FIRST);
     let (term, last) = (group.term().0, group.last_index());
     let log_term = group.node.raft.raft_log.last_term();
     let vote = RaftMessage { index: last + 9, log_term, ..message(RaftKind::Vote, term + 1) };

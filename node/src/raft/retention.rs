@@ -1,0 +1,74 @@
+//! Decides how much of the log is kept, and which followers need a snapshot in place of the rest.
+
+use std::collections::BTreeSet;
+
+use dfs::limits;
+use dfs::types::NodeId;
+
+use super::{Output, RaftGroup, Transfer};
+
+impl RaftGroup {
+    /// Requests a snapshot for each follower that has answered recently and needs entries which the
+    /// log no longer has.
+    pub(super) fn request_snapshots(&mut self) {
+        if !self.is_leader() {
+            return;
+        }
+        let (first, last) = (self.node.store().first(), self.last_index());
+        let behind = |peer: &::raft::Progress| peer.next_idx < first;
+        // A follower that replaces a large tree by the snapshot is silent for seconds, not gone.
+        let (now, silence_max) = (self.now, limits::VOTER_REPLACE_AFTER);
+        let (progress, proof) = (self.node.raft.prs(), &self.proof);
+        self.transfers.retain(|to, transfer| {
+            let is_gone = transfer.again_at.is_some()
+                && proof.heard_at(*to).is_none_or(|at| now.since(at) > silence_max);
+            !is_gone && progress.get(to.0).is_some_and(|peer| peer.matched < last)
+        });
+        let wanting: BTreeSet<NodeId> = progress
+            .iter()
+            .filter(|(id, peer)| **id != self.me.0 && peer.recent_active && behind(peer))
+            .map(|(&id, _)| NodeId(id))
+            .collect();
+        for to in wanting {
+            let waiting = self
+                .transfers
+                .get(&to)
+                .is_some_and(|transfer| transfer.again_at.is_none_or(|at| self.now < at));
+            if !waiting {
+                self.transfers.insert(to, Transfer::default());
+                self.outputs.push_back(Output::NeedSnapshot { to });
+            }
+        }
+    }
+
+    /// Removes applied entries that all members have, and others when the log exceeds its limits.
+    /// Entries that a follower needs after its snapshot are kept until the log exceeds
+    /// `catch_up_factor` times the limits.
+    pub(super) fn compact(&mut self) {
+        let (bytes, entries) = (self.settings.log_bytes, self.settings.log_entries);
+        let factor = self.settings.catch_up_factor;
+        let applied = self.applied_index();
+        let progress = self.node.raft.prs();
+        let received = self.transfers.iter().filter_map(|(to, transfer)| {
+            let matched = progress.get(to.0).map_or(0, |peer| peer.matched);
+            Some(transfer.index?.max(matched))
+        });
+        let least_received = received.min().unwrap_or(u64::MAX);
+        let least_matched = || progress.iter().map(|(_, peer)| peer.matched).min();
+        let everywhere = self.is_leader().then(least_matched).flatten();
+        let log = self.node.mut_store();
+        if let Some(everywhere) = everywhere {
+            // Nobody will ask for these. The next entries get their memory, which is in the cache
+            // of the processor and costs no page faults.
+            log.compact(applied.min(everywhere), 0, 0);
+        }
+        if log.bytes() > bytes || log.len() > entries {
+            // Compact to half of the limits, so that this is not necessary again for each new
+            // entry.
+            log.compact(applied.min(least_received), bytes / 2, entries / 2);
+        }
+        if log.bytes() > factor * bytes || log.len() > factor * entries {
+            log.compact(applied, bytes / 2, entries / 2);
+        }
+    }
+}
