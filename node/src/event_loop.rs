@@ -32,12 +32,12 @@ use dfs::web;
 
 use crate::args::{Options, Progress, Watchdog};
 use crate::memory_ahead::{Memory, MemoryAhead};
-use crate::node::{HEARTBEAT_LATE, Node, NodeConfig, NodeOutput, Start};
+use crate::node::{HEARTBEAT_LATE_OUTSIDE, Node, NodeConfig, NodeOutput, Start};
 use crate::web_pages::Pages;
 
 /// The loop checks its stop flag at least this often. A heartbeat comes sooner, so an idle node
 /// does not wake for that.
-const WAIT_MAX: Duration = HEARTBEAT_LATE;
+const WAIT_MAX: Duration = HEARTBEAT_LATE_OUTSIDE;
 /// A node that has stopped tries for this long to send its queued frames.
 const FINISH_TIMEOUT: Duration = Duration::from_millis(500);
 /// A node that hands over before it stops reports its progress this often.

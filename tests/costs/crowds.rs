@@ -58,6 +58,7 @@ fn the_leader_sends_as_many_messages_with_thirty_nodes_as_with_ten() {
 fn an_idle_node_without_the_tree_wakes_only_for_heartbeats() {
     let mut cluster = Cluster::new(21, 10);
     cluster.run.run_for(5 * SECOND);
+    let before = cluster.sent_by_all("Ping").frames;
     for _ in 0..200 {
         cluster.run.run_for(10 * MILLISECOND);
         let world = &cluster.run.world;
@@ -67,6 +68,8 @@ fn an_idle_node_without_the_tree_wakes_only_for_heartbeats() {
         }
     }
     assert_eq!(cluster.run.world.nodes().filter(|(_, node)| node.group().is_none()).count(), 2);
+    // In two seconds, ten for each other node with the tree, and five for these.
+    assert_eq!(cluster.sent_by_all("Ping").frames - before, 7 * 10 + 2 * 5);
 }
 
 #[test]
@@ -110,7 +113,7 @@ fn many_clients_start_and_lose_their_leader_with_few_links() {
     let mut cluster = Cluster::new(24, 30);
     cluster.run.world.caches = true;
     let clients: Vec<Pid> = (100..160).map(|client| cluster.run.start_client(client)).collect();
-    cluster.run.run_for(5 * SECOND);
+    cluster.run.run_for(6 * SECOND);
     let leader = cluster.pid_of(cluster.leader().id());
     let links_of_each = |cluster: &Cluster| {
         let all = cluster.run.world.network.connections.values().map(|link| &link.ends);
@@ -123,9 +126,9 @@ fn many_clients_start_and_lose_their_leader_with_few_links() {
     for token in clients.iter().map(ask).collect::<Vec<_>>() {
         cluster.run.wait(token).expect("the next leader answers");
     }
-    // One or two members, and the new leader.
+    // They have a link to the new leader already.
     let more = links_of_each(&cluster) - at_start;
-    assert!(at_start < 5.0 && more < 3.0, "{at_start:.1} links, then {more:.1} more");
+    assert!(at_start < 7.0 && more < 0.5, "{at_start:.1} links, then {more:.1} more");
 }
 
 /// The longest call of a mount that changes what an idle one caches, after the leader was killed.
@@ -150,4 +153,39 @@ fn a_killed_leader_is_replaced_before_an_election_timeout_ends() {
         times.sort_unstable();
         assert!(times[7] < 800 && times[20] < 1400, "{nodes} nodes, ms: {times:?}");
     }
+}
+
+/// The longest of some reads and writes of chunks, in milliseconds, while the rack of the leader is
+/// without power.
+fn longest_call_without_a_rack(seed: u64) -> u64 {
+    let mut cluster = Cluster::in_zones(seed, ["a", "b", "c", "d"].repeat(4));
+    let (writer, reader) = (cluster.client(), cluster.client());
+    let (ino, _) = cluster.create(writer);
+    let (length, place) = (64 << 10, |number: u64| number << 20);
+    (0..9).for_each(|number| cluster.write(writer, ino, place(number), &content(number, length)));
+    cluster.read(reader, ino, place(8), length);
+    cluster.run.run_for(15 * SECOND + seed * SECOND / 17);
+    let (map, leader) = (cluster.leader().map().clone(), cluster.leader().id());
+    let zone = &map.member(leader).expect("a member").zone;
+    for member in map.members.iter().filter(|one| one.zone == *zone && map.is_living(one.id)) {
+        cluster.run.world.kill(cluster.pid_of(member.id), Death::Silent);
+    }
+    let call = |number: u64| {
+        let start = cluster.run.world.now;
+        match (number + seed) % 2 {
+            0 => assert_eq!(
+                cluster.read(reader, ino, place(number), length),
+                content(number, length)
+            ),
+            _ => cluster.write(writer, ino, place(number), &content(number + 10, length)),
+        }
+        (cluster.run.world.now - start) / MILLISECOND
+    };
+    (0..8).map(call).max().expect("there were calls")
+}
+
+#[test]
+fn the_loss_of_the_rack_of_the_leader_holds_no_call_for_a_second() {
+    let times: Vec<u64> = (0..12).map(longest_call_without_a_rack).collect();
+    assert!(times.iter().all(|time| *time < 1000), "ms: {times:?}");
 }

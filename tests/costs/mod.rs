@@ -61,13 +61,18 @@ fn creation(parent: InodeId, text: &str, kind: NewKind, write: bool) -> Op {
 
 impl Cluster {
     fn new(seed: u64, nodes: usize) -> Cluster {
+        Cluster::in_zones(seed, vec![""; nodes])
+    }
+
+    /// A cluster with a node for each of these names.
+    fn in_zones(seed: u64, zones: Vec<&'static str>) -> Cluster {
         let speed = Speed { latency_ns: 20_000, jitter_ns: 30_000, ns_per_byte: 1 };
         let plan = Plan {
             seed,
-            nodes: vec![256 << 20; nodes],
+            nodes: vec![256 << 20; zones.len()],
             listed: false,
             replicas: 2,
-            zones: vec![""; nodes],
+            zones,
             clients: 1,
             speed,
             ..Plan::draw(0).calm()

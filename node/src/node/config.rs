@@ -10,9 +10,14 @@ use dfs::types::{Address, NodeId};
 /// it does with a heartbeat, or else after this time. So it wakes once for both.
 pub const HEARTBEAT_LATE: Duration = Duration::from_millis(300);
 
+/// The same for a node without the tree. While nothing has to be repaired, it gets only every
+/// second heartbeat: in a large cluster, these are most of what an idle leader and node do.
+pub const HEARTBEAT_LATE_OUTSIDE: Duration =
+    HEARTBEAT_LATE.saturating_add(limits::HEARTBEAT_INTERVAL);
+
 const _: () = assert!(
     limits::HEARTBEAT_INTERVAL.as_millis() < HEARTBEAT_LATE.as_millis()
-        && 2 * HEARTBEAT_LATE.as_millis() < limits::NODE_PAUSE_MIN.as_millis()
+        && HEARTBEAT_LATE_OUTSIDE.as_millis() < limits::NODE_PAUSE_MIN.as_millis()
 );
 
 /// How a node gets into a cluster.

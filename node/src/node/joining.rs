@@ -12,7 +12,7 @@ use dfs::time::Time;
 use dfs::types::{Address, Epoch};
 use dfs::wire::message::Request;
 
-use super::config::{HEARTBEAT_LATE, NodeConfig, Start};
+use super::config::{NodeConfig, Start};
 use super::io::{Io, Purpose};
 
 /// How often a node logs that its address belongs to another one, or that nobody lets it in.
@@ -37,8 +37,8 @@ pub(super) struct Joining {
     /// Since when this node asks without a pause, and when it did last.
     asking: Option<(Time, Time)>,
     next_round: Time,
-    /// Whether a heartbeat has brought that round forward.
-    follows_heartbeat: bool,
+    /// If a heartbeat has brought that round forward: within which time the next one should come.
+    heartbeat_late: Option<Duration>,
     /// Whether a node that is not in the map has sent a message since the last round. The map may
     /// be outdated.
     pub has_heard_unknown_node: bool,
@@ -68,7 +68,7 @@ impl Joining {
             asked: None,
             asking: None,
             next_round: now,
-            follows_heartbeat: false,
+            heartbeat_late: None,
             has_heard_unknown_node: false,
             warned: None,
             failures: BTreeMap::new(),
@@ -84,16 +84,15 @@ impl Joining {
     pub fn begin_round(&mut self, now: Time) -> bool {
         let is_due = now >= self.next_round;
         if is_due {
-            let expects_heartbeat = std::mem::take(&mut self.follows_heartbeat);
-            self.next_round =
-                now + if expects_heartbeat { HEARTBEAT_LATE } else { limits::LEADER_RETRY };
+            self.next_round = now + self.heartbeat_late.take().unwrap_or(limits::LEADER_RETRY);
         }
         is_due
     }
 
     /// Called for a heartbeat of the leader while this node serves. The round comes in this turn.
-    pub fn on_heartbeat(&mut self, now: Time) {
-        (self.next_round, self.follows_heartbeat) = (now, true);
+    /// `late`: within this time the next heartbeat should come.
+    pub fn on_heartbeat(&mut self, now: Time, late: Duration) {
+        (self.next_round, self.heartbeat_late) = (now, Some(late));
     }
 
     /// Called when a survey of the listed nodes has ended (see `forming`). Starts the next round in

@@ -31,6 +31,7 @@ use dfs::wire::message::{Body, Notice, RaftKind, Request, Response};
 use dfs::wire::namespace::Query;
 
 use super::activity::{content_of_request, operation_of};
+use super::config::{HEARTBEAT_LATE, HEARTBEAT_LATE_OUTSIDE};
 use super::core::Node;
 use super::fsck::check_chunks;
 use super::io::{Purpose, ReplyTo, Stage};
@@ -325,7 +326,9 @@ impl Node {
                 if term >= self.replica.term() {
                     (self.watch.heard, self.watch.pinged) = (now, now);
                     if self.is_ready() {
-                        self.joining.on_heartbeat(now);
+                        let is_outside = self.replica.outside.is_some();
+                        let late = if is_outside { HEARTBEAT_LATE_OUTSIDE } else { HEARTBEAT_LATE };
+                        self.joining.on_heartbeat(now, late);
                     }
                     self.replica.on_tree_order(node, tree);
                     self.on_standing(node, term, standing);

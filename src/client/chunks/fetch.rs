@@ -103,6 +103,11 @@ impl Fetches {
         self.under_way.values().map(|fetch| fetch.range.length * fetch.pending.len() as u64).sum()
     }
 
+    /// When a request was sent that has no answer yet.
+    pub(super) fn sent_at(&self, id: u64, ticket: Ticket) -> Option<Time> {
+        self.under_way.get(&id)?.pending.get(&ticket).map(|(_, sent)| *sent)
+    }
+
     pub(super) fn on_answer(
         &mut self,
         io: &mut Io,
@@ -140,9 +145,10 @@ impl Fetches {
         ticket: Ticket,
         status: Status,
     ) {
+        let sent = self.sent_at(id, ticket).unwrap_or(io.now);
         let Some((node, fetch)) = self.take_pending(loads, id, ticket) else { return };
         match status {
-            Status::UnknownChunk | Status::Corrupt => loads.on_answer(io.now, node),
+            Status::UnknownChunk | Status::Corrupt => loads.on_answer(io.now, node, sent),
             _ => {
                 loads.on_silence(io, node);
                 fetch.definitive = false;
@@ -166,8 +172,7 @@ impl Fetches {
         if io.now >= fetch.deadline {
             return self.end(io, loads, id, Err(Status::TimedOut));
         }
-        // Look again soon whether the holder has become silent.
-        let check = io.now + io.config.timing.attempt / 2;
+        let check = loads.next_count(io, fetch.pending.values().copied());
         io.arm(check.min(fetch.deadline), Timer::Fetch(id));
     }
 

@@ -1,10 +1,21 @@
 //! How busy and how responsive each node is on the bulk lane.
+//!
+//! A node that has lost power is declared dead only after seconds. So a client also asks another
+//! one once the first has been silent for much longer than any answer has taken lately.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use crate::client::io::Io;
 use crate::time::Time;
 use crate::types::NodeId;
+
+/// A node may be silent for so many times as long as the slowest recent answer took, and at least
+/// until TCP has sent a lost packet again.
+const PATIENCE_FACTOR: u32 = 3;
+const PATIENCE_MIN: Duration = Duration::from_millis(300);
+/// An answer counts as recent for this long.
+const RECENT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Load {
@@ -18,42 +29,51 @@ struct Load {
 
 /// The load of each node that was ever asked.
 #[derive(Debug, Default)]
-pub(super) struct Loads(BTreeMap<NodeId, Load>);
+pub(super) struct Loads {
+    nodes: BTreeMap<NodeId, Load>,
+    /// The longest silence before a recent answer, and when that came.
+    slowest: Option<(Duration, Time)>,
+}
 
 impl Loads {
     pub(super) fn add(&mut self, node: NodeId, bytes: u64) {
-        self.0.entry(node).or_default().outstanding += bytes;
+        self.nodes.entry(node).or_default().outstanding += bytes;
     }
 
     pub(super) fn remove(&mut self, node: NodeId, bytes: u64) {
-        if let Some(load) = self.0.get_mut(&node) {
+        if let Some(load) = self.nodes.get_mut(&node) {
             assert!(load.outstanding >= bytes, "more came from {node} than was asked");
             load.outstanding -= bytes;
         }
     }
 
     pub(super) fn outstanding(&self, node: NodeId) -> u64 {
-        self.0.get(&node).map_or(0, |load| load.outstanding)
+        self.nodes.get(&node).map_or(0, |load| load.outstanding)
     }
 
     pub(super) fn total(&self) -> u64 {
-        self.0.values().map(|load| load.outstanding).sum()
+        self.nodes.values().map(|load| load.outstanding).sum()
     }
 
     /// Whether the node has recently left requests unanswered.
     pub(super) fn is_silent(&self, now: Time, node: NodeId) -> bool {
-        self.0.get(&node).is_some_and(|load| load.silent_until > now)
+        self.nodes.get(&node).is_some_and(|load| load.silent_until > now)
     }
 
-    pub(super) fn on_answer(&mut self, now: Time, node: NodeId) {
-        let load = self.0.entry(node).or_default();
+    /// Called when the node has answered a request that was sent at `sent`.
+    pub(super) fn on_answer(&mut self, now: Time, node: NodeId, sent: Time) {
+        let load = self.nodes.entry(node).or_default();
+        let silence = now.since(sent.max(load.answered));
+        if self.slowest.is_none_or(|(longest, at)| silence >= longest || now.since(at) > RECENT) {
+            self.slowest = Some((silence, now));
+        }
         load.answered = now;
         load.silent_until = Time(0);
     }
 
     pub(super) fn on_silence(&mut self, io: &Io, node: NodeId) {
         let until = io.now + 2 * io.config.timing.attempt;
-        self.0.entry(node).or_default().silent_until = until;
+        self.nodes.entry(node).or_default().silent_until = until;
     }
 
     /// Returns how many of the requests in flight are with nodes that still answer anything. Marks
@@ -65,15 +85,27 @@ impl Loads {
     ) -> usize {
         let (mut at_work, mut late) = (0, Vec::new());
         for (node, sent) in under_way {
-            if self.is_late(io, node, sent) { late.push(node) } else { at_work += 1 }
+            if io.now >= self.late_at(io, node, sent) { late.push(node) } else { at_work += 1 }
         }
         late.into_iter().for_each(|node| self.on_silence(io, node));
         at_work
     }
 
-    /// Whether a request has waited for long, while its node answered nothing at all.
-    fn is_late(&self, io: &Io, node: NodeId, sent: Time) -> bool {
-        let answered = self.0.get(&node).map_or(Time(0), |load| load.answered);
-        io.now.since(sent.max(answered)) >= io.config.timing.attempt
+    /// When to count again which of these requests are with nodes that answer.
+    pub(super) fn next_count(
+        &self,
+        io: &Io,
+        under_way: impl Iterator<Item = (NodeId, Time)>,
+    ) -> Time {
+        let late_at = under_way.map(|(node, sent)| self.late_at(io, node, sent));
+        late_at.filter(|at| *at > io.now).fold(io.now + io.config.timing.attempt / 2, Time::min)
+    }
+
+    /// When a request has waited for too long, if its node answers nothing at all until then.
+    fn late_at(&self, io: &Io, node: NodeId, sent: Time) -> Time {
+        let answered = self.nodes.get(&node).map_or(Time(0), |load| load.answered);
+        let most = io.config.timing.attempt;
+        let usual = self.slowest.map_or(most, |(longest, _)| longest * PATIENCE_FACTOR);
+        sent.max(answered) + usual.max(PATIENCE_MIN).min(most)
     }
 }

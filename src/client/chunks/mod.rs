@@ -92,7 +92,8 @@ impl Chunks {
         from: NodeId,
         answer: (Response, Bytes),
     ) {
-        self.loads.on_answer(io.now, from);
+        let sent = self.fetches.sent_at(id, ticket).unwrap_or(io.now);
+        self.loads.on_answer(io.now, from, sent);
         self.fetches.on_answer(io, &mut self.loads, &mut self.cache, id, ticket, answer);
     }
 

@@ -215,7 +215,7 @@ impl Uploads {
         }
         match result {
             Err(Status::TimedOut | Status::Disconnected) => loads.on_silence(io, node),
-            _ => loads.on_answer(io.now, node),
+            _ => loads.on_answer(io.now, node, attempt.sent),
         }
         loads.remove(node, upload.bytes.len() as u64);
         if let Err(status @ Status::RoleTooLow) = result {
@@ -250,8 +250,7 @@ impl Uploads {
             return self.end(io, loads, id, Ok(()));
         }
         // Requests to nodes that have become silent do not count, so other nodes are asked as well.
-        let pending = upload.pending.values().map(|attempt| (attempt.node, attempt.sent));
-        let at_work = loads.count_at_work(io, pending);
+        let at_work = loads.count_at_work(io, upload.attempts());
         let mut missing = needed.saturating_sub(valid + at_work);
         if io.now < upload.sparing_until {
             let under_way = upload.pending.values().filter(|attempt| map.is_living(attempt.node));
@@ -296,7 +295,7 @@ impl Uploads {
             upload.retry_at = io.now + io.backoff(upload.rounds);
         }
         // Until all requests are answered, checks again and again whether their nodes are silent.
-        let check = io.now + io.config.timing.attempt / 2;
+        let check = loads.next_count(io, upload.attempts());
         let at = if upload.pending.is_empty() { upload.retry_at } else { check };
         io.arm(at.min(upload.deadline), Timer::Upload(id));
     }
@@ -389,8 +388,14 @@ impl Uploads {
 }
 
 impl Upload {
+    /// The nodes that were asked and have not answered, and when they were asked.
+    fn attempts(&self) -> impl Iterator<Item = (NodeId, Time)> {
+        self.pending.values().map(|attempt| (attempt.node, attempt.sent))
+    }
+
     /// Chooses the next `count` nodes from the chunk's placement order. Prefers nodes that answer
-    /// to silent ones, and then nodes in a zone without a copy.
+    /// to silent ones, and then nodes in a zone without a copy. Of those, nodes in the zone of one
+    /// that has not answered come last: the whole rack may be cut off.
     fn choose(
         &self,
         now: Time,
@@ -400,11 +405,17 @@ impl Upload {
         count: usize,
     ) -> Vec<NodeId> {
         let is_silent = |node: &NodeId| loads.is_silent(now, *node);
-        let (silent, answering): (Vec<NodeId>, Vec<NodeId>) = order
+        let (silent, mut answering): (Vec<NodeId>, Vec<NodeId>) = order
             .iter()
             .copied()
             .filter(|node| !self.tried.contains(node) && !self.receipts.contains(node))
             .partition(is_silent);
+        let zone = |node: &NodeId| map.member(*node).map(|member| member.zone.as_str());
+        let failed = self.tried.iter().filter(|node| is_silent(node)).filter_map(zone);
+        let failed: BTreeSet<&str> = failed.filter(|zone| !zone.is_empty()).collect();
+        if !failed.is_empty() {
+            answering.sort_by_cached_key(|node| zone(node).is_some_and(|of| failed.contains(of)));
+        }
         let at_work =
             self.pending.values().map(|attempt| attempt.node).filter(|node| !is_silent(node));
         let mut holders: Vec<NodeId> = self.receipts.iter().copied().chain(at_work).collect();

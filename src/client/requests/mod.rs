@@ -614,7 +614,7 @@ impl Requests {
         for id in self.pending.keys().copied().collect::<Vec<_>>() {
             self.send(io, id);
         }
-        self.use_standby_links_later(io);
+        self.open_standby_links_later(io);
     }
 
     pub(crate) fn renew_session(&mut self, io: &mut Io) {

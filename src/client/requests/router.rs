@@ -2,10 +2,10 @@
 //! candidate in turn.
 //!
 //! A large cluster may have thousands of clients, and all lose their leader at once. If each went
-//! from node to node, their handshakes would keep the voters from electing another one. So there
-//! each client first asks two members that it has chosen at random, then the voters, each for up to
-//! a second. The price: for each of these that is cut off, the client learns of a leader a second
-//! later.
+//! from node to node, their handshakes would keep the voters from electing another one. So there a
+//! client first asks the two voters to which it has standby links, each for up to a second. One
+//! that is too young for such links asks two members that it has chosen at random, then the voters.
+//! The price: for each of these that is cut off, it learns of a leader a second later.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -27,6 +27,8 @@ const PATIENCE: Duration = limits::ELECTION_TIMEOUT;
 
 /// So many members of a large cluster are asked before the voters.
 const OWN_MEMBERS: usize = 2;
+/// As many voters may die as this, the leader included, and one of the standbys is left.
+const STANDBYS: usize = limits::VOTERS_MAX / 2;
 /// Most nodes that one round of probes asks.
 const PROBES_MAX: usize = 64;
 
@@ -44,6 +46,8 @@ pub(super) fn seen_as_silence(waited: Duration, status: Status) -> Status {
 pub(super) struct Router {
     configured: Vec<Address>,
     leader: Option<Peer>,
+    /// The voters to which this client keeps standby links.
+    standbys: Vec<NodeId>,
     /// Selects the candidate to ask while the leader is unknown. Grows when one is given up.
     next_candidate: usize,
     /// A random number, which decides in which order this client asks the nodes of a large cluster.
@@ -142,17 +146,17 @@ impl Router {
         }
     }
 
-    /// The members that shall tell this client of the next leader: those that it would ask first.
-    /// They are outside of the leader's zone, if there is another one.
-    pub(super) fn standbys(&self, map: &ClusterMap) -> Vec<Peer> {
-        let leader = self.leader.as_ref().map(|leader| &leader.address);
-        let leading = map.members.iter().find(|member| Some(&member.address) == leader);
-        let mut peers = self.candidates(Some(map));
-        peers.retain(|peer| peer.node.is_some() && Some(&peer.address) != leader);
-        let zone = |peer: &Peer| Some(&map.member(peer.node?)?.zone);
-        peers.sort_by_cached_key(|peer| zone(peer) == leading.map(|member| &member.zone));
-        peers.truncate(OWN_MEMBERS);
-        peers
+    /// Returns the voters that would ask for votes first if the leader died: those with the lowest
+    /// ids. During a search for the leader, they stay the same.
+    pub(super) fn choose_standbys(&mut self, map: &ClusterMap) -> &[NodeId] {
+        if let Some(leader) = &self.leader {
+            let may_follow = |voter: &NodeId| {
+                map.is_living(*voter)
+                    && map.member(*voter).is_some_and(|member| member.address != leader.address)
+            };
+            self.standbys = map.voters.iter().copied().filter(may_follow).take(STANDBYS).collect();
+        }
+        &self.standbys
     }
 
     /// Called when `from` has answered that it is not the leader. Returns whether it named another
@@ -282,8 +286,13 @@ impl Router {
                 let place = |node: NodeId| Random::new(self.lot ^ node.0).next();
                 peers.sort_by_cached_key(|peer| peer.node.map(place));
                 // If there is a leader, most voters live, however many others are gone.
-                let votes = |peer: &Peer| peer.node.is_some_and(|node| map.voters.contains(&node));
-                peers[OWN_MEMBERS..].sort_by_key(|peer| !votes(peer));
+                let is_not_in = |nodes: &[NodeId], peer: &Peer| {
+                    peer.node.is_none_or(|node| !nodes.contains(&node))
+                };
+                let own = if self.standbys.is_empty() { OWN_MEMBERS } else { 0 };
+                peers[own..].sort_by_cached_key(|peer| {
+                    (is_not_in(&self.standbys, peer), is_not_in(&map.voters, peer))
+                });
             }
         }
         let known: Vec<Address> = peers.iter().map(|peer: &Peer| peer.address.clone()).collect();
@@ -340,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn in_a_large_cluster_the_voters_follow_two_members_of_the_client() {
+    fn in_a_large_cluster_the_voters_follow_the_standbys_or_two_members_of_the_client() {
         let member = |id: u16| Member {
             id: NodeId(id.into()),
             address: address(id),
@@ -357,6 +366,16 @@ mod tests {
             early[0]
         };
         assert!((0..100).map(|lot| first(lot << 32)).collect::<BTreeSet<_>>().len() > 50);
+
+        let mut router = Router::new(Vec::new(), 9);
+        let leader = Peer { address: address(2), node: None };
+        router.on_leader(Time(0), &leader);
+        assert_eq!(router.choose_standbys(&map), [1, 3].map(NodeId));
+        router.on_failure(&leader, Some(&map));
+        assert_eq!(router.choose_standbys(&map), [1, 3].map(NodeId));
+        let asked = router.candidates(Some(&map));
+        let first: BTreeSet<NodeId> = asked[..2].iter().filter_map(|peer| peer.node).collect();
+        assert_eq!(first, [1, 3].map(NodeId).into());
     }
 
     #[test]

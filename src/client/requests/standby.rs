@@ -2,8 +2,9 @@
 //!
 //! A leader that loses power closes no link. A client would notice that only when a request has had
 //! no answer for a second, an idle one even later, and the next leader holds changes back until all
-//! have reported to it. So each client keeps links to a few other members, which tell it who leads
-//! as soon as they know.
+//! have reported to it. So each client keeps links to the two voters that would probably lead next.
+//! They tell it who leads as soon as they know. And the next leader need not shake hands with a
+//! thousand clients before it can serve them.
 
 use std::time::Duration;
 
@@ -11,34 +12,36 @@ use bytes::Bytes;
 
 use crate::client::io::{Io, Timer, Waiter};
 use crate::limits;
+use crate::random::Random;
 use crate::status::Status;
 use crate::types::{NodeId, Term};
 use crate::wire::message::{LEADER_ANNOUNCED_SINCE, Request};
 
 use super::{Requests, Target};
 
-/// The links are used at this interval, or busy nodes would close them. They are first opened after
-/// one interval, so short commands have none.
+/// The links are used at this interval, or busy nodes would close them.
 const STANDBY_INTERVAL: Duration = Duration::from_secs(limits::LINK_IDLE_MAX.as_secs() / 2);
 
 impl Requests {
     /// Opens the standby links, or uses those that are open.
     pub(crate) fn keep_standby_links(&mut self, io: &mut Io) {
         let map = io.map.as_ref().filter(|map| map.level.0 >= LEADER_ANNOUNCED_SINCE);
-        for peer in map.map(|map| self.router.standbys(map)).unwrap_or_default() {
-            io.send(
-                &peer,
-                Request::Identify,
-                Bytes::new(),
-                limits::ATTEMPT_TIMEOUT,
-                Waiter::Nobody,
-            );
+        let standbys = map.map(|map| self.router.choose_standbys(map)).unwrap_or_default();
+        for &node in standbys {
+            let Some(peer) = io.peer(node) else { continue };
+            let timeout = limits::ATTEMPT_TIMEOUT;
+            io.send(&peer, Request::Identify, Bytes::new(), timeout, Waiter::Nobody);
         }
-        self.use_standby_links_later(io);
+        io.arm(io.now + STANDBY_INTERVAL, Timer::Standby);
     }
 
-    pub(super) fn use_standby_links_later(&self, io: &mut Io) {
-        io.arm(io.now + STANDBY_INTERVAL, Timer::Standby);
+    /// Called when the session is open. Short commands never have standby links, and the mounts of
+    /// a job, which start at once, open theirs one after the other.
+    pub(super) fn open_standby_links_later(&self, io: &mut Io) {
+        let half = STANDBY_INTERVAL / 2;
+        let lot =
+            Duration::from_nanos(Random::new(self.session.id.0).below(half.as_nanos() as u64));
+        io.arm(io.now + half + lot, Timer::Standby);
     }
 
     /// Called when a member has told that this node leads. Sends to it what waits for another one.

@@ -280,7 +280,7 @@ impl Members {
         storage: &mut Storage,
         term: Term,
     ) {
-        let (to_ping, dead) = self.check_silence(io, replica);
+        let (to_ping, dead) = self.check_silence(io, replica, storage.repair.is_complete());
         let low_on_space = self.low_on_space(io, replica, storage);
         storage.repair.low_on_space = low_on_space.iter().copied().collect();
         for node in to_ping {
@@ -323,7 +323,13 @@ impl Members {
     }
 
     /// The members that need a heartbeat now, and those that have been silent for too long.
-    fn check_silence(&mut self, io: &Io, replica: &Replica) -> (Vec<NodeId>, Vec<NodeId>) {
+    /// `is_whole`: whether every chunk has its copies.
+    fn check_silence(
+        &mut self,
+        io: &Io,
+        replica: &Replica,
+        is_whole: bool,
+    ) -> (Vec<NodeId>, Vec<NodeId>) {
         let now = io.now;
         let others = io.map.members.iter().filter(|member| member.id != io.id);
         let others: BTreeMap<NodeId, MemberState> =
@@ -355,6 +361,13 @@ impl Members {
                 // `advance` is called at each heartbeat interval. Half of it makes sure that the
                 // next call finds the heartbeat due, even if it comes a little early.
                 contact.ping_at = now + limits::HEARTBEAT_INTERVAL / 2;
+                if is_whole
+                    && self.without_tree.contains(&node)
+                    && others[&node] == MemberState::Live
+                {
+                    // See `HEARTBEAT_LATE_OUTSIDE`.
+                    contact.ping_at = contact.ping_at + limits::HEARTBEAT_INTERVAL;
+                }
                 contact.is_pinging = true;
                 to_ping.push(node);
             }
