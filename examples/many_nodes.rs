@@ -1,12 +1,15 @@
 //! Measures what more nodes cost: the processor time of the leader for each operation, in clusters
 //! of the given sizes. All nodes and mounts run on this machine, so only processor time counts,
-//! and what an idle leader takes is subtracted.
+//! and what an idle leader takes is subtracted. The speed of a machine drifts, so all clusters run
+//! at once and are measured by turns.
 //!
 //!     cargo build --release --workspace
 //!     cargo run --release --example many_nodes -- 3 10 32 100
-//!     cargo run --release --example many_nodes -- --mounts 32 --memory 1GiB 3 100
+//!     cargo run --release --example many_nodes -- --mounts 32 --count 200 3 100
 #![allow(clippy::disallowed_methods)]
 
+#[path = "common/bare_leader.rs"]
+mod bare_leader;
 #[path = "common/programs.rs"]
 mod programs;
 
@@ -24,16 +27,36 @@ use dfs::level::Level;
 use dfs::types::Address;
 use dfs::wire::message::StatusReport;
 
-use programs::{Mount, Node, Result, Scratch, resident_mib};
+use programs::{Mount, Node, Result, Scratch, processor_time_of, resident_mib};
 
 /// Nodes that start at the same time.
 const STARTS_AT_ONCE: usize = 8;
 /// The cluster is at rest when its map has not changed for this long.
 const REST: Duration = Duration::from_secs(3);
-/// How long the idle leader is watched.
-const IDLE: Duration = Duration::from_secs(4);
+/// How long the idle leaders are watched in each round.
+const IDLE: Duration = Duration::from_secs(3);
 /// What mounts send within this time after the last operation counts, too.
 const AFTERMATH: Duration = Duration::from_millis(1500);
+
+/// A column of the table.
+struct Kind {
+    title: &'static str,
+    work: fn(Worker) -> Result<()>,
+    /// The mount reports these operations later, in batches.
+    is_deferred: bool,
+}
+
+const KINDS: [Kind; 5] = [
+    Kind { title: "append + `fsync`", work: append, is_deferred: false },
+    Kind { title: "create in a shared directory", work: create_shared, is_deferred: false },
+    Kind { title: "file of 1 kB in an owned directory", work: write_small, is_deferred: true },
+    Kind { title: "removing it later", work: remove_small, is_deferred: true },
+    Kind { title: "the same file, removed at once", work: write_and_remove, is_deferred: true },
+];
+/// Deferred operations cost so little that it takes this many times as many to measure them.
+const DEFERRED_FACTOR: usize = 5;
+/// Linux checks the permissions of the directory twice, and looks up the name.
+const QUERIES_BEFORE_CREATE: usize = 3;
 
 /// What to measure.
 #[derive(Parser)]
@@ -41,83 +64,144 @@ struct Options {
     /// How many nodes each cluster has.
     #[arg(default_values_t = [3, 10, 32])]
     nodes: Vec<usize>,
-    /// How many operations are made of each kind.
+    /// How many operations are made of each kind in a round; five times as many in an owned
+    /// directory.
     #[arg(long, default_value_t = 1000)]
     count: usize,
+    /// The table has the medians of so many rounds.
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..))]
+    rounds: u16,
     /// So many mounts work at once, each with as many operations. The leader then finds several
     /// requests each time that it wakes, as when it carries many machines.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
     mounts: u16,
     /// What each node lends.
-    #[arg(long, default_value = "64MiB")]
+    #[arg(long, default_value = "1GiB")]
     memory: String,
 }
 
 fn main() -> Result<()> {
     let options = Options::parse();
+    let start = |&count: &usize| Cluster::start(count, &options);
+    let mut clusters = options.nodes.iter().map(start).collect::<Result<Vec<Cluster>>>()?;
+    let mut bare = Vec::new();
+    for round in 0..options.rounds {
+        watch_idle(&mut clusters)?;
+        let cost = |queries| bare_leader::cost(queries, options.count);
+        bare.push([cost(0)?, cost(QUERIES_BEFORE_CREATE)?]);
+        for (column, kind) in KINDS.iter().enumerate() {
+            for cluster in &mut clusters {
+                let cost = cluster.measure(kind, round, &options)?;
+                cluster.costs[column].push(cost);
+            }
+        }
+    }
     println!(
-        "| nodes | append + `fsync` | create in a directory that two mounts use | file of 1 kB in \
-        an owned directory | the same, removed at once | most `fsync`s a second | idle leader | \
-        resident: leader, median, least |"
+        "| nodes | {} | most `fsync`s a second | idle leader | resident: leader, median, least |",
+        KINDS.map(|kind| kind.title).join(" | ")
     );
-    println!("| --- | --- | --- | --- | --- | --- | --- | --- |");
-    options.nodes.iter().try_for_each(|&count| measure(count, &options))
+    println!("| --- | --- | --- | --- | --- | --- | --- | --- | --- |");
+    clusters.iter().try_for_each(|cluster| cluster.print(&clusters[0]))?;
+    let [synced, shared] = [0, 1].map(|kind| median(bare.iter().map(|costs| costs[kind])));
+    println!("| only the messages of 3, one mount | {synced:.0} us | {shared:.0} us | | | | | | |");
+    clusters.iter_mut().flat_map(|cluster| cluster.mounts.drain(..)).try_for_each(Mount::unmount)
 }
 
-/// Starts a cluster, and prints a line about it.
-fn measure(count: usize, options: &Options) -> Result<()> {
-    let nodes = start_all(count, &options.memory)?;
-    let addresses: Vec<Address> = nodes
-        .iter()
-        .take(3)
-        .map(|node| node.address.parse())
-        .collect::<std::result::Result<_, _>>()?;
-    let client = Client::connect(&addresses, ClientOptions::default())?;
-    let leader = wait_for_rest(&client, &nodes)?;
-    let scratch = Scratch::new("many-nodes")?;
-    let names = addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
-    let start = |number: u16| Mount::start(&names, &[], &scratch.path().join(number.to_string()));
-    let mounts = (0..options.mounts.max(2)).map(start).collect::<Result<Vec<Mount>>>()?;
-    fs::create_dir(mounts[0].directory.join("shared"))?;
-    thread::sleep(REST);
+/// Fields are dropped in this order: the mounts before their directory and their nodes.
+struct Cluster {
+    mounts: Vec<Mount>,
+    client: Client,
+    nodes: Vec<Node>,
+    _scratch: Scratch,
+    /// The process of the leader.
+    leader: u32,
+    /// For each round: the share of a processor that the idle leader takes.
+    idle: Vec<f64>,
+    /// For each kind and round: microseconds of the leader for an operation.
+    costs: [Vec<f64>; KINDS.len()],
+}
 
-    let (began, before) = (Instant::now(), processor_time(leader)?);
-    thread::sleep(IDLE);
-    let idle = (processor_time(leader)? - before).as_secs_f64() / began.elapsed().as_secs_f64();
-    // Microseconds of the leader for each operation.
-    let cost = |work: fn(Worker) -> Result<()>| -> Result<f64> {
-        let (began, before) = (Instant::now(), processor_time(leader)?);
+impl Cluster {
+    fn start(count: usize, options: &Options) -> Result<Cluster> {
+        let nodes = start_all(count, &options.memory)?;
+        let first = nodes.iter().take(3).map(|node| node.address.parse());
+        let addresses: Vec<Address> = first.collect::<std::result::Result<_, _>>()?;
+        let client = Client::connect(&addresses, ClientOptions::default())?;
+        let leader = wait_for_rest(&client, &nodes)?;
+        let scratch = Scratch::new(&format!("many-nodes-{leader}"))?;
+        let names = addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
+        let start =
+            |number: u16| Mount::start(&names, &[], &scratch.path().join(number.to_string()));
+        let mounts = (0..options.mounts.max(2)).map(start).collect::<Result<Vec<Mount>>>()?;
+        fs::create_dir(mounts[0].directory.join("shared"))?;
+        let (idle, costs) = Default::default();
+        Ok(Cluster { mounts, client, nodes, _scratch: scratch, leader, idle, costs })
+    }
+
+    /// Returns the microseconds of the leader for each operation.
+    fn measure(&self, kind: &Kind, round: u16, options: &Options) -> Result<f64> {
+        let count = options.count * if kind.is_deferred { DEFERRED_FACTOR } else { 1 };
         let worker = |number: usize| {
-            let [own, other] = [number, number + 1].map(|of| &*mounts[of % mounts.len()].directory);
-            Worker { number, own, other, count: options.count }
+            let mount = |of: usize| &*self.mounts[of % self.mounts.len()].directory;
+            let name = format!("{round}-{number}");
+            Worker { name, own: mount(number), other: mount(number + 1), count }
         };
+        let (began, before) = (Instant::now(), processor_time(self.leader)?);
         thread::scope(|scope| {
             let workers = (0..options.mounts.into()).map(worker);
-            let threads: Vec<_> = workers.map(|one| scope.spawn(move || work(one))).collect();
+            let threads: Vec<_> = workers.map(|one| scope.spawn(|| (kind.work)(one))).collect();
             threads.into_iter().try_for_each(|thread| thread.join().expect("it does not panic"))
         })?;
-        thread::sleep(AFTERMATH);
-        let used = (processor_time(leader)? - before).as_secs_f64();
-        let idle = idle * began.elapsed().as_secs_f64();
-        Ok((used - idle) * 1e6 / (options.count * usize::from(options.mounts)) as f64)
-    };
-    let (synced, shared) = (cost(append)?, cost(create_shared)?);
-    let (owned, short) = (cost(write_small)?, cost(write_and_remove)?);
-    if wait_for_rest(&client, &nodes)? != leader {
-        return Err("another node leads now, so the machine is too busy; try fewer mounts".into());
+        if kind.is_deferred {
+            thread::sleep(AFTERMATH);
+        }
+        let used = (processor_time(self.leader)? - before).as_secs_f64();
+        let idle = self.idle[usize::from(round)] * began.elapsed().as_secs_f64();
+        Ok((used - idle) * 1e6 / (count * usize::from(options.mounts)) as f64)
     }
-    let mut resident: Vec<f64> = nodes.iter().map(|node| resident_mib(node.pid())).collect();
-    resident.sort_by(f64::total_cmp);
-    println!(
-        "| {count} | {synced:.0} us | {shared:.0} us | {owned:.1} us | {short:.1} us | {:.0} | \
-        {:.2} % | {:.0}, {:.0}, {:.0} MiB |",
-        1e6 / synced,
-        idle * 100.0,
-        resident_mib(leader),
-        resident[count / 2],
-        resident[0],
-    );
-    mounts.into_iter().try_for_each(Mount::unmount)
+
+    /// Prints a row. Each time is followed by its ratio to that of `first` in the same round.
+    fn print(&self, first: &Cluster) -> Result<()> {
+        if wait_for_rest(&self.client, &self.nodes)? != self.leader {
+            return Err(
+                "another node leads now, so the machine is too busy; try fewer mounts".into()
+            );
+        }
+        let cell = |(costs, others): (&Vec<f64>, &Vec<f64>)| {
+            let ratio = median(costs.iter().zip(others).map(|(cost, other)| cost / other));
+            format!("{:.1} us ({ratio:.2})", median(costs.iter().copied()))
+        };
+        let cells: Vec<String> = self.costs.iter().zip(&first.costs).map(cell).collect();
+        let resident = || self.nodes.iter().map(|node| resident_mib(node.pid()));
+        println!(
+            "| {} | {} | {:.0} | {:.2} % | {:.0}, {:.0}, {:.0} MiB |",
+            self.nodes.len(),
+            cells.join(" | "),
+            1e6 / median(self.costs[0].iter().copied()),
+            100.0 * median(self.idle.iter().copied()),
+            resident_mib(self.leader),
+            median(resident()),
+            resident().fold(f64::INFINITY, f64::min),
+        );
+        Ok(())
+    }
+}
+
+fn watch_idle(clusters: &mut [Cluster]) -> Result<()> {
+    let times = clusters.iter().map(|cluster| processor_time(cluster.leader));
+    let (before, began) = (times.collect::<Result<Vec<Duration>>>()?, Instant::now());
+    thread::sleep(IDLE);
+    for (cluster, before) in clusters.iter_mut().zip(before) {
+        let used = processor_time(cluster.leader)? - before;
+        cluster.idle.push(used.div_duration_f64(began.elapsed()));
+    }
+    Ok(())
+}
+
+fn median(values: impl Iterator<Item = f64>) -> f64 {
+    let mut values: Vec<f64> = values.collect();
+    values.sort_by(f64::total_cmp);
+    values[values.len() / 2]
 }
 
 /// Starts the first node, then the others, some at a time.
@@ -158,18 +242,13 @@ fn wait_for_rest(client: &Client, nodes: &[Node]) -> Result<u32> {
 
 /// The processor time that all threads of a process have used.
 fn processor_time(pid: u32) -> Result<Duration> {
-    let mut nanos = 0;
-    for thread in fs::read_dir(format!("/proc/{pid}/task"))? {
-        let times = fs::read_to_string(thread?.path().join("schedstat"))?;
-        nanos += times.split(' ').next().unwrap_or_default().parse::<u64>()?;
-    }
-    Ok(Duration::from_nanos(nanos))
+    let threads = fs::read_dir(format!("/proc/{pid}/task"))?;
+    threads.map(|thread| processor_time_of(&thread?.path())).sum()
 }
 
 /// A program that makes `count` operations on its own mount.
-#[derive(Clone, Copy)]
 struct Worker<'a> {
-    number: usize,
+    name: String,
     own: &'a Path,
     other: &'a Path,
     count: usize,
@@ -177,7 +256,7 @@ struct Worker<'a> {
 
 impl Worker<'_> {
     fn make_directory(&self, name: &str) -> Result<PathBuf> {
-        let directory = self.own.join(format!("{name}{}", self.number));
+        let directory = self.own.join(format!("{name}{}", self.name));
         fs::create_dir(&directory)?;
         Ok(directory)
     }
@@ -197,7 +276,7 @@ fn append(worker: Worker) -> Result<()> {
 fn create_shared(worker: Worker) -> Result<()> {
     for number in 0..worker.count {
         let root = if number % 2 == 0 { worker.own } else { worker.other };
-        File::create(root.join(format!("shared/{}-{number}", worker.number)))?;
+        File::create(root.join(format!("shared/{}-{number}", worker.name)))?;
     }
     Ok(())
 }
@@ -207,6 +286,12 @@ fn write_small(worker: Worker) -> Result<()> {
     for number in 0..worker.count {
         fs::write(directory.join(number.to_string()), [b'x'; 1000])?;
     }
+    Ok(File::open(worker.own)?.sync_all()?)
+}
+
+/// The next round gets this memory again.
+fn remove_small(worker: Worker) -> Result<()> {
+    fs::remove_dir_all(worker.own.join(format!("owned{}", worker.name)))?;
     Ok(File::open(worker.own)?.sync_all()?)
 }
 

@@ -61,6 +61,12 @@ pub fn resident_mib_most(pid: u32) -> f64 {
     status_mib(pid, "VmHWM:")
 }
 
+/// The processor time that a thread has used, by its directory in `/proc`.
+pub fn processor_time_of(thread: &Path) -> Result<Duration> {
+    let times = fs::read_to_string(thread.join("schedstat"))?;
+    Ok(Duration::from_nanos(times.split(' ').next().unwrap_or_default().parse()?))
+}
+
 fn status_mib(pid: u32, field: &str) -> f64 {
     let Ok(status) = fs::read_to_string(format!("/proc/{pid}/status")) else { return 0.0 };
     let line = status.lines().find(|line| line.starts_with(field)).unwrap_or("");

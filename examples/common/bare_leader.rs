@@ -1,0 +1,79 @@
+//! A server that does nothing but pass the messages of a leader with two followers. What this costs
+//! on a machine, no change of the leader's own work can save.
+
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::thread;
+use std::time::Duration;
+
+use mio::{Events, Interest, Poll, Token};
+
+use crate::programs::{Result, processor_time_of};
+
+/// A message is one of these bytes.
+const QUERY: u8 = 0;
+const CHANGE: u8 = 1;
+/// Real peers need about this long, so the server goes to sleep as a leader does.
+const PEER_WORK: Duration = Duration::from_micros(30);
+
+/// Returns the microseconds of the server for each of `count` changes, each after so many queries.
+pub fn cost(queries: usize, count: usize) -> Result<f64> {
+    let listener = TcpListener::bind("127.0.0.1:0")?;
+    let (mut poll, mut events) = (Poll::new()?, Events::with_capacity(3));
+    let (mut links, mut peers) = (Vec::new(), Vec::new());
+    for number in 0..3 {
+        let peer = TcpStream::connect(listener.local_addr()?)?;
+        let (link, _) = listener.accept()?;
+        peer.set_nodelay(true)?;
+        link.set_nodelay(true)?;
+        let mut link = mio::net::TcpStream::from_std(link);
+        poll.registry().register(&mut link, Token(number), Interest::READABLE)?;
+        links.push(link);
+        peers.push(thread::spawn(move || match number {
+            0 => ask(peer, queries, count),
+            _ => follow(peer, count),
+        }));
+    }
+    let before = processor_time_of("/proc/thread-self".as_ref())?;
+    // The messages of the client and of both followers.
+    let (mut left, mut confirmed) = (count * (queries + 3), 0);
+    while left > 0 {
+        poll.poll(&mut events, Some(Duration::from_secs(1)))?;
+        for Token(from) in events.iter().map(|event| event.token()) {
+            let mut message = [0];
+            left -= links[from].read(&mut message)?;
+            confirmed += usize::from(from > 0);
+            let receivers = match (from, message[0]) {
+                (0, QUERY) => 0..1,
+                (0, _) => 1..3,
+                _ if confirmed % 2 == 0 => 0..1,
+                _ => continue,
+            };
+            links[receivers].iter_mut().try_for_each(|link| link.write_all(&message))?;
+        }
+    }
+    let used = processor_time_of("/proc/thread-self".as_ref())? - before;
+    for peer in peers {
+        peer.join().expect("it does not panic")?;
+    }
+    Ok(used.as_secs_f64() * 1e6 / count as f64)
+}
+
+/// Returns the link, so that it stays open until the server is done.
+fn ask(mut link: TcpStream, queries: usize, count: usize) -> Result<TcpStream> {
+    let operation = std::iter::repeat_n(QUERY, queries).chain([CHANGE]);
+    for message in operation.cycle().take(count * (queries + 1)) {
+        thread::sleep(PEER_WORK);
+        link.write_all(&[message])?;
+        link.read_exact(&mut [0])?;
+    }
+    Ok(link)
+}
+
+fn follow(mut link: TcpStream, count: usize) -> Result<TcpStream> {
+    for _ in 0..count {
+        link.read_exact(&mut [0])?;
+        link.write_all(&[CHANGE])?;
+    }
+    Ok(link)
+}
