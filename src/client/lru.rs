@@ -50,9 +50,12 @@ impl<K: Ord + Copy, V> Lru<K, V> {
     ) -> Option<R> {
         let entry = self.entries.get_mut(key)?;
         let found = find(&mut entry.value)?;
-        self.clock += 1;
-        self.by_use.remove(&std::mem::replace(&mut entry.used, self.clock));
-        self.by_use.insert(self.clock, *key);
+        // Programs often use one entry again and again.
+        if entry.used != self.clock {
+            self.clock += 1;
+            self.by_use.remove(&std::mem::replace(&mut entry.used, self.clock));
+            self.by_use.insert(self.clock, *key);
+        }
         Some(found)
     }
 

@@ -43,7 +43,8 @@ const UNDONE_SINCE: Level = Level::new(19);
 /// A session that has just removed a file of less than this age will probably make more such files.
 /// So its steps wait this long: until just before the commits of their files need them.
 pub(crate) const SHORT_LIFE: Duration = limits::WRITEBACK_AGE.saturating_sub(BATCH_DELAY);
-/// Most steps that wait like that.
+/// Most steps that wait for their time. Batches that follow each other at once find the leader
+/// awake, and its tables in the cache of the processor.
 const HELD_STEPS_MAX: usize = 4 * limits::BATCH_STEPS_MAX;
 /// A batch that the cluster could not apply is sent again after this time.
 const BATCH_RETRY: Duration = Duration::from_millis(200);
@@ -302,8 +303,7 @@ impl Journal {
         let is_urgent = step.change.chunk().is_some()
             || removed.is_some_and(|removed| !removed.is_short_lived)
             || matches!(step.change, Change::SetAttributes { set, .. } if set.size.is_some());
-        let unsent_max = if is_holding { HELD_STEPS_MAX } else { limits::BATCH_STEPS_MAX };
-        self.has_full_batch |= self.entries.len() - self.in_flight >= unsent_max;
+        self.has_full_batch |= self.entries.len() - self.in_flight >= HELD_STEPS_MAX;
         let due = if is_holding && !is_urgent {
             now + SHORT_LIFE
         } else if now.since(self.sent_at) >= limits::REPORT_GRID {

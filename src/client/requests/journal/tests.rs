@@ -142,10 +142,10 @@ fn requests_wait_for_the_steps_that_concern_them() {
 }
 
 #[test]
-fn a_full_batch_leaves_at_once_and_the_steps_behind_it_wait_for_others() {
+fn of_many_steps_full_batches_leave_at_once_and_the_last_ones_wait_for_others() {
     let full = limits::BATCH_STEPS_MAX as u64;
-    let mut journal = journal(2 * full + 3);
-    for last in [full, 2 * full] {
+    let mut journal = journal(HELD_STEPS_MAX as u64 + 3);
+    for last in (full..=HELD_STEPS_MAX as u64).step_by(full as usize) {
         assert_eq!(journal.take(NOW, Level::OWN).unwrap().steps.len() as u64, full);
         journal.on_answer(NOW, Ok((last, None)));
     }
