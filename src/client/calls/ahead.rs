@@ -66,7 +66,8 @@ pub(super) fn ask_for_next_names(cluster: &mut Cluster, query: &Query, was_known
         }
     } else if let Query::Lookup { parent, .. } = *query
         && !was_known
-        && let Some(after) = cache.names.on_missed(parent)
+        && let may_keep = cache.rights.may(cluster.io.now, parent, Rights::NAMES)
+        && let Some(after) = cache.names.on_missed(parent, may_keep)
     {
         list_ahead(cluster, parent, after);
     }

@@ -126,8 +126,9 @@ impl Names {
     ///
     /// A program may look up few names of a large directory, and then each listing is of little
     /// use. So each follows after twice as many unknown names as the one before, unless that one
-    /// has answered many lookups.
-    pub(crate) fn on_missed(&mut self, directory: InodeId) -> Option<Cookie> {
+    /// has answered many lookups. `may_keep`: whether the session may cache names there. Where
+    /// others keep changing them, it may not, and a listing would be of no use at all.
+    pub(crate) fn on_missed(&mut self, directory: InodeId, may_keep: bool) -> Option<Cookie> {
         let known = self.directory(directory);
         known.missed = known.missed.saturating_add(1);
         if known.found >= FOUND_MANY {
@@ -135,7 +136,8 @@ impl Names {
         }
         // If the entries are complete, only names that others are changing are unknown.
         let has_room = known.listing.len() + limits::READDIR_ENTRIES_MAX <= LISTED_NAMES_MAX;
-        let is_due = known.missed >= known.missed_max && !known.entries_complete && has_room;
+        let is_due =
+            known.missed >= known.missed_max && !known.entries_complete && has_room && may_keep;
         if is_due {
             (known.found, known.missed) = (0, 0);
             known.missed_max = known.missed_max.saturating_mul(2);
@@ -379,19 +381,19 @@ mod tests {
         let mut listings = 0;
         for n in 0..10_000 {
             assert_eq!(names.entry(DIRECTORY, &name(&n.to_string())), Entry::Unknown);
-            listings += usize::from(names.on_missed(DIRECTORY).is_some());
+            listings += usize::from(names.on_missed(DIRECTORY, true).is_some());
         }
         assert_eq!(listings, 12, "after 2 unknown names, then after 4, and so on");
         // All names are known, except one that another session is changing.
         names.learn_empty(DIRECTORY);
         names.forget(DIRECTORY, &name("new"));
         names.forget_listing(DIRECTORY);
-        assert!((0..100).all(|_| names.on_missed(DIRECTORY).is_none()));
+        assert!((0..100).all(|_| names.on_missed(DIRECTORY, true).is_none()));
         // The table has no room for more of the listing.
         let mut names = Names::new(1 << 24);
         let all: Vec<DirectoryEntry> = (1..=LISTED_NAMES_MAX as u64).map(entry).collect();
         names.learn_listing(DIRECTORY, Cookie(0), &all, (Cookie(1 << 20), false));
-        assert!((0..100).all(|_| names.on_missed(DIRECTORY).is_none()));
+        assert!((0..100).all(|_| names.on_missed(DIRECTORY, true).is_none()));
     }
 
     #[test]

@@ -361,6 +361,7 @@ impl Admission {
         let gate = &self.caching.gate;
         gate.is_changed_by_other(session, ino)
             || gate.recalls.is_write_recalled(session, ino)
+            || gate.recalls.is_changed_by_turns(io.now, ino)
             || self.is_in_tree(io, namespace, ino)
             || !namespace.may_write_in_quota(session, ino)
             || self.is_quota_awaited(namespace, ino)

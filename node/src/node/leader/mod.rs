@@ -581,6 +581,10 @@ impl Leader {
             gate.recalls.on_writeback_committed(io.now, *session, ino);
         }
         let finished = gate.remove_op((*session, *number))?;
+        let done = finished.claim.iter().filter(|_| applied.result.is_ok());
+        for (directory, _) in done.flat_map(|claim| &claim.names) {
+            gate.recalls.on_names_changed(io.now, *session, *directory);
+        }
         finished.command.is_some().then_some(finished.reply_to)
     }
 

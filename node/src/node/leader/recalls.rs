@@ -15,7 +15,9 @@
 //! directories evict nobody either, and a recall that only they need has no deadline.
 //!
 //! Also counts how often rights on an inode are recalled. If that happens often, they cost more
-//! than they save, so the leader grants none on that inode for a while (the cool-down).
+//! than they save, so the leader grants none on that inode for a while (the cool-down). For a
+//! directory, that lasts as long as sessions change it by turns. None of them may take it over
+//! meanwhile: it would list thousands of names, and lose the directory at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -28,6 +30,9 @@ use dfs::wire::message::Recall;
 /// The rights on an inode are contended if they are recalled [`limits::CONTENDED_RECALLS`] times
 /// within this time.
 const CONTENDED_WINDOW: Duration = Duration::from_secs(2);
+/// Sessions change a directory by turns if one follows another this often. Then a reader would
+/// lose its rights again before it has gained much by them.
+const TURN_INTERVAL_MAX: Duration = Duration::from_millis(25);
 /// Maximum number of inodes whose recalls are counted. Others have no cool-down.
 const CONTENDED_INODES_MAX: usize = 1 << 14;
 
@@ -65,13 +70,17 @@ pub struct PendingRecall {
 }
 
 /// How often rights on an inode were recalled recently.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 struct Contention {
     /// Number of recalls since `since`. The count begins again after `CONTENDED_WINDOW`.
     count: u32,
     since: Time,
     /// No right on the inode is granted before this time.
     cooling_until: Time,
+    /// Who has last changed names in this directory during a cool-down, and until when they count
+    /// as changed by turns.
+    changer: Option<SessionId>,
+    turns_until: Time,
 }
 
 /// All pending recalls, and how often rights on each inode were recalled recently.
@@ -349,7 +358,7 @@ impl Recalls {
         if self.contended.len() >= CONTENDED_INODES_MAX && !self.contended.contains_key(&ino) {
             return;
         }
-        let new = Contention { count: 0, since: now, cooling_until: Time(0) };
+        let new = Contention { since: now, ..Contention::default() };
         let contention = self.contended.entry(ino).or_insert(new);
         if now.since(contention.since) > CONTENDED_WINDOW {
             (contention.count, contention.since) = (0, now);
@@ -357,8 +366,23 @@ impl Recalls {
         contention.count += 1;
         if contention.count >= limits::CONTENDED_RECALLS {
             let cooling_until = now + limits::CONTENDED_TIME;
-            *contention = Contention { count: 0, since: now, cooling_until };
+            *contention = Contention { count: 0, since: now, cooling_until, ..*contention };
         }
+    }
+
+    /// Called when an operation of the session has changed names in the directory.
+    pub fn on_names_changed(&mut self, now: Time, session: SessionId, directory: InodeId) {
+        let cooling = self.contended.get_mut(&directory).filter(|of| now < of.cooling_until);
+        let Some(contention) = cooling else { return };
+        if contention.changer.replace(session).is_some_and(|last| last != session) {
+            contention.turns_until = now + TURN_INTERVAL_MAX;
+            contention.cooling_until = contention.cooling_until.max(contention.turns_until);
+        }
+    }
+
+    /// Whether several sessions keep changing names in the directory.
+    pub fn is_changed_by_turns(&self, now: Time, directory: InodeId) -> bool {
+        self.contended.get(&directory).is_some_and(|contention| now < contention.turns_until)
     }
 
     /// Whether no rights on the inode are granted now, because they were recalled too often.
