@@ -1,12 +1,14 @@
 //! How busy and how responsive each node is on the bulk lane.
 //!
 //! A node that has lost power is declared dead only after seconds. So a client also asks another
-//! one once the first has been silent for much longer than any answer has taken lately.
+//! one once the first has been silent for much longer than any answer has taken lately. But
+//! if much is under way and no node answers, the client's own link may be the slow part.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::client::io::Io;
+use crate::limits;
 use crate::time::Time;
 use crate::types::NodeId;
 
@@ -14,6 +16,8 @@ use crate::types::NodeId;
 /// until TCP has sent a lost packet again.
 const PATIENCE_FACTOR: u32 = 3;
 const PATIENCE_MIN: Duration = Duration::from_millis(300);
+/// So many bytes pass any usual link within that time.
+const FEW_BYTES: u64 = 2 * limits::CHUNK_BYTES_MAX as u64;
 /// An answer counts as recent for this long.
 const RECENT: Duration = Duration::from_secs(10);
 
@@ -33,17 +37,23 @@ pub(super) struct Loads {
     nodes: BTreeMap<NodeId, Load>,
     /// The longest silence before a recent answer, and when that came.
     slowest: Option<(Duration, Time)>,
+    /// When any node has last answered.
+    answered: Time,
+    /// The sum of `outstanding`.
+    total: u64,
 }
 
 impl Loads {
     pub(super) fn add(&mut self, node: NodeId, bytes: u64) {
         self.nodes.entry(node).or_default().outstanding += bytes;
+        self.total += bytes;
     }
 
     pub(super) fn remove(&mut self, node: NodeId, bytes: u64) {
         if let Some(load) = self.nodes.get_mut(&node) {
             assert!(load.outstanding >= bytes, "more came from {node} than was asked");
             load.outstanding -= bytes;
+            self.total -= bytes;
         }
     }
 
@@ -52,7 +62,7 @@ impl Loads {
     }
 
     pub(super) fn total(&self) -> u64 {
-        self.nodes.values().map(|load| load.outstanding).sum()
+        self.total
     }
 
     /// Whether the node has recently left requests unanswered.
@@ -67,7 +77,7 @@ impl Loads {
         if self.slowest.is_none_or(|(longest, at)| silence >= longest || now.since(at) > RECENT) {
             self.slowest = Some((silence, now));
         }
-        load.answered = now;
+        (load.answered, self.answered) = (now, now);
         load.silent_until = Time(0);
     }
 
@@ -105,7 +115,8 @@ impl Loads {
     fn late_at(&self, io: &Io, node: NodeId, sent: Time) -> Time {
         let answered = self.nodes.get(&node).map_or(Time(0), |load| load.answered);
         let most = io.config.timing.attempt;
-        let usual = self.slowest.map_or(most, |(longest, _)| longest * PATIENCE_FACTOR);
+        let slowest = self.slowest.filter(|_| self.answered > sent || self.total <= FEW_BYTES);
+        let usual = slowest.map_or(most, |(longest, _)| longest * PATIENCE_FACTOR);
         sent.max(answered) + usual.max(PATIENCE_MIN).min(most)
     }
 }
