@@ -16,9 +16,11 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 /// allocations from 8 MiB on. Freed memory is kept for the next chunk, because the first access to
 /// new memory is expensive, especially in virtual machines (returning memory after ten seconds cost
 /// a quarter of the write throughput). Large allocations begin at the start of a page, because a
-/// random start within a page costs one more page for each chunk.
+/// random start within a page costs one more page for each chunk. Blocks of 1 and 2 KiB, which
+/// small files take, lie in slabs of four pages: each slab is costly to make.
 #[unsafe(export_name = "_rjem_malloc_conf")]
-pub static ALLOCATOR_SETTINGS: &[u8] = b"narenas:1,cache_oblivious:false,dirty_decay_ms:-1\0";
+pub static ALLOCATOR_SETTINGS: &[u8] = b"narenas:1,cache_oblivious:false,dirty_decay_ms:-1,\
+    slab_sizes:1024-1024:4|2048-2048:4\0";
 
 /// Returns all freed pages to the system. This takes some milliseconds for 100 MiB; the next access
 /// to the pages costs more.

@@ -15,7 +15,7 @@ use super::record::{Entry, NameBytes};
 #[derive(Debug, Default)]
 pub struct Names {
     /// Those of ordinary directories.
-    entries: BTreeMap<(InodeId, NameBytes), Entry>,
+    entries: BTreeMap<NameKey, Entry>,
     /// Derived from `entries`.
     cookies: BTreeMap<(InodeId, Cookie), NameBytes>,
     /// No list is empty.
@@ -24,13 +24,23 @@ pub struct Names {
 
 type List = VecDeque<(NameBytes, Entry)>;
 
+/// A directory, the first bytes of a name, and the name. The order is the same as without those
+/// bytes, but most comparisons need not follow the pointer to the name, which misses the cache.
+type NameKey = (InodeId, u64, NameBytes);
+
+fn key(directory: InodeId, name: NameBytes) -> NameKey {
+    let (mut first, length) = ([0; 8], name.len().min(8));
+    first[..length].copy_from_slice(&name[..length]);
+    (directory, u64::from_be_bytes(first), name)
+}
+
 impl Names {
     pub fn get(&self, directory: InodeId, name: &[u8]) -> Option<Entry> {
         if is_frozen(directory) {
             let list = self.frozen.get(&directory)?;
             return position(list, name).ok().map(|at| list[at].1);
         }
-        self.entries.get(&(directory, name.into())).copied()
+        self.entries.get(&key(directory, name.into())).copied()
     }
 
     /// Returns what had this name.
@@ -45,7 +55,7 @@ impl Names {
             list.insert(at, (name, entry));
             return None;
         }
-        let old = self.entries.insert((directory, name.clone()), entry);
+        let old = self.entries.insert(key(directory, name.clone()), entry);
         // If the name was there before, the table keeps its old key. The index must share that one,
         // else the bytes of the name would be stored twice.
         let shared = old.and_then(|old| self.cookies.remove(&(directory, old.cookie)));
@@ -75,7 +85,7 @@ impl Names {
             }
             return Some(old);
         }
-        let old = self.entries.remove(&(directory, name))?;
+        let old = self.entries.remove(&key(directory, name))?;
         self.cookies.remove(&(directory, old.cookie));
         Some(old)
     }
@@ -95,14 +105,15 @@ impl Names {
         &self,
         after: Option<(InodeId, NameBytes)>,
     ) -> impl Iterator<Item = (InodeId, &NameBytes, Entry)> {
-        let ordinary = self.entries.range((after.clone().map_or(Unbounded, Excluded), Unbounded));
+        let start = after.clone().map(|(directory, name)| key(directory, name));
+        let ordinary = self.entries.range((start.map_or(Unbounded, Excluded), Unbounded));
         let first = after.as_ref().map_or(InodeId(0), |(directory, _)| *directory);
         let frozen = self.frozen.range(first..).flat_map(move |(&directory, list)| {
             let passed = after.as_ref().filter(|_| directory == first);
             let passed = passed.map_or(0, |(_, last)| list.partition_point(|of| of.0 <= *last));
             list.range(passed..).map(move |(name, entry)| (directory, name, *entry))
         });
-        ordinary.map(|((directory, name), entry)| (*directory, name, *entry)).chain(frozen)
+        ordinary.map(|((directory, _, name), entry)| (*directory, name, *entry)).chain(frozen)
     }
 
     /// The names of a directory with a cookie after the first one and up to the last, in that
@@ -117,7 +128,7 @@ impl Names {
         let cookies = (Excluded((directory, after)), Included((directory, last.max(after))));
         let ordinary = (!is_frozen(directory)).then(|| self.cookies.range(cookies));
         let ordinary = ordinary.into_iter().flatten().filter_map(move |(_, name)| {
-            Some((name, *self.entries.get(&(directory, name.clone()))?))
+            Some((name, *self.entries.get(&key(directory, name.clone()))?))
         });
         let list = is_frozen(directory).then(|| self.frozen.get(&directory)).flatten();
         let frozen = list.into_iter().flat_map(move |list| {
@@ -131,7 +142,7 @@ impl Names {
     /// Asserts that both orders agree.
     pub fn check_invariants(&self) {
         assert_eq!(self.entries.len(), self.cookies.len(), "a cookie for each name");
-        for ((directory, name), entry) in &self.entries {
+        for ((directory, _, name), entry) in &self.entries {
             assert_eq!(self.cookies.get(&(*directory, entry.cookie)), Some(name), "its cookie");
         }
         for list in self.frozen.values() {
@@ -170,7 +181,7 @@ mod tests {
             let entry = Entry { ino: InodeId(number), cookie: Cookie(number) };
             names.insert(InodeId(1), b"name"[..].into(), entry);
         }
-        let ((_, name), _) = names.entries.first_key_value().expect("it was just added");
+        let ((_, _, name), _) = names.entries.first_key_value().expect("it was just added");
         let (_, indexed) = names.cookies.first_key_value().expect("every entry is indexed");
         assert!(Arc::ptr_eq(name, indexed));
         assert_eq!((names.entries.len(), names.cookies.len()), (1, 1));
