@@ -14,7 +14,7 @@ use crate::wire::activity::{NodeActivity, Operation};
 use crate::wire::batch::{Change, NewContent, NewName, Step, StoredName};
 use crate::wire::fsck::{Check, Checked, Position};
 use crate::wire::message::{
-    Body, ClusterState, Failure, Grant, Notice, RaftMessage, Recall, Request, Response,
+    Body, ClusterState, Failure, Grant, Notice, RaftMessage, Recall, Relay, Request, Response,
     StatusReport,
 };
 use crate::wire::namespace::{
@@ -375,6 +375,7 @@ fn notice(notice: &Notice) -> Result<(), Status> {
 /// Checks only the size of the entries. The Raft group checks whether the message fits its term and
 /// sender.
 fn raft(message: &RaftMessage) -> Result<(), Status> {
+    require(!matches!(&message.relay.0, Relay::To(others) if others.len() > limits::TREES_MAX))?;
     require(message.entries.iter().all(|entry| entry.data.len() <= limits::RECORD_BYTES_MAX))
 }
 

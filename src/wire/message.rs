@@ -516,7 +516,8 @@ pub struct RaftEntry {
     pub data: Bytes,
 }
 
-/// A Raft message, as it is sent to peers. The link determines sender and receiver.
+/// A Raft message, as it is sent to peers. The link determines sender and receiver, but see
+/// [`Relay`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftMessage {
     pub kind: RaftKind,
@@ -539,6 +540,19 @@ pub struct RaftMessage {
     /// In the answer to a request for votes: for how long the voter has heard from no leader, at
     /// least.
     pub silent_ms: Since<15, u64>,
+    pub relay: Since<20, Relay>,
+}
+
+/// How entries get from the leader to members that it does not send them to itself.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Relay {
+    /// The message is from its sender, and only for its receiver.
+    #[default]
+    None,
+    /// The receiver shall pass it on to these members.
+    To(Vec<NodeId>),
+    /// The sender has passed it on. It is from the leader of its term.
+    Passed,
 }
 
 /// What the scrubber of a node has done since the node started, to find corrupt copies.

@@ -66,6 +66,12 @@ impl LogEntry {
         Ok(LogEntry { level, ..entry })
     }
 
+    /// Whether the bytes of this entry have room for its time: not before 1970, or millions of
+    /// years after.
+    pub fn has_plain_time(&self) -> bool {
+        (0..1 << (8 * LEVEL_AT)).contains(&self.time.seconds)
+    }
+
     /// An entry without effect.
     pub fn empty() -> LogEntry {
         LogEntry { time: Timestamp::default(), command: Command::Noop, level: Level::FIRST }

@@ -16,7 +16,7 @@ use super::io::ReplyTo;
 use super::leader::{Applied, Leader};
 use super::storage::oldest_open_upload;
 use super::tasks::LeaderTask;
-use crate::namespace::{Command, Effect, LogEntry};
+use crate::namespace::{Command, Effect};
 use crate::raft::{Configuration, Output};
 
 /// How much of an entry that has made the program panic is logged in a line: logs cut long ones.
@@ -61,7 +61,7 @@ impl Node {
     /// Applies an entry, informs the parts of the node about the effects, and answers the peer that
     /// waits for the entry. Returns false if the entry cannot be applied, and changes nothing then.
     pub(super) fn on_committed(&mut self, index: u64, term: Term, data: &[u8]) -> bool {
-        let entry = match LogEntry::decode(data, self.io.config.level) {
+        let entry = match self.replica.decode(data, self.io.config.level) {
             Ok(entry) => entry,
             Err(_) => {
                 tracing::error!(

@@ -1,12 +1,12 @@
 //! This node's copy of the replicated state, its part in the Raft group, and the requests that wait
 //! until their command is applied.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
 
-use dfs::level::Needs;
+use dfs::level::{Level, Needs};
 use dfs::limits;
 use dfs::status::Status;
 use dfs::time::Time;
@@ -24,9 +24,11 @@ use crate::namespace::{Command, LogEntry, Namespace, SpaceLimits};
 use crate::raft::RaftGroup;
 
 /// A node outside of the group names the leader to others for this long after its last heartbeat.
-const PRESENT_FOR: Duration = limits::HEARTBEAT_INTERVAL.saturating_mul(3);
+const PRESENT_FOR: Duration = limits::HEARTBEAT_INTERVAL.saturating_mul(4);
 /// Most requests that wait until a command is applied.
 const PROPOSALS_MAX: usize = 1 << 16;
+/// Most entries that a leader keeps decoded until it applies them.
+const KEPT_MAX: usize = 16;
 
 /// Identifies a command whose outcome a peer waits for. A request that is repeated over another
 /// link has the same key, so it replaces the first one.
@@ -89,6 +91,9 @@ pub(super) struct Replica {
     pub trees: Trees,
     /// Where to send the outcomes of commands in the log.
     replies: BTreeMap<ProposalKey, ReplyTo>,
+    /// Some entries that this node has proposed in its term and not applied yet, in order, with
+    /// their bytes in the log. Decoding them again would copy the bytes of all their files.
+    proposed: VecDeque<(Bytes, LogEntry)>,
 }
 
 impl Replica {
@@ -102,6 +107,7 @@ impl Replica {
             tasks: LeaderTasks::default(),
             trees: Trees::default(),
             replies: BTreeMap::new(),
+            proposed: VecDeque::new(),
         }
     }
 
@@ -141,8 +147,26 @@ impl Replica {
         };
         let entry = LogEntry { time: self.cluster_time(io), command, level };
         let group = self.group.as_mut().ok_or(Status::NotMember)?;
-        let data = entry.encode().map_err(|status| refusal(group, status))?;
-        group.propose(io.now, Bytes::from(data))
+        let data = Bytes::from(entry.encode().map_err(|status| refusal(group, status))?);
+        group.propose(io.now, data.clone())?;
+        // These are large, and have passed the decoder once: all nodes will read the same.
+        let is_worth =
+            matches!(entry.command, Command::Request { op: Op::Batch(_) | Op::Commit(_), .. });
+        if is_worth && self.proposed.len() < KEPT_MAX && entry.has_plain_time() {
+            self.proposed.push_back((data, entry));
+        }
+        Ok(())
+    }
+
+    /// Reads a committed entry. Errors: as [`LogEntry::decode`].
+    pub fn decode(&mut self, data: &[u8], own: Level) -> Result<LogEntry, Status> {
+        // The kept bytes are not freed, so no others can have their address.
+        let is_kept = self.proposed.front().is_some_and(|(kept, _)| std::ptr::eq(&**kept, data));
+        let Some((_, entry)) = is_kept.then(|| self.proposed.pop_front()).flatten() else {
+            return LogEntry::decode(data, own);
+        };
+        debug_assert_eq!(LogEntry::decode(data, own).as_ref(), Ok(&entry));
+        Ok(entry)
     }
 
     /// How long the encoding of a command is. Errors: as for `propose`.
@@ -241,6 +265,7 @@ impl Replica {
 
     /// Removes and returns all requests that wait, at the end of the term.
     pub fn take_replies(&mut self) -> Vec<ReplyTo> {
+        self.proposed.clear();
         std::mem::take(&mut self.replies).into_values().collect()
     }
 
@@ -283,6 +308,7 @@ impl Replica {
         self.clock.on_applied(now, self.namespace.time(), is_unused);
         if let Some(group) = &mut self.group {
             group.applied_to(index);
+            group.set_level(self.namespace.level());
         }
     }
 

@@ -27,7 +27,7 @@ use dfs::time::Time;
 use dfs::types::{Address, Epoch, NodeId, SessionId};
 use dfs::wire::activity::Operation;
 use dfs::wire::fsck::Check;
-use dfs::wire::message::{Body, Notice, RaftKind, Request, Response};
+use dfs::wire::message::{Body, Notice, RaftKind, Relay, Request, Response};
 use dfs::wire::namespace::Query;
 
 use super::activity::{content_of_request, operation_of};
@@ -522,7 +522,9 @@ impl Node {
             Notice::Raft(message) => {
                 let Some(group) = &mut self.replica.group else { return };
                 let is_of_leader = matches!(message.kind, RaftKind::Append | RaftKind::Heartbeat);
+                let is_passed = message.relay.0 == Relay::Passed;
                 match group.receive(now, from, message) {
+                    Ok(()) if is_passed => group.on_leader_heard(self.replica.namespace.level()),
                     Ok(()) if is_of_leader && group.leader() == Some(from) => {
                         group.on_leader_heard(self.replica.namespace.level());
                         self.watch.heard = now;

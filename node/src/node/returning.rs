@@ -219,7 +219,9 @@ fn silent_leader(io: &Io, replica: &Replica, watch: &LeaderWatch) -> Option<Node
     let silence = watch.silence(io.now);
     let is_replaceable = io.map.voters.len() > 2 && silence < limits::LEADERLESS_MIN;
     let leader = replica.leader().or(watch.last);
-    leader.filter(|_| silence > LEADER_SILENCE && is_replaceable)
+    // Nodes without the tree get fewer heartbeats, and all of them would call at once.
+    let usual = LEADER_SILENCE * if replica.outside.is_some() { 2 } else { 1 };
+    leader.filter(|_| silence > usual && is_replaceable)
 }
 
 /// The links for calls.

@@ -1,13 +1,18 @@
 //! Sends the log to members without a vote in bundles. Nobody waits for them, and with a hundred
 //! nodes the leader would otherwise spend nearly all of its time on their messages and answers.
 //!
-//! The library sends each entry at once to every member whose *window* is open. Those of learners
+//! One of five voters *rests* and gets bundles, too, as long as all of them answer. Two of the
+//! other three followers are a majority with the leader, so one of these may still be slow. The
+//! price: if two are, an entry waits for the next bundle.
+//!
+//! The library sends each entry at once to every member whose *window* is open. Those of the others
 //! are closed but for the moments in which a bundle is sent.
 
 use std::time::Duration;
 
 use ::raft::{ProgressState, StateRole};
 
+use dfs::limits;
 use dfs::types::NodeId;
 
 use super::settings::INFLIGHT_APPENDS_MAX;
@@ -19,32 +24,61 @@ pub(super) const INTERVAL: Duration = Duration::from_millis(50);
 const BYTES_MAX: usize = 256 << 10;
 
 impl RaftGroup {
-    /// As leader: closes the windows of learners, and opens those of voters. Called when the leader
-    /// or the configuration has changed.
+    /// As leader: closes the windows of learners, and opens those of all voters. Called when the
+    /// leader or the configuration has changed.
     pub(super) fn set_windows(&mut self) {
+        self.resting = None;
         let configuration = &self.configuration;
         let voting = configuration.voters.union(&configuration.outgoing);
         let voting: Vec<NodeId> = voting.copied().collect();
         for node in voting {
             self.node.raft.adjust_max_inflight_msgs(node.0, INFLIGHT_APPENDS_MAX);
         }
-        for learner in self.learners() {
+        for learner in self.bundled().collect::<Vec<_>>() {
             self.node.raft.adjust_max_inflight_msgs(learner.0, 0);
         }
+    }
+
+    /// Called at each tick. The voter with the highest id rests: it would ask for votes last.
+    pub(super) fn choose_resting(&mut self) {
+        let voters = &self.configuration.voters;
+        let mut others = voters.iter().copied().filter(|voter| *voter != self.me);
+        let may_rest = self.is_leader()
+            && voters.len() == limits::VOTERS_MAX
+            && !self.configuration.is_joint()
+            && others.clone().all(|voter| self.answers_promptly(voter));
+        let resting = others.next_back().filter(|_| may_rest);
+        if resting == self.resting {
+            return;
+        }
+        let woken = self.resting;
+        self.set_windows();
+        woken.into_iter().for_each(|voter| self.node.raft.send_append(voter.0));
+        resting.into_iter().for_each(|voter| self.node.raft.adjust_max_inflight_msgs(voter.0, 0));
+        self.resting = resting;
+    }
+
+    /// Whether the member gets the log in bundles.
+    pub(super) fn is_bundled(&self, node: NodeId) -> bool {
+        !self.configuration.is_voter(node) || self.resting == Some(node)
     }
 
     /// As leader: sends a bundle if one is due.
     pub(super) fn send_bundle(&mut self) {
         let last = self.last_index();
-        if self.node.raft.state != StateRole::Leader || self.configuration.learners.is_empty() {
+        if self.node.raft.state != StateRole::Leader {
             self.bundle = Bundle { sent_to: last, ..Bundle::default() };
             return;
         }
-        let is_behind = |group: &RaftGroup, learner: NodeId| {
-            let progress = group.node.raft.prs().get(learner.0);
+        if self.bundle.due.is_some_and(|due| self.now < due) && self.bundle.bytes < BYTES_MAX {
+            return;
+        }
+        let is_behind = |group: &RaftGroup, member: NodeId| {
+            let progress = group.node.raft.prs().get(member.0);
             progress.is_some_and(|progress| progress.next_idx <= last)
+                || group.awaits_relayed(member)
         };
-        if !self.learners().into_iter().any(|learner| is_behind(self, learner)) {
+        if !self.bundled().any(|member| is_behind(self, member)) {
             self.bundle = Bundle { sent_to: last, ..Bundle::default() };
             return;
         }
@@ -52,24 +86,28 @@ impl RaftGroup {
         if self.now < due && self.bundle.bytes < BYTES_MAX {
             return;
         }
-        for learner in self.learners() {
-            self.node.raft.adjust_max_inflight_msgs(learner.0, INFLIGHT_APPENDS_MAX);
+        for member in self.bundled().collect::<Vec<_>>() {
+            self.node.raft.adjust_max_inflight_msgs(member.0, INFLIGHT_APPENDS_MAX);
             // The library sends nothing if the log no longer has the next entry.
             let mut tried = 0;
-            while let Some(progress) = self.node.raft.prs().get(learner.0)
+            while let Some(progress) = self.node.raft.prs().get(member.0)
                 && progress.state == ProgressState::Replicate
                 && !progress.is_paused()
                 && (tried + 1..=last).contains(&progress.next_idx)
             {
                 tried = progress.next_idx;
-                self.node.raft.send_append(learner.0);
+                self.node.raft.send_append(member.0);
             }
-            self.node.raft.adjust_max_inflight_msgs(learner.0, 0);
+            if tried == 0 && self.awaits_relayed(member) {
+                // The last bundle may be lost. If so, the member rejects this message.
+                self.node.raft.send_append(member.0);
+            }
+            self.node.raft.adjust_max_inflight_msgs(member.0, 0);
         }
         self.bundle = Bundle { sent_to: last, ..Bundle::default() };
     }
 
-    fn learners(&self) -> Vec<NodeId> {
-        self.configuration.learners.iter().copied().collect()
+    fn bundled(&self) -> impl Iterator<Item = NodeId> {
+        self.configuration.learners.iter().copied().chain(self.resting)
     }
 }

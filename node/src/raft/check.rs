@@ -55,7 +55,8 @@ pub(super) fn check(
         }
         RaftKind::AppendResponse | RaftKind::HeartbeatResponse => {
             check_response(raft, configuration, from, message)?;
-            check_acknowledgement(raft, message)
+            check_acknowledgement(raft, message)?;
+            check_rejection(raft, from, message)
         }
         RaftKind::VoteResponse | RaftKind::PreVoteResponse => {
             check_response(raft, configuration, from, message)?;
@@ -155,6 +156,15 @@ fn check_acknowledgement(raft: &Raft<Log>, message: &RaftMessage) -> Result<(), 
     let leading = raft.state == StateRole::Leader && raft.term == message.term;
     let sane = !leading || (message.index <= last && message.reject_hint <= last);
     if sane { Ok(()) } else { Err(Status::Malformed) }
+}
+
+/// Refuses a late rejection of what the member has confirmed since. The library might go back to
+/// entries that the log no longer has, and the member would get a snapshot.
+fn check_rejection(raft: &Raft<Log>, from: NodeId, message: &RaftMessage) -> Result<(), Status> {
+    let leading = raft.state == StateRole::Leader && raft.term == message.term;
+    let matched = raft.prs().get(from.0).map_or(0, |progress| progress.matched);
+    let is_late = leading && message.reject && (1..=matched).contains(&message.index);
+    if is_late { Err(Status::Conflict) } else { Ok(()) }
 }
 
 /// This node asks for votes in its own term, and for pre-votes in the next term. Nobody can have

@@ -241,6 +241,7 @@ pub(super) fn message_to_wire(mut message: Message) -> Option<(NodeId, RaftMessa
         sent: Time(0),
         echo: Time(0),
         silent_ms: Since(0),
+        relay: Since::default(),
     };
     Some((NodeId(message.to), wire))
 }

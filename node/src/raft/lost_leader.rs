@@ -52,7 +52,7 @@ impl RaftGroup {
             followed.patient_until = now + LATE_FOR;
         }
         followed.silence_counts = cluster >= SILENCE_COUNTS_SINCE;
-        if followed.silence_counts && now >= followed.patient_until {
+        if followed.silence_counts && now >= followed.patient_until || followed.is_lost {
             self.shorten_timeout();
         }
     }
@@ -62,11 +62,16 @@ impl RaftGroup {
     pub(super) fn step(&mut self, kind: RaftKind, message: Message) -> ::raft::Result<()> {
         let raft = &self.node.raft;
         let (term, elapsed) = (raft.term, raft.election_elapsed);
-        let is_free = matches!(kind, RaftKind::PreVote | RaftKind::Vote)
+        let is_silent = matches!(kind, RaftKind::PreVote | RaftKind::Vote)
             && raft.state == StateRole::Follower
             && self.followed.silence_counts
             && self.followed.heard.0 == term
             && self.now.since(self.leader_heard) > 2 * self.settings.heartbeat;
+        if is_silent && self.followed.asked <= self.leader_heard {
+            self.followed.asked = self.now;
+        }
+        // Not at the first request: this process may have stalled, and the leader's messages wait.
+        let is_free = is_silent && self.now.since(self.followed.asked) > self.settings.tick / 2;
         if is_free {
             self.node.raft.election_elapsed = elapsed.max(raft.election_timeout());
         }

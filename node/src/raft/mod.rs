@@ -17,6 +17,7 @@ mod halt;
 mod log;
 mod lost_leader;
 mod proof;
+mod relay;
 mod retention;
 mod settings;
 #[cfg(test)]
@@ -36,7 +37,7 @@ use dfs::random::Random;
 use dfs::status::Status;
 use dfs::time::Time;
 use dfs::types::{NodeId, Term};
-use dfs::wire::message::{RaftKind, RaftMessage};
+use dfs::wire::message::{RaftKind, RaftMessage, Relay};
 
 pub use convert::Configuration;
 use log::Log;
@@ -99,6 +100,17 @@ struct Bundle {
     sent_to: u64,
 }
 
+/// What a leader knows of a member that it sends entries to, see `relay`.
+#[derive(Debug, Default)]
+struct Receiver {
+    /// An entry whose confirmation is awaited, and when it was sent.
+    awaited: (u64, Time),
+    /// The last entry that another member was to pass on to it, and when it was sent.
+    relayed: (u64, Time),
+    /// Until this time it gets all entries from the leader itself.
+    late_until: Time,
+}
+
 /// What a follower knows of its leader, see `lost_leader`.
 #[derive(Debug, Default)]
 struct Followed {
@@ -108,6 +120,8 @@ struct Followed {
     silence_counts: bool,
     /// Until this time, silence alone does not shorten the election timeout.
     patient_until: Time,
+    /// When a candidate has first asked for support after the leader had fallen silent.
+    asked: Time,
     /// Whether the election timeout is the short one.
     is_impatient: bool,
     /// Its link has closed, and nothing has come from a leader since.
@@ -146,6 +160,12 @@ pub struct RaftGroup {
     outputs: VecDeque<Output>,
     /// As leader: what members without a vote get next.
     bundle: Bundle,
+    /// As leader: the voter that gets bundles, too.
+    resting: Option<NodeId>,
+    /// Whether all members can pass entries on.
+    has_relays: bool,
+    /// As leader: at most `TREES_MAX` members.
+    receivers: BTreeMap<NodeId, Receiver>,
     /// If this member has halted: committed entries that it has not reported.
     halted: Option<VecDeque<Output>>,
 }
@@ -194,6 +214,9 @@ impl RaftGroup {
             transfers: BTreeMap::new(),
             outputs: VecDeque::new(),
             bundle: Bundle::default(),
+            resting: None,
+            has_relays: false,
+            receivers: BTreeMap::new(),
             halted: None,
         };
         group.draw_timeout();
@@ -291,12 +314,14 @@ impl RaftGroup {
         // Deliver the due ticks before the message. After it, the sender relies on this node to
         // support no other candidate for a while.
         self.advance(now);
+        let from = self.origin(from, &message)?;
         check::check(&self.node.raft, &self.configuration, from, &message)?;
         if message.kind == RaftKind::Append && self.is_stuck() {
             return Err(Status::Busy);
         }
         let (kind, term, sent, echo) = (message.kind, message.term, message.sent, message.echo);
-        let rejected = message.reject;
+        let (rejected, mut passed) = (message.reject, self.to_pass_on(&message));
+        let is_direct = message.relay.0 != Relay::Passed;
         if kind == RaftKind::VoteResponse && !rejected {
             let heard = now - Duration::from_millis(message.silent_ms.0);
             self.supporters_heard = self.supporters_heard.max(heard);
@@ -309,9 +334,14 @@ impl RaftGroup {
         {
             // Record the send time before `drain_library` creates the answer, which echoes it.
             self.proof.on_leader(term, from, sent);
-            (self.leader_heard, self.followed.is_lost) = (self.now, false);
+            self.leader_heard = self.now;
+            self.followed.is_lost &= !is_direct;
+        } else {
+            passed.clear();
         }
         self.drain_library();
+        // After the own answer, for which the leader waits.
+        self.outputs.extend(passed.into_iter().map(|(to, message)| Output::Send { to, message }));
         if self.is_leader() && self.node.raft.term == term && self.configuration.contains(from) {
             self.proof.on_follower(now, from, echo);
             if kind == RaftKind::AppendResponse && rejected {
@@ -330,9 +360,14 @@ impl RaftGroup {
         self.advance(now);
     }
 
-    /// When to call [`RaftGroup::on_deadline`]: at the tick with which a heartbeat or an election
-    /// may be due. The ticks before it need not wake an idle node, and are delivered together.
+    /// When to call [`RaftGroup::on_deadline`].
     pub fn next_deadline(&self) -> Time {
+        self.next_heartbeat().min(self.bundle.due.unwrap_or(Time::NEVER))
+    }
+
+    /// The tick with which a heartbeat may be due, or on a follower an election. The ticks before
+    /// it need not wake an idle node, and are delivered together.
+    pub fn next_heartbeat(&self) -> Time {
         let raft = &self.node.raft;
         let (elapsed, timeout) = match raft.state {
             StateRole::Leader => (raft.heartbeat_elapsed(), raft.heartbeat_timeout()),
@@ -341,8 +376,7 @@ impl RaftGroup {
         // A call that is a little late must lose none in `advance`.
         let ticks_max = self.ticks_max().min(raft.election_timeout() / 2);
         let ticks = timeout.saturating_sub(elapsed).clamp(1, ticks_max);
-        let tick = self.next_tick + self.settings.tick * (ticks as u32 - 1);
-        tick.min(self.bundle.due.unwrap_or(Time::NEVER))
+        self.next_tick + self.settings.tick * (ticks as u32 - 1)
     }
 
     /// Returns the next output, if any.
@@ -503,9 +537,7 @@ impl RaftGroup {
             return self.is_leader();
         }
         let Some(progress) = self.node.raft.prs().get(node.0) else { return false };
-        // A learner gets the log in bundles.
-        let sent =
-            if self.configuration.is_voter(node) { self.last_index() } else { self.bundle.sent_to };
+        let sent = if self.is_bundled(node) { self.bundle.sent_to } else { self.last_index() };
         progress.state == ProgressState::Replicate
             && progress.matched + CAUGHT_UP_ENTRIES >= sent
             && self.heard_at(node).is_some_and(|at| self.now.since(at) <= self.settings.election)
@@ -619,6 +651,7 @@ impl RaftGroup {
             self.drain_library();
         }
         if ticks > 0 {
+            self.choose_resting();
             self.leave_joint();
             self.request_snapshots();
         }
@@ -664,6 +697,7 @@ impl RaftGroup {
             self.draw_timeout();
             self.proof.set_leading(if self.is_leader() { term } else { 0 });
             self.set_windows();
+            self.receivers.clear();
             if !self.is_leader() {
                 self.transfers.clear();
             }
@@ -694,6 +728,7 @@ impl RaftGroup {
         self.configuration = Configuration::from_library(&state);
         self.set_windows();
         self.proof.retain(&self.configuration);
+        self.receivers.retain(|node, _| self.configuration.contains(*node));
         let raft = &mut self.node.raft;
         if raft.state != StateRole::Follower && !self.configuration.is_voter(self.me) {
             // The library leaves a removed leader in its role, and panics when that leader commits
@@ -709,8 +744,8 @@ impl RaftGroup {
     }
 
     fn send(&mut self, messages: Vec<Message>) {
-        for message in messages {
-            let Some((to, message)) = convert::message_to_wire(message) else { continue };
+        let messages = messages.into_iter().filter_map(convert::message_to_wire).collect();
+        for (to, message) in self.route(messages) {
             for message in convert::split(message) {
                 self.push_send(to, message);
             }

@@ -14,7 +14,7 @@ use dfs::random::Random;
 use dfs::status::Status;
 use dfs::time::Time;
 use dfs::types::{NodeId, Term};
-use dfs::wire::message::{RaftKind, RaftMessage};
+use dfs::wire::message::{RaftKind, RaftMessage, Relay};
 
 use super::{Configuration, Output, RaftGroup, Settings, Start};
 use crate::random_tests::{Replay, seeds};
@@ -70,6 +70,8 @@ struct World {
     loss: u64,
     /// Most messages take less than this.
     delay_ms: u64,
+    /// Whether a few take seconds.
+    has_stragglers: bool,
     /// No message passes between these nodes and the others.
     cut: BTreeSet<NodeId>,
     voters_wanted: usize,
@@ -102,6 +104,7 @@ impl World {
             dead: BTreeSet::new(),
             loss: 0,
             delay_ms: 2,
+            has_stragglers: true,
             cut: BTreeSet::new(),
             voters_wanted: nodes,
             faults: false,
@@ -125,7 +128,8 @@ impl World {
     fn start(&mut self, start: Start) -> NodeId {
         self.next_id += 1;
         let id = NodeId(self.next_id);
-        let group = RaftGroup::new(id, start, self.random.fork(), self.now, settings());
+        let mut group = RaftGroup::new(id, start, self.random.fork(), self.now, settings());
+        group.set_level(Level::OWN);
         let state = State::default();
         self.members.insert(id, Member { group, state, paused_until: Time(0), reads: Vec::new() });
         self.drain(id);
@@ -147,7 +151,7 @@ impl World {
 
     fn arrival(&mut self) -> Time {
         // Now and then a message is very late, across elections.
-        let ms = if self.random.chance(1, 200) {
+        let ms = if self.has_stragglers && self.random.chance(1, 200) {
             self.random.below(3000)
         } else {
             self.random.below(self.delay_ms)
@@ -269,7 +273,9 @@ impl World {
                         "an honest message was refused: {message:?}"
                     );
                     let is_append = matches!(message.kind, RaftKind::Append | RaftKind::Heartbeat);
-                    if is_append && refused.is_none() && self.group(to).leader() == Some(from) {
+                    let is_of_leader =
+                        message.relay.0 == Relay::Passed || self.group(to).leader() == Some(from);
+                    if is_append && refused.is_none() && is_of_leader {
                         self.group(to).on_leader_heard(Level::OWN);
                     }
                     self.drain(to);
@@ -361,7 +367,9 @@ impl World {
             let count = 1 + self.random.below(4);
             for _ in 0..count {
                 self.proposals += 1;
-                let data = Bytes::from(self.proposals.to_le_bytes().to_vec());
+                // Followers pass large entries on.
+                let times = if self.random.chance(1, 8) { 1100 } else { 1 };
+                let data = Bytes::from(self.proposals.to_le_bytes().repeat(times));
                 let now = self.now;
                 let group = self.group(id);
                 let proposed = group.propose(now, data);
@@ -554,7 +562,9 @@ impl World {
 /// Forms a group, causes faults, ends them, and asserts that the group recovers.
 fn run_with_faults(seed: u64) -> World {
     let nodes = [1, 3, 5][(seed % 3) as usize];
-    let mut world = World::new(seed, nodes);
+    // Some groups also have members without a vote.
+    let mut world = World::new(seed, nodes + if seed % 6 == 5 { 3 } else { 0 });
+    world.voters_wanted = nodes;
     world.live(Duration::from_secs(4));
     assert_eq!(world.voters().len(), nodes, "seed {seed}: the group did not grow");
     world.faults = true;

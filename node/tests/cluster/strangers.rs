@@ -53,6 +53,7 @@ fn raft(kind: RaftKind, term: u64) -> Notice {
         sent: Time(0),
         echo: Time(0),
         silent_ms: Since(0),
+        relay: Since::default(),
     })
 }
 

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use dfs::capacity::chunk_charge;
 use dfs::cluster_map::{Member, MemberState, NAMESPACE_BYTES_MIN, TREES_SINCE};
-use dfs::level::Since;
+use dfs::level::{Level, Since};
 use dfs::limits;
 use dfs::time::Time;
 use dfs::types::{ChunkHash, Epoch, NodeId, Term};
@@ -29,9 +29,13 @@ use crate::node::repair::free_bytes;
 use crate::node::replica::Replica;
 use crate::node::storage::Storage;
 use crate::node::tasks::LeaderTask;
+use crate::raft::RaftGroup;
 
 /// A leader gives up one heartbeat after this long, and sends the next.
 const PING_TIMEOUT: Duration = Duration::from_millis(600);
+
+/// Older nodes without the tree take the leader for dead if it leaves out heartbeats.
+const FEWER_HEARTBEATS_SINCE: Level = Level::new(20);
 
 /// A member that was silent comes back within this time, as after a fault of the network.
 const RETURNS_WITHIN: Duration = Duration::from_secs(60);
@@ -72,6 +76,9 @@ pub struct Contact {
     ping_at: Time,
     /// Whether a heartbeat is unanswered.
     is_pinging: bool,
+    /// How much later than usual the next one is sent, see `HEARTBEAT_LATE_OUTSIDE`. The member may
+    /// be silent for that much longer.
+    spared: Duration,
 }
 
 /// What the leader knows of all other members.
@@ -339,6 +346,8 @@ impl Members {
         self.contacts.retain(|node, _| is_living(node));
         self.proven_dead.retain(|node| others.contains_key(node));
         let (mut to_ping, mut dead) = (Vec::new(), Vec::new());
+        let next_heartbeat = replica.group.as_ref().map_or(now, RaftGroup::next_heartbeat);
+        let may_spare = is_whole && replica.namespace.level() >= FEWER_HEARTBEATS_SINCE;
         for &node in others.keys().filter(|node| is_living(node)) {
             // The silence of the predecessor counts from before this term, but not all of it: if it
             // was only cut off for a moment, it must have time to answer the new leader.
@@ -348,26 +357,29 @@ impl Members {
                 .filter(|&(leader, _)| leader == node)
                 .map_or(now, |(_, at)| at.max(earliest));
             let load = Load::default();
-            let new = Contact { heard, alive_at: None, load, ping_at: now, is_pinging: false };
+            let new = Contact {
+                heard,
+                alive_at: None,
+                load,
+                ping_at: now,
+                is_pinging: false,
+                spared: Duration::ZERO,
+            };
             let contact = self.contacts.entry(node).or_insert(new);
             if let Some(at) = replica.group.as_ref().and_then(|group| group.heard_at(node)) {
                 contact.heard = contact.heard.max(at);
             }
             if self.proven_dead.contains(&node)
-                || now.since(contact.heard) >= limits::NODE_DEAD_AFTER
+                || now.since(contact.heard) >= limits::NODE_DEAD_AFTER + contact.spared
             {
                 dead.push(node);
             } else if !contact.is_pinging && now >= contact.ping_at {
-                // `advance` is called at each heartbeat interval. Half of it makes sure that the
-                // next call finds the heartbeat due, even if it comes a little early.
-                contact.ping_at = now + limits::HEARTBEAT_INTERVAL / 2;
-                if is_whole
+                let is_spared = may_spare
                     && self.without_tree.contains(&node)
-                    && others[&node] == MemberState::Live
-                {
-                    // See `HEARTBEAT_LATE_OUTSIDE`.
-                    contact.ping_at = contact.ping_at + limits::HEARTBEAT_INTERVAL;
-                }
+                    && others[&node] == MemberState::Live;
+                contact.spared = limits::HEARTBEAT_INTERVAL * is_spared.into();
+                // With that of Raft, so that both share a packet and a wake-up.
+                contact.ping_at = next_heartbeat + contact.spared;
                 contact.is_pinging = true;
                 to_ping.push(node);
             }

@@ -144,7 +144,7 @@ impl Leader {
         forming: &Forming,
     ) {
         let Some(group) = &replica.group else { return };
-        let next_heartbeat = group.next_deadline();
+        let next_heartbeat = group.next_heartbeat();
         let deletions = self.deletions.take_due(io.now);
         let is_round = replica.tasks.begin_round(io.now, next_heartbeat);
         for request in deletions {

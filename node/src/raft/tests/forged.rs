@@ -9,7 +9,7 @@ use dfs::level::Since;
 use dfs::random::Random;
 use dfs::time::Time;
 use dfs::types::{NodeId, Term};
-use dfs::wire::message::{RaftEntry, RaftKind, RaftMessage};
+use dfs::wire::message::{RaftEntry, RaftKind, RaftMessage, Relay};
 
 use super::{Configuration, MS, Output, RaftGroup, Start, settings};
 use crate::random_tests::{Replay, seeds};
@@ -84,6 +84,11 @@ fn draft(random: &mut Random, group: &RaftGroup) -> RaftMessage {
         sent: Time(random.next()),
         echo: Time(random.next()),
         silent_ms: Since(random.next()),
+        relay: Since(match random.below(8) {
+            0 => Relay::Passed,
+            1 => Relay::To((0..random.below(4)).map(NodeId).collect()),
+            _ => Relay::None,
+        }),
     }
 }
 

@@ -14,7 +14,7 @@ use dfs::types::NodeId;
 use dfs::wire::message::{RaftKind, RaftMessage};
 
 use super::super::bundles::INTERVAL as BUNDLE_INTERVAL;
-use super::{MS, Output, RaftGroup, Settings, Start, World};
+use super::{Event, MS, Output, RaftGroup, Settings, Start, World};
 
 /// A group of three voters. Returns the leader first, then the followers.
 fn three(seed: u64) -> (World, [NodeId; 3]) {
@@ -42,6 +42,7 @@ fn message(kind: RaftKind, term: u64) -> RaftMessage {
         sent: Time(0),
         echo: Time(0),
         silent_ms: Since(0),
+        relay: Since::default(),
     }
 }
 
@@ -171,7 +172,7 @@ fn a_patient_voter_supports_those_that_have_lost_their_leader() {
         group.node.raft.election_elapsed = 0;
         group.draw_timeout();
     });
-    assert!(took < 700, "{took} ms");
+    assert!(took < 800, "{took} ms");
 }
 
 #[test]
@@ -181,7 +182,7 @@ fn voters_ask_again_soon_if_one_has_heard_the_leader_for_longer() {
         group.node.raft.election_elapsed = 0;
         group.draw_timeout();
     });
-    assert!((700..950).contains(&took), "{took} ms");
+    assert!((700..1100).contains(&took), "{took} ms");
 }
 
 #[test]
@@ -204,7 +205,11 @@ fn a_leader_keeps_only_the_entries_that_a_member_lacks() {
 #[test]
 fn a_leader_that_was_late_once_is_waited_for() {
     for seed in 0..30 {
-        let (mut world, [old, ..]) = three(seed);
+        let mut world = World::new(seed, 3);
+        // One that arrives in the middle of the first silence would hide it.
+        world.has_stragglers = false;
+        world.live(Duration::from_secs(4));
+        let old = world.leader().expect("three healthy nodes have a leader");
         let term = world.members[&old].group.term();
         for _ in 0..10 {
             world.cut = BTreeSet::from([old]);
@@ -542,4 +547,70 @@ fn what_was_written_during_a_long_snapshot_follows_in_parts_that_fit_into_a_link
         assert!(bytes <= limits::SEND_QUEUE_BYTES_MAX, "{bytes} bytes in one turn");
         received = sent[sent.len() - 1].0;
     }
+}
+
+/// Five voters and three others, whose logs are complete. Returns the leader, too.
+fn eight(seed: u64) -> (World, NodeId) {
+    let mut world = World::new(seed, 8);
+    (world.voters_wanted, world.has_stragglers) = (5, false);
+    world.live(Duration::from_secs(6));
+    world.run(world.now + Duration::from_secs(1));
+    let leader = world.leader().expect("healthy nodes have a leader");
+    assert_eq!(world.voters().len(), 5);
+    (world, leader)
+}
+
+/// Proposes an entry of that length. Returns to whom the leader sends it at once.
+fn receivers_of(world: &mut World, leader: NodeId, length: usize) -> Vec<NodeId> {
+    let now = world.now;
+    world.group(leader).propose(now, vec![7; length].into()).unwrap();
+    let mut receivers = Vec::new();
+    while let Some((to, message)) = world.group(leader).poll_message() {
+        receivers.extend((!message.entries.is_empty()).then_some(to));
+        if world.passes(leader, to) {
+            world.schedule(now, Event::Message { from: leader, to, message });
+        }
+    }
+    receivers
+}
+
+#[test]
+fn the_leader_sends_a_large_entry_to_two_voters_and_all_members_get_it() {
+    let (mut world, leader) = eight(14);
+    for (length, count) in [(100, 3), (20_000, 2), (100, 3), (300_000, 3)] {
+        assert_eq!(receivers_of(&mut world, leader, length).len(), count, "{length} bytes");
+        world.run(world.now + 2 * BUNDLE_INTERVAL);
+        let last = world.group(leader).last_index();
+        assert!(world.members.values().all(|member| member.group.last_index() == last));
+    }
+    world.group(leader).set_level(Level::new(19));
+    assert_eq!(receivers_of(&mut world, leader, 20_000).len(), 3);
+}
+
+#[test]
+fn an_entry_is_committed_although_those_that_should_pass_it_on_are_gone() {
+    for (gone, within_ms) in [(0..1, 60), (1..2, 10), (0..2, 330)] {
+        let (mut world, leader) = eight(14);
+        let direct = receivers_of(&mut world, leader, 20_000);
+        world.run(world.now + BUNDLE_INTERVAL);
+        world.cut = direct[gone.clone()].iter().copied().collect();
+        for within_ms in [within_ms, 10] {
+            receivers_of(&mut world, leader, 20_000);
+            world.run(world.now + Duration::from_millis(within_ms));
+            let group = world.group(leader);
+            assert_eq!(group.commit_index(), group.last_index(), "{gone:?} are gone");
+            world.run(world.now + limits::HEARTBEAT_INTERVAL * 2);
+        }
+    }
+}
+
+#[test]
+fn members_get_the_last_bundle_although_it_was_not_passed_on() {
+    let (mut world, leader) = eight(14);
+    let learners = world.group(leader).configuration().learners.clone();
+    world.cut = learners.first().copied().into_iter().collect();
+    receivers_of(&mut world, leader, 100);
+    world.run(world.now + 8 * BUNDLE_INTERVAL);
+    let last = world.group(leader).last_index();
+    assert!(learners.iter().skip(1).all(|id| world.members[id].group.last_index() == last));
 }
