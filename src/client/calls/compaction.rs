@@ -55,8 +55,10 @@ const PACE_BUSY: Duration = Duration::from_millis(20);
 /// Maximum number of slots that `note_copied` schedules for compaction at rest. The others are left
 /// to the clients that read them.
 const NOTED_PER_COPY_MAX: usize = 16;
-/// Maximum number of compactions of one client that run at once.
+/// Maximum number of compactions of one client that run at once; more while its session ends, which
+/// leaves little time for up to `NAMED_MAX` of them.
 const RUNNING_MAX: usize = 4;
+const RUNNING_AT_END_MAX: usize = 16;
 /// After the cluster has refused inline content for lack of space, a client sends all but the
 /// smallest writes as chunks for this long, before it tries again.
 const INLINE_FULL_PAUSE: Duration = Duration::from_secs(5);
@@ -312,9 +314,13 @@ impl CompactionPlanner {
 
     /// Asserts that the indexes agree and the bounds hold.
     pub(crate) fn check_invariants(&self) {
-        assert!(self.running.len() <= RUNNING_MAX);
+        assert!(self.running.len() <= self.running_max());
         assert!(self.resting.len() <= RESTING_MAX);
         assert_eq!(self.resting.len(), self.rest_due.len());
+    }
+
+    fn running_max(&self) -> usize {
+        if self.in_hurry { RUNNING_AT_END_MAX } else { RUNNING_MAX }
     }
 
     fn enqueue(&mut self, ino: InodeId, slot: u64) {
@@ -351,7 +357,7 @@ impl CompactionPlanner {
     /// Returns the slot to compact now, if any. `busy` tells whether a program uses this client:
     /// then slots at rest are compacted more slowly.
     pub(crate) fn next(&mut self, now: Time, busy: bool) -> Option<Wanted> {
-        if self.running.len() >= RUNNING_MAX {
+        if self.running.len() >= self.running_max() {
             return None;
         }
         let free = self
@@ -379,7 +385,7 @@ impl CompactionPlanner {
     /// compactions are running.
     pub(crate) fn next_start(&self, busy: bool) -> Option<Time> {
         let at = self.first_at_rest(busy).map(|(at, ..)| at).min();
-        at.filter(|_| self.running.len() < RUNNING_MAX)
+        at.filter(|_| self.running.len() < self.running_max())
     }
 
     /// The first slot at rest of each priority, and when it may be compacted.
