@@ -184,8 +184,11 @@ impl Crowd {
         let (nodes, secret) = (self.addresses(), self.secret());
         let machine = index.checked_sub(1).map_or(self.nodes.len(), |at| at % self.nodes.len());
         self.network.hosts[machine].inside(|| {
-            // SAFETY: plain system call with numbers. It changes this thread, and what that starts.
-            unsafe { libc::nice(if index == 0 { 0 } else { 19 }) };
+            // With `nice`, a thousand of them would still outweigh a node.
+            let policy = if index == 0 { libc::SCHED_OTHER } else { libc::SCHED_IDLE };
+            // SAFETY: the parameters are plain numbers. This changes the calling thread, and what
+            // that starts.
+            unsafe { libc::sched_setscheduler(0, policy, &std::mem::zeroed()) };
             Mount::with(&["--nodes", &nodes, "--secret-file", &secret])
         })
     }

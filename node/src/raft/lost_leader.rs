@@ -84,16 +84,22 @@ impl RaftGroup {
 
     /// Called after each call of the library. If this node has just lost its leader, and a pre-vote
     /// has had no result, it soon asks again: the others may have heard the leader a little longer.
-    /// Once votes were given, the term is a new one, and the usual timeouts keep candidates apart.
+    /// Candidates that have split the first votes ask again one after the other. After that, the
+    /// usual timeouts keep them apart.
     pub(super) fn ask_again_soon(&mut self) {
         let raft = &mut self.node.raft;
-        if raft.leader_id == 0
-            && self.followed.heard.0 == raft.term
-            && self.now.since(self.leader_heard) < 2 * self.settings.election
-        {
-            let skipped = self.timeout_ticks.saturating_sub(raft.heartbeat_timeout());
-            raft.election_elapsed = raft.election_elapsed.max(skipped);
+        if raft.leader_id != 0 || self.now.since(self.leader_heard) >= 2 * self.settings.election {
+            return;
         }
+        let heartbeats = match raft.term.checked_sub(self.followed.heard.0) {
+            Some(0) => 1,
+            Some(1) if raft.state == StateRole::Candidate => {
+                2 + self.configuration.voters.range(..self.me).count()
+            }
+            _ => return,
+        };
+        let skipped = self.timeout_ticks.saturating_sub(heartbeats * raft.heartbeat_timeout());
+        raft.election_elapsed = raft.election_elapsed.max(skipped);
     }
 
     /// Returns whether this node follows a leader.

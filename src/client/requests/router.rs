@@ -155,6 +155,9 @@ impl Router {
                     && map.member(*voter).is_some_and(|member| member.address != leader.address)
             };
             self.standbys = map.voters.iter().copied().filter(may_follow).take(STANDBYS).collect();
+            if is_large(map) {
+                self.next_candidate = 0; // The next search begins with them.
+            }
         }
         &self.standbys
     }
@@ -368,6 +371,7 @@ mod tests {
         assert!((0..100).map(|lot| first(lot << 32)).collect::<BTreeSet<_>>().len() > 50);
 
         let mut router = Router::new(Vec::new(), 9);
+        (0..3).for_each(|_| router.on_failure(&router.target(Some(&map)).unwrap(), Some(&map)));
         let leader = Peer { address: address(2), node: None };
         router.on_leader(Time(0), &leader);
         assert_eq!(router.choose_standbys(&map), [1, 3].map(NodeId));
@@ -376,6 +380,7 @@ mod tests {
         let asked = router.candidates(Some(&map));
         let first: BTreeSet<NodeId> = asked[..2].iter().filter_map(|peer| peer.node).collect();
         assert_eq!(first, [1, 3].map(NodeId).into());
+        assert_eq!(router.target(Some(&map)).as_ref(), asked.first());
     }
 
     #[test]
