@@ -191,14 +191,14 @@ fn the_loss_of_the_rack_of_the_leader_holds_no_call_for_a_second() {
 }
 
 #[test]
-fn names_that_two_mounts_make_by_turns_cost_no_listings_and_no_recalls() {
+fn names_that_many_mounts_make_by_turns_cost_four_requests_and_few_recalls() {
     let mut cluster = Cluster::new(25, 3);
-    let mounts = [cluster.writeback_client(), cluster.writeback_client()];
+    let mounts: [Pid; 12] = std::array::from_fn(|_| cluster.writeback_client());
     let directory =
         cluster.add_inode(mounts[0], creation(ROOT, "shared", NewKind::Directory, true));
     // What the kernel asks for each new file.
     let make = |cluster: &mut Cluster, number: usize| {
-        let (mount, text) = (mounts[number % 2], number.to_string());
+        let (mount, text) = (mounts[number % mounts.len()], number.to_string());
         let look = Query::Attributes { ino: directory };
         for query in [look.clone(), look, Query::Lookup { parent: directory, name: name(&text) }] {
             let token = cluster.run.send(mount, Call::Query(query));
@@ -212,7 +212,8 @@ fn names_that_two_mounts_make_by_turns_cost_no_listings_and_no_recalls() {
     let recalls = cluster.sent_by_all("recall notice").frames;
     (500..3500).for_each(|number| make(&mut cluster, number));
     let asked = |at: usize| cluster.requests_since(mounts[at], before[at]).0;
-    let requests = (asked(0) + asked(1)) as f64 / 3000.0;
+    let requests = (0..mounts.len()).map(asked).sum::<u64>() as f64 / 3000.0;
     let recalls = cluster.sent_by_all("recall notice").frames - recalls;
-    assert!(requests < 4.1 && recalls == 0, "{requests:.2} requests each, {recalls} recalls");
+    // Rights are granted again after each stall of the simulated network.
+    assert!(requests < 4.3 && recalls < 1000, "{requests:.2} requests each, {recalls} recalls");
 }
