@@ -51,5 +51,5 @@ mod requests;
 mod responses;
 
 pub use self::core::Node;
-pub use config::{HEARTBEAT_LATE_OUTSIDE, NodeConfig, Sabotage, Start};
+pub use config::{HEARTBEAT_LATE, HEARTBEAT_LATE_OUTSIDE, NodeConfig, Sabotage, Start};
 pub use io::NodeOutput;

@@ -16,7 +16,7 @@ use crate::types::NodeId;
 /// until TCP has sent a lost packet again.
 const PATIENCE_FACTOR: u32 = 3;
 const PATIENCE_MIN: Duration = Duration::from_millis(300);
-/// So many bytes pass any usual link within that time.
+/// So many bytes pass a link of 100 Mbit/s within that time.
 const FEW_BYTES: u64 = 2 * limits::CHUNK_BYTES_MAX as u64;
 /// An answer counts as recent for this long.
 const RECENT: Duration = Duration::from_secs(10);

@@ -27,7 +27,7 @@ const PATIENCE: Duration = limits::ELECTION_TIMEOUT;
 
 /// So many members of a large cluster are asked before the voters.
 const OWN_MEMBERS: usize = 2;
-/// As many voters may die as this, the leader included, and one of the standbys is left.
+/// Standby links of a client. If the leader and one more voter die, one of them is left.
 const STANDBYS: usize = limits::VOTERS_MAX / 2;
 /// Most nodes that one round of probes asks.
 const PROBES_MAX: usize = 64;

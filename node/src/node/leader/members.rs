@@ -378,7 +378,7 @@ impl Members {
                     && self.without_tree.contains(&node)
                     && others[&node] == MemberState::Live;
                 contact.spared = limits::HEARTBEAT_INTERVAL * is_spared.into();
-                // With that of Raft, so that both share a packet and a wake-up.
+                // It leaves with Raft's heartbeat, so that both share a packet and a wake-up.
                 contact.ping_at = next_heartbeat + contact.spared;
                 contact.is_pinging = true;
                 to_ping.push(node);
