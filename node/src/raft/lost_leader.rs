@@ -1,9 +1,10 @@
 //! An early election when the leader falls silent or its link closes.
 //!
 //! The library lets followers wait for a whole election timeout, and a random part of another. But
-//! a leader relies on them only until its lease has ended, see [`super::proof`]. So after half a
-//! second they support candidates, and ask for votes one after the other. One that alone does not
-//! hear the leader does no harm: the others refuse its pre-vote.
+//! a leader relies on them only until its lease has ended, see [`super::proof`]. So after two
+//! heartbeats of silence they *miss* it. A moment later they support candidates, and ask for votes
+//! one after the other. One that alone does not hear the leader does no harm: the others refuse
+//! its pre-vote.
 //!
 //! A new leader is busy with all clients at once. If it were replaced for that, so would the next
 //! one be. So at first only a closed link counts, which shows that its process has probably died.
@@ -17,7 +18,6 @@ use ::raft::eraftpb::Message;
 
 use dfs::level::Level;
 use dfs::time::Time;
-use dfs::types::NodeId;
 use dfs::wire::message::RaftKind;
 
 use super::RaftGroup;
@@ -31,13 +31,43 @@ const NEW_FOR: Duration = Duration::from_secs(5);
 /// A leader was late if it was silent for longer than one lost packet explains.
 const LATE_AFTER: Duration = Duration::from_millis(450);
 const LATE_FOR: Duration = Duration::from_secs(60);
+/// The others usually miss the leader within this time after this node.
+const ALL_MISS_AFTER: Duration = Duration::from_millis(20);
+
+/// What a follower knows of its leader.
+#[derive(Debug, Default)]
+pub(super) struct Followed {
+    /// Its term, and when its last message arrived.
+    heard: (u64, Time),
+    /// Whether all nodes are new enough for early elections after silence alone.
+    silence_counts: bool,
+    /// Until this time, silence alone does not make this node ask for votes early.
+    pub patient_until: Time,
+    /// Its link has closed, and nothing has come from a leader since.
+    pub is_lost: bool,
+    /// Since when this node misses it. Later than the present if this process has just stalled.
+    missed: Option<Time>,
+    /// When this node will ask for votes.
+    asks_at: Option<Time>,
+}
+
+impl Followed {
+    /// Called for each message of the leader. `is_direct`: no other member has passed it on.
+    pub fn end_silence(&mut self, is_direct: bool) {
+        (self.missed, self.asks_at) = (None, None);
+        self.is_lost &= !is_direct;
+    }
+}
 
 impl RaftGroup {
     /// Called when the link has closed over which the leader's messages came.
     pub fn on_leader_link_closed(&mut self, now: Time, cluster: Level) {
         self.advance(now);
-        if cluster >= EARLY_ELECTIONS_SINCE {
-            self.followed.is_lost |= self.shorten_timeout();
+        if cluster >= EARLY_ELECTIONS_SINCE && self.follows() {
+            self.followed.is_lost = true;
+            if self.followed.missed.is_some() {
+                self.ask_in_turn(self.now + ALL_MISS_AFTER);
+            }
         }
     }
 
@@ -52,31 +82,57 @@ impl RaftGroup {
             followed.patient_until = now + LATE_FOR;
         }
         followed.silence_counts = cluster >= SILENCE_COUNTS_SINCE;
-        if followed.silence_counts && now >= followed.patient_until || followed.is_lost {
-            self.shorten_timeout();
+    }
+
+    /// When [`RaftGroup::watch_leader`] has something to do.
+    pub(super) fn next_watch(&self) -> Time {
+        match self.followed.missed {
+            _ if !self.may_elect_early() => Time::NEVER,
+            None => self.promised_until(),
+            Some(_) => self.followed.asks_at.unwrap_or(Time::NEVER),
+        }
+    }
+
+    /// Called when time has passed. Notices that the leader is silent, and asks for votes.
+    pub(super) fn watch_leader(&mut self) {
+        if self.now < self.next_watch() {
+            return;
+        }
+        if self.followed.asks_at.take().is_some() {
+            self.node.raft.election_elapsed = 0;
+            let _ = self.node.campaign(); // If it cannot, the library's timeout follows.
+            return self.drain_library();
+        }
+        // If this process has stalled, so may have the leader's, or its messages wait to be read.
+        let stall = self.now.since(self.promised_until()).min(self.settings.heartbeat);
+        let missed = self.now + stall;
+        self.followed.missed = Some(missed);
+        if self.followed.is_lost {
+            self.ask_in_turn(self.now + ALL_MISS_AFTER);
+        } else if self.followed.heard.1 >= self.followed.patient_until {
+            self.ask_in_turn(missed + self.settings.tick);
         }
     }
 
     /// Passes a message to the library. That ignores candidates for a whole election timeout after
     /// a message of the leader, so for this moment it is told that the timeout has passed.
     pub(super) fn step(&mut self, kind: RaftKind, message: Message) -> ::raft::Result<()> {
-        let raft = &self.node.raft;
+        let is_gone = |missed| self.followed.is_lost || self.now >= missed + self.settings.tick / 2;
+        let is_free = matches!(kind, RaftKind::PreVote | RaftKind::Vote)
+            && self.may_elect_early()
+            && self.followed.missed.is_some_and(is_gone);
+        if !is_free {
+            return self.node.step(message);
+        }
+        if !self.node.raft.raft_log.is_up_to_date(message.index, message.log_term) {
+            // This node has to refuse, and without it there may be no majority.
+            self.ask_in_turn(self.now);
+        }
+        let raft = &mut self.node.raft;
         let (term, elapsed) = (raft.term, raft.election_elapsed);
-        let is_silent = matches!(kind, RaftKind::PreVote | RaftKind::Vote)
-            && raft.state == StateRole::Follower
-            && self.followed.silence_counts
-            && self.followed.heard.0 == term
-            && self.now.since(self.leader_heard) > 2 * self.settings.heartbeat;
-        if is_silent && self.followed.asked <= self.leader_heard {
-            self.followed.asked = self.now;
-        }
-        // Not at the first request: this process may have stalled, and the leader's messages wait.
-        let is_free = is_silent && self.now.since(self.followed.asked) > self.settings.tick / 2;
-        if is_free {
-            self.node.raft.election_elapsed = elapsed.max(raft.election_timeout());
-        }
+        raft.election_elapsed = elapsed.max(raft.election_timeout());
         let stepped = self.node.step(message);
-        if is_free && self.node.raft.term == term {
+        if self.node.raft.term == term {
             self.node.raft.election_elapsed = elapsed;
         }
         stepped
@@ -102,35 +158,27 @@ impl RaftGroup {
         raft.election_elapsed = raft.election_elapsed.max(skipped);
     }
 
-    /// Returns whether this node follows a leader.
-    fn shorten_timeout(&mut self) -> bool {
-        let raft = &mut self.node.raft;
-        if raft.state != StateRole::Follower || raft.leader_id == 0 {
-            return false;
+    /// The voters all miss the leader at about the same moment. They ask for votes one after the
+    /// other, the first one at `first`.
+    fn ask_in_turn(&mut self, first: Time) {
+        let (voters, leader) = (&self.configuration.voters, self.leader());
+        if voters.contains(&self.me) {
+            let before = voters.range(..self.me).filter(|voter| Some(**voter) != leader).count();
+            let turn = first + self.settings.tick * before as u32;
+            self.followed.asks_at = Some(self.followed.asks_at.map_or(turn, |at| at.min(turn)));
         }
-        // Two heartbeats, and a tick more, because the first one may follow immediately.
-        let ticks_left = 2 * raft.heartbeat_timeout() + 1;
-        let skipped = raft.election_timeout().saturating_sub(ticks_left);
-        raft.election_elapsed = raft.election_elapsed.max(skipped);
-        // The voters all see this at the same moment. They ask one after the other, and the first
-        // only when the others may support it.
-        let leader = NodeId(raft.leader_id);
-        let before = self.configuration.voters.range(..self.me).filter(|voter| **voter != leader);
-        // The library allows no more than twice the shortest timeout.
-        let shortest = raft.election_timeout();
-        self.timeout_ticks = (shortest + 1 + before.count()).min(2 * shortest - 1);
-        raft.set_randomized_election_timeout(self.timeout_ticks);
-        self.followed.is_impatient = true;
-        true
     }
 
-    /// How many ticks may be delivered at once without ending an election timeout, even after
-    /// those of a heartbeat interval.
-    pub(super) fn ticks_max(&self) -> usize {
-        let raft = &self.node.raft;
-        match self.followed.is_impatient {
-            true => raft.heartbeat_timeout() + 1,
-            false => raft.election_timeout() - raft.heartbeat_timeout() - 1,
-        }
+    fn follows(&self) -> bool {
+        self.node.raft.state == StateRole::Follower && self.leader().is_some()
+    }
+
+    fn may_elect_early(&self) -> bool {
+        self.follows() && (self.followed.silence_counts || self.followed.is_lost)
+    }
+
+    /// The leader relies on this node to support no candidate before this time.
+    fn promised_until(&self) -> Time {
+        self.leader_heard + 2 * self.settings.heartbeat
     }
 }

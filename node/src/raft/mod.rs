@@ -41,6 +41,7 @@ use dfs::wire::message::{RaftKind, RaftMessage, Relay};
 
 pub use convert::Configuration;
 use log::Log;
+use lost_leader::Followed;
 use proof::Proof;
 pub use settings::Settings;
 
@@ -111,23 +112,6 @@ struct Receiver {
     late_until: Time,
 }
 
-/// What a follower knows of its leader, see `lost_leader`.
-#[derive(Debug, Default)]
-struct Followed {
-    /// Its term, and when its last message arrived.
-    heard: (u64, Time),
-    /// Whether all nodes are new enough for early elections after silence alone.
-    silence_counts: bool,
-    /// Until this time, silence alone does not shorten the election timeout.
-    patient_until: Time,
-    /// When a candidate has first asked for support after the leader had fallen silent.
-    asked: Time,
-    /// Whether the election timeout is the short one.
-    is_impatient: bool,
-    /// Its link has closed, and nothing has come from a leader since.
-    is_lost: bool,
-}
-
 /// One member of the replicated log.
 pub struct RaftGroup {
     me: NodeId,
@@ -138,8 +122,7 @@ pub struct RaftGroup {
     now: Time,
     next_tick: Time,
     /// Election timeout in ticks. The library draws a timeout from the thread's random generator.
-    /// This one comes from the seeded generator, or from `lost_leader`, and replaces the library's
-    /// after every call.
+    /// This one comes from the seeded generator, and replaces the library's after every call.
     timeout_ticks: usize,
     /// Term, role and leader at the last check. If one of them changes, `timeout_ticks` is drawn
     /// again.
@@ -335,7 +318,7 @@ impl RaftGroup {
             // Record the send time before `drain_library` creates the answer, which echoes it.
             self.proof.on_leader(term, from, sent);
             self.leader_heard = self.now;
-            self.followed.is_lost &= !is_direct;
+            self.followed.end_silence(is_direct);
         } else {
             passed.clear();
         }
@@ -362,7 +345,7 @@ impl RaftGroup {
 
     /// When to call [`RaftGroup::on_deadline`].
     pub fn next_deadline(&self) -> Time {
-        self.next_heartbeat().min(self.bundle.due.unwrap_or(Time::NEVER))
+        self.next_heartbeat().min(self.bundle.due.unwrap_or(Time::NEVER)).min(self.next_watch())
     }
 
     /// The tick with which a heartbeat may be due, or on a follower an election. The ticks before
@@ -374,8 +357,7 @@ impl RaftGroup {
             _ => (raft.election_elapsed, raft.randomized_election_timeout()),
         };
         // A call that is a little late must lose none in `advance`.
-        let ticks_max = self.ticks_max().min(raft.election_timeout() / 2);
-        let ticks = timeout.saturating_sub(elapsed).clamp(1, ticks_max);
+        let ticks = timeout.saturating_sub(elapsed).clamp(1, raft.election_timeout() / 2);
         self.next_tick + self.settings.tick * (ticks as u32 - 1)
     }
 
@@ -636,7 +618,9 @@ impl RaftGroup {
     /// nothing, which does not mean that the others were silent. Then this delivers only a few.
     fn advance(&mut self, now: Time) {
         self.now = self.now.max(now);
-        let (mut ticks, ticks_max) = (0, self.ticks_max());
+        // So many end no election timeout, even after those of a heartbeat interval.
+        let ticks_max = self.node.raft.election_timeout() - self.node.raft.heartbeat_timeout() - 1;
+        let mut ticks = 0;
         while self.next_tick <= now {
             if ticks == ticks_max {
                 self.next_tick = now + self.settings.tick;
@@ -655,13 +639,13 @@ impl RaftGroup {
             self.leave_joint();
             self.request_snapshots();
         }
+        self.watch_leader();
     }
 
     /// Draws a new election timeout from the seeded generator.
     fn draw_timeout(&mut self) {
         let shortest = self.node.raft.election_timeout();
         self.timeout_ticks = shortest + self.random.below(shortest as u64) as usize;
-        self.followed.is_impatient = false;
     }
 
     // --- the library's outputs

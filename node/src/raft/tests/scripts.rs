@@ -11,7 +11,7 @@ use dfs::random::Random;
 use dfs::status::Status;
 use dfs::time::Time;
 use dfs::types::NodeId;
-use dfs::wire::message::{RaftKind, RaftMessage};
+use dfs::wire::message::{RaftEntry, RaftKind, RaftMessage};
 
 use super::super::bundles::INTERVAL as BUNDLE_INTERVAL;
 use super::{Event, MS, Output, RaftGroup, Settings, Start, World};
@@ -124,7 +124,7 @@ fn a_leader_whose_links_close_is_replaced_early_but_after_its_last_read() {
         }
         assert!(!world.members[&old].group.can_read(world.now, world.now), "seed {seed}");
         let took = world.now.since(start);
-        assert!((400..800).contains(&took.as_millis()), "seed {seed}: {took:?}");
+        assert!(took.as_millis() < 450, "seed {seed}: {took:?}");
     }
 }
 
@@ -168,11 +168,24 @@ fn election_by_the_last_three(prepare: impl Fn(&mut RaftGroup, Time)) -> u128 {
 
 #[test]
 fn a_patient_voter_supports_those_that_have_lost_their_leader() {
-    let took = election_by_the_last_three(|group, _| {
-        group.node.raft.election_elapsed = 0;
-        group.draw_timeout();
+    let took = election_by_the_last_three(|group, _| group.followed.patient_until = Time::NEVER);
+    assert!(took <= 510, "{took} ms");
+}
+
+#[test]
+fn a_patient_voter_with_the_longest_log_asks_for_votes_when_another_one_does() {
+    let took = election_by_the_last_three(|group, now| {
+        group.followed.patient_until = Time::NEVER;
+        let (term, index) = (group.term().0, group.last_index());
+        let entries =
+            vec![RaftEntry { term, index: index + 1, configuration: false, data: Bytes::new() }];
+        let append =
+            RaftMessage { index, log_term: term, entries, ..message(RaftKind::Append, term) };
+        let (leader, heard) = (group.leader().unwrap(), group.leader_heard);
+        assert_eq!(group.receive(now, leader, append), Ok(()));
+        group.leader_heard = heard;
     });
-    assert!(took < 800, "{took} ms");
+    assert!(took <= 710, "{took} ms");
 }
 
 #[test]
@@ -180,9 +193,47 @@ fn voters_ask_again_soon_if_one_has_heard_the_leader_for_longer() {
     let took = election_by_the_last_three(|group, now| {
         group.leader_heard = now + Duration::from_millis(300);
         group.node.raft.election_elapsed = 0;
-        group.draw_timeout();
     });
-    assert!((700..1100).contains(&took), "{took} ms");
+    assert!((750..1000).contains(&took), "{took} ms");
+}
+
+#[test]
+fn candidates_that_have_split_the_votes_ask_again_one_after_the_other() {
+    for seed in 0..20 {
+        let (mut world, [old, first, second]) = three(seed);
+        world.has_stragglers = false;
+        // Both get the whole log.
+        world.run(world.now + Duration::from_secs(4));
+        world.cut = BTreeSet::from([old]);
+        world.events.clear();
+        for id in [first, second] {
+            world.group(id).followed.patient_until = Time::NEVER;
+        }
+        world.run(world.now + 2 * limits::HEARTBEAT_INTERVAL);
+        let (term, start) = (world.group(old).term(), world.now);
+        for id in [first, second] {
+            world.group(id).node.campaign().unwrap();
+        }
+        // Each grants the pre-vote of the other before it hears that its own was granted.
+        for _ in 0..2 {
+            let outputs = [first, second].map(|id| {
+                (id, std::iter::from_fn(|| world.group(id).poll_output()).collect::<Vec<_>>())
+            });
+            for (from, all) in outputs {
+                for output in all {
+                    if let Output::Send { to, message } = output
+                        && to != old
+                    {
+                        world.group(to).receive(start, from, message).unwrap();
+                    }
+                }
+            }
+        }
+        [first, second].into_iter().for_each(|id| world.drain(id));
+        world.run(start + Duration::from_millis(650));
+        assert_eq!(world.leader(), Some(first), "seed {seed}");
+        assert_eq!(world.group(first).term().0, term.0 + 2, "one term had no leader");
+    }
 }
 
 #[test]
@@ -295,6 +346,8 @@ fn a_long_pause_is_not_taken_for_silence() {
 #[test]
 fn a_pause_of_all_nodes_changes_no_leader() {
     let (mut world, [leader, follower, _]) = three(9);
+    // The leader is no longer new.
+    world.run(world.now + Duration::from_secs(5));
     let woken = world.now + Duration::from_secs(3600);
     let group = world.group(follower);
     // The shortest timeout that a follower may draw.
@@ -302,14 +355,8 @@ fn a_pause_of_all_nodes_changes_no_leader() {
     group.node.raft.set_randomized_election_timeout(group.timeout_ticks);
     group.on_deadline(woken);
     assert_eq!(group.leader(), Some(leader), "it asks for votes");
-    // The short timeout, of which a heartbeat interval has passed.
-    group.node.raft.election_elapsed = 0;
-    group.followed.heard.1 = woken;
-    group.on_leader_heard(Level::OWN);
-    assert!(group.followed.is_impatient);
-    group.node.raft.election_elapsed += group.node.raft.heartbeat_timeout();
-    group.on_deadline(woken + Duration::from_secs(3600));
-    assert_eq!(group.leader(), Some(leader), "it asks for votes");
+    group.on_deadline(woken + limits::HEARTBEAT_INTERVAL / 4);
+    assert!(group.next_watch() > woken + limits::HEARTBEAT_INTERVAL, "it waits for a heartbeat");
     // The leader has just checked that a majority answers, and has no newer answers yet.
     let group = world.group(leader);
     group.node.raft.election_elapsed = 0;
