@@ -186,12 +186,16 @@ pub fn is_enough(world: &World, staying: &BTreeMap<NodeId, &Node>, last_applied:
     let voters = &group.configuration().voters;
     let majority =
         voters.iter().filter(|voter| staying.contains_key(voter)).count() * 2 > voters.len();
+    // Until they hear that a change is over, they need a majority of the old voters, too.
+    let is_change_known = (voters.iter().filter_map(|voter| staying.get(voter)?.group()))
+        .all(|group| !group.configuration().is_joint());
     let kept = |place: &ChunkPlace, holder: &NodeId| {
         map.is_living(*holder)
             && staying.get(holder).is_some_and(|node| node.chunks().contains(&place.hash))
     };
     all_known
         && majority
+        && is_change_known
         && map.replicas_needed() > 1
         && leader
             .namespace()
