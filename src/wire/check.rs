@@ -375,7 +375,9 @@ fn notice(notice: &Notice) -> Result<(), Status> {
 /// Checks only the size of the entries. The Raft group checks whether the message fits its term and
 /// sender.
 fn raft(message: &RaftMessage) -> Result<(), Status> {
-    require(!matches!(&message.relay.0, Relay::To(others) if others.len() > limits::TREES_MAX))?;
+    if let Relay::To(others) | Relay::Later(Needs(others)) = &message.relay.0 {
+        require(others.len() <= limits::TREES_MAX)?;
+    }
     require(message.entries.iter().all(|entry| entry.data.len() <= limits::RECORD_BYTES_MAX))
 }
 

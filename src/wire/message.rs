@@ -553,6 +553,11 @@ pub enum Relay {
     To(Vec<NodeId>),
     /// The sender has passed it on. It is from the leader of its term.
     Passed,
+    /// The receiver shall pass it on to these members soon, in one message with those that follow.
+    Later(Needs<21, Vec<NodeId>>),
+    /// The sender has gathered such messages of the leader of this term. Nobody waits for the
+    /// answer.
+    Gathered(Needs<21, ()>),
 }
 
 /// What the scrubber of a node has done since the node started, to find corrupt copies.

@@ -3,10 +3,13 @@
 //!
 //! One of five voters *rests* and gets bundles, too, as long as all of them answer. Two of the
 //! other three followers are a majority with the leader, so one of these may still be slow. The
-//! price: if two are, an entry waits for the next bundle.
+//! price: if two are, an entry waits for up to 0.3 s.
+//!
+//! Usually a voter gathers the bundles from the entries that it gets, see [`super::gathering`]. The
+//! leader sends them only to members that are behind or late, or if it has no two prompt voters.
 //!
 //! The library sends each entry at once to every member whose *window* is open. Those of the others
-//! are closed but for the moments in which a bundle is sent.
+//! are closed but for the moments in which the leader sends a bundle.
 
 use std::time::Duration;
 
@@ -21,7 +24,7 @@ use super::{Bundle, RaftGroup};
 /// Time between two bundles.
 pub(super) const INTERVAL: Duration = Duration::from_millis(50);
 /// A bundle is sent earlier once it has so many bytes.
-const BYTES_MAX: usize = 256 << 10;
+pub(super) const BYTES_MAX: usize = 256 << 10;
 
 impl RaftGroup {
     /// As leader: closes the windows of learners, and opens those of all voters. Called when the
@@ -46,6 +49,7 @@ impl RaftGroup {
         let may_rest = self.is_leader()
             && voters.len() == limits::VOTERS_MAX
             && !self.configuration.is_joint()
+            && self.node.raft.lead_transferee.is_none()
             && others.clone().all(|voter| self.answers_promptly(voter));
         let resting = others.next_back().filter(|_| may_rest);
         if resting == self.resting {
@@ -76,7 +80,7 @@ impl RaftGroup {
         let is_behind = |group: &RaftGroup, member: NodeId| {
             let progress = group.node.raft.prs().get(member.0);
             progress.is_some_and(|progress| progress.next_idx <= last)
-                || group.awaits_relayed(member)
+                || group.may_have_lost_bundle(member)
         };
         if !self.bundled().any(|member| is_behind(self, member)) {
             self.bundle = Bundle { sent_to: last, ..Bundle::default() };
@@ -98,16 +102,21 @@ impl RaftGroup {
                 tried = progress.next_idx;
                 self.node.raft.send_append(member.0);
             }
-            if tried == 0 && self.awaits_relayed(member) {
-                // The last bundle may be lost. If so, the member rejects this message.
+            if tried == 0 && self.may_have_lost_bundle(member) {
+                // If it has, it rejects this message.
                 self.node.raft.send_append(member.0);
             }
             self.node.raft.adjust_max_inflight_msgs(member.0, 0);
         }
         self.bundle = Bundle { sent_to: last, ..Bundle::default() };
+        self.drain_library();
     }
 
-    fn bundled(&self) -> impl Iterator<Item = NodeId> {
+    fn may_have_lost_bundle(&self, member: NodeId) -> bool {
+        self.awaits_relayed(member) && self.is_overdue(member)
+    }
+
+    pub(super) fn bundled(&self) -> impl Iterator<Item = NodeId> {
         self.configuration.learners.iter().copied().chain(self.resting)
     }
 }

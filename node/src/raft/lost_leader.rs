@@ -99,8 +99,11 @@ impl RaftGroup {
             return;
         }
         if self.followed.asks_at.take().is_some() {
-            self.node.raft.election_elapsed = 0;
-            let _ = self.node.campaign(); // If it cannot, the library's timeout follows.
+            // It may have lost its vote since.
+            if self.node.raft.promotable() {
+                self.node.raft.election_elapsed = 0;
+                let _ = self.node.campaign(); // If it cannot, the library's timeout follows.
+            }
             return self.drain_library();
         }
         // If this process has stalled, so may have the leader's, or its messages wait to be read.
@@ -162,11 +165,9 @@ impl RaftGroup {
     /// other, the first one at `first`.
     fn ask_in_turn(&mut self, first: Time) {
         let (voters, leader) = (&self.configuration.voters, self.leader());
-        if voters.contains(&self.me) {
-            let before = voters.range(..self.me).filter(|voter| Some(**voter) != leader).count();
-            let turn = first + self.settings.tick * before as u32;
-            self.followed.asks_at = Some(self.followed.asks_at.map_or(turn, |at| at.min(turn)));
-        }
+        let before = voters.range(..self.me).filter(|voter| Some(**voter) != leader).count();
+        let turn = first + self.settings.tick * before as u32;
+        self.followed.asks_at = Some(self.followed.asks_at.map_or(turn, |at| at.min(turn)));
     }
 
     fn follows(&self) -> bool {

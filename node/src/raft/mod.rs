@@ -13,6 +13,7 @@
 mod bundles;
 mod check;
 mod convert;
+mod gathering;
 mod halt;
 mod log;
 mod lost_leader;
@@ -31,7 +32,7 @@ use bytes::Bytes;
 use ::raft::eraftpb::{Entry, EntryType, Message, MessageType, Snapshot};
 use ::raft::{Error, ProgressState, RawNode, StateRole};
 
-use dfs::level::Since;
+use dfs::level::{Level, Needs, Since};
 use dfs::limits;
 use dfs::random::Random;
 use dfs::status::Status;
@@ -40,9 +41,11 @@ use dfs::types::{NodeId, Term};
 use dfs::wire::message::{RaftKind, RaftMessage, Relay};
 
 pub use convert::Configuration;
+use gathering::{Gathered, Held};
 use log::Log;
 use lost_leader::Followed;
 use proof::Proof;
+use relay::{Receiver, bytes_of};
 pub use settings::Settings;
 
 /// A follower that lacks at most this many entries counts as caught up.
@@ -101,17 +104,6 @@ struct Bundle {
     sent_to: u64,
 }
 
-/// What a leader knows of a member that it sends entries to, see `relay`.
-#[derive(Debug, Default)]
-struct Receiver {
-    /// An entry whose confirmation is awaited, and when it was sent.
-    awaited: (u64, Time),
-    /// The last entry that another member was to pass on to it, and when it was sent.
-    relayed: (u64, Time),
-    /// Until this time it gets all entries from the leader itself.
-    late_until: Time,
-}
-
 /// One member of the replicated log.
 pub struct RaftGroup {
     me: NodeId,
@@ -145,8 +137,11 @@ pub struct RaftGroup {
     bundle: Bundle,
     /// As leader: the voter that gets bundles, too.
     resting: Option<NodeId>,
-    /// Whether all members can pass entries on.
-    has_relays: bool,
+    /// As voter: the next bundle that it passes on.
+    gathered: Option<Gathered>,
+    held: Option<Held>,
+    /// The level of the cluster.
+    level: Level,
     /// As leader: at most `TREES_MAX` members.
     receivers: BTreeMap<NodeId, Receiver>,
     /// If this member has halted: committed entries that it has not reported.
@@ -198,7 +193,9 @@ impl RaftGroup {
             outputs: VecDeque::new(),
             bundle: Bundle::default(),
             resting: None,
-            has_relays: false,
+            gathered: None,
+            held: None,
+            level: Level::FIRST,
             receivers: BTreeMap::new(),
             halted: None,
         };
@@ -288,6 +285,7 @@ impl RaftGroup {
         }
         self.proof.drop_lease();
         self.node.transfer_leader(to.0);
+        self.choose_resting();
         Ok(())
     }
 
@@ -303,28 +301,35 @@ impl RaftGroup {
             return Err(Status::Busy);
         }
         let (kind, term, sent, echo) = (message.kind, message.term, message.sent, message.echo);
-        let (rejected, mut passed) = (message.reject, self.to_pass_on(&message));
-        let is_direct = message.relay.0 != Relay::Passed;
+        let (rejected, relay, bytes) =
+            (message.reject, message.relay.0.clone(), bytes_of(&message));
+        let is_for_others = matches!(relay, Relay::To(_) | Relay::Later(_));
+        let mut for_others = (is_for_others && kind == RaftKind::Append).then(|| message.clone());
         if kind == RaftKind::VoteResponse && !rejected {
             let heard = now - Duration::from_millis(message.silent_ms.0);
             self.supporters_heard = self.supporters_heard.max(heard);
         }
         let stepped = self.step(kind, convert::message_from_wire(self.me, from, message));
         let raft = &self.node.raft;
-        if matches!(kind, RaftKind::Append | RaftKind::Heartbeat)
-            && raft.leader_id == from.0
-            && raft.term == term
-        {
+        let is_of_leader = matches!(kind, RaftKind::Append | RaftKind::Heartbeat)
+            && (raft.leader_id, raft.term) == (from.0, term);
+        if !is_of_leader {
+            for_others = None;
+        } else if matches!(relay, Relay::Gathered(_)) {
+            self.hold_confirmation(bytes);
+        } else {
             // Record the send time before `drain_library` creates the answer, which echoes it.
             self.proof.on_leader(term, from, sent);
             self.leader_heard = self.now;
-            self.followed.end_silence(is_direct);
-        } else {
-            passed.clear();
+            self.followed.end_silence(relay != Relay::Passed);
         }
         self.drain_library();
         // After the own answer, for which the leader waits.
-        self.outputs.extend(passed.into_iter().map(|(to, message)| Output::Send { to, message }));
+        match (relay, for_others) {
+            (Relay::To(others), Some(message)) => self.pass_on(&others, &message),
+            (Relay::Later(Needs(others)), Some(message)) => self.gather(others, message),
+            _ => {}
+        }
         if self.is_leader() && self.node.raft.term == term && self.configuration.contains(from) {
             self.proof.on_follower(now, from, echo);
             if kind == RaftKind::AppendResponse && rejected {
@@ -345,7 +350,8 @@ impl RaftGroup {
 
     /// When to call [`RaftGroup::on_deadline`].
     pub fn next_deadline(&self) -> Time {
-        self.next_heartbeat().min(self.bundle.due.unwrap_or(Time::NEVER)).min(self.next_watch())
+        let bundle = self.bundle.due.or(self.gathered.as_ref().map(|gathered| gathered.due));
+        self.next_heartbeat().min(bundle.unwrap_or(Time::NEVER)).min(self.next_watch())
     }
 
     /// The tick with which a heartbeat may be due, or on a follower an election. The ticks before
@@ -364,8 +370,8 @@ impl RaftGroup {
     /// Returns the next output, if any.
     pub fn poll_output(&mut self) -> Option<Output> {
         if self.outputs.is_empty() {
-            self.send_bundle();
             self.drain_library();
+            self.send_bundle();
         }
         if self.is_halted() { self.poll_halted() } else { self.outputs.pop_front() }
     }
@@ -521,7 +527,7 @@ impl RaftGroup {
         let Some(progress) = self.node.raft.prs().get(node.0) else { return false };
         let sent = if self.is_bundled(node) { self.bundle.sent_to } else { self.last_index() };
         progress.state == ProgressState::Replicate
-            && progress.matched + CAUGHT_UP_ENTRIES >= sent
+            && (progress.matched + CAUGHT_UP_ENTRIES >= sent || self.follows_bundles(node))
             && self.heard_at(node).is_some_and(|at| self.now.since(at) <= self.settings.election)
     }
 
@@ -639,6 +645,9 @@ impl RaftGroup {
             self.leave_joint();
             self.request_snapshots();
         }
+        if self.gathered.as_ref().is_some_and(|gathered| gathered.due <= now) {
+            self.pass_bundle_on();
+        }
         self.watch_leader();
     }
 
@@ -737,6 +746,9 @@ impl RaftGroup {
     }
 
     fn push_send(&mut self, to: NodeId, mut message: RaftMessage) {
+        if let Some(held) = self.held.take() {
+            self.push_send(held.to, held.message);
+        }
         message.sent = self.now;
         message.echo = self.proof.echo_for(message.term, to);
         if message.kind == RaftKind::VoteResponse && self.seen.1 != StateRole::Leader {

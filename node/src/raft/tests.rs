@@ -3,6 +3,7 @@
 
 mod forged;
 mod scripts;
+mod sending;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

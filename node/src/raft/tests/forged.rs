@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use dfs::level::Since;
+use dfs::level::{Needs, Since};
 use dfs::random::Random;
 use dfs::time::Time;
 use dfs::types::{NodeId, Term};
@@ -84,9 +84,11 @@ fn draft(random: &mut Random, group: &RaftGroup) -> RaftMessage {
         sent: Time(random.next()),
         echo: Time(random.next()),
         silent_ms: Since(random.next()),
-        relay: Since(match random.below(8) {
+        relay: Since(match random.below(12) {
             0 => Relay::Passed,
             1 => Relay::To((0..random.below(4)).map(NodeId).collect()),
+            2 => Relay::Later(Needs((0..random.below(4)).map(NodeId).collect())),
+            3 => Relay::Gathered(Needs(())),
             _ => Relay::None,
         }),
     }

@@ -7,14 +7,12 @@ use bytes::Bytes;
 
 use dfs::level::{Level, Since};
 use dfs::limits;
-use dfs::random::Random;
 use dfs::status::Status;
 use dfs::time::Time;
 use dfs::types::NodeId;
 use dfs::wire::message::{RaftEntry, RaftKind, RaftMessage};
 
-use super::super::bundles::INTERVAL as BUNDLE_INTERVAL;
-use super::{Event, MS, Output, RaftGroup, Settings, Start, World};
+use super::{MS, Output, RaftGroup, World};
 
 /// A group of three voters. Returns the leader first, then the followers.
 fn three(seed: u64) -> (World, [NodeId; 3]) {
@@ -27,7 +25,7 @@ fn three(seed: u64) -> (World, [NodeId; 3]) {
     (world, [leader, others[0], others[1]])
 }
 
-fn message(kind: RaftKind, term: u64) -> RaftMessage {
+pub(super) fn message(kind: RaftKind, term: u64) -> RaftMessage {
     RaftMessage {
         kind,
         term,
@@ -234,6 +232,18 @@ fn candidates_that_have_split_the_votes_ask_again_one_after_the_other() {
         assert_eq!(world.leader(), Some(first), "seed {seed}");
         assert_eq!(world.group(first).term().0, term.0 + 2, "one term had no leader");
     }
+}
+
+#[test]
+fn a_member_without_a_vote_never_asks_for_votes() {
+    let mut world = World::new(3, 4);
+    world.voters_wanted = 3;
+    world.live(Duration::from_secs(10));
+    let leader = world.leader().expect("healthy nodes have a leader");
+    let learner = *world.group(leader).configuration().learners.first().expect("one has no vote");
+    world.cut = BTreeSet::from([learner]);
+    world.run(world.now + Duration::from_secs(3));
+    assert_eq!(world.group(learner).leader(), Some(leader));
 }
 
 #[test]
@@ -461,203 +471,4 @@ fn after_a_pause_a_follower_rejects_candidates_for_an_election_timeout_from_the_
     let later = until + Duration::from_secs(1);
     let _ = group.receive(later, candidate, vote);
     assert_eq!(group.term().0, term + 1, "after the election timeout it accepts another candidate");
-}
-
-/// The only follower of [`sending_snapshot`].
-const LEARNER: NodeId = NodeId(99);
-
-/// A single voter that has begun to send a snapshot to a learner, and the index of the snapshot.
-fn sending_snapshot(settings: Settings) -> (RaftGroup, u64) {
-    let (leader, now) = (NodeId(1), Time(1_000 * MS));
-    let mut group = RaftGroup::new(leader, Start::Founder, Random::new(1), now, settings);
-    apply(&mut group);
-    group.propose_voters(now, &BTreeSet::from([leader]), &BTreeSet::from([LEARNER])).unwrap();
-    apply(&mut group);
-    // The learner's log is empty, so it rejects the leader's probe. The leader's log begins after
-    // the first entry, which the learner needs.
-    let begun = group.applied_index();
-    let empty = RaftMessage { reject: true, ..accepted(&group, begun - 1) };
-    assert_eq!(group.receive(now, LEARNER, empty), Ok(()));
-    let needs = std::iter::from_fn(|| group.poll_output())
-        .filter(|output| matches!(output, Output::NeedSnapshot { to: LEARNER }));
-    assert_eq!(needs.count(), 1);
-    group.snapshot_begun(LEARNER, begun);
-    (group, begun)
-}
-
-/// The answer of a follower that has all entries up to `index`.
-fn accepted(group: &RaftGroup, index: u64) -> RaftMessage {
-    RaftMessage { index, ..message(RaftKind::AppendResponse, group.term().0) }
-}
-
-/// Applies what is committed, and returns the index and the length of each entry that is sent.
-fn apply(group: &mut RaftGroup) -> Vec<(u64, usize)> {
-    let mut sent = Vec::new();
-    while let Some(output) = group.poll_output() {
-        match output {
-            Output::Commit { index, .. } | Output::Configured { index, .. } => {
-                group.applied_to(index)
-            }
-            Output::Send { message, .. } => {
-                sent.extend(message.entries.iter().map(|entry| (entry.index, entry.data.len())))
-            }
-            _ => {}
-        }
-    }
-    sent
-}
-
-#[test]
-fn the_log_is_kept_for_a_follower_that_receives_a_snapshot_but_not_without_bound() {
-    let settings = super::settings();
-    let (mut group, begun) = sending_snapshot(settings);
-    let now = group.now;
-    let propose = |group: &mut RaftGroup, count: usize| {
-        for _ in 0..count {
-            group.propose(now, Bytes::from_static(b"entry")).unwrap();
-            apply(group);
-        }
-    };
-    propose(&mut group, 2 * settings.log_entries);
-    assert!(group.node.store().first() <= begun + 1, "the entries after the snapshot are kept");
-    let answer = accepted(&group, begun);
-    assert_eq!(group.receive(now, LEARNER, answer), Ok(()));
-    group.on_deadline(now + BUNDLE_INTERVAL);
-    let next = apply(&mut group).first().map(|(index, _)| *index);
-    assert_eq!(next, Some(begun + 1), "the next entry is the first one after the snapshot");
-    propose(&mut group, 5 * settings.log_entries);
-    assert!(
-        group.node.store().first() > begun + settings.log_entries as u64,
-        "the log does not grow without limit for a follower that never catches up"
-    );
-}
-
-#[test]
-fn members_without_a_vote_get_the_log_in_bundles() {
-    let (mut group, begun) = sending_snapshot(Settings::default());
-    let (now, answer) = (group.now, accepted(&group, begun));
-    assert_eq!(group.receive(now, LEARNER, answer), Ok(()));
-    for _ in 0..200 {
-        group.propose(now, Bytes::from_static(b"entry")).unwrap();
-        assert_eq!(apply(&mut group), [], "nobody waits for the learner");
-    }
-    assert!(group.next_deadline() <= now + BUNDLE_INTERVAL);
-    group.on_deadline(now + BUNDLE_INTERVAL);
-    let messages = std::iter::from_fn(|| group.poll_output()).filter_map(|output| match output {
-        Output::Send { message, .. } if !message.entries.is_empty() => Some(message.entries.len()),
-        _ => None,
-    });
-    assert_eq!(messages.collect::<Vec<_>>(), [200]);
-    // Many bytes do not wait.
-    let large = Bytes::from(vec![0; 300 << 10]);
-    group.propose(group.now, large.clone()).unwrap();
-    assert_eq!(apply(&mut group), [(begun + 201, large.len())]);
-}
-
-#[test]
-fn a_learner_whose_next_entry_has_left_the_log_gets_a_snapshot() {
-    let (mut group, begun) = sending_snapshot(super::settings());
-    let (now, answer) = (group.now, accepted(&group, begun));
-    assert_eq!(group.receive(now, LEARNER, answer), Ok(()));
-    // With the next tick, the log keeps nothing more for the transfer.
-    let now = now + limits::RAFT_TICK;
-    group.on_deadline(now);
-    for _ in 0..10 * super::settings().log_entries {
-        group.propose(now, Bytes::from_static(b"entry")).unwrap();
-        apply(&mut group);
-    }
-    assert!(group.node.store().first() > begun + 1);
-    group.on_deadline(now + limits::ELECTION_TIMEOUT / 2);
-    let outputs: Vec<Output> = std::iter::from_fn(|| group.poll_output()).collect();
-    assert!(outputs.iter().any(|output| matches!(output, Output::NeedSnapshot { to: LEARNER })));
-}
-
-#[test]
-fn what_was_written_during_a_long_snapshot_follows_in_parts_that_fit_into_a_link() {
-    let (mut group, begun) = sending_snapshot(Settings::for_memory(64 << 30));
-    let mut now = group.now;
-    let data = Bytes::from(vec![0; 100 << 10]);
-    for _ in 0..2_000 {
-        group.propose(now, data.clone()).unwrap();
-        apply(&mut group);
-    }
-    // Clients go on writing while the follower catches up.
-    let mut received = begun;
-    while received < group.last_index() {
-        now = now + limits::RAFT_TICK;
-        group.propose(now, data.clone()).unwrap();
-        let answer = accepted(&group, received);
-        assert_eq!(group.receive(now, LEARNER, answer), Ok(()));
-        let sent = apply(&mut group);
-        assert_eq!(sent.first().map(|(index, _)| *index), Some(received + 1), "the next entry");
-        let bytes: usize = sent.iter().map(|(_, length)| length).sum();
-        assert!(bytes <= limits::SEND_QUEUE_BYTES_MAX, "{bytes} bytes in one turn");
-        received = sent[sent.len() - 1].0;
-    }
-}
-
-/// Five voters and three others, whose logs are complete. Returns the leader, too.
-fn eight(seed: u64) -> (World, NodeId) {
-    let mut world = World::new(seed, 8);
-    (world.voters_wanted, world.has_stragglers) = (5, false);
-    world.live(Duration::from_secs(6));
-    world.run(world.now + Duration::from_secs(1));
-    let leader = world.leader().expect("healthy nodes have a leader");
-    assert_eq!(world.voters().len(), 5);
-    (world, leader)
-}
-
-/// Proposes an entry of that length. Returns to whom the leader sends it at once.
-fn receivers_of(world: &mut World, leader: NodeId, length: usize) -> Vec<NodeId> {
-    let now = world.now;
-    world.group(leader).propose(now, vec![7; length].into()).unwrap();
-    let mut receivers = Vec::new();
-    while let Some((to, message)) = world.group(leader).poll_message() {
-        receivers.extend((!message.entries.is_empty()).then_some(to));
-        if world.passes(leader, to) {
-            world.schedule(now, Event::Message { from: leader, to, message });
-        }
-    }
-    receivers
-}
-
-#[test]
-fn the_leader_sends_a_large_entry_to_two_voters_and_all_members_get_it() {
-    let (mut world, leader) = eight(14);
-    for (length, count) in [(100, 3), (20_000, 2), (100, 3), (300_000, 3)] {
-        assert_eq!(receivers_of(&mut world, leader, length).len(), count, "{length} bytes");
-        world.run(world.now + 2 * BUNDLE_INTERVAL);
-        let last = world.group(leader).last_index();
-        assert!(world.members.values().all(|member| member.group.last_index() == last));
-    }
-    world.group(leader).set_level(Level::new(19));
-    assert_eq!(receivers_of(&mut world, leader, 20_000).len(), 3);
-}
-
-#[test]
-fn an_entry_is_committed_although_those_that_should_pass_it_on_are_gone() {
-    for (gone, within_ms) in [(0..1, 60), (1..2, 10), (0..2, 330)] {
-        let (mut world, leader) = eight(14);
-        let direct = receivers_of(&mut world, leader, 20_000);
-        world.run(world.now + BUNDLE_INTERVAL);
-        world.cut = direct[gone.clone()].iter().copied().collect();
-        for within_ms in [within_ms, 10] {
-            receivers_of(&mut world, leader, 20_000);
-            world.run(world.now + Duration::from_millis(within_ms));
-            let group = world.group(leader);
-            assert_eq!(group.commit_index(), group.last_index(), "{gone:?} are gone");
-            world.run(world.now + limits::HEARTBEAT_INTERVAL * 2);
-        }
-    }
-}
-
-#[test]
-fn members_get_the_last_bundle_although_it_was_not_passed_on() {
-    let (mut world, leader) = eight(14);
-    let learners = world.group(leader).configuration().learners.clone();
-    world.cut = learners.first().copied().into_iter().collect();
-    receivers_of(&mut world, leader, 100);
-    world.run(world.now + 8 * BUNDLE_INTERVAL);
-    let last = world.group(leader).last_index();
-    assert!(learners.iter().skip(1).all(|id| world.members[id].group.last_index() == last));
 }
