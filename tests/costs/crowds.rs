@@ -190,6 +190,50 @@ fn the_loss_of_the_rack_of_the_leader_holds_no_call_for_a_second() {
     assert!(times.iter().all(|time| *time < 1000), "ms: {times:?}");
 }
 
+/// A node that does not lead loses power while a client writes and reads chunks. Returns the
+/// milliseconds of the longest call, and those from the declared death until no copy is missing.
+fn beside_a_death(nodes: usize) -> (u64, u64) {
+    let mut cluster = Cluster::new(26, nodes);
+    let (writer, reader) = (cluster.client(), cluster.client());
+    let (ino, _) = cluster.create(writer);
+    let (length, place) = (32 << 10, |number: u64| number << 20);
+    (0..400).for_each(|at| cluster.write(writer, ino, place(at), &content(at, length)));
+    cluster.read(reader, ino, 0, length);
+    cluster.run.run_for(3 * SECOND);
+    let leader = cluster.leader().id();
+    let others = cluster.run.world.nodes().filter(|(_, node)| node.id() != leader);
+    let fullest = others.max_by_key(|(_, node)| cluster.leader().namespace().chunks_on(node.id()));
+    let (pid, dead) = fullest.map(|(pid, node)| (pid, node.id())).expect("there are others");
+    cluster.run.world.kill(pid, Death::Silent);
+    let (mut longest, mut declared) = (0, None);
+    for number in 1.. {
+        let start = cluster.run.world.now;
+        match number % 2 {
+            0 => _ = cluster.read(reader, ino, place(number % 400), length),
+            _ => cluster.write(writer, ino, place(400 + number), &content(400 + number, length)),
+        }
+        longest = longest.max(cluster.run.world.now - start);
+        cluster.run.run_for(3 * MILLISECOND);
+        let namespace = cluster.leader().namespace();
+        let is_living = |node: &&NodeId| namespace.map().is_living(**node);
+        if !is_living(&&dead) {
+            declared.get_or_insert(cluster.run.world.now);
+            if namespace.chunk_places().all(|of| of.holders.iter().filter(is_living).count() > 1) {
+                break;
+            }
+        }
+    }
+    let repair = cluster.run.world.now - declared.expect("it is dead");
+    (longest / MILLISECOND, repair / MILLISECOND)
+}
+
+#[test]
+fn the_death_of_one_of_a_hundred_nodes_disturbs_no_longer_than_that_of_one_of_five() {
+    let (five, hundred) = (beside_a_death(5), beside_a_death(100));
+    println!("longest call and repair, ms: {five:?} with five nodes, {hundred:?} with a hundred");
+    assert!(hundred.0 <= five.0 + 5 && hundred.1 < 300, "{five:?}, then {hundred:?}");
+}
+
 #[test]
 fn names_that_many_mounts_make_by_turns_cost_four_requests_and_few_recalls() {
     let mut cluster = Cluster::new(25, 3);

@@ -404,6 +404,8 @@ impl Node {
         match &mut self.leading {
             Some(leader) => {
                 leader.finish_turn(io, replica);
+                // Before repair sends orders: a new map makes nodes forget those that they have.
+                leader.send_map_to_members(io, &replica.namespace);
                 self.snapshots.advance(io, replica);
             }
             None => self.snapshots.stop_sending(replica),

@@ -218,7 +218,11 @@ impl Repair {
     }
 
     /// Called on a node without the tree: the leader has found these copies missing.
-    pub fn on_orders(&mut self, orders: Vec<CopyOrder>) {
+    pub fn on_orders(&mut self, io: &Io, replica: &Replica, orders: Vec<CopyOrder>) {
+        if !replica.has_tree(io) {
+            // Their map may have come in this turn.
+            self.planner.forget_old_orders(io.map.epoch);
+        }
         orders.into_iter().for_each(|order| self.planner.add_order(order));
     }
 

@@ -355,7 +355,7 @@ impl Node {
                 self.io.answer_done(reply_to);
             }
             Request::Copy(Needs(orders)) => {
-                self.storage.repair.on_orders(orders);
+                self.storage.repair.on_orders(&self.io, &self.replica, orders);
                 self.io.answer_done(reply_to);
             }
             Request::Fsck(check) if check.is_for_leader() => {

@@ -203,28 +203,27 @@ impl Leader {
         self.deletions.retry(now, request);
     }
 
-    /// Sends a new map to every member, then to every connected client, some in each turn. If this
-    /// node has the map from the last leader, it first waits until it has applied the change.
-    pub fn send_map(&mut self, io: &mut Io, namespace: &Namespace) {
+    /// Sends a new map to every member. If this node has the map from the last leader, it first
+    /// waits until it has applied the change.
+    pub fn send_map_to_members(&mut self, io: &mut Io, namespace: &Namespace) {
         if io.map.epoch != namespace.map().epoch {
             self.map_clients = None;
-            return;
-        }
-        let is_new = self.sent_epoch != io.map.epoch;
-        if !is_new && self.map_clients.is_none() {
-            return;
-        }
-        let notice = Notice::Map(io.map.clone());
-        if is_new {
+        } else if self.sent_epoch != io.map.epoch {
             self.sent_epoch = io.map.epoch;
             for node in io.others_living() {
-                io.notify(node, notice.clone(), Bytes::new());
+                io.notify(node, Notice::Map(io.map.clone()), Bytes::new());
             }
             // The nodes may still abandon a cluster that is being formed, so clients must not know
             // it yet.
             self.map_clients = (!io.map.is_forming()).then_some(None);
         }
+    }
+
+    /// The same, and then to every connected client, some in each turn.
+    pub fn send_map(&mut self, io: &mut Io, namespace: &Namespace) {
+        self.send_map_to_members(io, namespace);
         if let Some(after) = self.map_clients {
+            let notice = Notice::Map(io.map.clone());
             let last = io.notify_clients_after(after, limits::MAP_CLIENTS_PER_TURN, &notice);
             self.map_clients = last.map(Some);
         }
