@@ -77,6 +77,8 @@ pub enum Sabotage {
     DeletionsObeyed,
     /// A node without the tree leaves without handing over its chunks.
     StoreLeavesAtOnce,
+    /// A new leader does not tell nodes without the tree what its predecessor has left untold.
+    OldErrandsForgotten,
 }
 
 /// The configuration with which a node starts.

@@ -18,6 +18,7 @@ use dfs::types::{ChunkHash, NodeId};
 use dfs::wire::message::{CopyOrder, HeldCopy, Request};
 use dfs::wire::namespace::ChunkClaim;
 
+use super::config::Sabotage;
 use super::io::{Io, Purpose};
 use super::replica::Replica;
 use crate::namespace::Namespace;
@@ -85,6 +86,9 @@ impl Errands {
 
     /// As leader: sends what is due, as the log records it by now.
     pub fn advance(&mut self, io: &mut Io, replica: &Replica) {
+        if io.is_sabotaged(Sabotage::OldErrandsForgotten) && replica.leader_term().is_none() {
+            self.queue.clear();
+        }
         if io.now < self.next_deadline(replica) {
             return;
         }

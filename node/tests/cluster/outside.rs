@@ -56,6 +56,15 @@ fn store(world: &mut World, ports: &[u16]) -> ChunkClaim {
     claim
 }
 
+/// The numbers of some chunks that belong on the nodes 4 and 5, so that repair does not move them.
+fn owned_by_stores(world: &World) -> Vec<u64> {
+    let is_theirs = |number: &u64| {
+        let (at, _) = owners(world, &ChunkHash::of(&bulk(*number)));
+        at.contains(&4) && at.contains(&5)
+    };
+    (1..).filter(is_theirs).take(20).collect()
+}
+
 fn holds(world: &World, port: u16, claim: &ChunkClaim) -> bool {
     world.nodes.contains_key(&port) && world.node(port).chunks().contains(&claim.hash)
 }
@@ -138,6 +147,23 @@ fn a_copy_that_is_not_there_is_made() {
         }
         assert!(!is_whole(&world, &claim), "{how}");
         world.until("two copies", |world| is_whole(world, &claim));
+    }
+}
+
+#[test]
+fn a_false_claim_is_corrected_although_the_leader_dies_before_it_tells_the_holder() {
+    for sabotage in [None, Some(Sabotage::OldErrandsForgotten)] {
+        let mut world = with_planted(411, sabotage);
+        let number = owned_by_stores(&world)[0];
+        let mut claim = upload(&mut world, &[5], number, &bulk(number)).unwrap();
+        claim.receipts.push(world.node(4).id());
+        let ino = world.create("data", false);
+        commit(&mut world, ino, claim.clone());
+        // With the next entry, the other voters learn that the claim is committed.
+        world.create("next", false);
+        world.kill(world.leader().unwrap());
+        world.run(Duration::from_secs(5));
+        assert_eq!(is_whole(&world, &claim), sabotage.is_none());
     }
 }
 
@@ -246,6 +272,45 @@ fn a_node_that_comes_back_says_which_copies_it_lacks() {
     world.paused = None;
     world.until("it is back", |world| world.node(1).map().is_living(id));
     world.until("two copies", |world| claims.iter().all(|claim| is_whole(world, claim)));
+}
+
+#[test]
+fn a_copy_stays_until_the_node_that_has_come_back_has_confirmed_its_own() {
+    let mut world = with_stores(412);
+    let numbers = owned_by_stores(&world);
+    let store = |number: u64| {
+        // Where node 1 is next in turn, nothing is repaired, and the log goes on naming node 5.
+        let claim = upload(&mut world, &[1, 4, 5], number, &bulk(number)).unwrap();
+        let ino = world.create(&format!("file-{number}"), false);
+        commit(&mut world, ino, claim.clone());
+        claim
+    };
+    let claims: Vec<ChunkClaim> = numbers.into_iter().map(store).collect();
+    world.run(Duration::from_millis(500));
+    let others_have_two = |world: &World| {
+        let copies = |claim: &ChunkClaim| {
+            let placed = world.node(1).namespace().placed_chunk(&claim.hash).unwrap();
+            let is_recorded = |port: &u16| placed.holders.contains(&world.node(*port).id());
+            (1..=4).filter(is_recorded).filter(|&port| holds(world, port, claim)).count()
+        };
+        claims.iter().all(|claim| copies(claim) == 2)
+    };
+    world.paused = Some(5);
+    let id = world.node(5).id();
+    world.until("it is declared dead", |world| !world.node(1).map().is_living(id));
+    world.run(Duration::from_secs(2));
+    assert!(others_have_two(&world));
+    claims.iter().for_each(|claim| assert!(world.node_mut(5).chunks_mut().forget(&claim.hash)));
+    world.paused = None;
+    world.until("it is back", |world| world.node(1).map().is_living(id));
+    // Its report of the loss is late.
+    world.paused = Some(5);
+    for _ in 0..30 {
+        world.run(Duration::from_millis(50));
+        assert!(others_have_two(&world));
+    }
+    world.paused = None;
+    world.until("the owner has its copies", |world| claims.iter().all(|of| holds(world, 5, of)));
 }
 
 #[test]
