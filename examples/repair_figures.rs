@@ -7,13 +7,14 @@
 //!
 //! `--rate` limits each node to that many MiB a second, each way, so that the processors of
 //! the machine are not what is measured; the time is then compared to the formula `T = detection +
-//! lost / (survivors x rate)`. With `--load` a client reads or writes without a pause; its
-//! throughput is counted for five seconds before the death, while copies are being made, and for
-//! five seconds after.
+//! lost / (survivors x rate)`, and to the time in which the busiest survivor can fetch its copies.
+//! With `--load` a client reads or writes without a pause; its throughput is counted for five
+//! seconds before the death, while copies are being made, and for five seconds after.
 #![allow(clippy::disallowed_methods)]
 
 mod common;
 
+use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
@@ -25,7 +26,8 @@ use dfs::Client;
 use dfs::client::{Error, Options as ClientOptions};
 use dfs::cluster_map::MemberState;
 use dfs::random::Random;
-use dfs::types::Address;
+use dfs::types::{Address, NodeId};
+use dfs::wire::message::MemberReport;
 
 const FILE_MIB: u64 = 64;
 /// How long the client's throughput is counted, before the death and again after the repair.
@@ -96,6 +98,8 @@ impl Write for Sink<'_> {
 struct Death {
     noticed: f64,
     whole: f64,
+    /// The most MiB that one survivor has gained.
+    busiest: f64,
     before: f64,
     during: f64,
     after: f64,
@@ -141,6 +145,11 @@ fn main() -> Result<(), Error> {
         println!(
             "the formula says {formula:.2} s; repair reached {:.2} of the speed that it assumes",
             (formula - noticed) / (whole - noticed)
+        );
+        let busiest = median(deaths.iter().map(|death| death.busiest));
+        println!(
+            "the busiest survivor fetched {busiest:.0} MiB, which alone takes {:.2} s",
+            busiest / rate as f64
         );
     }
     Ok(())
@@ -234,6 +243,7 @@ fn watch(
     // The load has begun, and the cluster is at rest.
     rate(Duration::from_secs(1));
     let before = rate(WINDOW);
+    let stored = stored_mib(client)?;
     nodes.last_mut().expect("there are nodes").kill();
     let killed = Instant::now();
     let mut noticed: Option<(f64, u64)> = None;
@@ -256,5 +266,14 @@ fn watch(
     };
     let noticed = noticed.map_or(0.0, |(after, _)| after);
     let during = moved as f64 / (whole - noticed) / f64::from(1 << 20);
-    Ok(Death { noticed, whole, before, during, after: rate(WINDOW) })
+    let after = rate(WINDOW);
+    let gained = stored_mib(client)?.into_iter().map(|(node, mib)| mib - stored[&node]);
+    Ok(Death { noticed, whole, busiest: gained.fold(0.0, f64::max), before, during, after })
+}
+
+/// What each node stores, once heartbeats have told the leader.
+fn stored_mib(client: &Client) -> Result<BTreeMap<NodeId, f64>, Error> {
+    thread::sleep(Duration::from_secs(1));
+    let mib = |one: &MemberReport| (one.member.id, one.stored as f64 / f64::from(1 << 20));
+    Ok(client.status()?.members.iter().map(mib).collect())
 }

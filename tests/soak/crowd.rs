@@ -9,6 +9,7 @@
 //!     cargo test --release --test soak crowd -- --nocapture
 //!
 //! With `DFS_CROWD_DISTANT=1` a round trip takes 2 ms more, and one packet in a hundred is lost.
+//! `DFS_CROWD_ROUNDS` repeats the deaths.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -39,6 +40,8 @@ const LOSS_PERCENT: u32 = 1;
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 /// It is at rest when its map has not changed for this long.
 const REST: Duration = Duration::from_secs(3);
+/// Calls that begin within this time after an event do not share the processors with repair.
+const BEFORE_REPAIR: Duration = Duration::from_millis(1500);
 /// How long the processor time of idle nodes is counted.
 const IDLE: Duration = Duration::from_secs(10);
 /// So many of the mounts are started or used at a time.
@@ -57,6 +60,19 @@ fn p6_a_crowd_starts_at_once_and_outlives_a_node_its_leader_and_a_rack() {
     let root = mount.path();
 
     crowd.beside_work(root, "nothing happens", |_| {});
+    for _ in 0..number("DFS_CROWD_ROUNDS").unwrap_or(1) {
+        lose_machines(&mut crowd, root, nodes);
+    }
+    crowd.read_on_many_mounts(root, mounts);
+    assert!(mount.end().success());
+    crowd.dfs(&["fsck"]);
+    crowd.dfs(&["shutdown", "--yes"]);
+    for node in crowd.nodes.iter_mut().flatten() {
+        assert!(node.wait(Duration::from_secs(30)).success(), "{} exits with 0", node.address);
+    }
+}
+
+fn lose_machines(crowd: &mut Crowd, root: &Path, nodes: usize) {
     let follower =
         crowd.find(|member| member.is_store.0 || nodes <= limits::TREES_MAX && !member.leader);
     crowd.beside_work(root, "a node is killed", |crowd| crowd.kill(&[follower]));
@@ -75,14 +91,6 @@ fn p6_a_crowd_starts_at_once_and_outlives_a_node_its_leader_and_a_rack() {
     let rack = crowd.rack_of_leader();
     crowd.beside_work(root, "its rack is cut off", |crowd| crowd.cut_off(&rack));
     crowd.beside_work(root, "it returns", |crowd| crowd.cut_off(&[]));
-
-    crowd.read_on_many_mounts(root, mounts);
-    assert!(mount.end().success());
-    crowd.dfs(&["fsck"]);
-    crowd.dfs(&["shutdown", "--yes"]);
-    for node in crowd.nodes.iter_mut().flatten() {
-        assert!(node.wait(Duration::from_secs(30)).success(), "{} exits with 0", node.address);
-    }
 }
 
 /// Fields are dropped in this order: the processes before their network.
@@ -298,10 +306,17 @@ impl Crowd {
             let whole = self.wait_for(Duration::ZERO, |report| self.is_whole(report)) - begun;
             let rests = self.wait_for_rest() - begun;
             drop(end);
-            let (calls, (longest, kind)) = program.join().expect("no call fails");
+            let calls = program.join().expect("no call fails");
+            let (early, late): (Vec<Call>, _) =
+                calls.iter().partition(|call| call.begun < begun + BEFORE_REPAIR);
+            let [early, late] = [early, late].map(|calls| {
+                let longest = calls.iter().max_by_key(|call| call.took);
+                longest.map_or("-".into(), |call| format!("{:.2?} ({})", call.took, call.kind))
+            });
             println!(
-                "{what}: whole after {whole:.2?}, at rest after {rests:.2?}; the longest of \
-                {calls} calls takes {longest:.2?} ({kind})"
+                "{what}: whole after {whole:.2?}, at rest after {rests:.2?}; the longest of {} \
+                calls takes {early} at first, {late} later",
+                calls.len()
             );
         });
     }
@@ -343,11 +358,18 @@ impl Drop for SetOnDrop<'_> {
     }
 }
 
-/// Appends and syncs, stores a file and reads an old one, until it is told to end. Returns the
-/// number of these calls, and the time and kind of the slowest.
-fn work(root: &Path, files: usize, is_over: &AtomicBool) -> (u64, (Duration, &'static str)) {
+/// What a program does in one step: a sync of its log, and perhaps another file before.
+#[derive(Clone, Copy)]
+struct Call {
+    kind: &'static str,
+    begun: Instant,
+    took: Duration,
+}
+
+/// Appends and syncs, stores a file and reads an old one, until it is told to end.
+fn work(root: &Path, files: usize, is_over: &AtomicBool) -> Vec<Call> {
     let mut log = File::options().create(true).append(true).open(root.join("log")).unwrap();
-    let (mut calls, mut longest) = (0, (Duration::ZERO, ""));
+    let mut calls = Vec::new();
     while !is_over.load(Ordering::Relaxed) {
         // The log grows for as long as the test runs, so its size never repeats.
         let number = log.metadata().unwrap().len();
@@ -363,10 +385,10 @@ fn work(root: &Path, files: usize, is_over: &AtomicBool) -> (u64, (Duration, &'s
             _ => {}
         }
         log.write_all(b".").and_then(|()| log.sync_all()).unwrap();
-        (calls, longest) = (calls + 1, longest.max((begun.elapsed(), kind)));
+        calls.push(Call { kind, begun, took: begun.elapsed() });
         thread::sleep(Duration::from_millis(10));
     }
-    (calls, longest)
+    calls
 }
 
 /// Lists the root and reads two files on each mount. Returns how long that took on the slowest.
