@@ -151,6 +151,7 @@ impl Repair {
         if !has_tree {
             self.planner.forget_old_orders(io.map.epoch);
         }
+        self.planner.on_copied(namespace.copied_bytes());
         if has_tree && self.planner.is_due(now, namespace.map().epoch) {
             let room = free_bytes(io, chunks, namespace);
             let contains = |hash: &ChunkHash| chunks.contains(hash);

@@ -54,10 +54,12 @@ impl Announcements {
     }
 
     /// Called when no further copy is to come. Then those that wait need not wait for others,
-    /// unless the leader would get more than one request of this node in each pause.
+    /// unless the leader would get more than two requests of this node in each pause.
     pub fn hurry(&mut self, now: Time) {
         let soon = self.hurry_from.max(now + REPAIR_ANNOUNCE_AFTER);
-        self.due = self.due.map(|due| due.min(soon));
+        if self.due.is_some_and(|due| soon < due) {
+            (self.due, self.hurry_from) = (Some(soon), soon + self.pause());
+        }
     }
 
     fn pause(&self) -> Duration {
@@ -94,7 +96,6 @@ impl Announcements {
             self.in_flight.push(item);
         }
         self.due = (!self.waiting.is_empty()).then_some(now);
-        self.hurry_from = now + self.pause();
         self.in_flight.clone()
     }
 

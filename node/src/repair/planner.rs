@@ -123,6 +123,11 @@ pub struct Planner {
     to_remind: BTreeSet<NodeId>,
     /// When its next step is due, or the next walk.
     next: Time,
+    /// The next walk begins no earlier, or walks over very many records would use all the time of
+    /// the thread.
+    rests_until: Time,
+    /// The bytes of all copies that were recorded when the last walk began.
+    copied_before: u64,
     overdue: Overdue,
     tasks: BTreeMap<(Rank, ChunkHash), Task>,
     /// A task failed or a copy was lost: walk again soon.
@@ -255,6 +260,17 @@ impl Planner {
         }
     }
 
+    /// Called with the bytes of all copies that were ever recorded. If the missing ones may be
+    /// among them, the next walk shall tell soon: people and scripts wait for that.
+    pub fn on_copied(&mut self, bytes: u64) {
+        let missing = self.finished.map_or(0, |found| found.weak_bytes);
+        if self.position.is_none()
+            && (1..=bytes.saturating_sub(self.copied_before)).contains(&missing)
+        {
+            self.next = self.next.min(self.rests_until);
+        }
+    }
+
     /// Ends the current walk, complete or not. The next one begins at `next`.
     fn end_walk(&mut self, next: Time) {
         (self.position, self.found.backlog, self.next) = (None, Backlog::default(), next);
@@ -279,6 +295,7 @@ impl Planner {
             // This walk finds again what did not fit the queue.
             (self.began, self.overflowed) = (now, false);
             self.walks += 1;
+            self.copied_before = namespace.copied_bytes();
             self.is_led = true;
             let returned = self.returned.iter().filter(|(_, at)| **at > self.led_from);
             self.to_remind = returned.map(|(node, _)| *node).collect();
@@ -322,13 +339,11 @@ impl Planner {
             self.led_from = self.began;
         }
         let unsettled = self.retry || self.overflowed || found.weak > 0 || found.misplaced > 0;
-        // Walks over very many records must not use all the time of the thread.
-        let pause = if unsettled {
-            WALK_AGAIN_AFTER.max(now.since(self.began) * 4)
-        } else {
-            IDLE_WALK_INTERVAL
-        };
-        self.end_walk(now + pause);
+        self.rests_until = now + now.since(self.began) * 4;
+        self.end_walk(match unsettled {
+            true => self.rests_until.max(now + WALK_AGAIN_AFTER),
+            false => now + IDLE_WALK_INTERVAL,
+        });
     }
 
     /// Notes which members are alive again that were declared dead.

@@ -296,4 +296,14 @@ fn the_last_copies_of_a_large_cluster_are_announced_soon_but_not_more_often() {
     announcements.add(first + soon, item(2));
     announcements.hurry(first + soon);
     assert_eq!(announcements.next_deadline(), first + pause);
+    assert_eq!(announcements.take(first + pause), [item(2)]);
+    announcements.on_answer(2);
+    // After a request that did not hurry, the last one may.
+    let later = first + 3 * pause;
+    announcements.add(later, item(3));
+    assert_eq!(announcements.take(later + pause), [item(3)]);
+    announcements.on_answer(3);
+    announcements.add(later + pause, item(4));
+    announcements.hurry(later + pause);
+    assert_eq!(announcements.next_deadline(), later + pause + soon);
 }

@@ -186,6 +186,18 @@ fn nodes_without_the_tree_make_the_copies_of_a_dead_one_and_hand_over_their_own(
     world.until("new copies", all_whole);
 }
 
+#[test]
+fn the_leader_reports_at_once_that_the_last_missing_copy_is_made() {
+    let mut world = with_stores(413);
+    let claims = store_many(&mut world, 20, &[4, 5]);
+    world.run(Duration::from_secs(1));
+    world.kill(5);
+    world.until("new copies", |world| claims.iter().all(|claim| is_whole(world, claim)));
+    world.run(Duration::from_millis(10));
+    let repair = world.node(world.leader().unwrap()).report().repair;
+    assert!(repair.known && repair.weak_chunks == 0, "{repair:?}");
+}
+
 /// Raft relies on what a member has once confirmed.
 #[test]
 fn a_node_that_gave_up_its_tree_votes_only_under_a_new_id() {
