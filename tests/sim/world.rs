@@ -349,6 +349,7 @@ impl World {
         let Some(events) = self.paused.remove(&pid) else { return };
         self.note("resume", pid as u64, events.len() as u64);
         self.turn(pid, |process, now| process.set_stopped(now, false));
+        self.changed.remove(&pid); // A node has not looked at its clock yet.
         // The process may look at its deadlines before or after it gets the events that it has
         // missed.
         if self.random.chance(1, 2) {
