@@ -197,6 +197,10 @@ impl Node {
             if effect == Effect::MapChanged {
                 let map = self.replica.namespace.map().clone();
                 self.adopt_map(&map);
+                // The other nodes with the tree begin to repair when they hear of this commit.
+                let now = self.io.now;
+                let group = self.replica.group.as_mut().filter(|group| group.is_leader());
+                group.into_iter().for_each(|group| group.confirm(now));
             }
             if let Effect::WrongReplicas { is_weak } = effect {
                 self.storage.repair.on_copies_lost(self.io.now, u64::from(is_weak));

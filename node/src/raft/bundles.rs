@@ -6,7 +6,8 @@
 //! price: if two are, an entry waits for up to 0.3 s.
 //!
 //! Usually a voter gathers the bundles from the entries that it gets, see [`super::gathering`]. The
-//! leader sends them only to members that are behind or late, or if it has no two prompt voters.
+//! leader sends them only to members that are behind or late, if it has no two prompt voters, and
+//! below level 21.
 //!
 //! The library sends each entry at once to every member whose *window* is open. Those of the others
 //! are closed but for the moments in which the leader sends a bundle.

@@ -48,10 +48,17 @@ impl RaftGroup {
         let empty = RaftMessage { entries: Vec::new(), ..message.clone() };
         let so_far = self.gathered.get_or_insert(Gathered { to, message: empty, bytes: 0, due });
         so_far.bytes += bytes_of(&message);
-        so_far.message.commit = message.commit;
         so_far.message.entries.extend(message.entries);
         if so_far.bytes >= BYTES_MAX {
             self.pass_bundle_on();
+        }
+    }
+
+    /// Called when the leader of that term has told what is committed. What another one has
+    /// committed may differ from the gathered entries.
+    pub(super) fn gather_commit(&mut self, term: u64, commit: u64) {
+        if let Some(so_far) = self.gathered.as_mut().filter(|so_far| so_far.message.term == term) {
+            so_far.message.commit = so_far.message.commit.max(commit);
         }
     }
 
@@ -74,6 +81,7 @@ impl RaftGroup {
         if let Some((to, message)) = answer
             && message.kind == RaftKind::AppendResponse
             && !message.reject
+            && self.held.as_ref().is_none_or(|held| held.message.index <= message.index)
             && bytes < UNCONFIRMED_BYTES_MAX
         {
             messages.pop();

@@ -303,6 +303,7 @@ impl RaftGroup {
         let (kind, term, sent, echo) = (message.kind, message.term, message.sent, message.echo);
         let (rejected, relay, bytes) =
             (message.reject, message.relay.0.clone(), bytes_of(&message));
+        let commit = message.commit;
         let is_for_others = matches!(relay, Relay::To(_) | Relay::Later(_));
         let mut for_others = (is_for_others && kind == RaftKind::Append).then(|| message.clone());
         if kind == RaftKind::VoteResponse && !rejected {
@@ -320,6 +321,7 @@ impl RaftGroup {
         } else {
             // Record the send time before `drain_library` creates the answer, which echoes it.
             self.proof.on_leader(term, from, sent);
+            self.gather_commit(term, commit);
             self.leader_heard = self.now;
             self.followed.end_silence(relay != Relay::Passed);
         }

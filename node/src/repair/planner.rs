@@ -123,10 +123,12 @@ pub struct Planner {
     to_remind: BTreeSet<NodeId>,
     /// When its next step is due, or the next walk.
     next: Time,
-    /// The next walk begins no earlier, or walks over very many records would use all the time of
-    /// the thread.
+    /// [`Self::on_copied`] starts no walk before this time, and never two in a row: each one sends
+    /// all orders again.
     rests_until: Time,
-    /// The bytes of all copies that were recorded when the last walk began.
+    /// Whether it has started the current or the next walk.
+    is_early: bool,
+    /// `Namespace::copied_bytes` when the last walk began.
     copied_before: u64,
     overdue: Overdue,
     tasks: BTreeMap<(Rank, ChunkHash), Task>,
@@ -260,14 +262,17 @@ impl Planner {
         }
     }
 
-    /// Called with the bytes of all copies that were ever recorded. If the missing ones may be
-    /// among them, the next walk shall tell soon: people and scripts wait for that.
+    /// Called with `Namespace::copied_bytes`. If the missing copies may have been made, the next
+    /// walk shall tell soon: people and scripts wait for that.
     pub fn on_copied(&mut self, bytes: u64) {
         let missing = self.finished.map_or(0, |found| found.weak_bytes);
+        let copied = bytes.saturating_sub(self.copied_before);
         if self.position.is_none()
-            && (1..=bytes.saturating_sub(self.copied_before)).contains(&missing)
+            && (1..=copied).contains(&missing)
+            && self.rests_until < self.next
         {
-            self.next = self.next.min(self.rests_until);
+            self.next = self.rests_until;
+            self.is_early = true;
         }
     }
 
@@ -339,11 +344,11 @@ impl Planner {
             self.led_from = self.began;
         }
         let unsettled = self.retry || self.overflowed || found.weak > 0 || found.misplaced > 0;
-        self.rests_until = now + now.since(self.began) * 4;
-        self.end_walk(match unsettled {
-            true => self.rests_until.max(now + WALK_AGAIN_AFTER),
-            false => now + IDLE_WALK_INTERVAL,
-        });
+        // Walks over very many records must not use all the time of the thread.
+        let rest = now.since(self.began) * 4;
+        let pause = if unsettled { WALK_AGAIN_AFTER.max(rest) } else { IDLE_WALK_INTERVAL };
+        self.rests_until = now + if std::mem::take(&mut self.is_early) { pause } else { rest };
+        self.end_walk(now + pause);
     }
 
     /// Notes which members are alive again that were declared dead.

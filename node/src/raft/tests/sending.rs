@@ -231,6 +231,19 @@ fn bundles_cost_the_leader_no_message_and_no_wake_up() {
 }
 
 #[test]
+fn a_bundle_tells_of_a_commit_that_a_heartbeat_has_told_the_voter() {
+    let (mut world, leader) = eight(14);
+    receivers_of(&mut world, leader, 100);
+    world.run(world.now + BUNDLE_INTERVAL / 5);
+    let now = world.now;
+    world.group(leader).confirm(now);
+    world.drain(leader);
+    world.run(now + BUNDLE_INTERVAL);
+    let last = world.group(leader).last_index();
+    assert!(world.members.values().all(|member| member.state.index == last));
+}
+
+#[test]
 fn a_voter_that_rests_takes_the_leadership_at_once() {
     let (mut world, leader) = eight(14);
     let resting = world.group(leader).resting.expect("all voters are prompt");
