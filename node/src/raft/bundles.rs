@@ -19,8 +19,9 @@ use ::raft::{ProgressState, StateRole};
 use dfs::limits;
 use dfs::types::NodeId;
 
+use super::RaftGroup;
 use super::settings::INFLIGHT_APPENDS_MAX;
-use super::{Bundle, RaftGroup};
+use super::state::Bundle;
 
 /// Time between two bundles.
 pub(super) const INTERVAL: Duration = Duration::from_millis(50);

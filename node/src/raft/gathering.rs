@@ -6,33 +6,16 @@
 
 use dfs::level::{Needs, Since};
 use dfs::limits;
-use dfs::time::Time;
 use dfs::types::NodeId;
 use dfs::wire::message::{RaftKind, RaftMessage, Relay};
 
 use super::bundles::{BYTES_MAX, INTERVAL};
-use super::relay::{bytes_of, last_of};
+use super::convert::{bytes_of, last_of};
+use super::state::{Gathered, Held};
 use super::{Output, RaftGroup, convert};
 
 /// A member confirms so many bytes at once, because the leader keeps them until then.
 const UNCONFIRMED_BYTES_MAX: usize = limits::RAFT_LOG_BYTES_MIN / 4;
-
-/// The confirmation of the last bundles, until another message leaves.
-#[derive(Debug)]
-pub(super) struct Held {
-    pub to: NodeId,
-    pub message: RaftMessage,
-    bytes: usize,
-}
-
-/// Entries that this voter has still to pass on: less than `BYTES_MAX`.
-#[derive(Debug)]
-pub(super) struct Gathered {
-    to: Vec<NodeId>,
-    message: RaftMessage,
-    bytes: usize,
-    pub due: Time,
-}
 
 impl RaftGroup {
     /// Called with a message of the leader that shall reach these members soon.

@@ -21,6 +21,7 @@ use dfs::time::Time;
 use dfs::wire::message::RaftKind;
 
 use super::RaftGroup;
+use super::state::Followed;
 
 /// Leaders of older programs rely on their followers for a whole election timeout.
 const EARLY_ELECTIONS_SINCE: Level = Level::new(18);
@@ -33,23 +34,6 @@ const LATE_AFTER: Duration = Duration::from_millis(450);
 const LATE_FOR: Duration = Duration::from_secs(60);
 /// The others usually miss the leader within this time after this node.
 const ALL_MISS_AFTER: Duration = Duration::from_millis(20);
-
-/// What a follower knows of its leader.
-#[derive(Debug, Default)]
-pub(super) struct Followed {
-    /// Its term, and when its last message arrived.
-    heard: (u64, Time),
-    /// Whether all nodes are new enough for early elections after silence alone.
-    silence_counts: bool,
-    /// Until this time, silence alone does not make this node ask for votes early.
-    pub patient_until: Time,
-    /// Its link has closed, and nothing has come from a leader since.
-    pub is_lost: bool,
-    /// Since when this node misses it. Later than the present if this process has just stalled.
-    missed: Option<Time>,
-    /// When this node will ask for votes.
-    asks_at: Option<Time>,
-}
 
 impl Followed {
     /// Called for each message of the leader. `is_direct`: no other member has passed it on.

@@ -21,6 +21,7 @@ mod proof;
 mod relay;
 mod retention;
 mod settings;
+mod state;
 #[cfg(test)]
 mod tests;
 
@@ -41,12 +42,11 @@ use dfs::types::{NodeId, Term};
 use dfs::wire::message::{RaftKind, RaftMessage, Relay};
 
 pub use convert::Configuration;
-use gathering::{Gathered, Held};
+use convert::bytes_of;
 use log::Log;
-use lost_leader::Followed;
 use proof::Proof;
-use relay::{Receiver, bytes_of};
 pub use settings::Settings;
+use state::{Bundle, Followed, Gathered, Held, Receiver, Transfer};
 
 /// A follower that lacks at most this many entries counts as caught up.
 const CAUGHT_UP_ENTRIES: u64 = 256;
@@ -81,27 +81,6 @@ pub enum Output {
     /// The leader has changed, or the term in which it leads. A new term is not reported while no
     /// leader is known.
     LeaderChanged { leader: Option<NodeId>, term: Term },
-}
-
-/// A snapshot for a follower, from the request for it until the follower has the whole log.
-#[derive(Debug, Default)]
-struct Transfer {
-    /// Index of the snapshot, once the transfer has begun. Later entries are kept for the follower.
-    index: Option<u64>,
-    /// Set when the transfer has ended. If the follower is still behind at this time, another
-    /// snapshot is requested.
-    again_at: Option<Time>,
-}
-
-/// What members without a vote get next, see `bundles`.
-#[derive(Debug, Default)]
-struct Bundle {
-    /// When it has to be sent; `None` if there is nothing to send.
-    due: Option<Time>,
-    /// Size of the entries that were proposed for it.
-    bytes: usize,
-    /// The last entry of the bundle before.
-    sent_to: u64,
 }
 
 /// One member of the replicated log.

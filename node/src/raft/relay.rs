@@ -21,6 +21,7 @@ use dfs::time::Time;
 use dfs::types::NodeId;
 use dfs::wire::message::{RaftKind, RaftMessage, Relay};
 
+use super::convert::{bytes_of, last_of};
 use super::{Output, RaftGroup, bundles};
 
 const RELAYS_SINCE: Level = Level::new(20);
@@ -34,19 +35,6 @@ const LATE_FOR: Duration = Duration::from_secs(10);
 
 /// Receivers, and the message that is the same for all of them.
 type Shared = (Vec<NodeId>, RaftMessage);
-
-/// What a leader knows of a member that it sends entries to.
-#[derive(Debug, Default)]
-pub(super) struct Receiver {
-    /// An entry whose confirmation is awaited, and when that is late.
-    awaited: (u64, Time),
-    /// The same for the last entry that was in a bundle, or that another member was to pass on.
-    relayed: (u64, Time),
-    /// The last entry that a voter was to gather for it.
-    gathered: u64,
-    /// Until this time it gets all entries from the leader itself.
-    late_until: Time,
-}
 
 /// The sender's side.
 impl RaftGroup {
@@ -216,13 +204,4 @@ impl RaftGroup {
 /// What tells the `Append` messages of one term apart.
 fn span(message: &RaftMessage) -> (u64, u64, usize, u64) {
     (message.term, message.index, message.entries.len(), message.commit)
-}
-
-/// The size of its entries. Empty ones count, too.
-pub(super) fn bytes_of(message: &RaftMessage) -> usize {
-    message.entries.iter().map(|entry| size_of_val(entry) + entry.data.len()).sum()
-}
-
-pub(super) fn last_of(message: &RaftMessage) -> u64 {
-    message.index + message.entries.len() as u64
 }

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use dfs::limits;
 use dfs::types::NodeId;
 
-use super::{Output, RaftGroup, Transfer};
+use super::state::Transfer;
+use super::{Output, RaftGroup};
 
 impl RaftGroup {
     /// Requests a snapshot for each follower that has answered recently and needs entries which the

@@ -1,0 +1,73 @@
+//! What a member remembers besides the state of the library.
+
+use dfs::time::Time;
+use dfs::types::NodeId;
+use dfs::wire::message::RaftMessage;
+
+/// A snapshot for a follower, from the request for it until the follower has the whole log.
+#[derive(Debug, Default)]
+pub(super) struct Transfer {
+    /// Index of the snapshot, once the transfer has begun. Later entries are kept for the follower.
+    pub index: Option<u64>,
+    /// Set when the transfer has ended. If the follower is still behind at this time, another
+    /// snapshot is requested.
+    pub again_at: Option<Time>,
+}
+
+/// What members without a vote get next, see `bundles`.
+#[derive(Debug, Default)]
+pub(super) struct Bundle {
+    /// When it has to be sent; `None` if there is nothing to send.
+    pub due: Option<Time>,
+    /// Size of the entries that were proposed for it.
+    pub bytes: usize,
+    /// The last entry of the bundle before.
+    pub sent_to: u64,
+}
+
+/// What a leader knows of a member that it sends entries to, see `relay`.
+#[derive(Debug, Default)]
+pub(super) struct Receiver {
+    /// An entry whose confirmation is awaited, and when that is late.
+    pub awaited: (u64, Time),
+    /// The same for the last entry that was in a bundle, or that another member was to pass on.
+    pub relayed: (u64, Time),
+    /// The last entry that a voter was to gather for it.
+    pub gathered: u64,
+    /// Until this time it gets all entries from the leader itself.
+    pub late_until: Time,
+}
+
+/// Entries that this voter has still to pass on, at most a bundle. See `gathering`.
+#[derive(Debug)]
+pub(super) struct Gathered {
+    pub to: Vec<NodeId>,
+    pub message: RaftMessage,
+    pub bytes: usize,
+    pub due: Time,
+}
+
+/// The confirmation of the last bundles, until another message leaves.
+#[derive(Debug)]
+pub(super) struct Held {
+    pub to: NodeId,
+    pub message: RaftMessage,
+    pub bytes: usize,
+}
+
+/// What a follower knows of its leader, see `lost_leader`.
+#[derive(Debug, Default)]
+pub(super) struct Followed {
+    /// Its term, and when its last message arrived.
+    pub heard: (u64, Time),
+    /// Whether all nodes are new enough for early elections after silence alone.
+    pub silence_counts: bool,
+    /// Until this time, silence alone does not make this node ask for votes early.
+    pub patient_until: Time,
+    /// Its link has closed, and nothing has come from a leader since.
+    pub is_lost: bool,
+    /// Since when this node misses it. Later than the present if this process has just stalled.
+    pub missed: Option<Time>,
+    /// When this node will ask for votes.
+    pub asks_at: Option<Time>,
+}
