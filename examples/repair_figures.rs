@@ -273,6 +273,7 @@ fn watch(
 
 /// What each node stores, once heartbeats have told the leader.
 fn stored_mib(client: &Client) -> Result<BTreeMap<NodeId, f64>, Error> {
+    // Two heartbeats of the slowest kind. The status does not say how old its figures are.
     thread::sleep(Duration::from_secs(1));
     let mib = |one: &MemberReport| (one.member.id, one.stored as f64 / f64::from(1 << 20));
     Ok(client.status()?.members.iter().map(mib).collect())

@@ -14,7 +14,7 @@ use super::convert::{bytes_of, last_of};
 use super::state::{Gathered, Held};
 use super::{Output, RaftGroup, convert};
 
-/// A member confirms so many bytes at once, because the leader keeps them until then.
+/// A member confirms without delay once it has got so many bytes: the leader keeps them until then.
 const UNCONFIRMED_BYTES_MAX: usize = limits::RAFT_LOG_BYTES_MIN / 4;
 
 impl RaftGroup {

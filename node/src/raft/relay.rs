@@ -8,7 +8,7 @@
 //!
 //! To Raft this is only a network that may lose and reorder messages. A member whose answer is late
 //! gets everything from the leader for a while, and passes nothing on. The price: a large entry may
-//! wait for the slower of the two voters, and up to 0.3 s if they have just died.
+//! wait for the slower of the two voters, and up to 0.3 s if the first has just died.
 
 use std::time::Duration;
 
