@@ -341,6 +341,13 @@ impl Peers {
         self.cluster = ClusterId(0);
     }
 
+    /// Whether there is no link to the peer, and none is being dialled. The notices that were sent
+    /// last may be lost then.
+    pub fn is_down(&self, to: &Peer, lane: Lane) -> bool {
+        let state = self.known_connection(to, lane).map(|id| &self.connections[&id].state);
+        state.is_none_or(|state| matches!(state, State::Down { .. }))
+    }
+
     /// Returns the number of requests that wait for an answer.
     pub fn waiting(&self) -> usize {
         self.pending.len()
@@ -374,11 +381,13 @@ impl Peers {
         assert_eq!(waiting, self.pending.len());
     }
 
+    fn known_connection(&self, to: &Peer, lane: Lane) -> Option<u64> {
+        let mut known = self.by_address.get(&to.address)?.iter();
+        known.find(|known| known.0 == to.node && known.1 == lane).map(|&(_, _, id)| id)
+    }
+
     fn connection_to(&mut self, to: &Peer, lane: Lane) -> u64 {
-        let known = self.by_address.get(&to.address).and_then(|connections| {
-            connections.iter().find(|connection| connection.0 == to.node && connection.1 == lane)
-        });
-        if let Some(&(_, _, id)) = known {
+        if let Some(id) = self.known_connection(to, lane) {
             return id;
         }
         if self.connections.len() >= PEERS_MAX {

@@ -357,6 +357,11 @@ impl Io {
         }
     }
 
+    /// See [`Peers::is_down`].
+    pub fn is_link_down(&self, to: NodeId, lane: Lane) -> bool {
+        self.peer(to).is_none_or(|peer| self.links.is_down(&peer, lane))
+    }
+
     /// Sends a request to a member; the answer comes back with `purpose`. Returns whether the
     /// member's address is known.
     pub fn request(

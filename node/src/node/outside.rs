@@ -78,6 +78,7 @@ impl Node {
                 if group.is_some_and(|group| group.last_index() > 0) {
                     self.give_up_tree();
                 }
+                self.snapshots.on_unwanted(self.io.now);
                 self.follow_outside(leader, term, standing);
             }
         }

@@ -11,6 +11,7 @@ use bytes::Bytes;
 
 use dfs::level::{Level, Since};
 use dfs::limits;
+use dfs::link::Lane;
 use dfs::status::Status;
 use dfs::time::Time;
 use dfs::types::{NodeId, Term};
@@ -60,6 +61,8 @@ struct Outgoing {
     arrived: u32,
     /// The last slice has been sent.
     ended: bool,
+    /// The log of the receiver did not reach `index` when the transfer began.
+    was_behind: bool,
     /// When the receiver last acknowledged a slice, or else when the transfer began.
     heard: Time,
 }
@@ -72,6 +75,8 @@ struct Incoming {
     next: u32,
     configuration: Configuration,
     loader: SnapshotLoader,
+    /// When the last slice came.
+    heard: Time,
 }
 
 /// The snapshot transfers of this node, in both directions.
@@ -116,11 +121,16 @@ impl SnapshotTransfers {
         let is_in_group = |node| group.is_some_and(|group| group.configuration().contains(node));
         self.waiting.retain(|&node| is_in_group(node));
         if let Some(outgoing) = &self.outgoing {
-            let delivered = outgoing.ended && outgoing.arrived == outgoing.next;
+            // The last acknowledgement may be lost, but the log shows the same.
+            let is_installed = outgoing.was_behind
+                && group.is_some_and(|group| group.has_entry(outgoing.to, outgoing.index));
+            let delivered = outgoing.ended && (outgoing.arrived == outgoing.next || is_installed);
             // A voter that was declared dead needs the snapshot, too: without its vote there may be
             // no majority, not even to record that it is back.
-            let was_removed = io.map.member(outgoing.to).is_none() || !is_in_group(outgoing.to);
-            if delivered || was_removed || io.now >= outgoing.heard + STALL_MAX {
+            let was_removed = !is_in_group(outgoing.to);
+            // Slices are not repeated, and others may be waiting.
+            let is_lost = io.is_link_down(outgoing.to, Lane::Bulk);
+            if delivered || was_removed || is_lost || io.now >= outgoing.heard + STALL_MAX {
                 self.end(replica, delivered);
             }
         }
@@ -160,6 +170,7 @@ impl SnapshotTransfers {
             next: 1,
             arrived: 0,
             ended: false,
+            was_behind: !group.has_entry(to, index),
             heard: io.now,
         });
         let notice = Notice::Snapshot { id, index, term, sequence: 0, last: false, level };
@@ -208,6 +219,12 @@ impl SnapshotTransfers {
         self.incoming = self.incoming.take().filter(|incoming| incoming.from == leader);
     }
 
+    /// Called when the leader says that this node is to keep no tree. That may be older than the
+    /// first slices, so the part that has come is dropped only if no more follow.
+    pub fn on_unwanted(&mut self, now: Time) {
+        self.incoming.take_if(|incoming| now >= incoming.heard + STALL_MAX);
+    }
+
     /// Processes a slice. Slices of one transfer arrive in order. After a gap this returns an
     /// error, and the sender must begin a new transfer.
     pub fn receive(
@@ -242,6 +259,7 @@ impl SnapshotTransfers {
                 next: 1,
                 configuration,
                 loader: SnapshotLoader::new(slice.level),
+                heard: io.now,
             });
             return Ok(Received { next: 1, installed: false });
         }
@@ -250,7 +268,7 @@ impl SnapshotTransfers {
         };
         let incoming = self.incoming.as_mut().filter(is_next).ok_or(Status::Conflict)?;
         incoming.loader.push(payload)?;
-        incoming.next += 1;
+        (incoming.next, incoming.heard) = (incoming.next + 1, io.now);
         let next = incoming.next;
         let complete = self.incoming.take_if(|_| slice.last);
         let installed = match complete {
@@ -313,11 +331,11 @@ mod tests {
 
     fn incoming(loader: SnapshotLoader) -> Incoming {
         let configuration = Configuration::default();
-        Incoming { from: NodeId(1), id: 5, next: 1, configuration, loader }
+        Incoming { from: NodeId(1), id: 5, next: 1, configuration, loader, heard: Time(0) }
     }
 
-    #[test]
-    fn a_voter_that_was_declared_dead_gets_its_whole_snapshot() {
+    /// A leader that has begun to send a snapshot to the other voter, which was declared dead.
+    fn sending() -> (Io, Replica, SnapshotTransfers) {
         let mut io = io();
         io.map.members = vec![Member { id: NodeId(2), state: MemberState::Dead, ..io.member() }];
         let (random, start) = (io.random.fork(), raft::Start::Joiner);
@@ -329,6 +347,21 @@ mod tests {
         let mut transfers = SnapshotTransfers::default();
         transfers.request(NodeId(2));
         transfers.advance(&mut io, &mut replica);
+        (io, replica, transfers)
+    }
+
+    #[test]
+    fn a_transfer_ends_with_its_link() {
+        let (mut io, mut replica, mut transfers) = sending();
+        io.now = io.now + limits::DIAL_TIMEOUT;
+        io.on_deadline();
+        transfers.advance(&mut io, &mut replica);
+        assert!(transfers.outgoing.is_none(), "the slices were dropped when the dial failed");
+    }
+
+    #[test]
+    fn a_voter_that_was_declared_dead_gets_its_whole_snapshot() {
+        let (mut io, mut replica, mut transfers) = sending();
         let id = transfers.outgoing.as_ref().expect("it has begun").id;
         transfers.on_progress(io.now, NodeId(2), id, 1);
         transfers.advance(&mut io, &mut replica);
@@ -345,6 +378,16 @@ mod tests {
         transfers.on_new_leader(NodeId(1));
         assert!(transfers.incoming.is_some(), "it may begin before it is known to lead");
         transfers.on_new_leader(NodeId(2));
+        assert!(transfers.incoming.is_none());
+    }
+
+    #[test]
+    fn a_part_of_a_tree_that_is_not_wanted_any_more_is_freed() {
+        let incoming = Some(incoming(SnapshotLoader::new(Level::FIRST)));
+        let mut transfers = SnapshotTransfers { incoming, ..SnapshotTransfers::default() };
+        transfers.on_unwanted(Time(1));
+        assert!(transfers.incoming.is_some());
+        transfers.on_unwanted(Time(0) + STALL_MAX);
         assert!(transfers.incoming.is_none());
     }
 

@@ -466,6 +466,7 @@ impl Members {
                 leaving,
                 handed_over: living && leaving && !has_chunks,
                 caught_up,
+                is_blank: !caught_up && answered.is_some_and(|one| one.load.tree.applied == 0),
                 replaceable,
                 awaited,
                 able,

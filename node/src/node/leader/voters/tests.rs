@@ -1,0 +1,479 @@
+//! Tests of the choice of voters and learners.
+
+use super::*;
+use dfs::random::Random;
+
+fn ids(ids: &[u64]) -> BTreeSet<NodeId> {
+    ids.iter().map(|&id| NodeId(id)).collect()
+}
+
+fn present(voters: &[u64], learners: &[u64]) -> Configuration {
+    Configuration { voters: ids(voters), learners: ids(learners), ..Default::default() }
+}
+
+fn healthy(node: u64) -> MemberStatus<'static> {
+    MemberStatus {
+        node: NodeId(node),
+        zone: "",
+        living: true,
+        leaving: false,
+        handed_over: false,
+        caught_up: true,
+        is_blank: false,
+        replaceable: false,
+        awaited: false,
+        able: true,
+        unsure: false,
+        strong: true,
+        halted: false,
+        loses_records: false,
+        has_only_copies: false,
+        lot: node,
+    }
+}
+
+fn dead(node: u64) -> MemberStatus<'static> {
+    MemberStatus { living: false, caught_up: false, replaceable: true, ..healthy(node) }
+}
+
+const EVERYWHERE: Wanted =
+    Wanted { voters: limits::VOTERS_MAX, trees: usize::MAX, may_lose_records: true };
+const EIGHT: Wanted = Wanted { trees: limits::TREES_MAX, ..EVERYWHERE };
+
+fn plan(present: &Configuration, members: &[MemberStatus]) -> (BTreeSet<NodeId>, BTreeSet<NodeId>) {
+    plan_configuration(NodeId(1), present, members, EVERYWHERE)
+}
+
+#[test]
+fn one_voter_below_three_nodes_three_from_then_on() {
+    assert_eq!(plan(&present(&[1], &[]), &[healthy(1), healthy(2)]), (ids(&[1]), ids(&[2])));
+    let late = MemberStatus { caught_up: false, ..healthy(3) };
+    assert_eq!(
+        plan(&present(&[1], &[2]), &[healthy(1), healthy(2), late]),
+        (ids(&[1]), ids(&[2, 3]))
+    );
+    assert_eq!(
+        plan(&present(&[1], &[2, 3]), &[healthy(1), healthy(2), healthy(3), healthy(4)]),
+        (ids(&[1, 2, 3]), ids(&[4]))
+    );
+}
+
+#[test]
+fn a_dead_voter_is_replaced_by_a_spare_and_kept_without_one() {
+    let three = present(&[1, 2, 3], &[]);
+    assert_eq!(plan(&three, &[healthy(1), dead(2), healthy(3)]), (ids(&[1, 2, 3]), ids(&[])));
+    let spare = present(&[1, 2, 3], &[4]);
+    assert_eq!(
+        plan(&spare, &[healthy(1), dead(2), healthy(3), healthy(4)]),
+        (ids(&[1, 3, 4]), ids(&[]))
+    );
+    let recently_dead = MemberStatus { replaceable: false, ..dead(2) };
+    assert_eq!(
+        plan(&spare, &[healthy(1), recently_dead, healthy(3), healthy(4)]),
+        (ids(&[1, 2, 3]), ids(&[4]))
+    );
+    // A voter that is no longer a member: its address has a new incarnation.
+    assert_eq!(plan(&spare, &[healthy(1), healthy(3), healthy(4)]), (ids(&[1, 3, 4]), ids(&[])));
+}
+
+#[test]
+fn a_leaving_voter_is_replaced() {
+    let leaving = MemberStatus { leaving: true, ..healthy(2) };
+    let (voters, _) =
+        plan(&present(&[1, 2, 3], &[4]), &[healthy(1), leaving, healthy(3), healthy(4)]);
+    assert_eq!(voters, ids(&[1, 3, 4]));
+    assert_eq!(plan(&present(&[1, 2], &[]), &[healthy(1), leaving]).0, ids(&[1]));
+    assert_eq!(
+        plan(&present(&[1, 2, 3], &[]), &[healthy(1), leaving, healthy(3)]).0,
+        ids(&[1, 2, 3])
+    );
+    // Of three voters one is gone. When the second has handed over its chunks, it may go, too.
+    assert_eq!(plan(&present(&[1, 2, 3], &[]), &[healthy(1), leaving, dead(3)]).0, ids(&[1, 2, 3]));
+    let last = MemberStatus { handed_over: true, ..leaving };
+    assert_eq!(
+        plan(&present(&[1, 2, 3], &[]), &[healthy(1), last, dead(3)]),
+        (ids(&[1]), ids(&[2]))
+    );
+}
+
+#[test]
+fn five_vote_once_there_are_five() {
+    let five: Vec<MemberStatus> = (1..=5).map(healthy).collect();
+    assert_eq!(plan(&present(&[1, 2, 3], &[4, 5]), &five).0, ids(&[1, 2, 3, 4, 5]));
+    assert_eq!(plan(&present(&[1], &[2, 3, 4, 5]), &five).0, ids(&[1, 2, 3, 4, 5]));
+    // There are never four voters, however many nodes there are.
+    let late = MemberStatus { caught_up: false, ..healthy(5) };
+    assert_eq!(
+        plan(
+            &present(&[1, 2, 3], &[4, 5]),
+            &[healthy(1), healthy(2), healthy(3), healthy(4), late]
+        )
+        .0,
+        ids(&[1, 2, 3])
+    );
+    assert_eq!(
+        plan(
+            &present(&[1], &[2, 3, 4, 5]),
+            &[healthy(1), healthy(2), healthy(3), healthy(4), late]
+        )
+        .0,
+        ids(&[1, 2, 3])
+    );
+    let leaving = MemberStatus { leaving: true, ..healthy(5) };
+    assert_eq!(
+        plan(
+            &present(&[1, 2, 3], &[4, 5]),
+            &[healthy(1), healthy(2), healthy(3), healthy(4), leaving]
+        )
+        .0,
+        ids(&[1, 2, 3])
+    );
+    let seven: Vec<MemberStatus> = (1..=7).map(healthy).collect();
+    assert_eq!(
+        plan(&present(&[1, 2, 3, 4, 5], &[6, 7]), &seven),
+        (ids(&[1, 2, 3, 4, 5]), ids(&[6, 7]))
+    );
+    let one = Wanted { voters: 1, ..EVERYWHERE };
+    assert_eq!(
+        plan_configuration(NodeId(1), &present(&[1], &[2, 3]), &seven, one).0,
+        ids(&[1]),
+        "while the cluster is formed"
+    );
+}
+
+#[test]
+fn a_majority_survives_the_death_of_one_zone() {
+    let zone = |node: u64| ["a", "b", "c"][(node as usize - 1) / 3];
+    let mut nine: Vec<MemberStatus> =
+        (1..=9).map(|node| MemberStatus { zone: zone(node), ..healthy(node) }).collect();
+    let all_at_once = present(&[1], &[2, 3, 4, 5, 6, 7, 8, 9]);
+    assert_eq!(plan(&all_at_once, &nine).0, ids(&[1, 2, 4, 5, 7]));
+    // The nodes of the third zone came last, when there were five voters already.
+    let zone_by_zone = present(&[1, 2, 3, 4, 5], &[6, 7, 8, 9]);
+    assert_eq!(plan(&zone_by_zone, &nine).0, ids(&[1, 2, 4, 5, 7]));
+    let balanced = present(&[1, 2, 4, 5, 7], &[3, 6, 8, 9]);
+    assert_eq!(plan(&balanced, &nine).0, balanced.voters, "at rest");
+    nine[6] = MemberStatus { zone: "c", ..dead(7) };
+    assert_eq!(plan(&balanced, &nine).0, ids(&[1, 2, 4, 5, 8]));
+    let alone = present(&[1], &[]);
+    let three = Wanted { voters: limits::VOTERS, ..EVERYWHERE };
+    let three = plan_configuration(NodeId(1), &alone, &nine, three).0;
+    assert_eq!(three, ids(&[1, 4, 8]));
+}
+
+/// The configuration with at most eight trees.
+fn plan_eight(
+    present: &Configuration,
+    members: &[MemberStatus],
+) -> (BTreeSet<NodeId>, BTreeSet<NodeId>) {
+    plan_configuration(NodeId(1), present, members, EIGHT)
+}
+
+#[test]
+fn eight_of_many_nodes_get_the_log() {
+    let mut twenty: Vec<MemberStatus> = (1..=20).map(healthy).collect();
+    let everywhere = present(&[1, 2, 3, 4, 5], &(6..=20).collect::<Vec<u64>>());
+    let eight = present(&[1, 2, 3, 4, 5], &[6, 7, 8]);
+    let planned = (eight.voters.clone(), eight.learners.clone());
+    assert_eq!(plan_eight(&everywhere, &twenty), planned);
+    assert_eq!(plan_eight(&eight, &twenty), planned, "at rest");
+    twenty.insert(0, MemberStatus { lot: 0, ..healthy(0) });
+    assert_eq!(plan_eight(&eight, &twenty), planned, "a new node has no better claim");
+    twenty.remove(0);
+    // A spare gets the vote of a dead voter. Another node gets the tree, and until it has that,
+    // nobody gives one up.
+    twenty[1] = dead(2);
+    twenty[8].caught_up = false;
+    let after = (ids(&[1, 3, 4, 5, 6]), ids(&[7, 8, 9]));
+    assert_eq!(plan_eight(&eight, &twenty), after);
+    let (_, learners) = plan_eight(&everywhere, &twenty);
+    assert!(learners.len() > 3);
+    // One that leaves keeps the log to its end.
+    twenty[6].leaving = true;
+    twenty[8].caught_up = true;
+    assert_eq!(plan_eight(&eight, &twenty).1, ids(&[7, 8, 9, 10]));
+}
+
+#[test]
+fn spares_of_a_new_cluster_do_not_wait_for_the_snapshots_of_all_others() {
+    let blank = |node| MemberStatus { caught_up: false, is_blank: true, ..healthy(node) };
+    let mut twenty: Vec<MemberStatus> = (1..=20).map(blank).collect();
+    (twenty[0], twenty[19]) = (healthy(1), healthy(20));
+    let formed = present(&[1], &(2..=20).collect::<Vec<u64>>());
+    assert_eq!(plan_eight(&formed, &twenty).1, ids(&[2, 3, 4, 5, 6, 7, 8, 20]));
+}
+
+/// Applies the plan until it changes nothing. Members with the log have caught up by then.
+fn settle(present: Configuration, members: &mut [MemberStatus]) -> Configuration {
+    let mut present = present;
+    for _ in 0..100 {
+        members.iter_mut().for_each(|one| one.caught_up = present.contains(one.node));
+        let (voters, learners) = plan_eight(&present, members);
+        if (&voters, &learners) == (&present.voters, &present.learners) {
+            return present;
+        }
+        (present.voters, present.learners) = (voters, learners);
+    }
+    panic!("it never comes to rest: {present:?}");
+}
+
+#[test]
+fn trees_spread_over_the_zones_although_others_have_the_log() {
+    let zone = |node| if node <= 9 { "a" } else { "b" };
+    let one = |node| MemberStatus { zone: zone(node), ..healthy(node) };
+    let mut members: Vec<MemberStatus> = (1..=18).map(one).collect();
+    let first = settle(present(&[1, 2, 3, 4, 5], &[6, 7, 8, 9]), &mut members[..9]);
+    assert_eq!(first.members().len(), limits::TREES_MAX);
+    let both = settle(first, &mut members);
+    let there = |nodes: &BTreeSet<NodeId>| nodes.iter().filter(|node| node.0 > 9).count();
+    assert_eq!((both.members().len(), there(&both.members())), (8, 4));
+    assert_eq!(there(&both.voters), 2);
+}
+
+#[test]
+fn stores_take_new_ids_one_at_a_time() {
+    let mut members: Vec<MemberStatus> = (1..=20).map(healthy).collect();
+    members[8..].iter_mut().for_each(|one| (one.loses_records, one.caught_up) = (true, false));
+    let before = present(&[1, 2, 3, 4, 5], &[6, 7, 8]);
+    let plan = |present: &Configuration, members: &[MemberStatus], may_lose_records| {
+        let wanted = Wanted { may_lose_records, ..EIGHT };
+        plan_configuration(NodeId(1), present, members, wanted).1
+    };
+    // Two spares die. Their next incarnations may come in a moment.
+    let silent = |node| MemberStatus { awaited: true, ..dead(node) };
+    (members[6], members[7]) = (silent(7), silent(8));
+    assert_eq!(plan(&before, &members, true), ids(&[6, 7, 8]));
+    (members[6], members[7]) = (dead(7), dead(8));
+    assert_eq!(plan(&before, &members, false), ids(&[6]), "copies are missing");
+    let next = present(&[1, 2, 3, 4, 5], &[6, 9]);
+    assert_eq!(plan(&before, &members, true), next.learners);
+    members[8].has_only_copies = true;
+    assert_eq!(plan(&before, &members, true), ids(&[6, 10]));
+    assert_eq!(plan(&next, &members, true), next.learners, "it has not taken its new id yet");
+    // It has: its old id is dead, and the new one is chosen before any other store.
+    members[8] = MemberStatus { loses_records: true, ..silent(9) };
+    assert_eq!(plan(&next, &members, true), next.learners);
+    members.remove(8);
+    members.push(MemberStatus { caught_up: false, lot: 9, ..healthy(21) });
+    assert_eq!(plan(&next, &members, false), ids(&[6, 21]));
+    // A leaving spare may only restart.
+    let next = present(&[1, 2, 3, 4, 5], &[6, 21]);
+    members[5].leaving = true;
+    assert_eq!(plan(&next, &members, true), next.learners);
+    // Without a spare, nobody can replace a dead voter.
+    members.retain(|one| one.node != NodeId(6) && one.node != NodeId(21));
+    assert_eq!(plan(&next, &members, false), ids(&[]), "all voters live");
+    members[1] = dead(2);
+    assert_eq!(plan(&next, &members, false), ids(&[10]));
+}
+
+#[test]
+fn lack_of_room_takes_no_vote_unless_others_have_room() {
+    let full = |node| MemberStatus { strong: false, able: false, ..healthy(node) };
+    let mut members: Vec<MemberStatus> = (1..=8).map(full).collect();
+    let before = present(&[1, 2, 3, 4, 5], &[6, 7, 8]);
+    assert_eq!(plan_eight(&before, &members).0, before.voters);
+    (1..=3).for_each(|node| members[node as usize - 1] = healthy(node));
+    members[2].living = false;
+    assert_eq!(plan_eight(&before, &members).0, before.voters, "one of them is silent");
+    members[2].living = true;
+    assert_eq!(plan_eight(&before, &members), (ids(&[1, 2, 3]), ids(&[])));
+    let two = present(&[1], &[2]);
+    assert_eq!(plan_eight(&two, &[healthy(1), full(2)]).1, ids(&[2]), "the only other copy");
+}
+
+#[test]
+fn nobody_gets_the_tree_before_it_has_said_how_much_room_it_has() {
+    let mut members: Vec<MemberStatus> = (1..=12).map(healthy).collect();
+    members[7] = dead(8);
+    members[8].unsure = true;
+    let before = present(&[1, 2, 3, 4, 5], &[6, 7, 8]);
+    assert_eq!(plan_eight(&before, &members).1, ids(&[6, 7]), "and no other in its place");
+    members[8].unsure = false;
+    assert_eq!(plan_eight(&before, &members).1, ids(&[6, 7, 9]));
+}
+
+#[test]
+fn weak_nodes_vote_only_if_there_are_too_few_strong_ones() {
+    let weak = |node| MemberStatus { strong: false, ..healthy(node) };
+    let mut members: Vec<MemberStatus> = (1..=3).map(healthy).collect();
+    members.extend((4..=20).map(weak));
+    let before = present(&[1, 2, 3], &[4, 5, 6, 7, 8]);
+    assert_eq!(plan_eight(&before, &members).0, before.voters);
+    members[2] = dead(3);
+    let (voters, learners) = plan_eight(&before, &members);
+    assert_eq!(voters, ids(&[1, 2, 4]));
+    // The strong one returns under a new id.
+    members[2] = healthy(3);
+    let meanwhile = Configuration { voters, learners, ..Default::default() };
+    assert_eq!(plan_eight(&meanwhile, &members).0, before.voters);
+}
+
+#[test]
+fn strong_nodes_vote_and_weak_ones_get_the_tree_only_if_they_have_room() {
+    let weak = |node| MemberStatus { strong: false, able: false, ..healthy(node) };
+    let mut members: Vec<MemberStatus> = (1..=20).map(weak).collect();
+    (1..=3).for_each(|node| members[node as usize - 1] = healthy(node));
+    let mixed = present(&[1, 2, 3, 4, 5], &[6, 7, 8]);
+    assert_eq!(plan_eight(&mixed, &members), (ids(&[1, 2, 3]), ids(&[])));
+    members.iter_mut().for_each(|status| status.able = true);
+    assert_eq!(plan_eight(&mixed, &members), (ids(&[1, 2, 3]), ids(&[4, 5, 6, 7, 8])));
+    // The strong ones came last.
+    (18..=20).for_each(|node| members[node as usize - 1] = healthy(node));
+    (1..=3).for_each(|node| members[node as usize - 1] = weak(node));
+    let before = present(&[1, 2, 3], &[4, 5, 6, 7, 8]);
+    let (voters, learners) = plan_eight(&before, &members);
+    assert_eq!(voters, ids(&[1, 18, 19]), "the leader must first hand over");
+    let before = Configuration { voters, learners, ..Default::default() };
+    let (voters, _) = plan_configuration(NodeId(18), &before, &members, EIGHT);
+    assert_eq!(voters, ids(&[18, 19, 20]));
+}
+
+#[test]
+fn five_become_three_when_two_are_gone_and_cannot_be_replaced() {
+    let five = present(&[1, 2, 3, 4, 5], &[]);
+    // With one dead voter, the other four of five may lose one more, just like three of three.
+    assert_eq!(
+        plan(&five, &[healthy(1), dead(2), healthy(3), healthy(4), healthy(5)]).0,
+        five.voters
+    );
+    assert_eq!(
+        plan(&five, &[healthy(1), dead(2), dead(3), healthy(4), healthy(5)]).0,
+        ids(&[1, 4, 5])
+    );
+    let recently_dead = MemberStatus { replaceable: false, ..dead(3) };
+    assert_eq!(
+        plan(&five, &[healthy(1), dead(2), recently_dead, healthy(4), healthy(5)]).0,
+        five.voters,
+        "it may come back"
+    );
+    let spare = present(&[1, 2, 3, 4, 5], &[6]);
+    assert_eq!(
+        plan(&spare, &[healthy(1), dead(2), healthy(3), healthy(4), healthy(5), healthy(6)]).0,
+        ids(&[1, 3, 4, 5, 6])
+    );
+    assert_eq!(
+        plan(&spare, &[healthy(1), dead(2), dead(3), healthy(4), healthy(5), healthy(6)]).0,
+        ids(&[1, 3, 4, 5, 6]),
+        "still five"
+    );
+    // A leaving voter is alive: the dead are replaced before it.
+    let leaving = MemberStatus { leaving: true, ..healthy(2) };
+    assert_eq!(
+        plan(&five, &[healthy(1), leaving, healthy(3), healthy(4), healthy(5)]).0,
+        five.voters
+    );
+    assert_eq!(
+        plan(&spare, &[healthy(1), leaving, dead(3), healthy(4), healthy(5), healthy(6)]).0,
+        ids(&[1, 2, 4, 5, 6])
+    );
+    assert_eq!(
+        plan(&five, &[healthy(1), leaving, dead(3), dead(4), healthy(5)]).0,
+        ids(&[1, 2, 5])
+    );
+    assert_eq!(
+        plan(&present(&[1, 2, 3, 4], &[]), &[healthy(1), dead(2), healthy(3), healthy(4)]).0,
+        ids(&[1, 3, 4])
+    );
+}
+
+/// Draws nodes in random states, some of them voters. A majority of the voters is alive,
+/// because otherwise there would be no leader to call the function.
+fn draw(random: &mut Random) -> (Configuration, Vec<MemberStatus<'static>>) {
+    loop {
+        let count = 1 + random.below(8);
+        let mut members: Vec<MemberStatus> = vec![healthy(1)];
+        for node in 2..=count {
+            let mut status = if random.chance(1, 3) { dead(node) } else { healthy(node) };
+            status.replaceable &= random.chance(2, 3);
+            status.caught_up &= random.chance(3, 4);
+            status.leaving = status.living && random.chance(1, 6);
+            status.handed_over = status.leaving && random.chance(1, 2);
+            members.push(status);
+        }
+        let mut voters = ids(&[1]);
+        let size = [1, 3, 3, 5, 5, 2, 4][random.below(7) as usize];
+        (0..20).for_each(|_| {
+            if voters.len() < size {
+                // The id beyond the list stands for a voter that is no longer a member.
+                voters.insert(NodeId(1 + random.below(count + 1)));
+            }
+        });
+        let living = voters.iter().filter(|&&voter| lives(&members, voter)).count();
+        if 2 * living > voters.len() {
+            return (Configuration { voters, ..Default::default() }, members);
+        }
+    }
+}
+
+fn lives(members: &[MemberStatus], node: NodeId) -> bool {
+    members.iter().any(|status| status.node == node && status.living)
+}
+
+#[test]
+fn no_step_loses_the_majority_and_all_steps_end() {
+    let mut random = Random::new(7);
+    for round in 0..20_000 {
+        let (mut present, mut members) = draw(&mut random);
+        let mut steps = 0;
+        loop {
+            let (voters, learners) = plan(&present, &members);
+            let context = format!("round {round}: {present:?} became {voters:?} of {members:?}");
+            let living = voters.iter().filter(|&&voter| lives(&members, voter)).count();
+            assert!(2 * living > voters.len(), "a majority of the new voters lives: {context}");
+            assert!(voters.contains(&NodeId(1)) && voters.is_disjoint(&learners), "{context}");
+            assert!(
+                !voters.len().is_multiple_of(2) || present.voters.len().is_multiple_of(2),
+                "{context}"
+            );
+            assert!(
+                voters.len() >= present.voters.len().min(limits::VOTERS)
+                    || present.voters.len() == 2
+                    || is_last(NodeId(1), &members),
+                "{context}"
+            );
+            let find = |node: &NodeId| members.iter().find(|status| status.node == *node);
+            let may_go = |node: &NodeId| {
+                find(node).is_none_or(|status| status.replaceable || status.leaving)
+            };
+            assert!(
+                present.voters.difference(&voters).all(may_go),
+                "only voters that are gone lose the vote: {context}"
+            );
+            let may_come = |node: &NodeId| {
+                find(node).is_some_and(|one| one.living && !one.leaving && one.caught_up)
+            };
+            assert!(voters.difference(&present.voters).all(may_come), "{context}");
+            if voters == present.voters {
+                break;
+            }
+            (present.voters, present.learners) = (voters, learners);
+            steps += 1;
+            assert!(steps <= 2, "{context}");
+        }
+        // Once all living members have caught up, and all others are replaceable, there are
+        // enough voters.
+        members.iter_mut().for_each(|status| {
+            (status.caught_up, status.replaceable) = (status.living, !status.living)
+        });
+        let eligible = members.iter().filter(|status| status.living && !status.leaving).count();
+        (0..3).for_each(|_| (present.voters, present.learners) = plan(&present, &members));
+        assert_eq!(plan(&present, &members).0, present.voters, "at rest");
+        assert!(
+            present.voters.len() >= voters_wanted_of(eligible, eligible),
+            "{present:?} of {members:?}"
+        );
+        let unfit = |voter: &&NodeId| {
+            !members.iter().any(|one| one.node == **voter && one.living && !one.leaving)
+        };
+        let others =
+            present.voters.iter().filter(|&&voter| voter != NodeId(1)).filter(unfit).count();
+        let spare = members
+            .iter()
+            .any(|one| one.living && !one.leaving && !present.voters.contains(&one.node));
+        assert!(
+            others == 0 || !spare,
+            "a spare has every place that is free: {present:?} of {members:?}"
+        );
+    }
+}
