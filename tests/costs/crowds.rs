@@ -57,19 +57,23 @@ fn the_leader_sends_as_many_messages_with_thirty_nodes_as_with_ten() {
 #[test]
 fn an_idle_node_without_the_tree_wakes_only_for_heartbeats() {
     let mut cluster = Cluster::new(21, 10);
+    // Two have given up their logs. This one never has one.
+    cluster.run.plan.nodes.push(256 << 20);
+    cluster.run.start_node(10, Start::Join((0..3).map(address).collect()));
+    let is_outside = |(_, node): &(Pid, &Node)| node.namespace().applied() == 0;
     cluster.run.run_for(5 * SECOND);
     let before = cluster.sent_by_all("Ping").frames;
     for _ in 0..200 {
         cluster.run.run_for(10 * MILLISECOND);
         let world = &cluster.run.world;
-        for (pid, _) in world.nodes().filter(|(_, node)| node.group().is_none()) {
+        for (pid, _) in world.nodes().filter(is_outside) {
             let left = world.processes[&pid].next_deadline().saturating_sub(world.now);
             assert!(left > 50 * MILLISECOND, "it would wake in {left} ns");
         }
     }
-    assert_eq!(cluster.run.world.nodes().filter(|(_, node)| node.group().is_none()).count(), 2);
+    assert_eq!(cluster.run.world.nodes().filter(is_outside).count(), 3);
     // In two seconds, ten for each other node with the tree, and five for these.
-    assert_eq!(cluster.sent_by_all("Ping").frames - before, 7 * 10 + 2 * 5);
+    assert_eq!(cluster.sent_by_all("Ping").frames - before, 7 * 10 + 3 * 5);
 }
 
 #[test]

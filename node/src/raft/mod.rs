@@ -331,6 +331,10 @@ impl RaftGroup {
 
     /// When to call [`RaftGroup::on_deadline`].
     pub fn next_deadline(&self) -> Time {
+        if self.last_index() == 0 {
+            // It may wait for ever: most nodes of a large cluster never get a log.
+            return Time::NEVER;
+        }
         let bundle = self.bundle.due.or(self.gathered.as_ref().map(|gathered| gathered.due));
         self.next_heartbeat().min(bundle.unwrap_or(Time::NEVER)).min(self.next_watch())
     }
