@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::cluster_map::ClusterMap;
+use crate::cluster_map::{ClusterMap, Member, MemberState};
 use crate::limits;
 use crate::peers::Peer;
 use crate::random::Random;
@@ -98,6 +98,12 @@ impl Router {
     pub(super) fn target(&self, map: Option<&ClusterMap>) -> Option<Peer> {
         if let Some(leader) = &self.leader {
             return Some(leader.clone());
+        }
+        // Nearly always it is one of the first members. All clients may be searching at once.
+        let members = map.map(|map| self.members_to_ask(map)).unwrap_or_default();
+        let mut heard = members.into_iter().filter(|one| !self.silent.contains_key(&one.address));
+        if let Some(member) = heard.nth(self.next_candidate) {
+            return Some(peer_of(member));
         }
         let mut candidates = self.candidates(map);
         let is_silent = |peer: &Peer| self.silent.contains_key(&peer.address);
@@ -253,7 +259,7 @@ impl Router {
     /// where another cluster had answered, a node of this one may run again: if that was forgotten
     /// too late, the client could take its cluster for gone while a part of it is only unreachable.
     pub(super) fn on_map(&mut self, map: &ClusterMap) {
-        for member in map.members.iter().filter(|member| map.is_living(member.id)) {
+        for member in living(map) {
             self.foreign.remove(&member.address);
         }
         if self
@@ -274,30 +280,8 @@ impl Router {
     /// is needed if all members that this client knows were replaced by new incarnations while the
     /// client was suspended.
     fn candidates(&self, map: Option<&ClusterMap>) -> Vec<Peer> {
-        let mut peers = Vec::new();
-        if let Some(map) = map {
-            let living = || map.members.iter().filter(|member| map.is_living(member.id));
-            let (voters, others): (Vec<_>, Vec<_>) =
-                living().partition(|member| map.voters.contains(&member.id));
-            let members = voters.into_iter().chain(others);
-            peers.extend(
-                members
-                    .map(|member| Peer { address: member.address.clone(), node: Some(member.id) }),
-            );
-            if is_large(map) {
-                // Another order for each client, in which the nodes of a rack are not together.
-                let place = |node: NodeId| Random::new(self.lot ^ node.0).next();
-                peers.sort_by_cached_key(|peer| peer.node.map(place));
-                // If there is a leader, most voters live, however many others are gone.
-                let is_not_in = |nodes: &[NodeId], peer: &Peer| {
-                    peer.node.is_none_or(|node| !nodes.contains(&node))
-                };
-                let own = if self.standbys.is_empty() { OWN_MEMBERS } else { 0 };
-                peers[own..].sort_by_cached_key(|peer| {
-                    (is_not_in(&self.standbys, peer), is_not_in(&map.voters, peer))
-                });
-            }
-        }
+        let members = map.map(|map| self.members_to_ask(map)).unwrap_or_default();
+        let mut peers: Vec<Peer> = members.into_iter().map(peer_of).collect();
         let known: Vec<Address> = peers.iter().map(|peer: &Peer| peer.address.clone()).collect();
         let mut listed = BTreeSet::new();
         for address in
@@ -309,17 +293,42 @@ impl Router {
         }
         peers
     }
+
+    /// The living members, in the order in which they are asked.
+    fn members_to_ask<'a>(&self, map: &'a ClusterMap) -> Vec<&'a Member> {
+        let mut members: Vec<&Member> = living(map).collect();
+        let is_not_voter = |member: &Member| !map.voters.contains(&member.id);
+        if !is_large(map) {
+            members.sort_by_key(|member| is_not_voter(member));
+            return members;
+        }
+        // Another order for each client, in which the nodes of a rack are not together.
+        members.sort_by_cached_key(|member| Random::new(self.lot ^ member.id.0).next());
+        // If there is a leader, most voters live, however many others are gone.
+        let own = if self.standbys.is_empty() { OWN_MEMBERS } else { 0 };
+        members[own..].sort_by_cached_key(|member| {
+            (!self.standbys.contains(&member.id), is_not_voter(member))
+        });
+        members
+    }
+}
+
+fn peer_of(member: &Member) -> Peer {
+    Peer { address: member.address.clone(), node: Some(member.id) }
+}
+
+fn living(map: &ClusterMap) -> impl Iterator<Item = &Member> {
+    map.members.iter().filter(|member| member.state != MemberState::Dead)
 }
 
 /// Whether the cluster has more living nodes than keep the tree.
 fn is_large(map: &ClusterMap) -> bool {
-    map.members.iter().filter(|member| map.is_living(member.id)).count() > limits::TREES_MAX
+    living(map).nth(limits::TREES_MAX).is_some()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster_map::{Member, MemberState};
 
     fn address(port: u16) -> Address {
         Address::Tcp { host: "n".into(), port }
