@@ -134,6 +134,9 @@ impl Cluster {
             |number: u16| Mount::start(&names, &[], &scratch.path().join(number.to_string()));
         let mounts = (0..options.mounts.max(2)).map(start).collect::<Result<Vec<Mount>>>()?;
         fs::create_dir(mounts[0].directory.join("shared"))?;
+        for (number, mount) in mounts.iter().enumerate() {
+            fs::create_dir(mount.directory.join(format!("home{number}")))?;
+        }
         let (idle, costs) = Default::default();
         Ok(Cluster { mounts, client, nodes, _scratch: scratch, leader, idle, costs })
     }
@@ -144,7 +147,8 @@ impl Cluster {
         let worker = |number: usize| {
             let mount = |of: usize| &*self.mounts[of % self.mounts.len()].directory;
             let name = format!("{round}-{number}");
-            Worker { name, own: mount(number), other: mount(number + 1), count }
+            let home = mount(number).join(format!("home{number}"));
+            Worker { name, home, own: mount(number), other: mount(number + 1), count }
         };
         let (began, before) = (Instant::now(), processor_time(self.leader)?);
         thread::scope(|scope| {
@@ -249,6 +253,9 @@ fn processor_time(pid: u32) -> Result<Duration> {
 /// A program that makes `count` operations on its own mount.
 struct Worker<'a> {
     name: String,
+    /// Nobody else uses it. If all workers changed the root, none could cache it for a second, and
+    /// each of their paths would be a request.
+    home: PathBuf,
     own: &'a Path,
     other: &'a Path,
     count: usize,
@@ -256,7 +263,7 @@ struct Worker<'a> {
 
 impl Worker<'_> {
     fn make_directory(&self, name: &str) -> Result<PathBuf> {
-        let directory = self.own.join(format!("{name}{}", self.name));
+        let directory = self.home.join(format!("{name}{}", self.name));
         fs::create_dir(&directory)?;
         Ok(directory)
     }
@@ -291,7 +298,7 @@ fn write_small(worker: Worker) -> Result<()> {
 
 /// The next round gets this memory again.
 fn remove_small(worker: Worker) -> Result<()> {
-    fs::remove_dir_all(worker.own.join(format!("owned{}", worker.name)))?;
+    fs::remove_dir_all(worker.home.join(format!("owned{}", worker.name)))?;
     Ok(File::open(worker.own)?.sync_all()?)
 }
 
