@@ -3,11 +3,11 @@
 //!
 //!     cargo run --release --example repair_figures -- --mib 1024 [OPTIONS]
 //!
-//! Options: `--nodes 4`, `--rate 64`, `--load read` or `--load write`, `--rounds 5`.
+//! Options: `--nodes 4`, `--rate 64`, `--file-kib 64`, `--load read` or `write`, `--rounds 5`.
 //!
-//! `--rate` limits each node to that many MiB a second, each way, so that the processors of
-//! the machine are not what is measured; the time is then compared to the formula `T = detection +
-//! lost / (survivors x rate)`, and to the time in which the busiest survivor can fetch its copies.
+//! `--rate` limits each node to that many MiB a second, both ways together, so that the processors
+//! of the machine are not what is measured. The time is then compared to that of copying alone, if
+//! all survivors send and fetch equal shares: `2 x lost / (survivors x rate)`.
 //! With `--load` a client reads or writes without a pause; its throughput is counted for five
 //! seconds before the death, while copies are being made, and for five seconds after.
 #![allow(clippy::disallowed_methods)]
@@ -44,7 +44,10 @@ struct Options {
     mib: u64,
     /// What each node may move, MiB per second.
     #[arg(long)]
-    rate: Option<u64>,
+    rate: Option<f64>,
+    /// The size of the files. Small ones give many nodes as many chunks as large memories would.
+    #[arg(long, default_value_t = 64 << 10, value_parser = clap::value_parser!(u64).range(5..))]
+    file_kib: u64,
     /// What a client does meanwhile.
     #[arg(long)]
     load: Option<Load>,
@@ -141,16 +144,15 @@ fn main() -> Result<(), Error> {
             median(deaths.iter().map(kept))
         );
     } else if let Some(rate) = options.rate {
-        let formula = noticed + options.mib as f64 / ((options.nodes - 1) * rate) as f64;
+        let share = options.mib as f64 / (options.nodes - 1) as f64;
+        let copying = 2.0 * share / rate;
         println!(
-            "the formula says {formula:.2} s; repair reached {:.2} of the speed that it assumes",
-            (formula - noticed) / (whole - noticed)
+            "copying alone takes {copying:.2} s; repair {:.2} times as long, with detection {:.2}",
+            (whole - noticed) / copying,
+            whole / copying
         );
         let busiest = median(deaths.iter().map(|death| death.busiest));
-        println!(
-            "the busiest survivor fetched {busiest:.0} MiB, which alone takes {:.2} s",
-            busiest / rate as f64
-        );
+        println!("the busiest survivor fetched {:.1} times the mean", busiest / share);
     }
     Ok(())
 }
@@ -170,22 +172,29 @@ fn median(values: impl Iterator<Item = f64>) -> f64 {
 fn measure(options: &Options, round: u64) -> Result<Death, Error> {
     // Two copies of everything; what one node loses the others must take.
     let (stored, memory) = (options.mib * options.nodes / 2, (options.mib * 2 + 1024) << 20);
-    let rate = options.rate.map_or(common::UNLIMITED, |mib| mib << 20);
+    let rate = options.rate.map_or(common::UNLIMITED, |mib| (mib * f64::from(1 << 20)) as u64);
     let (mut nodes, addresses) = common::start_all(options.nodes, memory, rate);
     let client = Client::connect(&addresses, ClientOptions::default())?;
     let (stop, counted, ignored) = (AtomicBool::new(false), AtomicU64::new(0), AtomicU64::new(0));
-    for number in 0..stored / FILE_MIB {
-        let random = Random::new(round << 32 | number);
-        client.put(
-            format!("/{number}").as_bytes(),
-            &mut Source { left: FILE_MIB << 20, random, counted: &ignored },
-        )?;
-    }
+    let files = (stored << 10) / options.file_kib;
+    // As many at a time as there are nodes, because these may be slow.
+    let fill = |first: u64| {
+        (first..files).step_by(options.nodes as usize).try_for_each(|number| {
+            let (left, random) = (options.file_kib << 10, Random::new(round << 32 | number));
+            let mut source = Source { left, random, counted: &ignored };
+            client.put(format!("/{number}").as_bytes(), &mut source).map(drop)
+        })
+    };
+    thread::scope(|scope| {
+        let threads: Vec<_> =
+            (0..options.nodes).map(|first| scope.spawn(move || fill(first))).collect();
+        threads.into_iter().try_for_each(|thread| thread.join().expect("it does not panic"))
+    })?;
     client.sync()?;
     thread::scope(|scope| {
         let load = options.load.map(|load| {
             let (stop, counted, addresses) = (&stop, &counted, &addresses);
-            scope.spawn(move || run_load(load, addresses, stored / FILE_MIB, round, stop, counted))
+            scope.spawn(move || run_load(load, addresses, files, round, stop, counted))
         });
         let death = watch(&client, &mut nodes, &counted, load.is_some());
         stop.store(true, Ordering::Relaxed);

@@ -113,6 +113,8 @@ pub struct ClusterMap {
     pub level: Since<13, Level>,
     /// The members that keep the log and the tree, voters included. Empty if all do.
     pub trees: Since<16, Vec<NodeId>>,
+    /// Whether chunks fall into more groups, see [`crate::placement`]. Once set, it stays.
+    pub has_many_groups: Since<22, bool>,
 }
 
 impl ClusterMap {
@@ -175,7 +177,7 @@ impl ClusterMap {
     /// How many replicas each chunk needs: `replicas`, or one on each storage node if there are
     /// fewer. So many nodes must confirm a chunk before a commit may name it.
     pub fn replicas_needed(&self) -> usize {
-        (self.replicas as usize).min(self.storage_nodes().count())
+        self.storage_nodes().take(self.replicas.into()).count()
     }
 
     /// Explains in one sentence why the cluster tolerates fewer failures than promised; `None` if

@@ -2,6 +2,12 @@
 //! and weighted rendezvous hashing over the cluster map determines the order of the nodes for each
 //! group.
 //!
+//! Repair is as slow as the survivor that shares the most groups with a dead node. Of 4,096 groups,
+//! one of a hundred nodes has only eighty. So a cluster of more than sixteen nodes takes 65,536.
+//! That gives most chunks other owners. So it happens only when a new node joins or the level is
+//! raised, and only while at most a sixteenth of the capacity is used. The price: a cluster that
+//! was fuller keeps the few groups, and older clients put chunks on nodes from which they move on.
+//!
 //! A process that is started again has a new identity, and placement by identity would move
 //! everything. So placement knows nodes by their address: a process that returns at the same
 //! address gets the share that it had. The price: addresses must be stable to profit from it.
@@ -13,24 +19,43 @@ use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
 use crate::cluster_map::{ClusterMap, Member};
+use crate::level::Level;
 use crate::random::Random;
 use crate::types::{Address, ChunkHash, ClusterId, Epoch, NodeId};
 
-/// Number of placement groups in a cluster.
+/// Number of placement groups in a cluster, unless [`ClusterMap::has_many_groups`].
 pub const PLACEMENT_GROUPS: u32 = 4096;
+/// Their number if it has. Chunks in the order of their hashes then come group by group.
+pub const MANY_GROUPS: u32 = 1 << 16;
+/// The level from which on a cluster may have that many.
+const MANY_GROUPS_SINCE: Level = Level::new(22);
+/// Up to so many storage nodes share few groups evenly enough.
+pub const FEW_GROUPS_NODES_MAX: usize = 16;
 
 /// The costs of so many nodes are computed together. Each is a long chain of multiplications, and
 /// the processor can work on several chains at once.
 const LANES: usize = 4;
 
-/// A placement group, below [`PLACEMENT_GROUPS`].
+/// A placement group, below [`PLACEMENT_GROUPS`] or [`MANY_GROUPS`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PlacementGroup(pub u32);
 
-/// The group of a chunk.
-pub fn group_of(hash: &ChunkHash) -> PlacementGroup {
+/// The group of a chunk in this cluster.
+pub fn group_in(map: &ClusterMap, hash: &ChunkHash) -> PlacementGroup {
     let word = u32::from_le_bytes([hash.0[0], hash.0[1], hash.0[2], hash.0[3]]);
-    PlacementGroup(word % PLACEMENT_GROUPS)
+    PlacementGroup(word % if map.has_many_groups.0 { MANY_GROUPS } else { PLACEMENT_GROUPS })
+}
+
+/// The group of a chunk in a cluster with [`PLACEMENT_GROUPS`].
+pub fn group_of(hash: &ChunkHash) -> PlacementGroup {
+    group_in(&ClusterMap::default(), hash)
+}
+
+/// Whether the cluster should take many groups, once its chunks can move.
+pub fn lacks_groups(map: &ClusterMap) -> bool {
+    map.level.0 >= MANY_GROUPS_SINCE
+        && !map.has_many_groups.0
+        && map.storage_nodes().count() > FEW_GROUPS_NODES_MAX
 }
 
 /// Returns all storage nodes in the order in which they are preferred as holders of the group. The
@@ -57,6 +82,48 @@ fn order_of(keyed: &[(u64, &Member)], group: PlacementGroup) -> Vec<NodeId> {
         .map(|(_, member)| member)
         .partition(|member| member.zone.is_empty() || zones.insert(member.zone.as_str()));
     first.into_iter().chain(rest).map(|member| member.id).collect()
+}
+
+/// The first `count` nodes of [`order_of`], which are much cheaper than all. `zones`: how many the
+/// nodes have.
+fn first_of<'a>(
+    keyed: impl Iterator<Item = (u64, &'a Member)> + Clone,
+    group: PlacementGroup,
+    count: usize,
+    zones: usize,
+) -> Vec<NodeId> {
+    let is_near = |a: &Member, b: &Member| !a.zone.is_empty() && a.zone == b.zone;
+    let mut first = best_of(keyed.clone(), group, count.min(zones), is_near);
+    if count > zones {
+        let rest = keyed.filter(|(_, member)| !first.contains(&member.id));
+        first.extend(best_of(rest, group, count - zones, |_, _| false));
+    }
+    first
+}
+
+/// The `count` best nodes, in order. Of those that are near each other, only the best one counts.
+fn best_of<'a>(
+    keyed: impl Iterator<Item = (u64, &'a Member)>,
+    group: PlacementGroup,
+    count: usize,
+    is_near: impl Fn(&Member, &Member) -> bool,
+) -> Vec<NodeId> {
+    let mut best: Vec<(u64, &Member)> = Vec::with_capacity(count + 1);
+    for (key, member) in keyed {
+        let word = draw(key, group);
+        let last = best.last().filter(|_| best.len() == count);
+        if last.is_some_and(|last| compare((least_cost(word), member), *last).is_gt()) {
+            continue;
+        }
+        let [cost] = negative_log2([word]);
+        let place = best.partition_point(|other| compare(*other, (cost, member)).is_lt());
+        if !best[..place].iter().any(|(_, other)| is_near(other, member)) {
+            best.retain(|(_, other)| !is_near(other, member));
+            best.insert(place, (cost, member));
+            best.truncate(count);
+        }
+    }
+    best.iter().map(|(_, member)| member.id).collect()
 }
 
 /// Returns the owners of the group: the first R nodes of its order, or all nodes if there are
@@ -102,7 +169,7 @@ fn key_of(address: &Address) -> u64 {
     u64::from_le_bytes(*hash.0.first_chunk().expect("a hash has 32 bytes"))
 }
 
-/// Caches the orders for one map. Each order is computed when it is first needed.
+/// Caches the orders for one map. Each is computed when it is first needed, and only as far.
 #[derive(Debug, Default)]
 pub struct PlacementTable {
     /// The map that `keys` and `orders` belong to.
@@ -111,7 +178,10 @@ pub struct PlacementTable {
     nodes: Vec<Member>,
     /// Their keys, in the same order.
     keys: Vec<u64>,
-    orders: Vec<Option<Box<[NodeId]>>>,
+    /// How many zones they have.
+    zones: usize,
+    /// [`PLACEMENT_GROUPS`] places. If there are more groups, several share one.
+    orders: Vec<(PlacementGroup, Box<[NodeId]>)>,
 }
 
 impl PlacementTable {
@@ -122,25 +192,42 @@ impl PlacementTable {
 
     /// Like [`order`], but cached until the map changes.
     pub fn order(&mut self, map: &ClusterMap, group: PlacementGroup) -> &[NodeId] {
+        self.first(map, group, usize::MAX)
+    }
+
+    /// Like [`owners`], but cached until the map changes.
+    pub fn owners(&mut self, map: &ClusterMap, group: PlacementGroup) -> &[NodeId] {
+        self.first(map, group, map.replicas.into())
+    }
+
+    /// The first `count` nodes of the order, or all if there are fewer.
+    pub fn first(&mut self, map: &ClusterMap, group: PlacementGroup, count: usize) -> &[NodeId] {
         let version = (map.cluster, map.epoch);
         if self.version != version || self.orders.is_empty() {
             self.version = version;
             if self.orders.is_empty() || !map.storage_nodes().eq(&self.nodes) {
                 self.orders.clear();
-                self.orders.resize(PLACEMENT_GROUPS as usize, None);
+                self.orders.resize(PLACEMENT_GROUPS as usize, (PlacementGroup(0), Box::default()));
                 self.nodes = map.storage_nodes().cloned().collect();
                 self.keys = self.nodes.iter().map(|member| key_of(&member.address)).collect();
+                let mut zones = BTreeSet::new();
+                let is_first =
+                    |one: &&Member| one.zone.is_empty() || zones.insert(one.zone.clone());
+                self.zones = self.nodes.iter().filter(is_first).count();
             }
         }
-        let keyed = self.keys.iter().copied().zip(&self.nodes);
-        self.orders[(group.0 % PLACEMENT_GROUPS) as usize]
-            .get_or_insert_with(|| order_of(&keyed.collect::<Vec<_>>(), group).into_boxed_slice())
-    }
-
-    /// Like [`owners`], but cached until the map changes.
-    pub fn owners(&mut self, map: &ClusterMap, group: PlacementGroup) -> &[NodeId] {
-        let nodes = self.order(map, group);
-        &nodes[..nodes.len().min(map.replicas as usize)]
+        let count = count.min(self.nodes.len());
+        let (cached, order) = &mut self.orders[(group.0 % PLACEMENT_GROUPS) as usize];
+        if *cached != group || order.len() < count {
+            let keyed = self.keys.iter().copied().zip(&self.nodes);
+            let nodes = if count < self.nodes.len() {
+                first_of(keyed, group, count, self.zones)
+            } else {
+                order_of(&keyed.collect::<Vec<_>>(), group)
+            };
+            (*cached, *order) = (group, nodes.into());
+        }
+        &order[..count]
     }
 }
 
@@ -156,7 +243,17 @@ fn compare(a: (u64, &Member), b: (u64, &Member)) -> Ordering {
 /// values are exponentially distributed. So each node has the smallest `cost / weight` with a
 /// probability in proportion to its weight (weighted rendezvous hashing).
 fn costs(keys: [u64; LANES], group: PlacementGroup) -> [u64; LANES] {
-    negative_log2(keys.map(|key| mix(key ^ mix(group.0 as u64 + 1))))
+    negative_log2(keys.map(|key| draw(key, group)))
+}
+
+/// The pseudo-random number of a node for a group.
+fn draw(key: u64, group: PlacementGroup) -> u64 {
+    mix(key ^ mix(group.0 as u64 + 1))
+}
+
+/// A lower bound of the cost of this number, close for low costs: -log2(x) >= 23/16 * (1 - x).
+fn least_cost(word: u64) -> u64 {
+    (!word >> 32) * 23 / 16
 }
 
 /// The first random number for this seed. Different seeds have different ones, so nodes with
@@ -347,6 +444,47 @@ mod tests {
         map.members[1].state = MemberState::Leaving;
         assert_eq!(owners(&map, PlacementGroup(7)), vec![NodeId(4)]);
         assert!(owners(&ClusterMap::default(), PlacementGroup(7)).is_empty());
+    }
+
+    #[test]
+    fn the_first_nodes_are_those_of_the_whole_order() {
+        let mut random = Random::new(1);
+        for _ in 0..300 {
+            let zones = &["a", "b", "c", "", "d", "e"][..1 + random.below(6) as usize];
+            let (nodes, is_equal) = (random.below(40), random.chance(1, 2));
+            let node = |id| {
+                let memory = if is_equal { 1 << 30 } else { 1 << random.below(40) };
+                (id, memory, zones[random.below(zones.len() as u64) as usize])
+            };
+            let map = map(&(1..=nodes).map(node).collect::<Vec<_>>());
+            let mut table = PlacementTable::new();
+            for _ in 0..100 {
+                // These share places in the table.
+                let group = PlacementGroup(random.below(32) as u32 * PLACEMENT_GROUPS / 2);
+                let (all, count) = (order(&map, group), random.below(6) as usize);
+                assert_eq!(table.first(&map, group, count), &all[..count.min(all.len())]);
+            }
+        }
+    }
+
+    #[test]
+    fn many_groups_spread_the_repair_of_one_of_a_hundred_nodes() {
+        let (map, mut table) = (map(&equal(100)), PlacementTable::new());
+        // The traffic of the busiest survivor, in and out, against the mean.
+        let mut unevenness = |groups: u32| {
+            let mut traffic = std::collections::BTreeMap::<NodeId, f64>::new();
+            for group in (0..groups).map(PlacementGroup) {
+                let (nodes, dead) = (table.first(&map, group, 3), map.members[0].id);
+                for node in nodes.iter().filter(|node| nodes[..2].contains(&dead) && **node != dead)
+                {
+                    *traffic.entry(*node).or_default() += 1.0;
+                }
+            }
+            traffic.values().copied().fold(0.0, f64::max) * 99.0 / traffic.values().sum::<f64>()
+        };
+        let (few, many) = (unevenness(PLACEMENT_GROUPS), unevenness(MANY_GROUPS));
+        println!("{few:.2}, then {many:.2}");
+        assert!(few > 2.5 && many < 1.7, "{few:.2}, then {many:.2}");
     }
 
     #[test]

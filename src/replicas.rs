@@ -43,7 +43,7 @@ impl Replicas {
 
     /// The same, or one for each storage node if there are fewer.
     pub fn needed(self, map: &ClusterMap) -> usize {
-        self.wanted(map).min(map.storage_nodes().count())
+        map.storage_nodes().take(self.wanted(map)).count()
     }
 
     /// How many nodes must have a chunk before a commit may name it. Not more than for any other

@@ -37,6 +37,7 @@ pub fn serve_if_node() {
     // Without an address the node would listen on a Unix socket, and leave its file behind when it
     // is killed.
     options.listen = "127.0.0.1:0".parse().expect("an address");
+    options.one_release = true;
     options.rate = Some(number(rate)).filter(|&rate| rate != UNLIMITED);
     let served = event_loop::serve(&options, &Stop::default(), |address, _, _| {
         println!("{address}");

@@ -239,6 +239,36 @@ fn the_death_of_one_of_a_hundred_nodes_disturbs_no_longer_than_that_of_one_of_fi
 }
 
 #[test]
+fn the_seventeenth_node_of_a_new_cluster_brings_more_groups() {
+    let mut cluster = Cluster::new(27, placement::FEW_GROUPS_NODES_MAX);
+    let client = cluster.client();
+    let (ino, _) = cluster.create(client);
+    let write = |cluster: &mut Cluster, at: u64| {
+        cluster.write(client, ino, at << 20, &content(at, 8000));
+    };
+    (0..100).for_each(|at| write(&mut cluster, at));
+    cluster.run.plan.nodes.push(256 << 20);
+    cluster.run.start_node(16, Start::Join((0..3).map(address).collect()));
+    // The client goes on while the chunks move.
+    for at in 100..200 {
+        write(&mut cluster, at);
+        cluster.run.run_for(20 * MILLISECOND);
+    }
+    cluster.run.run_for(10 * SECOND);
+    let (map, namespace) = (cluster.leader().map(), cluster.leader().namespace());
+    assert!(map.has_many_groups.0);
+    for placed in namespace.placed_chunks_after(None) {
+        let mut owners = placement::owners(map, placement::group_in(map, &placed.hash));
+        owners.sort();
+        assert_eq!(placed.holders, owners);
+    }
+    let (reader, copies) = (cluster.client(), cluster.leader().namespace().copied_bytes() / 8000);
+    (0..200).for_each(|at| assert!(cluster.read(reader, ino, at << 20, 8000) == content(at, 8000)));
+    assert_eq!(cluster.stored(), 2 * 200 * 8000);
+    assert!((100..250).contains(&copies), "{copies}: only the older chunks move, and only once");
+}
+
+#[test]
 fn names_that_many_mounts_make_by_turns_cost_four_requests_and_few_recalls() {
     let mut cluster = Cluster::new(25, 3);
     let mounts: [Pid; 12] = std::array::from_fn(|_| cluster.writeback_client());

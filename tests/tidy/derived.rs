@@ -2,7 +2,8 @@
 //! programs on one machine meet. Programs of all releases must get these values.
 
 use dfs::cluster_map::{ClusterMap, Member, MemberState};
-use dfs::placement::{group_of, owners};
+use dfs::level::Since;
+use dfs::placement::{group_in, group_of, owners};
 use dfs::secret::Secret;
 use dfs::types::{ChunkHash, ClusterId, NodeId};
 use dfs::wire::frame::{FrameKind, Header, Names, SealedHead};
@@ -46,6 +47,11 @@ fn frozen_owners_follow_from_the_map() {
         .map(|content| owners(content).iter().map(|node| node.0).collect())
         .collect();
     assert_eq!(all, [[5, 4], [5, 2], [2, 5], [5, 2], [2, 5], [5, 4]]);
+
+    let many = ClusterMap { has_many_groups: Since(true), ..map.clone() };
+    let mut hash = ChunkHash::of(b"");
+    hash.0[..3].copy_from_slice(&[0x21, 0x43, 0x65]);
+    assert_eq!([&map, &many].map(|map| group_in(map, &hash).0), [0x321, 0x4321]);
 }
 
 #[test]

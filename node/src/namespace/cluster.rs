@@ -5,12 +5,16 @@ use std::collections::BTreeSet;
 use dfs::cluster_map::{Member, MemberState, TREES_SINCE};
 use dfs::level::{Level, Since};
 use dfs::limits;
+use dfs::placement;
 use dfs::status::Status;
 use dfs::types::{Address, ClusterId, Epoch, NodeId, SessionId};
-use dfs::wire::namespace::OpReply;
+use dfs::wire::namespace::{OpReply, Space};
 
 use super::command::{Effect, Raise};
 use super::state::Namespace;
+
+/// At most this fraction (1/16) of the capacity moves because the cluster takes more groups.
+const MOVED_SHARE: u64 = 16;
 
 impl Namespace {
     /// Creates the cluster. It serves clients once nodes at all `awaited` addresses have joined.
@@ -107,7 +111,16 @@ impl Namespace {
         }
         self.header.map.level = Since(raise.level);
         self.advance_epoch();
+        self.take_many_groups();
         Ok(OpReply::Done)
+    }
+
+    /// Called when the epoch has just advanced. See [`placement`].
+    fn take_many_groups(&mut self) {
+        if placement::lacks_groups(&self.header.map) {
+            let Space { used, capacity, .. } = self.space();
+            self.header.map.has_many_groups = Since(used <= capacity / MOVED_SHARE);
+        }
     }
 
     /// Adds or updates a member. Removes other members with its address, because it has replaced
@@ -149,6 +162,7 @@ impl Namespace {
             .filter(|other| other.address == member.address)
             .map(|m| m.id)
             .collect();
+        let is_new = replaced.is_empty();
         for node in replaced.into_iter().filter(|&node| node != member.id) {
             self.drop_member(node);
         }
@@ -172,6 +186,10 @@ impl Namespace {
         self.header.died_while_leaving.remove(&member.id);
         self.header.map.awaited.retain(|address| *address != member.address);
         self.advance_epoch();
+        // After a restart, repair has more urgent work.
+        if is_new {
+            self.take_many_groups();
+        }
         Ok(OpReply::Done)
     }
 

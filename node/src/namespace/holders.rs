@@ -111,7 +111,7 @@ impl Namespace {
         else {
             return;
         };
-        let order = self.placement.order(map, placement::group_of(hash));
+        let order = self.placement.order(map, placement::group_in(map, hash));
         let mut holders: Vec<NodeId> =
             chunk.holders.iter().copied().filter(|&holder| map.is_living(holder)).collect();
         let (known, needed) = (holders.contains(&node), chunk.replicas.0.needed(map));
@@ -169,7 +169,7 @@ impl Namespace {
         // may be needed once it is back.
         !map.member(node).is_some_and(|member| member.takes_chunks())
             || count_replicas(map, &chunk.holders) < needed
-            || self.placement.order(map, placement::group_of(hash))[..needed].contains(&node)
+            || self.placement.first(map, placement::group_in(map, hash), needed).contains(&node)
     }
 }
 

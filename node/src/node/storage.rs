@@ -210,9 +210,10 @@ impl Storage {
     /// one. A client with the newest map is accepted in any case: it may have skipped owners that
     /// are full or dead.
     fn check_placement(&mut self, io: &Io, epoch: Epoch, hash: &ChunkHash) -> Result<(), Status> {
-        if epoch >= io.map.epoch
-            || self.placement.owners(&io.map, placement::group_of(hash)).contains(&io.id)
-        {
+        // Older clients do not know of many groups.
+        let groups = [placement::group_in(&io.map, hash), placement::group_of(hash)];
+        let owns = |group| self.placement.owners(&io.map, group).contains(&io.id);
+        if epoch >= io.map.epoch || groups.into_iter().any(owns) {
             return Ok(());
         }
         Err(Status::StaleMap)

@@ -17,6 +17,7 @@
 //! walk shows it all of that, and no other copy becomes surplus before it has answered.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::hint::black_box;
 use std::time::Duration;
 
 use dfs::capacity::chunk_charge;
@@ -31,7 +32,8 @@ use dfs::wire::message::{CopyOrder, HeldCopy};
 use super::overdue::Overdue;
 use crate::namespace::{Namespace, PlacedChunk, count_replicas};
 
-/// Pause after each step of a walk, so that the thread can process other work in between.
+/// Pause after each step of a walk, so that it takes little of the thread. The first walk with a
+/// new map makes none once it finds copies missing. Other work still runs between its steps.
 const STEP_PAUSE: Duration = Duration::from_millis(1);
 /// Pause between two walks while copies are missing or misplaced.
 const WALK_AGAIN_AFTER: Duration = Duration::from_millis(500);
@@ -307,11 +309,11 @@ impl Planner {
             self.overdue.begin_walk(now);
         }
         self.is_led &= here.is_leader;
-        let mut visited = 0;
-        let mut last = None;
-        for placed in namespace.placed_chunks_after(self.position).take(REPAIR_WALK_VISITS) {
-            visited += 1;
-            last = Some(placed.hash);
+        let step: Vec<PlacedChunk> =
+            namespace.placed_chunks_after(self.position).take(REPAIR_WALK_VISITS).collect();
+        // The holders lie all over the memory. In this short loop the waits for them overlap.
+        step.iter().for_each(|placed| _ = black_box(placed.holders.first().copied()));
+        for &placed in &step {
             let number = u64::from(placed.hash.0[31]);
             let is_turn = number % REMINDED_SHARE == self.walks % REMINDED_SHARE;
             if is_turn || !self.to_remind.is_empty() {
@@ -325,15 +327,25 @@ impl Planner {
                 self.found.backlog.misplaced_bytes += u64::from(placed.length);
                 continue;
             }
-            let order = self.placement.order(map, placement::group_of(&placed.hash));
+            // Nearly all chunks are on their owners. To see that needs no whole order.
+            let group = placement::group_in(map, &placed.hash);
+            let needed = placed.replicas.needed(map);
+            let owners = self.placement.first(map, group, needed);
+            if (owners.len(), placed.holders.len()) == (needed, needed)
+                && owners.iter().all(|owner| placed.holders.contains(owner))
+            {
+                continue;
+            }
+            let order = self.placement.order(map, group);
             let (found, overdue) = (&mut self.found, &mut self.overdue);
             if let Some((rank, task)) = judge(now, map, order, &placed, here, found, overdue) {
                 self.add_task(rank, task);
             }
         }
-        self.position = last.or(self.position);
-        if visited == REPAIR_WALK_VISITS {
-            self.next = now + STEP_PAUSE;
+        self.position = step.last().map(|placed| placed.hash).or(self.position);
+        if step.len() == REPAIR_WALK_VISITS {
+            let is_urgent = self.finished.is_none() && self.found.backlog.weak > 0;
+            self.next = if is_urgent { now } else { now + STEP_PAUSE };
             return;
         }
         let found = self.found.backlog;

@@ -260,7 +260,13 @@ impl Uploads {
         // The session must be open. Nodes treat uploads of a session that the cluster does not know
         // as garbage, and would delete the chunk after returning a receipt.
         if missing > 0 && io.now >= upload.retry_at && io.is_ready() {
-            let order = self.placement.order(map, placement::group_of(&upload.hash));
+            // Usually the first nodes will do, and the whole order of a large cluster is costly.
+            let group = placement::group_in(map, &upload.hash);
+            let first = self.placement.first(map, group, missing);
+            let is_usual = upload.tried.is_empty()
+                && upload.receipts.is_empty()
+                && !first.iter().any(|node| loads.is_silent(io.now, *node));
+            let order = if is_usual { first } else { self.placement.order(map, group) };
             for node in upload.choose(io.now, map, order, loads, missing) {
                 upload.send(io, loads, id, node);
             }

@@ -1,6 +1,9 @@
 //! Chunk records: references, uploads, and which nodes hold a copy.
 
+use dfs::placement;
+
 use super::*;
+use crate::repair::{LocalNode, Planner};
 
 #[test]
 fn a_chunk_lives_as_long_as_an_extent_refers_to_it() {
@@ -147,8 +150,8 @@ fn verdicts_tell_nodes_which_copies_to_keep() {
     let ino = world.file("a");
     // A chunk that node 3 does not own.
     let owners = |fill| {
-        let group = dfs::placement::group_of(&upload(fill, 1).0);
-        dfs::placement::owners(world.namespace.map(), group)
+        let group = placement::group_of(&upload(fill, 1).0);
+        placement::owners(world.namespace.map(), group)
     };
     let fill = (1..=255).find(|&fill| !owners(fill).contains(&NodeId(3))).unwrap();
     world.write_chunk(ino, 0, claim(fill, 1, &[1, 2])).unwrap();
@@ -206,7 +209,7 @@ fn copies_are_recorded_where_they_are_wanted_and_surplus_ones_go() {
     (3..=4).for_each(|node| world.join(node));
     let ino = world.file("a");
     let hash = upload(1, 1).0;
-    let order = dfs::placement::order(world.namespace.map(), dfs::placement::group_of(&hash));
+    let order = placement::order(world.namespace.map(), placement::group_of(&hash));
     let ids: Vec<u64> = order.iter().map(|node| node.0).collect();
     // Reports a copy of that upload. Returns the recorded holders, the owners first, and the nodes
     // that may delete their copies.
@@ -259,8 +262,8 @@ fn a_copy_that_is_alone_in_its_zone_is_not_surplus() {
         world.apply(Command::SetMember(member)).unwrap();
     }
     let ino = world.file("a");
-    let group = dfs::placement::group_of(&upload(1, 1).0);
-    let order = dfs::placement::order(world.namespace.map(), group);
+    let group = placement::group_of(&upload(1, 1).0);
+    let order = placement::order(world.namespace.map(), group);
     let [first, second, third, fourth] = order[..] else { panic!("{order:?}") };
     // Both owners were full when the chunk was written. Now one has room, and makes a copy.
     let chunk = claim(1, 1, &[third.0, fourth.0]);
@@ -286,4 +289,92 @@ fn nodes_can_leave_although_no_more_holders_of_their_chunks_can_be_recorded() {
     let holders = world.namespace.placed_chunk(&chunk.hash).unwrap().holders;
     assert_eq!(holders, (3..=10).map(NodeId).collect::<Vec<_>>());
     world.namespace.check_invariants();
+}
+
+/// Returns a new file whose chunks of that length are on their owners.
+fn store_on_owners(world: &mut World, count: u64, length: u32) -> InodeId {
+    let (ino, mut table) = (world.file("placed"), placement::PlacementTable::new());
+    for first in (0..count).step_by(16) {
+        let map = world.namespace.map();
+        let claim = |number: u64| {
+            let hash = ChunkHash::of(&number.to_le_bytes());
+            let receipts = table.owners(map, placement::group_in(map, &hash)).to_vec();
+            let upload_id = UploadId { session: SESSION, counter: number + 1 };
+            ChunkClaim { hash, length, upload_id, receipts }
+        };
+        let claims: Vec<ChunkClaim> = (first..first + 16).map(claim).collect();
+        let patch = |(at, claim)| chunk_patch(WriteAt::Offset(at * SLOT), claim);
+        world.patch(ino, (first..).zip(&claims).map(patch).collect(), claims).unwrap();
+    }
+    ino
+}
+
+/// Nodes join a cluster whose level was raised.
+fn join_raised(world: &mut World, nodes: std::ops::RangeInclusive<u64>) {
+    for node in nodes {
+        let command = Command::SetMember(member(node, node as u16));
+        let entry = LogEntry { command, level: world.namespace.level(), ..LogEntry::empty() };
+        let index = world.namespace.applied() + 1;
+        world.apply_after_panic(index, &entry).unwrap();
+        world.log.push((index, entry));
+    }
+}
+
+#[test]
+fn a_large_cluster_takes_many_groups_only_while_little_has_to_move() {
+    let has_many = |world: &World| world.namespace.map().has_many_groups.0;
+    let mut old = World::new();
+    (3..=17).for_each(|node| old.join(node));
+    assert!(!has_many(&old), "older nodes would disagree");
+    old.raise_level();
+    old.leave(17);
+    assert!(has_many(&old), "it stays");
+
+    let mut world = World::new();
+    world.raise_level();
+    join_raised(&mut world, 3..=16);
+    assert!(!has_many(&world));
+    let ino = store_on_owners(&mut world, 640, 1 << 20);
+    join_raised(&mut world, 17..=17);
+    assert!(!has_many(&world), "640 MiB of 8 GiB");
+    world.truncate(ino, 0).unwrap();
+    while world.namespace.truncations_pending().next().is_some() {
+        world.apply(Command::Trim { inos: vec![ino] }).unwrap();
+    }
+    world.apply(Command::MarkDead { node: NodeId(17) }).unwrap();
+    join_raised(&mut world, 17..=17);
+    assert!(!has_many(&world), "not beside a repair");
+    join_raised(&mut world, 18..=18);
+    assert!(has_many(&world));
+}
+
+#[test]
+fn only_the_first_walk_after_a_death_makes_no_pause() {
+    let mut world = World::new();
+    (3..=20).for_each(|node| world.join(node));
+    world.raise_level();
+    store_on_owners(&mut world, 2 * limits::REPAIR_WALK_VISITS as u64, 1000);
+    let mut planner = Planner::default();
+    let here = LocalNode {
+        id: NodeId(1),
+        is_leader: true,
+        room: 1 << 30,
+        low_on_space: &Default::default(),
+        contains: &|_| false,
+        without_tree: &Default::default(),
+    };
+    // The milliseconds between its three steps, and the weak and the misplaced chunks.
+    let mut walk = |world: &World| {
+        let steps = [(); 3].map(|()| {
+            let now = planner.next_deadline();
+            planner.walk(now, &world.namespace, &here);
+            now
+        });
+        let found = planner.backlog().expect("it has ended");
+        (steps[2].since(steps[0]).as_millis(), found.weak, found.misplaced)
+    };
+    assert_eq!(walk(&world), (2, 0, 0));
+    world.apply(Command::MarkDead { node: NodeId(9) }).unwrap();
+    let weak = world.namespace.chunks_on(NodeId(9));
+    assert_eq!([walk(&world), walk(&world)], [(0, weak, 0), (2, weak, 0)]);
 }

@@ -18,7 +18,7 @@ fn with_two_names() -> (World, InodeId, InodeId) {
 }
 
 impl World {
-    fn raise_level(&mut self) {
+    pub(super) fn raise_level(&mut self) {
         let raise = Raise { level: Level::OWN, epoch: self.namespace.map().epoch };
         self.apply(Command::Raise(Needs(raise))).unwrap();
     }
