@@ -36,10 +36,16 @@ const PULLS_MAX: usize = 64;
 const PULL_BYTES_MAX: u64 = 8 << 20;
 /// A copy that has not arrived by then is requested from another holder.
 const PULL_TIMEOUT: Duration = Duration::from_secs(3);
+/// A node requests as much at a time as arrives within this time. Before it knows the speed of the
+/// network, that is `PULL_BYTES_FIRST`.
+const PULL_TIME: Duration = Duration::from_secs(1);
+const PULL_BYTES_FIRST: u64 = 256 << 10;
 /// After a source has answered that it is busy, a node requests no copy for this long.
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
-/// While a walk goes on, the leader sends a node this many orders at a time.
-const ORDERS_MIN: usize = 1024;
+/// While a walk goes on, the leader sends a node this many orders, or reminders, at a time. A walk
+/// over millions of chunks takes a second, in which nodes can copy already.
+const ORDERS_MIN: usize = 64;
+const REMINDERS_MIN: usize = 1024;
 /// The pace of repair is measured over this time.
 const PACE_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -56,6 +62,9 @@ pub(super) struct Repair {
     /// Copies are requested until `pulled_bytes` reaches this. At most `PULL_BYTES_MAX`, and less
     /// while the network is too slow for that: a copy that arrives too late is dropped.
     window: u64,
+    /// The part of `pulled_bytes` whose sources were declared dead since. It does not count for
+    /// `window`: when a rack fails, the first copies must not hold up all others.
+    stuck_bytes: u64,
     /// No copy is requested before this time.
     pull_after: Time,
     /// Free bytes of the nodes that are low on space, as the leader last reported.
@@ -84,6 +93,7 @@ struct Pull {
     upload_id: UploadId,
     length: u32,
     source: NodeId,
+    requested_at: Time,
 }
 
 /// Bytes of its memory that this node uses for chunks and for its copy of the namespace.
@@ -105,7 +115,8 @@ impl Repair {
             budget: Budget::new(rate),
             pulls: BTreeMap::new(),
             pulled_bytes: 0,
-            window: PULL_BYTES_MAX,
+            window: PULL_BYTES_FIRST,
+            stuck_bytes: 0,
             pull_after: Time(0),
             low_on_space: BTreeMap::new(),
             unchecked: None,
@@ -129,7 +140,13 @@ impl Repair {
     }
 
     fn may_pull(&self) -> bool {
-        self.pulls.len() < PULLS_MAX && self.pulled_bytes < self.window
+        let most = (self.window + self.stuck_bytes).min(PULL_BYTES_MAX);
+        self.pulls.len() < PULLS_MAX && self.pulled_bytes < most
+    }
+
+    fn count_stuck_pulls(&mut self, map: &ClusterMap) {
+        let stuck = self.pulls.values().filter(|pull| !map.is_living(pull.source));
+        self.stuck_bytes = stuck.map(|pull| chunk_charge(u64::from(pull.length))).sum();
     }
 
     /// Whether this node has announced a copy that the log does not contain yet.
@@ -167,6 +184,7 @@ impl Repair {
             self.planner.walk(now, namespace, &here);
             self.send_orders(io);
         }
+        self.count_stuck_pulls(&io.map);
         // Tasks that are no longer needed cost little each, but there may be very many.
         for _ in 0..limits::REPAIR_WALK_VISITS {
             if now < self.pull_after || !self.may_pull() {
@@ -209,7 +227,7 @@ impl Repair {
                 io.request(node, request, Purpose::Ignored, limits::ATTEMPT_TIMEOUT);
             }
         }
-        for (node, copies) in self.planner.take_reminders(ORDERS_MIN) {
+        for (node, copies) in self.planner.take_reminders(REMINDERS_MIN) {
             for copies in copies.chunks(limits::CHUNK_ITEMS_MAX) {
                 let request = Request::Keep(Needs(copies.to_vec()));
                 let purpose = Purpose::Keep { node, copies: copies.to_vec() };
@@ -238,7 +256,7 @@ impl Repair {
     ) {
         let Task { hash, upload_id, length, replicas, .. } = task;
         if io.is_sabotaged(Sabotage::RepairSkipsPlacementGroups)
-            && placement::group_of(&hash).0 % 4 == 1
+            && placement::group_in(&io.map, &hash).0 % 4 == 1
         {
             return;
         }
@@ -289,7 +307,7 @@ impl Repair {
         let request =
             Request::Get { hash, range: ByteRange { offset: 0, length: u64::from(length) } };
         if io.request(source, request, Purpose::PullCopy { hash }, PULL_TIMEOUT) {
-            self.pulls.insert(hash, Pull { upload_id, length, source });
+            self.pulls.insert(hash, Pull { upload_id, length, source, requested_at: io.now });
             self.pulled_bytes += chunk_charge(u64::from(length));
             if io.is_sabotaged(Sabotage::CopyAnnouncedEarly) {
                 self.announcements.add(io.now, (hash, upload_id));
@@ -306,8 +324,15 @@ impl Repair {
         hash: ChunkHash,
         bytes: Bytes,
     ) {
-        let Some(Pull { upload_id, length, source }) = self.end_pull(&hash) else { return };
-        self.window = (self.window + u64::from(length) / 8).min(PULL_BYTES_MAX);
+        let under_way = self.pulled_bytes;
+        let Some(Pull { upload_id, length, source, requested_at }) = self.end_pull(&hash) else {
+            return;
+        };
+        // The copies that are under way have shared the network. But a small one may have overtaken
+        // the others, so it widens the window only by its own size.
+        let took = io.now.since(requested_at).as_micros().max(1) as u64;
+        let most = (self.window + chunk_charge(u64::from(length))).min(PULL_BYTES_MAX);
+        self.window = (under_way * PULL_TIME.as_micros() as u64 / took).clamp(1, most);
         // Do not store a chunk that was deleted in the meantime.
         let is_live = |placed: PlacedChunk| placed.upload_id == upload_id;
         if namespace.map().cluster == io.cluster
@@ -352,7 +377,7 @@ impl Repair {
         match failure.status {
             Status::Busy => {
                 // The source is busy with clients: try again after a pause.
-                let Pull { upload_id, length, source } = pull;
+                let Pull { upload_id, length, source, .. } = pull;
                 self.budget.refund(u64::from(length));
                 let (holders, replicas) = ([source].into(), Default::default());
                 self.planner.put_back(Task { hash, upload_id, length, holders, replicas });
@@ -546,39 +571,65 @@ mod tests {
         for counter in 0..10 {
             assert!(repair.budget.admit(now, u64::from(length)), "{counter} were refused");
             let upload_id = UploadId { session: SessionId(1), counter };
-            repair.pulls.insert(hash, Pull { upload_id, length, source: NodeId(2) });
+            repair
+                .pulls
+                .insert(hash, Pull { upload_id, length, source: NodeId(2), requested_at: now });
             repair.pulled_bytes += chunk_charge(u64::from(length));
             repair.on_pull_failed(now, hash, &Status::Busy.into());
         }
     }
 
     #[test]
-    fn on_a_slow_network_few_copies_are_requested_at_a_time() {
+    fn a_copy_from_a_node_that_has_died_since_holds_up_no_other() {
+        let (mut repair, length) = (Repair::new(None), limits::CHUNK_BYTES_MAX as u32);
+        let upload_id = UploadId { session: SessionId(1), counter: 1 };
+        let pull = Pull { upload_id, length, source: NodeId(2), requested_at: Time(0) };
+        repair.pulls.insert(ChunkHash::of(b"chunk"), pull);
+        repair.pulled_bytes += chunk_charge(u64::from(length));
+        assert!(!repair.may_pull());
+        repair.count_stuck_pulls(&ClusterMap::default());
+        assert!(repair.may_pull());
+    }
+
+    #[test]
+    fn as_many_copies_are_requested_at_a_time_as_the_network_brings_in_time() {
         let mut io = Io::new(config(), Time(0), Timestamp::default(), 1);
         let (namespace, mut chunks) = (Namespace::new(SpaceLimits::default()), ChunkStore::new(0));
         let (mut repair, mut counter) = (Repair::new(None), 0_u64);
-        let mut request = |repair: &mut Repair| {
+        // Fills the window. Its copies share the network, and the first one ends. Returns how many
+        // were under way, and whether that one came in time.
+        let mut step = |mib_a_second: f64| {
             while repair.may_pull() {
                 counter += 1;
                 let upload_id = UploadId { session: SessionId(1), counter };
-                let length = limits::CHUNK_BYTES_MAX as u32;
-                let pull = Pull { upload_id, length, source: NodeId(2) };
+                let (length, requested_at) = (limits::CHUNK_BYTES_MAX as u32, io.now);
+                let pull = Pull { upload_id, length, source: NodeId(2), requested_at };
                 repair.pulls.insert(ChunkHash::of(&counter.to_le_bytes()), pull);
                 repair.pulled_bytes += chunk_charge(u64::from(length));
             }
-            repair.pulls.keys().copied().collect::<Vec<ChunkHash>>()
+            let count = repair.pulls.len();
+            let first = repair.pulls.iter().min_by_key(|(_, pull)| pull.upload_id.counter);
+            let (&hash, &pull) = first.expect("one is always requested");
+            let took = Duration::from_secs_f64(count as f64 / mib_a_second);
+            io.now = io.now.max(pull.requested_at + took.min(PULL_TIMEOUT));
+            match took < PULL_TIMEOUT {
+                true => repair.on_pulled(&mut io, &namespace, &mut chunks, hash, Bytes::new()),
+                false => repair.on_pull_failed(io.now, hash, &Status::TimedOut.into()),
+            }
+            repair.check_invariants();
+            (count, took < PULL_TIMEOUT)
         };
-        let late = request(&mut repair);
-        assert_eq!(late.len(), 8);
-        for hash in late {
-            repair.on_pull_failed(io.now, hash, &Status::TimedOut.into());
-        }
-        assert_eq!(request(&mut repair).len(), 1);
-        for _ in 0..100 {
-            let hash = request(&mut repair)[0];
-            repair.on_pulled(&mut io, &namespace, &mut chunks, hash, Bytes::new());
-        }
-        assert_eq!(request(&mut repair).len(), 8, "copies arrive in time again");
-        repair.check_invariants();
+        assert!((0..20).all(|_| step(1.0).1), "none is dropped, also at first");
+        assert_eq!((0..14).map(|_| step(100.0)).last(), Some((8, true)));
+        assert_eq!(step(0.5), (8, false), "the network has become slow");
+        assert_eq!((0..20).map(|_| step(0.5)).last(), Some((1, true)));
+
+        let (hash, upload_id) =
+            (ChunkHash::of(b"small"), UploadId { session: SessionId(1), counter: 0 });
+        let small = Pull { upload_id, length: 5000, source: NodeId(3), requested_at: io.now };
+        repair.pulls.insert(hash, small);
+        repair.pulled_bytes += chunk_charge(5000);
+        repair.on_pulled(&mut io, &namespace, &mut chunks, hash, Bytes::new());
+        assert!(repair.window < 1 << 20, "a small copy proves little");
     }
 }
