@@ -240,11 +240,12 @@ fn the_death_of_one_of_a_hundred_nodes_disturbs_no_longer_than_that_of_one_of_fi
 
 #[test]
 fn the_seventeenth_node_of_a_new_cluster_brings_more_groups() {
+    const BYTES: usize = 32 << 10;
     let mut cluster = Cluster::new(27, placement::FEW_GROUPS_NODES_MAX);
     let client = cluster.client();
     let (ino, _) = cluster.create(client);
     let write = |cluster: &mut Cluster, at: u64| {
-        cluster.write(client, ino, at << 20, &content(at, 8000));
+        cluster.write(client, ino, at << 20, &content(at, BYTES));
     };
     (0..100).for_each(|at| write(&mut cluster, at));
     cluster.run.plan.nodes.push(256 << 20);
@@ -262,9 +263,11 @@ fn the_seventeenth_node_of_a_new_cluster_brings_more_groups() {
         owners.sort();
         assert_eq!(placed.holders, owners);
     }
-    let (reader, copies) = (cluster.client(), cluster.leader().namespace().copied_bytes() / 8000);
-    (0..200).for_each(|at| assert!(cluster.read(reader, ino, at << 20, 8000) == content(at, 8000)));
-    assert_eq!(cluster.stored(), 2 * 200 * 8000);
+    let (reader, copies) =
+        (cluster.client(), cluster.leader().namespace().copied_bytes() / BYTES as u64);
+    (0..200)
+        .for_each(|at| assert!(cluster.read(reader, ino, at << 20, BYTES) == content(at, BYTES)));
+    assert_eq!(cluster.stored(), 2 * 200 * BYTES as u64);
     assert!((100..250).contains(&copies), "{copies}: only the older chunks move, and only once");
 }
 
