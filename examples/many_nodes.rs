@@ -82,8 +82,15 @@ struct Options {
 
 fn main() -> Result<()> {
     let options = Options::parse();
-    let start = |&count: &usize| Cluster::start(count, &options);
-    let mut clusters = options.nodes.iter().map(start).collect::<Result<Vec<Cluster>>>()?;
+    let start_nodes = |&count: &usize| start_all(count, &options.memory);
+    let nodes = options.nodes.iter().map(start_nodes).collect::<Result<Vec<_>>>()?;
+    if options.mounts > 1 {
+        // Else so many busy mounts keep a leader from the processors until another one is elected.
+        // SAFETY: a plain system call. It changes this thread, and what that starts from now on.
+        unsafe { libc::nice(10) };
+    }
+    let start = |nodes| Cluster::start(nodes, &options);
+    let mut clusters = nodes.into_iter().map(start).collect::<Result<Vec<Cluster>>>()?;
     let mut bare = Vec::new();
     for round in 0..options.rounds {
         watch_idle(&mut clusters)?;
@@ -122,8 +129,7 @@ struct Cluster {
 }
 
 impl Cluster {
-    fn start(count: usize, options: &Options) -> Result<Cluster> {
-        let nodes = start_all(count, &options.memory)?;
+    fn start(nodes: Vec<Node>, options: &Options) -> Result<Cluster> {
         let first = nodes.iter().take(3).map(|node| node.address.parse());
         let addresses: Vec<Address> = first.collect::<std::result::Result<_, _>>()?;
         let client = Client::connect(&addresses, ClientOptions::default())?;
