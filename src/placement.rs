@@ -25,7 +25,8 @@ use crate::types::{Address, ChunkHash, ClusterId, Epoch, NodeId};
 
 /// Number of placement groups in a cluster, unless [`ClusterMap::has_many_groups`].
 pub const PLACEMENT_GROUPS: u32 = 4096;
-/// Their number if it has. Chunks in the order of their hashes then come group by group.
+/// Their number in a cluster with many groups. A walk in the order of the hashes visits one after
+/// the other, so a small cache is enough.
 pub const MANY_GROUPS: u32 = 1 << 16;
 /// The level from which on a cluster may have that many.
 const MANY_GROUPS_SINCE: Level = Level::new(22);

@@ -111,19 +111,24 @@ impl Namespace {
         else {
             return;
         };
-        let order = self.placement.order(map, placement::group_in(map, hash));
+        let group = placement::group_in(map, hash);
         let mut holders: Vec<NodeId> =
             chunk.holders.iter().copied().filter(|&holder| map.is_living(holder)).collect();
         let (known, needed) = (holders.contains(&node), chunk.replicas.0.needed(map));
         if !known {
             let wanted = count_replicas(map, &holders) < needed
-                || order.iter().take(needed).any(|&owner| owner == node);
+                || self.placement.first(map, group, needed).contains(&node);
             if !wanted {
                 return;
             }
             holders.push(node);
         }
-        let surplus = surplus(map, order, &holders, needed);
+        // The whole order of a large cluster is costly, and repair makes no surplus.
+        let surplus = if holders.len() > needed.min(limits::HOLDERS_MAX) {
+            surplus(map, self.placement.order(map, group), &holders, needed)
+        } else {
+            Vec::new()
+        };
         holders.retain(|holder| !surplus.contains(holder));
         holders.sort_unstable();
         if holders[..] == chunk.holders[..] {

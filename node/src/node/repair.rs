@@ -62,9 +62,6 @@ pub(super) struct Repair {
     /// Copies are requested until `pulled_bytes` reaches this. At most `PULL_BYTES_MAX`, and less
     /// while the network is too slow for that: a copy that arrives too late is dropped.
     window: u64,
-    /// The part of `pulled_bytes` whose sources were declared dead since. It does not count for
-    /// `window`: when a rack fails, the first copies must not hold up all others.
-    stuck_bytes: u64,
     /// No copy is requested before this time.
     pull_after: Time,
     /// Free bytes of the nodes that are low on space, as the leader last reported.
@@ -116,7 +113,6 @@ impl Repair {
             pulls: BTreeMap::new(),
             pulled_bytes: 0,
             window: PULL_BYTES_FIRST,
-            stuck_bytes: 0,
             pull_after: Time(0),
             low_on_space: BTreeMap::new(),
             unchecked: None,
@@ -140,13 +136,16 @@ impl Repair {
     }
 
     fn may_pull(&self) -> bool {
-        let most = (self.window + self.stuck_bytes).min(PULL_BYTES_MAX);
-        self.pulls.len() < PULLS_MAX && self.pulled_bytes < most
+        self.pulls.len() < PULLS_MAX && self.pulled_bytes < self.window
     }
 
-    fn count_stuck_pulls(&mut self, map: &ClusterMap) {
-        let stuck = self.pulls.values().filter(|pull| !map.is_living(pull.source));
-        self.stuck_bytes = stuck.map(|pull| chunk_charge(u64::from(pull.length))).sum();
+    /// Gives up the copies whose sources were declared dead since. When a rack fails, they would
+    /// hold up all others until they time out. The walk with the new map finds them again.
+    fn end_pulls_from_dead(&mut self, map: &ClusterMap) {
+        let stuck = self.pulls.iter().filter(|(_, pull)| !map.is_living(pull.source));
+        for hash in stuck.map(|(hash, _)| *hash).collect::<Vec<_>>() {
+            self.end_pull(&hash);
+        }
     }
 
     /// Whether this node has announced a copy that the log does not contain yet.
@@ -184,7 +183,7 @@ impl Repair {
             self.planner.walk(now, namespace, &here);
             self.send_orders(io);
         }
-        self.count_stuck_pulls(&io.map);
+        self.end_pulls_from_dead(&io.map);
         // Tasks that are no longer needed cost little each, but there may be very many.
         for _ in 0..limits::REPAIR_WALK_VISITS {
             if now < self.pull_after || !self.may_pull() {
@@ -328,11 +327,15 @@ impl Repair {
         let Some(Pull { upload_id, length, source, requested_at }) = self.end_pull(&hash) else {
             return;
         };
-        // The copies that are under way have shared the network. But a small one may have overtaken
-        // the others, so it widens the window only by its own size.
-        let took = io.now.since(requested_at).as_micros().max(1) as u64;
-        let most = (self.window + chunk_charge(u64::from(length))).min(PULL_BYTES_MAX);
-        self.window = (under_way * PULL_TIME.as_micros() as u64 / took).clamp(1, most);
+        let took = io.now.since(requested_at);
+        self.window = if took < PULL_TIME / 2 {
+            // A small copy may have overtaken the others, so it counts only with its own size.
+            (self.window + chunk_charge(u64::from(length))).min(PULL_BYTES_MAX)
+        } else {
+            // The copies that are under way have shared the network.
+            let in_time = under_way * PULL_TIME.as_micros() as u64 / took.as_micros() as u64;
+            in_time.clamp(1, PULL_BYTES_MAX)
+        };
         // Do not store a chunk that was deleted in the meantime.
         let is_live = |placed: PlacedChunk| placed.upload_id == upload_id;
         if namespace.map().cluster == io.cluster
@@ -587,7 +590,7 @@ mod tests {
         repair.pulls.insert(ChunkHash::of(b"chunk"), pull);
         repair.pulled_bytes += chunk_charge(u64::from(length));
         assert!(!repair.may_pull());
-        repair.count_stuck_pulls(&ClusterMap::default());
+        repair.end_pulls_from_dead(&ClusterMap::default());
         assert!(repair.may_pull());
     }
 

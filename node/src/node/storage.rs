@@ -210,7 +210,7 @@ impl Storage {
     /// one. A client with the newest map is accepted in any case: it may have skipped owners that
     /// are full or dead.
     fn check_placement(&mut self, io: &Io, epoch: Epoch, hash: &ChunkHash) -> Result<(), Status> {
-        // Older clients do not know of many groups.
+        // Older clients do not know of many groups, so an owner among the few will do, too.
         let groups = [placement::group_in(&io.map, hash), placement::group_of(hash)];
         let owns = |group| self.placement.owners(&io.map, group).contains(&io.id);
         if epoch >= io.map.epoch || groups.into_iter().any(owns) {
