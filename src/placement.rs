@@ -6,7 +6,7 @@
 //! one of a hundred nodes has only eighty. So a cluster of more than sixteen nodes takes 65,536.
 //! That gives most chunks other owners. So it happens only when a new node joins or the level is
 //! raised, and only while at most a sixteenth of the capacity is used. The price: a cluster that
-//! was fuller keeps the few groups, and older clients put chunks on nodes from which they move on.
+//! was fuller keeps the few groups, and the chunks that older clients write must be moved once.
 //!
 //! A process that is started again has a new identity, and placement by identity would move
 //! everything. So placement knows nodes by their address: a process that returns at the same
@@ -52,7 +52,7 @@ pub fn group_of(hash: &ChunkHash) -> PlacementGroup {
     group_in(&ClusterMap::default(), hash)
 }
 
-/// Whether the cluster should take many groups, once its chunks can move.
+/// Whether the cluster is large enough for many groups, and does not have them yet.
 pub fn lacks_groups(map: &ClusterMap) -> bool {
     map.level.0 >= MANY_GROUPS_SINCE
         && !map.has_many_groups.0
@@ -170,7 +170,7 @@ fn key_of(address: &Address) -> u64 {
     u64::from_le_bytes(*hash.0.first_chunk().expect("a hash has 32 bytes"))
 }
 
-/// Caches the orders for one map. Each is computed when it is first needed, and only as far.
+/// Caches the orders for one map. Computes only as many nodes of each as a caller asks for.
 #[derive(Debug, Default)]
 pub struct PlacementTable {
     /// The map that `keys` and `orders` belong to.

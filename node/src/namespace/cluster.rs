@@ -115,7 +115,7 @@ impl Namespace {
         Ok(OpReply::Done)
     }
 
-    /// Called when the epoch has just advanced. See [`placement`].
+    /// Switches to many placement groups if little has to move. The epoch must just have advanced.
     fn take_many_groups(&mut self) {
         if placement::lacks_groups(&self.header.map) {
             let Space { used, capacity, .. } = self.space();

@@ -332,7 +332,7 @@ impl RaftGroup {
     /// When to call [`RaftGroup::on_deadline`].
     pub fn next_deadline(&self) -> Time {
         if self.last_index() == 0 {
-            // It may wait for ever: most nodes of a large cluster never get a log.
+            // No timer matters without a log, and most nodes of a large cluster never get one.
             return Time::NEVER;
         }
         let bundle = self.bundle.due.or(self.gathered.as_ref().map(|gathered| gathered.due));

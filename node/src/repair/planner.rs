@@ -311,7 +311,7 @@ impl Planner {
         self.is_led &= here.is_leader;
         let step: Vec<PlacedChunk> =
             namespace.placed_chunks_after(self.position).take(REPAIR_WALK_VISITS).collect();
-        // The holders lie all over the memory. In this short loop the waits for them overlap.
+        // Prefetch the holders: in this short loop their cache misses overlap.
         step.iter().for_each(|placed| _ = black_box(placed.holders.first().copied()));
         for &placed in &step {
             let number = u64::from(placed.hash.0[31]);
