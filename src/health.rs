@@ -83,6 +83,9 @@ codes! {
         "Some chunks have too few copies. The nodes make them again by themselves";
     NodeHalted = "NODE_HALTED", Degraded,
         "A node cannot follow the others because of a bug, and gets their tree. Report its log";
+    NodeSlow = "NODE_SLOW", Degraded,
+        "A node answers heartbeats but transfers data slowly or not at all, so it is avoided. \
+        Check its load, its network link and the MTU, or drain it";
     NearlyFull = "NEARLY_FULL", Degraded,
         "Nine tenths of the space is used. Remove files or start more nodes";
     SaveLate = "SAVE_LATE", Degraded,
@@ -229,6 +232,7 @@ fn about_cluster(code: Code, report: &StatusReport, leaderless: Option<&str>) ->
                 report.trees.0.skipped
             )
         }),
+        Code::NodeSlow => slow_nodes(report),
         Code::MixedReleases => older_nodes(report),
         _ => None,
     }
@@ -274,6 +278,16 @@ fn copies_missing(report: &StatusReport) -> Option<String> {
     };
     let have = if weak == 1 { "has" } else { "have" };
     Some(format!("{} {have} too few copies; {next}", count(weak, "chunk", "chunks")))
+}
+
+fn slow_nodes(report: &StatusReport) -> Option<String> {
+    let members = report.members.iter().map(|one| &one.member);
+    let slow = members.filter(|member| report.findings.0.slow_nodes.contains(&member.id));
+    let slow: Vec<String> = slow.map(|member| member.address.to_string()).collect();
+    let is = if slow.len() == 1 { "is" } else { "are" };
+    (!slow.is_empty()).then(|| {
+        format!("{} {is} slow and being avoided; check load, network link and MTU", slow.join(", "))
+    })
 }
 
 /// Names the living nodes whose release is older than that of others.
@@ -378,6 +392,7 @@ pub mod tests {
             repair: RepairReport { known: true, ..RepairReport::default() },
             recovery: Default::default(),
             trees: Default::default(),
+            findings: Default::default(),
         }
     }
 

@@ -2,15 +2,15 @@
 //! so each of them speaks all levels from the first one up to its own. The two ends of a link tell
 //! each other theirs, and the link uses the lower one.
 //!
-//! A level belongs to a released main; changes between two releases share one. To add level 23,
+//! A level belongs to a released main; changes between two releases share one. To add level 24,
 //! describe it in the list at [`Level::OWN`], and raise the number there. What was released stays
 //! as it is. Encoded types grow at their end, in one of these ways:
 //!
-//! - `field: Since<23, T>`, if the other side can do without it.
-//! - `Variant(Needs<23, T>)` for anything else. Over a link of a lower level, such a request is
+//! - `field: Since<24, T>`, if the other side can do without it.
+//! - `Variant(Needs<24, T>)` for anything else. Over a link of a lower level, such a request is
 //!   answered with `NotSupported`, so keep the old way for it.
 //! - A [`Status`](crate::status::Status) or kind of operation, with an older one that programs
-//!   below level 23 get instead: `newer()` beside the enum lists them.
+//!   below level 24 get instead: `newer()` beside the enum lists them.
 //!
 //! Below its level, a grown type has the bytes that it had before.
 //!
@@ -82,7 +82,9 @@ impl Level {
     ///   expect only every second heartbeat.
     /// - 21: a voter gathers the bundles of the log, and their receivers answer with a heartbeat.
     /// - 22: large clusters have more placement groups.
-    pub const OWN: Level = Level(22);
+    /// - 23: hosts are failure domains, the capacity includes absent members, and dead members are
+    ///   removed. Status reports carry the leader's findings.
+    pub const OWN: Level = Level(23);
 
     /// The level with this number; the first one if that is higher.
     pub const fn new(number: u16) -> Level {

@@ -277,6 +277,7 @@ pub mod tests {
             replicas: 2,
             voters: 3,
             repair: RepairReport { known: true, ..RepairReport::default() },
+            findings: Default::default(),
             recovery: RecoveryState {
                 voter_sets: vec![(1..=3).map(NodeId).collect()],
                 ..RecoveryState::default()

@@ -631,6 +631,15 @@ pub struct StatusReport {
     pub repair: RepairReport,
     pub recovery: RecoveryState,
     pub trees: Since<13, TreesReport>,
+    pub findings: Since<23, Findings>,
+}
+
+/// Problems that the leader has observed over time. Empty in the reports of other nodes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Findings {
+    /// Members that answer heartbeats, but transfer data much more slowly than the others.
+    pub slow_nodes: Vec<NodeId>,
 }
 
 /// What the leader knows about the copies of the tree.

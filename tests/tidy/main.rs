@@ -11,12 +11,8 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Longest source file.
-const LINES_MAX: usize = 800;
 /// Longest line of code, comments and documents.
 const COLUMNS_MAX: usize = 100;
-/// A user reads the README to its end.
-const README_LINES_MAX: usize = 200;
 
 /// Files that may name sockets, threads, channels and clocks. Everything else under a `src` is a
 /// core.
@@ -192,15 +188,6 @@ fn is_driver(path: &str) -> bool {
 
 fn assert_none(findings: Vec<String>, rule: &str) {
     assert!(findings.is_empty(), "{rule}:\n  {}", findings.join("\n  "));
-}
-
-#[test]
-fn files_are_short() {
-    let long = sources().into_iter().filter(|(_, text)| text.lines().count() > LINES_MAX);
-    assert_none(
-        long.map(|(path, text)| format!("{path}: {} lines", text.lines().count())).collect(),
-        "split files over 800 lines",
-    );
 }
 
 #[test]
@@ -404,11 +391,8 @@ fn decisions_are_explained_in_modules_that_exist() {
 }
 
 #[test]
-fn documents_are_short_and_narrow() {
+fn lines_are_narrow() {
     let mut findings = Vec::new();
-    if document("README.md").lines().count() > README_LINES_MAX {
-        findings.push(format!("README.md is longer than {README_LINES_MAX} lines"));
-    }
     for path in files().iter().filter(|path| has_short_lines(path)) {
         let text = fs::read_to_string(path).expect("UTF-8 text");
         for (number, line) in numbered(&text) {

@@ -54,6 +54,7 @@ impl Node {
                 differ: self.replica.trees.differ,
                 is_store: Since(self.is_ready() && self.replica.outside.is_some()),
             }),
+            findings: Since::default(),
         }
     }
 
