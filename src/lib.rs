@@ -55,6 +55,8 @@ pub mod cluster_map;
 #[doc(hidden)]
 pub mod config_file;
 #[doc(hidden)]
+pub mod countdown;
+#[doc(hidden)]
 pub mod entropy;
 #[doc(hidden)]
 pub mod fsck;

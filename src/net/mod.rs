@@ -31,6 +31,7 @@ mod seal;
 mod secret_watch;
 mod send;
 mod stream;
+pub mod timeout;
 mod transfer;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
