@@ -64,6 +64,11 @@ impl Namespace {
         self.header.ended_sessions.contains(&id)
     }
 
+    /// Whether a client has ever opened a session.
+    pub(crate) fn has_had_sessions(&self) -> bool {
+        self.sessions().len() > 0 || !self.header.ended_sessions.is_empty()
+    }
+
     /// Called when the lease of the session has expired. The session keeps everything until it is
     /// evicted, and any request of its client revives it.
     pub(super) fn expire_session(&mut self, id: SessionId) -> Result<OpReply, Status> {

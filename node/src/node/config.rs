@@ -102,6 +102,7 @@ pub struct NodeConfig {
     /// The level of the cluster is raised this long after the last change of the members. Somebody
     /// may start nodes of several releases together, and the older ones could not join afterwards.
     /// Once a node has left, it is always [`RAISE_AFTER`], because an older one may be restarting.
+    /// The first client of a new cluster ends this wait.
     pub raise_after: Duration,
     /// How many nodes keep the tree. Only tests set a lower number.
     pub trees: usize,

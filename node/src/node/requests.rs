@@ -207,7 +207,11 @@ impl Node {
         self.on_session_link(session, reply_to.link, reply_to.request);
         match request {
             Request::OpenSession { is_caching } => {
-                self.propose_for(reply_to, Command::OpenSession { session, is_caching })
+                let Some(leader) = &mut self.leading else {
+                    return self.fail(reply_to, Status::NotLeader);
+                };
+                let (io, replica) = (&mut self.io, &mut self.replica);
+                leader.first_clients.open_session(io, replica, reply_to, session, is_caching);
             }
             Request::EndSession => self.propose_for(reply_to, Command::EndSession { session }),
             Request::Renew { answered_below, oldest_open_upload, term, committing_recalls } => {
@@ -456,7 +460,9 @@ impl Node {
         let map = self.replica.namespace.map();
         let founder_stops = map.is_forming() && self.leaving.is_leaving();
         let is_claimed = map.members.len() <= 1 && self.returning.is_claimed(self.io.now);
-        map.cluster.0 != 0 && map.admits(address) && !founder_stops && !is_claimed
+        let is_raising =
+            self.leading.as_ref().is_some_and(|leader| leader.first_clients.are_held());
+        map.cluster.0 != 0 && map.admits(address) && !founder_stops && !is_claimed && !is_raising
     }
 
     /// Called when the address of a joining node was checked. `found`: the node that answered.

@@ -3,8 +3,10 @@
 mod activity;
 mod failover;
 mod founders;
+mod isolation;
 mod leases;
 mod leaving;
+mod levels;
 mod memory;
 mod outside;
 mod repair;

@@ -3,14 +3,14 @@
 use super::*;
 
 /// What no node can make that permits faults: its program panics.
-const POISON: &str = "dfs-test-panic";
+pub(super) const POISON: &str = "dfs-test-panic";
 
 fn level(world: &World, port: u16) -> Level {
     world.node(port).map().level.0
 }
 
 /// Whether all nodes have applied the same entries and are in the same state.
-fn are_alike(world: &World) -> bool {
+pub(super) fn are_alike(world: &World) -> bool {
     let state = |port: u16| {
         let namespace = world.node(port).namespace();
         (namespace.applied(), namespace.state_hash())
@@ -21,7 +21,7 @@ fn are_alike(world: &World) -> bool {
 }
 
 /// Three nodes of this release, in a cluster of its level.
-fn raised(seed: u64) -> World {
+pub(super) fn raised(seed: u64) -> World {
     let mut world = World::three(seed);
     world.until("the level of this release", |world| {
         (1..=3).all(|port| level(world, port) == Level::OWN)

@@ -12,6 +12,7 @@ mod deletions;
 mod departures;
 mod gate;
 mod leases;
+mod level;
 mod locks;
 mod members;
 mod open_files;
@@ -55,6 +56,7 @@ use busiest::Busiest;
 use caching::{Caching, table_max};
 use deletions::Deletions;
 use departures::Departures;
+use level::FirstClients;
 use members::Members;
 use open_files::OpenFiles;
 use orphans::Orphans;
@@ -69,6 +71,7 @@ pub use reads::Read;
 pub struct Leader {
     term: Term,
     pub members: Members,
+    pub first_clients: FirstClients,
     departures: Departures,
     admission: Admission,
     orphans: Orphans,
@@ -101,6 +104,7 @@ impl Leader {
         Leader {
             term,
             members: Members::new(predecessor),
+            first_clients: FirstClients::default(),
             departures: Departures::default(),
             admission: Admission::new(io, replica, term),
             orphans: Orphans::default(),
@@ -154,14 +158,17 @@ impl Leader {
             return;
         }
         let wall = replica.clock.common_wall(io.now, io.wall, self.members.wall_clocks());
-        if replica.clock.follow_wall(io.now, wall, replica.namespace.may_set_time_back()) {
+        let is_clock_changing =
+            replica.clock.follow_wall(io.now, wall, replica.namespace.may_set_time_back());
+        if is_clock_changing {
             replica.propose_task(io, LeaderTask::TellTime, Command::Noop);
         }
         setup::set_up_cluster(io, replica, forming);
         self.members.advance(io, replica, storage, self.term);
         self.members.propose_voters(io, replica, storage, forming.formed_index);
         trees::advance(io, replica, &mut self.members);
-        trees::raise_level(io, replica, &mut self.members, storage);
+        level::raise_when_stable(io, replica, &mut self.members, storage);
+        self.first_clients.advance(io, replica, &self.members, is_clock_changing);
         // Nodes keep room for repair, so the cluster may be full long before they are.
         let space = replica.namespace.space();
         let is_short = space.used > space.capacity / 10 * 9
@@ -432,6 +439,7 @@ impl Leader {
     pub fn take_waiting(&mut self) -> Vec<ReplyTo> {
         let mut waiting = self.admission.caching.gate.take_waiting();
         waiting.extend(self.reads.take_waiting());
+        waiting.extend(self.first_clients.take_waiting());
         waiting
     }
 }

@@ -1,4 +1,4 @@
-//! Keeps the copies of the tree alike, and raises the level of the cluster.
+//! Keeps the copies of the tree alike.
 //!
 //! If a node has halted at an entry (see `halting`), a voter that has applied it is right, because
 //! its answer may have been given. It leads, and the others get its tree. If all living voters have
@@ -6,17 +6,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs::level::Needs;
 use dfs::types::NodeId;
 use dfs::wire::message::{Checkpoint, TreeReport};
 
 use super::members::Members;
-use crate::namespace::{Command, Raise};
-use crate::node::config::{RAISE_AFTER, Sabotage};
 use crate::node::io::Io;
 use crate::node::replica::Replica;
-use crate::node::storage::Storage;
-use crate::node::tasks::LeaderTask;
 use crate::node::trees::Trees;
 
 /// What a leader does that has halted.
@@ -112,40 +107,6 @@ pub fn advance(io: &Io, replica: &mut Replica, members: &mut Members) {
     {
         tracing::error!(to = %better, "handing over the leadership, because that node has a better \
             tree");
-    }
-}
-
-/// Called periodically. Raises the level of the cluster if every member can follow. No member may
-/// be too old to come back with what nobody else has, so nothing may be missing.
-pub fn raise_level(io: &Io, replica: &mut Replica, members: &mut Members, storage: &Storage) {
-    let map = replica.namespace.map();
-    if members.unchanged_since.0 != map.epoch {
-        members.unchanged_since = (map.epoch, io.now);
-    }
-    let has_lost_members = replica.namespace.has_lost_members();
-    let raise_after = if has_lost_members { RAISE_AFTER } else { io.config.raise_after };
-    let is_away = |node: &NodeId| *node != io.id && !map.is_living(*node);
-    if map.is_forming()
-        || map.epoch != io.map.epoch
-        || map.voters.iter().any(is_away)
-        || io.now.since(members.unchanged_since.1) < raise_after
-        || members.may_return(io.now)
-        || !storage.repair.is_complete()
-    {
-        return;
-    }
-    let mut level = io.config.level;
-    let reports = members.tree_reports(io.now, |_| true);
-    // A silent member has no report. It counts until the map says that it is dead.
-    for node in io.others_living() {
-        let Some(Some(report)) = reports.get(&node) else { return };
-        if !io.is_sabotaged(Sabotage::RaiseUnasked) {
-            level = level.min(report.level);
-        }
-    }
-    if level > replica.namespace.level() {
-        let command = Command::Raise(Needs(Raise { level, epoch: map.epoch }));
-        replica.propose_task(io, LeaderTask::RaiseLevel, command);
     }
 }
 

@@ -1,0 +1,109 @@
+//! When the level of a cluster is raised: before its first client, and never at the cost of data.
+
+use dfs::types::Timestamp;
+
+use super::*;
+
+fn level(world: &World) -> Level {
+    world.node(world.leader().unwrap()).namespace().level()
+}
+
+/// Opens a session, and returns the cluster time that its client is told.
+fn open_session(world: &mut World) -> Timestamp {
+    match world.ask(Request::OpenSession { is_caching: false }) {
+        Ok(Response::Renewed { time, .. }) => time,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn the_first_client_finds_the_newest_level_and_the_clock_of_most_machines() {
+    for (nodes, is_listed) in [(1, false), (3, false), (10, false), (1, true), (3, true)] {
+        for error in [-3600, 3600] {
+            let mut world = World::new(320);
+            world.wrong_by.insert(1, if nodes > 1 { error } else { 0 });
+            for port in 1..=nodes {
+                let peers = (1..=nodes).map(address).collect();
+                match port {
+                    _ if is_listed => world.start(port, Start::Peers { peers, replicas: 2 }),
+                    1 => world.start(1, Start::Bootstrap { replicas: 2 }),
+                    _ => world.join(port, &[1]),
+                }
+            }
+            world.until("all ready", World::all_ready);
+            let since = world.now;
+            let time = open_session(&mut world);
+            assert_eq!(level(&world), Level::OWN, "{nodes} nodes");
+            assert!(time.seconds.abs_diff(world.true_wall()) <= 1, "{nodes} nodes: {time:?}");
+            assert!(world.now.since(since) < limits::ATTEMPT_TIMEOUT);
+        }
+    }
+}
+
+#[test]
+fn the_first_client_finds_the_level_of_the_oldest_member_even_if_that_is_dead() {
+    for oldest in [Level::FIRST, Level::new(19), Level::OWN] {
+        for is_dead in [false, true] {
+            let mut world = World::new(321);
+            world.start(1, Start::Bootstrap { replicas: 2 });
+            world.join(2, &[1]);
+            world.run(Duration::from_secs(5));
+            world.level = oldest;
+            world.join(3, &[1]);
+            world.until("three voters", |world| world.all_ready() && all_vote(world, 3));
+            if is_dead {
+                world.run(Duration::from_secs(1));
+                world.kill(3);
+                world.run(2 * limits::NODE_DEAD_AFTER);
+            }
+            open_session(&mut world);
+            assert_eq!(level(&world), oldest);
+        }
+    }
+}
+
+/// Five nodes. Those at `holders` have an old release, and all replicas of a chunk.
+fn with_old_holders(old: Level, holders: &[u16]) -> (World, ChunkHash) {
+    let mut world = World::new(322);
+    world.start(1, Start::Bootstrap { replicas: holders.len() as u8 });
+    for port in 2..=5 {
+        world.level = if holders.contains(&port) { old } else { Level::OWN };
+        world.join(port, &[1]);
+    }
+    world.until("five voters", |world| world.all_ready() && all_vote(world, 5));
+    open_session(&mut world);
+    let mut chunks = (1..).map(|seed| Bytes::from(Random::new(seed).bytes(5000)));
+    let bytes = chunks.find(|bytes| owners(&world, &ChunkHash::of(bytes)).0 == holders).unwrap();
+    let claim = upload(&mut world, holders, 1, &bytes).unwrap();
+    let ino = world.create("data", false);
+    commit(&mut world, ino, claim);
+    world.run(Duration::from_secs(15));
+    (world, ChunkHash::of(&bytes))
+}
+
+#[test]
+fn old_nodes_with_the_only_replicas_can_return_after_minutes() {
+    for (old, holders) in [(12, &[4, 5][..]), (22, &[4, 5]), (17, &[5])] {
+        let (mut world, hash) = with_old_holders(Level::new(old), holders);
+        let away: Vec<_> = holders.iter().map(|&port| world.isolate(port)).collect();
+        world.run(Duration::from_secs(120));
+        assert_eq!(level(&world), Level::new(old));
+        away.into_iter().for_each(|node| world.reconnect(node));
+        world.until("the chunk is available", |world| {
+            let namespace = world.node(1).namespace();
+            let holders = namespace.placed_chunk(&hash).unwrap().holders;
+            holders.iter().any(|&node| namespace.map().is_living(node))
+        });
+    }
+}
+
+#[test]
+fn lost_data_does_not_block_the_upgrade_once_its_holders_are_replaced() {
+    let (mut world, _) = with_old_holders(Level::new(22), &[4, 5]);
+    world.level = Level::OWN;
+    for port in [4, 5] {
+        world.kill(port);
+        world.join(port, &[1]);
+    }
+    world.until("the newest level", |world| level(world) == Level::OWN);
+}
