@@ -308,7 +308,6 @@ impl Replica {
         self.clock.on_applied(now, self.namespace.time(), is_unused);
         if let Some(group) = &mut self.group {
             group.applied_to(index);
-            group.set_level(self.namespace.level());
         }
     }
 

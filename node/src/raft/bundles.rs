@@ -1,22 +1,13 @@
 //! Sends the log to members without a vote in bundles. Nobody waits for them, and with a hundred
 //! nodes the leader would otherwise spend nearly all of its time on their messages and answers.
 //!
-//! One of five voters *rests* and gets bundles, too, as long as all of them answer. Two of the
-//! other three followers are a majority with the leader, so one of these may still be slow. The
-//! price: if two are, an entry waits for up to 0.3 s.
-//!
-//! Usually a voter gathers the bundles from the entries that it gets, see [`super::gathering`]. The
-//! leader sends them only to members that are behind or late, if it has no two prompt voters, and
-//! below level 21.
-//!
-//! The library sends each entry at once to every member whose *window* is open. Those of the others
+//! The library sends each entry at once to every member whose *window* is open. Those of learners
 //! are closed but for the moments in which the leader sends a bundle.
 
 use std::time::Duration;
 
-use ::raft::{ProgressState, StateRole};
+use ::raft::ProgressState;
 
-use dfs::limits;
 use dfs::types::NodeId;
 
 use super::RaftGroup;
@@ -26,73 +17,44 @@ use super::state::Bundle;
 /// Time between two bundles.
 pub(super) const INTERVAL: Duration = Duration::from_millis(50);
 /// A bundle is sent earlier once it has so many bytes.
-pub(super) const BYTES_MAX: usize = 256 << 10;
+const BYTES_MAX: usize = 256 << 10;
 
 impl RaftGroup {
     /// As leader: closes the windows of learners, and opens those of all voters. Called when the
     /// leader or the configuration has changed.
     pub(super) fn set_windows(&mut self) {
-        self.resting = None;
         let configuration = &self.configuration;
         let voting = configuration.voters.union(&configuration.outgoing);
         let voting: Vec<NodeId> = voting.copied().collect();
         for node in voting {
             self.node.raft.adjust_max_inflight_msgs(node.0, INFLIGHT_APPENDS_MAX);
         }
-        for learner in self.bundled().collect::<Vec<_>>() {
+        for learner in &self.configuration.learners {
             self.node.raft.adjust_max_inflight_msgs(learner.0, 0);
         }
-    }
-
-    /// Called at each tick. The voter with the highest id rests: it would ask for votes last.
-    pub(super) fn choose_resting(&mut self) {
-        let voters = &self.configuration.voters;
-        let mut others = voters.iter().copied().filter(|voter| *voter != self.me);
-        let may_rest = self.is_leader()
-            && voters.len() == limits::VOTERS_MAX
-            && !self.configuration.is_joint()
-            && self.node.raft.lead_transferee.is_none()
-            && others.clone().all(|voter| self.answers_promptly(voter));
-        let resting = others.next_back().filter(|_| may_rest);
-        if resting == self.resting {
-            return;
-        }
-        let woken = self.resting;
-        self.set_windows();
-        woken.into_iter().for_each(|voter| self.node.raft.send_append(voter.0));
-        resting.into_iter().for_each(|voter| self.node.raft.adjust_max_inflight_msgs(voter.0, 0));
-        self.resting = resting;
-    }
-
-    /// Whether the member gets the log in bundles.
-    pub(super) fn is_bundled(&self, node: NodeId) -> bool {
-        !self.configuration.is_voter(node) || self.resting == Some(node)
     }
 
     /// As leader: sends a bundle if one is due.
     pub(super) fn send_bundle(&mut self) {
         let last = self.last_index();
-        if self.node.raft.state != StateRole::Leader {
-            self.bundle = Bundle { sent_to: last, ..Bundle::default() };
-            return;
-        }
         if self.bundle.due.is_some_and(|due| self.now < due) && self.bundle.bytes < BYTES_MAX {
             return;
         }
-        let is_behind = |group: &RaftGroup, member: NodeId| {
-            let progress = group.node.raft.prs().get(member.0);
-            progress.is_some_and(|progress| progress.next_idx <= last)
-                || group.may_have_lost_bundle(member)
+        // With a closed window, the library does not notice that the last bundle was lost.
+        let is_overdue = self.now >= self.bundle.sent_at + self.settings.heartbeat;
+        let is_behind = |learner: &NodeId| {
+            let progress = self.node.raft.prs().get(learner.0);
+            progress.is_some_and(|of| of.next_idx <= last || is_overdue && of.matched < last)
         };
-        if !self.bundled().any(|member| is_behind(self, member)) {
-            self.bundle = Bundle { sent_to: last, ..Bundle::default() };
+        if !self.is_leader() || !self.configuration.learners.iter().any(is_behind) {
+            self.bundle = Bundle { due: None, bytes: 0, sent_to: last, ..self.bundle };
             return;
         }
         let due = *self.bundle.due.get_or_insert(self.now + INTERVAL);
         if self.now < due && self.bundle.bytes < BYTES_MAX {
             return;
         }
-        for member in self.bundled().collect::<Vec<_>>() {
+        for member in self.configuration.learners.clone() {
             self.node.raft.adjust_max_inflight_msgs(member.0, INFLIGHT_APPENDS_MAX);
             // The library sends nothing if the log no longer has the next entry.
             let mut tried = 0;
@@ -104,21 +66,13 @@ impl RaftGroup {
                 tried = progress.next_idx;
                 self.node.raft.send_append(member.0);
             }
-            if tried == 0 && self.may_have_lost_bundle(member) {
-                // If it has, it rejects this message.
+            if tried == 0 && !self.has_entry(member, last) {
+                // An empty append, which the learner rejects if it has missed entries.
                 self.node.raft.send_append(member.0);
             }
             self.node.raft.adjust_max_inflight_msgs(member.0, 0);
         }
-        self.bundle = Bundle { sent_to: last, ..Bundle::default() };
+        self.bundle = Bundle { due: None, bytes: 0, sent_to: last, sent_at: self.now };
         self.drain_library();
-    }
-
-    fn may_have_lost_bundle(&self, member: NodeId) -> bool {
-        self.awaits_relayed(member) && self.is_overdue(member)
-    }
-
-    pub(super) fn bundled(&self) -> impl Iterator<Item = NodeId> {
-        self.configuration.learners.iter().copied().chain(self.resting)
     }
 }

@@ -331,16 +331,6 @@ pub(super) fn message_from_wire(me: NodeId, from: NodeId, wire: RaftMessage) -> 
     message
 }
 
-/// The size of its entries. Empty ones count, too.
-pub(super) fn bytes_of(message: &RaftMessage) -> usize {
-    message.entries.iter().map(|entry| size_of_val(entry) + entry.data.len()).sum()
-}
-
-/// The index of its last entry.
-pub(super) fn last_of(message: &RaftMessage) -> u64 {
-    message.index + message.entries.len() as u64
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -13,7 +13,6 @@
 mod bundles;
 mod check;
 mod convert;
-mod gathering;
 mod halt;
 mod log;
 mod lost_leader;
@@ -33,7 +32,7 @@ use bytes::Bytes;
 use ::raft::eraftpb::{Entry, EntryType, Message, MessageType, Snapshot};
 use ::raft::{Error, ProgressState, RawNode, StateRole};
 
-use dfs::level::{Level, Needs, Since};
+use dfs::level::Since;
 use dfs::limits;
 use dfs::random::Random;
 use dfs::status::Status;
@@ -42,11 +41,10 @@ use dfs::types::{NodeId, Term};
 use dfs::wire::message::{RaftKind, RaftMessage, Relay};
 
 pub use convert::Configuration;
-use convert::bytes_of;
 use log::Log;
 use proof::Proof;
 pub use settings::Settings;
-use state::{Bundle, Followed, Gathered, Held, Receiver, Transfer};
+use state::{Bundle, Followed, Transfer};
 
 /// A follower that lacks at most this many entries counts as caught up.
 const CAUGHT_UP_ENTRIES: u64 = 256;
@@ -114,15 +112,6 @@ pub struct RaftGroup {
     outputs: VecDeque<Output>,
     /// As leader: what members without a vote get next.
     bundle: Bundle,
-    /// As leader: the voter that gets bundles, too.
-    resting: Option<NodeId>,
-    /// As voter: the next bundle that it passes on.
-    gathered: Option<Gathered>,
-    held: Option<Held>,
-    /// The level of the cluster.
-    level: Level,
-    /// As leader: at most `TREES_MAX` members.
-    receivers: BTreeMap<NodeId, Receiver>,
     /// If this member has halted: committed entries that it has not reported.
     halted: Option<VecDeque<Output>>,
 }
@@ -171,11 +160,6 @@ impl RaftGroup {
             transfers: BTreeMap::new(),
             outputs: VecDeque::new(),
             bundle: Bundle::default(),
-            resting: None,
-            gathered: None,
-            held: None,
-            level: Level::FIRST,
-            receivers: BTreeMap::new(),
             halted: None,
         };
         group.draw_timeout();
@@ -264,7 +248,6 @@ impl RaftGroup {
         }
         self.proof.drop_lease();
         self.node.transfer_leader(to.0);
-        self.choose_resting();
         Ok(())
     }
 
@@ -280,11 +263,8 @@ impl RaftGroup {
             return Err(Status::Busy);
         }
         let (kind, term, sent, echo) = (message.kind, message.term, message.sent, message.echo);
-        let (rejected, relay, bytes) =
-            (message.reject, message.relay.0.clone(), bytes_of(&message));
-        let commit = message.commit;
-        let is_for_others = matches!(relay, Relay::To(_) | Relay::Later(_));
-        let mut for_others = (is_for_others && kind == RaftKind::Append).then(|| message.clone());
+        let (rejected, relay) = (message.reject, message.relay.0.clone());
+        let forwarded = self.forwarded(&message);
         if kind == RaftKind::VoteResponse && !rejected {
             let heard = now - Duration::from_millis(message.silent_ms.0);
             self.supporters_heard = self.supporters_heard.max(heard);
@@ -293,23 +273,16 @@ impl RaftGroup {
         let raft = &self.node.raft;
         let is_of_leader = matches!(kind, RaftKind::Append | RaftKind::Heartbeat)
             && (raft.leader_id, raft.term) == (from.0, term);
-        if !is_of_leader {
-            for_others = None;
-        } else if matches!(relay, Relay::Gathered(_)) {
-            self.hold_confirmation(bytes);
-        } else {
+        // An older voter delays the entries that it gathers, so the leader may have died since.
+        if is_of_leader && !matches!(relay, Relay::Gathered(_)) {
             // Record the send time before `drain_library` creates the answer, which echoes it.
             self.proof.on_leader(term, from, sent);
-            self.gather_commit(term, commit);
             self.leader_heard = self.now;
             self.followed.end_silence(relay != Relay::Passed);
         }
         self.drain_library();
-        // After the own answer, for which the leader waits.
-        match (relay, for_others) {
-            (Relay::To(others), Some(message)) => self.pass_on(&others, &message),
-            (Relay::Later(Needs(others)), Some(message)) => self.gather(others, message),
-            _ => {}
+        if is_of_leader {
+            self.outputs.extend(forwarded);
         }
         if self.is_leader() && self.node.raft.term == term && self.configuration.contains(from) {
             self.proof.on_follower(now, from, echo);
@@ -335,8 +308,7 @@ impl RaftGroup {
             // No timer matters without a log, and most nodes of a large cluster never get one.
             return Time::NEVER;
         }
-        let bundle = self.bundle.due.or(self.gathered.as_ref().map(|gathered| gathered.due));
-        self.next_heartbeat().min(bundle.unwrap_or(Time::NEVER)).min(self.next_watch())
+        self.next_heartbeat().min(self.bundle.due.unwrap_or(Time::NEVER)).min(self.next_watch())
     }
 
     /// The tick with which a heartbeat may be due, or on a follower an election. The ticks before
@@ -510,9 +482,10 @@ impl RaftGroup {
             return self.is_leader();
         }
         let Some(progress) = self.node.raft.prs().get(node.0) else { return false };
-        let sent = if self.is_bundled(node) { self.bundle.sent_to } else { self.last_index() };
+        let is_voter = self.configuration.is_voter(node);
+        let sent = if is_voter { self.last_index() } else { self.bundle.sent_to };
         progress.state == ProgressState::Replicate
-            && (progress.matched + CAUGHT_UP_ENTRIES >= sent || self.follows_bundles(node))
+            && progress.matched + CAUGHT_UP_ENTRIES >= sent
             && self.heard_at(node).is_some_and(|at| self.now.since(at) <= self.settings.election)
     }
 
@@ -626,12 +599,8 @@ impl RaftGroup {
             self.drain_library();
         }
         if ticks > 0 {
-            self.choose_resting();
             self.leave_joint();
             self.request_snapshots();
-        }
-        if self.gathered.as_ref().is_some_and(|gathered| gathered.due <= now) {
-            self.pass_bundle_on();
         }
         self.watch_leader();
     }
@@ -675,7 +644,6 @@ impl RaftGroup {
             self.draw_timeout();
             self.proof.set_leading(if self.is_leader() { term } else { 0 });
             self.set_windows();
-            self.receivers.clear();
             if !self.is_leader() {
                 self.transfers.clear();
             }
@@ -706,7 +674,6 @@ impl RaftGroup {
         self.configuration = Configuration::from_library(&state);
         self.set_windows();
         self.proof.retain(&self.configuration);
-        self.receivers.retain(|node, _| self.configuration.contains(*node));
         let raft = &mut self.node.raft;
         if raft.state != StateRole::Follower && !self.configuration.is_voter(self.me) {
             // The library leaves a removed leader in its role, and panics when that leader commits
@@ -722,8 +689,7 @@ impl RaftGroup {
     }
 
     fn send(&mut self, messages: Vec<Message>) {
-        let messages = messages.into_iter().filter_map(convert::message_to_wire).collect();
-        for (to, message) in self.route(messages) {
+        for (to, message) in messages.into_iter().filter_map(convert::message_to_wire) {
             for message in convert::split(message) {
                 self.push_send(to, message);
             }
@@ -731,9 +697,6 @@ impl RaftGroup {
     }
 
     fn push_send(&mut self, to: NodeId, mut message: RaftMessage) {
-        if let Some(held) = self.held.take() {
-            self.push_send(held.to, held.message);
-        }
         message.sent = self.now;
         message.echo = self.proof.echo_for(message.term, to);
         if message.kind == RaftKind::VoteResponse && self.seen.1 != StateRole::Leader {

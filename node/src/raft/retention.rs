@@ -43,8 +43,8 @@ impl RaftGroup {
     }
 
     /// Removes applied entries that all members have, and others when the log exceeds its limits.
-    /// Entries that a follower needs after its snapshot, or if its bundles were lost, are kept
-    /// until the log exceeds `catch_up_factor` times the limits.
+    /// Entries that a follower needs after its snapshot are kept until the log exceeds
+    /// `catch_up_factor` times the limits.
     pub(super) fn compact(&mut self) {
         let (bytes, entries) = (self.settings.log_bytes, self.settings.log_entries);
         let factor = self.settings.catch_up_factor;
@@ -54,13 +54,7 @@ impl RaftGroup {
             let matched = progress.get(to.0).map_or(0, |peer| peer.matched);
             Some(transfer.index?.max(matched))
         });
-        let is_present = |at| self.now.since(at) <= self.settings.election;
-        let confirmed = self.receivers.keys().filter_map(|&member| {
-            let may_ask = self.awaits_gathered(member) && is_present(self.heard_at(member)?);
-            let matched = progress.get(member.0)?.matched;
-            (may_ask && matched + 1 >= self.node.store().first()).then_some(matched)
-        });
-        let least_received = received.chain(confirmed).min().unwrap_or(u64::MAX);
+        let least_received = received.min().unwrap_or(u64::MAX);
         let least_matched = || progress.iter().map(|(_, peer)| peer.matched).min();
         let everywhere = self.is_leader().then(least_matched).flatten();
         let log = self.node.mut_store();

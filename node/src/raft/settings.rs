@@ -15,8 +15,8 @@ pub(super) const INFLIGHT_APPENDS_MAX: usize = 256;
 /// link, the driver would close the link, and nothing would arrive.
 const APPEND_BYTES_MAX: usize = limits::SEND_QUEUE_BYTES_MAX / 4 / INFLIGHT_APPENDS_MAX;
 /// The log drops applied entries when it uses more than this fraction (1/64) of the node's memory,
-/// within bounds. While a follower catches up after a snapshot or lost bundles, the log may be four
-/// times as large, and may always use the whole fraction.
+/// within bounds. While a follower catches up after a snapshot, the log may be four times as
+/// large, and may always use the whole fraction.
 const LOG_MEMORY_SHARE: u64 = 64;
 /// The log also drops applied entries when it has more entries than this.
 const LOG_ENTRIES_MAX: usize = 1 << 16;

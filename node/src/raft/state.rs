@@ -1,8 +1,6 @@
 //! What a member remembers besides the state of the library.
 
 use dfs::time::Time;
-use dfs::types::NodeId;
-use dfs::wire::message::RaftMessage;
 
 /// A snapshot for a follower, from the request for it until the follower has the whole log.
 #[derive(Debug, Default)]
@@ -23,36 +21,8 @@ pub(super) struct Bundle {
     pub bytes: usize,
     /// The last entry of the bundle before.
     pub sent_to: u64,
-}
-
-/// What a leader knows of a member that it sends entries to, see `relay`.
-#[derive(Debug, Default)]
-pub(super) struct Receiver {
-    /// An entry whose confirmation is awaited, and when that is late.
-    pub awaited: (u64, Time),
-    /// The same for the last entry that was in a bundle, or that another member was to pass on.
-    pub relayed: (u64, Time),
-    /// The last entry that a voter was to gather for it.
-    pub gathered: u64,
-    /// Until this time it gets all entries from the leader itself.
-    pub late_until: Time,
-}
-
-/// Entries that this voter has still to pass on, at most a bundle. See `gathering`.
-#[derive(Debug)]
-pub(super) struct Gathered {
-    pub to: Vec<NodeId>,
-    pub message: RaftMessage,
-    pub bytes: usize,
-    pub due: Time,
-}
-
-/// The confirmation of the last bundles, until another message leaves.
-#[derive(Debug)]
-pub(super) struct Held {
-    pub to: NodeId,
-    pub message: RaftMessage,
-    pub bytes: usize,
+    /// When that bundle was sent.
+    pub sent_at: Time,
 }
 
 /// What a follower knows of its leader, see `lost_leader`.

@@ -15,7 +15,7 @@ use dfs::random::Random;
 use dfs::status::Status;
 use dfs::time::Time;
 use dfs::types::{NodeId, Term};
-use dfs::wire::message::{RaftKind, RaftMessage, Relay};
+use dfs::wire::message::{RaftKind, RaftMessage};
 
 use super::{Configuration, Output, RaftGroup, Settings, Start};
 use crate::random_tests::{Replay, seeds};
@@ -129,8 +129,7 @@ impl World {
     fn start(&mut self, start: Start) -> NodeId {
         self.next_id += 1;
         let id = NodeId(self.next_id);
-        let mut group = RaftGroup::new(id, start, self.random.fork(), self.now, settings());
-        group.set_level(Level::OWN);
+        let group = RaftGroup::new(id, start, self.random.fork(), self.now, settings());
         let state = State::default();
         self.members.insert(id, Member { group, state, paused_until: Time(0), reads: Vec::new() });
         self.drain(id);
@@ -274,8 +273,7 @@ impl World {
                         "an honest message was refused: {message:?}"
                     );
                     let is_append = matches!(message.kind, RaftKind::Append | RaftKind::Heartbeat);
-                    let is_of_leader =
-                        message.relay.0 == Relay::Passed || self.group(to).leader() == Some(from);
+                    let is_of_leader = self.group(to).leader() == Some(from);
                     if is_append && refused.is_none() && is_of_leader {
                         self.group(to).on_leader_heard(Level::OWN);
                     }
@@ -368,7 +366,6 @@ impl World {
             let count = 1 + self.random.below(4);
             for _ in 0..count {
                 self.proposals += 1;
-                // Followers pass large entries on.
                 let times = if self.random.chance(1, 8) { 1100 } else { 1 };
                 let data = Bytes::from(self.proposals.to_le_bytes().repeat(times));
                 let now = self.now;

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use dfs::level::Level;
+use dfs::level::{Needs, Since};
 use dfs::limits;
 use dfs::random::Random;
 use dfs::time::Time;
 use dfs::types::NodeId;
-use dfs::wire::message::{RaftKind, RaftMessage};
+use dfs::wire::message::{RaftKind, RaftMessage, Relay};
 
 use super::super::bundles::INTERVAL as BUNDLE_INTERVAL;
 use super::scripts::message;
@@ -175,102 +175,19 @@ fn receivers_of(world: &mut World, leader: NodeId, length: usize) -> Vec<NodeId>
 }
 
 #[test]
-fn the_leader_sends_a_large_entry_to_two_voters_and_all_members_get_it() {
+fn voters_get_an_entry_at_once_and_learners_with_the_next_bundle() {
     let (mut world, leader) = eight(14);
-    for (length, count) in [(100, 3), (20_000, 2), (100, 3), (300_000, 2)] {
-        assert_eq!(receivers_of(&mut world, leader, length).len(), count, "{length} bytes");
+    for length in [100, 20_000] {
+        assert_eq!(receivers_of(&mut world, leader, length).len(), 4, "{length} bytes");
         world.run(world.now + 2 * BUNDLE_INTERVAL);
         let last = world.group(leader).last_index();
         assert!(world.members.values().all(|member| member.group.last_index() == last));
     }
-    world.group(leader).set_level(Level::new(19));
-    assert_eq!(receivers_of(&mut world, leader, 20_000).len(), 3);
-}
-
-#[test]
-fn an_entry_is_committed_although_those_that_should_pass_it_on_are_gone() {
-    for (gone, within_ms) in [(0..1, 260), (1..2, 10), (0..2, 330)] {
-        let (mut world, leader) = eight(14);
-        let direct = receivers_of(&mut world, leader, 20_000);
-        world.run(world.now + BUNDLE_INTERVAL);
-        world.cut = direct[gone.clone()].iter().copied().collect();
-        for within_ms in [within_ms, 10] {
-            receivers_of(&mut world, leader, 20_000);
-            world.run(world.now + Duration::from_millis(within_ms));
-            let group = world.group(leader);
-            assert_eq!(group.commit_index(), group.last_index(), "{gone:?} are gone");
-            world.run(world.now + limits::HEARTBEAT_INTERVAL * 2);
-        }
-    }
-}
-
-#[test]
-fn bundles_cost_the_leader_no_message_and_no_wake_up() {
-    let (mut world, leader) = eight(14);
-    let bundled: BTreeSet<NodeId> = world.group(leader).bundled().collect();
-    let (start, mut answers) = (world.now, 0);
-    for _ in 0..2000 {
-        assert!(receivers_of(&mut world, leader, 100).iter().all(|to| !bundled.contains(to)));
-        let group = world.group(leader);
-        assert_eq!(group.next_deadline(), group.next_heartbeat());
-        let before = world.sequence;
-        world.run(world.now + Duration::from_nanos(MS));
-        let is_answer = |((_, sequence), event): &(&(Time, u64), &Event)| {
-            *sequence > before
-                && matches!(event, Event::Message { from, .. } if bundled.contains(from))
-        };
-        answers += world.events.iter().filter(is_answer).count();
-        let last = world.group(leader).last_index();
-        for member in &bundled {
-            assert!(world.group(leader).caught_up(*member));
-            assert!(world.group(*member).last_index() + 60 > last);
-        }
-    }
-    let heartbeats = world.now.since(start).div_duration_f64(limits::HEARTBEAT_INTERVAL) as usize;
-    assert!((1..=2 * (heartbeats + 1) * bundled.len()).contains(&answers), "{answers}");
-}
-
-#[test]
-fn a_bundle_tells_of_a_commit_that_a_heartbeat_has_told_the_voter() {
-    let (mut world, leader) = eight(14);
-    receivers_of(&mut world, leader, 100);
-    world.run(world.now + BUNDLE_INTERVAL / 5);
-    let now = world.now;
-    world.group(leader).confirm(now);
-    world.drain(leader);
-    world.run(now + BUNDLE_INTERVAL);
-    let last = world.group(leader).last_index();
-    assert!(world.members.values().all(|member| member.state.index == last));
-}
-
-#[test]
-fn a_voter_that_rests_takes_the_leadership_at_once() {
-    let (mut world, leader) = eight(14);
-    let resting = world.group(leader).resting.expect("all voters are prompt");
-    receivers_of(&mut world, leader, 100);
-    let now = world.now;
-    world.group(leader).transfer_leadership(now, resting).unwrap();
-    world.drain(leader);
-    world.run(now + BUNDLE_INTERVAL / 2);
-    assert_eq!(world.leader(), Some(resting));
-}
-
-#[test]
-fn members_get_the_last_bundle_although_it_was_not_passed_on() {
-    let (mut world, leader) = eight(14);
-    let learners = world.group(leader).configuration().learners.clone();
-    let gatherer = receivers_of(&mut world, leader, 100)[1];
-    world.run(world.now + BUNDLE_INTERVAL / 2);
-    assert!(world.group(gatherer).gathered.take().is_some());
-    world.run(world.now + Duration::from_millis(650));
-    let last = world.group(leader).last_index();
-    assert!(learners.iter().all(|id| world.members[id].group.last_index() == last));
 }
 
 #[test]
 fn a_bundle_of_the_leader_that_was_lost_is_sent_again() {
     let (mut world, leader) = eight(14);
-    world.group(leader).set_level(Level::new(20));
     world.cut = world.group(leader).configuration().learners.clone();
     receivers_of(&mut world, leader, 100);
     world.run(world.now + 2 * BUNDLE_INTERVAL);
@@ -281,16 +198,22 @@ fn a_bundle_of_the_leader_that_was_lost_is_sent_again() {
 }
 
 #[test]
-fn members_need_no_snapshot_if_a_voter_passes_nothing_on() {
+fn followers_forward_entries_for_an_older_leader_and_accept_gathered_ones() {
     let (mut world, leader) = eight(14);
-    let (gatherer, before) = (receivers_of(&mut world, leader, 100)[1], world.snapshots);
-    for _ in 0..100 {
-        receivers_of(&mut world, leader, 100);
-        world.run(world.now + Duration::from_nanos(5 * MS));
-        world.group(gatherer).gathered = None;
+    let learner = *world.group(leader).configuration().learners.first().unwrap();
+    let others = || vec![learner];
+    for relay in [Relay::To(others()), Relay::Later(Needs(others())), Relay::Gathered(Needs(()))] {
+        let now = world.now;
+        let group = world.group(leader);
+        group.propose(now, Bytes::from_static(b"entry")).unwrap();
+        let (voter, append) = std::iter::from_fn(|| group.poll_message()).last().unwrap();
+        let is_gathered = matches!(relay, Relay::Gathered(_));
+        let (from, to) = if is_gathered { (voter, learner) } else { (leader, voter) };
+        let message = RaftMessage { relay: Since(relay), ..append };
+        world.deliver(Event::Message { from, to, message });
+        assert_eq!(world.group(to).silence(now).is_zero(), !is_gathered);
+        world.run(now + BUNDLE_INTERVAL / 5);
+        let group = world.group(leader);
+        assert!(group.has_entry(learner, group.last_index()));
     }
-    world.run(world.now + Duration::from_secs(1));
-    let last = world.group(leader).last_index();
-    assert!(world.members.values().all(|member| member.group.last_index() == last));
-    assert_eq!(world.snapshots, before);
 }
