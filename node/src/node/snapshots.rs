@@ -151,9 +151,12 @@ impl SnapshotTransfers {
     fn begin(&mut self, io: &mut Io, replica: &mut Replica) {
         let Some(to) = self.waiting.pop_first() else { return };
         let Some(group) = &mut replica.group else { return };
-        let Ok(configuration) =
-            codec::encode(group.configuration(), limits::CONTROL_BODY_BYTES_MAX)
-        else {
+        let configuration = group.applied_configuration();
+        if !configuration.contains(to) {
+            // This node has halted before the entry that adds the receiver.
+            return group.snapshot_ended(to, false);
+        }
+        let Ok(configuration) = codec::encode(configuration, limits::CONTROL_BODY_BYTES_MAX) else {
             return;
         };
         let index = replica.namespace.begin_snapshot();

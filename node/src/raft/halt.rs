@@ -35,12 +35,14 @@ impl RaftGroup {
 
     /// The next output of a halted member.
     pub(super) fn poll_halted(&mut self) -> Option<Output> {
-        let kept: &mut VecDeque<Output> = self.halted.as_mut()?;
         while let Some(output) = self.outputs.pop_front() {
-            if !output.is_entry_up_to(u64::MAX) {
+            let (Output::Commit { index, .. } | Output::Configured { index, .. }) = output else {
                 return Some(output);
-            }
-            kept.push_back(output);
+            };
+            self.halted.as_mut()?.push_back(output);
+            // The library does not campaign while a committed configuration change is unapplied,
+            // and only a leader can end a halt. Such changes have taken effect at their commit.
+            self.advance_library_to(index);
         }
         None
     }

@@ -114,6 +114,10 @@ pub struct RaftGroup {
     bundle: Bundle,
     /// If this member has halted: committed entries that it has not reported.
     halted: Option<VecDeque<Output>>,
+    /// The last entry that the node has applied. During a halt, the library's index runs ahead.
+    applied: u64,
+    /// The configurations that were replaced by entries after `applied`, by the entry's index.
+    replaced: BTreeMap<u64, Configuration>,
 }
 
 impl RaftGroup {
@@ -161,6 +165,8 @@ impl RaftGroup {
             outputs: VecDeque::new(),
             bundle: Bundle::default(),
             halted: None,
+            applied,
+            replaced: BTreeMap::new(),
         };
         group.draw_timeout();
         if start != Start::Joiner {
@@ -203,8 +209,8 @@ impl RaftGroup {
 
     /// Proposes a change of the configuration to these voters and learners. Does nothing if the
     /// configuration is already the same. Errors: `NotLeader`; `Busy` while another change is in
-    /// progress; `InvalidArgument` if there are no voters, if a node is in both sets, or if this
-    /// node is not a voter (it must transfer the leadership first).
+    /// progress, or if this member has halted; `InvalidArgument` if there are no voters, if a node
+    /// is in both sets, or if this node is not a voter (it must transfer the leadership first).
     pub fn propose_voters(
         &mut self,
         now: Time,
@@ -223,7 +229,7 @@ impl RaftGroup {
         if wanted.check().is_err() || !voters.contains(&self.me) {
             return Err(Status::InvalidArgument);
         }
-        if self.is_changing() {
+        if self.is_changing() || self.is_halted() {
             return Err(Status::Busy);
         }
         let changes = self.configuration.plan_changes(voters, learners);
@@ -387,7 +393,7 @@ impl RaftGroup {
 
     /// Index of the last entry that the node has applied, see [`RaftGroup::applied_to`].
     pub fn applied_index(&self) -> u64 {
-        self.node.raft.raft_log.applied
+        self.applied
     }
 
     /// Index of the last entry of the log.
@@ -416,6 +422,11 @@ impl RaftGroup {
         &self.configuration
     }
 
+    /// The configuration as of the last applied entry, which belongs into a snapshot.
+    pub(crate) fn applied_configuration(&self) -> &Configuration {
+        self.replaced.values().next().unwrap_or(&self.configuration)
+    }
+
     /// Whether a change of the configuration is in progress. Also true while a new leader has not
     /// yet committed the entries of its predecessors, which may contain such a change.
     pub fn is_changing(&self) -> bool {
@@ -429,8 +440,16 @@ impl RaftGroup {
             return;
         }
         assert!(index <= self.commit_index(), "applied {index}, committed {}", self.commit_index());
-        self.node.advance_apply_to(index);
+        self.applied = index;
+        self.replaced.retain(|&at, _| at > index);
+        self.advance_library_to(index);
         self.compact();
+    }
+
+    fn advance_library_to(&mut self, applied: u64) {
+        if applied > self.node.raft.raft_log.applied {
+            self.node.advance_apply_to(applied);
+        }
     }
 
     /// As leader: whether a read or a session's renewal that arrived at `received` may be answered
@@ -452,7 +471,7 @@ impl RaftGroup {
         let raft = &self.node.raft;
         raft.state == StateRole::Leader
             && raft.apply_to_current_term()
-            && raft.raft_log.applied >= raft.raft_log.committed
+            && self.applied >= raft.raft_log.committed
             && self.proof.covers(now, received, self.me, &self.configuration, lease)
     }
 
@@ -568,7 +587,7 @@ impl RaftGroup {
         self.drain_library();
         if installed {
             self.halted = None;
-            self.node.advance_apply_to(index);
+            self.applied_to(index);
         } else if self.is_halted() && index >= self.applied_index() {
             self.resume_after(index);
             return Ok(true);
@@ -671,7 +690,8 @@ impl RaftGroup {
             self.outputs.push_back(Output::Commit { index, term, data: Bytes::new() });
             return;
         };
-        self.configuration = Configuration::from_library(&state);
+        let old = std::mem::replace(&mut self.configuration, Configuration::from_library(&state));
+        self.replaced.insert(index, old);
         self.set_windows();
         self.proof.retain(&self.configuration);
         let raft = &mut self.node.raft;

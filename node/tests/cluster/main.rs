@@ -1,6 +1,7 @@
 //! A few nodes together: forming, joining, failover, exactly-once, leaving, garbage.
 
 mod activity;
+mod consensus;
 mod failover;
 mod founders;
 mod isolation;

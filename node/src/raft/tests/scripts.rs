@@ -472,3 +472,21 @@ fn after_a_pause_a_follower_rejects_candidates_for_an_election_timeout_from_the_
     let _ = group.receive(later, candidate, vote);
     assert_eq!(group.term().0, term + 1, "after the election timeout it accepts another candidate");
 }
+
+#[test]
+fn a_halted_leader_keeps_the_configuration_of_its_state_for_snapshots() {
+    let (mut world, [leader, ..]) = three(14);
+    let (now, group) = (world.now, world.group(leader));
+    let old = group.configuration().clone();
+    group.propose_voters(now, &old.voters, &BTreeSet::from([NodeId(9)])).unwrap();
+    group.halt(None);
+    world.run(now + limits::ELECTION_TIMEOUT);
+    let group = world.group(leader);
+    assert!(group.configuration().contains(NodeId(9)));
+    assert_eq!(group.applied_configuration(), &old);
+    assert_eq!(group.propose_voters(now, &old.voters, &old.learners), Err(Status::Busy));
+    assert!(!group.can_read(group.now, now), "its state is stale");
+    group.resume();
+    world.drain(leader);
+    assert!(world.group(leader).applied_configuration().contains(NodeId(9)));
+}
