@@ -36,9 +36,11 @@ use super::snapshots::SnapshotTransfers;
 use crate::raft::RaftGroup;
 
 impl Replica {
-    /// The newest term that this node knows.
-    pub fn term(&self) -> Term {
-        let of_group = self.group.as_ref().map(|group| group.term()).unwrap_or_default();
+    /// The term below which heartbeats are stale. A node that was removed from the group may have a
+    /// higher term there than any leader, from an election that nobody else has noticed.
+    pub fn term(&self, io: &Io) -> Term {
+        let group = self.group.as_ref().filter(|_| io.map.has_tree(io.id));
+        let of_group = group.map(|group| group.term()).unwrap_or_default();
         self.outside.map_or(of_group, |outside| outside.term.max(of_group))
     }
 

@@ -327,7 +327,7 @@ impl Node {
                 tree: Since(tree),
                 standing: Since(standing),
             } => {
-                if term >= self.replica.term() {
+                if term >= self.replica.term(&self.io) {
                     (self.watch.heard, self.watch.pinged) = (now, now);
                     if self.is_ready() {
                         let is_outside = self.replica.outside.is_some();
@@ -347,7 +347,8 @@ impl Node {
                 self.io.answer(reply_to, Ok(response), Bytes::new());
             }
             Request::DeleteUploads { items } => {
-                if !self.replica.has_tree(&self.io) {
+                // A node that was removed from the group may still have a stale tree.
+                if !self.replica.has_tree(&self.io) || !self.io.map.has_tree(self.io.id) {
                     self.storage.ask_before_deletion(&self.io, &items);
                 } else {
                     self.storage.delete_uploads(&self.io, &self.replica.namespace, &items);

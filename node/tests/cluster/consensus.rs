@@ -32,3 +32,25 @@ fn halted_voters_elect_a_leader_although_a_membership_change_is_committed() {
         world.until("equal states", are_alike);
     }
 }
+
+#[test]
+fn a_removed_voter_with_a_higher_term_becomes_a_data_node() {
+    let mut world = world_with_nodes(336, 8);
+    world.until("the newest level", |world| world.node(1).map().level.0 == Level::OWN);
+    (9..=10).for_each(|port| world.join(port, &[1]));
+    world.run(Duration::from_secs(8));
+    let leader = world.leader().unwrap();
+    let term = group(&world, leader).term();
+    let is_ahead = |node: &Node| node.group().is_some_and(|group| group.term() > term);
+    let candidate = |world: &World| (1..=10).find(|&port| is_ahead(world.node(port)));
+    world.paused = Some(leader);
+    world.until("a candidate", |world| candidate(world).is_some());
+    let port = candidate(&world).unwrap();
+    let away = world.isolate(port);
+    world.paused = None;
+    world.run(Duration::from_secs(15));
+    world.reconnect(away);
+    world.until("it has dropped its stale metadata", |world| world.node(port).group().is_none());
+    assert_eq!(world.node(leader).leader_term(), Some(term), "no election has helped");
+    assert_eq!(world.node(port).report().leader, Some(world.node(leader).id()));
+}
