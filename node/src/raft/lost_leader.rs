@@ -9,6 +9,7 @@
 //! A new leader is busy with all clients at once. If it were replaced for that, so would the next
 //! one be. So at first only a closed link counts, which shows that its process has probably died.
 //! The same holds for a minute after a leader was late, as on a slow link or an overloaded machine.
+//! That includes a leader that was replaced for its silence: its successor may stall just as often.
 //! Such a patient voter still supports others: after the loss of a rack, all votes may be needed.
 
 use std::time::Duration;
@@ -48,7 +49,7 @@ impl RaftGroup {
     pub fn on_leader_link_closed(&mut self, now: Time, cluster: Level) {
         self.advance(now);
         if cluster >= EARLY_ELECTIONS_SINCE && self.follows() {
-            self.followed.is_lost = true;
+            (self.followed.is_lost, self.followed.gap_counts) = (true, false);
             if self.followed.missed.is_some() {
                 self.ask_in_turn(self.now + ALL_MISS_AFTER);
             }
@@ -61,7 +62,9 @@ impl RaftGroup {
         let (last_term, last) = std::mem::replace(&mut followed.heard, (term, now));
         if last_term != term {
             followed.patient_until = followed.patient_until.max(now + NEW_FOR);
-        } else if now.since(last) > LATE_AFTER {
+        }
+        let gap_counts = std::mem::replace(&mut followed.gap_counts, true) || last_term == term;
+        if gap_counts && now.since(last) > LATE_AFTER {
             tracing::debug!(silence = ?now.since(last), "the leader was late");
             followed.patient_until = now + LATE_FOR;
         }

@@ -253,6 +253,7 @@ impl RaftGroup {
             return Err(Status::InvalidArgument);
         }
         self.proof.drop_lease();
+        self.followed.gap_counts = false;
         self.node.transfer_leader(to.0);
         Ok(())
     }
@@ -661,6 +662,7 @@ impl RaftGroup {
                 self.leader_heard = self.now;
             }
             self.draw_timeout();
+            self.followed.gap_counts |= self.is_leader();
             self.proof.set_leading(if self.is_leader() { term } else { 0 });
             self.set_windows();
             if !self.is_leader() {

@@ -34,6 +34,9 @@ pub(super) struct Followed {
     pub silence_counts: bool,
     /// Until this time, silence alone does not make this node ask for votes early.
     pub patient_until: Time,
+    /// Whether a gap before the next leader's first message counts as lateness: there was a leader,
+    /// perhaps this node, and it has neither closed its link nor handed over.
+    pub gap_counts: bool,
     /// Its link has closed, and nothing has come from a leader since.
     pub is_lost: bool,
     /// Since when this node misses it. Later than the present if this process has just stalled.

@@ -54,3 +54,19 @@ fn a_removed_voter_with_a_higher_term_becomes_a_data_node() {
     assert_eq!(world.node(leader).leader_term(), Some(term), "no election has helped");
     assert_eq!(world.node(port).report().leader, Some(world.node(leader).id()));
 }
+
+#[test]
+fn repeated_short_stalls_of_the_leader_cost_one_election() {
+    for nodes in [3, 5] {
+        let mut world = world_with_nodes(337, nodes);
+        world.run(Duration::from_secs(20));
+        let first = group(&world, 1).term().0;
+        for round in 0..20 {
+            world.paused = world.leader();
+            world.run(Duration::from_millis(600));
+            world.paused = None;
+            world.run(Duration::from_millis(6000 + 37 * round));
+        }
+        assert_eq!(group(&world, 1).term().0 - first, 1, "{nodes} nodes");
+    }
+}
