@@ -1,7 +1,7 @@
 //! Checks every Raft message from a peer before the library gets it, because the library panics on
 //! contradictory messages.
 //!
-//! Accepts everything that a correct peer can send, however late it arrives. This prevents panics,
+//! Accepts every consistent message of a peer, however late it arrives. This prevents panics,
 //! but not lies: a node that sends a heartbeat with a higher term still deposes the leader.
 
 use ::raft::{Raft, StateRole};
@@ -115,6 +115,8 @@ fn check_entries(message: &RaftMessage) -> Result<(), Status> {
         (message.index == 0) == (message.log_term == 0) && message.log_term <= message.term;
     let mut term = message.log_term.max(1);
     for (place, entry) in message.entries.iter().enumerate() {
+        // Honest leaders can fail this check, too: with `batch_append`, the library adds entries to
+        // a queued empty append whatever its index. The next probe repairs the loss.
         sane &= entry.index == message.index + 1 + place as u64
             && entry.term >= term
             && entry.term <= message.term;

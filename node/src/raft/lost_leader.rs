@@ -22,6 +22,7 @@ use dfs::time::Time;
 use dfs::wire::message::RaftKind;
 
 use super::RaftGroup;
+use super::proof::PROMISE_PERCENT;
 use super::state::Followed;
 
 /// Leaders of older programs rely on their followers for a whole election timeout.
@@ -167,6 +168,6 @@ impl RaftGroup {
 
     /// The leader relies on this node to support no candidate before this time.
     fn promised_until(&self) -> Time {
-        self.leader_heard + 2 * self.settings.heartbeat
+        self.leader_heard + self.settings.heartbeat * PROMISE_PERCENT / 100
     }
 }

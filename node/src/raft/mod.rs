@@ -9,6 +9,10 @@
 //!
 //! The library panics on some invalid messages, which would end the node. `check` rejects those
 //! messages, so that no peer can cause a panic.
+//!
+//! The wrapper relies on internals of raft-rs 0.7.0, so that version is pinned: it writes
+//! `election_elapsed`, pushes to `msgs`, and closes inflight windows. `tests/library.rs` checks
+//! these assumptions.
 
 mod bundles;
 mod check;
@@ -459,7 +463,7 @@ impl RaftGroup {
     pub fn can_read(&self, now: Time, received: Time) -> bool {
         // The leader lease: after a majority has echoed a send time, no other node can become the
         // leader for two heartbeats. It is shorter, because clocks may run at different rates.
-        self.is_confirmed(now, received, self.settings.heartbeat * 3 / 2)
+        self.is_confirmed(now, received, self.settings.heartbeat * proof::LEASE_PERCENT / 100)
     }
 
     /// As leader: whether a majority has answered lately. This proves nothing, but it holds also

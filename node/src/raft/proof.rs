@@ -12,14 +12,29 @@
 //!
 //! So a leader answers reads while a majority has echoed a stamp that is younger than 1.5
 //! heartbeats. That costs no messages. A leader that has just woken up waits for one round.
+//!
+//! Monotonic clocks may differ in rate by a third, but must not stop. A leader whose clock stops
+//! with its virtual machine can answer stale reads for the rest of its lease when it resumes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use dfs::limits;
 use dfs::time::Time;
 use dfs::types::NodeId;
 
 use super::convert::Configuration;
+
+/// How long a leader answers reads after an echoed stamp, in percent of the heartbeat interval.
+pub(super) const LEASE_PERCENT: u32 = 150;
+/// How long a follower rejects candidates after a message of its leader, in the same unit.
+pub(super) const PROMISE_PERCENT: u32 = 200;
+
+// A contract between all releases from level 18 on: their followers may vote after 400 ms, and
+// their leaders read for 300 ms.
+const _: () = assert!(limits::HEARTBEAT_INTERVAL.as_millis() * LEASE_PERCENT as u128 <= 300 * 100);
+const _: () =
+    assert!(limits::HEARTBEAT_INTERVAL.as_millis() * PROMISE_PERCENT as u128 >= 400 * 100);
 
 /// What the leader knows of one peer in its term.
 #[derive(Clone, Copy, Debug, Default)]

@@ -2,6 +2,7 @@
 //! pause, crash and are replaced by new incarnations, transfer the leadership, and send snapshots.
 
 mod forged;
+mod library;
 mod scripts;
 mod sending;
 

@@ -15,7 +15,7 @@ use dfs::wire::message::{RaftEntry, RaftKind, RaftMessage};
 use super::{MS, Output, RaftGroup, World};
 
 /// A group of three voters. Returns the leader first, then the followers.
-fn three(seed: u64) -> (World, [NodeId; 3]) {
+pub(super) fn three(seed: u64) -> (World, [NodeId; 3]) {
     let mut world = World::new(seed, 3);
     world.live(Duration::from_secs(4));
     let leader = world.leader().expect("three healthy nodes have a leader");
