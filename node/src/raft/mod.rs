@@ -20,6 +20,7 @@ mod convert;
 mod halt;
 mod log;
 mod lost_leader;
+mod progress;
 mod proof;
 mod relay;
 mod retention;
@@ -46,6 +47,7 @@ use dfs::wire::message::{RaftKind, RaftMessage, Relay};
 
 pub use convert::Configuration;
 use log::Log;
+use progress::Progress;
 use proof::Proof;
 pub use settings::Settings;
 use state::{Bundle, Followed, Transfer};
@@ -101,6 +103,7 @@ pub struct RaftGroup {
     /// again.
     seen: (u64, StateRole, u64),
     proof: Proof,
+    progress: Progress,
     /// When the last message of a leader arrived, or when this node last led.
     leader_heard: Time,
     /// The same of the voters that have supported this node: the latest time that is possible.
@@ -161,6 +164,7 @@ impl RaftGroup {
             timeout_ticks: config.election_tick,
             seen: (0, StateRole::Follower, 0),
             proof: Proof::default(),
+            progress: Progress::default(),
             leader_heard: now,
             supporters_heard: Time(0),
             followed: Followed::default(),
@@ -522,6 +526,7 @@ impl RaftGroup {
     /// As leader: records that the transfer of a snapshot of the state at `index` has begun. Later
     /// entries are kept for the follower, unless the log grows too large.
     pub fn snapshot_begun(&mut self, to: NodeId, index: u64) {
+        self.progress.snapshot_to = Some(to);
         if let Some(transfer) = self.transfers.get_mut(&to) {
             *transfer = Transfer { index: Some(index), again_at: None };
         }
@@ -531,6 +536,7 @@ impl RaftGroup {
     /// behind after a while, `NeedSnapshot` is reported again. That time is longer if the whole
     /// snapshot was `delivered`.
     pub fn snapshot_ended(&mut self, to: NodeId, delivered: bool) {
+        self.progress.snapshot_to = None;
         let wait = if delivered { self.settings.election } else { self.settings.heartbeat };
         if let Some(transfer) = self.transfers.get_mut(&to) {
             transfer.again_at = Some(self.now + wait);
@@ -620,6 +626,7 @@ impl RaftGroup {
                 // The election timeout has passed, and this node has asked for votes.
                 self.draw_timeout();
             }
+            self.check_progress();
             self.drain_library();
         }
         if ticks > 0 {
@@ -723,6 +730,9 @@ impl RaftGroup {
     }
 
     fn push_send(&mut self, to: NodeId, mut message: RaftMessage) {
+        if message.kind == RaftKind::PreVote && self.now < self.progress.abstains_until {
+            return;
+        }
         message.sent = self.now;
         message.echo = self.proof.echo_for(message.term, to);
         if message.kind == RaftKind::VoteResponse && self.seen.1 != StateRole::Leader {

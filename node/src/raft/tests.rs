@@ -76,6 +76,8 @@ struct World {
     has_stragglers: bool,
     /// No message passes between these nodes and the others.
     cut: BTreeSet<NodeId>,
+    /// Messages with entries from and to this node are lost.
+    drops_entries: Option<NodeId>,
     voters_wanted: usize,
     /// Whether [`World::live`] also causes faults.
     faults: bool,
@@ -108,6 +110,7 @@ impl World {
             delay_ms: 2,
             has_stragglers: true,
             cut: BTreeSet::new(),
+            drops_entries: None,
             voters_wanted: nodes,
             faults: false,
             next_id: 0,
@@ -167,7 +170,9 @@ impl World {
         {
             match output {
                 Output::Send { to, message } => {
-                    if self.passes(id, to) {
+                    let is_dropped = !message.entries.is_empty()
+                        && self.drops_entries.is_some_and(|node| node == id || node == to);
+                    if !is_dropped && self.passes(id, to) {
                         let at = self.arrival();
                         self.schedule(at, Event::Message { from: id, to, message });
                     }

@@ -490,3 +490,38 @@ fn a_halted_leader_keeps_the_configuration_of_its_state_for_snapshots() {
     world.drain(leader);
     assert!(world.group(leader).applied_configuration().contains(NodeId(9)));
 }
+
+#[test]
+fn a_leader_whose_entries_reach_nobody_is_replaced_and_does_not_return() {
+    for (seed, nodes) in (0..20).zip([3, 5].into_iter().cycle()) {
+        let mut world = World::new(seed, nodes);
+        world.has_stragglers = false;
+        world.live(Duration::from_secs(4 + seed / 2));
+        let (old, committed) = (world.leader(), world.history.len());
+        world.drops_entries = old;
+        world.live(limits::OP_TIMEOUT / 2);
+        assert!(world.history.len() > committed, "seed {seed}: nothing commits");
+        let leaders = world.leaders.clone();
+        world.live(limits::OP_TIMEOUT);
+        assert_ne!(world.leader(), old);
+        assert_eq!(world.leaders, leaders, "seed {seed}");
+    }
+}
+
+#[test]
+fn a_leader_without_progress_stays_if_an_election_would_not_help() {
+    for is_sending_snapshot in [false, true] {
+        let (mut world, [leader, follower, _]) = three(15);
+        let group = world.group(leader);
+        let (term, now) = (group.term(), group.now);
+        group.propose(now, Bytes::from_static(b"x")).unwrap();
+        if is_sending_snapshot {
+            group.snapshot_begun(follower, group.applied_index());
+        } else {
+            world.cut = BTreeSet::from([follower]);
+        }
+        world.drops_entries = Some(leader);
+        world.run(now + limits::OP_TIMEOUT);
+        assert_eq!((world.leader(), world.group(leader).term()), (Some(leader), term));
+    }
+}

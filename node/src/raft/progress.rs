@@ -1,0 +1,66 @@
+//! A leader steps down if its heartbeats reach a quorum but its entries do not.
+//!
+//! Raft's quorum check counts any answer. So a leader whose link drops large packets would stay,
+//! although it commits nothing. It also has the longest log and would win the next election, so it
+//! lets the others campaign first.
+
+use std::time::Duration;
+
+use dfs::time::Time;
+use dfs::types::NodeId;
+
+use super::RaftGroup;
+
+/// A leader steps down after so many election timeouts without progress.
+const STALL_TIMEOUTS: u32 = 2;
+/// It then asks for no votes for so many, which suffices for an election with a split vote.
+const ABSTAIN_TIMEOUTS: u32 = 4;
+
+/// The progress of replication.
+#[derive(Debug, Default)]
+pub(super) struct Progress {
+    /// The last entry that a quorum has. Unlike the commit index, it advances while the followers
+    /// of a new leader catch up.
+    replicated: u64,
+    stalled_for: Duration,
+    /// The member to which a snapshot is being sent.
+    pub snapshot_to: Option<NodeId>,
+    /// This node sends no pre-vote requests before this time.
+    pub abstains_until: Time,
+}
+
+impl RaftGroup {
+    /// Called at each tick, so pauses of this process do not count.
+    pub(super) fn check_progress(&mut self) {
+        if !self.is_leader() {
+            (self.progress.stalled_for, self.progress.snapshot_to) = (Duration::ZERO, None);
+            return;
+        }
+        let (replicated, _) = self.node.raft.mut_prs().maximal_committed_index();
+        let before = std::mem::replace(&mut self.progress.replicated, replicated);
+        if replicated != before || replicated >= self.last_index() {
+            self.progress.stalled_for = Duration::ZERO;
+        } else if self.could_others_lead() {
+            self.progress.stalled_for += self.settings.tick;
+        }
+        if self.progress.stalled_for >= self.settings.election * STALL_TIMEOUTS {
+            tracing::warn!(
+                "stepping down: the voters answer heartbeats, but do not receive log \
+                entries; check the network link and the MTU of this node"
+            );
+            self.progress.abstains_until = self.now + self.settings.election * ABSTAIN_TIMEOUTS;
+            let term = self.node.raft.term;
+            self.node.raft.become_follower(term, 0);
+        }
+    }
+
+    /// Whether a quorum without this node answers. Not while a voter receives a snapshot: entries
+    /// may be waiting for it, and an election would abort it.
+    fn could_others_lead(&self) -> bool {
+        let voters = &self.configuration.voters;
+        let is_recent = |at| self.now.since(at) <= self.settings.election;
+        let answering = voters.iter().filter(|&&voter| self.heard_at(voter).is_some_and(is_recent));
+        answering.count() > voters.len() / 2
+            && !self.progress.snapshot_to.is_some_and(|to| self.configuration.is_voter(to))
+    }
+}
