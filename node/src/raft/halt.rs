@@ -1,8 +1,6 @@
 //! A member that cannot apply the next entry. It keeps committed entries, until it can go on or has
 //! got the state of another member. It still votes and stores the log.
 
-use std::collections::VecDeque;
-
 use super::{Output, RaftGroup};
 
 impl RaftGroup {

@@ -455,6 +455,8 @@ fn receive(world: &mut World, port: u16, sender: u16, request: Request) {
 #[test]
 fn a_request_that_arrives_together_with_the_last_vote_moves_no_time_of_a_file() {
     let mut world = World::three(61);
+    // Without a file, cluster time would follow the clocks at once.
+    world.create("file", false);
     for port in 1..=3 {
         world.ask_at(port, Request::Identify, Bytes::new()).unwrap();
         world.wrong_by.insert(port, 3600);

@@ -500,7 +500,7 @@ fn a_foreign_read_waits_for_the_session_that_writes_alone() {
     let (term, number, _) = leader.recalls[&A][0].clone();
     leader.ask(A, Request::Recalled { term, number }).unwrap();
     assert_eq!(leader.answer(B, request), None);
-    let written = Timestamp { seconds: 2_000_000, nanos: 5 };
+    let written = Timestamp { seconds: leader.wall().seconds, nanos: 5 };
     leader.op(A, commit(vec![write(file.ino, "text")], written, true)).unwrap();
     leader.acknowledge(A);
     let Some(Ok(response)) = leader.answer(B, request) else { panic!("still waits") };
