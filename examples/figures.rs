@@ -28,7 +28,6 @@ use std::time::{Duration, Instant};
 use clap::Parser;
 
 use dfs::args::parse_duration;
-use dfs::level::Level;
 
 #[path = "common/cold.rs"]
 mod cold;
@@ -93,9 +92,6 @@ fn main() -> Result<()> {
         ],
         None => vec![("dfs", Node::start_all(&options.memory, NODES)?, in_clear)],
     };
-    for (_, nodes, more) in &clusters {
-        wait_for_level(&nodes[0], more)?;
-    }
     let mut targets: Vec<cold::Target> = Vec::new();
     for (name, nodes, more) in &clusters {
         let directory = scratch.path().join(name);
@@ -129,22 +125,6 @@ fn main() -> Result<()> {
     }
     let status = bench.status()?;
     if status.success() { Ok(()) } else { Err(format!("dfs bench failed: {status}").into()) }
-}
-
-/// Waits until the cluster uses all that this release brings. After nodes have joined, that takes
-/// ten seconds, because older ones might follow.
-fn wait_for_level(node: &Node, options: &[&str]) -> Result<()> {
-    let begun = Instant::now();
-    while begun.elapsed() < Duration::from_secs(60) {
-        let mut status = Command::new(binary("dfs")?);
-        status.args(["--nodes", &node.address, "--json"]).args(options).arg("status");
-        let status: serde_json::Value = serde_json::from_slice(&status.output()?.stdout)?;
-        if status["level"] == Level::OWN.number() {
-            return Ok(());
-        }
-        std::thread::sleep(Duration::from_millis(200));
-    }
-    Err("the cluster has not raised its level".into())
 }
 
 /// Makes the secret of a cluster. Returns the path of its file.

@@ -220,7 +220,7 @@ impl Cluster {
 
     /// Log entries so far. Some only hold a session's marks: which of its requests and uploads
     /// have ended. They come with the renewals of its lease. The one that raises the level of the
-    /// cluster, ten seconds after its start, does not count.
+    /// cluster does not count.
     fn entries(&self) -> u64 {
         let namespace = self.leader().namespace();
         namespace.applied() - u64::from(namespace.level() > Level::FIRST)
