@@ -9,6 +9,7 @@ mod common;
 #[path = "../fsx/mod.rs"]
 mod fsx;
 
+mod archives;
 mod attacks;
 mod bench;
 mod caches;

@@ -1,6 +1,6 @@
 //! Reads tar archives: of GNU tar, bsdtar and others, with pax headers and sparse files. The crate
 //! `tar` knows the fields of a header. But it divides pax records at line ends, which paths and
-//! extended attributes may contain.
+//! extended attributes may contain, rejects blank numbers, and truncates large ones.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
@@ -29,6 +29,16 @@ pub struct Member {
     pub size: u64,
     /// Where its bytes are. They follow each other in the archive.
     pub runs: Vec<(u64, u64)>,
+}
+
+impl Member {
+    /// A number from the pax record `key`, or else from a header field. `None` if it is blank.
+    pub fn number<T: TryFrom<i128>>(&self, key: &str, field: &[u8]) -> io::Result<Option<T>> {
+        match record_number(&self.records, key)? {
+            None => field_number(key, field),
+            number => Ok(number),
+        }
+    }
 }
 
 pub struct Archive<R> {
@@ -62,9 +72,17 @@ impl<R: Read> Archive<R> {
     /// passed over.
     pub fn next(&mut self) -> io::Result<Option<Member>> {
         let (mut path, mut link, mut records) = (None, None, self.global.clone());
+        let mut is_announced = false;
         loop {
-            let Some(header) = self.header()? else { return Ok(None) };
-            self.begin(header.entry_size()?);
+            let header = match self.header()? {
+                Some(header) => header,
+                None if is_announced => return Err(invalid("the archive ends too early")),
+                None => return Ok(None),
+            };
+            if has_content(&header) {
+                self.begin(field_number("size", &header.as_old().size)?.unwrap_or(0))?;
+            }
+            is_announced |= header.entry_type() != EntryType::XGlobalHeader;
             match header.entry_type() {
                 EntryType::XHeader => records.extend(parse(&self.text()?)?),
                 EntryType::XGlobalHeader => {
@@ -75,9 +93,11 @@ impl<R: Read> Archive<R> {
                 EntryType::GNULongName => path = Some(without_nul(self.text()?)),
                 EntryType::GNULongLink => link = Some(without_nul(self.text()?)),
                 _ => {
-                    let record = |key: &str| records.get(key.as_bytes()).cloned();
-                    if let Some(size) = number(&records, "size") {
-                        self.begin(size);
+                    let record = |key: &str| record(&records, key).map(<[u8]>::to_vec);
+                    if let Some(size) = record_number(&records, "size")?
+                        && has_content(&header)
+                    {
+                        self.begin(size)?;
                     }
                     let path = record("GNU.sparse.name").or_else(|| record("path")).or(path);
                     let link = record("linkpath").or(link);
@@ -97,8 +117,10 @@ impl<R: Read> Archive<R> {
         }
     }
 
-    fn begin(&mut self, size: u64) {
-        (self.left, self.padding) = (size, size.next_multiple_of(BLOCK as u64) - size);
+    fn begin(&mut self, size: u64) -> io::Result<()> {
+        let end = size.checked_next_multiple_of(BLOCK as u64).ok_or_else(|| bad_number("size"))?;
+        (self.left, self.padding) = (size, end - size);
+        Ok(())
     }
 
     fn block(&mut self) -> io::Result<Option<[u8; BLOCK]>> {
@@ -120,7 +142,7 @@ impl<R: Read> Archive<R> {
         if io::copy(&mut self.input.by_ref().take(rest), &mut io::sink())? < rest {
             return Err(invalid("the archive ends too early"));
         }
-        self.begin(0);
+        self.begin(0)?;
         let Some(block) = self.block()? else { return Ok(None) };
         if block == [0; BLOCK] {
             self.has_ended = true;
@@ -128,17 +150,18 @@ impl<R: Read> Archive<R> {
             io::copy(&mut self.input, &mut io::sink())?;
             return Ok(None);
         }
-        if let Some((_, program)) = COMPRESSED.iter().find(|(begin, _)| block.starts_with(begin)) {
-            return Err(invalid(&format!(
-                "the archive is compressed; pipe it through `{program}`"
-            )));
-        }
-        let header = Header::from_byte_slice(&block).clone();
+        let header = Header::from_byte_slice(&block);
         let sum: u32 = block[..148].iter().chain(&block[156..]).map(|&byte| u32::from(byte)).sum();
-        if header.cksum().ok() != Some(sum + 8 * u32::from(b' ')) {
-            return Err(invalid("this is no tar archive, or it is damaged"));
+        let checksum = field_number("checksum", &header.as_old().cksum).ok().flatten();
+        if checksum == Some(sum + 8 * u32::from(b' ')) {
+            return Ok(Some(header.clone()));
         }
-        Ok(Some(header))
+        Err(match COMPRESSED.iter().find(|(begin, _)| block.starts_with(begin)) {
+            Some((_, program)) => {
+                invalid(&format!("the archive is compressed; pipe it through `{program}`"))
+            }
+            None => invalid("this is no tar archive, or it is damaged"),
+        })
     }
 
     /// All bytes of the present member.
@@ -183,7 +206,7 @@ impl<R: Read> Archive<R> {
                 is_extended = more.is_extended();
             }
             member.runs = runs;
-        } else if let Some(size) = number(records, "GNU.sparse.realsize") {
+        } else if let Some(size) = record_number(records, "GNU.sparse.realsize")? {
             member.size = size;
             let mut line = || {
                 let (mut value, mut byte) = (0u64, [0]);
@@ -210,7 +233,7 @@ impl<R: Read> Archive<R> {
             let rest = self.left.checked_sub(total.ok_or_else(wrong)?).ok_or_else(wrong)?;
             self.read(&mut vec![0; rest.min(BLOCK as u64) as usize])?;
         } else if let Some(map) = records.get(&b"GNU.sparse.map"[..]) {
-            member.size = number(records, "GNU.sparse.size").ok_or_else(wrong)?;
+            member.size = record_number(records, "GNU.sparse.size")?.ok_or_else(wrong)?;
             let numbers = std::str::from_utf8(map).map_err(|_| wrong())?.split(',');
             let numbers = numbers.map(|text| text.parse::<u64>().map_err(|_| wrong()));
             let numbers = numbers.collect::<io::Result<Vec<_>>>()?;
@@ -245,8 +268,42 @@ fn without_nul(mut text: Vec<u8>) -> Vec<u8> {
     text
 }
 
-fn number(records: &Records, key: &str) -> Option<u64> {
-    std::str::from_utf8(records.get(key.as_bytes())?).ok()?.parse().ok()
+/// Whether content follows the header. Some writers record a size for other types too, and skipping
+/// that many bytes would drop the next members.
+fn has_content(header: &Header) -> bool {
+    use EntryType::{Block, Char, Directory, Fifo, Link, Symlink};
+    !matches!(header.entry_type(), Link | Symlink | Char | Block | Directory | Fifo)
+}
+
+/// An empty value cancels a global record.
+fn record<'r>(records: &'r Records, key: &str) -> Option<&'r [u8]> {
+    records.get(key.as_bytes()).map(Vec::as_slice).filter(|value| !value.is_empty())
+}
+
+fn bad_number(name: &str) -> io::Error {
+    invalid(&format!("the {name} in the archive is invalid or out of range"))
+}
+
+fn record_number<T: TryFrom<i128>>(records: &Records, key: &str) -> io::Result<Option<T>> {
+    let parse = |text| std::str::from_utf8(text).ok()?.parse::<i128>().ok()?.try_into().ok();
+    record(records, key).map(|text| parse(text).ok_or_else(|| bad_number(key))).transpose()
+}
+
+/// Parses a numeric header field, octal or base-256, as GNU tar does. `None` if it is blank.
+pub fn field_number<T: TryFrom<i128>>(name: &str, field: &[u8]) -> io::Result<Option<T>> {
+    // In old archives, the terminator of the previous field may spill into this one.
+    let value = match field.strip_prefix(b"\0").unwrap_or(field).trim_ascii_start() {
+        [] | [0, ..] => return Ok(None),
+        [first @ (0x80 | 0xff), rest @ ..] => {
+            let sign = -i128::from(*first == 0xff);
+            Some(rest.iter().fold(sign, |value, &byte| value << 8 | i128::from(byte)))
+        }
+        text => {
+            let mut digits = text.iter().take_while(|c| **c != 0 && !c.is_ascii_whitespace());
+            digits.try_fold(0, |value, &c| Some(value * 8 + i128::from(char::from(c).to_digit(8)?)))
+        }
+    };
+    value.and_then(|value| value.try_into().ok()).map(Some).ok_or_else(|| bad_number(name))
 }
 
 /// Parses pax records such as `18 path=some/name\n`. The number is the length of the record.
@@ -261,7 +318,14 @@ fn parse(mut text: &[u8]) -> io::Result<Records> {
             Some((length, &record[..equals], &record[equals + 1..]))
         })();
         let (length, key, value) = parsed.ok_or_else(|| invalid("the archive has a bad header"))?;
-        records.insert(key.to_vec(), value.to_vec());
+        if matches!(key, b"GNU.sparse.offset" | b"GNU.sparse.numbytes") {
+            // Sparse format 0.0 repeats these keys. Format 0.1 lists the same numbers in one map.
+            let map = records.entry(b"GNU.sparse.map".to_vec()).or_default();
+            map.extend((!map.is_empty()).then_some(b','));
+            map.extend(value);
+        } else {
+            records.insert(key.to_vec(), value.to_vec());
+        }
         text = &text[length..];
     }
     Ok(records)

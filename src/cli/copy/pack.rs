@@ -315,7 +315,9 @@ fn begin(out: &mut impl Write, item: &Item) -> io::Result<()> {
         if value > max {
             records.push((key.into(), value.to_string().into()));
         }
-        if value > max { 0 } else { value }
+        // The header has it too, in base-256. With 0 there, a reader that ignores the record would
+        // make a setuid file belong to root.
+        value
     };
     header.set_uid(number("uid", traits.owner.0.into(), ID_MAX.into()));
     header.set_gid(number("gid", traits.owner.1.into(), ID_MAX.into()));

@@ -1,4 +1,7 @@
 //! `dfs put --tar`: unpacks an archive into the cluster.
+//!
+//! As with GNU tar, a member replaces an earlier one of the same name, unless that is a non-empty
+//! directory, and a hard link refers to the file that has the target name at that point.
 
 use std::cell::RefCell;
 use std::collections::{HashMap, HashSet};
@@ -6,10 +9,10 @@ use std::io::{self, Read};
 use std::path::Path;
 use std::rc::Rc;
 
-use dfs::client::Client;
+use dfs::client::{Call, Client};
 use dfs::status::Status;
-use dfs::types::{FileKind, InodeId, Name, Timestamp};
-use dfs::wire::namespace::{NewKind, Query, QueryReply};
+use dfs::types::{Attributes, FileKind, InodeId, Name, SET_GROUP_ID, SET_USER_ID, Timestamp};
+use dfs::wire::namespace::{NewKind, Op, Query, QueryReply};
 use dfs::xattr::{ACCESS_ACL, DEFAULT_ACL, XattrName};
 use tar::EntryType;
 
@@ -23,11 +26,28 @@ use crate::tree::stage::{Content, Made, Parent, Plan, Stage};
 use crate::tree::traits::Traits;
 
 use super::acl;
-use super::archive::{Archive, Member};
+use super::archive::{Archive, Member, field_number};
 use super::local::Caller;
 use super::report::Report;
 
 type Shared<R> = Rc<RefCell<Archive<R>>>;
+
+/// GNU member types: the label of the archive, and a directory of an incremental dump.
+const VOLUME_LABEL: u8 = b'V';
+const DUMPED_DIRECTORY: u8 = b'D';
+
+/// Why a member was not stored.
+enum Error {
+    /// The other members are not affected.
+    Member(String),
+    Fatal(Failure),
+}
+
+impl From<Failure> for Error {
+    fn from(failure: Failure) -> Self {
+        Error::Fatal(failure)
+    }
+}
 
 struct Unpacker<'a> {
     client: &'a Client,
@@ -35,8 +55,11 @@ struct Unpacker<'a> {
     stage: Stage<'a>,
     /// Directories by their names from the top.
     directories: HashMap<Vec<Name>, Parent>,
-    /// Numbers of files, for hard links.
-    links: HashMap<Vec<Name>, u64>,
+    /// All other paths, each with the number of the member that created its inode, for hard links.
+    /// `None` if a later member failed to replace it.
+    files: HashMap<Vec<Name>, Option<u64>>,
+    /// The number of the current member, counted from 1.
+    member_number: u64,
     /// What was made since the last names were moved to their places.
     recent: HashSet<Vec<Name>>,
     /// The sizes of those that are made next.
@@ -67,7 +90,8 @@ pub fn run(store: &Store, archive: &Path, path: &TreePath) -> Result<Report, Fai
         caller: Caller::new(),
         stage: Stage::new(store.client()),
         directories: HashMap::from([(Vec::new(), Parent::old(top.ino))]),
-        links: HashMap::new(),
+        files: HashMap::new(),
+        member_number: 0,
         recent: HashSet::new(),
         sizes: Vec::new(),
         shown: path.absolute().shown().trim_end_matches('/').to_string(),
@@ -88,34 +112,43 @@ impl Unpacker<'_> {
         archive: Shared<R>,
         failed: &dyn Fn(io::Error) -> Failure,
     ) -> Result<(), Failure> {
-        let mut count = 0u64;
         loop {
             interrupt::check().map_err(|_| Failure::Interrupted)?;
             let next = archive.borrow_mut().next().map_err(failed)?;
             let Some(member) = next else { break };
-            count += 1;
-            let shown = String::from_utf8_lossy(&member.path).into_owned();
+            self.member_number += 1;
+            if member.header.entry_type().as_byte() == VOLUME_LABEL {
+                continue;
+            }
             let names = match names_of(&member.path) {
-                Ok(names) if names.is_empty() => continue, // The directory that gets all.
                 Ok(names) => names,
                 Err(why) => {
+                    let shown = String::from_utf8_lossy(&member.path);
                     self.report.failed.push(format!("{shown}: {why}"));
                     continue;
                 }
             };
-            match traits(&member) {
-                Err(why) => self.report.skipped.push(format!("{shown} ({why})")),
-                Ok(traits) => self.add(&archive, names, member, traits, failed)?,
+            match self.add(&archive, &names, member, failed) {
+                Ok(()) => {}
+                Err(Error::Member(why)) => {
+                    self.report.failed.push(format!("{}: {why}", self.path(&names)));
+                    self.files.entry(names).and_modify(|link| *link = None);
+                }
+                Err(Error::Fatal(failure)) => return Err(failure),
             }
             if self.stage.is_full() {
                 self.make()?;
             }
         }
-        if count == 0 && !archive.borrow().has_ended {
+        if self.member_number == 0 && !archive.borrow().has_ended {
             return Err(failed(io::Error::other("it is empty, and no archive")));
         }
-        self.make()?;
-        self.stage.publish()?;
+        self.publish()?;
+        // Only the last member of each directory counts, and none of a directory that was replaced.
+        let mut remaining: HashSet<_> = self.directories.values().map(|found| found.ino).collect();
+        let unfinished = &mut self.stage.planter.directories;
+        unfinished.reverse();
+        unfinished.retain(|directory| remaining.remove(&directory.ino));
         self.stage.planter.finish()
     }
 
@@ -134,57 +167,56 @@ impl Unpacker<'_> {
     fn add<R: Read + 'static>(
         &mut self,
         archive: &Shared<R>,
-        names: Vec<Name>,
+        names: &[Name],
         member: Member,
-        mut traits: Traits,
         failed: &dyn Fn(io::Error) -> Failure,
-    ) -> Result<(), Failure> {
-        let shown = self.path(&names);
+    ) -> Result<(), Error> {
+        let mut traits = traits(&member).map_err(Error::Member)?;
+        let (name, above) = match names.split_last() {
+            Some(split) => split,
+            None if traits.is_directory() => return Ok(()), // The target keeps its attributes.
+            None => return Err(Error::Member("a file in the archive has no name".to_string())),
+        };
+        let shown = self.path(names);
+        self.set_owner(&member, &mut traits, &shown);
         self.caller.allow(&mut traits);
         let is_device =
             matches!(traits.kind, NewKind::CharDevice { .. } | NewKind::BlockDevice { .. });
         if is_device && !self.caller.is_root {
-            let why = "a device, which only root copies";
-            self.report.skipped.push(format!("{shown} ({why})"));
-            return Ok(());
+            return Err(Error::Member("a device, which only root copies".to_string()));
         }
         if traits.is_directory() {
-            return self.directory(&names, Some(traits)).map(drop);
+            return self.directory(names, Some(traits)).map(drop);
         }
-        let mut link = None;
+        let mut link = Some(self.member_number);
         if member.header.entry_type() == EntryType::Link {
-            let target = names_of(&member.link).ok();
-            link = target.and_then(|target| self.links.get(&target).copied());
+            link = names_of(&member.link).ok().and_then(|target| *self.files.get(&target)?);
             if link.is_none() {
-                let why = format!("its other name {}", String::from_utf8_lossy(&member.link));
-                self.report.failed.push(format!("{shown}: {why} is not in the archive"));
-                return Ok(());
+                let target = String::from_utf8_lossy(&member.link);
+                return Err(Error::Member(format!(
+                    "its other name {target} is not in the archive"
+                )));
             }
-        } else if traits.kind == NewKind::File {
-            let next = self.links.len() as u64;
-            link = Some(next);
-            self.links.insert(names.clone(), next);
-        }
-        let Some((name, above)) = names.split_last() else { return Ok(()) };
-        // The last of several members with one name counts.
-        if !self.recent.insert(names.clone()) {
-            self.publish()?;
         }
         let parent = self.directory(above, None)?;
-        let runs = if link.is_some() && member.header.entry_type() == EntryType::Link {
-            Vec::new()
-        } else {
-            member.runs
-        };
+        if self.directories.contains_key(names) {
+            self.remove(Op::Rmdir { parent: parent.ino, name: name.clone() }, &shown)?;
+            self.directories.remove(names);
+        } else if self.recent.contains(names) {
+            // A name can be staged only once.
+            self.publish()?;
+        }
+        self.recent.insert(names.to_vec());
+        self.files.insert(names.to_vec(), link);
         let is_small = traits.size <= SMALL_BYTES_MAX;
         let content: Content<'static> = if is_small {
-            let (mut runs, mut pieces) = (runs, Vec::new());
+            let (mut runs, mut pieces) = (member.runs, Vec::new());
             while let Some(piece) = archive.borrow_mut().piece(&mut runs).map_err(failed)? {
                 pieces.push(Ok(piece));
             }
             Box::new(pieces.into_iter())
         } else {
-            let (archive, mut runs) = (archive.clone(), runs);
+            let (archive, mut runs) = (archive.clone(), member.runs);
             Box::new(std::iter::from_fn(move || archive.borrow_mut().piece(&mut runs).transpose()))
         };
         self.sizes.push(traits.size);
@@ -192,7 +224,38 @@ impl Unpacker<'_> {
         let plan = Plan { parent, name: name.clone(), shown, traits, link, changes_kind: false };
         self.stage.add(plan, content)?;
         // The next member comes after the bytes of this one.
-        if is_small { Ok(()) } else { self.make() }
+        if is_small { Ok(()) } else { Ok(self.make()?) }
+    }
+
+    /// Sets the owner that the member names. An id that is blank or unusable stays that of root,
+    /// and the file must not run with it.
+    fn set_owner(&mut self, member: &Member, traits: &mut Traits, shown: &str) {
+        let (header, (uid, gid)) = (member.header.as_old(), &mut traits.owner);
+        for (key, field, id, set_id) in
+            [("uid", &header.uid, uid, SET_USER_ID), ("gid", &header.gid, gid, SET_GROUP_ID)]
+        {
+            match member.number(key, field) {
+                // To Linux, the highest value means "no id".
+                Ok(Some(number)) if number != u32::MAX => *id = number,
+                Ok(None) => traits.mode &= !set_id,
+                _ => {
+                    traits.mode &= !set_id;
+                    self.report.failed.push(format!("the owner of {shown}: invalid {key}"));
+                }
+            }
+        }
+    }
+
+    /// Removes a name so that a member of another type can take it.
+    fn remove(&mut self, op: Op, shown: &str) -> Result<(), Error> {
+        self.publish()?;
+        match self.client.call(Call::Op(op)) {
+            Ok(_) | Err(Status::NotFound) => Ok(()),
+            Err(Status::NotEmpty) => {
+                Err(Error::Member("a non-empty directory has this name".to_string()))
+            }
+            Err(status) => Err(Failure::status(shown, status).into()),
+        }
     }
 
     fn publish(&mut self) -> Result<(), Failure> {
@@ -206,20 +269,31 @@ impl Unpacker<'_> {
     }
 
     /// Returns a directory, and makes it if it is not there. `traits`: what the archive says of it.
-    fn directory(&mut self, names: &[Name], traits: Option<Traits>) -> Result<Parent, Failure> {
+    fn directory(&mut self, names: &[Name], traits: Option<Traits>) -> Result<Parent, Error> {
         let known = self.directories.get(names).copied();
         if let (Some(known), None) = (known, &traits) {
             return Ok(known);
         }
         let Some((name, above)) = names.split_last() else {
-            return Err(Failure::status(&self.shown, Status::Internal));
+            return Err(Failure::status(&self.shown, Status::Internal).into());
         };
         let shown = self.path(names);
         let parent = self.directory(above, None)?;
-        let old = match known {
-            None if parent.is_old() => self.look_up(parent.ino, name, &shown)?,
-            known => known.map(|known| known.ino),
-        };
+        let mut old = known.map(|known| known.ino);
+        let mut is_file = self.files.contains_key(names);
+        if old.is_none() && !is_file && parent.is_old() {
+            match self.look_up(parent.ino, name, &shown)? {
+                Some(found) if found.kind == FileKind::Directory => old = Some(found.ino),
+                found => is_file = found.is_some(),
+            }
+        }
+        if is_file {
+            if traits.is_none() {
+                return Err(Error::Member(format!("{shown} is not a directory")));
+            }
+            self.remove(Op::Unlink { parent: parent.ino, name: name.clone() }, &shown)?;
+            self.files.remove(names);
+        }
         let directory = match (old, traits) {
             (Some(ino), traits) => {
                 if let Some(traits) = traits {
@@ -244,15 +318,11 @@ impl Unpacker<'_> {
         parent: InodeId,
         name: &Name,
         shown: &str,
-    ) -> Result<Option<InodeId>, Failure> {
-        let failed = |status| Failure::status(shown, status);
+    ) -> Result<Option<Attributes>, Failure> {
         match self.client.query(Query::Lookup { parent, name: name.clone() }) {
-            Ok(QueryReply::Attributes(found)) if found.kind == FileKind::Directory => {
-                Ok(Some(found.ino))
-            }
-            Ok(QueryReply::Attributes(_)) => Err(failed(Status::NotDirectory)),
+            Ok(QueryReply::Attributes(found)) => Ok(Some(found)),
             Ok(_) | Err(Status::NotFound) => Ok(None),
-            Err(status) => Err(failed(status)),
+            Err(status) => Err(Failure::status(shown, status)),
         }
     }
 }
@@ -267,12 +337,14 @@ fn names_of(path: &[u8]) -> Result<Vec<Name>, String> {
     names.collect()
 }
 
-/// What an archive says of a name. Fails if the cluster cannot have it.
+/// What an archive says of a name, except for its owner. Fails if the cluster cannot have it.
 fn traits(member: &Member) -> Result<Traits, String> {
     let Member { header, path, link, records, size, .. } = member;
     let wrong = |error: io::Error| error.to_string();
     let device = || {
-        let (major, minor) = (header.device_major(), header.device_minor());
+        let ustar = header.as_ustar().map(|header| [header.dev_major, header.dev_minor]);
+        let fields = ustar.or(header.as_gnu().map(|header| [header.dev_major, header.dev_minor]));
+        let [major, minor] = fields.unwrap_or_default().map(|field| field_number("device", &field));
         let (major, minor) = (major.map_err(wrong)?, minor.map_err(wrong)?);
         let number = libc::makedev(major.unwrap_or(0), minor.unwrap_or(0));
         u32::try_from(number).map_err(|_| "no such device".to_string())
@@ -288,10 +360,12 @@ fn traits(member: &Member) -> Result<Traits, String> {
         EntryType::Fifo => NewKind::Fifo,
         EntryType::Char => NewKind::CharDevice { rdev: device()? },
         EntryType::Block => NewKind::BlockDevice { rdev: device()? },
-        _ => return Err("neither file nor directory".to_string()),
+        other if other.as_byte() == DUMPED_DIRECTORY => NewKind::Directory,
+        other => return Err(format!("unsupported type `{}`", other.as_byte().escape_ascii())),
     };
-    let id = |id: io::Result<u64>| u32::try_from(id.map_err(wrong)?).map_err(|e| e.to_string());
-    let seconds = header.mtime().map_err(wrong)? as i64;
+    let mode: u32 = field_number("mode", &header.as_old().mode).map_err(wrong)?.unwrap_or(0);
+    let header_time = field_number("mtime", &header.as_old().mtime)
+        .map(|seconds| Timestamp { seconds: seconds.unwrap_or(0), nanos: 0 });
     let mtime = records.get(&b"mtime"[..]).and_then(|text| time(std::str::from_utf8(text).ok()?));
     let mut xattrs = Vec::new();
     for (key, value) in records {
@@ -299,7 +373,9 @@ fn traits(member: &Member) -> Result<Traits, String> {
             b"SCHILY.acl.access" | b"SCHILY.acl.default" => {
                 let is_access = key.ends_with(b"access");
                 let text = std::str::from_utf8(value).unwrap_or_default();
-                let Some(value) = acl::from_text(text) else { return Err(format!("ACL {text}")) };
+                let Some(value) = acl::from_text(text) else {
+                    return Err(format!("unusable ACL {text:?}"));
+                };
                 (if is_access { ACCESS_ACL } else { DEFAULT_ACL }, value)
             }
             key => match key.strip_prefix(b"SCHILY.xattr.") {
@@ -313,13 +389,13 @@ fn traits(member: &Member) -> Result<Traits, String> {
     }
     xattrs.sort();
     xattrs.dedup_by(|a, b| a.0 == b.0);
-    let is_link = header.entry_type() == EntryType::Link;
     Ok(Traits {
-        size: if kind == NewKind::File && !is_link { *size } else { 0 },
+        size: if kind == NewKind::File { *size } else { 0 },
+        // Other systems give symbolic links a mode.
+        mode: if matches!(kind, NewKind::Symlink { .. }) { 0o777 } else { mode as u16 & 0o7777 },
         kind,
-        mode: header.mode().map_err(wrong)? as u16 & 0o7777,
-        owner: (id(header.uid())?, id(header.gid())?),
-        mtime: mtime.unwrap_or(Timestamp { seconds, nanos: 0 }),
+        owner: (0, 0),
+        mtime: mtime.map_or(header_time, Ok).map_err(wrong)?,
         xattrs,
     })
 }
@@ -333,7 +409,7 @@ fn time(text: &str) -> Option<Timestamp> {
     // The nanoseconds of a timestamp count forward, also before 1970.
     Some(match nanos {
         1.. if whole.starts_with('-') => {
-            Timestamp { seconds: seconds - 1, nanos: 1_000_000_000 - nanos }
+            Timestamp { seconds: seconds.checked_sub(1)?, nanos: 1_000_000_000 - nanos }
         }
         _ => Timestamp { seconds, nanos },
     })

@@ -1,0 +1,224 @@
+//! `dfs put --tar` with repeated names and unusual headers, compared with GNU tar.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::process::Command;
+
+use dfs::random::Random;
+use tar::{EntryType, Header};
+
+use crate::common::posix::tmpfs;
+use crate::common::{Cluster, Finished, Mount, names, random_bytes};
+use crate::save::describe;
+
+/// Offsets of header fields.
+const MODE: usize = 100;
+const UID: usize = 108;
+const GID: usize = 116;
+const SIZE: usize = 124;
+const MTIME: usize = 136;
+const LINK: usize = 157;
+const DEVICE: usize = 329;
+
+const SET_ID: (usize, &[u8]) = (MODE, b"0006755\0");
+
+/// Encodes one member. `fields` overwrite parts of its header.
+fn member(kind: EntryType, path: &str, content: &[u8], fields: &[(usize, &[u8])]) -> Vec<u8> {
+    let mut header = Header::new_ustar();
+    header.set_entry_type(kind);
+    header.set_mode(0o755);
+    header.set_uid(0);
+    header.set_gid(0);
+    header.set_mtime(1_000_000);
+    header.set_size(content.len() as u64);
+    for (offset, bytes) in [(0, path.as_bytes())].iter().chain(fields) {
+        header.as_mut_bytes()[*offset..][..bytes.len()].copy_from_slice(bytes);
+    }
+    header.set_cksum();
+    let mut bytes = [header.as_bytes(), content].concat();
+    bytes.resize(bytes.len().next_multiple_of(512), 0);
+    bytes
+}
+
+fn file(path: &str, fields: &[(usize, &[u8])]) -> Vec<u8> {
+    member(EntryType::Regular, path, path.as_bytes(), fields)
+}
+
+/// Encodes a pax header. Each record must have 6 to 95 bytes.
+fn pax(kind: EntryType, records: &[&str]) -> Vec<u8> {
+    let records = records.iter().map(|record| format!("{} {record}\n", record.len() + 4));
+    member(kind, "pax", records.collect::<String>().as_bytes(), &[])
+}
+
+fn base_256(value: i128, length: usize) -> Vec<u8> {
+    let mut bytes = value.to_be_bytes()[16 - length..].to_vec();
+    bytes[0] |= 0x80;
+    bytes
+}
+
+fn archive(members: &[Vec<u8>]) -> Vec<u8> {
+    [members.concat(), vec![0; 1024]].concat()
+}
+
+fn put(cluster: &Cluster, members: &[Vec<u8>]) -> Finished {
+    cluster.dfs_input(&["put", "--tar", "-", "/in"], &archive(members))
+}
+
+/// Asserts that both programs produce the same tree, and returns whether both succeed.
+fn compare_with_gnu_tar(members: &[Vec<u8>]) -> bool {
+    let (cluster, local) = (Cluster::start(1), tmpfs());
+    let mount = Mount::new(&cluster);
+    let (path, expected) = (local.path().join("a.tar"), local.path().join("tree"));
+    fs::write(&path, archive(members)).unwrap();
+    fs::create_dir(&expected).unwrap();
+    let mut tar = Command::new("tar");
+    tar.args(["--numeric-owner", "--delay-directory-restore", "-xpf"]).arg(path);
+    let (tar, put) = (tar.current_dir(&expected).output().unwrap(), put(&cluster, members));
+    let errors = format!("{}{}", put.stderr(), String::from_utf8_lossy(&tar.stderr));
+    assert_eq!(put.code(), i32::from(!tar.status.success()), "{errors}");
+    let (expected, found) = (describe(&expected), describe(&mount.path().join("in")));
+    // The first line is the target itself.
+    for (expected, found) in expected.lines().zip(found.lines()).skip(1) {
+        assert_eq!(expected, found, "{errors}");
+    }
+    assert_eq!(expected.lines().count(), found.lines().count(), "{errors}");
+    tar.status.success()
+}
+
+#[test]
+fn the_last_member_with_a_name_wins_whatever_the_types() {
+    use EntryType::{Directory, Fifo, Link, Regular, Symlink};
+    let (mut random, mut members) = (Random::new(1), Vec::new());
+    for group in 0..60 {
+        members.push(member(Directory, &group.to_string(), b"", &[]));
+        let mut linkable: Vec<String> = Vec::new();
+        for _ in 0..10 {
+            let path = format!("{group}/{}", random.below(3));
+            let owner = format!("{:07o}", members.len());
+            let kind = [Regular, Regular, Link, Link, Symlink, Fifo, Directory];
+            let kind = kind[random.below(7) as usize];
+            let target = match kind {
+                Link if linkable.is_empty() => continue,
+                Link => &linkable[random.below(linkable.len() as u64) as usize],
+                _ => &owner,
+            };
+            let sizes = [0, 7, 7, 900, 5000, 5000, 70_000, (1 << 20) + 1];
+            let size = if kind == Regular { sizes[random.below(8) as usize] } else { 0 };
+            let fields = [(UID, owner.as_bytes()), (LINK, target.as_bytes())];
+            members.push(member(kind, &path, &random_bytes(random.next(), size), &fields));
+            linkable.retain(|other| *other != path);
+            linkable.extend((kind != Directory).then_some(path));
+        }
+    }
+    assert!(compare_with_gnu_tar(&members));
+}
+
+#[test]
+fn a_member_that_conflicts_with_earlier_ones_fails_alone() {
+    let link = |path, target: &str| member(EntryType::Link, path, b"", &[(LINK, target.as_ref())]);
+    assert!(!compare_with_gnu_tar(&[
+        file("directory", &[]),
+        member(EntryType::Directory, "directory", b"", &[]),
+        file("directory/inside", &[]),
+        file("directory", &[]),
+        link("to-directory", "directory"),
+        link("to-nothing", "nothing"),
+        file("file", &[]),
+        file("file/below/it", &[]),
+        file("last", &[]),
+    ]));
+}
+
+#[test]
+fn numbers_are_read_in_every_encoding() {
+    use EntryType::{Char, Directory, Link, Regular, XGlobalHeader, XHeader};
+    let sparse = ["size=2000", "numblocks=1", "offset=1994", "numbytes=6"];
+    let sparse = sparse.map(|record| format!("GNU.sparse.{record}"));
+    assert!(compare_with_gnu_tar(&[
+        file("blank", &[(MODE, &[0; 24]), (MTIME, &[0; 12])]),
+        member(Regular, "blank-size", b"", &[(SIZE, &[0; 12])]),
+        member(Char, "blank-device", b"", &[(DEVICE, &[0; 16])]),
+        file("padded", &[(MODE, b"   644 \0"), (UID, b"\x00000017\0"), (GID, b"12 junk\0")]),
+        file("unterminated", &[(UID, b"77777777"), (MTIME, b"100000000000")]),
+        file("binary", &[SET_ID, (UID, &base_256(4_000_000_000, 8)), (SIZE, &base_256(6, 12))]),
+        file("old", &[(MODE, &base_256(0o640, 8)), (MTIME, &base_256(-5, 12))]),
+        // No content follows these, whatever their size says.
+        member(Link, "link", b"", &[(LINK, b"old"), (SIZE, b"00000002000")]),
+        file("after-link", &[]),
+        member(Directory, "directory", b"", &[(SIZE, b"00000002000")]),
+        file("BZh-is-not-bzip2", &[]),
+        pax(XHeader, &sparse.each_ref().map(String::as_str)),
+        file("sparse", &[]),
+        pax(XGlobalHeader, &["uid=3000000", "gid=3000001"]),
+        file("global", &[SET_ID]),
+        pax(XHeader, &["uid=1500200300"]),
+        file("local", &[SET_ID]),
+        file("global-again", &[SET_ID]),
+    ]));
+}
+
+#[test]
+fn a_file_with_an_unusable_owner_is_never_setuid_or_setgid() {
+    let cluster = Cluster::start(1);
+    let mount = Mount::new(&cluster);
+    for (key, field, mode) in [("uid", UID, 0o2755), ("gid", GID, 0o4755)] {
+        let in_header = |bytes: &[u8]| vec![file("f", &[SET_ID, (field, bytes)])];
+        let in_record = |value: &str| {
+            vec![pax(EntryType::XHeader, &[&format!("{key}={value}")]), file("f", &[SET_ID])]
+        };
+        for (members, code) in [
+            (in_record("4294967296"), 1),
+            (in_record("4294967295"), 1),
+            (in_record("18446744073709551616"), 1),
+            (in_record("-2"), 1),
+            (in_record("bob"), 1),
+            (in_header(&base_256(1 << 32, 8)), 1),
+            (in_header(&base_256(-1, 8)), 1),
+            (in_header(b"0000009\0"), 1),
+            (in_header(&[0; 8]), 0),
+            (in_header(&[b' '; 8]), 0),
+        ] {
+            let put = put(&cluster, &members);
+            assert_eq!(put.code(), code, "{}", put.stderr());
+            let path = mount.path().join("in/f");
+            assert_eq!(fs::metadata(&path).unwrap().mode() & 0o7777, mode);
+            fs::remove_file(path).unwrap();
+        }
+    }
+}
+
+#[test]
+fn a_reader_that_ignores_pax_records_does_not_take_a_large_owner_for_root() {
+    let cluster = Cluster::start(1);
+    put(&cluster, &[file("f", &[SET_ID, (UID, &base_256(1_500_200_300, 8))])]).ok();
+    let packed = cluster.dfs_ok(&["get", "--tar", "/in/f", "-"]);
+    let mut blocks = packed.chunks(512).map(Header::from_byte_slice);
+    let header = blocks.find(|header| header.mode().ok() == Some(0o6755)).unwrap();
+    assert_eq!(header.uid().unwrap(), 1_500_200_300);
+}
+
+#[test]
+fn a_member_that_cannot_be_stored_is_named_and_fails_the_command() {
+    let cluster = Cluster::start(1);
+    let mount = Mount::new(&cluster);
+    let link = member(EntryType::Link, "link", b"", &[(LINK, b"bad")]);
+    for bad in [
+        file("bad", &[(MODE, b"rwxr-xr-")]),
+        file("bad", &[(MTIME, &base_256(1 << 70, 12))]),
+        member(EntryType::new(b'M'), "bad", b"the end of a file from another volume", &[]),
+    ] {
+        let put = put(&cluster, &[file("bad", &[]), bad, link.clone(), file("good", &[])]);
+        assert!(put.code() == 1 && put.stderr().contains("/in/bad: "), "{}", put.stderr());
+        let target = mount.path().join("in");
+        assert_eq!(names(&target), ["bad", "good"], "the link must not get the older bytes");
+        fs::remove_dir_all(target).unwrap();
+    }
+    for damaged in [
+        vec![file(".", &[])],
+        vec![file("f", &[(SIZE, &base_256(-1, 12))])],
+        vec![pax(EntryType::XHeader, &["size=many"]), file("f", &[])],
+        vec![file("f", &[]), pax(EntryType::XHeader, &["path=missing"])],
+    ] {
+        assert_eq!(put(&cluster, &damaged).code(), 1);
+    }
+}
