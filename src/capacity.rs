@@ -11,6 +11,9 @@
 //! nodes that lend 64, 64 and 16 GiB store 64 GiB, twice. If a large one dies when more than 16 GiB
 //! are used, nothing is lost, but copies are missing and writes fail until it returns.
 //!
+//! While a node is away, the cluster draws on that reserve and keeps its capacity, as far as the
+//! other nodes can hold it ([`Rooms::physical_capacity`]).
+//!
 //! A chunk is charged what the allocator takes for it: up to a quarter more than its length, and
 //! nothing more at powers of two. A node that counted only the lengths used 22 % more than it lent.
 //! For its program, log and tables a node keeps 24 MiB and a 32nd of `--memory`, but at most half.
@@ -141,13 +144,24 @@ impl Rooms {
     /// store if each that keeps the namespace has `bytes` less. More nodes keep it than keep a
     /// chunk. So a byte of the namespace takes the space of several bytes of content.
     pub fn namespace_charge(&self, replicas: u8, bytes: u64) -> u64 {
-        let left = self.with_tree.iter().map(|room| room.saturating_sub(bytes));
-        let mut left: Vec<u64> = left.chain(self.without_tree.iter().copied()).collect();
-        // Two sorted runs, which this joins in one pass.
-        left.sort();
+        let left = self.left_beside(bytes);
         let taken = capacity_of(&self.all, replicas) - capacity_of(&left, replicas);
         // If too few nodes have room for the namespace, it takes more than the whole capacity.
         taken.saturating_add(bytes.saturating_sub(capacity_of_largest(&self.all, replicas)))
+    }
+
+    /// The data that fits beside a namespace of that size, with no reserve for repair.
+    pub fn physical_capacity(&self, replicas: u8, namespace_bytes: u64) -> u64 {
+        fitting(&self.left_beside(namespace_bytes), usize::from(replicas).min(self.all.len()))
+    }
+
+    /// The space of each node beside a namespace of that size, in ascending order.
+    fn left_beside(&self, namespace_bytes: u64) -> Vec<u64> {
+        let left = self.with_tree.iter().map(|room| room.saturating_sub(namespace_bytes));
+        let mut left: Vec<u64> = left.chain(self.without_tree.iter().copied()).collect();
+        // Two sorted runs, which this joins in one pass.
+        left.sort();
+        left
     }
 }
 

@@ -4,17 +4,31 @@
 //! Placement depends on nothing but this map, so all nodes and clients with the same epoch compute
 //! the same *owners* of a chunk: the nodes that should hold it.
 
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
 use serde::{Deserialize, Serialize};
 
 use crate::level::{Level, Since};
 use crate::limits;
-use crate::types::{Address, ClusterId, Epoch, NodeId};
+use crate::types::{Address, ChunkHash, ClusterId, Epoch, NodeId};
 
 /// The least memory that a node gives to the namespace.
 pub const NAMESPACE_BYTES_MIN: u64 = 64 << 20;
 
 /// The level from which on the map tells who keeps the tree. Below, all members do.
 pub const TREES_SINCE: Level = Level::new(16);
+
+/// The level from which the host is the failure domain of a member that was given no zone.
+pub const HOST_ZONES_SINCE: Level = Level::new(23);
+/// Begins such a zone. `--zone` accepts no space, so no user can choose the same name.
+const HOST_ZONE_PREFIX: &str = "host ";
+
+/// The level from which absent members count in the capacity until they are retired.
+pub const RETIREMENT_SINCE: Level = Level::new(23);
+
+/// The monitor of a member is among this many that follow it and are not dead.
+const MONITOR_DISTANCE_MAX: usize = 16;
 
 /// The state of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -36,7 +50,7 @@ pub struct Member {
     /// RAM that the node lends for chunks, in bytes; 0 for a node that only votes. Also its weight
     /// in placement.
     pub memory: u64,
-    /// Fault zone: nodes of one zone may fail together. Empty if none was given.
+    /// Failure domain: nodes of one zone may fail together. See [`Member::with_default_zone`].
     pub zone: String,
     pub state: MemberState,
 }
@@ -45,6 +59,35 @@ impl Member {
     /// Whether new chunks may be placed on this node.
     pub fn takes_chunks(&self) -> bool {
         self.state == MemberState::Live && self.memory > 0
+    }
+
+    /// The host in the node's address, in one spelling. Log entries are applied by this, so the
+    /// result must never change.
+    pub fn host(&self) -> String {
+        let Address::Tcp { host, .. } = &self.address else { return "127.0.0.1".into() };
+        let name = host.trim_end_matches('.').to_ascii_lowercase();
+        let ip = name.parse::<IpAddr>().ok().map(|ip| ip.to_canonical());
+        if name == "localhost" || ip == Some(Ipv6Addr::LOCALHOST.into()) {
+            return Ipv4Addr::LOCALHOST.to_string();
+        }
+        ip.map_or(name, |ip| ip.to_string())
+    }
+
+    /// The member as the map of a cluster at that level lists it: without a zone of its own, it gets
+    /// one for its host. Because the zone is in the map, older clients keep replicas apart, too.
+    pub fn with_default_zone(mut self, level: Level) -> Member {
+        if level >= HOST_ZONES_SINCE && self.zone.is_empty() {
+            // A host name can be longer than a zone.
+            let hash = ChunkHash::of(self.host().as_bytes());
+            let key = u64::from_le_bytes(*hash.0.first_chunk().expect("a hash has 32 bytes"));
+            self.zone = format!("{HOST_ZONE_PREFIX}{key:016x}");
+        }
+        self
+    }
+
+    /// The zone that the node was started with; empty if none.
+    pub fn given_zone(&self) -> &str {
+        if self.zone.starts_with(HOST_ZONE_PREFIX) { "" } else { &self.zone }
     }
 
     /// The memory that this node has for the namespace: a quarter of what it lends, but at least a
@@ -95,7 +138,7 @@ pub fn voters_wanted_of(able: usize, strong: usize) -> usize {
 }
 
 /// The cluster map. Members are sorted by id. Dead members stay listed until a new incarnation
-/// takes their address.
+/// takes their address, or for some time after they were retired.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterMap {
     pub cluster: ClusterId,
@@ -153,7 +196,48 @@ impl ClusterMap {
         let least = self.strong_share();
         let staying = || self.members.iter().filter(|member| member.state == MemberState::Live);
         let strong = staying().filter(|member| member.is_strong(least)).count();
-        voters_wanted_of(staying().count(), strong)
+        voters_wanted_of(staying().count(), strong).min(self.voters_max())
+    }
+
+    /// Five, unless only three voters can survive the loss of any zone. That is so if there are
+    /// three zones and two of them have a single node: three of five voters would share the third.
+    pub fn voters_max(&self) -> usize {
+        let least = self.strong_share();
+        let mut zones = BTreeMap::<&str, usize>::new();
+        for member in self.members.iter().filter(|member| member.state == MemberState::Live) {
+            *zones.entry(&member.zone).or_default() += usize::from(member.is_strong(least));
+        }
+        let seats = |per_zone| zones.values().map(|&nodes| nodes.min(per_zone)).sum::<usize>();
+        let is_spread = |voters: usize| seats(voters / 2) >= voters;
+        let prefers_three = self.level.0 >= HOST_ZONES_SINCE
+            && is_spread(limits::VOTERS)
+            && !is_spread(limits::VOTERS_MAX);
+        if prefers_three { limits::VOTERS } else { limits::VOTERS_MAX }
+    }
+
+    /// The member that probes this one: the next in the ring of ids that is in another zone, so
+    /// that the probes cross the network, or simply the next if there is none nearby.
+    pub fn monitor_of(&self, node: NodeId) -> Option<NodeId> {
+        let index = self.members.binary_search_by_key(&node, |member| member.id).ok()?;
+        let ring = self.members[index + 1..].iter().chain(&self.members[..index]);
+        let mut ring = ring.filter(|member| member.state != MemberState::Dead);
+        let apart = ring
+            .clone()
+            .take(MONITOR_DISTANCE_MAX)
+            .find(|member| member.zone != self.members[index].zone);
+        Some(apart.or_else(|| ring.next())?.id)
+    }
+
+    /// The members whose monitor is this node.
+    pub fn monitored_by(&self, monitor: NodeId) -> impl Iterator<Item = NodeId> {
+        let index = self.members.partition_point(|member| member.id < monitor);
+        let mut distance = 0;
+        let nearby = self.members[index..].iter().chain(&self.members[..index]).rev();
+        let nearby = nearby.take_while(move |member| {
+            distance += usize::from(member.state != MemberState::Dead);
+            distance <= MONITOR_DISTANCE_MAX
+        });
+        nearby.map(|member| member.id).filter(move |&node| self.monitor_of(node) == Some(monitor))
     }
 
     /// Nodes on which new chunks may be placed.
@@ -255,6 +339,42 @@ mod tests {
             members,
             voters: (1..=voters).map(NodeId).collect(),
             ..ClusterMap::default()
+        }
+    }
+
+    #[test]
+    fn spellings_of_one_host_share_a_zone() {
+        let zone = |address: &str, level| {
+            let member = map(2, 1, 1).members.remove(0);
+            Member { address: address.parse().unwrap(), ..member }.with_default_zone(level).zone
+        };
+        let hosts = [
+            &["a.example:1", "A.Example.:2"][..],
+            &["10.0.0.1:1", "[::ffff:10.0.0.1]:2"],
+            &["[fd00::a]:1", "[FD00:0::000A]:2"],
+            &["127.0.0.1:1", "localhost:2", "[::1]:3", "unix:/run/dfs"],
+            &["127.0.0.2:1"],
+        ];
+        for (one, other) in hosts.iter().flat_map(|one| hosts.map(|other| (one, other))) {
+            for address in *one {
+                assert_eq!(zone(address, Level::OWN) == zone(other[0], Level::OWN), *one == other);
+            }
+        }
+        assert_eq!(zone("a.example:1", Level::new(22)), "");
+    }
+
+    #[test]
+    fn each_member_has_one_monitor() {
+        let around = [MONITOR_DISTANCE_MAX - 1, MONITOR_DISTANCE_MAX, MONITOR_DISTANCE_MAX + 1];
+        for zone_size in [1, 2, 60].into_iter().chain(around) {
+            let mut map = map(2, 60, 3);
+            for (index, member) in map.members.iter_mut().enumerate() {
+                member.zone = (index / zone_size).to_string();
+            }
+            let ids = || map.members.iter().map(|member| member.id);
+            let mut monitored: Vec<NodeId> = ids().flat_map(|id| map.monitored_by(id)).collect();
+            monitored.sort();
+            assert!(ids().eq(monitored), "zones of {zone_size}");
         }
     }
 

@@ -3,9 +3,11 @@
 //! Pure functions. The command line and the nodes use them, so that both give the same warnings.
 //! Each kind of problem has a code that stays the same. The man page of `dfs status` lists them.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
-use crate::cluster_map::MemberState;
+use crate::capacity::capacity;
+use crate::cluster_map::{ClusterMap, HOST_ZONES_SINCE, MemberState};
 use crate::wire::message::{MemberReport, StatusReport};
 use crate::wire::namespace::Space;
 
@@ -80,12 +82,9 @@ codes! {
     TooFewNodes = "TOO_FEW_NODES", Degraded,
         "The death of one more node may lose data or stop the cluster. Start more nodes";
     CopiesMissing = "COPIES_MISSING", Degraded,
-        "Some chunks have too few copies. The nodes make them again by themselves";
+        "Some chunks have too few copies. Repair restores them, if the other nodes have room";
     NodeHalted = "NODE_HALTED", Degraded,
         "A node cannot follow the others because of a bug, and gets their tree. Report its log";
-    NodeSlow = "NODE_SLOW", Degraded,
-        "A node answers heartbeats but transfers data slowly or not at all, so it is avoided. \
-        Check its load, its network link and the MTU, or drain it";
     NearlyFull = "NEARLY_FULL", Degraded,
         "Nine tenths of the space is used. Remove files or start more nodes";
     SaveLate = "SAVE_LATE", Degraded,
@@ -93,7 +92,7 @@ codes! {
         If no more are to come, save once more with `--every 0s`";
     NodeDown = "NODE_DOWN", Note,
         "A node has died, has left or is cut off, and the others took over its work. Start it \
-        again, unless it is gone for good";
+        again, or remove it with `dfs drain`. It usually expires after ten minutes";
     NodeLeaving = "NODE_LEAVING", Note,
         "A node hands over its data, then leaves. Do not stop it before";
     ClockDiffers = "CLOCK_DIFFERS", Note,
@@ -108,6 +107,21 @@ codes! {
     BadMemory = "BAD_MEMORY", Note,
         "Copies had changed in the memory of a node and were replaced. If there are more, test the \
         RAM of its machine";
+    DataUnavailable = "DATA_UNAVAILABLE", Critical,
+        "All nodes that hold some of the content are stalled or cut off, and reads wait for them. \
+        Bring them back without a restart, which would erase their RAM";
+    HostRisk = "HOST_RISK", Degraded,
+        "The loss of one host would stop the cluster or lose data. Run nodes on three or more \
+        hosts, and lend a similar amount of memory on each";
+    NodeSlow = "NODE_SLOW", Degraded,
+        "A node answers heartbeats but transfers data slowly or not at all, so it is avoided. \
+        Check its load, its network link and the MTU, or drain it";
+    GarbageStuck = "GARBAGE_STUCK", Degraded,
+        "The space of deleted files is not being freed. Resume or end mounts that are stopped; if \
+        there are none, report the leader's log";
+    ReserveInUse = "RESERVE_IN_USE", Note,
+        "A node is away and data fills the reserve for repair, so another failure could not be \
+        repaired in full. Start the node again, add one, or remove files";
 }
 
 impl fmt::Display for Code {
@@ -172,6 +186,7 @@ pub fn unreplicated_text(report: &StatusReport) -> String {
 
 fn about_cluster(code: Code, report: &StatusReport, leaderless: Option<&str>) -> Option<String> {
     let (has_cluster, space) = (report.cluster.0 != 0, &report.space);
+    let findings = &report.findings.0;
     match code {
         Code::NoCluster => (!has_cluster).then(|| {
             let waits = "no cluster yet: the node waits for others, and its log names them";
@@ -187,8 +202,30 @@ fn about_cluster(code: Code, report: &StatusReport, leaderless: Option<&str>) ->
                 )
             })
         }
-        Code::DataLost => (report.repair.known && report.repair.lost_chunks > 0).then(|| {
-            let chunks = count(report.repair.lost_chunks, "chunk", "chunks");
+        Code::DataUnavailable => (findings.unavailable_chunks > 0).then(|| {
+            format!(
+                "{} unavailable because all holders are stalled or cut off; bring those nodes back \
+                without restarting them",
+                count(findings.unavailable_chunks, "chunk is", "chunks are")
+            )
+        }),
+        Code::HostRisk => host_risk(report),
+        Code::GarbageStuck => (findings.leaked_inodes > 0).then(|| {
+            format!(
+                "{} or more deleted files or directories are not being freed; look for stopped \
+                mounts, or report the leader's log",
+                findings.leaked_inodes
+            )
+        }),
+        Code::ReserveInUse if report.from_leader => {
+            (space.available > 0 && space.used > capacity(&map_of(report))).then(|| {
+                "the reserve for repair is in use while a node is away; start it again, add a node \
+                or remove files"
+                    .to_string()
+            })
+        }
+        Code::DataLost => (lost_chunks(report) > 0).then(|| {
+            let chunks = count(lost_chunks(report), "chunk", "chunks");
             format!(
                 "no living node holds {chunks}; bring back nodes that were cut off, `dfs fsck` \
                 lists the files"
@@ -238,6 +275,62 @@ fn about_cluster(code: Code, report: &StatusReport, leaderless: Option<&str>) ->
     }
 }
 
+/// The chunks whose holders are all gone, as opposed to stalled or cut off. Only the leader can tell
+/// the two apart, so other nodes leave the verdict to it while there is one.
+pub fn lost_chunks(report: &StatusReport) -> u64 {
+    if !report.repair.known || !report.from_leader && report.leader.is_some() {
+        return 0;
+    }
+    report.repair.lost_chunks.saturating_sub(report.findings.0.unavailable_chunks)
+}
+
+/// The members and the replica count of the report, for the arithmetic in [`crate::capacity`].
+pub fn map_of(report: &StatusReport) -> ClusterMap {
+    let members = report.members.iter().map(|one| one.member.clone()).collect();
+    ClusterMap { members, replicas: report.replicas, ..ClusterMap::default() }
+}
+
+/// Says why a cluster of several hosts would not survive the loss of one.
+fn host_risk(report: &StatusReport) -> Option<String> {
+    #[derive(Default)]
+    struct Host {
+        voters: usize,
+        has_storage: bool,
+    }
+    let mut hosts = BTreeMap::<String, Host>::new();
+    for one in &report.members {
+        let host = hosts.entry(one.member.host()).or_default();
+        host.voters += usize::from(one.voter && one.member.state != MemberState::Dead);
+        host.has_storage |= one.member.takes_chunks();
+    }
+    // `TOO_FEW_NODES` says more, and a cluster that is being upgraded cannot spread out yet.
+    if hosts.len() < 2 || report.why_degraded.is_some() || report.trees.0.level < HOST_ZONES_SINCE {
+        return None;
+    }
+    let voting: usize = hosts.values().map(|host| host.voters).sum();
+    let storing = hosts.values().filter(|host| host.has_storage).count();
+    for (name, host) in &hosts {
+        if 2 * (voting - host.voters) <= report.voters {
+            return Some(format!(
+                "losing host {name}, with {} of {} voters, would leave no quorum; start a node on \
+                another host",
+                host.voters, report.voters
+            ));
+        }
+        if host.has_storage && storing == 1 && report.replicas > 1 {
+            return Some(format!("all replicas are on host {name}; lend memory on another host"));
+        }
+    }
+    let colocated = report.findings.0.colocated_chunks;
+    let next = match report.repair.misplaced_chunks {
+        0 => "lend more memory on the other hosts, or check --zone",
+        _ => "rebalancing is running",
+    };
+    (colocated > 0).then(|| {
+        format!("{} all replicas on one host; {next}", count(colocated, "chunk has", "chunks have"))
+    })
+}
+
 /// How much of the space is used. It is 100 as soon as there is no space for new content: the last
 /// part of the capacity is kept for changes of existing files.
 fn percent_used(space: &Space) -> u128 {
@@ -271,8 +364,12 @@ fn copies_missing(report: &StatusReport) -> Option<String> {
         return None;
     }
     let stores = report.members.iter().filter(|one| one.member.takes_chunks()).count();
+    let blocked = report.findings.0.blocked_chunks;
     let next = match repair.seconds_left {
         _ if stores < report.replicas.into() => "that needs more nodes".to_string(),
+        _ if blocked > 0 => {
+            format!("no node has room for {blocked} of them, so add a node or remove files")
+        }
         Some(seconds) => format!("the nodes make them again, in about {seconds} s"),
         None => "the nodes make them again".to_string(),
     };

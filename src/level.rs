@@ -83,7 +83,7 @@ impl Level {
     /// - 21: a voter gathers the bundles of the log, and their receivers answer with a heartbeat.
     /// - 22: large clusters have more placement groups.
     /// - 23: hosts are failure domains, the capacity includes absent members, and dead members are
-    ///   removed. Status reports carry the leader's findings.
+    ///   retired. Nodes probe each other, and status reports carry the leader's findings.
     pub const OWN: Level = Level(23);
 
     /// The level with this number; the first one if that is higher.

@@ -38,9 +38,13 @@ pub enum LinkEvent {
     /// A frame arrived.
     Received { link: LinkId, frame: Frame },
     /// The link is gone, or could not be established. It delivers no more events. With the reason
-    /// `WrongNode`, `wrong_node` is the one that answered instead of the expected one.
+    /// `WrongNode`, `wrong_node` is the one that answered instead of the expected one. With
+    /// `Disconnected`, it is node 0 if the host has refused the connection.
     Down { link: LinkId, reason: Status, wrong_node: Option<NodeId> },
 }
+
+/// Stands for "no process listens there" in [`LinkEvent::Down`]. No node has this id.
+pub(crate) const NO_LISTENER: NodeId = NodeId(0);
 
 /// A request of a core to the network; an output of the core.
 #[expect(

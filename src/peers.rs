@@ -13,7 +13,9 @@ use bytes::Bytes;
 
 use crate::level::Level;
 use crate::limits;
-use crate::link::{Frame, Hello, Lane, LinkAction, LinkEvent, LinkId, ProcessKind, SessionToken};
+use crate::link::{
+    Frame, Hello, Lane, LinkAction, LinkEvent, LinkId, NO_LISTENER, ProcessKind, SessionToken,
+};
 use crate::random::Random;
 use crate::status::Status;
 use crate::time::Time;
@@ -113,6 +115,8 @@ struct Connection {
     state: State,
     /// Dials that have failed since the last frame from the peer.
     failures: u32,
+    /// Whether the last dial found no process at the address, or another one than expected.
+    has_exited: bool,
     /// Messages that are sent after the handshake, and as soon as `fetch_bytes` is less than
     /// `FETCH_BYTES_MAX`.
     queue: VecDeque<Queued>,
@@ -279,11 +283,13 @@ impl Peers {
             LinkEvent::Received { link, frame } => self.on_frame(now, link, frame),
             LinkEvent::Down { link, reason, wrong_node } => {
                 let Some(id) = self.by_link.remove(&link) else { return };
-                if let Some(node) = wrong_node {
+                if let Some(node) = wrong_node.filter(|node| *node != NO_LISTENER) {
                     let address = self.connections[&id].peer.address.clone();
                     self.outputs.push_back(PeersOutput::NodeFound { address, node });
                 }
                 self.drop_link(now, id, reason);
+                self.connections.get_mut(&id).expect("indexed connections exist").has_exited =
+                    wrong_node.is_some();
             }
         }
     }
@@ -348,6 +354,30 @@ impl Peers {
         state.is_none_or(|state| matches!(state, State::Down { .. }))
     }
 
+    /// Whether the peer's process is known to have exited, as opposed to being stalled or cut off.
+    /// Dials the peer if there is no link, so that later calls know more.
+    pub fn has_exited(&mut self, now: Time, peer: &Peer) -> bool {
+        let id = self.connection_to(peer, Lane::Bulk);
+        if matches!(self.connections[&id].state, State::Down { redial_at } if now >= redial_at) {
+            self.dial(now, id);
+        }
+        self.connections[&id].has_exited
+    }
+
+    /// Extends all timeouts by a time in which this process was not running.
+    pub fn on_pause(&mut self, pause: Duration) {
+        self.alarms = self.alarms.iter().map(|&(at, alarm)| (at + pause, alarm)).collect();
+        for pending in self.pending.values_mut() {
+            pending.requested_at = pending.requested_at + pause;
+            pending.deadline = pending.deadline + pause;
+        }
+        for connection in self.connections.values_mut() {
+            if let State::Up { heard, .. } = &mut connection.state {
+                *heard = *heard + pause;
+            }
+        }
+    }
+
     /// Returns the number of requests that wait for an answer.
     pub fn waiting(&self) -> usize {
         self.pending.len()
@@ -402,6 +432,7 @@ impl Peers {
             lane,
             state,
             failures: 0,
+            has_exited: false,
             queue: VecDeque::new(),
             notices_queued: 0,
             fetches: BTreeMap::new(),
@@ -482,6 +513,7 @@ impl Peers {
                 if foreign { Status::WrongCluster } else { Status::WrongNode },
             );
         }
+        connection.has_exited = false;
         connection.state = State::Up { link, node, heard: now, has_answered: false };
         self.send_queued(id);
     }

@@ -8,6 +8,7 @@
 //! nothing has changed. The price: sums over all records are compared only if nothing has changed
 //! during one of the walks. The command says so.
 
+mod garbage;
 mod ledger;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,6 +19,7 @@ use crate::limits::{COMMAND_VISITS_MAX, FSCK_GARBAGE_AFTER};
 use crate::status::Status;
 use crate::types::{ChunkHash, InodeId, NodeId, ROOT};
 use crate::wire::fsck::{Check, Checked, FoundName, InodeCounts, Position, Sums, Upload};
+use crate::wire::message::StatusReport;
 
 use ledger::{Judgement, Ledger, Suspects};
 
@@ -39,7 +41,18 @@ pub trait Probe {
     fn check(&mut self, node: Option<NodeId>, check: Check) -> Result<Checked, Status>;
     /// Waits for `length`.
     fn pause(&mut self, length: Duration);
+    /// The leader's status report. Without one, the check does not look for uncollected garbage.
+    fn status(&mut self) -> Result<Option<StatusReport>, Status> {
+        Ok(None)
+    }
+    /// Whether the inode is known to have a name.
+    fn is_linked(&mut self, _ino: InodeId) -> bool {
+        true
+    }
 }
+
+/// [`Flaw::about`] for deleted data that is not being freed.
+pub const GARBAGE: &str = "garbage";
 
 /// Something that is wrong and that the check cannot repair.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -127,12 +140,18 @@ impl Report {
 /// Checks the cluster. Waits for repair until there has been no progress for `timeout`. Returns an
 /// error only if the leader does not answer.
 pub fn run(probe: &mut impl Probe, timeout: Duration) -> Result<Report, Status> {
-    let mut run =
-        Run { probe, report: Report::default(), applied: 0, open: OpenFindings::default() };
+    let mut run = Run {
+        probe,
+        report: Report::default(),
+        applied: 0,
+        open: OpenFindings::default(),
+        removed_directories: Vec::new(),
+    };
     run.walk_tables()?;
     run.ask_nodes()?;
     run.settle(timeout)?;
     run.find_lost_files()?;
+    run.find_garbage(timeout)?;
     Ok(run.report)
 }
 
@@ -167,6 +186,7 @@ struct Run<'p, P> {
     /// to there.
     applied: u64,
     open: OpenFindings,
+    removed_directories: Vec<InodeId>,
 }
 
 impl<P: Probe> Run<'_, P> {
@@ -223,6 +243,7 @@ impl<P: Probe> Run<'_, P> {
                 self.report.flaw(describe(&flaw.at), flaw.rule.complaint().into());
             }
             if first {
+                self.note_removed_directories(&slice);
                 self.report.inodes += slice.inodes;
                 self.report.orphans += slice.orphans;
                 self.report.names += slice.names;

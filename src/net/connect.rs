@@ -7,15 +7,21 @@ use mio::{Registry, Token};
 
 use crate::args::error_text;
 use crate::limits;
-use crate::link::{Hello, LinkId};
-use crate::net::connection::{Connection, Phase, connect_timeout};
+use crate::link::{Hello, LinkId, NO_LISTENER};
+use crate::net::connection::{Connection, Fault, Phase, connect_timeout};
 use crate::net::resolver::Resolving;
 use crate::net::stream::{Stream, Target};
 use crate::status::Status;
 use crate::time::Time;
-use crate::types::Address;
+use crate::types::{Address, NodeId};
 
 use super::{ACCEPT_RETRY, ACCEPTS_PER_TURN_MAX, CONNECTIONS_MAX, DIAL_ERRORS_MAX, Net};
+
+/// [`NO_LISTENER`] if this error of a dial shows that no process listens at the address.
+fn listener_after(error: &io::Error) -> Option<NodeId> {
+    matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound)
+        .then_some(NO_LISTENER)
+}
 
 impl Net {
     /// Begins to connect the link, or first to resolve the host of its address.
@@ -77,7 +83,7 @@ impl Net {
             }
             Err(error) => {
                 self.note_dial_error(address.to_string(), &error);
-                self.report_down(link, Status::Disconnected, None);
+                self.report_down(link, Status::Disconnected, listener_after(&error));
             }
         }
     }
@@ -108,19 +114,20 @@ impl Net {
                 tracing::debug!(peer = %connection.peer, %error, "cannot connect");
                 let address = connection.peer.clone();
                 self.note_dial_error(address, &error);
-                self.connect_next(token);
+                self.connect_next(token, &error);
             }
         }
     }
 
     /// Called when the address that was dialled last has refused. Goes on with the next address of
     /// the host, or with one that is silent.
-    fn connect_next(&mut self, token: usize) {
+    fn connect_next(&mut self, token: usize, error: &io::Error) {
         let Some(connection) = self.connections.get_mut(&token) else { return };
         let Phase::Connecting { others, silent, .. } = &mut connection.phase else { return };
         let next = connect_first(self.poll.registry(), token, others).ok();
         let Some(stream) = next.or_else(|| silent.pop()) else {
-            return self.end(token, Status::Disconnected.into());
+            let (reason, wrong_node) = (Status::Disconnected, listener_after(error));
+            return self.end(token, Fault::Down { reason, wrong_node });
         };
         let timeout = connect_timeout(others);
         connection.stream = stream;

@@ -58,6 +58,7 @@ pub fn needed(request: &Request) -> Access {
         | Request::Recalled { .. }
         | Request::ReturnRights { .. }
         | Request::Get { .. }
+        | Request::SlowNode(_)
         | Request::Suspect { .. } => Access::Reader,
         Request::Namespace { op, .. } => needed_for_change(op),
         Request::Put { .. } | Request::PutExisting { .. } => Access::Client,
@@ -76,6 +77,7 @@ pub fn needed(request: &Request) -> Access {
         | Request::Leave
         | Request::Keep(_)
         | Request::Copy(_)
+        | Request::Probe(_)
         | Request::Survey => Access::Node,
     }
 }

@@ -199,6 +199,8 @@ fn request(request: &Request) -> Result<(), Status> {
         | Request::Put { .. }
         | Request::PutExisting { .. }
         | Request::Suspect { .. }
+        | Request::Probe(_)
+        | Request::SlowNode(_)
         | Request::Identify
         | Request::Leave
         | Request::Recover { .. }
@@ -470,6 +472,7 @@ fn address(address: &Address) -> Result<(), Status> {
 
 fn report(report: &StatusReport) -> Result<(), Status> {
     require(report.members.len() <= limits::NODES_MAX)?;
+    require(report.findings.0.slow_nodes.len() <= limits::NODES_MAX)?;
     let recovery = &report.recovery;
     require(
         recovery.voter_sets.len() <= 2

@@ -26,6 +26,9 @@ use crate::wire::namespace::{Op, OpReply, Query, QueryReply, Space};
 /// The level of [`Notice::Leader`].
 pub const LEADER_ANNOUNCED_SINCE: Level = Level::new(19);
 
+/// The level of [`Request::Probe`] and [`Request::SlowNode`].
+pub const PROBES_SINCE: Level = Level::new(23);
+
 /// What a frame carries besides its payload.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Body {
@@ -118,7 +121,8 @@ pub enum Request {
     /// Stop the whole cluster.
     Shutdown,
     /// Move the data of this node to the other nodes; then it leaves. `NoSpace`: the others do not
-    /// have enough space. `Degraded`: too few nodes would remain.
+    /// have enough space. `Degraded`: too few nodes would remain. A dead node is retired instead;
+    /// `Degraded` then means that it may hold the only replicas of some chunks.
     Drain { node: NodeId },
 
     // --- bulk lane: clients and nodes to storage nodes
@@ -189,6 +193,13 @@ pub enum Request {
     Keep(Needs<16, Vec<HeldCopy>>),
     /// The receiver shall make these copies, and announce them. It may have them already.
     Copy(Needs<16, Vec<CopyOrder>>),
+
+    // --- detection of slow nodes
+    /// Node to node, on the bulk lane: answer with the same payload.
+    Probe(Needs<23, ()>),
+    /// From a client: this node seems slow, so the receiver should probe it. From a node to the
+    /// leader: probes have confirmed that it is slow.
+    SlowNode(Needs<23, NodeId>),
 }
 
 /// A copy that a node without the tree shall make.
@@ -233,6 +244,7 @@ impl Request {
             Request::Put { .. }
             | Request::PutExisting { .. }
             | Request::Get { .. }
+            | Request::Probe(_)
             | Request::Suspect { .. } => Lane::Bulk,
             _ => Lane::Control,
         }
@@ -640,6 +652,14 @@ pub struct StatusReport {
 pub struct Findings {
     /// Members that answer heartbeats, but transfer data much more slowly than the others.
     pub slow_nodes: Vec<NodeId>,
+    /// Those of `RepairReport::lost_chunks` that have a holder which is only silent, and may return.
+    pub unavailable_chunks: u64,
+    /// Under-replicated chunks for which no node has room.
+    pub blocked_chunks: u64,
+    /// Chunks with all their replicas on one host, in a cluster of several hosts.
+    pub colocated_chunks: u64,
+    /// A lower bound of the unlinked inodes that should have been freed long ago.
+    pub leaked_inodes: u64,
 }
 
 /// What the leader knows about the copies of the tree.

@@ -1,0 +1,68 @@
+//! Finds deleted files and directories whose space is not being freed.
+//!
+//! The leader watches for that itself since level 23. Earlier releases never free a removed
+//! directory with `COMMAND_VISITS_MAX` or more entries, so there the check looks for removed
+//! directories that do not shrink.
+
+use std::time::Duration;
+
+use crate::level::Level;
+use crate::limits::COMMAND_VISITS_MAX;
+use crate::status::Status;
+use crate::types::{InodeId, ROOT};
+use crate::wire::fsck::{Check, Checked, TablesSlice};
+
+use super::{PROGRESS_POLL_INTERVAL, Probe, Run};
+
+const LEADER_WATCHES_SINCE: Level = Level::new(23);
+
+impl<P: Probe> Run<'_, P> {
+    /// Collects non-empty directories that seem to have no name. A directory whose name is in the
+    /// same slice looks alike, so [`Self::find_garbage`] confirms each.
+    pub(super) fn note_removed_directories(&mut self, slice: &TablesSlice) {
+        let removed = slice.inode_counts.iter().filter(|counts| {
+            slice.orphans > 0 && counts.names == 0 && counts.entries < 0 && counts.ino != ROOT
+        });
+        let room = COMMAND_VISITS_MAX - self.removed_directories.len();
+        self.removed_directories.extend(removed.map(|counts| counts.ino).take(room));
+    }
+
+    pub(super) fn find_garbage(&mut self, timeout: Duration) -> Result<(), Status> {
+        let Some(status) = self.probe.status()? else { return Ok(()) };
+        let mut members = status.members.iter();
+        let (count, advice) =
+            if members.any(|one| one.leader && one.tree.0.level >= LEADER_WATCHES_SINCE) {
+                (status.findings.0.leaked_inodes, "see `dfs status`")
+            } else {
+                (self.count_stuck_directories(timeout)?, "unless they are open, upgrade the nodes")
+            };
+        if count > 0 {
+            let what = format!(
+                "{count} or more deleted files or directories are not being freed; {advice}"
+            );
+            self.report.flaw(super::GARBAGE.into(), what);
+        }
+        Ok(())
+    }
+
+    /// How many removed directories are left once none has changed for `timeout`.
+    fn count_stuck_directories(&mut self, timeout: Duration) -> Result<u64, Status> {
+        let mut inos: Vec<InodeId> = std::mem::take(&mut self.removed_directories);
+        inos.retain(|&ino| !self.probe.is_linked(ino));
+        let (mut before, mut unchanged) = (Vec::new(), Duration::ZERO);
+        loop {
+            let Checked::Stamps(stamps) = self.ask(Check::Stamps { inos: inos.clone() })? else {
+                return Err(Status::Malformed);
+            };
+            let left = stamps.iter().flatten().count() as u64;
+            if stamps != before {
+                (before, unchanged) = (stamps, Duration::ZERO);
+            }
+            if left == 0 || unchanged >= timeout {
+                return Ok(left);
+            }
+            self.probe.pause(PROGRESS_POLL_INTERVAL);
+            unchanged += PROGRESS_POLL_INTERVAL;
+        }
+    }
+}
