@@ -769,7 +769,9 @@ mod tests {
         machine.on_input(now, Input::Interrupt);
         assert_eq!(answers.try_recv().unwrap().err(), Some(Status::Interrupted));
         assert_eq!(permits.len(), 1);
-        machine.on_deadline(now + limits::OP_TIMEOUT);
+        while machine.next_deadline() <= now + limits::OP_TIMEOUT {
+            machine.on_deadline(machine.next_deadline());
+        }
         assert_eq!(permits.len(), 0);
     }
 

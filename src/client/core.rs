@@ -2,6 +2,7 @@
 //! that the parts request. The decisions are made in the parts.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use crate::cluster_map::ClusterMap;
 use crate::level::Needs;
@@ -34,6 +35,8 @@ const TABLE_SHARE: usize = 8;
 const TABLE_BYTES_MAX: usize = 32 << 20;
 /// Accepted writes that are not committed yet may use this fraction (1/4) of the cache.
 const WRITEBACK_SHARE: usize = 4;
+/// A timer that is this late shows that the process was stopped, suspended or starved.
+const PAUSE_MIN: Duration = Duration::from_millis(200);
 
 /// The client core.
 pub struct Core {
@@ -68,7 +71,7 @@ impl Core {
     /// Begins a call; `Output::Done` with the token follows exactly once. The caller chooses the
     /// tokens. A call that no node would accept fails with `InvalidArgument`.
     pub fn submit(&mut self, now: Time, token: u64, call: Call) {
-        self.cluster.io.now = now;
+        self.set_time(now);
         let refusal = match self.cluster.io.phase {
             Phase::Over(status) => Some(status),
             _ if !is_well_formed(&call) => Some(Status::InvalidArgument),
@@ -84,14 +87,14 @@ impl Core {
     /// Called when the program that waits for a lock was interrupted. The call then ends with
     /// `Interrupted`, or with the result that was already on its way.
     pub fn interrupt(&mut self, now: Time, token: u64) {
-        self.cluster.io.now = now;
+        self.set_time(now);
         self.calls.interrupt(&mut self.cluster, token);
         self.pump();
     }
 
     /// Processes an event of a link that this core has opened.
     pub fn on_link(&mut self, now: Time, event: LinkEvent) {
-        self.cluster.io.now = now;
+        self.set_time(now);
         // It may have been the leader. The next one holds changes back until all sessions have
         // reported to it, also the idle ones.
         if matches!(event, LinkEvent::Down { .. }) {
@@ -103,14 +106,14 @@ impl Core {
 
     /// Called when an [`Output::Invalidate`] has been carried out.
     pub fn on_invalidated(&mut self, now: Time, id: u64) {
-        self.cluster.io.now = now;
+        self.set_time(now);
         self.cluster.on_invalidated(id);
         self.pump();
     }
 
     /// Runs everything that is due at `now`.
     pub fn on_deadline(&mut self, now: Time) {
-        self.cluster.io.now = now;
+        self.set_time(now);
         self.cluster.io.links.on_deadline(now);
         self.pump();
         while let Some(timer) = self.cluster.io.take_due() {
@@ -273,6 +276,19 @@ impl Core {
 
     // --- routing
 
+    /// Advances the clock. Timeouts do not count a pause of this process. Leases do, because the
+    /// leader relies on their expiry.
+    fn set_time(&mut self, now: Time) {
+        let io = &mut self.cluster.io;
+        let pause = now.since(io.now);
+        io.now = now;
+        if pause >= PAUSE_MIN && now.since(io.next_deadline()) >= PAUSE_MIN {
+            io.on_pause(pause);
+            self.cluster.requests.on_pause(pause);
+            self.calls.data.on_pause(pause);
+        }
+    }
+
     /// Works until nothing is left to do without new input.
     fn pump(&mut self) {
         loop {
@@ -393,6 +409,7 @@ impl Core {
             }
             Timer::Fetch(id) => self.calls.data.chunks.on_fetch_timer(io, id),
             Timer::Upload(id) => self.calls.data.chunks.on_upload_timer(io, id),
+            Timer::Outliers => self.calls.data.chunks.on_outliers_timer(io),
             Timer::Call(id) => self.calls.on_timer(&mut self.cluster, id),
             Timer::Lock(id) => self.calls.data.locks.on_timer(&mut self.cluster, id),
             // The pump begins what is due.
@@ -589,6 +606,7 @@ impl Core {
             Timer::RenewSession,
             Timer::Standby,
             Timer::Map,
+            Timer::Outliers,
             Timer::Compaction,
             Timer::Writeback,
             Timer::Journal,

@@ -46,7 +46,7 @@ pub(crate) enum Waiter {
     Fetch(u64),
     /// An upload of a chunk.
     Upload(u64),
-    /// No part waits for the answer. Used for reports of corrupt chunks, and on standby links.
+    /// No part waits for the answer. Used for reports, and on standby links.
     Nobody,
 }
 
@@ -61,6 +61,7 @@ pub(crate) enum Timer {
     Request(u64),
     Fetch(u64),
     Upload(u64),
+    Outliers,
     Call(u64),
     Lock(u64),
     Compaction,
@@ -154,6 +155,13 @@ impl Io {
         self.timers_by_time.insert((at, timer));
     }
 
+    /// Sets a timer, unless it is set.
+    pub(crate) fn arm_once(&mut self, at: Time, timer: Timer) {
+        if !self.timers.contains_key(&timer) {
+            self.arm(at, timer);
+        }
+    }
+
     /// Moves a timer that is set to a later time.
     pub(crate) fn hasten(&mut self, at: Time, timer: Timer) {
         if self.timers.get(&timer).is_some_and(|set| *set > at) {
@@ -164,6 +172,16 @@ impl Io {
     pub(crate) fn disarm(&mut self, timer: Timer) {
         if let Some(at) = self.timers.remove(&timer) {
             self.timers_by_time.remove(&(at, timer));
+        }
+    }
+
+    /// Postpones the timeouts of links and lock calls. All other timers only make their owner look
+    /// at a deadline of its own, so they may fire early.
+    pub(crate) fn on_pause(&mut self, pause: Duration) {
+        self.links.on_pause(pause);
+        let locks = self.timers.range(Timer::Lock(0)..=Timer::Lock(u64::MAX));
+        for (timer, at) in locks.map(|(timer, at)| (*timer, *at)).collect::<Vec<_>>() {
+            self.arm(at + pause, timer);
         }
     }
 
@@ -186,6 +204,12 @@ impl Io {
         let map = self.map.as_ref()?;
         let member = map.member(node)?;
         map.is_living(node).then(|| Peer { address: member.address.clone(), node: Some(node) })
+    }
+
+    /// Whether the member's process is known to have exited; see [`Peers::has_exited`].
+    pub(crate) fn has_exited(&mut self, node: NodeId) -> bool {
+        let Some(member) = self.map.as_ref().and_then(|map| map.member(node)) else { return false };
+        self.links.has_exited(self.now, &Peer { address: member.address.clone(), node: Some(node) })
     }
 
     /// Whether the node belongs to this client's cluster. While the client looks for any cluster,

@@ -108,6 +108,12 @@ impl DataPath {
         pause(cluster, id, attempt, running.deadline);
     }
 
+    /// Extends all deadlines by a time in which this process was not running.
+    pub(crate) fn on_pause(&mut self, pause: Duration) {
+        self.table.on_pause(pause);
+        self.chunks.on_pause(pause);
+    }
+
     // --- reads
 
     /// Starts a read of a program.
@@ -552,12 +558,13 @@ impl DataPath {
             Ok(replied) => replied,
             Err(status) => {
                 let (planner, session) = (&mut self.planner, &mut cluster.requests.session);
-                let step = match status {
-                    Status::Busy if running.token.is_some() && now < running.deadline => {
-                        write.on_busy(now, planner, session)
-                    }
-                    _ => write.on_refused(now, status, planner, session),
-                };
+                if matches!(status, Status::Busy | Status::FreeingSpace)
+                    && running.token.is_some()
+                    && now < running.deadline
+                {
+                    write.allow_retry();
+                }
+                let step = write.on_refused(now, status, planner, session);
                 // A refused commit has not ended the right either. It may be repeated for long.
                 if matches!(purpose, WritePurpose::Writeback(_)) && !write.returned {
                     cluster.cache.rights.change_write(ino, |state| state.is_in_commit = false);

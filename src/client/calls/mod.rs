@@ -353,7 +353,11 @@ impl Calls {
                         running.deadline = cluster.io.op_deadline();
                         work.on_answer(cluster.now(), response, &mut self.data.planner)
                     }
-                    Err(Status::Busy) if cluster.now() < running.deadline => work.on_busy(),
+                    Err(status @ (Status::Busy | Status::FreeingSpace))
+                        if cluster.now() < running.deadline =>
+                    {
+                        work.on_delayed(status)
+                    }
                     Err(status) => work.on_refused(status),
                 };
                 let ended = self.data.on_range_step(cluster, id, step);

@@ -165,12 +165,11 @@ impl RangeWork {
         }
     }
 
-    /// Called instead of [`RangeWork::on_refused`] when the request was refused with `Busy` and the
-    /// program can still wait. Then the number of retries is not limited, for the reason that
-    /// [`super::write::Write::on_busy`] gives.
-    pub(crate) fn on_busy(&mut self) -> RangeStep {
+    /// Called instead of [`RangeWork::on_refused`] if the refusal is temporary and the program can
+    /// still wait; see [`super::write::Write::allow_retry`].
+    pub(crate) fn on_delayed(&mut self, status: Status) -> RangeStep {
         self.retries = self.retries.min(RETRIES_MAX - 1);
-        self.on_refused(Status::Busy)
+        self.on_refused(status)
     }
 
     /// Called when the request was refused, or when a compaction that it needed has failed.

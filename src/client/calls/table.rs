@@ -2,6 +2,7 @@
 //! contains the state of one call.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use crate::client::interface::{Call, Reply};
 use crate::status::Status;
@@ -149,6 +150,11 @@ impl CallTable {
             }
             _ => None,
         }
+    }
+
+    /// Extends all deadlines by a time in which this process was not running.
+    pub(crate) fn on_pause(&mut self, pause: Duration) {
+        self.running.values_mut().for_each(|running| running.deadline = running.deadline + pause);
     }
 
     pub(crate) fn get_mut(&mut self, id: u64) -> Option<&mut Running> {

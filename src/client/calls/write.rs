@@ -255,20 +255,14 @@ impl Write {
         (self.ino, part.end(), self.parts.is_empty())
     }
 
-    /// Called instead of [`Write::on_refused`] when the commit was refused with `Busy` and the
-    /// program can still wait. The leader may take no operations for a second, for example while it
-    /// hands over the leadership. Without this, the program would get an error much earlier.
-    pub(crate) fn on_busy(
-        &mut self,
-        now: Time,
-        planner: &mut CompactionPlanner,
-        session: &mut Session,
-    ) -> WriteStep {
+    /// Called before [`Write::on_refused`] if the refusal is temporary and the program can still
+    /// wait: its deadline limits the retries then, not their number. The leader may be busy for a
+    /// second while it hands over the leadership, and may need several to free space.
+    pub(crate) fn allow_retry(&mut self) {
         // If there is no space to compact the slot, it does not help to wait.
         if !self.no_space_to_compact {
             self.retries = self.retries.min(RETRIES_MAX - 1);
         }
-        self.on_refused(now, Status::Busy, planner, session)
     }
 
     /// Called when the commit was refused, or got no answer.
@@ -502,7 +496,8 @@ mod tests {
         let (mut write, _) = write(100, &mut session);
         for _ in 0..2 * RETRIES_MAX {
             write.next_commit(false).unwrap();
-            let step = write.on_busy(NOW, &mut planner, &mut session);
+            write.allow_retry();
+            let step = write.on_refused(NOW, Status::Busy, &mut planner, &mut session);
             assert!(matches!(step, WriteStep::Compact(Some(0))));
             assert!(matches!(write.on_compacted(Ok(())), WriteStep::Retry));
         }

@@ -5,6 +5,7 @@
 //! is silent, the fetch also asks the next holder, but does not cancel the first request.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -27,7 +28,7 @@ pub(crate) struct Fetched {
     pub(crate) hash: ChunkHash,
     /// Where in the chunk the bytes begin.
     pub(crate) offset: u64,
-    /// `UnknownChunk` if every living holder has answered that it does not have these bytes.
+    /// `UnknownChunk` if every holder has exited, or has answered that it lacks these bytes.
     pub(crate) result: Result<Bytes, Status>,
 }
 
@@ -117,7 +118,7 @@ impl Fetches {
         ticket: Ticket,
         (response, payload): (Response, Bytes),
     ) {
-        let Some((node, fetch)) = self.take_pending(loads, id, ticket) else { return };
+        let Some((node, fetch)) = self.take_pending(io.now, loads, id, ticket) else { return };
         let hash = fetch.hash;
         if let Response::Bytes { range, total, proof } = response
             && total as u64 == fetch.total
@@ -125,6 +126,7 @@ impl Fetches {
             && range.end() >= fetch.range.end()
             && chunk_tree::verify(&hash, fetch.total, range, &payload, &proof).is_ok()
         {
+            loads.outliers.on_transferred(io.now, node, range.length);
             cache.insert(hash, range.offset, payload.clone());
             return self.end(io, loads, id, Ok((range.offset, payload)));
         }
@@ -146,7 +148,7 @@ impl Fetches {
         status: Status,
     ) {
         let sent = self.sent_at(id, ticket).unwrap_or(io.now);
-        let Some((node, fetch)) = self.take_pending(loads, id, ticket) else { return };
+        let Some((node, fetch)) = self.take_pending(io.now, loads, id, ticket) else { return };
         match status {
             Status::UnknownChunk | Status::Corrupt => loads.on_answer(io.now, node, sent),
             _ => {
@@ -165,6 +167,10 @@ impl Fetches {
             fetch.ask_next_holder(io, loads, id);
         }
         if fetch.pending.is_empty() {
+            // The holders that were not asked are declared dead, but may only be stalled.
+            for holder in fetch.holders.iter().filter(|holder| !fetch.tried.contains(holder)) {
+                fetch.definitive &= io.has_exited(*holder);
+            }
             let status = if fetch.definitive { Status::UnknownChunk } else { Status::Unavailable };
             return self.end(io, loads, id, Err(status));
         }
@@ -176,16 +182,30 @@ impl Fetches {
         io.arm(check.min(fetch.deadline), Timer::Fetch(id));
     }
 
+    pub(super) fn advance_all(&mut self, io: &mut Io, loads: &mut Loads) {
+        for id in self.under_way.keys().copied().collect::<Vec<_>>() {
+            self.advance(io, loads, id);
+        }
+    }
+
+    pub(super) fn on_pause(&mut self, pause: Duration) {
+        for fetch in self.under_way.values_mut() {
+            fetch.deadline = fetch.deadline + pause;
+            fetch.pending.values_mut().for_each(|(_, sent)| *sent = *sent + pause);
+        }
+    }
+
     /// Removes a request that has ended from its fetch. `None` if the fetch has ended before.
     fn take_pending(
         &mut self,
+        now: Time,
         loads: &mut Loads,
         id: u64,
         ticket: Ticket,
     ) -> Option<(NodeId, &mut Fetch)> {
         let fetch = self.under_way.get_mut(&id)?;
         let (node, _) = fetch.pending.remove(&ticket)?;
-        loads.remove(node, fetch.range.length);
+        loads.remove(now, node, fetch.range.length);
         Some((node, fetch))
     }
 
@@ -219,7 +239,7 @@ impl Fetches {
         io.disarm(Timer::Fetch(id));
         for (ticket, (node, _)) in &fetch.pending {
             io.cancel(*ticket);
-            loads.remove(*node, fetch.range.length);
+            loads.remove(io.now, *node, fetch.range.length);
         }
         Some(fetch)
     }
@@ -232,8 +252,8 @@ impl Fetch {
         for node in self.holders.iter().copied().filter(|node| !self.tried.contains(node)) {
             unknown |= io.map.as_ref().is_none_or(|map| map.member(node).is_none());
             if io.peer(node).is_some() {
-                let silent = loads.is_silent(io.now, node);
-                left.push((silent, loads.outstanding(node), io.random.next(), node));
+                let is_avoided = loads.is_silent(io.now, node) || loads.is_slow(io.now, node);
+                left.push((is_avoided, loads.outstanding(node), io.random.next(), node));
             }
         }
         if unknown {
@@ -247,7 +267,7 @@ impl Fetch {
         let request = Request::Get { hash: self.hash, range: self.range };
         let timeout = self.deadline.since(io.now);
         let ticket = io.send(&peer, request, Bytes::new(), timeout, Waiter::Fetch(id));
-        loads.add(node, self.range.length);
+        loads.add(io, node, self.range.length);
         self.pending.insert(ticket, (node, io.now));
     }
 }

@@ -7,10 +7,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::client::io::Io;
+use crate::client::io::{Io, Timer};
 use crate::limits;
 use crate::time::Time;
 use crate::types::NodeId;
+
+use super::outliers::{Outliers, REVIEW_INTERVAL};
 
 /// A node may be silent for so many times as long as the slowest recent answer took, and at least
 /// until TCP has sent a lost packet again.
@@ -31,7 +33,7 @@ struct Load {
     silent_until: Time,
 }
 
-/// The load of each node that was ever asked.
+/// The load of each member that was asked.
 #[derive(Debug, Default)]
 pub(super) struct Loads {
     nodes: BTreeMap<NodeId, Load>,
@@ -41,15 +43,19 @@ pub(super) struct Loads {
     answered: Time,
     /// The sum of `outstanding`.
     total: u64,
+    pub(super) outliers: Outliers,
 }
 
 impl Loads {
-    pub(super) fn add(&mut self, node: NodeId, bytes: u64) {
+    pub(super) fn add(&mut self, io: &mut Io, node: NodeId, bytes: u64) {
+        self.outliers.on_request(io.now, node, bytes);
+        io.arm_once(io.now + REVIEW_INTERVAL, Timer::Outliers);
         self.nodes.entry(node).or_default().outstanding += bytes;
         self.total += bytes;
     }
 
-    pub(super) fn remove(&mut self, node: NodeId, bytes: u64) {
+    pub(super) fn remove(&mut self, now: Time, node: NodeId, bytes: u64) {
+        self.outliers.on_end(now, node);
         if let Some(load) = self.nodes.get_mut(&node) {
             assert!(load.outstanding >= bytes, "more came from {node} than was asked");
             load.outstanding -= bytes;
@@ -70,6 +76,16 @@ impl Loads {
         self.nodes.get(&node).is_some_and(|load| load.silent_until > now)
     }
 
+    /// Whether the node is an outlier, which should get requests only if no other will do.
+    pub(super) fn is_slow(&self, now: Time, node: NodeId) -> bool {
+        self.outliers.avoided_since(now, node).is_some()
+    }
+
+    /// Forgets nodes that are no longer members.
+    pub(super) fn on_map(&mut self, io: &Io) {
+        self.nodes.retain(|node, load| load.outstanding > 0 || io.is_own_node(*node));
+    }
+
     /// Called when the node has answered a request that was sent at `sent`.
     pub(super) fn on_answer(&mut self, now: Time, node: NodeId, sent: Time) {
         let load = self.nodes.entry(node).or_default();
@@ -87,7 +103,8 @@ impl Loads {
     }
 
     /// Returns how many of the requests in flight are with nodes that still answer anything. Marks
-    /// the other nodes as silent.
+    /// the other nodes as silent. A request does not count if its node has become an outlier since
+    /// it was sent, so that the caller hedges it.
     pub(super) fn count_at_work(
         &mut self,
         io: &Io,
@@ -95,7 +112,11 @@ impl Loads {
     ) -> usize {
         let (mut at_work, mut late) = (0, Vec::new());
         for (node, sent) in under_way {
-            if io.now >= self.late_at(io, node, sent) { late.push(node) } else { at_work += 1 }
+            if io.now >= self.late_at(io, node, sent) {
+                late.push(node);
+            } else if self.outliers.avoided_since(io.now, node).is_none_or(|since| since <= sent) {
+                at_work += 1;
+            }
         }
         late.into_iter().for_each(|node| self.on_silence(io, node));
         at_work

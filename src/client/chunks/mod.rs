@@ -7,16 +7,20 @@
 pub(crate) mod cache;
 mod fetch;
 mod loads;
+mod outliers;
 mod upload;
+
+use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::client::io::Io;
+use crate::client::io::{Io, Timer, Waiter};
+use crate::level::Needs;
 use crate::peers::Ticket;
 use crate::replicas::Replicas;
 use crate::status::Status;
 use crate::types::{ByteRange, NodeId};
-use crate::wire::message::Response;
+use crate::wire::message::{PROBES_SINCE, Request, Response};
 use crate::wire::namespace::ChunkPlace;
 
 pub(crate) use fetch::Fetched;
@@ -125,8 +129,27 @@ impl Chunks {
         self.uploads.advance(io, &mut self.loads, id);
     }
 
+    /// Looks for slow nodes, and hedges the transfers that wait for them.
+    pub(crate) fn on_outliers_timer(&mut self, io: &mut Io) {
+        for node in self.loads.outliers.review(io.now) {
+            report_slow(io, node);
+            self.fetches.advance_all(io, &mut self.loads);
+            self.uploads.advance_all(io, &mut self.loads);
+        }
+        if self.loads.total() > 0 {
+            io.arm(io.now + outliers::REVIEW_INTERVAL, Timer::Outliers);
+        }
+    }
+
+    /// Extends all timeouts by a time in which this process was not running.
+    pub(crate) fn on_pause(&mut self, pause: Duration) {
+        self.fetches.on_pause(pause);
+        self.uploads.on_pause(pause);
+    }
+
     /// Called when there is a new cluster map.
     pub(crate) fn on_map(&mut self, io: &mut Io) {
+        self.loads.on_map(io);
         self.uploads.on_map(io, &mut self.loads);
     }
 
@@ -149,12 +172,22 @@ impl Chunks {
     }
 }
 
+/// Asks the node's monitor to probe it, so that `dfs status` can name it.
+fn report_slow(io: &mut Io, node: NodeId) {
+    tracing::debug!(%node, "avoiding a slow node");
+    let map = io.map.as_ref().filter(|map| map.level.0 >= PROBES_SINCE);
+    if let Some(monitor) = map.and_then(|map| io.peer(map.monitor_of(node)?)) {
+        let (request, timeout) = (Request::SlowNode(Needs(node)), io.config.timing.attempt);
+        io.send(&monitor, request, Bytes::new(), timeout, Waiter::Nobody);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::client::config::Config;
     use crate::client::interface::Output;
-    use crate::client::io::{Phase, Timer, Waiter};
+    use crate::client::io::Phase;
     use crate::cluster_map::{ClusterMap, Member, MemberState};
     use crate::limits;
     use crate::link::LinkAction;
@@ -257,6 +290,7 @@ mod tests {
         chunks.upload(&mut io, CALL, new_chunk(Bytes::from_static(b"bytes")), Replicas::default());
         for _ in 0..8 {
             io.now = io.now + limits::ATTEMPT_TIMEOUT / 2;
+            io.disarm(Timer::Outliers);
             while let Some(Timer::Upload(id)) = io.take_due() {
                 chunks.on_upload_timer(&mut io, id);
             }
@@ -287,6 +321,7 @@ mod tests {
         assert_eq!(answer(&mut io, &mut chunks, 2), at_a_time - 1);
         assert!(io.unanswered().is_empty());
         io.now = io.now + limits::CLIENT_BACKOFF_MAX;
+        io.disarm(Timer::Outliers);
         while let Some(Timer::Upload(id)) = io.take_due() {
             chunks.on_upload_timer(&mut io, id);
         }

@@ -2,6 +2,7 @@
 //! unreachable ones, and ends when enough nodes have confirmed the chunk with a receipt.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -101,6 +102,11 @@ pub(super) struct Uploads {
     refused: BTreeSet<u64>,
     /// When an upload last ended with all its receipts, or because nodes refused it.
     progress_at: Time,
+    /// The number of storage nodes in the last map.
+    storage_nodes: usize,
+    /// Until this time, a node that has just dropped out of the map may only be stalled. A lack of
+    /// space is not final before.
+    outage_until: Time,
     placement: PlacementTable,
     recent: RecentHashes,
     pub(super) ended: VecDeque<Uploaded>,
@@ -193,6 +199,8 @@ impl Uploads {
         match result {
             // A receipt from another incarnation of the node does not count.
             Ok(Response::Receipt { node: named }) if named == node => {
+                let bytes = if attempt.hash_only { 0 } else { upload.bytes.len() as u64 };
+                loads.outliers.on_transferred(io.now, node, bytes);
                 upload.receipts.insert(node);
                 upload.deadline = io.op_deadline();
             }
@@ -217,7 +225,7 @@ impl Uploads {
             Err(Status::TimedOut | Status::Disconnected) => loads.on_silence(io, node),
             _ => loads.on_answer(io.now, node, attempt.sent),
         }
-        loads.remove(node, upload.bytes.len() as u64);
+        loads.remove(io.now, node, upload.bytes.len() as u64);
         if let Err(status @ Status::RoleTooLow) = result {
             // The client has one key for all nodes, so the others would refuse the chunk, too.
             return self.end(io, loads, id, Err(status));
@@ -241,12 +249,16 @@ impl Uploads {
         let (needed, required) = (upload.replicas.needed(map), upload.replicas.required(map));
         if needed == 0 {
             // The cluster has no node that takes new chunks.
+            let until = self.outage_until.min(upload.deadline);
+            if io.now < until {
+                return io.arm(until, Timer::Upload(id));
+            }
             return self.end(io, loads, id, Err(Status::NoSpace));
         }
         // The cluster does not count receipts of dead nodes, nor those of nodes that are leaving.
         let takes_chunks = |node: &&NodeId| map.member(**node).is_some_and(Member::takes_chunks);
         let valid = upload.receipts.iter().filter(takes_chunks).count();
-        if valid >= needed {
+        if valid >= needed && !upload.awaits_other_zone(io.now, map, loads) {
             return self.end(io, loads, id, Ok(()));
         }
         // Requests to nodes that have become silent do not count, so other nodes are asked as well.
@@ -265,7 +277,9 @@ impl Uploads {
             let first = self.placement.first(map, group, missing);
             let is_usual = upload.tried.is_empty()
                 && upload.receipts.is_empty()
-                && !first.iter().any(|node| loads.is_silent(io.now, *node));
+                && !first
+                    .iter()
+                    .any(|&node| loads.is_silent(io.now, node) || loads.is_slow(io.now, node));
             let order = if is_usual { first } else { self.placement.order(map, group) };
             for node in upload.choose(io.now, map, order, loads, missing) {
                 upload.send(io, loads, id, node);
@@ -291,7 +305,12 @@ impl Uploads {
             // The space of deleted files counts as free a moment before the nodes delete the
             // chunks. So the upload fails for lack of space only if the nodes stay full for some
             // time.
-            if upload.any_full && !upload.any_failed && io.now >= upload.full_until {
+            // The last round must end before the deadline, or the error would be a timeout.
+            let outage_until = self.outage_until.min(upload.deadline - io.config.timing.attempt);
+            if upload.any_full
+                && !upload.any_failed
+                && io.now >= upload.full_until.max(outage_until)
+            {
                 return self.end(io, loads, id, Err(Status::NoSpace));
             }
             // All nodes were asked without success. Starts again with the first one after a pause.
@@ -308,6 +327,23 @@ impl Uploads {
 
     /// Called when there is a new cluster map, which may contain other nodes.
     pub(super) fn on_map(&mut self, io: &mut Io, loads: &mut Loads) {
+        let count = io.map.as_ref().map_or(0, |map| map.storage_nodes().count());
+        if count < std::mem::replace(&mut self.storage_nodes, count) {
+            self.outage_until = io.op_deadline();
+        }
+        self.advance_all(io, loads);
+    }
+
+    pub(super) fn on_pause(&mut self, pause: Duration) {
+        self.progress_at = self.progress_at + pause;
+        for upload in self.under_way.values_mut() {
+            let sent = upload.pending.values_mut().map(|attempt| &mut attempt.sent);
+            let ends = [&mut upload.deadline, &mut upload.full_until, &mut upload.sparing_until];
+            sent.chain(ends).for_each(|time| *time = *time + pause);
+        }
+    }
+
+    pub(super) fn advance_all(&mut self, io: &mut Io, loads: &mut Loads) {
         for id in self.under_way.keys().copied().collect::<Vec<_>>() {
             self.advance(io, loads, id);
         }
@@ -370,7 +406,7 @@ impl Uploads {
         io.disarm(Timer::Upload(id));
         for (ticket, attempt) in &upload.pending {
             io.cancel(*ticket);
-            loads.remove(attempt.node, upload.bytes.len() as u64);
+            loads.remove(io.now, attempt.node, upload.bytes.len() as u64);
         }
         if upload.started {
             self.bytes -= upload.bytes.len();
@@ -399,9 +435,21 @@ impl Upload {
         self.pending.values().map(|attempt| (attempt.node, attempt.sent))
     }
 
+    /// Whether hedged requests have put all replicas into one zone, while a node in another zone is
+    /// still working on its own. Speed is no reason to give up that replica.
+    fn awaits_other_zone(&self, now: Time, map: &ClusterMap, loads: &Loads) -> bool {
+        let zone = |node: &NodeId| map.member(*node).map_or("", |member| member.zone.as_str());
+        let first = self.receipts.first().map_or("", zone);
+        self.receipts.len() > 1
+            && self.attempts().any(|(node, _)| zone(&node) != first && !loads.is_silent(now, node))
+            && !first.is_empty()
+            && self.receipts.iter().all(|node| zone(node) == first)
+    }
+
     /// Chooses the next `count` nodes from the chunk's placement order. Prefers nodes that answer
     /// to silent ones, and then nodes in a zone without a copy. Of those, nodes in the zone of one
-    /// that has not answered come last: the whole rack may be cut off.
+    /// that has not answered come last, because the whole rack may be cut off, and slow ones before
+    /// them.
     fn choose(
         &self,
         now: Time,
@@ -419,11 +467,14 @@ impl Upload {
         let zone = |node: &NodeId| map.member(*node).map(|member| member.zone.as_str());
         let failed = self.tried.iter().filter(|node| is_silent(node)).filter_map(zone);
         let failed: BTreeSet<&str> = failed.filter(|zone| !zone.is_empty()).collect();
-        if !failed.is_empty() {
-            answering.sort_by_cached_key(|node| zone(node).is_some_and(|of| failed.contains(of)));
-        }
-        let at_work =
-            self.pending.values().map(|attempt| attempt.node).filter(|node| !is_silent(node));
+        answering.sort_by_cached_key(|node| {
+            (zone(node).is_some_and(|of| failed.contains(of)), loads.is_slow(now, *node))
+        });
+        let at_work = self
+            .pending
+            .values()
+            .map(|attempt| attempt.node)
+            .filter(|node| !is_silent(node) && !loads.is_slow(now, *node));
         let mut holders: Vec<NodeId> = self.receipts.iter().copied().chain(at_work).collect();
         let before = holders.len();
         for nodes in [answering, silent] {
@@ -446,7 +497,7 @@ impl Upload {
         };
         let timeout = io.config.op_timeout;
         let ticket = io.send(&peer, request, payload, timeout, Waiter::Upload(id));
-        loads.add(node, self.bytes.len() as u64);
+        loads.add(io, node, self.bytes.len() as u64);
         self.pending.insert(ticket, Attempt { node, epoch, sent: io.now, hash_only });
     }
 }

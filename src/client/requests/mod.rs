@@ -167,8 +167,6 @@ struct Pending {
     hints: u32,
     /// Number of `Busy` answers.
     busy: u32,
-    /// Number of `FreeingSpace` answers: the cluster had no free space yet.
-    freeing: u32,
     /// Whether an unanswered attempt may have been executed.
     uncertain: bool,
     /// The route of the current attempt, see [`Router::route_to`].
@@ -305,6 +303,11 @@ impl Requests {
 
     // --- attempts
 
+    /// Extends all deadlines by a time in which this process was not running.
+    pub(crate) fn on_pause(&mut self, pause: Duration) {
+        self.pending.values_mut().for_each(|pending| pending.deadline = pending.deadline + pause);
+    }
+
     /// Called when an attempt is due or the request's deadline has passed.
     pub(crate) fn on_timer(&mut self, io: &mut Io, id: u64) -> Option<Completed> {
         let pending = self.pending.get(&id)?;
@@ -431,8 +434,8 @@ impl Requests {
             // number, so the operation is repeated under a new one. For operations that write bytes
             // the caller does this.
             Status::FreeingSpace if !writes_bytes => {
-                pending.freeing += 1;
-                if pending.freeing > RETRIES_MAX {
+                // The last attempt must have time for its answer, or the error would be a timeout.
+                if io.now + io.config.timing.attempt >= deadline {
                     return Ok(self.complete(io, id, Err(Status::NoSpace)));
                 }
                 if let Some(number) = pending.take_number() {
@@ -704,7 +707,6 @@ impl Pending {
             attempts: 0,
             hints: 0,
             busy: 0,
-            freeing: 0,
             uncertain: false,
             route: 0,
             last_failure: Status::Unavailable,

@@ -1,0 +1,188 @@
+//! Outlier detection: finds nodes that transfer chunks much more slowly than the others.
+//!
+//! For each node, the client compares the time that it has waited with the work that was done. A
+//! node is an outlier if it took several times as long as the median of the others would have. The
+//! test is relative, so a slow network or a cluster of equally weak nodes has no outliers. It uses
+//! service time, not latency, so a long queue at a node does not count against it.
+//!
+//! An outlier is avoided for a while and then measured afresh, with exponential backoff.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::time::Time;
+use crate::types::NodeId;
+
+/// How often nodes are compared while requests are in flight.
+pub(super) const REVIEW_INTERVAL: Duration = Duration::from_millis(15);
+/// An outlier takes this many times as long as the others, plus the two allowances for scheduling
+/// noise and for distance.
+const SLOWDOWN_MIN: f64 = 4.0;
+const ALLOWANCE: Duration = Duration::from_millis(40);
+const ALLOWANCE_PER_REQUEST: Duration = Duration::from_millis(3);
+/// The fixed work of a request, expressed in bytes.
+const REQUEST_BYTES: u64 = 64 << 10;
+/// A measurement is halved when it reaches this many requests, so that old ones fade.
+const WINDOW_REQUESTS: u32 = 32;
+/// A node that was idle for this long is measured afresh.
+const FORGET_AFTER: Duration = Duration::from_secs(20);
+const AVOID_MIN: Duration = Duration::from_secs(1);
+const AVOID_MAX: Duration = Duration::from_secs(8);
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Measurement {
+    /// The time in which at least one request was in flight.
+    busy: Duration,
+    /// Requests that have ended, and their work in bytes.
+    requests: u32,
+    work: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Progress {
+    measured: Measurement,
+    /// `measured.busy` is complete up to this time.
+    updated: Time,
+    /// Requests in flight, and the work of the newest one.
+    in_flight: u32,
+    last_work: u64,
+    /// When the node was last found to be an outlier, and how long it is avoided from then.
+    avoided_since: Time,
+    avoided_for: Duration,
+}
+
+impl Progress {
+    fn update(&mut self, now: Time) {
+        if self.in_flight > 0 && !self.is_avoided(now) {
+            // A longer gap between two reviews means that this process was not running.
+            self.measured.busy += now.since(self.updated).min(2 * REVIEW_INTERVAL);
+        }
+        self.updated = now;
+    }
+
+    fn is_avoided(&self, now: Time) -> bool {
+        now < self.avoided_since + self.avoided_for
+    }
+
+    /// Seconds per byte of work, if any request has ended.
+    fn cost(&self) -> Option<f64> {
+        let Measurement { busy, work, .. } = self.measured;
+        (work > 0).then(|| busy.as_secs_f64() / work as f64)
+    }
+
+    fn is_outlier(&self, usual_cost: f64) -> bool {
+        let Measurement { busy, requests, work } = self.measured;
+        let expected = usual_cost * (work + self.last_work) as f64;
+        let excess = busy.saturating_sub(ALLOWANCE + ALLOWANCE_PER_REQUEST * requests);
+        excess.as_secs_f64() > SLOWDOWN_MIN * expected
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Outliers {
+    nodes: BTreeMap<NodeId, Progress>,
+}
+
+impl Outliers {
+    pub(super) fn on_request(&mut self, now: Time, node: NodeId, bytes: u64) {
+        let progress = self.nodes.entry(node).or_default();
+        progress.update(now);
+        progress.in_flight += 1;
+        progress.last_work = bytes + REQUEST_BYTES;
+    }
+
+    /// Called when a request has ended in any way.
+    pub(super) fn on_end(&mut self, now: Time, node: NodeId) {
+        if let Some(progress) = self.nodes.get_mut(&node) {
+            progress.update(now);
+            progress.in_flight -= 1;
+        }
+    }
+
+    /// Called when a request has succeeded, with the bytes that it has moved.
+    pub(super) fn on_transferred(&mut self, now: Time, node: NodeId, bytes: u64) {
+        let Some(progress) = self.nodes.get_mut(&node).filter(|one| !one.is_avoided(now)) else {
+            return;
+        };
+        let Measurement { busy, requests, work } = &mut progress.measured;
+        *requests += 1;
+        *work += bytes + REQUEST_BYTES;
+        if *requests >= WINDOW_REQUESTS {
+            (*busy, *requests, *work) = (*busy / 2, *requests / 2, *work / 2);
+            progress.avoided_for = Duration::ZERO;
+        }
+    }
+
+    /// Since when the node is avoided, if it is.
+    pub(super) fn avoided_since(&self, now: Time, node: NodeId) -> Option<Time> {
+        self.nodes.get(&node).filter(|one| one.is_avoided(now)).map(|one| one.avoided_since)
+    }
+
+    /// Compares the nodes, and returns the new outliers.
+    pub(super) fn review(&mut self, now: Time) -> Vec<NodeId> {
+        self.nodes.retain(|_, one| one.in_flight > 0 || now.since(one.updated) < FORGET_AFTER);
+        self.nodes.values_mut().filter(|one| one.in_flight > 0).for_each(|one| one.update(now));
+        let mut costs: Vec<f64> = self.nodes.values().filter_map(Progress::cost).collect();
+        costs.sort_unstable_by(f64::total_cmp);
+        // If most nodes seem slow, the cause is on this side.
+        let avoided = self.nodes.values().filter(|one| one.is_avoided(now)).count();
+        let room = (self.nodes.len() / 2).saturating_sub(avoided);
+        let is_outlier = |progress: &Progress| {
+            // The cost of an outlier is above the median, so dropping the last leaves the others.
+            let others = &costs[..costs.len() - usize::from(progress.cost().is_some())];
+            others.get(others.len() / 2).is_some_and(|&median| progress.is_outlier(median))
+        };
+        let mut found = Vec::new();
+        for (&node, progress) in self.nodes.iter_mut().filter(|(_, one)| is_outlier(one)).take(room)
+        {
+            progress.measured = Measurement::default();
+            progress.avoided_since = now;
+            progress.avoided_for = (2 * progress.avoided_for).clamp(AVOID_MIN, AVOID_MAX);
+            found.push(node);
+        }
+        found
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Keeps nodes busy for a second that need so many milliseconds for each MiB. Returns the
+    /// outliers with the time of their detection.
+    fn outliers_among(service_times: &[u64]) -> Vec<(u64, u64)> {
+        let (mut outliers, mut found) = (Outliers::default(), Vec::new());
+        for millis in 0..1000 {
+            let now = Time(0) + Duration::from_millis(millis);
+            for (node, _) in (0..).zip(service_times).filter(|(_, time)| millis % **time == 0) {
+                if millis > 0 {
+                    outliers.on_end(now, NodeId(node));
+                    outliers.on_transferred(now, NodeId(node), 1 << 20);
+                }
+                outliers.on_request(now, NodeId(node), 1 << 20);
+            }
+            if millis % REVIEW_INTERVAL.as_millis() as u64 == 0 {
+                found.extend(outliers.review(now).iter().map(|node| (node.0, millis)));
+            }
+        }
+        found
+    }
+
+    #[test]
+    fn slow_nodes_are_found_before_their_first_answer() {
+        assert_eq!(outliers_among(&[2, 2, 125, 2, 2]), [(2, 60)]);
+        assert_eq!(outliers_among(&[2, 5000, 125, 2, 2]), [(1, 60), (2, 60)]);
+    }
+
+    #[test]
+    fn similar_nodes_are_no_outliers_however_slow() {
+        assert_eq!(outliers_among(&[125; 5]), []);
+        assert_eq!(outliers_among(&[10, 10, 30]), []);
+        assert_eq!(outliers_among(&[500]), []);
+    }
+
+    #[test]
+    fn a_majority_is_never_avoided() {
+        assert_eq!(outliers_among(&[2, 5000, 5000, 5000, 5000]).len(), 2);
+    }
+}
