@@ -3,6 +3,7 @@
 
 mod ahead;
 mod crowds;
+mod degraded;
 mod others;
 mod owned;
 mod ranges;
@@ -66,10 +67,15 @@ impl Cluster {
 
     /// A cluster with a node for each of these names.
     fn in_zones(seed: u64, zones: Vec<&'static str>) -> Cluster {
+        Cluster::with_memory(seed, zones, 256 << 20)
+    }
+
+    /// The same, with nodes that each lend `memory` bytes.
+    fn with_memory(seed: u64, zones: Vec<&'static str>, memory: u64) -> Cluster {
         let speed = Speed { latency_ns: 20_000, jitter_ns: 30_000, ns_per_byte: 1 };
         let plan = Plan {
             seed,
-            nodes: vec![256 << 20; zones.len()],
+            nodes: vec![memory; zones.len()],
             listed: false,
             replicas: 2,
             zones,

@@ -80,6 +80,7 @@ impl Namespace {
                 Ok(OpReply::Done)
             }
             Command::Raise(Needs(raise)) => self.raise_level(raise),
+            Command::Retire(Needs(node)) => self.retire(*node),
         }
     }
 

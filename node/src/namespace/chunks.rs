@@ -177,7 +177,7 @@ impl Namespace {
             (charge_change.added, charge_change.freed, 0);
         let mut record_growth = charge_change.record_growth;
         let charge = |length: u32, replicas: Replicas| {
-            replicas.charge(chunk_charge(u64::from(length)), self.map())
+            replicas.charge(chunk_charge(u64::from(length)), self.nominal_map())
         };
         for (hash, &change) in references {
             match (self.store.chunk(hash), claims.get(hash)) {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use dfs::cluster_map::{Member, MemberState, TREES_SINCE};
+use dfs::cluster_map::{Member, MemberState, RETIREMENT_SINCE, TREES_SINCE};
 use dfs::level::{Level, Since};
 use dfs::limits;
 use dfs::placement;
@@ -15,6 +15,10 @@ use super::state::Namespace;
 
 /// At most this fraction (1/16) of the capacity moves because the cluster takes more groups.
 const MOVED_SHARE: u64 = 16;
+/// This many retired members stay in the map. The leader keeps calling their addresses, which
+/// brings back a founder that restarts with `--bootstrap`, and one that was only cut off can return
+/// with its vote and its chunks.
+const RETIRED_MAX: usize = 16;
 
 impl Namespace {
     /// Creates the cluster. It serves clients once nodes at all `awaited` addresses have joined.
@@ -60,6 +64,7 @@ impl Namespace {
         }
         self.header.lineage.push_back(self.header.map.cluster);
         self.header.applied += 1;
+        let founder = founder.with_default_zone(self.level());
         let map = &mut self.header.map;
         (map.cluster, map.epoch, map.voters, map.members) =
             (cluster, epoch, vec![founder.id], vec![founder]);
@@ -110,6 +115,9 @@ impl Namespace {
             self.header.map.trees = Since(members.map(|member| member.id).collect());
         }
         self.header.map.level = Since(raise.level);
+        for member in &mut self.header.map.members {
+            *member = member.clone().with_default_zone(raise.level);
+        }
         self.advance_epoch();
         self.take_many_groups();
         Ok(OpReply::Done)
@@ -149,7 +157,7 @@ impl Namespace {
             || self.header.died_while_leaving.contains(&member.id);
         let member = &Member {
             state: if leaving { MemberState::Leaving } else { member.state },
-            ..member.clone()
+            ..member.clone().with_default_zone(self.level())
         };
         if old == Some(member) {
             return Ok(OpReply::Done);
@@ -184,6 +192,7 @@ impl Namespace {
             Err(index) => members.insert(index, member.clone()),
         }
         self.header.died_while_leaving.remove(&member.id);
+        self.header.retired.0.retain(|node| *node != member.id);
         self.header.map.awaited.retain(|address| *address != member.address);
         self.advance_epoch();
         // After a restart, repair has more urgent work.
@@ -210,6 +219,30 @@ impl Namespace {
             self.advance_epoch();
         }
         Ok(OpReply::Done)
+    }
+
+    /// Retires a dead member. Errors: `Conflict` if it has come back.
+    pub(super) fn retire(&mut self, node: NodeId) -> Result<OpReply, Status> {
+        if self.level() < RETIREMENT_SINCE || self.map().is_living(node) {
+            return Err(Status::Conflict);
+        }
+        if self.map().member(node).is_some() && !self.is_retired(node) {
+            self.header.retired.0.push_back(node);
+            if self.header.retired.0.len() > RETIRED_MAX {
+                self.drop_member(self.header.retired.0[0]);
+            }
+            self.advance_epoch();
+        }
+        Ok(OpReply::Done)
+    }
+
+    pub(crate) fn is_retired(&self, node: NodeId) -> bool {
+        self.header.retired.0.contains(&node)
+    }
+
+    /// Whether this incarnation was a member until recently.
+    pub(crate) fn was_removed(&self, node: NodeId) -> bool {
+        self.header.removed_nodes.contains(&node)
     }
 
     /// Whether the dead member has left, or was declared dead while it was leaving.
@@ -239,6 +272,7 @@ impl Namespace {
     fn drop_member(&mut self, node: NodeId) {
         self.header.map.members.retain(|member| member.id != node);
         self.header.died_while_leaving.remove(&node);
+        self.header.retired.0.retain(|retired| *retired != node);
         if self.header.removed_nodes.len() >= limits::ENDED_IDS_MAX {
             self.header.removed_nodes.pop_front();
         }

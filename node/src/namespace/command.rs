@@ -145,6 +145,8 @@ pub enum Command {
     DropLocks { session: SessionId },
     /// Raises the level of the cluster.
     Raise(Needs<13, Raise>),
+    /// Stops expecting a dead member back: it no longer counts in the capacity or in status.
+    Retire(Needs<23, NodeId>),
 }
 
 /// See [`Command::Raise`].

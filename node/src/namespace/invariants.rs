@@ -24,7 +24,7 @@ impl Namespace {
     /// Panics if a rule is broken. Visits all records.
     pub fn check_invariants(&self) {
         self.store.check_invariants();
-        assert_eq!(self.rooms, dfs::capacity::Rooms::of(self.map()), "derived from the map");
+        assert_eq!(self.capacity, super::capacity::Capacity::of(&self.header));
         check(self);
     }
 }

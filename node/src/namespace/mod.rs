@@ -16,6 +16,7 @@ mod acl;
 mod apply;
 mod attempt;
 mod batch;
+mod capacity;
 mod chunks;
 mod cluster;
 mod command;

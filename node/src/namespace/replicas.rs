@@ -44,7 +44,8 @@ impl Namespace {
             _ => {}
         }
         let reserved = self.store.usage().reserved_bytes;
-        let more = replicas.charge(reserved, self.map()).saturating_sub(self.reserved_charge());
+        let more =
+            replicas.charge(reserved, self.nominal_map()).saturating_sub(self.reserved_charge());
         if replicas.wanted(self.map()) > self.map().replicas.into() && more > self.spare() {
             return Err(Status::NoSpace);
         }
@@ -72,12 +73,12 @@ impl Namespace {
 
     /// The part of the capacity that all sessions have reserved.
     pub fn reserved_charge(&self) -> u64 {
-        self.replicas_reserved().charge(self.store.usage().reserved_bytes, self.map())
+        self.replicas_reserved().charge(self.store.usage().reserved_bytes, self.nominal_map())
     }
 
     /// How many bytes sessions may reserve in this part of the capacity.
     pub fn reservable(&self, space: u64) -> u64 {
-        let (replicas, map) = (self.replicas_reserved(), self.map());
+        let (replicas, map) = (self.replicas_reserved(), self.nominal_map());
         if replicas.chosen().is_none() || map.replicas_needed() == 0 {
             return space;
         }

@@ -5,7 +5,6 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use dfs::capacity::Rooms;
 use dfs::cluster_map::ClusterMap;
 use dfs::level::{Level, Since};
 use dfs::limits;
@@ -20,6 +19,7 @@ use dfs::wire::namespace::{NewKind, Space};
 use dfs::xattr::XattrFlags;
 use serde::{Deserialize, Serialize};
 
+use super::capacity::Capacity;
 use super::command::{Effect, SpaceLimits};
 use super::tables::{Digest, Digested, File, Inode, Named, Store, Usage};
 
@@ -60,6 +60,10 @@ pub(super) struct Header {
     pub(super) last_frozen: Since<16, u64>,
     /// The most replicas that any directory has asked for so far.
     pub(super) replicas_max: Since<16, Replicas>,
+    /// Dead members that the cluster no longer expects back, oldest first.
+    pub(super) retired: Since<23, VecDeque<NodeId>>,
+    /// See [`Namespace::nominal_capacity`].
+    pub(super) nominal_capacity: Since<23, u64>,
 }
 
 /// A snapshot that is being sent.
@@ -132,11 +136,7 @@ pub struct Namespace {
     pub(super) outgoing: Option<OutgoingSnapshot>,
     /// Chunks whose references changed during a running check.
     pub(super) touched_chunks: TouchedChunks,
-    /// Derived from the map: see [`Namespace::capacity`].
-    pub(super) capacity: u64,
-    /// Derived from the map. Kept because operations ask for the spare capacity, and there may be a
-    /// thousand nodes.
-    pub(super) rooms: Rooms,
+    pub(super) capacity: Capacity,
     /// Derived from the map: which nodes should hold which chunks.
     pub(super) placement: PlacementTable,
     /// Bytes of the copies that nodes have reported since this process started. Not replicated.
@@ -163,6 +163,8 @@ impl Namespace {
             lineage: VecDeque::new(),
             last_frozen: Since(0),
             replicas_max: Since::default(),
+            retired: Since::default(),
+            nominal_capacity: Since(0),
         };
         let mut namespace = Namespace::from_header(header);
         // As on /dev/shm: everybody may create files, and only their owner may remove them.
@@ -174,8 +176,7 @@ impl Namespace {
     /// A namespace with empty tables. The caller adds the records.
     pub(super) fn from_header(header: Header) -> Self {
         Namespace {
-            capacity: dfs::capacity::capacity(&header.map),
-            rooms: Rooms::of(&header.map),
+            capacity: Capacity::of(&header),
             header,
             store: Store::default(),
             effects: Vec::new(),
@@ -188,34 +189,22 @@ impl Namespace {
         }
     }
 
-    /// How many bytes the namespace and the chunks may take together. Only one copy of each chunk
-    /// counts. Operations that add content beyond it are refused.
-    pub fn capacity(&self) -> u64 {
-        self.capacity
-    }
-
-    /// Called when the members or the number of replicas have changed.
-    pub(super) fn update_capacity(&mut self) {
-        self.capacity = dfs::capacity::capacity(&self.header.map);
-        self.rooms = Rooms::of(&self.header.map);
-    }
-
     /// The part of the capacity that is used. This includes the namespace, because nodes keep it in
     /// the same memory.
     fn used(&self) -> u64 {
-        let (usage, map) = (self.store.usage(), self.map());
-        self.content_charge(map) + self.rooms.namespace_charge(map.replicas, usage.namespace_bytes)
+        self.content_charge(self.nominal_map())
+            + self.namespace_charge(self.store.usage().namespace_bytes)
     }
 
     /// The part of the capacity that is neither used nor reserved by a session.
     pub fn spare(&self) -> u64 {
-        self.capacity.saturating_sub(self.used() + self.reserved_charge())
+        self.capacity().saturating_sub(self.used() + self.reserved_charge())
     }
 
     /// The part of the spare capacity that new content may take. The rest is kept for changes of
     /// existing content.
     pub fn spare_for_new(&self) -> u64 {
-        self.spare().saturating_sub(dfs::capacity::kept_for_changes(self.capacity))
+        self.spare().saturating_sub(dfs::capacity::kept_for_changes(self.capacity()))
     }
 
     /// The space that `df` shows.
@@ -226,7 +215,7 @@ impl Namespace {
         // Space of deleted files counts as free at once, although nodes take a moment to free it:
         // writers wait for that. Space that sessions have reserved and not used also counts as
         // free: they return it before a client gets "no space".
-        let (capacity, used) = (self.capacity, self.used());
+        let (capacity, used) = (self.capacity(), self.used());
         Space {
             capacity: capacity.max(used),
             used,

@@ -7,21 +7,23 @@
 //! moves the node into and out of clusters.
 
 use dfs::cluster_map::ClusterMap;
+use dfs::level::Needs;
 use dfs::limits;
 use dfs::link::{LinkEvent, LinkId};
 use dfs::time::Time;
 use dfs::types::{Address, NodeId, Term, Timestamp};
-use dfs::wire::message::ClusterActivity;
+use dfs::wire::message::{ClusterActivity, Request};
 
 use super::config::{NodeConfig, Start};
 use super::forming::Forming;
-use super::io::{Io, NodeOutput, Stage};
+use super::io::{Io, NodeOutput, Purpose, Stage};
 use super::join_failures;
 use super::joining::Joining;
 use super::leader::Leader;
 use super::leader_watch::LeaderWatch;
 use super::leaving::Leaving;
 use super::overview::Overview;
+use super::probes::Probes;
 use super::replica::Replica;
 use super::returning::Returning;
 use super::snapshots::SnapshotTransfers;
@@ -48,6 +50,7 @@ pub struct Node {
     pub(super) returning: Returning,
     pub(super) snapshots: SnapshotTransfers,
     pub(super) overview: Overview,
+    pub(super) probes: Probes,
     /// See [`Node::is_settled`].
     is_settled: bool,
     /// Resident memory of the process, in bytes.
@@ -92,6 +95,7 @@ impl Node {
             returning: Returning::new(io.id),
             snapshots: SnapshotTransfers::default(),
             overview: Overview::default(),
+            probes: Probes::default(),
             is_settled: false,
             resident: 0,
             turn_needed: true,
@@ -337,8 +341,10 @@ impl Node {
         if paused > limits::NODE_PAUSE_MIN {
             tracing::info!(milliseconds = paused.as_millis() as u64, "this process was paused");
             if let Some(leader) = &mut self.leading {
-                leader.restart_timeouts(now);
+                leader.on_pause(now, paused);
             }
+            self.io.on_pause(paused);
+            self.leaving.on_pause(paused);
             self.watch.heard = now;
         }
         self.io.now = self.io.now.max(now);
@@ -411,6 +417,14 @@ impl Node {
             None => self.snapshots.stop_sending(replica),
         }
         self.overview.advance(io, replica.leader());
+        for slow in self.probes.advance(io, replica.leader()) {
+            if let Some(leader) = &mut self.leading {
+                leader.members.on_slow(io, slow);
+            } else if let Some(leader) = replica.leader() {
+                let request = Request::SlowNode(Needs(slow));
+                io.request(leader, request, Purpose::Ignored, limits::ATTEMPT_TIMEOUT);
+            }
+        }
         self.storage.finish_turn(io.now);
         self.storage.report_to_leader(io, replica);
         let Storage { repair, chunks, .. } = &mut self.storage;

@@ -32,6 +32,7 @@ use super::config::{NodeConfig, Sabotage};
 
 /// A node that has more links than this closes all idle ones.
 const IDLE_LINKS_CLOSED_ABOVE: usize = 512;
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What the driver has to do.
 // Nearly all outputs are of the large variant: a box would cost an allocation per frame.
@@ -113,6 +114,11 @@ pub(super) enum Purpose {
     },
     /// To tell the leader which copies this node has made.
     AnnounceCopies,
+    /// To measure `to`, which is the `watched` member or is compared with it. See `probes`.
+    Probe {
+        to: NodeId,
+        watched: NodeId,
+    },
     /// To collect reports for the module `overview`.
     Overview,
     /// The answer changes nothing.
@@ -375,6 +381,25 @@ impl Io {
         let ticket = self.links.request(self.now, &peer, request, Bytes::new(), timeout);
         self.purposes.insert(ticket, purpose);
         true
+    }
+
+    /// Asks a member to echo the payload.
+    pub fn probe(&mut self, to: NodeId, watched: NodeId, payload: Bytes) {
+        let Some(peer) = self.peer(to) else { return };
+        let request = Request::Probe(Needs(()));
+        let ticket = self.links.request(self.now, &peer, request, payload, PROBE_TIMEOUT);
+        self.purposes.insert(ticket, Purpose::Probe { to, watched });
+    }
+
+    /// See [`Peers::has_exited`].
+    pub fn has_exited(&mut self, node: NodeId) -> bool {
+        self.peer(node).is_none_or(|peer| self.links.has_exited(self.now, &peer))
+    }
+
+    /// Extends the timeouts of all links by a time in which this process was not running.
+    pub fn on_pause(&mut self, pause: Duration) {
+        self.links.on_pause(pause);
+        self.incoming.values_mut().for_each(|incoming| incoming.heard = incoming.heard + pause);
     }
 
     /// Sends a request to whichever node listens at the address.

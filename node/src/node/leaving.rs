@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use dfs::capacity::{capacity, namespace_charge};
 use dfs::cluster_map::{Member, MemberState, TREES_SINCE};
+use dfs::level::Needs;
 use dfs::limits;
 use dfs::status::Status;
 use dfs::time::Time;
@@ -18,6 +19,7 @@ use dfs::wire::message::Request;
 
 use super::config::Sabotage;
 use super::io::{Io, NodeOutput, Purpose, ReplyTo, Stage};
+use super::repair::Repair;
 use super::replica::Replica;
 use crate::namespace::Command;
 use crate::raft::RaftGroup;
@@ -100,6 +102,13 @@ impl Leaving {
 
     pub fn is_leaving(&self) -> bool {
         !matches!(self, Leaving::No)
+    }
+
+    /// Extends the time to hand over by a pause of this process.
+    pub fn on_pause(&mut self, pause: Duration) {
+        if let Leaving::HandingOver { since, patience, .. } = self {
+            (*since, patience.until) = (*since + pause, patience.until + pause);
+        }
     }
 
     /// Since when this node hands over.
@@ -327,15 +336,30 @@ fn hand_over_leadership(now: Time, group: &mut RaftGroup, others: &[NodeId]) {
     let _ = group.propose_voters(now, &voters, &learners);
 }
 
-/// Called when a client asks to drain a node. Only the leader does this.
-pub(super) fn on_drain(io: &mut Io, replica: &mut Replica, reply_to: ReplyTo, node: NodeId) {
+/// Called when a client asks to drain a node, or to retire a dead one. Only the leader does this.
+pub(super) fn on_drain(
+    io: &mut Io,
+    replica: &mut Replica,
+    repair: &Repair,
+    reply_to: ReplyTo,
+    node: NodeId,
+) {
     if replica.leader_term().is_none() {
         return replica.fail(io, reply_to, Status::NotLeader);
     }
-    let known = io.map.member(node).filter(|member| member.state != MemberState::Dead);
-    let Some(member) = known.cloned() else {
+    if replica.namespace.was_removed(node) {
+        return io.answer_done(reply_to);
+    }
+    let Some(member) = io.map.member(node).cloned() else {
         return replica.fail(io, reply_to, Status::NotMember);
     };
+    if member.state == MemberState::Dead {
+        if repair.may_need(&replica.namespace, node) {
+            return replica.fail(io, reply_to, Status::Degraded);
+        }
+        replica.propose_for(io, reply_to, Command::Retire(Needs(node)));
+        return;
+    }
     if member.state == MemberState::Leaving {
         return io.answer_done(reply_to);
     }

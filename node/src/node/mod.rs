@@ -38,6 +38,7 @@ mod joining;
 mod leader_watch;
 mod leaving;
 mod outside;
+mod probes;
 mod recovery;
 mod returning;
 

@@ -28,7 +28,7 @@ use super::io::{Io, Purpose, Stage};
 use super::replica::Replica;
 use crate::chunk::ChunkStore;
 use crate::namespace::{Command, Namespace, PlacedChunk};
-use crate::repair::{Announcements, Budget, LocalNode, Planner, Task, space_needed};
+use crate::repair::{Announcements, Budget, LocalNode, Planner, Risks, Task, space_needed};
 
 /// Most copies that a node fetches at a time, and the memory for them. Below both limits one more
 /// copy may start, even if it exceeds the second.
@@ -495,6 +495,20 @@ impl Repair {
         self.planner.backlog().is_some_and(|backlog| backlog.weak <= backlog.lost)
     }
 
+    /// Whether that dead member may hold the only replica of a chunk.
+    pub fn may_need(&self, namespace: &Namespace, node: NodeId) -> bool {
+        namespace.chunks_on(node) > 0 && self.planner.backlog().is_none_or(|found| found.lost > 0)
+    }
+
+    /// As leader: sets the dead members whose chunks count as lost, not as unavailable.
+    pub fn set_gone(&mut self, gone: BTreeSet<NodeId>) {
+        self.planner.gone = gone;
+    }
+
+    pub fn risks(&self) -> Risks {
+        self.planner.risks()
+    }
+
     /// Copies that are missing in the cluster, as this node's last walk saw it.
     pub fn report(&self) -> RepairReport {
         let Some(backlog) = self.planner.backlog() else { return RepairReport::default() };
@@ -507,7 +521,8 @@ impl Repair {
             misplaced_chunks: backlog.misplaced,
             misplaced_bytes: backlog.misplaced_bytes,
             lost_chunks: backlog.lost,
-            seconds_left: (left > 0 && rate > 0).then(|| left.div_ceil(rate)),
+            seconds_left: (left > 0 && rate > 0 && self.risks().blocked == 0)
+                .then(|| left.div_ceil(rate)),
         }
     }
 

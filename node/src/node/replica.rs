@@ -39,6 +39,7 @@ enum ProposalKey {
     EndSession(SessionId),
     SetMember(NodeId),
     MarkDead(NodeId),
+    Retire(NodeId),
     /// The node reports copies that it has lost.
     Lost(NodeId),
     /// The node reports copies that it has made.
@@ -53,6 +54,7 @@ impl ProposalKey {
             Command::EndSession { session } => Some(Self::EndSession(*session)),
             Command::SetMember(member) => Some(Self::SetMember(member.id)),
             Command::MarkDead { node } => Some(Self::MarkDead(*node)),
+            Command::Retire(node) => Some(Self::Retire(node.0)),
             Command::LostCopies { node, .. } => Some(Self::Lost(*node)),
             Command::Copied { node, .. } => Some(Self::Copied(*node)),
             _ => None,

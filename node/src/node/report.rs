@@ -18,6 +18,8 @@ impl Node {
         // A node without a vote takes part in no election, so Raft names its last leader for ever.
         let leader = self.replica.leader().filter(|_| self.leaderless() < limits::LEADERLESS_MIN);
         let usage = namespace.usage();
+        let findings =
+            self.leading.as_ref().map(|leader| leader.findings(io, &self.replica, &self.storage));
         StatusReport {
             cluster: io.cluster,
             node: io.id,
@@ -29,6 +31,8 @@ impl Node {
                 .map
                 .members
                 .iter()
+                // Without a leader, `dfs recover` needs all addresses.
+                .filter(|member| leader.is_none() || !namespace.is_retired(member.id))
                 .filter(|member| !self.has_left_nothing(member))
                 .map(|member| self.member_report(member, leader))
                 .collect(),
@@ -54,7 +58,7 @@ impl Node {
                 differ: self.replica.trees.differ,
                 is_store: Since(self.is_ready() && self.replica.outside.is_some()),
             }),
-            findings: Since::default(),
+            findings: Since(findings.unwrap_or_default()),
         }
     }
 
@@ -84,7 +88,7 @@ impl Node {
             tree: Default::default(),
             is_store: Since(!self.io.map.has_tree(node)),
             unreplicated_chunks: Since(self.replica.namespace.unreplicated_on(node)),
-            member: member.clone(),
+            member: Member { zone: member.given_zone().into(), ..member.clone() },
         };
         if node == self.io.id {
             let usage = self.storage.chunks.usage();

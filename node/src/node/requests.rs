@@ -169,6 +169,10 @@ impl Node {
                 self.storage.on_debug(&mut self.io, &self.replica, reply_to, action)
             }
             Request::Fsck(check) => self.on_check(reply_to, check),
+            Request::SlowNode(Needs(node)) => {
+                self.probes.on_report(self.io.now, node);
+                self.io.answer_done(reply_to);
+            }
             request if request.lane() == Lane::Control => {
                 self.on_session_request(reply_to, session, request)
             }
@@ -256,9 +260,13 @@ impl Node {
                 self.io.answer_done(reply_to);
             }
             Request::Shutdown => self.on_shutdown(reply_to),
-            Request::Drain { node } => {
-                leaving::on_drain(&mut self.io, &mut self.replica, reply_to, node)
-            }
+            Request::Drain { node } => leaving::on_drain(
+                &mut self.io,
+                &mut self.replica,
+                &self.storage.repair,
+                reply_to,
+                node,
+            ),
             _ => self.fail(reply_to, Status::NotPermitted),
         }
     }
@@ -345,6 +353,13 @@ impl Node {
             Request::Activity => {
                 let response = Response::Activity(Box::new(self.activity()));
                 self.io.answer(reply_to, Ok(response), Bytes::new());
+            }
+            Request::Probe(_) => self.io.answer(reply_to, Ok(Response::Done), payload),
+            Request::SlowNode(Needs(slow)) => {
+                if let Some(leader) = &mut self.leading {
+                    leader.members.on_slow(&self.io, slow);
+                }
+                self.io.answer_done(reply_to);
             }
             Request::DeleteUploads { items } => {
                 // A node that was removed from the group may still have a stale tree.
@@ -437,9 +452,9 @@ impl Node {
             return self.fail(reply_to, Status::NotLeader);
         };
         let map: &ClusterMap = self.replica.namespace.map();
+        let listed = member.clone().with_default_zone(map.level.0);
         let is_member = map.member(node).is_some_and(|known| {
-            known.state != MemberState::Dead
-                && *known == (Member { state: known.state, ..member.clone() })
+            known.state != MemberState::Dead && *known == (Member { state: known.state, ..listed })
         });
         if is_member {
             let response = Response::Joined { map: map.clone() };

@@ -120,6 +120,9 @@ impl Node {
                 self.storage.repair.on_announced(index)
             }
             (Purpose::AnnounceCopies, _) => self.storage.repair.on_announcing_failed(self.io.now),
+            (Purpose::Probe { to, watched }, _) => {
+                self.probes.on_end(to, watched, Some(self.io.now))
+            }
             (Purpose::Overview, response) => self.overview.on_answer(self.io.now, response),
             // The holder has deleted the uploads, or has no newer map.
             (Purpose::Delete { .. } | Purpose::Keep { .. }, Response::Done)
@@ -149,6 +152,7 @@ impl Node {
             }
             Purpose::PullCopy { hash } => self.storage.repair.on_pull_failed(now, hash, &failure),
             Purpose::AnnounceCopies => self.storage.repair.on_announcing_failed(now),
+            Purpose::Probe { to, watched } => self.probes.on_end(to, watched, None),
             Purpose::Leave => self.leaving.on_refused(),
             Purpose::Delete { holder, items, attempts } => {
                 if let Some(leader) = &mut self.leading {

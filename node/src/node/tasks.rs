@@ -29,6 +29,8 @@ pub(super) enum LeaderTask {
     /// To choose the voters and learners. Raft itself carries this out and reports when it is done.
     ChangeVoters,
     MarkDead(NodeId),
+    /// To retire a dead member. One at a time, because each changes the capacity.
+    Retire,
     /// To record that the lease of a session is over.
     Expire(SessionId),
     /// To end a session that expired long ago.
@@ -55,6 +57,7 @@ impl LeaderTask {
             Command::Raise(_) => Some(Self::RaiseLevel),
             Command::SetMember(_) => Some(Self::AddSelf),
             Command::MarkDead { node } => Some(Self::MarkDead(*node)),
+            Command::Retire(_) => Some(Self::Retire),
             Command::ExpireSession { session } => Some(Self::Expire(*session)),
             Command::EvictSession { session } => Some(Self::Evict(*session)),
             Command::OpenSession { session, .. } => Some(Self::Revive(*session)),

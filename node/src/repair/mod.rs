@@ -15,6 +15,7 @@ mod announcements;
 mod budget;
 mod overdue;
 mod planner;
+mod risks;
 
 #[cfg(test)]
 mod tests;
@@ -22,3 +23,4 @@ mod tests;
 pub use announcements::Announcements;
 pub use budget::Budget;
 pub use planner::{Backlog, LocalNode, Planner, Task, space_needed};
+pub(crate) use risks::Risks;

@@ -30,6 +30,7 @@ use dfs::types::{ChunkHash, Epoch, NodeId, UploadId};
 use dfs::wire::message::{CopyOrder, HeldCopy};
 
 use super::overdue::Overdue;
+use super::risks::{Risks, SharedHosts, is_unavailable};
 use crate::namespace::{Namespace, PlacedChunk, count_replicas};
 
 /// Pause after each step of a walk, so that it takes little of the thread. The first walk with a
@@ -88,6 +89,7 @@ const PUT_BACK: Rank = 0;
 #[derive(Debug, Default)]
 pub(super) struct Findings {
     pub backlog: Backlog,
+    pub risks: Risks,
     /// As leader: the tasks of nodes without the tree.
     pub orders: BTreeMap<NodeId, Vec<CopyOrder>>,
     /// As leader: copies that the log records on nodes without the tree, and that those look for.
@@ -108,6 +110,10 @@ pub struct Planner {
     found: Findings,
     /// What the last complete walk found. `None` if it used an older map.
     finished: Option<Backlog>,
+    finished_risks: Risks,
+    shared_hosts: SharedHosts,
+    /// Dead members that will not return with their RAM, as far as the leader knows.
+    pub(crate) gone: BTreeSet<NodeId>,
     /// The same for `Findings::only_on`. `None` unless this node led during the whole walk.
     finished_only_on: Option<BTreeMap<NodeId, u64>>,
     /// When the current walk began, and how many came before it.
@@ -177,6 +183,11 @@ impl Planner {
     /// What the last complete walk found. `None` until a walk with the current map has ended.
     pub fn backlog(&self) -> Option<Backlog> {
         self.finished
+    }
+
+    /// The risks that the same walk has found.
+    pub(crate) fn risks(&self) -> Risks {
+        self.finished.map(|_| self.finished_risks).unwrap_or_default()
     }
 
     /// How many chunks would be lost with that node, which is leaving and has no tree. `None` until
@@ -282,6 +293,7 @@ impl Planner {
     fn end_walk(&mut self, next: Time) {
         (self.position, self.found.backlog, self.next) = (None, Backlog::default(), next);
         self.found.only_on.clear();
+        self.found.risks = Risks::default();
         self.retry = false;
     }
 
@@ -291,6 +303,7 @@ impl Planner {
         if map.epoch != self.epoch {
             self.epoch = map.epoch;
             self.finished = None;
+            self.shared_hosts = SharedHosts::of(map);
             self.forget_planned();
             self.note_returns(now, map);
             self.end_walk(now);
@@ -327,6 +340,8 @@ impl Planner {
                 self.found.backlog.misplaced_bytes += u64::from(placed.length);
                 continue;
             }
+            self.found.risks.colocated +=
+                u64::from(self.shared_hosts.are_colocated(placed.holders));
             // Nearly all chunks are on their owners. To see that needs no whole order.
             let group = placement::group_in(map, &placed.hash);
             let needed = placed.replicas.needed(map);
@@ -336,6 +351,8 @@ impl Planner {
             {
                 continue;
             }
+            self.found.risks.unavailable +=
+                u64::from(is_unavailable(map, &self.gone, placed.holders));
             let order = self.placement.order(map, group);
             let (found, overdue) = (&mut self.found, &mut self.overdue);
             if let Some((rank, task)) = judge(now, map, order, &placed, here, found, overdue) {
@@ -349,7 +366,7 @@ impl Planner {
             return;
         }
         let found = self.found.backlog;
-        self.finished = Some(found);
+        (self.finished, self.finished_risks) = (Some(found), self.found.risks);
         let only_on = std::mem::take(&mut self.found.only_on);
         self.finished_only_on = self.is_led.then_some(only_on);
         if self.is_led {
@@ -437,7 +454,7 @@ pub(super) fn judge(
     found: &mut Findings,
     overdue: &mut Overdue,
 ) -> Option<(Rank, Task)> {
-    let Findings { backlog, orders, only_on, .. } = found;
+    let Findings { backlog, risks, orders, only_on, .. } = found;
     let needed = placed.replicas.needed(map);
     let present = count_replicas(map, placed.holders);
     let is_holder = placed.holders.contains(&here.id);
@@ -451,7 +468,8 @@ pub(super) fn judge(
         }
     };
     let length = u64::from(length);
-    if present < needed {
+    // Without any storage node no replica is needed, but the chunk is not safe either.
+    if present < needed || !placed.holders.iter().any(|&holder| map.is_living(holder)) {
         let readable = placed.holders.iter().filter(|&&holder| map.is_living(holder)).count();
         backlog.weak += 1;
         backlog.weak_bytes += (needed - present) as u64 * length;
@@ -463,6 +481,11 @@ pub(super) fn judge(
                 placed.holders.iter().filter(|&holder| here.without_tree.contains(holder));
             leaving.for_each(|&holder| *only_on.entry(holder).or_default() += 1);
         }
+        let able = |node: &NodeId| {
+            !placed.holders.contains(node)
+                && here.has_space(*node, space_needed(map, *node, placed))
+        };
+        risks.blocked += u64::from(readable > 0 && !order.iter().any(able));
         let may_copy = !is_holder && order.contains(&here.id);
         if !may_copy && here.without_tree.is_empty() {
             return None;
@@ -471,10 +494,6 @@ pub(super) fn judge(
             // The bytes are here, but the namespace does not know it. The task announces them.
             return Some((rank, task));
         }
-        let able = |node: &NodeId| {
-            !placed.holders.contains(node)
-                && here.has_space(*node, space_needed(map, *node, placed))
-        };
         let nodes = order.iter().copied().filter(able);
         let chosen = placement::choose_holders(map, placed.holders, nodes, needed - present);
         let is_chosen = chosen.contains(&here.id);

@@ -4,6 +4,7 @@ mod activity;
 mod consensus;
 mod failover;
 mod founders;
+mod garbage;
 mod isolation;
 mod leases;
 mod leaving;

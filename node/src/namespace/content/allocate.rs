@@ -104,8 +104,8 @@ impl Namespace {
         self.check_namespace_limit()?;
         let (usage, limits) = (self.store.usage(), self.header.limits);
         let records = missing / limits::SLOT_BYTES * RESERVED_SLOT_BYTES;
-        let charge = dfs::capacity::namespace_charge(self.map(), records);
-        let content = self.replicas_of(ino).charge(missing, self.map());
+        let charge = self.namespace_charge(records);
+        let content = self.replicas_of(ino).charge(missing, self.nominal_map());
         let fits = content.saturating_add(charge) <= self.spare_for_new()
             && usage.namespace_bytes.saturating_add(records) <= limits.namespace_bytes_max;
         if fits || missing == 0 { Ok(()) } else { Err(Status::NoSpace) }

@@ -29,6 +29,11 @@ pub struct Departures {
 }
 
 impl Departures {
+    /// Called after this process was paused: no node could rejoin meanwhile.
+    pub fn restart_timeout(&mut self, now: Time) {
+        self.changed = now;
+    }
+
     /// `has_lost`: whether another node has gone a moment ago. `since`: when the node has asked
     /// first, if this leader knows that from before its term.
     pub fn may_leave(

@@ -22,9 +22,10 @@ use dfs::types::{ChunkHash, Epoch, NodeId, Term};
 use dfs::wire::message::{Checkpoint, Keeps, Request, Scrubbed, Standing, TreeOrder, TreeReport};
 
 use super::voters::{MemberStatus, Wanted, plan_configuration};
-use crate::namespace::Command;
+use crate::namespace::{Command, Namespace};
 use crate::node::clock::WallClock;
 use crate::node::io::{Io, Purpose};
+use crate::node::probes::VERDICT_VALID_FOR;
 use crate::node::repair::free_bytes;
 use crate::node::replica::Replica;
 use crate::node::storage::Storage;
@@ -92,6 +93,8 @@ pub struct Members {
     proven_dead: BTreeSet<NodeId>,
     /// When this leader first saw that a member had been declared dead.
     dead_since: BTreeMap<NodeId, Time>,
+    /// The members that probes have shown to be slow, and when that was last reported.
+    slow: BTreeMap<NodeId, Time>,
     /// Joining nodes whose address is being checked: the leader connects to it and asks which node
     /// answers.
     address_checks: BTreeSet<NodeId>,
@@ -141,18 +144,19 @@ impl Tree {
     }
 }
 
-/// The voter to which a weak leader hands over. One that is leaving, or has halted, would hand over
-/// as well.
+/// The voter to which a weak or slow leader hands over. One that is leaving, or has halted, would
+/// hand over as well.
 fn better_leader(
     me: NodeId,
     voters: &BTreeSet<NodeId>,
     members: &[MemberStatus],
 ) -> Option<NodeId> {
-    if members.iter().any(|one| one.node == me && one.strong) {
+    if members.iter().any(|one| one.node == me && one.strong && !one.slow) {
         return None;
     }
-    let leads_well =
-        |one: &&MemberStatus| one.strong && one.caught_up && !one.leaving && !one.halted;
+    let leads_well = |one: &&MemberStatus| {
+        one.strong && one.caught_up && !(one.leaving || one.halted || one.slow)
+    };
     let mut voting = members.iter().filter(|one| voters.contains(&one.node));
     voting.find(leads_well).map(|one| one.node)
 }
@@ -213,6 +217,22 @@ impl Members {
         self.proven_dead.remove(&node);
     }
 
+    /// Whether another incarnation has answered at the node's address.
+    pub fn is_proven_dead(&self, node: NodeId) -> bool {
+        self.proven_dead.contains(&node)
+    }
+
+    /// Called when probes have shown that the node is slow.
+    pub fn on_slow(&mut self, io: &Io, node: NodeId) {
+        if io.map.is_living(node) && self.slow.insert(node, io.now).is_none() {
+            tracing::warn!(%node, "a node transfers data slowly or not at all");
+        }
+    }
+
+    pub fn slow_nodes(&self, io: &Io) -> impl Iterator<Item = NodeId> {
+        self.slow.keys().copied().filter(|node| io.map.is_living(*node))
+    }
+
     /// Called before the address of a joining node is checked. Returns whether it may be: not if
     /// that is under way already, or for too many nodes at once.
     pub fn begin_address_check(&mut self, node: NodeId) -> bool {
@@ -264,8 +284,8 @@ impl Members {
     }
 
     /// Whether nine tenths of the memory for chunks are used.
-    pub fn is_nearly_full(&self, io: &Io, storage: &Storage) -> bool {
-        let memory: u64 = io.map.storage_nodes().map(|member| member.memory).sum();
+    pub fn is_nearly_full(&self, io: &Io, namespace: &Namespace, storage: &Storage) -> bool {
+        let memory: u64 = namespace.nominal_map().storage_nodes().map(|member| member.memory).sum();
         let nodes = io.map.storage_nodes();
         let stored: u64 = nodes.map(|member| self.stored_on(io, storage, member.id)).sum();
         stored > memory / 10 * 9
@@ -287,6 +307,7 @@ impl Members {
         storage: &mut Storage,
         term: Term,
     ) {
+        self.slow.retain(|_, reported| io.now.since(*reported) < VERDICT_VALID_FOR);
         let (to_ping, dead) = self.check_silence(io, replica, storage.repair.is_complete());
         let low_on_space = self.low_on_space(io, replica, storage);
         storage.repair.low_on_space = low_on_space.iter().copied().collect();
@@ -477,6 +498,7 @@ impl Members {
                 loses_records: has_chunks
                     && answered.is_none_or(|contact| contact.load.has_left_group),
                 has_only_copies: replica.namespace.unreplicated_on(member.id) > 0,
+                slow: self.slow.contains_key(&member.id),
                 lot: lot_of(member),
             });
         }
@@ -487,7 +509,7 @@ impl Members {
         // While the cluster is being formed only its founder votes, so that the cluster certainly
         // ends if the founder dies.
         let wanted = Wanted {
-            voters: if io.map.is_forming() { 1 } else { limits::VOTERS_MAX },
+            voters: if io.map.is_forming() { 1 } else { io.map.voters_max() },
             trees: if few_trees { io.config.trees } else { usize::MAX },
             may_lose_records: storage.repair.is_complete() && io.map.replicas_needed() > 1,
         };
@@ -577,6 +599,9 @@ mod tests {
         let voters = [1, 2, 3].map(NodeId).into();
         let next = |members: &[MemberStatus]| better_leader(NodeId(1), &voters, members);
         assert_eq!(next(&members), None);
+        (members[0].slow, members[1].slow) = (true, true);
+        assert_eq!(next(&members), Some(NodeId(3)));
+        (members[0].slow, members[1].slow) = (false, false);
         members[0].strong = false;
         assert_eq!(next(&members), Some(NodeId(2)));
         members[1].leaving = true;

@@ -4,6 +4,7 @@
 //! All of this state is volatile. A new leader starts without it, and derives its tasks from the
 //! replicated state.
 
+mod absences;
 mod admission;
 mod busiest;
 mod caching;
@@ -11,6 +12,7 @@ mod claims;
 mod deletions;
 mod departures;
 mod gate;
+mod leak_check;
 mod leases;
 mod level;
 mod locks;
@@ -29,6 +31,7 @@ mod voters;
 mod whole_trees;
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -40,7 +43,7 @@ use dfs::status::Status;
 use dfs::time::Time;
 use dfs::types::{Attributes, Epoch, InodeId, NodeId, RequestNumber, Rights, SessionId, Term};
 use dfs::wire::activity::Waiting;
-use dfs::wire::message::{Grant, Notice, Request, Response};
+use dfs::wire::message::{Findings, Grant, Notice, Request, Response};
 use dfs::wire::namespace::{Op, OpReply, Query};
 
 use super::config::Sabotage;
@@ -51,11 +54,13 @@ use super::storage::Storage;
 use super::tasks::{LeaderTask, LeaderTasks};
 use crate::namespace::{Command, Effect, Namespace};
 
+use absences::Absences;
 use admission::Admission;
 use busiest::Busiest;
 use caching::{Caching, table_max};
 use deletions::Deletions;
 use departures::Departures;
+use leak_check::LeakCheck;
 use level::FirstClients;
 use members::Members;
 use open_files::OpenFiles;
@@ -73,8 +78,10 @@ pub struct Leader {
     pub members: Members,
     pub first_clients: FirstClients,
     departures: Departures,
+    absences: Absences,
     admission: Admission,
     orphans: Orphans,
+    leak_check: LeakCheck,
     deletions: Deletions,
     shortage: Shortage,
     reads: Reads,
@@ -106,8 +113,10 @@ impl Leader {
             members: Members::new(predecessor),
             first_clients: FirstClients::default(),
             departures: Departures::default(),
+            absences: Absences::default(),
             admission: Admission::new(io, replica, term),
             orphans: Orphans::default(),
+            leak_check: LeakCheck::default(),
             deletions: Deletions::default(),
             shortage: Shortage::default(),
             reads: Reads::default(),
@@ -165,14 +174,15 @@ impl Leader {
         }
         setup::set_up_cluster(io, replica, forming);
         self.members.advance(io, replica, storage, self.term);
+        self.absences.advance(io, replica, &mut storage.repair);
         self.members.propose_voters(io, replica, storage, forming.formed_index);
         trees::advance(io, replica, &mut self.members);
         level::raise_when_stable(io, replica, &mut self.members, storage);
         self.first_clients.advance(io, replica, &self.members, is_clock_changing);
         // Nodes keep room for repair, so the cluster may be full long before they are.
-        let space = replica.namespace.space();
-        let is_short = space.used > space.capacity / 10 * 9
-            || self.members.is_nearly_full(io, storage)
+        let namespace = &replica.namespace;
+        let is_short = namespace.space().used > namespace.nominal_capacity() / 10 * 9
+            || self.members.is_nearly_full(io, namespace, storage)
             || self.shortage.is_recent(io.now);
         sessions::expire(io, replica, &mut self.admission.caching, is_short);
         let Admission { caching, locks, .. } = &mut self.admission;
@@ -181,15 +191,32 @@ impl Leader {
         self.admission.open_files.max = table_max(&replica.namespace);
         let Admission { caching, open_files, .. } = &mut self.admission;
         self.orphans.advance(io, replica, caching, open_files);
+        self.leak_check.advance(io.now, &replica.namespace, open_files);
         self.admission.caching.advance(io, replica);
     }
 
     /// Called after this process was paused. All other nodes seemed silent meanwhile, so every
-    /// timeout starts again.
-    pub fn restart_timeouts(&mut self, now: Time) {
+    /// timeout is extended or starts again.
+    pub fn on_pause(&mut self, now: Time, pause: Duration) {
+        self.absences.on_pause(pause);
+        self.orphans.on_pause(pause);
+        self.leak_check.on_pause(pause);
+        self.departures.restart_timeout(now);
         self.members.restart_timeouts(now);
         self.admission.caching.leases.restart(now);
         self.admission.caching.gate.recalls.restart(now);
+    }
+
+    /// The problems that only the leader knows of.
+    pub fn findings(&self, io: &Io, replica: &Replica, storage: &Storage) -> Findings {
+        let mut findings = Findings::default();
+        let risks = storage.repair.risks();
+        findings.slow_nodes = self.members.slow_nodes(io).collect();
+        findings.unavailable_chunks = risks.unavailable;
+        findings.blocked_chunks = risks.blocked;
+        findings.colocated_chunks = risks.colocated;
+        findings.leaked_inodes = self.leak_check.leaked(&replica.namespace);
+        findings
     }
 
     /// Whether this member may begin to leave; see `departures`.
@@ -534,6 +561,9 @@ impl Leader {
                 let may_be_open = is_recalled || caching.rights.may_be_open(ino);
                 let namespace = &replica.namespace;
                 let has_grace_period = self.orphans.on_orphaned(now, namespace, ino, may_be_open);
+                if by.is_none() && namespace.is_directory(ino) {
+                    self.orphans.on_subdirectory_released(ino);
+                }
                 if is_recalled || !has_grace_period {
                     replica.tasks.run_round_at(now);
                 }
@@ -671,7 +701,8 @@ impl Leader {
     /// Returns the status of an operation that was refused with `NoSpace`, see
     /// [`Self::check_space`].
     fn check_refusal(&mut self, io: &mut Io, namespace: &Namespace, command: &Command) -> Status {
-        let mut is_space_coming = orphans::is_space_coming(namespace, &self.admission.open_files);
+        let mut is_space_coming = orphans::is_space_coming(namespace, &self.admission.open_files)
+            || self.absences.is_space_coming(io.now, namespace);
         if !is_space_coming && let Command::Request { session, op, .. } = command {
             is_space_coming = self.shortage.ask_for_reserved_space(io, namespace, *session, op);
         }

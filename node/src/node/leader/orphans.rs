@@ -87,6 +87,12 @@ impl Orphans {
         has_grace_period
     }
 
+    /// Called when `Reap` has removed the name of a directory. The removed tree has had its grace
+    /// period; one more for each level would keep a deep tree for minutes.
+    pub fn on_subdirectory_released(&mut self, ino: InodeId) {
+        self.grace_until.remove(&ino);
+    }
+
     /// Whether a client may still learn that an operation of an earlier term has opened the inode:
     /// the cluster remembers the outcome until the client has it.
     fn is_unanswered(&self, namespace: &Namespace, ino: InodeId) -> bool {
@@ -144,7 +150,8 @@ impl Orphans {
         let counts =
             |ino: &InodeId| namespace.quota_of_removed(*ino).is_some_and(|of| quotas.contains(&of));
         let is_unused = self.unused(namespace, open_files);
-        namespace.orphans().take(VISITS_MAX).filter(counts).any(|ino| is_unused(&ino))
+        let closed = namespace.orphans().filter(|ino| !open_files.is_open(*ino));
+        closed.take(VISITS_MAX).filter(counts).any(|ino| is_unused(&ino))
     }
 
     /// Called at intervals. Proposes to free what is no longer needed, a bounded part at a time.
@@ -172,13 +179,23 @@ impl Orphans {
         } else {
             self.find_unused(namespace, open_files)
         };
-        let mut names = VISITS_MAX;
-        unused.retain(|ino| {
-            let children = namespace.first_children(*ino, names);
-            names -= children.len();
-            let has_names = !children.is_empty() || namespace.has_entries(*ino);
-            !has_names || names > 0 && !caching.recall_all(io.now, namespace, *ino, children)
+        let last_of_full_batch = unused.get(FREED_MAX - 1).copied();
+        // `Reap` removes at most this many entries, in the order of the list. A directory that
+        // still waits for recalls is left out, and takes nothing of that budget.
+        let mut budget = VISITS_MAX;
+        unused.retain(|&ino| {
+            let children = namespace.first_children(ino, budget.max(1));
+            let entries = children.len();
+            let is_empty = entries == 0 && !namespace.has_entries(ino);
+            let is_ready =
+                is_empty || budget > 0 && !caching.recall_all(io.now, namespace, ino, children);
+            budget -= if is_ready { entries } else { 0 };
+            is_ready
         });
+        if unused.is_empty() && last_of_full_batch.is_some() {
+            // A whole batch of waiting directories must not block the inodes behind it.
+            self.position = last_of_full_batch;
+        }
         let truncated: Vec<InodeId> = namespace.truncations_pending().take(FREED_MAX).collect();
         if !unused.is_empty() && replica.propose(io, Command::Reap { inos: unused.clone() }).is_ok()
         {
@@ -189,13 +206,20 @@ impl Orphans {
         }
     }
 
+    /// Extends the grace periods by a pause of this process, in which no client could report.
+    pub fn on_pause(&mut self, pause: Duration) {
+        for until in self.grace_until.values_mut().chain(self.cut_off_until.values_mut()) {
+            *until = *until + pause;
+        }
+    }
+
     pub fn check_invariants(&self) {
         assert!(self.grace_until.len().max(self.cut_off_until.len()) <= GRACES_MAX);
     }
 }
 
 /// Whether the inode is open, or a file that only this copy has.
-fn is_any_open(namespace: &Namespace, open_files: &OpenFiles, ino: InodeId) -> bool {
+pub fn is_any_open(namespace: &Namespace, open_files: &OpenFiles, ino: InodeId) -> bool {
     open_files.is_open(ino)
         || namespace.shared_numbers(ino).is_some_and(|all| open_files.is_any_open(all))
 }
@@ -204,16 +228,13 @@ fn is_any_open(namespace: &Namespace, open_files: &OpenFiles, ino: InodeId) -> b
 /// then ask again.
 pub fn is_space_coming(namespace: &Namespace, open_files: &OpenFiles) -> bool {
     namespace.truncations_pending().next().is_some()
-        || namespace
-            .orphans()
-            .take(limits::COMMAND_VISITS_MAX)
-            .any(|ino| !is_any_open(namespace, open_files, ino))
+        || namespace.orphans().any(|ino| !is_any_open(namespace, open_files, ino))
 }
 
 /// Whether unlinked inodes may keep their space for a grace period. That space still counts as
 /// used, so it could cause writes to be refused.
 fn has_space(namespace: &Namespace) -> bool {
-    namespace.space().used <= namespace.capacity() / 2
+    namespace.space().used <= namespace.nominal_capacity() / 2
 }
 
 /// Whether the inode needs hardly more memory than its record. Lock files are so small, and

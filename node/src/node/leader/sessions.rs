@@ -165,7 +165,7 @@ impl Shortage {
             Op::Compact { .. } => capacity::chunk_charge(limits::CHUNK_BYTES_MAX as u64),
             Op::SetReservation { bytes, .. } => *bytes,
             Op::Allocate { ino, range, .. }
-                if namespace.replicas_of(*ino).charge(range.length, namespace.map())
+                if namespace.replicas_of(*ino).charge(range.length, namespace.nominal_map())
                     > namespace.spare_for_new() + namespace.reserved_charge() =>
             {
                 return false;

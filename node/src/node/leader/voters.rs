@@ -12,8 +12,9 @@
 //! leaves fewer than a majority of the new voters alive. The price: without a spare the votes of
 //! the dead remain, and `dfs status` says `TOO_FEW_NODES` while only a bare majority is left.
 //!
-//! The voters spread over the zones (`--zone`), so that a majority survives the death of one zone
-//! if there are enough zones.
+//! The voters spread over the zones (`--zone`, or else the hosts), so that a majority survives the
+//! loss of one zone if there are at least three. Only three nodes vote if five could not be spread
+//! that well.
 //!
 //! A node that has given up its log gets one again only under a new id, and its chunks are recorded
 //! anew. Until they are, they seem to lack a copy. So this happens to one node at a time, and only
@@ -63,6 +64,8 @@ pub struct MemberStatus<'a> {
     pub loses_records: bool,
     /// Some of its chunks have no other copy, because their directories have asked for one.
     pub has_only_copies: bool,
+    /// Probes have shown that it transfers data slowly or not at all.
+    pub slow: bool,
     /// Decides between equal members.
     pub lot: u64,
 }
@@ -70,7 +73,7 @@ pub struct MemberStatus<'a> {
 /// How many members vote and get the log.
 #[derive(Clone, Copy, Debug)]
 pub struct Wanted {
-    /// The number of voters is never raised above this.
+    /// The number of voters is never raised above this. If it is three, five are reduced to it.
     pub voters: usize,
     /// How many members get the log. More do while some of them leave, or have not caught up.
     pub trees: usize,
@@ -275,6 +278,14 @@ fn plan_voters(
     if voters == present.voters {
         spread(me, members, &mut voters, &spares);
     }
+    let is_ready = |&voter: &NodeId| stays(voter) && status(voter).is_some_and(|one| one.caught_up);
+    if voters == present.voters && most == limits::VOTERS && voters.iter().all(is_ready) {
+        while voters.len() > most
+            && let Some(voter) = most_crowded(me, members, &voters)
+        {
+            voters.remove(&voter.node);
+        }
+    }
     voters
 }
 
@@ -297,6 +308,17 @@ fn take_spare(
     Some(spares.remove(best).node)
 }
 
+/// A voter other than this node, from a zone with the most voters.
+fn most_crowded<'a, 'b>(
+    me: NodeId,
+    members: &'b [MemberStatus<'a>],
+    voters: &BTreeSet<NodeId>,
+) -> Option<&'b MemberStatus<'a>> {
+    let zones = zones_of(members, voters);
+    let others = members.iter().filter(|status| status.node != me && voters.contains(&status.node));
+    others.max_by_key(|status| zones.iter().filter(|zone| **zone == status.zone).count())
+}
+
 /// Moves one vote to another zone, if the zones then have more equal numbers of voters.
 fn spread(
     me: NodeId,
@@ -306,9 +328,9 @@ fn spread(
 ) {
     let zones = zones_of(members, voters);
     let votes = |status: &&MemberStatus| zones.iter().filter(|zone| **zone == status.zone).count();
-    let others = members.iter().filter(|status| status.node != me && voters.contains(&status.node));
     let strong = spares.iter().filter(|spare| spare.strong);
-    let (Some(voter), Some(spare)) = (others.max_by_key(votes), strong.min_by_key(votes)) else {
+    let (Some(voter), Some(spare)) = (most_crowded(me, members, voters), strong.min_by_key(votes))
+    else {
         return;
     };
     if votes(&voter) >= votes(&spare) + 2 {

@@ -1,0 +1,39 @@
+//! Garbage collection of removed directory trees.
+
+use dfs::level::Needs;
+use dfs::wire::namespace::{NewKind, RemoveTree};
+
+use super::*;
+
+/// Creates a directory in the root with that many hard links to one file.
+fn directory_with(world: &mut World, text: &str, entries: usize) {
+    let mut mkdir = create(text, false);
+    if let Op::Create { kind, .. } = &mut mkdir {
+        *kind = NewKind::Directory;
+    }
+    world.op(mkdir).unwrap();
+    let (parent, ino) = (world.lookup(text).unwrap(), world.create("file", false));
+    for number in 0..entries {
+        world.op(Op::Link { ino, parent, name: name(&number.to_string()) }).unwrap();
+    }
+    world.op(Op::Unlink { parent: ROOT, name: name("file") }).unwrap();
+}
+
+#[test]
+fn removed_directories_are_freed_whatever_their_size() {
+    const BUDGET: usize = limits::COMMAND_VISITS_MAX;
+    let mut world = world_with_nodes(1, 1);
+    world.until("the newest level", |world| world.node(1).namespace().level() == Level::OWN);
+    for sizes in [&[BUDGET - 1][..], &[BUDGET], &[BUDGET + 1], &[BUDGET / 2; 3], &[1; 70]] {
+        for (number, &entries) in sizes.iter().enumerate() {
+            directory_with(&mut world, &format!("tree{number}"), entries);
+        }
+        for number in 0..sizes.len() {
+            let name = name(&format!("tree{number}"));
+            let removal = RemoveTree { parent: ROOT, name, required_owner: None };
+            world.op(Op::RemoveTree(Needs(removal))).unwrap();
+        }
+        let is_empty = |world: &World| world.node(1).namespace().usage().inodes == 1;
+        world.until(&format!("freeing directories of {sizes:?} entries"), is_empty);
+    }
+}
