@@ -147,6 +147,10 @@ pub fn verdict(report: &Report) -> Result<(), Failure> {
                 node holds it; bring back nodes that were cut off, or remove the files",
                 report.lost_orphans
             )
+        } else if let [flaw] = &report.flaws[..]
+            && flaw.about == dfs::fsck::GARBAGE
+        {
+            format!("fsck: {}", flaw.what)
         } else if !report.flaws.is_empty() {
             let count = report.flaws.len() as u64 + report.flaws_more;
             format!(

@@ -3,11 +3,14 @@
 
 use std::time::{Duration, Instant};
 
-use dfs::cluster_map::MemberState;
+use dfs::capacity::{Rooms, kept_for_changes};
+use dfs::cluster_map::{Member, MemberState, RETIREMENT_SINCE};
 use dfs::level::Level;
+use dfs::net::timeout::Timeout;
 use dfs::status::Status;
 use dfs::types::NodeId;
 use dfs::wire::message::{MemberReport, StatusReport};
+use dfs::{health, limits};
 
 use crate::failure::Failure;
 use crate::interrupt;
@@ -20,13 +23,19 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time between two status requests while the command waits to hear from the other nodes.
 const HEARTBEAT_POLL: Duration = Duration::from_millis(50);
 
-/// Moves the data of the node to other nodes, and returns when the node has left, with a line that
-/// says so. If the command stops waiting, the drain continues.
+/// Moves the data of the node to other nodes, waits until it has left, and retires it. For a dead
+/// node, waits for repair instead. If the command stops waiting, the drain continues.
 pub fn drain(store: &Store, name: &str) -> Result<String, Failure> {
-    let report = leaders_report(store)?;
-    let member = find(&report, name)?;
-    let (node, address) = (member.member.id, member.member.address.clone());
-    store.drain(node).map_err(|status| match status {
+    // Fail at once if there is no leader.
+    leaders_report(store)?;
+    let report = counted_report(store)?;
+    let mut members = report.members.iter().map(|one| &one.member);
+    let member = members.find(|member| member.is_named(name)).ok_or_else(|| {
+        Failure::new(format!("no node {name}; dfs status lists addresses and ids"))
+    })?;
+    let address = &member.address;
+    let can_retire = report.trees.0.level >= RETIREMENT_SINCE;
+    let explain = |status| match status {
         Status::NoSpace => Failure::new(format!(
             "cannot drain {address}: the other nodes have no room for what is \
                 stored; add a node or remove files"
@@ -37,44 +46,90 @@ pub fn drain(store: &Store, name: &str) -> Result<String, Failure> {
             report.replicas
         )),
         status => Failure::status(format!("cannot drain {address}"), status),
-    })?;
-    let mut chunks_left = u64::MAX;
-    let mut last_progress = Instant::now();
+    };
+    if member.state != MemberState::Dead {
+        store.drain(member.id).map_err(explain)?;
+    } else if !can_retire {
+        return Err(Failure::new(format!(
+            "{address} is dead; it can be removed once all nodes run this release"
+        )));
+    }
+    let (mut chunks_left, mut patience) = (u64::MAX, progress_timeout());
     loop {
-        let is_stuck = last_progress.elapsed() > PROGRESS_TIMEOUT;
-        // The node that is drained may be the leader. Then there is no leader for a moment.
-        match leaders_report(store) {
-            Ok(report) => {
-                // A node that was declared dead during the drain has not left yet while it is still
-                // a recorded holder of chunks. Either these are being copied again from other
-                // nodes, or the node returns and continues to leave.
-                let gone = |other: &&MemberReport| {
-                    other.member.state == MemberState::Dead && other.recorded_chunks == 0
-                };
-                let member = report
-                    .members
-                    .iter()
-                    .find(|other| other.member.id == node)
-                    .filter(|other| !gone(other));
-                let Some(member) = member else {
-                    return Ok(format!("{address} has left; the other nodes have all its data\n"));
-                };
-                if member.recorded_chunks < chunks_left {
-                    (chunks_left, last_progress) = (member.recorded_chunks, Instant::now());
-                } else if is_stuck {
-                    return Err(Failure::new(format!(
-                        "{address} has not left, and nothing has changed for {} s: {}; see dfs \
-                        status, the drain continues",
-                        PROGRESS_TIMEOUT.as_secs(),
-                        reason_not_to_leave(&report, member)
-                    )));
-                }
-            }
-            Err(failure) if is_stuck => return Err(failure),
-            Err(_) => {}
+        let now = counted_report(store)?;
+        let Some(waiting) = still_draining(&now, member, health::lost_chunks(&report))? else {
+            break;
+        };
+        if waiting.member.state == MemberState::Live {
+            // It was only stalled, and is back.
+            store.drain(member.id).map_err(explain)?;
+        }
+        if waiting.recorded_chunks < chunks_left {
+            (chunks_left, patience) = (waiting.recorded_chunks, progress_timeout());
+        } else if patience.is_over() {
+            return Err(Failure::new(format!(
+                "{address} has not left, and nothing has changed for {} s: {}; see dfs status, \
+                the drain continues",
+                PROGRESS_TIMEOUT.as_secs(),
+                reason_not_to_leave(&now, waiting)
+            )));
         }
         interrupt::pause(POLL_INTERVAL)?;
     }
+    if can_retire {
+        let failed = |status| Failure::status(format!("cannot remove {address}"), status);
+        store.drain(member.id).map_err(failed)?;
+    }
+    Ok(format!("{address} has left; the other nodes have all its data\n"))
+}
+
+fn progress_timeout() -> Timeout {
+    Timeout::new(PROGRESS_TIMEOUT).with_step(limits::OP_TIMEOUT)
+}
+
+/// Waits for a leader's report with current chunk counts. After a change of the members, it takes a
+/// moment to count them, and perhaps to elect a leader.
+fn counted_report(store: &Store) -> Result<StatusReport, Failure> {
+    let mut patience = progress_timeout();
+    loop {
+        match leaders_report(store) {
+            Ok(report) if report.repair.known => return Ok(report),
+            result if patience.is_over() => {
+                return result.and(Err(Failure::new("the members keep changing; try again")));
+            }
+            _ => interrupt::pause(HEARTBEAT_POLL)?,
+        }
+    }
+}
+
+/// Returns the drained member while the drain goes on, and `None` once it is gone and its data is
+/// safe. Fails if the drain can no longer succeed. `lost_before`: chunks lost before it began.
+fn still_draining<'a>(
+    report: &'a StatusReport,
+    drained: &Member,
+    lost_before: u64,
+) -> Result<Option<&'a MemberReport>, Failure> {
+    let (address, lost) = (&drained.address, health::lost_chunks(report));
+    let at_address = report.members.iter().find(|one| one.member.address == *address);
+    let listed = at_address.filter(|one| one.member.id == drained.id);
+    if listed.is_some_and(|one| one.member.state != MemberState::Dead) {
+        return Ok(listed);
+    }
+    let holder = listed.filter(|one| one.recorded_chunks > 0);
+    if lost > lost_before || lost > 0 && holder.is_some() {
+        return Err(Failure::new(format!(
+            "{address} is down, and {} lost; `dfs fsck` lists the files, remove or restore them",
+            health::count(lost, "chunk is", "chunks are")
+        )));
+    }
+    if listed.is_none() && at_address.is_some() {
+        return Err(Failure::new(format!(
+            "{address} was restarted during the drain and is a member again; disable what \
+            restarts it, then drain it again"
+        )));
+    }
+    // Repair replaces the replicas of a dead holder, or it returns and continues to leave.
+    Ok(holder.filter(|_| report.repair.weak_chunks > 0))
 }
 
 /// Returns a line that says so if the node may be killed now without losing data or interrupting
@@ -84,7 +139,7 @@ pub fn drain(store: &Store, name: &str) -> Result<String, Failure> {
 /// waits, for at most `timeout`, until all other nodes have shown that they were alive after the
 /// command began. It also waits while a voter that was cut off fetches what it has missed.
 pub fn can_stop(store: &Store, name: &str, timeout: Duration) -> Result<String, Failure> {
-    let began = Instant::now();
+    let (began, mut timeout) = (Instant::now(), Timeout::new(timeout));
     loop {
         let waited = began.elapsed();
         let report = leaders_report(store)?;
@@ -93,7 +148,7 @@ pub fn can_stop(store: &Store, name: &str, timeout: Duration) -> Result<String, 
         let reason = match (reason_to_stay(&report, member), silent) {
             (Some(reason), _) => reason,
             (None, None) => return Ok(format!("{name} may stop now\n")),
-            (None, Some(other)) if waited >= timeout => {
+            (None, Some(other)) if timeout.is_over() => {
                 format!("{} does not answer, or is still catching up", other.member.address)
             }
             (None, Some(_)) => {
@@ -144,6 +199,9 @@ fn silent_member<'a>(
 /// Returns what a node that is being drained waits for.
 fn reason_not_to_leave(report: &StatusReport, member: &MemberReport) -> String {
     let chunks = member.recorded_chunks;
+    if chunks > 0 && report.findings.0.blocked_chunks > 0 {
+        return format!("it still holds {chunks} chunks, and the other nodes have no room");
+    }
     if chunks > 0 {
         return format!("it still holds {chunks} chunks");
     }
@@ -209,22 +267,28 @@ fn reason_to_stay(report: &StatusReport, member: &MemberReport) -> Option<String
         ));
     }
     if member.recorded_chunks > 0 && repair.weak_chunks > 0 {
-        return Some(format!("{} chunks lack a copy; repair is under way", repair.weak_chunks));
+        let next = match report.findings.0.blocked_chunks {
+            0 => "repair is under way",
+            _ => "the nodes have no room to repair them, so add a node or remove files",
+        };
+        return Some(format!("{} chunks lack a copy; {next}", repair.weak_chunks));
     }
-    let others = report
-        .members
-        .iter()
-        .filter(|other| other.member.takes_chunks() && other.member.id != member.member.id)
-        .count();
-    if member.recorded_chunks > 0 && others == 0 {
+    let mut others = health::map_of(report);
+    others.members.retain(|other| other.id != member.member.id);
+    if member.recorded_chunks > 0 && others.storage_nodes().next().is_none() {
         return Some("it is the only node that holds data".to_string());
     }
-    None
+    // A full cluster may be slightly over its capacity, and must still allow a rolling restart.
+    let room = Rooms::of(&others).physical_capacity(report.replicas, 0);
+    (member.recorded_chunks > 0 && report.space.used > room + kept_for_changes(room)).then(|| {
+        "the other nodes have no room for its replicas, so writes would fail until it is back; add \
+        a node or remove files"
+            .to_string()
+    })
 }
 
 #[cfg(test)]
 pub mod tests {
-    use dfs::cluster_map::Member;
     use dfs::types::{Address, ClusterId, Epoch, Term};
     use dfs::wire::message::{RecoveryState, RepairReport};
 

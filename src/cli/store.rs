@@ -492,6 +492,16 @@ impl dfs::fsck::Probe for ClientProbe<'_> {
         // After Ctrl-C the next request fails.
         let _ = interrupt::pause(length);
     }
+
+    fn status(&mut self) -> Result<Option<StatusReport>, Status> {
+        let report = self.0.status().map_err(|error| error.status)?;
+        Ok(report.from_leader.then_some(*report))
+    }
+
+    fn is_linked(&mut self, ino: InodeId) -> bool {
+        let answer = self.0.call(Call::Query(Query::Attributes { ino }));
+        matches!(answer, Ok(Reply::Query(QueryReply::Attributes(found))) if found.links > 0)
+    }
 }
 
 fn failed_to_find(path: &TreePath, status: Status) -> Failure {

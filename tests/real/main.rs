@@ -26,6 +26,7 @@ mod likeness;
 mod locks;
 mod mapped_locks;
 mod mount_options;
+mod operators;
 mod options;
 mod processes;
 mod quotas;

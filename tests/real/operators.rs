@@ -1,0 +1,122 @@
+//! What `dfs status`, `dfs drain` and `dfs can-stop` tell an operator when things go wrong.
+
+use std::time::Duration;
+
+use serde_json::Value;
+
+use crate::common::{Cluster, Starting, random_bytes, wait_until};
+
+const MIB: usize = 1 << 20;
+const PATIENCE: Duration = Duration::from_secs(60);
+
+fn start_node(cluster: &mut Cluster, listen: &str, options: &[&str]) {
+    let log = cluster.temp.path().join(format!("node{}.log", cluster.nodes.len()));
+    let others = cluster.addresses();
+    let start: &[&str] = if others.is_empty() { &["--bootstrap"] } else { &["--join", &others] };
+    let arguments = [&["--listen", listen], start, options].concat();
+    cluster.nodes.push(Starting::spawn(&arguments, &log).ready());
+}
+
+/// Starts a node at 127.0.0.N for each N, so that each N counts as a host.
+fn on_hosts(hosts: &[u8]) -> Cluster {
+    let mut cluster = Cluster::start(0);
+    for host in hosts {
+        start_node(&mut cluster, &format!("127.0.0.{host}:0"), &["--memory", "64MiB"]);
+    }
+    cluster
+}
+
+/// The text of the problem with this code, if the leader reports it.
+fn problem(status: &Value, code: &str) -> Option<String> {
+    let found = status["problems"].as_array()?.iter().find(|problem| problem["code"] == code)?;
+    Some(found["text"].as_str()?.to_string())
+}
+
+fn wait_for_status(cluster: &Cluster, what: &str, holds: impl Fn(&Value) -> bool) {
+    wait_until(PATIENCE, what, || {
+        let status = cluster.dfs_json(&["status"]);
+        status["from_leader"] == true && status["repair"]["known"] == true && holds(&status)
+    });
+}
+
+#[test]
+fn p3_the_loss_of_a_host_with_several_nodes_loses_nothing() {
+    for hosts in [&[1, 1, 2, 2, 3, 3][..], &[1, 1, 1, 1, 1, 2, 3]] {
+        let mut cluster = on_hosts(hosts);
+        let bytes = random_bytes(1, 24 * MIB);
+        cluster.dfs_input(&["put", "-", "/file"], &bytes).ok();
+        wait_for_status(&cluster, "a safe layout", |status| status["health"] == "healthy");
+        assert_eq!(cluster.dfs_json(&["status"])["nodes"][0]["zone"], "", "none was given");
+        let lost = cluster.nodes.iter_mut().filter(|node| node.address.starts_with("127.0.0.1:"));
+        lost.for_each(|node| node.kill());
+        assert!(cluster.dfs_ok(&["cat", "/file"]) == bytes);
+    }
+}
+
+#[test]
+fn status_names_a_host_that_the_cluster_cannot_lose() {
+    let cluster = on_hosts(&[1, 1, 2]);
+    cluster.dfs_ok(&["mkdir", "/used"]);
+    wait_for_status(&cluster, "the warning", |status| {
+        problem(status, "HOST_RISK").is_some_and(|text| text.contains("127.0.0.1"))
+    });
+}
+
+#[test]
+fn drain_removes_a_dead_member() {
+    let mut cluster = Cluster::start(4);
+    cluster.dfs_input(&["put", "-", "/file"], &random_bytes(2, 8 * MIB)).ok();
+    cluster.nodes[3].kill();
+    wait_for_status(&cluster, "a dead node", |status| problem(status, "NODE_DOWN").is_some());
+    cluster.dfs_ok(&["drain", &cluster.nodes[3].address]);
+    wait_for_status(&cluster, "three members", |status| {
+        status["nodes"].as_array().unwrap().len() == 3 && problem(status, "NODE_DOWN").is_none()
+    });
+}
+
+#[test]
+fn drain_fails_if_the_node_crashes_with_the_only_replicas() {
+    for restarts in [false, true] {
+        let mut cluster = Cluster::start(0);
+        start_node(&mut cluster, "127.0.0.1:0", &["--memory", "256MiB", "--replicas", "1"]);
+        cluster.add();
+        cluster.add();
+        cluster.dfs_input(&["put", "-", "/file"], &random_bytes(3, 40 * MIB)).ok();
+        // No other test listens at this host, so the port is still free after the crash.
+        start_node(&mut cluster, "127.0.46.1:0", &["--memory", "1GiB", "--rate", "2MiB"]);
+        let (nodes, address) = (cluster.addresses(), cluster.nodes[3].address.clone());
+        wait_for_status(&cluster, "chunks on the fourth node", |status| {
+            let mut nodes = status["nodes"].as_array().unwrap().iter();
+            nodes.any(|node| node["address"] == *address && node["recorded"].as_u64() >= Some(8))
+        });
+        let error = std::thread::scope(|scope| {
+            let drain = scope.spawn(|| crate::common::dfs_with(&nodes, &["drain", &address], None));
+            wait_for_status(&cluster, "the drain", |status| {
+                problem(status, "NODE_LEAVING").is_some()
+            });
+            cluster.nodes[3].kill();
+            if restarts {
+                start_node(&mut cluster, &address, &["--memory", "256MiB"]);
+            }
+            drain.join().unwrap().failed()
+        });
+        assert!(error.contains("`dfs fsck`"), "{error}");
+        wait_for_status(&cluster, "the loss", |status| problem(status, "DATA_LOST").is_some());
+    }
+}
+
+#[test]
+fn status_and_can_stop_say_when_the_other_nodes_have_no_room() {
+    let mut cluster = Cluster::start(0);
+    for memory in ["128MiB", "16MiB", "16MiB", "128MiB"] {
+        start_node(&mut cluster, "127.0.0.1:0", &["--memory", memory]);
+    }
+    cluster.dfs_input(&["put", "-", "/file"], &random_bytes(4, 30 * MIB)).ok();
+    wait_until(PATIENCE, "a refusal", || {
+        cluster.dfs(&["can-stop", &cluster.nodes[3].address]).failed().contains("no room")
+    });
+    cluster.nodes[3].kill();
+    wait_for_status(&cluster, "blocked repair", |status| {
+        problem(status, "COPIES_MISSING").is_some_and(|text| text.contains("no node has room"))
+    });
+}
