@@ -61,7 +61,8 @@ fn an_idle_node_without_the_tree_wakes_only_for_heartbeats() {
     cluster.run.plan.nodes.push(256 << 20);
     cluster.run.start_node(10, Start::Join((0..3).map(address).collect()));
     let is_outside = |(_, node): &(Pid, &Node)| node.namespace().applied() == 0;
-    cluster.run.run_for(5 * SECOND);
+    // By then the links for probes are open, too.
+    cluster.run.run_for(10 * SECOND);
     let before = cluster.sent_by_all("Ping").frames;
     for _ in 0..200 {
         cluster.run.run_for(10 * MILLISECOND);

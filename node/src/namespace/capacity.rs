@@ -32,8 +32,9 @@ impl Capacity {
 }
 
 fn nominal_map(header: &Header) -> ClusterMap {
-    let mut map = header.map.clone();
-    if map.level.0 >= RETIREMENT_SINCE {
+    let (replicas, members) = (header.map.replicas, header.map.members.clone());
+    let mut map = ClusterMap { replicas, members, ..ClusterMap::default() };
+    if header.map.level.0 >= RETIREMENT_SINCE {
         map.members.retain(|member| !header.retired.0.contains(&member.id));
         map.members.iter_mut().for_each(|member| member.state = MemberState::Live);
     }
@@ -52,7 +53,7 @@ impl Namespace {
         self.header.nominal_capacity.0.max(self.capacity.usable)
     }
 
-    /// The cluster map as if the absent members were back. Replicas are charged by this map, so
+    /// A map of the members as if the absent ones were back. Replicas are charged by this map, so
     /// that the usage does not jump when a node stalls.
     pub(crate) fn nominal_map(&self) -> &ClusterMap {
         &self.capacity.nominal_map
