@@ -56,8 +56,8 @@ pub struct Args {
     #[arg(long, value_name = "N", default_value_t = limits::REPLICAS_DEFAULT,
           value_parser = clap::value_parser!(u8).range(1..=limits::HOLDERS_MAX as i64))]
     pub replicas: u8,
-    /// Fault zone of this node, such as its rack: the copies of a chunk lie in different zones
-    /// where there are several
+    /// Failure domain of this node, such as its rack. Replicas and voters are spread over the zones
+    /// [default: the host in its address]
     #[arg(long, value_name = "NAME", value_parser = parse_zone)]
     pub zone: Option<String>,
     /// Serve a status page and metrics at this address, over HTTP. If the cluster has a secret,

@@ -291,7 +291,7 @@ pub enum ClusterCommand {
     Top,
     /// Check the tree, and that no copy is missing; repair what can be, and list lost files
     Fsck,
-    /// Move a node's data and vote to other nodes; returns when the node has left
+    /// Move a node's data and vote to other nodes and wait until it has left, or remove a dead node
     Drain {
         /// Its address or its id, as `status` shows them
         #[arg(value_hint = ValueHint::Hostname)]

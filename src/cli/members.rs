@@ -31,7 +31,9 @@ pub fn drain(store: &Store, name: &str) -> Result<String, Failure> {
     let report = counted_report(store)?;
     let mut members = report.members.iter().map(|one| &one.member);
     let member = members.find(|member| member.is_named(name)).ok_or_else(|| {
-        Failure::new(format!("no living node {name}, and no dead one; dfs status lists addresses and ids"))
+        Failure::new(format!(
+            "no living node {name}, and no dead one; dfs status lists addresses and ids"
+        ))
     })?;
     let address = &member.address;
     let can_retire = report.trees.0.level >= RETIREMENT_SINCE;

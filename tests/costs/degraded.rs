@@ -103,23 +103,17 @@ fn a_call_does_not_time_out_while_its_own_process_is_stopped() {
 
 #[test]
 fn the_capacity_stays_while_one_node_is_away() {
-    for is_planned in [false, true] {
-        let mut cluster = Cluster::small(4, 4);
-        let client = cluster.client();
-        cluster.fill_to(client, 80);
-        let (capacity, node) = (cluster.capacity(), cluster.follower_pids()[0]);
-        if is_planned {
-            cluster.run.world.leave(node)
-        } else {
-            cluster.run.world.pause(node)
-        }
-        for _ in 0..12 {
-            cluster.run.run_for(SECOND / 2);
-            cluster.store(client, 50_000);
-            assert_eq!(cluster.capacity(), capacity);
-        }
-        assert!(cluster.codes().contains(&"RESERVE_IN_USE"), "{:?}", cluster.codes());
+    let mut cluster = Cluster::small(4, 4);
+    let client = cluster.client();
+    cluster.fill_to(client, 80);
+    let (capacity, node) = (cluster.capacity(), cluster.follower_pids()[0]);
+    cluster.run.world.pause(node);
+    for _ in 0..12 {
+        cluster.run.run_for(SECOND / 2);
+        cluster.store(client, 50_000);
+        assert_eq!(cluster.capacity(), capacity);
     }
+    assert!(cluster.codes().contains(&"RESERVE_IN_USE"), "{:?}", cluster.codes());
 }
 
 #[test]

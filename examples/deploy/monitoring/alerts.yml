@@ -32,6 +32,51 @@ groups:
           description: >-
             Bring back nodes that were cut off. `dfs fsck` lists the files whose content is lost.
 
+      - alert: DfsDataUnavailable
+        expr: max(dfs_cluster_problems{code="DATA_UNAVAILABLE"}) > 0
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: All holders of some content are stalled or cut off
+          description: >-
+            Bring those nodes back without restarting them, which would erase their RAM.
+
+      - alert: DfsHostRisk
+        expr: max(dfs_cluster_problems{code="HOST_RISK"}) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: The loss of one host would stop the cluster or lose data
+          description: >-
+            Run nodes on three or more hosts, with a similar amount of memory on each.
+
+      - alert: DfsNodeSlow
+        expr: max(dfs_cluster_problems{code="NODE_SLOW"}) > 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: A node transfers data slowly or not at all
+          description: >-
+            `dfs status` names it. Check its load, its network link and the MTU, or drain it.
+
+      - alert: DfsGarbageStuck
+        expr: max(dfs_cluster_problems{code="GARBAGE_STUCK"}) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: The space of deleted files is not being freed
+          description: >-
+            Resume or end stopped mounts. If there are none, report the leader's log.
+
+      - alert: DfsReserveInUse
+        expr: max(dfs_cluster_problems{code="RESERVE_IN_USE"}) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: A node is away, and another failure could not be repaired in full
+          description: >-
+            Start the node again, add one, or remove files.
+
       - alert: DfsFull
         expr: max(dfs_cluster_problems{code="FULL"}) > 0
         labels: { severity: critical }

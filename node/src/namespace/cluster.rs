@@ -18,7 +18,7 @@ const MOVED_SHARE: u64 = 16;
 /// This many retired members stay in the map. The leader keeps calling their addresses, which
 /// brings back a founder that restarts with `--bootstrap`, and one that was only cut off can return
 /// with its vote and its chunks.
-const RETIRED_MAX: usize = 16;
+pub(super) const RETIRED_MAX: usize = 16;
 
 impl Namespace {
     /// Creates the cluster. It serves clients once nodes at all `awaited` addresses have joined.
