@@ -14,6 +14,8 @@ pub(super) struct Trees {
     checkpoints: VecDeque<Checkpoint>,
     /// The last entry that all nodes pass over; 0 for none.
     pub skipped: u64,
+    /// As leader: the last entry for which the wait for a silent voter was logged.
+    pub awaited: u64,
     /// As leader: the trees of the voters differ, and no majority agrees.
     pub differ: bool,
 }

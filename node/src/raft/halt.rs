@@ -1,13 +1,49 @@
 //! A member that cannot apply the next entry. It keeps committed entries, until it can go on or has
 //! got the state of another member. It still votes and stores the log.
+//!
+//! A halted leader announces that entry in the otherwise unused `index` of its heartbeats. Its
+//! successors then know that it has not acknowledged the entry to a client.
+
+use std::time::Duration;
+
+use dfs::wire::message::{RaftKind, RaftMessage};
 
 use super::{Output, RaftGroup};
+
+/// Most announced halts that a member remembers. To forget one costs only time.
+const LEADER_HALTS_MAX: usize = 64;
 
 impl RaftGroup {
     /// Reports no more committed entries. `next`: the one that could not be applied.
     pub fn halt(&mut self, next: Option<Output>) {
         assert!(self.halted.is_none(), "it has halted already");
         self.halted = Some(next.into_iter().collect());
+        self.halted_for = Duration::ZERO;
+        self.node.ping();
+    }
+
+    /// How long this member has been halted, not counting pauses of this process.
+    pub(crate) fn halted_for(&self) -> Duration {
+        if self.is_halted() { self.halted_for } else { Duration::ZERO }
+    }
+
+    /// As halted leader: whether an earlier leader may have applied and acknowledged the next
+    /// entry. Every leader that has served clients since has left an entry of its term in the log.
+    pub(crate) fn may_be_acknowledged(&self) -> bool {
+        let mut terms = self.node.store().after(self.applied).map(|entry| entry.term);
+        terms.any(|term| {
+            term != self.term().0 && !self.leader_halts.contains(&(self.applied + 1, term))
+        })
+    }
+
+    /// Records the halt that a message announces, if any.
+    pub(super) fn note_leader_halt(&mut self, message: &RaftMessage) {
+        if message.kind == RaftKind::Heartbeat && message.index > self.applied {
+            self.leader_halts.insert((message.index, message.term));
+            if self.leader_halts.len() > LEADER_HALTS_MAX {
+                self.leader_halts.pop_first();
+            }
+        }
     }
 
     /// Whether this member has halted.
@@ -33,7 +69,13 @@ impl RaftGroup {
 
     /// The next output of a halted member.
     pub(super) fn poll_halted(&mut self) -> Option<Output> {
-        while let Some(output) = self.outputs.pop_front() {
+        while let Some(mut output) = self.outputs.pop_front() {
+            if let Output::Send { message, .. } = &mut output
+                && message.kind == RaftKind::Heartbeat
+            {
+                message.index = self.applied + 1;
+                self.note_leader_halt(message);
+            }
             let (Output::Commit { index, .. } | Output::Configured { index, .. }) = output else {
                 return Some(output);
             };

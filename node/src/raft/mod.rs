@@ -121,6 +121,10 @@ pub struct RaftGroup {
     bundle: Bundle,
     /// If this member has halted: committed entries that it has not reported.
     halted: Option<VecDeque<Output>>,
+    /// How long it has been halted, not counting pauses of this process.
+    halted_for: Duration,
+    /// Entries at which a leader has announced a halt: the index, and the term of that leader.
+    leader_halts: BTreeSet<(u64, u64)>,
     /// The last entry that the node has applied. During a halt, the library's index runs ahead.
     applied: u64,
     /// The configurations that were replaced by entries after `applied`, by the entry's index.
@@ -173,6 +177,8 @@ impl RaftGroup {
             outputs: VecDeque::new(),
             bundle: Bundle::default(),
             halted: None,
+            halted_for: Duration::ZERO,
+            leader_halts: BTreeSet::new(),
             applied,
             replaced: BTreeMap::new(),
         };
@@ -279,6 +285,7 @@ impl RaftGroup {
         }
         let (kind, term, sent, echo) = (message.kind, message.term, message.sent, message.echo);
         let (rejected, relay) = (message.reject, message.relay.0.clone());
+        self.note_leader_halt(&message);
         let forwarded = self.forwarded(&message);
         if kind == RaftKind::VoteResponse && !rejected {
             let heard = now - Duration::from_millis(message.silent_ms.0);
@@ -621,6 +628,7 @@ impl RaftGroup {
                 break;
             }
             ticks += 1;
+            self.halted_for += self.settings.tick;
             self.next_tick = self.next_tick + self.settings.tick;
             if self.node.tick() && !self.is_leader() {
                 // The election timeout has passed, and this node has asked for votes.

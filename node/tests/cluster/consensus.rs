@@ -70,3 +70,48 @@ fn repeated_short_stalls_of_the_leader_cost_one_election() {
         assert_eq!(group(&world, 1).term().0 - first, 1, "{nodes} nodes");
     }
 }
+
+/// The leader has acknowledged a new file that makes both followers panic. Returns its port.
+fn applied_by_the_leader_alone(seed: u64) -> (World, u16) {
+    let mut world = raised(seed);
+    followers(&world).into_iter().for_each(|port| world.node_mut(port).permit_faults());
+    world.create(POISON, false);
+    let leader = world.leader().unwrap();
+    (world, leader)
+}
+
+#[test]
+fn an_acknowledged_change_survives_the_absence_of_the_only_node_that_applied_it() {
+    for seconds in [3, 20, 280] {
+        let (mut world, leader) = applied_by_the_leader_alone(333 + seconds);
+        let ino = world.lookup(POISON).unwrap();
+        let away = world.isolate(leader);
+        world.run(Duration::from_secs(seconds));
+        world.reconnect(away);
+        world.create("next", false);
+        assert_eq!(world.lookup(POISON), Ok(ino), "after {seconds} s");
+        world.until("equal states", are_alike);
+    }
+}
+
+#[test]
+fn halted_voters_stop_waiting_for_a_former_leader_that_is_restarted_or_stays_away() {
+    for is_restarted in [true, false] {
+        let (mut world, leader) = applied_by_the_leader_alone(334);
+        world.kill(leader);
+        if is_restarted {
+            world.join(leader, &[1, 2, 3]);
+        } else {
+            world.run(Duration::from_secs(300));
+        }
+        world.create("next", false);
+    }
+}
+
+#[test]
+fn halted_voters_do_not_wait_for_a_dead_follower() {
+    let mut world = raised(335);
+    (1..=3).for_each(|port| world.node_mut(port).permit_faults());
+    world.kill(followers(&world)[0]);
+    assert_eq!(world.op(create(POISON, false)), Err(Status::Internal));
+}

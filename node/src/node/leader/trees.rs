@@ -2,10 +2,13 @@
 //!
 //! If a node has halted at an entry (see `halting`), a voter that has applied it is right, because
 //! its answer may have been given. It leads, and the others get its tree. If all living voters have
-//! halted there, all pass over the entry. If trees differ, that of most voters is right.
+//! halted there, all skip the entry. But if a former leader may have acknowledged it, they first
+//! wait for the silent voters. If trees differ, that of most voters is right.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
+use dfs::limits;
 use dfs::types::NodeId;
 use dfs::wire::message::{Checkpoint, TreeReport};
 
@@ -13,6 +16,11 @@ use super::members::Members;
 use crate::node::io::Io;
 use crate::node::replica::Replica;
 use crate::node::trees::Trees;
+use crate::raft::RaftGroup;
+
+/// How long halted voters wait for a silent one before they skip an entry that it may have
+/// acknowledged. The cluster is unavailable meanwhile, and that machine may never return.
+const SILENT_VOTER_WAIT: Duration = Duration::from_secs(300);
 
 /// What a leader does that has halted.
 #[derive(Debug, PartialEq, Eq)]
@@ -38,6 +46,21 @@ fn plan(own: TreeReport, voters: &BTreeMap<NodeId, Option<TreeReport>>) -> Step 
         }
         None => Step::Wait,
     }
+}
+
+/// Decides about a skip to which all voters agree, except for the `unreported` ones.
+fn plan_without(io: &Io, group: &RaftGroup, unreported: &[NodeId]) -> Step {
+    if unreported.is_empty()
+        || group.halted_for() >= SILENT_VOTER_WAIT
+        || !group.may_be_acknowledged()
+    {
+        return Step::Skip;
+    }
+    // A voter that was declared dead is not asked for reports, and cannot rejoin during the halt.
+    // As leader it gets the reports of the others, and can decide.
+    let is_recent = |at| io.now.since(at) < limits::ELECTION_TIMEOUT;
+    let is_back = |node: &&NodeId| group.heard_at(**node).is_some_and(is_recent);
+    unreported.iter().find(is_back).map_or(Step::Wait, |&node| Step::HandOver(node))
 }
 
 /// Whose tree is right if those of the voters differ.
@@ -68,12 +91,26 @@ fn judge(own: &Trees, voters: &BTreeMap<NodeId, Option<TreeReport>>, most: usize
 
 /// Called periodically.
 pub fn advance(io: &Io, replica: &mut Replica, members: &mut Members) {
-    let Some(group) = &mut replica.group else { return };
+    let Some(group) = &replica.group else { return };
     let others: BTreeSet<NodeId> =
         group.configuration().voters.iter().copied().filter(|&node| node != io.id).collect();
     let voters = members.tree_reports(io.now, |node| others.contains(&node));
     let better = if replica.is_halted() {
-        match plan(replica.tree_report(io), &voters) {
+        let mut step = plan(replica.tree_report(io), &voters);
+        if step == Step::Skip {
+            let may_return =
+                |node: &NodeId| io.map.member(*node).is_some() && !members.is_proven_dead(*node);
+            let unreported = others.into_iter().filter(|node| !voters.contains_key(node));
+            let unreported: Vec<NodeId> = unreported.filter(may_return).collect();
+            step = plan_without(io, group, &unreported);
+            let index = replica.namespace.applied() + 1;
+            if step == Step::Wait && std::mem::replace(&mut replica.trees.awaited, index) != index {
+                tracing::error!(index, ?unreported, wait = ?SILENT_VOTER_WAIT, "no reachable \
+                    voter can apply a log entry that a silent voter may have acknowledged; bring \
+                    that node back, or restart it to skip the entry");
+            }
+        }
+        match step {
             Step::Wait => return,
             Step::Skip => return replica.skip(replica.namespace.applied() + 1),
             Step::HandOver(to) => to,
