@@ -345,6 +345,8 @@ impl Node {
             }
             self.io.on_pause(paused);
             self.leaving.on_pause(paused);
+            self.snapshots.on_pause(paused);
+            self.forming.on_pause(paused);
             self.watch.heard = now;
         }
         self.io.now = self.io.now.max(now);

@@ -143,6 +143,13 @@ impl Forming {
         }
     }
 
+    /// Extends the current round by a pause of this process.
+    pub fn on_pause(&mut self, pause: Duration) {
+        if let Some(round) = &mut self.round {
+            round.began = round.began + pause;
+        }
+    }
+
     /// The listed addresses, including this node's.
     pub fn peers(&self) -> &BTreeSet<Address> {
         &self.peers

@@ -108,6 +108,16 @@ impl SnapshotTransfers {
         }
     }
 
+    /// Extends the timeouts of both directions by a pause of this process.
+    pub fn on_pause(&mut self, pause: Duration) {
+        if let Some(outgoing) = &mut self.outgoing {
+            outgoing.heard = outgoing.heard + pause;
+        }
+        if let Some(incoming) = &mut self.incoming {
+            incoming.heard = incoming.heard + pause;
+        }
+    }
+
     pub fn next_deadline(&self) -> Time {
         self.outgoing.as_ref().map_or(Time::NEVER, |outgoing| outgoing.heard + STALL_MAX)
     }
@@ -351,6 +361,17 @@ mod tests {
         transfers.request(NodeId(2));
         transfers.advance(&mut io, &mut replica);
         (io, replica, transfers)
+    }
+
+    #[test]
+    fn a_pause_of_the_sender_does_not_count_as_a_stall_of_the_receiver() {
+        let (mut io, mut replica, mut transfers) = sending();
+        transfers.on_pause(STALL_MAX);
+        for is_running in [true, false] {
+            io.now = io.now + STALL_MAX;
+            transfers.advance(&mut io, &mut replica);
+            assert_eq!(transfers.outgoing.is_some(), is_running);
+        }
     }
 
     #[test]

@@ -104,6 +104,11 @@ impl FirstClients {
         })
     }
 
+    /// Extends the hold by a pause of this process.
+    pub fn on_pause(&mut self, pause: Duration) {
+        self.held_since = self.held_since + pause;
+    }
+
     /// Removes and returns the held requests, at the end of the term.
     pub fn take_waiting(&mut self) -> impl Iterator<Item = ReplyTo> {
         std::mem::take(&mut self.held).into_values().map(|(reply_to, _)| reply_to)

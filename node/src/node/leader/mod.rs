@@ -199,6 +199,7 @@ impl Leader {
     /// timeout is extended or starts again.
     pub fn on_pause(&mut self, now: Time, pause: Duration) {
         self.absences.on_pause(pause);
+        self.first_clients.on_pause(pause);
         self.orphans.on_pause(pause);
         self.leak_check.on_pause(pause);
         self.departures.restart_timeout(now);
