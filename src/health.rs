@@ -122,6 +122,9 @@ codes! {
     ReserveInUse = "RESERVE_IN_USE", Note,
         "A node is away and data fills the reserve for repair, so another failure could not be \
         repaired in full. Start the node again, add one, or remove files";
+    WorkQuarantined = "WORK_QUARANTINED", Degraded,
+        "A bug makes a background task fail, such as freeing a file. The leader retries it every \
+        minute, and other work continues. Report the leader's log";
 }
 
 impl fmt::Display for Code {
@@ -207,6 +210,13 @@ fn about_cluster(code: Code, report: &StatusReport, leaderless: Option<&str>) ->
                 "{} unavailable because all holders are stalled or cut off; bring those nodes back \
                 without restarting them",
                 count(findings.unavailable_chunks, "chunk is", "chunks are")
+            )
+        }),
+        Code::WorkQuarantined => (findings.quarantined_count > 0).then(|| {
+            format!(
+                "a bug blocks {}, including {}; report the leader's log",
+                count(findings.quarantined_count, "background task", "background tasks"),
+                findings.quarantined.join(", ")
             )
         }),
         Code::HostRisk => host_risk(report),

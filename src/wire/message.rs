@@ -660,6 +660,10 @@ pub struct Findings {
     pub colocated_chunks: u64,
     /// A lower bound of the unlinked inodes that should have been freed long ago.
     pub leaked_inodes: u64,
+    /// Descriptions of the first few background tasks that are set aside because they panic.
+    pub quarantined: Vec<String>,
+    /// The number of all such tasks.
+    pub quarantined_count: u64,
 }
 
 /// What the leader knows about the copies of the tree.

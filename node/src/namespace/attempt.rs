@@ -20,6 +20,13 @@ use super::state::{Header, Namespace};
 /// A file with this name cannot be made on a node that permits faults: its program panics.
 const PANIC_NAME: &[u8] = b"dfs-test-panic";
 
+/// What happens to the changes of an entry that does not panic.
+#[derive(PartialEq)]
+enum OnSuccess {
+    Keep,
+    Undo,
+}
+
 /// What entries change outside of the tables.
 enum OldHeader {
     /// Most entries change only these numbers.
@@ -78,20 +85,45 @@ impl Namespace {
         entry: &LogEntry,
         permits_faults: bool,
     ) -> Result<Result<OpReply, Status>, String> {
-        (self.parts.begun, self.parts.panics) = (0, permits_faults);
+        self.parts.panics = permits_faults;
+        self.attempt(index, entry, OnSuccess::Keep)
+    }
+
+    /// A dry run: whether the entry would panic if it were applied next.
+    pub(super) fn would_panic(&mut self, entry: &LogEntry) -> bool {
+        self.attempt(self.header.applied + 1, entry, OnSuccess::Undo).is_err()
+    }
+
+    /// For tests: commands that match panic after they have changed the state.
+    pub(crate) fn plant_panic(&mut self, matches: Option<fn(&Command) -> bool>) {
+        self.parts.planted = matches;
+    }
+
+    fn attempt(
+        &mut self,
+        index: u64,
+        entry: &LogEntry,
+        on_success: OnSuccess,
+    ) -> Result<Result<OpReply, Status>, String> {
+        self.parts.begun = 0;
         let header = OldHeader::of(&self.header, &entry.command);
         let (effects, copied_bytes) = (self.effects.len(), self.copied_bytes);
         self.store.begin_entry();
-        let panic = match catch_unwind(AssertUnwindSafe(|| self.apply(index, entry))) {
-            Ok(result) => {
-                self.store.end_entry();
-                return Ok(result);
-            }
-            Err(panic) => panic,
-        };
+        let outcome = catch_unwind(AssertUnwindSafe(|| {
+            let result = self.apply(index, entry);
+            let is_planted = self.parts.planted.is_some_and(|matches| matches(&entry.command));
+            assert!(!is_planted || !self.parts.failing.is_empty(), "a test wants this panic");
+            result
+        }));
+        if on_success == OnSuccess::Keep
+            && let Ok(result) = outcome
+        {
+            self.store.end_entry();
+            return Ok(result);
+        }
         if !self.store.undo_entry() {
             // Nothing is right any more. This node ends, and comes back with the tree of another.
-            resume_unwind(panic);
+            resume_unwind(outcome.expect_err("only a panic interrupts a change"));
         }
         match header {
             OldHeader::Numbers {
@@ -108,15 +140,19 @@ impl Namespace {
                 (header.last_frozen.0, header.replicas_max.0) = (last_frozen, replicas_max);
             }
             OldHeader::Whole(header) => {
+                if self.header.map != header.map {
+                    self.placement = PlacementTable::new();
+                }
                 self.header = *header;
                 self.update_capacity();
-                self.placement = PlacementTable::new();
             }
         }
         self.effects.truncate(effects);
         self.copied_bytes = copied_bytes;
-        let text = panic.downcast_ref::<&str>().map(|text| text.to_string());
-        Err(text.or(panic.downcast_ref().cloned()).unwrap_or_else(|| "no message".into()))
+        outcome.map_err(|panic| {
+            let text = panic.downcast_ref::<&str>().map(|text| text.to_string());
+            text.or(panic.downcast_ref().cloned()).unwrap_or_else(|| "no message".into())
+        })
     }
 
     /// Applies an entry that makes the program panic, without the parts that do. Who asked for them

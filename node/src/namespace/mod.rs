@@ -31,6 +31,7 @@ mod locks;
 mod measuring;
 mod numbers;
 mod places;
+mod quarantine;
 mod query;
 mod quotas;
 mod replicas;
@@ -50,6 +51,7 @@ mod replay_test;
 mod tests;
 
 pub(crate) use locks::owner_of;
+pub(crate) use quarantine::WorkItem;
 
 pub use command::{Command, Effect, LogEntry, Raise, SpaceLimits};
 pub use holders::{PlacedChunk, count_replicas};

@@ -20,7 +20,8 @@ use dfs::xattr::XattrFlags;
 use serde::{Deserialize, Serialize};
 
 use super::capacity::Capacity;
-use super::command::{Effect, SpaceLimits};
+use super::command::{Command, Effect, SpaceLimits};
+use super::quarantine::Quarantine;
 use super::tables::{Digest, Digested, File, Inode, Named, Store, Usage};
 
 /// Maximum number of chunks whose changed references are recorded during a check. If there are
@@ -118,8 +119,10 @@ pub(super) struct Parts {
     pub(super) begun: u32,
     /// Parts that make the program panic, and are left out.
     pub(super) failing: Vec<u32>,
-    /// Whether to panic when a file gets the name the name of `panic_if_planted`, for tests.
+    /// Whether to panic when a file gets the name of `panic_if_planted`, for tests.
     pub(super) panics: bool,
+    /// Which commands panic, for tests.
+    pub(super) planted: Option<fn(&Command) -> bool>,
     /// Whether copies get all their records at once, for tests.
     #[cfg(test)]
     pub(super) copies_eagerly: bool,
@@ -142,6 +145,8 @@ pub struct Namespace {
     /// Bytes of the copies that nodes have reported since this process started. Not replicated.
     pub(super) copied_bytes: u64,
     pub(super) parts: Parts,
+    /// Background work that panics. Not replicated.
+    pub(crate) quarantine: Quarantine,
     /// When the last copy was made. Not replicated.
     pub(super) froze_at: Timestamp,
 }
@@ -185,6 +190,7 @@ impl Namespace {
             placement: PlacementTable::new(),
             copied_bytes: 0,
             parts: Parts::default(),
+            quarantine: Quarantine::default(),
             froze_at: Timestamp::default(),
         }
     }

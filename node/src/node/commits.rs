@@ -74,6 +74,7 @@ impl Node {
         };
         let command = &entry.command;
         let namespace = &mut self.replica.namespace;
+        namespace.plant_panic(self.planted_panic);
         let opened = match command {
             Command::OpenSession { session, .. } if namespace.session(*session).is_none() => {
                 Some(*session)

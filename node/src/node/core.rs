@@ -29,7 +29,7 @@ use super::returning::Returning;
 use super::snapshots::SnapshotTransfers;
 use super::storage::Storage;
 use crate::chunk::ChunkStore;
-use crate::namespace::Namespace;
+use crate::namespace::{Command, Namespace};
 use crate::raft::RaftGroup;
 
 /// Maximum number of rounds in a turn. A single voter commits its commands immediately, so without
@@ -57,6 +57,8 @@ pub struct Node {
     pub(super) resident: u64,
     /// Whether anything arrived since the last turn.
     turn_needed: bool,
+    /// See [`Node::plant_panic`]. Kept here because snapshots replace the namespace.
+    pub(super) planted_panic: Option<fn(&Command) -> bool>,
 }
 
 /// For the driver.
@@ -99,6 +101,7 @@ impl Node {
             is_settled: false,
             resident: 0,
             turn_needed: true,
+            planted_panic: None,
             io,
         }
     }
@@ -289,6 +292,13 @@ impl Node {
     /// Changes the tree of this node alone, as a bug or bad memory would.
     pub fn spoil_tree_for_test(&mut self) {
         self.replica.namespace.spoil_for_test();
+    }
+
+    /// Makes this node panic whenever it applies a command that matches, as a bug would. `None`
+    /// removes the bug.
+    pub fn plant_panic(&mut self, matches: Option<fn(&Command) -> bool>) {
+        self.planted_panic = matches;
+        self.replica.namespace.plant_panic(matches);
     }
 
     /// The Raft group, once the node is a member.

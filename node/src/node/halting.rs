@@ -36,7 +36,10 @@ impl Replica {
             match self.namespace.try_apply(index, entry, permits_faults) {
                 Ok(result) => result,
                 Err(panic) if self.namespace.level() < SINCE => panic!("{panic}"),
-                Err(_) => return None,
+                Err(_) => {
+                    self.namespace.quarantine.on_panic(&entry.command);
+                    return None;
+                }
             }
         };
         // Cluster time is a part of the state, so all nodes do this after the same entries.

@@ -141,14 +141,17 @@ impl Replica {
     }
 
     /// Puts a command into the log. Fails with `NotLeader`, or with `Busy` if too much is
-    /// uncommitted.
+    /// uncommitted. Leaves out quarantined items, and fails with `Internal` if there are no others.
     pub fn propose(&mut self, io: &Io, command: Command) -> Result<(), Status> {
         let level = match &command {
             Command::Raise(Needs(raise)) => raise.level,
             _ => self.namespace.level(),
         };
-        let entry = LogEntry { time: self.cluster_time(io), command, level };
+        let mut entry = LogEntry { time: self.cluster_time(io), command, level };
         let group = self.group.as_mut().ok_or(Status::NotMember)?;
+        if group.is_leader() && !group.is_halted() {
+            entry = self.namespace.without_panics(entry)?;
+        }
         let data = Bytes::from(entry.encode().map_err(|status| refusal(group, status))?);
         group.propose(io.now, data.clone())?;
         // These are large, and have passed the decoder once: all nodes will read the same.

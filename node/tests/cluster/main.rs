@@ -11,6 +11,7 @@ mod leaving;
 mod levels;
 mod memory;
 mod outside;
+mod quarantine;
 mod repair;
 mod strangers;
 mod trees;

@@ -23,7 +23,7 @@ use dfs::wire::message::Notice;
 use dfs::wire::namespace::{LockOutcome, LockWait, Op, OpReply, SetLock};
 
 use super::leases::Leases;
-use crate::namespace::{Command, Namespace, SessionState, owner_of};
+use crate::namespace::{Command, Namespace, SessionState, WorkItem, owner_of};
 use crate::node::io::{Io, ReplyTo};
 use crate::node::replica::Replica;
 use crate::node::tasks::LeaderTask;
@@ -184,7 +184,9 @@ impl LockQueues {
                 evict_expired_blockers(io, replica, leases, ino, owner, range, mode);
             }
         }
-        let left = replica.namespace.sessions_to_unlock().next();
+        let is_blocked =
+            |session| replica.namespace.quarantine.blocks(WorkItem::DropLocks(session));
+        let left = replica.namespace.sessions_to_unlock().find(|&session| !is_blocked(session));
         if let Some(session) = left {
             let command = Command::DropLocks { session };
             replica.propose_task(io, LeaderTask::DropLocks(session), command);

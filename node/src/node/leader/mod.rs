@@ -72,6 +72,9 @@ pub use deletions::DeletionRequest;
 pub use members::Load;
 pub use reads::Read;
 
+/// Most quarantined items that a status report names. The log has all of them.
+const NAMED_MAX: usize = 3;
+
 /// The state of a node that leads the namespace.
 pub struct Leader {
     term: Term,
@@ -166,6 +169,7 @@ impl Leader {
         if !is_round {
             return;
         }
+        replica.namespace.quarantine.advance(io.now);
         let wall = replica.clock.common_wall(io.now, io.wall, self.members.wall_clocks());
         let is_clock_changing =
             replica.clock.follow_wall(io.now, wall, replica.namespace.may_set_time_back());
@@ -217,6 +221,9 @@ impl Leader {
         findings.blocked_chunks = risks.blocked;
         findings.colocated_chunks = risks.colocated;
         findings.leaked_inodes = self.leak_check.leaked(&replica.namespace);
+        let quarantined = || replica.namespace.quarantine.items();
+        findings.quarantined = quarantined().take(NAMED_MAX).map(ToString::to_string).collect();
+        findings.quarantined_count = quarantined().count() as u64;
         findings
     }
 

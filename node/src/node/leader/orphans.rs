@@ -29,7 +29,7 @@ use super::caching::Caching;
 use super::claims;
 use super::open_files::OpenFiles;
 use super::recalls::OpId;
-use crate::namespace::{Command, LastInodes, Namespace};
+use crate::namespace::{Command, LastInodes, Namespace, WorkItem};
 use crate::node::io::Io;
 use crate::node::replica::Replica;
 use crate::node::tasks::LeaderTask;
@@ -130,8 +130,11 @@ impl Orphans {
         namespace: &'a Namespace,
         open_files: &'a OpenFiles,
     ) -> impl Fn(&InodeId) -> bool {
-        let all_reported =
-            namespace.sessions().all(|(session, _)| open_files.has_reported(session));
+        // A session whose eviction panics will never report.
+        let all_reported = namespace.sessions().all(|(session, _)| {
+            open_files.has_reported(session)
+                || namespace.quarantine.blocks(WorkItem::Evict(session))
+        });
         move |&ino| {
             let is_new = self.made_before.as_ref().is_some_and(|last| last.precede(ino));
             let fills_quota =
@@ -141,6 +144,7 @@ impl Orphans {
                 && (!self.grace_until.contains_key(&ino) || fills_quota())
                 && !self.cut_off_until.contains_key(&ino)
                 && !self.is_unanswered(namespace, ino)
+                && !namespace.quarantine.blocks(WorkItem::Reap(ino))
         }
     }
 
@@ -196,7 +200,7 @@ impl Orphans {
             // A whole batch of waiting directories must not block the inodes behind it.
             self.position = last_of_full_batch;
         }
-        let truncated: Vec<InodeId> = namespace.truncations_pending().take(FREED_MAX).collect();
+        let truncated: Vec<InodeId> = trimmable(namespace).take(FREED_MAX).collect();
         if !unused.is_empty() && replica.propose(io, Command::Reap { inos: unused.clone() }).is_ok()
         {
             open_files.begin_freeing(unused);
@@ -218,6 +222,11 @@ impl Orphans {
     }
 }
 
+/// The files whose truncated content can be freed.
+fn trimmable(namespace: &Namespace) -> impl Iterator<Item = InodeId> {
+    namespace.truncations_pending().filter(|&ino| !namespace.quarantine.blocks(WorkItem::Trim(ino)))
+}
+
 /// Whether the inode is open, or a file that only this copy has.
 pub fn is_any_open(namespace: &Namespace, open_files: &OpenFiles, ino: InodeId) -> bool {
     open_files.is_open(ino)
@@ -227,8 +236,10 @@ pub fn is_any_open(namespace: &Namespace, open_files: &OpenFiles, ino: InodeId) 
 /// Whether space that still counts as used will soon be freed. A client that finds no space should
 /// then ask again.
 pub fn is_space_coming(namespace: &Namespace, open_files: &OpenFiles) -> bool {
-    namespace.truncations_pending().next().is_some()
-        || namespace.orphans().any(|ino| !is_any_open(namespace, open_files, ino))
+    let is_freeable = |&ino: &InodeId| !namespace.quarantine.blocks(WorkItem::Reap(ino));
+    let mut orphans = namespace.orphans().filter(is_freeable);
+    trimmable(namespace).next().is_some()
+        || orphans.any(|ino| !is_any_open(namespace, open_files, ino))
 }
 
 /// Whether unlinked inodes may keep their space for a grace period. That space still counts as

@@ -1,0 +1,188 @@
+//! Keeps background work that panics out of the log.
+//!
+//! A skipped entry changes nothing, so the leader would derive the same command from the state
+//! again, and halt the cluster again. Once such a command has panicked, the leader therefore
+//! dry-runs each one before it proposes it. Items that panic are quarantined, and the rest proceed.
+//! The quarantine is not replicated, and its items are retried at intervals: the state that caused
+//! the panic may have changed.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::time::Duration;
+
+use dfs::status::Status;
+use dfs::time::Time;
+use dfs::types::{ChunkHash, InodeId, NodeId, SessionId};
+
+use super::command::{Command, LogEntry};
+use super::state::Namespace;
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(60);
+/// Most items that are quarantined in one interval. Beyond that, some are retried early.
+const ITEMS_MAX: usize = 1 << 16;
+
+/// The smallest part of a command that can be left out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum WorkItem {
+    Reap(InodeId),
+    Trim(InodeId),
+    DropLocks(SessionId),
+    Evict(SessionId),
+    Replica(&'static str, NodeId, ChunkHash),
+    Session(&'static str, SessionId),
+    Member(&'static str, NodeId),
+    Cluster(&'static str),
+}
+
+impl fmt::Display for WorkItem {
+    fn fmt(&self, f: &mut fmt::Formatter) -> fmt::Result {
+        match self {
+            Self::Reap(ino) => write!(f, "freeing inode {ino}"),
+            Self::Trim(ino) => write!(f, "trimming inode {ino}"),
+            Self::DropLocks(session) => write!(f, "releasing the locks of session {session}"),
+            Self::Evict(session) => write!(f, "evicting session {session}"),
+            Self::Replica(action, node, hash) => write!(f, "{action} chunk {hash} on node {node}"),
+            Self::Session(action, session) => write!(f, "{action} session {session}"),
+            Self::Member(action, node) => write!(f, "{action} node {node}"),
+            Self::Cluster(action) => f.write_str(action),
+        }
+    }
+}
+
+/// The items of a command. A client's operation has none: it fails once, and is not repeated.
+fn items_of(command: &Command) -> Vec<WorkItem> {
+    use WorkItem::*;
+    match command {
+        Command::Request { .. } => Vec::new(),
+        Command::Reap { inos } => inos.iter().copied().map(Reap).collect(),
+        Command::Trim { inos } => inos.iter().copied().map(Trim).collect(),
+        Command::Copied { node, copies } => {
+            copies.iter().map(|copy| Replica("recording", *node, copy.hash)).collect()
+        }
+        Command::LostCopies { node, items } => {
+            items.iter().map(|(hash, _)| Replica("recording the loss of", *node, *hash)).collect()
+        }
+        Command::DropLocks { session } => vec![DropLocks(*session)],
+        Command::OpenSession { session, .. } => vec![Session("opening", *session)],
+        Command::Progress { session, .. } => vec![Session("updating", *session)],
+        Command::ExpireSession { session } => vec![Session("expiring", *session)],
+        Command::EvictSession { session } => vec![Evict(*session)],
+        Command::EndSession { session } => vec![Session("ending", *session)],
+        Command::SetMember(member) => vec![Member("updating", member.id)],
+        Command::MarkDead { node } => vec![Member("recording the death of", *node)],
+        Command::Retire(node) => vec![Member("retiring", node.0)],
+        Command::CreateCluster { .. } => vec![Cluster("creating the cluster")],
+        Command::SetLimits(_) => vec![Cluster("setting the metadata limits")],
+        Command::Raise(_) => vec![Cluster("raising the protocol level")],
+        Command::Noop => vec![Cluster("setting the cluster time")],
+    }
+}
+
+/// The entry with only the items at these positions of [`items_of`].
+fn select(entry: &LogEntry, positions: &[usize]) -> LogEntry {
+    fn pick<T: Clone>(all: &[T], positions: &[usize]) -> Vec<T> {
+        positions.iter().map(|&at| all[at].clone()).collect()
+    }
+    let command = match &entry.command {
+        Command::Reap { inos } => Command::Reap { inos: pick(inos, positions) },
+        Command::Trim { inos } => Command::Trim { inos: pick(inos, positions) },
+        Command::Copied { node, copies } => {
+            Command::Copied { node: *node, copies: pick(copies, positions) }
+        }
+        Command::LostCopies { node, items } => {
+            Command::LostCopies { node: *node, items: pick(items, positions) }
+        }
+        single => single.clone(),
+    };
+    LogEntry { command, ..*entry }
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct Quarantine {
+    /// Whether a command with items has panicked on this node.
+    is_active: bool,
+    /// Items that have panicked in this interval.
+    blocked: BTreeSet<WorkItem>,
+    /// Those of the interval before, until they are retried.
+    due: BTreeSet<WorkItem>,
+    interval_ends: Time,
+}
+
+impl Quarantine {
+    /// Called when a committed command has panicked.
+    pub fn on_panic(&mut self, command: &Command) {
+        self.is_active |= !matches!(command, Command::Request { .. });
+    }
+
+    /// Called periodically on the leader. Releases the items for a retry when an interval ends.
+    pub fn advance(&mut self, now: Time) {
+        if now >= self.interval_ends {
+            self.due = std::mem::take(&mut self.blocked);
+            self.interval_ends = now + RETRY_INTERVAL;
+        }
+    }
+
+    /// Whether the item would be left out of a command now.
+    pub fn blocks(&self, item: WorkItem) -> bool {
+        self.blocked.contains(&item)
+    }
+
+    /// The items whose last attempt has panicked.
+    pub fn items(&self) -> impl Iterator<Item = &WorkItem> {
+        self.blocked.iter().chain(&self.due)
+    }
+
+    fn record(&mut self, item: WorkItem, has_panicked: bool) {
+        let is_new = !self.due.remove(&item);
+        if !has_panicked {
+            return;
+        }
+        if is_new {
+            tracing::error!(%item, "quarantined work that panics; please report this log");
+        }
+        if self.blocked.len() >= ITEMS_MAX {
+            self.blocked.pop_first();
+        }
+        self.blocked.insert(item);
+    }
+}
+
+impl Namespace {
+    /// Returns the entry without the items that would panic. Whoever wants an item asks again as
+    /// long as the state shows that it is needed. Errors: `Internal` if nothing is left.
+    pub(crate) fn without_panics(&mut self, entry: LogEntry) -> Result<LogEntry, Status> {
+        if !self.quarantine.is_active || matches!(entry.command, Command::Request { .. }) {
+            return Ok(entry);
+        }
+        let items = items_of(&entry.command);
+        let mut kept: Vec<usize> =
+            (0..items.len()).filter(|&at| !self.quarantine.blocks(items[at])).collect();
+        let any_panics = !kept.is_empty() && self.would_panic(&select(&entry, &kept));
+        kept.retain(|&at| {
+            let panics = any_panics && self.would_panic(&select(&entry, &[at]));
+            self.quarantine.record(items[at], panics);
+            !panics
+        });
+        // Items may panic only together, like two files that share a chunk with a wrong count.
+        while any_panics && kept.len() > 1 && self.would_panic(&select(&entry, &kept)) {
+            kept.truncate(kept.len() / 2);
+        }
+        if kept.is_empty() { Err(Status::Internal) } else { Ok(select(&entry, &kept)) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_quarantine_still_blocks_the_newest_item() {
+        let mut quarantine = Quarantine::default();
+        for item in (0..=ITEMS_MAX as u64).map(|ino| WorkItem::Reap(InodeId(ino))) {
+            quarantine.record(item, true);
+            assert!(quarantine.blocks(item));
+        }
+        assert_eq!(quarantine.items().count(), ITEMS_MAX);
+    }
+}
