@@ -171,8 +171,9 @@ impl Leader {
         }
         replica.namespace.quarantine.advance(io.now);
         let wall = replica.clock.common_wall(io.now, io.wall, self.members.wall_clocks());
-        let is_clock_changing =
-            replica.clock.follow_wall(io.now, wall, replica.namespace.may_set_time_back());
+        // The entries of earlier terms may create the first files.
+        let is_unused = replica.applied_term == self.term && replica.namespace.may_set_time_back();
+        let is_clock_changing = replica.clock.follow_wall(io.now, wall, is_unused);
         if is_clock_changing {
             replica.propose_task(io, LeaderTask::TellTime, Command::Noop);
         }
