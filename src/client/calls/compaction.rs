@@ -250,8 +250,7 @@ impl CompactionPlanner {
     pub(crate) fn on_ended(&mut self, ino: InodeId, slot: u64, result: Result<(), Status>) {
         self.running.remove(&(ino, slot));
         if result == Err(Status::RoleTooLow) {
-            self.queue.retain(|(.., call)| call.is_some());
-            self.queued.clear();
+            self.drop_unawaited();
             self.resting.clear();
             self.rest_due.clear();
             self.suggestions_ignored_until = Time::NEVER;
@@ -271,9 +270,16 @@ impl CompactionPlanner {
         self.inline_full_until = now + INLINE_FULL_PAUSE;
     }
 
-    /// Called when nodes had no space for a chunk.
+    fn drop_unawaited(&mut self) {
+        self.queue.retain(|(.., call)| call.is_some());
+        self.queued.clear();
+    }
+
+    /// Called when nodes had no space for a chunk. Optional compactions must not compete with
+    /// accepted writes for the space that becomes free; the leader suggests them again later.
     pub(crate) fn on_no_space(&mut self, now: Time) {
         self.suggestions_ignored_until = now + CHUNKS_FULL_PAUSE;
+        self.drop_unawaited();
     }
 
     /// The longest chunk of a write of this length that is not accepted first.
@@ -603,5 +609,15 @@ mod tests {
         assert_eq!(planner.next(at_rest, false), Some((InodeId(1), 0, None)));
         assert_eq!(planner.next(at_rest + PACE_IDLE, false), Some((InodeId(3), 0, None)));
         assert_eq!(planner.next_start(false), None);
+    }
+
+    #[test]
+    fn when_nodes_are_full_only_awaited_compactions_stay_queued() {
+        let (mut planner, now, ino) = (CompactionPlanner::default(), Time(1 << 40), InodeId(5));
+        planner.enqueue(ino, 0);
+        planner.demand(ino, 1, 7);
+        planner.on_no_space(now);
+        assert_eq!(planner.next(now, false), Some((ino, 1, Some(7))));
+        assert_eq!(planner.next(now, false), None);
     }
 }

@@ -58,7 +58,7 @@ pub(crate) enum Resume {
     /// As a write that is committed before it is answered. All that has to be committed before is.
     WriteThrough,
     /// As a write for which the leader was asked for the attributes of the file. If they are still
-    /// unknown, the write goes through.
+    /// unknown and there is no call to wait for, the write goes through.
     Informed,
 }
 

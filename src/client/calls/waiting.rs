@@ -138,16 +138,19 @@ impl Calls {
         match self.data.writeback.reserve_for(cluster, write) {
             ReserveOutcome::Reserved if !(asks && is_known) => {
                 let then = if asks { Resume::Informed } else { Resume::Begin };
+                self.data.writeback.keep_space(id, write);
                 self.defer(cluster, new, file.into_iter().collect(), then);
                 self.data.table.await_calls(id, calls);
                 if asks {
                     cluster.query(Query::Attributes { ino }, RequestPurpose::Call(id));
                 }
             }
-            ReserveOutcome::Asked => self.await_space(cluster, new),
-            _ => return self.begin_write_through(cluster, new, ino),
+            ReserveOutcome::Asked => {
+                self.data.writeback.keep_space(id, write);
+                self.await_space(cluster, new);
+            }
+            _ => self.begin_write_through(cluster, new, ino),
         }
-        self.data.writeback.keep_space(id, write);
     }
 
     /// Continues a deferred call under the same id.
@@ -157,7 +160,12 @@ impl Calls {
         cluster.io.disarm(Timer::Call(id));
         match (then, &new.call) {
             (Resume::WriteThrough, _) => self.write_through(cluster, new),
-            (Resume::Informed, &Call::Write { ino, .. }) if cluster.attributes(ino).is_none() => {
+            // A write that goes through cannot use its reserved space. So if another change, such
+            // as a compaction, has begun since the query, the write waits for that one too.
+            (Resume::Informed, &Call::Write { ino, .. })
+                if cluster.attributes(ino).is_none()
+                    && self.data.table.requests_about(ino).is_empty() =>
+            {
                 self.begin_write_through(cluster, new, ino)
             }
             (Resume::Begin | Resume::Informed, _) => self.begin(cluster, new),

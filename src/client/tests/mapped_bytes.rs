@@ -86,3 +86,45 @@ fn a_write_that_finds_out_nothing_follows_the_bytes_that_were_accepted_before() 
     world.run_for(COMMITTED_AFTER);
     assert_eq!(world.committed(ino), b"new, old");
 }
+
+/// A write without a reservation waits for an answer that will grant nothing.
+#[test]
+fn bytes_from_a_mapping_keep_their_space_while_another_write_asks_for_more() {
+    let (mut world, ino) = World::with_file();
+    world.room = 200_000;
+    while world.call(reserve(4096)).is_ok() {}
+    world.room = 0;
+    world.run_for(limits::RESERVE_PAUSE);
+    world.held_back = Some(Vec::new());
+    let unreserved = |at| write_at(ino, at, noise(8192, at));
+    world.submit(unreserved(1 << 20));
+    world.core.free_mapped(4096);
+    let stored = world.submit(write_at(ino, 0, noise(4096, 1)));
+    world.submit(unreserved(2 << 20));
+    world.deliver_held_back();
+    world.wait(stored).unwrap();
+    world.call(Call::Sync { ino }).unwrap();
+    assert_eq!(world.committed(ino), noise(4096, 1));
+}
+
+/// Background compactions follow each other, and each makes the attributes unknown again.
+#[test]
+fn bytes_from_a_mapping_keep_their_space_if_a_change_begins_while_they_ask_for_attributes() {
+    let (mut world, ino) = World::with_file();
+    world.put(ino, 0, b"dirty");
+    world.swallow = 1;
+    world.call(Call::Sync { ino }).unwrap();
+    world.call(reserve(4096)).unwrap();
+    world.room = 0;
+    world.held_back = Some(Vec::new());
+    world.core.free_mapped(4096);
+    let write = world.submit(write_at(ino, 0, noise(4096, 1)));
+    world.drain();
+    let change = world.submit(touch(ino));
+    world.drain();
+    world.deliver_held_back();
+    world.wait(change).unwrap();
+    world.wait(write).unwrap();
+    world.call(Call::Sync { ino }).unwrap();
+    assert_eq!(world.committed(ino), noise(4096, 1));
+}

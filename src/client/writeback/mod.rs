@@ -166,8 +166,8 @@ impl Writeback {
             return Admission::Hindered;
         }
         let Some(written) = cluster.requests.cluster_now(now) else { return Admission::Through };
-        match self.reserve(cluster, dirty::charge(at, length)) {
-            ReserveOutcome::Reserved => {}
+        match self.reserve_write(cluster, dirty::charge(at, length)) {
+            ReserveOutcome::Reserved => self.reservation.handed_over = 0,
             ReserveOutcome::Asked => return Admission::AwaitSpace,
             ReserveOutcome::Refused => return Admission::Through,
         }
@@ -201,16 +201,23 @@ impl Writeback {
         (at, length): (WriteAt, usize),
     ) -> ReserveOutcome {
         match self.reservation.is_mapped {
-            true => self.reserve(cluster, dirty::charge(at, length)),
+            true => self.reserve_write(cluster, dirty::charge(at, length)),
             false => ReserveOutcome::Refused,
         }
+    }
+
+    /// Like [`Self::reserve`], but never refuses a write the space that it brings with it.
+    fn reserve_write(&mut self, cluster: &mut Cluster, charge: u64) -> ReserveOutcome {
+        let outcome = self.reserve(cluster, charge);
+        if charge <= self.reservation.handed_over { ReserveOutcome::Reserved } else { outcome }
     }
 
     /// Keeps the space for a write that waits until it continues or ends. Otherwise another call
     /// could take what was reserved for bytes in a mapping, and these would be lost.
     pub(crate) fn keep_space(&mut self, call: u64, (at, length): (WriteAt, usize)) {
-        if self.reservation.is_mapped {
-            self.reservation.kept.insert(call, dirty::charge(at, length));
+        let own = std::mem::take(&mut self.reservation.handed_over);
+        if own > 0 {
+            self.reservation.kept.insert(call, own.min(dirty::charge(at, length)));
         }
     }
 
@@ -248,10 +255,11 @@ impl Writeback {
         outcome
     }
 
-    /// Gives back what [`Self::reserve_mapped`] has reserved.
+    /// Gives back what [`Self::reserve_mapped`] has reserved. A write that follows at once gets it.
     pub(crate) fn free_mapped(&mut self, bytes: u64) {
         let reservation = &mut self.reservation;
         reservation.mapped_bytes = reservation.mapped_bytes.saturating_sub(bytes);
+        reservation.handed_over = reservation::mapped_charge(bytes);
     }
 
     /// Called when changes that this session had carried out by itself were applied. `charge`: what
@@ -473,7 +481,7 @@ impl Writeback {
     pub(crate) fn stop_waiting(&mut self, call: u64) {
         self.waits.remove(call);
         self.awaiting_space.remove(&call);
-        self.reservation.kept.remove(&call);
+        self.reservation.handed_over = self.reservation.kept.remove(&call).unwrap_or(0);
         self.failed_flushes.remove(&call);
     }
 

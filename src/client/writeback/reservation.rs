@@ -67,6 +67,8 @@ pub(super) struct Reservation {
     pub(super) mapped_bytes: u64,
     /// Whether programs have stored through mappings since nothing was reserved for that.
     pub(super) is_mapped: bool,
+    /// The space that the next write brings with it, from a mapping or from `kept`.
+    pub(super) handed_over: u64,
     /// What is kept for each write that waits.
     pub(super) kept: BTreeMap<u64, u64>,
 }
@@ -166,7 +168,8 @@ impl Reservation {
         if !self.is_short(now) || self.asked.is_some() || self.reserved_max <= needed {
             return None;
         }
-        self.reserved_min = needed;
+        // Commits may have left less than that, and a full cluster adds nothing.
+        self.reserved_min = self.reserved_min.min(needed);
         self.ask(needed)
     }
 
@@ -216,6 +219,17 @@ mod tests {
         assert_eq!(reservation.reserve(NOW, 81), (ReserveOutcome::Refused, None));
         reservation.on_failed(50);
         assert_eq!(reservation.reserve(NOW, 80), (ReserveOutcome::Asked, Some(80)));
+    }
+
+    /// The cluster may be full, and then grants no more than commits have left.
+    #[test]
+    fn a_request_to_shrink_does_not_count_as_granted() {
+        let mut reservation = Reservation { is_mapped: true, ..Reservation::default() };
+        reservation.reserve(NOW, 500_000);
+        reservation.on_answer(NOW, Some(500_000));
+        reservation.on_committed(499_000);
+        assert!(reservation.shrink(NOW, 2000).is_some());
+        assert_eq!(reservation.reserve(NOW, 1001).0, ReserveOutcome::Asked);
     }
 
     #[test]
