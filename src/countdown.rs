@@ -9,6 +9,8 @@ use std::time::Duration;
 use crate::time::Time;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// A longer gap between two readings of the clock is a stall, and counts as only this long.
+pub(crate) const STALL_MIN: Duration = CHECK_INTERVAL.saturating_mul(2);
 
 /// The remaining running time of a timeout. Drivers use it through `net::timeout`.
 #[derive(Clone, Copy, Debug)]
@@ -21,7 +23,7 @@ pub struct Countdown {
 
 impl Countdown {
     pub fn new(now: Time, length: Duration) -> Self {
-        Countdown { left: length, checked: now, gap_max: 2 * CHECK_INTERVAL }
+        Countdown { left: length, checked: now, gap_max: STALL_MIN }
     }
 
     /// For a caller that may block for up to `step` between two checks.
@@ -60,6 +62,6 @@ mod tests {
         assert!(countdown.with_step(LENGTH).is_over(Time(0) + LENGTH));
         let resumed = Time(0) + 100 * LENGTH;
         assert!(!countdown.is_over(resumed));
-        assert_eq!(end(countdown), resumed + LENGTH - 2 * CHECK_INTERVAL);
+        assert_eq!(end(countdown), resumed + LENGTH - STALL_MIN);
     }
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use crossbeam_channel::bounded;
+use dfs::net::timeout::Timeout;
 use dfs::types::Attributes;
 use dfs::xattr::XattrFlags;
 
@@ -160,7 +161,7 @@ fn read_status(process: u32) -> Option<String> {
     let (sender, result) = bounded(1);
     let read = move || sender.send(fs::read_to_string(format!("/proc/{process}/status")));
     thread::Builder::new().name("dfs-proc".into()).spawn(read).ok()?;
-    result.recv_timeout(STATUS_TIMEOUT).ok()?.ok()
+    Timeout::new(STATUS_TIMEOUT).receive(&result)?.ok()
 }
 
 fn parse(text: &str) -> Option<ProcStatus> {

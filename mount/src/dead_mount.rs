@@ -8,7 +8,9 @@
 use std::ffi::CString;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use dfs::net::timeout::Timeout;
 
 /// A mount that does not answer within this time still has a process, which is stopped or stuck.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -45,13 +47,13 @@ pub fn probe(point: &Path) -> MountState {
     if child < 0 {
         return MountState::Served;
     }
-    let deadline = Instant::now() + PROBE_TIMEOUT;
+    let mut timeout = Timeout::new(PROBE_TIMEOUT);
     loop {
         let mut status = 0;
         // SAFETY: a child of this process that has not been waited for yet, and a place for its
         // wait status.
         match unsafe { libc::waitpid(child, &mut status, libc::WNOHANG) } {
-            0 if Instant::now() < deadline => std::thread::sleep(POLL_INTERVAL),
+            0 if !timeout.is_over() => std::thread::sleep(POLL_INTERVAL),
             0 => {
                 // This does not wait for the child, which ends only when the mount answers.
                 // SAFETY: as above.

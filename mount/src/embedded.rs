@@ -6,10 +6,11 @@
 #![allow(clippy::disallowed_methods)] // A driver may use the system clock.
 
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, bounded, select};
 use dfs::limits;
+use dfs::net::timeout::Timeout;
 use dfs::secret::SecretFile;
 use dfs::types::Address;
 use dfs_node::args::Options;
@@ -75,14 +76,14 @@ impl Embedded {
         reports: &Receiver<NodeReport>,
         signals: &Receiver<Signal>,
     ) -> Result<(), String> {
-        let until = Instant::now() + READY_TIMEOUT;
+        let mut timeout = Timeout::new(READY_TIMEOUT);
         self.spawn(0, Start::Bootstrap { replicas: limits::REPLICAS_DEFAULT }, share, sender)?;
-        self.await_ready(1, until, reports, signals)?;
+        self.await_ready(1, &mut timeout, reports, signals)?;
         let founder = self.addresses.clone();
         for number in 1..count {
             self.spawn(number, Start::Join(founder.clone()), share, sender)?;
         }
-        self.await_ready(count, until, reports, signals)
+        self.await_ready(count, &mut timeout, reports, signals)
     }
 
     fn spawn(
@@ -109,7 +110,7 @@ impl Embedded {
     fn await_ready(
         &mut self,
         count: usize,
-        until: Instant,
+        timeout: &mut Timeout,
         reports: &Receiver<NodeReport>,
         signals: &Receiver<Signal>,
     ) -> Result<(), String> {
@@ -119,10 +120,10 @@ impl Embedded {
                     self.addresses.push(report.expect("`start` holds a sender")?);
                 }
                 recv(signals) -> _ => return Err("interrupted".into()),
-                default(until.saturating_duration_since(Instant::now())) => {
+                default(timeout.next_wait()) => if timeout.is_over() {
                     return Err(format!("{} of {count} nodes became ready within \
                         {READY_TIMEOUT:?}", self.addresses.len()));
-                }
+                },
             }
         }
         Ok(())

@@ -266,6 +266,7 @@ impl Fs {
         if self.core.next_deadline() <= now {
             self.core.on_deadline(now);
         }
+        self.mapped_space.on_deadline(now);
         let translator = &self.translator;
         self.kernel_cache.on_deadline(now, |ino| translator.lookups(ino));
         self.drain(now);

@@ -42,6 +42,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use dfs::client::Invalidation;
+use dfs::countdown::Countdown;
 use dfs::limits;
 use dfs::time::Time;
 use dfs::types::{Attributes, FileKind, InodeId};
@@ -428,7 +429,7 @@ impl KernelCache {
         timeout: Duration,
     ) {
         let mark = self.pages.last_stale_mark();
-        self.invalidations.begin_drop(id, mark, parts, now + timeout);
+        self.invalidations.begin_drop(id, mark, parts, Countdown::new(now, timeout));
         self.advance(now);
     }
 

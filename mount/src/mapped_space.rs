@@ -21,6 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use dfs::client;
+use dfs::countdown::Countdown;
 use dfs::limits::{self, FILE_BYTES_MAX};
 use dfs::pages::{PAGE_BYTES, touched};
 use dfs::status::Status;
@@ -104,7 +105,7 @@ pub struct MappedSpace {
     pages: Pages,
     /// Those that the kernel is dropping, by the request that waits for it, and how long it waits.
     /// Without those that the kernel has got again.
-    dropping: BTreeMap<u64, (Pages, Time)>,
+    dropping: BTreeMap<u64, (Pages, Countdown)>,
     /// Number of these pages.
     count: u64,
     delayed: BTreeMap<u64, Delayed>,
@@ -314,17 +315,23 @@ impl MappedSpace {
             }
         }
         if !parts.is_empty() {
-            self.dropping.insert(token, (pages, now + limits::RESERVE_PAUSE));
+            self.dropping.insert(token, (pages, Countdown::new(now, limits::RESERVE_PAUSE)));
         }
         parts
+    }
+
+    /// Gives up on drops that take too long, so their pages stay reserved. Called at each deadline
+    /// of the kernel cache, whose countdown for a drop therefore never ends before the one here.
+    pub(crate) fn on_deadline(&mut self, now: Time) {
+        self.dropping.retain(|_, (_, countdown)| !countdown.is_over(now));
     }
 
     /// Called when the kernel has dropped the parts of [`SpaceOutcome::Drop`], or has taken too
     /// long. Returns for how many bytes no space is needed any more.
     pub fn on_dropped(&mut self, now: Time, token: u64) -> u64 {
         let before = self.count;
-        if let Some((pages, until)) = self.dropping.remove(&token)
-            && now < until
+        if let Some((pages, mut countdown)) = self.dropping.remove(&token)
+            && !countdown.is_over(now)
         {
             for ((ino, group), bits) in pages {
                 let pages = (0..GROUP_PAGES).filter(|bit| bits & (1 << bit) != 0);

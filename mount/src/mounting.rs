@@ -24,7 +24,9 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use dfs::net::timeout::Timeout;
 
 use crate::args::{HARMLESS, KERNEL_FLAGS, MountOptions};
 use crate::dead_mount::{self, MountState};
@@ -247,9 +249,9 @@ impl MountLock {
     /// other reasons.
     fn acquire(point: &Path) -> Self {
         let Ok(directory) = File::open(point) else { return MountLock(None) };
-        let until = Instant::now() + LOCK_TIMEOUT;
+        let mut timeout = Timeout::new(LOCK_TIMEOUT);
         while let Err(error) = flock(&directory, libc::LOCK_EX | libc::LOCK_NB) {
-            if error.kind() != io::ErrorKind::WouldBlock || Instant::now() > until {
+            if error.kind() != io::ErrorKind::WouldBlock || timeout.is_over() {
                 return MountLock(None);
             }
             thread::sleep(LOCK_RETRY);

@@ -12,7 +12,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::ptr;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use dfs::net::timeout::Timeout;
 
 use crate::args::MountOptions;
 use crate::mounting::{message_of, mounts, resolve, say};
@@ -44,10 +46,10 @@ pub fn change(point: &Path, options: &MountOptions) -> Result<(), String> {
             say(&format!("{shown}: {name}= does not change before the next mount"));
         }
     }
-    let until = Instant::now() + BUSY_TIMEOUT;
+    let mut timeout = Timeout::new(BUSY_TIMEOUT);
     let done = loop {
         match set_flags(&path, options.flags) {
-            Err(error) if error.raw_os_error() == Some(libc::EBUSY) && Instant::now() < until => {
+            Err(error) if error.raw_os_error() == Some(libc::EBUSY) && !timeout.is_over() => {
                 thread::sleep(BUSY_RETRY)
             }
             done => break done,

@@ -22,6 +22,7 @@ use dfs::limits;
 use dfs::net::cluster_record::ClusterRecord;
 use dfs::net::http::HttpServer;
 use dfs::net::reach::{self, Unreachable};
+use dfs::net::timeout::Timeout;
 use dfs::net::{clock, local_node};
 use dfs::random::Random;
 use dfs::secret::SecretFile;
@@ -377,8 +378,10 @@ impl Running {
             }
             status => format!("the cluster at {} refuses: {status}", tried()),
         };
-        let until = Instant::now() + self.wait;
+        let mut timeout = Timeout::new(self.wait).with_step(self.op_timeout + SCHEDULING_DELAY);
         let unreachable = self.why_unreachable(nodes).map_err(failed)?;
+        // That check is a step of its own.
+        timeout.is_over();
         let mut warned = unreachable.is_some();
         if let Some(Unreachable { why, is_refused }) = unreachable {
             if !self.wait.is_zero() {
@@ -392,7 +395,7 @@ impl Running {
             client::Call::Query(Query::Attributes { ino: ROOT }),
             self.op_timeout + SCHEDULING_DELAY,
         ) {
-            if !is_silence(status) || Instant::now() >= until {
+            if !is_silence(status) || timeout.is_over() {
                 return Err(failed(status));
             }
             if !mem::replace(&mut warned, true) {
@@ -511,18 +514,22 @@ impl Running {
     fn call_core(&self, call: client::Call, timeout: Duration) -> CallResult {
         let (answer, result) = bounded(1);
         self.server.send_blocking(Input::Call { call, answer })?;
-        select! {
-            recv(result) -> result => result.unwrap_or(Err(Status::ShuttingDown)),
-            recv(self.signals) -> _ => Err(Status::Interrupted),
-            default(timeout) => Err(Status::TimedOut),
+        let mut timeout = Timeout::new(timeout);
+        while !timeout.is_over() {
+            select! {
+                recv(result) -> result => return result.unwrap_or(Err(Status::ShuttingDown)),
+                recv(self.signals) -> _ => return Err(Status::Interrupted),
+                default(timeout.next_wait()) => {}
+            }
         }
+        Err(Status::TimedOut)
     }
 
     /// Returns why changes were lost earlier, if no fsync of a directory has reported that.
     fn lost_changes(&self) -> Option<Status> {
         let (answer, result) = bounded(1);
         self.server.send_blocking(Input::LostChanges(answer)).ok()?;
-        result.recv_timeout(END_TIMEOUT).ok().flatten()
+        Timeout::new(END_TIMEOUT).receive(&result).flatten()
     }
 
     /// Unmounts, ends the session, and stops the threads and the embedded nodes. Fails if the mount
@@ -533,7 +540,7 @@ impl Running {
             guard = found;
             match mount.unmount() {
                 Ok(Unmounted::Gone) => {
-                    let _ = ended.recv_timeout(CLOSE_TIMEOUT);
+                    let _ = Timeout::new(CLOSE_TIMEOUT).receive(&ended);
                 }
                 Ok(Unmounted::Detached) => tracing::warn!(
                     "the mount was busy, so it was detached; calls on open files fail from now on"
@@ -570,8 +577,8 @@ impl Running {
         let (answer, result) = bounded(1);
         if self.server.send_blocking(Input::Call { call: client::Call::EndSession, answer }).is_ok()
         {
-            match result.recv_timeout(END_TIMEOUT) {
-                Ok(Ok(_)) => tracing::debug!(took = ?begun.elapsed(), "ended the session"),
+            match Timeout::new(END_TIMEOUT).receive(&result) {
+                Some(Ok(_)) => tracing::debug!(took = ?begun.elapsed(), "ended the session"),
                 _ => tracing::info!(
                     "the cluster did not confirm the end of the session; it will expire there"
                 ),

@@ -8,6 +8,7 @@ use crossbeam_channel::{Receiver, bounded};
 use dfs::client::{Call, Reply, driver};
 use dfs::net::clock;
 use dfs::net::http::HttpServer;
+use dfs::net::timeout::Timeout;
 use dfs::secret::SecretFile;
 use dfs::status::Status;
 use dfs::types::ROOT;
@@ -55,7 +56,7 @@ impl Pages {
 }
 
 fn wait<T>(result: &Receiver<T>) -> Result<T, Status> {
-    result.recv_timeout(ANSWER_TIMEOUT).map_err(|_| Status::TimedOut)
+    Timeout::new(ANSWER_TIMEOUT).receive(result).ok_or(Status::TimedOut)
 }
 
 impl PageSource for Pages {

@@ -5,9 +5,10 @@
 
 use std::collections::BTreeSet;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dfs::client::{Call, Client, Options, Reply};
+use dfs::net::timeout::Timeout;
 use dfs::recovery::{self, Joiner, Plan, Seen};
 use dfs::secret::SecretFile;
 use dfs::status::Status;
@@ -161,11 +162,11 @@ fn wait(
     what: &str,
     done: impl Fn(&StatusReport) -> bool,
 ) -> Result<StatusReport, Failure> {
-    let begun = Instant::now();
+    let mut timeout = Timeout::new(INSTRUCTION_TIMEOUT).with_step(ANSWER_TIMEOUT);
     loop {
         match fetch_report(address, secret, ANSWER_TIMEOUT).filter(&done) {
             Some(report) => return Ok(report),
-            None if begun.elapsed() > INSTRUCTION_TIMEOUT => {
+            None if timeout.is_over() => {
                 return Err(Failure::new(format!("{address}: {what}")));
             }
             None => thread::sleep(POLL_INTERVAL),

@@ -1,15 +1,15 @@
 //! `dfs shutdown`: asks whoever sits at a terminal, stops the whole cluster, and says what ended.
 //!
 //! Scripts see no difference: without a terminal nothing is asked, and nothing goes to stdout.
-#![allow(clippy::disallowed_methods)] // A command waits in real time.
 
 use std::io::{self, BufRead, BufReader, IsTerminal, Write};
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dfs::cluster_map::MemberState;
 use dfs::health::count;
 use dfs::net::reach;
+use dfs::net::timeout::Timeout;
 use dfs::types::Address;
 use dfs::wire::message::StatusReport;
 
@@ -41,9 +41,9 @@ pub fn run(store: &Store, yes: bool) -> Result<(), Failure> {
 
 /// Returns when no node listens any more, so that others can be started at once.
 fn await_end(nodes: &[Address]) {
-    let until = Instant::now() + END_TIME;
+    let mut timeout = Timeout::new(END_TIME);
     while !reach::all_refuse(nodes, Duration::ZERO)
-        && Instant::now() < until
+        && !timeout.is_over()
         && interrupt::pause(POLL_INTERVAL).is_ok()
     {}
 }

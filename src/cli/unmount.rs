@@ -10,7 +10,9 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use dfs::net::timeout::Timeout;
 
 use crate::failure::{Failure, error_text};
 use crate::mounts::{self, Mounted};
@@ -275,16 +277,16 @@ fn unmount_as_user(point: &Path, flags: i32) -> Result<(), Failure> {
 #[allow(clippy::disallowed_methods)] // A driver may use the system clock.
 fn wait_gone(servers: &[Server], records: &[fs::File], timeout: Duration) -> Result<(), u32> {
     let changed = |record: &fs::File| record.metadata().and_then(|found| found.modified()).ok();
-    let (mut seen, mut end) = (None, Instant::now() + timeout);
+    let (mut seen, mut end) = (None, Timeout::new(timeout));
     loop {
         let left =
             servers.iter().find(|server| start_time(server.pid).as_ref() == Some(&server.started));
         let Some(left) = left else { return Ok(()) };
         let newest = records.iter().filter_map(changed).max();
         if newest != seen {
-            (seen, end) = (newest, Instant::now() + timeout);
+            (seen, end) = (newest, Timeout::new(timeout));
         }
-        if Instant::now() >= end {
+        if end.is_over() {
             return Err(left.pid);
         }
         std::thread::sleep(POLL);

@@ -15,6 +15,7 @@ use crate::limits;
 use crate::link::{LinkAction, LinkEvent};
 use crate::listing::ListingBound;
 use crate::net::clock;
+use crate::net::timeout::Timeout;
 use crate::random::Random;
 use crate::secret::SecretFile;
 use crate::status::Status;
@@ -138,10 +139,10 @@ impl Client {
         let list = nodes.iter().map(Address::to_string).collect::<Vec<_>>().join(",");
         let context = || format!("connect to {list}");
         // If nodes answer but there is no leader, this times out too.
-        match ready.recv_timeout(op_timeout) {
-            Ok(Ok(())) => Ok(client),
-            Ok(Err(status)) => Err(Error { status, context: context() }),
-            Err(_) => Err(Error { status: Status::Unavailable, context: context() }),
+        match Timeout::new(op_timeout).receive(&ready) {
+            Some(Ok(())) => Ok(client),
+            Some(Err(status)) => Err(Error { status, context: context() }),
+            None => Err(Error { status: Status::Unavailable, context: context() }),
         }
     }
 
@@ -619,7 +620,7 @@ impl Drop for Client {
         // Ending the session frees its open files and locks at once. If no node answers, they
         // are freed later, when the session expires.
         if let Ok(pending) = self.submit(Call::EndSession) {
-            let _ = pending.0.recv_timeout(limits::ATTEMPT_TIMEOUT);
+            let _ = Timeout::new(limits::ATTEMPT_TIMEOUT).receive(&pending.0);
         }
         if let Some(thread) = self.thread.take() {
             // A second `EndSession` stops the thread without waiting for an answer.

@@ -11,6 +11,7 @@ use std::io::{self, IoSlice};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use crate::countdown::Countdown;
 use crate::net::stream::{Listener, Stream};
 use crate::time::Time;
 use crate::types::Address;
@@ -80,6 +81,7 @@ impl HttpResponse {
 struct Connection {
     stream: Stream,
     since: Time,
+    countdown: Countdown,
     request: Vec<u8>,
     /// Whether all of the request has arrived.
     has_request: bool,
@@ -146,7 +148,7 @@ impl HttpServer {
                 let given = connection.process_request(self.is_on_loopback, &mut answer);
                 connection.begin_answer(given);
             }
-            let is_late = now.since(connection.since) >= TIMEOUT;
+            let is_late = connection.countdown.is_over(now);
             if connection.send() == Next::Keep && !is_late {
                 kept.push_back(connection);
             }
@@ -171,8 +173,14 @@ impl HttpServer {
                 self.connections.remove(silent);
             }
             let request = Vec::new();
-            let connection =
-                Connection { stream, since: now, request, has_request: false, sending: None };
+            let connection = Connection {
+                stream,
+                since: now,
+                countdown: Countdown::new(now, TIMEOUT),
+                request,
+                has_request: false,
+                sending: None,
+            };
             self.connections.push_back(connection);
         }
     }
@@ -348,7 +356,12 @@ mod tests {
         let text = ask(&mut server, &address, b"GET / HTTP/1.1\r\n\r\n");
         assert!(text.starts_with("HTTP/1.1 200 OK\r\n"), "{text}");
         assert!(server.connections.len() <= CONNECTIONS_MAX);
-        server.turn(clock::now() + TIMEOUT, echo);
+        let resumed = clock::now() + 2 * TIMEOUT;
+        server.turn(resumed, echo);
+        assert!(!server.connections.is_empty(), "a stall of the server does not count");
+        while server.turn_at <= resumed + TIMEOUT {
+            server.turn(server.turn_at, echo);
+        }
         assert!(server.connections.is_empty(), "their time is over");
         drop(silent);
     }

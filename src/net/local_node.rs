@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::address;
 use crate::args::DEFAULT_ADDRESS;
@@ -14,6 +14,7 @@ use crate::secret::SecretFile;
 use crate::types::{Address, ClusterId};
 
 use super::cluster_record::{LocalCluster, LocalClusters, RECORD_TIME};
+use super::timeout::Timeout;
 use super::{private, reach};
 
 /// The options of the node that a package has installed.
@@ -36,7 +37,7 @@ pub fn choose(nodes: Vec<Address>, secret: Option<PathBuf>) -> Result<Found, Str
     if !nodes.is_empty() {
         return Ok((nodes, secret));
     }
-    let until = Instant::now() + RECORD_TIME;
+    let mut timeout = Timeout::new(RECORD_TIME);
     loop {
         let usual = find(Vec::new(), secret.clone());
         if usual.0.iter().any(reach::listens) {
@@ -44,7 +45,7 @@ pub fn choose(nodes: Vec<Address>, secret: Option<PathBuf>) -> Result<Found, Str
         }
         let LocalClusters { mut clusters, is_node_starting } = LocalClusters::find();
         // `dfs-node & dfs put` means the new node, also if there is another cluster.
-        if is_node_starting && Instant::now() < until {
+        if is_node_starting && !timeout.is_over() {
             std::thread::sleep(POLL_INTERVAL);
             continue;
         }

@@ -43,6 +43,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use mio::{Events, Poll, Token, Waker};
 
+use crate::countdown::STALL_MIN;
 use crate::limits;
 use crate::link::{Frame, Hello, LinkAction, LinkEvent, LinkId, ProcessKind};
 use crate::net::connection::{Connection, Fault, Phase};
@@ -147,7 +148,10 @@ pub struct Net {
     next_incoming: u64,
     /// No deadline of any connection passes before this time.
     sweep_at: Time,
+    /// The system clock minus `stalled`. All deadlines of connections use it.
     now: Time,
+    /// For how long this process has not been running.
+    stalled: Duration,
 }
 
 impl Net {
@@ -186,6 +190,7 @@ impl Net {
             next_incoming: 1,
             sweep_at: Time::NEVER,
             now: clock::now(),
+            stalled: Duration::ZERO,
         })
     }
 
@@ -220,7 +225,7 @@ impl Net {
     /// Limits the traffic of `Lane::Bulk` (chunks), both directions together, to this number of
     /// bytes per second.
     pub fn set_rate(&mut self, bytes_per_second: Option<u64>) {
-        self.rate = bytes_per_second.map(|rate| RateMeter::new(rate, clock::now()));
+        self.rate = bytes_per_second.map(|rate| RateMeter::new(rate, self.now));
     }
 
     /// Lowers the limits of what clients can make this side keep, if the process may use only
@@ -293,10 +298,13 @@ impl Net {
         self.flush();
         let wait = self.plan_wait(timeout);
         match self.poll.poll(&mut self.events, wait) {
-            Err(error) if error.kind() != io::ErrorKind::Interrupted => return Err(error),
-            _ => {}
+            Ok(()) => self.advance_clock(wait.unwrap_or(Duration::MAX)),
+            // Linux interrupts the wait of a process that is stopped or frozen.
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {
+                self.advance_clock(Duration::ZERO)
+            }
+            Err(error) => return Err(error),
         }
-        self.now = clock::now();
         self.refresh_secret();
         self.on_events();
         if self.resolver.take_answers(self.now) {
@@ -336,24 +344,34 @@ impl Net {
 
     /// Writes as much of what is queued as the kernel accepts.
     pub fn flush(&mut self) {
-        self.now = clock::now();
+        self.advance_clock(Duration::ZERO);
         self.write_unsent();
+    }
+
+    /// Reads the clock after a wait of at most `planned`. If much more time has passed, this
+    /// process was stalled, and peers must not be disconnected for that.
+    fn advance_clock(&mut self, planned: Duration) {
+        let now = clock::now();
+        let gap = (now - self.stalled).since(self.now);
+        if gap > planned.saturating_add(STALL_MIN) {
+            self.stalled += gap - STALL_MIN;
+        }
+        self.now = now - self.stalled;
     }
 
     /// Called before an orderly end: writes all that is queued, for at most this long. Frames that
     /// arrive meanwhile are lost.
     pub fn finish(&mut self, at_most: Duration) -> io::Result<()> {
-        let end = clock::now() + at_most;
+        let mut timeout = timeout::Timeout::new(at_most);
         let mut ignored = Vec::new();
         loop {
             self.flush();
-            let left = end.since(clock::now());
-            if left.is_zero()
+            if timeout.is_over()
                 || self.connections.values().all(|connection| connection.sender.queued_bytes() == 0)
             {
                 return Ok(());
             }
-            self.poll(Some(left), &mut ignored)?;
+            self.poll(Some(timeout.next_wait()), &mut ignored)?;
             ignored.clear();
         }
     }
@@ -611,6 +629,21 @@ mod tests {
         let file = SecretFile::open(&path).unwrap();
         std::fs::remove_file(&path).unwrap();
         file
+    }
+
+    #[test]
+    fn a_stall_of_this_process_does_not_time_a_handshake_out() {
+        let (mut net, _, address) = listening();
+        let _peer = std::net::TcpStream::connect(address.to_string()).unwrap();
+        while net.connections.is_empty() {
+            net.poll(None, &mut Vec::new()).unwrap();
+        }
+        // As if the last turn had been long ago.
+        let then = net.now - 2 * limits::HANDSHAKE_TIMEOUT;
+        (net.now, net.sweep_at) = (then, then);
+        net.connections.values_mut().for_each(|connection| connection.since = then);
+        net.poll(Some(Duration::ZERO), &mut Vec::new()).unwrap();
+        assert_eq!(net.connections.len(), 1);
     }
 
     #[test]

@@ -5,9 +5,9 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, TcpStream, ToSocketAddrs};
-use std::sync::mpsc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use crossbeam_channel::unbounded;
 use mio::net::UnixStream;
 
 use crate::entropy;
@@ -18,6 +18,7 @@ use crate::types::{Address, ClusterId};
 
 use super::Net;
 use super::cluster_record::START_TIME;
+use super::timeout::Timeout;
 
 /// How long a host may take to accept or to refuse. Only one that is far away or gone takes longer.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(200);
@@ -39,9 +40,9 @@ pub(super) fn listens(address: &Address) -> bool {
 /// Returns whether all addresses refuse connections for this long, as they do if no process listens
 /// there. Returns at once if one does not.
 pub fn all_refuse(addresses: &[Address], time: Duration) -> bool {
-    let until = Instant::now() + time;
+    let mut timeout = Timeout::new(time);
     while addresses.iter().all(refuses) {
-        if Instant::now() >= until {
+        if timeout.is_over() {
             return true;
         }
         std::thread::sleep(RETRY_INTERVAL);
@@ -66,7 +67,7 @@ pub fn why_unreachable(addresses: &[Address], op_timeout: Duration) -> Option<Un
     }
     let start_time = START_TIME.min(op_timeout);
     let silence_max = SILENCE_MAX.min(op_timeout).max(ANSWER_TIMEOUT);
-    let (tell, told) = mpsc::channel();
+    let (tell, told) = unbounded();
     for (index, address) in addresses.iter().cloned().enumerate() {
         let tell = tell.clone();
         // In threads, because a host that is gone must not delay the others. Neither must a
@@ -85,12 +86,10 @@ pub fn why_unreachable(addresses: &[Address], op_timeout: Duration) -> Option<Un
         });
     }
     drop(tell);
-    let until = Instant::now() + silence_max.max(start_time) + ANSWER_TIMEOUT;
+    let mut timeout = Timeout::new(silence_max.max(start_time) + ANSWER_TIMEOUT);
     let mut answers = vec![Answer::None; addresses.len()];
     // Ends when all threads have, or too late.
-    while let Ok((index, answer)) =
-        told.recv_timeout(until.saturating_duration_since(Instant::now()))
-    {
+    while let Some((index, answer)) = timeout.receive(&told) {
         if answer == Answer::Listens {
             return None;
         }
@@ -116,9 +115,9 @@ pub fn why_unreachable(addresses: &[Address], op_timeout: Duration) -> Option<Un
 
 /// Whether one of these listens, as far as that shows within `ANSWER_TIMEOUT`. Tries them in turn.
 fn one_listens(addresses: &[Address]) -> bool {
-    let ((tell, told), addresses) = (mpsc::channel(), addresses.to_vec());
+    let ((tell, told), addresses) = (unbounded(), addresses.to_vec());
     std::thread::spawn(move || tell.send(addresses.iter().any(listens)));
-    told.recv_timeout(ANSWER_TIMEOUT) == Ok(true)
+    Timeout::new(ANSWER_TIMEOUT).receive(&told) == Some(true)
 }
 
 /// What came of the attempts to connect to an address. Of several answers, the last one counts.
@@ -133,17 +132,21 @@ enum Answer {
 /// Tries until a node listens there, for at most `start_time` if the host refuses. Otherwise for at
 /// most `silence_max`: the network of this machine may just be starting.
 fn first_answer(target: &Address, start_time: Duration, silence_max: Duration) -> Answer {
-    let begun = Instant::now();
+    let (mut start, mut silence) = (Timeout::new(start_time), Timeout::new(silence_max));
     loop {
-        let left = silence_max.saturating_sub(begun.elapsed());
-        match connect(target, left.max(RETRY_INTERVAL)) {
+        let connected = connect(target, silence_max);
+        let (has_started, is_silent) = (start.is_over(), silence.is_over());
+        match connected {
             Ok(()) => return Answer::Listens,
             Err(error) if is_refusal(&error) => {
-                if begun.elapsed() >= start_time {
+                if has_started {
                     return Answer::Refuses;
                 }
             }
-            Err(_) if begun.elapsed() >= silence_max => return Answer::None,
+            // The kernel goes on connecting during a stall, so its timeout counts in full.
+            Err(error) if is_silent || error.kind() == io::ErrorKind::TimedOut => {
+                return Answer::None;
+            }
             Err(_) => {}
         }
         std::thread::sleep(RETRY_INTERVAL);
@@ -197,9 +200,9 @@ pub(super) fn clusters(
     for (&link, address) in &asked {
         net.act(LinkAction::Connect { link, address: address.clone(), hello });
     }
-    let (until, mut events) = (Instant::now() + GREETING_TIMEOUT, Vec::new());
+    let (mut timeout, mut events) = (Timeout::new(GREETING_TIMEOUT), Vec::new());
     while !asked.is_empty()
-        && Instant::now() < until
+        && !timeout.is_over()
         && net.poll(Some(RETRY_INTERVAL), &mut events).is_ok()
     {
         for event in events.drain(..) {
@@ -316,7 +319,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let living = listener.local_addr().unwrap().to_string().parse().unwrap();
         let silent: Address = target.to_string().parse().unwrap();
-        let begun = Instant::now();
+        let begun = std::time::Instant::now();
         assert_eq!(why_unreachable(&[silent.clone(), living], Duration::MAX), None);
         assert!(begun.elapsed() < SILENCE_MAX);
         let unreachable = why_unreachable(slice::from_ref(&silent), Duration::ZERO).unwrap();

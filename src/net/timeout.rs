@@ -32,7 +32,7 @@ impl Timeout {
     }
 
     /// Waits for a message. Returns `None` at the timeout, or if all senders are gone.
-    pub fn receive<T>(mut self, channel: &Receiver<T>) -> Option<T> {
+    pub fn receive<T>(&mut self, channel: &Receiver<T>) -> Option<T> {
         loop {
             match channel.recv_timeout(self.next_wait()) {
                 Err(RecvTimeoutError::Timeout) if !self.is_over() => {}

@@ -14,6 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use dfs::countdown::Countdown;
 use dfs::limits;
 use dfs::time::Time;
 use dfs::types::InodeId;
@@ -53,7 +54,9 @@ struct Recall {
     /// Invalidations that the kernel has not carried out yet.
     remaining: usize,
     fell_back: bool,
-    /// When to fall back to invalidations that need no lock, or to stop waiting.
+    /// Runs until the fallback. While this process is stalled, the kernel cannot write pages back.
+    countdown: Countdown,
+    /// When to check the countdown or, after the fallback, to stop waiting.
     deadline: Time,
     inodes: Vec<InodeId>,
     /// Set if the kernel has names that the recall covers: the time when the last of them expires.
@@ -84,8 +87,8 @@ pub struct Invalidations {
     deadlines: BTreeSet<(Time, u64)>,
     /// Invalidations of inodes that the kernel did not know, and when to send them again.
     retries: BTreeSet<(Time, u64)>,
-    /// Since when the kernel has not known the inodes of these invalidations.
-    unknown_since: BTreeMap<u64, Time>,
+    /// For how much longer each of these invalidations is retried.
+    unknown: BTreeMap<u64, Countdown>,
     next_id: u64,
     outputs: VecDeque<InvalidationOutput>,
 }
@@ -132,9 +135,12 @@ impl Invalidations {
         needed.extend(entry.filter(|_| !fall_back_now));
         // If all names have to go, only the fallback can complete the recall.
         let remaining = needed.len() + usize::from(all_names);
-        let deadline = now + conditions.writeback_timeout.unwrap_or(limits::RECALL_WAIT_MAX);
-        self.recalls
-            .insert(id, Recall { remaining, fell_back: false, deadline, inodes, names_expire });
+        let timeout = conditions.writeback_timeout.unwrap_or(limits::RECALL_WAIT_MAX);
+        let countdown = Countdown::new(now, timeout);
+        let deadline = countdown.next_check();
+        let recall =
+            Recall { remaining, fell_back: false, countdown, deadline, inodes, names_expire };
+        self.recalls.insert(id, recall);
         self.deadlines.insert((deadline, id));
         let drops_pages = !too_many && !pages_locked;
         if drops_pages {
@@ -151,16 +157,18 @@ impl Invalidations {
     }
 
     /// Makes the kernel write back and drop parts of files. [`InvalidationOutput::RecallDone`] with
-    /// number `id` follows when it has done so, or at the deadline.
+    /// number `id` follows when it has done so, or when the countdown is over.
     pub fn begin_drop(
         &mut self,
         id: u64,
         mark: StaleMark,
         parts: Vec<KernelInvalidation>,
-        deadline: Time,
+        countdown: Countdown,
     ) {
+        let deadline = countdown.next_check();
         let (remaining, inodes) = (parts.len(), Vec::new());
-        let recall = Recall { remaining, fell_back: false, deadline, inodes, names_expire: None };
+        let recall =
+            Recall { remaining, fell_back: false, countdown, deadline, inodes, names_expire: None };
         self.recalls.insert(id, recall);
         self.deadlines.insert((deadline, id));
         for part in parts {
@@ -196,7 +204,7 @@ impl Invalidations {
     /// inode known, or the FORGET that ends it, may still be on its way. So the invalidation is
     /// retried.
     pub fn on_unknown_inode(&mut self, now: Time, id: u64) {
-        self.unknown_since.entry(id).or_insert(now);
+        self.unknown.entry(id).or_insert(Countdown::new(now, UNKNOWN_MAX));
         self.retries.insert((now + RETRY_DELAY, id));
     }
 
@@ -207,8 +215,7 @@ impl Invalidations {
             && at <= now
         {
             self.retries.pop_first();
-            let is_late =
-                self.unknown_since.get(&id).is_some_and(|since| now > *since + UNKNOWN_MAX);
+            let is_late = self.unknown.get_mut(&id).is_some_and(|left| left.is_over(now));
             match self.by_id.get(&id) {
                 Some(
                     KernelInvalidation::Inode { ino }
@@ -225,7 +232,7 @@ impl Invalidations {
 
     /// Called when the kernel has carried out an invalidation. `mark` is the newest mark now.
     pub fn on_invalidated(&mut self, id: u64, mark: StaleMark) {
-        self.unknown_since.remove(&id);
+        self.unknown.remove(&id);
         let Some(invalidation) = self.by_id.remove(&id) else { return };
         let sent =
             self.invalidations.remove(&invalidation).expect("both tables contain the invalidation");
@@ -262,8 +269,11 @@ impl Invalidations {
                 // All names have expired.
                 recall.names_expire = None;
                 self.finish_if_done(id);
-            } else {
+            } else if recall.countdown.is_over(now) {
                 self.fall_back(now, id, mark);
+            } else {
+                recall.deadline = recall.countdown.next_check();
+                self.deadlines.insert((recall.deadline, id));
             }
         }
     }
@@ -546,7 +556,29 @@ mod tests {
         table.begin_recall(Time(1), 7, mark(), vec![INO], None, RecallConditions::default());
         let (id, _) = take_sent(&mut table)[0];
         table.on_unknown_inode(Time(1), id);
-        table.retry(Time(1) + 2 * UNKNOWN_MAX, mark(), |_| true);
+        while table.in_flight() > 0 {
+            let now = table.retries.first().unwrap().0;
+            assert!(now <= Time(1) + UNKNOWN_MAX);
+            table.retry(now, mark(), |_| true);
+            table.on_unknown_inode(now, id);
+        }
         assert_eq!(completed(&mut table), [7]);
+    }
+
+    #[test]
+    fn a_stall_of_the_mount_does_not_end_the_wait_for_a_write_back() {
+        let (mut table, timeout) = (Invalidations::new(true), limits::MAPPED_RECALL_WAIT_MAX);
+        let conditions =
+            RecallConditions { writeback_timeout: Some(timeout), ..Default::default() };
+        table.begin_recall(Time(1), 7, mark(), vec![InodeId(5)], None, conditions);
+        let resumed = Time(1) + 3 * timeout;
+        let mut now = resumed;
+        table.on_deadline(now, mark());
+        while !table.recalls[&7].fell_back {
+            table.check_invariants();
+            now = table.next_deadline();
+            table.on_deadline(now, mark());
+        }
+        assert!((timeout / 2..=timeout).contains(&now.since(resumed)));
     }
 }

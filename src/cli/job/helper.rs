@@ -14,8 +14,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, TryRecvError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use dfs::net::timeout::Timeout;
 use dfs::types::Address;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -82,12 +83,13 @@ struct Heard {
 
 impl Read for Heard {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let timeout = PollTimeout::try_from(self.silence_max).unwrap_or(PollTimeout::MAX);
+        let mut timeout = Timeout::new(self.silence_max);
         loop {
-            match poll(&mut [PollFd::new(self.input.as_fd(), PollFlags::POLLIN)], timeout) {
-                Ok(0) => return Ok(0),
+            let wait = PollTimeout::try_from(timeout.next_wait()).unwrap_or(PollTimeout::MAX);
+            match poll(&mut [PollFd::new(self.input.as_fd(), PollFlags::POLLIN)], wait) {
+                Ok(0) if timeout.is_over() => return Ok(0),
+                Ok(0) | Err(Errno::EINTR) => {}
                 Ok(_) => return self.input.read(buffer),
-                Err(Errno::EINTR) => {}
                 Err(error) => return Err(error.into()),
             }
         }
@@ -232,12 +234,12 @@ impl Helper {
         };
         let thread = std::thread::Builder::new().name("ready".into()).spawn(read);
         thread.map_err(|error| format!("cannot start a thread: {error}"))?;
-        let until = now() + READY_TIMEOUT;
+        let mut timeout = Timeout::new(READY_TIMEOUT);
         loop {
             match line.recv_timeout(CHECK_INTERVAL) {
                 Ok(line) => return Ok(Some(line).filter(|line| !line.is_empty())),
                 Err(RecvTimeoutError::Disconnected) => return Ok(None),
-                Err(RecvTimeoutError::Timeout) if now() >= until => {
+                Err(RecvTimeoutError::Timeout) if timeout.is_over() => {
                     let why = self.last_words();
                     return Err(format!("its node has not joined within {READY_TIMEOUT:?}: {why}"));
                 }
@@ -359,11 +361,6 @@ fn prepare(directory: &Path) -> Result<(Vec<PathBuf>, PathBuf), String> {
 /// Removes those directories that are empty.
 fn remove_directories(made: &[PathBuf]) {
     made.iter().rev().for_each(|path| _ = fs::remove_dir(path));
-}
-
-#[allow(clippy::disallowed_methods)] // Waits in real time.
-fn now() -> Instant {
-    Instant::now()
 }
 
 #[cfg(test)]

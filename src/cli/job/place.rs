@@ -14,7 +14,9 @@ use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use dfs::net::timeout::Timeout;
 
 use serde::{Deserialize, Serialize};
 
@@ -123,7 +125,7 @@ impl Place {
     }
 
     fn lock(&self, operation: i32, timeout: Duration) -> Result<(), String> {
-        let until = Instant::now() + timeout;
+        let mut timeout = Timeout::new(timeout);
         loop {
             // SAFETY: a system call on an open descriptor.
             if unsafe { libc::flock(self.lock.as_raw_fd(), operation | libc::LOCK_NB) } == 0 {
@@ -133,7 +135,7 @@ impl Place {
             if error.kind() != io::ErrorKind::WouldBlock {
                 return Err(format!("cannot lock {}: {error}", self.path.display()));
             }
-            if Instant::now() >= until {
+            if timeout.is_over() {
                 return Err("another `dfs up` or `dfs down` is at work there; try again".into());
             }
             std::thread::sleep(POLL_INTERVAL);
@@ -201,7 +203,7 @@ impl Place {
     /// Sends the signal to the processes of the program, and waits for their end. Returns whether
     /// all have ended in time.
     fn end(&self, program: &str, signal: i32, timeout: Duration) -> bool {
-        let until = Instant::now() + timeout;
+        let mut timeout = Timeout::new(timeout);
         let running = self.processes(program).into_iter();
         let mut running: Vec<(u32, String)> =
             running.filter_map(|pid| Some((pid, start_time(pid)?))).collect();
@@ -212,7 +214,7 @@ impl Place {
         loop {
             // A process that ends has no command line any more, but still its memory and its port.
             running.retain(|(pid, started)| start_time(*pid).as_ref() == Some(started));
-            if running.is_empty() || Instant::now() >= until {
+            if running.is_empty() || timeout.is_over() {
                 return running.is_empty();
             }
             std::thread::sleep(POLL_INTERVAL);

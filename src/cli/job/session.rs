@@ -7,7 +7,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use dfs::net::timeout::Timeout;
 
 use crate::failure::error_text;
 use crate::interrupt;
@@ -212,16 +214,16 @@ impl Link {
     /// Returns the next line. While a cluster is starting, Ctrl-C ends the wait. An empty error
     /// means that the connection has ended.
     fn line(&mut self, purpose: Purpose) -> Result<String, String> {
-        let (mut until, mut seen) = (now() + ANSWER_TIMEOUT, 0);
+        let (mut timeout, mut seen) = (Timeout::new(ANSWER_TIMEOUT), 0);
         loop {
             let taken = self.taken.load(Ordering::Relaxed);
             if taken != seen {
-                (until, seen) = (now() + ANSWER_TIMEOUT, taken);
+                (timeout, seen) = (Timeout::new(ANSWER_TIMEOUT), taken);
             }
             match self.lines.recv_timeout(CHECK_INTERVAL) {
                 Ok(line) => return Ok(line),
                 Err(RecvTimeoutError::Disconnected) => return Err(String::new()),
-                Err(RecvTimeoutError::Timeout) if now() >= until => {
+                Err(RecvTimeoutError::Timeout) if timeout.is_over() => {
                     return Err(format!("it has not answered for {ANSWER_TIMEOUT:?}"));
                 }
                 Err(RecvTimeoutError::Timeout) if purpose == Purpose::Up => {
@@ -244,9 +246,9 @@ impl Link {
 
     /// Waits a moment for the end of the process. By then it has written why it ends.
     fn has_ended(&mut self) -> bool {
-        let until = now() + EXIT_TIMEOUT;
+        let mut timeout = Timeout::new(EXIT_TIMEOUT);
         while matches!(self.process.try_wait(), Ok(None)) {
-            if now() >= until {
+            if timeout.is_over() {
                 return false;
             }
             #[allow(clippy::disallowed_methods)] // Waits for a process.
@@ -276,9 +278,4 @@ fn check_processor(there: &str) -> Result<(), String> {
         need the same",
         there.trim()
     ))
-}
-
-#[allow(clippy::disallowed_methods)] // Waits in real time.
-fn now() -> Instant {
-    Instant::now()
 }
