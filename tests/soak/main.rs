@@ -8,12 +8,15 @@
 //! goes on for an hour; `DFS_SOAK_SEED=n` draws other faults; `DFS_SOAK_FAULTS=loss,kill` allows
 //! only these faults, `none` allows none; `DFS_SOAK_LOGS=DIRECTORY` keeps the logs of all processes
 //! if it fails. `crowd.rs` is another test on such machines.
+//! `endurance.rs` is a long test of a nearly full cluster.
 #![allow(clippy::disallowed_methods)]
 
+mod build_job;
 mod calls;
 #[path = "../common/mod.rs"]
 mod common;
 mod crowd;
+mod endurance;
 mod faults;
 // The simulation uses all of it. A soak never lists or exchanges names.
 #[allow(dead_code)]
