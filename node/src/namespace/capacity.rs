@@ -156,7 +156,8 @@ mod tests {
         for nodes in 3..7 {
             let mut namespace = cluster(nodes, Level::OWN);
             let charges = |namespace: &Namespace| {
-                let content = [1, 3].map(|n| Replicas(n).charge(1000, namespace.nominal_map()));
+                let content = [b"1", b"3"]
+                    .map(|n| Replicas::parse(n).unwrap().charge(1000, namespace.nominal_map()));
                 (content, namespace.namespace_charge(1000), namespace.space())
             };
             let before = charges(&namespace);

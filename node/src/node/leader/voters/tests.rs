@@ -28,6 +28,7 @@ fn healthy(node: u64) -> MemberStatus<'static> {
         halted: false,
         loses_records: false,
         has_only_copies: false,
+        slow: false,
         lot: node,
     }
 }
