@@ -89,9 +89,15 @@ impl Namespace {
         self.attempt(index, entry, OnSuccess::Keep)
     }
 
-    /// A dry run: whether the entry would panic if it were applied next.
-    pub(super) fn would_panic(&mut self, entry: &LogEntry) -> bool {
-        self.attempt(self.header.applied + 1, entry, OnSuccess::Undo).is_err()
+    /// Returns the entry without the items that panic in a dry run, see `quarantine`. Errors:
+    /// `Internal` if nothing is left.
+    pub(crate) fn without_panics(&mut self, entry: LogEntry) -> Result<LogEntry, Status> {
+        let (mut quarantine, next) =
+            (std::mem::take(&mut self.quarantine), self.header.applied + 1);
+        let rest =
+            quarantine.screen(entry, |part| self.attempt(next, part, OnSuccess::Undo).is_err());
+        self.quarantine = quarantine;
+        rest
     }
 
     /// For tests: commands that match panic after they have changed the state.

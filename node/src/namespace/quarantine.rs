@@ -15,7 +15,6 @@ use dfs::time::Time;
 use dfs::types::{ChunkHash, InodeId, NodeId, SessionId};
 
 use super::command::{Command, LogEntry};
-use super::state::Namespace;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// Most items that are quarantined in one interval. Beyond that, some are retried early.
@@ -133,6 +132,31 @@ impl Quarantine {
         self.blocked.iter().chain(&self.due)
     }
 
+    /// Returns the entry without the items that would panic. Whoever wants an item asks again as
+    /// long as the state shows that it is needed. Errors: `Internal` if nothing is left.
+    pub fn screen(
+        &mut self,
+        entry: LogEntry,
+        mut would_panic: impl FnMut(&LogEntry) -> bool,
+    ) -> Result<LogEntry, Status> {
+        if !self.is_active || matches!(entry.command, Command::Request { .. }) {
+            return Ok(entry);
+        }
+        let items = items_of(&entry.command);
+        let mut kept: Vec<usize> = (0..items.len()).filter(|&at| !self.blocks(items[at])).collect();
+        let any_panics = !kept.is_empty() && would_panic(&select(&entry, &kept));
+        kept.retain(|&at| {
+            let panics = any_panics && would_panic(&select(&entry, &[at]));
+            self.record(items[at], panics);
+            !panics
+        });
+        // Items may panic only together, like two files that share a chunk with a wrong count.
+        while any_panics && kept.len() > 1 && would_panic(&select(&entry, &kept)) {
+            kept.truncate(kept.len() / 2);
+        }
+        if kept.is_empty() { Err(Status::Internal) } else { Ok(select(&entry, &kept)) }
+    }
+
     fn record(&mut self, item: WorkItem, has_panicked: bool) {
         let is_new = !self.due.remove(&item);
         if !has_panicked {
@@ -145,30 +169,6 @@ impl Quarantine {
             self.blocked.pop_first();
         }
         self.blocked.insert(item);
-    }
-}
-
-impl Namespace {
-    /// Returns the entry without the items that would panic. Whoever wants an item asks again as
-    /// long as the state shows that it is needed. Errors: `Internal` if nothing is left.
-    pub(crate) fn without_panics(&mut self, entry: LogEntry) -> Result<LogEntry, Status> {
-        if !self.quarantine.is_active || matches!(entry.command, Command::Request { .. }) {
-            return Ok(entry);
-        }
-        let items = items_of(&entry.command);
-        let mut kept: Vec<usize> =
-            (0..items.len()).filter(|&at| !self.quarantine.blocks(items[at])).collect();
-        let any_panics = !kept.is_empty() && self.would_panic(&select(&entry, &kept));
-        kept.retain(|&at| {
-            let panics = any_panics && self.would_panic(&select(&entry, &[at]));
-            self.quarantine.record(items[at], panics);
-            !panics
-        });
-        // Items may panic only together, like two files that share a chunk with a wrong count.
-        while any_panics && kept.len() > 1 && self.would_panic(&select(&entry, &kept)) {
-            kept.truncate(kept.len() / 2);
-        }
-        if kept.is_empty() { Err(Status::Internal) } else { Ok(select(&entry, &kept)) }
     }
 }
 

@@ -47,10 +47,9 @@ use dfs::wire::message::{RaftKind, RaftMessage, Relay};
 
 pub use convert::Configuration;
 use log::Log;
-use progress::Progress;
 use proof::Proof;
 pub use settings::Settings;
-use state::{Bundle, Followed, Transfer};
+use state::{Bundle, Followed, Progress, Transfer};
 
 /// A follower that lacks at most this many entries counts as caught up.
 const CAUGHT_UP_ENTRIES: u64 = 256;

@@ -6,28 +6,12 @@
 
 use std::time::Duration;
 
-use dfs::time::Time;
-use dfs::types::NodeId;
-
 use super::RaftGroup;
 
 /// A leader steps down after so many election timeouts without progress.
 const STALL_TIMEOUTS: u32 = 2;
 /// It then asks for no votes for so many, which suffices for an election with a split vote.
 const ABSTAIN_TIMEOUTS: u32 = 4;
-
-/// The progress of replication.
-#[derive(Debug, Default)]
-pub(super) struct Progress {
-    /// The last entry that a quorum has. Unlike the commit index, it advances while the followers
-    /// of a new leader catch up.
-    replicated: u64,
-    stalled_for: Duration,
-    /// The member to which a snapshot is being sent.
-    pub snapshot_to: Option<NodeId>,
-    /// This node sends no pre-vote requests before this time.
-    pub abstains_until: Time,
-}
 
 impl RaftGroup {
     /// Called at each tick, so pauses of this process do not count.

@@ -1,6 +1,9 @@
 //! What a member remembers besides the state of the library.
 
+use std::time::Duration;
+
 use dfs::time::Time;
+use dfs::types::NodeId;
 
 /// A snapshot for a follower, from the request for it until the follower has the whole log.
 #[derive(Debug, Default)]
@@ -43,4 +46,17 @@ pub(super) struct Followed {
     pub missed: Option<Time>,
     /// When this node will ask for votes.
     pub asks_at: Option<Time>,
+}
+
+/// The progress of replication, see `progress`.
+#[derive(Debug, Default)]
+pub(super) struct Progress {
+    /// The last entry that a quorum has. Unlike the commit index, it advances while the followers
+    /// of a new leader catch up.
+    pub replicated: u64,
+    pub stalled_for: Duration,
+    /// The member to which a snapshot is being sent.
+    pub snapshot_to: Option<NodeId>,
+    /// This node sends no pre-vote requests before this time.
+    pub abstains_until: Time,
 }
