@@ -68,6 +68,15 @@ groups:
           description: >-
             Resume or end stopped mounts. If there are none, report the leader's log.
 
+      - alert: DfsWorkQuarantined
+        expr: max(dfs_cluster_problems{code="WORK_QUARANTINED"}) > 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: A bug makes a background task fail
+          description: >-
+            `dfs status` names the task. Other work continues. Report the leader's log.
+
       - alert: DfsReserveInUse
         expr: max(dfs_cluster_problems{code="RESERVE_IN_USE"}) > 0
         for: 15m
