@@ -73,7 +73,7 @@ impl Member {
         ip.map_or(name, |ip| ip.to_string())
     }
 
-    /// The member as the map of a cluster at that level lists it: without a zone of its own, it gets
+    /// The member as the map of a cluster at that level lists it: if it has no zone, it gets
     /// one for its host. Because the zone is in the map, older clients keep replicas apart, too.
     pub fn with_default_zone(mut self, level: Level) -> Member {
         if level >= HOST_ZONES_SINCE && self.zone.is_empty() {

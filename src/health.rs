@@ -285,10 +285,9 @@ fn about_cluster(code: Code, report: &StatusReport, leaderless: Option<&str>) ->
     }
 }
 
-/// The chunks whose holders are all gone, as opposed to stalled or cut off. Only the leader can tell
-/// the two apart, so other nodes leave the verdict to it while there is one.
+/// The chunks whose holders are all gone, as opposed to stalled or cut off.
 pub fn lost_chunks(report: &StatusReport) -> u64 {
-    if !report.repair.known || !report.from_leader && report.leader.is_some() {
+    if !report.repair.known {
         return 0;
     }
     report.repair.lost_chunks.saturating_sub(report.findings.0.unavailable_chunks)

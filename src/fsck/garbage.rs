@@ -23,8 +23,8 @@ impl<P: Probe> Run<'_, P> {
         let removed = slice.inode_counts.iter().filter(|counts| {
             slice.orphans > 0 && counts.names == 0 && counts.entries < 0 && counts.ino != ROOT
         });
-        let room = COMMAND_VISITS_MAX - self.removed_directories.len();
-        self.removed_directories.extend(removed.map(|counts| counts.ino).take(room));
+        let room = COMMAND_VISITS_MAX - self.open.removed_directories.len();
+        self.open.removed_directories.extend(removed.map(|counts| counts.ino).take(room));
     }
 
     pub(super) fn find_garbage(&mut self, timeout: Duration) -> Result<(), Status> {
@@ -47,7 +47,7 @@ impl<P: Probe> Run<'_, P> {
 
     /// How many removed directories are left once none has changed for `timeout`.
     fn count_stuck_directories(&mut self, timeout: Duration) -> Result<u64, Status> {
-        let mut inos: Vec<InodeId> = std::mem::take(&mut self.removed_directories);
+        let mut inos: Vec<InodeId> = std::mem::take(&mut self.open.removed_directories);
         inos.retain(|&ino| !self.probe.is_linked(ino));
         let (mut before, mut unchanged) = (Vec::new(), Duration::ZERO);
         loop {

@@ -140,13 +140,8 @@ impl Report {
 /// Checks the cluster. Waits for repair until there has been no progress for `timeout`. Returns an
 /// error only if the leader does not answer.
 pub fn run(probe: &mut impl Probe, timeout: Duration) -> Result<Report, Status> {
-    let mut run = Run {
-        probe,
-        report: Report::default(),
-        applied: 0,
-        open: OpenFindings::default(),
-        removed_directories: Vec::new(),
-    };
+    let mut run =
+        Run { probe, report: Report::default(), applied: 0, open: OpenFindings::default() };
     run.walk_tables()?;
     run.ask_nodes()?;
     run.settle(timeout)?;
@@ -162,6 +157,7 @@ struct OpenFindings {
     unreferenced: BTreeMap<NodeId, Vec<Upload>>,
     weak: BTreeSet<ChunkHash>,
     unreadable: BTreeSet<ChunkHash>,
+    removed_directories: Vec<InodeId>,
 }
 
 impl OpenFindings {
@@ -186,7 +182,6 @@ struct Run<'p, P> {
     /// to there.
     applied: u64,
     open: OpenFindings,
-    removed_directories: Vec<InodeId>,
 }
 
 impl<P: Probe> Run<'_, P> {

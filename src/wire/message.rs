@@ -646,13 +646,13 @@ pub struct StatusReport {
     pub findings: Since<23, Findings>,
 }
 
-/// Problems that the leader has observed over time. Empty in the reports of other nodes.
+/// Problems that the node has observed over time. Other nodes than the leader only count chunks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Findings {
     /// Members that answer heartbeats, but transfer data much more slowly than the others.
     pub slow_nodes: Vec<NodeId>,
-    /// Those of `RepairReport::lost_chunks` that have a holder which is only silent, and may return.
+    /// Those of `RepairReport::lost_chunks` with a holder that is only silent, and may return.
     pub unavailable_chunks: u64,
     /// Under-replicated chunks for which no node has room.
     pub blocked_chunks: u64,

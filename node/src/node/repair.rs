@@ -14,21 +14,21 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use dfs::capacity::chunk_charge;
-use dfs::cluster_map::ClusterMap;
+use dfs::cluster_map::{ClusterMap, MemberState};
 use dfs::level::Needs;
 use dfs::limits;
 use dfs::placement;
 use dfs::status::Status;
 use dfs::time::Time;
 use dfs::types::{ByteRange, ChunkHash, NodeId, UploadId};
-use dfs::wire::message::{CopyOrder, Failure, HeldCopy, RepairReport, Request};
+use dfs::wire::message::{CopyOrder, Failure, Findings, HeldCopy, RepairReport, Request};
 
 use super::config::Sabotage;
 use super::io::{Io, Purpose, Stage};
 use super::replica::Replica;
 use crate::chunk::ChunkStore;
 use crate::namespace::{Command, Namespace, PlacedChunk};
-use crate::repair::{Announcements, Budget, LocalNode, Planner, Risks, Task, space_needed};
+use crate::repair::{Announcements, Budget, LocalNode, Planner, Task, space_needed};
 
 /// Most copies that a node fetches at a time, and the memory for them. Below both limits one more
 /// copy may start, even if it exceeds the second.
@@ -46,6 +46,8 @@ const BUSY_PAUSE: Duration = Duration::from_millis(20);
 /// over millions of chunks takes a second, in which nodes can copy already.
 const ORDERS_MIN: usize = 64;
 const REMINDERS_MIN: usize = 1024;
+/// How long a dead member is expected back: enough for a reboot.
+pub(super) const ABSENCE_MAX: Duration = Duration::from_secs(600);
 /// The pace of repair is measured over this time.
 const PACE_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -70,6 +72,8 @@ pub(super) struct Repair {
     /// chunk, or at the first one. `None` if it has ended.
     unchecked: Option<Option<ChunkHash>>,
     pace: Pace,
+    /// Dead members that may hold the only replica of a chunk, and since when.
+    needed_since: BTreeMap<NodeId, Time>,
     /// The nodes that have got orders, if a test lets this node send them only once.
     ordered: BTreeSet<NodeId>,
 }
@@ -117,6 +121,7 @@ impl Repair {
             low_on_space: BTreeMap::new(),
             unchecked: None,
             pace: Pace::default(),
+            needed_since: BTreeMap::new(),
             ordered: BTreeSet::new(),
         }
     }
@@ -169,6 +174,7 @@ impl Repair {
         }
         self.planner.on_copied(namespace.copied_bytes());
         if has_tree && self.planner.is_due(now, namespace.map().epoch) {
+            self.classify_dead_holders(io, namespace);
             let room = free_bytes(io, chunks, namespace);
             let contains = |hash: &ChunkHash| chunks.contains(hash);
             let is_leader = replica.leader() == Some(io.id);
@@ -500,13 +506,28 @@ impl Repair {
         namespace.chunks_on(node) > 0 && self.planner.backlog().is_none_or(|found| found.lost > 0)
     }
 
-    /// As leader: sets the dead members whose chunks count as lost, not as unavailable.
-    pub fn set_gone(&mut self, gone: BTreeSet<NodeId>) {
-        self.planner.gone = gone;
+    /// Tells the planner which dead holders will not return with their RAM. Their chunks count as
+    /// lost, those of the others as unavailable.
+    fn classify_dead_holders(&mut self, io: &mut Io, namespace: &Namespace) {
+        let (now, members) = (io.now, namespace.map().members.iter());
+        let dead = members.filter(|member| member.state == MemberState::Dead);
+        let needed = dead.map(|member| member.id).filter(|&node| self.may_need(namespace, node));
+        let since = |node| self.needed_since.get(&node).copied().unwrap_or(now);
+        self.needed_since = needed.map(|node| (node, since(node))).collect();
+        let gone = self
+            .needed_since
+            .iter()
+            .filter(|(node, since)| now.since(**since) >= ABSENCE_MAX || io.has_exited(**node));
+        self.planner.gone = gone.map(|(node, _)| *node).collect();
     }
 
-    pub fn risks(&self) -> Risks {
-        self.planner.risks()
+    /// What the last walk has found that repair cannot put right.
+    pub fn findings(&self) -> Findings {
+        let (risks, mut findings) = (self.planner.risks(), Findings::default());
+        findings.unavailable_chunks = risks.unavailable;
+        findings.blocked_chunks = risks.blocked;
+        findings.colocated_chunks = risks.colocated;
+        findings
     }
 
     /// Copies that are missing in the cluster, as this node's last walk saw it.
@@ -521,7 +542,7 @@ impl Repair {
             misplaced_chunks: backlog.misplaced,
             misplaced_bytes: backlog.misplaced_bytes,
             lost_chunks: backlog.lost,
-            seconds_left: (left > 0 && rate > 0 && self.risks().blocked == 0)
+            seconds_left: (left > 0 && rate > 0 && self.planner.risks().blocked == 0)
                 .then(|| left.div_ceil(rate)),
         }
     }

@@ -58,7 +58,7 @@ impl Node {
                 differ: self.replica.trees.differ,
                 is_store: Since(self.is_ready() && self.replica.outside.is_some()),
             }),
-            findings: Since(findings.unwrap_or_default()),
+            findings: Since(findings.unwrap_or_else(|| self.storage.repair.findings())),
         }
     }
 

@@ -23,4 +23,3 @@ mod tests;
 pub use announcements::Announcements;
 pub use budget::Budget;
 pub use planner::{Backlog, LocalNode, Planner, Task, space_needed};
-pub(crate) use risks::Risks;

@@ -112,7 +112,7 @@ pub struct Planner {
     finished: Option<Backlog>,
     finished_risks: Risks,
     shared_hosts: SharedHosts,
-    /// Dead members that will not return with their RAM, as far as the leader knows.
+    /// Dead members that will not return with their RAM.
     pub(crate) gone: BTreeSet<NodeId>,
     /// The same for `Findings::only_on`. `None` unless this node led during the whole walk.
     finished_only_on: Option<BTreeMap<NodeId, u64>>,

@@ -1,6 +1,6 @@
-//! Members that were declared dead: whether they may still return, and when they are retired.
+//! Retires members that have been dead for a long time.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use dfs::capacity::capacity;
@@ -12,12 +12,9 @@ use dfs::types::NodeId;
 
 use crate::namespace::{Command, Namespace};
 use crate::node::io::Io;
-use crate::node::repair::Repair;
+use crate::node::repair::{ABSENCE_MAX, Repair};
 use crate::node::replica::Replica;
 use crate::node::tasks::LeaderTask;
-
-/// How long a dead member is expected back: enough for a reboot.
-const RETIRE_AFTER: Duration = Duration::from_secs(600);
 
 #[derive(Default)]
 pub struct Absences {
@@ -26,7 +23,7 @@ pub struct Absences {
 }
 
 impl Absences {
-    pub fn advance(&mut self, io: &mut Io, replica: &mut Replica, repair: &mut Repair) {
+    pub fn advance(&mut self, io: &Io, replica: &mut Replica, repair: &Repair) {
         let (now, namespace) = (io.now, &replica.namespace);
         let dead =
             namespace.map().members.iter().filter(|member| {
@@ -34,18 +31,10 @@ impl Absences {
             });
         let since = |node| self.since.get(&node).copied().unwrap_or(now);
         self.since = dead.map(|member| (member.id, since(member.id))).collect();
-        let (mut gone, mut retirable) = (BTreeSet::new(), None);
-        for (&node, &since) in &self.since {
-            let is_overdue = now.since(since) >= RETIRE_AFTER;
-            let is_needed = repair.may_need(namespace, node);
-            if is_overdue || is_needed && io.has_exited(node) {
-                gone.insert(node);
-            }
-            if is_overdue && !is_needed && has_room_without(namespace, node) {
-                retirable = Some(node);
-            }
-        }
-        repair.set_gone(gone);
+        let overdue = self.since.iter().filter(|(_, since)| now.since(**since) >= ABSENCE_MAX);
+        let retirable = overdue
+            .map(|(node, _)| *node)
+            .find(|&node| !repair.may_need(namespace, node) && has_room_without(namespace, node));
         if let Some(node) = retirable.filter(|_| namespace.level() >= RETIREMENT_SINCE) {
             replica.propose_task(io, LeaderTask::Retire, Command::Retire(Needs(node)));
         }

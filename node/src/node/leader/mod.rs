@@ -179,7 +179,7 @@ impl Leader {
         }
         setup::set_up_cluster(io, replica, forming);
         self.members.advance(io, replica, storage, self.term);
-        self.absences.advance(io, replica, &mut storage.repair);
+        self.absences.advance(io, replica, &storage.repair);
         self.members.propose_voters(io, replica, storage, forming.formed_index);
         trees::advance(io, replica, &mut self.members);
         level::raise_when_stable(io, replica, &mut self.members, storage);
@@ -213,14 +213,10 @@ impl Leader {
         self.admission.caching.gate.recalls.restart(now);
     }
 
-    /// The problems that only the leader knows of.
+    /// The findings of repair, and those that only the leader has.
     pub fn findings(&self, io: &Io, replica: &Replica, storage: &Storage) -> Findings {
-        let mut findings = Findings::default();
-        let risks = storage.repair.risks();
+        let mut findings = storage.repair.findings();
         findings.slow_nodes = self.members.slow_nodes(io).collect();
-        findings.unavailable_chunks = risks.unavailable;
-        findings.blocked_chunks = risks.blocked;
-        findings.colocated_chunks = risks.colocated;
         findings.leaked_inodes = self.leak_check.leaked(&replica.namespace);
         let quarantined = || replica.namespace.quarantine.items();
         findings.quarantined = quarantined().take(NAMED_MAX).map(ToString::to_string).collect();
