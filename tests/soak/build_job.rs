@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use dfs::random::Random;
@@ -18,6 +18,9 @@ use crate::common::{TempDir, dfs_with};
 const OBJECTS: u64 = 1100;
 /// Keeps the jobs from saturating a small machine.
 const PAUSE: Duration = Duration::from_secs(2);
+
+/// A cluster refuses saves and restores while a restore is running.
+static BACKUP: Mutex<()> = Mutex::new(());
 
 /// The hash of each file below a directory. Directories have that of no bytes.
 type Hashes = BTreeMap<PathBuf, blake3::Hash>;
@@ -84,9 +87,9 @@ impl Job {
         self.verify(&tree, &built);
 
         let saves = TempDir::new();
-        self.dfs(&["save", text(saves.path()), &fork]);
+        self.backup("save", saves.path(), &fork);
         self.delete(&fork, random);
-        self.dfs(&["restore", text(saves.path()), &fork]);
+        self.backup("restore", saves.path(), &fork);
         self.verify(&fork, &changed);
         self.delete(&self.name, random);
     }
@@ -133,6 +136,11 @@ impl Job {
     /// changes to whoever needs them meanwhile.
     fn sync(&self) {
         File::open(&self.mount).unwrap().sync_all().unwrap();
+    }
+
+    fn backup(&self, command: &str, saves: &Path, path: &str) {
+        let _exclusive = BACKUP.lock().expect("no other job has failed");
+        self.dfs(&[command, text(saves), path]);
     }
 
     fn dfs(&self, arguments: &[&str]) {
