@@ -164,7 +164,11 @@ impl Namespace {
 
     /// The space that `df` shows there: what the quota leaves, if there is one.
     pub fn space_in(&self, ino: InodeId) -> Space {
-        let space = self.space();
+        self.limit_by_quota(ino, self.space())
+    }
+
+    /// Reduces the space of the cluster to what the quota there leaves.
+    pub(crate) fn limit_by_quota(&self, ino: InodeId, space: Space) -> Space {
         let quota = self.store.quotas_with(ino).next();
         let Some(own) = quota.and_then(|quota| self.store.own_quota(quota)) else {
             return space;

@@ -215,13 +215,18 @@ impl Namespace {
 
     /// The space that `df` shows.
     pub fn space(&self) -> Space {
+        self.space_within(self.capacity())
+    }
+
+    /// The same if the cluster had this capacity.
+    pub(crate) fn space_within(&self, capacity: u64) -> Space {
         let usage = self.store.usage();
         let namespace_free =
             self.limits().namespace_bytes_max.saturating_sub(usage.namespace_bytes);
         // Space of deleted files counts as free at once, although nodes take a moment to free it:
         // writers wait for that. Space that sessions have reserved and not used also counts as
         // free: they return it before a client gets "no space".
-        let (capacity, used) = (self.capacity(), self.used());
+        let used = self.used();
         Space {
             capacity: capacity.max(used),
             used,

@@ -9,6 +9,7 @@ use dfs::level::Needs;
 use dfs::limits;
 use dfs::time::Time;
 use dfs::types::NodeId;
+use dfs::wire::namespace::Space;
 
 use crate::namespace::{Command, Namespace};
 use crate::node::io::Io;
@@ -22,15 +23,17 @@ pub struct Absences {
     since: BTreeMap<NodeId, Time>,
 }
 
+/// The dead members that are not retired.
+fn absent(namespace: &Namespace) -> impl Iterator<Item = NodeId> {
+    let dead = namespace.map().members.iter().filter(|member| member.state == MemberState::Dead);
+    dead.map(|member| member.id).filter(|&node| !namespace.is_retired(node))
+}
+
 impl Absences {
     pub fn advance(&mut self, io: &Io, replica: &mut Replica, repair: &Repair) {
         let (now, namespace) = (io.now, &replica.namespace);
-        let dead =
-            namespace.map().members.iter().filter(|member| {
-                member.state == MemberState::Dead && !namespace.is_retired(member.id)
-            });
         let since = |node| self.since.get(&node).copied().unwrap_or(now);
-        self.since = dead.map(|member| (member.id, since(member.id))).collect();
+        self.since = absent(namespace).map(|node| (node, since(node))).collect();
         let overdue = self.since.iter().filter(|(_, since)| now.since(**since) >= ABSENCE_MAX);
         let retirable = overdue
             .map(|(node, _)| *node)
@@ -43,8 +46,20 @@ impl Absences {
     /// Whether capacity is missing because of members that may only be stalled. Writes that do not
     /// fit should then wait for them.
     pub fn is_space_coming(&self, now: Time, namespace: &Namespace) -> bool {
-        namespace.capacity() < namespace.nominal_capacity()
-            && self.since.values().any(|since| now.since(*since) < limits::OP_TIMEOUT)
+        // A member that was declared dead since the last round is not listed yet.
+        let is_recent =
+            |node| self.since.get(&node).is_none_or(|since| now.since(*since) < limits::OP_TIMEOUT);
+        namespace.capacity() < namespace.nominal_capacity() && absent(namespace).any(is_recent)
+    }
+
+    /// The space that clients see. While writes wait for stalled members, it includes these, or
+    /// programs that check the free space first would give up.
+    pub fn space(&self, now: Time, namespace: &Namespace) -> Space {
+        if self.is_space_coming(now, namespace) {
+            namespace.space_within(namespace.nominal_capacity())
+        } else {
+            namespace.space()
+        }
     }
 
     pub fn on_pause(&mut self, pause: Duration) {

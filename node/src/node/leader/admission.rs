@@ -23,6 +23,7 @@ use dfs::types::{InodeId, Rights, SessionId, Term};
 use dfs::wire::message::{Recall, Response};
 use dfs::wire::namespace::{Op, OpReply, Query, QueryReply, SyncStage};
 
+use super::absences::Absences;
 use super::caching::{Caching, table_max};
 use super::claims;
 use super::gate::{ForeignRead, PendingOp};
@@ -57,6 +58,7 @@ enum Decision {
 
 /// The leader's knowledge of how sessions use files. All decisions are based on it.
 pub struct Admission {
+    pub absences: Absences,
     pub caching: Caching,
     pub open_files: OpenFiles,
     pub locks: LockQueues,
@@ -66,6 +68,7 @@ pub struct Admission {
 impl Admission {
     pub fn new(io: &Io, replica: &Replica, term: Term) -> Self {
         Admission {
+            absences: Absences::default(),
             caching: Caching::new(io, replica, term),
             open_files: OpenFiles::new(table_max(&replica.namespace)),
             locks: LockQueues::default(),
@@ -520,8 +523,11 @@ impl Admission {
             Query::Reclaim { term, open, rights, last } => self
                 .reclaim(namespace, *term, session, open, rights, *last)
                 .map(|()| QueryReply::Done),
-            Query::Space => Ok(QueryReply::Space(namespace.space())),
-            Query::SpaceIn(Needs(ino)) => Ok(QueryReply::Space(namespace.space_in(*ino))),
+            Query::Space => Ok(QueryReply::Space(self.absences.space(io.now, namespace))),
+            Query::SpaceIn(Needs(ino)) => {
+                let space = self.absences.space(io.now, namespace);
+                Ok(QueryReply::Space(namespace.limit_by_quota(*ino, space)))
+            }
             Query::Sync(_) => Ok(QueryReply::Done),
             Query::TestLock { ino, kind, key, range, mode } => {
                 let owner = LockOwner { kind: *kind, session, key: *key };

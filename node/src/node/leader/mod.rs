@@ -54,7 +54,6 @@ use super::storage::Storage;
 use super::tasks::{LeaderTask, LeaderTasks};
 use crate::namespace::{Command, Effect, Namespace};
 
-use absences::Absences;
 use admission::Admission;
 use busiest::Busiest;
 use caching::{Caching, table_max};
@@ -81,7 +80,6 @@ pub struct Leader {
     pub members: Members,
     pub first_clients: FirstClients,
     departures: Departures,
-    absences: Absences,
     admission: Admission,
     orphans: Orphans,
     leak_check: LeakCheck,
@@ -116,7 +114,6 @@ impl Leader {
             members: Members::new(predecessor),
             first_clients: FirstClients::default(),
             departures: Departures::default(),
-            absences: Absences::default(),
             admission: Admission::new(io, replica, term),
             orphans: Orphans::default(),
             leak_check: LeakCheck::default(),
@@ -179,7 +176,7 @@ impl Leader {
         }
         setup::set_up_cluster(io, replica, forming);
         self.members.advance(io, replica, storage, self.term);
-        self.absences.advance(io, replica, &storage.repair);
+        self.admission.absences.advance(io, replica, &storage.repair);
         self.members.propose_voters(io, replica, storage, forming.formed_index);
         trees::advance(io, replica, &mut self.members);
         level::raise_when_stable(io, replica, &mut self.members, storage);
@@ -203,7 +200,7 @@ impl Leader {
     /// Called after this process was paused. All other nodes seemed silent meanwhile, so every
     /// timeout is extended or starts again.
     pub fn on_pause(&mut self, now: Time, pause: Duration) {
-        self.absences.on_pause(pause);
+        self.admission.absences.on_pause(pause);
         self.first_clients.on_pause(pause);
         self.orphans.on_pause(pause);
         self.leak_check.on_pause(pause);
@@ -492,7 +489,7 @@ impl Leader {
     /// Called before the effects of the entry are handled.
     pub fn on_applied(&mut self, io: &Io, replica: &mut Replica, applied: &Applied) {
         let Applied { term, command, result, .. } = *applied;
-        let Admission { caching, open_files, locks } = &mut self.admission;
+        let Admission { caching, open_files, locks, .. } = &mut self.admission;
         if term == self.term {
             if !caching.has_whole_log {
                 caching.on_log_applied(&replica.namespace);
@@ -543,7 +540,7 @@ impl Leader {
             self.admission.on_crowded(io, &replica.namespace, quota);
             return replica.tasks.run_round_at(now);
         }
-        let Admission { caching, open_files, locks } = &mut self.admission;
+        let Admission { caching, open_files, locks, .. } = &mut self.admission;
         match effect {
             Effect::Deleted { hash, upload_id, holders } => {
                 for holder in holders {
@@ -707,7 +704,7 @@ impl Leader {
     /// [`Self::check_space`].
     fn check_refusal(&mut self, io: &mut Io, namespace: &Namespace, command: &Command) -> Status {
         let mut is_space_coming = orphans::is_space_coming(namespace, &self.admission.open_files)
-            || self.absences.is_space_coming(io.now, namespace);
+            || self.admission.absences.is_space_coming(io.now, namespace);
         if !is_space_coming && let Command::Request { session, op, .. } = command {
             is_space_coming = self.shortage.ask_for_reserved_space(io, namespace, *session, op);
         }
