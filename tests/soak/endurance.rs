@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use crate::build_job::{Job, Sources};
 use crate::calls::Run;
-use crate::common::posix::statvfs;
+use crate::common::posix::{remove_xattr, statvfs};
 use crate::common::strangers::resident;
 use crate::common::{
     self, Cluster, Mount, Node, Starting, number, random_bytes, send_signal, wait_until,
@@ -35,7 +35,7 @@ const STALL_MS_MAX: u64 = 5000;
 const CALM: Duration = Duration::from_secs(4);
 /// Longest wait for repair, for garbage collection, and for a node to leave.
 const SETTLES_WITHIN: Duration = Duration::from_secs(120);
-/// How much the resident memory of a process may vary without a leak.
+/// How much the resident memory of a mount may vary without a leak.
 const MEMORY_NOISE: u64 = 16 << 20;
 
 /// Mounts are dropped before their nodes.
@@ -75,6 +75,8 @@ fn a_busy_nearly_full_cluster_neither_leaks_nor_fails_a_call() {
     soak.wait_until_healthy();
     soak.cluster.dfs_ok(&["fsck"]);
     fs::remove_dir_all(soak.mounts[2].path().join("ballast")).unwrap();
+    // `dfs save` records the time of the last saves there.
+    remove_xattr(soak.mounts[2].path(), "trusted.dfs.saves").unwrap();
     settle(&format!("back at {empty}"), || soak.usage(), |usage| *usage == empty);
     soak.run.say(&format!("emptied: {empty}"));
     soak.cluster.dfs_ok(&["fsck"]);
@@ -253,7 +255,9 @@ fn check_memory(earlier: &[u64], later: &[u64]) {
         println!("{}: {} MiB, then {} MiB", process_name(index), earlier >> 20, later >> 20);
     }
     for (index, (earlier, later)) in processes() {
-        assert!(*later <= earlier + MEMORY_NOISE, "{} grows", process_name(index));
-        assert!(index >= NODES || *later <= NODE_MEMORY, "node {index} exceeds its budget");
+        // A node keeps memory that it has used once, and repair during stalls fills it up to its
+        // budget. A leak would come on top of that.
+        let limit = if index < NODES { NODE_MEMORY } else { earlier + MEMORY_NOISE };
+        assert!(*later <= limit, "{} has grown beyond {} MiB", process_name(index), limit >> 20);
     }
 }
