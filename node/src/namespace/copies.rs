@@ -107,8 +107,12 @@ impl Namespace {
         for snapshots in self.store.snapshots_after(after).filter(is_there) {
             let directory = self.parent(snapshots).unwrap_or(snapshots);
             let path = self.path_of(directory, &mut visits, PATH_BYTES_MAX);
+            // The path may be incomplete. The next answer begins here, with a full budget.
+            if visits == 0 && !all.is_empty() {
+                break;
+            }
             all.push(WithSnapshots { directory, snapshots, path });
-            if visits == 0 || all.len() == WITH_SNAPSHOTS_MAX {
+            if all.len() == WITH_SNAPSHOTS_MAX {
                 break;
             }
         }
