@@ -69,6 +69,11 @@ impl ClusterClock {
         self.was_skewed = false;
     }
 
+    /// Called after this process was paused. It could not watch the wall clocks meanwhile.
+    pub fn on_pause(&mut self, pause: Duration) {
+        self.steady.1 = self.steady.1 + pause;
+    }
+
     pub fn end_term(&mut self) {
         (self.leads, self.is_slow) = (false, false);
     }

@@ -354,6 +354,7 @@ impl Node {
                 leader.on_pause(now, paused);
             }
             self.io.on_pause(paused);
+            self.replica.clock.on_pause(paused);
             self.leaving.on_pause(paused);
             self.snapshots.on_pause(paused);
             self.forming.on_pause(paused);
