@@ -12,9 +12,11 @@ use std::io::Write;
 use std::time::Duration;
 
 use dfs::client;
+use dfs::level::Level;
 use dfs::limits;
 use dfs_node::node::Sabotage;
 
+use sim::coverage::Coverage;
 use sim::forks::a_directory_in_use_is_copied;
 use sim::forming;
 use sim::panics::caught;
@@ -29,17 +31,23 @@ use sim::scripts::{
     a_replaced_leader_is_asked, a_voter_sleeps_past_the_log, as_many_copies_as_asked_for,
     copies_lie_apart, every_node_is_replaced_while_a_client_sleeps,
     files_get_names_with_their_bytes, logs_are_removed_while_others_read_them,
-    numbers_are_mapped_and_locked, the_leader_is_cut_off_for_a_moment, upload_races_deletion,
-    users_make_one_name,
+    numbers_are_mapped_and_locked, the_leader_is_cut_off_for_a_moment,
+    the_leader_passes_only_small_frames, upload_races_deletion, users_make_one_name,
 };
 use sim::trees;
 use sim::workload::Stats;
 use sim::world::{Death, SECOND};
 use sim::{recovery, replicas};
 
+/// The allocator of the nodes, which also makes the simulation faster.
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
 /// Seeds that every `cargo test` runs.
-const FIXED_SEEDS: u64 = 60;
-/// Seeds that once found a bug.
+const FIXED_SEEDS: u64 = 64;
+/// Seeds of [`Plan::realistic`] that once found a bug.
+const FOUND_REALISTIC_SEEDS: &[u64] = &[1018, 1105, 2070];
+/// The same for [`Plan::draw`].
 const FOUND_SEEDS: &[u64] = &[
     58, 1000, 1057, 1137, 1139, 1311, 5055, 20164, 20331, 20795, 21673, 22474, 23739, 30853, 40889,
     41184, 41259, 41458, 50621, 66157, 91725, 200397, 211867, 300247, 401842, 404667, 502480,
@@ -53,18 +61,28 @@ fn number(name: &str) -> Option<u64> {
         .map(|text| text.parse().unwrap_or_else(|_| panic!("{name} must be a number")))
 }
 
-fn check_seeds(seeds: impl Iterator<Item = u64>, verbose: bool, mut traces: Option<&File>) {
+/// Runs all seeds, prints what they covered, and then fails if any of them has. `test`: the test
+/// that replays one of them.
+fn check_seeds(
+    test: &str,
+    draw: fn(u64) -> Plan,
+    seeds: impl Iterator<Item = u64>,
+    mut traces: Option<&File>,
+) -> Coverage {
+    let (verbose, mut coverage) = (number("DFS_SEED").is_some(), Coverage::default());
     let (mut count, mut total, mut deaths, mut frames, mut seconds) =
         (0, Stats::default(), 0, 0, 0);
     let (mut gone, mut during_repair, mut left, mut drained) = (0, 0, 0, 0);
     let mut in_trees = trees::Counts::default();
     let mut failures = Vec::new();
     for seed in seeds {
-        match run_seed(seed, None) {
+        let plan = draw(seed);
+        if verbose {
+            println!("{plan:?}");
+        }
+        let scenario = plan.scenario.map(|scenario| format!("{scenario:?}: ")).unwrap_or_default();
+        match caught(|| Run::new(plan, None).run_all_phases()) {
             Ok(report) => {
-                if verbose {
-                    println!("seed {seed}: {report:?}");
-                }
                 if let Some(traces) = &mut traces {
                     writeln!(traces, "{seed} {:016x}", report.trace).expect("room for the traces");
                 }
@@ -78,11 +96,12 @@ fn check_seeds(seeds: impl Iterator<Item = u64>, verbose: bool, mut traces: Opti
                 in_trees.add(&report.in_trees);
                 frames += report.frames;
                 seconds += report.virtual_seconds;
+                coverage.add(report.coverage);
             }
             Err(why) => {
                 println!(
-                    "DFS_SEED={seed} cargo test --test simulation one_seed -- --nocapture   # \
-                    {why:.9000}"
+                    "DFS_SEED={seed} cargo test --test simulation {test} -- --nocapture   # \
+                    {scenario}{why:.9000}"
                 );
                 failures.push(seed);
             }
@@ -91,23 +110,46 @@ fn check_seeds(seeds: impl Iterator<Item = u64>, verbose: bool, mut traces: Opti
     println!(
         "{count} seeds, {seconds} virtual seconds, {frames} frames, {deaths} incarnations declared \
         dead, {gone} nodes removed one after another ({left} by SIGTERM, {drained} drained, \
-        {during_repair} killed during repair): {total:?}, {in_trees:?}"
+        {during_repair} killed during repair): {total:?}, {in_trees:?}\n{coverage}"
     );
     assert!(failures.is_empty(), "seeds {failures:?} failed");
+    coverage
+}
+
+/// Fails if the main simulation has drifted away from the product that users run.
+fn check_coverage(coverage: &Coverage) {
+    let newest = coverage.percent("faults by level", Level::OWN.number());
+    assert!(newest >= 75.0, "only {newest:.0} % of the faults came at the newest level");
+    for topic in ["seeds 70 to 95 % full", "seeds with several nodes per host"] {
+        assert!(coverage.percent(topic, true) >= 5.0, "too few {topic}");
+    }
+    for case in ["fork", "snapshot", "quota exceeded", "removal", "large directory"] {
+        assert!(coverage.percent("subtree operations", case) > 0.0, "no {case}");
+    }
+    for case in ["Away", "Busy", "SmallFrames", "Panics", "Upgrade", "WhenCandidate", "WhenJoint"] {
+        assert!(coverage.percent("faults by kind", case) > 0.0, "no fault {case}");
+    }
 }
 
 #[test]
 fn fixed_seeds() {
     if number("DFS_SEED").is_none() {
-        check_seeds(FOUND_SEEDS.iter().copied().chain(0..FIXED_SEEDS), false, None);
+        let seeds = FOUND_REALISTIC_SEEDS.iter().copied().chain(0..FIXED_SEEDS);
+        check_coverage(&check_seeds("one_seed", Plan::realistic, seeds, None));
     }
 }
 
 #[test]
 fn one_seed() {
     if let Some(seed) = number("DFS_SEED") {
-        check_seeds([seed].into_iter(), true, None);
+        check_seeds("one_seed", Plan::realistic, [seed].into_iter(), None);
     }
+}
+
+#[test]
+fn basic_plans_that_found_bugs() {
+    let seeds = number("DFS_SEED").map_or(FOUND_SEEDS.to_vec(), |seed| vec![seed]);
+    check_seeds("basic_plans", Plan::draw, seeds.into_iter(), None);
 }
 
 /// Runs `count` plans of one kind. `DFS_SEED=n` replays one of them, `DFS_SEEDS=n` runs n of them
@@ -153,7 +195,11 @@ fn soak() {
     let Some(count) = number("DFS_SEEDS") else { return };
     let from = number("DFS_SEEDS_FROM").unwrap_or(1000);
     let traces = std::env::var("DFS_TRACES").ok().map(|path| File::create(path).expect("a file"));
-    check_seeds(from..from + count, false, traces.as_ref());
+    let coverage = check_seeds("one_seed", Plan::realistic, from..from + count, traces.as_ref());
+    // Fewer seeds may miss a case by chance.
+    if count >= 300 {
+        check_coverage(&coverage);
+    }
 }
 
 /// Runs a script with `count` seeds, or with as many as `DFS_SEEDS` says. A seed decides how fast
@@ -201,7 +247,7 @@ fn nobody_notices_a_client_that_lies() {
 fn the_same_seed_gives_the_same_history() {
     for seed in [3, 7] {
         let traces: Vec<u64> =
-            (0..2).map(|_| run_seed(seed, None).expect("a good seed").trace).collect();
+            (0..2).map(|_| Run::new(Plan::realistic(seed), None).run_all_phases().trace).collect();
         assert_eq!(traces[0], traces[1]);
     }
 }
@@ -214,6 +260,11 @@ fn a_deduplicated_upload_races_the_deletion_of_the_last_reference() {
 #[test]
 fn a_leader_that_was_cut_off_for_a_moment_is_not_declared_dead() {
     with_seeds(10, |seed| the_leader_is_cut_off_for_a_moment(Plan::draw(seed)));
+}
+
+#[test]
+fn a_leader_that_passes_only_small_frames_is_replaced_and_named() {
+    with_seeds(12, |seed| the_leader_passes_only_small_frames(Plan::draw(seed)));
 }
 
 #[test]
@@ -492,7 +543,7 @@ fn planted_one_copy() {
 
 #[test]
 fn planted_reuse_raft_id() {
-    planted(Sabotage::ReuseRaftId, 1, &["should hold", "differ after", "two leaders", "is at 0"]);
+    planted(Sabotage::ReuseRaftId, 2, &["should hold", "differ after", "two leaders", "is at 0"]);
 }
 
 #[test]
@@ -506,12 +557,12 @@ fn planted_forget_request_table() {
 
 #[test]
 fn planted_other_uploads_ignored() {
-    planted(Sabotage::OtherUploadsIgnored, 12, MISSING);
+    planted(Sabotage::OtherUploadsIgnored, 0, MISSING);
 }
 
 #[test]
 fn planted_repair_skips_placement_groups() {
-    planted(Sabotage::RepairSkipsPlacementGroups, 2, MISSING);
+    planted(Sabotage::RepairSkipsPlacementGroups, 7, MISSING);
 }
 
 #[test]
@@ -532,14 +583,14 @@ fn planted_claims_believed() {
 #[test]
 fn planted_orders_sent_once() {
     let run = |seed, sabotage| run_few_trees(seed, Some(sabotage));
-    planted_in(run, Sabotage::OrdersSentOnce, 0, MISSING);
+    planted_in(run, Sabotage::OrdersSentOnce, 17, MISSING);
 }
 
 #[test]
 fn planted_store_leaves_at_once() {
     run_drains(Plan::with_few_trees, 0, None).expect("a drained node has given everything away");
     let run = |seed, sabotage| run_drains(Plan::with_few_trees, seed, Some(sabotage));
-    planted_in(run, Sabotage::StoreLeavesAtOnce, 0, &["left early"]);
+    planted_in(run, Sabotage::StoreLeavesAtOnce, 3, &["left early"]);
 }
 
 #[test]
@@ -631,18 +682,18 @@ fn planted_names_without_bytes() {
 
 #[test]
 fn planted_flush_forgotten() {
-    planted_in(run_client_seed, client::Sabotage::FlushForgotten, 1, SEEN);
+    planted_in(run_client_seed, client::Sabotage::FlushForgotten, 5, SEEN);
 }
 
 #[test]
 fn planted_journal_overtaken() {
     let evidence = ["saw a state that"];
-    planted_in(run_client_seed, client::Sabotage::JournalOvertaken, 85, &evidence);
+    planted_in(run_client_seed, client::Sabotage::JournalOvertaken, 4, &evidence);
 }
 
 #[test]
 fn planted_commits_overtake() {
-    planted_in(run_client_seed, client::Sabotage::CommitsOvertake, 11, SEEN);
+    planted_in(run_client_seed, client::Sabotage::CommitsOvertake, 64, SEEN);
 }
 
 /// The usual workload seldom has one mount watch what another one writes.
@@ -659,7 +710,7 @@ fn planted_readers_forgotten() {
     let run = |seed, sabotage| {
         caught(|| a_growing_file_is_watched(Plan::draw(seed), None, Some(sabotage)))
     };
-    planted_in(run, Sabotage::ReadersForgotten, 0, &["had been written"]);
+    planted_in(run, Sabotage::ReadersForgotten, 10, &["had been written"]);
 }
 
 #[test]

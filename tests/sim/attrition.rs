@@ -53,6 +53,12 @@ pub struct Attrition {
     pub drained: usize,
 }
 
+impl Attrition {
+    pub fn is_any_leaving(&self) -> bool {
+        !self.asked.is_empty()
+    }
+}
+
 impl Run {
     /// Removes a random node, if the cluster can do without it.
     pub(super) fn remove_a_node(&mut self) {
@@ -79,7 +85,7 @@ impl Run {
     }
 
     /// Whether the cluster can do without that node and all that are on their way out already.
-    fn may_go(&self, host: Host) -> bool {
+    pub(super) fn may_go(&self, host: Host) -> bool {
         let Some(pid) = self.world.pid_on(host) else { return false };
         let goes = |other: Pid| other == pid || self.attrition.asked.contains_key(&other);
         let staying = self
@@ -91,7 +97,7 @@ impl Run {
         is_enough(&self.world, &staying, self.checks.last_applied())
     }
 
-    fn ask_to_leave(&mut self, host: Host, back_after: u64) {
+    pub(super) fn ask_to_leave(&mut self, host: Host, back_after: u64) {
         let Some(pid) = self.world.pid_on(host).filter(|pid| !self.world.is_paused(*pid)) else {
             return;
         };

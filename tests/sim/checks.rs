@@ -19,6 +19,11 @@ use super::world::{SECOND, World};
 /// of later leaders, which are right within a second, and what each change of the leader costs.
 const CLUSTER_TIME_OFF_MAX: i64 = 5;
 
+/// Invariants cost time proportional to the state, so they are checked after a certain amount of
+/// activity. A turn counts 1, or this much if it applied entries: idle minutes change little.
+const APPLY_WEIGHT: u64 = 32;
+const ACTIVITY_PER_CHECK: u64 = 16 * APPLY_WEIGHT;
+
 /// What was observed since the run began.
 #[derive(Default)]
 pub struct Checks {
@@ -38,14 +43,19 @@ pub struct Checks {
     pub trees_may_differ: bool,
     /// An entry has made nodes panic, so they may halt for a moment. Otherwise none ever does.
     pub may_halt: bool,
-    /// Number of calls of [`Checks::check_node`].
-    nodes_checked: u64,
+    /// Activity of all nodes since invariants were last checked, see [`APPLY_WEIGHT`].
+    activity: u64,
 }
 
 impl Checks {
     /// The last log entry that any node has applied.
     pub fn last_applied(&self) -> u64 {
         self.states.keys().map(|(_, index)| *index).max().unwrap_or(0)
+    }
+
+    /// The last term that had a leader.
+    pub fn last_term(&self) -> Term {
+        self.leaders.keys().map(|(_, term)| *term).max().unwrap_or_default()
     }
 
     /// How many terms had a leader.
@@ -55,19 +65,23 @@ impl Checks {
 
     /// Called after each event. Checks the nodes that have done something.
     pub fn check_changed_nodes(&mut self, world: &mut World) {
-        for pid in std::mem::take(&mut world.changed) {
+        while let Some(pid) = world.changed.pop_first() {
             let Some(node) = world.processes.get(&pid).and_then(|process| process.as_node()) else {
                 continue;
             };
-            self.check_node(node, world.now);
-            self.nodes_checked += 1;
-            if self.nodes_checked.is_multiple_of(64) {
+            self.check_node(node, world);
+            self.activity += 1;
+            let size =
+                node.namespace().usage().namespace_bytes / 256 + node.chunks().usage().chunks;
+            if self.activity >= ACTIVITY_PER_CHECK.max(size) {
+                self.activity = 0;
                 node.check_invariants();
             }
         }
     }
 
-    fn check_node(&mut self, node: &Node, now: u64) {
+    fn check_node(&mut self, node: &Node, world: &World) {
+        let now = world.now;
         let (id, applied, cluster) =
             (node.id(), node.namespace().applied(), node.namespace().map().cluster);
         if let Some(term) = node.leader_term() {
@@ -76,15 +90,17 @@ impl Checks {
             // The leader dates each log entry with cluster time. Before the first entry is applied,
             // there is no time to check.
             let off = node.cluster_time().seconds - WALL_SECONDS_AT_START - (now / SECOND) as i64;
+            let drift = (now * world.drift_ppm / 1_000_000 / SECOND) as i64;
             let is_set = node.namespace().time() != Timestamp::default();
             assert!(
-                !is_set || off.abs() <= CLUSTER_TIME_OFF_MAX,
+                !is_set || off.abs() <= CLUSTER_TIME_OFF_MAX + drift,
                 "cluster time of {id} is off by {off} s"
             );
         }
         let has_halted = node.group().is_some_and(|group| group.is_halted());
         assert!(self.may_halt || !has_halted, "{id} has halted after applying entry {applied}");
         if self.applied.insert(id, applied) != Some(applied) {
+            self.activity += APPLY_WEIGHT;
             let state_hash = node.namespace().state_hash();
             let (first, hash) = *self.states.entry((cluster, applied)).or_insert((id, state_hash));
             self.record_deaths(node.namespace().map());

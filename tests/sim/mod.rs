@@ -5,7 +5,9 @@
 #[path = "../fuzz/arbitrary.rs"]
 pub mod arbitrary;
 pub mod attrition;
+mod budgets;
 pub mod checks;
+pub mod coverage;
 pub mod files;
 pub mod forks;
 pub mod forming;

@@ -4,7 +4,7 @@
 //! Records the connections, and which hosts cannot reach each other. The module `world` advances
 //! the time and delivers the messages.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use dfs::level::Level;
 use dfs::link::{Frame, Hello, Lane, LinkId};
@@ -88,6 +88,8 @@ pub struct Network {
     blocked: BTreeMap<(Host, Host), u32>,
     /// Extra latency of messages from and to a host, in nanoseconds.
     pub slow: BTreeMap<Host, u64>,
+    /// Hosts whose links pass only frames that fit into one small packet.
+    pub small_frames_only: BTreeSet<Host>,
     speed: Speed,
     random: Random,
 }
@@ -101,6 +103,7 @@ impl Network {
             next_incoming_link: 1,
             blocked: BTreeMap::new(),
             slow: BTreeMap::new(),
+            small_frames_only: BTreeSet::new(),
             speed,
             random,
         }
@@ -167,6 +170,12 @@ impl Network {
 
     pub fn is_blocked(&self, from: Host, to: Host) -> bool {
         self.blocked.contains_key(&(from, to))
+    }
+
+    /// Whether a message of this size gets through now.
+    pub fn passes(&self, from: Host, to: Host, size: usize) -> bool {
+        let is_limited = |host| self.small_frames_only.contains(&host);
+        !(self.is_blocked(from, to) || size > 1400 && (is_limited(from) || is_limited(to)))
     }
 
     pub fn block(&mut self, from: Host, to: Host) {

@@ -1,17 +1,24 @@
 //! The plan of a run: size of the cluster, speed of the network, and which faults come when. All of
 //! it is drawn from the seed before the run begins.
 //!
-//! The cluster promises to survive all these faults. At most one storage node at a time (the
+//! The cluster promises to mask the faults of a basic plan. At most one node at a time (the
 //! *victim*) is killed, corrupted or cut off for long. The next one follows only when the remaining
 //! nodes are enough without it (see [`super::attrition`]). All other disturbed nodes come back
 //! before a leader may declare them dead: at the latest [`DEPOSED_FOR`] after a new leader was
-//! elected. A rack of a cluster with zones counts as one victim.
+//! elected. A rack of a cluster with zones counts as one victim. The plans in [`realistic`] build
+//! on the basic ones, and go beyond this promise.
 
+use std::ops::Range;
+
+use dfs::level::Level;
 use dfs::limits;
 use dfs::random::Random;
+use dfs::types::Address;
 
 use super::network::Speed;
 use super::world::{Death, MILLISECOND, SECOND};
+
+pub mod realistic;
 
 /// Stands for the host of the node that leads when the fault begins.
 pub const LEADER: usize = usize::MAX;
@@ -55,6 +62,62 @@ pub enum Fault {
     Corrupt { host: usize, count: u64 },
     /// Somebody makes a file that these nodes cannot make: their programs panic.
     Panic { hosts: Vec<usize> },
+    /// These nodes panic whenever they apply such a command.
+    Panics { hosts: Vec<usize>, command: PanicIn, length: u64 },
+    /// These nodes are away together.
+    Away { hosts: Vec<usize>, absence: Absence },
+    /// The first node that reaches this state is away from that moment on.
+    When(Trigger, Absence),
+    /// The process gets the CPU only once per period.
+    Busy { host: usize, period: u64, length: u64 },
+    /// An MTU black hole: a connection of the host stalls at its first large frame.
+    SmallFrames { host: usize, length: u64 },
+    /// A rolling upgrade begins. The last older nodes may be away for a while before their turn.
+    Upgrade { stragglers: Option<Absence> },
+}
+
+/// Nodes are unreachable, and keep their RAM.
+#[derive(Clone, Copy, Debug)]
+pub struct Absence {
+    pub length: u64,
+    /// Whether the processes are stopped. Otherwise they are partitioned from all others.
+    pub is_stopped: bool,
+}
+
+/// A state that lasts so briefly that faults at random times would miss it.
+#[derive(Clone, Copy, Debug)]
+pub enum Trigger {
+    Candidate,
+    Halted,
+    /// The voters are changing by joint consensus.
+    Joint,
+    RaiseProposed,
+    /// The node sends or receives a snapshot.
+    Snapshot,
+}
+
+/// The commands in which [`Fault::Panics`] strikes.
+#[derive(Clone, Copy, Debug)]
+pub enum PanicIn {
+    OneOrphan,
+    Freeing,
+    Repair,
+    Membership,
+    Sessions,
+    Subtrees,
+    Names,
+}
+
+impl PanicIn {
+    const ALL: [Self; 7] = [
+        Self::OneOrphan,
+        Self::Freeing,
+        Self::Repair,
+        Self::Membership,
+        Self::Sessions,
+        Self::Subtrees,
+        Self::Names,
+    ];
 }
 
 impl Fault {
@@ -135,9 +198,20 @@ pub struct Plan {
     pub trees: usize,
     /// How many nodes the faults give reason to declare dead.
     pub victims: usize,
+    /// The level of the older nodes, and of one client beside them.
+    pub older_level: Level,
+    /// The machine of each node; empty if each has its own.
+    pub machines: Vec<usize>,
+    /// How much of the capacity is used before the workload begins.
+    pub fill_percent: u64,
+    /// How much faster or slower than true time a clock may run.
+    pub drift_ppm: u64,
+    /// `None` in a basic plan, which also lacks the subtree workload.
+    pub scenario: Option<realistic::Scenario>,
 }
 
 impl Plan {
+    /// A basic plan. Scripts and regression seeds rely on what each seed draws here.
     pub fn draw(seed: u64) -> Plan {
         Plan::draw_with(seed, None)
     }
@@ -245,6 +319,11 @@ impl Plan {
             },
             trees: limits::TREES_MAX,
             victims: 1,
+            older_level: Level::FIRST,
+            machines: Vec::new(),
+            fill_percent: 0,
+            drift_ppm: 100,
+            scenario: None,
         }
     }
 
@@ -259,7 +338,13 @@ impl Plan {
     /// enough free bytes. A chunk is stored whole, so each node may have a rest that is too small
     /// for one. The cluster never promises the space of one node to clients. On larger nodes, that
     /// space is more than all these rests together.
+    ///
+    /// A filled cluster has only small chunks, but its reserve covers just one absent node, and
+    /// only at the newest level.
     pub fn is_tight(&self) -> bool {
+        if self.fill_percent > 0 {
+            return self.victims > 1 || self.attrition || self.older_nodes > 0;
+        }
         let least = self.nodes.iter().copied().filter(|memory| *memory > 0).min().unwrap_or(0);
         least < self.nodes.len() as u64 * 2 * limits::CHUNK_BYTES_MAX as u64
     }
@@ -275,6 +360,20 @@ impl Plan {
         self.mounts && client < self.clients && !(self.clients > 2 && client == self.clients - 1)
     }
 
+    pub fn address(&self, host: usize) -> Address {
+        match self.machines.get(host) {
+            Some(machine) => {
+                Address::Tcp { host: format!("machine{machine}"), port: 7400 + host as u16 }
+            }
+            None => super::run::address(host),
+        }
+    }
+
+    /// All hosts, including those of the clients that a run adds for its own purposes.
+    pub fn hosts(&self) -> Range<usize> {
+        0..self.client_host(self.clients + 6)
+    }
+
     pub fn client_host(&self, client: usize) -> usize {
         self.nodes.len() + client
     }
@@ -285,7 +384,7 @@ fn draw_faults(
     nodes: &[u64],
     clients: usize,
     length: u64,
-    attrition: bool,
+    has_other_victims: bool,
 ) -> Vec<(u64, Fault)> {
     let mut faults = Vec::new();
     let victim =
@@ -341,8 +440,8 @@ fn draw_faults(
         6 => faults.push((begins, Fault::Corrupt { host: victim, count: 1 + random.below(5) })),
         _ => {}
     }
-    // Attrition brings its own victims, and there may be only one at a time.
-    if attrition {
+    // There may be only one victim at a time.
+    if has_other_victims {
         faults.clear();
     }
     // Short faults. They come one after another, so that they do not add up to a long one.

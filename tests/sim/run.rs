@@ -2,6 +2,7 @@
 //! repaired, and checks the result.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::Duration;
 
 use dfs::client::{Call, Event as ClientEvent, Reply};
@@ -13,13 +14,15 @@ use dfs::status::Status;
 use dfs::types::{Address, InodeId, NodeId, ROOT, SessionId};
 use dfs::wire::fsck::{Check, Checked};
 use dfs::wire::namespace::{NewKind, OpReply, WriteAt};
+use dfs_node::namespace::Namespace;
 use dfs_node::node::{NodeConfig, Sabotage, Start};
 
 use super::attrition::Attrition;
 use super::checks::{Checks, Expected, bad_copy, stuck, why_not_at_rest};
+use super::coverage::Coverage;
 use super::network::{Host, Pid};
 use super::panics::caught;
-use super::plan::{ATTRITION_SEEDS, DEPOSED_FOR, Fault, LEADER, Plan};
+use super::plan::{ATTRITION_SEEDS, Absence, DEPOSED_FOR, Fault, LEADER, PanicIn, Plan, Trigger};
 use super::trees::{self, Trees};
 use super::workload::{Ground, REGISTERS, Stats, Workload, create};
 use super::world::{Death, MILLISECOND, News, SECOND, World};
@@ -29,12 +32,17 @@ mod corruption;
 mod in_trees;
 mod losses;
 pub mod lying;
+mod outages;
 mod probing;
+mod space;
+pub mod subtrees;
 
 use probing::Probing;
+use space::Ballast;
+use subtrees::Subtrees;
 
 /// The result of a run.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Report {
     /// See [`World::trace`].
     pub trace: u64,
@@ -52,6 +60,7 @@ pub struct Report {
     pub drained: usize,
     /// What clients did in directory trees of their own.
     pub in_trees: trees::Counts,
+    pub coverage: Coverage,
 }
 
 /// What the alarms of a run mean.
@@ -71,6 +80,10 @@ pub enum Alarm {
     ActInTrees(usize),
     /// Remove a node, if the cluster can do without it.
     Attrition,
+    /// Take the next step of [`Fault::Upgrade`].
+    Upgrade(Option<Absence>),
+    /// See [`Run::watch_halts`].
+    WatchHalts(u64),
 }
 
 pub struct Run {
@@ -90,7 +103,7 @@ pub struct Run {
     /// Number of calls that scripts have made.
     sent: u64,
     /// Answers to them, by token.
-    answers: Vec<(u64, Result<Reply, Status>)>,
+    answers: BTreeMap<u64, Result<Reply, Status>>,
     /// When each call in flight began.
     started: BTreeMap<(Pid, u64), u64>,
     /// When processes that were stopped went on.
@@ -102,6 +115,21 @@ pub struct Run {
     pub attrition: Attrition,
     /// Nodes that were started already.
     started_nodes: BTreeSet<Host>,
+    /// Those that have not been restarted with the newest release yet.
+    older_hosts: BTreeSet<Host>,
+    is_upgrading: bool,
+    /// Absences that wait for their trigger.
+    armed: Vec<(Trigger, Absence)>,
+    /// When the last absence ends.
+    absent_until: u64,
+    /// When clients begin no calls.
+    idle: Range<u64>,
+    subtrees: Option<Subtrees>,
+    ballast: Option<Ballast>,
+    /// Files that clients may have open, and the tokens of creations that will open one.
+    opened: BTreeSet<(Pid, InodeId)>,
+    opening: BTreeSet<u64>,
+    coverage: Coverage,
 }
 
 /// Tokens of calls that scripts make begin at this number.
@@ -118,8 +146,9 @@ impl Run {
         world.caches = plan.seed % 2 == 1;
         world.writeback = !plan.seed.is_multiple_of(3);
         world.batches = plan.batches;
+        world.drift_ppm = plan.drift_ppm;
         if plan.older_nodes > 0 {
-            world.older_clients.insert(plan.client_host(0));
+            world.older_clients.insert(plan.client_host(0), plan.older_level);
         }
         let clients = vec![None; plan.clients];
         Run {
@@ -133,7 +162,7 @@ impl Run {
             workload: None,
             trees: None,
             working: false,
-            answers: Vec::new(),
+            answers: BTreeMap::new(),
             sent: 0,
             started: Default::default(),
             slept: BTreeMap::new(),
@@ -141,6 +170,16 @@ impl Run {
             evicted_sessions: BTreeSet::new(),
             attrition: Attrition::default(),
             started_nodes: BTreeSet::new(),
+            older_hosts: BTreeSet::new(),
+            is_upgrading: false,
+            armed: Vec::new(),
+            absent_until: 0,
+            idle: 0..0,
+            subtrees: None,
+            ballast: None,
+            opened: BTreeSet::new(),
+            opening: BTreeSet::new(),
+            coverage: Coverage::default(),
         }
     }
 
@@ -150,21 +189,26 @@ impl Run {
     }
 
     fn addresses(&self) -> Vec<Address> {
-        (0..self.plan.nodes.len()).map(address).collect()
+        (0..self.plan.nodes.len()).map(|host| self.plan.address(host)).collect()
     }
 
     pub fn start_node(&mut self, host: Host, start: Start) -> Pid {
         let reused = self.sabotage == Some(Sabotage::ReuseRaftId);
         let is_older = self.started_nodes.insert(host) && host < self.plan.older_nodes;
+        if is_older {
+            self.older_hosts.insert(host);
+        } else {
+            self.older_hosts.remove(&host);
+        }
         let config = NodeConfig {
             zone: self.plan.zones.get(host).copied().unwrap_or_default().into(),
             id: reused.then_some(NodeId(host as u64 + 1)),
             sabotage: self.sabotage,
-            level: if is_older { Level::FIRST } else { Level::OWN },
+            level: if is_older { self.plan.older_level } else { Level::OWN },
             trees: self.plan.trees,
-            ..NodeConfig::new(address(host), self.plan.nodes[host], start)
+            ..NodeConfig::new(self.plan.address(host), self.plan.nodes[host], start)
         };
-        self.world.start_node(host, address(host), config)
+        self.world.start_node(host, self.plan.address(host), config)
     }
 
     /// Starts the client with this number. From `plan.clients` on, clients have no workload.
@@ -183,6 +227,7 @@ impl Run {
     /// Processes one event, and makes all checks that belong after each.
     fn step(&mut self, until: u64) -> bool {
         let moved = self.world.step(until);
+        self.fire_triggers();
         let terms = self.checks.terms();
         self.checks.check_changed_nodes(&mut self.world);
         if self.checks.terms() > terms {
@@ -258,8 +303,12 @@ impl Run {
         }
         let is_kept_out = self.plan.liar && matches!(result, Err(Status::MissingReceipts));
         assert!(!is_kept_out, "a false claim was believed: {client} cannot store a chunk");
+        if matches!(result, Err(Status::NoSpace)) {
+            self.check_no_space();
+        }
         if token >= SCRIPT_TOKENS {
-            return self.answers.push((token, result));
+            self.answers.insert(token, result);
+            return;
         }
         self.look_for_evictions();
         let Some(workload) = &mut self.workload else { return };
@@ -309,10 +358,15 @@ impl Run {
                 self.alarm(pause, Alarm::Attrition);
             }
             Alarm::Attrition => {}
+            Alarm::WatchHalts(halted) => self.watch_halts(halted),
+            Alarm::Upgrade(stragglers) => self.continue_upgrade(stragglers),
         }
     }
 
     fn act(&mut self, actor: usize) {
+        if let Some(idle) = self.idle_time() {
+            return self.alarm(idle, Alarm::Act(actor));
+        }
         let Some(workload) = &mut self.workload else { return };
         // After a death an actor may have two alarms under way.
         if !self.working || workload.is_busy(actor) {
@@ -348,6 +402,17 @@ impl Run {
         leaders.max().map(|(_, host)| host)
     }
 
+    /// The namespace of the node that has applied the most entries.
+    pub fn namespace(&self) -> &Namespace {
+        let all = self.world.nodes().map(|(_, node)| node.namespace());
+        all.max_by_key(|namespace| namespace.applied()).expect("a node runs")
+    }
+
+    /// The level of the cluster.
+    pub fn level(&self) -> Level {
+        self.namespace().level()
+    }
+
     /// Replaces [`LEADER`] with the host of the leader. Returns `None` if there is no leader: no
     /// other node may be silent for as long as a leader may be.
     fn resolve(&self, fault: Fault) -> Option<Fault> {
@@ -370,7 +435,15 @@ impl Run {
                 Fault::Suspend { host: one(host)?, client, others, length, later }
             }
             Fault::Corrupt { host, count } => Fault::Corrupt { host: one(host)?, count },
-            Fault::Panic { .. } => fault,
+            Fault::Away { hosts, absence } => Fault::Away { hosts: many(hosts)?, absence },
+            Fault::Busy { host, period, length } => {
+                Fault::Busy { host: one(host)?, period, length }
+            }
+            Fault::SmallFrames { host, length } => Fault::SmallFrames { host: one(host)?, length },
+            Fault::Panic { .. }
+            | Fault::Panics { .. }
+            | Fault::When(..)
+            | Fault::Upgrade { .. } => fault,
         })
     }
 
@@ -405,6 +478,18 @@ impl Run {
         if self.under_way.values().any(|other| fault.conflicts_with(other, nodes)) {
             return;
         }
+        if !matches!(fault, Fault::When(..)) {
+            self.count_fault(format!("{fault:?}").split(' ').take(1).collect());
+        }
+        self.inject(fault);
+    }
+
+    fn count_fault(&mut self, kind: String) {
+        self.coverage.count("faults by kind", kind);
+        self.coverage.count("faults by level", self.level().number());
+    }
+
+    fn inject(&mut self, fault: Fault) {
         if self.world.log {
             eprintln!("{:>13} FAULT {fault:?}", self.world.now);
         }
@@ -448,8 +533,8 @@ impl Run {
                     self.world.block(from, to);
                 }
                 self.end_after(length + later, &fault);
-                self.begin(Fault::Pause { host: *client, length: *length });
-                self.begin(Fault::Pause { host: *host, length: *length });
+                self.inject(Fault::Pause { host: *client, length: *length });
+                self.inject(Fault::Pause { host: *host, length: *length });
             }
             Fault::Resets { count } => {
                 for _ in 0..*count {
@@ -467,6 +552,24 @@ impl Run {
                 }
             }
             Fault::Panic { hosts } => self.let_panic(hosts),
+            Fault::Panics { hosts, command, length } => {
+                self.plant_panics(hosts, Some(*command));
+                self.end_after(*length, &fault);
+                if !matches!(command, PanicIn::Subtrees | PanicIn::Names) {
+                    self.watch_halts(0);
+                }
+            }
+            Fault::Away { hosts, absence } => self.begin_absence(hosts, *absence),
+            Fault::When(trigger, absence) => self.armed.push((*trigger, *absence)),
+            Fault::Busy { host, period, length } => {
+                self.world.busy.insert(*host, *period);
+                self.end_after(*length, &fault);
+            }
+            Fault::SmallFrames { host, length } => {
+                self.world.network.small_frames_only.insert(*host);
+                self.end_after(*length, &fault);
+            }
+            Fault::Upgrade { stragglers } => self.continue_upgrade(*stragglers),
         }
     }
 
@@ -483,6 +586,16 @@ impl Run {
                 }
             }
             Fault::Slow { host, .. } => _ = self.world.network.slow.remove(host),
+            Fault::Panics { hosts, .. } => self.plant_panics(hosts, None),
+            Fault::Busy { host, .. } => _ = self.world.busy.remove(host),
+            Fault::SmallFrames { host, .. } => {
+                self.world.network.small_frames_only.remove(host);
+                // The stalled frames arrive as at the end of a partition.
+                for (from, to) in pairs(&[*host], &self.plan.hosts().collect::<Vec<_>>(), true) {
+                    self.world.block(from, to);
+                    self.world.unblock(from, to);
+                }
+            }
             Fault::Mute { host, towards, stop, .. } => {
                 match stop {
                     // Only a node that still leads is stopped. Another one has to reach the new
@@ -637,7 +750,7 @@ impl Run {
     /// Phase 1: work while faults come and go.
     fn work(&mut self) {
         self.working = true;
-        self.world.let_clocks_step();
+        self.world.let_clocks_step_from(self.world.now);
         for index in 0..self.plan.faults.len() {
             let at = self.plan.faults[index].0;
             self.alarm(at, Alarm::Begin(index));
@@ -651,15 +764,43 @@ impl Run {
         if self.plan.attrition {
             self.alarm(SECOND, Alarm::Attrition);
         }
-        if self.plan.liar { self.let_liar_act() } else { self.run_for(self.plan.length) }
+        if let Some(mut subtrees) = self.subtrees.take() {
+            self.work_with(&mut subtrees);
+            self.subtrees = Some(subtrees);
+            return;
+        }
+        if self.plan.liar {
+            self.let_liar_act()
+        } else {
+            self.run_for(self.plan.length)
+        }
+        // Faults end by their own alarms, the last one at most a second after this.
+        let is_calm = self.plan.faults.is_empty() && !self.plan.attrition;
+        self.run_for(if is_calm { SECOND } else { 10 * SECOND });
+    }
+
+    /// Runs the subtree workload beside the others, until shortly after the last fault has ended.
+    fn work_with(&mut self, subtrees: &mut Subtrees) {
+        let began = self.world.now;
+        let last_fault = self.plan.faults.last().map_or(0, |(at, _)| *at);
+        let mut until = began + self.plan.length.max(last_fault);
+        while self.world.now <= until {
+            match self.idle_time() {
+                Some(idle) => self.run_for(idle),
+                None => subtrees.act(self),
+            }
+            let is_overdue = self.world.now > began.max(self.absent_until) + 400 * SECOND;
+            assert!(!is_overdue, "the upgrade does not finish: {:?} are left", self.older_hosts);
+            if self.is_upgrading || self.world.is_any_paused() || !self.under_way.is_empty() {
+                until = until.max(self.world.now + 3 * SECOND);
+            }
+        }
+        self.armed.clear();
     }
 
     /// Phase 2: when the last fault has ended, all calls must be answered and the cluster must come
     /// to rest.
     fn heal(&mut self) {
-        // Faults end by their own alarms, the last one at most a second after this.
-        let is_calm = self.plan.faults.is_empty() && !self.plan.attrition;
-        self.run_for(if is_calm { SECOND } else { 10 * SECOND });
         self.working = false;
         // As long as any call may take, see `on_done`.
         let deadline = 3 * limits::OP_TIMEOUT.as_nanos() as u64 + 5 * SECOND;
@@ -689,12 +830,13 @@ impl Run {
         // A node that has given up its tree takes a new id when it is needed as a spare.
         let renewed = if self.plan.has_stores() { self.world.renewed } else { 0 };
         assert!(
-            dead.len() <= self.plan.victims + self.attrition.gone + renewed,
+            dead.len() <= self.plan.victims.saturating_add(self.attrition.gone + renewed),
             "no fault gave reason to declare {dead:?} dead"
         );
     }
 
-    /// Phase 3: reads everything through a new client, which has cached nothing.
+    /// Phase 3: reads everything through a new client, which has cached nothing: no acknowledged
+    /// change may be missing. Then deletes everything: no space may remain in use.
     fn audit(&mut self) {
         let reader = self.start_client(self.plan.clients);
         let Some(mut workload) = self.workload.take() else { return };
@@ -705,11 +847,16 @@ impl Run {
         workload.check_histories();
         self.workload = Some(workload);
         self.audit_trees(reader);
+        if let Some(subtrees) = self.subtrees.take() {
+            subtrees.audit(self, reader);
+        }
+        self.audit_ballast(reader);
         self.fsck(reader);
+        self.delete_everything(reader);
     }
 
     /// Panics if `dfs fsck` finds a problem, other than copies for which no node has room.
-    fn fsck(&mut self, client: Pid) {
+    pub fn fsck(&mut self, client: Pid) {
         let mut report = fsck::run(&mut Probing { run: self, client }, Duration::from_secs(20))
             .expect("the leader answers");
         if self.plan.is_tight() && report.weak_left == stuck(&self.world, self.plan.replicas.into())
@@ -720,6 +867,16 @@ impl Run {
         assert!(report.missing == 0, "fsck: copies are not where they should be: {report:?}");
     }
 
+    fn count_cluster(&mut self) {
+        let Run { plan, coverage, .. } = self;
+        coverage.count("seeds by nodes", format!("{:2}", plan.nodes.len()));
+        coverage.count("seeds 70 to 95 % full", plan.fill_percent > 0);
+        let is_shared = plan.machines.windows(2).any(|pair| pair[0] == pair[1]);
+        coverage.count("seeds with several nodes per host", is_shared);
+        let oldest = if plan.older_nodes > 0 { plan.older_level } else { Level::OWN };
+        coverage.count("seeds by oldest peer", oldest.number());
+    }
+
     pub fn run_all_phases(&mut self) -> Report {
         self.form();
         self.run_after_forming()
@@ -727,10 +884,20 @@ impl Run {
 
     pub fn run_after_forming(&mut self) -> Report {
         self.prepare();
+        if let Some(scenario) = self.plan.scenario {
+            self.coverage.count("seeds by scenario", format!("{scenario:?}"));
+            self.count_cluster();
+            let subtrees = Subtrees::new(self);
+            if self.plan.fill_percent > 0 {
+                self.fill(subtrees.client);
+            }
+            self.subtrees = Some(subtrees);
+        }
         self.work();
         self.heal();
         self.audit();
         Report {
+            coverage: std::mem::take(&mut self.coverage),
             trace: self.world.trace,
             stats: self.workload.as_ref().map(|workload| workload.stats).unwrap_or_default(),
             frames: self.world.frames,

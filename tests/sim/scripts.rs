@@ -753,3 +753,31 @@ pub fn as_many_copies_as_asked_for(plan: Plan, replicas: u8) {
         assert!(read(&mut run, reader, ino) == bytes, "a copy is left");
     }
 }
+
+/// The link of the leader passes heartbeats, but no large frame. No write fails, another node takes
+/// over, and status names the broken one.
+pub fn the_leader_passes_only_small_frames(plan: Plan) {
+    let nodes = vec![256 << 20; plan.nodes.len()];
+    let mut run = Run::new(Plan { nodes, older_nodes: 0, ..plan.calm() }, None);
+    run.form();
+    let client = run.start_client(0);
+    let ino = make_file(&mut run, client, "file");
+    run.run_for(3 * SECOND);
+    let (host, began) = (run.leader_host().expect("a leader"), run.world.now);
+    run.begin(Fault::SmallFrames { host, length: 600 * SECOND });
+    for round in 0..20 {
+        run.call(client, write(ino, &vec![round + 1; 8 << 10].into())).expect("a write");
+        run.call(client, Call::Sync { ino }).expect("a sync");
+        assert_ne!(run.leader_host(), Some(host));
+        let took = (run.world.now - began) / MILLISECOND;
+        assert!(round > 0 || took < 8000, "the first write took {took} ms");
+        run.run_for(SECOND);
+    }
+    let leader = run.leader_host().and_then(|host| run.world.node_on(host)).expect("a leader");
+    let problems = dfs::health::problems(&leader.report(), None);
+    let is_named = problems.iter().any(|problem| {
+        ["NODE_SLOW", "NODE_DOWN"].contains(&problem.code.name())
+            && problem.text.contains(&run.plan.address(host).to_string())
+    });
+    assert!(is_named, "{problems:?}");
+}

@@ -76,8 +76,10 @@ enum Doing {
     Append {
         record: u64,
     },
+    /// `began`: the number of answers before this call.
     Link {
         name: String,
+        began: usize,
     },
     ReadLog {
         known: usize,
@@ -185,6 +187,9 @@ pub struct Workload {
     appended: Vec<u64>,
     /// Hard links by name: `None` while the call is in flight, then whether it surely succeeded.
     links: BTreeMap<String, Option<bool>>,
+    /// Links that their client may have made without the leader: the client, and the number of
+    /// the answer.
+    unreported_links: BTreeMap<String, (usize, usize)>,
     /// The unsynced changes of each client: the inode, and the number of the answer.
     unsynced: BTreeMap<usize, Vec<(InodeId, usize, Unsynced)>>,
     /// Number of answers so far.
@@ -252,6 +257,7 @@ impl Workload {
             appends: BTreeMap::new(),
             appended: Vec::new(),
             links: BTreeMap::new(),
+            unreported_links: BTreeMap::new(),
             unsynced: BTreeMap::new(),
             answers: 0,
             stats: Stats::default(),
@@ -489,7 +495,7 @@ impl Workload {
         let text = format!("l{}", self.unique());
         self.links.insert(text.clone(), None);
         let op = Op::Link { ino: self.ground.linked, parent: self.ground.links, name: name(&text) };
-        (Doing::Link { name: text }, Call::Op(op))
+        (Doing::Link { name: text, began: self.answers }, Call::Op(op))
     }
 
     /// Called with an answer. Returns the actor that is free now; `None` if the call is not part of
@@ -523,7 +529,11 @@ impl Workload {
             {
                 self.last_in_files.on_used(client, self.files.len())
             }
-            // The leader makes all hard links, so no client can lose one.
+            Doing::Link { name, began } if answered => {
+                // Others had to report their earlier links before this one could be made.
+                self.unreported_links.retain(|_, (of, answer)| *of == client || *answer > *began);
+                self.unreported_links.insert(name.clone(), (client, self.answers));
+            }
             _ => {}
         }
         let unsynced = match &doing {
@@ -552,6 +562,8 @@ impl Workload {
     /// Called when a client has lost its unsynced changes. Whether they happened is unknown from
     /// now on, so what the client has read of them is not checked.
     pub fn on_loss(&mut self, client: usize) {
+        let lost = self.unreported_links.iter().filter(|(_, (of, _))| *of == client);
+        self.links.extend(lost.map(|(name, _)| (name.clone(), Some(false))));
         let LastUser { client: last, from } = self.last_in_names;
         if last == client {
             self.names[from..].iter_mut().for_each(|operation| operation.answer = None);
@@ -633,7 +645,7 @@ impl Workload {
             }
             Doing::Names { operation } => self.settle_name(operation, at, result),
             Doing::Append { record } => self.settle_append(record, result),
-            Doing::Link { name } => match result {
+            Doing::Link { name, .. } => match result {
                 Ok(_) => _ = self.links.insert(name, Some(true)),
                 // Names take room, too; on a full cluster they are refused.
                 Err(status) if is_certain(status) && status != Status::NoSpace => {

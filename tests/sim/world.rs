@@ -1,6 +1,7 @@
 //! The simulated world: all processes, and one queue of events ordered by (virtual time, sequence).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::hash::{DefaultHasher, Hasher};
 
 use dfs::client::{Call, Config, Event as ClientEvent, Reply, Sabotage};
 use dfs::level::Level;
@@ -67,7 +68,7 @@ pub enum Death {
 pub struct World {
     pub now: u64,
     sequence: u64,
-    queue: BTreeMap<(u64, u64), Event>,
+    queue: BTreeMap<(u64, u64), Box<Event>>,
     pub random: Random,
     pub network: Network,
     pub processes: BTreeMap<Pid, Process>,
@@ -100,7 +101,13 @@ pub struct World {
     /// A bug planted in clients and mounts that are started from now on.
     pub sabotage: Option<Sabotage>,
     /// Hosts whose clients are of an older release.
-    pub older_clients: BTreeSet<Host>,
+    pub older_clients: BTreeMap<Host, Level>,
+    /// Hosts whose process runs only at multiples of this time.
+    pub busy: BTreeMap<Host, u64>,
+    /// Largest drift of the clocks of processes that are started from now on.
+    pub drift_ppm: u64,
+    /// Sender and receiver of the last slice of a snapshot.
+    pub snapshot_between: Option<[Host; 2]>,
     /// Whether to print all events. The variable `DFS_SIM_LOG` sets this.
     pub log: bool,
     /// Messages that each process has sent so far, by kind.
@@ -173,7 +180,10 @@ impl World {
             caches: false,
             writeback: false,
             sabotage: None,
-            older_clients: BTreeSet::new(),
+            older_clients: BTreeMap::new(),
+            busy: BTreeMap::new(),
+            drift_ppm: 100,
+            snapshot_between: None,
             log: std::env::var_os("DFS_SIM_LOG").is_some(),
             tally: BTreeMap::new(),
             lossy: None,
@@ -185,7 +195,7 @@ impl World {
 
     fn schedule(&mut self, at: u64, event: Event) {
         self.sequence += 1;
-        self.queue.insert((at.max(self.now), self.sequence), event);
+        self.queue.insert((at.max(self.now), self.sequence), Box::new(event));
     }
 
     /// Reports [`News::Alarm`] with this token after `after` nanoseconds.
@@ -196,16 +206,16 @@ impl World {
     fn clock(&mut self) -> Clock {
         Clock {
             base: SECOND + self.random.below(1_000_000 * SECOND),
-            drift_ppm: self.random.below(200) as i64 - 100,
+            drift_ppm: self.random.below(2 * self.drift_ppm) as i64 - self.drift_ppm as i64,
             wall_seconds: self.random.below(3) as i64 - 1,
             steps_from: self.clocks_step_from,
         }
     }
 
-    /// From now on wall clocks are set wrong now and then, also on machines that start later.
-    pub fn let_clocks_step(&mut self) {
-        self.clocks_step_from = self.now;
-        self.processes.values_mut().for_each(|process| process.clock.steps_from = self.now);
+    /// From then on wall clocks are set wrong now and then, also on machines that start later.
+    pub fn let_clocks_step_from(&mut self, time: u64) {
+        self.clocks_step_from = time;
+        self.processes.values_mut().for_each(|process| process.clock.steps_from = time);
     }
 
     pub fn start_node(&mut self, host: Host, address: Address, config: NodeConfig) -> Pid {
@@ -319,16 +329,23 @@ impl World {
         self.processes.get(&self.pid_on(host)?)?.as_node()
     }
 
+    pub fn node_on_mut(&mut self, host: Host) -> Option<&mut Node> {
+        self.processes.get_mut(&self.pid_on(host)?)?.as_node_mut()
+    }
+
     pub fn nodes(&self) -> impl Iterator<Item = (Pid, &Node)> {
         self.processes.iter().filter_map(|(pid, process)| Some((*pid, process.as_node()?)))
     }
 
     /// Lets a test make the program of the node on this host panic.
     pub fn permit_faults(&mut self, host: Host) {
-        let process = self.pid_on(host).and_then(|pid| self.processes.get_mut(&pid));
-        if let Some(node) = process.and_then(Process::as_node_mut) {
+        if let Some(node) = self.node_on_mut(host) {
             node.permit_faults();
         }
+    }
+
+    pub fn is_any_paused(&self) -> bool {
+        !self.paused.is_empty()
     }
 
     pub fn is_paused(&self, pid: Pid) -> bool {
@@ -398,6 +415,18 @@ impl World {
         }
     }
 
+    /// Loses the frames from this host that are on their way, and with them their connections.
+    pub fn drop_frames_from(&mut self, host: Host) {
+        let connections = &self.network.connections;
+        for event in self.queue.values_mut() {
+            if let Event::Arrive(id, to, arrival @ Arrival::Frame(_)) = &mut **event
+                && connections.get(id).is_some_and(|one| one.ends[1 - *to].host == host)
+            {
+                *arrival = Arrival::Down(Status::Disconnected, None);
+            }
+        }
+    }
+
     /// Loses a connection. Messages on their way may or may not arrive before the ends notice.
     pub fn reset(&mut self, id: ConnectionId) {
         self.note("reset", id, 0);
@@ -424,7 +453,7 @@ impl World {
         }
         let (_, event) = self.queue.pop_first().expect("looked at above");
         self.now = at;
-        self.happen(event);
+        self.happen(*event);
         true
     }
 
@@ -432,13 +461,20 @@ impl World {
         let Some(pid) = self.subject(&event) else { return self.handle(event) };
         if let Some(missed) = self.paused.get_mut(&pid) {
             missed.push_back(event);
-        } else if self.batches && self.processes.contains_key(&pid) {
+        } else if self.has_to_wake(pid) {
             self.arrived.entry(pid).or_default().push(event);
             let at = self.now + self.random.below(MILLISECOND);
             self.wake_by(pid, at);
         } else {
             self.handle(event);
         }
+    }
+
+    /// Whether events for the process wait until it wakes up.
+    fn has_to_wake(&self, pid: Pid) -> bool {
+        self.processes.get(&pid).is_some_and(|process| {
+            self.batches || self.busy.contains_key(&process.host) || self.arrived.contains_key(&pid)
+        })
     }
 
     fn handle(&mut self, event: Event) {
@@ -545,6 +581,8 @@ impl World {
     /// Wakes a process up at that time, if it does not wake up earlier.
     fn wake_by(&mut self, pid: Pid, at: u64) {
         let Some(process) = self.processes.get_mut(&pid) else { return };
+        let period = self.busy.get(&process.host);
+        let at = period.and_then(|period| at.checked_next_multiple_of(*period)).unwrap_or(at);
         if at < process.wake_at {
             process.wake_at = at;
             self.schedule(at, Event::Wake(pid));
@@ -589,8 +627,8 @@ impl World {
 
     fn connect(&mut self, pid: Pid, link: LinkId, address: &Address, mut hello: Hello) {
         let host = self.process(pid).host;
-        if self.older_clients.contains(&host) {
-            hello.level = Level::FIRST;
+        if let Some(&level) = self.older_clients.get(&host) {
+            hello.level = level;
         }
         let to = self.hosts.get(address).copied();
         let accepter = to.and_then(|to| self.on_host.get(&to).copied());
@@ -654,22 +692,30 @@ impl World {
         // Each frame passes through the codec, so a message that cannot be encoded or decoded fails
         // here too.
         let (lane, level) = (connection.lane(), connection.level);
+        if matches!(frame.body, Body::Notice(Notice::Snapshot { .. })) {
+            self.snapshot_between = Some(connection.ends.each_ref().map(|end| end.host));
+        }
         frame.body.use_known_words(level);
         let bytes = level
             .on_link(|| codec::encode(&frame.body, codec::body_bytes_max(lane)))
-            .expect("a core sends only what fits a frame");
-        let body = level.on_link(|| codec::decode_body(&bytes, lane)).unwrap_or_else(|status| {
-            panic!("refused by its receiver ({status}): {:?}", frame.body)
-        });
+            .unwrap_or_else(|status| panic!("cannot be sent ({status}): {:?}", frame.body));
+        let mut body =
+            level.on_link(|| codec::decode_body(&bytes, lane)).unwrap_or_else(|status| {
+                panic!("refused by its receiver ({status}): {:?}", frame.body)
+            });
         let survives = body == frame.body || level < Level::OWN;
         assert!(survives, "a body survives its encoding: {:?}", frame.body);
         assert!(frame.payload.len() <= limits::PAYLOAD_BYTES_MAX, "a payload fits its bound");
-        let digest = blake3::hash(&bytes);
-        self.note(
-            "send",
-            id,
-            u64::from_le_bytes(digest.as_bytes()[..8].try_into().expect("eight bytes")),
-        );
+        // An older client is today's code, which would use all that the cluster offers.
+        if let Some(&older) = self.older_clients.get(&connection.ends[1 - end].host)
+            && let Body::Notice(Notice::Map(map)) | Body::Response(Ok(Response::Map(Some(map)))) =
+                &mut body
+        {
+            map.level.0 = map.level.0.min(older);
+        }
+        let mut digest = DefaultHasher::new();
+        digest.write(&bytes);
+        self.note("send", id, digest.finish());
         self.frames += 1;
         if self.log {
             let text = format!("{:?}", frame.body);
@@ -718,7 +764,7 @@ impl World {
             );
         }
         let is_first = there.stalled.is_empty();
-        if runs && is_first && !self.network.is_blocked(here.host, there.host) {
+        if runs && is_first && self.network.passes(here.host, there.host, size) {
             let at = self.network.arrival_time(self.now, id, to, size);
             return self.schedule(at, Event::Arrive(id, to, arrival));
         }

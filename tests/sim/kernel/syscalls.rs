@@ -119,6 +119,13 @@ impl Kernel {
                 let request = Request::Sync { ino, handle: None, directory: false };
                 self.reply_to(request).await.map(|_| Reply::Done)
             }
+            // Stands for the exit of all programs, which closes their files.
+            Call::Close { ino: dfs::types::ROOT } => {
+                for open in self.state(|state| std::mem::take(&mut state.open)) {
+                    self.ask(user(0), Request::Release { handle: open.handle }).await;
+                }
+                Ok(Reply::Done)
+            }
             Call::Lock { ino, lock } => self.increment_under_lock(ino, lock, choice).await,
             other => panic!("no system call does {other:?}"),
         }

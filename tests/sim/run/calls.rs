@@ -3,6 +3,8 @@
 use dfs::client::{Call, Reply};
 use dfs::level::Level;
 use dfs::status::Status;
+use dfs::types::{Cookie, InodeId};
+use dfs::wire::namespace::{DirectoryEntry, Query, QueryReply};
 
 use super::{Host, NewKind, Pid, ROOT, Run, SCRIPT_TOKENS, SECOND, create};
 
@@ -11,6 +13,34 @@ impl Run {
     pub fn call(&mut self, client: Pid, call: Call) -> Result<Reply, Status> {
         let token = self.send(client, call);
         self.wait(token)
+    }
+
+    /// Makes calls that must succeed, many at a time.
+    pub fn call_all(&mut self, client: Pid, calls: impl Iterator<Item = Call>) -> Vec<Reply> {
+        let (mut calls, mut replies) = (calls.peekable(), Vec::new());
+        while calls.peek().is_some() {
+            let tokens: Vec<u64> =
+                calls.by_ref().take(256).map(|call| self.send(client, call)).collect();
+            replies.extend(tokens.into_iter().map(|token| self.wait(token).expect("a call")));
+        }
+        replies
+    }
+
+    /// Lists a whole directory.
+    pub fn list(&mut self, client: Pid, ino: InodeId) -> Result<Vec<DirectoryEntry>, Status> {
+        let mut all: Vec<DirectoryEntry> = Vec::new();
+        loop {
+            let after = all.last().map_or(Cookie(0), |entry| entry.cookie);
+            let query = Query::ReadDirectory { ino, after, limit: u32::MAX };
+            let reply = self.call(client, Call::Query(query))?;
+            let Reply::Query(QueryReply::Directory { entries, end, .. }) = reply else {
+                panic!("a listing answered {reply:?}")
+            };
+            all.extend(entries);
+            if end {
+                return Ok(all);
+            }
+        }
     }
 
     /// Begins a call. Returns its token.
@@ -23,16 +53,17 @@ impl Run {
 
     /// Whether the answer of [`Run::send`] is there.
     pub fn is_answered(&self, token: u64) -> bool {
-        self.answers.iter().any(|(answered, _)| *answered == token)
+        self.answers.contains_key(&token)
     }
 
     /// Waits for the answer of [`Run::send`].
     pub fn wait(&mut self, token: u64) -> Result<Reply, Status> {
-        let until = self.world.now + 60 * SECOND;
+        // Operations on subtrees have the longest timeout.
+        let until = self.world.now + dfs::limits::FLUSH_WAIT_MAX.as_nanos() as u64 + 30 * SECOND;
         self.read_news(); // A call that needs no message is answered at once.
         loop {
-            if let Some(at) = self.answers.iter().position(|(answered, _)| *answered == token) {
-                return self.answers.swap_remove(at).1;
+            if let Some(answer) = self.answers.remove(&token) {
+                return answer;
             }
             assert!(self.world.now < until, "a call was never answered");
             self.step(until);

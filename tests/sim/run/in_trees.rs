@@ -1,10 +1,17 @@
 //! What clients do in trees, see [`Trees`].
 
+use dfs::wire::namespace::{Op, Query};
+
 use super::*;
 
 impl Run {
     pub(super) fn on_done_in_trees(&mut self, pid: Pid, token: u64, result: Result<Reply, Status>) {
         let Some(trees) = &mut self.trees else { return };
+        if self.opening.remove(&token)
+            && let Ok(Reply::Op(OpReply::Entry { attributes, .. })) = &result
+        {
+            self.opened.insert((pid, attributes.ino));
+        }
         let asked = self.world.asked.remove(&pid).unwrap_or_default();
         if let Some(client) = trees.on_answer(token, result, &asked) {
             let pause = trees.pause();
@@ -13,6 +20,9 @@ impl Run {
     }
 
     pub(super) fn act_in_trees(&mut self, client: usize) {
+        if let Some(idle) = self.idle_time() {
+            return self.alarm(idle, Alarm::ActInTrees(client));
+        }
         let Some(trees) = &mut self.trees else { return };
         if !self.working || trees.is_busy(client) {
             return;
@@ -27,6 +37,11 @@ impl Run {
             return self.alarm(MILLISECOND, Alarm::ActInTrees(client));
         };
         self.world.asked.remove(&pid);
+        match call {
+            Call::Query(Query::Open { ino, .. }) => _ = self.opened.insert((pid, ino)),
+            Call::Op(Op::Create { keep_open: true, .. }) => _ = self.opening.insert(token),
+            _ => {}
+        }
         self.submit(pid, token, call);
     }
 

@@ -8,10 +8,10 @@ use bytes::Bytes;
 use dfs::level::Level;
 use dfs::link::{Frame, Hello, Lane, LinkAction, LinkId, ProcessKind, SessionToken};
 use dfs::random::Random;
-use dfs::types::{ChunkHash, FileKind, RequestNumber, UploadId};
+use dfs::types::{ChunkHash, RequestNumber, UploadId};
 use dfs::wire::access::{self, Access};
 use dfs::wire::message::{Body, Request};
-use dfs::wire::namespace::{ChunkClaim, DirectoryEntry, Op, Patch, Query, QueryReply, Source};
+use dfs::wire::namespace::{ChunkClaim, Op, Patch, Query, Source};
 use dfs::wire::{check, codec};
 
 use super::super::arbitrary;
@@ -79,25 +79,6 @@ impl Run {
         self.remove_all(honest, directory);
         self.call(honest, Call::Op(Op::Rmdir { parent: ROOT, name: name("liar") }))
             .expect("nothing is left there");
-    }
-
-    /// Removes everything below the directory, as `rm -r` does.
-    fn remove_all(&mut self, client: Pid, parent: InodeId) {
-        let list = Query::ReadDirectory { ino: parent, after: Default::default(), limit: 100 };
-        let Ok(Reply::Query(QueryReply::Directory { entries, .. })) =
-            self.call(client, Call::Query(list))
-        else {
-            panic!("the directory cannot be listed")
-        };
-        for DirectoryEntry { name, attributes, .. } in entries {
-            let op = if attributes.kind == FileKind::Directory {
-                self.remove_all(client, attributes.ino);
-                Op::Rmdir { parent, name }
-            } else {
-                Op::Unlink { parent, name }
-            };
-            self.call(client, Call::Op(op)).expect("it can be removed");
-        }
     }
 }
 

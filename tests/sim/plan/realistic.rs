@@ -1,0 +1,200 @@
+//! The plans of the main simulation: clusters as users run them, mostly at the newest level.
+//!
+//! Some scenarios exceed what the cluster promises to mask, so calls may time out. None destroys
+//! the RAM of more than one failure domain at a time, so no acknowledged change may be lost.
+
+use dfs::level::Level;
+use dfs::random::Random;
+
+use super::super::world::{Death, MILLISECOND, SECOND};
+use super::{Absence, Fault, LEADER, PanicIn, Plan, Trigger};
+
+/// The only level that no release had.
+const UNRELEASED_LEVEL: u16 = 13;
+/// Memory of all nodes of a cluster that is filled. Hashing more would dominate the run.
+const FILLED_MEMORY: u64 = 48 << 20;
+
+/// A node may be declared dead two seconds after its last heartbeat, by a clock that runs fast.
+const BRIEF_PAUSE_MAX: u64 = 1600 * MILLISECOND;
+
+/// The main theme of a plan. Brief faults and faults of clients occur in all of them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scenario {
+    /// One node at a time fails, as in [`Plan::draw`].
+    NodeFailures,
+    /// All nodes of one machine die.
+    MachineFailure,
+    /// Any nodes are away with their RAM intact, some at a critical moment.
+    Outages,
+    /// A node is busy or slow, or its link passes only small frames.
+    Degraded,
+    /// One kind of command keeps panicking.
+    Panics,
+    /// Nodes of several releases run together, and one at a time fails.
+    MixedReleases,
+    /// A rolling upgrade, which ends with a raise of the level.
+    Upgrade,
+}
+
+impl Plan {
+    pub fn realistic(seed: u64) -> Plan {
+        let random = &mut Random::new(seed ^ 0x4ea1_0000_0000);
+        let scenario = match random.below(24) {
+            0..=8 => Scenario::NodeFailures,
+            9..=10 => Scenario::MachineFailure,
+            11..=15 => Scenario::Outages,
+            16..=18 => Scenario::Degraded,
+            19..=20 => Scenario::Panics,
+            21 => Scenario::MixedReleases,
+            _ => Scenario::Upgrade,
+        };
+        let count = pick(random, &[3, 3, 4, 4, 5, 5, 5, 6, 6, 7, 8, 9, 10]);
+        let mut plan = Plan::draw_with(seed, Some(count));
+        plan.scenario = Some(scenario);
+        plan.older_nodes = 0;
+        plan.drift_ppm = pick(random, &[100, 100, 5_000, 50_000]);
+        if !matches!(scenario, Scenario::NodeFailures | Scenario::MixedReleases) {
+            plan.attrition = false;
+            plan.faults = super::draw_faults(random, &plan.nodes, plan.clients, plan.length, true);
+        }
+        for (_, fault) in &mut plan.faults {
+            if let Fault::Pause { length, .. } | Fault::Mute { stop: Some(length), .. } = fault
+                && *length < super::BRIEF_MAX
+            {
+                *length = BRIEF_PAUSE_MAX.min(*length);
+            }
+        }
+        if scenario == Scenario::MachineFailure || random.chance(1, 6) {
+            plan.share_machines(random);
+        }
+        if !plan.is_tight() && random.chance(1, 4) {
+            (plan.fill_percent, plan.write_max) = (70 + random.below(26), 60_000);
+            let storing = plan.nodes.iter_mut().filter(|memory| **memory > 0);
+            storing.for_each(|memory| *memory = FILLED_MEMORY / count as u64);
+        }
+        let at = SECOND + random.below(plan.length / 2);
+        match scenario {
+            Scenario::NodeFailures => {}
+            Scenario::MachineFailure => plan.add_machine_failure(random, at),
+            Scenario::Outages => plan.add_outages(random, at),
+            Scenario::Degraded => plan.add_degraded_node(random, at),
+            Scenario::Panics => plan.add_panics(random, at),
+            Scenario::MixedReleases => plan.add_older_nodes(random),
+            Scenario::Upgrade => plan.add_upgrade(random),
+        }
+        plan.faults.sort_by_key(|(at, _)| *at);
+        plan
+    }
+
+    /// Spreads the nodes evenly over three or four machines, without zones.
+    fn share_machines(&mut self, random: &mut Random) {
+        let (count, machines) = (self.nodes.len(), pick(random, &[3, 3, 4]));
+        self.machines = (0..count).map(|host| host * machines / count).collect();
+        self.zones.clear();
+        // A full machine would force both replicas of a chunk onto another one.
+        self.nodes.fill(256 << 20);
+    }
+
+    fn add_machine_failure(&mut self, random: &mut Random, at: u64) {
+        let machine = pick(random, &self.machines);
+        let death = pick(random, &[Death::Killed, Death::Silent]);
+        self.victims = 0;
+        for host in (0..self.nodes.len()).filter(|host| self.machines[*host] == machine) {
+            let back_after = random.below(6 * SECOND);
+            self.faults.push((at, Fault::Crash { host, death, back_after }));
+            self.victims += 1;
+        }
+    }
+
+    fn add_outages(&mut self, random: &mut Random, at: u64) {
+        self.victims = usize::MAX;
+        // A restart causes elections, membership changes and snapshots for the triggers. It comes
+        // first, because during an outage a node may have the only replica of a chunk.
+        if random.chance(2, 3) {
+            let (host, back_after) = (self.some_node(random), random.below(3 * SECOND));
+            self.faults.push((at, Fault::Crash { host, death: Death::Killed, back_after }));
+        }
+        for trigger in [Trigger::Candidate, Trigger::Joint, Trigger::Snapshot] {
+            if random.chance(1, 2) {
+                self.faults.push((at, Fault::When(trigger, absence(random, 0, 15))));
+            }
+        }
+        let absence = match random.below(50) {
+            // Long enough for sessions and dead members to expire.
+            0 => absence(random, 610, 700),
+            1..=15 => absence(random, 60, 150),
+            _ => absence(random, 2, 12),
+        };
+        let hosts = self.some_nodes(random);
+        self.faults.push((at + random.below(5 * SECOND), Fault::Away { hosts, absence }));
+    }
+
+    fn add_degraded_node(&mut self, random: &mut Random, at: u64) {
+        self.victims = usize::MAX;
+        let (host, length) = (self.some_node(random), 5 * SECOND + random.below(15 * SECOND));
+        let delay = 20 * MILLISECOND + random.below(600 * MILLISECOND);
+        let fault = match random.below(5) {
+            0 => Fault::Slow { host, by: delay / 2, length },
+            1 | 2 => Fault::Busy { host, period: delay, length },
+            _ => Fault::SmallFrames { host, length },
+        };
+        self.faults.push((at, fault));
+    }
+
+    fn add_panics(&mut self, random: &mut Random, at: u64) {
+        self.victims = usize::MAX;
+        let all = (0..self.nodes.len()).collect();
+        let hosts = if random.chance(1, 2) { all } else { self.some_nodes(random) };
+        let command = pick(random, &PanicIn::ALL);
+        self.faults.push((at, Fault::Panics { hosts, command, length: self.length - at }));
+        // An absence also causes the commands of repair and membership.
+        let absence = absence(random, 2, 8);
+        let fault = match random.below(2) {
+            0 => Fault::When(Trigger::Halted, absence),
+            _ => Fault::Away { hosts: vec![self.some_node(random)], absence },
+        };
+        self.faults.push((at, fault));
+    }
+
+    fn add_older_nodes(&mut self, random: &mut Random) {
+        let released: Vec<u16> = (Level::FIRST.number()..Level::OWN.number())
+            .filter(|level| *level != UNRELEASED_LEVEL)
+            .collect();
+        self.older_level = Level::new(pick(random, &released));
+        self.older_nodes = 1 + random.below(self.nodes.len() as u64) as usize;
+    }
+
+    fn add_upgrade(&mut self, random: &mut Random) {
+        self.add_older_nodes(random);
+        self.victims = usize::MAX;
+        if self.fill_percent == 0 {
+            // Each restart waits for full redundancy, which a tiny cluster may never reach.
+            self.nodes.fill(256 << 20);
+        }
+        let stragglers = random.chance(1, 3).then(|| absence(random, 75, 100));
+        self.faults.push((SECOND, Fault::Upgrade { stragglers }));
+        if random.chance(1, 2) {
+            self.faults.push((SECOND, Fault::When(Trigger::RaiseProposed, absence(random, 0, 6))));
+        }
+    }
+
+    fn some_node(&self, random: &mut Random) -> usize {
+        if random.chance(1, 2) { LEADER } else { random.below(self.nodes.len() as u64) as usize }
+    }
+
+    /// Anything from one node to all of them, most often a few.
+    fn some_nodes(&self, random: &mut Random) -> Vec<usize> {
+        let (first, share) =
+            (random.below(self.nodes.len() as u64) as usize, pick(random, &[1, 2, 2, 4, 7]));
+        (0..self.nodes.len()).filter(|host| *host == first || random.chance(share, 8)).collect()
+    }
+}
+
+fn absence(random: &mut Random, seconds_min: u64, seconds_max: u64) -> Absence {
+    let length = seconds_min * SECOND + random.below((seconds_max - seconds_min) * SECOND);
+    Absence { length, is_stopped: random.chance(1, 2) }
+}
+
+fn pick<T: Copy>(random: &mut Random, among: &[T]) -> T {
+    among[random.below(among.len() as u64) as usize]
+}

@@ -1,0 +1,149 @@
+//! Faults that go beyond one failing node: absences of any nodes, faults that wait for a critical
+//! state, persistent panics, and rolling upgrades.
+
+use dfs::wire::namespace::Op;
+use dfs_node::namespace::{Command, LogEntry};
+use dfs_node::node::Node;
+
+use super::super::checks::can_lose_any_node;
+use super::super::plan::{Absence, PanicIn, Trigger};
+use super::*;
+
+/// Clients work for this long at each end of a long absence. In between they are idle, which
+/// saves CPU time and keeps the histories short enough to check.
+const WORK_IN_ABSENCE: u64 = 4 * SECOND;
+/// How many older nodes may be left when an upgrade is interrupted: all holders of some chunks.
+const STRAGGLERS: usize = 2;
+
+impl Run {
+    pub(super) fn begin_absence(&mut self, hosts: &[Host], absence: Absence) {
+        let (now, length) = (self.world.now, absence.length);
+        if absence.is_stopped {
+            hosts.iter().for_each(|&host| self.inject(Fault::Pause { host, length }));
+        } else {
+            let to = self.plan.hosts().filter(|host| !hosts.contains(host)).collect();
+            self.inject(Fault::Partition { from: hosts.to_vec(), to, both: true, length });
+        }
+        if length > 2 * WORK_IN_ABSENCE && now + length > self.absent_until {
+            self.idle = now + WORK_IN_ABSENCE..now + length - WORK_IN_ABSENCE;
+        }
+        self.absent_until = self.absent_until.max(now + length);
+    }
+
+    /// How much longer clients stay idle, if they are.
+    pub(super) fn idle_time(&self) -> Option<u64> {
+        self.idle.contains(&self.world.now).then(|| self.idle.end - self.world.now)
+    }
+
+    /// Begins the absences whose state a node has reached in the last event.
+    pub(super) fn fire_triggers(&mut self) {
+        let snapshot = self.world.snapshot_between.take();
+        for index in (0..self.armed.len()).rev() {
+            let (trigger, absence) = self.armed[index];
+            let mut changed =
+                self.world.changed.iter().filter_map(|pid| self.world.processes.get(pid));
+            let found = changed.find_map(|process| {
+                let node = process.as_node()?;
+                let group = node.group()?;
+                let is_reached = match trigger {
+                    Trigger::Candidate => group.term() > self.checks.last_term(),
+                    Trigger::Halted => group.is_halted(),
+                    Trigger::Joint => group.configuration().is_joint(),
+                    Trigger::RaiseProposed => has_unapplied_raise(node),
+                    Trigger::Snapshot => return Some(snapshot?[absence.length as usize % 2]),
+                };
+                is_reached.then_some(process.host)
+            });
+            let Some(host) = found else { continue };
+            self.armed.remove(index);
+            self.count_fault(format!("When{trigger:?}"));
+            self.begin_absence(&[host], absence);
+            if self.world.random.chance(1, 2) {
+                // Not even the messages of this turn arrive.
+                self.world.drop_frames_from(host);
+            }
+        }
+    }
+
+    /// Makes these nodes panic in each such command, or in none.
+    pub(super) fn plant_panics(&mut self, hosts: &[Host], command: Option<PanicIn>) {
+        self.checks.may_halt = true;
+        self.checks.trees_may_differ = true;
+        for &host in hosts {
+            if let Some(node) = self.world.node_on_mut(host) {
+                node.plant_panic(command.map(matcher));
+            }
+        }
+    }
+
+    /// Called at intervals while a command that the leader itself repeats keeps panicking. That
+    /// may cost a few halts, but must not stall the cluster. `halted`: for how long it has so far.
+    pub(super) fn watch_halts(&mut self, mut halted: u64) {
+        const INTERVAL: u64 = 100 * MILLISECOND;
+        let leader = self.leader_host().and_then(|host| self.world.node_on(host)?.group());
+        // A halted leader rightly waits for nodes that another fault keeps silent.
+        let is_only_fault = self.under_way.len() == 1 && !self.world.is_any_paused();
+        if is_only_fault && leader.is_some_and(|group| group.is_halted()) {
+            halted += INTERVAL;
+        }
+        assert!(halted < self.plan.length / 2, "a repeated panic stalls the cluster");
+        if self.under_way.values().any(|fault| matches!(fault, Fault::Panics { .. })) {
+            self.alarm(INTERVAL, Alarm::WatchHalts(halted));
+        }
+    }
+
+    /// Restarts the next older node with the newest release, once the cluster can do without it.
+    pub(super) fn continue_upgrade(&mut self, mut stragglers: Option<Absence>) {
+        let is_raised = self.level() == Level::OWN;
+        let older: Vec<Host> = self.older_hosts.iter().copied().collect();
+        self.is_upgrading = !is_raised || !older.is_empty();
+        if !self.is_upgrading {
+            return;
+        }
+        let is_calm = self.world.now > self.absent_until && !self.attrition.is_any_leaving();
+        if let Some(&host) = older.last().filter(|_| is_calm) {
+            let back_after = self.world.random.below(SECOND);
+            if is_raised {
+                // The cluster has gone on without this node, and now refuses its release.
+                self.inject(Fault::Crash { host, death: Death::Killed, back_after: 0 });
+            } else if can_lose_any_node(&self.world, self.plan.nodes.len()) && self.may_go(host) {
+                match stragglers.take_if(|_| older.len() <= STRAGGLERS) {
+                    Some(absence) => self.begin(Fault::Away { hosts: older, absence }),
+                    None => self.ask_to_leave(host, back_after),
+                }
+            }
+        }
+        self.alarm(200 * MILLISECOND, Alarm::Upgrade(stragglers));
+    }
+}
+
+fn has_unapplied_raise(node: &Node) -> bool {
+    let tail = node.group().filter(|group| group.is_leader()).map(|group| group.tail());
+    (tail.into_iter().flatten())
+        .filter_map(|(_, _, data)| LogEntry::decode(&data?, Level::OWN).ok())
+        .any(|entry| matches!(entry.command, Command::Raise(_)))
+}
+
+fn matcher(command: PanicIn) -> fn(&Command) -> bool {
+    use Command::*;
+    match command {
+        PanicIn::OneOrphan => {
+            |command| matches!(command, Reap { inos } if inos.iter().any(|ino| ino.0 % 7 == 0))
+        }
+        PanicIn::Freeing => |command| matches!(command, Reap { .. } | Trim { .. }),
+        PanicIn::Repair => |command| matches!(command, Copied { .. } | LostCopies { .. }),
+        PanicIn::Membership => {
+            |command| matches!(command, MarkDead { .. } | SetMember(_) | SetLimits(_))
+        }
+        PanicIn::Sessions => |command| {
+            matches!(command, Progress { .. } | ExpireSession { .. } | EvictSession { .. })
+        },
+        PanicIn::Subtrees => |command| {
+            matches!(command, Request { op: Op::Fork(_) | Op::RemoveTree(_) | Op::SetQuota(_), .. })
+        },
+        PanicIn::Names => |command| {
+            matches!(command, Request { op: Op::Link { .. } | Op::Rename { .. }, number, .. }
+                if number.0 % 4 == 0)
+        },
+    }
+}
