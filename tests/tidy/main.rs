@@ -1,5 +1,6 @@
 //! Checks of the project itself: what a machine can check of its style, its layers and its manual.
 
+mod budgets;
 mod constants;
 mod derived;
 mod encoded;

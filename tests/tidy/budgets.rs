@@ -1,0 +1,60 @@
+//! Each upper limit in `limits.rs` and in the node needs a test that crosses it.
+//!
+//! This checks the record, not the crossing: a test uses the constant or names it in its comment,
+//! as `module::NAME` if it is private to a module elsewhere. `budgets.txt` lists the exceptions.
+
+use std::collections::BTreeSet;
+
+use super::{assert_none, code, document, is_source, is_unit_test, sources};
+
+/// The name of the upper limit that this line defines.
+fn limit_in(line: &str) -> Option<&str> {
+    let (name, rest) = line.split_once("const ")?.1.split_once(": ")?;
+    let is_count = ["usize ", "u8 ", "u32 ", "u64 "].iter().any(|of| rest.starts_with(of));
+    let is_limit =
+        ["_MAX", "_PER_TURN", "_VISITS", "_WINDOW"].iter().any(|end| name.ends_with(end));
+    (is_count && is_limit).then_some(name)
+}
+
+fn mentions(text: &str, name: &str) -> bool {
+    let is_word = |letter: char| letter.is_alphanumeric() || letter == '_';
+    text.match_indices(name).any(|(at, _)| !text[..at].ends_with(is_word))
+}
+
+fn tests_in<'a>(path: &str, text: &'a str) -> &'a str {
+    if is_source(path) && !is_unit_test(path) {
+        text.split_once("#[cfg(test)]\nmod tests {").map_or("", |(_, tests)| tests)
+    } else {
+        text
+    }
+}
+
+#[test]
+fn each_limit_has_a_test_or_a_reason() {
+    let mut sources = sources();
+    sources.retain(|(path, _)| !path.starts_with("tests/tidy/"));
+    let tests: Vec<_> = sources.iter().map(|(path, text)| (path, tests_in(path, text))).collect();
+    let record = document("tests/tidy/budgets.txt");
+    let lines = record.lines().filter(|line| !line.starts_with('#'));
+    let mut exceptions: BTreeSet<&str> = lines.flat_map(str::split_whitespace).collect();
+    let mut findings = Vec::new();
+    for (path, text) in &sources {
+        let is_public = path == "src/limits.rs";
+        if !is_public && (!path.starts_with("node/src/") || is_unit_test(path)) {
+            continue;
+        }
+        let (directory, module) = path.trim_end_matches(".rs").rsplit_once('/').expect("in src");
+        for name in code(text).filter_map(|(_, line)| limit_in(line)) {
+            let full = if is_public { name.to_string() } else { format!("{module}::{name}") };
+            let is_tested = tests.iter().any(|(of, tests)| {
+                let is_near = *of == path || of.starts_with(directory) && is_unit_test(of);
+                mentions(tests, if is_near { name } else { &full })
+            });
+            if !exceptions.remove(full.as_str()) && !is_tested {
+                findings.push(format!("{path}: no test names {full}"));
+            }
+        }
+    }
+    findings.extend(exceptions.iter().map(|name| format!("budgets.txt: {name} does not exist")));
+    assert_none(findings, "each limit needs a test that crosses it, see tests/sim/budgets.rs");
+}
