@@ -586,7 +586,19 @@ impl Run {
                 }
             }
             Fault::Slow { host, .. } => _ = self.world.network.slow.remove(host),
-            Fault::Panics { hosts, .. } => self.plant_panics(hosts, None),
+            Fault::Panics { hosts, .. } => {
+                // A skip applies the entry again, and relies on the same panic recurring.
+                let is_any_halted = self
+                    .world
+                    .nodes()
+                    .filter_map(|(_, node)| node.group())
+                    .any(|group| group.is_halted());
+                if is_any_halted {
+                    self.end_after(50 * MILLISECOND, fault);
+                } else {
+                    self.plant_panics(hosts, None);
+                }
+            }
             Fault::Busy { host, .. } => _ = self.world.busy.remove(host),
             Fault::SmallFrames { host, .. } => {
                 self.world.network.small_frames_only.remove(host);

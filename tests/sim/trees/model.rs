@@ -87,6 +87,9 @@ impl State {
             Change::Op(Op::Rename { from_parent, from_name, to_parent, to_name, mode }) => {
                 let from = self.child(*from_parent, from_name);
                 let to = self.child(*to_parent, to_name);
+                if from == to {
+                    return Vec::new(); // Such a rename does nothing.
+                }
                 let to = to.filter(|_| *mode == RenameMode::Exchange);
                 from.into_iter().chain(to).collect()
             }
