@@ -4,8 +4,8 @@
 //! Placement depends on nothing but this map, so all nodes and clients with the same epoch compute
 //! the same *owners* of a chunk: the nodes that should hold it.
 
+use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use serde::{Deserialize, Serialize};
 

@@ -24,7 +24,7 @@ impl Namespace {
     /// Panics if a rule is broken. Visits all records.
     pub fn check_invariants(&self) {
         self.store.check_invariants();
-        assert_eq!(self.capacity, super::capacity::Capacity::of(&self.header));
+        assert_eq!(self.capacity, self.header.capacity(), "derived from the header");
         check(self);
     }
 }

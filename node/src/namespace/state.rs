@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use dfs::cluster_map::ClusterMap;
+use dfs::cluster_map::{ClusterMap, RETIREMENT_SINCE};
 use dfs::level::{Level, Since};
 use dfs::limits;
 use dfs::placement::PlacementTable;
@@ -65,6 +65,12 @@ pub(super) struct Header {
     pub(super) retired: Since<23, VecDeque<NodeId>>,
     /// See [`Namespace::nominal_capacity`].
     pub(super) nominal_capacity: Since<23, u64>,
+}
+
+impl Header {
+    pub(super) fn capacity(&self) -> Capacity {
+        Capacity::new(&self.map, &self.retired.0, self.nominal_capacity.0)
+    }
 }
 
 /// A snapshot that is being sent.
@@ -181,7 +187,7 @@ impl Namespace {
     /// A namespace with empty tables. The caller adds the records.
     pub(super) fn from_header(header: Header) -> Self {
         Namespace {
-            capacity: Capacity::of(&header),
+            capacity: header.capacity(),
             header,
             store: Store::default(),
             effects: Vec::new(),
@@ -195,11 +201,36 @@ impl Namespace {
         }
     }
 
+    /// How many bytes the namespace and the chunks may take together. Only one copy of each chunk
+    /// counts. Operations that add content beyond it are refused.
+    pub fn capacity(&self) -> u64 {
+        self.capacity.usable
+    }
+
+    /// The capacity once the absent members are back.
+    pub(crate) fn nominal_capacity(&self) -> u64 {
+        self.capacity.nominal
+    }
+
+    /// A map of the members as if the absent ones were back. Replicas are charged by this map, so
+    /// that the usage does not jump when a node stalls.
+    pub(crate) fn nominal_map(&self) -> &ClusterMap {
+        &self.capacity.nominal_map
+    }
+
+    /// Called when the cluster map has changed.
+    pub(super) fn update_capacity(&mut self) {
+        self.capacity = self.header.capacity();
+        if self.level() >= RETIREMENT_SINCE {
+            self.header.nominal_capacity = Since(self.capacity.nominal);
+        }
+    }
+
     /// The part of the capacity that is used. This includes the namespace, because nodes keep it in
     /// the same memory.
     fn used(&self) -> u64 {
         self.content_charge(self.nominal_map())
-            + self.namespace_charge(self.store.usage().namespace_bytes)
+            + self.capacity.namespace_charge(self.store.usage().namespace_bytes)
     }
 
     /// The part of the capacity that is neither used nor reserved by a session.

@@ -12,6 +12,7 @@ use dfs::wire::namespace::*;
 
 use super::*;
 
+mod capacity;
 mod chunks;
 mod cluster;
 mod copies;

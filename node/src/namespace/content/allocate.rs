@@ -104,7 +104,7 @@ impl Namespace {
         self.check_namespace_limit()?;
         let (usage, limits) = (self.store.usage(), self.header.limits);
         let records = missing / limits::SLOT_BYTES * RESERVED_SLOT_BYTES;
-        let charge = self.namespace_charge(records);
+        let charge = self.capacity.namespace_charge(records);
         let content = self.replicas_of(ino).charge(missing, self.nominal_map());
         let fits = content.saturating_add(charge) <= self.spare_for_new()
             && usage.namespace_bytes.saturating_add(records) <= limits.namespace_bytes_max;

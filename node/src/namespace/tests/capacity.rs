@@ -1,0 +1,95 @@
+//! The capacity while members are absent, and their retirement.
+
+use dfs::cluster_map::{Member, MemberState};
+use dfs::level::{Level, Needs};
+use dfs::replicas::Replicas;
+use dfs::status::Status;
+use dfs::types::{Address, ClusterId, NodeId};
+
+use crate::namespace::cluster::RETIRED_MAX;
+use crate::namespace::command::Raise;
+use crate::namespace::{Command, LogEntry, Namespace, SpaceLimits};
+
+const MEMORY: u64 = 1 << 30;
+
+fn apply(namespace: &mut Namespace, command: Command) -> Result<u64, Status> {
+    let entry = LogEntry { command, level: namespace.level(), ..LogEntry::empty() };
+    namespace.apply(namespace.applied() + 1, &entry)?;
+    namespace.check_invariants();
+    Ok(namespace.capacity())
+}
+
+fn set(id: u64, state: MemberState) -> Command {
+    let address = Address::Tcp { host: "n".into(), port: id as u16 };
+    let (id, zone) = (NodeId(id), String::new());
+    match state {
+        MemberState::Dead => Command::MarkDead { node: id },
+        _ => Command::SetMember(Member { id, address, memory: MEMORY, zone, state }),
+    }
+}
+
+fn retire(id: u64) -> Command {
+    Command::Retire(Needs(NodeId(id)))
+}
+
+fn cluster(nodes: u64, level: Level) -> Namespace {
+    let mut namespace = Namespace::new(SpaceLimits::default());
+    let create = Command::CreateCluster { cluster: ClusterId(1), replicas: 2, awaited: vec![] };
+    for command in [create].into_iter().chain((1..=nodes).map(|id| set(id, MemberState::Live))) {
+        apply(&mut namespace, command).unwrap();
+    }
+    let raise = Raise { level, epoch: namespace.map().epoch };
+    apply(&mut namespace, Command::Raise(Needs(raise))).unwrap();
+    namespace
+}
+
+#[test]
+fn absent_members_keep_the_capacity_that_the_others_can_hold() {
+    let mut namespace = cluster(5, Level::OWN);
+    for (command, half_nodes) in [
+        (set(5, MemberState::Leaving), 4),
+        (set(5, MemberState::Dead), 4),
+        (set(4, MemberState::Dead), 3),
+        (set(4, MemberState::Live), 4),
+        // A replacement at another address restores the reserve, and adds nothing.
+        (set(6, MemberState::Live), 4),
+        (retire(5), 4),
+        (set(6, MemberState::Dead), 4),
+        (retire(6), 3),
+        (set(6, MemberState::Live), 4),
+    ] {
+        let capacity = apply(&mut namespace, command.clone());
+        assert_eq!(capacity, Ok(half_nodes * MEMORY / 2), "{command:?}");
+    }
+    assert_eq!(apply(&mut namespace, retire(6)), Err(Status::Conflict));
+    let mut older = cluster(5, Level::new(22));
+    assert_eq!(apply(&mut older, set(5, MemberState::Dead)), Ok(3 * MEMORY / 2));
+}
+
+#[test]
+fn charges_stay_while_a_member_is_absent() {
+    for nodes in 3..7 {
+        let mut namespace = cluster(nodes, Level::OWN);
+        let charges = |namespace: &Namespace| {
+            let content = [b"1", b"3"]
+                .map(|n| Replicas::parse(n).unwrap().charge(1000, namespace.nominal_map()));
+            (content, namespace.capacity.namespace_charge(1000), namespace.space())
+        };
+        let before = charges(&namespace);
+        apply(&mut namespace, set(1, MemberState::Dead)).unwrap();
+        assert_eq!(charges(&namespace), before, "{nodes} nodes");
+    }
+}
+
+#[test]
+fn the_map_keeps_a_bounded_number_of_retired_members() {
+    let mut namespace = cluster(3, Level::OWN);
+    for count in 1..=RETIRED_MAX + 2 {
+        let id = 3 + count as u64;
+        for command in [set(id, MemberState::Live), set(id, MemberState::Dead), retire(id)] {
+            apply(&mut namespace, command).unwrap();
+        }
+        assert_eq!(namespace.map().members.len(), 3 + count.min(RETIRED_MAX));
+        assert_eq!(namespace.capacity(), MEMORY);
+    }
+}
