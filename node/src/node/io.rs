@@ -198,6 +198,8 @@ pub(super) struct Io {
     session_links: BTreeMap<SessionId, SessionLink>,
     /// The link over which the leader has sent its last Raft message to this node.
     pub leader_link: Option<LinkId>,
+    /// The last leader that this node has followed, and the level of its release.
+    pub leader_level: Option<(NodeId, Level)>,
     /// The newest term whose leader the clients were told.
     announced: Term,
     outputs: VecDeque<NodeOutput>,
@@ -226,6 +228,7 @@ impl Io {
             sweep_at: now + limits::LINK_IDLE_MAX,
             session_links: BTreeMap::new(),
             leader_link: None,
+            leader_level: None,
             announced: Term(0),
             outputs: VecDeque::new(),
         };

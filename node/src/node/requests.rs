@@ -550,7 +550,9 @@ impl Node {
                     Ok(()) if is_of_leader && group.leader() == Some(from) => {
                         group.on_leader_heard(self.replica.namespace.level());
                         self.watch.heard = now;
-                        self.io.leader_link = link;
+                        if std::mem::replace(&mut self.io.leader_link, link) != link {
+                            self.io.leader_level = link.map(|link| (from, self.io.level_of(link)));
+                        }
                     }
                     Ok(()) => {}
                     Err(status) => tracing::debug!(%from, %status, "raft message refused"),

@@ -38,13 +38,12 @@ impl RaftGroup {
         }
     }
 
-    /// Whether a quorum without this node answers. Not while a voter receives a snapshot: entries
-    /// may be waiting for it, and an election would abort it.
+    /// Whether a quorum without this node answers. Not while a snapshot is being sent: voters may
+    /// be waiting for it or queued behind it, and an election would abort it.
     fn could_others_lead(&self) -> bool {
         let voters = &self.configuration.voters;
         let is_recent = |at| self.now.since(at) <= self.settings.election;
         let answering = voters.iter().filter(|&&voter| self.heard_at(voter).is_some_and(is_recent));
-        answering.count() > voters.len() / 2
-            && !self.progress.snapshot_to.is_some_and(|to| self.configuration.is_voter(to))
+        answering.count() > voters.len() / 2 && self.progress.snapshot_to.is_none()
     }
 }

@@ -107,3 +107,14 @@ fn lost_data_does_not_block_the_upgrade_once_its_holders_are_replaced() {
     }
     world.until("the newest level", |world| level(world) == Level::OWN);
 }
+
+#[test]
+fn a_new_cluster_has_the_newest_level_although_its_founder_died_before_the_first_client() {
+    let mut world = World::new(7);
+    world.start(1, Start::Bootstrap { replicas: 2 });
+    (2..=3).for_each(|port| world.join(port, &[1]));
+    world.until("three ready nodes", World::all_ready);
+    world.replace_leader();
+    world.ask(Request::OpenSession { is_caching: false }).unwrap();
+    assert_eq!(world.node(world.leader().unwrap()).namespace().level(), Level::OWN);
+}

@@ -100,7 +100,12 @@ impl FirstClients {
         others.try_fold(io.config.level, |common, member| match self.levels.get(&member.id) {
             _ if io.is_sabotaged(Sabotage::RaiseUnasked) => Some(common),
             Some(&level) => Some(common.min(level)),
-            None => (member.state == MemberState::Dead).then_some(Level::FIRST),
+            None if member.state != MemberState::Dead => None,
+            // A leader that has died never reported to this one.
+            None => match io.leader_level {
+                Some((leader, level)) if leader == member.id => Some(common.min(level)),
+                _ => Some(Level::FIRST),
+            },
         })
     }
 
