@@ -118,7 +118,9 @@ fn still_draining<'a>(
         return Ok(listed);
     }
     let holder = listed.filter(|one| one.recorded_chunks > 0);
-    if lost > lost_before || lost > 0 && holder.is_some() {
+    // Chunks that were lost before are this node's only if repair leaves some recorded on it.
+    let is_repaired = report.repair.weak_chunks <= lost;
+    if lost > lost_before || lost > 0 && is_repaired && holder.is_some() {
         return Err(Failure::new(format!(
             "{address} is down, and {} lost; `dfs fsck` lists the files, remove or restore them",
             health::count(lost, "chunk is", "chunks are")

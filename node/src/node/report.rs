@@ -8,7 +8,7 @@ use dfs::wire::activity::{NodeActivity, Waiting};
 use dfs::wire::message::{ClusterActivity, MemberReport, Scrubbed, StatusReport, TreesReport};
 
 use super::core::Node;
-use super::leader::Load;
+use super::leader::{Load, has_room_without};
 use super::recovery::recovery_report;
 
 impl Node {
@@ -47,7 +47,10 @@ impl Node {
             referenced_bytes: usage.referenced_bytes,
             referenced_chunks: usage.referenced_chunks,
             namespace_bytes: usage.namespace_bytes,
-            space: namespace.space(),
+            space: match &self.leading {
+                Some(leader) => leader.space(io.now, namespace),
+                None => namespace.space(),
+            },
             replicas: io.map.replicas,
             voters: io.map.voters.len(),
             repair: self.storage.repair.report(),
@@ -62,7 +65,7 @@ impl Node {
         }
     }
 
-    /// As leader: whether the member has left, and the others have all its data and its vote.
+    /// As leader: whether the member has left, and the others have its data, its vote and room.
     /// Nobody misses it, so the report does not list it. Other nodes list all members, because
     /// `dfs recover` looks for survivors at their addresses.
     fn has_left_nothing(&self, member: &Member) -> bool {
@@ -72,6 +75,7 @@ impl Node {
             && namespace.died_while_leaving(member.id)
             && namespace.chunks_on(member.id) == 0
             && !self.io.map.voters.contains(&member.id)
+            && has_room_without(namespace, member.id)
     }
 
     fn member_report(&self, member: &Member, leader: Option<NodeId>) -> MemberReport {

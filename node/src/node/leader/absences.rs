@@ -69,7 +69,7 @@ impl Absences {
 
 /// Whether the cluster keeps its capacity without the member, or is at most 90 % full then. The
 /// mere passing of time must not make writes fail.
-fn has_room_without(namespace: &Namespace, node: NodeId) -> bool {
+pub fn has_room_without(namespace: &Namespace, node: NodeId) -> bool {
     let mut map = namespace.nominal_map().clone();
     map.members.retain(|member| member.id != node);
     let more = namespace

@@ -44,7 +44,7 @@ use dfs::time::Time;
 use dfs::types::{Attributes, Epoch, InodeId, NodeId, RequestNumber, Rights, SessionId, Term};
 use dfs::wire::activity::Waiting;
 use dfs::wire::message::{Findings, Grant, Notice, Request, Response};
-use dfs::wire::namespace::{Op, OpReply, Query};
+use dfs::wire::namespace::{Op, OpReply, Query, Space};
 
 use super::config::Sabotage;
 use super::forming::Forming;
@@ -67,6 +67,7 @@ use orphans::Orphans;
 use reads::{PendingRead, Reads};
 use sessions::{Renewal, Shortage};
 
+pub use absences::has_room_without;
 pub use deletions::DeletionRequest;
 pub use members::Load;
 pub use reads::Read;
@@ -219,6 +220,11 @@ impl Leader {
         findings.quarantined = quarantined().take(NAMED_MAX).map(ToString::to_string).collect();
         findings.quarantined_count = quarantined().count() as u64;
         findings
+    }
+
+    /// The space as `df` shows it.
+    pub fn space(&self, now: Time, namespace: &Namespace) -> Space {
+        self.admission.absences.space(now, namespace)
     }
 
     /// Whether this member may begin to leave; see `departures`.
