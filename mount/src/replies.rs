@@ -325,3 +325,29 @@ impl Drop for Permit {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_beyond_either_limit_waits_until_another_is_answered() {
+        for (count, bytes) in
+            [(limits::MOUNT_REQUESTS_MAX, 0), (2, limits::MOUNT_WRITE_BYTES_MAX / 2)]
+        {
+            let limit = Arc::new(RequestLimit::default());
+            let mut permits: Vec<_> = (0..count).map(|_| Permit::acquire(&limit, bytes)).collect();
+            std::thread::scope(|scope| {
+                let next = scope.spawn(|| Permit::acquire(&limit, 1));
+                while limit.used.lock().unwrap().waiting == 0 {
+                    assert!(!next.is_finished(), "it did not wait");
+                    std::thread::yield_now();
+                }
+                permits.pop();
+                permits.push(next.join().unwrap());
+            });
+            let used = limit.used.lock().map(|used| (used.requests, used.bytes)).unwrap();
+            assert_eq!(used, (count, (count - 1) * bytes + 1));
+        }
+    }
+}

@@ -204,3 +204,97 @@ impl Net {
 fn meter_of(rate: &mut Option<RateMeter>, lane: Lane) -> Option<&mut RateMeter> {
     rate.as_mut().filter(|_| lane == Lane::Bulk)
 }
+
+#[cfg(test)]
+mod tests {
+    use std::fs::{self, File};
+    use std::io::{Read, Seek, Write};
+    use std::os::fd::OwnedFd;
+
+    use mio::net::UnixStream;
+
+    use super::*;
+    use crate::link::LinkId;
+    use crate::net::connection::Connection;
+    use crate::net::stream::Stream;
+    use crate::types::ClusterId;
+    use crate::wire::frame::{FrameKind, HEADER_BYTES, Header, Names};
+
+    const NAMES: Names = Names { cluster: ClusterId(1), sender: 2, receiver: 3 };
+    const LONG_FRAME: Header = Header {
+        kind: FrameKind::Message,
+        body_bytes: limits::CONTROL_BODY_BYTES_MAX,
+        payload_bytes: 0,
+        request: 1,
+        names: NAMES,
+    };
+
+    /// Adds a readable connection that has completed its handshake. Tokens count from 0.
+    fn add(net: &mut Net, stream: UnixStream, client: bool, lane: Lane) {
+        let (token, stream) = (net.connections.len(), Stream::Unix(stream));
+        let phase = Phase::Up { outgoing: NAMES, incoming: NAMES };
+        let mut connection = Connection::new(LinkId(1), String::new(), stream, phase, net.now);
+        (connection.client, connection.lane, connection.readable) = (client, lane, true);
+        net.connections.insert(token, connection);
+        net.mark_ready(token);
+    }
+
+    /// The total bytes read from each of these peers after one turn, and after two. A file replaces
+    /// each socket, so that the result does not depend on the size of kernel buffers.
+    fn two_turns(peers: usize, client: bool) -> [Vec<usize>; 2] {
+        let path = std::env::temp_dir().join(format!("dfs-turns-{}", std::process::id()));
+        let mut source = File::create(&path).unwrap();
+        source.write_all(&LONG_FRAME.to_bytes()).unwrap();
+        source.set_len(LONG_FRAME.body_bytes as u64).unwrap();
+        let mut files: Vec<File> = (0..peers).map(|_| File::open(&path).unwrap()).collect();
+        fs::remove_file(&path).unwrap();
+        let mut net = Net::new().unwrap();
+        // A full scratch buffer would end the first turn early.
+        net.scratch = vec![0; LONG_FRAME.body_bytes];
+        for file in &files {
+            let fd = OwnedFd::from(file.try_clone().unwrap());
+            add(&mut net, UnixStream::from_std(fd.into()), client, Lane::Control);
+        }
+        [(); 2].map(|()| {
+            net.serve_ready();
+            files.iter_mut().map(|file| file.stream_position().unwrap() as usize).collect()
+        })
+    }
+
+    #[test]
+    fn a_turn_reads_a_limited_amount_and_skipped_connections_go_first_in_the_next() {
+        let share = limits::CLIENT_TURN_BYTES_MAX;
+        assert_eq!(two_turns(1, true), [[share], [2 * share]]);
+        let share = limits::CONNECTION_TURN_BYTES_MAX;
+        let served = limits::READ_TURN_BYTES_MAX / share;
+        let [first, second] = two_turns(served + 1, false);
+        assert_eq!(first, [vec![share; served], vec![0]].concat());
+        assert_eq!(second, [vec![2 * share; served - 1], vec![share; 2]].concat());
+    }
+
+    #[test]
+    fn a_client_with_too_many_unread_answers_is_paused_until_it_reads_them() {
+        for (lane, max) in [
+            (Lane::Control, limits::CLIENT_ANSWERS_BYTES_MAX),
+            (Lane::Bulk, limits::CLIENT_CHUNKS_BYTES_MAX),
+        ] {
+            let (mut net, (stream, mut peer)) = (Net::new().unwrap(), UnixStream::pair().unwrap());
+            peer.write_all(&LONG_FRAME.to_bytes()).unwrap();
+            add(&mut net, stream, true, lane);
+            for (queued, read) in [(max - HEADER_BYTES, 1), (max, 0)] {
+                let sender = &mut net.connections.get_mut(&0).unwrap().sender;
+                while sender.queued_bytes() <= queued {
+                    sender.push_refusal(Status::Busy);
+                }
+                assert_eq!(net.read(0, 1), read, "{lane:?}");
+            }
+            while net.connections[&0].sender.queued_bytes() > max / 2 {
+                assert_eq!(net.read(0, 1), 0, "{lane:?}");
+                net.connections.get_mut(&0).unwrap().writable = true;
+                net.write(0);
+                assert!(peer.read(&mut [0; 64 << 10]).unwrap() > 0);
+            }
+            assert_eq!(net.read(0, 1), 1, "{lane:?}");
+        }
+    }
+}

@@ -251,3 +251,27 @@ impl Namespace {
 fn is_transient(status: Status) -> bool {
     matches!(status, Status::Busy | Status::Unfinished | Status::QuotaInUse)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::namespace::tests::{SESSION, World};
+
+    #[test]
+    fn with_too_many_outcomes_a_session_gets_only_its_share_and_its_oldest_request() {
+        let mut world = World::new();
+        let namespace = &mut world.namespace;
+        let (op, now) = (Op::ReturnWrite { ino: ROOT }, Timestamp::default());
+        for count in 0..OUTCOMES_MAX as u64 / 2 {
+            let session = SessionId(100 + count / limits::SESSION_WINDOW);
+            namespace.open_session(session, false).unwrap();
+            namespace.request(session, 1 + count % limits::SESSION_WINDOW, &op, now).unwrap();
+        }
+        let excess = 2 + OUTCOMES_SHARE as u64;
+        assert!((2..excess).all(|number| namespace.request(SESSION, number, &op, now).is_ok()));
+        assert_eq!(namespace.request(SESSION, excess, &op, now), Err(Status::Busy));
+        assert_eq!(namespace.request(SESSION, 1, &op, now), Ok(OpReply::Done));
+        namespace.record_progress(SessionId(100), limits::SESSION_WINDOW, 1).unwrap();
+        assert_eq!(namespace.request(SESSION, excess, &op, now), Ok(OpReply::Done));
+    }
+}

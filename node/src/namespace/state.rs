@@ -462,3 +462,21 @@ fn shown_attributes(inode: &Inode, ino: InodeId, shown_in: Option<InodeId>) -> A
     }
     attributes
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn after_too_many_changes_no_chunk_counts_as_untouched_until_the_next_check() {
+        let (mut touched, other) = (TouchedChunks::default(), ChunkHash([0; 32]));
+        touched.begin(1);
+        for number in 0..=CHANGED_REFERENCES_MAX {
+            assert!(touched.is_untouched(&other, 1));
+            touched.note(ChunkHash::of(&number.to_le_bytes()), 2);
+        }
+        assert!(touched.chunks.is_empty() && !touched.is_untouched(&other, 1));
+        touched.begin(2);
+        assert!(touched.is_untouched(&other, 2) && !touched.is_untouched(&other, 1));
+    }
+}

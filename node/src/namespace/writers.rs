@@ -194,3 +194,26 @@ impl Namespace {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::namespace::tests::{SESSION, World};
+
+    #[test]
+    fn a_session_with_too_many_write_rights_must_return_one_to_get_another() {
+        let mut world = World::new();
+        let [last, excess] = ["last", "excess"].map(|name| world.file(name));
+        let namespace = &mut world.namespace;
+        for number in 1..limits::SESSION_WRITERS_MAX as u64 {
+            namespace.store.put_writer(InodeId(excess.0 + number), Some(SESSION));
+        }
+        for (ino, writer) in [(last, Some(SESSION)), (excess, None)] {
+            namespace.acquire(SESSION, ino).unwrap();
+            assert_eq!(namespace.writer(ino), writer);
+        }
+        namespace.return_write(SESSION, last).unwrap();
+        namespace.acquire(SESSION, excess).unwrap();
+        assert_eq!(namespace.writer(excess), Some(SESSION));
+    }
+}

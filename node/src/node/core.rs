@@ -455,3 +455,91 @@ impl Node {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use dfs::types::{Name, ROOT, RequestNumber, SessionId};
+    use dfs::wire::activity::Operation;
+    use dfs::wire::namespace::{NewKind, Op};
+
+    use super::*;
+    use crate::node::io::ReplyTo;
+
+    fn single_voter() -> Node {
+        let address = Address::Tcp { host: "n".into(), port: 1 };
+        let config = NodeConfig::new(address, 8 << 30, Start::Bootstrap { replicas: 1 });
+        let mut node = Node::new(config, Time(0), Timestamp::default(), 1);
+        node.turn();
+        assert!(node.is_ready());
+        node
+    }
+
+    fn commit(node: &mut Node, command: Command) {
+        node.replica.propose(&node.io, command).unwrap();
+        node.drain_group();
+    }
+
+    #[test]
+    fn a_long_task_is_interrupted_and_continues_in_the_next_turn() {
+        let (mut node, session) = (single_voter(), SessionId(7));
+        commit(&mut node, Command::OpenSession { session, is_caching: false });
+        // Each round frees 64 unlinked files.
+        let files = 64 * (TURN_ROUNDS_MAX + 1);
+        let (parent, name) = (ROOT, Name::new("file").unwrap());
+        let create = Op::Create {
+            parent,
+            name: name.clone(),
+            kind: NewKind::File,
+            mode: 0o644,
+            uid: 0,
+            gid: 0,
+            exclusive: true,
+            keep_open: false,
+            umask: 0,
+            acquire_write: false,
+        };
+        let ops = [create, Op::Unlink { parent, name }].into_iter().cycle().take(2 * files);
+        for (op, number) in ops.zip((1..).map(RequestNumber)) {
+            let (answered_below, oldest_open_upload) = (number, 1);
+            let request =
+                Command::Request { session, number, answered_below, oldest_open_upload, op };
+            commit(&mut node, request);
+        }
+        commit(&mut node, Command::EndSession { session });
+        let now = Time(0) + limits::REAP_GRACE;
+        node.on_deadline(now, Timestamp::default().after(limits::REAP_GRACE));
+        node.turn();
+        let left = node.namespace().orphans().count();
+        assert!((1..files / 4).contains(&left), "{left} of {files} files are left");
+        assert!(node.next_deadline() <= now);
+        node.turn();
+        assert_eq!(node.namespace().orphans().count(), 0);
+    }
+
+    /// Crosses `replica::PROPOSALS_MAX`.
+    #[test]
+    fn requests_are_refused_while_too_many_wait_for_the_log() {
+        let mut node = single_voter();
+        let (link, operation) = (LinkId(1), Operation::ALL[0]);
+        let reply_to = ReplyTo { link, request: 1, operation, received: Time(0) };
+        let propose = |node: &mut Node, id: u64| {
+            let command = Command::EndSession { session: SessionId(id) };
+            node.replica.propose_for(&mut node.io, reply_to, command)
+        };
+        let excess = (1 << 16) + 1;
+        assert_eq!((1..=excess).find(|id| !propose(&mut node, *id)), Some(excess));
+        assert!(propose(&mut node, 1), "a repeated request needs no room");
+        node.replica.take_reply(&Command::EndSession { session: SessionId(1) }).unwrap();
+        assert!(propose(&mut node, excess));
+    }
+
+    /// Crosses `members::ADDRESS_CHECKS_MAX`.
+    #[test]
+    fn a_leader_checks_a_limited_number_of_addresses_at_once() {
+        let mut node = single_voter();
+        let members = &mut node.leading.as_mut().unwrap().members;
+        assert_eq!((1..=65).find(|id| !members.begin_address_check(NodeId(*id))), Some(65));
+        members.end_address_check(NodeId(1));
+        assert!(members.begin_address_check(NodeId(65)));
+    }
+}

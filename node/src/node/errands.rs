@@ -134,3 +134,17 @@ impl Errands {
         assert!(self.queue.len() <= ERRANDS_MAX);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_queue_drops_its_oldest_entry() {
+        let (mut errands, hash, max) = (Errands::default(), ChunkHash([0; 32]), ERRANDS_MAX as u64);
+        for node in 0..=max {
+            errands.add(Time(0), Errand { hash, nodes: vec![NodeId(node)], is_claim: false });
+        }
+        assert!(errands.queue.iter().map(|(_, errand)| errand.nodes[0].0).eq(1..=max));
+    }
+}

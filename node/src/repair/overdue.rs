@@ -71,4 +71,17 @@ mod tests {
         assert_eq!(walk(11, 1), ([true; 3], false), "all that it would fetch from there");
         assert_eq!(walk(19, 2), ([true; 3], false));
     }
+
+    #[test]
+    fn a_pair_beyond_the_limit_is_watched_once_another_is_done() {
+        let (mut overdue, mut now, hash) = (Overdue::default(), Time(0), ChunkHash([0; 32]));
+        let walk = |done: u64| {
+            now = now + OVERDUE_AFTER;
+            overdue.begin_walk(now);
+            let pairs = (done..=PAIRS_MAX as u64).map(|node| (NodeId(node + 2), NodeId(1)));
+            pairs.filter(|pair| overdue.note(now, *pair, hash)).count()
+        };
+        let counts = [0, 0, 0, 1, 1, 1].map(walk);
+        assert_eq!(counts, [0, 0, PAIRS_MAX, PAIRS_MAX - 1, PAIRS_MAX - 1, PAIRS_MAX]);
+    }
 }

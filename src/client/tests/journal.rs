@@ -419,3 +419,23 @@ fn a_call_that_waits_for_all_takeovers_does_not_wait_for_later_ones() {
     assert_eq!(cluster.takeovers.end(first), [5].into());
     assert!(!cluster.holds_up(&op) && take_over(&mut cluster, second));
 }
+
+#[test]
+fn a_client_with_too_many_write_rights_lets_the_leader_create_files() {
+    for excess in [0, 1] {
+        let (mut world, own) = with_own_directory();
+        // This reserves space and inode numbers.
+        world.make(own, "first", NewKind::File);
+        let rights = &mut world.core.cluster.cache.rights;
+        for number in rights.writers()..limits::CLIENT_WRITERS_MAX - 1 + excess {
+            rights.grant_write(InodeId((1 << 50) + number as u64));
+        }
+        let create = world.submit(super::metadata::create_in(own, "next", NewKind::File, true));
+        world.drain();
+        world.confirm_invalidations();
+        world.settle(2);
+        assert!(matches!(world.wait(create), Ok(Reply::Op(OpReply::Entry { created: true, .. }))));
+        // The fake leader does not record the names in batches.
+        assert_eq!(world.names.contains_key(&name("next")), excess > 0);
+    }
+}

@@ -118,3 +118,15 @@ fn recovery_keeps_the_files_and_forgets_nodes_and_clients() {
     assert_eq!(world.namespace.placed_chunk(&kept.hash).unwrap().holders, [NodeId(5), NodeId(6)]);
     world.namespace.check_invariants();
 }
+
+#[test]
+fn a_long_lineage_drops_the_oldest_cluster() {
+    let mut world = World::new();
+    let last = 10 + limits::LINEAGE_MAX as u128;
+    for id in 10..=last {
+        let epoch = Epoch(world.namespace.map().epoch.0 + 1);
+        world.namespace.continue_as_new_cluster(ClusterId(id), member(id as u64, 1), epoch);
+    }
+    assert!(world.namespace.lineage().eq((10..last).map(ClusterId)));
+    world.namespace.check_invariants();
+}

@@ -109,3 +109,15 @@ fn numbers_in_blocks_tell_what_was_made_since() {
         assert_eq!(last.precede(InodeId(block.after.0 + number)), number > 3, "{number}");
     }
 }
+
+/// Crosses `BLOCKS_MAX`.
+#[test]
+fn a_session_with_too_many_blocks_must_use_one_up_to_get_another() {
+    let mut world = world_with_blocks();
+    let directory = world.directory(ROOT, "own");
+    world.op_of(OTHER, Op::AcquireWrite { ino: directory }).unwrap();
+    let blocks = [(); 9].map(|()| ask(&mut world, OTHER, 10).0);
+    assert_eq!(blocks.iter().position(|block| *block == InodeBlock::default()), Some(8));
+    make(&mut world, directory, blocks[0].last.0).unwrap();
+    assert_eq!(ask(&mut world, OTHER, 10).0.after, blocks[7].last);
+}

@@ -114,4 +114,11 @@ mod tests {
         }
         assert_eq!(deletions.next_deadline(), Time::NEVER);
     }
+
+    #[test]
+    fn deletions_beyond_the_limit_are_left_to_the_audit() {
+        let (mut deletions, max) = (Deletions::default(), DELETIONS_MAX as u64);
+        (1..=max + 1).for_each(|counter| deletions.add(Time(0), HOLDER, upload(counter)));
+        assert!(deletions.queue.values().map(|deletion| deletion.item).eq((1..=max).map(upload)));
+    }
 }

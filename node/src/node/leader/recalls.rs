@@ -562,4 +562,19 @@ mod tests {
             .expire_contention(NOW + limits::CONTENDED_TIME + CONTENDED_WINDOW + CONTENDED_WINDOW);
         assert!(recalls.contended.is_empty());
     }
+
+    #[test]
+    fn a_full_contention_table_counts_only_known_inodes_until_entries_expire() {
+        let mut recalls = Recalls::default();
+        let cools_down = |recalls: &mut Recalls, now: Time, ino: InodeId| {
+            (0..limits::CONTENDED_RECALLS).for_each(|_| recalls.count_recall(now, ino));
+            recalls.is_cooling_down(now, ino)
+        };
+        let excess = InodeId(CONTENDED_INODES_MAX as u64 + 1);
+        (1..excess.0).for_each(|ino| recalls.count_recall(NOW, InodeId(ino)));
+        assert!(cools_down(&mut recalls, NOW, FILE) && !cools_down(&mut recalls, NOW, excess));
+        let later = NOW + 2 * CONTENDED_WINDOW;
+        recalls.expire_contention(later);
+        assert!(cools_down(&mut recalls, later, excess));
+    }
 }

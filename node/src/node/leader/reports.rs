@@ -79,7 +79,12 @@ impl MissingReports {
 
 #[cfg(test)]
 mod tests {
+    use dfs::cluster_map::{Member, MemberState};
+    use dfs::types::{Address, ClusterId, Name, NodeId, ROOT, RequestNumber};
+    use dfs::wire::namespace::{NewKind, Op};
+
     use super::*;
+    use crate::namespace::{Command, LogEntry, SpaceLimits};
 
     const A: SessionId = SessionId(1);
     const B: SessionId = SessionId(2);
@@ -103,5 +108,41 @@ mod tests {
         assert_eq!(awaited(&missing, &[shared]), Some(C));
         missing.remove(C);
         assert_eq!(awaited(&missing, &[shared]), None, "nobody waits for its own session");
+    }
+
+    #[test]
+    fn changes_of_exclusively_written_inodes_beyond_the_limit_wait_for_all_reports() {
+        let mut namespace = Namespace::new(SpaceLimits::default());
+        let mut apply = |command| {
+            let entry = LogEntry { command, ..LogEntry::empty() };
+            namespace.apply(namespace.applied() + 1, &entry).unwrap();
+        };
+        apply(Command::CreateCluster { cluster: ClusterId(1), replicas: 1, awaited: Vec::new() });
+        let (address, state) = (Address::Tcp { host: "n".into(), port: 1 }, MemberState::Live);
+        let member = Member { id: NodeId(1), address, memory: 8 << 30, zone: String::new(), state };
+        apply(Command::SetMember(member));
+        for session in [A, B] {
+            apply(Command::OpenSession { session, is_caching: true });
+        }
+        for count in 1..=WRITTEN_ALONE_MAX + 1 {
+            let op = Op::Create {
+                parent: ROOT,
+                name: Name::new(count.to_string().as_str()).unwrap(),
+                kind: NewKind::File,
+                mode: 0o644,
+                uid: 0,
+                gid: 0,
+                exclusive: true,
+                keep_open: false,
+                umask: 0,
+                acquire_write: true,
+            };
+            let (session, number) = ([A, B][count % 2], RequestNumber(count as u64));
+            let (answered_below, oldest_open_upload) = (number, 1);
+            apply(Command::Request { session, number, answered_below, oldest_open_upload, op });
+        }
+        let missing = MissingReports::new(&namespace, [C].into());
+        let awaited = |(ino, writer)| missing.awaited(writer, std::iter::once(ino));
+        assert_eq!(namespace.writers().filter_map(awaited).collect::<Vec<_>>(), [C]);
     }
 }

@@ -450,4 +450,17 @@ mod tests {
         table.end(B);
         assert!(!table.may_be_open(FILE));
     }
+
+    #[test]
+    fn the_rights_of_one_session_are_limited_even_in_a_large_table() {
+        let mut table = RightsTable::new(4 * limits::SESSION_RIGHTS_MAX);
+        table.begin(A);
+        table.begin(B);
+        let excess = InodeId(limits::SESSION_RIGHTS_MAX as u64 + 1);
+        assert!((1..excess.0).all(|ino| table.grant(A, InodeId(ino), Rights::READ)));
+        assert!(!table.grant(A, excess, Rights::READ));
+        assert!(table.grant(A, DIRECTORY, Rights::NAMES) && table.grant(B, excess, Rights::READ));
+        table.remove(A, FILE, Rights::READ);
+        assert!(table.grant(A, excess, Rights::READ));
+    }
 }

@@ -525,3 +525,15 @@ fn a_leader_without_progress_stays_if_an_election_would_not_help() {
         assert_eq!((world.leader(), world.group(leader).term()), (Some(leader), term));
     }
 }
+
+/// Crosses `halt::LEADER_HALTS_MAX`.
+#[test]
+fn only_the_newest_halts_of_leaders_are_remembered() {
+    let mut world = World::new(1, 1);
+    let group = world.group(NodeId(1));
+    let index = group.applied_index() + 1;
+    for term in 1..=65 {
+        group.note_leader_halt(&RaftMessage { index, ..message(RaftKind::Heartbeat, term) });
+    }
+    assert!(group.leader_halts.iter().map(|(_, term)| *term).eq(2..=65));
+}

@@ -217,3 +217,16 @@ fn followers_forward_entries_for_an_older_leader_and_accept_gathered_ones() {
         assert!(group.has_entry(learner, group.last_index()));
     }
 }
+
+/// Crosses `bundles::BYTES_MAX`.
+#[test]
+fn a_bundle_is_sent_as_soon_as_it_is_full() {
+    let (mut group, begun) = sending_snapshot(Settings::default());
+    let (now, answer) = (group.now, accepted(&group, begun));
+    assert_eq!(group.receive(now, LEARNER, answer), Ok(()));
+    let almost = (256 << 10) - 1;
+    for (length, entries_sent) in [(almost, 0), (1, 2), (almost, 0), (2, 2)] {
+        group.propose(now, vec![0; length].into()).unwrap();
+        assert_eq!(apply(&mut group).len(), entries_sent, "{length} bytes");
+    }
+}
