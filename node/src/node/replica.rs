@@ -313,6 +313,11 @@ impl Replica {
         self.clock.on_applied(now, self.namespace.time(), is_unused);
         if let Some(group) = &mut self.group {
             group.applied_to(index);
+            // An absent member may run a release that can apply a skipped entry. It must not
+            // replay it, or its tree would diverge and could later replace that of the others.
+            if index == self.trees.skipped {
+                group.discard_applied();
+            }
         }
     }
 

@@ -42,6 +42,12 @@ impl RaftGroup {
         }
     }
 
+    /// Removes all applied entries, so that a member that lacks one needs a snapshot.
+    pub(crate) fn discard_applied(&mut self) {
+        let applied = self.applied_index();
+        self.node.mut_store().compact(applied, 0, 0);
+    }
+
     /// Removes applied entries that all members have, and others when the log exceeds its limits.
     /// Entries that a follower needs after its snapshot are kept until the log exceeds
     /// `catch_up_factor` times the limits.

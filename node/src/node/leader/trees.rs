@@ -95,8 +95,17 @@ pub fn advance(io: &Io, replica: &mut Replica, members: &mut Members) {
     let others: BTreeSet<NodeId> =
         group.configuration().voters.iter().copied().filter(|&node| node != io.id).collect();
     let voters = members.tree_reports(io.now, |node| others.contains(&node));
+    let voting = others.len() + 1;
+    let most = voting / 2 + 1;
     let better = if replica.is_halted() {
-        let mut step = plan(replica.tree_report(io), &voters);
+        // A voter whose tree is known to differ from the majority's must not become the source.
+        let mut sound = voters.clone();
+        if judge(&replica.trees, &voters, most) == Majority::Own {
+            sound.retain(|_, report| {
+                !report.is_some_and(|of| replica.trees.contradict(of.checkpoint))
+            });
+        }
+        let mut step = plan(replica.tree_report(io), &sound);
         if step == Step::Skip {
             let may_return =
                 |node: &NodeId| io.map.member(*node).is_some() && !members.is_proven_dead(*node);
@@ -124,8 +133,6 @@ pub fn advance(io: &Io, replica: &mut Replica, members: &mut Members) {
         if members.wrong_trees.is_empty() {
             return;
         }
-        let voting = others.len() + 1;
-        let most = voting / 2 + 1;
         match judge(&replica.trees, &voters, most) {
             Majority::Own => return,
             Majority::None => {
