@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use dfs::capacity::{capacity, namespace_charge};
-use dfs::cluster_map::{Member, MemberState, TREES_SINCE};
+use dfs::cluster_map::{Member, MemberState, RETIREMENT_SINCE, TREES_SINCE};
 use dfs::level::Needs;
 use dfs::limits;
 use dfs::status::Status;
@@ -350,7 +350,9 @@ pub(super) fn on_drain(
     if replica.namespace.was_removed(node) {
         return io.answer_done(reply_to);
     }
-    let Some(member) = io.map.member(node).cloned() else {
+    let can_retire = replica.namespace.level() >= RETIREMENT_SINCE;
+    let known = io.map.member(node).filter(|_| can_retire || io.map.is_living(node));
+    let Some(member) = known.cloned() else {
         return replica.fail(io, reply_to, Status::NotMember);
     };
     if member.state == MemberState::Dead {
