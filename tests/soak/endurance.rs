@@ -24,7 +24,8 @@ use crate::common::{
 
 const HOSTS: usize = 3;
 const NODES: usize = 2 * HOSTS;
-const NODE_MEMORY: u64 = 256 << 20;
+/// The jobs together need up to 110 MiB, which takes the cluster from 80 to 90 % full.
+const NODE_MEMORY: u64 = 512 << 20;
 /// Small, so that the caches are full before memory is measured.
 const MOUNT_CACHE: &str = "16MiB";
 const SECONDS_DEFAULT: u64 = 1800;
