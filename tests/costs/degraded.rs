@@ -81,6 +81,22 @@ fn a_write_waits_while_more_nodes_stall_than_the_reserve_covers() {
 }
 
 #[test]
+fn a_write_waits_for_space_that_a_stalled_client_has_reserved() {
+    let mut cluster = Cluster::small(7, 3);
+    let (stalled, writer) = (cluster.caching_client(), cluster.client());
+    let reserve = |bytes| Call::Op(Op::SetReservation { bytes, numbers: Default::default() });
+    cluster.call(stalled, reserve(16 << 20));
+    let (ino, _) = cluster.create(writer);
+    cluster.run.world.pause(stalled);
+    let write = cluster.run.send(writer, crate::sim::scripts::write(ino, &vec![1; MIB].into()));
+    cluster.run.run_for(4 * SECOND);
+    assert!(!cluster.run.is_answered(write));
+    cluster.run.world.resume(stalled);
+    cluster.call(stalled, reserve(0));
+    cluster.run.wait(write).expect("the space is back");
+}
+
+#[test]
 fn a_call_does_not_time_out_while_its_own_process_is_stopped() {
     let mut cluster = Cluster::new(3, 3);
     let client = cluster.client();

@@ -562,7 +562,7 @@ impl DataPath {
                     && running.token.is_some()
                     && now < running.deadline
                 {
-                    write.allow_retry();
+                    write.allow_retry(status);
                 }
                 let step = write.on_refused(now, status, planner, session);
                 // A refused commit has not ended the right either. It may be repeated for long.

@@ -258,10 +258,12 @@ impl Write {
     /// Called before [`Write::on_refused`] if the refusal is temporary and the program can still
     /// wait: its deadline limits the retries then, not their number. The leader may be busy for a
     /// second while it hands over the leadership, and may need several to free space.
-    pub(crate) fn allow_retry(&mut self) {
+    pub(crate) fn allow_retry(&mut self, refusal: Status) {
         // If there is no space to compact the slot, it does not help to wait.
         if !self.no_space_to_compact {
-            self.retries = self.retries.min(RETRIES_MAX - 1);
+            // Some retries remain for other refusals after a wait for space.
+            let left = if refusal == Status::FreeingSpace { RETRIES_MAX / 2 } else { 1 };
+            self.retries = self.retries.min(RETRIES_MAX - left);
         }
     }
 
@@ -298,6 +300,7 @@ impl Write {
             };
             return WriteStep::Fail(if no_space { Status::NoSpace } else { status });
         }
+        let has_inline = part.patches.iter().any(|patch| matches!(patch.source, Source::Inline(_)));
         match status {
             Status::MissingReceipts | Status::StaleMap => {
                 self.retry = Retry::MissingCopies;
@@ -307,15 +310,14 @@ impl Write {
                 self.retry = Retry::NewUploads;
                 WriteStep::Retry
             }
-            Status::FreeingSpace => {
+            // The same commit is ready again, and now waits for the journal.
+            Status::TooEarly => WriteStep::Store(Vec::new()),
+            // Inline content has a limit of its own, which freeing other files may never help.
+            Status::FreeingSpace if !has_inline || self.retries < RETRIES_MAX / 2 => {
                 self.retry = Retry::Commit;
                 WriteStep::Retry
             }
-            // The same commit is ready again, and now waits for the journal.
-            Status::TooEarly => WriteStep::Store(Vec::new()),
-            Status::NoSpace
-                if part.patches.iter().any(|patch| matches!(patch.source, Source::Inline(_))) =>
-            {
+            Status::NoSpace | Status::FreeingSpace if has_inline => {
                 // The cluster has no space for inline content, so the same bytes are stored as
                 // chunks.
                 planner.on_inline_full(now);
@@ -496,7 +498,7 @@ mod tests {
         let (mut write, _) = write(100, &mut session);
         for _ in 0..2 * RETRIES_MAX {
             write.next_commit(false).unwrap();
-            write.allow_retry();
+            write.allow_retry(Status::Busy);
             let step = write.on_refused(NOW, Status::Busy, &mut planner, &mut session);
             assert!(matches!(step, WriteStep::Compact(Some(0))));
             assert!(matches!(write.on_compacted(Ok(())), WriteStep::Retry));

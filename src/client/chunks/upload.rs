@@ -81,10 +81,7 @@ struct Upload {
     deadline: Time,
     /// False while the upload waits because too many bytes are on their way to nodes.
     started: bool,
-    /// Until this time, full nodes are asked again.
-    full_until: Time,
-    /// Until this time, [`REQUESTS_PER_RECEIPT_MAX`] limits the requests under way.
-    sparing_until: Time,
+    started_at: Time,
 }
 
 /// The uploads of a client, and the results of those that have ended.
@@ -145,8 +142,7 @@ impl Uploads {
             retry_at: io.now,
             deadline: io.op_deadline(),
             started: false,
-            full_until: Time::NEVER,
-            sparing_until: Time::NEVER,
+            started_at: Time::NEVER,
         };
         self.under_way.insert(id, upload);
         self.queue.push_back(id);
@@ -177,8 +173,7 @@ impl Uploads {
                 continue;
             }
             upload.started = true;
-            upload.full_until = io.now + limits::FULL_WAIT_MAX;
-            upload.sparing_until = io.now + io.config.op_timeout / 2;
+            upload.started_at = io.now;
             self.bytes += length;
             self.advance(io, loads, id);
         }
@@ -264,7 +259,7 @@ impl Uploads {
         // Requests to nodes that have become silent do not count, so other nodes are asked as well.
         let at_work = loads.count_at_work(io, upload.attempts());
         let mut missing = needed.saturating_sub(valid + at_work);
-        if io.now < upload.sparing_until {
+        if io.now < upload.started_at + io.config.op_timeout / 2 {
             let under_way = upload.pending.values().filter(|attempt| map.is_living(attempt.node));
             let most = needed * REQUESTS_PER_RECEIPT_MAX;
             missing = missing.min(most.saturating_sub(under_way.count()));
@@ -305,12 +300,11 @@ impl Uploads {
             // The space of deleted files counts as free a moment before the nodes delete the
             // chunks. So the upload fails for lack of space only if the nodes stay full for some
             // time.
-            // The last round must end before the deadline, or the error would be a timeout.
-            let outage_until = self.outage_until.min(upload.deadline - io.config.timing.attempt);
-            if upload.any_full
-                && !upload.any_failed
-                && io.now >= upload.full_until.max(outage_until)
-            {
+            // During an outage it waits longer, but ends before its deadline reports a timeout.
+            let latest = upload.deadline.min(upload.started_at + io.config.op_timeout);
+            let outage_until = self.outage_until.min(latest - io.config.timing.attempt);
+            let full_until = outage_until.max(upload.started_at + limits::FULL_WAIT_MAX);
+            if upload.any_full && !upload.any_failed && io.now >= full_until {
                 return self.end(io, loads, id, Err(Status::NoSpace));
             }
             // All nodes were asked without success. Starts again with the first one after a pause.
@@ -338,7 +332,7 @@ impl Uploads {
         self.progress_at = self.progress_at + pause;
         for upload in self.under_way.values_mut() {
             let sent = upload.pending.values_mut().map(|attempt| &mut attempt.sent);
-            let ends = [&mut upload.deadline, &mut upload.full_until, &mut upload.sparing_until];
+            let ends = [&mut upload.deadline, &mut upload.started_at];
             sent.chain(ends).for_each(|time| *time = *time + pause);
         }
     }

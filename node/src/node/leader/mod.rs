@@ -709,9 +709,11 @@ impl Leader {
     /// Returns the status of an operation that was refused with `NoSpace`, see
     /// [`Self::check_space`].
     fn check_refusal(&mut self, io: &mut Io, namespace: &Namespace, command: &Command) -> Status {
-        let mut is_space_coming = orphans::is_space_coming(namespace, &self.admission.open_files)
-            || self.admission.absences.is_space_coming(io.now, namespace);
+        let mut is_space_coming =
+            orphans::is_space_coming(namespace, &self.admission.open_files, command)
+                || self.admission.absences.is_space_coming(io.now, namespace);
         if !is_space_coming && let Command::Request { session, op, .. } = command {
+            self.shortage.wait_for_stalled(io.now, namespace, &self.admission.caching);
             is_space_coming = self.shortage.ask_for_reserved_space(io, namespace, *session, op);
         }
         if is_space_coming { Status::FreeingSpace } else { Status::NoSpace }

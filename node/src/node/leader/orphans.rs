@@ -46,6 +46,9 @@ const FREED_MAX: usize = 64;
 /// next round continues after them.
 const VISITS_MAX: usize = limits::COMMAND_VISITS_MAX;
 
+/// A generous estimate of the space that freeing a small file returns.
+const SMALL_FILE_CHARGE: usize = 8 * limits::INLINE_KEPT_BYTES_MAX;
+
 /// Decides when unlinked inodes and truncated content are freed.
 #[derive(Debug, Default)]
 pub struct Orphans {
@@ -234,12 +237,27 @@ pub fn is_any_open(namespace: &Namespace, open_files: &OpenFiles, ino: InodeId) 
 }
 
 /// Whether space that still counts as used will soon be freed. A client that finds no space should
-/// then ask again.
-pub fn is_space_coming(namespace: &Namespace, open_files: &OpenFiles) -> bool {
+/// then ask again. A few small files make no room for chunks: if they counted, a full cluster in
+/// which lock files come and go would delay each `ENOSPC` until the deadline.
+pub fn is_space_coming(namespace: &Namespace, open_files: &OpenFiles, command: &Command) -> bool {
+    let needed: usize = match command {
+        Command::Request { op: Op::Write { chunks, .. }, .. } => {
+            chunks.iter().map(|chunk| chunk.length as usize).sum()
+        }
+        _ => 0,
+    };
+    let enough_small_files = (needed / SMALL_FILE_CHARGE).min(VISITS_MAX);
     let is_freeable = |&ino: &InodeId| !namespace.quarantine.blocks(WorkItem::Reap(ino));
-    let mut orphans = namespace.orphans().filter(is_freeable);
+    let orphans = namespace.orphans().filter(is_freeable);
+    let closed = orphans.filter(|ino| !is_any_open(namespace, open_files, *ino));
     trimmable(namespace).next().is_some()
-        || orphans.any(|ino| !is_any_open(namespace, open_files, ino))
+        || closed.enumerate().any(|(earlier, ino)| {
+            earlier >= enough_small_files
+                || namespace.is_directory(ino)
+                || namespace
+                    .attributes(ino)
+                    .is_ok_and(|of| of.blocks * 512 > SMALL_FILE_CHARGE as u64)
+        })
 }
 
 /// Whether unlinked inodes may keep their space for a grace period. That space still counts as

@@ -143,6 +143,18 @@ impl Shortage {
         (ask, is_early)
     }
 
+    /// Starts the wait again if a session with reserved space has missed a renewal. It returns
+    /// nothing while it is stalled, but it will soon run again or be evicted.
+    pub fn wait_for_stalled(&mut self, now: Time, namespace: &Namespace, caching: &Caching) {
+        let late = limits::SESSION_RENEW_INTERVAL + SPACE_ASK_INTERVAL;
+        let mut reserving = namespace.sessions().filter(|(_, known)| known.reserved > 0);
+        if let Some((began, _)) = &mut self.refused
+            && reserving.any(|(session, _)| caching.leases.silence(now, session) > late)
+        {
+            *began = now;
+        }
+    }
+
     pub fn is_recent(&self, now: Time) -> bool {
         self.refused.is_some_and(|(_, last)| now.since(last) <= 2 * limits::SPACE_ASK_TIME)
     }
