@@ -30,16 +30,18 @@ impl Replica {
     ) -> Option<Result<OpReply, Status>> {
         let second = self.namespace.time().seconds;
         // A node without a group recovers alone, so nobody else has to agree.
-        let result = if self.group.is_none() || self.trees.skipped == index {
-            self.namespace.apply_rest(index, entry, permits_faults)
-        } else {
-            match self.namespace.try_apply(index, entry, permits_faults) {
-                Ok(result) => result,
-                Err(panic) if self.namespace.level() < SINCE => panic!("{panic}"),
-                Err(_) => {
-                    self.namespace.quarantine.on_panic(&entry.command);
+        let may_skip = self.group.is_none() || self.trees.skipped == index;
+        self.trees.unskipped_since.get_or_insert(index);
+        let result = match self.namespace.try_apply(index, entry, permits_faults) {
+            Ok(result) => result,
+            Err(panic) if !may_skip && self.namespace.level() < SINCE => panic!("{panic}"),
+            Err(_) => {
+                self.namespace.quarantine.on_panic(&entry.command);
+                self.trees.unskipped_since = Some(index + 1);
+                if !may_skip {
                     return None;
                 }
+                self.namespace.apply_rest(index, entry, permits_faults)
             }
         };
         // Cluster time is a part of the state, so all nodes do this after the same entries.
@@ -85,9 +87,14 @@ impl Replica {
     /// Carries out what the leader says about this node's tree.
     pub fn on_tree_order(&mut self, leader: NodeId, order: TreeOrder) {
         self.skip(order.skipped);
-        let is_wrong = order.wrong.index > 0 && self.trees.contain(order.wrong);
+        // A learner or an absent voter may have applied what the others have skipped. It could
+        // become the leader before a checkpoint shows the difference.
+        let has_applied_skipped = order.skipped <= self.namespace.applied()
+            && self.trees.unskipped_since.is_some_and(|since| since <= order.skipped);
+        let is_wrong =
+            has_applied_skipped || order.wrong.index > 0 && self.trees.contain(order.wrong);
         if is_wrong && !self.is_halted() && self.leader() == Some(leader) {
-            let index = order.wrong.index;
+            let index = if has_applied_skipped { order.skipped } else { order.wrong.index };
             tracing::error!(index, %leader, "the tree of this node differs from that of most \
                 others, which is a bug or bad memory; getting theirs");
             self.halt(None);

@@ -14,6 +14,8 @@ pub(super) struct Trees {
     checkpoints: VecDeque<Checkpoint>,
     /// The last entry that all nodes pass over; 0 for none.
     pub skipped: u64,
+    /// This node has applied all entries from this index on itself, without a panic.
+    pub unskipped_since: Option<u64>,
     /// As leader: the last entry for which the wait for a silent voter was logged.
     pub awaited: u64,
     /// As leader: the trees of the voters differ, and no majority agrees.
@@ -52,5 +54,6 @@ impl Trees {
     /// Called when the tree was replaced.
     pub fn forget_checkpoints(&mut self) {
         self.checkpoints.clear();
+        self.unskipped_since = None;
     }
 }

@@ -45,7 +45,9 @@ impl RaftGroup {
     /// Removes all applied entries, so that a member that lacks one needs a snapshot.
     pub(crate) fn discard_applied(&mut self) {
         let applied = self.applied_index();
-        self.node.mut_store().compact(applied, 0, 0);
+        while self.node.store().first() <= applied {
+            self.node.mut_store().compact(applied, 0, 0);
+        }
     }
 
     /// Removes applied entries that all members have, and others when the log exceeds its limits.
