@@ -318,6 +318,9 @@ impl Run {
             // The deadline begins anew with each progress: an upload, a part of a large write, or
             // the commit of earlier writes.
             let limit = 3 * limits::OP_TIMEOUT.as_nanos() as u64;
+            // In an outage, a system call of three requests takes exactly that long by the client's
+            // drifting clock, plus the kernel's delays between them.
+            let limit = limit * 1_000_000 / (1_000_000 - self.plan.drift_ppm) + 100 * MILLISECOND;
             assert!(
                 took <= limit,
                 "call {token} of {client} took {} ms: {result:?}",
