@@ -47,12 +47,12 @@ const SHOWN_MAX: usize = 60;
 /// except those in `skipped`. This stays compact for long histories, because `skipped` holds at
 /// most one operation per client, plus the operations without a response.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Done {
+struct Linearized {
     frontier: usize,
     skipped: Vec<usize>,
 }
 
-impl Done {
+impl Linearized {
     fn with(&self, index: usize) -> Self {
         let mut next = self.clone();
         if index < self.frontier {
@@ -81,9 +81,9 @@ pub fn check<M: Model>(
         answered_from[index] = answered(index).min(answered_from[index + 1]);
     }
     let states_max = STATES_MAX.max(STATES_PER_OPERATION * operations.len());
-    let mut seen: BTreeSet<(Done, M::State)> = BTreeSet::new();
-    let mut stack: Vec<(Done, M::State)> =
-        vec![(Done { frontier: 0, skipped: Vec::new() }, initial)];
+    let mut seen: BTreeSet<(Linearized, M::State)> = BTreeSet::new();
+    let mut stack: Vec<(Linearized, M::State)> =
+        vec![(Linearized { frontier: 0, skipped: Vec::new() }, initial)];
     while let Some((done, state)) = stack.pop() {
         // `bound` is the earliest response time of the remaining operations. Real-time order
         // requires that the next operation was called before it. If no remaining operation has a
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn the_checker_tells_right_from_wrong() {
+    fn accepts_only_linearizable_histories() {
         use RegisterCall::{Read, Write};
         let write = |value, from, to| operation(Write(value), from, Some((to, 0)));
         let read = |value, from, to| operation(Read, from, Some((to, value)));
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rename_done_twice_is_found() {
+    fn detects_duplicate_rename() {
         let answered =
             |call, called, at, answer| Operation { call, called, answer: Some((at, answer)) };
         let history = [
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_created_twice_is_found() {
+    fn detects_duplicate_create() {
         let create = |file, called, at, answer| Operation {
             call: NamesCall::Create(0, file),
             called,
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_history_is_searched_and_its_stale_read_shown_last() {
+    fn reports_stale_read_in_long_history() {
         let mut history = long_history(20_000);
         assert_eq!(check(&Register, 0, &history), Finding::Linearizable);
         let stale = operation(RegisterCall::Read, 150_008, Some((150_009, 14_999)));

@@ -35,7 +35,8 @@ impl Mount {
         let directory = temp.path().join("mnt");
         fs::create_dir(&directory).expect("mount point");
         // Non-root users must be able to reach the mount point, regardless of the umask.
-        fs::set_permissions(temp.path(), fs::Permissions::from_mode(0o755)).expect("our directory");
+        fs::set_permissions(temp.path(), fs::Permissions::from_mode(0o755))
+            .expect("chmod of the temporary directory");
         Self::start(temp, directory, arguments)
     }
 
@@ -108,7 +109,9 @@ impl Mount {
         };
         let before = lines().len();
         self.signal(libc::SIGUSR1);
-        wait_until(Duration::from_secs(10), "the mount reports", || lines().len() > before);
+        wait_until(Duration::from_secs(10), "the mount logs its counters", || {
+            lines().len() > before
+        });
         let line = lines().pop().expect("set while polling");
         line.split_whitespace()
             .filter_map(|word| word.split_once('='))

@@ -33,7 +33,7 @@ impl RawClient {
     pub fn connect(address: &str, token: u64, lane: Lane) -> RawClient {
         let hello = hello(token.into(), lane);
         let (_, response) = handshake(address, &hello).expect("first handshake");
-        // Most requests are refused until the client names the cluster.
+        // Most requests are refused unless the handshake carries the cluster ID.
         let cluster = response.cluster;
         let (stream, _) =
             handshake(address, &Hello { cluster, ..hello }).expect("second handshake");
@@ -76,7 +76,7 @@ pub fn handshake(address: &str, hello: &Hello) -> std::io::Result<(TcpStream, He
     Ok((stream, response))
 }
 
-/// The body of the next frame, which has no payload.
+/// Reads the next frame, which must have no payload, and returns its body.
 fn read_frame(stream: &mut TcpStream) -> std::io::Result<Vec<u8>> {
     let mut header = [0; HEADER_BYTES];
     stream.read_exact(&mut header)?;

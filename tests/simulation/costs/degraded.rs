@@ -97,7 +97,7 @@ fn a_write_waits_for_space_that_a_stalled_client_has_reserved() {
     assert!(!cluster.run.is_complete(write));
     cluster.run.world.resume(stalled);
     cluster.call(stalled, reserve(0));
-    cluster.run.wait(write).expect("the space is back");
+    cluster.run.wait(write).expect("the reservation is released");
 }
 
 #[test]

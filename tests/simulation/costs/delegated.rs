@@ -118,7 +118,7 @@ fn inline_files_share_commits() {
     });
     assert_eq!(cost[0], (0, 0, 0));
     let (commits, uploads, _) = cluster.costs(client, |cluster| cluster.run.run_for(COMMIT_WITHIN));
-    assert_eq!((commits, uploads), (2, 0), "as many as fit into one, and then the others");
+    assert_eq!((commits, uploads), (2, 0), "one full commit, and one for the remaining files");
     assert_eq!(cluster.inline_bytes(), files * 500);
 }
 
@@ -141,7 +141,7 @@ fn syncing_a_new_file_takes_one_round_trip() {
         let ino = create_delegated(cluster, "near");
         cluster.call(client, Call::Sync { ino });
     });
-    assert_eq!(cost, (2, 0, 2), "the create and the data");
+    assert_eq!(cost, (2, 0, 2), "one request to create, one to commit the data");
     let host = cluster.run.world.processes[&client].host;
     cluster.run.world.network.slow.insert(host, 100 * MILLISECOND);
     let ino = create_delegated(&mut cluster, "far");
@@ -348,7 +348,7 @@ fn first_lookup_needs_no_recall_retry() {
 
 /// Models git, which writes each object to a temporary file and then links or renames it.
 #[test]
-fn hard_links_and_small_renamed_files_cost_no_message_of_their_own() {
+fn links_and_renames_of_small_files_are_batched() {
     let mut cluster = Cluster::new(54, 3);
     let client = cluster.writeback_client();
     let own = cluster.create_delegated(client, ROOT, "own", NewKind::Directory);
@@ -383,7 +383,7 @@ fn hard_links_and_small_renamed_files_cost_no_message_of_their_own() {
 
 /// Models `rsync`. The data is on two nodes before the rename returns.
 #[test]
-fn larger_new_files_cost_no_log_entry_of_their_own_when_they_are_renamed() {
+fn renaming_a_large_new_file_adds_no_log_entry() {
     let mut cluster = Cluster::new(56, 3);
     let client = cluster.writeback_client();
     let own = cluster.create_delegated(client, ROOT, "own", NewKind::Directory);
@@ -458,8 +458,8 @@ fn stalled_rename_does_not_block_other_directories() {
     cluster.run.world.lossy = Some("Put");
     let renamed = cluster.run.send(client, rename(busy, "new", "final"));
     let began = cluster.run.world.now;
-    let look = Call::Query(Query::Lookup { parent: quiet, name: name("x") });
-    assert_eq!(cluster.run.call(other, look).err(), Some(Status::NotFound));
+    let lookup = Call::Query(Query::Lookup { parent: quiet, name: name("x") });
+    assert_eq!(cluster.run.call(other, lookup).err(), Some(Status::NotFound));
     let took = cluster.run.world.now - began;
     assert!(took < 50 * MILLISECOND, "{} ms", took / MILLISECOND);
     assert_eq!(cluster.run.wait(renamed).err(), Some(Status::TimedOut), "uploads are dropped");
@@ -480,7 +480,11 @@ fn second_create_acquires_directory_delegation() {
             _ = cluster.create_delegated(client, shared, text, NewKind::File)
         }
     };
-    assert_eq!(cluster.costs(client, create_delegated("a")), (1, 0, 1), "the leader adds the name");
+    assert_eq!(
+        cluster.costs(client, create_delegated("a")),
+        (1, 0, 1),
+        "the first create goes to the leader"
+    );
     cluster.costs(client, create_delegated("b"));
     let (requests, _, entries) = cluster.costs_with_flush(client, create_delegated("c"))[0];
     assert!(requests <= 2 && entries <= 1, "delegation and listing: {requests}, {entries}");
@@ -489,8 +493,8 @@ fn second_create_acquires_directory_delegation() {
     let unlink = Call::Op(Op::Unlink { parent: shared, name: name("old") });
     let cost = cluster.costs(client, |cluster| _ = cluster.call(client, unlink));
     assert!(cost.0 >= 1, "{cost:?}");
-    let look = Call::Query(Query::Lookup { parent: shared, name: name("d") });
-    assert!(matches!(cluster.call(other, look), Reply::Query(QueryReply::Attributes(_))));
+    let lookup = Call::Query(Query::Lookup { parent: shared, name: name("d") });
+    assert!(matches!(cluster.call(other, lookup), Reply::Query(QueryReply::Attributes(_))));
     // The lookup recalled the delegation. For a while, each create goes to the leader.
     for text in ["e", "f", "g", "h"] {
         let cost = cluster.costs(client, |cluster| {

@@ -345,12 +345,12 @@ fn recall_costs_one_ack_and_keeps_other_entries_cached() {
     cluster.requests_for(reader, &[Call::Query(Query::Attributes { ino: other })]);
     let before = cluster.counters(reader);
     cluster.write(writer, ino, 0, &content(2, 4096));
-    assert_eq!(cluster.requests_since(reader, before), (1, 0), "the acknowledgment");
+    assert_eq!(cluster.requests_since(reader, before), (1, 0), "the recall acknowledgment");
     assert_eq!(cluster.read(reader, ino, 0, 4096), content(2, 4096));
     assert_eq!(
         cluster.requests_for(reader, &read_calls).0,
         1,
-        "only the remaining layout; the read regained the delegation"
+        "the read regained the delegation, so only the rest of the layout is fetched"
     );
     assert_eq!(cluster.requests_for(reader, &read_calls), (0, 0));
     assert_eq!(
@@ -404,7 +404,7 @@ fn create_and_unlink_cost_two_requests_each_with_caching() {
 }
 
 #[test]
-fn a_page_of_a_large_chunk_moves_at_most_32_kib() {
+fn reading_one_page_transfers_at_most_32_kib() {
     let mut cluster = Cluster::new(2, 3);
     let writer = cluster.client();
     let (ino, _) = cluster.create(writer);
@@ -646,7 +646,7 @@ fn corrupt_replica_is_skipped_and_repaired() {
     let bytes = content(8, MIB);
     cluster.write(writer, ino, 0, &bytes);
     let hash = ChunkHash::of(&bytes);
-    let holders = cluster.place(hash).expect("it is referenced").holders;
+    let holders = cluster.place(hash).expect("the chunk is referenced").holders;
     assert_eq!(holders.len(), 2);
     let bad = holders[0];
     let pid = cluster.pid_of(bad);
@@ -674,14 +674,14 @@ fn corrupt_replica_is_skipped_and_repaired() {
     }
     // The replica is dropped immediately and rebuilt on a placement target, here the same node.
     cluster.run.run_for(2 * SECOND);
-    for holder in cluster.place(hash).expect("it is referenced").holders {
+    for holder in cluster.place(hash).expect("the chunk is referenced").holders {
         let range = ByteRange { offset: 0, length: MIB as u64 };
         assert_eq!(
             cluster.node(holder).chunks().get(&hash, range).expect("a replica").bytes,
             bytes
         );
     }
-    assert_eq!(cluster.place(hash).expect("it is referenced").holders.len(), 2);
+    assert_eq!(cluster.place(hash).expect("the chunk is referenced").holders.len(), 2);
     let reader = cluster.client();
     assert_eq!(cluster.read(reader, ino, 0, MIB), bytes);
     assert_eq!(cluster.sent(reader, "Get").frames, 1);
@@ -697,7 +697,8 @@ fn either_holder_may_die_right_after_a_write() {
         let small = content(seed + 1, 4096);
         cluster.write(writer, ino, MIB as u64, &small);
         cluster.write(writer, ino, 0, &large);
-        let holders = cluster.place(ChunkHash::of(&large)).expect("it is referenced").holders;
+        let holders =
+            cluster.place(ChunkHash::of(&large)).expect("the chunk is referenced").holders;
         let pid = cluster.pid_of(holders[which]);
         cluster.run.world.kill(pid, if seed == 3 { Death::Silent } else { Death::Killed });
         // Read immediately; `Cluster::client` would wait a few seconds.

@@ -30,7 +30,7 @@ fn list(cluster: &mut Cluster, client: Pid, ino: InodeId) -> Vec<InodeId> {
         Reply::Query(QueryReply::Directory { entries, end: true, .. }) => {
             entries.iter().map(|entry| entry.attributes.ino).collect()
         }
-        other => panic!("the listing is {other:?}"),
+        other => panic!("expected a listing, got {other:?}"),
     }
 }
 
@@ -70,7 +70,7 @@ fn repeated_lookups_prefetch_the_directory() {
     let calls: Vec<Call> = (0..300).map(lookup).collect();
     let (control, _) = cluster.requests_for(reader, &calls);
     assert!(control <= 8, "{control} requests for 300 names");
-    assert_eq!(cluster.requests_for(reader, &[lookup(300)]), (0, 0), "it is known to be absent");
+    assert_eq!(cluster.requests_for(reader, &[lookup(300)]), (0, 0), "a cached negative lookup");
 }
 
 /// Listing a directory recalls its delegation. If the holder is unresponsive, it is evicted and
@@ -105,12 +105,13 @@ fn unlink_reply_includes_parent_attributes() {
     let creator = cluster.client();
     let client = cluster.caching_client();
     let names: Vec<String> = (0..3).map(|_| cluster.create(creator).1).collect();
-    let look = Call::Query(Query::Attributes { ino: ROOT });
-    assert_eq!(cluster.requests_for(client, std::slice::from_ref(&look)), (1, 0));
+    let getattr = Call::Query(Query::Attributes { ino: ROOT });
+    assert_eq!(cluster.requests_for(client, std::slice::from_ref(&getattr)), (1, 0));
     for text in names {
         let unlink = Call::Op(Op::Unlink { parent: ROOT, name: name(&text) });
-        assert_eq!(cluster.requests_for(client, &[unlink, look.clone()]), (1, 0), "{text}");
-        let Reply::Query(QueryReply::Attributes(seen)) = cluster.call(client, look.clone()) else {
+        assert_eq!(cluster.requests_for(client, &[unlink, getattr.clone()]), (1, 0), "{text}");
+        let Reply::Query(QueryReply::Attributes(seen)) = cluster.call(client, getattr.clone())
+        else {
             panic!("no attributes")
         };
         assert_eq!(seen, cluster.leader().namespace().attributes(ROOT).unwrap());

@@ -1,4 +1,4 @@
-//! Log entries of writers under a quota that is far from its limit.
+//! Cost of quota accounting, in Raft log entries, while usage is far below the limit.
 
 use dfs_proto::level::Needs;
 use dfs_proto::wire::quota::{QuotaLimits, SetQuota};

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn a_copy_of_a_gibibyte_moves_no_payload_and_takes_a_few_entries() {
+fn large_copy_transfers_no_data_and_needs_few_log_entries() {
     let mut cluster = Cluster::new(11, 3);
     let writer = cluster.client();
     let copier = cluster.client();
@@ -50,9 +50,9 @@ fn a_copy_of_a_gibibyte_moves_no_payload_and_takes_a_few_entries() {
         }
         other => panic!("a copy returned {other:?}"),
     }
-    assert_eq!(payload(&cluster), moved, "no byte of content moved");
+    assert_eq!(payload(&cluster), moved, "no file data is transferred");
     let (control, bulk) = cluster.requests_since(copier, before);
-    assert!(bulk == 0 && control <= 6, "{control} requests, {bulk} for bulk");
+    assert!(bulk == 0 && control <= 6, "{control} control and {bulk} bulk requests");
     assert!(cluster.entries() - entries <= 6);
     assert_eq!((cluster.stored(), cluster.inline_bytes()), (stored, inline));
     assert_eq!(cluster.leader().namespace().usage().charged_bytes, charged);
@@ -84,7 +84,11 @@ fn small_copy_to_delegated_file_falls_back() {
     assert_eq!(cost, (0, 0, 0));
     cluster.write(client, from, small.len() as u64, &last);
     cluster.call(client, copy());
-    assert_eq!(cluster.read(other, to, 0, MIB), [small, last].concat(), "a longer one is shared");
+    assert_eq!(
+        cluster.read(other, to, 0, MIB),
+        [small, last].concat(),
+        "a copy above 64 KiB works"
+    );
     // Without a write delegation for the target, even a small copy is accepted.
     let set = SetAttributes { size: Some(10), ..SetAttributes::default() };
     cluster.call(other, Call::Op(Op::SetAttributes { ino: from, set, required_owner: None }));

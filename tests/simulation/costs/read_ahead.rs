@@ -33,8 +33,9 @@ fn two_adjacent_reads_fetch_little_more_than_their_size() {
 #[test]
 fn sequential_reads_take_few_round_trips() {
     const ROUND_TRIP: u64 = 40 * MILLISECOND;
-    // Several readers take turns, so their ramp-ups add up. Each also prefetches beyond its part of
-    // the file, into chunks that the next reader read long ago.
+    // With several interleaved readers, each read-ahead window ramps up separately, which adds
+    // round trips. Each reader also prefetches past the end of its section, which fetches the first
+    // chunks of the next section again.
     for (readers, round_trips_max, fetches_max) in [(1, 16, 256), (8, 32, 304)] {
         let (mut cluster, reader, ino) = cold_file(256);
         cluster.run.world.network.speed.latency_ns = ROUND_TRIP / 2;

@@ -72,7 +72,7 @@ fn idle_data_node_wakes_only_for_heartbeats() {
         let world = &cluster.run.world;
         for (pid, _) in world.nodes().filter(is_data_node) {
             let left = world.processes[&pid].next_deadline().saturating_sub(world.now);
-            assert!(left > 50 * MILLISECOND, "it would wake in {left} ns");
+            assert!(left > 50 * MILLISECOND, "an idle data node wakes in {left} ns");
         }
     }
     assert_eq!(cluster.run.world.nodes().filter(is_data_node).count(), 3);
@@ -124,19 +124,19 @@ fn startup_and_failover_open_few_connections() {
     let clients: Vec<Pid> = (100..160).map(|client| cluster.run.start_client(client)).collect();
     cluster.run.run_for(6 * SECOND);
     let leader = cluster.pid_of(cluster.leader().id());
-    let links_of_each = |cluster: &Cluster| {
+    let links_per_client = |cluster: &Cluster| {
         let all = cluster.run.world.network.connections.values().map(|link| &link.ends);
-        let theirs = all.filter(|[from, to]| clients.contains(&from.pid) && to.pid != leader);
-        theirs.filter(|[_, to]| to.pid != 0).count() as f64 / clients.len() as f64
+        let to_followers = all.filter(|[from, to]| clients.contains(&from.pid) && to.pid != leader);
+        to_followers.filter(|[_, to]| to.pid != 0).count() as f64 / clients.len() as f64
     };
-    let at_start = links_of_each(&cluster);
+    let at_start = links_per_client(&cluster);
     cluster.run.world.kill(leader, Death::Killed);
     let ask = |&client: &Pid| cluster.run.send(client, Call::Query(Query::Space));
     for token in clients.iter().map(ask).collect::<Vec<_>>() {
         cluster.run.wait(token).expect("the next leader replies");
     }
     // The clients already have a connection to the new leader.
-    let more = links_of_each(&cluster) - at_start;
+    let more = links_per_client(&cluster) - at_start;
     assert!(at_start < 7.0 && more < 0.5, "{at_start:.1} links, then {more:.1} more");
 }
 
@@ -219,7 +219,7 @@ fn node_failure_times(nodes: usize) -> (u64, u64) {
     let leader = cluster.leader().id();
     let others = cluster.run.world.nodes().filter(|(_, node)| node.id() != leader);
     let fullest = others.max_by_key(|(_, node)| cluster.leader().namespace().chunks_on(node.id()));
-    let (pid, dead) = fullest.map(|(pid, node)| (pid, node.id())).expect("there are others");
+    let (pid, dead) = fullest.map(|(pid, node)| (pid, node.id())).expect("a follower");
     cluster.run.world.kill(pid, Death::Silent);
     let mut longest = 0;
     let mut declared = None;
@@ -240,7 +240,7 @@ fn node_failure_times(nodes: usize) -> (u64, u64) {
             }
         }
     }
-    let repair = cluster.run.world.now - declared.expect("it is dead");
+    let repair = cluster.run.world.now - declared.expect("the node was declared dead");
     (longest / MILLISECOND, repair / MILLISECOND)
 }
 
@@ -296,8 +296,10 @@ fn contended_creates_cost_four_requests_and_few_recalls() {
     let create_delegated = |cluster: &mut Cluster, number: usize| {
         let mount = mounts[number % mounts.len()];
         let text = number.to_string();
-        let look = Query::Attributes { ino: directory };
-        for query in [look.clone(), look, Query::Lookup { parent: directory, name: name(&text) }] {
+        let getattr = Query::Attributes { ino: directory };
+        for query in
+            [getattr.clone(), getattr, Query::Lookup { parent: directory, name: name(&text) }]
+        {
             let token = cluster.run.send(mount, Call::Query(query));
             assert!(matches!(cluster.run.wait(token), Ok(_) | Err(Status::NotFound)));
         }

@@ -22,5 +22,5 @@ fn open_unlinked(length: usize) -> Result<Reply, Status> {
 #[test]
 fn small_file_keeps_grace_period_under_space_pressure() {
     assert!(open_unlinked(20).is_ok());
-    assert_eq!(open_unlinked(MIB).err(), Some(Status::Stale), "its space was freed");
+    assert_eq!(open_unlinked(MIB).err(), Some(Status::Stale), "a large file is freed at once");
 }

@@ -67,7 +67,7 @@ impl Cluster {
 pub const COMMIT_WITHIN: u64 = 1500 * MILLISECOND;
 
 #[test]
-fn a_small_file_under_writeback_costs_one_message_and_its_commit_later() {
+fn small_file_costs_one_request_and_a_deferred_commit() {
     let mut cluster = Cluster::new(20, 3);
     let client = cluster.writeback_client();
     let bytes = content(1, 4096);
@@ -77,7 +77,7 @@ fn a_small_file_under_writeback_costs_one_message_and_its_commit_later() {
         assert_eq!(cluster.read(client, ino, 0, 8192), bytes);
         cluster.close(client, ino);
     });
-    assert_eq!(now, (1, 0, 1), "the creation");
+    assert_eq!(now, (1, 0, 1), "only the create is sent immediately");
     let later = cluster.costs(client, |cluster| cluster.run.run_for(COMMIT_WITHIN));
     let watermarks = 1; // The session reports that its upload has ended.
     assert_eq!(

@@ -653,8 +653,8 @@ impl Kernel {
         self.state(|state| state.mapped.insert(open.ino, open.handle));
         let result = self.store_and_sync(open, offset, bytes).await;
         if result.is_err() {
-            // msync ended at the first error. munmap writes the other pages back, while the file is
-            // still open.
+            // msync stops at the first error. munmap then writes back the remaining pages while the
+            // file is still open.
             for page in pages_of(offset, bytes) {
                 let _lock = self.lock(Lockable::Page(open.ino, page), Mode::Exclusive).await;
                 let _ = self.launder(open.ino, page).await;

@@ -171,7 +171,7 @@ pub struct Plan {
     pub listed: bool,
     /// Replicas per chunk.
     pub replicas: u8,
-    /// Zone of each node; empty where none is named.
+    /// Zone of each node; an empty string if the node has none.
     pub zones: Vec<&'static str>,
     pub clients: usize,
     /// Number of simulated application threads per client. Each makes one call at a time.
@@ -265,8 +265,8 @@ impl Plan {
         let small = seed % 8 == 5;
         let memory = if small { 1 << 20 } else { 256 << 20 };
         let mut nodes = vec![memory; count];
-        // Sometimes a node only votes. At least three remain that store chunks, so one of them may
-        // be lost.
+        // Sometimes one node votes but stores no chunks. At least three storage nodes remain, so
+        // the cluster can still lose one.
         if count > 3 && random.chance(1, 3) {
             nodes[random.below(count as u64) as usize] = 0;
         }
@@ -404,7 +404,7 @@ fn draw_faults(
     let all: Vec<usize> = (0..nodes.len()).collect();
     let hosts = nodes.len() + clients;
     let when = |random: &mut Random| SECOND + random.below(length * 2 / 3);
-    // The one fault that may last long.
+    // Each plan has at most one long fault.
     let begins = when(random);
     let others: Vec<usize> = (0..hosts).filter(|&host| host != victim).collect();
     let client_hosts: Vec<usize> = (nodes.len()..hosts).collect();

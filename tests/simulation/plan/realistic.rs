@@ -71,8 +71,8 @@ impl Plan {
         }
         if !plan.is_tight() && random.chance(1, 4) {
             (plan.fill_percent, plan.write_max) = (70 + random.below(26), 60_000);
-            let storing = plan.nodes.iter_mut().filter(|memory| **memory > 0);
-            storing.for_each(|memory| *memory = FILLED_MEMORY / count as u64);
+            let storage_nodes = plan.nodes.iter_mut().filter(|memory| **memory > 0);
+            storage_nodes.for_each(|memory| *memory = FILLED_MEMORY / count as u64);
         }
         let at = SECOND + random.below(plan.length / 2);
         match scenario {
@@ -202,6 +202,6 @@ fn absence(random: &mut Random, seconds_min: u64, seconds_max: u64) -> Absence {
     Absence { length, is_stopped: random.chance(1, 2) }
 }
 
-fn pick<T: Copy>(random: &mut Random, among: &[T]) -> T {
-    among[random.below(among.len() as u64) as usize]
+fn pick<T: Copy>(random: &mut Random, choices: &[T]) -> T {
+    choices[random.below(choices.len() as u64) as usize]
 }

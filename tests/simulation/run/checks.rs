@@ -258,12 +258,13 @@ pub fn why_not_converged(world: &World, expected: &Expected) -> Option<String> {
     let leaders: Vec<&&Node> = nodes.iter().filter(|node| node.leader_term().is_some()).collect();
     let [leader] = leaders[..] else { return Some(format!("{} leaders", leaders.len())) };
     let applied = |node: &Node| node.namespace().applied();
-    let has_tree = |node: &&&Node| leader.map().is_metadata_node(node.id());
-    if let Some(other) = nodes.iter().filter(|node| !has_tree(node)).find(|node| applied(node) > 0)
+    let has_metadata = |node: &&&Node| leader.map().is_metadata_node(node.id());
+    if let Some(other) =
+        nodes.iter().filter(|node| !has_metadata(node)).find(|node| applied(node) > 0)
     {
         return Some(format!("{} still has a namespace replica", other.id()));
     }
-    let metadata_nodes: Vec<&&Node> = nodes.iter().filter(has_tree).collect();
+    let metadata_nodes: Vec<&&Node> = nodes.iter().filter(has_metadata).collect();
     let is_raised = leader.map().level.0 == Level::OWN;
     let voters = leader.map().voters.len();
     if is_raised && metadata_nodes.len() != expected.metadata_nodes.max(voters).min(nodes.len()) {
@@ -394,14 +395,14 @@ fn why_chunks_not_converged(leader: &Node, nodes: &[&Node], expected: &Expected)
         let wanted = wanted.remove(id).unwrap_or_default();
         // Until the leader ends a dead session, a node may store the chunk under that session's
         // upload ID instead of the recorded one.
-        let stands_in = |hash: &ChunkHash| {
+        let has_substitute = |hash: &ChunkHash| {
             held.iter().any(|(other, upload_id)| {
                 other == hash && expected.dead_sessions.contains(&upload_id.session)
             })
         };
-        if let Some(missing) = wanted.difference(&held).find(|(hash, _)| !stands_in(hash)) {
+        if let Some(missing) = wanted.difference(&held).find(|(hash, _)| !has_substitute(hash)) {
             return Some(format!(
-                "{id} should hold {missing:?} and does not ({} of {} held)",
+                "{id} should hold {missing:?} but does not ({} of {} held)",
                 held.len(),
                 wanted.len()
             ));

@@ -88,7 +88,7 @@ pub struct Run {
     pub plan: Plan,
     pub world: World,
     pub checks: Checks,
-    sabotage: Option<InjectedBug>,
+    bug: Option<InjectedBug>,
     timers: Vec<Timer>,
     /// Active faults, keyed by the index of the timer that ends them.
     active_faults: BTreeMap<usize, Fault>,
@@ -138,7 +138,7 @@ pub fn address(host: Host) -> Address {
 }
 
 impl Run {
-    pub fn new(plan: Plan, sabotage: Option<InjectedBug>) -> Self {
+    pub fn new(plan: Plan, bug: Option<InjectedBug>) -> Self {
         let mut world = World::new(plan.seed, plan.speed.clone());
         // Clients cache with odd seeds only.
         world.caches = plan.seed % 2 == 1;
@@ -154,7 +154,7 @@ impl Run {
             plan,
             world,
             checks: Checks::default(),
-            sabotage,
+            bug,
             timers: Vec::new(),
             active_faults: BTreeMap::new(),
             clients,
@@ -192,7 +192,7 @@ impl Run {
     }
 
     pub fn start_node(&mut self, host: Host, start: Start) -> Pid {
-        let reused = self.sabotage == Some(InjectedBug::ReuseRaftId);
+        let reused = self.bug == Some(InjectedBug::ReuseRaftId);
         let is_older = self.started_nodes.insert(host) && host < self.plan.older_nodes;
         if is_older {
             self.older_hosts.insert(host);
@@ -202,7 +202,7 @@ impl Run {
         let config = NodeConfig {
             zone: self.plan.zones.get(host).copied().unwrap_or_default().into(),
             id: reused.then_some(NodeId(host as u64 + 1)),
-            sabotage: self.sabotage,
+            sabotage: self.bug,
             level: if is_older { self.plan.older_level } else { Level::OWN },
             trees: self.plan.metadata_nodes,
             ..NodeConfig::new(self.plan.address(host), self.plan.nodes[host], start)
@@ -554,11 +554,12 @@ impl Run {
             self.run_for(self.plan.length)
         }
         // Faults end on their own timers, at most a second after this wait.
-        let is_calm = self.plan.faults.is_empty() && !self.plan.attrition;
-        self.run_for(if is_calm { SECOND } else { 10 * SECOND });
+        let is_fault_free = self.plan.faults.is_empty() && !self.plan.attrition;
+        self.run_for(if is_fault_free { SECOND } else { 10 * SECOND });
     }
 
-    /// Runs the subtree workload beside the others, until shortly after the last fault has ended.
+    /// Runs the subtree workload alongside the others, until shortly after the last fault has
+    /// ended.
     fn work_with(&mut self, subtrees: &mut Subtrees) {
         let began = self.world.now;
         let last_fault = self.plan.faults.last().map_or(0, |(at, _)| *at);
@@ -585,7 +586,7 @@ impl Run {
         self.run_until(deadline, "completing all calls", |run| {
             let busy = run.workload.as_ref().map_or(0, Workload::busy)
                 + run.trees.as_ref().map_or(0, Trees::busy);
-            (busy > 0).then(|| format!("{busy} calls wait"))
+            (busy > 0).then(|| format!("{busy} calls are pending"))
         });
         self.run_until(150 * SECOND, "convergence", |run| {
             why_not_converged(&run.world, &run.expected())
@@ -694,20 +695,20 @@ impl Run {
 }
 
 /// Runs one seed in a cluster with data nodes.
-pub fn run_with_data_nodes(seed: u64, sabotage: Option<InjectedBug>) -> Result<Report, String> {
-    catch_panic(|| Run::new(Plan::with_data_nodes(seed), sabotage).run_all_phases())
+pub fn run_with_data_nodes(seed: u64, bug: Option<InjectedBug>) -> Result<Report, String> {
+    catch_panic(|| Run::new(Plan::with_data_nodes(seed), bug).run_all_phases())
 }
 
 /// Runs one seed, optionally with a bug injected into the nodes. The error is the panic message.
-pub fn run_seed(seed: u64, sabotage: Option<InjectedBug>) -> Result<Report, String> {
-    catch_panic(|| Run::new(Plan::draw(seed), sabotage).run_all_phases())
+pub fn run_seed(seed: u64, bug: Option<InjectedBug>) -> Result<Report, String> {
+    catch_panic(|| Run::new(Plan::draw(seed), bug).run_all_phases())
 }
 
 /// Runs one seed with a bug injected into the clients and mounts.
-pub fn run_client_seed(seed: u64, sabotage: dfs_client::InjectedBug) -> Result<Report, String> {
+pub fn run_client_seed(seed: u64, bug: dfs_client::InjectedBug) -> Result<Report, String> {
     catch_panic(|| {
         let mut run = Run::new(Plan::draw(seed), None);
-        run.world.sabotage = Some(sabotage);
+        run.world.sabotage = Some(bug);
         run.run_all_phases()
     })
 }
@@ -716,11 +717,11 @@ pub fn run_client_seed(seed: u64, sabotage: dfs_client::InjectedBug) -> Result<R
 pub fn run_drains(
     draw: fn(u64) -> Plan,
     seed: u64,
-    sabotage: Option<InjectedBug>,
+    bug: Option<InjectedBug>,
 ) -> Result<Report, String> {
     let mut plan = Plan { drains_only: true, ..draw(ATTRITION_SEEDS * seed + 2) };
     // Slow down replication so that a buggy node could exit before it completes.
     (plan.write_max, plan.speed.ns_per_byte) = (1_500_000, 200);
-    assert!(plan.attrition, "these seeds remove nodes");
-    catch_panic(|| Run::new(plan, sabotage).run_all_phases())
+    assert!(plan.attrition, "the seed must select an attrition plan");
+    catch_panic(|| Run::new(plan, bug).run_all_phases())
 }

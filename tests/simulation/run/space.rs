@@ -65,7 +65,10 @@ impl Run {
             return;
         }
         let taken = self.namespace().space().used + self.namespace().reserved_charge();
-        assert!(taken + CALL_BYTES_MAX > capacity, "no space with {taken} of {capacity} taken");
+        assert!(
+            taken + CALL_BYTES_MAX > capacity,
+            "NoSpace with only {taken} of {capacity} bytes used"
+        );
     }
 
     /// Deletes everything and ends all clients. Panics unless the cluster is as empty as a new one.

@@ -2,8 +2,8 @@
 //! batches must give the same result as a single batch, and must finish: the tests delete
 //! everything and check that the cluster is empty.
 //!
-//! Each test's doc comment names the limits that it crosses (exceeds), and `tests/tidy/budgets.rs`
-//! reads those names. A slot is a 1 MiB section of a file, and a fork is a copy-on-write clone of a
+//! Each test's doc comment names the limits that it exceeds, and `tests/tidy/budgets.rs` reads
+//! those names. A slot is a 1 MiB section of a file, and a fork is a copy-on-write clone of a
 //! directory.
 
 use bytes::Bytes;
@@ -152,7 +152,7 @@ fn lock(ino: InodeId, key: u64, mode: Option<LockMode>, wait: LockWait) -> Call 
     Call::Lock { ino, lock: SetLock { kind, key, range, mode, wait, pid: 1 } }
 }
 
-/// Crosses `READDIR_ENTRIES_MAX`, `GRANTS_MAX`, `unshare::UNSHARED_MAX`, `freeze::FROZEN_MAX`,
+/// Exceeds `READDIR_ENTRIES_MAX`, `GRANTS_MAX`, `unshare::UNSHARED_MAX`, `freeze::FROZEN_MAX`,
 /// `usage::COUNTED_MAX`, `orphans::VISITS_MAX` and `orphans::FREED_MAX`.
 #[test]
 fn directories_at_each_budget_are_listed_counted_forked_and_freed() {
@@ -171,7 +171,7 @@ fn directories_at_each_budget_are_listed_counted_forked_and_freed() {
     }
 }
 
-/// Crosses `JOURNAL_ENTRIES_MAX`, `DELEGATED_DIRECTORIES_MAX` and `subtrees::VISITS_PER_ITERATION`.
+/// Exceeds `JOURNAL_ENTRIES_MAX`, `DELEGATED_DIRECTORIES_MAX` and `subtrees::VISITS_PER_ITERATION`.
 #[test]
 fn directories_exceed_delegation_limit() {
     let mut cluster = Cluster::single();
@@ -185,7 +185,7 @@ fn directories_exceed_delegation_limit() {
     cluster.assert_all_is_freed();
 }
 
-/// Crosses `CLIENT_DELEGATIONS_MAX`, `CLIENT_GIVE_UP_MAX` and `inode_allocator::BLOCK_MAX`.
+/// Exceeds `CLIENT_DELEGATIONS_MAX`, `CLIENT_GIVE_UP_MAX` and `inode_allocator::BLOCK_MAX`.
 #[test]
 fn files_exceed_client_cache() {
     let mut cluster = Cluster::single();
@@ -201,7 +201,7 @@ fn files_exceed_client_cache() {
     cluster.assert_all_is_freed();
 }
 
-/// Crosses `ancestry::VISITS_MAX`, `fsck::PARENTS_MAX` and `directory::DEPTH_MAX`.
+/// Exceeds `ancestry::VISITS_MAX`, `fsck::PARENTS_MAX` and `directory::DEPTH_MAX`.
 #[test]
 fn deep_trees_are_forked_or_refused_and_freed() {
     for depth in [520, 4100] {
@@ -226,7 +226,7 @@ fn deep_trees_are_forked_or_refused_and_freed() {
     }
 }
 
-/// Crosses `snap_dir::WITH_SNAPSHOTS_MAX` and `snap_dir::PATH_VISITS_MAX`.
+/// Exceeds `snap_dir::WITH_SNAPSHOTS_MAX` and `snap_dir::PATH_VISITS_MAX`.
 #[test]
 fn all_directories_with_snapshots_are_listed_with_their_paths() {
     let mut cluster = Cluster::single();
@@ -252,7 +252,7 @@ fn all_directories_with_snapshots_are_listed_with_their_paths() {
     cluster.assert_all_is_freed();
 }
 
-/// Crosses `truncate::TRUNCATE_VISITS_MAX`, `PENDING_TRUNCATIONS_MAX`, `query::SLOTS_VISITED_MAX`
+/// Exceeds `truncate::TRUNCATE_VISITS_MAX`, `PENDING_TRUNCATIONS_MAX`, `query::SLOTS_VISITED_MAX`
 /// and `seek::VISITS_MAX`, and the budgets of copying, freezing, unsharing and punching slots.
 #[test]
 fn a_file_with_many_slots_is_copied_forked_punched_and_truncated() {
@@ -284,9 +284,9 @@ fn a_file_with_many_slots_is_copied_forked_punched_and_truncated() {
     calls.extend([from, to].map(|ino| write(ino, length, content(SLOTS, 8))));
     calls.into_iter().for_each(|call| _ = cluster.call(call));
     for ino in [to, from, forked] {
-        let sought = cluster.call(Call::Seek { ino, offset: 0, what: SeekTarget::Data });
+        let seek_reply = cluster.call(Call::Seek { ino, offset: 0, what: SeekTarget::Data });
         let expected = QueryReply::Sought { offset: length, found: true };
-        assert!(matches!(&sought, Reply::Query(reply) if *reply == expected), "{sought:?}");
+        assert!(matches!(&seek_reply, Reply::Query(reply) if *reply == expected), "{seek_reply:?}");
         let located = cluster.call(Call::Locate { ino, range });
         let Reply::Located(located) = located else { panic!("{located:?}") };
         let is_hole = |source: &_| matches!(source, dfs_proto::wire::namespace::Source::Hole);
@@ -295,8 +295,8 @@ fn a_file_with_many_slots_is_copied_forked_punched_and_truncated() {
     cluster.assert_all_is_freed();
 }
 
-/// Crosses `WRITEBACK_COMMITS_MAX`, `COMMIT_PATCHES_MAX`, `COMMIT_BYTES_MAX`, `BATCH_BYTES_MAX`,
-/// `ACQUIRED_INODES_MAX`, `LAYOUTS_ANSWER_MAX` and the sizes at which writes take another path.
+/// Exceeds `WRITEBACK_COMMITS_MAX`, `COMMIT_PATCHES_MAX`, `COMMIT_BYTES_MAX`, `BATCH_BYTES_MAX`,
+/// `ACQUIRED_INODES_MAX`, `LAYOUTS_ANSWER_MAX` and the size thresholds between the write paths.
 #[test]
 fn many_files_are_written_back_and_read_ahead() {
     let mut cluster = Cluster::single();
@@ -333,7 +333,7 @@ fn many_files_are_written_back_and_read_ahead() {
     cluster.assert_all_is_freed();
 }
 
-/// Crosses `EXTENTS_INLINE_BYTES_MAX`.
+/// Exceeds `EXTENTS_INLINE_BYTES_MAX`.
 #[test]
 fn inline_data_exceeds_one_reply() {
     let mut cluster = Cluster::single();
@@ -354,7 +354,7 @@ fn inline_data_exceeds_one_reply() {
     cluster.assert_all_is_freed();
 }
 
-/// Crosses `CHUNK_ITEMS_MAX`, `repair::PULLS_MAX`, `storage::MISSING_MAX` and
+/// Exceeds `CHUNK_ITEMS_MAX`, `repair::PULLS_MAX`, `storage::MISSING_MAX` and
 /// `storage::READ_MISSES_MAX`.
 #[test]
 fn lost_chunks_exceed_one_message() {
@@ -379,7 +379,7 @@ fn lost_chunks_exceed_one_message() {
     cluster.assert_all_is_freed();
 }
 
-/// Crosses `RECLAIM_ITEMS_MAX`, `open_files::CLOSED_MAX` and `open_files::JUST_CLOSED_MAX`.
+/// Exceeds `RECLAIM_ITEMS_MAX`, `open_files::CLOSED_MAX` and `open_files::JUST_CLOSED_MAX`.
 #[test]
 fn open_orphans_survive_failover_without_blocking_gc() {
     let mut cluster = Cluster::new(vec![32 << 20; 3]);
@@ -406,7 +406,7 @@ fn open_orphans_survive_failover_without_blocking_gc() {
     cluster.assert_all_is_freed();
 }
 
-/// Crosses `CLIENT_LOCK_WAITS_MAX` and `locks::QUEUE_MAX`, and the budget of `DropLocks`.
+/// Exceeds `CLIENT_LOCK_WAITS_MAX` and `locks::QUEUE_MAX`, and the budget of `DropLocks`.
 #[test]
 fn all_waiters_get_their_locks_when_a_session_with_many_locks_ends() {
     let mut cluster = Cluster::single();
@@ -433,7 +433,7 @@ fn all_waiters_get_their_locks_when_a_session_with_many_locks_ends() {
     cluster.assert_all_is_freed();
 }
 
-/// Crosses `quotas::DIRECTORIES_MAX`, and the budget for freeing extended attributes.
+/// Exceeds `quotas::DIRECTORIES_MAX`, and the budget for freeing extended attributes.
 #[test]
 fn file_with_many_links_and_xattrs() {
     let mut cluster = Cluster::single();
@@ -460,7 +460,7 @@ fn file_with_many_links_and_xattrs() {
     cluster.assert_all_is_freed();
 }
 
-/// Crosses `MAP_CLIENTS_PER_TURN`, `ACTIVITY_CLIENTS_MAX` and `ENDED_IDS_MAX`.
+/// Exceeds `MAP_CLIENTS_PER_TURN`, `ACTIVITY_CLIENTS_MAX` and `ENDED_IDS_MAX`.
 #[test]
 fn many_clients_get_a_new_map_and_end_their_sessions() {
     let mut cluster = Cluster::new(vec![256 << 20; 3]);
@@ -486,7 +486,7 @@ fn many_clients_get_a_new_map_and_end_their_sessions() {
     cluster.assert_all_is_freed();
 }
 
-/// Crosses `subtrees::SHORT_ROUND_MAX`, `subtrees::ROUND_MAX` and `ancestry::SEARCHED_MAX`.
+/// Exceeds `subtrees::SHORT_ROUND_MAX`, `subtrees::ROUND_MAX` and `ancestry::SEARCHED_MAX`.
 #[test]
 fn a_huge_directory_that_keeps_changing_is_forked_and_gets_a_quota() {
     const COUNT: usize = 65 * COMMAND_VISITS_MAX;
@@ -508,7 +508,7 @@ fn a_huge_directory_that_keeps_changing_is_forked_and_gets_a_quota() {
     cluster.assert_all_is_freed();
 }
 
-/// Crosses `sharing::INVALIDATED_MAX`.
+/// Exceeds `sharing::INVALIDATED_MAX`.
 #[test]
 fn changes_of_many_files_with_hard_links_reach_the_next_fork_only() {
     let mut cluster = Cluster::single();
@@ -529,8 +529,8 @@ fn changes_of_many_files_with_hard_links_reach_the_next_fork_only() {
     cluster.assert_all_is_freed();
 }
 
-/// Crosses `CLIENT_RECALLS_MAX`, `orphans::GRACES_MAX`, and the half of `ADMISSION_OPS_MAX` beyond
-/// which sessions are rationed.
+/// Exceeds `CLIENT_RECALLS_MAX`, `orphans::GRACES_MAX`, and half of `ADMISSION_OPS_MAX`, at which
+/// point the leader lowers its per-session limit.
 #[test]
 fn changes_exceed_recall_and_admission_limits() {
     let mut cluster = Cluster::single();
@@ -559,7 +559,7 @@ fn changes_exceed_recall_and_admission_limits() {
     cluster.assert_all_is_freed();
 }
 
-/// Crosses `settings::LOG_ENTRIES_MAX`, `settings::INFLIGHT_APPENDS_MAX` and `log::DROPPED_MAX`.
+/// Exceeds `settings::LOG_ENTRIES_MAX`, `settings::INFLIGHT_APPENDS_MAX` and `log::DROPPED_MAX`.
 #[test]
 fn a_follower_catches_up_after_more_entries_than_the_log_keeps() {
     let mut cluster = Cluster::new(vec![4 << 30; 3]);
@@ -576,7 +576,7 @@ fn a_follower_catches_up_after_more_entries_than_the_log_keeps() {
     cluster.assert_all_is_freed();
 }
 
-/// Crosses `locks::DEADLOCK_VISITS_MAX`.
+/// Exceeds `locks::DEADLOCK_VISITS_MAX`.
 #[test]
 fn long_lock_chain_is_not_a_deadlock() {
     let mut cluster = Cluster::single();
@@ -597,7 +597,7 @@ fn long_lock_chain_is_not_a_deadlock() {
     cluster.assert_all_is_freed();
 }
 
-/// Crosses `QUOTA_JOURNAL_BYTES_MAX`.
+/// Exceeds `QUOTA_JOURNAL_BYTES_MAX`.
 #[test]
 fn unflushed_hard_links_respect_quota() {
     const SIZE: u64 = limits::QUOTA_JOURNAL_BYTES_MAX / 8;
@@ -617,7 +617,7 @@ fn unflushed_hard_links_respect_quota() {
     cluster.assert_all_is_freed();
 }
 
-/// Crosses `store::LOST_REPORTS_MAX`.
+/// Exceeds `store::LOST_REPORTS_MAX`.
 #[test]
 fn overflowed_loss_report_can_be_repeated() {
     let mut store = dfs_node::chunk::ChunkStore::new(0);
@@ -631,7 +631,7 @@ fn overflowed_loss_report_can_be_repeated() {
     assert_eq!(store.lost(usize::MAX), [(hash, upload(1 << 16))]);
 }
 
-/// Crosses `repair::PULL_BYTES_MAX` and `WRITEBACK_BYTES_MAX`.
+/// Exceeds `repair::PULL_BYTES_MAX` and `WRITEBACK_BYTES_MAX`.
 #[test]
 fn a_file_larger_than_all_windows_is_written_and_repaired() {
     let mut cluster = Cluster::new(vec![128 << 20; 3]);
@@ -649,7 +649,7 @@ fn a_file_larger_than_all_windows_is_written_and_repaired() {
     cluster.assert_all_is_freed();
 }
 
-/// Crosses `locks::WAITERS_MAX`.
+/// Exceeds `locks::WAITERS_MAX`.
 #[test]
 fn lock_waiters_that_the_leader_cannot_queue_get_their_locks_too() {
     let mut cluster = Cluster::single();
@@ -674,7 +674,7 @@ fn lock_waiters_that_the_leader_cannot_queue_get_their_locks_too() {
     cluster.assert_all_is_freed();
 }
 
-/// Crosses `CLIENT_WRITE_BYTES_MAX`.
+/// Exceeds `CLIENT_WRITE_BYTES_MAX`.
 #[test]
 fn writes_exceed_client_memory() {
     let mut cluster = Cluster::single();
@@ -689,7 +689,7 @@ fn writes_exceed_client_memory() {
     cluster.assert_all_is_freed();
 }
 
-/// Crosses `leak_check::SAMPLE_MAX`.
+/// Exceeds `leak_check::SAMPLE_MAX`.
 #[test]
 fn a_leak_behind_many_open_files_is_reported() {
     let mut cluster = Cluster::single();

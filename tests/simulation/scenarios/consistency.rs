@@ -44,8 +44,8 @@ fn upload_races_deletion(plan: Plan) {
         run.call(other, write(b, &bytes)).expect("a write");
         run.call(other, unlink(&second)).expect("an unlink");
         let c = create_file(&mut run, other, &third);
-        // Removes the last reference. Around the deletion that follows, the other client writes the
-        // bytes again.
+        // Remove the last reference. The other client writes the same data at about the time that
+        // the chunk is deleted.
         let gone = run.send(one, unlink(&first));
         run.run_for(round * 15 * MILLISECOND);
         let again = run.send(other, write(c, &bytes));
@@ -73,14 +73,14 @@ fn upload_races_deletion(plan: Plan) {
 /// all acknowledged data.
 pub fn tail_growing_file(
     plan: Plan,
-    sabotage: Option<InjectedBug>,
+    bug: Option<InjectedBug>,
     node_bug: Option<node::InjectedBug>,
 ) {
     let is_old = !plan.seed.is_multiple_of(2);
     let speed = Speed { latency_ns: 200_000, jitter_ns: 2 * MILLISECOND, ns_per_byte: 8 };
     let mut run =
         Run::new(Plan { clients: 2, mounts: true, speed, ..plan.without_faults() }, node_bug);
-    run.world.sabotage = sabotage;
+    run.world.sabotage = bug;
     run.form();
     let writer = run.start_client(0);
     let watcher = run.start_client(1);
@@ -192,13 +192,13 @@ fn share_register(plan: Plan) {
 
 /// Two processes on each of two mounts increment counters in one mapped page. Each counter has its
 /// own lock. No increment may be lost.
-pub fn increment_mapped_counters(plan: Plan, sabotage: Option<InjectedBug>) {
+pub fn increment_mapped_counters(plan: Plan, bug: Option<InjectedBug>) {
     const ACTORS: usize = 4;
     const COUNTERS: u64 = 3;
     const INCREMENTS: u64 = 300;
     let speed = Speed { latency_ns: 50_000, jitter_ns: 300_000, ns_per_byte: 1 };
     let mut run = Run::new(Plan { clients: 2, mounts: true, speed, ..plan.without_faults() }, None);
-    run.world.sabotage = sabotage;
+    run.world.sabotage = bug;
     run.form();
     let mounts = [run.start_client(0), run.start_client(1)];
     let ino = create_file(&mut run, mounts[0], "numbers");
@@ -241,10 +241,10 @@ pub fn increment_mapped_counters(plan: Plan, sabotage: Option<InjectedBug>) {
 
 /// One mount repeatedly creates and removes a file. Another, on a slow connection, keeps looking up
 /// other names in that directory. Its kernel must never use a stale dentry for the file.
-pub fn watch_changing_entry(plan: Plan, sabotage: Option<InjectedBug>) {
+pub fn watch_changing_entry(plan: Plan, bug: Option<InjectedBug>) {
     let speed = Speed { latency_ns: 50_000, jitter_ns: 50_000, ns_per_byte: 1 };
     let mut run = Run::new(Plan { clients: 2, mounts: true, speed, ..plan.without_faults() }, None);
-    run.world.sabotage = sabotage;
+    run.world.sabotage = bug;
     run.form();
     let changer = run.start_client(0);
     let watcher = run.start_client(1);
@@ -332,13 +332,13 @@ fn block_on_paused_client(plan: Plan) {
 
 /// One client has log files open while another appends to them and immediately unlinks them. The
 /// reader must see all data, including the last append.
-pub fn unlink_open_logs(plan: Plan, sabotage: Option<InjectedBug>) {
+pub fn unlink_open_logs(plan: Plan, bug: Option<InjectedBug>) {
     let nodes = vec![256 << 20; 3];
     let zones = vec![""; 3];
     let plan =
         Plan { nodes, zones, clients: 2, mounts: false, older_nodes: 0, ..plan.without_faults() };
     let mut run = Run::new(plan, None);
-    run.world.sabotage = sabotage;
+    run.world.sabotage = bug;
     run.form();
     run.run_until(60 * SECOND, "raising the level", |run| {
         let is_low = |(_, node): (Pid, &Node)| node.map().level.0 < Level::OWN;
@@ -378,13 +378,13 @@ pub fn unlink_open_logs(plan: Plan, sabotage: Option<InjectedBug>) {
 
 /// A client replaces a file by rename or link, and dies soon after. A reader must find either the
 /// complete old file or the complete new one.
-pub fn replace_file_and_crash(plan: Plan, sabotage: Option<InjectedBug>) {
+pub fn replace_file_and_crash(plan: Plan, bug: Option<InjectedBug>) {
     let nodes = vec![256 << 20; 3];
     let zones = vec![""; 3];
     let plan =
         Plan { nodes, zones, clients: 2, mounts: false, older_nodes: 0, ..plan.without_faults() };
     let mut run = Run::new(plan, None);
-    run.world.sabotage = sabotage;
+    run.world.sabotage = bug;
     run.form();
     run.run_until(60 * SECOND, "raising the level", |run| {
         let is_low = |(_, node): (Pid, &Node)| node.map().level.0 < Level::OWN;
@@ -427,9 +427,9 @@ pub fn replace_file_and_crash(plan: Plan, sabotage: Option<InjectedBug>) {
             run.run_for(3 * SECOND);
         }
         run.world.kill(writer, Death::Killed);
-        let look = || Call::Query(Query::Lookup { parent: own, name: name("file") });
+        let lookup_file = || Call::Query(Query::Lookup { parent: own, name: name("file") });
         let found = loop {
-            match run.call(reader, look()) {
+            match run.call(reader, lookup_file()) {
                 Ok(Reply::Query(QueryReply::Attributes(found))) => break found.ino,
                 Err(Status::TimedOut | Status::SilentWriter) => {}
                 other => panic!("a lookup returned {other:?}"),
@@ -488,13 +488,13 @@ fn chmod_after_rename(plan: Plan) {
     run.wait(sync).expect("a sync");
     let set = SetAttributes { mode: Some(0o600), ..SetAttributes::default() };
     run.call(client, Call::Op(Op::SetAttributes { ino, set, required_owner: None }))
-        .expect("a new mode");
+        .expect("a chmod");
     run.call(client, Call::Flush).expect("a flush");
     let other = run.start_client(1);
     assert_eq!(read(&mut run, other, ino), "two");
     match run.call(other, Call::Query(Query::Attributes { ino })) {
         Ok(Reply::Query(QueryReply::Attributes(attributes))) => assert_eq!(attributes.mode, 0o600),
-        other => panic!("a query of the attributes returned {other:?}"),
+        other => panic!("getattr returned {other:?}"),
     }
 }
 

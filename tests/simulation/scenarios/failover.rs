@@ -119,7 +119,7 @@ fn pause_voter_past_compaction(plan: Plan) {
     routes.iter().for_each(|&(from, to)| run.world.unblock(from, to));
     run.world.resume(paused);
     run.run_until(60 * SECOND, "rejoining", |run| {
-        (!can_lose_any_node(&run.world, 3)).then(|| format!("{paused} is not back"))
+        (!can_lose_any_node(&run.world, 3)).then(|| format!("{paused} has not rejoined"))
     });
     assert_eq!(run.world.processes[&paused].as_node().map(Node::id), Some(id));
 }
@@ -127,13 +127,13 @@ fn pause_voter_past_compaction(plan: Plan) {
 /// The leader and a client are suspended until a new leader is elected and another client creates a
 /// file. On resuming, they can briefly reach only each other. The deposed leader must not serve a
 /// stale negative lookup.
-pub fn read_from_deposed_leader(plan: Plan, sabotage: Option<node::InjectedBug>) {
+pub fn read_from_deposed_leader(plan: Plan, bug: Option<node::InjectedBug>) {
     // With some seeds the clients cache, but the reader's lease expires while it is suspended.
     let (caches, mounts) = [(false, false), (true, false), (true, true)][plan.seed as usize % 3];
     let plan = Plan { nodes: vec![256 << 20; 3], zones: vec![""; 3], clients: 2, mounts, ..plan };
     let far = plan.client_host(0);
     let near = plan.client_host(1);
-    let mut run = Run::new(plan.without_faults(), sabotage);
+    let mut run = Run::new(plan.without_faults(), bug);
     run.world.caches = caches;
     run.form();
     let writer = run.start_client(0);
@@ -161,7 +161,7 @@ pub fn read_from_deposed_leader(plan: Plan, sabotage: Option<node::InjectedBug>)
         let seen = run.wait(seen);
         assert!(seen.is_ok(), "round {round}: stale negative lookup: {seen:?}");
         run.run_until(60 * SECOND, "the old leader's return", |run| {
-            (!can_lose_any_node(&run.world, 3)).then(|| format!("{leader} is not back"))
+            (!can_lose_any_node(&run.world, 3)).then(|| format!("{leader} has not rejoined"))
         });
     }
 }

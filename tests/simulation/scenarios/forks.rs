@@ -174,7 +174,7 @@ impl ForkTest {
             let is_before = |time: u64| action.acknowledged.is_some_and(|at| at < time);
             // Only the latest move is visible in a fork.
             if *is_found || action.kind == ActionKind::Move {
-                assert!(!*is_found || action.began < acknowledged, "{one:?} came later");
+                assert!(!*is_found || action.began < acknowledged, "{one:?} began after the fork");
                 continue;
             }
             assert!(!is_before(began), "a fork lacks {one:?}, which was acknowledged before");
@@ -188,7 +188,7 @@ impl ForkTest {
 /// Forks a directory repeatedly while three clients write, create files, and move a subdirectory in
 /// and out. With some seeds one client is slow, so the others make many changes while the leader
 /// waits for its flush. With odd seeds the leader dies midway.
-pub fn fork_busy_directory(plan: Plan, sabotage: Option<InjectedBug>) {
+pub fn fork_busy_directory(plan: Plan, bug: Option<InjectedBug>) {
     let speed = Speed { latency_ns: 100_000, jitter_ns: 2 * MILLISECOND, ns_per_byte: 8 };
     let seed = plan.seed;
     let nodes = vec![256 << 20; 3];
@@ -201,7 +201,7 @@ pub fn fork_busy_directory(plan: Plan, sabotage: Option<InjectedBug>) {
         speed,
         ..plan.without_faults()
     };
-    let mut run = Run::new(plan, sabotage);
+    let mut run = Run::new(plan, bug);
     (run.world.caches, run.world.writeback) = (true, true);
     run.form();
     let clients: Vec<Pid> = (0..=WRITERS).map(|client| run.start_client(client)).collect();

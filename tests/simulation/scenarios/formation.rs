@@ -158,15 +158,15 @@ impl Formation {
         self.world.nodes().map(|(_, node)| describe(node)).collect::<Vec<_>>().join("; ")
     }
 
-    /// Waits until all nodes are ready, in one cluster that knows all of them.
+    /// Waits until all nodes are ready and are members of the same cluster.
     fn until_formed(&mut self) -> ClusterId {
         self.until("a single complete cluster", |formation| {
             let ids: BTreeSet<NodeId> =
                 formation.world.nodes().map(|(_, node)| node.id()).collect();
-            let knows =
+            let has_full_map =
                 |node: &Node| node.is_ready() && ids.iter().all(|&id| node.map().is_live(id));
             ids.len() == formation.lists.len()
-                && formation.world.nodes().all(|(_, node)| knows(node))
+                && formation.world.nodes().all(|(_, node)| has_full_map(node))
         });
         let clusters = self.live();
         assert_eq!(clusters.len(), 1);
@@ -189,8 +189,8 @@ fn both_ways(one: &[Host], other: &[Host]) -> impl Iterator<Item = (Host, Host)>
     one.iter().flat_map(move |&a| other.iter().flat_map(move |&b| [(a, b), (b, a)]))
 }
 
-/// The nodes start in any order, with pauses. No cluster forms before the last one is up. Then
-/// another node joins, whose list is longer.
+/// The nodes start in random order, with pauses. No cluster may form before the last one is up. An
+/// extra node with a longer peer list then joins.
 fn in_any_order(seed: u64) {
     let mut random = Random::new(seed);
     let nodes = 1 + (seed % 6) as usize;

@@ -50,11 +50,10 @@ struct Timeline {
 }
 
 /// Forms a cluster of `count` nodes at the current protocol level.
-fn form(plan: Plan, count: usize, sabotage: Option<InjectedBug>) -> Run {
+fn form(plan: Plan, count: usize, bug: Option<InjectedBug>) -> Run {
     let nodes = vec![256 << 20; count];
     let zones = vec![""; count];
-    let mut run =
-        Run::new(Plan { nodes, zones, older_nodes: 0, ..plan.without_faults() }, sabotage);
+    let mut run = Run::new(Plan { nodes, zones, older_nodes: 0, ..plan.without_faults() }, bug);
     (run.world.caches, run.world.writeback) = (true, true);
     run.form();
     run.run_until(60 * SECOND, "raising the level", |run| {
@@ -69,22 +68,22 @@ fn form(plan: Plan, count: usize, sabotage: Option<InjectedBug>) -> Run {
 /// The leader and a client die at the same instant, and another client makes a call.
 fn leader_and_client_lose_power(plan: Plan, action: Action) -> Timeline {
     let mut run = form(Plan { clients: 3, mounts: false, ..plan }, 3, None);
-    let [dying, other, third] = [0, 1, 2].map(|client| run.start_client(client));
+    let [victim, other, third] = [0, 1, 2].map(|client| run.start_client(client));
     let seen = create_delegated(&mut run, third, ROOT, "seen", NewKind::Directory);
     let unseen = create_delegated(&mut run, third, ROOT, "unseen", NewKind::Directory);
     create_delegated(&mut run, third, seen, "there", NewKind::File);
-    let look = Query::Lookup { parent: seen, name: name("there") };
-    run.call(dying, Call::Query(look)).expect("the file exists");
+    let query = Query::Lookup { parent: seen, name: name("there") };
+    run.call(victim, Call::Query(query)).expect("the file exists");
     let pause = run.world.random.below(2 * SECOND);
     run.run_for(pause);
     let own = create_delegated(&mut run, other, ROOT, "own", NewKind::File);
-    let unfinished = create_delegated(&mut run, dying, ROOT, "unfinished", NewKind::File);
-    for (client, ino) in [(other, own), (dying, unfinished)] {
+    let unfinished = create_delegated(&mut run, victim, ROOT, "unfinished", NewKind::File);
+    for (client, ino) in [(other, own), (victim, unfinished)] {
         run.call(client, write(ino, &Bytes::from_static(b"bytes"))).expect("a write");
     }
     let host = run.leader_host().expect("a leader");
     let leader = run.world.pid_on(host).expect("a running node");
-    [leader, dying].into_iter().for_each(|pid| run.world.kill(pid, Death::Silent));
+    [leader, victim].into_iter().for_each(|pid| run.world.kill(pid, Death::Silent));
     let died = run.world.now;
     let call = match action {
         Action::Sync => Call::Sync { ino: own },
@@ -134,9 +133,9 @@ fn leader_loses_power(plan: Plan, nodes: usize) -> Duration {
 
 /// The leader and a client can reach only each other, and keep running. The client has cached a
 /// negative lookup, and must stop using it before another client's create returns.
-pub fn partition_leader_and_client(plan: Plan, sabotage: Option<InjectedBug>) {
+pub fn partition_leader_and_client(plan: Plan, bug: Option<InjectedBug>) {
     let mounts = plan.seed.is_multiple_of(2);
-    let mut run = form(Plan { clients: 2, mounts, ..plan }, 3, sabotage);
+    let mut run = form(Plan { clients: 2, mounts, ..plan }, 3, bug);
     let far = run.plan.client_host(0);
     let near = run.plan.client_host(1);
     let writer = run.start_client(0);

@@ -90,10 +90,12 @@ fn two_clients_fill_a_quota(plan: Plan) {
         (client, create_delegated(&mut run, client, directory, "file", NewKind::File))
     });
     let reserved = create_delegated(&mut run, clients[0], top, "reserved", NewKind::File);
-    run.call(clients[0], allocate(reserved, 410 * MIB)).expect("it fits beside both writers");
+    run.call(clients[0], allocate(reserved, 410 * MIB))
+        .expect("the allocation is within the quota");
     // These writes cross the threshold beyond which clients must consult the leader.
     assert_eq!(fill(&mut run, &files, 60), [60, 60]);
-    run.call(clients[1], allocate(reserved, 780 * MIB)).expect("it fits exactly");
+    run.call(clients[1], allocate(reserved, 780 * MIB))
+        .expect("the allocation just fits the quota");
     if seed % 2 == 1 {
         run.begin(Fault::Crash { host: LEADER, death: Death::Silent, restart_after: 2 * SECOND });
     }
@@ -105,14 +107,12 @@ fn two_clients_fill_a_quota(plan: Plan) {
     let Ok(Reply::Query(QueryReply::Quota(Needs(Some(Quota { counted, .. }))))) =
         run.call(clients[0], query)
     else {
-        panic!("there is a quota")
+        panic!("the quota is missing")
     };
     let used = 512 * counted.blocks;
     assert!(used <= LIMIT && used + 2 * LENGTH > LIMIT, "{used} of {LIMIT} after {written:?}");
     assert_eq!(counted.names, 5);
-    run.run_until(90 * SECOND, "the end of all writes", |run| {
-        why_not_converged(&run.world, &run.expected())
-    });
+    run.run_until(90 * SECOND, "convergence", |run| why_not_converged(&run.world, &run.expected()));
 }
 
 #[test]
@@ -120,15 +120,15 @@ fn concurrent_writers_stay_within_quota() {
     with_seeds(4, |seed| two_clients_fill_a_quota(Plan::draw(seed)));
 }
 
-/// A client's directory and files, with the pages and link names of each.
+/// A client's directory and files. Each file is (inode, size in pages, hard link names).
 struct Tenant {
     client: Pid,
     directory: InodeId,
     files: Vec<(InodeId, u64, Vec<String>)>,
 }
 
-/// Four clients, one of an older release, change files at random around the limits of a small
-/// quota while the leader changes. A call must fail exactly if it would exceed the quota.
+/// Four clients make random changes near the limits of a small quota, across a leader failover. One
+/// of them runs an older release. A call must fail if and only if it would exceed the quota.
 fn random_changes_at_the_limit(plan: Plan) {
     const PAGES: u64 = 600;
     const NAMES: u64 = 60;

@@ -209,11 +209,11 @@ impl QuorumLoss {
                 return Some("no leader".to_string());
             };
             let map = leader.map();
-            let in_it = |node: &&Node| {
+            let has_joined = |node: &&Node| {
                 node.is_ready() && node.map().cluster == map.cluster && map.is_live(node.id())
             };
             if nodes.len() != hosts.len()
-                || !nodes.iter().all(in_it)
+                || !nodes.iter().all(has_joined)
                 || map.members.len() != hosts.len()
             {
                 return Some(format!("some nodes have not joined: {map:?}"));
@@ -222,16 +222,17 @@ impl QuorumLoss {
                 let Some(held) = leader.namespace().placed_chunk(hash) else {
                     return Some(format!("{hash:?} is not recorded"));
                 };
-                let having = nodes.iter().filter(|node| node.chunks().contains(hash)).count();
+                let holder_count = nodes.iter().filter(|node| node.chunks().contains(hash)).count();
                 let recorded = nodes
                     .iter()
                     .filter(|node| {
                         held.holders.contains(&node.id()) && node.chunks().contains(hash)
                     })
                     .count();
-                let enough = having == 0 || recorded >= hosts.len().min(2);
-                (!enough)
-                    .then(|| format!("{hash:?} is on {having} nodes and recorded on {recorded}"))
+                let enough = holder_count == 0 || recorded >= hosts.len().min(2);
+                (!enough).then(|| {
+                    format!("{hash:?} is on {holder_count} nodes and recorded on {recorded}")
+                })
             })
         });
         self.lost(hosts)
@@ -277,7 +278,7 @@ impl QuorumLoss {
         let status = self
             .run
             .call(self.client, read(self.files[0].0))
-            .expect_err("it belongs to the old cluster");
+            .expect_err("a client of the old cluster must be refused");
         assert_ne!(status.errno(), libc::ENOENT, "{status}");
     }
 }
@@ -350,7 +351,7 @@ fn old_voter_returns(seed: u64) {
     assert_eq!((rest.lost, rest.joiners.len()), (None, 1));
     loss.rejoin(&rest);
     let lost = loss.settle(&both);
-    assert!(lost.is_empty(), "each file was on two of three");
+    assert!(lost.is_empty(), "every file has a replica on one of the two survivors");
     loss.check(&lost);
     loss.check_old_client();
 }

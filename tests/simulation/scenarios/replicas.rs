@@ -35,10 +35,10 @@ fn set_replicas(run: &mut Run, client: Pid, ino: InodeId, count: u8) {
     let kill_setgid = false;
     let required_owner = None;
     let op = Op::SetXattr { ino, name, value, condition, kill_setgid, required_owner };
-    run.call(client, Call::Op(op)).expect("the cluster knows the attribute");
+    run.call(client, Call::Op(op)).expect("the replica count attribute is supported");
 }
 
-/// The whole workload with all its faults, and three replicas of everything.
+/// Runs the standard workload and faults with a replication factor of three.
 fn run_with_three_replicas(plan: Plan) {
     let nodes = plan.nodes.iter().map(|&memory| if memory > 0 { 256 << 20 } else { 0 }).collect();
     let mut run = formed(Plan { nodes, replicas: 2, ..plan });
@@ -164,9 +164,9 @@ fn check_replica_count(plan: Plan, replicas: u8) {
     assert_eq!(leader.namespace().capacity(), 4 * (64 << 20) / u64::from(replicas));
     assert_eq!(leader.map().why_degraded(), None);
     let others = run.world.nodes().map(|(pid, _)| pid).filter(|pid| *pid != first);
-    let dying: Vec<Pid> =
+    let victims: Vec<Pid> =
         std::iter::once(first).chain(others).take(replicas as usize - 1).collect();
-    dying.into_iter().for_each(|pid| run.world.kill(pid, Death::Killed));
+    victims.into_iter().for_each(|pid| run.world.kill(pid, Death::Killed));
     run.run_for(10 * SECOND);
     // Read through a new client, because the writer may still have the data cached.
     let reader = run.start_client(1);

@@ -147,7 +147,7 @@ impl Subtrees {
             return run.call(self.client, remove_tree(ROOT, name)).map(|_| "removal");
         }
         if self.random.chance(1, 6) {
-            let files = run.workload.as_ref().expect("it is running").shared.files;
+            let files = run.workload.as_ref().expect("the workload has started").shared.files;
             return self.set_quota(run, files, None).map(|()| "quota");
         }
         let mut entries = run.list(self.client, ROOT)?;
@@ -223,8 +223,8 @@ impl Directory {
             let range = ByteRange { offset: 0, length: 1 << 20 };
             let read = run.call(reader, Call::Read { ino: entry.attributes.ino, range })?;
             let expected = self.files.get(&entry.name);
-            let is_right = matches!(&read, Reply::Bytes(bytes) if Some(bytes) == expected);
-            assert!(is_right, "{}/{} has the wrong content", self.name, entry.name);
+            let is_correct = matches!(&read, Reply::Bytes(bytes) if Some(bytes) == expected);
+            assert!(is_correct, "{}/{} has the wrong content", self.name, entry.name);
         }
         Ok(())
     }

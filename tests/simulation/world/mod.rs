@@ -467,7 +467,7 @@ impl World {
             self.now = until;
             return false;
         }
-        let (_, event) = self.queue.pop_first().expect("looked at above");
+        let (_, event) = self.queue.pop_first().expect("the queue is not empty");
         self.now = at;
         self.dispatch(*event);
         true
@@ -728,7 +728,7 @@ impl World {
                 panic!("refused by its receiver ({status}): {:?}", frame.body)
             });
         let survives = body == frame.body || level < Level::OWN;
-        assert!(survives, "a body survives its encoding: {:?}", frame.body);
+        assert!(survives, "the body changed in a codec round trip: {:?}", frame.body);
         assert!(frame.payload.len() <= limits::PAYLOAD_BYTES_MAX, "a payload fits its bound");
         // An older client is emulated by the current code, so hide the newer protocol level from
         // it.

@@ -8,12 +8,13 @@ use dfs_mount::fs::requests::{CachePolicy, Context, Reply, Request};
 use dfs_proto::random::Random;
 use dfs_proto::time::Time;
 
-/// Most work takes less than this. The rest was preempted.
+/// Upper bound on the delay of most work. Longer delays model a preempted thread.
 const USUAL_DELAY_MAX: Duration = Duration::from_micros(500);
 
 #[derive(Clone, Copy, Debug)]
 pub struct WorkerOptions {
-    /// Much lower than in production, so that small workloads have jobs too.
+    /// Minimum size of work that is offloaded to a worker. Much lower than in production, so that
+    /// small workloads use the workers too.
     pub bytes_min: usize,
     pub delay_max: Duration,
     pub bug: Option<WorkerBug>,
@@ -34,14 +35,14 @@ pub enum WorkerBug {
     HashesSwapped,
 }
 
-/// What a thread does outside the state machine's lock.
+/// Work that a thread does without holding the state machine's lock.
 pub enum Work {
     Job(Job),
     /// Copies a write request and passes it to the file system.
     Request(u64, Context, Request),
     /// Sends a read reply to the kernel.
     Reply(u64, Reply, CachePolicy),
-    /// Waits for the lock, to report that the reply was sent.
+    /// Reacquires the lock to report that the reply was sent.
     ReplySent(u64),
 }
 

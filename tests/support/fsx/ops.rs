@@ -8,7 +8,7 @@ pub const SLOTS: usize = 6;
 /// Maximum file size: just over 1 MiB, to cross a chunk boundary.
 const FILE_MAX: u64 = 1_100_000;
 
-/// How a file is opened; always for reading and writing.
+/// Flags for open(2). Files are always opened read-write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OpenFlags {
     pub create: bool,
@@ -320,7 +320,7 @@ fn open(random: &mut Random) -> Op {
         truncate: random.below(8) == 0,
         append: random.below(5) == 0,
     };
-    // Without O_CREAT, O_EXCL means nothing.
+    // O_EXCL is undefined without O_CREAT.
     let how = OpenFlags { exclusive: how.exclusive && how.create, ..how };
     Op::Open {
         slot,

@@ -31,7 +31,7 @@ pub struct View {
 }
 
 fn errno(error: &io::Error) -> i32 {
-    error.raw_os_error().unwrap_or_else(|| panic!("not from the kernel: {error}"))
+    error.raw_os_error().unwrap_or_else(|| panic!("error without an errno: {error}"))
 }
 
 impl Real {
@@ -64,8 +64,8 @@ impl Real {
                     return Ok(Out::Skipped);
                 };
                 let handles = (
-                    model.slots[*from].expect("as in the model"),
-                    model.slots[*to].expect("as in the model"),
+                    model.slots[*from].expect("the slot is open in the model"),
+                    model.slots[*to].expect("the slot is open in the model"),
                 );
                 let mut length = *length;
                 if handles.0.ino == handles.1.ino {
@@ -118,7 +118,7 @@ impl Real {
 
 /// Executes an operation on an open file.
 fn on_slot(slot: usize, file: &File, op: &Op, model: &Model) -> io::Result<Out> {
-    let ino = model.slots[slot].expect("as in the model").ino;
+    let ino = model.slots[slot].expect("the slot is open in the model").ino;
     match op {
         Op::Write { offset, length, seed, .. } => {
             file.write_all_at(&pattern(*seed, *length), *offset)?
@@ -166,7 +166,7 @@ fn on_slot(slot: usize, file: &File, op: &Op, model: &Model) -> io::Result<Out> 
             // SAFETY: the call takes no pointers.
             checked(unsafe { libc::flock(file.as_raw_fd(), operation | libc::LOCK_NB) })?;
         }
-        _ => panic!("not on a slot: {op:?}"),
+        _ => panic!("not an operation on an open file: {op:?}"),
     }
     Ok(Out::Done)
 }

@@ -20,7 +20,7 @@ use crate::calls::name;
 use crate::run::*;
 
 /// Interval between actions.
-const PAUSE: u64 = 10 * MILLISECOND;
+const ACTION_INTERVAL: u64 = 10 * MILLISECOND;
 /// Number of random bytes used to generate one burst of requests.
 const BURST_BYTES: usize = 60;
 /// Duration of the workload phase.
@@ -70,7 +70,7 @@ impl Run {
             byzantine.act(self);
             for _ in 0..10 {
                 byzantine.claim_uncommitted(self);
-                self.run_for(PAUSE / 10);
+                self.run_for(ACTION_INTERVAL / 10);
             }
         }
         // Its files may refer to data that does not exist, which `fsck` would report as long as the
@@ -281,17 +281,17 @@ pub fn ignores_recalls(seed: u64) -> bool {
 }
 
 /// Runs one seed with a Byzantine client and no other faults.
-pub fn run_byzantine_seed(seed: u64, sabotage: Option<InjectedBug>) -> Result<Report, String> {
-    run_byzantine_plan(Plan::draw(seed), sabotage)
+pub fn run_byzantine_seed(seed: u64, bug: Option<InjectedBug>) -> Result<Report, String> {
+    run_byzantine_plan(Plan::draw(seed), bug)
 }
 
 /// Runs a plan with a Byzantine client and no other faults.
-pub fn run_byzantine_plan(plan: Plan, sabotage: Option<InjectedBug>) -> Result<Report, String> {
+pub fn run_byzantine_plan(plan: Plan, bug: Option<InjectedBug>) -> Result<Report, String> {
     let drawn = plan.without_faults();
     let nodes = vec![256 << 20; drawn.nodes.len()];
     let clients = 2;
     let actors_per_client = 1;
     let length = LENGTH;
     let plan = Plan { byzantine: true, nodes, clients, actors_per_client, length, ..drawn };
-    catch_panic(|| Run::new(plan, sabotage).run_all_phases())
+    catch_panic(|| Run::new(plan, bug).run_all_phases())
 }

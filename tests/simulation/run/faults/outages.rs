@@ -9,12 +9,11 @@ use crate::plan::{Absence, PanicIn, Trigger};
 use crate::run::checks::can_lose_any_node;
 use crate::run::*;
 
-/// Clients work for this long at the start and at the end of a long absence (a period during which
-/// nodes are unreachable). In between they are idle, which saves CPU time and keeps the histories
-/// short enough to check.
-const WORK_IN_ABSENCE: u64 = 4 * SECOND;
-/// Maximum number of old nodes left when an upgrade is interrupted. Two can hold all replicas of a
-/// chunk.
+/// How long clients stay active at the start and at the end of a long outage. In between they are
+/// idle, which saves CPU time and keeps the histories short enough to check.
+const ACTIVE_TIME_IN_OUTAGE: u64 = 4 * SECOND;
+/// Maximum number of old nodes left when an upgrade is interrupted. Two nodes are enough to hold
+/// all replicas of a chunk.
 const STRAGGLERS: usize = 2;
 
 impl Run {
@@ -27,8 +26,8 @@ impl Run {
             let to = self.plan.hosts().filter(|host| !hosts.contains(host)).collect();
             self.inject(Fault::Partition { from: hosts.to_vec(), to, both: true, length });
         }
-        if length > 2 * WORK_IN_ABSENCE && now + length > self.absent_until {
-            self.idle = now + WORK_IN_ABSENCE..now + length - WORK_IN_ABSENCE;
+        if length > 2 * ACTIVE_TIME_IN_OUTAGE && now + length > self.absent_until {
+            self.idle = now + ACTIVE_TIME_IN_OUTAGE..now + length - ACTIVE_TIME_IN_OUTAGE;
         }
         self.absent_until = self.absent_until.max(now + length);
     }
@@ -104,8 +103,8 @@ impl Run {
         if !self.is_upgrading {
             return;
         }
-        let is_calm = self.world.now > self.absent_until && !self.attrition.is_any_leaving();
-        if let Some(&host) = older.last().filter(|_| is_calm) {
+        let is_stable = self.world.now > self.absent_until && !self.attrition.is_any_leaving();
+        if let Some(&host) = older.last().filter(|_| is_stable) {
             let restart_after = self.world.random.below(SECOND);
             if is_raised {
                 // The cluster raised its protocol level without this node, and rejects its release.

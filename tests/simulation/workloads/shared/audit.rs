@@ -53,7 +53,7 @@ impl Workload {
             (FinalCheck::FileName(index), Reply::Query(QueryReply::Attributes(attributes))) => {
                 assert_eq!(
                     attributes.ino, self.files[*index].ino,
-                    "the name {} leads to its file",
+                    "{} resolves to the wrong inode",
                     self.files[*index].name
                 );
             }
@@ -90,12 +90,12 @@ impl Workload {
                 }
             }
             (FinalCheck::LinkCount, Reply::Query(QueryReply::Attributes(attributes))) => {
-                let sure =
+                let acknowledged =
                     self.links.values().filter(|outcome| **outcome == Some(true)).count() as u32;
                 let most = self.links.len() as u32;
                 assert!(
-                    (1 + sure..=1 + most).contains(&attributes.links),
-                    "{} links, {sure} acknowledged",
+                    (1 + acknowledged..=1 + most).contains(&attributes.links),
+                    "{} links, {acknowledged} acknowledged",
                     attributes.links
                 );
             }

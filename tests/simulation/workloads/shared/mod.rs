@@ -103,8 +103,8 @@ enum Unsynced {
     Append(u64),
 }
 
-/// The client that last used a directory, initially its creator. It may hold the delegation, and
-/// can therefore lose the changes it made since another client used the directory.
+/// The client that last used a directory, initially its creator. It may hold the delegation, so its
+/// changes since the last access by another client can be lost.
 #[derive(Clone, Copy, Debug, Default)]
 struct LastUser {
     client: usize,

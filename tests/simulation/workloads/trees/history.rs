@@ -49,7 +49,7 @@ pub struct Tree {
     log: Vec<Entry>,
     /// The client whose change is in flight.
     pub changing: Option<usize>,
-    /// The state is not known for certain, so no client works here any more.
+    /// The tree's state is uncertain, so clients no longer use it.
     pub is_abandoned: bool,
     /// The inodes that each client has created or looked up.
     pub known: BTreeSet<(usize, InodeId)>,
@@ -312,9 +312,9 @@ impl Search<'_> {
                     return true;
                 }
                 self.cuts.insert(entry.client, number);
-                let observed = self.replay(number + 1, state, skips_last);
+                let is_match = self.replay(number + 1, state, skips_last);
                 self.cuts.remove(&entry.client);
-                return observed;
+                return is_match;
             }
             let new_ino = if entry.is_uncertain { self.new_ino(entry) } else { entry.new_ino };
             if let Err(status) = state.apply(&entry.change, new_ino)

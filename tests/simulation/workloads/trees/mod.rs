@@ -67,7 +67,7 @@ enum PendingCall {
     Ignored,
 }
 
-/// A visit to the tree of another client: how many reads, and then changes, are left.
+/// A visit to another client's tree. Counts the remaining reads, and the changes that follow them.
 #[derive(Clone, Copy, Debug)]
 struct Visit {
     tree: usize,
@@ -138,8 +138,8 @@ pub struct Trees {
     pub counts: Counts,
 }
 
-fn pick<'a, T>(random: &mut Random, among: &'a [T]) -> Option<&'a T> {
-    among.get(random.below(among.len().max(1) as u64) as usize)
+fn pick<'a, T>(random: &mut Random, choices: &'a [T]) -> Option<&'a T> {
+    choices.get(random.below(choices.len().max(1) as u64) as usize)
 }
 
 impl Trees {
@@ -587,9 +587,10 @@ impl Trees {
             let expected = state.apply(&change, new_ino);
             let actual = result.as_ref().map(|_| ()).map_err(|status| *status);
             // Either error is valid when a file would replace one of its ancestors.
-            let is_either = (actual, expected) == (Err(Status::IsDirectory), Err(Status::NotEmpty));
+            let is_equivalent_error =
+                (actual, expected) == (Err(Status::IsDirectory), Err(Status::NotEmpty));
             assert!(
-                actual == expected || is_either,
+                actual == expected || is_equivalent_error,
                 "{actual:?} instead of {expected:?}: {client}: {change:?} in {:?}",
                 tree.roots
             );

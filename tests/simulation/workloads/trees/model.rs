@@ -136,7 +136,7 @@ impl State {
                 }
                 self.directory(*parent)?;
                 self.inodes.insert(new_ino, Rc::new(new));
-                self.put(*parent, name, new_ino);
+                self.insert_entry(*parent, name, new_ino);
                 if *keep_open {
                     self.open.insert(new_ino);
                 }
@@ -148,14 +148,14 @@ impl State {
                 }
                 self.inodes.get(ino).ok_or(Status::NotFound)?;
                 self.change(*ino, |inode| inode.links += 1);
-                self.put(*parent, name, *ino);
+                self.insert_entry(*parent, name, *ino);
             }
             Op::Unlink { parent, name } => {
                 let ino = self.child(*parent, name).ok_or(Status::NotFound)?;
                 if self.is_directory(ino) {
                     return Err(Status::IsDirectory);
                 }
-                self.take(*parent, name);
+                self.remove_entry(*parent, name);
                 self.drop_link(ino);
             }
             Op::Rmdir { parent, name } => {
@@ -163,7 +163,7 @@ impl State {
                 if !self.directory(ino)?.entries.is_empty() {
                     return Err(Status::NotEmpty);
                 }
-                self.take(*parent, name);
+                self.remove_entry(*parent, name);
                 self.drop_link(ino);
             }
             Op::Rename { from_parent, from_name, to_parent, to_name, mode } => {
@@ -214,10 +214,10 @@ impl State {
                 return Ok(());
             }
             if mode == RenameMode::Exchange {
-                self.take(from.0, from.1);
-                self.take(to.0, to.1);
-                self.put(from.0, from.1, target);
-                self.put(to.0, to.1, source);
+                self.remove_entry(from.0, from.1);
+                self.remove_entry(to.0, to.1);
+                self.insert_entry(from.0, from.1, target);
+                self.insert_entry(to.0, to.1, source);
                 return Ok(());
             }
             match (self.is_directory(source), self.is_directory(target)) {
@@ -228,15 +228,15 @@ impl State {
                 }
                 _ => {}
             }
-            self.take(to.0, to.1);
+            self.remove_entry(to.0, to.1);
             self.drop_link(target);
         }
-        self.take(from.0, from.1);
-        self.put(to.0, to.1, source);
+        self.remove_entry(from.0, from.1);
+        self.insert_entry(to.0, to.1, source);
         Ok(())
     }
 
-    fn put(&mut self, parent: InodeId, name: &Name, ino: InodeId) {
+    fn insert_entry(&mut self, parent: InodeId, name: &Name, ino: InodeId) {
         let is_directory = self.is_directory(ino);
         self.change(parent, |directory| {
             directory.entries.insert(name.clone(), ino);
@@ -248,7 +248,7 @@ impl State {
         }
     }
 
-    fn take(&mut self, parent: InodeId, name: &Name) {
+    fn remove_entry(&mut self, parent: InodeId, name: &Name) {
         let is_directory = self.child(parent, name).is_some_and(|ino| self.is_directory(ino));
         self.change(parent, |directory| {
             directory.entries.remove(name);
@@ -264,8 +264,7 @@ impl State {
     }
 
     fn drop_if_unused(&mut self, ino: InodeId) {
-        if !self.open.contains(&ino)
-            && self.inodes.get(&ino).is_some_and(|observed| observed.links == 0)
+        if !self.open.contains(&ino) && self.inodes.get(&ino).is_some_and(|inode| inode.links == 0)
         {
             self.inodes.remove(&ino);
         }

@@ -63,7 +63,7 @@ impl TreeRead {
         let Ok(Reply::Query(QueryReply::Directory { entries, end, .. })) = result else {
             return false;
         };
-        assert!(*end || !entries.is_empty(), "a listing that has not ended returns entries");
+        assert!(*end || !entries.is_empty(), "a partial listing is not empty");
         let shown = |entry: &DirectoryEntry| DirectoryEntry {
             attributes_valid: entry.attributes_valid && !is_mount,
             ..entry.clone()
@@ -122,7 +122,9 @@ impl TreeRead {
                 let expected = state.inodes.get(ino).map(|inode| &inode.content[..]);
                 match expected {
                     Some(expected) if *expected == bytes[..] => Ok(()),
-                    _ => Err(format!("{:?} other bytes", expected.map(<[u8]>::len))),
+                    _ => {
+                        Err(format!("wrong data, expected length {:?}", expected.map(<[u8]>::len)))
+                    }
                 }
             }
             (Self::Directory { ino, listed, parts, .. }, Ok(_)) => {
