@@ -42,7 +42,7 @@ fn script_uses_one_session_and_stops_on_error() {
     }
     let script = b"mkdir /d\nmv /d /d/\nstat /d\n";
     let shown = text(&cluster.dfs_input(&["--json", "shell"], script).ok());
-    assert!(shown.starts_with('{'), "`--json` is for the commands that have it: {shown}");
+    assert!(shown.starts_with('{'), "`--json` affects only commands that support it: {shown}");
 }
 
 #[test]
@@ -122,7 +122,7 @@ fn ctrl_c_cancels_command_but_not_shell() {
     // Blocks on input. The incomplete file has a temporary name.
     press("put - /one/file\r");
     let is_waiting = || !cluster.dfs_ok(&["ls", "/one"]).is_empty();
-    wait_until(Duration::from_secs(20), "the second waits for input", is_waiting);
+    wait_until(Duration::from_secs(20), "`put` waits for input", is_waiting);
     press("\x03");
     wait_until(Duration::from_secs(20), "the partial file is removed", || !is_waiting());
     press("mkdir /on\ttwo\r");
@@ -186,7 +186,7 @@ fn top_exits_on_hangup() {
     let mut shown = String::new();
     let mut piece = [0; 4096];
     while !shown.contains("quit") {
-        let length = screen.read(&mut piece).expect("it is drawn");
+        let length = screen.read(&mut piece).expect("`top` draws its screen");
         shown += &text(&piece[..length]);
     }
     drop(screen);
@@ -207,12 +207,12 @@ fn top_reconnects_to_new_cluster() {
         let shown = text(&cluster.dfs_input(&["shell"], b"status --json\n").ok());
         shown.contains("\"sessions\":2")
     };
-    wait_until(Duration::from_secs(20), "it has a session", || has_session(&cluster));
+    wait_until(Duration::from_secs(20), "`top` has a session", || has_session(&cluster));
     cluster.dfs_ok(&["shutdown"]);
     cluster.nodes[0].wait(Duration::from_secs(20));
     cluster.nodes.clear();
     cluster.add(); // At the same address.
-    wait_until(Duration::from_secs(30), "it has one again", || has_session(&cluster));
+    wait_until(Duration::from_secs(30), "`top` has reconnected", || has_session(&cluster));
 }
 
 #[test]
@@ -239,7 +239,7 @@ fn shutdown_prompts_for_confirmation() {
         let mut shown = String::new();
         let mut piece = [0; 4096];
         while !shown.contains("[y/N] ") {
-            let length = screen.read(&mut piece).expect("it asks");
+            let length = screen.read(&mut piece).expect("the confirmation prompt");
             shown += &text(&piece[..length]);
         }
         assert!(shown.contains("1 node, 1 file or directory ("), "{shown}");
@@ -290,7 +290,7 @@ fn usage_omits_optional_flags() {
         ("dfs-node", vec!["--zone", "a", "--join", "a:1", "--peers", "a:1"], "[OPTIONS]"),
         ("dfs-mount", vec!["--cache", "1GiB"], "[OPTIONS] [SOURCE] MOUNTPOINT"),
     ] {
-        let refused = command(name).args(arguments).output().expect("it starts");
+        let refused = command(name).args(arguments).output().expect("the program starts");
         assert_eq!(refused.status.code(), Some(2));
         let shown = text(&refused.stderr);
         assert!(shown.contains(&format!("\nUsage: {name} {usage}\n")), "{shown}");
@@ -309,7 +309,7 @@ fn status_skips_node_without_cluster() {
         shown.lines().next().unwrap_or_default().to_string()
     };
     let waits = "Critical: no cluster yet: waiting for the nodes given with --join. [NO_CLUSTER]";
-    wait_until(Duration::from_secs(20), "it answers", || first_line(&alone) == waits);
+    wait_until(Duration::from_secs(20), "the node responds", || first_line(&alone) == waits);
     for _ in 0..5 {
         let shown = first_line(&format!("{alone},{}", cluster.addresses()));
         assert!(shown.starts_with("Degraded: 1 node stores data"), "{shown}");
@@ -374,9 +374,13 @@ fn unwritable_log_is_not_fatal() {
     let quiet = |program: &str, arguments: &[&str]| {
         let mut command = dfs_test_support::command(program);
         command.args(arguments).stdout(Stdio::null()).stderr(File::create(full).unwrap());
-        command.status().expect("it runs").code()
+        command.status().expect("the program runs").code()
     };
-    assert_eq!(quiet("dfs-node", &["--listen", "0.0.0.0:0"]), Some(1), "it needs a secret");
+    assert_eq!(
+        quiet("dfs-node", &["--listen", "0.0.0.0:0"]),
+        Some(1),
+        "a public address requires a secret"
+    );
     let point = temp.path().join("mnt");
     fs::create_dir(&point).unwrap();
     let point = point.to_str().expect("UTF-8");
@@ -399,7 +403,7 @@ fn failed_get_preserves_local_file() {
     cluster.dfs_ok(&["debug", "drop", located["extents"][0]["chunk"].as_str().expect("a chunk")]);
     cluster.dfs(&["--op-timeout", "3s", "get", "/file", target]).failed();
     assert_eq!(fs::read_to_string(&copy).expect("still there"), "the copy of yesterday");
-    assert_eq!(fs::read_dir(&directory).unwrap().count(), 1, "nothing incomplete is left");
+    assert_eq!(fs::read_dir(&directory).unwrap().count(), 1, "no partial file remains");
     cluster.dfs_input(&["put", "-", "/file"], b"the copy of today").ok();
     cluster.dfs_ok(&["get", "/file", target]);
     assert_eq!(fs::read_to_string(&copy).unwrap(), "the copy of today");
@@ -414,7 +418,7 @@ fn interrupted_put_cleans_up() {
         .spawn()
         .expect("dfs starts");
     let is_waiting = || !cluster.dfs_ok(&["ls"]).is_empty();
-    wait_until(Duration::from_secs(20), "it waits for input", is_waiting);
+    wait_until(Duration::from_secs(20), "`put` waits for input", is_waiting);
     // A logout sends both signals together. Avoid SIGINT, which is ignored if the tests run as a
     // shell's background job.
     send_signal(child.id(), libc::SIGTERM);
@@ -437,7 +441,7 @@ fn interrupted_multi_file_put_cleans_up() {
         command.args(["--nodes", &cluster.addresses(), "put"]).args(&files).arg(&directory);
         let mut put = KillOnDrop(command.spawn().expect("dfs starts"));
         let list = || text(&cluster.dfs_ok(&["ls", &directory]));
-        wait_until(Duration::from_secs(20), "it has started", || !list().is_empty());
+        wait_until(Duration::from_secs(20), "the upload has started", || !list().is_empty());
         send_signal(put.0.id(), libc::SIGTERM);
         wait_child(&mut put.0, Duration::from_secs(20), "the process exits");
         let left = list();
@@ -512,7 +516,7 @@ fn put_respects_umask_and_existing_mode() {
         text(&cluster.dfs_ok(&["ls", "-l"]))
     };
     assert!(put("077").starts_with("-rw------- "), "a new file follows the umask");
-    assert!(put("022").starts_with("-rw------- "), "its next version stays private");
+    assert!(put("022").starts_with("-rw------- "), "an overwritten file keeps its mode");
 }
 
 /// The node is suspended for five seconds.

@@ -20,7 +20,7 @@ use nix::sys::time::TimeSpec;
 use super::fixtures::{describe, text};
 
 const NAMES: &[&[u8]] = &[b"a", b"b", b"c", b"d", b"x.o", b"{y}", b"-\xff\n*", &[b'n'; 255]];
-/// These mean the same to rsync and Git.
+/// Patterns that have the same meaning in rsync and gitignore syntax.
 const EXCLUDES: &[&str] = &["--exclude=*.o", "--exclude={y}", "--exclude=[[:punct:]]*"];
 
 struct Source {

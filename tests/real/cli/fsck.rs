@@ -74,7 +74,7 @@ fn lists_exactly_the_lost_files() {
         cluster.dfs(&["debug", "flip", &hash, "--node", &holder]);
     }
     cluster.dfs_ok(&["debug", "scrub"]);
-    wait_until(Duration::from_secs(60), "the losses are known", || {
+    wait_until(Duration::from_secs(60), "the lost chunks are reported", || {
         fsck(&cluster, &["--op-timeout", "2s"]).0["unreadable_chunks"] == 1
     });
     let finished = cluster.dfs(&["--op-timeout", "2s", "fsck"]);
@@ -103,7 +103,7 @@ fn reports_missing_replica() {
     cluster.dfs_ok(&["debug", "drop", &hash]);
     let (report, _) = fsck(&cluster, &[]);
     assert_eq!(report["missing_copies"], 1, "{report}");
-    assert_eq!(report["missing_copies_left"], 0, "the leader knows: {report}");
+    assert_eq!(report["missing_copies_left"], 0, "the leader was notified: {report}");
     assert!(
         report["flaws"].as_array().expect("flaws").is_empty() && report["unreadable_chunks"] == 0,
         "{report}"

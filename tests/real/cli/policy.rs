@@ -29,7 +29,7 @@ fn quotas_and_replica_counts_survive_copying() {
     sh("echo 1 >p/build/output; echo 1 >p/result; mv p/result p/build");
     let saves = TempDir::new();
     let target = saves.path().to_str().unwrap();
-    // The second save must notice a change to nothing but a quota.
+    // The second save must detect a change that affects only a quota.
     cluster.dfs_ok(&["save", target, "/p"]);
     cluster.dfs_ok(&["quota", "/p/homes/user", "1MiB", "--files", "50"]);
     cluster.dfs_ok(&["save", target, "/p"]);

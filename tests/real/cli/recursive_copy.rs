@@ -77,7 +77,7 @@ fn round_trip_preserves_everything() {
         assert_eq!((&done["copied"], &done["updated"]), (&2.into(), &2.into()), "{done}");
         assert_same(&tree, &copy);
     }
-    assert!(!cluster.dfs_ok(&["ls", "/"]).starts_with(b".dfs"), "nothing stays behind");
+    assert!(!cluster.dfs_ok(&["ls", "/"]).starts_with(b".dfs"), "leftover staging files");
 }
 
 #[test]
@@ -132,7 +132,7 @@ fn interoperates_with_gnu_tar() {
         let stderr = cluster.dfs_input(&["put", "--tar", "-", "/wrong"], bytes).failed();
         assert!(stderr.contains(why) && stderr.lines().count() == 1, "{stderr}");
     }
-    assert!(!cluster.dfs(&["ls", "/"]).text().contains(".dfs"), "nothing stays behind");
+    assert!(!cluster.dfs(&["ls", "/"]).text().contains(".dfs"), "leftover staging files");
 }
 
 #[test]
@@ -211,7 +211,7 @@ fn copy_of_lost_cluster_is_protected() {
     assert_eq!(names(&copy), ["a", "data"]);
     assert_eq!(fs::read(copy.join("a")).unwrap(), b"first");
     cluster.dfs_ok(&["get", "-r", "/data/.", text(&copy)]);
-    assert_eq!(fs::read(copy.join("a")).unwrap(), b"second", "as the error suggests");
+    assert_eq!(fs::read(copy.join("a")).unwrap(), b"second", "the suggested command works");
 }
 
 #[test]
@@ -251,7 +251,7 @@ fn delete_respects_excludes_and_safeguards() {
     assert!(plan.contains("removed    gone\n") && !plan.contains("x.o"), "{plan}");
     let mount = Mount::new(&cluster);
     let copy = mount.path().join("copy");
-    assert!(copy.join("gone").exists(), "nothing is done yet");
+    assert!(copy.join("gone").exists(), "nothing has been deleted yet");
     cluster.dfs_ok(&[&put[..], &excluded].concat());
     let left = ["a", "a.log", "b", "old", "x.o"];
     assert_eq!(
@@ -389,7 +389,7 @@ fn delete_keeps_copy_of_vanished_source() {
     fill(FILES);
     let mut child = start(&cluster, &put);
     let has_started = || cluster.dfs_ok(&["ls", "/"]).starts_with(b".dfs-put-");
-    wait_until(Duration::from_secs(60), "it has started", || {
+    wait_until(Duration::from_secs(60), "the copy has started", || {
         has_started() || child.try_wait().unwrap().is_some()
     });
     fs::rename(&source, &moved).unwrap();
@@ -457,7 +457,7 @@ fn interrupted_copy_resumes_without_partial_files() {
         for signal in [libc::SIGINT, libc::SIGKILL] {
             let before = (0..FILES).filter(|&n| copy.join(name(n)).exists()).count() as u64;
             let mut child = start(&cluster, &command);
-            wait_until(Duration::from_secs(60), "it has started", || {
+            wait_until(Duration::from_secs(60), "the copy has started", || {
                 let done = (0..FILES).filter(|&n| copy.join(name(n)).exists()).count() as u64;
                 done > before || child.try_wait().unwrap().is_some()
             });
@@ -704,7 +704,7 @@ fn uploads_continue_after_refused_entries() {
     {
         fs::write(source.join(name), random_bytes(1, size)).unwrap();
     }
-    // With this many entries, `big` is refused before it is complete.
+    // With this many entries, `big` exceeds the quota while its upload is still in progress.
     (1..4200).for_each(|n| fs::write(source.join(format!("big/{n}")), "").unwrap());
     let pack = ["--sort=name", "-C", text(&source), "-cf", text(&archive), "."];
     assert!(Command::new("tar").args(pack).status().unwrap().success());

@@ -158,7 +158,7 @@ fn save_and_restore_survive_failover() {
         all.args(["--nodes", &cluster.addresses(), command, &target]);
         let leader = cluster.leader();
         let mut child = all.spawn().unwrap();
-        wait_until(Duration::from_secs(30), "it has started", || {
+        wait_until(Duration::from_secs(30), "the command has started", || {
             let has_started = match command {
                 "save" => is_writing(saves.path()),
                 _ => cluster.dfs_ok(&["ls", "/"]).starts_with(b".dfs-restore"),
@@ -174,7 +174,7 @@ fn save_and_restore_survive_failover() {
             // The cluster must keep its quorum after the next crash.
             let next = cluster.leader();
             let may_die = || cluster.dfs(&["can-stop", &next]).code() == 0;
-            wait_until(Duration::from_secs(60), "another node votes", may_die);
+            wait_until(Duration::from_secs(60), "the dead voter is replaced", may_die);
         }
     }
     for name in [0, 700, 1199] {
@@ -226,9 +226,9 @@ fn busy_files_are_saved_consistently() {
         let shown = format!("/{}", text(path.file_name().unwrap().as_ref()));
         let is_torn =
             last["written_meanwhile"].as_array().unwrap().contains(&shown.as_str().into());
-        let is_whole = bytes.len() == 60_000 && bytes.iter().all(|byte| *byte == bytes[0]);
+        let is_intact = bytes.len() == 60_000 && bytes.iter().all(|byte| *byte == bytes[0]);
         let is_temporary = shown == format!("/{FILES}") && bytes.is_empty();
-        assert!(is_torn || is_whole || is_temporary, "{}", path.display());
+        assert!(is_torn || is_intact || is_temporary, "{}", path.display());
         found += u64::from(shown != format!("/{FILES}"));
     }
     assert_eq!(found, FILES, "no file may be missing: {last}");
@@ -534,7 +534,7 @@ fn interrupted_save_and_restore_clean_up() {
         let mut command = Command::new(program("dfs"));
         let mut child =
             command.args(["--nodes", &cluster.addresses()]).args(arguments).spawn().unwrap();
-        wait_until(Duration::from_secs(30), "it has started", || {
+        wait_until(Duration::from_secs(30), "the command has started", || {
             has_started() || child.try_wait().unwrap().is_some()
         });
         send_signal(child.id(), libc::SIGINT);
@@ -559,7 +559,7 @@ fn interrupted_save_and_restore_clean_up() {
     let mut restore = Command::new(program("dfs"));
     restore.args(["--nodes", &cluster.addresses(), "restore", target]);
     let mut child = restore.spawn().unwrap();
-    wait_until(Duration::from_secs(30), "it has started", || {
+    wait_until(Duration::from_secs(30), "the command has started", || {
         is_restoring() || child.try_wait().unwrap().is_some()
     });
     child.kill().unwrap();
@@ -592,7 +592,7 @@ fn next_command_completes_killed_restore() {
             let mut restore = Command::new(program("dfs"));
             restore.args(["--nodes", &cluster.addresses(), "restore", target]);
             let mut child = restore.spawn().unwrap();
-            wait_until(Duration::from_secs(60), "it is renaming entries", || {
+            wait_until(Duration::from_secs(60), "the restore is renaming entries", || {
                 names(mount.path()).len() > 1 || child.try_wait().unwrap().is_some()
             });
             child.kill().unwrap();

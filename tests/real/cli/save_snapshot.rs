@@ -50,7 +50,7 @@ fn save_is_point_in_time() {
     };
     // Either file may have been captured between truncation and write.
     if let (Some(first), Some(last)) = (number("/d0/number"), number("/d39/number")) {
-        assert!(last <= first && first <= last + 1, "{first}, and then {last}");
+        assert!(last <= first && first <= last + 1, "write order violated: {first}, {last}");
     }
     assert_eq!(cluster.dfs_json(&["snapshot"]), serde_json::json!([]));
     let second = cluster.dfs_json(&["save", target]);
@@ -61,7 +61,7 @@ fn save_is_point_in_time() {
     let mut save = Command::new(program("dfs"));
     fs::write(mount.path().join("large"), random_bytes(1, 30 << 20)).unwrap();
     let mut save = save.args(["--nodes", &cluster.addresses(), "save", target]).spawn().unwrap();
-    wait_until(Duration::from_secs(30), "it has started", || is_writing(saves.path()));
+    wait_until(Duration::from_secs(30), "the save has started", || is_writing(saves.path()));
     save.kill().unwrap();
     save.wait().unwrap();
     assert_eq!(cluster.dfs_json(&["snapshot"]), serde_json::json!([]));

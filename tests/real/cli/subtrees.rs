@@ -72,8 +72,11 @@ fn forks_are_point_in_time(cluster: &Cluster, [a, b]: [&Path; 2]) {
             let [first, second] = if is_ok { ["first", "second"].map(number) } else { [before; 2] };
             done.store(round == 9 || !is_ok || first < second, Ordering::SeqCst);
             forked.ok();
-            assert!(before <= second, "{second} is in the copy, and {before} was written before");
-            assert!(second <= first && first <= second + 1, "{first}, and then {second}");
+            assert!(before <= second, "the fork has {second}, but {before} was already written");
+            assert!(
+                second <= first && first <= second + 1,
+                "write order violated: {first}, {second}"
+            );
         }
     });
     cluster.dfs_ok(&["rm", "-r", "/source"]);
@@ -311,7 +314,11 @@ fn ownership_checks_and_full_cluster() {
         !worked && message.contains("you must own the directory and all its contents"),
         "{message}"
     );
-    assert_eq!(as_ann(&["snapshot", "/mixed", "s"]), (true, String::new()), "it is read-only");
+    assert_eq!(
+        as_ann(&["snapshot", "/mixed", "s"]),
+        (true, String::new()),
+        "a snapshot is read-only, so it may contain other users' files"
+    );
     let out = Command::new("mv")
         .args(["mixed/.snap/s", "taken"])
         .current_dir(mount.path())

@@ -46,7 +46,8 @@ fn file(path: &str, fields: &[(usize, &[u8])]) -> Vec<u8> {
     member(EntryType::Regular, path, path.as_bytes(), fields)
 }
 
-/// Encodes a pax header. Each record must have 6 to 95 bytes.
+/// Encodes a pax header. Each record must be 6 to 95 bytes long, so that its length prefix has two
+/// digits.
 fn pax(kind: EntryType, records: &[&str]) -> Vec<u8> {
     let records = records.iter().map(|record| format!("{} {record}\n", record.len() + 4));
     member(kind, "pax", records.collect::<String>().as_bytes(), &[])
@@ -329,7 +330,7 @@ fn extracts_over_an_earlier_run() {
 }
 
 #[test]
-fn file_arrives_without_its_unusable_attributes() {
+fn file_is_extracted_without_its_invalid_attributes() {
     let cluster = Cluster::start(1);
     for (record, code) in [
         ("SCHILY.acl.access=u::rw,u:no-such-user:r,g::r,m::r,o::r", 1),

@@ -130,7 +130,8 @@ impl Setup {
         let put = run(&format!("{compress} <a.tar | ./dfs put --tar - /out"));
         let context = format!("{context}\n{tar:?}\n{put:?}");
         assert_eq!(put.status.code(), Some(i32::from(!tar.status.success())), "{context}");
-        // Implied directories have the time of their extraction.
+        // Directories that are not archive members get the extraction time, which differs between
+        // runs.
         self.run("find out cluster/out -type d -mtime -1 -exec touch -d @0 {} +");
         assert_same(&describe(&self.path("out")), &describe(&self.path("cluster/out")), &context);
     }
@@ -222,7 +223,8 @@ fn write_sparse(path: &Path, size: u64, random: &mut Random) {
 
 fn set_random_attributes(path: &Path, features: Features, random: &mut Random) {
     let ids = [0, 0, 0, 1, 1, USER, USER, 60_123, 60_123, 3_000_000];
-    // ustar cannot store the last ID, and archivers would leave out a directory's contents too.
+    // The last ID is too large for ustar. Avoid it for directories, because archivers would skip
+    // the directory with all its contents.
     let ids = &ids[..ids.len() - usize::from(path.is_dir())];
     lchown(path, Some(pick(random, ids)), Some(pick(random, ids))).unwrap();
     if !path.is_symlink() {

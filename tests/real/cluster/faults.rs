@@ -70,7 +70,7 @@ fn p4_tar_survives_leader_crash() {
     let target = mount.path().join("tree");
     fs::create_dir(&target).unwrap();
     let tar = tar("xf", &target).stderr(Stdio::piped()).spawn().unwrap();
-    wait_until(Duration::from_secs(60), "tar is under way", || !names(&target).is_empty());
+    wait_until(Duration::from_secs(60), "tar has started", || !names(&target).is_empty());
     cluster.node(&leader).kill();
     let (finished, _) =
         run_with_timeout(COMMAND_TIMEOUT, "tar", || tar.wait_with_output().unwrap());
@@ -185,7 +185,7 @@ fn p7_full_cluster_returns_enospc_until_deletion() {
     assert!(fs::read(mount.path().join("kept")).unwrap() == kept, "existing data is intact");
     drop(filler);
     fs::remove_file(mount.path().join("filler")).unwrap();
-    wait_until(Duration::from_secs(10), "deleted space comes back", || {
+    wait_until(Duration::from_secs(10), "deleted space is reclaimed", || {
         fs::write(mount.path().join("again"), random_bytes(6, 20 << 20)).is_ok()
     });
 }
@@ -231,7 +231,7 @@ fn p10_panicking_operation_is_skipped() {
     require!(Fuse);
     let mut cluster =
         Cluster::start_with(3, Options { extra: vec!["--debug-faults"], ..Options::default() });
-    wait_until(Duration::from_secs(60), "the level of this release", || {
+    wait_until(Duration::from_secs(60), "the protocol level is raised", || {
         cluster.dfs_json(&["status"])["level"] == dfs_proto::level::Level::OWN.number()
     });
     let one = Mount::new(&cluster);

@@ -45,7 +45,7 @@ fn serves_metrics_and_status() {
     let started = Instant::now();
     fs::write(mount.path().join("a"), dfs_test_support::random_bytes(1, 3 << 20)).unwrap();
     fs::File::open(mount.path().join("a")).unwrap().sync_all().unwrap();
-    let is_prompt = started.elapsed() < dfs_proto::limits::ATTEMPT_TIMEOUT;
+    let was_fast = started.elapsed() < dfs_proto::limits::ATTEMPT_TIMEOUT;
     fs::metadata(mount.path().join("nothing")).unwrap_err();
 
     let nodes: Vec<String> = cluster.nodes.iter().map(http_address).collect();
@@ -55,7 +55,7 @@ fn serves_metrics_and_status() {
     let written = sum("dfs_node_written_bytes_total ");
     let two_copies = 2.0 * f64::from(3 << 20);
     // If a node is slow, the mount uploads an additional replica.
-    assert!(written == two_copies || !is_prompt && written > two_copies, "{written}");
+    assert!(written == two_copies || !was_fast && written > two_copies, "{written}");
     let leader = texts.iter().find(|text| metric(text, "dfs_node_leader ") > 0.0).unwrap();
     assert!(metric(leader, "dfs_cluster_capacity_bytes ") > f64::from(100 << 20));
     let text = get(&http, "/metrics", &[]).2;

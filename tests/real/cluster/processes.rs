@@ -240,7 +240,9 @@ fn concurrent_large_puts_share_one_client() {
             let client = &client;
             scope.spawn(move || {
                 let mut bytes = std::io::repeat(7).take(8 * MIB as u64);
-                client.put(format!("/{number}").as_bytes(), &mut bytes).expect("it waits")
+                client
+                    .put(format!("/{number}").as_bytes(), &mut bytes)
+                    .expect("the put waits instead of failing")
             });
         }
     });
@@ -301,7 +303,7 @@ fn second_sigterm_aborts_drain() {
     });
     // Repeat the signal. The node treats signals in quick succession as one, because timeout(1)
     // sends two.
-    wait_until(Duration::from_secs(10), "another signal ends it", || {
+    wait_until(Duration::from_secs(10), "a second signal stops the node", || {
         node.signal(libc::SIGTERM);
         !node.is_running()
     });
@@ -512,7 +514,7 @@ fn mount_errors_are_one_line() {
     std::fs::create_dir(path("free")).expect("a directory");
     assert!(mount(&nobody, &path("free")).contains("dfs-node"), "says what to start");
     let mounts = std::fs::read_to_string("/proc/mounts").expect("mounts");
-    assert!(!mounts.contains(&path("free")), "a mount that failed leaves none behind");
+    assert!(!mounts.contains(&path("free")), "a failed mount leaves nothing mounted");
 }
 
 #[test]
@@ -754,7 +756,7 @@ fn quorum_loss_is_reported_and_recoverable() {
     );
     assert!(
         dfs_with(&address, &["recover", "--yes"], None).failed().contains("has a leader"),
-        "once is enough"
+        "a second recovery must be refused"
     );
     assert_eq!(dfs_with(&address, &["cat", "/small"], None).ok(), b"inline data");
     for ((path, bytes), kept) in files.iter().zip(kept) {

@@ -179,7 +179,7 @@ fn user_cannot_keep_more_than_quota() {
     let cluster = Cluster::start(1);
     let mount = Mount::with(&["--nodes", &cluster.addresses(), "-o", "snapdir,max_replicas=2"]);
     wait_for_quota_support(&cluster);
-    // Each step keeps more than a tenth of the quota.
+    // Each step retains more than a tenth of the quota, so ten steps must exceed it.
     for (name, step) in [
         ("snapshots", "head -c 30K /dev/urandom >f; mkdir .snap/$n; rm f"),
         ("xattrs", "touch $n; setfattr -n user.x -v $(printf %030000d 0) $n"),
@@ -221,7 +221,8 @@ fn directory_moves_between_quotas_while_it_is_written() {
     fs::create_dir_all(mount.path().join("large/job/out")).unwrap();
     let mut file = File::create(mount.path().join("large/job/out/file")).unwrap();
     file.write_all(&vec![1; 7 * MIB as usize / 2]).unwrap();
-    // The move fits only after the mount has given up its credit in the destination.
+    // The move fits only after the mount has returned its unused credit (reserved quota) for the
+    // destination.
     fs::create_dir(mount.path().join("small/busy")).unwrap();
     fs::write(mount.path().join("small/busy/file"), "x").unwrap();
     cluster.dfs_ok(&["mv", "/large/job", "/small"]);

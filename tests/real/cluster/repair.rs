@@ -138,7 +138,7 @@ fn p6_join_rebalances_and_drain_moves_data() {
     let replicas = |node: &serde_json::Value| node["recorded"].as_u64().expect("a number");
     let total: u64 = nodes.iter().map(replicas).sum();
     let moved =
-        replicas(nodes.iter().find(|node| node["node"] == joined.as_str()).expect("it lives"));
+        replicas(nodes.iter().find(|node| node["node"] == joined.as_str()).expect("the new node"));
     // A quarter on average, with high variance because there are few chunks.
     assert!(
         (total / 16..total * 7 / 16).contains(&moved),
@@ -219,7 +219,8 @@ fn p6_suspended_node_rejoins_with_chunks() {
     wait_until_recovered(&cluster, 4);
     let status = cluster.dfs_json(&["status"]);
     let nodes = status["nodes"].as_array().expect("nodes");
-    let back = nodes.iter().find(|node| node["node"] == victim.as_str()).expect("the same id");
+    let back =
+        nodes.iter().find(|node| node["node"] == victim.as_str()).expect("the node keeps its ID");
     assert!(back["recorded"].as_u64().expect("a number") > 0, "{back}");
     check(mount.path(), 4, 8, 4);
 }
@@ -250,7 +251,7 @@ fn double_failure_loses_only_affected_files() {
     wait_until_recovered(&cluster, 5);
     let holders: Vec<Vec<String>> =
         (0..FILES).map(|number| cluster.holders(&format!("/f{number}"))).collect();
-    let pair = holders.iter().find(|nodes| nodes.len() == 2).expect("two copies");
+    let pair = holders.iter().find(|nodes| nodes.len() == 2).expect("a file with two holders");
     let lost: BTreeSet<String> = (0..FILES)
         .filter(|&number| holders[number as usize] == *pair)
         .map(|number| format!("f{number}"))
@@ -269,7 +270,7 @@ fn double_failure_loses_only_affected_files() {
         })
         .collect();
     for (number, reader) in (0..FILES).zip(readers) {
-        let (read, took) = reader.join().expect("it ended in time");
+        let (read, took) = reader.join().expect("the read does not hang");
         match read {
             Ok(bytes) => assert!(
                 bytes == content(number) && !lost.contains(&format!("f{number}")),
@@ -290,7 +291,7 @@ fn double_failure_loses_only_affected_files() {
     let names: Vec<String> = lost.iter().cloned().collect();
     let rest = move || {
         std::fs::write(path.join("new"), content(77)).expect("a new file");
-        std::fs::File::open(path.join("new")).and_then(|file| file.sync_all()).expect("it is safe");
+        std::fs::File::open(path.join("new")).and_then(|file| file.sync_all()).expect("fsync");
         assert!(std::fs::read(path.join("new")).expect("readable") == content(77));
         std::fs::rename(path.join("new"), path.join("renamed")).expect("renamed");
         for name in &names {
@@ -298,7 +299,7 @@ fn double_failure_loses_only_affected_files() {
             std::fs::remove_file(path.join(name)).expect("a lost file can be removed");
         }
     };
-    run_with_timeout(Duration::from_secs(60), "everything else", rest);
+    run_with_timeout(Duration::from_secs(60), "operations after the data loss", rest);
     wait_until(RECOVERY_TIMEOUT, "clean without the lost files", || {
         cluster.dfs(&["--op-timeout", "2s", "fsck"]).code() == 0
     });

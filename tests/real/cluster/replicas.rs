@@ -82,7 +82,7 @@ fn one_replica_survives_drain_and_three_survive_two_crashes() {
     let mount = Mount::new(&cluster);
     create_directories(&mount);
     let scratch = random_bytes(1, LENGTH);
-    let precious = random_bytes(2, 8 * LENGTH);
+    let replicated_data = random_bytes(2, 8 * LENGTH);
     write_synced(&mount.path().join("one/file"), &scratch);
     let holder = cluster.holders("/one/file").remove(0);
     let status = cluster.dfs(&["status"]).stdout();
@@ -93,7 +93,7 @@ fn one_replica_survives_drain_and_three_survive_two_crashes() {
     assert!(cluster.node(&holder).wait(Duration::from_secs(60)).success());
     assert!(cluster.dfs_ok(&["cat", "/one/file"]) == scratch);
     fs::remove_file(mount.path().join("one/file")).unwrap();
-    write_synced(&mount.path().join("three/file"), &precious);
+    write_synced(&mount.path().join("three/file"), &replicated_data);
     wait_until(Duration::from_secs(60), "five nodes vote", || {
         let status = cluster.dfs_json(&["status"]);
         let nodes = status["nodes"].as_array().unwrap().iter();
@@ -102,7 +102,7 @@ fn one_replica_survives_drain_and_three_survive_two_crashes() {
     for id in cluster.holders("/three/file").into_iter().take(2) {
         cluster.node(&id).kill();
     }
-    assert!(cluster.dfs_ok(&["cat", "/three/file"]) == precious);
+    assert!(cluster.dfs_ok(&["cat", "/three/file"]) == replicated_data);
     wait_until(Duration::from_secs(60), "repair has finished", || {
         cluster.holders("/three/file").len() == 3 && cluster.dfs(&["fsck"]).code() == 0
     });

@@ -22,8 +22,8 @@ use super::{start_cluster, text};
 
 /// Owns the root directory of every tree.
 const OWNER: User = User { uid: 1001, gid: 1001, groups: &[], umask: 0o002 };
-const COLLEAGUE: User = User { uid: 1002, gid: 1002, groups: &[1001], umask: 0o002 };
-/// The size of the large directory, by seed.
+const GROUP_MEMBER: User = User { uid: 1002, gid: 1002, groups: &[1001], umask: 0o002 };
+/// Entry counts for the large directory. The seed selects one.
 const ENTRIES: [u64; 4] = [5000, 20, 520, 1100];
 const TREES_MAX: usize = 4;
 const AMPLE_QUOTA: QuotaLimits = QuotaLimits { bytes: Some(100 << 20), files: Some(20_000) };
@@ -64,7 +64,7 @@ fn change(seed: u64, path: &Path, other: &Path) -> (&'static str, io::Result<()>
             set_xattr(
                 path,
                 ACCESS_ACL,
-                &acl_with_user(7, COLLEAGUE.uid, offset as u16 % 8, 7, 7, 5),
+                &acl_with_user(7, GROUP_MEMBER.uid, offset as u16 % 8, 7, 7, 5),
                 0,
             ),
         ),
@@ -151,7 +151,8 @@ impl Run<'_> {
         }
     }
 
-    /// A random path in the tree. It exists, unless it ends in an empty directory.
+    /// Picks a random existing path in the tree. On reaching an empty directory, it may instead
+    /// return a new name inside that directory.
     fn pick_path(&mut self, tree: &Tree) -> PathBuf {
         let mut path = PathBuf::new();
         loop {
@@ -169,10 +170,11 @@ impl Run<'_> {
         if self.random.chance(2, 3) {
             other.set_file_name(format!("new{}", self.random.below(20)));
         }
-        let user = self.pick(&[ROOT, OWNER, OWNER, COLLEAGUE]);
+        let user = self.pick(&[ROOT, OWNER, OWNER, GROUP_MEMBER]);
         let seed = self.random.next();
         let [found, expected] = [&self.mounted(&tree.path), &tree.copy].map(|root| {
-            // Linux checks ownership against cached attributes; see the mount's `owner_only`.
+            // Refresh the kernel's cached attributes, which it uses for ownership checks. See the
+            // mount's `owner_only`.
             let _ = [&path, &other].map(|path| fs::symlink_metadata(root.join(path)));
             let (call, result) =
                 as_user(user, || change(seed, &root.join(&path), &root.join(&other)));
@@ -271,7 +273,7 @@ impl Run<'_> {
         let sides = [old, &new].map(|tree| observe_all(&tree.copy));
         let differs = |path: &&PathBuf| {
             let [before, after] = sides.each_ref().map(|side| Some(&side.get(*path)?.content));
-            // An added or deleted directory stands for its contents.
+            // The diff lists an added or deleted directory, but not its contents.
             let has_parent = |tree: &Tree| tree.copy.join(path).parent().is_some_and(Path::is_dir);
             before != after && has_parent(old) && has_parent(&new)
         };

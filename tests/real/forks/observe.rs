@@ -1,4 +1,4 @@
-//! Reads the state of files, as far as it can be compared between file systems.
+//! Reads the properties of files that can be compared between file systems.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use dfs_test_support::names;
 use dfs_test_support::posix::{xattr, xattrs};
 
-/// Only modification times below this are set explicitly, and can be compared.
+/// Tests set mtimes only below this value. Larger ones come from the clock and are not compared.
 pub const EXPLICIT_TIMES: u64 = 1_000_000;
 
 /// The properties of a file that `dfs diff` compares.

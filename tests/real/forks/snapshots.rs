@@ -1,4 +1,5 @@
-//! Snapshots are read-only by every route, and `.snap` behaves as its users expect.
+//! No system call, command or library call may modify a snapshot. Also covers access to `.snap` and
+//! its removal.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -21,7 +22,7 @@ use super::observe::observe_all;
 use super::{start_cluster, text};
 
 const OWNER: User = User { uid: 1001, gid: 1001, ..ROOT };
-const STRANGER: User = User { uid: 1002, gid: 1002, ..ROOT };
+const OTHER_USER: User = User { uid: 1002, gid: 1002, ..ROOT };
 
 fn start() -> (Cluster, Mount) {
     let cluster = start_cluster();
@@ -107,7 +108,7 @@ impl Outcomes {
         }
         add("chmod", fs::set_permissions(path, Permissions::from_mode(0o700)));
         add("chown", lchown(path, Some(OWNER.uid), Some(OWNER.gid)));
-        add("chown to nothing", lchown(path, None, None));
+        add("chown(-1, -1)", lchown(path, None, None));
         if name != "link" {
             add("set ACL", set_xattr(path, ACCESS_ACL, &acl_with_user(7, 5, 7, 5, 7, 5), 0));
             add("remove ACL", remove_xattr(path, ACCESS_ACL));
@@ -140,19 +141,19 @@ impl Outcomes {
         self.add("unlink missing", fs::remove_file(at("missing")));
         self.add("rmdir", fs::remove_dir(at("empty")));
         self.add("whiteout", rename2(&at("file"), &at("new"), libc::RENAME_WHITEOUT));
-        for (way, from, to) in [
+        for (direction, from, to) in [
             ("within", directory, directory),
             ("out", directory, outside),
             ("in", outside, directory),
         ] {
-            self.add(format!("link {way}"), fs::hard_link(from.join("file"), to.join("new")));
+            self.add(format!("link {direction}"), fs::hard_link(from.join("file"), to.join("new")));
             for (old, new, flags) in [
                 ("file", "fifo", 0),
                 ("empty", "new", libc::RENAME_NOREPLACE),
                 ("file", "empty", libc::RENAME_EXCHANGE),
             ] {
                 self.add(
-                    format!("rename {way} {flags}"),
+                    format!("rename {direction} {flags}"),
                     rename2(&from.join(old), &to.join(new), flags),
                 );
             }
@@ -189,7 +190,7 @@ impl Outcomes {
 /// mount, `EROFS` takes precedence over these errors.
 fn is_refused_by_kernel(user: User, call: &str, errno: i32) -> bool {
     match errno {
-        EACCES | EPERM => user.uid == STRANGER.uid || user.uid != 0 && call.contains("trusted."),
+        EACCES | EPERM => user.uid == OTHER_USER.uid || user.uid != 0 && call.contains("trusted."),
         ENOENT => call == "unlink missing",
         EOPNOTSUPP => call == "tmpfile",
         _ => false,
@@ -211,7 +212,7 @@ fn snapshot_matches_read_only_bind_mount() {
     for root in [first.path(), second.path()] {
         let snapshot = root.join("tree/.snap/s");
         for (user, sub) in
-            [ROOT, OWNER, STRANGER].into_iter().flat_map(|user| [(user, ""), (user, "sub")])
+            [ROOT, OWNER, OTHER_USER].into_iter().flat_map(|user| [(user, ""), (user, "sub")])
         {
             let run = |tree: &Path, root: &Path| {
                 as_user(user, || Outcomes::of(&tree.join(sub), &root.join("outside")).0)
@@ -299,10 +300,10 @@ fn acl_grants_access_to_snapshots() {
     cluster.dfs_ok(&["snapshot", "/tree", "s"]);
     fs::set_permissions(&tree, Permissions::from_mode(0o700)).unwrap();
     for permissions in [1, 7, 1, 5] {
-        set_xattr(&tree, ACCESS_ACL, &acl_with_user(7, STRANGER.uid, permissions, 0, 7, 0), 0)
+        set_xattr(&tree, ACCESS_ACL, &acl_with_user(7, OTHER_USER.uid, permissions, 0, 7, 0), 0)
             .unwrap();
         for snap_dir in [&second, &first].map(|mount| mount.path().join("tree/.snap")) {
-            as_user(STRANGER, || {
+            as_user(OTHER_USER, || {
                 assert_eq!(fs::read(snap_dir.join("s/file")).unwrap(), b"content");
                 assert_eq!(fs::read_dir(&snap_dir).is_ok(), permissions > 1, "{permissions}");
                 assert_eq!(errno(fs::remove_dir(snap_dir.join("s"))), EACCES);
@@ -316,7 +317,7 @@ fn recursive_removal_includes_snapshots() {
     require!(Fuse);
     let (cluster, mount) = start();
     populate(mount.path());
-    chown(mount.path().join("tree/sub/file"), Some(STRANGER.uid), None).unwrap();
+    chown(mount.path().join("tree/sub/file"), Some(OTHER_USER.uid), None).unwrap();
     let programs = TempDir::new();
     fs::set_permissions(programs.path(), Permissions::from_mode(0o755)).unwrap();
     install(&program("dfs"), &programs.path().join("dfs"));
@@ -328,7 +329,7 @@ fn recursive_removal_includes_snapshots() {
     for directory in ["/tree", "/tree/sub", "/outside"] {
         ["a", "b"].iter().for_each(|name| _ = cluster.dfs_ok(&["snapshot", directory, name]));
     }
-    let message = remove(STRANGER, "/outside/.snap");
+    let message = remove(OTHER_USER, "/outside/.snap");
     assert!(message.contains("/outside/.snap/a: operation not permitted"), "{message}");
     for path in ["/outside/.snap", "/tree"] {
         assert_eq!(remove(OWNER, path), "");

@@ -184,8 +184,8 @@ fn no_stale_reads_after_remote_change() {
         fs::write(&at_a, &bytes).unwrap();
         File::options().write(true).open(&at_a).unwrap().set_modified(stamp).unwrap();
         reader.read_exact_at(&mut seen, 0).unwrap();
-        assert_eq!(seen, bytes.as_bytes(), "an open handle");
-        assert_eq!(fs::read(&at_b).unwrap(), bytes.as_bytes(), "a new one");
+        assert_eq!(seen, bytes.as_bytes(), "through an existing descriptor");
+        assert_eq!(fs::read(&at_b).unwrap(), bytes.as_bytes(), "through a new descriptor");
         assert_eq!(fs::metadata(&at_b).unwrap().modified().unwrap(), stamp);
         // Mode, owner, link count and negative lookups.
         fs::set_permissions(&at_a, Permissions::from_mode(0o600 + (round % 8))).unwrap();
@@ -310,7 +310,7 @@ fn mapping_sees_remote_write_and_msync() {
         file_a.write_all_at(&[round + 100], 5001).unwrap();
         assert_eq!(map_b.byte(5001), round + 100, "after write");
         file_b.write_all_at(&[round], 5002).unwrap();
-        assert_eq!(map_a.byte(5002), round, "and the other way");
+        assert_eq!(map_a.byte(5002), round, "in the reverse direction");
     }
     // Sustained contention suspends delegations. Pages are then invalidated asynchronously after
     // each use, so the mapping may lag briefly.
@@ -319,7 +319,7 @@ fn mapping_sees_remote_write_and_msync() {
     let map = Mapping::new(&file_b, length, libc::PROT_READ);
     for round in 1..=100u8 {
         file_a.write_all_at(&[round], 0).unwrap();
-        wait_until(Duration::from_secs(20), "the mapping shows it", || map.byte(0) == round);
+        wait_until(Duration::from_secs(20), "the mapping is updated", || map.byte(0) == round);
         let mut seen = [0];
         file_b.read_exact_at(&mut seen, 0).unwrap();
         assert_eq!(seen, [round], "read(2) is never stale");
@@ -635,7 +635,7 @@ fn relaxed_mount_has_bounded_staleness() {
     let file =
         OpenOptions::new().write(true).custom_flags(libc::O_SYNC).open(a.path().join("f")).unwrap();
     file.write_all_at(b"22", 0).unwrap();
-    wait_until(Duration::from_secs(5), "the change shows", || {
+    wait_until(Duration::from_secs(5), "the change is visible", || {
         fs::read(b.path().join("f")).unwrap() == b"22"
     });
 }

@@ -153,7 +153,7 @@ fn call(random: &mut Random, root: &Path, open: &mut Vec<File>) {
     let offset = random.below(100_000);
     let file = (!open.is_empty()).then(|| random.below(open.len() as u64) as usize);
     let draw = random.below(22);
-    // The number names an arm of the match below.
+    // In the output, `draw` identifies the operation; see the match below.
     let what = format!("{draw} {}", one.strip_prefix(root).expect("below").display());
     println!("begin {what}");
     let result: io::Result<()> = match (draw, file) {
@@ -277,7 +277,7 @@ impl Watchdog {
             // of which can block.
             assert!(
                 elapsed < 3 * within,
-                "mount {}: a call lasts {elapsed:?}: {}",
+                "mount {}: a call has been blocked for {elapsed:?}: {}",
                 worker.mount,
                 progress.what
             );
@@ -292,7 +292,7 @@ impl Watchdog {
 
     fn watch(&mut self, duration: Duration) {
         let end = Instant::now() + duration;
-        wait_until(duration + 10 * SLACK, "a moment passed", || {
+        wait_until(duration + 10 * SLACK, "the watch period ends", || {
             self.check();
             Instant::now() >= end
         });
@@ -397,7 +397,7 @@ fn report(watchdog: &Watchdog, stops: u32, seed: u64) {
             *errors.entry(error.clone()).or_default() += count;
         }
     }
-    assert!(calls > 1000, "the workers did next to nothing: {calls} calls");
+    assert!(calls > 1000, "the workers made only {calls} calls");
     eprintln!(
         "seed {seed}: {calls} calls, {stops} stops; longest on a running mount {:?}: {}; errors \
         {errors:?}",

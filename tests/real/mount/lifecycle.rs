@@ -170,7 +170,8 @@ fn forced_unmount_flushes_writes() {
     umount(&["-f"], &mount);
     assert!(mount.wait(HANG_TIMEOUT).success());
     assert!(!mount.is_mounted());
-    let after = file.write_all(b" too late").expect_err("the connection is cut").raw_os_error();
+    let after =
+        file.write_all(b" too late").expect_err("the FUSE connection is aborted").raw_os_error();
     assert!([Some(libc::ENOTCONN), Some(libc::ECONNABORTED)].contains(&after), "{after:?}");
     drop(file);
     assert_eq!(fs::read(other.path().join("open")).unwrap(), b"written");
@@ -378,7 +379,7 @@ fn signal_during_invalidations(signal: i32, rounds: u64, mut ended: impl FnMut(&
             count.load(Ordering::Relaxed) > enough
         });
         victim.signal(signal);
-        wait_until(HANG_TIMEOUT, "all users of the mount have their error", || {
+        wait_until(HANG_TIMEOUT, "all workers on the mount have failed", || {
             users.iter().all(|user| user.is_finished())
         });
         for user in users {
@@ -396,7 +397,7 @@ fn sigkill_during_invalidations_does_not_hang() {
     require!(Fuse);
     signal_during_invalidations(libc::SIGKILL, 3, |victim| {
         victim.wait(HANG_TIMEOUT);
-        assert!(umount(&[], victim), "nobody uses it any more");
+        assert!(umount(&[], victim), "the dead mount must not be busy");
     });
 }
 
@@ -435,7 +436,7 @@ fn sigterm_keeps_acknowledged_writes() {
             })
         };
         let programs: Vec<_> = (0..4).map(start).collect();
-        wait_until(HANG_TIMEOUT, "they write", || count.load(Ordering::Relaxed) > 200);
+        wait_until(HANG_TIMEOUT, "the writers are running", || count.load(Ordering::Relaxed) > 200);
         busy.signal(libc::SIGTERM);
         assert!(busy.wait(HANG_TIMEOUT).success());
         for (program, written) in programs.into_iter().enumerate() {
@@ -482,7 +483,7 @@ fn exits_on_cluster_shutdown() {
             let _ = sender.send(());
         }
     });
-    written.recv_timeout(HANG_TIMEOUT).expect("it writes");
+    written.recv_timeout(HANG_TIMEOUT).expect("the writer is running");
     cluster.dfs_ok(&["shutdown"]);
     for mount in [&mut idle, &mut busy] {
         assert!(mount.wait(EXIT_TIMEOUT + SLACK).success(), "{}", mount.log_text());

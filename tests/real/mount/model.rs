@@ -346,7 +346,7 @@ fn run_seed(world: &mut World, seed: u64, count: usize) {
         log.join("\n"),
         match last {
             Some((index, message)) => format!("step {index}: {message}"),
-            None => "replayed, it does not fail every time".into(),
+            None => "the failure does not reproduce reliably".into(),
         },
         logs.join("\n--\n")
     );

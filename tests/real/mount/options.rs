@@ -261,7 +261,7 @@ fn umount_helper_reports_data_loss() {
     assert_eq!(umount(&mount), (Some(0), String::new()));
     killed.signal(libc::SIGKILL);
     killed.wait(Duration::from_secs(20));
-    assert_eq!(umount(&killed), (Some(0), String::new()), "it only removes a dead mount");
+    assert_eq!(umount(&killed), (Some(0), String::new()), "a dead mount is removed silently");
     let last = Mount::new(&cluster);
     let mut file = File::create(last.path().join("new")).unwrap();
     // This gives the mount a space reservation, so it can buffer the next write.
@@ -319,9 +319,9 @@ fn mount_options_take_effect() {
     };
     assert!(by_nobody(&plain), "allow_other is the default for root");
     assert!(!by_nobody(&with("noallow_other")), "noallow_other");
-    let careful = with("suid");
-    assert!(!by_nobody(&careful), "suid disables the implicit allow_other");
-    assert!(careful.log_text().contains("only root can use this mount"));
+    let suid_mount = with("suid");
+    assert!(!by_nobody(&suid_mount), "suid disables the implicit allow_other");
+    assert!(suid_mount.log_text().contains("only root can use this mount"));
     fs::set_permissions(plain.path().join("f"), Permissions::from_mode(0o600)).unwrap();
     assert!(!by_nobody(&plain), "default_permissions is always on");
     let table = fs::read_to_string("/proc/mounts").unwrap();
@@ -344,16 +344,16 @@ fn idmap_translates_container_ids() {
     let mount = Mount::with(&["--nodes", &cluster.addresses(), "-o", "idmap"]);
     let mut holder = Command::new("unshare");
     let mut holder = holder.args(["--user", "cat"]).stdin(Stdio::piped()).spawn().unwrap();
-    let of_holder = |name: &str| PathBuf::from(format!("/proc/{}/{name}", holder.id()));
+    let proc_path = |name: &str| PathBuf::from(format!("/proc/{}/{name}", holder.id()));
     let own = fs::read_link("/proc/self/ns/user").unwrap();
     wait_until(Duration::from_secs(20), "the namespace", || {
-        fs::read_link(of_holder("ns/user")).is_ok_and(|its| its != own)
+        fs::read_link(proc_path("ns/user")).is_ok_and(|current| current != own)
     });
     for map in ["uid_map", "gid_map"] {
-        fs::write(of_holder(map), format!("0 {FIRST} 65536")).unwrap();
+        fs::write(proc_path(map), format!("0 {FIRST} 65536")).unwrap();
     }
     fs::write(mount.path().join("old"), b"old").unwrap();
-    let namespace = File::open(of_holder("ns/user")).unwrap();
+    let namespace = File::open(proc_path("ns/user")).unwrap();
     let volume = id_mapped(mount.path(), &namespace).unwrap();
     let volume = PathBuf::from(format!("/proc/{}/fd/{}", std::process::id(), volume.as_raw_fd()));
     assert_eq!(fs::metadata(volume.join("old")).unwrap().uid(), FIRST);
@@ -361,7 +361,7 @@ fn idmap_translates_container_ids() {
     let as_user = |id: u32, script: &str| {
         let mut command = Command::new("setpriv");
         command.args([format!("--reuid={id}"), format!("--regid={id}"), "--clear-groups".into()]);
-        // Only root may use the path in /proc.
+        // Only root can resolve the path in /proc, so enter it before `setpriv` changes the user.
         command.args(["sh", "-ec", script]).current_dir(&volume).status().unwrap().success()
     };
     assert!(as_user(FIRST, "echo new >new; chmod 640 new; touch -d @5 new; mkdir d; rm old"));
@@ -374,7 +374,7 @@ fn idmap_translates_container_ids() {
     std::os::unix::fs::chown(&path, Some(7), Some(7)).unwrap();
     fs::set_permissions(&path, Permissions::from_mode(0o2755)).unwrap();
     assert_eq!(fs::metadata(&path).unwrap().mode() & 0o7777, 0o2755);
-    assert!(as_user(FIRST + 7, "chmod 600 new"), "it belongs to 7");
+    assert!(as_user(FIRST + 7, "chmod 600 new"), "UID 7 in the container owns the file");
     drop(holder.stdin.take());
     holder.wait().unwrap();
 }
@@ -440,7 +440,7 @@ fn overlayfs_copy_up_preserves_setuid_and_setgid() {
     assert_eq!(
         checked_stdout(command.output()),
         "2755\n4755\n755\n755\n",
-        "chown(2) takes them away"
+        "copy-up keeps setuid and setgid, and chown(2) clears them"
     );
 }
 

@@ -278,7 +278,7 @@ fn evicted_mount_reports_data_loss() {
     one.signal(libc::SIGCONT);
     assert_eq!(seen.unwrap(), b"old");
     let (results, _) =
-        run_with_timeout(Duration::from_secs(20), "calls after the sleep", move || {
+        run_with_timeout(Duration::from_secs(20), "calls after resuming", move || {
             (errno(file.sync_all()), errno(file.write_at(b"x", 0)), errno(file.sync_all()))
         });
     assert_eq!(results, (libc::EIO, libc::EIO, libc::EIO));

@@ -206,8 +206,8 @@ fn xattrs_match_tmpfs() {
                 xattr_sized(&path, "user.sized", size).map(|value| digest(&value))
             });
         }
-        run.call(ROOT, "get none", || xattr(&path, "user.none"));
-        run.call(ROOT, "remove none", || remove_xattr(&path, "user.none"));
+        run.call(ROOT, "get a missing attribute", || xattr(&path, "user.none"));
+        run.call(ROOT, "remove a missing attribute", || remove_xattr(&path, "user.none"));
         // Extended attributes follow the inode across renames and links.
         fs::rename(&path, run.at("g")).unwrap();
         fs::hard_link(run.at("g"), run.at("h")).unwrap();
@@ -376,8 +376,10 @@ fn privilege_clearing_matches_tmpfs() {
             ("open to truncate", |path| {
                 OpenOptions::new().write(true).truncate(true).open(path).map(drop)
             }),
-            ("chown to oneself", |path| lchown(path, Some(fs::metadata(path)?.uid()), None)),
-            ("chown to nobody", |path| lchown(path, None, None)),
+            ("chown to the current owner", |path| {
+                lchown(path, Some(fs::metadata(path)?.uid()), None)
+            }),
+            ("chown(-1, -1)", |path| lchown(path, None, None)),
             ("chgrp", |path| lchown(path, None, Some(2001))),
             ("chmod", |path| fs::set_permissions(path, Permissions::from_mode(0o6777))),
             ("link", |path| {
@@ -392,7 +394,7 @@ fn privilege_clearing_matches_tmpfs() {
                 for mode in [0o6777, 0o6767, 0o2767, 0o4777] {
                     for owner in [ANN, BOB] {
                         // Known deviation: FUSE cannot distinguish this call from a write.
-                        if label == "chown to nobody" && user.uid != 0 && user.uid != owner.uid {
+                        if label == "chown(-1, -1)" && user.uid != 0 && user.uid != owner.uid {
                             continue;
                         }
                         number += 1;
@@ -459,10 +461,10 @@ fn sticky_directories_match_tmpfs() {
                     run.call(user, "create", || {
                         File::create(new.with_extension("created")).map(drop)
                     });
-                    run.call(user, "append to another's", || {
+                    run.call(user, "append to another user's file", || {
                         OpenOptions::new().append(true).open(&left).map(drop)
                     });
-                    run.call(user, "O_CREAT of another's", || {
+                    run.call(user, "O_CREAT on another user's file", || {
                         OpenOptions::new().append(true).create(true).open(&right).map(drop)
                     });
                     run.log.push(format!("    {:?}", names(&run.at(&directory))));
@@ -544,10 +546,10 @@ fn special_files_match_tmpfs() {
             let to = run.at("d/char-0");
             let missing = run.at("missing");
             run.call(ROOT, &format!("rename {flags}"), || rename2(&from, &to, flags));
-            run.call(ROOT, &format!("rename {flags} to nothing"), || {
+            run.call(ROOT, &format!("rename {flags} to a missing target"), || {
                 rename2(&from, &missing, flags)
             });
-            run.call(ROOT, &format!("rename {flags} of nothing"), || {
+            run.call(ROOT, &format!("rename {flags} of a missing source"), || {
                 rename2(&missing.with_extension("too"), &to, flags)
             });
             run.state("d/fifo-0");

@@ -168,7 +168,7 @@ fn execute(words: &[&str], files: &mut BTreeMap<u32, OwnedFd>) -> std::io::Resul
                 _ => libc::LOCK_UN,
             };
             let mode = if words.contains(&"wait") { mode } else { mode | libc::LOCK_NB };
-            // SAFETY: no memory is involved.
+            // SAFETY: no pointers are passed.
             checked(unsafe { libc::flock(file(files), mode) })?;
             done
         }
@@ -201,7 +201,7 @@ fn execute(words: &[&str], files: &mut BTreeMap<u32, OwnedFd>) -> std::io::Resul
             // SAFETY: the child makes no calls but prctl(2) and pause(2).
             match checked(unsafe { libc::fork() })? {
                 0 => loop {
-                    // SAFETY: no memory is involved.
+                    // SAFETY: no pointers are passed.
                     unsafe {
                         libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL as libc::c_ulong);
                         libc::pause();
@@ -310,7 +310,7 @@ fn ranges_split_and_merge() {
     let pid = x.pid();
     assert_eq!(y.ok("getlk 0 sh 0 0"), format!("ex 0 40 {pid}"));
     assert_eq!(y.ok("getlk 0 sh 60 0"), format!("ex 50 50 {pid}"));
-    assert_eq!(y.ok("getlk 0 ex 200 0"), "ok", "nobody else has it");
+    assert_eq!(y.ok("getlk 0 ex 200 0"), "ok", "no conflicting lock");
     // Adjacent ranges of the same mode merge. Length 0 extends to infinity.
     y.ok("fcntl 0 un 0 0");
     x.ok("fcntl 0 ex 40 10");
@@ -407,7 +407,7 @@ fn close_fork_and_exec_follow_posix() {
     z.ok("flock 0 ex");
     z.start("exec 0");
     let name = format!("/proc/{}/comm", z.pid());
-    wait_until(REPLY_TIMEOUT, "another program runs", || {
+    wait_until(REPLY_TIMEOUT, "the exec has completed", || {
         std::fs::read_to_string(&name).is_ok_and(|name| name == "sleep\n")
     });
     y.fails("fcntl 0 ex 0 1", libc::EAGAIN);
@@ -444,7 +444,7 @@ fn waiters_are_granted_in_order() {
             );
             assert!(
                 waiters[1..].iter().all(|waiter| waiter.replies.try_recv().is_err()),
-                "{family}: one after the other"
+                "{family}: only the first waiter gets the lock"
             );
             holder = waiters.remove(0);
         }
@@ -466,7 +466,7 @@ fn waiting_readers_are_granted_together() {
     writer.blocks("flock 0 ex wait");
     first.ok("flock 0 un");
     assert_eq!(second.reply(REPLY_TIMEOUT), Some(Ok("ok".into())));
-    assert_eq!(third.reply(REPLY_TIMEOUT), Some(Ok("ok".into())), "with the other reader");
+    assert_eq!(third.reply(REPLY_TIMEOUT), Some(Ok("ok".into())), "readers share the lock");
     assert_eq!(writer.reply(BLOCKED_AFTER), None);
     second.ok("flock 0 un");
     third.ok("flock 0 un");
@@ -523,7 +523,7 @@ fn waiter_can_be_killed_and_interrupted() {
         let thread: i32 = handled.ok("handle").parse().unwrap();
         handled.blocks(&wait);
         send_signal(handled.pid(), libc::SIGUSR1);
-        assert_eq!(handled.reply(BLOCKED_AFTER), None, "it is not meant for this thread");
+        assert_eq!(handled.reply(BLOCKED_AFTER), None, "another thread handles the signal");
         // SAFETY: takes no pointers. The child has not been reaped, so its PID is valid.
         unsafe { libc::syscall(libc::SYS_tgkill, handled.pid(), thread, libc::SIGUSR1) };
         assert_eq!(handled.reply(REPLY_TIMEOUT), Some(Err(libc::EINTR)));
@@ -531,7 +531,7 @@ fn waiter_can_be_killed_and_interrupted() {
         let mut ended = Locker::on(&b.path().join("f"));
         ended.blocks(&wait);
         send_signal(ended.pid(), libc::SIGTERM);
-        wait_until(REPLY_TIMEOUT, "the ended process is gone", || ended.has_exited());
+        wait_until(REPLY_TIMEOUT, "the signaled process has exited", || ended.has_exited());
         let status = ended.child.0.wait().expect("child process");
         assert_eq!(status.signal(), Some(libc::SIGTERM));
 
@@ -544,7 +544,7 @@ fn waiter_can_be_killed_and_interrupted() {
             std::fs::read_to_string(&state).is_ok_and(|stat| stat.contains(") T "))
         });
         send_signal(stopped.pid(), libc::SIGCONT);
-        assert_eq!(stopped.reply(BLOCKED_AFTER), None, "it waits again");
+        assert_eq!(stopped.reply(BLOCKED_AFTER), None, "the call is still blocked");
         holder.ok(&family.replace("ex", "un"));
         assert_eq!(
             stopped.reply(REPLY_TIMEOUT),
@@ -596,7 +596,7 @@ fn waiter_survives_cgroup_freeze() {
         events.contains("frozen 1")
     });
     group.set("cgroup.freeze", 0);
-    assert_eq!(waiting.reply(BLOCKED_AFTER), None, "it waits again");
+    assert_eq!(waiting.reply(BLOCKED_AFTER), None, "the call is still blocked");
     holder.ok("flock 0 un");
     assert_eq!(waiting.reply(REPLY_TIMEOUT), Some(Ok("ok".into())));
 }
@@ -639,7 +639,11 @@ fn dirty_locked_files_are_released_within_lease() {
     require!(Fuse);
     let slack = Duration::from_secs(3);
     let limit = dfs_proto::limits::SESSION_LEASE + 2 * dfs_proto::limits::SESSION_MARGIN + slack;
-    dfs_test_support::assert_fast(limit, "taking over", take_over_from_a_killed_mount);
+    dfs_test_support::assert_fast(
+        limit,
+        "acquiring a dead mount's locks",
+        take_over_from_a_killed_mount,
+    );
 }
 
 fn take_over_from_a_killed_mount() -> Duration {

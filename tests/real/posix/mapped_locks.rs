@@ -63,7 +63,7 @@ enum LockKind {
 /// Locks or unlocks one counter. A flock always covers the whole file.
 fn lock(file: &File, kind: LockKind, index: usize, locked: bool) {
     let descriptor = file.as_raw_fd();
-    let of_range = |command| {
+    let lock_range = |command| {
         let mode = if locked { libc::F_WRLCK } else { libc::F_UNLCK };
         let lock = libc::flock {
             l_type: mode as i16,
@@ -84,8 +84,8 @@ fn lock(file: &File, kind: LockKind, index: usize, locked: bool) {
             drop(file.try_clone().unwrap());
             0
         }
-        LockKind::Process | LockKind::Closed => of_range(libc::F_SETLKW),
-        LockKind::OpenFile => of_range(libc::F_OFD_SETLKW),
+        LockKind::Process | LockKind::Closed => lock_range(libc::F_SETLKW),
+        LockKind::OpenFile => lock_range(libc::F_OFD_SETLKW),
     };
     assert_eq!(result, 0, "{}", io::Error::last_os_error());
 }

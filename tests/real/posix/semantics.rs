@@ -346,11 +346,11 @@ fn readdir_terminates_under_concurrent_changes() {
             fs::rename(at(changer, "aside"), at(changer, &name)).unwrap();
             fs::write(at(changer, &format!("new{name}")), b"").unwrap();
             seen.push(name);
-            assert!(seen.len() <= NAMES, "{:?} once more", seen.last());
+            assert!(seen.len() <= NAMES, "the listing does not end: {:?}", seen.last());
         }
         seen.sort();
         assert_eq!(seen, expected);
-        assert!(requests() > before + 1, "the kernel asked by {kind}");
+        assert!(requests() > before + 1, "the kernel must use {kind}");
         assert_eq!(names(&a.path().join(kind)).len(), 2 * NAMES);
     }
 }
@@ -390,7 +390,7 @@ fn large_directory() {
         timed("listed", started);
     }
     let mut number = entries / 2;
-    dfs_test_support::assert_fast(Duration::from_secs(1), "one look-up", || {
+    dfs_test_support::assert_fast(Duration::from_secs(1), "one lookup", || {
         number += 1;
         let started = Instant::now();
         fs::metadata(b.path().join(format!("large/{number:07}"))).unwrap();
@@ -400,7 +400,7 @@ fn large_directory() {
     fs::remove_dir_all(b.path().join("large")).unwrap();
     timed("removed", started);
     assert!(names(a.path()).is_empty());
-    wait_until(Duration::from_secs(60), "all of it is freed", || inodes(&cluster) <= 1);
+    wait_until(Duration::from_secs(60), "all inodes are freed", || inodes(&cluster) <= 1);
 }
 
 #[test]

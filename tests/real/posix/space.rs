@@ -74,7 +74,7 @@ fn fallocate_reserves_zeroes_and_punches() {
     assert!(fs::read(&at_b).unwrap() == expected);
     fallocate(&file, ZERO | KEEP, MIB, MIB / 3).unwrap();
     expected[MIB as usize..(MIB + MIB / 3) as usize].fill(0);
-    assert_eq!(sizes(&at_b), (10 * MIB, 15 * MIB), "still occupied");
+    assert_eq!(sizes(&at_b), (10 * MIB, 15 * MIB), "a zeroed range stays allocated");
     fallocate(&file, PUNCH, 2 * MIB + 7, 3 * MIB).unwrap();
     expected[2 * MIB as usize + 7..5 * MIB as usize + 7].fill(0);
     assert_eq!(sizes(&at_b).1, 12 * MIB + 4096, "partial pages stay allocated");
@@ -218,16 +218,16 @@ fn store_until_killed(place: impl Fn(u64) -> u64) -> (u64, u64) {
         (status, stored.read_volatile())
     };
     assert!(libc::WIFSIGNALED(status) && libc::WTERMSIG(status) == libc::SIGBUS, "{status:#x}");
-    file.sync_all().expect("everything has space");
+    file.sync_all().expect("space was reserved for every dirty page");
     let other = Mount::new(&cluster);
     let bytes = fs::read(other.path().join("mapped")).unwrap();
     for page in 0..PAGES {
         let numbers = bytes[place(page)..][..PAGE].chunks(8);
-        let is_right = numbers.enumerate().all(|(index, bytes)| {
+        let is_correct = numbers.enumerate().all(|(index, bytes)| {
             let expected = if page < stored { number(page, index as u64) } else { 0 };
             bytes == expected.to_le_bytes()
         });
-        assert!(is_right, "page {page} after {stored} were stored");
+        assert!(is_correct, "page {page} after {stored} were stored");
     }
     (stored * PAGE as u64, free(other.path()))
 }
@@ -365,25 +365,28 @@ fn block_counts_match_tmpfs() {
     require!(Fuse);
     type Step = (&'static str, fn(&File));
     let steps: [Step; 11] = [
-        ("one byte", |file| file.write_all_at(b"x", 0).unwrap()),
-        ("reserved across a border", |file| fallocate(file, 0, 12_200, 200).unwrap()),
-        ("written there", |file| file.write_all_at(&[1; 200], 12_200).unwrap()),
-        ("beyond a hole", |file| file.write_all_at(&random_bytes(2, 100_000), 1 << 20).unwrap()),
-        ("reserved again", |file| fallocate(file, KEEP, 0, 20_000).unwrap()),
-        ("punched", |file| fallocate(file, PUNCH, 1 << 20, 40_960).unwrap()),
-        ("cut within a page", |file| file.set_len((1 << 20) + 50_000).unwrap()),
-        ("cut before the hole", |file| file.set_len(5000).unwrap()),
-        ("longer", |file| file.set_len(3 << 20).unwrap()),
-        ("reserved at a border of chunks", |file| {
+        ("write one byte", |file| file.write_all_at(b"x", 0).unwrap()),
+        ("preallocate across pages", |file| fallocate(file, 0, 12_200, 200).unwrap()),
+        ("write to preallocated space", |file| file.write_all_at(&[1; 200], 12_200).unwrap()),
+        ("write past EOF", |file| file.write_all_at(&random_bytes(2, 100_000), 1 << 20).unwrap()),
+        ("preallocate over data", |file| fallocate(file, KEEP, 0, 20_000).unwrap()),
+        ("punch a hole", |file| fallocate(file, PUNCH, 1 << 20, 40_960).unwrap()),
+        ("truncate within a page", |file| file.set_len((1 << 20) + 50_000).unwrap()),
+        ("truncate before the hole", |file| file.set_len(5000).unwrap()),
+        ("extend", |file| file.set_len(3 << 20).unwrap()),
+        ("preallocate across a chunk boundary", |file| {
             fallocate(file, 0, (1 << 20) - 100, 200).unwrap()
         }),
-        ("nothing", |file| file.set_len(0).unwrap()),
+        ("truncate to zero", |file| file.set_len(0).unwrap()),
     ];
     let (_cluster, a, b) = two_mounts();
     let model = tempfile::tempfile_in("/dev/shm").unwrap();
     let file = open(&a.path().join("file"));
     let preferred = |file: &File| file.metadata().unwrap().blksize();
-    assert!(preferred(&file) <= 16 * preferred(&model), "Python's buffer size");
+    assert!(
+        preferred(&file) <= 16 * preferred(&model),
+        "st_blksize is too large; Python uses it as its buffer size"
+    );
     for (what, step) in steps {
         step(&model);
         step(&file);

@@ -248,7 +248,7 @@ fn tar_and_cp_preserve_xattrs_and_acls() {
     };
     let run = |program: &str, arguments: &[&str]| {
         let status = std::process::Command::new(program).args(arguments).status();
-        assert!(status.expect("it is installed").success(), "{program} {arguments:?}");
+        assert!(status.expect("the program runs").success(), "{program} {arguments:?}");
     };
     let at = |mount: &Mount, name: &str| mount.path().join(name).to_string_lossy().to_string();
     run("tar", &["--xattrs", "--acls", "-C", &at(&a, "tree"), "-cf", &at(&a, "tree.tar"), "."]);

@@ -40,12 +40,12 @@ type Attack = fn(&str, &AtomicBool) -> u64;
 
 const ATTACKS: [(&str, Attack); 7] = [
     ("connection churn", |node, stop| repeat(stop, || drop(TcpStream::connect(node)))),
-    ("greetings of other protocols", |node, stop| {
+    ("foreign protocols", |node, stop| {
         let mut round = 0;
         repeat(stop, || {
             round += 1;
             let garbage = random_bytes(round, 3000);
-            let greetings: [&[u8]; 4] = [
+            let handshakes: [&[u8]; 4] = [
                 b"GET / HTTP/1.1\r\nHost: x\r\n\r\n",
                 // The first bytes of a TLS ClientHello.
                 b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03",
@@ -53,7 +53,7 @@ const ATTACKS: [(&str, Attack); 7] = [
                 &garbage,
             ];
             let Ok(mut stream) = TcpStream::connect(node) else { return };
-            drop(stream.write_all(greetings[round as usize % 4]));
+            drop(stream.write_all(handshakes[round as usize % 4]));
             drop(stream.set_read_timeout(Some(Duration::from_millis(20))));
             drop(stream.read(&mut [0; 100]));
         })
@@ -214,7 +214,7 @@ fn start_without_resolver(temp: &TempDir) -> Cluster {
 fn p8_unauthenticated_peers_do_not_stall_mounts() {
     require!(Fuse);
     let temp = TempDir::new();
-    let _silent = UdpSocket::bind((DEAD_RESOLVER, 53)).expect("a port for root");
+    let _silent = UdpSocket::bind((DEAD_RESOLVER, 53)).expect("binding port 53, which needs root");
     let mut cluster = start_without_resolver(&temp);
     let mount = Mount::new(&cluster);
     let leader = cluster.leader();

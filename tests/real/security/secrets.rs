@@ -132,7 +132,7 @@ fn p8_default_sockets_reject_other_users() {
     let point = mounted.path().to_str().unwrap();
     let ready = run("dfs-mount", &["--embedded", "--memory", "256MiB", point], None).ok();
     let ready = String::from_utf8(ready).unwrap();
-    let nodes = ready.trim().rsplit_once("nodes=").expect("its addresses").1;
+    let nodes = ready.trim().rsplit_once("nodes=").expect("the node addresses").1;
     let alone =
         dfs_test_support::StartingNode::spawn(&["--memory", "64MiB"], &temp.path().join("log"))
             .ready();
@@ -246,7 +246,7 @@ struct Tap {
 }
 
 impl Tap {
-    fn before(node_port: u16) -> Tap {
+    fn in_front_of(node_port: u16) -> Tap {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         let seen = Arc::new(Mutex::new(Vec::new()));
@@ -292,7 +292,7 @@ fn p8_traffic_is_encrypted() {
         [(None, true, true), (Some(&integrity), false, true), (Some(&secure), false, false)]
     {
         let port = dfs_test_support::free_port();
-        let tap = Tap::before(port);
+        let tap = Tap::in_front_of(port);
         let mut options = secret.map_or_else(Options::default, |file| with_secret(file));
         let advertise = format!("127.0.0.1:{}", tap.port).leak();
         let shared = options.extra.clone();
@@ -327,10 +327,10 @@ fn p8_traffic_is_encrypted() {
 #[test]
 fn p8_secret_rotation_under_load() {
     require!(Fuse);
-    dfs_test_support::assert_fast(Duration::from_secs(3), "the longest round", replace_a_secret);
+    dfs_test_support::assert_fast(Duration::from_secs(3), "the longest round", rotate_secret);
 }
 
-fn replace_a_secret() -> Duration {
+fn rotate_secret() -> Duration {
     let temp = TempDir::new();
     let old = keygen(temp.path(), "old", &[]);
     let new = keygen(temp.path(), "new", &[]);

@@ -70,7 +70,7 @@ fn create_race_does_not_bypass_permissions() {
                         fs::remove_file(&at_b)?;
                         opened += 1;
                     }
-                    Ok(_) => return Err(io::Error::other("a descriptor of root's file")),
+                    Ok(_) => return Err(io::Error::other("opened root's file without permission")),
                     Err(error) if error.raw_os_error() == Some(libc::EACCES) => refused += 1,
                     Err(error) => return Err(error),
                 }
@@ -78,7 +78,7 @@ fn create_race_does_not_bypass_permissions() {
             Ok((opened, refused))
         });
         done.store(true, Ordering::Relaxed);
-        let (opened, refused) = outcome.expect("files of one's own, or EACCES");
+        let (opened, refused) = outcome.expect("each open returns the user's own file or EACCES");
         assert!(opened > 0 && refused > 0, "{opened} opened, {refused} refused: no race");
     });
 }
@@ -246,9 +246,13 @@ fn get_preserves_acl() {
     let old = File::open(&report).unwrap();
     let acl = acl_with_user(6, BOB.uid, 4, 0, 4, 0);
     fset_xattr(&old, ACCESS_ACL, &acl).unwrap();
-    cluster.dfs_ok(&["get", "/report", report.to_str().expect("a path of text")]);
+    cluster.dfs_ok(&["get", "/report", report.to_str().expect("a UTF-8 path")]);
     let new = File::open(&report).unwrap();
-    assert_ne!(new.metadata().unwrap().ino(), old.metadata().unwrap().ino(), "it is replaced");
+    assert_ne!(
+        new.metadata().unwrap().ino(),
+        old.metadata().unwrap().ino(),
+        "the inode is replaced"
+    );
     assert_eq!(fget_xattr(&new, ACCESS_ACL).unwrap(), acl);
 }
 
@@ -263,7 +267,7 @@ fn get_writes_into_bind_mounted_file() {
     let container = temp.file("container", b"");
     let bound = Command::new("mount").arg("--bind").args([&host, &container]).status();
     assert!(bound.expect("mount runs").success());
-    cluster.dfs_ok(&["get", "/report", container.to_str().expect("a path of text")]);
+    cluster.dfs_ok(&["get", "/report", container.to_str().expect("a UTF-8 path")]);
     assert_eq!(fs::read(&host).unwrap(), b"new");
 }
 
@@ -301,8 +305,8 @@ fn put_applies_group_and_acl_before_writing() {
         let has_bytes = |path: &Path| fs::metadata(path).is_ok_and(|seen| seen.len() > 0);
         paths.filter(|path| *path != report).find(|path| has_bytes(path))
     };
-    wait_until(Duration::from_secs(20), "the first bytes are there", || written().is_some());
-    assert_eq!(access(&written().expect("it waits for the rest")), before);
+    wait_until(Duration::from_secs(20), "the upload has started", || written().is_some());
+    assert_eq!(access(&written().expect("the temporary file still exists")), before);
     drop(input);
     assert!(put.0.wait().expect("a child").success());
     assert_eq!((access(&report), fs::metadata(&report).unwrap().len()), (before, LENGTH as u64));
