@@ -97,7 +97,7 @@ impl Pair {
         self.client.act(LinkAction::Connect { link, address: self.address.clone(), hello });
     }
 
-    /// Connects, and waits until both sides know the link. Returns its id at the server.
+    /// Connects and waits for both sides to complete the handshake. Returns the server's link ID.
     fn link(&mut self, link: LinkId, hello: Hello) -> LinkId {
         self.connect(link, hello);
         self.until("the handshake", |pair| {
@@ -340,7 +340,10 @@ fn hung_secret_file_does_not_block_event_loop() {
         poll_once();
         done.send(()).unwrap();
     });
-    assert!(end.recv_timeout(Duration::from_secs(10)).is_ok(), "the network waits for the file");
+    assert!(
+        end.recv_timeout(Duration::from_secs(10)).is_ok(),
+        "the event loop blocked on the secret file"
+    );
 }
 
 #[test]
@@ -565,7 +568,7 @@ fn rate_limit_applies_only_to_bulk_lane() {
     let frame = Frame { request: 100, body: Body::Request(Request::Status), payload: Bytes::new() };
     pair.client.act(LinkAction::Send { link: control, frame });
     pair.until("control", |pair| frames(&pair.at_server).iter().any(|frame| frame.request == 100));
-    assert!(frames(&pair.at_server).len() < 5, "control waits for bulk");
+    assert!(frames(&pair.at_server).len() < 5, "the bulk rate limit delayed the control lane");
     pair.until("bulk", |pair| frames(&pair.at_server).len() == 5);
     assert!(
         begin.elapsed() > Duration::from_millis(420),
@@ -588,7 +591,7 @@ fn outgoing_rate_limit_is_shared_fairly() {
                 .act(LinkAction::Send { link: incoming, frame: put(request, pattern(0, 1 << 20)) });
         }
     }
-    pair.until("the first of each", |pair| frames(&pair.at_client).len() >= 3);
+    pair.until("the first frame of each link", |pair| frames(&pair.at_client).len() >= 3);
     let first: std::collections::BTreeSet<LinkId> =
         received_on(&pair.at_client).into_iter().take(3).collect();
     assert_eq!(first.len(), 3, "one link was served before the others");

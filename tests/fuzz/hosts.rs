@@ -4,7 +4,8 @@ use dfs_cli::parse_host_file;
 use dfs_proto::limits::NODES_MAX;
 use dfs_test_support::allocator::assert_bounded_memory;
 
-/// A short range can stand for a whole cluster, so it gets the memory budget of a list this long.
+/// A short range expression can expand to a whole cluster, so every input gets the memory budget of
+/// a host list of this size.
 const FULL_LIST_BYTES: usize = 64 * NODES_MAX;
 
 /// The input is a host file.

@@ -236,7 +236,7 @@ fn verify_commits(run: &Run, root: &Path, shared: &Git) -> Result<(), String> {
 fn expect_commits(run: &Run, path: &Path, at_least: u64) -> Result<(), String> {
     let found = git(run, path, &["log", "--oneline"])?.lines().count() as u64;
     if found < at_least {
-        Err(format!("{}: {at_least} commits were made, {found} are there", path.display()))
+        Err(format!("{}: expected at least {at_least} commits, found {found}", path.display()))
     } else {
         Ok(())
     }
@@ -257,7 +257,7 @@ fn check_database(run: &Run, root: &Path) -> Result<(), String> {
     if message == "ok\n" {
         Ok(())
     } else {
-        Err(format!("sqlite finds its database damaged: {message}"))
+        Err(format!("the SQLite database is corrupt: {message}"))
     }
 }
 

@@ -33,7 +33,7 @@ const FULL_PERCENT: u64 = 80;
 const BALLAST_FILE_BYTES: usize = 4 << 20;
 const STALL_MS_MAX: u64 = 5000;
 /// Minimum time between stalls. Two in a row could add up to the operation timeout.
-const CALM: Duration = Duration::from_secs(4);
+const STALL_INTERVAL_MIN: Duration = Duration::from_secs(4);
 /// Timeout for repair, garbage collection and draining.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// How much the resident memory of a mount may vary without a leak.
@@ -142,7 +142,9 @@ impl Soak {
         let mut samples = vec![Vec::new(); processes.len()];
         while samples[0].is_empty() || Instant::now() < end {
             self.stall(&processes);
-            thread::sleep(CALM + Duration::from_millis(self.random.below(STALL_MS_MAX)));
+            thread::sleep(
+                STALL_INTERVAL_MIN + Duration::from_millis(self.random.below(STALL_MS_MAX)),
+            );
             assert!(!self.jobs.iter().any(JoinHandle::is_finished), "a job has failed");
             assert_eq!(self.run.hung(), [""; 0]);
             samples

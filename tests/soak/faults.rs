@@ -118,7 +118,7 @@ impl Faults {
         let victim = self.victim(cluster);
         let down = self.between(DOWNTIME_MS);
         run.log(&format!("node {victim} is killed, and started again after {down:?}"));
-        cluster.machines[victim].node.take().expect("all live between faults").kill();
+        cluster.machines[victim].node.take().expect("all nodes run between faults").kill();
         pause(run, down);
         cluster.start_node(victim);
     }
@@ -127,7 +127,7 @@ impl Faults {
         let victim = self.victim(cluster);
         let duration = self.between(FAULT_MS);
         run.log(&format!("node {victim} is stopped for {duration:?}"));
-        let node = cluster.machines[victim].node.as_ref().expect("all live between faults");
+        let node = cluster.machines[victim].node.as_ref().expect("all nodes run between faults");
         node.stop();
         pause(run, duration);
         node.cont();
@@ -166,7 +166,7 @@ impl Faults {
             "cut one way" => (Dropped::FromNode, format!("from node {victim} to {names}")),
             _ => (Dropped::Both, format!("between node {victim} and {names}")),
         };
-        run.log(&format!("for {duration:?} nothing passes {between}"));
+        run.log(&format!("all packets {between} are dropped for {duration:?}"));
         let peers: Vec<&Host> = peers.iter().map(|(_, host)| *host).collect();
         drop_packets(cluster, victim, &peers, dropped, 100);
         pause(run, duration);
@@ -177,7 +177,7 @@ impl Faults {
         let victim = self.victim(cluster);
         let duration = self.between(FAULT_MS);
         run.log(&format!(
-            "for {duration:?} a packet in {} is lost to and from node {victim}",
+            "1 in {} packets to and from node {victim} is dropped for {duration:?}",
             100 / LOSS_PERCENT
         ));
         let own = &cluster.machines[victim].host;
@@ -196,14 +196,14 @@ impl Faults {
         let victim = leader.filter(|_| self.random.chance(1, 2)).unwrap_or(any);
         let duration = self.between(FAULT_MS);
         let delay = self.between(5..50);
-        let proxy = cluster.machines[victim].proxy.as_ref().expect("chosen for it");
+        let proxy = cluster.machines[victim].proxy.as_ref().expect("the victim has a proxy");
         if self.random.chance(1, 2) {
             run.log(&format!(
-                "for {duration:?} the connections to node {victim} deliver {delay:?} later"
+                "connections to node {victim} are delayed by {delay:?} for {duration:?}"
             ));
             proxy.delay(delay);
         } else {
-            run.log(&format!("for {duration:?} the connections to node {victim} are stalled"));
+            run.log(&format!("connections to node {victim} are stalled for {duration:?}"));
             proxy.stall(true);
         }
         pause(run, duration);

@@ -45,7 +45,7 @@ use workload::Load;
 /// Duration of the test if `DFS_SOAK_SECONDS` is not set.
 const DEFAULT_SECONDS: u64 = 40;
 /// Fault-free period at the start, as a latency baseline.
-const CALM: Duration = Duration::from_secs(4);
+const BASELINE_PERIOD: Duration = Duration::from_secs(4);
 #[test]
 fn p4_p5_p6_workloads_survive_node_and_network_faults() {
     require!(Fuse, NetworkNamespaces, Fio, Git, Ip, Nft, Sqlite);
@@ -78,7 +78,7 @@ fn choose_proxied(random: &mut Random) -> Vec<usize> {
 
 /// Runs the workloads under faults until time is up or something fails, then verifies the results.
 fn soak(cluster: &mut Cluster, length: Duration, random: &mut Random) {
-    cluster.wait_until_recovered().expect("it forms");
+    cluster.wait_until_recovered().expect("the cluster forms");
     let mounts: Vec<PathBuf> =
         cluster.mounts.iter().map(|mount| mount.path().to_path_buf()).collect();
     let run = Run::new();
@@ -88,7 +88,7 @@ fn soak(cluster: &mut Cluster, length: Duration, random: &mut Random) {
     let only = only.split(',').filter(|kind| !kind.is_empty()).map(str::to_string).collect();
     let mut faults = Faults::new(random.next(), only);
     watch_for_hangs(&run);
-    std::thread::sleep(CALM);
+    std::thread::sleep(BASELINE_PERIOD);
     while !run.is_over() && run.now() < length.as_nanos() as u64 {
         faults.inject_one(&run, cluster);
     }
@@ -175,7 +175,7 @@ fn tree(root: &Path) -> io::Result<BTreeMap<PathBuf, (u64, u32, SystemTime, blak
             let path = entry?.path();
             let metadata = fs::symlink_metadata(&path)?;
             let bytes = if metadata.is_file() { fs::read(&path)? } else { Vec::new() };
-            let short = path.strip_prefix(root).expect("below it").to_path_buf();
+            let short = path.strip_prefix(root).expect("a path under the root").to_path_buf();
             found.insert(
                 short,
                 (metadata.size(), metadata.mode(), metadata.modified()?, blake3::hash(&bytes)),

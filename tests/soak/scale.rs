@@ -58,7 +58,7 @@ fn p6_large_cluster_survives_node_leader_and_rack_failures() {
     cluster.fill();
     let root = mount.path();
 
-    cluster.under_load(root, "nothing happens", |_| {});
+    cluster.under_load(root, "no fault", |_| {});
     for _ in 0..env_number("DFS_CROWD_ROUNDS").unwrap_or(1) {
         inject_failures(&mut cluster, root, nodes);
     }
@@ -75,22 +75,22 @@ fn inject_failures(cluster: &mut LargeCluster, root: &Path, nodes: usize) {
     let follower = cluster
         .find(|member| member.is_store.0 || nodes <= limits::METADATA_NODES_MAX && !member.leader);
     cluster.under_load(root, "a node is killed", |cluster| cluster.kill(&[follower]));
-    cluster.under_load(root, "it returns", |cluster| cluster.start_nodes(&[follower]));
+    cluster.under_load(root, "the node restarts", |cluster| cluster.start_nodes(&[follower]));
     for (what, signal) in [("ends", libc::SIGTERM), ("is killed", libc::SIGKILL)] {
         let leader = cluster.find(|member| member.leader);
         cluster
             .under_load(root, &format!("the leader {what}"), |cluster| cluster.end(leader, signal));
-        cluster.under_load(root, "it returns", |cluster| cluster.start_nodes(&[leader]));
+        cluster.under_load(root, "the node restarts", |cluster| cluster.start_nodes(&[leader]));
     }
     let leader = cluster.find(|member| member.leader);
     cluster.under_load(root, "the leader is cut off", |cluster| cluster.cut_off(&[leader]));
-    cluster.under_load(root, "it returns", |cluster| cluster.cut_off(&[]));
+    cluster.under_load(root, "the partition heals", |cluster| cluster.cut_off(&[]));
     let rack = cluster.rack_of_leader();
-    cluster.under_load(root, "its rack is killed", |cluster| cluster.kill(&rack));
-    cluster.under_load(root, "it returns", |cluster| cluster.start_nodes(&rack));
+    cluster.under_load(root, "the leader's rack is killed", |cluster| cluster.kill(&rack));
+    cluster.under_load(root, "the rack restarts", |cluster| cluster.start_nodes(&rack));
     let rack = cluster.rack_of_leader();
-    cluster.under_load(root, "its rack is cut off", |cluster| cluster.cut_off(&rack));
-    cluster.under_load(root, "it returns", |cluster| cluster.cut_off(&[]));
+    cluster.under_load(root, "the leader's rack is cut off", |cluster| cluster.cut_off(&rack));
+    cluster.under_load(root, "the partition heals", |cluster| cluster.cut_off(&[]));
 }
 
 /// Fields are dropped in this order: the processes before their network.
@@ -171,13 +171,13 @@ impl LargeCluster {
     }
 
     fn kill(&mut self, indices: &[usize]) {
-        let take = |&index: &usize| self.nodes[index].take().expect("it runs");
+        let take = |&index: &usize| self.nodes[index].take().expect("the node is running");
         let nodes: Vec<Node> = indices.iter().map(take).collect();
         nodes.iter().for_each(|node| node.signal(libc::SIGKILL));
     }
 
     fn end(&mut self, index: usize, signal: i32) {
-        let mut node = self.nodes[index].take().expect("it runs");
+        let mut node = self.nodes[index].take().expect("the node is running");
         node.signal(signal);
         node.wait(RECOVERY_TIMEOUT);
     }
@@ -442,6 +442,6 @@ fn live_members(report: &StatusReport) -> impl Iterator<Item = &MemberReport> {
 
 /// The CPU time used by a process's main thread.
 fn cpu_time(pid: u32) -> Duration {
-    let times = fs::read_to_string(format!("/proc/{pid}/schedstat")).expect("it runs");
+    let times = fs::read_to_string(format!("/proc/{pid}/schedstat")).expect("the node is running");
     Duration::from_nanos(times.split(' ').next().and_then(|nanos| nanos.parse().ok()).unwrap())
 }

@@ -82,7 +82,7 @@ impl Load {
         }
         for (mount, root) in mounts.iter().enumerate() {
             let synced = load.appended.clone();
-            load.spawn(run, &format!("look {mount}"), root, random.fork(), move |work| {
+            load.spawn(run, &format!("log verifier {mount}"), root, random.fork(), move |work| {
                 work.verify_log(&synced)
             });
         }
@@ -168,7 +168,7 @@ impl Load {
             .and_then(|bytes| last_lines(&bytes, synced.len()))
         {
             Ok(last) if last == synced => println!(
-                "{} appended lines are there once each, in order",
+                "{} appended lines are present exactly once, in order",
                 synced.iter().sum::<u64>()
             ),
             Ok(last) => run.fail(format!(
@@ -567,7 +567,7 @@ impl Worker {
 fn file_number(metadata: &fs::Metadata) -> u32 {
     let session = metadata.ino() >> 32;
     let file = metadata.ino() as u32;
-    assert!(session < 1 << 8 && file < 1 << 24, "a soak makes fewer files");
+    assert!(session < 1 << 8 && file < 1 << 24, "the inode number does not fit in 32 bits");
     (session as u32) << 24 | file
 }
 

@@ -64,7 +64,7 @@ fn frozen_socket_path() {
 }
 
 #[test]
-fn frozen_headers_have_their_fields_in_their_places() {
+fn frozen_header_layout() {
     let names = Endpoints { cluster: ClusterId(6), sender: 7, receiver: 8 };
     for (kind, number) in [
         (FrameKind::Hello, 1),

@@ -128,9 +128,9 @@ fn substitute(template: TokenStream, bindings: &Bindings) -> TokenStream {
             },
             Part::Repeated(inner, separator) => {
                 let names = names(inner.clone());
-                let knows =
+                let binds_variable =
                     |one: &Bindings| names.iter().any(|name| one.variables.contains_key(name));
-                let fits = |all: &&Vec<Bindings>| all.first().is_some_and(knows);
+                let fits = |all: &&Vec<Bindings>| all.first().is_some_and(binds_variable);
                 for one in bindings.repeated.iter().find(fits).into_iter().flatten() {
                     output.extend(substitute(inner.clone(), one));
                     output.extend(separator.clone());

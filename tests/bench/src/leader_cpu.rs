@@ -236,8 +236,8 @@ fn wait_until_stable(client: &Client, nodes: &[Node]) -> Result<u32> {
         if report.epoch.0 != epoch || !is_upgraded {
             (epoch, since) = (report.epoch.0, Instant::now());
         } else if since.elapsed() >= STABLE_AFTER {
-            let leading = report.members.iter().find(|member| member.leader);
-            let address = leading.ok_or("no leader")?.member.address.to_string();
+            let leader_report = report.members.iter().find(|member| member.leader);
+            let address = leader_report.ok_or("no leader")?.member.address.to_string();
             let node = nodes.iter().find(|node| node.address == address);
             return Ok(node.ok_or("an unknown leader")?.pid());
         }

@@ -49,7 +49,7 @@ fn measure(count: u64, file_bytes: usize) -> Result<(f64, f64), Error> {
     let read = run_clients(&addresses, &files, |client, path, bytes| {
         let mut received = Vec::with_capacity(bytes.len());
         client.get(path.as_bytes(), &mut received)?;
-        assert!(received == bytes, "{path} came back changed");
+        assert!(received == bytes, "{path} has wrong data");
         Ok(())
     })?;
     Ok((write, read))
