@@ -22,7 +22,8 @@ pub struct Allocated {
 }
 
 /// Memory that a decoder may preallocate based on length prefixes alone: one string, plus 1 MiB for
-/// each enclosing list. Also covers an empty namespace.
+/// each enclosing list. This also allows for the empty namespace that a Raft snapshot loader starts
+/// with.
 const PREALLOCATED_BYTES_MAX: usize = limits::CONTROL_BODY_BYTES_MAX + (4 << 20);
 /// Memory allowed per input byte. Small enum variants are much larger in memory than on the wire,
 /// and buffers have spare capacity.

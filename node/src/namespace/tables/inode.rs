@@ -119,7 +119,7 @@ impl Backref {
         has_frozen_tag.then_some((InodeId((self.0.0 & !COPIED) >> 1), self.0.0 % 2 == 1))
     }
 
-    /// `is_counted`: whether the file is still in use, and so counts against the quota again.
+    /// `is_counted`: whether the unlinked file is still in use, and so counts against `quota`.
     pub fn removed_in(quota: InodeId, is_counted: bool) -> Backref {
         Backref(InodeId(REMOVED | quota.0 << 1 | u64::from(is_counted)))
     }
@@ -242,7 +242,8 @@ pub struct Sharing {
 }
 
 impl Sharing {
-    /// Records the quota of the directory's source, without enforcing it yet.
+    /// Records the quota settings of the directory that this one was cloned from, without enforcing
+    /// them yet.
     pub fn copy_quota(&mut self, policy: Option<QuotaPolicy>) {
         let counted = QuotaUsage::default();
         self.quota.0 =

@@ -44,7 +44,8 @@ pub enum Key {
     Writer(InodeId),
     Locks(InodeId),
     Xattr(InodeId, NameBytes),
-    /// The session, and the quota in which it has credit. See `ops/quota_credit.rs`.
+    /// The session, and a directory with a quota. Credit is the part of that quota reserved for the
+    /// session's buffered changes. See `ops/quota_credit.rs`.
     Credit(SessionId, InodeId),
 }
 
@@ -69,7 +70,7 @@ pub enum Record {
 pub struct Writer {
     /// The holder.
     pub session: SessionId,
-    /// The directory whose quota keeps headroom for this delegation; 0 for none.
+    /// The directory whose quota must leave room for the holder's buffered changes; 0 for none.
     pub quota: InodeId,
 }
 

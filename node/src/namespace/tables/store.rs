@@ -101,8 +101,9 @@ pub struct Store {
     pub(super) credits: BTreeMap<(SessionId, InodeId), QuotaUsage>,
     /// Derived: the unlinked files and snapshots that count against each quota. Zeros are omitted.
     pub(super) hidden_usage: BTreeMap<InodeId, QuotaUsage>,
-    /// Derived: each inode's part of `hidden_usage`. A rollback cannot tell it from the inode,
-    /// which may have changed without being indexed.
+    /// Derived: each inode's part of `hidden_usage`. A rollback cannot recompute this from the
+    /// inode, because a panic may have occurred between changing the inode and updating the
+    /// indexes.
     pub(super) hidden_inodes: BTreeMap<InodeId, (InodeId, QuotaUsage)>,
     /// While a session's buffered changes are applied: the earlier usage of each changed quota.
     pub(super) usage_before: Option<BTreeMap<InodeId, QuotaUsage>>,

@@ -48,6 +48,8 @@ fn closed_window_blocks_entries() {
     assert_eq!(receivers.collect::<Vec<_>>(), [open]);
 }
 
+/// With `batch_append`, raft-rs adds entries to a queued empty append message even if they do not
+/// follow that message's index.
 #[test]
 fn misbatched_append_is_rejected_and_resent() {
     let (mut world, [leader, follower, _]) = three_voters(23);

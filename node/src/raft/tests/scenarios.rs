@@ -1,5 +1,8 @@
 //! Scripted Raft scenarios that each test one property: leases, elections, configuration changes
-//! and halts.
+//! and halts (a member stops applying the log).
+//!
+//! A follower whose leader goes silent normally campaigns before the election timeout. It does not
+//! do so during a *hold-off*, which follows a leader change or a long gap between heartbeats.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -144,7 +147,8 @@ fn silent_leader_is_replaced_early_unless_it_is_new() {
 }
 
 /// Partitions the leader and another of five voters, as in a rack failure, and calls `prepare` on a
-/// survivor. Returns the median failover time in milliseconds, since a few messages are very late.
+/// survivor. Returns the median failover time in milliseconds. The median excludes outliers caused
+/// by simulated message delays.
 fn failover_time_after_rack_loss(prepare: impl Fn(&mut RaftGroup, Time)) -> u128 {
     let elect = |seed: u64| {
         let mut world = World::new(seed, 5);
@@ -245,7 +249,7 @@ fn learner_never_campaigns() {
     world.voters_wanted = 3;
     world.run_workload(Duration::from_secs(10));
     let leader = world.leader().expect("healthy nodes have a leader");
-    let learner = *world.group(leader).configuration().learners.first().expect("one has no vote");
+    let learner = *world.group(leader).configuration().learners.first().expect("a learner exists");
     world.partitioned = BTreeSet::from([learner]);
     world.run(world.now + Duration::from_secs(3));
     assert_eq!(world.group(learner).leader(), Some(leader));
@@ -272,7 +276,8 @@ fn leader_keeps_only_the_entries_that_a_member_lacks() {
 fn late_leader_triggers_hold_off() {
     for seed in 0..30 {
         let mut world = World::new(seed, 3);
-        // A delayed message could arrive during the first silence and hide it.
+        // If a delayed message arrived during the first partition, the follower would see no long
+        // gap between heartbeats and would not start a hold-off.
         world.has_stragglers = false;
         world.run_workload(Duration::from_secs(4));
         let old = world.leader().expect("three healthy nodes have a leader");
@@ -538,7 +543,7 @@ fn leader_without_progress_stays_if_an_election_would_not_help() {
     }
 }
 
-/// Exceeds `halt::LEADER_HALTS_MAX`.
+/// Announces one halt more than `halt::LEADER_HALTS_MAX`, so the oldest must be forgotten.
 #[test]
 fn remembered_leader_halts_are_bounded() {
     let mut world = World::new(1, 1);

@@ -1,4 +1,5 @@
-//! Tests of how the leader chooses Raft voters and learners. Node 1 is the leader.
+//! Tests of how the leader chooses Raft voters and learners. Node 1 is the leader. A standby is a
+//! learner that can replace a voter.
 
 use dfs_proto::random::Random;
 
@@ -74,7 +75,7 @@ fn replaces_dead_voter_only_with_standby() {
         plan(&standby, &[healthy(1), recently_dead, healthy(3), healthy(4)]),
         (ids(&[1, 2, 3]), ids(&[4]))
     );
-    // A voter that is no longer a member: its address has a new incarnation.
+    // Voter 2 is no longer a member, as happens when a node restarts under a new ID.
     assert_eq!(plan(&standby, &[healthy(1), healthy(3), healthy(4)]), (ids(&[1, 3, 4]), ids(&[])));
 }
 
@@ -98,7 +99,7 @@ fn replaces_draining_voter() {
         plan(&current(&[1, 2, 3], &[]), &[healthy(1), leaving, healthy(3)]).0,
         ids(&[1, 2, 3])
     );
-    // One of three voters is dead. A second may leave once it has handed over its chunks.
+    // Voter 3 is dead. Voter 2 is draining, and keeps its vote until it has handed over its chunks.
     assert_eq!(plan(&current(&[1, 2, 3], &[]), &[healthy(1), leaving, dead(3)]).0, ids(&[1, 2, 3]));
     let last = MemberStatus { handed_over: true, ..leaving };
     assert_eq!(
@@ -192,7 +193,7 @@ fn limits_metadata_nodes_to_eight() {
     assert_eq!(plan_eight(&eight, &twenty), planned, "a new node displaces no learner");
     twenty.remove(0);
     // A standby replaces a dead voter. Another node becomes a learner, and no learner is dropped
-    // until it has caught up.
+    // until the new one has caught up.
     twenty[1] = dead(2);
     twenty[8].caught_up = false;
     let after = (ids(&[1, 3, 4, 5, 6]), ids(&[7, 8, 9]));
@@ -262,14 +263,14 @@ fn data_nodes_change_id_one_at_a_time() {
     assert_eq!(plan(&before, &members, true), next.learners);
     members[8].has_sole_replicas = true;
     assert_eq!(plan(&before, &members, true), ids(&[6, 10]));
-    assert_eq!(plan(&next, &members, true), next.learners, "it has not taken its new id yet");
+    assert_eq!(plan(&next, &members, true), next.learners, "node 9 has no new ID yet");
     // Node 9 restarts as node 21, which is preferred over all other data nodes.
     members[8] = MemberStatus { needs_new_id: true, ..silent(9) };
     assert_eq!(plan(&next, &members, true), next.learners);
     members.remove(8);
     members.push(MemberStatus { caught_up: false, tiebreak: 9, ..healthy(21) });
     assert_eq!(plan(&next, &members, false), ids(&[6, 21]));
-    // A draining standby may merely be restarting.
+    // A draining standby may merely be restarting, so no data node is promoted to replace it.
     let next = current(&[1, 2, 3, 4, 5], &[6, 21]);
     members[5].leaving = true;
     assert_eq!(plan(&next, &members, true), next.learners);
@@ -288,11 +289,15 @@ fn full_voter_stays_unless_others_have_space() {
     assert_eq!(plan_eight(&before, &members).0, before.voters);
     (1..=3).for_each(|node| members[node as usize - 1] = healthy(node));
     members[2].live = false;
-    assert_eq!(plan_eight(&before, &members).0, before.voters, "one of them is silent");
+    assert_eq!(plan_eight(&before, &members).0, before.voters, "node 3 has space but is down");
     members[2].live = true;
     assert_eq!(plan_eight(&before, &members), (ids(&[1, 2, 3]), ids(&[])));
     let two = current(&[1], &[2]);
-    assert_eq!(plan_eight(&two, &[healthy(1), full(2)]).1, ids(&[2]), "the only other copy");
+    assert_eq!(
+        plan_eight(&two, &[healthy(1), full(2)]).1,
+        ids(&[2]),
+        "a full learner stays if it has the only metadata replica besides the leader's"
+    );
 }
 
 #[test]
@@ -301,7 +306,7 @@ fn promotion_waits_for_free_memory_report() {
     members[7] = dead(8);
     members[8].is_space_unknown = true;
     let before = current(&[1, 2, 3, 4, 5], &[6, 7, 8]);
-    assert_eq!(plan_eight(&before, &members).1, ids(&[6, 7]), "its place stays open");
+    assert_eq!(plan_eight(&before, &members).1, ids(&[6, 7]), "node 9 has not reported yet");
     members[8].is_space_unknown = false;
     assert_eq!(plan_eight(&before, &members).1, ids(&[6, 7, 9]));
 }
@@ -336,7 +341,7 @@ fn small_nodes_become_learners_only_with_space() {
     (1..=3).for_each(|node| members[node as usize - 1] = small(node));
     let before = current(&[1, 2, 3], &[4, 5, 6, 7, 8]);
     let (voters, learners) = plan_eight(&before, &members);
-    assert_eq!(voters, ids(&[1, 18, 19]), "the leader must first hand over");
+    assert_eq!(voters, ids(&[1, 18, 19]), "node 1 keeps its vote while it is the leader");
     let before = Configuration { voters, learners, ..Default::default() };
     let (voters, _) = plan_configuration(NodeId(18), &before, &members, EIGHT);
     assert_eq!(voters, ids(&[18, 19, 20]));
@@ -345,7 +350,7 @@ fn small_nodes_become_learners_only_with_space() {
 #[test]
 fn shrinks_to_three_voters_without_standbys() {
     let five = current(&[1, 2, 3, 4, 5], &[]);
-    // With one dead voter, the other four of five may lose one more, just like three of three.
+    // Five voters with one dead tolerate one more failure. Shrinking to three would gain nothing.
     assert_eq!(
         plan(&five, &[healthy(1), dead(2), healthy(3), healthy(4), healthy(5)]).0,
         five.voters
@@ -358,7 +363,7 @@ fn shrinks_to_three_voters_without_standbys() {
     assert_eq!(
         plan(&five, &[healthy(1), dead(2), recently_dead, healthy(4), healthy(5)]).0,
         five.voters,
-        "it may come back"
+        "node 3 may come back"
     );
     let standby = current(&[1, 2, 3, 4, 5], &[6]);
     assert_eq!(
