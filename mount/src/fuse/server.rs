@@ -77,6 +77,9 @@ pub struct Server {
     reply_tasks: VecDeque<Task<Server>>,
     /// The driver's settings, for the metrics.
     pub(crate) driver_options: driver::Options,
+    /// Whether to let dentries expire instead of invalidating them all. Linux revalidates an
+    /// expired dentry, but detaches every mount on or below an invalidated one.
+    pub(crate) keeps_submounts: bool,
     notifier: Option<Notifier>,
     /// Statistics of completed kernel requests, by operation.
     tallies: BTreeMap<&'static str, Tally>,
@@ -112,6 +115,7 @@ impl Server {
             calls: BTreeMap::new(),
             reply_tasks: VecDeque::new(),
             driver_options: driver::Options::default(),
+            keeps_submounts: false,
             notifier: None,
             tallies: BTreeMap::new(),
             next_token: 1,
@@ -265,7 +269,9 @@ impl Machine for Server {
                 self.requests.insert(token, running);
                 self.fs.on_request(now, token, context, request);
             }
-            Input::CanForgetAllNames(supported) => self.fs.set_can_forget_all_names(supported),
+            Input::CanForgetAllNames(supported) => {
+                self.fs.set_can_forget_all_names(supported && !self.keeps_submounts)
+            }
             Input::CanMapUncached(supported) => self.fs.set_can_map_uncached(supported),
             Input::KeepsInvalidNames(keeps) => self.fs.set_keeps_invalid_names(keeps),
             Input::Notifier(notifier) => self.notifier = Some(notifier),

@@ -64,6 +64,10 @@ struct RawArgs {
     #[arg(long, value_name = "N",
           value_parser = clap::value_parser!(u8).range(1..=limits::HOLDERS_MAX as i64))]
     max_replicas: Option<u8>,
+    /// Protect mounts inside this one, such as a container's other volumes, from being detached.
+    /// Changes in directories that several machines use may then take up to a second
+    #[arg(long, overrides_with = "keep_submounts")]
+    keep_submounts: bool,
     /// Serve this mount's metrics and the cluster status page over HTTP at this address. If the
     /// cluster has a secret, requests need a reader key (`dfs keygen --role reader`)
     #[arg(long, value_name = "ADDR", value_parser = parse_http_address)]
@@ -299,6 +303,7 @@ pub fn parse(
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ExtraArgs {
     pub max_replicas: Option<u8>,
+    pub keep_submounts: bool,
     pub threads: usize,
 }
 
@@ -307,9 +312,10 @@ pub(crate) fn parse_extra(
     words: &[OsString],
     environment: impl Fn(&str) -> Option<String>,
 ) -> Result<ExtraArgs, clap::Error> {
-    let RawArgs { max_replicas, threads, .. } = with_long_options(words.to_vec())?;
+    let RawArgs { max_replicas, keep_submounts, threads, .. } = with_long_options(words.to_vec())?;
     let default = || driver::default_threads(environment(driver::THREADS_VARIABLE));
-    Ok(ExtraArgs { max_replicas, threads: threads.map_or_else(default, Ok).or_else(usage_error)? })
+    let threads = threads.map_or_else(default, Ok).or_else(usage_error)?;
+    Ok(ExtraArgs { max_replicas, keep_submounts, threads })
 }
 
 /// Parses the command line, treating long options inside `-o` as regular arguments.
@@ -330,8 +336,8 @@ fn with_long_options(mut words: Vec<OsString>) -> Result<RawArgs, clap::Error> {
 
 /// Converts `op_timeout=20s` to `--op-timeout=20s`.
 fn long_option(word: &str) -> Option<OsString> {
-    if word == "insecure" {
-        return Some("--insecure".into());
+    if matches!(word, "insecure" | "keep_submounts" | "keep-submounts") {
+        return Some(format!("--{}", word.replace('_', "-")).into());
     }
     let (name, value) = word.split_once('=')?;
     let name = name.replace('_', "-");

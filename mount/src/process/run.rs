@@ -91,10 +91,14 @@ fn fail(message: &str) -> ExitCode {
 
 fn start(mut args: Args, extra: ExtraArgs) -> Result<(), String> {
     if args.options.remount {
-        if extra.max_replicas.is_some() {
+        let fixed = [
+            ("max_replicas=", extra.max_replicas.is_some()),
+            ("keep_submounts", extra.keep_submounts),
+        ];
+        for (option, _) in fixed.iter().filter(|(_, is_set)| *is_set) {
             let point = args.point.display();
             mounting::print_notice(&format!(
-                "{point}: max_replicas= is ignored on a remount; it applies to the next mount"
+                "{point}: {option} is ignored on a remount; it applies to the next mount"
             ));
         }
         return remount::change(&args.point, &args.options);
@@ -270,6 +274,7 @@ fn start_server(
     options.lock_time = args.http.is_some().then(driver::LockTime::default);
     let mut server = Server::new(fs, cluster_lost_sender);
     server.driver_options = options.clone();
+    server.keeps_submounts = extra.keep_submounts;
     let (server, thread) =
         driver::spawn_with("dfs-loop", server, secret, options).map_err(failed)?;
     let to_server = server.clone();
