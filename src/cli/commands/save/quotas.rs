@@ -48,8 +48,8 @@ impl PendingQuota {
         Some(PendingQuota { display_path: display_path.to_string(), set })
     }
 
-    /// Sets the quota, unless `destination` is already under one. In that case, returns a note for
-    /// the user.
+    /// Sets the quota. Returns a note for the user instead if `destination` is already under one,
+    /// or the directory is too deep to measure: one tenant's files must not block a whole restore.
     pub fn restore(self, client: &Client, destination: InodeId) -> Result<Option<String>, Failure> {
         let PendingQuota { display_path, set } = self;
         let outcome =
@@ -63,6 +63,10 @@ impl PendingQuota {
             Ok(true) => Ok(None),
             Ok(false) | Err(Status::InvalidArgument) => Ok(Some(format!(
                 "{display_path}: its quota was not restored, because another quota applies there"
+            ))),
+            Err(Status::Loop) => Ok(Some(format!(
+                "{display_path}: its quota was not restored, because its directories are nested \
+                too deeply; remove the deepest, then set the quota with `dfs quota`"
             ))),
             Err(status) => {
                 Err(Failure::status(format!("cannot set a quota on {display_path}"), status))
