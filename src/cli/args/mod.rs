@@ -49,7 +49,7 @@ root or the user who set the quota took them. Without --files, a quota allows on
 bytes, and at least 4096.
 
 Quotas cannot be nested. Non-root users can set quotas only on their own directories. Limits that \
-you omit are unchanged. Saves do not include quotas.";
+you omit are unchanged.";
 
 const STATUS_HELP: &str = "\
 Columns:
