@@ -28,11 +28,11 @@ pub fn is_marker(attribute: &[u8]) -> bool {
     [MARKER_XATTR, NODES_XATTR].contains(&attribute)
 }
 
-/// Whether the path selects only a directory's contents: `.`, `..`, `dir/.` or `/`.
+/// Whether the path selects only a directory's contents: `.`, `..`, `dir/.` or `/`. Trailing
+/// slashes make no difference.
 pub fn selects_contents(source: &OsStr) -> bool {
-    let bytes = source.as_bytes();
-    let last = bytes.split(|&byte| byte == b'/').next_back();
-    matches!(last, Some(b"." | b"..")) || bytes.iter().all(|&byte| byte == b'/')
+    let last = source.as_bytes().split(|&byte| byte == b'/').rfind(|name| !name.is_empty());
+    matches!(last, None | Some(b"." | b".."))
 }
 
 /// Returns the marker for copies of a local directory.
@@ -160,7 +160,7 @@ mod tests {
 
     #[test]
     fn trailing_dot_selects_contents() {
-        for content in [".", "..", "src/.", "src/..", "/"] {
+        for content in [".", "..", "src/.", "src/..", "/", "./", "../", "src/.//"] {
             assert!(selects_contents(OsStr::new(content)), "{content}");
         }
         for tree in ["src", "src/", "/src", ".src", "a/.src"] {
