@@ -165,6 +165,9 @@ pub enum ClusterCommand {
         dst: PathBuf,
         #[command(flatten)]
         options: copy::Options,
+        /// With --tar: keep all holes. By default, a file needs 8 MiB of holes to keep them
+        #[arg(long, requires = "tar", conflicts_with_all = ["recursive", "no_sparse"])]
+        sparse: bool,
         /// With --tar: store all holes as zeros. BusyBox and npm cannot extract sparse members
         #[arg(long, requires = "tar", conflicts_with = "recursive")]
         no_sparse: bool,

@@ -101,8 +101,12 @@ fn dispatch(
             print_either(json, || report.json(), || report.text())?;
             report.verdict()
         }
-        ClusterCommand::Get { path, dst, options, no_sparse } if options.tar => {
-            let holes = if *no_sparse { Holes::Zeros } else { Holes::Sparse };
+        ClusterCommand::Get { path, dst, options, sparse, no_sparse } if options.tar => {
+            let holes = match (sparse, no_sparse) {
+                (true, _) => Holes::Sparse,
+                (_, true) => Holes::Zeros,
+                _ => Holes::Auto,
+            };
             copy::archive::pack::run(store, &cwd.resolve(path)?, dst, holes)
         }
         ClusterCommand::Get { path, dst, .. } => get::run(store, &cwd.resolve(path)?, dst),

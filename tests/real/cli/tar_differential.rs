@@ -328,6 +328,23 @@ fn readers_without_sparse_support_miss_only_that_file() {
 }
 
 #[test]
+fn options_select_sparse_members() {
+    require!(Fuse, Tar);
+    let setup = Setup::new();
+    for (option, hole_bytes, is_sparse) in [
+        ("", (8 << 20) - 1, false),
+        ("", 8 << 20, true),
+        ("--no-sparse", 8 << 20, false),
+        ("--sparse", 64 << 10, true),
+    ] {
+        setup.run(&format!("truncate -s {hole_bytes} cluster/f"));
+        setup.run(&format!("./dfs get --tar {option} /f a.tar; tar -xf a.tar; cmp f cluster/f"));
+        let archive_bytes = fs::metadata(setup.path("a.tar")).unwrap().len();
+        assert_eq!(archive_bytes < hole_bytes, is_sparse, "{option} {hole_bytes}");
+    }
+}
+
+#[test]
 fn interoperates_with_npm() {
     require!(Fuse, Tar, Npm, Compressors);
     let setup = Setup::new();

@@ -26,12 +26,14 @@ use crate::tree::read::{self, Details};
 /// A batch is written when it reaches either of these limits.
 const BATCH_ENTRIES: usize = 512;
 const BATCH_BYTES: u64 = 32 << 20;
-/// BusyBox and npm cannot extract sparse members, so one must save at least this much.
+/// BusyBox and npm cannot extract sparse members, so by default one must save at least this much.
 const HOLE_BYTES_MIN: u64 = 8 << 20;
 
-/// How to store files with large holes.
+/// How to store files with holes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Holes {
+    /// As sparse members if that saves [`HOLE_BYTES_MIN`].
+    Auto,
     Sparse,
     Zeros,
 }
@@ -114,7 +116,7 @@ fn pack<W: Write>(
     packed?;
     let Packer { mut out, mut notes, has_sparse_members, .. } = packer;
     out.write_all(&[0; 2 * BLOCK]).and_then(|()| out.flush()).map_err(failed)?;
-    if has_sparse_members {
+    if has_sparse_members && holes == Holes::Auto {
         notes.push("the archive has sparse files; use --no-sparse for BusyBox or npm".to_string());
     }
     for note in &notes {
@@ -170,12 +172,14 @@ impl<W: Write> Packer<'_, W> {
     }
 
     fn ranges_to_store(&self, file: &Attributes) -> DataRanges {
-        if self.holes == Holes::Zeros || file.size < HOLE_BYTES_MIN {
-            return None;
-        }
+        let hole_bytes_min = match self.holes {
+            Holes::Auto if file.size >= HOLE_BYTES_MIN => HOLE_BYTES_MIN,
+            Holes::Auto | Holes::Zeros => return None,
+            Holes::Sparse => 1,
+        };
         let ranges = align_to_blocks(&data_ranges(self.client, file).ok()??, file.size);
         let stored: u64 = ranges.iter().map(|range| range.length).sum();
-        (file.size - stored >= HOLE_BYTES_MIN).then_some(ranges)
+        (file.size - stored >= hole_bytes_min).then_some(ranges)
     }
 
     /// Writes the current batch.
