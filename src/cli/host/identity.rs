@@ -16,7 +16,11 @@ pub fn identity() -> String {
 /// Identifies this process's namespace of the given kind, such as `mnt`, across machines and boots.
 pub fn namespace_id(kind: &str) -> String {
     let namespace = fs::read_link(format!("/proc/self/ns/{kind}")).unwrap_or_default();
-    format!("{} {}", read("/proc/sys/kernel/random/boot_id"), namespace.display())
+    format!("{} {}", boot_id(), namespace.display())
+}
+
+pub fn boot_id() -> String {
+    read("/proc/sys/kernel/random/boot_id")
 }
 
 fn read(path: &str) -> String {

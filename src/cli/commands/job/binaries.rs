@@ -87,15 +87,16 @@ impl Binaries {
         };
         let find = format!(
             "m=\"$(cat /proc/sys/kernel/random/boot_id) $(readlink /proc/self/ns/uts)\"; \
-            {each_base}; for t in $b/dfs-job-$u-*-{job_id}; do {enter}; \
+            {each_base}; for t in $b/dfs-job-$u-*-{job_id}; do {enter}; seen=1; \
             {is_ours} && s=$t && break 2; done; done 2>/dev/null"
         );
-        // Processes and mounts can outlive the directory. If there may be any, the helper has to
-        // check. The brackets keep the pattern from matching this script's own command line.
+        // Processes and mounts can outlive the directory, and a directory with another host name
+        // may be ours from before a reboot. In these cases, the helper has to check. The brackets
+        // keep the pattern from matching this script's own command line.
         let exit_if_clean = match purpose {
             Purpose::Up => String::new(),
             Purpose::Down => format!(
-                "[ $s ] || grep -qs \"{job_id}/[s]ecret\" /proc/[0-9]*/cmdline || \
+                "[ $seen ] || grep -qs \"{job_id}/[s]ecret\" /proc/[0-9]*/cmdline || \
                 grep -q \" fuse.dfs.*user_id=$u,\" /proc/mounts || {{ echo {NO_JOB}; exit 0; }};"
             ),
         };
@@ -112,8 +113,8 @@ impl Binaries {
         // The first `echo` terminates any partial line from the login shell. `serve` retries
         // `rmdir`, because on NFS the directory cannot be removed while the helper runs from it.
         format!(
-            "echo; u=$(id -u); n=dfs-job-$u-$(uname -n)-{job_id}; s=; {find}; {exit_if_clean} \
-            [ $s ] || {create}; cd /; \
+            "echo; u=$(id -u); n=dfs-job-$u-$(uname -n)-{job_id}; s=; seen=; {find}; \
+            {exit_if_clean} [ $s ] || {create}; cd /; \
             [ $s ] || {{ {missing}; }}; \
             has() {{ c=$( (cd $1 && cat dfs dfs-node dfs-mount) 2>/dev/null | sha256sum); \
             [ \"$c\" = \"{checksum}\" ]; }}; \

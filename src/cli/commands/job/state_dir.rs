@@ -17,6 +17,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use dfs_runtime::mountinfo;
 use dfs_runtime::timeout::Timeout;
 use nix::sys::signal::Signal;
 use nix::unistd::{Pid, geteuid};
@@ -30,6 +31,8 @@ use crate::host::process::{pids, program_name, shares_namespaces, start_time, us
 /// Candidate parents of the state directory. The first that allows executing files is used, with
 /// the user's home directory as the fallback.
 pub const BASES: [&str; 3] = ["/tmp", "/var/tmp", "/dev/shm"];
+/// File system types that no other machine writes to.
+const LOCAL_TYPES: [&str; 7] = ["btrfs", "ext3", "ext4", "overlay", "tmpfs", "xfs", "zfs"];
 /// Process names of a job's node and mount.
 const NODE: &str = "dfs-node";
 const MOUNT: &str = "dfs-mount";
@@ -89,14 +92,35 @@ fn parse_name(path: &Path) -> Option<(String, String)> {
 /// Returns the records of this user's jobs on this machine, including any from before a reboot.
 pub fn records() -> Vec<Record> {
     let bases = BASES.iter().map(PathBuf::from).chain(std::env::var_os("HOME").map(PathBuf::from));
-    let entries = bases.filter_map(|base| fs::read_dir(base).ok()).flatten().flatten();
     let own_record = |path: PathBuf| {
         let (host, _) = parse_name(&path)?;
-        check(&path).ok()?;
         read_record(&path)
             .filter(|record| host == identity::host_name() || record.host_id == host_id())
     };
-    entries.map(|entry| entry.path()).filter_map(own_record).collect()
+    let mut records: Vec<Record> = list(bases).filter_map(own_record).collect();
+    for stale in list(BASES).filter_map(|path| record_of_earlier_boot(&path)) {
+        if records.iter().all(|record| record.job.directory != stale.job.directory) {
+            records.push(stale);
+        }
+    }
+    records
+}
+
+/// Lists this user's state directories in `bases`, whichever host created them.
+fn list(bases: impl IntoIterator<Item: AsRef<Path>>) -> impl Iterator<Item = PathBuf> {
+    let entries = bases.into_iter().filter_map(|base| fs::read_dir(base).ok()).flatten().flatten();
+    let paths = entries.map(|entry| entry.path());
+    paths.filter(|path| parse_name(path).is_some() && check(path).is_ok())
+}
+
+/// Returns the record in `path` if this machine wrote it before a reboot, under any host name. Not
+/// for home directories, which may be exported to other hosts.
+fn record_of_earlier_boot(path: &Path) -> Option<Record> {
+    let record = read_record(path)?;
+    let (boot_id, _) = record.host_id.split_once(' ')?;
+    let mounts = mountinfo::read().ok()?;
+    let fs_type = &mountinfo::containing(&mounts, &path.canonicalize().ok()?)?.fs_type;
+    (boot_id != identity::boot_id() && LOCAL_TYPES.contains(&fs_type.as_str())).then_some(record)
 }
 
 /// Returns the job ID of each node and mount that this user runs here, with or without a record.
@@ -227,15 +251,19 @@ impl StateDir {
     /// Whether `pid` runs `program` for this job.
     fn is_ours(&self, pid: u32, program: &str) -> bool {
         let Some(path) = state_dir_of(pid, program) else { return false };
-        let job_id = |path| parse_name(path).map(|(_, job_id)| job_id);
-        let is_same_job = job_id(&path).is_some_and(|id| Some(id) == job_id(&self.path));
         match shares_namespaces(pid) {
             // The directory may have been deleted, and recreated under a new host name.
-            Some(true) => path == self.path || is_same_job,
+            Some(true) => path == self.path || self.is_same_job(&path),
             // An unrelated job can have the same path in a private `/tmp`.
             Some(false) => path == self.path && !self.differs_for(pid),
             None => path == self.path,
         }
+    }
+
+    /// Whether `path` names a state directory of this job, with any host name.
+    fn is_same_job(&self, path: &Path) -> bool {
+        let job_id = |path| parse_name(path).map(|(_, job_id)| job_id);
+        job_id(path).is_some_and(|id| Some(id) == job_id(&self.path))
     }
 
     /// Whether process `pid` sees a different directory at our path.
@@ -284,8 +312,26 @@ impl StateDir {
         }
     }
 
-    /// Removes the job's files and the directory.
+    /// Removes this directory, and any that the job left before a reboot under another host name.
     pub fn remove(&self) -> Result<(), String> {
+        self.remove_own()?;
+        let is_stale =
+            |path: &Path| self.is_same_job(path) && record_of_earlier_boot(path).is_some();
+        for path in list(BASES).filter(|path| is_stale(path)) {
+            let stale = StateDir::open(&path)?;
+            // A container that shares `/tmp` may be reusing it.
+            if stale.try_lock_exclusive()
+                && let Some(record) = record_of_earlier_boot(&path)
+            {
+                record.made.iter().rev().for_each(|path| _ = fs::remove_dir(path));
+                stale.remove_own()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the job's files and the directory.
+    fn remove_own(&self) -> Result<(), String> {
         for name in FILES {
             let _ = fs::remove_file(self.path.join(name));
         }
