@@ -10,14 +10,17 @@ hostname "$name"
 findmnt -rn -o TARGET,FSTYPE | while read -r mounted kind; do
     [[ $kind != fuse.* ]] || umount -l "$mounted" 2>/dev/null || true
 done
-mkdir "$own/tmp"
-mount -t tmpfs -o mode=1777 none "$own/tmp"
-for kept in "${@:3}" "$test"; do
-    [[ $kept = /tmp/* ]] || continue
-    mkdir -p "$own$kept"
-    mount --rbind "$kept" "$own$kept"
+# Jobs may keep state in any of these. If one were shared, other tests would report it as leftovers.
+for base in /var/tmp /dev/shm /tmp; do
+    mkdir -p "$own$base"
+    mount -t tmpfs -o mode=1777 none "$own$base"
+    for kept in "${@:3}" "$test"; do
+        [[ $kept = "$base"/* ]] || continue
+        mkdir -p "$own$kept"
+        mount --rbind "$kept" "$own$kept"
+    done
+    mount --rbind "$own$base" "$base"
 done
-mount --rbind "$own/tmp" /tmp
 mount -t tmpfs -o mode=755,dev none /run
 
 # An ordinary user, who may open /dev/fuse as on most machines.
