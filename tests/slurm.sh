@@ -9,6 +9,7 @@ if [[ -z ${DFS_INSIDE:-} && -z ${DFS_TREE:-} ]]; then
     # Needs the network of this machine, which is then left.
     DFS_TREE=$(mktemp -d "${TMPDIR:-/tmp}/dfs-slurm-XXXXXX")
     trap 'rm -rf --one-file-system "$DFS_TREE"' EXIT
+    chmod 755 "$DFS_TREE" # The setup of munge runs as an unprivileged user.
     echo "== a fresh Debian"
     names=fuse3,iproute2,procps,slurmctld,slurmd,slurm-client,munge,openssh-server
     debootstrap --variant=minbase --include=$names bookworm "$DFS_TREE" >"$DFS_TREE.log" ||
@@ -28,6 +29,7 @@ tree=$DFS_TREE nodes=(n1 n2 n3 n4) pids=()
 scratch=$(mktemp -d)
 mount -t tmpfs none "$scratch"
 install "$programs"/{dfs,dfs-node,dfs-mount} "$tree/usr/bin/"
+ln -sf /proc/self/mounts "$tree/etc/mtab" # For fusermount3. Normally systemd creates it.
 
 # on NODE COMMAND...: runs it there as the ordinary user ann, in her working directory.
 on() {
@@ -140,7 +142,8 @@ on n1 touch wait
 for end in cancelled "out of time"; do
     echo "== $end"
     on n1 sh -c 'rm -rf began-*'
-    if [[ $end == cancelled ]]; then job=$(submit); else job=$(submit --time=1); fi
+    # The job is signaled a minute before its time limit, and its tasks must be running by then.
+    if [[ $end == cancelled ]]; then job=$(submit); else job=$(submit --time=2); fi
     until [[ $(on n1 sh -c 'ls began-* 2>/dev/null | wc -l') == 4 ]]; do sleep 0.2; done
     [[ $end != cancelled ]] || on n1 scancel "$job"
     until [[ $(state "$job") != *RUNNING && $(state "$job") != *COMPLETING ]]; do sleep 0.5; done
