@@ -518,6 +518,9 @@ impl KernelCache {
             conditions.dentry_expiry = self.ttls.dentry_expiry(now, ino);
             conditions.directory_locked = self.requests.locks_directory(ino);
             conditions.just_listed = self.ttls.was_just_listed(now, ino);
+            if conditions.directory_locked || name == Some(None) {
+                self.ttls.on_contention(now, ino);
+            }
         }
         conditions.pages_locked = self.requests.locks_pages(ino);
         conditions.writeback_timeout =

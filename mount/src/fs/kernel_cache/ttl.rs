@@ -25,6 +25,9 @@ use crate::fs::requests::Listing;
 const _: () =
     assert!(limits::REPLY_PROCESSING_MAX.as_nanos() <= limits::RECALL_WAIT_MAX.as_nanos());
 
+/// How long a directory's dentries stay uncached after [`Ttls::on_contention`].
+const CONTENTION_PERIOD: Duration = Duration::from_secs(10);
+
 /// The session's leases. Each function returns the time until which an item may be cached, or
 /// `None` if no delegation covers it.
 pub struct Leases<'a> {
@@ -64,6 +67,9 @@ pub(super) struct Ttls {
     dentry_expiry: BTreeMap<InodeId, Time>,
     /// When each directory's last listing with nonzero TTLs was sent.
     listed: BTreeMap<InodeId, Time>,
+    can_invalidate_all_dentries: bool,
+    /// Until when each contended directory's dentries get no TTL.
+    contended: BTreeMap<InodeId, Time>,
     /// For the injected bug only: the latest lease on each inode, even if it was lost.
     lost_leases: Option<BTreeMap<InodeId, Time>>,
 }
@@ -82,8 +88,22 @@ impl Ttls {
     /// If the kernel cannot invalidate all dentries, a recall may have to wait for them to expire,
     /// so they get a shorter TTL.
     pub fn set_can_forget_all_names(&mut self, supported: bool) {
+        self.can_invalidate_all_dentries = supported;
         self.max_dentry_ttl =
             if supported { limits::KERNEL_ATTRIBUTES_TTL } else { limits::KERNEL_NAMES_TTL };
+    }
+
+    /// Records a recall that invalidating one dentry cannot satisfy. If such recalls have to wait
+    /// for dentries to expire, stops caching them in this directory, so that only the first waits.
+    pub fn on_contention(&mut self, now: Time, directory: InodeId) {
+        let is_cached = self.dentry_expiry(now, directory).is_some_and(|until| now < until);
+        if !self.can_invalidate_all_dentries && (is_cached || self.is_contended(now, directory)) {
+            self.contended.insert(directory, now + CONTENTION_PERIOD);
+        }
+    }
+
+    fn is_contended(&self, now: Time, directory: InodeId) -> bool {
+        self.contended.get(&directory).is_some_and(|&until| now < until)
     }
 
     /// Whether caching requires a lease.
@@ -140,6 +160,7 @@ impl Ttls {
     pub fn forget(&mut self, ino: InodeId) {
         self.dentry_expiry.remove(&ino);
         self.listed.remove(&ino);
+        self.contended.remove(&ino);
     }
 
     /// The TTL for the attributes in a reply.
@@ -165,6 +186,7 @@ impl Ttls {
         leases: &Leases,
     ) -> Duration {
         let lease = name.and_then(|name| (leases.name)(directory, name, ino));
+        let lease = lease.filter(|_| !self.is_contended(now, directory));
         let ttl = self.ttl(now, lease, self.max_dentry_ttl);
         if !ttl.is_zero() {
             // Add a margin, because the kernel starts the TTL only when it processes the reply, and
@@ -213,5 +235,33 @@ impl Ttls {
 
     fn ttl(&self, now: Time, lease: Option<Time>, max: Duration) -> Duration {
         lease.map_or(Duration::ZERO, |until| until.since(now)).min(max).max(self.relaxed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn contention_suspends_caching_only_if_recalls_must_wait() {
+        let leases = Leases { name: &|_, _, _| Some(Time::NEVER), ..Leases::NONE };
+        let name = Name::new("a").unwrap();
+        let [shared, other] = [InodeId(2), InodeId(3)];
+        let caches = |ttls: &mut Ttls, now, directory| {
+            !ttls.name(now, directory, Some(&name), None, &leases).is_zero()
+        };
+        for can_invalidate_all in [false, true] {
+            let ttls = &mut Ttls::new(Duration::ZERO);
+            ttls.set_can_forget_all_names(can_invalidate_all);
+            let mut now = Time::default();
+            assert!(caches(ttls, now, shared));
+            for _ in 0..3 {
+                ttls.on_contention(now, shared);
+                now = now + CONTENTION_PERIOD / 2;
+                assert_eq!(caches(ttls, now, shared), can_invalidate_all);
+                assert!(caches(ttls, now, other));
+            }
+            assert!(caches(ttls, now + CONTENTION_PERIOD / 2, shared));
+        }
     }
 }
