@@ -4,6 +4,7 @@
 //! An ID does not include the cluster ID, which changes with `dfs recover` and `dfs restore`.
 
 use std::fmt;
+use std::path::Path;
 
 use tonic::Status;
 
@@ -61,6 +62,12 @@ impl Id {
     pub fn of_existing(kind: Kind, text: &str) -> Result<Id, Status> {
         let invalid = || Status::not_found(format!("not the ID of a dfs {}", kind.word()));
         Id::parse(kind, text)?.ok_or_else(invalid)
+    }
+
+    /// The volume whose [`Id::data_path`] this is.
+    pub fn from_data_path(path: &Path) -> Option<Id> {
+        let id = Id::parse(Kind::Volume, path.parent()?.file_name()?.to_str()?).ok()??;
+        (path == Path::new(&id.data_path())).then_some(id)
     }
 
     pub fn kind(&self) -> Kind {

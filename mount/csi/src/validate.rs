@@ -49,13 +49,15 @@ impl Access {
             match flag {
                 "ro" => access.read_only = true,
                 "noexec" => access.noexec = true,
-                "rw" | "noatime" | "nosuid" | "nodev" => {} // The defaults.
+                "" | "defaults" | "rw" | "exec" | "async" | "nosuid" | "nodev" => {}
+                // As in `dfs-mount`, these have no effect, because reads never update access times.
+                "atime" | "noatime" | "nodiratime" | "relatime" | "strictatime" => {}
                 _ => {
                     // Omit the option's value, which may be a secret.
                     let name = flag.split('=').next().unwrap_or_default();
                     return Err(Status::invalid_argument(format!(
-                        "unsupported mount option '{name:.64}': expected ro, rw, noexec, noatime, \
-                        nosuid or nodev"
+                        "unsupported mount option '{name:.64}': only ro and noexec can be set per \
+                        volume"
                     )));
                 }
             }

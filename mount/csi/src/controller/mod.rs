@@ -154,7 +154,7 @@ impl Controller {
             let volume = store.get(id)?;
             let bytes = sizes.for_expanded(volume.bytes)?;
             if bytes > volume.bytes {
-                store.resize(id, volume.record.parameters.quota(bytes))?;
+                store.expand(id, volume.record.parameters.quota(bytes))?;
             }
             let capacity_bytes = signed(bytes);
             Ok(ControllerExpandVolumeResponse { capacity_bytes, node_expansion_required: false })

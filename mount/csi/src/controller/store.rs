@@ -106,6 +106,10 @@ impl Store {
             Err(Error { status: Cause::NotEmpty | Cause::Exists, .. }) => self
                 .find(id)?
                 .ok_or_else(|| Status::aborted(format!("{} exists but is incomplete", id.path()))),
+            // This must be final: Kubernetes cannot delete a snapshot whose creation is undecided.
+            Err(Error { status: Cause::Loop, .. }) => Err(Status::failed_precondition(format!(
+                "cannot create {id}: the directories in its source are nested too deeply"
+            ))),
             Err(error) => Err(to_status(error)),
         }
     }
@@ -137,8 +141,13 @@ impl Store {
         }
     }
 
-    pub fn resize(&self, id: &Id, limits: QuotaLimits) -> Result<(), Status> {
-        let set = |client: &Client| client.set_quota(id.data_path().as_bytes(), Some(limits));
+    /// Raises the volume's quota. Keeps a higher file limit that an administrator has set.
+    pub fn expand(&self, id: &Id, limits: QuotaLimits) -> Result<(), Status> {
+        let path = id.data_path().into_bytes();
+        let set = |client: &Client| {
+            let files = client.quota(&path)?.and_then(|old| old.limits.files).max(limits.files);
+            client.set_quota(&path, Some(QuotaLimits { files, ..limits }))
+        };
         if_found(self.session.with(set))?.ok_or_else(|| id.not_found())?;
         tracing::info!(bytes = limits.bytes, "expanded {id}");
         Ok(())

@@ -15,7 +15,7 @@ use rustix::mount::{MoveMountFlags, UnmountFlags, move_mount, unmount};
 use tonic::Status;
 
 use super::source::Bind;
-use crate::layout::Id;
+use crate::layout::{DATA, Id};
 
 /// Makes the check for a volume's other targets atomic with adding one.
 static PUBLISHING: Mutex<()> = Mutex::new(());
@@ -76,7 +76,7 @@ impl Target {
         let Some(path) = self.resolve()? else { return Ok(()) };
         // `replace` may have stacked several mounts.
         while let Some(current) = mounted_at(&mountinfo::read()?, &path) {
-            if !is_volume(current, id) {
+            if !is_volume(current, id) && !is_moved_volume(current) {
                 return Err(Status::failed_precondition(format!(
                     "the mount on {self} is not {id}"
                 )));
@@ -137,6 +137,12 @@ fn mounted_at<'a>(table: &'a [MountEntry], path: &Path) -> Option<&'a MountEntry
 
 fn is_volume(entry: &MountEntry, id: &Id) -> bool {
     entry.is_dfs() && entry.root == Path::new(&id.data_path())
+}
+
+/// Whether this is a volume that was renamed, for example to make room for `dfs restore`. The mount
+/// table shows only its new path, but its pods must remain deletable.
+fn is_moved_volume(entry: &MountEntry) -> bool {
+    entry.is_dfs() && entry.root.ends_with(DATA) && Id::from_data_path(&entry.root).is_none()
 }
 
 /// Covers a stale mount. Unmounting it first would expose the host directory to a container that

@@ -180,6 +180,20 @@ fn parameters_set_owner_mode_and_file_limit() {
 }
 
 #[test]
+fn expansion_never_lowers_the_file_limit() {
+    require!(Root);
+    let cluster = Cluster::start(1);
+    let controller = Driver::controller(&cluster.addresses());
+    controller.ok(create("a"));
+    cluster.dfs_ok(&["quota", "/csi/volumes/a/data", "8MiB", "--files", "5000"]);
+    for (bytes, files) in [(2 * SIZE, 5000), (4 * SIZE, 8192)] {
+        controller.ok(expand("a", bytes));
+        let quota = connect(&cluster).quota(b"/csi/volumes/a/data").unwrap().unwrap();
+        assert_eq!(quota.limits.files, Some(files));
+    }
+}
+
+#[test]
 fn refuses_an_unsuitable_root_directory() {
     require!(Root);
     let cluster = Cluster::start(1);
@@ -212,5 +226,10 @@ fn client_key_is_sufficient() {
     controller.ok(create("a"));
     controller.ok(expand("a", 2 * SIZE));
     controller.ok(snapshot("s", "a"));
+    // The commands of the chart's backup examples.
+    let backup = path("backup");
+    cluster.dfs_ok(&["--secret-file", key, "save", backup, "--keep=6", "--every=10m"]);
     controller.ok(delete("a"));
+    cluster.dfs_ok(&["--secret-file", key, "restore", backup, "/csi/volumes"]);
+    assert_eq!(controller.ok(expand("a", 1)).capacity_bytes, 2 * SIZE);
 }

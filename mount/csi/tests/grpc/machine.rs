@@ -67,8 +67,8 @@ impl Machine {
     pub fn start_mount(&mut self, cluster: &Cluster) {
         let _ = fs::create_dir(self.mount_point());
         let mut command = command("dfs-mount");
-        command.args(["-f", "-o", "allow_other,max_replicas=2", "--nodes", &cluster.addresses()]);
-        command.arg(self.mount_point());
+        command.args(["-f", "-o", "allow_other,keep_submounts,max_replicas=2"]);
+        command.args(["--nodes", &cluster.addresses()]).arg(self.mount_point());
         command.stderr(fs::File::create(self.temp.path().join("log")).unwrap());
         let pods = c_path(self.temp.path().join("pods"));
         let hide_pods = move || {
@@ -82,8 +82,12 @@ impl Machine {
         fs::read_to_string(self.temp.path().join("log")).unwrap_or_default()
     }
 
+    pub fn mount_pid(&self) -> u32 {
+        self.mount.as_ref().unwrap().0.id()
+    }
+
     pub fn signal_mount(&self, signal: i32) {
-        send_signal(self.mount.as_ref().unwrap().0.id(), signal);
+        send_signal(self.mount_pid(), signal);
     }
 
     pub fn wait_for_mount_exit(&mut self) {
@@ -120,8 +124,21 @@ pub fn mounts_on(path: &Path) -> Vec<MountEntry> {
 
 /// Runs a shell script in `directory` as an unprivileged user. Returns stderr if it fails.
 pub fn run_in_pod(directory: &Path, script: &str) -> Result<(), String> {
-    let mut shell = Command::new("sh");
-    shell.args(["-ec", script]).env("LC_ALL", "C").current_dir(directory).uid(1000).gid(1000);
+    run_shell(Command::new("sh").uid(1000).gid(1000), directory, script)
+}
+
+/// Like [`run_in_pod`], as root with the file capabilities that the Baseline level allows.
+pub fn run_in_root_pod(directory: &Path, script: &str) -> Result<(), String> {
+    let capabilities = "--bounding-set=-all,+chown,+dac_override,+fowner,+fsetid,+mknod,+setfcap";
+    run_shell(
+        Command::new("setpriv").args(["--inh-caps=-all", capabilities, "sh"]),
+        directory,
+        script,
+    )
+}
+
+fn run_shell(shell: &mut Command, directory: &Path, script: &str) -> Result<(), String> {
+    shell.args(["-ec", script]).env("LC_ALL", "C").current_dir(directory);
     let output = shell.output().map_err(|error| error.to_string())?;
     output.status.success().then_some(()).ok_or(String::from_utf8_lossy(&output.stderr).into())
 }

@@ -10,7 +10,7 @@ use tonic::Code;
 
 use crate::controller::connect;
 use crate::driver::{Driver, PATIENCE, concurrently};
-use crate::machine::{Machine, deploy, errno, mounts_on};
+use crate::machine::{Machine, deploy, errno, mounts_on, run_in_pod};
 use crate::requests::*;
 
 #[test]
@@ -158,16 +158,39 @@ fn restore_brings_back_lost_volumes() {
     controller.ok(clone("b", SourceKind::Snapshot, "s"));
     check("b");
 
-    // Once new volumes exist, old ones are restored individually.
+    // Once new volumes exist, the old ones are restored next to them.
     cluster.dfs_ok(&["rm", "-r", "/csi"]);
     controller.ok(create("c"));
     wait_until(PATIENCE, "the volume is gone", || {
         code(&machine.driver.call(&stats("a", &target))) == Code::NotFound
     });
-    cluster.dfs_ok(&["restore", backup, "/csi/volumes/a"]);
+    cluster.dfs_ok(&["restore", backup, "/csi/volumes"]);
     cluster.dfs_ok(&["restore", backup, "/csi/snapshots/s"]);
     check("a");
     assert_eq!(controller.ok(snapshot("s", "a")), taken);
+}
+
+#[test]
+fn deep_volume_does_not_block_restoring_the_others() {
+    require!(Fuse);
+    let cluster = Cluster::start(1);
+    let controller = Driver::controller(&cluster.addresses());
+    let machine = Machine::new(&cluster);
+    controller.ok(create("a"));
+    controller.ok(create("deep"));
+    run_in_pod(&machine.publish("deep"), &format!("mkdir -p {}", "d/".repeat(1001))).unwrap();
+    let refusal = controller.fails(Code::FailedPrecondition, snapshot("s", "deep"));
+    assert!(refusal.contains("too deeply"), "{refusal}");
+    let temp = TempDir::new();
+    let backup = temp.path().to_str().unwrap();
+    cluster.dfs_ok(&["save", backup]);
+    controller.ok(delete("a"));
+    controller.ok(delete("deep"));
+    let restored = cluster.dfs(&["restore", backup, "/csi/volumes"]);
+    assert!(restored.stderr().contains("deep/data: its quota was not"), "{}", restored.stderr());
+    restored.ok();
+    machine.publish("a");
+    machine.driver.fails(Code::FailedPrecondition, publish("deep", &machine.target("new")));
 }
 
 #[test]

@@ -9,7 +9,8 @@ use dfs_test_support::{names, random_bytes, require};
 use rustix::mount::{UnmountFlags, mount_bind, unmount};
 use tonic::Code;
 
-use crate::machine::{Machine, deploy, errno, mount_tmpfs, mounts_on, run_in_pod};
+use crate::driver::concurrently;
+use crate::machine::{Machine, deploy, errno, mount_tmpfs, mounts_on, run_in_pod, run_in_root_pod};
 use crate::requests::*;
 
 #[test]
@@ -55,7 +56,7 @@ fn flags_reach_the_host() {
         (NodePublishVolumeRequest { readonly: true, ..publish("a", &target) }, "ro"),
         (publish_as("a", &target, capability(Mode::MultiNodeReaderOnly, &[])), "ro"),
         (with_flags(&["noatime,ro", "rw"]), "ro"),
-        (with_flags(&["noexec"]), "noexec"),
+        (with_flags(&["defaults,relatime", "noexec"]), "noexec"),
     ] {
         machine.driver.ok(request);
         let [mount] = &mounts_on(&target)[..] else { panic!("expected one mount") };
@@ -129,14 +130,62 @@ fn pod_is_confined_to_its_volume_and_quota() {
     let target = machine.publish("a");
     for (script, error) in [
         ("cat ../record.json", "No such file"),
-        (&*format!("ls {}/csi/volumes", machine.mount_point().display()), "Permission denied"),
         ("setfattr -n trusted.dfs.quota -v bytes=999999999 .", "not permitted"),
         ("setfattr -x trusted.dfs.quota .", "not permitted"),
         ("setfattr -n user.dfs.replicas -v 3 .", "not permitted"),
-        ("head -c 9M /dev/urandom > large", "quota exceeded"),
+        ("mkdir -p .snap/a; head -c 9M /dev/urandom > .snap/a/large", "quota exceeded"),
+        ("rm -rf .snap; head -c 9M /dev/urandom > large", "quota exceeded"),
     ] {
-        let stderr = run_in_pod(&target, script).expect_err(script);
-        assert!(stderr.contains(error), "{script}: {stderr}");
+        for run in [run_in_pod, run_in_root_pod] {
+            let stderr = run(&target, script).expect_err(script);
+            assert!(stderr.contains(error), "{script}: {stderr}");
+        }
+    }
+    let refusal = run_in_pod(&machine.mount_point(), "ls csi/volumes").unwrap_err();
+    assert!(refusal.contains("Permission denied"), "{refusal}");
+    let refusal = run_in_root_pod(&target, "rm large; mknod null c 1 3; cat null").unwrap_err();
+    assert!(refusal.contains("cat: null: Permission denied"), "{refusal}");
+}
+
+/// Pods often mount one volume inside another. If Linux detached the inner one, the pod would
+/// silently use the directory below it.
+#[test]
+fn nested_volume_survives_changes_on_other_machines() {
+    require!(Fuse);
+    let (cluster, controller, first) = deploy();
+    let second = Machine::new(&cluster);
+    let [outer, inner, unrelated] = ["outer", "inner", "unrelated"].map(|id| {
+        controller.ok(create(id));
+        [&first, &second].map(|machine| machine.publish(id))
+    });
+    fs::write(inner[0].join("file"), "").unwrap();
+    let nested = outer[0].join("nested");
+    fs::create_dir(&nested).unwrap();
+    mount_bind(&inner[0], &nested).unwrap();
+    for volume in [&outer, &unrelated] {
+        concurrently(2, |machine| {
+            for number in 0..30 {
+                fs::write(volume[machine].join(format!("{machine}-{number}")), "").unwrap();
+                assert_eq!(names(&nested), ["file"]);
+            }
+        });
+    }
+    run_in_root_pod(&outer[1], "mkdir -p nested; chmod 700 nested").unwrap();
+    controller.ok(snapshot("s", "outer"));
+    first.publish("outer");
+    assert_eq!(names(&nested), ["file"]);
+}
+
+#[test]
+fn moved_volume_can_be_unpublished() {
+    require!(Fuse);
+    let (_cluster, controller, machine) = deploy();
+    for path in ["csi/volumes/a", "csi"].map(|path| machine.mount_point().join(path)) {
+        controller.ok(create("a"));
+        let target = machine.publish("a");
+        fs::rename(&path, path.with_extension("old")).unwrap();
+        machine.driver.ok(unpublish("a", &target));
+        assert!(!target.exists());
     }
 }
 
