@@ -1,6 +1,7 @@
 {{- $labels := include "dfs.labels" (list . "mount") }}
 {{- $maxReplicas := print "max_replicas=" .Values.nodes.replicas }}
-{{- $options := concat (list "allow_other" $maxReplicas) .Values.mount.options | join "," }}
+{{- $required := list "allow_other" "keep_submounts" $maxReplicas }}
+{{- $options := concat $required .Values.mount.options | join "," }}
 {{- if contains ",snapdir" $options }}
 {{- fail "mount.options: snapdir would let pods keep data outside their volume's quota" }}
 {{- end }}
