@@ -72,6 +72,16 @@ class Commands(unittest.TestCase):
             self.assertEqual(result.returncode, 1, result.stderr)
             self.assertRegex(result.stderr, r"cannot resolve \w+-0\.")
 
+    def test_backup_examples_get_as_far_as_connecting(self) -> None:
+        examples = Path("examples/deploy/chart/examples")
+        _, cron = yaml.safe_load_all((examples / "backup.yaml").read_text())
+        restore = yaml.safe_load((examples / "restore.yaml").read_text())
+        for pod in cron["spec"]["jobTemplate"]["spec"]["template"], restore:
+            [container] = pod["spec"]["containers"]
+            self.assertIn(f"'{container['image']}'", str(DEFAULT))
+            container["args"][:0] = container["command"]
+            self.assertIn("cannot resolve dfs-0.", run(*self.args(container)).stderr)
+
     def test_driver_starts(self) -> None:
         for _, _, container in workloads("dfs-csi"):
             command = ["timeout", "60", "dfs-csi", *self.args(container)]
