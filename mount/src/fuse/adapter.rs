@@ -402,8 +402,9 @@ impl Filesystem for FuseHandler {
             self.submit_with_permit(permit, req, request, PendingReply::Write(reply));
         };
         match &self.turns {
-            // The kernel writes mapped pages back asynchronously, so those writes stay in order.
-            Some(turns) if data.len() >= Job::BYTES_MIN && kind != WriteKind::Mapped => {
+            // Appends and writebacks of mapped pages must stay in order: the kernel may send the
+            // next one without waiting for the reply.
+            Some(turns) if data.len() >= Job::BYTES_MIN && kind == WriteKind::At => {
                 turns.pass(submit)
             }
             _ => submit(),

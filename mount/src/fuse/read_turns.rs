@@ -4,10 +4,10 @@
 //! reply to RELEASE or to read-ahead. An flock(2) right after close(2) could then overtake the
 //! RELEASE and conflict with the closed file's lock.
 //!
-//! Therefore only one thread reads, and it keeps its turn until it gets a large write. The next
-//! thread then reads while this one copies and submits the data. Overtaking a write is harmless,
-//! because whatever depends on it waits for its reply. The cost is that the kernel's copy of
-//! written data stays serial.
+//! Therefore only one thread reads, and it keeps its turn until it gets a large write at a fixed
+//! offset. The next thread then reads while this one copies and submits the data. Overtaking such a
+//! write is harmless, because whatever depends on it waits for its reply. The cost is that the
+//! kernel's copy of written data stays serial.
 //!
 //! fuser starts all threads reading, so turns begin once each has had one request. That many
 //! requests are too few to open, use and close a file.

@@ -1,9 +1,10 @@
 //! Mounts and clients with worker threads. `DFS_THREADS=3` enables them in all other tests too.
 
 use std::fs::{self, File};
-use std::os::unix::fs::FileExt;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::process::Command;
-use std::thread;
+use std::{io, ptr, thread};
 
 use dfs_test_support::http::get;
 use dfs_test_support::{Cluster, Mount, TempDir, command, free_port, random_bytes, require};
@@ -66,6 +67,43 @@ fn lock_does_not_overtake_close() {
         file = open('lock', 'ab', 0); fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)";
     let status = Command::new("python3").args(["-c", script]).current_dir(mount.path()).status();
     assert!(status.unwrap().success());
+}
+
+/// The kernel splits a long asynchronous write, and sends all parts at once.
+#[test]
+fn parts_of_asynchronous_append_stay_in_order() {
+    require!(Fuse);
+    let mount = Mount::with(&["--embedded=1", "--memory", "256MiB", "--threads", "3"]);
+    let path = mount.path().join("log");
+    let file = File::options().create(true).append(true).custom_flags(libc::O_DIRECT).open(&path);
+    let file = file.unwrap();
+    let content = random_bytes(1, 40 << 20);
+    content.chunks((2 << 20) + 4096).for_each(|record| write_with_aio(&file, record));
+    assert!(fs::read(path).unwrap() == content);
+}
+
+/// Writes with io_submit(2), and waits for the result.
+fn write_with_aio(file: &File, bytes: &[u8]) {
+    const IOCB_CMD_PWRITE: u16 = 1;
+    let check = |result: libc::c_long| assert!(result >= 0, "{}", io::Error::last_os_error());
+    let mut context: libc::c_ulong = 0;
+    // A `struct io_event`, whose third field is the result.
+    let mut event = [0_i64; 4];
+    // SAFETY: all pointers are valid until the write has completed.
+    unsafe {
+        let mut request: libc::iocb = std::mem::zeroed();
+        request.aio_lio_opcode = IOCB_CMD_PWRITE;
+        request.aio_fildes = file.as_raw_fd() as u32;
+        request.aio_buf = bytes.as_ptr() as u64;
+        request.aio_nbytes = bytes.len() as u64;
+        let one: libc::c_long = 1;
+        let forever = ptr::null::<libc::timespec>();
+        check(libc::syscall(libc::SYS_io_setup, one, &raw mut context));
+        check(libc::syscall(libc::SYS_io_submit, context, one, [&raw mut request].as_ptr()));
+        check(libc::syscall(libc::SYS_io_getevents, context, one, one, &raw mut event, forever));
+        check(libc::syscall(libc::SYS_io_destroy, context));
+    }
+    assert_eq!(event[2], bytes.len() as i64);
 }
 
 #[test]

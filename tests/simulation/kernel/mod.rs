@@ -265,7 +265,7 @@ impl Mount {
             if let (Request::Write { bytes, kind, .. }, Some(options)) =
                 (&request, self.workers.options)
                 && bytes.len() >= options.bytes_min
-                && *kind != WriteKind::Mapped
+                && *kind == WriteKind::At
             {
                 self.workers.start(now, Work::Request(token, context, request));
             } else {
