@@ -59,7 +59,9 @@ impl Cluster {
         (0..NODES).for_each(|index| cluster.start_node(index));
         for index in 0..MOUNTS {
             let addresses = cluster.addresses();
-            let mount = cluster.mount_host(index).inside(|| Mount::with(&["--nodes", &addresses]));
+            // Cover both ways of running a mount, however many cores this machine has.
+            let arguments = ["--nodes", &addresses, "--threads", ["0", "3"][index % 2]];
+            let mount = cluster.mount_host(index).inside(|| Mount::with(&arguments));
             cluster.mounts.push(mount);
         }
         cluster
