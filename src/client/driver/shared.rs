@@ -190,10 +190,10 @@ impl<M: Machine + 'static> Shared<M> {
         let needs_network_thread = deadline < state.wakes_at || state.machine.is_done();
         state.wakes_at = state.wakes_at.min(deadline);
         let handoffs = std::mem::take(&mut state.handoffs);
-        drop(guard);
         if let Some((total, started)) = measurement {
             total.add(clock::thread_cpu_time().saturating_sub(started));
         }
+        drop(guard);
         if needs_network_thread {
             self.loops[NETWORK_THREAD].wake_if_asleep();
         }
