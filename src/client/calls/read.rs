@@ -123,11 +123,16 @@ impl Read {
         cluster.query(query, RequestPurpose::Call(id));
     }
 
+    /// Whether the application will probably read the following bytes too.
+    fn is_sequential(&self) -> bool {
+        self.stream_bytes > 0 || self.map.range.length >= LARGE_BYTES_MIN
+    }
+
     /// Minimum length of the layout to request, for the benefit of later reads.
     fn query_length(&self, cluster: &mut Cluster) -> u64 {
         let ino = self.map.ino;
-        let continues = self.stream_bytes > 0 || self.map.range.length >= LARGE_BYTES_MIN;
-        let ahead = if continues { LAYOUT_PREFETCH_SLOTS * limits::SLOT_BYTES } else { 0 };
+        let ahead =
+            if self.is_sequential() { LAYOUT_PREFETCH_SLOTS * limits::SLOT_BYTES } else { 0 };
         // For random reads, the range grows only if cached attributes show an unchanged file.
         let data_version = cluster.attributes(ino).map(|attributes| attributes.data_version);
         let growth = match data_version {
@@ -157,7 +162,10 @@ impl Read {
     ) -> Result<bool, Status> {
         let (located, new_layout) = self.map.on_reply(answer, self.for_application)?;
         if let Some(NewLayout { layout, compactable }) = new_layout {
-            planner.on_hint(cluster.now(), self.map.ino, &compactable, &layout.extents);
+            // A small random read suffers only from the fragments within its own range. Counting
+            // the others would make a database rewrite a slot after every few page writes.
+            let extents = if self.is_sequential() { &layout.extents } else { &self.map.extents };
+            planner.on_hint(cluster.now(), self.map.ino, &compactable, extents);
             cluster.layouts.insert(self.map.ino, layout);
         }
         if !located {

@@ -222,3 +222,29 @@ fn synced_writes_are_compacted_once_when_idle() {
     assert_eq!(later.1, 2, "one chunk on two nodes");
     assert_eq!((cluster.inline_bytes(), cluster.stored()), (0, 2 * (writes / 2) * 4096));
 }
+
+/// A database would otherwise rewrite a whole slot after every few page writes.
+#[test]
+fn only_large_reads_compact_fragmented_slots_at_once() {
+    let mut cluster = Cluster::new(25, 3);
+    let writer = cluster.client();
+    let (ino, _) = cluster.create(writer);
+    for slot in 0..2 {
+        cluster.write(writer, ino, slot << 20, &content(slot, 1 << 20));
+    }
+    for page in 1..=6 {
+        cluster.write(writer, ino, (1 << 20) + (page << 14), &content(page, 4096));
+    }
+    let reader = cluster.writeback_client();
+    cluster.requests_for(reader, &[Call::Query(Query::Attributes { ino })]);
+    // Each miss doubles the range of the next layout query, until it reaches the second slot.
+    for page in (0..10).rev() {
+        cluster.read(reader, ino, page << 16, 4096);
+    }
+    cluster.run.run_for(SECOND);
+    assert_eq!(cluster.locate(writer, ino).extents.len(), 14);
+    let scanner = cluster.client();
+    cluster.read(scanner, ino, 0, 1 << 20);
+    cluster.run.run_for(SECOND);
+    assert_eq!(cluster.locate(writer, ino).extents.len(), 2);
+}
