@@ -344,6 +344,11 @@ pub(crate) fn plan(at: WriteAt, bytes: &Bytes, inline_max: usize) -> Vec<Piece> 
 /// Splits data at long runs of zeros. Returns each range and whether it is a hole. An all-zero
 /// buffer is one hole regardless of its length.
 fn split_at_holes(position: u64, bytes: &[u8]) -> Vec<(Range<usize>, bool)> {
+    // Each probe is a cache miss, so rule out holes first. A hole covers one of these spans.
+    let may_be_hole = |span: &[u8]| is_zero(&span[..span.len().min(ZERO_BLOCK_BYTES)]);
+    if !bytes.is_empty() && !bytes.chunks(HOLE_BYTES_MIN / 2).any(may_be_hole) {
+        return vec![(0..bytes.len(), false)];
+    }
     let mut segments: Vec<(Range<usize>, bool)> = Vec::new();
     let mut at = 0;
     while at < bytes.len() {

@@ -48,13 +48,15 @@ impl DirtyPages {
 
     /// Marks the pages of a byte range as dirty.
     pub(super) fn add(&mut self, offset: u64, length: usize) {
-        let (first, end) = pages::touched(offset, offset + length as u64);
-        for page in first..end {
+        let (mut page, end) = pages::touched(offset, offset + length as u64);
+        while page < end {
             let slot = self.slots.entry(page / PER_SLOT).or_default();
-            let word = (page % PER_SLOT / 64) as usize;
-            let bit = 1 << (page % 64);
-            self.count += u64::from(slot[word] & bit == 0);
-            slot[word] |= bit;
+            let word = &mut slot[(page % PER_SLOT / 64) as usize];
+            let count = (end - page).min(64 - page % 64);
+            let bits = u64::MAX >> (64 - count) << (page % 64);
+            self.count += u64::from((bits & !*word).count_ones());
+            *word |= bits;
+            page += count;
         }
     }
 

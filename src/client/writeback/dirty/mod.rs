@@ -712,6 +712,10 @@ impl DirtyFile {
                 }
                 let mut segment = self.remove(start);
                 segment.truncate(from);
+                // A stream will fill this slot too. Growing by doubling would copy it once more.
+                if from + part.len() > segment.capacity() && self.follows_whole_slot(start) {
+                    segment = with_slot_capacity(segment);
+                }
                 segment.extend_from_slice(&part);
                 (start, segment)
             }
@@ -725,6 +729,13 @@ impl DirtyFile {
             }
         }
         self.put(start, segment);
+    }
+
+    /// Whether a completely dirty slot ends at this offset.
+    fn follows_whole_slot(&self, offset: u64) -> bool {
+        let Some(previous) = offset.checked_sub(limits::SLOT_BYTES) else { return false };
+        self.segments.get(&previous).is_some_and(|bytes| is_whole(bytes))
+            || self.in_flight.last().is_some_and(|(at, bytes)| *at == previous && is_whole(bytes))
     }
 
     fn put(&mut self, start: u64, segment: BytesMut) {
@@ -760,7 +771,14 @@ pub(crate) fn freeze_trimmed(bytes: BytesMut) -> Bytes {
     Bytes::from(vec)
 }
 
-fn is_whole(bytes: &BytesMut) -> bool {
+/// Grows the buffer to exactly one slot, in place if the allocator can.
+fn with_slot_capacity(bytes: BytesMut) -> BytesMut {
+    let mut vec = Vec::from(bytes);
+    vec.reserve_exact(limits::SLOT_BYTES as usize - vec.len());
+    Bytes::from(vec).into()
+}
+
+fn is_whole(bytes: &[u8]) -> bool {
     bytes.len() as u64 == limits::SLOT_BYTES
 }
 
