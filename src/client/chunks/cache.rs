@@ -55,9 +55,12 @@ impl ChunkCache {
         let entry = self.entries.use_or_insert(hash, Entry::default);
         let end = offset + bytes.len() as u64;
         let before = entry.bytes;
-        entry.ranges.retain(|start, data| *start < offset || start + data.len() as u64 > end);
-        entry.ranges.insert(offset, bytes);
-        entry.bytes = entry.ranges.values().map(cost).sum();
+        let is_covered = |(start, data): &(&u64, &Bytes)| **start + data.len() as u64 <= end;
+        while let Some((&start, _)) = entry.ranges.range(offset..end).find(is_covered) {
+            entry.bytes -= entry.ranges.remove(&start).as_ref().map_or(0, cost);
+        }
+        entry.bytes += cost(&bytes);
+        entry.bytes -= entry.ranges.insert(offset, bytes).as_ref().map_or(0, cost);
         self.bytes = self.bytes + entry.bytes - before;
         while self.bytes > self.bytes_max {
             let Some((_, oldest)) = self.entries.pop_oldest() else { break };
