@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use dfs_proto::limits;
 use dfs_proto::status::Status;
-use dfs_proto::types::{Attributes, InodeId};
+use dfs_proto::types::{Attributes, FileKind, InodeId};
 use dfs_proto::wire::message::{Request, Response};
 use dfs_proto::wire::namespace::{Op, OpReply, Query};
 
@@ -131,10 +131,14 @@ impl Cluster {
         self.awaiting_open_reports.push(AwaitingReports { inos, has_more, call, op });
     }
 
-    /// Sends the deferred close of a file under a quota. The leader would otherwise consider the
-    /// unlinked file open, and keep counting it.
+    /// Releases what the session holds for an inode that is about to lose a link.
     pub(crate) fn release_before_unlink(&mut self, ino: InodeId) {
-        if self.cache.delegations.cached_attributes(ino).and_then(Attributes::quota).is_some() {
+        let Some(&attributes) = self.cache.delegations.cached_attributes(ino) else { return };
+        if attributes.links <= 1 || attributes.kind == FileKind::Directory {
+            self.cache.delegations.note_deleted(ino);
+        }
+        // Send a deferred close now, or the quota would keep counting the file as open.
+        if attributes.quota().is_some() {
             self.release_unlinked(&[ino], false);
         }
     }

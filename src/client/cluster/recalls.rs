@@ -201,10 +201,14 @@ impl Cluster {
         self.revoke(None, ino, Delegation::READ.with(Delegation::NAMES));
     }
 
-    /// Gives up the least recently used delegations if the session is over its limit. Returns
-    /// whether it did.
+    /// Gives up the least recently used delegations if the session is over its limit, or else those
+    /// on deleted inodes. Returns whether it gave up any.
     pub(crate) fn return_surplus(&mut self) -> bool {
-        let surplus = self.cache.delegations.surplus(limits::CLIENT_GIVE_UP_MAX);
+        let mut surplus = self.cache.delegations.surplus(limits::CLIENT_GIVE_UP_MAX);
+        if surplus.is_empty() {
+            let is_open = |ino| self.open_inodes.is_open(ino);
+            surplus = self.cache.delegations.take_deleted(limits::CLIENT_GIVE_UP_MAX, is_open);
+        }
         if surplus.is_empty() {
             return false;
         }

@@ -17,7 +17,7 @@
 //! A new leader extends the lease only after the client has *reclaimed* its volatile delegations by
 //! listing them. A client whose lease has expired drops them instead.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use dfs_proto::limits;
@@ -43,6 +43,11 @@ const IDLE_WRITERS_RETURNED: usize = 1024;
 /// Prefetching is disabled if the delegation limit is below this. One listing can add
 /// `READDIR_ENTRIES_MAX` delegations, which would evict the working set.
 const PREFETCH_INODES_MIN: usize = 8 * limits::READDIR_ENTRIES_MAX;
+/// Delegations on deleted inodes are returned once there are enough to be worth a request.
+const DELETED_MIN: usize = 64;
+/// Maximum number of them per lease renewal, so that mass deletion is not slowed down. The rest are
+/// left to LRU eviction.
+const DELETED_MAX: usize = 1024;
 
 /// The delegations on one inode, and the metadata cached under them.
 #[derive(Debug, Default)]
@@ -88,6 +93,10 @@ pub(crate) struct DelegationTable {
     writers: usize,
     /// Write delegation states, for inodes that are not in the default state.
     writes: BTreeMap<InodeId, WriteState>,
+    /// Inodes that this session has deleted. The leader never recalls their delegations.
+    deleted: BTreeSet<InodeId>,
+    /// Those that were deleted before the latest lease renewal.
+    deleted_due: BTreeSet<InodeId>,
 }
 
 impl DelegationTable {
@@ -113,6 +122,9 @@ impl DelegationTable {
         self.lease.term = term;
         self.lease.generation = generation;
         self.lease.until = self.lease.until.max(sent + LEASE);
+        if self.deleted.len() >= DELETED_MIN {
+            self.deleted_due = std::mem::take(&mut self.deleted);
+        }
         generation > expected
     }
 
@@ -312,6 +324,37 @@ impl DelegationTable {
         old.filter(|(_, rights)| !rights.contains(Delegation::WRITE))
             .take(count.min(excess + self.inodes_max / 4))
             .collect()
+    }
+
+    /// Called when this session removes the inode's last link.
+    pub(crate) fn note_deleted(&mut self, ino: InodeId) {
+        if self.deleted.len() < DELETED_MAX && self.held(ino).intersects(VOLATILE) {
+            self.deleted.insert(ino);
+        }
+    }
+
+    /// Like [`Self::surplus`], but picks deleted inodes that are no longer in use.
+    pub(crate) fn take_deleted(
+        &mut self,
+        count: usize,
+        is_open: impl Fn(InodeId) -> bool,
+    ) -> Vec<(InodeId, Delegation)> {
+        let mut unused = Vec::new();
+        while unused.len() < count
+            && self.returning.is_empty()
+            && let Some(ino) = self.deleted_due.pop_first()
+        {
+            let Some(held) = self.held.get(&ino) else { continue };
+            if held.attributes.is_some_and(|attributes| attributes.links > 0) {
+                continue; // The deletion failed.
+            }
+            if held.rights.contains(Delegation::WRITE) || is_open(ino) {
+                self.note_deleted(ino);
+            } else {
+                unused.push((ino, held.rights));
+            }
+        }
+        unused
     }
 
     /// If the session holds write delegations on too many files, picks least recently used files
@@ -533,6 +576,27 @@ mod tests {
         assert_eq!(table.surplus(1), [(InodeId(3), Delegation::READ)]);
         table.revoke(InodeId(3), Delegation::NONE);
         assert!(table.surplus(1).is_empty());
+    }
+
+    #[test]
+    fn deleted_inodes_are_returned_in_bounded_batches() {
+        for (deleted, returned) in [
+            (DELETED_MIN - 1, 0),
+            (DELETED_MIN, DELETED_MIN - 2),
+            (DELETED_MAX + 1, DELETED_MAX - 2),
+        ] {
+            let mut table = DelegationTable::new();
+            table.grant_write(InodeId(1));
+            let is_open = |ino| ino == InodeId(2);
+            for ino in (1..=deleted as u64).map(InodeId) {
+                table.grant(read(ino));
+                table.note_deleted(ino);
+            }
+            assert!(table.take_deleted(usize::MAX, is_open).is_empty());
+            table.on_renewed(second(0), Term::default(), 1);
+            assert_eq!(table.take_deleted(usize::MAX, is_open).len(), returned);
+            assert!(table.deleted.contains(&InodeId(1)) && table.deleted.contains(&InodeId(2)));
+        }
     }
 
     #[test]
