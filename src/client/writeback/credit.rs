@@ -100,22 +100,15 @@ impl Credits {
         self.spend(cluster, dirty, quota, QuotaUsage { names: 0, blocks })
     }
 
-    /// Spends credit on the journal entry that is about to be appended.
-    pub(super) fn spend_on_entry(
-        &mut self,
-        cluster: &mut Cluster,
-        dirty: &DirtyFiles,
-        quota: InodeId,
-        cost: QuotaUsage,
-    ) -> ReserveOutcome {
-        let outcome = self.spend(cluster, dirty, quota, cost);
-        if let (ReserveOutcome::Reserved, Some(credit)) = (outcome, self.by_quota.get_mut(&quota)) {
-            credit.journaled.push_back((cluster.requests.journal.newest() + 1, cost));
+    /// Records that `cost` was spent on the journal entry with this number.
+    pub(super) fn note_journaled(&mut self, quota: InodeId, number: u64, cost: QuotaUsage) {
+        if let Some(credit) = self.by_quota.get_mut(&quota) {
+            credit.journaled.push_back((number, cost));
         }
-        outcome
     }
 
-    fn spend(
+    /// Spends credit if there is enough, and requests more before it runs out.
+    pub(super) fn spend(
         &mut self,
         cluster: &mut Cluster,
         dirty: &DirtyFiles,

@@ -420,14 +420,18 @@ impl Writeback {
         self.credits.announce(cluster, &self.dirty, ino);
     }
 
-    /// See [`Credits::spend_on_entry`].
+    /// Spends credit on the journal entry that is about to be appended.
     pub(crate) fn spend_on_entry(
         &mut self,
         cluster: &mut Cluster,
         quota: InodeId,
         cost: QuotaUsage,
     ) -> ReserveOutcome {
-        self.credits.spend_on_entry(cluster, &self.dirty, quota, cost)
+        let outcome = self.credits.spend(cluster, &self.dirty, quota, cost);
+        if matches!(outcome, ReserveOutcome::Reserved) {
+            self.credits.note_journaled(quota, cluster.requests.journal.newest() + 1, cost);
+        }
+        outcome
     }
 
     /// Like [`Self::on_reserved`], for the reply to a credit request.
