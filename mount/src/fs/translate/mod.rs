@@ -210,9 +210,10 @@ impl Translator {
                 result => self.send_result(token, ReplyKind::Xattr, result),
             },
             Continuation::Space { token } => quotas::on_statfs(calls, token, result),
-            Continuation::CheckWritable { ino, open } => {
-                opens.on_checked(calls, set_id, ino, open, result)
-            }
+            Continuation::CheckWritable { ino, open } => match result {
+                Ok(_) => opens.on_writable(calls, set_id, ino, open),
+                Err(status) => opens.on_open_failed(calls, open, status),
+            },
             Continuation::Open { ino, open } => opens.on_opened(calls, set_id, ino, open, result),
             Continuation::Truncate { ino, open } => opens.on_truncated(calls, ino, open, result),
             Continuation::Background | Continuation::Unlock => {}

@@ -65,18 +65,14 @@ impl Opens {
         }
     }
 
-    /// Handles the cluster's answer to whether a file is writable.
-    pub fn on_checked(
+    /// Continues an open once the cluster has confirmed that the file has left its snapshot.
+    pub fn on_writable(
         &mut self,
         calls: &mut Calls,
         set_id: &SetIdBits,
         ino: InodeId,
         open: PendingOpen,
-        result: Result<dfs_client::Reply, Status>,
     ) {
-        if let Err(status) = result {
-            return self.on_open_failed(calls, open, status);
-        }
         self.read_only.forget(ino);
         self.begin(calls, set_id, ino, open);
     }
@@ -290,7 +286,7 @@ impl Opens {
     }
 
     /// Handles a failed open, for example of a deleted file or after a timeout.
-    fn on_open_failed(&mut self, calls: &mut Calls, open: PendingOpen, status: Status) {
+    pub fn on_open_failed(&mut self, calls: &mut Calls, open: PendingOpen, status: Status) {
         match open.creation {
             // The existing file was deleted, so retry the create.
             Some(mut creation) if status == Status::Stale => {
