@@ -1,6 +1,7 @@
 //! `dfs snapshot` without a name: lists directory snapshots and how much space each one retains.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, IsTerminal};
 use std::time::Duration;
 
 use dfs_client::{Client, Totals};
@@ -222,18 +223,26 @@ fn unshared_blocks(client: &Client, old: &Attributes, new: &Attributes) -> Resul
     Ok(bytes.div_ceil(BLOCK_BYTES).min(old.attributes.blocks))
 }
 
+/// The output of `dfs snapshot`. Scripts expect the path as both the fourth and the last field, so
+/// only a terminal gets the `METADATA` column. Elsewhere, the heading has the total.
 pub fn text(all: &[Snapshot]) -> String {
-    let head = ["SIZE", "ONLY THERE", "AGE", "METADATA", "PATH"].map(str::to_string).to_vec();
+    let has_column = io::stdout().is_terminal();
+    let mut head = ["SIZE", "ONLY THERE", "AGE"].map(str::to_string).to_vec();
+    head.extend(has_column.then(|| "METADATA".to_string()));
+    head.push(match all.iter().filter_map(|snapshot| snapshot.metadata).sum() {
+        total @ 1.. if !has_column => {
+            format!("PATH  (total metadata: {})", format::size_text(total))
+        }
+        _ => "PATH".to_string(),
+    });
     let row = |Snapshot { path, totals, retained, metadata, age, is_partial }: &Snapshot| {
         let note = if *is_partial { "  (missing changes from an unresponsive mount)" } else { "" };
-        let size = format::size_text(totals.bytes);
-        vec![
-            size,
-            format::size_text(*retained),
-            format::duration_text(*age),
-            metadata.map_or("-".to_string(), format::size_text),
-            format!("{path}{note}"),
-        ]
+        let mut cells = [totals.bytes, *retained].map(format::size_text).to_vec();
+        cells.push(format::duration_text(*age));
+        cells.extend(has_column.then(|| metadata.map_or("-".to_string(), format::size_text)));
+        // Any user can name a snapshot, and must not be able to forge rows.
+        cells.push(path.replace(char::is_control, "?") + note);
+        cells
     };
     format::table(&[vec![head], all.iter().map(row).collect()].concat())
 }

@@ -43,6 +43,11 @@ fn listing_takes_fewer_requests_than_there_are_snapshots() {
         assert_eq!(row["only_there"], 512 * (COUNT - index), "{row}");
         assert!(row["metadata_bytes"].as_u64() > Some(1000), "{row}");
     }
+    cluster.dfs_ok(&["mv", "/.snap/001", "/.snap/two\nlines"]);
+    let table = String::from_utf8(cluster.dfs_ok(&["snapshot"])).unwrap();
+    let lines: Vec<&str> = table.lines().collect();
+    assert!(lines[0].contains("metadata") && lines.len() as u64 == COUNT + 1, "{table}");
+    assert_eq!(lines[1].split_whitespace().skip(3).collect::<Vec<_>>(), ["/.snap/000"]);
     for path in ["/typo", "/0/f"] {
         assert!(cluster.dfs(&["snapshot", path]).failed().contains(path));
     }
