@@ -13,6 +13,7 @@ use dfs_proto::wire::namespace::{Op, SetAttributes, SetTime, WriteAt};
 
 use super::copy::local;
 use super::copy::local_reader::DataReader;
+use super::df::name_shortage;
 use super::mkdir::missing_directory;
 use crate::failure::Failure;
 use crate::interrupt::{self, Input};
@@ -39,7 +40,7 @@ pub fn run(store: &Store, sources: &[PathBuf], path: &TreePath) -> Result<(), Fa
     for src in sources {
         let target = put_target(store, path, src)?;
         if let Err(failure) = put(store, src, &target) {
-            failures.push(failure.to_string());
+            failures.push(name_shortage(store, failure).to_string());
             // Continue, unless the command was canceled or the cluster is gone.
             if interrupt::check().is_err() || sources.len() == 1 || store.lookup(path).is_err() {
                 break;

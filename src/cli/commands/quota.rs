@@ -4,14 +4,16 @@ use std::io::{self, Write};
 use std::iter;
 
 use dfs_client::{Error, Quota, QuotaLimits};
+use dfs_proto::level::Needs;
 use dfs_proto::status::Status;
 use dfs_proto::types::FileKind;
+use dfs_proto::wire::namespace::{Query, QueryReply};
 use dfs_runtime::options::parse_size;
 use serde_json::{Value, json};
 
 use crate::failure::Failure;
 use crate::output::format;
-use crate::store::{Store, TreePath};
+use crate::store::{Store, TreePath, subtrees};
 
 /// The quota that applies to a directory.
 pub struct QuotaInfo {
@@ -50,6 +52,8 @@ pub fn set(
     if is_exceeded {
         let text = "already over quota; nothing can be added until usage drops below the limit";
         _ = writeln!(io::stderr(), "dfs: {}: {text}", path.display());
+    } else {
+        warn_of_implied_limit(store, &info);
     }
     Ok(info)
 }
@@ -58,9 +62,25 @@ pub fn set(
 pub fn find(store: &Store, path: &TreePath) -> Result<QuotaInfo, Failure> {
     let info = find_committed(store, path)?;
     // Measuring makes the mounts flush. If it fails, the usage is about a second old.
-    match info.quota.map(|quota| store.client().totals_at(quota.directory)) {
-        Some(Ok(_)) => find_committed(store, path),
-        _ => Ok(info),
+    let info = match info.quota.map(|quota| store.client().totals_at(quota.directory)) {
+        Some(Ok(_)) => find_committed(store, path)?,
+        _ => info,
+    };
+    warn_of_implied_limit(store, &info);
+    Ok(info)
+}
+
+/// A quota without a file limit has one that follows from its size. The table does not show it, so
+/// explain why creates fail once it is reached.
+fn warn_of_implied_limit(store: &Store, QuotaInfo { quota_root, quota, .. }: &QuotaInfo) {
+    if let Some(Quota { directory, limits: QuotaLimits { files: None, .. }, .. }) = quota
+        && let Ok(QueryReply::Space(space)) =
+            store.client().query(Query::SpaceIn(Needs(*directory)))
+        && space.inodes_available == 0
+        && store.space().is_ok_and(|cluster| cluster.inodes_available > 0)
+    {
+        let text = "a quota of this size allows no more files; raise that limit with --files";
+        _ = writeln!(io::stderr(), "dfs: {quota_root}: {text}");
     }
 }
 
@@ -116,7 +136,7 @@ fn explain(what: &str, path: &TreePath, Error { status, .. }: Error) -> Failure 
         Status::NotPermitted => Failure::new(format!(
             "{what}: {status}; you must own the directory, and root must not have set its quota"
         )),
-        status => Failure::status(what, status),
+        status => subtrees::explain(what, status),
     }
 }
 

@@ -14,7 +14,10 @@ use crate::store::{Store, TreePath, subtrees};
 pub fn remove(store: &Store, path: &TreePath, recursive: bool) -> Result<(), Failure> {
     let attributes = store.find(path)?;
     if !recursive || attributes.kind != FileKind::Directory {
-        return store.remove(path, attributes.kind);
+        return store.remove(path, attributes.kind).map_err(|error| match error {
+            Failure::NoSpace(_) => failure(path, Status::NoSpace),
+            error => error,
+        });
     }
     if path.name().is_none() {
         remove_contents(store, path, ROOT)?;
@@ -44,6 +47,11 @@ fn failure(path: &TreePath, status: Status) -> Failure {
         Status::NotEmpty => {
             Failure::new(format!("{what}: {status}; another client is adding entries to it"))
         }
+        // Only copy-on-write in a fork makes a removal need space.
+        Status::NoSpace => Failure::status(
+            format!("{what} from its fork (`dfs rm -r` can remove the whole fork)"),
+            status,
+        ),
         status => Failure::status(what, status),
     }
 }

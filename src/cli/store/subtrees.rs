@@ -45,6 +45,10 @@ pub fn explain(what: String, status: Status) -> Failure {
         Status::NotPermitted => Failure::new(format!(
             "{what}: {status}; you must own the directory and all its contents"
         )),
+        // Resolving the path can also fail with this status.
+        Status::Loop => {
+            Failure::new(format!("{what}: directories are nested too deeply, or {status}"))
+        }
         status => Failure::status(what, status),
     }
 }

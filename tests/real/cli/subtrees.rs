@@ -415,7 +415,9 @@ fn forks_that_fill_the_cluster_can_be_found_and_removed() {
         let unlink = |fork| fs::remove_file(root.join(format!("{fork}/0"))).is_ok();
         let unlinked = (0..FORKS).take_while(|fork| unlink(*fork)).count();
         let refused = cluster.dfs(&["rm", &format!("/{unlinked}/0")]).failed();
-        assert!(refused.contains(advice), "{refused}");
+        assert!(refused.contains(advice) && refused.contains("dfs rm -r"), "{refused}");
+        let refused = cluster.dfs(&["put", "/etc/passwd", "/new"]).failed();
+        assert!(refused.contains(advice) && refused.contains("of 64.0MiB"), "{refused}");
 
         let space = cluster.dfs_json(&["df"]);
         assert_eq!(space["available"], 0);

@@ -149,8 +149,15 @@ fn restore(
     });
     match restored {
         Ok(damaged) => {
-            if let Destination::Into { directory, is_empty: true } = destination {
-                notes.extend(set_policy(client, directory.ino, path.display(), &saved_entry)?);
+            match destination {
+                Destination::Into { directory, is_empty: true } => {
+                    notes.extend(set_policy(client, directory.ino, path.display(), &saved_entry)?)
+                }
+                Destination::Into { .. } if saved_entry.has_policy() => notes.push(format!(
+                    "{}: was not empty, so its quota and replica count were left unchanged",
+                    path.display()
+                )),
+                _ => {}
             }
             let damaged = summary.damaged.into_iter().chain(damaged).collect::<BTreeSet<_>>();
             let files = summary.files;
