@@ -209,6 +209,51 @@ fn user_cannot_keep_more_than_quota() {
 }
 
 #[test]
+fn removed_snapshots_count_only_while_they_are_open() {
+    require!(Fuse, Root);
+    let cluster = Cluster::start(1);
+    let mount = Mount::with(&["--nodes", &cluster.addresses(), "-o", "snapdir"]);
+    wait_for_quota_support(&cluster);
+    let home = mount.path().join("box");
+    fs::create_dir(&home).unwrap();
+    std::os::unix::fs::chown(&home, Some(1001), None).unwrap();
+    cluster.dfs_ok(&["quota", "/box", "256KiB"]);
+    as_user(&home, "mkdir d; head -c 100K /dev/urandom >d/f").unwrap();
+    let mut open = Vec::new();
+    wait_until(Duration::from_secs(30), "snapshots are refused", || {
+        if let Err(error) = as_user(&home, "mkdir d/.snap/s") {
+            return error.contains("quota exceeded");
+        }
+        open.push(File::open(home.join("d/.snap/s/f")).unwrap());
+        as_user(&home, "rmdir d/.snap/s").unwrap();
+        false
+    });
+    assert!(open.len() >= 2);
+    drop(open);
+    let is_taken = || as_user(&home, "mkdir d/.snap/s").is_ok();
+    wait_until(Duration::from_secs(30), "snapshots are allowed again", is_taken);
+    // The snapshot is freed in the background, and the write must wait for that.
+    cluster.dfs_ok(&["rm", "-r", "/box/d"]);
+    as_user(&home, "head -c 240K /dev/urandom >f").unwrap();
+    cluster.dfs_ok(&["fsck"]);
+}
+
+#[test]
+fn implied_file_limit_is_explained() {
+    let cluster = Cluster::start(1);
+    wait_for_quota_support(&cluster);
+    cluster.dfs_ok(&["mkdir", "/box"]);
+    // Each fork doubles the number of directories.
+    for round in 0..13 {
+        cluster.dfs_ok(&["fork", "/box", &format!("/box/{round}")]);
+    }
+    assert_eq!(cluster.dfs(&["quota", "/box", "1GiB"]).stderr(), "");
+    assert!(cluster.dfs(&["quota", "/box", "1MiB"]).stderr().contains("--files"));
+    assert!(cluster.dfs(&["quota", "/box"]).stderr().contains("--files"));
+    assert_eq!(cluster.dfs(&["quota", "/box", "--files", "9000"]).stderr(), "");
+}
+
+#[test]
 fn directory_moves_between_quotas_while_it_is_written() {
     require!(Fuse);
     let cluster = Cluster::start(1);

@@ -42,10 +42,13 @@ impl Namespace {
     /// Whether the directory or one of its ancestors was removed. Returns false at the search
     /// limit, so that files can still be created in very deep directories.
     pub fn is_in_removed_directory(&self, ino: InodeId) -> bool {
-        let parent_of =
-            |ancestor: &InodeId| self.parent(*ancestor).filter(|parent| parent != ancestor);
-        let path = std::iter::successors(Some(ino), parent_of);
-        self.is_directory(ino) && path.take(DEPTH_MAX).any(|directory| self.is_orphan(directory))
+        self.is_directory(ino) && self.path_to_root(ino).any(|directory| self.is_orphan(directory))
+    }
+
+    /// The directory and its ancestors, innermost first.
+    pub(super) fn path_to_root(&self, directory: InodeId) -> impl Iterator<Item = InodeId> {
+        let parent_of = |ino: &InodeId| self.parent(*ino).filter(|parent| parent != ino);
+        std::iter::successors(Some(directory), parent_of).take(DEPTH_MAX)
     }
 
     /// Whether the subtree at `directory` contains any of `inos`; `is_target` tests membership in

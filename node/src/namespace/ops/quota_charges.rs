@@ -5,12 +5,16 @@
 //! - A snapshot counts in full, like a fork, unless root or the user who set the quota took it.
 //!   Counting only unshared data would let a later overwrite or `rm` exceed the quota.
 //! - Unlinked files count while they are open.
+//!
+//! A removed subtree or snapshot stops counting at once, although an open descriptor can keep it
+//! from being freed. The leader limits those instead; see [`Namespace::check_pinned_trees`].
 
-use dfs_proto::level::{Level, Since};
+use dfs_proto::level::{Level, Needs, Since};
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::InodeId;
-use dfs_proto::wire::namespace::Fork;
+use dfs_proto::wire::namespace::{Fork, Op};
+use dfs_proto::wire::quota::QuotaUsage;
 
 use crate::namespace::state::Namespace;
 use crate::namespace::tables::{Backref, Body, Inode, XATTR_RECORD_BYTES};
@@ -18,6 +22,8 @@ use crate::namespace::tables::{Backref, Body, Inode, XATTR_RECORD_BYTES};
 /// First protocol level with these charges. Older snapshots stay free, and so do an inode's older
 /// extended attributes until one of them changes.
 pub(super) const CHARGES_SINCE: Level = Level::new(24);
+/// Maximum number of orphans that are searched for a quota's removed subtrees.
+const ORPHANS_SEARCHED_MAX: usize = 1 << 14;
 
 /// Extended attributes and symlink targets.
 impl Namespace {
@@ -63,10 +69,7 @@ impl Namespace {
             return None;
         }
         // The `.snap` may be inside a snapshot, so start from the outermost one.
-        let parent_of = |ino: &InodeId| self.parent(*ino).filter(|parent| parent != ino);
-        let ancestors =
-            std::iter::successors(Some(ino), parent_of).take(super::directory::DEPTH_MAX);
-        let outermost = ancestors.filter(|ino| self.is_snap_dir(*ino)).last()?;
+        let outermost = self.path_to_root(ino).filter(|ino| self.is_snap_dir(*ino)).last()?;
         self.store.quota_of(self.parent(outermost)?)
     }
 
@@ -129,5 +132,43 @@ impl Namespace {
         let is_empty = self.free_directory(directory, visits);
         children.into_iter().for_each(|ino| self.record_orphan_quota(quota, ino));
         is_empty
+    }
+}
+
+/// Removed subtrees that are not freed yet. Applying the log does not depend on these methods.
+impl Namespace {
+    /// Refuses an operation that would let a user pin another subtree, if those that are pinned by
+    /// open descriptors do not fit into the quota. Errors: `QuotaExceeded` for a snapshot, and
+    /// `NotPermitted` for a removal, which makes `dfs rm -r` proceed entry by entry.
+    pub(crate) fn check_pinned_trees(
+        &self,
+        op: &Op,
+        is_open: impl Fn(InodeId) -> bool,
+    ) -> Result<(), Status> {
+        let (quota, refusal) = match op {
+            Op::Fork(Needs(fork)) => (self.snapshot_quota(fork), Status::QuotaExceeded),
+            Op::RemoveTree(Needs(removal)) if removal.required_owner.is_some() => {
+                (self.store.quota_of(removal.parent), Status::NotPermitted)
+            }
+            _ => return Ok(()),
+        };
+        let Some(quota) = quota else { return Ok(()) };
+        let was_in_quota = |ino: InodeId| {
+            let charge = self.store.directory(ino).and_then(Inode::snapshot_charge);
+            charge.is_some_and(|(charged, _)| charged == quota)
+                || self.store.orphan_quota(ino) == Some((quota, false))
+        };
+        let pinned = (self.orphans().take(ORPHANS_SEARCHED_MAX))
+            .filter(|&ino| was_in_quota(ino) && self.has_entries(ino) && is_open(ino))
+            .map(|ino| self.usage_of_link(ino))
+            .fold(QuotaUsage::ZERO, QuotaUsage::saturating_add);
+        if self.quota_left(quota, QuotaUsage::ZERO).covers(pinned) { Ok(()) } else { Err(refusal) }
+    }
+
+    /// The removed directories that contain snapshots which still count against the quota.
+    pub(crate) fn orphans_with_snapshots(&self, quota: InodeId) -> impl Iterator<Item = InodeId> {
+        let hidden = self.store.hidden_inodes(quota).take(limits::COMMAND_VISITS_MAX);
+        let snapshots = hidden.filter(|ino| self.is_directory(*ino));
+        snapshots.filter_map(|ino| self.path_to_root(ino).find(|ino| self.is_orphan(*ino)))
     }
 }

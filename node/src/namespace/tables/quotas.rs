@@ -101,6 +101,13 @@ impl Store {
         self.hidden_usage.get(&quota).copied().unwrap_or_default()
     }
 
+    /// The inodes that make up [`Self::hidden_usage`].
+    pub fn hidden_inodes(&self, quota: InodeId) -> impl Iterator<Item = InodeId> {
+        let count = usize::try_from(self.hidden_usage(quota).names).unwrap_or(usize::MAX);
+        let charged = self.hidden_inodes.iter().filter(move |(_, (other, _))| *other == quota);
+        charged.map(|(ino, _)| *ino).take(count)
+    }
+
     /// Updates `hidden_usage` when an inode's `(quota, usage)` changes.
     pub(super) fn count_hidden(&mut self, ino: InodeId, after: Option<(InodeId, QuotaUsage)>) {
         let before = self.hidden_inodes.remove(&ino);

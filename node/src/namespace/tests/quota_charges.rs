@@ -1,6 +1,7 @@
 //! Tests quota credit, and what quotas count besides entries and file data.
 
 use dfs_proto::posix::xattr::XattrName;
+use dfs_proto::wire::namespace::RemoveTree;
 use dfs_proto::wire::quota::{AdjustCredit, QuotaLimits, QuotaUsage};
 
 use super::fork::world;
@@ -144,4 +145,32 @@ fn charges_begin_with_the_upgrade() {
     assert_eq!(world.quota_usage(top), (1, 8));
     label(&mut world, file, 2).unwrap();
     assert_eq!(world.quota_usage(top), (1, 10));
+}
+
+/// Crosses `quota_charges::ORPHANS_SEARCHED_MAX`.
+#[test]
+fn pinned_tree_restricts_removals_by_users() {
+    let mut world = world();
+    let older: Vec<String> = (0..1 << 14).map(|number| number.to_string()).collect();
+    older.iter().for_each(|text| _ = world.file(text));
+    let (top, file) = limited(&mut world, 40);
+    let tree = world.directory(top, "tree");
+    let below = world.directory(tree, "below");
+    label(&mut world, below, 20).unwrap();
+    let removal = |required_owner| {
+        Op::RemoveTree(Needs(RemoveTree { parent: top, name: name("tree"), required_owner }))
+    };
+    let check = |world: &World, user, open| {
+        world.namespace.check_pinned_trees(&removal(user), |ino| ino == open)
+    };
+    world.op(removal(None)).unwrap();
+    assert_eq!(check(&world, Some(7), tree), Ok(()), "it still fits");
+    label(&mut world, file, 20).unwrap();
+    assert_eq!((check(&world, None, tree), check(&world, Some(7), file)), (Ok(()), Ok(())));
+    for text in &older[1..] {
+        world.op(Op::Unlink { parent: ROOT, name: name(text) }).unwrap();
+    }
+    assert_eq!(check(&world, Some(7), tree), Err(Status::NotPermitted));
+    world.op(Op::Unlink { parent: ROOT, name: name(&older[0]) }).unwrap();
+    assert_eq!(check(&world, Some(7), tree), Ok(()), "the search ends before the tree");
 }

@@ -30,6 +30,7 @@ use super::coherence::caching::{Caching, table_max};
 use super::coherence::lock_set;
 use super::coherence::recalls::{OpId, Waiter};
 use super::coherence::subtrees::{LogState, SubtreeAction, SubtreeOp};
+use super::gc::orphans::is_any_open;
 use crate::namespace::{Command, Namespace, SessionInodeNumbers};
 use crate::node::config::InjectedBug;
 use crate::node::io::{Io, ReplyTo};
@@ -289,6 +290,10 @@ impl Admission {
         };
         if io.now.since(pending.reply_to.received) > ABANDONED_AFTER {
             return Decision::Fail(Status::Busy);
+        }
+        let is_open = |ino| is_any_open(namespace, &self.open_files, ino);
+        if let Err(status) = namespace.check_pinned_trees(op, is_open) {
+            return Decision::Fail(status);
         }
         let is_usage_sum = matches!(op, Op::Measure(_));
         // A removal must not silently discard other sessions' writes, so it evicts unresponsive

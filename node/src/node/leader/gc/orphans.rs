@@ -163,6 +163,7 @@ impl Orphans {
         closed
             .take(VISITS_MAX)
             .filter(is_charged)
+            .chain(quotas.iter().flat_map(|quota| namespace.orphans_with_snapshots(*quota)))
             .any(|ino| is_unused(&ino) || self.grace_until.contains_key(&ino))
     }
 
