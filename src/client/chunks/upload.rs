@@ -89,6 +89,8 @@ struct Upload {
 #[derive(Default)]
 pub(super) struct Uploads {
     in_progress: BTreeMap<TransferId, Upload>,
+    /// Index of `in_progress`. A flush may start thousands of uploads.
+    by_call: BTreeSet<(CallId, TransferId)>,
     /// The uploads in `in_progress` that have not started yet.
     queue: VecDeque<TransferId>,
     /// Sum of the lengths of all uploads that have started.
@@ -146,6 +148,7 @@ impl Uploads {
             started_at: Time::NEVER,
         };
         self.in_progress.insert(id, upload);
+        self.by_call.insert((call, id));
         self.queue.push_back(id);
         self.start_queued(io, loads);
     }
@@ -401,8 +404,8 @@ impl Uploads {
     /// Cancels the uploads of a finished or restarting call, and discards their results.
     pub(super) fn cancel_call(&mut self, io: &mut Io, loads: &mut NodeLoads, call: CallId) {
         self.finished.retain(|finished| finished.call != call);
-        let ids = self.in_progress.iter().filter(|(_, upload)| upload.call == call);
-        let ids: Vec<TransferId> = ids.map(|(id, _)| *id).collect();
+        let ids = self.by_call.range((call, TransferId(0))..=(call, TransferId(u64::MAX)));
+        let ids: Vec<TransferId> = ids.map(|(_, id)| *id).collect();
         if ids.is_empty() {
             return;
         }
@@ -415,6 +418,7 @@ impl Uploads {
     /// Removes an upload, and cancels its timer and requests.
     fn remove(&mut self, io: &mut Io, loads: &mut NodeLoads, id: TransferId) -> Option<Upload> {
         let upload = self.in_progress.remove(&id)?;
+        self.by_call.remove(&(upload.call, id));
         self.refused.remove(&id);
         io.disarm(Timer::Upload(id));
         for (ticket, attempt) in &upload.pending {
@@ -436,6 +440,7 @@ impl Uploads {
     }
 
     pub(super) fn check_invariants(&self) {
+        assert_eq!(self.by_call.len(), self.in_progress.len());
         let started = self.in_progress.values().filter(|upload| upload.started);
         assert_eq!(started.map(|upload| upload.bytes.len()).sum::<usize>(), self.bytes);
         assert!(self.refused.iter().all(|id| self.in_progress.contains_key(id)));

@@ -544,7 +544,8 @@ impl Writeback {
         if !cluster.io.is_ready() {
             return Vec::new();
         }
-        self.commit_queue.due(|ino| self.must_become_clean(cluster, ino))
+        self.commit_queue
+            .due(|ino| self.waits.is_urgent(ino) || cluster.write_state(ino).is_returning)
     }
 
     /// Whether a call or a delegation return is waiting for the file to become clean.

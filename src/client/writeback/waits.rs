@@ -9,6 +9,9 @@ use dfs_proto::wire::namespace::Query;
 use crate::ids::CallId;
 use crate::interface::Call;
 
+/// A flush of this many files finishes sooner if its commits are batched.
+const BULK_FLUSH_FILES_MIN: usize = 8;
+
 /// Why a call waits for files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WaitPurpose {
@@ -130,6 +133,13 @@ impl Waits {
         let calls: Vec<CallId> = self.calls_waiting_for(ino).filter(needs_memory).collect();
         calls.iter().for_each(|call| self.remove(*call));
         calls
+    }
+
+    /// Whether a call waits for the file, other than a flush that has many files left.
+    pub(crate) fn is_urgent(&self, ino: InodeId) -> bool {
+        self.calls_waiting_for(ino).any(|call| {
+            !self.is_flush(call) || self.calls[&call].files.len() < BULK_FLUSH_FILES_MIN
+        })
     }
 
     /// Whether an fsync of this file is waiting.
