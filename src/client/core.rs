@@ -86,6 +86,12 @@ impl Core {
         self.pump();
     }
 
+    /// Announces that the session will end after the next flush. That flush then uploads small
+    /// files as chunks. Stored inline, each would need a compaction right afterwards.
+    pub fn prepare_final_flush(&mut self, now: Time) {
+        self.calls.data.planner.pause_inlining(now);
+    }
+
     /// Interrupts a blocking lock call. The call completes with `Interrupted`, or with its normal
     /// result if that was already in flight.
     pub fn interrupt(&mut self, now: Time, token: u64) {

@@ -238,12 +238,15 @@ impl Fs {
         self.translator.on_listing_taken(listing, taken);
     }
 
-    /// Submits a call on behalf of the mount process, such as the final flush.
+    /// Submits a call on behalf of the mount process, which flushes only before it exits.
     pub fn submit(&mut self, now: Time, token: u64, call: Call) {
         assert!(
             token & (INTERNAL_CALL_BIT | PROBE_TOKEN | RESERVATION_BIT) == 0,
             "the upper bits of the token are reserved"
         );
+        if matches!(call, Call::Flush) {
+            self.core.prepare_final_flush(now);
+        }
         self.core.submit(now, INTERNAL_CALL_BIT | token, call);
         self.drain(now);
     }

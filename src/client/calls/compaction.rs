@@ -110,8 +110,8 @@ pub(crate) struct CompactionPlanner {
     is_shutting_down: bool,
     /// When the last idle compaction started.
     last_idle_start: Time,
-    /// Until when the cluster is assumed to have no inline space.
-    inline_full_until: Time,
+    /// Until when all but the smallest writes use chunks.
+    inline_paused_until: Time,
     /// Until when the leader's hints are ignored, because nodes are full or this client is
     /// read-only.
     hints_ignored_until: Time,
@@ -266,7 +266,12 @@ impl CompactionPlanner {
 
     /// Called when the cluster refuses inline data for lack of space.
     pub(crate) fn on_inline_full(&mut self, now: Time) {
-        self.inline_full_until = now + INLINE_FULL_PAUSE;
+        self.pause_inlining(now);
+    }
+
+    /// For a while, stores only data inline that never needs a compaction.
+    pub(crate) fn pause_inlining(&mut self, now: Time) {
+        self.inline_paused_until = now + INLINE_FULL_PAUSE;
     }
 
     fn drop_background(&mut self) {
@@ -290,7 +295,7 @@ impl CompactionPlanner {
 
     /// Maximum size of a write that is sent inline in its commit.
     pub(crate) fn inline_max(&self, now: Time) -> usize {
-        if now < self.inline_full_until {
+        if now < self.inline_paused_until {
             limits::INLINE_KEPT_BYTES_MAX
         } else {
             limits::INLINE_WRITE_BYTES_MAX

@@ -57,7 +57,7 @@ pub(crate) struct DataPath {
     /// File locks. The client grants them locally while it holds a write delegation, and must send
     /// them to the cluster before a commit returns that delegation.
     pub(crate) locks: Locks,
-    pub(super) planner: CompactionPlanner,
+    pub(crate) planner: CompactionPlanner,
     pub(super) read_ahead: ReadAhead,
     pub(super) table: CallTable,
     /// The just-uploaded data of a file that is about to be renamed or linked. Set only while the
