@@ -180,14 +180,14 @@ impl Namespace {
         Ok(QueryReply::Extents { attributes, version, extents, chunks, truncated, compactable })
     }
 
-    /// Returns the layouts of the small files among `files`, as many as fit into one reply.
+    /// Returns the layouts of the `files` with at most one slot, as many as fit into one reply.
     fn layouts(&self, files: &[InodeId]) -> Vec<FileLayout> {
         let mut layouts = Vec::new();
         let mut extents_count = 0;
         let mut inline_bytes = 0;
         for ino in files.iter().copied() {
             let Ok(file) = self.file(ino) else { continue };
-            if file.size > limits::SMALL_FILE_BYTES_MAX {
+            if file.size > limits::SLOT_BYTES {
                 continue;
             }
             let whole = ByteRange { offset: 0, length: file.size };
@@ -199,7 +199,10 @@ impl Namespace {
             {
                 break;
             }
-            if !truncated {
+            // A larger file that needs compaction may have too much inline data for a prefetch.
+            let is_short =
+                file.size <= limits::SMALL_FILE_BYTES_MAX || layout.compactable.is_empty();
+            if !truncated && is_short {
                 let Layout { extents, chunks, compactable, .. } = layout;
                 let version = file.layout_version();
                 let is_compactable = !compactable.is_empty();

@@ -184,13 +184,18 @@ fn batched_layouts_skip_large_files_and_flag_compaction() {
     let [small, inline, large] = ["small", "inline", "large"].map(|text| world.file(text));
     world.write(small, WriteAt::Offset(0), &[b'x'; 100]).unwrap();
     world.write(inline, WriteAt::Offset(0), &[b'x'; 10_000]).unwrap();
-    world.truncate(large, limits::SMALL_FILE_BYTES_MAX + 1).unwrap();
-    let files = vec![small, inline, large, InodeId(999)];
+    world.truncate(large, limits::SLOT_BYTES + 1).unwrap();
+    let [medium, medium_inline] = ["medium", "medium inline"].map(|text| world.file(text));
+    world.truncate(medium, limits::SLOT_BYTES).unwrap();
+    for _ in 0..=limits::SMALL_FILE_BYTES_MAX / 10_000 {
+        world.write(medium_inline, WriteAt::End, &[b'x'; 10_000]).unwrap();
+    }
+    let files = vec![small, inline, medium, medium_inline, large, InodeId(999)];
     let reply = world.namespace.query(&Query::Layouts { files }).unwrap();
     let QueryReply::Layouts(layouts) = reply else { panic!("{reply:?}") };
     let reported: Vec<_> =
         layouts.iter().map(|layout| (layout.ino, layout.is_compactable)).collect();
-    assert_eq!(reported, [(small, false), (inline, true)]);
+    assert_eq!(reported, [(small, false), (inline, true), (medium, false)]);
 }
 
 /// If the cluster's clock is set back, a client sends future timestamps until it learns of the
