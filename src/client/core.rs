@@ -20,7 +20,7 @@ use dfs_proto::wire::message::{Failure, Notice, Response};
 use dfs_proto::wire::namespace::QueryReply;
 
 use crate::calls::Calls;
-use crate::calls::prefetch::{on_layouts_prefetched, on_listing};
+use crate::calls::prefetch::{on_layouts_prefetched, on_listing, on_shuffled_prefetched};
 use crate::chunks::{Chunks, FetchReply};
 use crate::cluster::Cluster;
 use crate::config::Config;
@@ -508,6 +508,9 @@ impl Core {
             RequestPurpose::ListDelegated(directory) => calls.on_listed(cluster, directory, result),
             RequestPurpose::PrefetchLayouts => {
                 on_layouts_prefetched(cluster, &mut calls.data.chunks, result);
+            }
+            RequestPurpose::PrefetchShuffled { with_data } => {
+                on_shuffled_prefetched(cluster, &mut calls.data.chunks, with_data, result);
             }
             RequestPurpose::PrefetchListing => {
                 cluster.cache.directory_prefetch.requests_in_flight -= 1

@@ -24,7 +24,7 @@ use super::read::{Read, ReadStep};
 use super::read_ahead::{ReadAhead, prefetch_chunks};
 use super::table::{CallTable, Changed, Compaction, Running, StagedChunk, Submitted, Work};
 use super::write::{Write, WritePurpose, WriteStep};
-use crate::calls::prefetch::prefetch_files;
+use crate::calls::prefetch::{prefetch_on_miss, prefetch_on_read};
 use crate::chunks::{Chunks, Fetched, NewChunk, Transfer, Uploaded};
 use crate::cluster::Cluster;
 use crate::config::InjectedBug;
@@ -158,18 +158,17 @@ impl DataPath {
                 return None;
             }
         }
-        if cluster.cache.file_prefetch.on_used(ino) {
-            prefetch_files(cluster, ino);
-        }
+        prefetch_on_read(cluster, ino, range);
         if cluster.layouts.take_compactable(ino) {
             self.planner.on_hint(now, ino, &[0], &[]);
         }
         let cached_layout = cluster.layouts.find(ino, range);
         cluster.layouts.mark_used(ino);
-        let stream_bytes = self.read_ahead.on_read(now, ino, range);
+        let attributes = cluster.attributes(ino);
+        let size = attributes.map(|attrs| attrs.size);
+        let stream_bytes = self.read_ahead.on_read(now, ino, range, size);
         let mut read = Box::new(Read::new(ino, range, dirty, stream_bytes));
         // Skip the leader if the attributes are valid and the cached layout matches their version.
-        let attributes = cluster.attributes(ino);
         if let Some(attributes) = attributes.filter(|attrs| attrs.kind == FileKind::File) {
             let length = range.end().min(attributes.size).saturating_sub(range.offset);
             let wanted = ByteRange { offset: range.offset, length };
@@ -191,7 +190,7 @@ impl DataPath {
         read.query_extents(cluster, id, cached_layout);
         self.run(cluster, Caller::application(id, token), Work::Read(read));
         if is_cold {
-            prefetch_files(cluster, ino);
+            prefetch_on_miss(cluster, &self.chunks, ino);
         }
         None
     }

@@ -3,8 +3,11 @@
 //!
 //! - While an application reads small files in listing order, the client fetches the layouts and
 //!   data of the next ones, up to 64 at a time.
+//! - While it reads listed files in random order, each miss fetches a batch of the unread ones; see
+//!   [`crate::metadata::shuffle`].
 //! - While it lists directories, the client stays up to 32 listings ahead.
-//! - After several lookup misses in one directory, the client lists that directory.
+//! - After several lookup misses in one directory, the client lists that directory. If that
+//!   happens in many directories with one parent, it lists their siblings too.
 //!
 //! Each window grows while most of the prefetched data is used, and shrinks otherwise. Nothing that
 //! another client is writing is prefetched. Similarly, the reply to a directory change includes the
@@ -17,27 +20,61 @@ use std::sync::Arc;
 
 use dfs_proto::limits;
 use dfs_proto::status::Status;
-use dfs_proto::types::{ByteRange, Cookie, Delegation, InodeId};
+use dfs_proto::types::{ByteRange, Cookie, Delegation, FileKind, InodeId, Name};
 use dfs_proto::wire::message::{Request, Response};
 use dfs_proto::wire::namespace::{FileLayout, Query, QueryReply};
 
 use crate::calls::read_ahead::prefetch_chunks;
 use crate::chunks::Chunks;
 use crate::cluster::Cluster;
+use crate::metadata::dentries::Entry;
 use crate::metadata::layouts::Layout;
 use crate::metadata::predictor::ListedKind;
+use crate::metadata::shuffle::{Batch, SWEPT_DATA_BYTES_MAX};
 use crate::requests::{RequestPurpose, Target};
 
 /// Bounds of the directory prefetch window. It doubles on a correct prediction and halves on a
 /// miss.
 const DIRECTORIES_MIN: usize = 2;
 const DIRECTORIES_MAX: usize = 32;
+/// No further layouts are requested for shuffled reads while this many requests are in flight.
+const SHUFFLED_REQUESTS_MAX: usize = 8;
 
-/// Prefetches the layouts of the small files that follow `ino` in listing order.
-pub(super) fn prefetch_files(cluster: &mut Cluster, ino: InodeId) {
-    if !cluster.io.config.caches {
+/// Called for every read by an application.
+pub(super) fn prefetch_on_read(cluster: &mut Cluster, ino: InodeId, range: ByteRange) {
+    if range.offset == 0 {
+        cluster.cache.shuffle_prefetch.on_file_read();
+    }
+    if cluster.cache.file_prefetch.on_used(ino) {
+        prefetch_following(cluster, ino);
+    }
+}
+
+/// Called after a read has queried a layout that was not cached.
+pub(super) fn prefetch_on_miss(cluster: &mut Cluster, chunks: &Chunks, ino: InodeId) {
+    let shuffle = &mut cluster.cache.shuffle_prefetch;
+    if !cluster.io.config.caches || shuffle.requests_in_flight >= SHUFFLED_REQUESTS_MAX {
         return;
     }
+    // A sweep may fill most of the cache, because the reads that follow it add little.
+    let batch = shuffle.on_miss(cluster.io.now, ino, 2 * chunks.prefetch_budget());
+    if !batch.with_data || batch.files.is_empty() {
+        prefetch_following(cluster, ino);
+    }
+    prefetch_batch(cluster, batch);
+}
+
+fn prefetch_batch(cluster: &mut Cluster, Batch { mut files, with_data }: Batch) {
+    files.retain(|ino| !cluster.layouts.contains(*ino));
+    for files in files.chunks(limits::LAYOUTS_ANSWER_MAX) {
+        cluster.cache.shuffle_prefetch.requests_in_flight += 1;
+        let query = Query::Layouts { files: files.to_vec() };
+        send_prefetch(cluster, query, RequestPurpose::PrefetchShuffled { with_data });
+    }
+}
+
+/// Prefetches the small files that follow `ino` in listing order.
+fn prefetch_following(cluster: &mut Cluster, ino: InodeId) {
     let Cluster { cache, layouts, .. } = cluster;
     let following = cache.listings.after(ino, Some(ListedKind::SmallFile));
     let unknown = following.filter(|next| !layouts.contains(*next));
@@ -45,6 +82,7 @@ pub(super) fn prefetch_files(cluster: &mut Cluster, ino: InodeId) {
         unknown.take(cache.file_prefetch.count(limits::LAYOUTS_ANSWER_MAX)).collect();
     if !files.is_empty() {
         cache.file_prefetch.on_requested(&files);
+        cache.shuffle_prefetch.exclude(&files);
         send_prefetch(cluster, Query::Layouts { files }, RequestPurpose::PrefetchLayouts);
     }
 }
@@ -65,13 +103,51 @@ pub(super) fn prefetch_listings(cluster: &mut Cluster, query: &Query, was_cached
             next.width = width.clamp(DIRECTORIES_MIN, DIRECTORIES_MAX);
             slide_directory_window(cluster);
         }
-    } else if let Query::Lookup { parent, .. } = *query
+    } else if let Query::Lookup { parent, name } = query
         && !was_cached
-        && let may_cache = cache.delegations.is_valid(cluster.io.now, parent, Delegation::NAMES)
-        && let Some(after) = cache.dentries.on_miss(parent, may_cache)
     {
-        prefetch_listing(cluster, parent, after);
+        prefetch_looked_up(cluster, *parent, name);
+        list_after_miss(cluster, *parent);
     }
+}
+
+/// A data set may have more files than the session has delegations, so a loader's lookups miss even
+/// though the inode is known. The layout is then requested in the same round trip.
+fn prefetch_looked_up(cluster: &mut Cluster, directory: InodeId, name: &Name) {
+    let cache = &mut cluster.cache;
+    if cache.shuffle_prefetch.on_lookup_miss()
+        && cache.shuffle_prefetch.requests_in_flight < SHUFFLED_REQUESTS_MAX
+        && let Entry::Present(ino) = cache.dentries.peek(directory, name)
+        && cache.dentries.is_settled(directory)
+    {
+        prefetch_batch(cluster, Batch { files: vec![ino], with_data: true });
+    }
+}
+
+/// Records a lookup miss, and lists the directory and its siblings when they are due.
+fn list_after_miss(cluster: &mut Cluster, directory: InodeId) {
+    let now = cluster.now();
+    let cache = &mut cluster.cache;
+    let may_cache = cache.delegations.is_valid(now, directory, Delegation::NAMES);
+    let due = cache.dentries.on_miss(directory, may_cache);
+    let mut siblings = Vec::new();
+    if !cache.dentries.has_listing(directory)
+        && cache.directory_prefetch.requests_in_flight < DIRECTORIES_MAX
+        && let Some(attrs) = cache.delegations.cached_attributes(directory)
+    {
+        siblings = cache.dentries.next_siblings(attrs.parent, due.is_some());
+    }
+    // See `slide_directory_window` for why a read delegation is required.
+    siblings.retain(|&ino| {
+        let attrs = cache.delegations.cached_attributes(ino);
+        attrs.is_some_and(|attrs| attrs.kind == FileKind::Directory)
+            && cache.delegations.is_valid(now, ino, Delegation::READ)
+            && !cache.dentries.has_listing(ino)
+            && !cache.delegated_dirs.contains(ino)
+            && (ino != directory || due.is_none())
+    });
+    due.into_iter().for_each(|after| prefetch_listing(cluster, directory, after));
+    siblings.into_iter().for_each(|ino| prefetch_listing(cluster, ino, Cookie(0)));
 }
 
 /// Called when a listing arrives. During a traversal, prefetches the subdirectories that it
@@ -120,13 +196,34 @@ fn send_prefetch(cluster: &mut Cluster, query: Query, purpose: RequestPurpose) {
     requests.send_request_within(io, Request::Query(query), Target::Leader, purpose, timeout);
 }
 
-/// Caches prefetched layouts, and starts fetching the files' data.
+/// Handles the layouts of files that were prefetched in listing order.
 pub(crate) fn on_layouts_prefetched(
     cluster: &mut Cluster,
     chunks: &mut Chunks,
     result: Result<Response, Status>,
 ) {
     cluster.cache.file_prefetch.requests_in_flight -= 1;
+    store_layouts(cluster, chunks, result, limits::SMALL_FILE_BYTES_MAX);
+}
+
+/// Handles the layouts of files that were prefetched for shuffled reads.
+pub(crate) fn on_shuffled_prefetched(
+    cluster: &mut Cluster,
+    chunks: &mut Chunks,
+    with_data: bool,
+    result: Result<Response, Status>,
+) {
+    cluster.cache.shuffle_prefetch.requests_in_flight -= 1;
+    store_layouts(cluster, chunks, result, if with_data { SWEPT_DATA_BYTES_MAX } else { 0 });
+}
+
+/// Caches prefetched layouts, and starts fetching the data of files of up to `size_max` bytes.
+fn store_layouts(
+    cluster: &mut Cluster,
+    chunks: &mut Chunks,
+    result: Result<Response, Status>,
+    size_max: u64,
+) {
     let Ok(Response::QueryReply { answer: QueryReply::Layouts(files), .. }) = result else {
         return;
     };
@@ -144,6 +241,8 @@ pub(crate) fn on_layouts_prefetched(
         if is_compactable {
             cluster.layouts.note_compactable(ino);
         }
-        prefetch_chunks(cluster, chunks, &layout, covered, 0);
+        if length <= size_max {
+            prefetch_chunks(cluster, chunks, &layout, covered, 0);
+        }
     }
 }

@@ -4,6 +4,9 @@
 //! A file can have several sequential *streams*, because data loaders read it from many threads.
 //! A short stream only enlarges the fetches for its own cache misses. After
 //! [`STREAMING_BYTES_MIN`], whole chunks are prefetched in the background.
+//!
+//! Image decoders and the like read whole files through a small buffer. While recent files of up to
+//! one chunk were read from start to end, the first read of the next one fetches all of it.
 
 use std::time::Duration;
 
@@ -19,6 +22,11 @@ use crate::metadata::layouts::Layout;
 
 /// Length from which a stream is prefetched in the background.
 pub(super) const STREAMING_BYTES_MIN: u64 = 512 << 10;
+/// Length from which a stream enlarges its fetches. The kernel's own read-ahead makes a shorter one
+/// out of two adjacent pages.
+const ENLARGING_BYTES_MIN: u64 = 32 << 10;
+/// Most files that are fetched whole after applications have stopped reading files to their end.
+const WHOLE_FILES_MAX: u32 = 4;
 /// Maximum read-ahead per stream. It fills 100 Gbit/s at a round-trip time of 2.5 ms.
 const WINDOW_BYTES_MAX: u64 = 32 << 20;
 /// How many reads may overtake another one without ending the stream. Concurrent requests from the
@@ -49,11 +57,20 @@ impl Stream {
 #[derive(Debug, Default)]
 pub(crate) struct ReadAhead {
     files: Lru<InodeId, Vec<Stream>>,
+    /// How many more files are expected to be read from start to end.
+    whole_files: u32,
 }
 
 impl ReadAhead {
-    /// Records a read. Returns how many bytes were read sequentially before it.
-    pub(super) fn on_read(&mut self, now: Time, ino: InodeId, read: ByteRange) -> u64 {
+    /// Records a read, with the file's size if it is known. Returns how many bytes were read
+    /// sequentially before it, or an equivalent if the whole file is expected to be read.
+    pub(super) fn on_read(
+        &mut self,
+        now: Time,
+        ino: InodeId,
+        read: ByteRange,
+        size: Option<u64>,
+    ) -> u64 {
         let streams = self.files.use_or_insert(ino, Vec::new);
         let mut stream = match streams.iter().rposition(|stream| stream.is_continued_by(read)) {
             Some(index) => streams.remove(index),
@@ -62,10 +79,20 @@ impl ReadAhead {
                 Stream { start, end: start, length: 0, prefetched_until: 0, last_read: now }
             }
         };
-        let before = stream.length - read.offset.saturating_sub(stream.end);
+        let mut before = stream.length - read.offset.saturating_sub(stream.end);
         stream.end = stream.end.max(read.end());
         stream.length = (before + read.length).min(stream.end - stream.start);
         stream.last_read = now;
+        let medium = limits::SMALL_FILE_BYTES_MAX + 1..=SLOT_BYTES;
+        if let Some(size) = size.filter(|size| medium.contains(size)) {
+            if read.offset == 0 && self.whole_files > 0 {
+                self.whole_files -= 1;
+                before = size / 2; // Enough for `choose_range` to take the whole chunk.
+            }
+            if stream.length >= size {
+                self.whole_files = (self.whole_files + 2).min(WHOLE_FILES_MAX);
+            }
+        }
         if streams.len() == STREAMS_PER_FILE_MAX {
             streams.remove(0);
         }
@@ -143,11 +170,14 @@ pub(super) fn prefetch_chunks(
 
 /// Returns the range of a chunk to fetch. This is normally `range`, extended by the `stream_bytes`
 /// that were read sequentially before it, and aligned so that it can be verified against the chunk
-/// hash. The whole chunk is fetched in two cases:
+/// hash. Except early in a stream, the whole chunk is fetched in two cases:
 ///
 /// - At least half of the chunk is needed.
 /// - The chunk is small and at least a quarter of it is needed.
 pub(super) fn choose_range(range: ByteRange, total: u64, stream_bytes: u64) -> ByteRange {
+    if (1..ENLARGING_BYTES_MIN).contains(&stream_bytes) {
+        return dfs_proto::chunk_tree::widen(range, total);
+    }
     let range = ByteRange { length: range.length + stream_bytes, ..range };
     if total <= limits::SMALL_FILE_BYTES_MAX && range.length >= total / 4
         || range.length >= total / 2
@@ -166,7 +196,7 @@ mod tests {
         let mut read_ahead = ReadAhead::default();
         blocks.into_iter().fold(0, |_, block| {
             let read = ByteRange { offset: block * 4096, length: 4096 };
-            read_ahead.on_read(Time(0), InodeId(1), read) / 4096
+            read_ahead.on_read(Time(0), InodeId(1), read, None) / 4096
         })
     }
 
@@ -177,6 +207,30 @@ mod tests {
         assert_eq!(stream_length((0..10).chain([50])), 0);
         assert_eq!(stream_length((0..10).chain((10..100).step_by(4))), 0);
         assert_eq!(stream_length([0, 1].into_iter().chain([1; 100])), 2);
+    }
+
+    /// For two pages at the start of a file, Linux requests 16 KiB and then 64 KiB.
+    #[test]
+    fn first_kernel_read_ahead_is_not_enlarged() {
+        let second = ByteRange { offset: 16 << 10, length: 64 << 10 };
+        for total in [100_000, 150_000, SLOT_BYTES] {
+            assert_eq!(choose_range(second, total, second.offset), second);
+        }
+    }
+
+    #[test]
+    fn files_are_fetched_whole_only_while_they_are_read_whole() {
+        const SIZE: u64 = 150_000;
+        let mut read_ahead = ReadAhead::default();
+        let mut fetches_all = |file, length| {
+            let read = ByteRange { offset: 0, length };
+            let stream_bytes = read_ahead.on_read(Time(0), InodeId(file), read, Some(SIZE));
+            choose_range(read, SIZE, stream_bytes).length == SIZE
+        };
+        assert!(!fetches_all(0, 4096));
+        assert!((1..10).all(|file| fetches_all(file, SIZE)));
+        let wasted = (10..20).filter(|file| fetches_all(*file, 4096)).count();
+        assert_eq!(wasted, WHOLE_FILES_MAX as usize);
     }
 
     #[test]

@@ -29,6 +29,7 @@ use super::delegated_directories::DelegatedDirectories;
 use super::delegations::DelegationTable;
 use super::dentries::{DentryCache, Entry, ListedEntry};
 use super::in_flight::InFlightChanges;
+use super::shuffle::{ListedFile, ShufflePrefetch};
 use crate::lru::Lru;
 use crate::metadata::predictor::{DirectoryPrefetch, ListedKind, Listings, PrefetchWindow};
 use crate::requests::write_set::WriteSet;
@@ -54,6 +55,8 @@ pub(crate) struct MetadataCache {
     pub(crate) listings: Listings,
     /// Small files likely to be read next.
     pub(crate) file_prefetch: PrefetchWindow,
+    /// Files likely to be read in random order.
+    pub(crate) shuffle_prefetch: ShufflePrefetch,
     /// Directories likely to be listed next.
     pub(crate) directory_prefetch: DirectoryPrefetch,
     /// Inodes likely to be changed next.
@@ -351,6 +354,10 @@ impl MetadataCache {
                 }
                 let listed = entries.iter().map(listed).collect();
                 self.listings.add(*ino, *after == Cookie(0), listed);
+                // A session without delegations has to query every layout anyway.
+                if !grants.is_empty() {
+                    self.shuffle_prefetch.on_listed(entries.iter().filter_map(listed_file));
+                }
                 self.store_attributes(attributes, grants);
                 let granted: BTreeMap<InodeId, Delegation> =
                     grants.iter().map(|grant| (grant.ino, grant.rights)).collect();
@@ -612,6 +619,11 @@ fn listed(
         FileKind::File if is_small => (attributes.ino, ListedKind::SmallFile),
         _ => (attributes.ino, ListedKind::Other),
     }
+}
+
+fn listed_file(entry: &DirectoryEntry) -> Option<ListedFile> {
+    let Attributes { ino, size, kind, .. } = entry.attributes;
+    (entry.attributes_valid && kind == FileKind::File).then_some(ListedFile { ino, size })
 }
 
 /// All attributes in a reply.

@@ -5,7 +5,7 @@
 //! [`super::delegations`]). An entry stores just the inode number, because attributes need a `READ`
 //! delegation on the inode. Memory is bounded by evicting whole directories in LRU order.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::limits;
 use dfs_proto::types::{Cookie, InodeId, Name, SNAPSHOTS};
@@ -20,6 +20,14 @@ const LISTING_ENTRIES_MAX: usize = 1 << 14;
 const PREFETCH_MISSES_MIN: u32 = 2;
 /// A prefetched listing counts as useful after this many hits.
 const USEFUL_HITS_MIN: u32 = 128;
+/// Most lookup misses before the next page of a growing listing. They cost about as much as a page.
+const MISSES_PER_PAGE_MAX: u32 = 16;
+/// A page is worth fetching again if at least this many of its entries had no valid attributes.
+const UNSETTLED_ENTRIES_MIN: usize = 4;
+/// The subdirectories of a directory are listed ahead of their lookups once lookups have caused
+/// `SIBLING_LISTINGS_MIN` of them to be listed, and at least one in `SIBLINGS_PER_MISS`.
+const SIBLING_LISTINGS_MIN: usize = 4;
+const SIBLINGS_PER_MISS: usize = 8;
 
 /// Memory per directory, entry or [`ListedEntry`], excluding the name itself.
 const OVERHEAD_BYTES: usize = 96;
@@ -56,6 +64,12 @@ struct Directory {
     misses: u32,
     /// Number of misses that triggers the next prefetch.
     misses_max: u32,
+    /// The cookies before the pages of `listing` in which other sessions were still writing files.
+    unsettled: BTreeSet<Cookie>,
+    /// Number of subdirectories that were listed because of lookup misses.
+    listed_children: usize,
+    /// How much of `listing` [`DentryCache::next_siblings`] has returned.
+    siblings_returned: usize,
     bytes: usize,
 }
 
@@ -121,6 +135,11 @@ impl DentryCache {
         self.directories.get(&directory).is_some_and(|cached| cached.listing_complete)
     }
 
+    /// Whether few files were being written when the directory was last listed.
+    pub(crate) fn is_settled(&self, directory: InodeId) -> bool {
+        self.directories.get(&directory).is_none_or(|cached| cached.unsettled.is_empty())
+    }
+
     /// Records a lookup miss. After enough misses, returns the cookie from which to prefetch the
     /// listing.
     ///
@@ -131,25 +150,41 @@ impl DentryCache {
     pub(crate) fn on_miss(&mut self, directory: InodeId, may_cache: bool) -> Option<Cookie> {
         let cached = self.directory(directory);
         cached.misses = cached.misses.saturating_add(1);
-        if cached.hits >= USEFUL_HITS_MIN {
+        if cached.hits >= USEFUL_HITS_MIN && !cached.entries_complete {
             cached.misses_max = PREFETCH_MISSES_MIN;
         }
-        // Do not prefetch if the entries are complete. The only misses are then names that other
-        // sessions are changing.
-        let has_capacity =
-            cached.listing.len() + limits::READDIR_ENTRIES_MAX <= LISTING_ENTRIES_MAX;
-        let is_due = cached.misses >= cached.misses_max
-            && !cached.entries_complete
-            && has_capacity
-            && may_cache;
-        if is_due {
+        // If the entries are complete, misses are due to other sessions' changes. Only the pages
+        // that lacked attributes are then fetched again, since their writers may have finished.
+        let next = if cached.entries_complete {
+            cached.unsettled.first().copied()
+        } else {
+            let end = cached.listing.last().map_or(Cookie(0), |listed| listed.cookie);
+            (cached.listing.len() + limits::READDIR_ENTRIES_MAX <= LISTING_ENTRIES_MAX)
+                .then_some(end)
+        };
+        let due = next.filter(|_| cached.misses >= cached.misses_max && may_cache);
+        if due.is_some() {
             cached.hits = 0;
             cached.misses = 0;
             cached.misses_max = cached.misses_max.saturating_mul(2);
         }
-        let end = cached.listing.last().map_or(Cookie(0), |listed| listed.cookie);
         self.shrink();
-        is_due.then_some(end)
+        due
+    }
+
+    /// Records a lookup miss in an unlisted subdirectory of `parent`, and whether it caused a
+    /// listing. If the lookups are spread over many subdirectories, returns the next few children
+    /// of `parent` to list.
+    pub(crate) fn next_siblings(&mut self, parent: InodeId, caused_listing: bool) -> Vec<InodeId> {
+        let Some(cached) = self.directories.get_mut(&parent) else { return Vec::new() };
+        cached.listed_children += usize::from(caused_listing);
+        let needed = SIBLING_LISTINGS_MIN.max(cached.listing.len() / SIBLINGS_PER_MISS);
+        if cached.listed_children < needed {
+            return Vec::new();
+        }
+        let next = cached.listing.iter().skip(cached.siblings_returned).take(SIBLINGS_PER_MISS);
+        cached.siblings_returned += next.len();
+        next.map(|listed| listed.ino).collect()
     }
 
     /// Records that the directory is new and empty.
@@ -196,6 +231,14 @@ impl DentryCache {
             self.invalidate_listing(directory);
         }
         let cached = self.directory(directory);
+        let being_written = entries.iter().filter(|entry| !entry.attributes_valid).count();
+        if being_written >= UNSETTLED_ENTRIES_MIN {
+            if cached.unsettled.len() < LISTING_ENTRIES_MAX / limits::READDIR_ENTRIES_MAX {
+                cached.unsettled.insert(after);
+            }
+        } else if cached.unsettled.remove(&after) {
+            cached.misses_max = PREFETCH_MISSES_MIN;
+        }
         let reached = cached.listing.last().map_or(Cookie(0), |listed| listed.cookie);
         if cached.listing_complete
             || reached != after
@@ -209,6 +252,10 @@ impl DentryCache {
             return self.shrink();
         }
         cached.newest_cookie = newest_cookie;
+        // The first page does not count, because each change to the directory restarts the listing.
+        if after != Cookie(0) && being_written < UNSETTLED_ENTRIES_MIN {
+            cached.misses_max = cached.misses_max.min(MISSES_PER_PAGE_MAX);
+        }
         let mut bytes = 0;
         for entry in entries {
             bytes += entry.name.as_bytes().len() + OVERHEAD_BYTES;
@@ -407,6 +454,17 @@ mod tests {
         let all: Vec<DirectoryEntry> = (1..=LISTING_ENTRIES_MAX as u64).map(entry).collect();
         names.store_listing(DIRECTORY, Cookie(0), &all, Cookie(1 << 20), false);
         assert!((0..100).all(|_| names.on_miss(DIRECTORY, true).is_none()));
+    }
+
+    #[test]
+    fn page_is_refetched_until_its_writers_finish() {
+        let mut names = DentryCache::new(1 << 20);
+        let mut page: Vec<DirectoryEntry> = (1..=10).map(entry).collect();
+        for (is_valid, listings) in [(false, 5), (true, 0)] {
+            page.iter_mut().for_each(|entry| entry.attributes_valid = is_valid);
+            names.store_listing(DIRECTORY, Cookie(0), &page, Cookie(10), true);
+            assert_eq!((0..100).filter_map(|_| names.on_miss(DIRECTORY, true)).count(), listings);
+        }
     }
 
     #[test]

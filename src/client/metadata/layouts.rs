@@ -16,6 +16,7 @@
 
 use std::sync::Arc;
 
+use dfs_proto::limits;
 use dfs_proto::types::{Attributes, ByteRange, ChunkHash, InodeId};
 use dfs_proto::wire::message::Response;
 use dfs_proto::wire::namespace::{
@@ -27,7 +28,9 @@ use crate::lru::Lru;
 use crate::requests::{Body, Completed};
 
 /// Maximum number of files whose layouts a client caches.
-const FILES_MAX: usize = 1 << 14;
+const FILES_MAX: usize = limits::CLIENT_DELEGATIONS_MAX;
+/// Memory per layout for its own fields and its file's entry in the cache.
+const OVERHEAD_BYTES: usize = 320;
 /// Once a file's layouts exceed 1/4 of the cache, the client requests only the ranges it needs.
 /// Otherwise a huge file would evict all other layouts and then thrash on its own.
 const FILE_SHARE: usize = 4;
@@ -58,7 +61,7 @@ impl Layout {
             .iter()
             .map(|location| size_of::<ChunkLocation>() + size_of_val(&location.holders[..]))
             .sum();
-        size_of::<CachedFile>() + extents + chunks
+        OVERHEAD_BYTES + extents + chunks
     }
 
     pub(crate) fn covers(&self, range: ByteRange) -> bool {

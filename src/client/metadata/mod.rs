@@ -11,4 +11,5 @@ pub(crate) mod open_inodes;
 pub(crate) mod predictor;
 pub(crate) mod reclaim;
 pub(crate) mod revocations;
+pub(crate) mod shuffle;
 pub(crate) mod write_state;

@@ -84,6 +84,10 @@ pub(crate) enum RequestPurpose {
     ListDelegated(InodeId),
     /// Prefetches the layouts of small files.
     PrefetchLayouts,
+    /// Prefetches the layouts of files that are read in random order.
+    PrefetchShuffled {
+        with_data: bool,
+    },
     /// Prefetches directory entries.
     PrefetchListing,
     /// Checks whether an unlinked file still exists.

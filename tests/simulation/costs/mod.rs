@@ -13,6 +13,7 @@ mod ranges;
 mod read_ahead;
 mod scale;
 mod short_lived;
+mod shuffled;
 mod unlinked;
 mod writeback;
 

@@ -24,7 +24,7 @@ fn create_tree(cluster: &mut Cluster) -> InodeId {
     top
 }
 
-fn list(cluster: &mut Cluster, client: Pid, ino: InodeId) -> Vec<InodeId> {
+pub(super) fn list(cluster: &mut Cluster, client: Pid, ino: InodeId) -> Vec<InodeId> {
     let query = Query::ReadDirectory { ino, after: Cookie(0), limit: 512 };
     match cluster.call(client, Call::Query(query)) {
         Reply::Query(QueryReply::Directory { entries, end: true, .. }) => {
