@@ -13,6 +13,7 @@ mod results;
 mod run;
 mod scratch;
 mod shared;
+mod shuffled;
 mod small;
 mod source_tree;
 mod synced;

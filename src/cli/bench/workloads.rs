@@ -4,7 +4,7 @@
 use std::io;
 
 use super::run::Run;
-use super::{git, large, shared, small, synced, trees};
+use super::{git, large, shared, shuffled, small, synced, trees};
 
 /// The unit of a workload's throughput.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,6 +101,11 @@ pub const ALL: &[Workload] = &[
         "write 16 bytes to the same file from both mounts",
         shared::interleaved_writes,
     ),
+    shared("shared-stat", "stat the other mount's files, shuffled", shuffled::stat),
+    shared("shared-read", "read the other mount's 4 KiB files, shuffled", shuffled::read),
+    shared("shared-images", "read the other mount's 150 kB files, shuffled", shuffled::images),
+    shared("shared-rename", "rename the other mount's files in 50 directories", shuffled::rename),
+    shared("shared-unlink", "remove the other mount's files in 50 directories", shuffled::unlink),
 ];
 
 /// Finds a workload by its name.

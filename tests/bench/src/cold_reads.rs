@@ -21,6 +21,9 @@ const FILE_BYTES: usize = 4 << 10;
 const DIRECTORIES: usize = 400;
 const FILES_PER_DIRECTORY: usize = 10;
 const TREE_FILE_BYTES: u64 = 12_000;
+/// Shape of the data set that is visited in random order, without a listing.
+const SHUFFLED_FILES: usize = 1500;
+const SHUFFLED_DIRECTORIES: usize = 50;
 const LARGE_MIB: usize = 512;
 /// Number of random page reads in the large file.
 const PAGES: usize = 8000;
@@ -32,11 +35,13 @@ pub type Target<'a> = (&'a str, Box<dyn Fn() -> Mount + 'a>);
 /// A label, a unit, and a function that runs the workload and returns the number of units.
 type Workload = (&'static str, &'static str, fn(&Path) -> Result<usize>);
 
-const WORKLOADS: [Workload; 7] = [
+const WORKLOADS: [Workload; 9] = [
     ("stat small files", "files/s", stat_all),
     ("open, read, close small files", "files/s", |root| read_files(root, 1)),
     ("the same, 8 threads", "files/s", |root| read_files(root, 8)),
     ("read all files of a tree", "files/s", |root| read_tree(&root.join("tree"))),
+    ("stat shuffled files", "files/s", |root| visit_shuffled(root, fs::metadata)),
+    ("read shuffled files", "files/s", |root| visit_shuffled(root, fs::read)),
     ("read 4 KiB at random offsets", "pages/s", |root| read_pages(root, 1)),
     ("the same, 16 threads", "pages/s", |root| read_pages(root, 16)),
     ("read a large file", "MiB/s", read_large),
@@ -89,6 +94,12 @@ fn fill(root: &Path) -> Result<()> {
             fs::write(directory.join(number.to_string()), random.bytes(length))?;
         }
     }
+    for directory in 0..SHUFFLED_DIRECTORIES {
+        fs::create_dir_all(root.join(format!("shuffled/{directory}")))?;
+    }
+    for number in 0..SHUFFLED_FILES {
+        fs::write(shuffled(root, number), random.bytes(FILE_BYTES))?;
+    }
     let large = File::create(root.join("large"))?;
     for number in 0..LARGE_MIB {
         large.write_all_at(&random.bytes(1 << 20), (number as u64) << 20)?;
@@ -99,6 +110,18 @@ fn fill(root: &Path) -> Result<()> {
 
 fn small(root: &Path, number: usize) -> PathBuf {
     root.join(format!("small/{number:04}"))
+}
+
+fn shuffled(root: &Path, number: usize) -> PathBuf {
+    root.join(format!("shuffled/{}/{number}", number % SHUFFLED_DIRECTORIES))
+}
+
+fn visit_shuffled<T>(root: &Path, visit: fn(PathBuf) -> std::io::Result<T>) -> Result<usize> {
+    let mut random = Random::new(1);
+    let mut order = Vec::from_iter(0..SHUFFLED_FILES);
+    order.sort_by_cached_key(|_| random.next());
+    order.into_iter().try_for_each(|number| visit(shuffled(root, number)).map(drop))?;
+    Ok(SHUFFLED_FILES)
 }
 
 fn stat_all(root: &Path) -> Result<usize> {

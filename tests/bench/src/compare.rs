@@ -42,8 +42,9 @@ pub struct Options {
     /// Measure cold-cache reads instead of running `dfs bench`.
     #[arg(long, conflicts_with = "bench")]
     cold: bool,
-    /// Mount each cluster twice, and include the two-mount workloads.
-    #[arg(long, conflicts_with_all = ["cold", "baseline"])]
+    /// Mount each cluster twice, and include the two-mount workloads. For the baseline, its tmpfs
+    /// serves as the second mount.
+    #[arg(long, conflicts_with = "cold")]
     also: bool,
     /// Options for `dfs bench`.
     #[arg(last = true)]
@@ -103,6 +104,9 @@ pub fn run(options: &Options) -> Result<()> {
         let directory = temp.path().join(format!("{name}-also"));
         others.push(start_mount(&nodes[0].address, extra, &directory));
         bench.arg("--also").arg(directory);
+    }
+    if options.also && options.baseline.is_some() {
+        bench.arg("--also").arg(source.path());
     }
     let status = bench.status()?;
     if status.success() { Ok(()) } else { Err(format!("dfs bench failed: {status}").into()) }

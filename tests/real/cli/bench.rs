@@ -65,6 +65,11 @@ fn every_workload_runs() {
         "shared-log",
         "shared-tail",
         "shared-turns",
+        "shared-stat",
+        "shared-read",
+        "shared-images",
+        "shared-rename",
+        "shared-unlink",
     ] {
         assert!(printed.lines().any(|line| line.starts_with(name)), "{name} in {printed}");
     }
