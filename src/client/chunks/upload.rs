@@ -93,7 +93,7 @@ pub(super) struct Uploads {
     by_call: BTreeSet<(CallId, TransferId)>,
     /// The uploads in `in_progress` that have not started yet.
     queue: VecDeque<TransferId>,
-    /// Sum of the lengths of all uploads that have started.
+    /// Sum of [`Upload::window_bytes`] over all uploads that have started.
     bytes: usize,
     /// Uploads that a node refused because the node holds too much uncommitted data from this
     /// session. No new upload starts until this set is empty. Later chunks cannot be committed
@@ -165,7 +165,7 @@ impl Uploads {
                 queue.pop_front();
                 continue;
             };
-            let length = upload.bytes.len();
+            let length = upload.window_bytes();
             let is_full = self.bytes + length > limits::CLIENT_UPLOAD_BYTES_MAX;
             if self.bytes > 0 && (is_full || !self.refused.is_empty()) {
                 break;
@@ -426,7 +426,7 @@ impl Uploads {
             loads.remove(io.now, attempt.node, upload.bytes.len() as u64);
         }
         if upload.started {
-            self.bytes -= upload.bytes.len();
+            self.bytes -= upload.window_bytes();
         }
         Some(upload)
     }
@@ -442,12 +442,18 @@ impl Uploads {
     pub(super) fn check_invariants(&self) {
         assert_eq!(self.by_call.len(), self.in_progress.len());
         let started = self.in_progress.values().filter(|upload| upload.started);
-        assert_eq!(started.map(|upload| upload.bytes.len()).sum::<usize>(), self.bytes);
+        assert_eq!(started.map(Upload::window_bytes).sum::<usize>(), self.bytes);
         assert!(self.refused.iter().all(|id| self.in_progress.contains_key(id)));
     }
 }
 
 impl Upload {
+    /// The upload's share of the limit on bytes in flight. Small chunks are rounded up, which also
+    /// limits the number of requests.
+    fn window_bytes(&self) -> usize {
+        self.bytes.len().max(limits::INLINE_WRITE_BYTES_MAX)
+    }
+
     /// The node and send time of each request in flight.
     fn attempts(&self) -> impl Iterator<Item = (NodeId, Time)> {
         self.pending.values().map(|attempt| (attempt.node, attempt.sent))
