@@ -209,7 +209,7 @@ mod tests {
         assert_eq!(stream_length([0, 1].into_iter().chain([1; 100])), 2);
     }
 
-    /// For two pages at the start of a file, Linux requests 16 KiB and then 64 KiB.
+    /// For two pages at the start of a file, Linux requests 16 KiB and then up to 64 KiB.
     #[test]
     fn first_kernel_read_ahead_is_not_enlarged() {
         let second = ByteRange { offset: 16 << 10, length: 64 << 10 };
