@@ -490,7 +490,9 @@ pub(super) fn plan_chunk(
         backlog.weak_bytes += (needed - present) as u64 * length;
         backlog.lost += u64::from(readable == 0);
         backlog.only_here += u64::from(present == 0 && is_holder);
-        let rank = readable.min(usize::from(MISPLACED) - 1) as Rank;
+        // If all holders are draining, they may exit together, so they count as one.
+        let rank_max = if present == 0 { 1 } else { MISPLACED - 1 };
+        let rank = readable.min(rank_max.into()) as Rank;
         if present == 0 {
             let draining =
                 chunk.holders.iter().filter(|&holder| local.without_tree.contains(holder));

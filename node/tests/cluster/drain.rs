@@ -6,7 +6,7 @@ use dfs_proto::health::{self, Code};
 use super::*;
 
 /// Simulates SIGTERM.
-fn leave(world: &mut World, port: u16) {
+pub(super) fn leave(world: &mut World, port: u16) {
     let now = world.now;
     world.nodes.get_mut(&port).unwrap().0.leave(now);
     world.drain(port);
@@ -124,7 +124,10 @@ fn draining_nodes_do_not_trade_leadership() {
 #[test]
 fn two_of_three_voters_leave_concurrently() {
     for seed in 73..77 {
-        let mut world = World::three_nodes(seed);
+        // The followers share a host of their own, so neither waits for the other to return.
+        let mut world = world_with_nodes(seed, 1);
+        [0, 1].into_iter().for_each(|index| world.join(world::PORTS_PER_HOST + index, &[1]));
+        world.run_until("three voters", |world| world.all_ready() && has_voters(world, 3));
         let leader = world.leader().unwrap();
         let others = followers(&world);
         let ids: Vec<NodeId> = others.iter().map(|port| world.node(*port).id()).collect();
@@ -369,7 +372,7 @@ fn store_and_throttle(world: &mut World, ports: &[u16], count: u64) -> Vec<Chunk
     hashes
 }
 
-fn replica_count(world: &World, hash: &ChunkHash) -> usize {
+pub(super) fn replica_count(world: &World, hash: &ChunkHash) -> usize {
     world.nodes.values().filter(|(node, _)| node.chunks().contains(hash)).count()
 }
 

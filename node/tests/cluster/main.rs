@@ -10,6 +10,7 @@ mod divergence;
 mod drain;
 mod failover;
 mod garbage;
+mod hosts;
 mod isolation;
 mod levels;
 mod memory;

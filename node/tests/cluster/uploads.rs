@@ -126,7 +126,7 @@ pub(super) fn upload(
     bytes: &Bytes,
 ) -> Result<ChunkClaim, Status> {
     let hash = ChunkHash::of(bytes);
-    let epoch = world.node(1).map().epoch;
+    let epoch = world.nodes.values().next().unwrap().0.map().epoch;
     let upload_id =
         UploadId { session: SessionId(SESSION + u64::from(world.current_client)), counter };
     let mut receipts = Vec::new();

@@ -21,9 +21,15 @@ use dfs_proto::wire::namespace::{NewKind, Op, OpReply, Query, QueryReply};
 pub const DELAY: Duration = Duration::from_millis(1);
 /// Default memory per node.
 pub const MEMORY: u64 = 64 << 20;
+/// Each range of this many ports is on a different host.
+pub const PORTS_PER_HOST: u16 = 1000;
 
 pub fn address(port: u16) -> Address {
-    Address::Tcp { host: "n".into(), port }
+    let host = match port / PORTS_PER_HOST {
+        0 => "n".into(),
+        number => format!("n{number}"),
+    };
+    Address::Tcp { host, port }
 }
 
 /// One end of a connection: the process's port and its local link ID.
@@ -67,6 +73,10 @@ pub struct World {
     pub metadata_nodes: usize,
     /// Memory of newly started nodes.
     pub memory: u64,
+    /// Zone of newly started nodes.
+    pub zone: &'static str,
+    /// Whether to check a node's invariants after each event, which is slow with many files.
+    pub checks_invariants: bool,
     /// A bug to inject into newly started nodes.
     pub injected_bug: Option<InjectedBug>,
 }
@@ -101,6 +111,8 @@ impl World {
             level: Level::OWN,
             metadata_nodes: limits::METADATA_NODES_MAX,
             memory: MEMORY,
+            zone: "",
+            checks_invariants: true,
             injected_bug: None,
         };
         [CLIENT, OTHER].into_iter().for_each(|port| world.add_client(port, 0));
@@ -153,6 +165,7 @@ impl World {
         let config = NodeConfig {
             level: self.level,
             trees: self.metadata_nodes,
+            zone: self.zone.into(),
             sabotage: self.injected_bug,
             ..NodeConfig::new(advertised, self.memory, start)
         };
@@ -316,7 +329,9 @@ impl World {
             }
         }
         node.end_iteration(self.now);
-        node.check_invariants();
+        if self.checks_invariants {
+            node.check_invariants();
+        }
         actions.into_iter().for_each(|action| self.execute(port, action));
         if stopped {
             self.kill(port);

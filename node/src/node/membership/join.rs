@@ -248,11 +248,22 @@ impl OwnStatus {
     }
 }
 
-/// Whether the leader may soon make this node a voter: the cluster has too few live voters, and
-/// this node is not a voter yet.
+/// Whether the leader may soon make this node a voter: it is not a voter yet, and either the
+/// cluster or this node's zone has too few live voters.
 pub(crate) fn may_become_voter(io: &Io) -> bool {
     let voting = io.map.voters.iter().filter(|&&voter| io.map.is_live(voter)).count();
-    voting < io.map.voters_wanted() && !io.map.voters.contains(&io.id)
+    (voting < io.map.voters_wanted() || zone_lacks_voters(io)) && !io.map.voters.contains(&io.id)
+}
+
+/// Whether the leader will move a vote to this node's zone. Until it has, the quorum may depend on
+/// a single host.
+fn zone_lacks_voters(io: &Io) -> bool {
+    let Some(own) = io.map.member(io.id) else { return false };
+    let voters = io.map.voters.iter().filter_map(|&voter| io.map.member(voter));
+    let zones = voters.map(|voter| &voter.zone).filter(|zone| !zone.is_empty());
+    let votes = |zone: &String| zones.clone().filter(|other| *other == zone).count();
+    own.is_preferred_voter(io.map.preferred_voter_share())
+        && zones.clone().any(|zone| votes(zone) >= votes(&own.zone) + 2)
 }
 
 /// Rounds must be further apart than the first reconnect delay.

@@ -272,7 +272,12 @@ impl Leaving {
         if !may_leave {
             return;
         }
-        let others = remaining_peers(io);
+        // Prefer a successor on another host, because this whole host may be stopping.
+        let mut others = remaining_peers(io);
+        let host = Some(io.member().host());
+        others.sort_by_cached_key(|&other| io.map.member(other).map(Member::host) == host);
+        let has_siblings =
+            others.last().and_then(|&last| io.map.member(last)).map(Member::host) == host;
         // Mark this node as draining first, because the others may be draining too. Otherwise two
         // nodes would pass leadership back and forth, and the last ones would wait for this node to
         // take their data.
@@ -280,6 +285,11 @@ impl Leaving {
         if let Some(member) = own.filter(|_| !io.live_peers().is_empty()) {
             let member = Member { state: MemberState::Leaving, ..member.clone() };
             let _ = metadata.propose(io, Command::SetMember(member));
+            // Lead until the next try. A transfer would delay the leave requests of the other nodes
+            // on this host, and they would take this node's data meanwhile.
+            if has_siblings {
+                return;
+            }
         } else if others.is_empty() {
             return self.stop_soon(io, "left as the last node");
         }
@@ -383,7 +393,7 @@ pub(crate) fn on_drain(
     if metadata.is_member_changing() {
         return metadata.fail(io, reply_to, Status::Busy);
     }
-    match check_removable(metadata, node) {
+    match check_removable(metadata, |member| member.id == node) {
         Err(status) => metadata.fail(io, reply_to, status),
         Ok(()) => {
             tracing::info!(%node, "draining a node");
@@ -468,11 +478,14 @@ fn is_vote_moving(io: &Io, metadata: &MetadataStore, node: NodeId) -> bool {
             || io.map.members.iter().any(is_standby))
 }
 
-/// Checks whether the cluster has enough storage nodes and enough space without that node.
-pub(crate) fn check_removable(metadata: &MetadataStore, node: NodeId) -> Result<(), Status> {
+/// Checks whether the cluster has enough storage nodes and enough space without some members.
+pub(crate) fn check_removable(
+    metadata: &MetadataStore,
+    is_removed: impl Fn(&Member) -> bool,
+) -> Result<(), Status> {
     let current_map = metadata.namespace.map();
     let mut map = current_map.clone();
-    map.members.retain(|member| member.id != node);
+    map.members.retain(|member| !is_removed(member));
     let storage_nodes = map.storage_nodes().count();
     if storage_nodes < usize::from(map.replicas)
         && current_map.storage_nodes().count() > storage_nodes
@@ -567,6 +580,7 @@ mod tests {
             let entry = LogEntry { time: Timestamp::default(), command, ..LogEntry::empty() };
             metadata.namespace.apply(index, &entry).unwrap();
         }
-        assert_eq!(check_removable(&metadata, NodeId(1)), Err(Status::NoSpace));
+        let is_first = |member: &Member| member.id == NodeId(1);
+        assert_eq!(check_removable(&metadata, is_first), Err(Status::NoSpace));
     }
 }

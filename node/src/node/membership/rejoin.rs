@@ -193,10 +193,19 @@ impl RejoinState {
             return self.close_links(io.id);
         };
         self.last_invited = member.id;
-        let peer = Peer { address: member.address.clone(), node: None };
-        let invitation =
-            Request::Rejoin { old_cluster: io.cluster, join_at: io.config.address.clone() };
-        self.links.request(io.now, &peer, invitation, Bytes::new(), limits::ATTEMPT_TIMEOUT);
+        // With `--count`, the bootstrap node has the lowest address on its host. It would stop
+        // waiting before all the other nodes there have had their turn.
+        let host = member.host();
+        let siblings = io.map.members.iter().filter(|other| {
+            other.id != io.id && other.state == member.state && other.host() == host
+        });
+        let first = siblings.map(|other| &other.address).min().filter(|at| **at < member.address);
+        for address in first.into_iter().chain([&member.address]) {
+            let peer = Peer { address: address.clone(), node: None };
+            let invitation =
+                Request::Rejoin { old_cluster: io.cluster, join_at: io.config.address.clone() };
+            self.links.request(io.now, &peer, invitation, Bytes::new(), limits::ATTEMPT_TIMEOUT);
+        }
     }
 
     /// On the leader: the next dead member to invite, round-robin.

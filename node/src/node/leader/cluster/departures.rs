@@ -5,14 +5,22 @@
 //! all data would be lost. A node that the cluster cannot spare must therefore wait if other nodes
 //! are draining or have just left. This gives those nodes time to restart and rejoin. If no node
 //! returns, the cluster is evidently being shut down, and all nodes may leave.
+//!
+//! Hosts with several nodes take turns. `dfs-node --count` restarts none of its nodes until all of
+//! them have exited, so if one node on each host had to wait, none would ever return. Once a node
+//! is draining, the others on its host may therefore follow at once, which also keeps them from
+//! taking its data and vote. Nodes on other hosts wait, unless the cluster can spare both hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use dfs_proto::cluster::map::MemberState;
+use dfs_proto::cluster::capacity::NodeCapacities;
+use dfs_proto::cluster::map::{Member, MemberState};
+use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::NodeId;
 
+use crate::namespace::Namespace;
 use crate::node::io::Io;
 use crate::node::membership::leave::check_removable;
 use crate::node::replication::store::MetadataStore;
@@ -29,6 +37,8 @@ pub struct Departures {
     chunks_to_move: u64,
     /// When a member last joined, left or handed over a chunk.
     changed_at: Time,
+    /// The members that were allowed to drain. The map shows that only after a Raft round.
+    admitted: BTreeSet<NodeId>,
 }
 
 impl Departures {
@@ -50,7 +60,14 @@ impl Departures {
     ) -> bool {
         let is_leaving =
             |node| io.map.member(node).is_some_and(|member| member.state == MemberState::Leaving);
-        if is_leaving(node) {
+        self.admitted.retain(|&other| io.map.is_live(other));
+        if is_leaving(node) || self.admitted.contains(&node) {
+            return true;
+        }
+        let host = io.map.member(node).map(Member::host).unwrap_or_default();
+        let mut stopping = self.stopping_hosts(io, &metadata.namespace);
+        if stopping.contains(&host) && fits_on_other_hosts(&metadata.namespace, &stopping) {
+            self.admitted.insert(node);
             return true;
         }
         // Wait for the pending membership change. Otherwise two nodes could each be allowed to
@@ -69,12 +86,50 @@ impl Departures {
         (self.live, self.chunks_to_move) = (live, chunks_to_move);
         self.requested_at.retain(|node, _| self.live.contains(node));
         let requested_at = *self.requested_at.entry(node).or_insert(since.unwrap_or(io.now));
-        let are_others_leaving =
-            has_recent_departure || self.live.iter().any(|&other| is_leaving(other));
-        let is_needed =
-            || metadata.namespace.usage().inodes > 1 && check_removable(metadata, node).is_err();
-        io.now.since(requested_at.max(self.changed_at)) >= RETURN_TIME
+        let are_others_leaving = has_recent_departure
+            || !self.admitted.is_empty()
+            || self.live.iter().any(|&other| is_leaving(other));
+        let awaits_other_host = !stopping.is_empty() && !stopping.contains(&host);
+        stopping.insert(host);
+        let would_leave = |member: &Member| {
+            member.id == node
+                || self.admitted.contains(&member.id)
+                || awaits_other_host && stopping.contains(&member.host())
+        };
+        let is_needed = || {
+            metadata.namespace.usage().inodes > 1 && check_removable(metadata, would_leave).is_err()
+        };
+        // The repair reserve covers only one node, so a whole host may run out of space to drain
+        // to. It then restarts only after its drain has timed out.
+        let may_stall = awaits_other_host && chunks_to_move > 0;
+        let wait = if may_stall { RETURN_TIME + limits::LEAVE_TIME_MAX } else { RETURN_TIME };
+        let may_leave = io.now.since(requested_at.max(self.changed_at)) >= wait
             || !are_others_leaving
-            || !is_needed()
+            || !is_needed();
+        if may_leave {
+            self.admitted.insert(node);
+        }
+        may_leave
     }
+
+    /// The hosts on which a node is draining, or has left and may be restarted.
+    fn stopping_hosts(&self, io: &Io, namespace: &Namespace) -> BTreeSet<String> {
+        let is_stopping = |member: &&Member| match member.state {
+            MemberState::Live => self.admitted.contains(&member.id),
+            MemberState::Leaving => true,
+            MemberState::Dead => {
+                namespace.died_while_leaving(member.id) && !namespace.is_retired(member.id)
+            }
+        };
+        io.map.members.iter().filter(is_stopping).map(Member::host).collect()
+    }
+}
+
+/// Whether the nodes outside `hosts` can hold the namespace and one replica of every chunk.
+fn fits_on_other_hosts(namespace: &Namespace, hosts: &BTreeSet<String>) -> bool {
+    let mut map = namespace.map().clone();
+    map.members.retain(|member| member.takes_chunks() && !hosts.contains(&member.host()));
+    let usage = namespace.usage();
+    let space = NodeCapacities::of(&map).physical_capacity(1, usage.namespace_bytes);
+    usage.charged_bytes <= space && map.members.iter().any(|member| map.is_metadata_node(member.id))
 }
