@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use clap::Parser;
+use clap::{Arg, Command, CommandFactory, Parser};
 use dfs_proto::limits;
 use dfs_proto::types::{Address, ClusterId};
 use dfs_runtime::net::private_socket;
@@ -101,9 +101,35 @@ pub struct Args {
     pub log_file: Option<PathBuf>,
 }
 
-/// Headroom that `--memory-limit` adds to 1.25 times `--memory`, because small nodes exceed
-/// `--memory` by more than a quarter.
-const LIMIT_HEADROOM: u64 = 128 << 20;
+/// Maximum of `--count`.
+const COUNT_MAX: i64 = 64;
+
+/// The complete command line. `--count` is not in [`Args`], because applications construct that
+/// type.
+#[doc(hidden)]
+pub fn command() -> Command {
+    let command = Args::command();
+    let memory = command.get_arguments().find(|option| option.get_id() == "memory");
+    let count = Arg::new("count")
+        .long("count")
+        .value_name("K")
+        .env("DFS_COUNT")
+        .hide_env_values(true)
+        .default_value("1")
+        .value_parser(clap::value_parser!(u16).range(1..=COUNT_MAX))
+        .display_order(memory.map_or(0, Arg::get_display_order))
+        .help(format!(
+            "Run K nodes, 1 to {COUNT_MAX}, to use more cores. They divide --memory and use \
+             consecutive ports from --listen, --advertise and --http. --peers needs only each \
+             machine's first address"
+        ));
+    command.arg(count)
+}
+
+/// Headroom per node that `--memory-limit` adds to 1.25 times `--memory`, because small nodes
+/// exceed `--memory` by more than a quarter.
+#[doc(hidden)]
+pub const LIMIT_HEADROOM: u64 = 128 << 20;
 
 /// Options for [`crate::event_loop::serve`].
 #[derive(Clone, Debug)]
@@ -407,6 +433,14 @@ mod tests {
                 .to_string()
                 .contains("1..=8")
         );
+    }
+
+    #[test]
+    fn count_has_a_range() {
+        let is_valid = |count: i64| {
+            command().try_get_matches_from(["dfs-node", &format!("--count={count}")]).is_ok()
+        };
+        assert_eq!([0, 1, COUNT_MAX, COUNT_MAX + 1].map(is_valid), [false, true, true, false]);
     }
 
     #[test]

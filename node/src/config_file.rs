@@ -10,24 +10,35 @@ use std::path::{Path, PathBuf};
 
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
-use clap::{Command, CommandFactory, FromArgMatches};
+use clap::{ArgMatches, Command, FromArgMatches};
 use dfs_runtime::config_file::{Setting, settings};
 use dfs_runtime::options::without_empty_variables;
 use dfs_runtime::secret::without_keys;
 use dfs_runtime::text;
 
-use crate::args::Args;
+use crate::args::{self, Args};
 
 /// Options that make sense on the command line only.
 const NOT_IN_FILES: [&str; 4] = ["config", "memory-limit", "help", "version"];
 
 /// Parses the command line and the `--config` file, if any.
-pub fn parse(mut words: Vec<OsString>) -> Result<Args, clap::Error> {
+pub fn parse(words: Vec<OsString>) -> Result<Args, clap::Error> {
+    Args::from_arg_matches(&matches(words)?)
+}
+
+/// Like [`parse`], but also returns `--count`.
+#[doc(hidden)]
+pub fn parse_with_count(words: Vec<OsString>) -> Result<(Args, u16), clap::Error> {
+    let matches = matches(words)?;
+    Ok((Args::from_arg_matches(&matches)?, *matches.get_one("count").expect("has a default")))
+}
+
+fn matches(mut words: Vec<OsString>) -> Result<ArgMatches, clap::Error> {
     let command_line = definition().try_get_matches_from(&words)?;
     let Some(path) = command_line.get_one::<PathBuf>("config") else {
-        return Args::from_arg_matches(&command_line);
+        return Ok(command_line);
     };
-    let refuse = |text: String| Args::command().error(ErrorKind::ValueValidation, text);
+    let refuse = |text: String| definition().error(ErrorKind::ValueValidation, text);
     let text = text::read_file(path)
         .map_err(|error| refuse(format!("cannot read {}: {error}", path.display())))?;
     let from_file = options(&text, path).map_err(refuse)?;
@@ -35,11 +46,11 @@ pub fn parse(mut words: Vec<OsString>) -> Result<Args, clap::Error> {
         command_line.value_source(id).is_none_or(|source| source != ValueSource::CommandLine)
     });
     words.splice(1..1, added.map(|(_, word)| word.into()));
-    Args::from_arg_matches(&definition().try_get_matches_from(words)?)
+    definition().try_get_matches_from(words)
 }
 
 fn definition() -> Command {
-    without_empty_variables(Args::command())
+    without_empty_variables(args::command())
 }
 
 /// Returns clap's ID and the equivalent command-line argument for each option in the file.

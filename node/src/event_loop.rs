@@ -90,7 +90,8 @@ static SIGNAL_STOP: OnceLock<Stop> = OnceLock::new();
 static FIRST_SIGNAL_AT: AtomicU64 = AtomicU64::new(0);
 /// A signal this soon after the first counts as a duplicate: timeout(1) sends SIGTERM twice, and
 /// when a terminal is closed, both the shell and the kernel send SIGHUP.
-const SAME_SIGNAL_WITHIN: Duration = Duration::from_millis(100);
+#[doc(hidden)]
+pub const SAME_SIGNAL_WITHIN: Duration = Duration::from_millis(100);
 
 extern "C" fn on_signal(_: libc::c_int) {
     // Use only atomics and the clock, which are async-signal-safe.
@@ -126,6 +127,21 @@ pub fn serve(
     stop: &Stop,
     ready: impl FnOnce(&Address, ClusterId, NodeId),
 ) -> Result<(), String> {
+    serve_supervised(options, stop, ready, None)
+}
+
+/// Called after each iteration of the event loop.
+type Observer<'a> = &'a mut dyn FnMut(Time, &Node);
+
+/// Like [`serve`]. The nodes of `dfs-node --count` have an `observer`, which reports to their
+/// supervisor.
+#[doc(hidden)]
+pub fn serve_supervised(
+    options: &Options,
+    stop: &Stop,
+    ready: impl FnOnce(&Address, ClusterId, NodeId),
+    observer: Option<Observer<'_>>,
+) -> Result<(), String> {
     raise_descriptor_limit();
     let mut net = Net::new().map_err(|error| format!("cannot set up the network: {error}"))?;
     net.set_rate(options.rate);
@@ -154,9 +170,12 @@ pub fn serve(
     let secret = options.secret.as_ref().map(SecretFile::path);
     let record = ClusterRecord::create(ClusterId(0), [&config.address], secret);
     // A cluster at a local address cannot survive a reboot, so such a node does not wait for its
-    // previous cluster.
+    // previous cluster; it can still switch if invited. The first node of a group must wait,
+    // because it cannot switch once the others have joined it.
     let is_local = config.address.is_local();
-    let create = if is_local { Node::new } else { Node::new_or_rejoining };
+    let has_stable_address = listen == options.listen;
+    let waits = !is_local || observer.is_some() && has_stable_address;
+    let create = if waits { Node::new_or_rejoining } else { Node::new };
     let mut node = create(config, clock::now(), clock::wall(), seed);
     if options.debug_faults {
         tracing::warn!("--debug-faults is set: clients may corrupt chunks on this node");
@@ -178,6 +197,7 @@ pub fn serve(
         watchdog: options.watchdog,
         notify_at: Time(0),
         on_progress: options.on_progress,
+        observer,
         is_settled: false,
         progress_at: Time(0),
         http,
@@ -212,13 +232,14 @@ fn bind_http(address: &Address) -> Result<HttpServer, String> {
 }
 
 /// Housekeeping that the event loop does besides running the node.
-struct Housekeeping {
+struct Housekeeping<'a> {
     freed: Option<FreedMemory>,
     prefaulter: Option<Prefaulter>,
     watchdog: Option<Watchdog>,
     /// When to notify the watchdog again.
     notify_at: Time,
     on_progress: Option<fn(Progress)>,
+    observer: Option<Observer<'a>>,
     /// Whether [`Progress::Settled`] was reported.
     is_settled: bool,
     /// When to report drain progress again.
@@ -228,7 +249,7 @@ struct Housekeeping {
     record: io::Result<ClusterRecord>,
 }
 
-impl Housekeeping {
+impl Housekeeping<'_> {
     fn notify_watchdog(&mut self, now: Time) {
         if let Some(watchdog) = self.watchdog.filter(|_| now >= self.notify_at) {
             self.notify_at = now + watchdog.interval;
@@ -247,6 +268,9 @@ impl Housekeeping {
     }
 
     fn report_progress(&mut self, now: Time, node: &Node) {
+        if let Some(observe) = &mut self.observer {
+            observe(now, node);
+        }
         let Some(report) = self.on_progress else { return };
         if !self.is_settled && node.is_settled() {
             self.is_settled = true;
@@ -304,7 +328,7 @@ fn run(
     mut net: Net,
     mut node: Node,
     stop: &Stop,
-    mut housekeeping: Housekeeping,
+    mut housekeeping: Housekeeping<'_>,
     ready: impl FnOnce(ClusterId, NodeId),
 ) -> Result<(), String> {
     let mut ready = Some(ready);

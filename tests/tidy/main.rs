@@ -25,6 +25,7 @@ const DRIVERS: &[&str] = &[
     "node/src/args.rs",
     "node/src/config_file.rs",
     "node/src/event_loop.rs",
+    "node/src/group/",
     "node/src/main.rs",
     "mount/src/main.rs",
     "mount/src/fuse/",
