@@ -35,6 +35,11 @@ pub struct Start {
     /// RAM that each host contributes, such as 8GiB [default: a quarter of its RAM]
     #[arg(long, value_name = "SIZE", value_parser = options::parse_node_memory)]
     pub memory: Option<Size>,
+    /// Run K nodes on each host, 1 to 64, to use more cores. They divide --memory, and use
+    /// consecutive ports from --port
+    #[arg(long, value_name = "K", default_value_t = 1)]
+    #[arg(value_parser = value_parser!(u16).range(1..=64))]
+    pub count: u16,
     /// Start even if up to N hosts are unreachable or fail to join
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub allow_missing: usize,
@@ -42,7 +47,7 @@ pub struct Start {
     /// the addresses that ssh connects to]
     #[arg(long, value_name = "NETWORK")]
     pub network: Option<String>,
-    /// Port for all nodes to listen on, if a firewall restricts ports [default: any free port]
+    /// Port to listen on at every host, if a firewall restricts ports [default: any free port]
     #[arg(long, value_name = "PORT", value_parser = value_parser!(u16).range(1..))]
     pub port: Option<u16>,
     #[command(flatten)]

@@ -204,6 +204,17 @@ fn up_shares_directory_and_down_cleans_up() {
 }
 
 #[test]
+fn up_starts_several_nodes_per_host() {
+    require!(Fuse, NetworkNamespaces, Fusermount, Ip, Procps, Sshd, UtilLinux);
+    let hosts = Hosts::start(3);
+    hosts.ok(0, &format!("{UP} a,b,c --count 2 --port 7500 /tmp/job"));
+    let status = hosts.ok(1, "dfs status");
+    assert!(status.contains("6 nodes") && status.contains("10.0.0.3:7501"), "{status}");
+    hosts.ok(2, "dfs down");
+    hosts.assert_nothing_left();
+}
+
+#[test]
 fn works_with_customized_ssh_logins() {
     require!(Fuse, NetworkNamespaces, Fusermount, Ip, Procps, Sshd, UtilLinux);
     let hosts = Hosts::start(2);

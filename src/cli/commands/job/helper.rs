@@ -153,9 +153,9 @@ impl Helper {
     fn handle(&mut self, request: Request) -> Result<Reply, String> {
         match request {
             Request::Claim { job, own, secret, mounts } => self.claim(job, own, &secret, mounts)?,
-            Request::Lend { join, memory, network, port, peer } => {
+            Request::Lend { join, memory, count, network, port, peer } => {
                 let address = network::listen_address(network.as_deref(), peer)?;
-                return self.start_node(join, memory, address, port).map(Reply::Lends);
+                return self.start_node(join, memory, count, address, port).map(Reply::Lends);
             }
             Request::Mount { nodes } => self.mount(&nodes)?,
             Request::Attach { pbs_job } => {
@@ -210,11 +210,12 @@ impl Helper {
         })
     }
 
-    /// Starts a node, and waits until it is a member of the cluster.
+    /// Starts `count` nodes, waits until all are members, and returns the first one's address.
     fn start_node(
         &self,
         join: Option<Address>,
         memory: Option<u64>,
+        count: u16,
         address: IpAddr,
         port: u16,
     ) -> Result<Address, String> {
@@ -231,6 +232,7 @@ impl Helper {
             }
         };
         command.args(memory.map(|bytes| format!("--memory={bytes}")));
+        command.arg(format!("--count={count}"));
         command.stdin(Stdio::null()).stdout(Stdio::piped());
         command.stderr(File::create(&log).map_err(failed)?);
         // Start a new session, so that the node outlives this terminal or connection.

@@ -39,11 +39,12 @@ pub enum Request {
         /// Whether to mount here later.
         mounts: bool,
     },
-    /// Start a node.
+    /// Start this host's nodes.
     Lend {
         /// The node to join, or `None` to bootstrap the cluster.
         join: Option<Address>,
         memory: Option<u64>,
+        count: u16,
         network: Option<String>,
         port: u16,
         /// Another host's address, used to choose a local address that routes to it.
@@ -65,7 +66,7 @@ pub enum Reply {
     /// The first message.
     Hello(Greeting),
     Done,
-    /// The node has started and listens on this address.
+    /// The nodes have started, and the first listens on this address.
     Lends(Address),
     Failed(String),
     /// Final message: cleanup succeeded.

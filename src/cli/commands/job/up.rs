@@ -48,7 +48,7 @@ struct Member {
     session: Session,
     /// Index in the job's host list. `None` for the local machine if it is not one of the hosts.
     host_index: Option<usize>,
-    /// Where its node listens.
+    /// Where its first node listens.
     node: Option<Address>,
 }
 
@@ -140,6 +140,10 @@ impl Startup<'_> {
         let nodes: Vec<Address> =
             self.members.iter().filter_map(|member| member.node.clone()).collect();
         let display_path = job.directory.display();
+        let role = match self.options.count {
+            1 => "node".to_string(),
+            count => format!("{count} nodes, the first"),
+        };
         self.on_all_members(&|member| {
             if member.host_index.is_none() && !mounts_here {
                 return Ok(());
@@ -149,7 +153,7 @@ impl Startup<'_> {
             nodes.sort_by_key(|node| Some(node) != member.node.as_ref());
             member.session.request(&Request::Mount { nodes })?;
             let node = member.node.as_ref();
-            let node_text = node.map_or("no node".into(), |node| format!("node at {node}"));
+            let node_text = node.map_or("no node".into(), |node| format!("{role} at {node}"));
             print_status(&member.name, &format!("{node_text}, mounted {display_path}"));
             Ok(())
         })?;
@@ -234,10 +238,11 @@ impl Startup<'_> {
     fn start_nodes(&mut self) -> Result<(), Failure> {
         let addresses: Vec<Option<IpAddr>> =
             self.members.iter().map(|member| member.session.greeting.address).collect();
-        let Start { memory, network, port, .. } = self.options;
+        let Start { memory, count, network, port, .. } = self.options;
         let request = |join, peer| Request::Lend {
             join,
             memory: memory.map(|size| size.0),
+            count: *count,
             network: network.clone(),
             port: port.unwrap_or(0),
             peer,
