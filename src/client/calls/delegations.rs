@@ -14,7 +14,7 @@ use crate::calls::Calls;
 use crate::calls::local::may_change;
 use crate::cluster::Cluster;
 use crate::config::InjectedBug;
-use crate::delegation_policy::directories::{DirectoryAcquisitions, Listing};
+use crate::delegation_policy::directories::{DirectoryAcquisitions, Listing, Page};
 use crate::delegation_policy::speculation::WINDOW;
 use crate::ids::CallId;
 use crate::requests::RequestPurpose;
@@ -42,8 +42,7 @@ impl Calls {
         if !is_repeated && !loses_directory || !cluster.policy.speculation.calls.insert(id) {
             return false;
         }
-        let ino = missing.last().copied().unwrap_or_default();
-        cluster.acquire(missing, directory, ino);
+        cluster.acquire(missing, directory);
         true
     }
 
@@ -53,7 +52,10 @@ impl Calls {
     fn missing_delegations(&self, cluster: &Cluster, op: &Op) -> Option<(InodeId, Vec<InodeId>)> {
         let cache = &cluster.cache;
         let mut missing = cache.inodes_changed(op)?;
-        let directory = *missing.first()?;
+        let parent_of = |ino| {
+            op.footprint().directories().find(|parent| cache.delegated_dirs.has_file(*parent, ino))
+        };
+        let first = *missing.first()?;
         let (changes_entries, needs_newer_level) = match op {
             Op::SetAttributes { set, .. } => (false, set.size.is_some()),
             _ => (true, matches!(op, Op::Link { .. })),
@@ -63,7 +65,12 @@ impl Calls {
             return None;
         }
         for ino in &missing {
-            let attrs = cache.delegations.cached_attributes(*ino)?;
+            let Some(attrs) = cache.delegations.cached_attributes(*ino) else {
+                // The attributes of a file in a large directory may have been evicted. They arrive
+                // again with the delegation.
+                parent_of(*ino).filter(|_| !is_old_cluster)?;
+                continue;
+            };
             let is_directory = attrs.kind == FileKind::Directory;
             let is_suitable = match changes_entries {
                 true => is_directory || attrs.links == 1 || !is_old_cluster,
@@ -75,8 +82,9 @@ impl Calls {
         }
         missing.dedup();
         missing.retain(|ino| !may_change(cluster, *ino));
-        let may_request = |ino: &InodeId| cluster.may_acquire(*ino);
-        (!missing.is_empty() && missing.iter().all(may_request)).then_some((directory, missing))
+        let directory = parent_of(*missing.last()?).unwrap_or(first);
+        let may_request = |&ino: &InodeId| cluster.may_acquire(ino, parent_of(ino));
+        missing.iter().all(may_request).then_some((directory, missing))
     }
 
     /// Handles the reply to a request for write delegations, or its timeout.
@@ -86,13 +94,17 @@ impl Calls {
         if is_speculative {
             cluster.cache.delegation_prefetch.requests_in_flight -= 1;
         }
+        self.data.return_oldest_acquired(cluster);
         let mut waiting = BTreeSet::new();
         for &ino in op.footprint().acquired {
             if cluster.io.has_injected_bug(InjectedBug::RefusalsIgnored) {
                 cluster.cache.delegations.grant_write(ino);
             }
             let is_granted = cluster.cache.delegations.holds_write(ino);
-            cluster.policy.backoff.on_reply(now, ino, is_granted);
+            // Do not back off for a refused sibling, which may be free by the time it is needed.
+            if is_granted || !cluster.policy.siblings.unused.remove(&ino) {
+                cluster.policy.backoff.on_reply(now, ino, is_granted);
+            }
             if is_granted && is_speculative {
                 cluster.policy.speculation.add(now, ino);
             }
@@ -133,6 +145,7 @@ impl Calls {
         // `return_children` may have missed them, because they need not be in a delegated
         // directory.
         if cluster.cache.delegations.is_acquired(ino) {
+            cluster.policy.siblings.on_recalled(cluster.io.now);
             let mut granted = std::mem::take(&mut cluster.policy.speculation.granted);
             granted.retain(|&(_, other)| {
                 let is_file = !cluster.cache.delegated_dirs.contains(other);
@@ -172,20 +185,26 @@ impl Calls {
             Ok(Response::QueryReply {
                 answer: QueryReply::Directory { entries, newest_cookie, end, attributes },
                 ..
-            }) => match cluster.policy.directories.on_listed(directory, entries, end) {
-                Listing::Next(query) => {
-                    return cluster.query(query, RequestPurpose::ListDelegated(directory));
-                }
-                Listing::Complete(all) => cluster.cache.delegated_dirs.add_existing(
+            }) => {
+                let page =
+                    Page { entries: &entries, parent: attributes.parent, newest_cookie, end };
+                let bytes_max = cluster.cache.delegated_dirs.bytes_max();
+                match cluster.policy.directories.on_listed(
+                    cluster.io.now,
                     directory,
-                    attributes.parent,
-                    &all,
-                    newest_cookie,
-                ),
-                Listing::TooLong => {
-                    cluster.policy.backoff.on_listing_failed(cluster.now(), directory)
+                    &page,
+                    bytes_max,
+                ) {
+                    Listing::Next(query) => {
+                        return cluster.query(query, RequestPurpose::ListDelegated(directory));
+                    }
+                    Listing::Complete(contents) => {
+                        cluster.cache.dentries.on_child_listed(contents.parent);
+                        cluster.cache.delegated_dirs.add(directory, contents)
+                    }
+                    Listing::TooLong => {}
                 }
-            },
+            }
             _ => cluster.policy.backoff.on_listing_failed(cluster.now(), directory),
         }
         self.end_acquisition(cluster, directory)

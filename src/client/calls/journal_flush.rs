@@ -2,6 +2,7 @@
 //! resumes the work that was waiting for those entries and returns write delegations that have
 //! become idle.
 
+use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{FileKind, InodeId};
 use dfs_proto::wire::batch::Change;
@@ -10,6 +11,7 @@ use dfs_proto::wire::namespace::{Op, OpReply};
 
 use super::data_path::DataPath;
 use crate::cluster::Cluster;
+use crate::delegation_policy::speculation::WRITERS_MAX;
 use crate::io::Timer;
 use crate::requests::RequestPurpose;
 use crate::requests::journal::{Entry, Removed};
@@ -161,7 +163,11 @@ impl DataPath {
     /// inodes, such as open files, for which the caller must send separate requests.
     pub(super) fn return_idle_delegations(&mut self, cluster: &mut Cluster) -> Vec<InodeId> {
         let now = cluster.now();
-        for ino in cluster.policy.speculation.take_due(now) {
+        // A call that waits for the listing still needs the delegations requested along with it.
+        let is_listing = cluster.policy.directories.is_listing_large_directory();
+        let due = if is_listing { Vec::new() } else { cluster.policy.speculation.take_due(now) };
+        for ino in due {
+            cluster.policy.siblings.unused.remove(&ino);
             let is_used = cluster.is_in_use(now, ino);
             let is_returned = !is_used && self.return_if_idle(cluster, ino);
             if !is_returned && cluster.cache.delegations.holds_write(ino) {
@@ -170,9 +176,30 @@ impl DataPath {
         }
         let locks = &self.locks;
         let mut idle = self.writeback.on_renewed(cluster, |ino| locks.has_any(ino));
+        idle.retain(|ino| !cluster.policy.siblings.unused.contains(ino));
         idle.retain(|ino| !self.return_if_idle(cluster, *ino));
         idle.truncate(OPEN_WRITERS_RETURNED);
         idle
+    }
+
+    /// Near the limit, makes room for further requests by giving up the oldest acquired files. A
+    /// fast `chmod -R` reaches the limit long before its delegations time out.
+    pub(super) fn return_oldest_acquired(&mut self, cluster: &mut Cluster) {
+        let now = cluster.now();
+        // The newest delegations are about to be used.
+        let old = cluster.policy.speculation.granted.len().saturating_sub(WRITERS_MAX / 8);
+        for _ in 0..old.min(4 * limits::ACQUIRED_INODES_MAX) {
+            if cluster.cache.delegations.writers() < WRITERS_MAX - WRITERS_MAX / 8 {
+                return;
+            }
+            let Some((_, ino)) = cluster.policy.speculation.granted.pop_front() else { return };
+            cluster.policy.siblings.unused.remove(&ino);
+            let is_file = !cluster.cache.delegated_dirs.contains(ino);
+            let is_returned = is_file && self.return_if_idle(cluster, ino);
+            if !is_returned && cluster.cache.delegations.holds_write(ino) {
+                cluster.policy.speculation.add(now, ino);
+            }
+        }
     }
 
     /// Gives up an idle write delegation through the journal, so that many returns share one

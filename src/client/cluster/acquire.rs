@@ -5,19 +5,29 @@
 use dfs_proto::level::{Level, Needs};
 use dfs_proto::limits;
 use dfs_proto::time::Time;
-use dfs_proto::types::{Delegation, FileKind, InodeId, ROOT};
+use dfs_proto::types::{Cookie, Delegation, FileKind, InodeId, ROOT};
 use dfs_proto::wire::batch::{Change, JournalEntry};
 use dfs_proto::wire::footprint::AffectedEntry;
 use dfs_proto::wire::namespace::Op;
 
 use crate::cluster::Cluster;
-use crate::delegation_policy::speculation::{UNUSED_DIRECTORY, UNUSED_FILE};
+use crate::delegation_policy::speculation::{UNUSED_DIRECTORY, UNUSED_FILE, WRITERS_MAX};
 use crate::metadata::dentries::Entry;
 use crate::metadata::predictor::ListedKind;
 use crate::requests::{Completed, RequestPurpose};
 
 /// First protocol level with batched delegation requests.
 const BATCHED_ACQUIRE_SINCE: Level = Level::new(15);
+/// Maximum number of a directory's children that are examined for one request.
+const CHILDREN_SEARCHED_MAX: usize = 1 << 10;
+/// Larger files are not requested as siblings, because other mounts would drop too many pages.
+const SIBLING_BYTES_MAX: u64 = 1 << 20;
+/// A prediction of up to this many inodes shares a request with the siblings.
+const SHORT_PREDICTION_MAX: usize = 4;
+/// Directories are requested along with a sibling once the session holds this many of their
+/// siblings, and at least one in `DIRECTORIES_PER_MISS`.
+const DELEGATED_SIBLINGS_MIN: usize = 4;
+const DIRECTORIES_PER_MISS: usize = 8;
 
 impl Cluster {
     /// Whether the session may request a write delegation on the inode now.
@@ -29,7 +39,8 @@ impl Cluster {
         let may_request_directory = ino != ROOT
             && !self.cache.in_flight.has_uncertain()
             && self.awaiting_open_reports.is_empty()
-            && !self.policy.directories.awaits_all;
+            && !self.policy.directories.awaits_all
+            && self.policy.directories.is_worth_listing(self.now(), ino);
         self.io.config.writeback
             && self.io.is_ready()
             && (may_request_directory || !is_directory)
@@ -40,12 +51,17 @@ impl Cluster {
             && self.policy.backoff.may_request(self.now(), ino)
     }
 
-    /// Whether the inode may be included in a batched request.
-    pub(crate) fn may_acquire(&self, ino: InodeId) -> bool {
-        let attrs = self.cache.delegations.cached_attributes(ino).filter(|attrs| attrs.links > 0);
-        self.level() >= BATCHED_ACQUIRE_SINCE
-            && self.cache.delegations.writers() < limits::CLIENT_WRITERS_MAX / 2
-            && attrs.is_some_and(|attrs| self.may_request(ino, attrs.kind == FileKind::Directory))
+    /// Whether the inode may be included in a batched request. Its attributes must be cached,
+    /// unless it is a file in the delegated directory `parent`.
+    pub(crate) fn may_acquire(&self, ino: InodeId, parent: Option<InodeId>) -> bool {
+        let is_known = match self.cache.delegations.cached_attributes(ino) {
+            Some(attrs) => attrs.links > 0,
+            None => parent.is_some_and(|parent| self.cache.delegated_dirs.has_file(parent, ino)),
+        };
+        is_known
+            && self.level() >= BATCHED_ACQUIRE_SINCE
+            && self.cache.delegations.writers() < WRITERS_MAX
+            && self.may_request(ino, self.is_directory(ino))
     }
 
     /// Whether the file's write delegation is pinned until it is recalled.
@@ -57,7 +73,9 @@ impl Cluster {
     /// `None` if it is unknown or there are no unused speculative delegations.
     pub(crate) fn predicted_change(&self, op: &Op) -> Option<InodeId> {
         let inos = || self.cache.inodes_changed(op);
-        (!self.cache.delegation_prefetch.unused.is_empty()).then(inos)??.pop()
+        let has_unused = !self.cache.delegation_prefetch.unused.is_empty()
+            || !self.policy.siblings.unused.is_empty();
+        has_unused.then(inos)??.pop()
     }
 
     /// Whether the operation must wait because it may change an inode whose delegation is being
@@ -79,20 +97,113 @@ impl Cluster {
     fn begin_acquisition(&mut self, ino: InodeId, is_directory: bool) {
         self.cache.delegations.update_write_state(ino, |state| state.is_requested = true);
         if is_directory {
-            self.policy.directories.begin(ino);
+            self.policy.directories.begin(self.io.now, ino, self.io.config.op_timeout);
         }
     }
 
-    /// Requests write delegations on `wanted`, and separately on the inodes likely to be changed
-    /// after `ino`. `directory` is a hint for the parent of `ino`.
-    pub(crate) fn acquire(&mut self, wanted: Vec<InodeId>, directory: InodeId, ino: InodeId) {
-        let mut next = self.next_after(ino, &wanted);
+    /// Requests the write delegations that a call is waiting for, and those that later calls are
+    /// likely to need. `directory` is a hint for the parent of the last inode in `wanted`.
+    pub(crate) fn acquire(&mut self, mut wanted: Vec<InodeId>, directory: InodeId) {
+        let Some(&ino) = wanted.last() else { return };
+        let directory = self.cache.delegated_dirs.parent(ino).unwrap_or(directory);
+        self.begin_acquisitions(&wanted);
+        let mut next = self.begin_predicted(directory, ino);
+        let tokens = self.policy.siblings.on_miss(self.io.now);
+        let mut nearby = Vec::new();
+        // A long prediction shows that the application follows the listing order.
+        if tokens > 0 && next.len() <= SHORT_PREDICTION_MAX {
+            self.cache.delegation_prefetch.requests_in_flight -= usize::from(!next.is_empty());
+            wanted.append(&mut next);
+            let room = limits::ACQUIRED_INODES_MAX - wanted.len();
+            let siblings = self.begin_siblings(directory, ino, tokens.min(room));
+            if !siblings.is_empty() && self.policy.directories.contains(directory) {
+                nearby = self.begin_sibling_directories(directory, tokens - siblings.len());
+            }
+            wanted.extend(siblings);
+        }
+        // In separate requests, the other inodes do not delay the call by waiting for recalls.
+        for inos in [&wanted[..]].into_iter().chain(nearby.chunks(limits::ACQUIRED_INODES_MAX)) {
+            self.cache.delegation_prefetch.requests_in_flight += 1;
+            self.send_acquire(inos.to_vec());
+        }
+        self.send_acquire(next);
+    }
+
+    /// If changes are spread over the directory's siblings, begins to acquire more of those and
+    /// their files. Returns up to `count` inodes.
+    fn begin_sibling_directories(&mut self, directory: InodeId, count: usize) -> Vec<InodeId> {
+        let parent = self.cache.delegations.cached_attributes(directory).map(|attrs| attrs.parent);
+        let mut others =
+            self.cached_children(parent.unwrap_or_default(), limits::READDIR_ENTRIES_MAX);
+        let held = others.iter().filter(|other| self.cache.delegated_dirs.contains(**other));
+        let mut inos = Vec::new();
+        if held.count() < DELEGATED_SIBLINGS_MIN.max(others.len() / DIRECTORIES_PER_MISS) {
+            return inos;
+        }
+        // A complete listing shows that no other session has changed the directory since.
+        others.retain(|&other| {
+            self.cache.dentries.is_complete(other) && self.may_speculate(other, None)
+        });
+        others.truncate(DIRECTORIES_PER_MISS.min(count / limits::ACQUIRED_INODES_MAX));
+        self.policy.siblings.on_requested(&others);
+        self.begin_acquisitions(&others);
+        for other in others {
+            inos.push(other);
+            inos.extend(self.begin_siblings(other, other, limits::ACQUIRED_INODES_MAX - 1));
+        }
+        inos
+    }
+
+    /// The first inodes in the directory's cached listing.
+    fn cached_children(&mut self, directory: InodeId, count: usize) -> Vec<InodeId> {
+        let (listing, _) =
+            self.cache.dentries.list(directory, Cookie(0), count).unwrap_or_default();
+        listing.into_iter().map(|entry| entry.ino).collect()
+    }
+
+    fn begin_acquisitions(&mut self, inos: &[InodeId]) {
+        inos.iter().for_each(|&ino| self.begin_acquisition(ino, self.is_directory(ino)));
+    }
+
+    fn send_acquire(&mut self, inos: Vec<InodeId>) {
+        if !inos.is_empty() {
+            self.send_op(Op::AcquireWrites(Needs(inos)), RequestPurpose::Acquire);
+        }
+    }
+
+    /// Begins to acquire up to `count` files in the directory besides `ino`, and returns them.
+    fn begin_siblings(&mut self, directory: InodeId, ino: InodeId, count: usize) -> Vec<InodeId> {
+        let listed = match self.cache.delegated_dirs.contains(directory) {
+            true => Vec::new(),
+            false => self.cached_children(directory, limits::ACQUIRED_INODES_MAX),
+        };
+        let delegated = &self.cache.delegated_dirs;
+        let files = delegated.files_after(directory, ino);
+        let is_candidate = |&file: &InodeId| {
+            let attrs = self.cache.delegations.cached_attributes(file);
+            // Private files can be renamed and unlinked without their delegations.
+            delegated.is_private(file) == delegated.is_private(ino)
+                && attrs.is_none_or(|attrs| {
+                    attrs.kind != FileKind::Directory && attrs.size <= SIBLING_BYTES_MAX
+                })
+                && self.may_speculate(file, Some(directory))
+        };
+        let children = files.into_iter().flatten().chain(listed).take(CHILDREN_SEARCHED_MAX);
+        let siblings = distinct(children.filter(is_candidate).take(count));
+        self.policy.siblings.on_requested(&siblings);
+        self.begin_acquisitions(&siblings);
+        siblings
+    }
+
+    /// Begins to acquire the inodes that a traversal will reach after `ino`, and returns them.
+    fn begin_predicted(&mut self, directory: InodeId, ino: InodeId) -> Vec<InodeId> {
+        let mut next = self.next_after(ino);
         // Predictions are based on listings from the leader, which lack locally created inodes. If
         // there is no prediction, try again with the contents of the delegated parent directory.
-        let directory = self.cache.delegated_dirs.parent(ino).unwrap_or(directory);
+        let entries = self.cache.delegated_dirs.entry_count(directory);
         if next.is_empty()
             && self.cache.delegation_prefetch.requests_in_flight == 0
-            && self.cache.delegated_dirs.contains(directory)
+            && entries.is_some_and(|entries| entries <= CHILDREN_SEARCHED_MAX)
         {
             let children = self.cache.delegated_dirs.children(directory).into_iter();
             self.cache.listings.add(
@@ -100,40 +211,35 @@ impl Cluster {
                 true,
                 children.map(|ino| (ino, ListedKind::Other)).collect(),
             );
-            next = self.next_after(ino, &wanted);
+            next = self.next_after(ino);
         }
         if !next.is_empty() {
             self.cache.delegation_prefetch.on_requested(&next);
         }
-        self.cache.delegation_prefetch.requests_in_flight += usize::from(!wanted.is_empty());
-        // Send two requests. The speculative one may have to wait for recalls from other sessions,
-        // which should not delay the delegations that the application needs now.
-        for inos in [wanted, next].into_iter().filter(|inos| !inos.is_empty()) {
-            inos.iter().for_each(|&ino| self.begin_acquisition(ino, self.is_directory(ino)));
-            self.send_op(Op::AcquireWrites(Needs(inos)), RequestPurpose::Acquire);
-        }
+        self.begin_acquisitions(&next);
+        next
     }
 
     /// The undelegated inodes that are likely to be changed after `ino`.
-    fn next_after(&self, ino: InodeId, wanted: &[InodeId]) -> Vec<InodeId> {
-        // Skip inodes without a read delegation, which another session may be writing, and open
-        // files, which are probably shared. Skip directories unless their complete listing is
-        // cached.
+    fn next_after(&self, ino: InodeId) -> Vec<InodeId> {
+        // Skip inodes without a read delegation, which another session may be writing. Skip
+        // directories unless their complete listing is cached.
         let is_candidate = |&next: &InodeId| {
             self.cache.delegations.is_valid(self.io.now, next, Delegation::READ)
-                && self.may_acquire(next)
-                && !wanted.contains(&next)
-                && !self.open_inodes.is_open(next)
+                && self.may_speculate(next, None)
                 && (!self.is_directory(next) || self.cache.dentries.is_complete(next))
-                && self.requests.journal.last_entry_of(next).is_none()
         };
         let count = self.cache.delegation_prefetch.count(limits::ACQUIRED_INODES_MAX);
-        let mut next: Vec<_> =
-            self.cache.listings.after(ino, None).filter(is_candidate).take(count).collect();
-        // A hard-linked file is listed more than once.
-        next.sort_unstable();
-        next.dedup();
-        next
+        distinct(self.cache.listings.after(ino, None).filter(is_candidate).take(count))
+    }
+
+    /// Like [`Self::may_acquire`], for an inode that no call needs yet. Open files are probably
+    /// shared, and an inode in the journal would make the request wait for a flush.
+    fn may_speculate(&self, ino: InodeId, parent: Option<InodeId>) -> bool {
+        !self.cache.delegations.holds_write(ino)
+            && self.may_acquire(ino, parent)
+            && !self.open_inodes.is_open(ino)
+            && self.requests.journal.last_entry_of(ino).is_none()
     }
 
     fn is_directory(&self, ino: InodeId) -> bool {
@@ -172,8 +278,11 @@ impl Cluster {
 
     /// Records the use of a speculative delegation, and requests the next batch when it is due.
     pub(crate) fn on_changed_as_predicted(&mut self, ino: InodeId) {
+        self.policy.siblings.on_changed(self.io.now, ino);
         if self.cache.delegation_prefetch.on_used(ino) {
-            self.acquire(Vec::new(), ino, ino);
+            let directory = self.cache.delegated_dirs.parent(ino).unwrap_or(ino);
+            let next = self.begin_predicted(directory, ino);
+            self.send_acquire(next);
         }
     }
 
@@ -203,4 +312,12 @@ impl Cluster {
         };
         self.requests.journal.push(self.io.now, step, &[], None);
     }
+}
+
+/// Removes duplicates, because a hard-linked file is listed more than once.
+fn distinct(inos: impl Iterator<Item = InodeId>) -> Vec<InodeId> {
+    let mut inos: Vec<InodeId> = inos.collect();
+    inos.sort_unstable();
+    inos.dedup();
+    inos
 }

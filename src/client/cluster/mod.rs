@@ -6,6 +6,7 @@ mod acquire;
 mod losses;
 mod opens;
 mod recalls;
+mod scans;
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -27,6 +28,7 @@ use crate::metadata::layouts::Layouts;
 use crate::metadata::open_inodes::{AwaitingReports, OpenInodes};
 use crate::metadata::reclaim::Reclaim;
 use crate::metadata::revocations::Revocations;
+use crate::metadata::scans::Scans;
 use crate::metadata::write_state::WriteState;
 use crate::requests::{Body, Completed, RequestPurpose, Requests, Target};
 
@@ -39,6 +41,7 @@ pub(crate) struct Cluster {
     pub(crate) open_inodes: OpenInodes,
     pub(crate) revocations: Revocations,
     reclaim: Reclaim,
+    scans: Scans,
     /// Decides when to request and return write delegations.
     pub(crate) policy: DelegationPolicy,
     awaiting_open_reports: Vec<AwaitingReports>,
@@ -66,6 +69,7 @@ impl Cluster {
             open_inodes: OpenInodes::default(),
             revocations: Revocations::default(),
             reclaim: Reclaim::default(),
+            scans: Scans::default(),
             policy: DelegationPolicy::default(),
             awaiting_open_reports: Vec::new(),
             write_returns: VecDeque::new(),
@@ -98,6 +102,11 @@ impl Cluster {
 
     /// Sends a query to the leader.
     pub(crate) fn query(&mut self, query: Query, purpose: RequestPurpose) {
+        if let Query::Lookup { parent, name } = &query
+            && let Some(child) = self.cache.delegated_dirs.child(*parent, name)
+        {
+            return self.requests.send_lookup(&mut self.io, query, child.ino, purpose);
+        }
         self.requests.send_request(&mut self.io, Request::Query(query), Target::Leader, purpose);
     }
 
@@ -178,6 +187,7 @@ impl Cluster {
             Ok(response) if completed.is_current => self.cache.on_reply(&completed.body, response),
             _ => {}
         }
+        self.follow_scan(completed);
         self.layouts.store_commits(completed);
         let (Body::Op(op), Some(mut write_set)) = (&completed.body, completed.write_set.take())
         else {
@@ -197,6 +207,9 @@ impl Cluster {
             self.return_if_uncertain(&[attributes.ino], completed);
         }
         self.release_unlinked(&unlinked, has_unknown);
+        for directory in op.footprint().directories().filter(|_| was_applied) {
+            self.policy.directories.on_changed_by_leader(self.io.now, directory);
+        }
         if let (Op::Create { parent, .. }, true) = (op, was_applied) {
             self.on_written_through(*parent, FileKind::Directory);
         }

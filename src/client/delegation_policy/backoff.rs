@@ -68,8 +68,7 @@ impl AcquisitionBackoff {
         history.not_before = now + delay;
     }
 
-    /// Applies the maximum delay to a directory that is too large to delegate or could not be
-    /// listed.
+    /// Applies the maximum delay to a directory that could not be listed.
     pub(crate) fn on_listing_failed(&mut self, now: Time, directory: InodeId) {
         let history = self.history(now, directory);
         history.delay = DELAY_MAX;

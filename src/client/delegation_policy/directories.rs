@@ -3,24 +3,70 @@
 //!
 //! The session first obtains the delegation and then lists the directory, unless the complete
 //! listing is cached. Its own changes to the directory wait meanwhile, so that the listing stays
-//! accurate. The root and large directories are never acquired.
+//! accurate. The root is never acquired.
+//!
+//! Listing a large directory pays off only if many changes follow, which is a ski rental problem.
+//! The session abandons a long listing and estimates the directory's size. It tries again once its
+//! changes through the leader have cost about as much as the listing would. The same applies after
+//! a recall, so a shared directory is not listed over and over.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use dfs_proto::limits;
+use dfs_proto::time::Time;
 use dfs_proto::types::{Cookie, InodeId};
 use dfs_proto::wire::namespace::{DirectoryEntry, Op, Query};
 
 use crate::ids::CallId;
+use crate::lru::Lru;
+use crate::metadata::directory_contents::DirectoryContents;
 
-/// Maximum number of entries in a directory that can be acquired.
-const ENTRIES_MAX: usize = 8 * limits::READDIR_ENTRIES_MAX;
+/// A directory with up to this many entries is always worth listing.
+const SMALL_ENTRIES_MAX: usize = 8 * limits::READDIR_ENTRIES_MAX;
+/// Listing this many entries costs about as much as one change through the leader.
+const ENTRIES_PER_CHANGE: usize = 128;
+/// A listing may exceed the estimate by this factor. If it is abandoned, the estimate grows by it.
+const ESTIMATE_MARGIN: usize = 4;
+/// An estimate is at most this multiple of the entries seen. Sizes are extrapolated from cookies,
+/// which removed entries have consumed too.
+const EXTRAPOLATION_MAX: usize = 64;
+/// Maximum number of estimates, and how long each is kept without a change through the leader.
+const ESTIMATES_MAX: usize = 1024;
+const ESTIMATE_LIFETIME: Duration = Duration::from_secs(10);
+
+/// The size of a large directory.
+#[derive(Debug, Default)]
+struct Estimate {
+    entries: usize,
+    /// This session's changes through the leader since it last requested the delegation.
+    changes: usize,
+    expires: Time,
+}
+
+#[derive(Debug, Default)]
+struct Acquisition {
+    /// The entries received so far.
+    contents: DirectoryContents,
+    first_cookie: Option<Cookie>,
+    /// The listing is abandoned at this size or time.
+    entries_max: usize,
+    deadline: Time,
+}
+
+/// One reply to a listing query.
+pub(crate) struct Page<'a> {
+    pub(crate) entries: &'a [DirectoryEntry],
+    pub(crate) parent: InodeId,
+    pub(crate) newest_cookie: Cookie,
+    pub(crate) end: bool,
+}
 
 /// The directory acquisitions in progress.
 #[derive(Debug, Default)]
 pub(crate) struct DirectoryAcquisitions {
-    /// The entries of each directory received so far.
-    listed: BTreeMap<InodeId, Vec<DirectoryEntry>>,
+    listed: BTreeMap<InodeId, Acquisition>,
+    estimates: Lru<InodeId, Estimate>,
     /// Calls waiting for a delegation request or a listing. Some may have completed since.
     pub(crate) waiting: BTreeSet<CallId>,
     /// Whether a call is waiting for all acquisitions to finish. No new one starts meanwhile, so
@@ -34,14 +80,56 @@ pub(crate) enum Listing {
     /// Send this query for the next page.
     Next(Query),
     /// The listing is complete.
-    Complete(Vec<DirectoryEntry>),
-    /// The directory has too many entries to be delegated.
+    Complete(DirectoryContents),
+    /// The directory has too many entries to be delegated now.
     TooLong,
 }
 
 impl DirectoryAcquisitions {
-    pub(crate) fn begin(&mut self, directory: InodeId) {
-        self.listed.insert(directory, Vec::new());
+    /// Starts an acquisition. Calls wait for it, so it may use only half of their `op_timeout`.
+    pub(crate) fn begin(&mut self, now: Time, directory: InodeId, op_timeout: Duration) {
+        let mut entries_max = SMALL_ENTRIES_MAX;
+        if let Some(estimate) = self.estimate(now, directory) {
+            estimate.changes = 0;
+            entries_max = estimate.entries.saturating_mul(ESTIMATE_MARGIN);
+        }
+        let deadline = now + op_timeout / 2;
+        self.listed
+            .insert(directory, Acquisition { entries_max, deadline, ..Acquisition::default() });
+    }
+
+    /// Records that the leader changed the directory for this session.
+    pub(crate) fn on_changed_by_leader(&mut self, now: Time, directory: InodeId) {
+        if let Some(estimate) = self.estimate(now, directory) {
+            estimate.changes += 1;
+            estimate.expires = now + ESTIMATE_LIFETIME;
+        }
+    }
+
+    pub(crate) fn is_worth_listing(&self, now: Time, directory: InodeId) -> bool {
+        self.estimates.get(&directory).is_none_or(|estimate| {
+            now >= estimate.expires || estimate.changes >= estimate.entries / ENTRIES_PER_CHANGE
+        })
+    }
+
+    /// Whether a listing is in progress that may take seconds.
+    pub(crate) fn is_listing_large_directory(&self) -> bool {
+        self.listed.values().any(|listing| listing.entries_max > SMALL_ENTRIES_MAX)
+    }
+
+    fn estimate(&mut self, now: Time, directory: InodeId) -> Option<&mut Estimate> {
+        self.estimates.use_mut(&directory).filter(|estimate| now < estimate.expires)
+    }
+
+    fn set_estimate(&mut self, now: Time, directory: InodeId, entries: usize) {
+        self.estimates.remove(&directory);
+        if entries >= SMALL_ENTRIES_MAX {
+            let estimate = Estimate { entries, changes: 0, expires: now + ESTIMATE_LIFETIME };
+            self.estimates.use_or_insert(directory, || estimate);
+        }
+        if self.estimates.len() > ESTIMATES_MAX {
+            self.estimates.pop_oldest();
+        }
     }
 
     pub(crate) fn contains(&self, directory: InodeId) -> bool {
@@ -65,22 +153,38 @@ impl DirectoryAcquisitions {
         listing_query(directory, Cookie(0))
     }
 
-    /// Adds a page of the listing. `end` marks the last page.
+    /// Adds a page of the listing. All listings in progress may use `bytes_max` together.
     pub(crate) fn on_listed(
         &mut self,
+        now: Time,
         directory: InodeId,
-        entries: Vec<DirectoryEntry>,
-        end: bool,
+        page: &Page,
+        bytes_max: usize,
     ) -> Listing {
-        let Some(listed) = self.listed.get_mut(&directory) else { return Listing::TooLong };
-        listed.extend(entries);
-        match listed.last() {
-            _ if end => Listing::Complete(std::mem::take(listed)),
-            Some(last) if listed.len() < ENTRIES_MAX => {
-                Listing::Next(listing_query(directory, last.cookie))
-            }
-            _ => Listing::TooLong,
+        let bytes: usize = self.listed.values().map(|listing| listing.contents.bytes()).sum();
+        let Some(listing) = self.listed.get_mut(&directory) else { return Listing::TooLong };
+        listing.contents.extend(page.entries);
+        // Hash the names early, to leave memory for the session's other directories.
+        listing.contents.shrink(bytes_max / 4);
+        let count = listing.contents.len();
+        if page.end {
+            let mut contents = std::mem::take(&mut listing.contents);
+            contents.parent = page.parent;
+            contents.newest_cookie = page.newest_cookie;
+            self.set_estimate(now, directory, count);
+            return Listing::Complete(contents);
         }
+        let Some(last) = page.entries.last() else { return Listing::TooLong };
+        let first = *listing.first_cookie.get_or_insert(page.entries[0].cookie);
+        if count < listing.entries_max && now < listing.deadline && bytes <= bytes_max {
+            return Listing::Next(listing_query(directory, last.cookie));
+        }
+        let span = |until: Cookie| until.0.saturating_sub(first.0).max(1);
+        let factor = span(page.newest_cookie).div_ceil(span(last.cookie));
+        let extrapolated = count * factor.min(EXTRAPOLATION_MAX as u64) as usize;
+        let entries = extrapolated.max(listing.entries_max);
+        self.set_estimate(now, directory, entries);
+        Listing::TooLong
     }
 
     /// Called when the acquisition of a directory or file has finished. Returns the calls to retry,

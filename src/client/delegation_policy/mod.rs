@@ -9,6 +9,7 @@
 //! - [`speculation`]: during a traversal such as `rm -r`, request delegations on the inodes that it
 //!   will reach next. When another session is traversing, give up delegations before they are
 //!   recalled.
+//! - [`siblings`]: if the order of changes is unpredictable, request a directory's files together.
 //! - [`directories`]: load a directory's complete listing before using its delegation.
 //!
 //! This module only holds the state of these heuristics. `cluster/acquire.rs` and
@@ -16,12 +17,14 @@
 
 pub(crate) mod backoff;
 pub(crate) mod directories;
+pub(crate) mod siblings;
 pub(crate) mod speculation;
 
-/// The state of the three heuristics.
+/// The state of the heuristics.
 #[derive(Debug, Default)]
 pub(crate) struct DelegationPolicy {
     pub(crate) backoff: backoff::AcquisitionBackoff,
     pub(crate) speculation: speculation::Speculation,
+    pub(crate) siblings: siblings::Siblings,
     pub(crate) directories: directories::DirectoryAcquisitions,
 }

@@ -33,6 +33,9 @@ pub(crate) const WINDOW: Duration = Duration::from_secs(2);
 pub(crate) const UNUSED_FILE: Duration = Duration::from_secs(2);
 pub(crate) const UNUSED_DIRECTORY: Duration = Duration::from_secs(10);
 
+/// A session with this many write delegations sends no batched requests for more.
+pub(crate) const WRITERS_MAX: usize = limits::CLIENT_WRITERS_MAX / 2;
+
 /// Directory recalls at most this far apart count as one traversal.
 const TRAVERSAL_GAP_MAX: Duration = Duration::from_millis(250);
 

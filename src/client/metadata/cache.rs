@@ -109,6 +109,7 @@ impl MetadataCache {
                 let (listing, end, newest_cookie) =
                     match self.delegated_dirs.list(*ino, *after, limit) {
                         Some(delegated) => delegated,
+                        None if self.delegated_dirs.contains(*ino) => return None,
                         None => {
                             let (listing, end) = self.dentries.list(*ino, *after, limit)?;
                             (listing, end, self.dentries.newest_cookie(*ino))
@@ -224,6 +225,10 @@ impl MetadataCache {
     /// Called before a directory's write delegation is returned. Its entries stay cached if the
     /// session also holds the `NAMES` delegation.
     pub(crate) fn end_directory_delegation(&mut self, directory: InodeId) {
+        if self.delegated_dirs.contains(directory) {
+            // These entries do not reflect the changes made under the delegation.
+            self.dentries.invalidate_directory(directory);
+        }
         if let Some((listing, newest_cookie)) = self.delegated_dirs.take(directory)
             && self.holds_names(directory)
         {

@@ -21,10 +21,8 @@ use dfs_proto::wire::names::renamed_cookie;
 use dfs_proto::wire::namespace::DirectoryEntry;
 
 use super::dentries::{Entry, ListedEntry};
+use super::directory_contents::{Child, DirectoryContents};
 use crate::lru::Lru;
-
-/// Memory per entry in `names`, `by_cookie` and `parents`, excluding the name itself.
-const OVERHEAD_BYTES: usize = 256;
 
 /// Identifies a directory entry, such as the source or target of a rename.
 #[derive(Clone, Copy, Debug)]
@@ -33,60 +31,16 @@ pub(crate) struct EntryName<'a> {
     pub(crate) name: &'a Name,
 }
 
-/// The inode behind a directory entry.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Child {
-    pub(crate) ino: InodeId,
-    pub(crate) kind: FileKind,
-    cookie: Cookie,
-}
-
-#[derive(Debug, Default)]
-struct Directory {
-    parent: InodeId,
-    names: BTreeMap<Name, Child>,
-    by_cookie: BTreeMap<Cookie, Name>,
-    /// The last cookie assigned. Removing an entry also consumes one.
-    newest_cookie: Cookie,
-    subdirectories: u32,
-    bytes: usize,
-}
-
-impl Directory {
-    fn next_cookie(&mut self) -> Cookie {
-        self.newest_cookie.0 += 1;
-        self.newest_cookie
-    }
-
-    fn insert(&mut self, name: &Name, child: Child) {
-        self.by_cookie.insert(child.cookie, name.clone());
-        self.names.insert(name.clone(), child);
-        self.subdirectories += u32::from(child.kind == FileKind::Directory);
-        self.bytes += bytes_of(name);
-    }
-
-    fn remove(&mut self, name: &Name) -> Option<Child> {
-        let child = self.names.remove(name)?;
-        self.by_cookie.remove(&child.cookie);
-        self.subdirectories -= u32::from(child.kind == FileKind::Directory);
-        self.bytes -= bytes_of(name);
-        Some(child)
-    }
-}
-
-fn bytes_of(name: &Name) -> usize {
-    OVERHEAD_BYTES + 2 * name.as_bytes().len()
-}
-
 /// The delegated directories, in LRU order of their last change.
 #[derive(Debug, Default)]
 pub(crate) struct DelegatedDirectories {
-    directories: Lru<InodeId, Directory>,
+    directories: Lru<InodeId, DirectoryContents>,
     /// For each inode that no other session can reach: the delegated directory that holds all links
     /// to the inode, and the number of links.
     ///
     /// An inode is not listed if it predates the delegation or is linked from several directories.
-    /// Other sessions may have opened or cached such an inode.
+    /// Other sessions may have opened or cached such an inode. To save memory, only the recent
+    /// children of a directory with hashed names are listed.
     parents: BTreeMap<InodeId, (InodeId, u32)>,
     bytes: usize,
     bytes_max: usize,
@@ -99,8 +53,7 @@ impl DelegatedDirectories {
 
     /// Adds a directory that this session has just created.
     pub(crate) fn add_empty(&mut self, directory: InodeId, parent: InodeId) {
-        let new = || Directory { parent, ..Directory::default() };
-        self.directories.use_or_insert(directory, new);
+        self.directories.use_or_insert(directory, DirectoryContents::default).parent = parent;
     }
 
     /// Adds an existing directory, given a complete listing that is valid under the new delegation.
@@ -111,15 +64,23 @@ impl DelegatedDirectories {
         entries: &[DirectoryEntry],
         newest_cookie: Cookie,
     ) {
-        self.add_empty(directory, parent);
-        self.change(directory, |contents| {
-            for DirectoryEntry { name, cookie, attributes, .. } in entries {
-                let ino = attributes.ino;
-                let kind = attributes.kind;
-                contents.insert(name, Child { ino, kind, cookie: *cookie });
-            }
-            contents.newest_cookie = newest_cookie;
-        });
+        let mut contents = DirectoryContents::default();
+        contents.parent = parent;
+        contents.newest_cookie = newest_cookie;
+        contents.extend(entries);
+        self.add(directory, contents);
+    }
+
+    /// Like [`Self::add_existing`], for a listing that was collected page by page.
+    pub(crate) fn add(&mut self, directory: InodeId, contents: DirectoryContents) {
+        self.take(directory);
+        self.bytes += contents.bytes();
+        self.directories.use_or_insert(directory, || contents);
+        self.shrink(directory);
+    }
+
+    pub(crate) fn bytes_max(&self) -> usize {
+        self.bytes_max
     }
 
     /// The delegated directories that were created in `parent`.
@@ -148,23 +109,41 @@ impl DelegatedDirectories {
 
     /// Looks up a name. `None` if it does not exist or the directory is not delegated.
     pub(crate) fn child(&self, directory: InodeId, name: &Name) -> Option<Child> {
-        self.directories.get(&directory)?.names.get(name).copied()
+        self.directories.get(&directory)?.get(name)
     }
 
     /// Looks up a name. `None` if the directory is not delegated.
     pub(crate) fn entry(&self, directory: InodeId, name: &Name) -> Option<Entry> {
         let contents = self.directories.get(&directory)?;
-        Some(contents.names.get(name).map_or(Entry::Absent, |child| Entry::Present(child.ino)))
+        Some(contents.get(name).map_or(Entry::Absent, |child| Entry::Present(child.ino)))
     }
 
-    /// The directory's children in listing order. Empty if it is not delegated.
+    /// See [`DirectoryContents::children`]. Empty if the directory is not delegated.
     pub(crate) fn children(&self, directory: InodeId) -> Vec<InodeId> {
-        let Some(contents) = self.directories.get(&directory) else { return Vec::new() };
-        contents.by_cookie.values().map(|name| contents.names[name].ino).collect()
+        self.directories.get(&directory).map(DirectoryContents::children).unwrap_or_default()
+    }
+
+    /// Whether `ino` is known to be in the directory, and not to be a directory itself.
+    pub(crate) fn has_file(&self, directory: InodeId, ino: InodeId) -> bool {
+        self.directories.get(&directory).is_some_and(|contents| contents.files.contains(ino))
+    }
+
+    /// The directory's other files by inode number, starting after `ino` and wrapping around.
+    pub(crate) fn files_after(
+        &self,
+        directory: InodeId,
+        ino: InodeId,
+    ) -> Option<impl Iterator<Item = InodeId>> {
+        Some(self.directories.get(&directory)?.files.cycle_after(ino))
+    }
+
+    /// The number of entries. `None` if the directory is not delegated.
+    pub(crate) fn entry_count(&self, directory: InodeId) -> Option<usize> {
+        self.directories.get(&directory).map(DirectoryContents::len)
     }
 
     pub(crate) fn is_empty(&self, directory: InodeId) -> bool {
-        self.directories.get(&directory).is_some_and(|contents| contents.names.is_empty())
+        self.entry_count(directory) == Some(0)
     }
 
     /// The directory's link count. `None` if it is not delegated.
@@ -173,7 +152,7 @@ impl DelegatedDirectories {
     }
 
     /// Returns up to `limit` entries after the cookie, whether they reach the end, and the
-    /// directory's newest cookie. `None` if it is not delegated.
+    /// directory's newest cookie. `None` if it is not delegated or its names are hashed.
     pub(crate) fn list(
         &self,
         directory: InodeId,
@@ -181,14 +160,8 @@ impl DelegatedDirectories {
         limit: usize,
     ) -> Option<(Vec<ListedEntry>, bool, Cookie)> {
         let contents = self.directories.get(&directory)?;
-        let mut rest = contents.by_cookie.range(Cookie(after.0.saturating_add(1))..);
-        let listed = |(cookie, name): (&Cookie, &Name)| ListedEntry {
-            cookie: *cookie,
-            name: name.clone(),
-            ino: contents.names[name].ino,
-        };
-        let listing = rest.by_ref().take(limit.max(1)).map(listed).collect();
-        Some((listing, rest.next().is_none(), contents.newest_cookie))
+        let (listing, end) = contents.list(after, limit)?;
+        Some((listing, end, contents.newest_cookie))
     }
 
     // --- changes
@@ -208,6 +181,7 @@ impl DelegatedDirectories {
             Some((parent, names)) if *parent == directory => *names += 1,
             _ => _ = self.parents.remove(&ino),
         }
+        self.shrink(directory);
     }
 
     pub(crate) fn remove(&mut self, directory: InodeId, name: &Name) -> Option<Child> {
@@ -247,32 +221,46 @@ impl DelegatedDirectories {
             _ => _ = self.parents.remove(&moved.ino),
         }
         replaced.into_iter().for_each(|replaced| self.drop_link(replaced));
+        self.shrink(to.parent);
         replaced
+    }
+
+    /// Called after an entry was added, to keep the directory within the memory limit.
+    fn shrink(&mut self, directory: InodeId) {
+        let bytes_max = self.bytes_max;
+        let dropped = self.change(directory, |contents| contents.shrink(bytes_max));
+        self.forget_parent(directory, dropped.unwrap_or_default());
+    }
+
+    fn forget_parent(&mut self, directory: InodeId, children: Vec<InodeId>) {
+        for child in children {
+            if self.parent(child) == Some(directory) {
+                self.parents.remove(&child);
+            }
+        }
     }
 
     fn change<R>(
         &mut self,
         directory: InodeId,
-        change: impl FnOnce(&mut Directory) -> R,
+        change: impl FnOnce(&mut DirectoryContents) -> R,
     ) -> Option<R> {
         let contents = self.directories.use_mut(&directory)?;
-        let before = contents.bytes;
+        let before = contents.bytes();
         let result = change(contents);
-        self.bytes = self.bytes + contents.bytes - before;
+        self.bytes = self.bytes + contents.bytes() - before;
         Some(result)
     }
 
     // --- returning delegations
 
-    /// Removes the directory from the table. Returns its complete listing, and its last cookie.
+    /// Removes the directory from the table. Returns its complete listing and its last cookie,
+    /// unless its names are hashed.
     pub(crate) fn take(&mut self, directory: InodeId) -> Option<(Vec<ListedEntry>, Cookie)> {
-        let (listing, _, newest_cookie) = self.list(directory, Cookie(0), usize::MAX)?;
         let contents = self.directories.remove(&directory)?;
-        self.bytes -= contents.bytes;
-        for child in contents.names.values() {
-            self.parents.remove(&child.ino);
-        }
-        Some((listing, newest_cookie))
+        self.bytes -= contents.bytes();
+        self.forget_parent(directory, contents.children());
+        Some((contents.list(Cookie(0), usize::MAX)?.0, contents.newest_cookie))
     }
 
     /// The least recently changed directory, if the table exceeds its limits.
@@ -289,18 +277,9 @@ impl DelegatedDirectories {
         let mut bytes = 0;
         let mut names = 0;
         for (directory, contents) in self.directories.iter() {
-            assert_eq!(contents.names.len(), contents.by_cookie.len());
-            assert!(
-                contents
-                    .by_cookie
-                    .keys()
-                    .next_back()
-                    .is_none_or(|last| *last <= contents.newest_cookie)
-            );
-            assert_eq!(contents.bytes, contents.names.keys().map(bytes_of).sum::<usize>());
-            bytes += contents.bytes;
-            let is_private_child = |child: &&Child| self.parent(child.ino) == Some(directory);
-            names += contents.names.values().filter(is_private_child).count();
+            bytes += contents.bytes();
+            let is_private_child = |child: &InodeId| self.parent(*child) == Some(directory);
+            names += contents.check_invariants().into_iter().filter(is_private_child).count();
         }
         let private = self.parents.values().map(|(_, names)| *names as usize).sum::<usize>();
         assert_eq!((bytes, names), (self.bytes, private));
@@ -367,6 +346,42 @@ mod tests {
         table.remove(B, &name("x"));
         assert!(!table.is_private(x), "other sessions may have seen the second link");
         table.check_invariants();
+    }
+
+    #[test]
+    fn hashed_directories_match_listed_ones() {
+        for seed in 0..20 {
+            let mut random = dfs_proto::random::Random::new(seed);
+            let mut tables = [usize::MAX, 8 << 10].map(DelegatedDirectories::new);
+            for table in &mut tables {
+                table.add_empty(A, InodeId(1));
+                table.add_empty(B, InodeId(1));
+            }
+            for new in (100..900).map(InodeId) {
+                let names = [(); 2].map(|()| name(&random.below(80).to_string()));
+                let [from, to] =
+                    names.each_ref().map(|name| at([A, B][random.below(2) as usize], name));
+                let choice = random.below(4);
+                let [listed, hashed] = tables.each_mut().map(|table| {
+                    let found = [from, to].map(|at| Some(table.child(at.parent, at.name)?.ino));
+                    match (found, choice) {
+                        ([None, _], _) => table.create(from.parent, from.name, new, FileKind::File),
+                        ([Some(ino), None], 0) => {
+                            table.link(to.parent, to.name, ino, FileKind::File)
+                        }
+                        ([source, target], 1 | 2) if source != target => _ = table.rename(from, to),
+                        _ => _ = table.remove(from.parent, from.name),
+                    }
+                    table.check_invariants();
+                    (found, table.entry_count(A), table.is_private(new))
+                });
+                assert_eq!(listed, hashed, "seed {seed}");
+            }
+            let [listed, hashed] = &mut tables;
+            assert!(hashed.parents.iter().all(|(ino, parent)| listed.parents[ino] == *parent));
+            assert_eq!((hashed.take(A), hashed.take(B)), (None, None));
+            assert_eq!((hashed.bytes, hashed.parents.len()), (0, 0));
+        }
     }
 
     #[test]

@@ -66,7 +66,7 @@ struct Directory {
     misses_max: u32,
     /// The cookies before the pages of `listing` in which other sessions were still writing files.
     unsettled: BTreeSet<Cookie>,
-    /// Number of subdirectories that were listed because of lookup misses.
+    /// Number of subdirectories that were listed because of lookup misses or changes.
     listed_children: usize,
     /// How much of `listing` [`DentryCache::next_siblings`] has returned.
     siblings_returned: usize,
@@ -185,6 +185,13 @@ impl DentryCache {
         let next = cached.listing.iter().skip(cached.siblings_returned).take(SIBLINGS_PER_MISS);
         cached.siblings_returned += next.len();
         next.map(|listed| listed.ino).collect()
+    }
+
+    /// Records that a subdirectory of `parent` had to be listed for its write delegation.
+    pub(crate) fn on_child_listed(&mut self, parent: InodeId) {
+        if let Some(cached) = self.directories.get_mut(&parent) {
+            cached.listed_children += 1;
+        }
     }
 
     /// Records that the directory is new and empty.

@@ -246,6 +246,20 @@ impl Requests {
         self.add(io, Body::Op(op), write_set, Target::Leader, purpose, timeout);
     }
 
+    /// Sends a lookup in a delegated directory, where the name is known to refer to `child`. It
+    /// need not wait for the journal entries of other names in that directory.
+    pub(crate) fn send_lookup(
+        &mut self,
+        io: &mut Io,
+        query: Query,
+        child: InodeId,
+        purpose: RequestPurpose,
+    ) {
+        let body = Body::Plain(Request::Query(query));
+        let pending = Pending::new(body, Target::Leader, purpose, io.op_deadline());
+        self.start(io, pending, self.journal.last_entry_of(child));
+    }
+
     fn add(
         &mut self,
         io: &mut Io,
@@ -260,12 +274,16 @@ impl Requests {
             Body::Op(op) => self.journal.last_before_op(op, write_set.as_ref()),
             Body::Plain(request) => self.journal.last_before_request(request),
         };
+        let pending = Pending { write_set, ..Pending::new(body, target, purpose, deadline) };
+        self.start(io, pending, after_step);
+    }
+
+    /// Sends the request once the journal entry `after_step` is applied.
+    fn start(&mut self, io: &mut Io, pending: Pending, after_step: Option<u64>) {
         let after_step = after_step.filter(|_| !io.has_injected_bug(InjectedBug::JournalOvertaken));
-        let pending =
-            Pending { after_step, write_set, ..Pending::new(body, target, purpose, deadline) };
         let id = io.next_id();
-        self.pending.insert(id, pending);
-        io.arm(deadline, Timer::Request(id));
+        io.arm(pending.deadline, Timer::Request(id));
+        self.pending.insert(id, Pending { after_step, ..pending });
         self.send(io, id);
     }
 

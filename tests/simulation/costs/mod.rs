@@ -12,6 +12,7 @@ mod quotas;
 mod ranges;
 mod read_ahead;
 mod scale;
+mod scattered_changes;
 mod short_lived;
 mod shuffled;
 mod unlinked;

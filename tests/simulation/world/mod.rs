@@ -104,6 +104,8 @@ pub struct World {
     pub caches: bool,
     /// Whether clients that cache, and mounts, use writeback.
     pub writeback: bool,
+    /// The cache size of new clients, instead of the default.
+    pub cache_bytes: Option<usize>,
     /// The worker threads of new clients and mounts, if they have any.
     pub workers: Option<WorkerOptions>,
     /// A bug to inject into new clients and mounts.
@@ -188,6 +190,7 @@ impl World {
             duplicate_rate: 1,
             caches: false,
             writeback: false,
+            cache_bytes: None,
             workers: None,
             sabotage: None,
             older_clients: BTreeMap::new(),
@@ -257,11 +260,13 @@ impl World {
         let clock = self.clock();
         let seed = self.random.next();
         let session = SessionId(self.random.next_id());
+        let defaults = Config::new(nodes, session);
         let config = Config {
             caches,
             writeback: caches && self.writeback,
             sabotage: self.sabotage,
-            ..Config::new(nodes, session)
+            cache_bytes: self.cache_bytes.unwrap_or(defaults.cache_bytes),
+            ..defaults
         };
         let mut process = process(pid, host, clock, self.now, config, seed);
         if let Some(options) = self.workers {

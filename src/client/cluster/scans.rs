@@ -1,0 +1,51 @@
+//! Prefetches listing pages for the scans that [`crate::metadata::scans`] detects.
+
+use dfs_proto::limits;
+use dfs_proto::types::Delegation;
+use dfs_proto::wire::message::{Request, Response};
+use dfs_proto::wire::namespace::{Query, QueryReply};
+
+use super::Cluster;
+use crate::requests::{Body, Completed, RequestPurpose, Target};
+
+impl Cluster {
+    /// Observes a reply, and fetches the page that a scan is about to need.
+    pub(super) fn follow_scan(&mut self, Completed { body, result, .. }: &Completed) {
+        let (Body::Plain(Request::Query(query)), Ok(Response::QueryReply { answer, .. })) =
+            (body, result)
+        else {
+            return;
+        };
+        match (query, answer) {
+            (
+                Query::ReadDirectory { ino, .. },
+                QueryReply::Directory { entries, end: false, .. },
+            ) => {
+                if let Some(last) = entries.last() {
+                    self.scans.on_page(*ino, last.attributes.ino, last.cookie);
+                }
+            }
+            (&Query::Lookup { parent, .. }, QueryReply::Attributes(found)) => {
+                let delegations = &self.cache.delegations;
+                // The session loses `READ` on a directory whenever another session changes it.
+                if delegations.allows_prefetch()
+                    && delegations.is_valid(self.io.now, parent, Delegation::READ)
+                    && let Some(after) = self.scans.on_miss(parent, found.ino)
+                {
+                    let limit = limits::READDIR_ENTRIES_MAX as u32;
+                    let request =
+                        Request::Query(Query::ReadDirectory { ino: parent, after, limit });
+                    let timeout = self.io.config.timing.attempt;
+                    self.requests.send_request_within(
+                        &mut self.io,
+                        request,
+                        Target::Leader,
+                        RequestPurpose::Ignored,
+                        timeout,
+                    );
+                }
+            }
+            _ => {}
+        }
+    }
+}
