@@ -18,6 +18,7 @@ mod namespace;
 mod quota;
 mod repair;
 mod sandboxes;
+mod scaling;
 mod throughput;
 mod world;
 
@@ -49,6 +50,8 @@ enum Benchmark {
     Repair(repair::Options),
     /// Memory and speed over many cycles of fork, set quota, edit, diff and delete.
     Sandboxes(sandboxes::Options),
+    /// Cost per metadata operation, by the number of files.
+    Scaling(scaling::Options),
     /// Aggregate throughput of 1 to 16 throttled nodes.
     Throughput,
 }
@@ -64,6 +67,7 @@ fn main() -> harness::Result<()> {
         Benchmark::Quota => quota::run()?,
         Benchmark::Repair(options) => repair::run(&options)?,
         Benchmark::Sandboxes(options) => sandboxes::run(&options)?,
+        Benchmark::Scaling(options) => scaling::run(&options)?,
         Benchmark::Throughput => throughput::run()?,
     }
     Ok(())
