@@ -26,7 +26,6 @@ mod settings;
 mod state;
 #[cfg(test)]
 mod tests;
-mod thrifty;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -47,7 +46,6 @@ use leader_lease::LeaderLease;
 use log::Log;
 pub use settings::Settings;
 use state::{Batch, FailureDetector, Progress, Transfer};
-use thrifty::Thrifty;
 
 /// A follower that lacks at most this many entries counts as caught up.
 const CAUGHT_UP_ENTRIES: u64 = 256;
@@ -115,7 +113,6 @@ pub struct RaftGroup {
     outputs: VecDeque<Output>,
     /// On the leader: the next batch for the learners.
     batch: Batch,
-    thrifty: Thrifty,
     /// `Some` while this member has stopped applying entries (see `halt`). Holds the committed
     /// entries that were not delivered.
     halted: Option<VecDeque<Output>>,
@@ -177,7 +174,6 @@ impl RaftGroup {
             transfers: BTreeMap::new(),
             outputs: VecDeque::new(),
             batch: Batch::default(),
-            thrifty: Thrifty::default(),
             halted: None,
             halted_for: Duration::ZERO,
             leader_halts: BTreeSet::new(),
@@ -300,15 +296,8 @@ impl RaftGroup {
             let heard = now - Duration::from_millis(message.silent_ms.0);
             self.voters_leader_contact = self.voters_leader_contact.max(heard);
         }
-        let committed = self.commit_index();
         let stepped = self.step(kind, convert::message_from_wire(self.me, from, message));
         let raft = &self.node.raft;
-        if self.is_leader() && self.commit_index() > committed {
-            let index = self.commit_index();
-            let is_spare = |id: &u64| raft.prs().get(*id).is_some_and(|peer| peer.matched < index);
-            let voters = self.configuration.voters.iter().map(|voter| voter.0);
-            self.thrifty.on_commit(self.now, voters.filter(is_spare));
-        }
         let is_from_leader = matches!(kind, RaftKind::Append | RaftKind::Heartbeat)
             && (raft.leader_id, raft.term) == (from.0, term);
         // A `Gathered` message was delayed and relayed by a follower of an older release (see
@@ -348,8 +337,7 @@ impl RaftGroup {
             // log.
             return Time::NEVER;
         }
-        let next_send = self.batch.due.unwrap_or(Time::NEVER).min(self.thrifty.next_deadline());
-        self.next_heartbeat().min(next_send).min(self.next_watch())
+        self.next_heartbeat().min(self.batch.due.unwrap_or(Time::NEVER)).min(self.next_watch())
     }
 
     /// The next tick at which a heartbeat or, on a follower, an election may be due. Earlier ticks
@@ -670,9 +658,6 @@ impl RaftGroup {
             self.leave_joint();
             self.request_snapshots();
         }
-        while let Some(message) = self.thrifty.poll(self.now) {
-            self.send_now(message);
-        }
         self.watch_leader();
     }
 
@@ -766,14 +751,7 @@ impl RaftGroup {
     }
 
     fn send(&mut self, messages: Vec<Message>) {
-        for message in messages {
-            let due = self.thrifty.on_send(self.now, message);
-            due.into_iter().flatten().for_each(|message| self.send_now(message));
-        }
-    }
-
-    fn send_now(&mut self, message: Message) {
-        if let Some((to, message)) = convert::message_to_wire(message) {
+        for (to, message) in messages.into_iter().filter_map(convert::message_to_wire) {
             for message in convert::split(message) {
                 self.push_send(to, message);
             }

@@ -71,8 +71,6 @@ struct World {
     loss: u64,
     /// Most messages take less than this.
     delay_ms: u64,
-    /// If set, every message takes exactly this long.
-    fixed_delay: Option<Duration>,
     /// Whether a few messages take seconds.
     has_stragglers: bool,
     /// No message passes between these nodes and the others.
@@ -109,7 +107,6 @@ impl World {
             dead: BTreeSet::new(),
             loss: 0,
             delay_ms: 2,
-            fixed_delay: None,
             has_stragglers: true,
             partitioned: BTreeSet::new(),
             drops_entries: None,
@@ -157,9 +154,6 @@ impl World {
     }
 
     fn arrival(&mut self) -> Time {
-        if let Some(delay) = self.fixed_delay {
-            return self.now + delay;
-        }
         // Now and then a message is very late, across elections.
         let ms = if self.has_stragglers && self.random.chance(1, 200) {
             self.random.below(3000)
@@ -530,9 +524,6 @@ impl World {
             self.propose();
             self.read();
             if self.faults && self.random.chance(1, 8) {
-                if self.random.chance(1, 8) {
-                    self.burst();
-                }
                 self.fault();
             }
             if self.random.chance(1, 4) {
@@ -541,17 +532,6 @@ impl World {
             let next = self.now + Duration::from_nanos(50 * MS);
             self.run(next);
         }
-    }
-
-    /// Commits fast enough for the leader to hold back entries; see `thrifty`.
-    fn burst(&mut self) {
-        self.fixed_delay = Some(Duration::from_micros(100));
-        for _ in 0..50 {
-            self.propose();
-            self.read();
-            self.run(self.now + Duration::from_micros(300));
-        }
-        self.fixed_delay = None;
     }
 
     fn heal(&mut self) {

@@ -1,4 +1,4 @@
-//! Tests of log replication through snapshots, batches and relaying followers.
+//! Tests of log replication through snapshots, learner batches and relaying followers.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,10 +11,9 @@ use dfs_proto::time::Time;
 use dfs_proto::types::NodeId;
 use dfs_proto::wire::message::{RaftKind, RaftMessage, Relay};
 
-use super::scenarios::{message, three_voters};
+use super::scenarios::message;
 use super::{Event, MS, Output, RaftGroup, Settings, Start, World};
 use crate::raft::batching::INTERVAL as BATCH_INTERVAL;
-use crate::raft::thrifty::DELAY_MAX as SPARE_DELAY_MAX;
 
 /// The only follower of [`sending_snapshot`].
 const LEARNER: NodeId = NodeId(99);
@@ -232,45 +231,5 @@ fn full_batch_is_sent_immediately() {
     for (length, entries_sent) in [(almost, 0), (1, 2), (almost, 0), (2, 2)] {
         group.propose(now, vec![0; length].into()).unwrap();
         assert_eq!(apply(&mut group).len(), entries_sent, "{length} bytes");
-    }
-}
-
-/// Proposes an entry and runs until the leader has applied it. Returns how long that took.
-fn commit_one(world: &mut World, leader: NodeId) -> Duration {
-    let started = world.now;
-    world.group(leader).propose(started, Bytes::from_static(b"entry")).unwrap();
-    world.drain(leader);
-    while world.group(leader).applied_index() < world.group(leader).last_index() {
-        world.run(world.now + Duration::from_micros(10));
-    }
-    world.now.since(started)
-}
-
-#[test]
-fn spare_voter_gets_bursts_in_batches_and_takes_over_quickly() {
-    for seed in 0..20 {
-        let (mut world, [leader, first, second]) = three_voters(seed);
-        world.has_stragglers = false;
-        world.run_workload(Duration::from_secs(4));
-        world.fixed_delay = Some(Duration::from_micros(100));
-        let mut messages_for = |entries| {
-            let before = world.sequence;
-            (0..entries).for_each(|_| _ = commit_one(&mut world, leader));
-            world.sequence - before
-        };
-        assert!(messages_for(30) >= 4 * 30, "a short burst goes to all voters");
-        assert!(messages_for(200 + seed) < 5 * (200 + seed) / 2, "seed {seed}");
-
-        let limit = SPARE_DELAY_MAX + Duration::from_millis(1);
-        if seed % 2 == 0 {
-            world.run(world.now + limit);
-            assert_eq!(world.group(first).last_index(), world.group(second).last_index());
-        } else {
-            let fastest =
-                [first, second].into_iter().max_by_key(|id| world.group(*id).last_index());
-            world.partitioned.extend(fastest);
-            assert!(commit_one(&mut world, leader) < limit);
-            assert!((0..100).all(|_| commit_one(&mut world, leader) < Duration::from_millis(1)));
-        }
     }
 }
