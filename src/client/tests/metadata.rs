@@ -214,7 +214,7 @@ fn absent_xattrs_are_served_from_cache() {
     for name in [CAPABILITY, b"user.a"] {
         assert!(is_present(world.call(get_xattr(InodeId(12), name))));
     }
-    // The negative result ends with the delegation.
+    // The cached absence is valid only while the client holds the delegation.
     world.recall_inode(1, InodeId(10));
     assert!(is_present(world.call(get_xattr(InodeId(10), CAPABILITY))));
 }
@@ -630,7 +630,7 @@ fn open_is_reported_before_own_unlink() {
         1,
         "the close of an unlinked file is reported immediately"
     );
-    // The close is deferred until the file is unlinked.
+    // The close of a file that still has a link is not reported until the unlink.
     world.call(create("new")).unwrap();
     let new = world.names[&name("new")];
     assert_eq!(world.cost(release(new, 3)), 0);
@@ -639,7 +639,7 @@ fn open_is_reported_before_own_unlink() {
     assert_eq!(world.count(is_release), 2);
 }
 
-/// The name could refer to any open file.
+/// The name is not cached, so it could refer to any open file.
 #[test]
 fn unlink_of_unknown_name_reports_all_opens_first() {
     let mut world = World::caching();

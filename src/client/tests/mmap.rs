@@ -11,8 +11,8 @@ fn reserve(bytes: usize) -> Call {
     Call::ReserveMapped { bytes: bytes as u64 }
 }
 
-/// The write queues behind a call that needs a clean file. No other call may take its space
-/// meanwhile.
+/// The write queues behind a call that waits for the file's dirty data to be committed. No other
+/// call may take the write's reserved space meanwhile.
 #[test]
 fn space_is_kept_while_write_is_blocked() {
     let (mut world, ino) = World::with_file();

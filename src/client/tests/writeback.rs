@@ -520,7 +520,8 @@ fn space_shortage_releases_surplus_reservation() {
     assert_eq!(reserved(&world), (0, 3));
     world.notice(Notice::SpaceShort);
     assert_eq!(reserved(&world).1, 3, "nothing left to release");
-    // After its pause the client may reserve again, even though others are still short of space.
+    // After `RESERVE_PAUSE`, the client may reserve again, even though others are still short of
+    // space.
     world.run_for(limits::RESERVE_PAUSE);
     world.notice(Notice::SpaceShort);
     let another = world.create("g");
@@ -694,8 +695,9 @@ fn renewal_reports_recalls_waiting_for_commit() {
     assert!(!world.is_dirty());
 }
 
-/// A thousand operations may be blocked on another session for ten seconds. Without the report, the
-/// leader would evict this session for ignoring the recall.
+/// Operations blocked on another session can fill the request window, so that the client cannot
+/// return the delegation. Unless the renewal lists the recall as in progress, the leader would
+/// evict this session for ignoring it.
 #[test]
 fn renewal_reports_recall_blocked_by_full_window() {
     let (mut world, ino) = World::with_file();
@@ -787,7 +789,8 @@ fn commits_do_not_count_toward_call_limit() {
     assert!(!world.is_dirty());
 }
 
-/// On a slow link, the gap-fill reads take longer than a call's timeout.
+/// Before committing scattered writes, the client reads the data between them. On a slow link,
+/// these reads take longer than a call's timeout.
 #[test]
 fn sync_does_not_time_out_during_gap_fill() {
     let (mut world, ino) = World::with_file();

@@ -1,9 +1,10 @@
 //! Quota credit for buffered changes. A background commit cannot report `EDQUOT` to the
 //! application, so the client acknowledges a change under a quota only if it has credit for it.
-//! Otherwise the change goes to the leader, which decides exactly.
+//! Otherwise the change goes to the leader, which checks it against the quota.
 //!
-//! The client spends the most that a change can add, whereas the cluster deducts what it did add.
-//! Each request returns the difference, so overwrites and deleted files do not use up the quota.
+//! The client charges each change its worst-case cost, whereas the cluster deducts the actual cost.
+//! Each credit request gives back the difference, so overwrites and deleted files do not use up the
+//! quota.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -37,7 +38,7 @@ const IDLE_MAX: Duration = Duration::from_secs(3);
 #[derive(Debug, Default)]
 struct Credit {
     unspent: QuotaUsage,
-    /// The latest grant of entries, and the latest of blocks.
+    /// The size of the latest grant, tracked separately for directory entries and blocks.
     granted: QuotaUsage,
     /// The cost of the latest change, which estimates that of the next.
     last_cost: QuotaUsage,
@@ -74,8 +75,8 @@ impl Credits {
         self.by_quota.values().any(|credit| credit.request.is_some())
     }
 
-    /// Called before the leader changes the inode. Makes the session's first request for credit,
-    /// without which it would get no write delegation under a small quota.
+    /// Called before a change to the inode is sent to the leader. Makes the first request for
+    /// credit, without which the session would get no write delegation under a small quota.
     pub(super) fn announce(&mut self, cluster: &mut Cluster, dirty: &DirtyFiles, ino: InodeId) {
         if cluster.io.config.writeback
             && !self.is_announced
@@ -216,7 +217,7 @@ impl Credits {
         }
     }
 
-    /// Called after each lease renewal.
+    /// Returns credit that has been idle for `IDLE_MAX`. Called after each lease renewal.
     pub(super) fn return_idle(&mut self, cluster: &mut Cluster, dirty: &DirtyFiles) {
         let mut idle = Vec::new();
         for (quota, credit) in &mut self.by_quota {

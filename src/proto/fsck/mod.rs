@@ -72,8 +72,8 @@ pub struct Report {
     /// Number of directory entries.
     pub names: u64,
     pub chunks: u64,
-    /// Number of replicas recorded in the namespace (`copies`), and of uploads stored on the nodes
-    /// (`uploads`).
+    /// Number of replicas recorded in the namespace (`copies`), and of replicas stored on the
+    /// nodes, including uncommitted and unreferenced ones (`uploads`).
     pub copies: u64,
     pub uploads: u64,
     pub nodes: u64,
@@ -89,8 +89,8 @@ pub struct Report {
     /// Whether the leader's running totals (record counts, space used and so on) were verified.
     /// This requires a scan with no concurrent changes.
     pub sums_compared: bool,
-    /// Replicas missing from their recorded holders. They are reported as lost so that repair
-    /// replaces them.
+    /// Replicas missing from their recorded holders. fsck has each holder report them to the
+    /// leader, so that repair replaces them.
     pub missing: u64,
     /// Missing replicas that the leader had still not recorded as lost at the end.
     pub missing_left: u64,

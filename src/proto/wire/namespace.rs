@@ -503,9 +503,9 @@ pub enum Query {
         range: ByteRange,
         known_version: Option<LayoutVersion>,
     },
-    /// Prefetches the layouts of small files, skipping any that are no longer small. This neither
-    /// recalls nor grants delegations, so a layout may be stale if another session holds the write
-    /// delegation.
+    /// Prefetches the layouts of files of up to 1 MiB, skipping any that have grown larger. This
+    /// neither recalls nor grants delegations, so a layout may be stale if another session holds
+    /// the write delegation.
     Layouts {
         files: Vec<InodeId>,
     },
@@ -570,7 +570,7 @@ pub enum Query {
     /// Waits until other sessions have committed everything they have buffered so far.
     Sync(SyncStage),
     /// Like `Resolve`, for use before a fork. It never evicts a session: in directories delegated
-    /// to an unresponsive one, it uses the last flushed state.
+    /// to an unresponsive session, it uses the last flushed state.
     Find(Needs<16, Vec<Name>>),
     /// Returns the [`Origin`] of each of these inodes.
     Origins(Needs<16, Vec<InodeId>>),
@@ -584,7 +584,8 @@ pub enum Query {
     QuotaPolicies(Needs<24, Vec<InodeId>>),
     /// Returns the stored sizes of these snapshots.
     SnapshotSizes(Needs<24, Vec<InodeId>>),
-    /// Works on a stack of snapshot comparisons ([`QueryReply::Compared`]).
+    /// Does a bounded amount of work on these snapshot comparisons, and returns the partial results
+    /// and the remaining comparisons ([`QueryReply::Compared`]).
     Compare(Needs<24, Vec<Comparison>>),
 }
 
@@ -620,11 +621,12 @@ pub struct WithSnapshots {
 pub struct SnapshotSize {
     /// `None` if the snapshot has to be measured first.
     pub totals: Option<Totals>,
-    /// The frozen image. Snapshots of an unchanged directory share one.
+    /// The immutable copy of the directory that backs the snapshot. Snapshots of an unchanged
+    /// directory share one.
     pub image: InodeId,
-    /// The metadata that creating the image added. `None` if an older release created it.
+    /// Bytes of metadata added by creating the image. `None` if an older release created it.
     pub image_bytes: Option<u64>,
-    /// The metadata of the snapshot's root, which is never shared.
+    /// Bytes of metadata in the snapshot's root, which is never shared.
     pub root_bytes: u64,
 }
 

@@ -5,7 +5,8 @@
 //! differ by all later changes. Instead, each snapshot is visited only where it differs from the
 //! previous one, and the client keeps a running total.
 //!
-//! The leader keeps no cursor. It does a bounded amount of work and returns the rest.
+//! The leader keeps no cursor. It does a bounded amount of work per request, and returns the
+//! unfinished comparisons for the client to send again.
 
 use serde::{Deserialize, Serialize};
 
@@ -33,11 +34,11 @@ impl Comparison {
     }
 }
 
-/// The result of working on a stack of comparisons.
+/// The leader's progress on the comparisons in one request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Compared {
     /// How many more blocks each snapshot retains than the previous one, in the visited part.
     pub changes: Vec<(InodeId, i64)>,
-    /// The remaining stack.
+    /// The comparisons still to be done, as a stack.
     pub pending: Vec<Comparison>,
 }

@@ -160,8 +160,8 @@ fn compare_with_rsync(user: u32) {
         options.extend((is_mirror || source.random.chance(1, 2)).then_some("--delete"));
         options.extend(EXCLUDES.iter().filter(|_| !is_mirror && source.random.chance(1, 2)));
         let context = format!("seed {seed}, step {step}, {options:?}");
-        // rsync does not split hard links in an existing copy, so metadata is only compared with a
-        // fresh one.
+        // rsync does not split hard links in an existing copy, so metadata is compared only in
+        // steps where rsync copies from scratch.
         let expected = by_rsync.join("src");
         if is_mirror {
             remove(&expected);

@@ -1,4 +1,5 @@
-//! `dfs-node --count`. Each loopback address stands for a machine.
+//! Tests of `dfs-node --count`, which runs a group of nodes under one supervisor process. Each
+//! loopback address stands for a machine.
 
 use std::fs;
 use std::net::TcpListener;
@@ -74,7 +75,8 @@ fn group_hands_over_sole_replicas_and_rejoins() {
     cluster.nodes.push(spawn(&cluster, "127.0.51.2:0", &["--count=2", "--join", &first]).ready());
     let bytes = random_bytes(2, 16 << 20);
     cluster.dfs_input(&["put", "-", "/file"], &bytes).ok();
-    // As with Ctrl-C on a busy machine, the supervisor forwards a signal that the nodes have seen.
+    // As with Ctrl-C on a busy machine, the supervisor forwards a signal that the nodes have
+    // already received.
     let interrupt = |group: &Node, nodes: &[u32]| {
         group.stop();
         group.signal(libc::SIGINT);
@@ -87,7 +89,7 @@ fn group_hands_over_sole_replicas_and_rejoins() {
     assert_eq!(cluster.nodes[0].cluster, cluster.nodes[1].cluster);
     stop_with(&mut cluster.nodes[1], |group, _| group.signal(libc::SIGKILL));
     assert!(cluster.dfs_ok(&["cat", "/file"]) == bytes);
-    // The last group would wait for the other one to return, but a second signal ends that.
+    // The last group would wait for the other one to return, but a second signal ends the wait.
     let last = &mut cluster.nodes[0];
     wait_until(TIMEOUT, "the group exits", || {
         last.signal(libc::SIGTERM);

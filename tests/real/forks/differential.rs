@@ -1,5 +1,6 @@
 //! Compares forks and snapshots with plain copies on tmpfs. Root and two ordinary users make random
-//! changes through two mounts, while trees are forked, promoted, limited by quotas and removed.
+//! changes through two mounts, while trees are forked, limited by quotas and removed, and snapshots
+//! are promoted (moved out of `.snap`, which makes them writable).
 //!
 //! `DFS_SEEDS=n` runs more seeds, starting at `DFS_SEEDS_FROM`, with `DFS_STEPS` steps each.
 

@@ -62,7 +62,8 @@ fn unmount_flushes_parallel_streams() {
 fn lock_does_not_overtake_close() {
     require!(Fuse, Python);
     let mount = Mount::with(&["--embedded=1", "--memory", "64MiB", "--threads", "3"]);
-    // In this process, children of other tests would briefly inherit the descriptors and locks.
+    // Lock from a separate process. In the test process, children forked by other tests would
+    // briefly inherit the descriptors and locks.
     let script = "import fcntl\nfor _ in range(500): \
         file = open('lock', 'ab', 0); fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)";
     let status = Command::new("python3").args(["-c", script]).current_dir(mount.path()).status();

@@ -78,7 +78,7 @@ fn scattered_changes_cost_a_few_requests_per_directory() {
     }
 }
 
-/// Without any delegation, a file would cost one log entry.
+/// The baseline, without delegations, is one log entry per unlinked file.
 #[test]
 fn scattered_changes_in_shared_directories_do_not_thrash() {
     let mut cluster = Cluster::new(73, 3);

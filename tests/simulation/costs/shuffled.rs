@@ -1,4 +1,5 @@
-//! Data loaders: a new client looks up and reads another client's files in random order.
+//! Models a data loader for ML training: a new client looks up and reads another client's files in
+//! random order.
 
 use super::*;
 
@@ -63,7 +64,8 @@ impl DataSet {
         }
     }
 
-    /// Looks up the first `count` files. With a `read_size`, also reads them in such pieces.
+    /// Looks up the first `count` files. If `read_size` is set, also reads each file in calls of
+    /// that size.
     fn visit(&mut self, count: usize, read_size: Option<usize>) -> Cost {
         let DataSet { cluster, reader, .. } = self;
         let before = cluster.counters(*reader);

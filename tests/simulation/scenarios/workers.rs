@@ -44,8 +44,8 @@ fn assert_content(run: &mut Run, client: Pid, ino: InodeId, offset: usize, expec
     assert!(matches!(reply, Ok(Reply::Bytes(bytes)) if bytes == expected), "wrong data: {range:?}");
 }
 
-/// A client writes more than its buffer holds, mostly in order, while a node may crash. It dies
-/// right after its `fsync`, and another client must find all the data.
+/// A client writes more than its buffer holds, mostly in order, while a node may crash. The client
+/// dies right after its `fsync`, and another client must find all the data.
 pub fn stream_and_crash(seed: u64, workers: Option<WorkerOptions>) {
     let (mut run, [writer, reader]) = start(seed, false, workers);
     let ino = create_delegated(&mut run, writer, ROOT, "stream", NewKind::File);

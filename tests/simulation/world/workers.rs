@@ -1,4 +1,5 @@
-//! Simulated worker threads: each piece of work finishes after a random delay, so in any order.
+//! Simulated worker threads: each piece of work finishes after a random delay, so work can complete
+//! out of order.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -46,7 +47,7 @@ pub enum Work {
     ReplySent(u64),
 }
 
-/// The workers of one process. They have no work unless the process has enabled jobs.
+/// The workers of one process. They stay idle unless the process has called `enable_jobs`.
 pub struct Workers {
     pub options: Option<WorkerOptions>,
     running: BTreeMap<Time, Work>,

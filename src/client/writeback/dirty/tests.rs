@@ -175,7 +175,7 @@ fn short_gaps_are_filled_with_committed_data() {
     assert_eq!(dirty_files.take(INO, CommitScope::All).unwrap().segments.len() as u64, few + 1);
 }
 
-/// Otherwise the commit would never begin.
+/// If each new scattered write caused another gap fill, the commit would never begin.
 #[test]
 fn slot_is_filled_once_per_commit() {
     let mut dirty_files = files();
