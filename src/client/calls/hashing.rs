@@ -1,5 +1,6 @@
-//! Holds the pieces of a write while jobs hash its chunks. Jobs finish in any order, but batches of
-//! pieces leave whole and in order, so that a write has the same commits as without jobs.
+//! Holds the pieces of a write while [jobs](crate::jobs) hash its chunks on other threads. Jobs
+//! finish in any order, but each batch of pieces is released as a unit and in submission order, so
+//! the write produces the same commits as with inline hashing.
 
 use std::collections::VecDeque;
 
@@ -53,7 +54,8 @@ impl HashQueue {
         None
     }
 
-    /// Records the hash of the piece with this index. Returns the pieces that no longer wait.
+    /// Records the hash of the piece with this index. Returns the pieces of all fully hashed
+    /// batches at the front of the queue.
     pub fn on_hashed(&mut self, index: usize, hash: ChunkHash) -> Option<Vec<Piece>> {
         let batch = self.batches.iter_mut().rfind(|batch| batch.first_index <= index);
         let batch = batch.expect("a batch waits for all its jobs");

@@ -5,8 +5,9 @@
 //! A short stream only enlarges the fetches for its own cache misses. After
 //! [`STREAMING_BYTES_MIN`], whole chunks are prefetched in the background.
 //!
-//! Image decoders and the like read whole files through a small buffer. While recent files of up to
-//! one chunk were read from start to end, the first read of the next one fetches all of it.
+//! Applications such as image decoders read whole files through a small buffer. If recent files
+//! between 64 KiB and 1 MiB were read from start to end, the first read of the next such file
+//! fetches all of it.
 
 use std::time::Duration;
 
@@ -20,12 +21,12 @@ use crate::cluster::Cluster;
 use crate::lru::Lru;
 use crate::metadata::layouts::Layout;
 
-/// Length from which a stream is prefetched in the background.
+/// Minimum stream length for background prefetching.
 pub(super) const STREAMING_BYTES_MIN: u64 = 512 << 10;
-/// Length from which a stream enlarges its fetches. The kernel's own read-ahead makes a shorter one
-/// out of two adjacent pages.
+/// Minimum stream length for enlarging fetches. A shorter stream may be just the kernel's own
+/// read-ahead, triggered by a read of two adjacent pages.
 const ENLARGING_BYTES_MIN: u64 = 32 << 10;
-/// Most files that are fetched whole after applications have stopped reading files to their end.
+/// Maximum number of files still fetched whole after applications stop reading files to the end.
 const WHOLE_FILES_MAX: u32 = 4;
 /// Maximum read-ahead per stream. It fills 100 Gbit/s at a round-trip time of 2.5 ms.
 const WINDOW_BYTES_MAX: u64 = 32 << 20;
@@ -63,7 +64,8 @@ pub(crate) struct ReadAhead {
 
 impl ReadAhead {
     /// Records a read, with the file's size if it is known. Returns how many bytes were read
-    /// sequentially before it, or an equivalent if the whole file is expected to be read.
+    /// sequentially before it. If the whole file is expected to be read, returns half its size
+    /// instead, which makes [`choose_range`] fetch the whole chunk.
     pub(super) fn on_read(
         &mut self,
         now: Time,

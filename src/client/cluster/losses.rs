@@ -1,4 +1,4 @@
-//! Attributes lost changes to quotas, so that a mount can report them to the affected tenant.
+//! Determines which quota a lost change was under, so that a mount can notify the affected tenant.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,8 @@ use super::Cluster;
 use crate::interface::{Event, LossScope, Output};
 
 impl Cluster {
-    /// The scopes of one change to these inodes, whose write delegations must still be held.
+    /// Returns the quota scopes affected if a change to these inodes is lost. The session must
+    /// still hold their write delegations.
     pub(crate) fn loss_scopes(&self, inos: &[InodeId]) -> BTreeSet<LossScope> {
         let scopes = inos.iter().map(|ino| self.cache.delegations.loss_scope(*ino));
         let known: BTreeSet<_> = scopes.filter(|scope| *scope != LossScope::Unknown).collect();

@@ -1,13 +1,14 @@
 //! Decides when to request write delegations on the other files in a changed file's directory.
 //!
-//! An application that renames or removes files from a list defeats predictions by listing order,
-//! and would wait for a Raft round per file. After a few misses, each request for a file's
-//! delegation therefore includes its siblings. If the changes are spread over many
-//! subdirectories of one parent, the remaining subdirectories and their files are requested too.
+//! An application that renames or removes files from its own list does not follow listing order, so
+//! its next file cannot be predicted. Each change is then a *miss*: it waits a Raft round for its
+//! delegation. After a few misses, each request for a file's delegation therefore includes its
+//! siblings. If the changes are spread over many subdirectories of one parent, the remaining
+//! subdirectories and their files are requested too.
 //!
-//! An unused delegation costs other sessions their cached copy of the file, so a token bucket
-//! limits the waste: each sibling takes a token, and a change to a sibling earns several. A recall
-//! empties the bucket.
+//! An unused delegation invalidates other sessions' cached copies of the file, so a token bucket
+//! limits the waste: requesting a sibling takes one token, and a *hit* (a change to a requested
+//! sibling) earns several. A recall empties the bucket.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -25,7 +26,7 @@ const REFILL_AFTER_RECALL: Duration = Duration::from_secs(10);
 /// One Raft round costs more than acquiring and returning this many delegations in batches.
 const TOKENS_PER_HIT: usize = 8;
 
-/// The token bucket, and the siblings that it has paid for.
+/// The token bucket, and the siblings requested with its tokens.
 #[derive(Debug, Default)]
 pub(crate) struct Siblings {
     /// Requested or granted, but not changed yet.

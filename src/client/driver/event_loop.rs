@@ -12,7 +12,8 @@ use mio::Waker;
 
 /// How long a thread may spend sending queued frames before it exits.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
-/// Up to this many frames, with payloads up to this size, take less time to write than a wakeup.
+/// Limits for writing frames on the calling thread. Within them, that is faster than waking the
+/// thread that owns the sockets.
 const DIRECT_FRAMES_MAX: usize = 4;
 const DIRECT_PAYLOAD_BYTES_MAX: usize = 16 << 10;
 

@@ -18,7 +18,7 @@ const DEFAULT_THREADS_MAX: usize = 8;
 pub struct Options {
     /// Number of worker threads, capped at [`THREADS_MAX`].
     pub threads: usize,
-    /// Where to record the CPU time under the machine's lock, at two system calls per acquisition.
+    /// Accumulates the CPU time under the machine's lock. Costs two system calls per acquisition.
     pub lock_time: Option<LockTime>,
 }
 

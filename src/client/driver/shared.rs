@@ -121,8 +121,8 @@ impl<M: Machine + 'static> Shared<M> {
         // This thread is about to execute its own actions.
         state.handoffs.loops &= !(1 << NETWORK_THREAD);
         self.loops[NETWORK_THREAD].prepare_to_sleep();
-        // Keep the wakeup of a canceled timer. The next request sets a later one, and then does not
-        // have to wake this thread just to shorten its sleep.
+        // Keep the scheduled wakeup even if its timer was canceled. The next request's deadline
+        // will be later, so that request need not wake this thread just to shorten its sleep.
         let pending = if state.wakes_at > now { state.wakes_at } else { Time::NEVER };
         state.wakes_at = pending.min(state.machine.next_deadline());
         Some(if state.receiver.is_empty() { state.wakes_at } else { now })
@@ -136,8 +136,8 @@ impl<M: Machine + 'static> Shared<M> {
             own.prepare_to_sleep();
             let has_tasks = !lock(&self.tasks).is_empty();
             own.poll(has_tasks.then_some(Duration::ZERO), &mut events)?;
-            // Count first, to leave the tasks that these events cause to idle workers. Only this
-            // thread can receive more from its links.
+            // Count the tasks before handling the events, so that new tasks go to idle workers.
+            // This thread should return to its links, which no other thread can read.
             let count = lock(&self.tasks).len().min(TASKS_PER_ITERATION_MAX);
             if !events.is_empty() {
                 self.run(|state| self.on_events(state, &mut events))?;

@@ -12,9 +12,9 @@ use super::dentries::ListedEntry;
 use super::hashed_names::HashedNames;
 use super::inode_set::InodeSet;
 
-/// Memory per listed entry, including its record as a private inode, but not the name itself.
+/// Memory per entry of an unhashed directory, including per-inode bookkeeping but not the name.
 const LISTED_BYTES: usize = 256;
-/// Memory per recent child of a hashed directory, including its record as a private inode.
+/// Memory per recently added child of a hashed directory, including per-inode bookkeeping.
 const RECENT_BYTES: usize = 64;
 /// Recent children may use 1/32 of a hashed directory's memory limit.
 const RECENT_SHARE: usize = 32;

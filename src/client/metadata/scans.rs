@@ -48,7 +48,8 @@ impl Scans {
         page_ends.insert(last, cookie);
     }
 
-    /// Records a lookup that the leader answered. Returns the cookie to list from, if that is due.
+    /// Records a lookup that the leader answered. If a page should be prefetched, returns the
+    /// cookie to list from.
     pub(crate) fn on_miss(&mut self, directory: InodeId, found: InodeId) -> Option<Cookie> {
         let scan = self.scan(directory);
         let step = found.0.wrapping_sub(std::mem::replace(&mut scan.last_miss, found).0);

@@ -1,7 +1,7 @@
 //! Chooses the files to prefetch for applications that read listed files in random order, as data
-//! loaders do. The next file cannot be predicted, but a loader reads all of them in the end. So a
-//! read that has to query its layout also *sweeps* a batch of unread files from the same and the
-//! following pages of recent listings.
+//! loaders do. The next file cannot be predicted, but a loader eventually reads all of them. So a
+//! *miss* (a read without a cached layout) also *sweeps* a batch of unread files: it prefetches
+//! their layouts. The batch comes from the missed file's listing page and the pages after it.
 //!
 //! - Files from 64 KiB to 1 MiB are always swept, without their data. A batch of layouts is smaller
 //!   than one such file.
@@ -31,16 +31,18 @@ const IDLE_AFTER: Duration = Duration::from_secs(10);
 /// Small files are swept after this many misses, of which `REVISITS_MIN` must be revisits.
 const MISSES_MIN: usize = 32;
 const REVISITS_MIN: usize = 8;
-/// A miss is a revisit if it returns from another page, or if its page had this many before. A tree
-/// walk that reads a few files per directory makes none.
+/// A miss is a *revisit* if its page has had a miss before and the previous miss was on another
+/// page, or if its page has already had this many misses. A tree walk that reads a few files per
+/// directory causes no revisits.
 const PAGE_MISSES_MIN: usize = 4;
-/// Beyond the first `FILES_WITHOUT_REVISITS` files in the missed pages, it takes one revisit per
-/// `FILES_PER_REVISIT` files.
+/// Beyond the first `FILES_WITHOUT_REVISITS` files in the pages with misses, a sweep requires one
+/// revisit per `FILES_PER_REVISIT` files.
 const FILES_WITHOUT_REVISITS: usize = 1024;
 const FILES_PER_REVISIT: usize = 32;
-/// A sweep covers this many times the files of the missed pages, since other pages will follow.
+/// A sweep covers this many times as many files as the pages with misses contain, because the
+/// application is likely to read other pages too.
 const SWEEP_FACTOR: usize = 4;
-/// The score from which a lookup is expected to be followed by a read.
+/// Minimum `read_score` at which a lookup is expected to be followed by a read.
 const READ_SCORE_MIN: u32 = 32;
 
 /// A listed file.
@@ -66,7 +68,8 @@ pub(crate) struct Batch {
 /// Unread files of one size class, by the page of the listing that contained them.
 #[derive(Debug, Default)]
 struct Unread {
-    /// Nonempty pages, numbered in order of arrival. A file counts only if `page_of` agrees.
+    /// Nonempty pages, numbered in order of arrival. An entry is stale unless `page_of` maps the
+    /// file to that page.
     pages: BTreeMap<u64, Vec<ListedFile>>,
     page_of: BTreeMap<InodeId, u64>,
     last_page: u64,
@@ -143,14 +146,14 @@ impl Misses {
     }
 }
 
-/// What the current application's misses have shown.
+/// The miss history and remaining prefetch budget of the current application.
 #[derive(Debug, Default)]
 struct Sweep {
     misses: Misses,
     /// How many more small files, and bytes of their data, may be swept.
     files_left: usize,
     bytes_left: u64,
-    /// Size of the last batch of medium files.
+    /// Size of the last batch of medium files (64 KiB to 1 MiB).
     medium_batch: usize,
 }
 

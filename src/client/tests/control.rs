@@ -6,7 +6,7 @@ use dfs_proto::wire::namespace::{NewKind, SetTime, SyncStage};
 use super::metadata::{create_in, name};
 use super::*;
 
-/// The numbers of all operations that were sent.
+/// The request numbers of all operations that were sent.
 fn numbers(world: &World) -> BTreeSet<RequestNumber> {
     let number = |(_, request): &(usize, Request)| {
         if let Request::Namespace { number, .. } = request { Some(*number) } else { None }
@@ -154,8 +154,8 @@ fn open_during_reclaim_goes_to_leader() {
     assert_eq!(world.count(is_open), 1);
 }
 
-/// Otherwise the open reference would leak until the session ends, and deleting the file would not
-/// free its data.
+/// Without the close, the open reference would leak until the session ends, and deleting the file
+/// would not free its data.
 #[test]
 fn file_created_by_timed_out_call_is_closed() {
     let mut world = World::new();
@@ -224,7 +224,7 @@ fn sync_reports_unresponsive_mount() {
     assert!(world.wait(token).is_ok(), "the mount is back");
 }
 
-/// A node would close the connection, which would fail all other requests too.
+/// A node closes the connection on a malformed request, which would fail all other requests too.
 #[test]
 fn malformed_calls_are_rejected_locally() {
     let mut world = World::new();

@@ -242,8 +242,8 @@ fn prefetched_file_is_compacted_only_after_read() {
     assert_eq!(compacted.collect::<Vec<_>>(), [read]);
 }
 
-/// For each node, a world in which `bytes` are stored and another node is the leader. The client
-/// picks a holder at random, so tests inject their fault into each node in turn.
+/// For each node, returns a world in which `bytes` are stored and another node is the leader. The
+/// client picks a replica at random, so tests inject their fault into each node in turn.
 fn each_node_with(bytes: &[u8]) -> impl Iterator<Item = (usize, World)> {
     assert!(bytes.len() as u64 > limits::SLOT_BYTES, "a short write would be cached");
     (0..3).map(move |node| {
@@ -522,7 +522,7 @@ fn full_slot_is_compacted_around_lost_data() {
     let mut world = World::new();
     world.write(WriteAt::Offset(0), random_bytes(2 << 20, 1)).unwrap();
     world.nodes.iter_mut().for_each(|node| node.chunks.clear());
-    // As many pieces as if every other page were lost.
+    // Create as many extents as a slot would have if every other page were lost.
     for n in 0..128 {
         world.write(WriteAt::Offset(n * 100 + 50), b"small").unwrap();
     }

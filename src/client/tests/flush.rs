@@ -57,7 +57,7 @@ fn flush_commits_other_files_before_reporting_loss() {
     let other = world.create_delegated(DIRECTORY, "other", NewKind::File);
     world.call(write_to(other, WriteAt::Offset(0), b"bytes")).unwrap();
     assert_eq!(world.core.dirty_files().len(), 2);
-    // Refusals are used from the end. The first file gets `RightLost` (its write delegation is
+    // Refusals are popped last to first. The first file gets `RightLost` (its write delegation is
     // gone). The other file's commit is retried a little later.
     world.refusals = vec![Status::FreeingSpace, Status::RightLost];
     assert_eq!(world.call(Call::Flush).err(), Some(Status::RightLost));

@@ -253,7 +253,7 @@ fn data_of_refused_journal_entry_is_still_committed() {
     assert_eq!(world.files[&ino].size, 5);
 }
 
-/// The holders may have been partitioned together with this client.
+/// The nodes that hold the chunk may have been cut off from the leader along with this client.
 #[test]
 fn rename_is_retried_until_chunk_holders_return() {
     let (mut world, directory) = at_latest_level();

@@ -151,7 +151,8 @@ impl Parser {
                 key if ["user", "port", "host"].iter().any(|part| key.contains(part)) => {
                     return Err(format!("unknown option '{key}'; write HOST user=NAME port=N"));
                 }
-                // This is a host, as in Torque's `b:ppn=4`, so it must not be ignored.
+                // The key includes a host, as in Torque's `b:ppn=4`. Ignoring it would drop that
+                // host.
                 key if key.contains([':', '@', '[']) => {
                     return Err(format!("expected a space between host and option in '{option}'"));
                 }

@@ -12,7 +12,7 @@ use dfs_proto::wire::quota::{QuotaPolicy, SetQuota};
 use super::format::Entry;
 use crate::failure::Failure;
 
-/// Returns the quotas that are set on up to one listing page of inodes.
+/// Returns the quotas set on `inodes`. Pass at most one page of a directory listing.
 pub fn read<'a>(
     client: &Client,
     inodes: impl Iterator<Item = &'a Attributes>,
@@ -42,14 +42,15 @@ impl PendingQuota {
     /// The quota of `entry`, which was restored as `ino`.
     pub fn of(entry: &Entry, ino: InodeId, display_path: &str) -> Option<Self> {
         let QuotaPolicy { limits, user } = entry.quota?;
-        // Only root can change a quota that a previous owner of the directory set.
+        // If a previous owner of the directory set the quota, restore it as set by root.
         let user = Some(user).filter(|user| *user != 0 && *user == entry.uid);
         let set = SetQuota { ino, limits: Some(limits), user };
         Some(PendingQuota { display_path: display_path.to_string(), set })
     }
 
-    /// Sets the quota. Returns a note for the user instead if `destination` is already under one,
-    /// or the directory is too deep to measure: one tenant's files must not block a whole restore.
+    /// Sets the quota. If another quota applies, or the tree is nested too deeply to compute its
+    /// usage, returns a note for the user instead: one tenant's files must not block a whole
+    /// restore.
     pub fn restore(self, client: &Client, destination: InodeId) -> Result<Option<String>, Failure> {
         let PendingQuota { display_path, set } = self;
         let outcome =

@@ -37,7 +37,7 @@ impl Records {
         self.get(key).map(|text| parse(text).ok_or_else(|| bad_number(key))).transpose()
     }
 
-    /// Returns the records whose keys start with `prefix`, by the rest of the key.
+    /// Returns the records whose keys start with `prefix`, with the prefix removed from each key.
     pub fn with_prefix(&self, prefix: &str) -> BTreeMap<&[u8], &[u8]> {
         let all = self.global.iter().chain(&self.local);
         all.filter_map(|(key, value)| Some((key.strip_prefix(prefix.as_bytes())?, &value[..])))

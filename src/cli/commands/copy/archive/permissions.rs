@@ -43,7 +43,7 @@ impl Caller {
         self.uid == 0
     }
 
-    /// Returns why an extended attribute is not restored, if it is not.
+    /// Returns the reason to skip an extended attribute, or `None` if it should be restored.
     pub fn skip_reason(self, name: &XattrName) -> Option<&'static str> {
         match name.class() {
             _ if name.as_bytes() == b"security.selinux" => Some("each machine assigns its own"),
@@ -55,7 +55,7 @@ impl Caller {
         }
     }
 
-    /// Returns what `mkdir` in `parent` would produce.
+    /// Returns the mode, owner and default ACL that `mkdir` in `parent` would give a directory.
     pub fn mkdir(self, parent: &DirectoryAccess) -> DirectoryAccess {
         let set_group = parent.mode & SET_GROUP_ID;
         let allowed = parent.default_acl.as_ref().map_or(!self.umask, |acl| acl.mode());

@@ -189,8 +189,8 @@ impl<'a> Reader<'a> {
         self.map.ranges.len()
     }
 
-    /// Reads the current member up to the next hole or slot boundary. Returns the file offset and
-    /// the data, or `None` at the end of the member or after an error.
+    /// Reads the current member up to the next hole or slot (1 MiB) boundary. Returns the file
+    /// offset and the data, or `None` at the end of the member or after an error.
     pub fn read_piece(&mut self) -> Option<io::Result<(u64, Bytes)>> {
         let range = self.map.ranges.front_mut()?;
         let offset = range.offset;
@@ -213,7 +213,8 @@ impl<'a> Reader<'a> {
         Item::Skipped(format!("the member at byte {offset}: damaged header ({reason})"))
     }
 
-    /// Replaces the global records. Returns a message if something is lost.
+    /// Replaces the global records. Returns a message if they are malformed, or describe a file
+    /// that is continued from another volume.
     fn read_global(&mut self, size: u64) -> io::Result<Option<String>> {
         let mut global = RecordMap::new();
         let parsed = pax::parse(&self.read_extension(size)?, &mut global);
@@ -249,7 +250,7 @@ impl<'a> Reader<'a> {
         if self.data.limit() == 0 { Ok(()) } else { Err(truncated()) }
     }
 
-    /// Returns the next block and its length. At the end of the input, it is filled up with zeros.
+    /// Returns the next block and the number of bytes read. A short block is padded with zeros.
     fn read_block(&mut self) -> io::Result<([u8; BLOCK], usize)> {
         let mut block = [0; BLOCK];
         let length = io::copy(&mut self.data.get_mut().take(BLOCK as u64), &mut &mut block[..])?;
@@ -259,8 +260,7 @@ impl<'a> Reader<'a> {
     /// Consumes the input after the zero block at `end`. This verifies the checksum of compressed
     /// data, and spares the process that writes to our pipe a SIGPIPE.
     ///
-    /// Old archivers leave garbage here, which is ignored. Members are not extracted either, but
-    /// they are reported.
+    /// Garbage that old archivers leave here is ignored. Valid members are reported as skipped.
     fn read_trailer(&mut self, end: u64) -> io::Result<Option<Item>> {
         self.has_ended = true;
         let mut has_members = false;

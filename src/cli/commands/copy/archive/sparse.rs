@@ -22,7 +22,7 @@ const IS_CONTINUED: usize = 21 * 2 * FIELD_BYTES;
 pub struct DataMap {
     /// The file size, including holes.
     pub size: u64,
-    /// Ascending and not empty. The archive stores their data back to back.
+    /// Nonempty ranges in ascending order. The archive stores their data back to back.
     pub ranges: VecDeque<ByteRange>,
 }
 

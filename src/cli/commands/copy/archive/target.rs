@@ -1,8 +1,9 @@
 //! The directory tree that an archive is extracted into.
 //!
-//! Entries are created in batches, but the result is that of creating them one by one: if a member
-//! replaces a staged entry or has one in its path, the staged entries are published first. Only
-//! they and a bounded cache are kept in memory. Everything else is looked up in the cluster.
+//! Entries are *staged* (created in a hidden directory) in batches, and then *published* (renamed
+//! into place). The result is the same as creating them one by one: if a member replaces a staged
+//! entry or has one in its path, the staged entries are published first. Only staged entries and a
+//! bounded cache are kept in memory. Everything else is looked up in the cluster.
 
 use std::collections::{HashMap, HashSet};
 use std::rc::Rc;
@@ -24,7 +25,7 @@ use crate::tree::metadata::EntryMetadata;
 use crate::tree::read::{self, Details};
 use crate::tree::staged_writer::{Content, Created, EntrySpec, Move, Parent, StagedWriter};
 
-/// Memory for cached lookups, and the estimated cost of one without its name and link target.
+/// Memory limit of the lookup cache, and an entry's estimated size without name and link target.
 const CACHE_BYTES_MAX: usize = 16 << 20;
 const CACHE_ENTRY_BYTES: usize = 300;
 /// Memory for the paths and metadata of unpublished entries.
@@ -121,7 +122,7 @@ pub struct Target<'a> {
     cache_bytes: usize,
     /// The unpublished non-directories.
     staged: HashMap<Key, StagedFile>,
-    /// Those in the writer's current batch, in order.
+    /// The keys of `staged` that are in the writer's current batch, in order.
     batch: Vec<Key>,
     batch_bytes: u64,
     pending_bytes: usize,
@@ -245,7 +246,8 @@ impl<'a> Target<'a> {
         Ok(Some(entry))
     }
 
-    /// Fails if the parent was refused by a [`Target::publish`] since the path was resolved.
+    /// Fails if the cluster has refused to publish the parent directory since the path was
+    /// resolved.
     fn check_parent(&self, place: &Place) -> Result<(), Error> {
         if self.writer.is_discarded(place.parent.handle.ino) {
             return Err(Error::Member("its directory could not be created".to_string()));
@@ -327,8 +329,8 @@ impl<'a> Target<'a> {
         Ok(())
     }
 
-    /// Adds a non-directory. It replaces anything but a non-empty directory. If `linked` is given,
-    /// it is a hard link to the file that is there now.
+    /// Adds a non-directory, replacing anything but a non-empty directory. If `linked` is given,
+    /// the new entry is a hard link to the file currently at `linked`.
     pub fn add_file(
         &mut self,
         place: &Place,
@@ -367,7 +369,7 @@ impl<'a> Target<'a> {
         LinkId(self.last_link)
     }
 
-    /// Identifies the file at `place` until the next [`Target::publish`].
+    /// Returns a hard link ID for the file at `place`, valid until the next [`Target::publish`].
     fn link_of(&mut self, place: &Place) -> Result<LinkId, Error> {
         let failed = |why| Error::Member(format!("hard link target {} {why}", place.display_path));
         let key = place.key();
@@ -434,7 +436,8 @@ impl<'a> Target<'a> {
     pub fn publish(&mut self) -> Result<(), Failure> {
         self.flush()?;
         // Directories get their metadata before they become visible. Otherwise a killed run would
-        // leave them private, and the next run would not repair those that are only implied.
+        // leave them accessible only to their owner, and the next run would not repair those that
+        // have no archive member of their own.
         keep_last(&mut self.writer.builder.directories, |directory| directory.ino);
         self.writer.builder.finish()?;
         let mut refused = Vec::new();

@@ -76,7 +76,7 @@ pub fn run(store: &Store, archive: &Path, path: &TreePath) -> Result<Report, Fai
     match &report.failed[..] {
         [] => Err(failure),
         [member] => Err(Failure::new(format!("{failure}; not copied: {member}"))),
-        // Only the report can name them all.
+        // Several members failed. Return the report, which can list all of them.
         _ => {
             report.failed.insert(0, format!("an unknown number of members: {failure}"));
             Ok(report)
