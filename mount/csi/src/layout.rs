@@ -1,5 +1,5 @@
-//! Maps names and IDs to paths in the cluster. Kubernetes objects and saves outlive the driver, so
-//! this mapping must never change.
+//! Maps names and IDs to paths in the cluster. Kubernetes objects and backups outlive the driver,
+//! so this mapping must never change.
 //!
 //! An ID does not include the cluster ID, which changes with `dfs recover` and `dfs restore`.
 

@@ -1,16 +1,16 @@
 //! Lets several threads take turns reading FUSE requests (the leader/followers pattern).
 //!
-//! Threads that read concurrently would reorder requests, but the kernel does not wait for the
-//! reply to RELEASE or to read-ahead. An flock(2) right after close(2) could then overtake the
-//! RELEASE and conflict with the closed file's lock.
+//! Threads that read concurrently would reorder requests. Order matters because the kernel does not
+//! wait for the reply to RELEASE or to read-ahead. An flock(2) right after close(2) could then
+//! overtake the RELEASE and conflict with the closed file's lock.
 //!
 //! Therefore only one thread reads, and it keeps its turn until it gets a large write at a fixed
 //! offset. The next thread then reads while this one copies and submits the data. Overtaking such a
-//! write is harmless, because whatever depends on it waits for its reply. The cost is that the
-//! kernel's copy of written data stays serial.
+//! write is harmless, because whatever depends on it waits for its reply. The cost is that written
+//! data is still copied out of the kernel by one thread at a time.
 //!
-//! fuser starts all threads reading, so turns begin once each has had one request. That many
-//! requests are too few to open, use and close a file.
+//! fuser starts all threads reading, so turns begin once each has had one request. Reordering those
+//! first requests is harmless, because they are too few to open, use and close a file.
 
 use std::cell::OnceCell;
 use std::os::fd::{AsFd, OwnedFd};
@@ -50,7 +50,7 @@ impl ReadTurns {
         Arc::new(ReadTurns { state, changed: Condvar::new(), device })
     }
 
-    /// Called after a request was submitted in order. Blocks only at startup.
+    /// Keeps this thread's turn after it has submitted a request. Blocks only at startup.
     pub fn keep(self: &Arc<Self>) {
         let mut state = self.lock();
         state.readers -= 1;

@@ -18,8 +18,8 @@ use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction
 use nix::unistd::{ForkResult, Pid, fork, getpid, getppid};
 use serde::{Deserialize, Serialize};
 
-/// Makes a node stop without draining. Repeating a stop signal does not: Ctrl-C reaches a node both
-/// from the terminal and from the supervisor, with any delay in between.
+/// Makes a node stop without draining. A second stop signal cannot serve this purpose, because one
+/// Ctrl-C reaches a node both from the terminal and from the supervisor, with any delay in between.
 pub const STOP_NOW: Signal = Signal::SIGUSR1;
 
 /// An unchanged report is repeated at this interval, as a heartbeat and in case it was dropped.
@@ -38,7 +38,7 @@ pub struct Report {
     pub is_settled: bool,
     /// Number of members in the cluster, including dead ones.
     pub members: usize,
-    /// If the node is stopping, when it exits unless it makes progress.
+    /// If the node is draining, the time at which it will exit unless the drain makes progress.
     pub leaves_by: Option<Time>,
     pub chunks: u64,
     /// Why the node is about to exit with a failure.
@@ -85,7 +85,7 @@ fn handle_signals(supervisor: Pid) -> nix::Result<()> {
         // SAFETY: `STOP` is initialized, so the handler uses only atomics.
         unsafe { sigaction(signal, &action) }?;
     }
-    // If the supervisor is killed, drain and exit. It may have died before this call.
+    // If the supervisor is killed, drain and exit. The supervisor may have died before this call.
     prctl::set_pdeathsig(Signal::SIGTERM)?;
     if getppid() != supervisor {
         STOP.now();
@@ -94,7 +94,8 @@ fn handle_signals(supervisor: Pid) -> nix::Result<()> {
 }
 
 fn serve(mut options: Options, socket: &UnixDatagram) -> Result<(), String> {
-    // The secret may have been rotated since the supervisor read it. A pipe cannot be read twice.
+    // The secret may have been rotated since the supervisor read it. Reread only a regular file,
+    // because a pipe cannot be read twice.
     if let Some(secret) = options.secret.as_mut().filter(|secret| secret.path().is_file()) {
         secret.refresh(clock::now());
     }

@@ -1,8 +1,8 @@
 //! `--count`: a group of nodes on one machine, which starts and stops as a unit.
 //!
 //! The original process becomes a supervisor and forks one process per node. Processes, unlike
-//! threads, crash separately and can each measure their own memory. They do not call exec, so the
-//! options and the secret are read only once, and a restart still works after a package upgrade.
+//! threads, crash separately and can each measure their own memory. The nodes do not call exec, so
+//! they inherit the options and the secret, and a restart still works after a package upgrade.
 //!
 //! The cluster does not know about groups. It sees ordinary nodes that share a host.
 

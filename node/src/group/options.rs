@@ -47,8 +47,8 @@ pub fn of_node(group: &Options, count: u16, index: u16) -> Options {
         start,
         memory: group.memory / u64::from(count),
         http: group.http.as_ref().map(|first| nth_address(first, index)),
-        // Hosts are not failure domains at the lowest protocol levels, so a new cluster must not
-        // stay there to wait for older releases.
+        // The lowest protocol levels do not treat hosts as failure domains, so a new cluster must
+        // raise its level without waiting for nodes of older releases to join.
         one_release: group.one_release || matches!(group.start, Start::Bootstrap { .. }),
         // Only the supervisor talks to systemd.
         watchdog: None,

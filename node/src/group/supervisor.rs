@@ -60,13 +60,14 @@ struct Supervisor {
     reports: UnixDatagram,
     /// The other end of `reports`, which all nodes share.
     report_sender: UnixDatagram,
-    /// Without a record, local clients would wait for this process to become a node.
+    /// The record for local cluster discovery. Without one, local clients would mistake this
+    /// process for a starting node and wait for it.
     record: Option<ClusterRecord>,
     /// The cluster, once all nodes have become ready.
     cluster: Option<ClusterId>,
     is_settled: bool,
     stopping_since: Option<Time>,
-    /// The first error that ended the group or interrupted a handover.
+    /// The first error that ended the group or interrupted a drain.
     failure: Option<String>,
 }
 
@@ -209,15 +210,16 @@ impl Supervisor {
         let report = std::mem::take(&mut slot.report);
         let error = report.error.or(error).map(|error| format!("node {}: {error}", slot.number));
         let has_failed_to_start = error.is_some() && self.cluster.is_none();
-        // Without a ready node, the cluster may be gone, and the rest would wait for it forever.
+        // Without a ready node, the cluster may be gone, and the remaining nodes would wait for it
+        // forever.
         let was_last = !self.slots.iter().any(Slot::is_ready);
         if self.stopping_since.is_some() || has_failed_to_start || was_last {
             self.failure = self.failure.take().or(error);
             self.stop(now, Signal::SIGTERM);
         } else if let Some(error) = error {
             tracing::error!("{error}; restarting it");
-            // Never form a second cluster. Keep a port that the system chose, so that the node
-            // replaces its previous incarnation.
+            // Always rejoin, so that a restart never forms a second cluster. Reuse the port even if
+            // the OS chose it, so that the node replaces its previous incarnation.
             slot.options.start = Start::Join(options::seeds(&slot.options.start).to_vec());
             slot.options.listen = report.listen.unwrap_or(slot.options.listen);
             self.slots.insert(index, Slot { pid: None, start_at: now + RESTART_DELAY, ..slot });
@@ -233,8 +235,8 @@ impl Supervisor {
         }
     }
 
-    /// Whether the cluster has no other members, not even dead ones that could return. Draining is
-    /// then pointless.
+    /// Whether all nodes are stopping and the cluster has no members outside this group, not even
+    /// dead ones that could return. Draining is then pointless.
     fn is_whole_cluster_stopping(&self) -> bool {
         self.slots.iter().all(|slot| {
             let Report { leaves_by, members, .. } = slot.report;

@@ -31,8 +31,8 @@ impl Session {
             }
         };
         calls(&client).inspect_err(|error| {
-            // A client waits for its own cluster as long as any address is silent. A new client
-            // also finds a cluster that has replaced it on only some of the addresses.
+            // Reconnect on the next call, in case the cluster was replaced. The old client would
+            // keep waiting for the old cluster as long as any address is unresponsive.
             if matches!(error.status, Status::Unavailable | Status::TimedOut) {
                 current().take_if(|current| Arc::ptr_eq(current, &client));
             }

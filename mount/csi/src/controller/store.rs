@@ -2,11 +2,11 @@
 //! so the controller can be killed at any time.
 //!
 //! An object is built in a temporary directory and then renamed into place. A rename cannot replace
-//! a non-empty directory, so only one of several racing requests succeeds. The record never changes
-//! afterwards; the size is stored only in the quota.
+//! a non-empty directory, so only one of several racing requests succeeds. The object's [`Record`]
+//! never changes afterwards; the size is stored only in the quota.
 //!
-//! A snapshot is a fork that is never published. A snapshot in `.snap` would be deleted with its
-//! volume, and left out of saves.
+//! A CSI snapshot is a fork (a copy-on-write clone) that is never mounted for a pod. A native
+//! snapshot in `.snap` would be deleted with its volume, and skipped by `dfs save`.
 
 use dfs::Client;
 use dfs::client::{Error, QuotaLimits, XattrFlags};
@@ -106,7 +106,8 @@ impl Store {
             Err(Error { status: Cause::NotEmpty | Cause::Exists, .. }) => self
                 .find(id)?
                 .ok_or_else(|| Status::aborted(format!("{} exists but is incomplete", id.path()))),
-            // This must be final: Kubernetes cannot delete a snapshot whose creation is undecided.
+            // Return a non-retryable error, because Kubernetes cannot delete a snapshot while its
+            // creation may still succeed.
             Err(Error { status: Cause::Loop, .. }) => Err(Status::failed_precondition(format!(
                 "cannot create {id}: the directories in its source are nested too deeply"
             ))),
@@ -158,7 +159,7 @@ impl Store {
     }
 
     /// Removes the temporary directories of interrupted requests. If another controller is still
-    /// using one, its request fails and is retried; it cannot produce an incomplete object.
+    /// using one, that controller's request fails and is retried, and leaves no incomplete object.
     pub fn sweep(&self) -> Result<(), Status> {
         let entries = if_found(self.session.with(|client| client.read_dir(TEMPORARY.as_bytes())))?;
         for entry in entries.unwrap_or_default() {

@@ -2,7 +2,7 @@
 //!
 //! The kernel's mount table is the only state, so a restart loses nothing.
 //!
-//! A stopped `dfs-mount` blocks its callers indefinitely. Calls into it (`source`) therefore have
+//! A hung `dfs-mount` blocks its callers indefinitely. Calls into it (`source`) therefore have
 //! their own threads, hold no locks and change nothing, so that a request can abandon them. Changes
 //! to the mount table (`target`) never wait for dfs, so pods can always be deleted.
 

@@ -42,7 +42,8 @@ impl Bind {
             return Err(Status::failed_precondition(message));
         }
         access.noexec |= entry.has_mount_flag("noexec");
-        // Unlike a lookup, statfs(2) is never cached. Only a live mount may report a lost volume.
+        // Check that the mount is alive with statfs(2), which is never cached. Otherwise a cached
+        // negative lookup on a dead mount could make the volume appear lost.
         fs::fstatfs(&root).map_err(down)?;
         let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
         let path = format!(".{}", id.data_path());

@@ -1,7 +1,7 @@
 //! Attaches volumes to target paths, and detaches them.
 //!
-//! A mounted target is inspected through the mount table, because stat(2) fails on a dead mount and
-//! blocks on a stopped one.
+//! A mounted target is inspected through the mount table, because stat(2) fails if `dfs-mount` has
+//! exited and blocks if it hangs.
 
 use std::fs::{self, DirBuilder};
 use std::io::{self, ErrorKind};
@@ -145,8 +145,8 @@ fn is_moved_volume(entry: &MountEntry) -> bool {
     entry.is_dfs() && entry.root.ends_with(DATA) && Id::from_data_path(&entry.root).is_none()
 }
 
-/// Covers a stale mount. Unmounting it first would expose the host directory to a container that
-/// restarts at that moment.
+/// Mounts on top of a stale mount. Unmounting first would expose the host directory to a container
+/// that restarts at that moment.
 fn replace(bind: &Bind, path: &Path) -> io::Result<()> {
     match attach(bind, path) {
         // The volume was deleted and restored, and Linux cannot mount on a deleted directory.

@@ -50,7 +50,8 @@ fn clone_cost() {
     });
 
     let client = connect(&cluster);
-    // The first clone of a snapshot caches an image of its root directory.
+    // The first clone of a snapshot uses one extra inode: a cached, immutable copy of the
+    // snapshot's root directory, which the clones share.
     let inodes = client.status().unwrap().inodes + snapshots.len() as u64;
     let nodes = cluster.nodes.iter().map(|node| node.pid());
     let pids: Vec<_> = [controller.pid(), machine.driver.pid(), machine.mount_pid()]

@@ -127,7 +127,8 @@ pub fn run_in_pod(directory: &Path, script: &str) -> Result<(), String> {
     run_shell(Command::new("sh").uid(1000).gid(1000), directory, script)
 }
 
-/// Like [`run_in_pod`], as root with the file capabilities that the Baseline level allows.
+/// Like [`run_in_pod`], as root with the file capabilities that Kubernetes' Baseline Pod Security
+/// Standard allows.
 pub fn run_in_root_pod(directory: &Path, script: &str) -> Result<(), String> {
     let capabilities = "--bounding-set=-all,+chown,+dac_override,+fowner,+fsetid,+mknod,+setfcap";
     run_shell(

@@ -92,7 +92,7 @@ fn unreachable_cluster_gives_retryable_errors() {
     controller.retry(&create("a")).unwrap();
     cluster.nodes[0].stop();
     assert_eq!(code(&controller.call(&create("b"))), Code::Unavailable);
-    // The creation is still running, and must not be overtaken.
+    // The creation is still running, so the deletion must not overtake it.
     assert_eq!(code(&controller.call(&delete("b"))), Code::Aborted);
     assert_eq!(code(&controller.call(&delete("a"))), Code::Unavailable);
     cluster.nodes[0].cont();

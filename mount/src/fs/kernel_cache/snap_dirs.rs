@@ -1,5 +1,6 @@
-//! Finds the requests that change a `.snap` as a side effect. It follows its parent's owner, mode
-//! and ACL, but the kernel does not know that, and the mount that makes the change gets no recall.
+//! Finds the requests that change a `.snap` directory as a side effect. A `.snap` mirrors its
+//! parent's owner, mode and ACL, but the kernel does not know that, and the mount that makes the
+//! change gets no recall.
 
 use std::collections::BTreeMap;
 

@@ -581,7 +581,8 @@ fn recall_uses_an_epoch_if_the_directory_is_locked() {
     assert_eq!(harness.poll(), Some(CacheOutput::RecallDone { id: 3 }), "the first may be blocked");
 }
 
-/// If the directory is locked and the kernel has no epochs, a recall has to wait for dentry expiry.
+/// If the directory is locked and the kernel cannot invalidate all dentries at once
+/// (FUSE_NOTIFY_INC_EPOCH), a recall has to wait for dentry expiry.
 #[test]
 fn recall_ignores_relaxed_ttl() {
     let mut harness = Harness::new();

@@ -1,9 +1,9 @@
-//! Decides which directory fsync reports lost changes.
+//! Decides which directory fsync reports a *loss*: buffered changes that were never committed.
 //!
 //! A directory fsync flushes the whole mount. But quotas separate tenants, such as Kubernetes
 //! volumes, and one tenant must not consume another's error. An fsync under a quota therefore
-//! reports only that quota's loss. An fsync elsewhere reports every loss once, but leaves those
-//! under quotas for their tenants to see too.
+//! reports only that quota's loss. An fsync elsewhere reports every loss once, but a loss under a
+//! quota stays pending until an fsync under that quota has reported it too.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,8 @@ use dfs_proto::wire::namespace::{Query, QueryReply};
 use super::calls::{Calls, Continuation};
 use crate::fs::requests::{Reply, Token};
 
-/// Maximum number of remembered losses. A deleted quota never collects its loss.
+/// Maximum number of remembered losses. A limit is needed because no fsync ever clears the loss of
+/// a deleted quota.
 const LOSSES_MAX: usize = 4096;
 
 #[derive(Debug)]
@@ -54,7 +55,7 @@ impl Losses {
         if self.0.is_empty() {
             return calls.reply(token, error.map_or(Reply::Done, Reply::Error));
         }
-        // Cached attributes may name an outdated quota.
+        // Ask the cluster, because cached attributes may name an outdated quota.
         let query = Call::Query(Query::Quota(Needs(directory)));
         calls.call(Continuation::SyncQuota { token, error }, query);
     }

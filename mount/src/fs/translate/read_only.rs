@@ -1,4 +1,4 @@
-//! Makes a snapshot fail the same calls as a read-only mount.
+//! Makes system calls in a snapshot fail as they would on a read-only mount.
 //!
 //! The cluster rejects every change in a snapshot, which leaves two cases to the mount:
 //!
@@ -7,8 +7,9 @@
 //! - A link or rename across the boundary of a snapshot fails with `EXDEV`, so that applications
 //!   fall back to copying.
 //!
-//! An inode never enters a snapshot, but leaves it without a recall when the snapshot is promoted.
-//! Before an open is refused, the cluster therefore confirms that the file is still read-only.
+//! An inode never moves into a snapshot, but promoting a snapshot makes its inodes writable without
+//! recalling their leases. Before an open is refused, the cluster therefore confirms that the file
+//! is still read-only.
 
 use std::collections::BTreeSet;
 

@@ -537,7 +537,8 @@ fn readdirplus_refetches_after_change() {
     assert_eq!(entries(&harness.expect_reply().1), []);
 }
 
-/// Reverting the kernel to the old size would cause SIGBUS in a process that maps the file.
+/// A stale listing would give the kernel the file's old size, and cause SIGBUS in a process that
+/// maps the file.
 #[test]
 fn readdirplus_refetches_after_open() {
     let mut harness = Harness::new();
