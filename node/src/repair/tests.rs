@@ -247,7 +247,7 @@ fn data_node_drops_orders_on_map_change() {
     assert_eq!(planner.pop(Time(1)), None);
 }
 
-/// A follower does not count the chunks that only draining data nodes hold.
+/// Only the leader counts the chunks whose replicas are all on draining data nodes.
 #[test]
 fn drain_counts_require_full_scan_as_leader() {
     let mut planner = Planner::default();

@@ -124,7 +124,8 @@ fn draining_nodes_do_not_trade_leadership() {
 #[test]
 fn two_of_three_voters_leave_concurrently() {
     for seed in 73..77 {
-        // The followers share a host of their own, so neither waits for the other to return.
+        // Put both followers on a second host. Nodes on one host stop together, so neither waits
+        // for the other to restart.
         let mut world = world_with_nodes(seed, 1);
         [0, 1].into_iter().for_each(|index| world.join(world::PORTS_PER_HOST + index, &[1]));
         world.run_until("three voters", |world| world.all_ready() && has_voters(world, 3));

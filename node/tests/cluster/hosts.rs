@@ -6,7 +6,7 @@ use dfs_proto::cluster::placement;
 
 use super::*;
 
-/// Numbers of hosts, and of nodes on each.
+/// The cluster shapes to test, as (hosts, nodes per host).
 const SHAPES: [(u16, u16); 6] = [(2, 2), (2, 8), (3, 2), (3, 4), (3, 8), (4, 3)];
 
 struct Hosts {
@@ -121,7 +121,7 @@ fn rolling_restart_loses_nothing() {
     for_each_shape(2, "", rolling_restart);
 }
 
-/// A host may then have all replicas of a chunk, and all voters.
+/// With all nodes in one zone, a single host may hold all replicas of a chunk and all voters.
 #[test]
 fn rolling_restart_within_one_zone_loses_nothing() {
     for_each_shape(2, "rack", rolling_restart);
@@ -161,7 +161,8 @@ fn bootstrap_host_rejoins() {
     });
 }
 
-/// A draining node gets neither chunks nor votes, so the nodes do not hand over to each other.
+/// A draining node receives no new replicas and is not promoted to voter, so the nodes of a
+/// stopping host do not hand off to each other.
 #[test]
 fn nodes_of_a_host_drain_together() {
     for_each_shape(2, "", |cluster| {

@@ -34,7 +34,7 @@ impl DataSet {
 /// One file of a data set.
 struct Item {
     path: PathBuf,
-    /// The file ID in its pages.
+    /// The ID written into each page of the file, which reads verify.
     id: u64,
     bytes: usize,
 }

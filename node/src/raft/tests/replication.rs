@@ -18,7 +18,7 @@ use crate::raft::batching::INTERVAL as BATCH_INTERVAL;
 /// The only follower of [`sending_snapshot`].
 const LEARNER: NodeId = NodeId(99);
 
-/// A single voter that has begun to send a snapshot to a learner, and the index of the snapshot.
+/// Returns a single voter that has begun sending a snapshot to a learner, and the snapshot's index.
 fn sending_snapshot(settings: Settings) -> (RaftGroup, u64) {
     let leader = NodeId(1);
     let now = Time(1_000 * MS);
@@ -43,7 +43,7 @@ fn accepted(group: &RaftGroup, index: u64) -> RaftMessage {
     RaftMessage { index, ..message(RaftKind::AppendResponse, group.term().0) }
 }
 
-/// Applies what is committed, and returns the index and the length of each entry that is sent.
+/// Applies the committed entries. Returns the index and length of each entry that the group sends.
 fn apply(group: &mut RaftGroup) -> Vec<(u64, usize)> {
     let mut sent = Vec::new();
     while let Some(output) = group.poll_output() {
@@ -114,7 +114,7 @@ fn learner_behind_compaction_gets_snapshot() {
     let now = group.now;
     let answer = accepted(&group, begun);
     assert_eq!(group.receive(now, LEARNER, answer), Ok(()));
-    // After the next tick, the log no longer retains entries for the transfer.
+    // After the next tick, the log no longer retains entries for the snapshot transfer.
     let now = now + limits::RAFT_TICK;
     group.on_deadline(now);
     for _ in 0..10 * super::settings().log_entries {

@@ -118,7 +118,7 @@ fn closed_links_trigger_election_after_lease() {
         world.events.clear();
         let start = world.now;
         while world.leader() == Some(old) {
-            // Repeated reports must not delay the election.
+            // Reporting the closed links repeatedly must not delay the election.
             if world.now.since(start) < limits::HEARTBEAT_INTERVAL {
                 world.close_links_of_leader();
             }
@@ -371,7 +371,7 @@ fn cluster_pause_causes_no_election() {
     world.run(world.now + Duration::from_secs(5));
     let woken = world.now + Duration::from_secs(3600);
     let group = world.group(follower);
-    // The shortest timeout that a follower may draw.
+    // Use the shortest possible randomized election timeout.
     group.timeout_ticks = group.node.raft.election_timeout();
     group.node.raft.set_randomized_election_timeout(group.timeout_ticks);
     group.on_deadline(woken);

@@ -7,7 +7,7 @@ use super::accounts::{Account, Accounts};
 
 const VERSION: u32 = 2;
 const UNDEFINED_ID: u32 = u32::MAX;
-/// Enough for the 511 entries that an inode can have.
+/// The longest ACL text accepted. Enough for the 511 ACL entries that an inode can have.
 const TEXT_BYTES_MAX: usize = 64 << 10;
 
 /// Entry tags, in the order that Linux requires.
@@ -25,7 +25,7 @@ struct Entry {
     bits: u16,
 }
 
-/// The cluster checks that the entries form a valid ACL when it is set.
+/// A list of ACL entries. It is not validated here: the cluster does that when the ACL is set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Acl(Vec<Entry>);
 

@@ -17,7 +17,7 @@ const BUFFER_BYTES: usize = 128 << 10;
 /// The largest zstd window or xz dictionary. Enough for `zstd --ultra -22`, `zstd --long` and
 /// `xz -9`.
 const WINDOW_BYTES_MAX: u32 = 128 << 20;
-/// The xz decoder's limit also covers its other state.
+/// The xz decoder's memory limit: the largest dictionary plus 1 MiB for the decoder's other state.
 const XZ_KIB_MAX: u32 = (WINDOW_BYTES_MAX >> 10) + 1024;
 
 #[derive(Clone, Copy)]
@@ -34,10 +34,10 @@ impl Format {
             Err(invalid(format!("unsupported compression; pipe the archive through `{name} -d`")))
         };
         match start {
-            // The first member's name may look like a magic number.
+            // Check for plain tar first: its first file name may look like a magic number.
             _ if start.try_into().ok().and_then(header::parse).is_some() => Ok(None),
             [0x1f, 0x8b, ..] => Ok(Some(Format::Gzip)),
-            // The second form is a skippable frame.
+            // The second pattern matches a zstd skippable frame.
             [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => {
                 Ok(Some(Format::Zstd))
             }
@@ -115,7 +115,7 @@ fn explain(format: Format, error: io::Error) -> io::Error {
     }
 }
 
-/// Returns whether any input follows the zeros.
+/// Consumes leading zero bytes. Returns whether any input remains.
 fn skip_zeros(input: &mut impl BufRead) -> io::Result<bool> {
     loop {
         let buffered = input.fill_buf()?;

@@ -74,7 +74,8 @@ pub fn write_headers(
             records = sparse_records(&path, size);
             map = sparse_map(ranges, size);
             size = map.len() as u64 + ranges.iter().map(|range| range.length).sum::<u64>();
-            // A reader without sparse support must not extract the map under the file's name.
+            // Use a placeholder path. A reader without sparse support extracts the sparse map as
+            // file data, and that must not appear at the real path.
             let name = path.file_name().unwrap_or_default();
             path = path.with_file_name("GNUSparseFile.0").join(name);
         }
@@ -114,7 +115,7 @@ fn bytes_of(path: &Path) -> &[u8] {
     path.as_os_str().as_bytes()
 }
 
-/// Sets the numeric fields, and adds a record for each value that octal digits cannot express.
+/// Sets the numeric fields, and adds a pax record for each value that does not fit its octal field.
 fn set_numbers(header: &mut Header, records: &mut Vec<u8>, metadata: &EntryMetadata, size: u64) {
     let (uid, gid) = (metadata.owner.0.into(), metadata.owner.1.into());
     // Oversized values also go into the header, in base-256. If the field were 0, a reader that
@@ -177,7 +178,7 @@ fn xattr_record(name: &[u8], value: &[u8]) -> Vec<u8> {
 
 fn write_extension(out: &mut impl Write, kind: EntryType, body: &[u8]) -> io::Result<()> {
     let mut header = Header::new_ustar();
-    // BusyBox takes a header without a name for the end of the archive.
+    // BusyBox treats a header without a name as the end of the archive.
     header.set_path(if kind == EntryType::XHeader { "@PaxHeader" } else { "@LongLink" })?;
     header.set_entry_type(kind);
     header.set_mode(0o644);

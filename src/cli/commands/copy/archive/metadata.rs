@@ -33,7 +33,7 @@ pub fn parse(member: &Member, accounts: &mut Accounts) -> io::Result<(EntryMetad
     let mut mode = match kind {
         // Symlinks have a mode on other systems, but are always 0777 on Linux.
         NewKind::Symlink { .. } => 0o777,
-        // Old archivers include the file type.
+        // Mask off the file type bits, which old archivers include in the mode.
         _ => field_number::<u32>("mode", &fields.mode)?.unwrap_or(0) as u16 & 0o7777,
     };
     let mtime = match optional(member.records.time("mtime"), &mut defects) {
@@ -70,7 +70,7 @@ fn kind(member: &Member) -> io::Result<NewKind> {
         other => match other.as_byte() {
             DUMPED_DIRECTORY => NewKind::Directory,
             CONTINUED_FILE => return Err(invalid("continued from another volume")),
-            // POSIX requires this for unknown types too.
+            // POSIX requires unknown member types to be extracted as regular files.
             _ => NewKind::File,
         },
     })
@@ -96,7 +96,7 @@ fn owner(member: &Member, account: Account, accounts: &mut Accounts) -> io::Resu
         Account::User => ("uid", header.username_bytes(), &header.as_old().uid),
         Account::Group => ("gid", header.groupname_bytes(), &header.as_old().gid),
     };
-    // The highest value is not an ID. In a header, it is how some systems write "no owner".
+    // `u32::MAX` is not a valid ID. Some systems write it in the header to mean "no owner".
     match records.number(key)?.or_else(|| accounts.id(account, name?)) {
         None => Ok(field_number(key, field)?.filter(|id| *id != u32::MAX)),
         Some(u32::MAX) => Err(bad_number(key)),
@@ -113,7 +113,8 @@ fn xattrs(
     // The value is `None` if it is malformed.
     let mut found: BTreeMap<Vec<u8>, Option<Bytes>> = BTreeMap::new();
     let mut plain = records.with_prefix("SCHILY.xattr.");
-    // bsdtar writes both forms, and escapes more characters in the name than GNU tar.
+    // bsdtar writes each xattr as both a `LIBARCHIVE` and a `SCHILY` record. Use the former, and
+    // decode every `%XX` in its name, because bsdtar escapes more characters than GNU tar does.
     for (name, text) in records.with_prefix("LIBARCHIVE.xattr.") {
         plain.remove(name);
         let unpadded = text.split(|&byte| byte == b'=').next().unwrap_or_default();
@@ -124,7 +125,8 @@ fn xattrs(
         let name = percent_decode(name, |byte| b"%=".contains(&byte));
         found.insert(name, Some(Bytes::copy_from_slice(value)));
     }
-    // These cannot be stored. Returning them lets the caller list them as skipped.
+    // SELinux labels and NFSv4 ACLs cannot be stored. Return them with empty values, so that the
+    // caller can list them as skipped.
     for (key, name) in
         [("RHT.security.selinux", "security.selinux"), ("SCHILY.acl.ace", "system.nfs4_acl")]
     {
