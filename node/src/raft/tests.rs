@@ -48,8 +48,8 @@ struct Member {
     group: RaftGroup,
     state: State,
     paused_until: Time,
-    /// Reads that wait until the node has proven that it leads: when each one arrived, and the last
-    /// index that any node had committed by then.
+    /// Reads that wait for the node to confirm its leadership. Each has its arrival time and the
+    /// highest index that any node had committed by then.
     reads: Vec<(Time, u64)>,
 }
 
@@ -58,7 +58,7 @@ enum Event {
     Snapshot { from: NodeId, to: NodeId, state: State },
 }
 
-/// The network and all checks.
+/// A simulated Raft group, its network, and the history needed to check safety.
 struct World {
     random: Random,
     now: Time,
@@ -75,7 +75,7 @@ struct World {
     has_stragglers: bool,
     /// No message passes between these nodes and the others.
     partitioned: BTreeSet<NodeId>,
-    /// Messages with entries from and to this node are lost.
+    /// Messages to or from this node are lost if they carry log entries.
     drops_entries: Option<NodeId>,
     voters_wanted: usize,
     /// Whether [`World::run_workload`] also causes faults.
@@ -91,7 +91,7 @@ struct World {
     history: BTreeMap<u64, u64>,
     proposals: u64,
     reads_served: u64,
-    /// Reads that had to wait for the proof of leadership.
+    /// Number of reads that had to wait for a leadership confirmation.
     reads_delayed: u64,
     snapshots: u64,
 }
@@ -154,7 +154,7 @@ impl World {
     }
 
     fn arrival(&mut self) -> Time {
-        // Now and then a message is very late, across elections.
+        // Occasionally delay a message long enough to arrive after an election.
         let ms = if self.has_stragglers && self.random.chance(1, 200) {
             self.random.below(3000)
         } else {
@@ -517,7 +517,7 @@ impl World {
         }
     }
 
-    /// Simulates that much time in steps of 50 ms, with proposals and reads.
+    /// Runs proposals and reads for `duration` of virtual time, in steps of 50 ms.
     fn run_workload(&mut self, duration: Duration) {
         let until = self.now + duration;
         while self.now < until {

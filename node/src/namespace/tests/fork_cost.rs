@@ -130,7 +130,8 @@ fn partly_unshared_fork_can_be_measured_and_removed() {
     }
 }
 
-/// Crosses `remove::SEARCHED_MAX`.
+/// Tests a subtree with exactly `remove::SEARCHED_MAX` entries, then with one more. A hard link
+/// that the search does not reach counts as outside the subtree.
 #[test]
 fn search_for_outside_links_is_bounded() {
     let mut world = fork::world();

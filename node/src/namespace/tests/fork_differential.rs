@@ -67,7 +67,8 @@ impl Namespace {
         self.subdirectories(ino).into_iter().any(has_quotas)
     }
 
-    /// Sets the copied quotas of a whole subtree.
+    /// Activates the quotas whose settings were copied into this subtree. Skips snapshots, and
+    /// drops any quota that would be nested in another.
     pub(in crate::namespace) fn activate_quotas_eagerly(&mut self, ino: InodeId) {
         if self.is_snapshot(ino) {
             return;
@@ -552,7 +553,8 @@ impl Pair {
         self.open = None;
     }
 
-    /// Frees the unused images, and checks that deleted data then takes no space.
+    /// Frees the images (immutable directory copies) that no fork uses. Both namespaces must then
+    /// reference the same number of chunks.
     fn compare_space(&mut self) {
         loop {
             let inos: Vec<InodeId> = self.real.namespace.store.unused_images().take(20).collect();

@@ -1,4 +1,4 @@
-//! Tests `dfs fsck`: breaks every rule once, and asserts that the check reports it.
+//! Tests `dfs fsck`: violates each invariant in turn, and asserts that fsck reports it.
 
 use std::time::Duration;
 

@@ -44,8 +44,8 @@ pub(super) const SESSION: SessionId = SessionId(7);
 const OTHER: SessionId = SessionId(8);
 const SLOT: u64 = limits::SLOT_BYTES;
 
-/// Shrinks the work budget, so that tests see the states between the log entries of one operation.
-/// The recordings in `tests/frozen/` depend on this divisor.
+/// Reduces the work allowed per log entry, so that operations span several entries and tests see
+/// the intermediate states. The recordings in `tests/frozen/` depend on this divisor.
 fn with_small_budget(namespace: Namespace) -> Namespace {
     Namespace { budget_divisor: 40, ..namespace }
 }
@@ -160,7 +160,7 @@ impl World {
         self.apply(self.last_request.clone().unwrap())
     }
 
-    /// Advances the session's reply and upload watermarks.
+    /// Reports the session's oldest unanswered request and oldest unfinished upload.
     fn progress(&mut self, answered_below: u64, oldest_open_upload: u64) {
         let answered_below = RequestNumber(answered_below);
         self.apply(Command::Progress { session: SESSION, answered_below, oldest_open_upload })

@@ -1,4 +1,5 @@
-//! Tests quota credit, and what quotas count besides entries and file data.
+//! Tests quota credit, the part of a quota that a session may use without asking the leader. Also
+//! tests how extended attributes, symlinks, snapshots and removed files count against a quota.
 
 use dfs_proto::posix::xattr::XattrName;
 use dfs_proto::wire::namespace::RemoveTree;
@@ -36,7 +37,8 @@ fn snapshot(
     world.op(Op::Fork(Needs(Fork::new(ino, (snap_dir, name(text)), user)))).map(|_| snap_dir)
 }
 
-/// Keeps this many blocks of credit, and returns how many more are granted.
+/// Gives up all but `keep` blocks of the session's credit, and requests as much more as possible.
+/// Returns the number of additional blocks granted.
 fn request(world: &mut World, session: SessionId, quota: InodeId, keep: u64) -> u64 {
     let [keep, more] = [keep, u64::MAX].map(|blocks| QuotaUsage { names: 0, blocks });
     match world.op_of(session, Op::AdjustCredit(Needs(AdjustCredit { quota, keep, more }))) {
@@ -147,7 +149,8 @@ fn charges_begin_with_the_upgrade() {
     assert_eq!(world.quota_usage(top), (1, 10));
 }
 
-/// Crosses `quota_charges::ORPHANS_SEARCHED_MAX`.
+/// A removed subtree is pinned while it is open. If the pinned subtrees do not fit into the quota,
+/// only root may remove another subtree. Also tests `quota_charges::ORPHANS_SEARCHED_MAX`.
 #[test]
 fn pinned_tree_restricts_removals_by_users() {
     let mut world = world();

@@ -71,7 +71,7 @@ fn encode(value: &impl Serialize) -> Vec<u8> {
     codec::encode(value, RECORDING_BYTES_MAX).expect("the value fits into a recording")
 }
 
-/// Encodes an effect independently of identifier names.
+/// Encodes an effect with a fixed numeric tag, so that renaming a variant keeps recordings valid.
 fn effect_bytes(effect: &Effect) -> Vec<u8> {
     match effect {
         Effect::Deleted { hash, upload_id, holders } => encode(&(0, hash, upload_id, holders)),

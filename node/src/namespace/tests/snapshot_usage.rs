@@ -1,4 +1,4 @@
-//! Tests the measurement of snapshots.
+//! Tests the calculation of how much space each snapshot retains.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use dfs_proto::wire::snapshots::{Comparison, SNAPSHOT_BATCH_MAX};
 use super::fork::world;
 use super::*;
 
-/// The blocks that each snapshot retains.
+/// For each snapshot, the number of 512-byte blocks that it does not share with directory `live`.
 fn retained(world: &World, snapshots: &[InodeId], live: InodeId) -> Vec<i64> {
     let mut previous = None;
     let mut total = 0;
@@ -68,7 +68,7 @@ fn retained_blocks_match_a_model() {
     }
 }
 
-/// Crosses `usage::CHILDREN_MAX` and `usage::WORK_MAX`.
+/// The directory is large enough to exceed the limits `usage::CHILDREN_MAX` and `usage::WORK_MAX`.
 #[test]
 fn large_directory_takes_several_queries() {
     let mut world = world();

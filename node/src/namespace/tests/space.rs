@@ -74,7 +74,7 @@ impl World {
         assert_eq!(refused, Status::NoSpace);
     }
 
-    /// Reserves space for the file until the cluster is full. Returns how many bytes it got.
+    /// Preallocates space for the file until the cluster is full. Returns the bytes allocated.
     fn fill(&mut self, ino: InodeId) -> u64 {
         let mut at = 0;
         let mut length = 256 * SLOT;

@@ -94,7 +94,7 @@ fn draft(random: &mut Random, group: &RaftGroup) -> RaftMessage {
     }
 }
 
-/// A draft with some of its fields forged.
+/// A plausible message from [`draft`], with up to two random corruptions.
 fn forge(random: &mut Random, group: &RaftGroup) -> RaftMessage {
     let mut message = draft(random, group);
     for _ in 0..random.below(4).saturating_sub(1) {

@@ -104,17 +104,17 @@ struct ModelTest {
     batches: u64,
     /// Inodes on which the session holds a write delegation.
     delegations: BTreeSet<u64>,
-    /// The snapshot in progress: its loader, and the state hash and the length of the log when it
-    /// began.
+    /// The Raft snapshot in progress, as `(loader, state hash at its start, log length at its
+    /// start)`.
     snapshot: Option<(SnapshotLoader, u64, usize)>,
     // Coverage counters. The test asserts that each rare case occurred.
-    /// Snapshots that were loaded.
+    /// Raft snapshots that were loaded.
     loaded: u64,
     /// Truncations that left slots to be freed later.
     truncations: u64,
     /// Operations that processed only a part of their range.
     partial_operations: u64,
-    /// Reservations that failed because the cluster was full.
+    /// Preallocations that failed because the cluster was full.
     failed_reservations: u64,
 }
 

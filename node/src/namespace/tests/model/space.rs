@@ -163,7 +163,7 @@ impl ModelTest {
         data.map(|(start, end, _)| (start, end)).collect()
     }
 
-    /// The ranges that the namespace has reserved.
+    /// The file's preallocated ranges, according to the namespace.
     pub(super) fn reserved(&self, ino: u64) -> Ranges {
         let mut ranges = Ranges::default();
         let reserved = self.extents(ino).into_iter().filter(|(_, _, reserved)| *reserved);

@@ -16,12 +16,11 @@ use crate::namespace::Namespace;
 use crate::node::io::Io;
 use crate::node::leader::coherence::caching::Caching;
 
-/// Before failing a request with `NoSpace`, the leader asks clients to release unneeded
-/// reservations. It repeats the request at this interval for `limits::SPACE_ASK_TIME` after the
-/// first refusal.
+/// Before failing a request with `NoSpace`, the leader sends `Notice::SpaceShort` to ask clients to
+/// release unneeded reservations. It repeats the notice at this interval for
+/// `limits::SPACE_ASK_TIME` after the first refusal.
 const SPACE_ASK_INTERVAL: Duration = Duration::from_millis(300);
-/// The interval between those requests to clients once `limits::SPACE_ASK_TIME` has passed and the
-/// shortage persists.
+/// The interval between `SpaceShort` notices if the shortage outlasts `limits::SPACE_ASK_TIME`.
 const SPACE_ASK_SLOW_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Tracks requests that were refused for lack of space while sessions still hold reservations.

@@ -55,7 +55,8 @@ impl Removals {
         true
     }
 
-    /// Takes over the reply to the log entry at `index`, if that is a waiting removal.
+    /// If the log entry at `index` is a waiting removal, returns true and leaves the reply to
+    /// [`Self::advance`]. Otherwise the caller must reply.
     pub fn delay_reply(&mut self, index: u64, reply_to: ReplyTo) -> bool {
         let removal = self.waiting.last_mut().filter(|removal| removal.index == index);
         removal.map(|removal| removal.reply_to = Some(reply_to)).is_some()

@@ -395,8 +395,8 @@ fn shrinks_to_three_voters_without_standbys() {
     );
 }
 
-/// Draws nodes in random states, some of them voters. A majority of the voters is alive,
-/// because otherwise there would be no leader to call the function.
+/// Generates nodes in random states, some of them voters. A majority of the voters is alive,
+/// because otherwise there would be no leader to call `plan_configuration`.
 fn draw(random: &mut Random) -> (Configuration, Vec<MemberStatus<'static>>) {
     loop {
         let count = 1 + random.below(8);
@@ -413,7 +413,7 @@ fn draw(random: &mut Random) -> (Configuration, Vec<MemberStatus<'static>>) {
         let size = [1, 3, 3, 5, 5, 2, 4][random.below(7) as usize];
         (0..20).for_each(|_| {
             if voters.len() < size {
-                // The ID beyond the list stands for a voter that is no longer a member.
+                // The ID `count + 1` stands for a voter that is no longer a member.
                 voters.insert(NodeId(1 + random.below(count + 1)));
             }
         });
