@@ -1,8 +1,8 @@
 //! Memory limits for metadata that grows as a side effect: copy-on-write in forks, and cached
 //! subtree totals.
 //!
-//! Users of a full cluster must be able to find and delete files, although both can add metadata.
-//! Each [`Purpose`] therefore has a higher limit than the one before it.
+//! Users of a full cluster must be able to measure directories and delete files, although both can
+//! add metadata. Each [`Purpose`] therefore has a higher limit than the one before it.
 
 use dfs_proto::cluster::capacity::overwrite_headroom;
 use dfs_proto::status::Status;
@@ -14,9 +14,10 @@ use super::state::{HEADROOM_SINCE, Namespace};
 pub(super) enum Purpose {
     /// Modifying a fork. Stays within the metadata limit and the capacity.
     Change,
-    /// Deleting from a fork. May double the metadata limit, and use half of the repair reserve.
+    /// Deleting from a fork. May use twice the metadata limit, and half of the repair reserve (the
+    /// space kept free for re-replication after a node fails).
     Deletion,
-    /// Caching totals, which takes a fixed amount per directory.
+    /// Caching subtree totals. Exempt from the metadata limit; the cost per directory is fixed.
     Totals,
 }
 
@@ -28,8 +29,8 @@ impl Namespace {
         }
         let bytes = self.usage().namespace_bytes + growth;
         let limit = self.limits().namespace_bytes_max;
-        // A cluster may have no repair reserve. This margin, at most 1/256 of the capacity, comes
-        // out of the memory that nodes set aside for their own overhead.
+        // Allow a margin even if the cluster has no repair reserve. It is at most 1/256 of the
+        // capacity, and comes out of the memory that nodes set aside for their own overhead.
         let margin = overwrite_headroom(self.capacity()) / 4;
         let reserve = || self.capacity.repair_reserve(bytes) / 2;
         let (bytes_max, overdraft) = match purpose {

@@ -7,8 +7,9 @@ use dfs_proto::wire::fsck::{Checked, FoundName};
 use crate::namespace::state::Namespace;
 
 impl Namespace {
-    /// Returns the next entries, private or shared, that are backed by a directory or by one of the
-    /// sorted `wanted` inodes. A frozen directory is listed once, however many forks contain it.
+    /// Returns the next batch of entries that refer to a directory or to an inode in `wanted`,
+    /// which must be sorted. A fork's shared entries refer to frozen inodes, so a frozen directory
+    /// is listed once, however many forks contain it.
     pub(super) fn visible_names(
         &self,
         after: Option<&(InodeId, Name)>,

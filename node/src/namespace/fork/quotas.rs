@@ -1,11 +1,12 @@
-//! Carries quotas into forks and snapshots.
+//! Copies quotas into forks and snapshots. `tables/sharing.rs` explains frozen directories, images
+//! and unsharing.
 //!
 //! A frozen directory records the limits of its source. Such a *copied* quota needs no counters,
 //! because nothing below it can change. It becomes an ordinary quota when its directory becomes
 //! writable: when it is unshared, or when a snapshot is moved out of `.snap`.
 //!
-//! Quotas do not nest. Under another quota, the root of a fork therefore drops its own, and a
-//! source with quotas further down is refused, as it is by a rename.
+//! Quotas do not nest. If a fork is created under another quota, the fork's root drops its copied
+//! quota. If a descendant of the source has a quota, such a fork is refused, as a rename would be.
 
 use dfs_proto::level::{Level, Since};
 use dfs_proto::types::InodeId;
@@ -37,8 +38,8 @@ impl Namespace {
         Some(Quota { directory: ino, limits, counted: self.usage_of_shared_entries(ino).0 })
     }
 
-    /// The copied quota that will be enforced once this inode is unshared. Attributes must name it
-    /// already, because unsharing does not invalidate the copies that clients cache.
+    /// The copied quota that will be enforced once this inode is unshared. The inode's attributes
+    /// must report that quota in advance, because unsharing does not invalidate client caches.
     pub(in crate::namespace) fn quota_after_unsharing(&self, ino: InodeId) -> Option<InodeId> {
         let fork = self.store.shared(ino)?.fork;
         if !self.shares_quotas(fork) || self.is_snapshot(fork) {
@@ -101,7 +102,8 @@ impl Namespace {
         }
     }
 
-    /// Drops the cached images that lack a quota because they were frozen at level `previous`.
+    /// Called after an upgrade from protocol level `previous`. If images did not record quotas at
+    /// that level, drops the cached images that contain a directory with a quota.
     pub(in crate::namespace) fn drop_images_without_quotas(&mut self, previous: Level) {
         if previous < COPIED_QUOTAS_SINCE {
             let quotas: Vec<InodeId> = self.store.quotas().collect();

@@ -1,7 +1,8 @@
 //! Shares unchanged files between successive images of a directory, as `rsync --link-dest` does.
 //!
-//! A change to one file invalidates its directory's image. The next image needs its own list of
-//! entries, but these can refer to the frozen files of an earlier image that is still in use.
+//! An image is the frozen (immutable) copy of a directory that forks share. A change to one file
+//! invalidates its directory's image. The next image needs its own entries, but they can refer to
+//! the frozen files of an earlier image that is still in use.
 
 use dfs_proto::level::Level;
 use dfs_proto::types::InodeId;
@@ -9,11 +10,11 @@ use dfs_proto::types::InodeId;
 use crate::namespace::state::Namespace;
 use crate::namespace::tables::{Backref, Inode, NameBytes};
 
-/// From this level on, a frozen directory records its source.
+/// First protocol level at which a frozen directory records its source directory.
 const REUSE_SINCE: Level = Level::new(24);
 
 impl Namespace {
-    /// The back pointer of a new image of `directory`, by which later images find it.
+    /// The back pointer for a new image of `directory`. It lets the next freeze find that image.
     pub(super) fn image_backref(&self, directory: InodeId) -> Backref {
         match self.level() >= REUSE_SINCE {
             true => Backref::frozen_from(directory, false),
@@ -31,7 +32,7 @@ impl Namespace {
         entries: &mut [(NameBytes, InodeId)],
     ) {
         let Some(previous) = self.store.newest_image(directory) else { return };
-        // A partly frozen file must be finished.
+        // If an earlier log entry froze part of a file, finish that copy instead of reusing one.
         let pending = image.frozen().and_then(|frozen| self.store.inode(frozen.pending));
         let pending = pending.and_then(|inode| inode.backref.0.source()).map(|(ino, _)| ino);
         for (name, ino) in entries {
@@ -47,8 +48,9 @@ impl Namespace {
     /// Whether freezing the file `ino` would duplicate `frozen`. Comparing the inodes is enough,
     /// because every change to data or extended attributes increments a version in the inode.
     ///
-    /// Hard-linked files never match: an entry that is already frozen is assumed to come from a
-    /// fork, in which hard links are broken.
+    /// Returns false for hard-linked files. Reusing one would lose its links, because
+    /// `freeze_entries` assumes that an already frozen file comes from a fork, and forking breaks
+    /// hard links.
     fn is_current_copy(&self, frozen: InodeId, ino: InodeId) -> bool {
         let (Some(copy), Some(inode)) = (self.store.inode(frozen), self.store.inode(ino)) else {
             return false;

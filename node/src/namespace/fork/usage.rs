@@ -12,17 +12,17 @@ use dfs_proto::wire::snapshots::{Compared, Comparison, SNAPSHOT_BATCH_MAX};
 use crate::namespace::state::Namespace;
 use crate::namespace::tables::{Content, Inode, Slot, SlotExtent};
 
-/// First protocol level at which an image records its cost.
+/// First protocol level at which an image (a frozen subtree) records how much metadata it added.
 const COST_RECORDED_SINCE: Level = Level::new(24);
-/// The work per query, counted in directory entries that are skipped because they are shared.
+/// The work budget of one query. One unit is the cost of skipping an unchanged directory entry.
 const WORK_MAX: usize = 1 << 15;
-/// The work of looking up inodes or slots.
+/// The units of work charged for looking up a pair of inodes.
 const LOOKUP_WORK: usize = 8;
 /// Comparing this many bytes of inline data counts as one unit of work.
 const BYTES_PER_WORK: u64 = 1 << 10;
 /// Maximum number of differing entries that one step adds to the stack.
 const CHILDREN_MAX: usize = 64;
-/// How the blocks of the older and the newer snapshot count toward the change.
+/// The change in retained blocks is the newer snapshot's count minus the older snapshot's.
 const SIGNS: [i64; 2] = [-1, 1];
 
 impl Namespace {

@@ -6,8 +6,9 @@
 //!   Counting only unshared data would let a later overwrite or `rm` exceed the quota.
 //! - Unlinked files count while they are open.
 //!
-//! A removed subtree or snapshot stops counting at once, although an open descriptor can keep it
-//! from being freed. The leader limits those instead; see [`Namespace::check_pinned_trees`].
+//! A removed subtree or snapshot stops counting at once, although an open descriptor can *pin* it
+//! (keep it from being freed). The leader limits pinned subtrees separately; see
+//! [`Namespace::check_pinned_trees`].
 
 use dfs_proto::level::{Level, Needs, Since};
 use dfs_proto::limits;
@@ -19,8 +20,8 @@ use dfs_proto::wire::quota::QuotaUsage;
 use crate::namespace::state::Namespace;
 use crate::namespace::tables::{Backref, Body, Inode, XATTR_RECORD_BYTES};
 
-/// First protocol level with these charges. Older snapshots stay free, and so do an inode's older
-/// extended attributes until one of them changes.
+/// First protocol level with these charges. Earlier snapshots are never charged. An inode's earlier
+/// extended attributes are not charged until one of them changes.
 pub(super) const CHARGES_SINCE: Level = Level::new(24);
 /// Maximum number of orphans that are searched for a quota's removed subtrees.
 const ORPHANS_SEARCHED_MAX: usize = 1 << 14;
@@ -53,7 +54,8 @@ impl Namespace {
             blocks.saturating_sub(self.store.inode(ino).map_or(0, |inode| inode.metadata_blocks.0))
         };
         match self.quota_around_snap_dir(ino).and_then(|_| self.parent(ino)) {
-            // `.snap` does not count, so it may hold no more than its parent, whose ACL it mirrors.
+            // `.snap` is not charged, so limit its metadata to that of its parent, whose ACL it
+            // copies.
             Some(parent) if beyond(parent) > 0 => Err(Status::QuotaExceeded),
             Some(_) => Ok(()),
             None => self.check_growth(ino, beyond(ino).into()),
@@ -80,7 +82,7 @@ impl Namespace {
         (self.store.own_quota(quota)?.user != user).then_some(quota)
     }
 
-    /// Called after the fork was created as `ino`.
+    /// Charges the newly created fork `ino` to a quota, if [`Self::snapshot_quota`] returns one.
     pub(in crate::namespace) fn charge_snapshot(&mut self, fork: &Fork, ino: InodeId) {
         if let Some(quota) = self.snapshot_quota(fork) {
             let charge = Box::new((quota, self.usage_of_link(ino)));
@@ -137,8 +139,8 @@ impl Namespace {
 
 /// Removed subtrees that are not freed yet. Applying the log does not depend on these methods.
 impl Namespace {
-    /// Refuses an operation that would let a user pin another subtree, if those that are pinned by
-    /// open descriptors do not fit into the quota. Errors: `QuotaExceeded` for a snapshot, and
+    /// Refuses a snapshot or subtree removal if the removed subtrees that open descriptors pin
+    /// already exceed the remaining quota. Errors: `QuotaExceeded` for a snapshot, and
     /// `NotPermitted` for a removal, which makes `dfs rm -r` proceed entry by entry.
     pub(crate) fn check_pinned_trees(
         &self,

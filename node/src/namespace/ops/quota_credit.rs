@@ -1,13 +1,15 @@
 //! Quota credit lets several sessions buffer changes under one quota without exceeding it.
 //!
-//! A session requests credit, and acknowledges a change locally only if the credit covers it. Each
-//! grant is a share of what is left, so grants shrink toward the limit, where operations become
-//! synchronous. Credit is replicated, and is deducted as the changes arrive.
+//! Credit is a part of the quota that is reserved for one session. The session acknowledges a
+//! change locally only if its credit covers the change. Each grant is a fraction of the remaining
+//! quota, so grants shrink as usage nears the limit, until operations become synchronous. Credit is
+//! replicated, and is deducted as the changes are applied.
 //!
-//! Credit can be spent only under a write delegation, so a quota keeps headroom only for the credit
-//! of its delegation holders. To reclaim credit, the leader recalls the delegations, and grants a
-//! session none until its credit fits again. It does so before it reports `EDQUOT`, and when the
-//! headroom runs out (`Effect::Crowded`), as after a limit was lowered.
+//! Credit can be spent only under a write delegation, so a quota keeps *headroom* (room for
+//! buffered changes) only for delegation holders. The leader reclaims credit by recalling the
+//! delegations, and grants a session no new delegation until its credit fits in the quota again.
+//! The leader reclaims credit before it reports `EDQUOT`, and when the headroom runs out
+//! (`Effect::Crowded`), for example after a limit was lowered.
 //!
 //! Sessions of older releases request no credit. They get a fixed, large headroom instead.
 
@@ -22,19 +24,21 @@ use dfs_proto::wire::quota::{
 use crate::namespace::command::Effect;
 use crate::namespace::state::Namespace;
 
-/// A credit record for this nonexistent quota marks a session that stays within its credit.
+/// A sentinel quota ID. A session has a credit record under this ID if it uses the credit protocol.
 const USES_CREDIT: InodeId = InodeId(0);
-/// Headroom for any other session: the most that it can have buffered, and the same amount again
-/// while replies and the recall are in flight.
+/// Headroom for a session that does not use credit: the most that it can have buffered, and the
+/// same amount again while replies and the recall are in flight.
 const FIXED_HEADROOM: QuotaUsage = QuotaUsage {
     names: 2 * limits::JOURNAL_ENTRIES_MAX as u64,
     blocks: 2 * (limits::WRITEBACK_BYTES_MAX as u64 + limits::QUOTA_JOURNAL_BYTES_MAX) / 512,
 };
-/// What is left of a quota is divided into one share per writer, but at least this many.
+/// A grant is at most the remaining quota divided by the number of writers or by this number,
+/// whichever is larger.
 const SHARES_MIN: u64 = 4;
 
 impl Namespace {
-    /// The quota in which changes to the inode need credit.
+    /// The quota whose credit a session needs to buffer changes to the inode. Returns
+    /// `SEVERAL_QUOTAS` for a file that is hard-linked under more than one.
     pub(in crate::namespace) fn reported_quota(&self, ino: InodeId) -> Option<InodeId> {
         if !self.store.has_quotas() || self.level() < CREDIT_SINCE {
             return None;
@@ -51,7 +55,7 @@ impl Namespace {
         self.store.credit(session, USES_CREDIT).is_some()
     }
 
-    /// The most that the quota's delegation holders may add.
+    /// The maximum usage that the buffered changes of the quota's delegation holders can add.
     pub(super) fn headroom(&self, quota: InodeId) -> QuotaUsage {
         self.sum_headroom(quota, self.store.quota_writers(quota), FIXED_HEADROOM)
     }

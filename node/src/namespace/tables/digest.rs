@@ -54,7 +54,7 @@ impl Digest {
         Digest(mix(state ^ word_of(low), word_of(high)))
     }
 
-    /// Adds nothing for the default, so that records have the digest that older releases compute.
+    /// Adds a replication factor. Skips the default, so that digests match those of older releases.
     pub fn replicas(self, replicas: Replicas) -> Self {
         match replicas.chosen() {
             Some(count) => self.word(count.into()),

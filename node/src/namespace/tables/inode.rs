@@ -102,9 +102,9 @@ pub struct Inode {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Backref(pub InodeId);
 
-/// Tag bit for a frozen file.
+/// Tag bit for a frozen inode.
 const COPIED: u64 = 1 << 63;
-/// Tag bit for a file that lost its last link under a quota.
+/// Tag bit for an inode that lost its last link under a quota.
 const REMOVED: u64 = 1 << 62;
 
 impl Backref {
@@ -113,7 +113,7 @@ impl Backref {
         Backref(InodeId(COPIED | ino.0 << 1 | u64::from(had_links)))
     }
 
-    /// For a frozen file: its source inode, and whether the source inode had several hard links.
+    /// For a frozen inode: its source inode, and whether the source inode had several hard links.
     pub fn source(self) -> Option<(InodeId, bool)> {
         let has_frozen_tag = self.0.0 >= COPIED && self.0.0 != u64::MAX;
         has_frozen_tag.then_some((InodeId((self.0.0 & !COPIED) >> 1), self.0.0 % 2 == 1))
@@ -187,7 +187,7 @@ pub struct File {
 pub struct PendingTruncation {
     pub from: u64,
     pub layout: u64,
-    /// Hidden slots below this one are freed already: trimming continues here.
+    /// The slot index at which freeing resumes. Truncated slots below it are already freed.
     pub next: u64,
 }
 
@@ -195,7 +195,7 @@ pub struct PendingTruncation {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Directory {
     pub parent: InodeId,
-    /// The newest cookie of an entry in this directory.
+    /// The readdir cookie most recently assigned to an entry in this directory.
     pub cookie: u64,
     /// Number of entries, excluding `.snap`.
     pub entries: u64,
@@ -205,7 +205,7 @@ pub struct Directory {
     /// Cache of the enclosing quota. See `tables/quotas.rs`.
     #[serde(skip)]
     pub cached_quota: CachedQuota,
-    /// The epoch in which `cached_quota` was cached.
+    /// The value of `Store::quota_epoch` when `cached_quota` was set.
     #[serde(skip)]
     pub quota_epoch: QuotaEpoch,
     /// Gives the compiler a place for the tag of [`Body`], which saves 8 bytes in every inode.
@@ -237,7 +237,7 @@ pub struct Sharing {
     pub quota: Since<16, Option<Box<OwnQuota>>>,
     /// For a snapshot that counts against a quota: the quota and the usage.
     pub charge: Since<24, Option<Box<(InodeId, QuotaUsage)>>>,
-    /// Whether `quota` only records the settings of a snapshot's source. See `fork/quotas.rs`.
+    /// Whether `quota` was copied from the source and is not enforced. See `fork/quotas.rs`.
     pub is_quota_copied: Since<24, bool>,
 }
 
@@ -486,7 +486,7 @@ impl Inode {
         self.directory()?.sharing.0.as_deref()
     }
 
-    /// The settings of the directory's quota, even if it is frozen or a snapshot.
+    /// The directory's quota settings, including unenforced ones in a frozen directory or snapshot.
     pub fn quota_policy(&self) -> Option<QuotaPolicy> {
         if let Some(frozen) = self.frozen() {
             return frozen.extra.0.as_ref()?.quota;

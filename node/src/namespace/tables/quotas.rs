@@ -9,7 +9,8 @@
 //! A file stops counting when it loses its last link, so `rm` frees quota immediately. But a
 //! process may still have it open and write to it, as with tmpfile(3). The file therefore remembers
 //! its quota, and if it grows or the leader finds it open, it counts again until it is freed. Such
-//! files and users' snapshots are *hidden usage*, which is derived from their own records.
+//! files, and snapshots that are charged to the quota, make up its *hidden usage*. Hidden usage is
+//! derived from their inodes and is not stored in the quota's counters.
 
 use std::collections::{BTreeMap, BTreeSet};
 

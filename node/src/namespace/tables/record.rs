@@ -111,7 +111,7 @@ pub struct ChunkRecord {
     pub length: u32,
     /// Number of extents that refer to the chunk; never 0.
     pub references: u64,
-    /// Nodes that acknowledged the upload, sorted. Dead nodes stay listed until the record changes.
+    /// Nodes that store a replica, sorted. Dead nodes stay listed until the record changes.
     pub holders: Box<[NodeId]>,
     /// The highest replication factor of any file that has referred to the chunk. It never
     /// decreases.

@@ -86,7 +86,7 @@ impl Store {
         !self.hard_links.is_empty()
     }
 
-    /// The directories with a record that share entries.
+    /// The directories that have their own record and share entries with a frozen directory.
     pub fn forks(&self) -> impl Iterator<Item = InodeId> {
         self.forks.iter().copied()
     }
@@ -260,7 +260,7 @@ impl Store {
         Some(sharing.image).filter(|image| *image != NOWHERE)
     }
 
-    /// The newest finished image of the directory, which may have changed since.
+    /// The directory's newest finished image, even if the directory has changed since.
     pub fn newest_image(&self, directory: InodeId) -> Option<InodeId> {
         let all = (directory, NOWHERE)..=(directory, SEVERAL);
         self.images_by_source.range(all).next_back().map(|(_, image)| *image)

@@ -99,7 +99,7 @@ pub struct Store {
     /// Derived: the number of write delegations per quota and session.
     pub(super) quota_writers: BTreeMap<(InodeId, SessionId), u32>,
     pub(super) credits: BTreeMap<(SessionId, InodeId), QuotaUsage>,
-    /// Derived: the unlinked files and snapshots that count against each quota. Zeros are omitted.
+    /// Derived: each quota's usage by unlinked files and snapshots. Zero usage has no entry.
     pub(super) hidden_usage: BTreeMap<InodeId, QuotaUsage>,
     /// Derived: each inode's part of `hidden_usage`. A rollback cannot recompute this from the
     /// inode, because a panic may have occurred between changing the inode and updating the
@@ -557,7 +557,7 @@ impl Store {
         Some(&**inode).filter(|inode| inode.is_directory())
     }
 
-    /// The inode if it has a record.
+    /// The inode's own record. Returns `None` for a fork's shared inode.
     pub(super) fn record(&self, ino: InodeId) -> Option<Cow<'_, Inode>> {
         match is_frozen(ino).then(|| self.packed_files.get(ino)).flatten() {
             Some(packed) => Some(Cow::Owned(packed.unpack())),

@@ -1,5 +1,5 @@
 //! Tests that a draining or dead member keeps counting toward the cluster's capacity until a
-//! `Retire` command writes it off.
+//! `Retire` command is applied for it.
 
 use dfs_proto::cluster::map::{Member, MemberState};
 use dfs_proto::cluster::replicas::Replicas;
