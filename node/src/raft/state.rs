@@ -11,8 +11,8 @@ use dfs_proto::types::NodeId;
 pub(super) struct Transfer {
     /// Index of the snapshot, once the transfer has begun. Later entries are kept for the follower.
     pub index: Option<u64>,
-    /// Set when the transfer has ended. If the follower is still behind at this time, another
-    /// snapshot is requested.
+    /// When to request another snapshot if the follower is still behind. `None` until the transfer
+    /// has ended.
     pub retry_at: Option<Time>,
 }
 
@@ -39,8 +39,8 @@ pub(super) struct FailureDetector {
     pub silence_counts: bool,
     /// Until this time, silence alone does not trigger an early campaign.
     pub hold_off_until: Time,
-    /// Whether a long wait for the next leader's first message extends `hold_off_until`. True if
-    /// the previous leader (possibly this node) simply went silent, which suggests overload. False
+    /// Whether to treat a long silence during a leader change as a sign of overload, and extend
+    /// `hold_off_until`. True if the previous leader (possibly this node) simply went silent. False
     /// if there was no previous leader, or if that leader closed its connection or transferred
     /// leadership.
     pub gap_counts: bool,

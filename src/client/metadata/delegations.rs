@@ -8,7 +8,7 @@
 //!
 //! The client and the leader share no clock. The client counts the lease from when it *sent* the
 //! renewal, and the leader counts from when the renewal arrived, so the lease always expires on the
-//! client first. Renewals cost one small message per second and client.
+//! client first. Each client sends one small renewal message per second.
 //!
 //! After the lease expires, the cache is kept but not used. Each renewal reply carries a generation
 //! number (`era` on the wire), which increases when the leader cancels (*voids*) the session's
@@ -45,8 +45,8 @@ const IDLE_WRITERS_RETURNED: usize = 1024;
 const PREFETCH_INODES_MIN: usize = 8 * limits::READDIR_ENTRIES_MAX;
 /// Delegations on deleted inodes are returned once there are enough to be worth a request.
 const DELETED_MIN: usize = 64;
-/// Maximum number of them per lease renewal, so that mass deletion is not slowed down. The rest are
-/// left to LRU eviction.
+/// Maximum number of deleted inodes whose delegations are returned per lease renewal, so that mass
+/// deletion is not slowed down. The rest are left to LRU eviction.
 const DELETED_MAX: usize = 1024;
 
 /// The delegations on one inode, and the metadata cached under them.
@@ -95,7 +95,7 @@ pub(crate) struct DelegationTable {
     writes: BTreeMap<InodeId, WriteState>,
     /// Inodes that this session has deleted. The leader never recalls their delegations.
     deleted: BTreeSet<InodeId>,
-    /// Those that were deleted before the latest lease renewal.
+    /// Inodes moved from `deleted` at a lease renewal. Their delegations are due to be returned.
     deleted_due: BTreeSet<InodeId>,
 }
 

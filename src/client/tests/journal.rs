@@ -47,8 +47,8 @@ fn commit_is_pipelined_behind_create() {
     let sync = world.submit(Call::Sync { ino });
     world.drain();
     assert_eq!(commit_dependencies(&world), [1], "sent before the batch reply");
-    // The fake leader grants no delegation on the new file, so the kernel must drop it before the
-    // batch reply is processed.
+    // The fake leader grants no read delegation on the new file, so the kernel's cached inode must
+    // be invalidated before the batch reply is processed.
     world.release_replies();
     assert!(!world.done.contains_key(&sync));
     world.confirm_invalidations();
@@ -201,8 +201,8 @@ fn file_growing_during_upload_is_committed_before_rename() {
     assert_eq!(world.core.cluster.requests.session.oldest_open_upload(), 3, "both are closed");
 }
 
-/// A small file is also committed first if the cluster's protocol level does not allow file data in
-/// the journal.
+/// Data that cannot go in the journal is committed before the rename. This applies to a large file,
+/// and to a small one if the cluster's protocol level does not allow file data in the journal.
 #[test]
 fn large_file_is_committed_before_rename() {
     let (mut world, directory) = at_latest_level();
@@ -392,7 +392,7 @@ fn new_inodes_are_invalidated_only_if_others_may_change_them() {
 }
 
 /// The directory's delegation is returned before its creation is flushed. This can happen when an
-/// application creates a directory and immediately adds a hard link to it.
+/// application creates a directory and immediately creates a hard link inside it.
 #[test]
 fn entries_of_returned_new_directory_are_invalidated() {
     let mut cluster = cluster();

@@ -638,8 +638,9 @@ fn recalls_need_no_log_entry_after_timed_out_create() {
     world.run_for(Duration::from_secs(2));
     let unacknowledged = world.names[&name("unheard")];
     assert!(world.write_delegations.contains(&unacknowledged), "the create was applied");
-    // A later operation has been applied, so a delayed create would be refused. The client
-    // therefore no longer returns a possible write delegation on every recall.
+    // While the timed-out create could still be applied, the client had to answer every recall with
+    // `ReturnWrite`, in case the create granted a write delegation. A later operation has now been
+    // applied, so a delayed create would be refused and this precaution ends.
     let before = world.count(is_return_write);
     for number in 1..=20 {
         let ino = InodeId(100 + number);

@@ -4,11 +4,12 @@
 //! directory at a time, so the first change to a file creates records for all entries of its
 //! directory, and of each ancestor within the fork. Chunks stay shared.
 //!
-//! A subdirectory that gets a record still shares its own entries, just as the root did. A variable
-//! named `fork` is one such directory, not necessarily the fork's root.
+//! When a subdirectory gets a record, the entries inside it remain shared with the frozen
+//! directory. A variable named `fork` is any directory that shares entries this way, not
+//! necessarily the fork's root.
 //!
-//! Each log entry has a budget, counted in directory entries, and returns `Unfinished` when the
-//! budget is spent.
+//! Each log entry has a budget, counted in directory entries. The operation returns `Unfinished`
+//! when the budget is spent.
 
 use std::borrow::Cow;
 

@@ -12,9 +12,9 @@
 //! takes one search per directory level.
 //!
 //! Before an entry changes, it is *unshared*: it gets its own, *private* records. Entries are
-//! unshared from last to first, so a partly unshared directory still shares its first entries. A
-//! subdirectory that gets a record shares its own entries in turn, just as the root did. In the
-//! code, `fork` names any such directory, not only the root.
+//! unshared from last to first, so a partly unshared directory still shares its first entries. When
+//! a subdirectory gets a record, the entries inside it remain shared with the frozen directory. In
+//! the code, `fork` names any directory that shares entries this way, not only the root.
 //!
 //! The frozen copy of a subtree is its *image*. A source directory caches its image
 //! (`Sharing::image`) until something below it changes. If the image is freed to save memory, only
