@@ -14,11 +14,11 @@ use std::time::Duration;
 use dfs_proto::time::Time;
 use nix::unistd::{SysconfVar, sysconf};
 
-/// Target amount of prefaulted memory beyond the memory in use. Prefaulting starts only when the
-/// process is at least an eighth of this amount below the target.
+/// Target amount of prefaulted memory beyond the memory in use. Prefaulting starts only when more
+/// than an eighth of this amount is missing.
 const PREFAULT_BYTES: u64 = 2 << 30;
-/// The last 1/8 of `--memory` is not prefaulted, because exceeding `--memory` releases all freed
-/// pages.
+/// The last 1/8 of `--memory` is not prefaulted, because a node that exceeds `--memory` returns all
+/// freed pages to the kernel.
 const HEADROOM_SHARE: u64 = 8;
 /// Bytes prefaulted per event loop iteration, which takes up to a millisecond.
 const BUFFER_BYTES: usize = 256 << 10;
@@ -85,9 +85,9 @@ impl Prefaulter {
     ) -> bool {
         self.messages += messages;
         self.resident_peak = self.resident_peak.max(memory.resident);
-        // Detect reclaim. The kernel may reclaim pages as fast as they are filled, in which case
-        // the resident size never drops, so compare the resident size with the size of the buffers
-        // too.
+        // Stop for good if the kernel has reclaimed pages, which normally shows as a drop from the
+        // peak resident size. There is no drop if pages are reclaimed as fast as they are filled,
+        // so also check whether the buffers exceed the resident size.
         let held = (self.buffers.len() * BUFFER_BYTES) as u64;
         if self.resident_peak.max(held) - memory.resident > PREFAULT_BYTES / 32 {
             self.limit = 0;

@@ -15,7 +15,7 @@ use super::log::Log;
 /// Upper limit for all numbers in a message. No correct group gets near it, and adding 1 to a
 /// smaller number never overflows.
 const NUMBER_MAX: u64 = 1 << 62;
-/// How far the term of a message may be ahead of this node's term.
+/// Maximum amount by which a message's term may exceed this node's term.
 const TERM_JUMP_MAX: u64 = 1 << 40;
 
 /// Refuses messages that no correct peer sends. Errors: `Malformed` if the message contradicts
@@ -129,9 +129,9 @@ fn check_entries(message: &RaftMessage) -> Result<(), Status> {
     if sane { Ok(()) } else { Err(Status::Malformed) }
 }
 
-/// Only members may respond. A response with a newer term would make the library abandon its
-/// leader, so such a response is rejected while the leader is active: the leader lease requires
-/// followers to support no other candidate until the lease expires.
+/// Accepts responses only from members. While this node follows an active leader, also rejects
+/// responses with a newer term. They would make the library abandon that leader, whose lease relies
+/// on its followers supporting no other candidate.
 fn check_response(
     raft: &Raft<Log>,
     configuration: &Configuration,

@@ -29,7 +29,8 @@ use super::state::FailureDetector;
 /// Leaders below this protocol level rely on their followers to reject candidates for a whole
 /// election timeout.
 const EARLY_ELECTIONS_SINCE: Level = Level::new(18);
-/// Followers below this protocol level would reject the early pre-vote.
+/// The protocol level from which a leader's silence alone can trigger an early election. Older
+/// followers would reject the early pre-vote.
 const SILENCE_COUNTS_SINCE: Level = Level::new(19);
 /// The hold-off after a leader change.
 const NEW_FOR: Duration = Duration::from_secs(5);
@@ -77,7 +78,7 @@ impl RaftGroup {
         detector.silence_counts = cluster >= SILENCE_COUNTS_SINCE;
     }
 
-    /// When [`RaftGroup::watch_leader`] has something to do.
+    /// When to call [`RaftGroup::watch_leader`] next.
     pub(super) fn next_watch(&self) -> Time {
         match self.detector.suspected_at {
             _ if !self.may_elect_early() => Time::NEVER,
@@ -86,7 +87,7 @@ impl RaftGroup {
         }
     }
 
-    /// Suspects a silent leader, and campaigns when that is due.
+    /// Marks a silent leader as suspected, or starts the scheduled campaign if it is due.
     pub(super) fn watch_leader(&mut self) {
         if self.now < self.next_watch() {
             return;

@@ -32,10 +32,11 @@ impl RaftGroup {
     }
 
     /// On a halted leader: whether an earlier leader may have applied the next log entry and
-    /// acknowledged it to a client. A leader commits an entry of its own term before it serves
-    /// clients, so the terms of the unapplied entries identify all leaders that could have
-    /// acknowledged the entry. Leaders that announced a halt at this entry are ruled out.
-    /// So are leaders for which `is_halted_here` returns true: they have not applied the entry yet.
+    /// acknowledged it to a client.
+    ///
+    /// A leader commits an entry of its own term before it serves clients, so only the leaders of
+    /// the terms in the unapplied entries need checking. Such a leader cannot have applied the
+    /// entry if it announced a halt there, or if it is halted there now (`is_halted_here`).
     pub(crate) fn may_be_acknowledged(&self, is_halted_here: impl Fn(NodeId) -> bool) -> bool {
         let mut terms = self.node.store().after(self.applied).map(|entry| entry.term);
         terms.any(|term| {
@@ -79,7 +80,8 @@ impl RaftGroup {
         }
     }
 
-    /// Resumes after a snapshot at `index`, an entry that this member's log already contains.
+    /// Resumes after installing a snapshot at `index`, when this member's log already contains that
+    /// index. Drops the buffered entries that the snapshot covers.
     pub(super) fn resume_after(&mut self, index: u64) {
         self.resume();
         self.outputs.retain(|output| !output.is_entry_up_to(index));
@@ -116,7 +118,7 @@ impl RaftGroup {
 }
 
 impl Output {
-    /// Whether this is a committed entry at that index or before.
+    /// Whether this is a committed entry with an index of at most `last`.
     fn is_entry_up_to(&self, last: u64) -> bool {
         matches!(self, Output::Commit { index, .. } | Output::Configured { index, .. }
             if *index <= last)

@@ -72,7 +72,7 @@ impl Log {
         self.entries.len()
     }
 
-    /// The entries after that index.
+    /// The entries after `index`.
     pub(super) fn after(&self, index: u64) -> impl Iterator<Item = &Entry> {
         self.entries.iter().filter(move |entry| entry.index > index)
     }

@@ -86,7 +86,7 @@ pub struct RaftGroup {
     node: RawNode<Log>,
     settings: Settings,
     random: Random,
-    /// Time of the latest call. Messages that the call causes get this send time.
+    /// The latest time passed in by the node. Used as the send time of outgoing messages.
     now: Time,
     next_tick: Time,
     /// Election timeout in ticks. The library draws a timeout from the thread's random generator.
@@ -122,7 +122,8 @@ pub struct RaftGroup {
     leader_halts: BTreeSet<(u64, u64)>,
     /// The leader of each recent term.
     term_leaders: BTreeMap<u64, NodeId>,
-    /// The last entry that the node has applied. During a halt, the library's index runs ahead.
+    /// The last entry that the node has applied. During a halt, the library's applied index runs
+    /// ahead of this one.
     applied: u64,
     /// For each configuration change that is committed but not yet applied: its log index, and the
     /// configuration that preceded it.
@@ -141,8 +142,8 @@ impl RaftGroup {
         assert!(me.0 != 0, "0 is not a valid node ID");
         let alone = Configuration::founder(me);
         let (log, configuration) = match start {
-            // The first entries are not in the log, so they cannot be sent. Every joining node
-            // therefore first gets a snapshot, which also contains the voters.
+            // A founder or survivor starts with a log that is already compacted. Every joining node
+            // therefore first gets a snapshot, which also tells it who the voters are.
             Start::Founder => (Log::new(1, 1, alone.to_library()), alone),
             Start::Survivor { index, term } => (Log::new(index, term.0, alone.to_library()), alone),
             Start::Joiner => (Log::new(0, 0, Default::default()), Configuration::default()),
@@ -425,8 +426,8 @@ impl RaftGroup {
         self.node.raft.raft_log.last_index()
     }
 
-    /// Term and index of the last entry of the log. Of two logs, the one with the greater position
-    /// contains every committed entry that is in either of them.
+    /// Term and index of the last log entry. When two logs are compared, the one with the greater
+    /// position has all the committed entries of the other.
     pub fn position(&self) -> (Term, u64) {
         (Term(self.node.raft.raft_log.last_term()), self.last_index())
     }
@@ -503,12 +504,12 @@ impl RaftGroup {
             && self.leader_lease.covers(now, received, self.me, &self.configuration, lease)
     }
 
-    /// On a new leader: the latest time at which a quorum can have confirmed an earlier leader.
+    /// On a new leader: the latest time at which a quorum could have confirmed an earlier leader.
     ///
     /// Each vote reports the voter's last contact with a leader, and this is the latest of those
     /// times. It is an upper bound because any quorum that confirmed an earlier leader overlaps the
-    /// quorum that elected this one. A leader lease lasts 1.5 heartbeat intervals, so no earlier
-    /// leader can have renewed a client's lease more than that long after the returned time.
+    /// quorum that elected this one. An earlier leader may have kept renewing client leases until
+    /// its leader lease expired, at most 1.5 heartbeat intervals after the returned time.
     pub fn others_led_until(&self) -> Time {
         self.leader_contact.max(self.voters_leader_contact)
     }
@@ -636,7 +637,8 @@ impl RaftGroup {
     /// that its peers were silent.
     fn advance(&mut self, now: Time) {
         self.now = self.now.max(now);
-        // This many ticks cannot trigger an election, even on top of one heartbeat interval.
+        // Even if a heartbeat interval has already elapsed, this many ticks stay below the election
+        // timeout.
         let ticks_max = self.node.raft.election_timeout() - self.node.raft.heartbeat_timeout() - 1;
         let mut ticks = 0;
         while self.next_tick <= now {

@@ -40,8 +40,9 @@ impl RaftGroup {
         }
     }
 
-    /// Whether the responding voters form a quorum without this node. False during a snapshot
-    /// transfer, which voters may be waiting for and an election would abort.
+    /// Whether the responding voters form a quorum without this node. Always false during a
+    /// snapshot transfer: the voters may be waiting for the snapshot, and an election would abort
+    /// the transfer.
     fn could_others_lead(&self) -> bool {
         let voters = &self.configuration.voters;
         let is_recent = |at| self.now.since(at) <= self.settings.election;

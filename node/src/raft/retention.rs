@@ -55,10 +55,10 @@ impl RaftGroup {
         }
     }
 
-    /// Compacts applied entries. The leader drops an entry as soon as all members have it.
-    /// Otherwise, the oldest entries are dropped when the log exceeds its limits. Entries that a
-    /// follower needs after its snapshot are kept until the log exceeds `catch_up_factor` times the
-    /// limits.
+    /// Compacts applied entries. The leader drops an entry as soon as all members have it. In
+    /// addition, every member drops its oldest entries when the log exceeds its limits. Entries
+    /// that a follower needs after its snapshot are kept until the log exceeds `catch_up_factor`
+    /// times the limits.
     pub(super) fn compact(&mut self) {
         let bytes = self.settings.log_bytes;
         let entries = self.settings.log_entries;

@@ -23,7 +23,8 @@ pub struct Announcements {
     waiting: BTreeSet<Item>,
     /// In the outstanding request.
     in_flight: Vec<Item>,
-    /// Recorded in the leader's log at or before this index, which this node has not applied yet.
+    /// Acknowledged by the leader, each with the log index that this node must apply before it
+    /// stops tracking the replica.
     recorded: BTreeMap<Item, u64>,
     /// When to announce the waiting replicas.
     due: Option<Time>,
@@ -123,7 +124,7 @@ impl Announcements {
         }
     }
 
-    /// Announces a replica again if it is marked as recorded.
+    /// Announces a replica again if the leader has acknowledged it but it is still tracked here.
     pub fn repeat(&mut self, now: Time, item: Item) {
         if self.recorded.remove(&item).is_some() {
             self.waiting.insert(item);

@@ -44,7 +44,8 @@ const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(30);
 /// A data node would not notice a replica lost to a bug. Each scan therefore sends reminders for
 /// 1/128 of all replicas, which covers them all in about an hour.
 const REMINDED_SHARE: u64 = 128;
-/// For this long after a data node rejoins, its replicas do not make others surplus.
+/// For this long after a data node rejoins, its replicas are unverified, so other replicas of the
+/// same chunks are not released as surplus.
 const REJOIN_GRACE: Duration = Duration::from_secs(10);
 /// Maximum number of queued tasks. The next scan finds the rest.
 pub(super) const TASKS_MAX: usize = 1 << 16;
@@ -61,8 +62,8 @@ pub struct Backlog {
     pub misplaced_bytes: u64,
     /// Chunks without a known live holder. Included in `weak`.
     pub lost: u64,
-    /// If this node is draining: its chunks that have no replica on a live, non-draining node.
-    /// Included in `weak`.
+    /// If this node is draining: the number of its chunks that have no replica on a live,
+    /// non-draining node. Included in `weak`.
     pub only_here: u64,
 }
 
@@ -95,8 +96,8 @@ pub(super) struct Findings {
     pub orders: BTreeMap<NodeId, Vec<ReplicationOrder>>,
     /// Leader only: recorded replicas whose presence each data node should verify.
     pub reminders: BTreeMap<NodeId, Vec<HeldReplica>>,
-    /// Leader only: for each draining data node, the number of its chunks that no remaining node
-    /// holds.
+    /// Leader only: for each draining data node, the number of its chunks that have no replica on a
+    /// live, non-draining node.
     pub only_on: BTreeMap<NodeId, u64>,
 }
 
@@ -134,9 +135,8 @@ pub struct Planner {
     to_remind: BTreeSet<NodeId>,
     /// When the next step or scan is due.
     next: Time,
-    /// The earliest time at which [`Self::on_copied`] may start a scan early. After an early scan
-    /// this is the time of the next regular scan. Early scans are limited because each scan resends
-    /// all replication orders.
+    /// The earliest time at which [`Self::on_copied`] may start a scan ahead of schedule. Such an
+    /// early scan cannot trigger another one, because each scan resends all replication orders.
     cooldown_until: Time,
     /// Whether [`Self::on_copied`] triggered the current or next scan.
     is_early: bool,
@@ -328,7 +328,7 @@ impl Planner {
         self.was_leader_throughout &= local.is_leader;
         let step: Vec<PlacedChunk> =
             namespace.placed_chunks_after(self.position).take(REPAIR_WALK_VISITS).collect();
-        // Prefetch the holders: in this short loop their cache misses overlap.
+        // Load the holder lists into the CPU cache. In a tight loop, the cache misses overlap.
         step.iter().for_each(|chunk| _ = black_box(chunk.holders.first().copied()));
         for &chunk in &step {
             let number = u64::from(chunk.hash.0[31]);
@@ -400,8 +400,8 @@ impl Planner {
         self.rejoined.retain(|&node, _| map.is_live(node));
     }
 
-    /// Whether the chunk's surplus is uncertain, because a data node that just rejoined may be
-    /// missing its replica.
+    /// Whether the chunk appears to have surplus replicas, but one holder is a data node that just
+    /// rejoined and may have lost its replica.
     fn is_surplus_uncertain(&self, now: Time, map: &ClusterMap, chunk: &PlacedChunk) -> bool {
         let is_new = |at: &Time| now.since(*at) < REJOIN_GRACE;
         let is_unverified = |node: &NodeId| {
@@ -428,7 +428,7 @@ impl Planner {
     }
 }
 
-/// Removes and returns the lists with at least that many items.
+/// Removes and returns the lists with at least `count` items.
 fn take_batches<T>(lists: &mut BTreeMap<NodeId, Vec<T>>, count: usize) -> BTreeMap<NodeId, Vec<T>> {
     let all = std::mem::take(lists);
     let (many, few) = all.into_iter().partition(|(_, items)| items.len() >= count);
@@ -490,7 +490,8 @@ pub(super) fn plan_chunk(
         backlog.weak_bytes += (needed - present) as u64 * length;
         backlog.lost += u64::from(readable == 0);
         backlog.only_here += u64::from(present == 0 && is_holder);
-        // If all holders are draining, they may exit together, so they count as one.
+        // If all holders are draining, they may exit together. Rank the chunk as if it had at most
+        // one replica.
         let rank_max = if present == 0 { 1 } else { MISPLACED - 1 };
         let rank = readable.min(rank_max.into()) as Rank;
         if present == 0 {

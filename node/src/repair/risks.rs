@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use dfs_proto::cluster::map::{ClusterMap, MemberState};
 use dfs_proto::types::NodeId;
 
-/// Counts of chunks whose holders are all down but may return (`unavailable`), that no node has
-/// space for (`blocked`), or whose replicas are all on one host (`colocated`).
+/// Counts of at-risk chunks. A chunk is `unavailable` if all its holders are down but one may
+/// return, `blocked` if no node has space for its missing replica, and `colocated` if all its
+/// replicas are on one host.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Risks {
     pub unavailable: u64,

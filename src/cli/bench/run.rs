@@ -49,7 +49,7 @@ impl Sizes {
 pub struct Plan {
     pub sizes: Sizes,
     pub tree: SourceTree,
-    /// Unpacked by `tar` instead of the built-in tree.
+    /// The `--tar` archive, which replaces the built-in tree.
     pub archive: Option<PathBuf>,
     /// Whether to drop the kernel's caches before reading.
     pub cold: bool,

@@ -1,8 +1,8 @@
 //! Benchmark workloads for two mounts of the same directory (`--also`). Either one mount modifies,
 //! copies or removes files created through the other, or both use the same file.
 //!
-//! Results are only verified after an `open`, because close-to-open consistency is the most that
-//! all network file systems guarantee.
+//! Results are verified only after an `open`, because some network file systems guarantee no more
+//! than close-to-open consistency.
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Read, Write};

@@ -67,12 +67,14 @@ pub fn summary(report: &StatusReport) -> String {
     )
 }
 
-/// Adds the exhausted resource to a failure for lack of space. Both resources have the same status,
-/// and a request is refused before either is completely used, so this names the fuller one.
+/// Extends a `NoSpace` failure to say whether data space or metadata memory ran out. The status
+/// does not distinguish them, and requests fail before either reaches 100%, so this blames the one
+/// with the higher usage.
 pub fn name_shortage(store: &Store, failure: Failure) -> Failure {
     let Failure::NoSpace(what) = &failure else { return failure };
     let Ok(report) = store.report() else { return failure };
-    // A failed upload has already been deleted, and may leave both resources nearly empty.
+    // Blame metadata only above 50% usage. A failed upload has already been deleted, which may
+    // leave both resources nearly empty.
     let advice = if percent_of_metadata(&report) > percent_used(&report.space).max(50) {
         "out of metadata memory: delete files, forks or snapshots, or give the nodes more --memory"
     } else {

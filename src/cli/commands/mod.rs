@@ -193,8 +193,8 @@ fn dispatch(
     }
 }
 
-/// Runs a command that needs no session, because it concerns this machine or a cluster that cannot
-/// serve one.
+/// Runs a command that needs no session, because it concerns this machine or a cluster that may be
+/// down.
 pub fn run_local(global: &Global, command: &LocalCommand) -> Result<(), Failure> {
     check_json(global, command.supports_json())?;
     match command {

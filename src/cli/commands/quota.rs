@@ -61,7 +61,8 @@ pub fn set(
 /// Like [`find_committed`], but includes the changes that mounts have buffered.
 pub fn find(store: &Store, path: &TreePath) -> Result<QuotaInfo, Failure> {
     let info = find_committed(store, path)?;
-    // Measuring makes the mounts flush. If it fails, the usage is about a second old.
+    // Requesting the subtree's totals makes the mounts flush. If the request fails, report the
+    // committed usage, which is about a second old.
     let info = match info.quota.map(|quota| store.client().totals_at(quota.directory)) {
         Some(Ok(_)) => find_committed(store, path)?,
         _ => info,
@@ -70,8 +71,8 @@ pub fn find(store: &Store, path: &TreePath) -> Result<QuotaInfo, Failure> {
     Ok(info)
 }
 
-/// A quota without a file limit has one that follows from its size. The table does not show it, so
-/// explain why creates fail once it is reached.
+/// Warns if the quota's implicit file limit is reached. Without `--files`, this limit is derived
+/// from the size limit. The table does not show it, so creates would fail for no visible reason.
 fn warn_of_implied_limit(store: &Store, QuotaInfo { quota_root, quota, .. }: &QuotaInfo) {
     if let Some(Quota { directory, limits: QuotaLimits { files: None, .. }, .. }) = quota
         && let Ok(QueryReply::Space(space)) =

@@ -43,11 +43,11 @@ pub fn remove(store: &Store, path: &TreePath, recursive: bool) -> Result<(), Fai
 fn failure(path: &TreePath, status: Status) -> Failure {
     let what = format!("cannot remove {}", path.display());
     match status {
-        // The usual advice for this status is to use `dfs rm -r`.
+        // Replace the default advice, which is to use `dfs rm -r`: the user is already doing that.
         Status::NotEmpty => {
             Failure::new(format!("{what}: {status}; another client is adding entries to it"))
         }
-        // Only copy-on-write in a fork makes a removal need space.
+        // A removal needs space only inside a fork, where it triggers copy-on-write.
         Status::NoSpace => Failure::status(
             format!("{what} from its fork (`dfs rm -r` can remove the whole fork)"),
             status,
@@ -116,7 +116,7 @@ fn remove_snapshots_of(store: &Store, path: &TreePath, parent: InodeId) -> Resul
     }
 }
 
-/// Removes a directory in which at most snapshots are left.
+/// Removes a directory that is empty except for any snapshots, which are removed too.
 fn remove_emptied(
     store: &Store,
     path: &TreePath,

@@ -22,7 +22,7 @@ use crate::tree::read;
 
 /// Units of [`Totals::blocks`].
 const BLOCK_BYTES: u64 = 512;
-/// How often to measure a directory whose snapshots keep being removed.
+/// Maximum number of attempts to measure a directory whose snapshots keep being removed.
 const ATTEMPTS_MAX: u32 = 3;
 
 /// One row of the listing.
@@ -100,7 +100,7 @@ fn list_directory(
     Ok(rows)
 }
 
-/// Measures the snapshots of one directory, which must be sorted by age.
+/// Measures the snapshots of one directory. `entries` must be sorted oldest first.
 fn measure(
     client: &Client,
     item: &WithSnapshots,
@@ -186,7 +186,8 @@ fn compare_on_leader(
     Ok(totals.collect())
 }
 
-/// Counts the blocks that one snapshot retains, for a leader below protocol level 24.
+/// Counts the blocks that one snapshot retains by walking it from the client. This is the fallback
+/// for leaders below protocol level 24, which cannot do the comparison.
 fn retained_blocks(client: &Client, snapshot: InodeId, directory: InodeId) -> Result<u64, Status> {
     let mut pending = vec![(snapshot, directory)];
     let mut blocks = 0;
@@ -223,8 +224,9 @@ fn unshared_blocks(client: &Client, old: &Attributes, new: &Attributes) -> Resul
     Ok(bytes.div_ceil(BLOCK_BYTES).min(old.attributes.blocks))
 }
 
-/// The output of `dfs snapshot`. Scripts expect the path as both the fourth and the last field, so
-/// only a terminal gets the `METADATA` column. Elsewhere, the heading has the total.
+/// The output of `dfs snapshot`. The `METADATA` column appears only on a terminal, because scripts
+/// rely on the path being the fourth and last column. When the column is omitted, the header shows
+/// the total metadata size instead.
 pub fn text(all: &[Snapshot]) -> String {
     let has_column = io::stdout().is_terminal();
     let mut head = ["SIZE", "ONLY THERE", "AGE"].map(str::to_string).to_vec();

@@ -117,15 +117,16 @@ impl MetadataStore {
         self.group.as_ref().filter(|group| group.is_leader()).map(|group| group.term())
     }
 
-    /// The term below which heartbeats are stale. A data node ignores its own Raft term: if it
-    /// campaigned without the other nodes noticing, that term may be higher than any leader's.
+    /// Heartbeats with a term lower than this are stale. A data node ignores its own Raft term: if
+    /// it campaigned without the other nodes noticing, that term may be higher than any leader's.
     pub fn term(&self, io: &Io) -> Term {
         let group = self.group.as_ref().filter(|_| io.map.is_metadata_node(io.id));
         let raft_term = group.map(|group| group.term()).unwrap_or_default();
         self.data_node.map_or(raft_term, |data_node| data_node.term.max(raft_term))
     }
 
-    /// How many chunks the log records on this node, as far as it knows.
+    /// How many chunks the metadata lists as stored on this node. A data node takes the count from
+    /// the leader's last heartbeat.
     pub fn chunks_here(&self, io: &Io) -> u64 {
         match self.data_node {
             Some(data_node) => data_node.membership.copies,
@@ -155,9 +156,9 @@ impl MetadataStore {
         self.clock.time(io.now)
     }
 
-    /// Proposes a command. Fails with `NotLeader`, or with `Busy` if too much is uncommitted. Parts
-    /// of the command that are quarantined because they caused a panic are omitted; if nothing
-    /// remains, fails with `Internal`.
+    /// Proposes a command. Fails with `NotLeader`, or with `Busy` if too much is uncommitted. Omits
+    /// any parts of the command that were quarantined after causing a panic, and fails with
+    /// `Internal` if nothing remains.
     pub fn propose(&mut self, io: &Io, command: Command) -> Result<(), Status> {
         let level = match &command {
             Command::Raise(Needs(raise)) => raise.level,
@@ -243,8 +244,7 @@ impl MetadataStore {
         true
     }
 
-    /// Whether the session has `limits::SESSION_WINDOW` requests in the log. Visits at most that
-    /// many.
+    /// Whether the session already has `limits::SESSION_WINDOW` requests waiting to be applied.
     fn is_window_full(&self, session: SessionId) -> bool {
         let all = ProposalKey::Request(session, RequestNumber(0))
             ..=ProposalKey::Request(session, RequestNumber(u64::MAX));

@@ -27,7 +27,8 @@ pub(crate) enum LeaderTask {
     /// Change the Raft configuration. Raft reports the completion.
     ChangeVoters,
     MarkDead(NodeId),
-    /// Retire a dead member. One at a time, because each changes the capacity.
+    /// Retire a dead member, so that it no longer counts toward the capacity. Members are retired
+    /// one at a time, because each retirement changes the capacity.
     Retire,
     /// Record that a session's lease has expired.
     Expire(SessionId),
@@ -48,8 +49,7 @@ pub(crate) enum LeaderTask {
 }
 
 impl LeaderTask {
-    /// The task that an applied command has completed. No command completes `ChangeVoters` and
-    /// `PublishTime`.
+    /// The task that an applied command completes. Never `ChangeVoters` or `PublishTime`.
     pub fn completed_by(command: &Command) -> Option<Self> {
         match command {
             Command::CreateCluster { .. } => Some(Self::FormCluster),

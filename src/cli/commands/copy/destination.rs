@@ -70,7 +70,8 @@ impl Origin {
         }
         let set = |name, value| xattr::set(copy, OsStr::from_bytes(name), value);
         set(MARKER_XATTR, &self.marker[..])?;
-        // The addresses of a large cluster may not fit. Only `is_lost_source_of` needs them.
+        // Ignore errors: a large cluster's addresses may exceed the xattr size limit, and only
+        // `is_lost_source_of` needs them.
         let _ = set(NODES_XATTR, self.nodes.as_bytes());
         Ok(())
     }

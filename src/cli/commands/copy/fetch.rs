@@ -258,7 +258,8 @@ impl<'a> Fetcher<'a> {
     }
 }
 
-/// Passes through a write error that affects only this entry. Fails if it would affect all others.
+/// Returns `Ok(error)` if a write error affects only this entry. Fails if the destination is full,
+/// over quota or read-only, which would affect all remaining entries too.
 pub fn unless_fatal(local: &Path, error: io::Error) -> Result<io::Error, Failure> {
     if matches!(error.kind(), StorageFull | QuotaExceeded | ReadOnlyFilesystem) {
         return Err(Failure::local(format!("cannot write {}", local.display()), &error));

@@ -1,7 +1,8 @@
 //! Matches paths against `--exclude` patterns, by the rules of gitignore(5).
 //!
 //! The `ignore` crate is not used because its dialect differs from Git's: it expands braces, lacks
-//! character classes, and only takes UTF-8. With `--delete`, each difference loses files.
+//! character classes, and only takes UTF-8. With `--delete`, any of these differences could delete
+//! files that the user meant to exclude.
 
 use std::ffi::OsString;
 use std::io::{self, Write};
@@ -149,7 +150,7 @@ fn parse_stars(input: &mut &[u8], previous: Option<&Token>) -> Token {
 fn parse_brackets(input: &mut &[u8]) -> Option<Token> {
     let is_negated = consume(input, b"!") || consume(input, b"^");
     let mut members = Vec::new();
-    // A `]` in first position is a member.
+    // A `]` in first position is a literal, and does not close the set.
     while members.is_empty() || !consume(input, b"]") {
         let end = input.iter().position(|&byte| byte == b']')?;
         if let [b'[', b':', name @ .., b':'] = &input[..end] {

@@ -436,8 +436,9 @@ impl Download<'_> {
         self.filter.excludes(path, is_directory) || self.mounted.contains_key(path)
     }
 
-    /// Checks that the existing entry may change its type. Nothing protected may be lost, and the
-    /// contents of a directory only with `--delete`.
+    /// Checks that an existing directory may be replaced by a non-directory, or vice versa.
+    /// Excluded entries and mount points must survive, and replacing a non-empty directory needs
+    /// `--delete`.
     fn check_replaceable(
         &self,
         local: &Path,
@@ -608,8 +609,8 @@ impl Download<'_> {
             return Ok(());
         }
         self.finish_directories(0);
-        // Some file systems report `ENOSPC` only on sync. Open a directory for this, because the
-        // target may be a FIFO, which would block.
+        // Some file systems report `ENOSPC` only on sync. Call `syncfs` on a directory, because the
+        // target may be a FIFO, and opening a FIFO would block.
         let directory = if target.is_dir() { target } else { target.parent().unwrap_or(target) };
         let synced = File::open(directory).and_then(|target| Ok(nix::unistd::syncfs(target)?));
         match synced {

@@ -50,8 +50,8 @@ pub fn action(source: &EntryMetadata, existing: Option<&EntryMetadata>) -> Actio
 }
 
 /// Whether copying `SRC/.` gives an existing target the owner, mode and mtime of `SRC`, as in
-/// rsync. Shared directories, such as `/tmp` and the cluster's root, are exempt on both sides: the
-/// copy would lock other users out of the target, or let them in.
+/// rsync. False if either is a shared directory, such as `/tmp` or the cluster's root: the copy
+/// would make a shared target private, or a private target world-writable.
 pub fn adopts_metadata(source: &EntryMetadata, target: &EntryMetadata, user: &Credentials) -> bool {
     const STICKY_AND_WORLD_WRITABLE: u16 = 0o1002;
     let is_shared = |mode| mode & STICKY_AND_WORLD_WRITABLE == STICKY_AND_WORLD_WRITABLE;
@@ -77,20 +77,21 @@ impl From<&Attributes> for Inode {
     }
 }
 
-/// Pairs source and destination inodes one to one, so that two names are hard links in the copy
-/// exactly if they are in the source. Only tracks inodes with several names.
+/// Pairs source and destination inodes one to one, so that the copy has the same hard link
+/// structure as the source. Only tracks inodes with several names.
 #[derive(Default)]
 pub struct HardLinks {
-    /// The existing inode that is kept for each source inode, or `None` if it gets a new one.
+    /// For each source inode, the destination inode to reuse, or `None` if a new one is needed.
     copies: HashMap<FileId, Option<FileId>>,
     /// Destination inodes that are already paired.
     taken: HashSet<FileId>,
 }
 
 impl HardLinks {
-    /// Corrects the [`action`] for a non-directory if it would keep the wrong inode.
+    /// Changes the [`action`] for a non-directory to `Overwrite` if reusing the existing inode
+    /// would break the one-to-one pairing.
     pub fn adjust(&mut self, action: Action, source: Inode, existing: Option<Inode>) -> Action {
-        // Type changes run last, if at all, so the file's other names decide.
+        // Type changes run last and may be skipped, so pair this inode by its other hard links.
         if action == Action::ChangeType {
             return action;
         }

@@ -41,7 +41,8 @@ use crate::tree::read::{self, Details};
 use crate::tree::staged_writer::{Created, EntrySpec, Move, Parent, StagedWriter};
 use crate::tree::write;
 
-/// One file may be too large for the cluster. If another does not fit either, the copy stops.
+/// How many entries may fail for lack of space without stopping the copy. One failure may just mean
+/// that a single file is too large for the cluster.
 const NO_SPACE_ENTRIES_MAX: usize = 1;
 /// The copy also stops once this many batches have run out of space or quota, so that a source that
 /// is far too large is not read to its end.
@@ -296,7 +297,8 @@ impl<'a> Upload<'a> {
             {
                 return;
             }
-            // Ignore the target's other attributes, such as a default ACL, so that they are kept.
+            // Hide the extended attributes that only the target has, such as a default ACL, so that
+            // `update` does not remove them.
             let in_source =
                 |name: &[u8]| metadata.xattrs.iter().any(|(new, _)| new.as_bytes() == name);
             existing.xattrs.retain(|(name, _)| in_source(name));
@@ -697,8 +699,8 @@ impl<'a> Upload<'a> {
         self.check_roots();
         let mut is_safe = self.report.errors() == errors;
         for (_, local, path, old) in &staged {
-            // A source directory that vanished during the copy would have been staged as empty, and
-            // protected entries may have appeared in the old one.
+            // Recheck both sides. A source directory that vanished during the copy would have been
+            // staged as empty, and the directory being replaced may now contain protected entries.
             let was_directory = old.kind == FileKind::Directory;
             is_safe &= fs::symlink_metadata(local).is_ok_and(|now| now.is_dir() != was_directory)
                 && self.type_change_obstacle(path, old)?.is_none();

@@ -83,8 +83,9 @@ impl Report {
         }
     }
 
-    /// Records something that this user or destination cannot store. That fails the command, but
-    /// does not hold back `--delete`, because it would do so on every run.
+    /// Records an entry or attribute that this user or destination cannot store. This fails the
+    /// command but does not disable `--delete`: the failure recurs on every run, so nothing would
+    /// ever be deleted.
     pub fn record_unsupported(&mut self, local: &Path, reason: &str) {
         self.failed.push(format!("{} ({reason})", local.display()));
         self.unsupported += 1;

@@ -80,7 +80,8 @@ impl Binaries {
         // `try` detects `noexec` file systems.
         let enter = "cd -P \"$t\" && [ \"$(pwd -P)\" = \"$t\" ] && [ -O . ] || continue";
         let each_base = format!("for d in {bases} $HOME; do b=$(cd -P $d && pwd -P) || continue");
-        // A directory with another host name is ours if its record has our `Record::host_id`.
+        // A state directory named after another host still belongs to this host if its record has
+        // our `Record::host_id` (`$m`). This happens when the host is renamed.
         let is_ours = match purpose {
             Purpose::Up => "grep -qF \"$m\" job",
             Purpose::Down => "[ \"$t\" = $b/$n ] || grep -qF \"$m\" job",
@@ -90,9 +91,10 @@ impl Binaries {
             {each_base}; for t in $b/dfs-job-$u-*-{job_id}; do {enter}; seen=1; \
             {is_ours} && s=$t && break 2; done; done 2>/dev/null"
         );
-        // Processes and mounts can outlive the directory, and a directory with another host name
-        // may be ours from before a reboot. In these cases, the helper has to check. The brackets
-        // keep the pattern from matching this script's own command line.
+        // For `dfs down`, skip the helper only if there is no trace of the job: no state directory,
+        // process or dfs mount. Processes and mounts can outlive the directory. A directory with
+        // another host name counts too, because it may be ours from before a reboot. The brackets
+        // in `[s]ecret` keep the pattern from matching this script's own command line.
         let exit_if_clean = match purpose {
             Purpose::Up => String::new(),
             Purpose::Down => format!(

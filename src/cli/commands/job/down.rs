@@ -156,7 +156,8 @@ fn stop(job: &Job, recorded: &[Host]) -> Result<(), Failure> {
             Err(message) => failures.push((name, message)),
         }
     }
-    // If all machines were reached under other names, their old names need not work.
+    // `--hosts` may name the recorded hosts differently. If we found the job's record on all of
+    // them and on this machine, ignore connection failures under the unlisted names.
     let found = sessions.iter().filter(|(_, session)| session.greeting.has_record).count();
     if found > recorded.len() {
         failures.retain(|(name, _)| !unlisted.clone().any(|host| host.to_string() == *name));

@@ -69,7 +69,8 @@ fn is_name(text: &str) -> bool {
         && text.chars().all(|c| c.is_alphanumeric() || "-_.".contains(c))
 }
 
-/// Accounts from a directory service may include their domain, as in `ann@corp.example`.
+/// Whether `text` is a valid user name. Accounts from a directory service may include their domain,
+/// as in `ann@corp.example`.
 pub fn is_user(text: &str) -> bool {
     text.splitn(2, '@').all(is_name)
 }

@@ -31,7 +31,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 const EXIT_INTERVAL: Duration = Duration::from_millis(5);
 /// How much of the child's stderr is kept. Older lines are dropped.
 const ERROR_BYTES_MAX: usize = 1 << 16;
-/// How many lines of its stdout may be queued.
+/// How many lines of the child's stdout may be queued.
 const QUEUED_LINES_MAX: usize = 64;
 
 /// Connection settings shared by all hosts of a job.

@@ -26,8 +26,8 @@ const OPTIONS: &[&str] = &[
     "ClearAllForwardings=yes",
     "ForwardX11=no",
     "PermitLocalCommand=no",
-    // The remaining options need OpenSSH 8.7. This pattern replaces the user's, so it must match
-    // whatever theirs does.
+    // Make OpenSSH before 8.7 ignore the remaining options. The pattern is `*` because it overrides
+    // any `IgnoreUnknown` in the user's configuration.
     "IgnoreUnknown=*",
     "SessionType=default",
     "StdinNull=no",
@@ -46,7 +46,8 @@ pub struct Ssh {
 }
 
 impl Ssh {
-    /// Captures the working directory, unless ssh would keep the job's mount busy there.
+    /// Records the current directory as ssh's working directory, unless it is inside `mount_point`,
+    /// where ssh would keep the mount busy.
     pub fn new(words: Vec<String>, mount_point: &Path) -> Ssh {
         let directory = std::env::current_dir().ok().filter(|path| !path.starts_with(mount_point));
         Ssh { words, working_directory: directory.map(Into::into) }
@@ -77,8 +78,9 @@ pub fn command(ssh: &Ssh, host: Option<&Host>, script: &str) -> Command {
         command.current_dir(directory);
     }
     command.args(OPTIONS.iter().flat_map(|option| ["-o", option]));
-    // A shared connection may belong to another job (pam_slurm_adopt), whose end would kill our
-    // processes. Outside jobs it is reused, because it may be the only login without a prompt.
+    // Inside a scheduler job, do not reuse a multiplexed ssh connection. It may belong to another
+    // job (pam_slurm_adopt), and our processes would be killed when that job ends. Elsewhere, allow
+    // reuse, because it may be the only way to log in without a prompt.
     if scheduler::is_inside_job() {
         command.args(["-o", "ControlPath=none"]);
     }

@@ -76,8 +76,8 @@ pub fn job_id(directory: &Path) -> String {
     hash[..16].to_string()
 }
 
-/// Identifies this host until it reboots, even if it is renamed. A directory with another host
-/// name is not necessarily from before a rename, because hosts can share a home directory.
+/// Identifies this host until it reboots, even if it is renamed. This distinguishes our own state
+/// directories under an old host name from those of other hosts in a shared home directory.
 pub fn host_id() -> String {
     identity::namespace_id("uts")
 }
@@ -113,8 +113,8 @@ fn list(bases: impl IntoIterator<Item: AsRef<Path>>) -> impl Iterator<Item = Pat
     paths.filter(|path| parse_name(path).is_some() && check(path).is_ok())
 }
 
-/// Returns the record in `path` if this machine wrote it before a reboot, under any host name. Not
-/// for home directories, which may be exported to other hosts.
+/// Returns the record in `path` if this machine wrote it before a reboot, under any host name.
+/// `path` must not be in a home directory, which other hosts may write to over the network.
 fn record_of_earlier_boot(path: &Path) -> Option<Record> {
     let record = read_record(path)?;
     let (boot_id, _) = record.host_id.split_once(' ')?;
@@ -319,7 +319,8 @@ impl StateDir {
             |path: &Path| self.is_same_job(path) && record_of_earlier_boot(path).is_some();
         for path in list(BASES).filter(|path| is_stale(path)) {
             let stale = StateDir::open(&path)?;
-            // A container that shares `/tmp` may be reusing it.
+            // Check again under the lock: a container that shares `/tmp` may be reusing the
+            // directory.
             if stale.try_lock_exclusive()
                 && let Some(record) = record_of_earlier_boot(&path)
             {

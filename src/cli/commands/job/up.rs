@@ -169,8 +169,8 @@ impl Startup<'_> {
         commit_result.map(|()| job)
     }
 
-    /// Inside a PBS job, ties the cluster's processes to it. The cluster works without this, so a
-    /// failure is only a warning.
+    /// Inside a PBS job, attaches the nodes and mounts to that job, so that they end with it. The
+    /// cluster works without this, so a failure is only a warning.
     fn attach_to_pbs_job(&mut self) -> Result<(), Failure> {
         let Some(job_id) = scheduler::variable("PBS_JOBID") else { return Ok(()) };
         let request = Request::Attach { pbs_job: job_id.to_string_lossy().into_owned() };

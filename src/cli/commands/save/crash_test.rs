@@ -109,7 +109,7 @@ fn reliable_disk() -> Disk {
     Rc::new(CrashSimulator::default()).disk()
 }
 
-/// Writes a save whose root directory has `objects` as its lists.
+/// Writes a save that references `objects` as the list objects of its root directory.
 fn save(root: &Path, disk: Disk, objects: &[Vec<u8>]) -> Result<(), String> {
     save_of(root, disk, "cluster", objects)
 }

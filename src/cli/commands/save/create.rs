@@ -555,7 +555,7 @@ impl<'a> Saver<'a> {
                     // Recompute the hard link ID. The directory may have been replaced by a fork of
                     // itself, whose files have the same fingerprints but no hard links.
                     entry.link = key.link(&attributes);
-                    // The previous save may predate replica counts.
+                    // The previous save may be from a release that did not record replica counts.
                     entry.replicas =
                         attributes.replicas.0.chosen().and(Some(attributes.replicas.0));
                     self.progress.add(0, entry.size.unwrap_or(0));
@@ -613,8 +613,9 @@ impl<'a> Saver<'a> {
         Ok(origins?.into_iter().map(EntryKey::Snapshot).collect())
     }
 
-    /// Returns a reusable entry if the directory need not be walked: either an identical directory
-    /// in this save, or `last`, its unchanged entry in the previous save.
+    /// Returns a saved entry that makes walking this directory unnecessary, if there is one. It
+    /// comes from an identical directory in this save, or else from `last`, this directory's
+    /// unchanged entry in the previous save.
     fn reusable_subtree(
         &mut self,
         dir_entry: &DirectoryEntry,

@@ -44,7 +44,7 @@ pub struct Extractor<'a> {
     client: &'a Client,
     /// The replica count of the directory to extract into, and of entries without a saved count.
     default_replicas: Replicas,
-    /// The directories that were created with a saved count.
+    /// The replica count of each extracted directory for which the save specifies one.
     replicas: BTreeMap<InodeId, Replicas>,
     quotas: Vec<PendingQuota>,
     packs: Packs,
@@ -134,8 +134,8 @@ impl<'a> Extractor<'a> {
         self.replicas.get(&directory).copied().unwrap_or(self.default_replicas)
     }
 
-    /// Creates the entries with their saved replica counts. A file can only inherit its count, so a
-    /// parent with a different count is changed temporarily.
+    /// Creates the entries with their saved replica counts. A file always inherits its count from
+    /// its parent directory, so the parent's count is changed temporarily where it differs.
     fn create_batch(&mut self, batch: Batch) -> Result<(), Failure> {
         let mut groups = BTreeMap::<Replicas, Batch>::new();
         for (parent, path, entry) in batch {

@@ -34,9 +34,9 @@ impl EntryKey {
     /// origin is unknown. It is stored in [`Entry::seen`]. Its first element is the cookie in the
     /// live tree, and 0 in a snapshot.
     ///
-    /// For a directory in a snapshot, the origin number covers all descendants. The fingerprint
-    /// also includes `had_links`, because a fork can have the same origin number as its source even
-    /// though forking turns hard links into separate files.
+    /// For a directory in a snapshot, an unchanged origin number means that all descendants are
+    /// unchanged too. The fingerprint also includes `had_links`: forking turns hard links into
+    /// separate files, but can leave the origin number unchanged.
     pub fn fingerprint(self, attributes: &Attributes) -> Option<[u64; 4]> {
         match self {
             EntryKey::Live(cookie) => {

@@ -37,9 +37,9 @@ const SECOND: SignedDuration = SignedDuration::from_secs(1);
 const README_NAME: &str = "README.txt";
 /// The subdirectory with one manifest per save.
 pub const SAVES: &str = "saves";
-/// The entries that exist before [`SAVES`] does.
+/// Our own entries, which a partly initialized repository may contain without [`SAVES`].
 const OWN_ENTRIES: [&str; 3] = [README_NAME, "packs", "work"];
-/// Entries that operating systems create unasked, by full name and by first character.
+/// Names of entries that operating systems create automatically.
 const SYSTEM_ENTRIES: [&str; 8] = [
     "lost+found",
     "Thumbs.db",
@@ -50,9 +50,10 @@ const SYSTEM_ENTRIES: [&str; 8] = [
     "Temporary Items",
     "Icon\r",
 ];
-/// As in `.DS_Store`, `@eaDir`, `#recycle`, `$RECYCLE.BIN` and `~snapshot`.
+/// First characters of other system entries, such as `.DS_Store`, `@eaDir`, `#recycle`,
+/// `$RECYCLE.BIN` and `~snapshot`.
 const SYSTEM_PREFIXES: [char; 5] = ['.', '@', '#', '$', '~'];
-/// A file with an unknown name is not read beyond this size to see whether it is a manifest.
+/// A file with an unknown name is checked for being a renamed manifest only up to this size.
 const MANIFEST_BYTES_MAX: u64 = 16 << 20;
 
 /// The heartbeat period, and the time without a heartbeat after which a command is presumed dead.
@@ -134,8 +135,9 @@ impl Repository {
         self.files_in_saves(is_save_name)
     }
 
-    /// Returns the manifests that someone has renamed or copied, followed by [`Self::saves`]. The
-    /// former can be restored and keep their packs, but are never pruned.
+    /// Returns the names of manifests that a user has renamed or copied, followed by
+    /// [`Self::saves`]. Renamed and copied manifests can be restored, and pruning removes neither
+    /// them nor their packs.
     pub fn restorable_saves(&self) -> io::Result<Vec<String>> {
         let mut names =
             self.files_in_saves(|name| !is_save_name(name) && !name.starts_with('.'))?;
@@ -284,7 +286,7 @@ impl Repository {
     }
 }
 
-/// Whether this entry shows that a directory without saves is in use for something else.
+/// Whether the entry was created by neither `dfs save` nor the operating system.
 fn is_user_file(name: &str) -> bool {
     !OWN_ENTRIES.contains(&name)
         && !name.starts_with(SYSTEM_PREFIXES)

@@ -49,7 +49,7 @@ pub struct Options<'a> {
 
 /// Maximum number of alternative saves to suggest.
 const OTHERS_MAX: usize = 5;
-/// How long to wait for a new cluster to raise its protocol level.
+/// How many times to poll while waiting for a new cluster to raise its protocol level.
 const LEVEL_POLLS_MAX: u32 = 150;
 const LEVEL_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -192,7 +192,8 @@ fn inherited_policy(
     let nearest = path.with_parents().filter_map(|part| store.lookup(&part).ok()).last();
     let nearest = nearest.map_or_else(|| store.find(&TreePath::root()), Ok)?;
     let replicas = match save.policy {
-        // These entries are known to have had the default count, so they must not get fewer.
+        // This save records replica counts, so an entry without one had the cluster's default.
+        // Inherit the destination's count only if it is higher.
         true => Replicas::default().or_more(nearest.replicas.0, &store.map()?),
         false => nearest.replicas.0,
     };

@@ -85,7 +85,8 @@ impl<'a> TempSnapshot<'a> {
             removed => removed,
         };
         if existing.is_none() && matches!(snapshots_of(client, directory), Ok(Some(_))) {
-            // A leftover `.snap` would prevent directory delegations. It stays if it is in use.
+            // Remove the `.snap` that we created, because it would prevent directory delegations.
+            // This fails harmlessly if it now holds other snapshots.
             let _ = store.remove_entry(directory, &Name::snapshots(), FileKind::Directory);
         }
         let snapshot = opened?;

@@ -26,13 +26,14 @@ use crate::tree::read::{self, Details};
 /// A batch is written when it reaches either of these limits.
 const BATCH_ENTRIES: usize = 512;
 const BATCH_BYTES: u64 = 32 << 20;
-/// BusyBox and npm cannot extract sparse members, so by default one must save at least this much.
+/// By default, a file is stored as a sparse archive member only if its holes total at least this
+/// many bytes, because BusyBox and npm cannot extract sparse members.
 const HOLE_BYTES_MIN: u64 = 8 << 20;
 
 /// How to store files with holes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Holes {
-    /// As sparse members if that saves [`HOLE_BYTES_MIN`].
+    /// As sparse members if that saves at least [`HOLE_BYTES_MIN`], and otherwise with zeros.
     Auto,
     Sparse,
     Zeros,
@@ -109,8 +110,8 @@ fn pack<W: Write>(
     let name = PathBuf::from(name.unwrap_or(OsStr::new(".")));
     let packed = packer.add_tree(name, details, &failed);
     if packed.is_err() && !packer.is_truncated {
-        // `tar` accepts an archive that ends between two members. Add an invalid header to make it
-        // fail.
+        // `tar` does not notice that an archive is truncated between two members. Append an invalid
+        // header so that extraction fails.
         let _ = packer.out.write_all(&[0xff; BLOCK]);
     }
     packed?;
