@@ -5,9 +5,9 @@
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// Two arenas suffice, because one lock covers most allocations. Memory is returned to the kernel
-/// after two idle seconds. `cache_oblivious:false` page-aligns large allocations; a random offset
-/// would cost an extra page per buffer.
+/// Two arenas suffice, because most allocations happen under the file system's lock and cannot
+/// contend. Memory is returned to the kernel after two idle seconds. `cache_oblivious:false`
+/// page-aligns large allocations; a random offset would cost an extra page per buffer.
 #[unsafe(export_name = "_rjem_malloc_conf")]
 pub static ALLOCATOR_SETTINGS: &[u8] = b"narenas:2,cache_oblivious:false,dirty_decay_ms:2000\0";
 

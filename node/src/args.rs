@@ -104,8 +104,8 @@ pub struct Args {
 /// Maximum of `--count`.
 const COUNT_MAX: i64 = 64;
 
-/// The complete command line. `--count` is not in [`Args`], because applications construct that
-/// type.
+/// The clap definition of [`Args`] plus `--count`. That option is not a field of [`Args`], because
+/// a new field would break applications that construct the struct.
 #[doc(hidden)]
 pub fn command() -> Command {
     let command = Args::command();
@@ -126,8 +126,8 @@ pub fn command() -> Command {
     command.arg(count)
 }
 
-/// Headroom per node that `--memory-limit` adds to 1.25 times `--memory`, because small nodes
-/// exceed `--memory` by more than a quarter.
+/// `--memory-limit` prints 1.25 times `--memory`, plus this many bytes per node. The fixed part is
+/// needed because small nodes exceed `--memory` by more than a quarter.
 #[doc(hidden)]
 pub const LIMIT_HEADROOM: u64 = 128 << 20;
 

@@ -133,8 +133,8 @@ pub fn serve(
 /// Called after each iteration of the event loop.
 type Observer<'a> = &'a mut dyn FnMut(Time, &Node);
 
-/// Like [`serve`]. The nodes of `dfs-node --count` have an `observer`, which reports to their
-/// supervisor.
+/// Like [`serve`], but calls `observer` after each iteration of the event loop. Nodes started by
+/// `dfs-node --count` use it to report to their supervisor process.
 #[doc(hidden)]
 pub fn serve_supervised(
     options: &Options,
@@ -169,9 +169,11 @@ pub fn serve_supervised(
     let seed = entropy::draw().map(u64::from_ne_bytes).map_err(|error| error.to_string())?;
     let secret = options.secret.as_ref().map(SecretFile::path);
     let record = ClusterRecord::create(ClusterId(0), [&config.address], secret);
-    // A cluster at a local address cannot survive a reboot, so such a node does not wait for its
-    // previous cluster; it can still switch if invited. The first node of a group must wait,
-    // because it cannot switch once the others have joined it.
+    // A bootstrap node normally waits briefly for its previous cluster to contact it. A node at a
+    // local address skips the wait, because its cluster cannot have survived a reboot. If that
+    // cluster does contact it later, the node can still switch to it. The first node of a `--count`
+    // group waits even at a local address, because it cannot switch clusters once the rest of the
+    // group has joined it.
     let is_local = config.address.is_local();
     let has_stable_address = listen == options.listen;
     let waits = !is_local || observer.is_some() && has_stable_address;
@@ -367,7 +369,8 @@ fn run(
             match output {
                 NodeOutput::Link(action) => net.act(action),
                 NodeOutput::Identity(hello) => net.set_identity(hello),
-                // If no thread can be spawned, the value is dropped here.
+                // Free the value on another thread, to avoid stalling the event loop. If spawning
+                // fails, the value is freed here.
                 NodeOutput::Discard(tree) => {
                     _ = thread::Builder::new().spawn(move || drop(tree));
                 }

@@ -4,11 +4,12 @@
 //! cached size (`fuse_do_truncate`). That would destroy data that another mount has appended in the
 //! meantime, so the mount ignores the truncation. Partially written data remains, as with write(2).
 //!
-//! A truncation is attributed to the kernel if it is a thread's first non-write request after a
-//! failed write to the same file. An application's truncation does not match this rule, because
-//! Linux always precedes that truncation with a GETXATTR for `security.capability`. However, an
-//! earlier asynchronous write could fail between that GETXATTR and the truncation. Writes that are
-//! in flight when their thread sends a GETXATTR are therefore no longer tracked.
+//! After a thread's write fails, the mount looks at that thread's next request other than a write.
+//! If that request truncates the same file, it is attributed to the kernel. An application's
+//! truncation does not match this rule, because Linux always precedes that truncation with a
+//! GETXATTR for `security.capability`. However, an earlier asynchronous write could fail between
+//! that GETXATTR and the truncation. Writes that are in flight when their thread sends a GETXATTR
+//! are therefore no longer tracked.
 
 use std::collections::BTreeMap;
 

@@ -238,7 +238,8 @@ impl Fs {
         self.translator.on_listing_taken(listing, taken);
     }
 
-    /// Submits a call on behalf of the mount process, which flushes only before it exits.
+    /// Submits a call on behalf of the mount process. `Call::Flush` is treated as the session's
+    /// final flush, because the process requests a flush only when it is about to exit.
     pub fn submit(&mut self, now: Time, token: u64, call: Call) {
         assert!(
             token & (INTERNAL_CALL_BIT | PROBE_TOKEN | RESERVATION_BIT) == 0,
@@ -281,7 +282,8 @@ impl Fs {
         self.drain(now);
     }
 
-    /// Like [`dfs_client::Core::enable_jobs`]. The driver must then also check
+    /// Lets the driver run CPU-intensive work (*jobs*) and send large read replies on worker
+    /// threads; see [`dfs_client::Core::enable_jobs`]. The driver must then also check
     /// [`Fs::is_async_reply`] for each reply.
     pub fn enable_jobs(&mut self, bytes_min: usize) {
         self.job_bytes_min = Some(bytes_min);

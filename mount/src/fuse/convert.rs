@@ -15,8 +15,9 @@ use fuser::{Errno, FileAttr, FileType, INodeNo, TimeOrNow};
 /// with 64 KiB, 11 us with 16 KiB and 7 us with 4 KiB. However, writing lines took 2.4 times as
 /// long with 4 KiB as with 16 KiB.
 ///
-/// Tools such as `cp`, `cat` and `tar` use at least 128 KiB, or their own size. The trade-off is
-/// that with 1 MiB, `cp` and `cat` wrote large files in a quarter to a third less time.
+/// Tools such as `cp`, `cat` and `tar` either use at least 128 KiB or ignore this value. A small
+/// value still has a cost: with 1 MiB, `cp` and `cat` wrote large files in a quarter to a third
+/// less time.
 const PREFERRED_IO_BYTES: u32 = 16 << 10;
 
 /// The errno reported to applications.

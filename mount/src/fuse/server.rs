@@ -77,8 +77,9 @@ pub struct Server {
     reply_tasks: VecDeque<Task<Server>>,
     /// The driver's settings, for the metrics.
     pub(crate) driver_options: driver::Options,
-    /// Whether to let dentries expire instead of invalidating them all. Linux revalidates an
-    /// expired dentry, but detaches every mount on or below an invalidated one.
+    /// `--keep-submounts`: wait for dentries to expire instead of invalidating them all at once.
+    /// Invalidation makes Linux detach any mount on or below a dentry, whereas expiry only makes
+    /// Linux revalidate the dentry.
     pub(crate) keeps_submounts: bool,
     notifier: Option<Notifier>,
     /// Statistics of completed kernel requests, by operation.

@@ -299,7 +299,8 @@ pub fn parse(
     })
 }
 
-/// The options that cannot be added to [`Args`], because applications construct that type.
+/// Options that are kept out of [`Args`] for compatibility: a new field there would break
+/// applications that construct that struct.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ExtraArgs {
     pub max_replicas: Option<u8>,
@@ -307,7 +308,7 @@ pub(crate) struct ExtraArgs {
     pub threads: usize,
 }
 
-/// Like [`parse`], for the remaining options.
+/// Like [`parse`], for the options in [`ExtraArgs`].
 pub(crate) fn parse_extra(
     words: &[OsString],
     environment: impl Fn(&str) -> Option<String>,

@@ -42,8 +42,9 @@ const ROOT_MODE_ATTEMPTS_MAX: usize = 100;
 const MODE_BITS: u32 = 0o7777;
 const DEVICE: &str = "/dev/fuse";
 const HELPER: &str = "fusermount3";
-/// The kernel's default read-ahead of 128 KiB results in small reads for mapped files. With much
-/// more than this, it would request 80 KiB instead of 48 KiB for the first two pages of a file.
+/// The mount's read-ahead size. The kernel's default of 128 KiB results in small reads for mapped
+/// files. A much larger value would slow down short reads: to read a file's first two pages, the
+/// kernel would request 80 KiB instead of 48 KiB.
 const READ_AHEAD_KIB: u32 = 256;
 /// How long to wait for a concurrent mount at the same path, which normally takes milliseconds.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);

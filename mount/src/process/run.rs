@@ -53,7 +53,8 @@ use crate::process::signals::{self, Signal, Signals};
 
 /// Timeout for closing the session. The process must exit within 2 s of `umount`.
 const CLOSE_SESSION_TIMEOUT: Duration = Duration::from_millis(1200);
-/// Slack on top of the client's own call deadline, for scheduling delays on a busy machine.
+/// Extra time to wait beyond the client's own call deadline, to allow for scheduling delays on a
+/// busy machine.
 const SCHEDULING_DELAY: Duration = Duration::from_secs(1);
 /// A second signal at least this long after the first aborts the flush. Signals that follow sooner
 /// are treated as duplicates: systemd sends SIGHUP right after SIGTERM, and timeout(1) sends

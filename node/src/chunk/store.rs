@@ -35,8 +35,9 @@ use super::upload_ids::UploadIds;
 /// Maximum number of lost replicas waiting for the leader's acknowledgment.
 const LOST_REPORTS_MAX: usize = 65_536;
 
-/// Whether deleting an upload keeps a chunk that has other uploads. `Ignored` is an injected bug:
-/// tests must detect the data loss.
+/// What happens to a chunk's other uploads when one upload is deleted. `Kept` is the correct
+/// behavior. `Ignored` is an injected bug that deletes the whole chunk, to verify that tests detect
+/// the data loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OtherUploads {
     Kept,
@@ -411,8 +412,8 @@ impl ChunkStore {
         }
     }
 
-    /// Confirms the upload under which the log records this node as a holder. Audits clean up any
-    /// other upload IDs of the chunk.
+    /// Marks the upload as referenced, because the Raft log lists this node as a holder of the
+    /// chunk under `upload_id`. Audits clean up any other upload IDs of the chunk.
     pub fn keep(&mut self, now: Time, hash: &ChunkHash, upload_id: UploadId) {
         if self.put_existing(now, *hash, upload_id).is_ok() {
             self.confirm((*hash, upload_id));

@@ -46,7 +46,7 @@ impl Capacity {
         Capacity { usable, nominal, nominal_map, with_reserve, node_capacities }
     }
 
-    /// The repair reserve that is left next to `bytes` of metadata.
+    /// The size of the repair reserve when the metadata occupies `bytes` bytes.
     pub fn repair_reserve(&self, bytes: u64) -> u64 {
         let physical = self.node_capacities.physical_capacity(self.nominal_map.replicas, bytes);
         physical.saturating_sub(self.usable.saturating_sub(self.namespace_charge(bytes)))

@@ -113,9 +113,9 @@ impl Invalidations {
         self.can_invalidate_all_dentries = supported;
     }
 
-    /// Starts a recall of the attributes and pages of `inodes`, and of the dentries described by
-    /// `conditions`. `name` limits the recall to one dentry. Returns `true` if pages may remain
-    /// cached afterward.
+    /// Starts a recall of the attributes and pages of `inodes`. If `conditions.dentry_expiry` is in
+    /// the future, the recall also covers the dentry `name`, or all dentries if `name` is `None`.
+    /// Returns `true` if pages may remain cached afterward.
     pub fn begin_recall(
         &mut self,
         now: Time,

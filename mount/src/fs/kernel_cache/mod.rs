@@ -2,8 +2,8 @@
 //!
 //! This state machine sits between the kernel and the translator, which turns kernel requests into
 //! client calls. It assigns a TTL to each reply and turns each delegation recall into kernel
-//! invalidations. A TTL never outlasts the *lease* behind it, meaning a delegation together with
-//! its expiry time; see [`Leases`].
+//! invalidations. A *lease* is a delegation together with its expiry time; see [`Leases`]. Unless
+//! the `relaxed=` option is set, a TTL never outlasts the lease that covers it.
 //!
 //! The design relies on this behavior of Linux 6.18 (fs/fuse/dir.c, inode.c, file.c, readdir.c):
 //!
@@ -110,8 +110,9 @@ pub struct KernelCache {
     /// Inodes whose pages are dropped as soon as the current reply is sent.
     drop_after_reply: Vec<InodeId>,
     snap_dirs: SnapDirs,
-    /// Inodes whose mode changed as a side effect: a written setuid or setgid file, or a `.snap`.
-    /// The replies are held here until the kernel's cached mode is invalidated.
+    /// Replies that are held until the kernel's cached mode of an inode is invalidated. A mode
+    /// changes without the kernel's knowledge when a write clears setuid or setgid, and when a
+    /// `.snap` directory inherits a change to its parent (see `snap_dirs`).
     awaiting_mode: BTreeMap<InodeId, Vec<(Token, Reply)>>,
     /// Upcoming recalls that must wait for the writeback of dirty mapped pages.
     write_back_recalls: BTreeSet<u64>,
@@ -882,8 +883,8 @@ impl KernelCache {
         if self.pages.end_io(ino, token, lease) {
             // The new pages are valid, but older ones may still be stale. While the file is marked
             // stale, the kernel drops all its pages before each read. Only an invalidation clears
-            // the mark, and continuous reads would defer the invalidation forever (see
-            // `page_drops.rs`). Send the invalidation as soon as no revalidation is pending.
+            // the mark, but `page_drops.rs` defers invalidations for as long as reads continue.
+            // Therefore send one here, as soon as no revalidation is pending.
             let may_invalidate = self.pages.is_stale(ino) && !self.readers.has_reader(ino);
             if may_invalidate && self.page_drops.take_skipped(ino) {
                 self.drop_after_reply.push(ino);

@@ -68,7 +68,7 @@ pub(super) struct Ttls {
     /// When each directory's last listing with nonzero TTLs was sent.
     listed: BTreeMap<InodeId, Time>,
     can_invalidate_all_dentries: bool,
-    /// Until when each contended directory's dentries get no TTL.
+    /// When dentry caching resumes in each directory; see [`Ttls::on_contention`].
     contended: BTreeMap<InodeId, Time>,
     /// For the injected bug only: the latest lease on each inode, even if it was lost.
     lost_leases: Option<BTreeMap<InodeId, Time>>,
@@ -93,8 +93,9 @@ impl Ttls {
             if supported { limits::KERNEL_ATTRIBUTES_TTL } else { limits::KERNEL_NAMES_TTL };
     }
 
-    /// Records a recall that invalidating one dentry cannot satisfy. If such recalls have to wait
-    /// for dentries to expire, stops caching them in this directory, so that only the first waits.
+    /// Records a recall that needs all dentries invalidated. If the mount cannot do that, the
+    /// recall must wait for the dentries to expire. In that case, this method suspends dentry
+    /// caching in the directory, so that later recalls do not have to wait.
     pub fn on_contention(&mut self, now: Time, directory: InodeId) {
         let is_cached = self.dentry_expiry(now, directory).is_some_and(|until| now < until);
         if !self.can_invalidate_all_dentries && (is_cached || self.is_contended(now, directory)) {
@@ -111,8 +112,8 @@ impl Ttls {
         self.relaxed.is_zero()
     }
 
-    /// Until when a recall may have to wait for the directory's dentries to expire. Ignores the
-    /// `relaxed` TTL, which explicitly permits stale entries.
+    /// When the directory's last cached dentry expires, which a recall may have to wait for.
+    /// Ignores the `relaxed` TTL, which explicitly permits stale entries.
     pub fn dentry_expiry(&self, now: Time, directory: InodeId) -> Option<Time> {
         let latest = now + self.max_dentry_ttl + limits::REPLY_PROCESSING_MAX;
         self.dentry_expiry.get(&directory).map(|&until| until.min(latest))

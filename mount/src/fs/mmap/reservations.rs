@@ -68,7 +68,7 @@ enum Attempt {
     /// Allocate the range in the file, like fallocate(2). Always succeeds if the range was
     /// preallocated.
     File,
-    /// Retry the session reservation after a writeback.
+    /// Retry [`Attempt::Session`] after writing back the file's dirty pages.
     AfterWriteback,
 }
 

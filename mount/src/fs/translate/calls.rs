@@ -42,7 +42,7 @@ pub(super) struct LockAcquirer {
     pub key: u64,
 }
 
-/// An open request that is waiting for an open reference or a truncation.
+/// An OPEN or CREATE request that is waiting for a client call; see `opens`.
 #[derive(Debug)]
 pub(super) struct PendingOpen {
     pub token: Token,
@@ -136,7 +136,8 @@ pub(super) enum Continuation {
         ino: InodeId,
         directory: bool,
     },
-    /// Reply to a directory fsync with `error`, or with a loss under the quota; see `losses`.
+    /// Finish a directory fsync once the directory's quota is known. The fsync fails if `error` is
+    /// set or it has lost changes to report; see `losses`.
     SyncQuota {
         token: Token,
         error: Option<Status>,

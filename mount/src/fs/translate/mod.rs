@@ -769,13 +769,14 @@ impl Translator {
             Err(Status::NotFound) if matches!(kind, ReplyKind::Snapshot) => {
                 Reply::Error(Status::Stale)
             }
-            // `OtherQuota` is the status that maps to EXDEV.
+            // Crossing a snapshot's boundary must fail with EXDEV; see `read_only`. No quota is
+            // involved, but `OtherQuota` is the status that maps to that errno.
             Err(Status::ReadOnly)
                 if matches!(kind, ReplyKind::CrossingLink | ReplyKind::CrossingRename) =>
             {
                 Reply::Error(Status::OtherQuota)
             }
-            // Only directories have this attribute.
+            // Only directories have the usage xattr.
             Err(Status::NotDirectory) if matches!(kind, ReplyKind::Usage) => {
                 Reply::Error(Status::NoData)
             }

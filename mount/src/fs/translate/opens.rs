@@ -57,7 +57,8 @@ impl Opens {
         let truncate = mode.truncate.then_some(context);
         let open = PendingOpen { token, thread, truncate, create_reply: None, creation: None };
         if mode.write && self.read_only.may_contain(ino) {
-            // An empty change has no effect, but fails in a snapshot.
+            // Check whether the file is still in a snapshot. An empty `SetAttributes` fails there,
+            // and has no effect anywhere else.
             let op = Op::SetAttributes { ino, set: SetAttributes::default(), required_owner: None };
             calls.call(Continuation::CheckWritable { ino, open }, Call::Op(op));
         } else {

@@ -19,8 +19,8 @@ use dfs_proto::wire::namespace::{Op, QueryReply, SetAttributes, SetTime};
 use super::calls::Continuation;
 use crate::fs::requests::{Context, NewXattr};
 
-/// Slack for cached inodes that the kernel does not know, because their reply arrived after a
-/// FORGET or was never sent.
+/// Extra cache entries allowed for inodes that the kernel does not know. Such entries arise when a
+/// call result arrives after a FORGET, or is never passed on to the kernel.
 const UNKNOWN_INODES_MAX: usize = 1024;
 const GROUP_EXECUTE: u16 = 0o0010;
 

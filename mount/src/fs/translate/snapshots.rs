@@ -100,8 +100,9 @@ impl Snapshots {
     }
 
     /// Starts the ownership check for a rename out of a snapshot directory, or returns `false` if
-    /// none is needed. A non-root user must own the whole snapshot, or they would get a fork that
-    /// they cannot remove. The check is not atomic, but a user who races it only harms themselves.
+    /// none is needed. A non-root user must own every file in the snapshot, or the rename would
+    /// create a directory that the user cannot remove. The check is not atomic with the rename, but
+    /// winning that race harms only the user who does it.
     pub fn begin_promotion(
         &self,
         calls: &mut Calls,

@@ -45,9 +45,9 @@ impl Slice {
         }
     }
 
-    /// The balances for one inode, such as that of its link count. The count stored in the inode is
-    /// subtracted, and each matching item that the scan finds is added. In a consistent namespace,
-    /// every balance sums to 0 over all slices.
+    /// The *balances* for one inode. A balance is a count found by the scan minus the count stored
+    /// in the inode, for example the entries that refer to a file minus its link count. In a
+    /// consistent namespace, every balance sums to 0 over all slices.
     fn counts_of(&mut self, ino: InodeId) -> &mut InodeCounts {
         self.inode_counts.entry(ino).or_insert(InodeCounts { ino, ..InodeCounts::default() })
     }
@@ -536,8 +536,9 @@ fn add_sums(sums: &mut Sums, usage: Usage, digest: u64) {
     });
 }
 
-/// Older releases of `dfs fsck` must be able to decode every position. Quota credits, the last
-/// table, therefore appear as extended attributes of this nonexistent inode.
+/// A nonexistent inode, used to encode scan positions in the quota credit table. Older releases of
+/// `dfs fsck` could not decode a new `Position` variant, so each credit is presented as an extended
+/// attribute of this inode.
 const CREDITS: InodeId = InodeId(u64::MAX);
 
 fn position_of(key: &Key) -> Position {

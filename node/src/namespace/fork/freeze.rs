@@ -104,8 +104,8 @@ impl Namespace {
         self.store.image(directory)
     }
 
-    /// Unshares all entries of `fork`, one directory of a fork, if it has both shared and private
-    /// entries and the frozen subtree that it shares had hard links.
+    /// Unshares all entries of the directory `fork` if two conditions hold: the directory has both
+    /// shared and private entries, and the frozen subtree that it shares had hard links.
     ///
     /// Forking turns each hard link into a separate file. Hard links recorded in the shared entries
     /// are therefore obsolete, whereas those among the private entries are real. The directory's
@@ -150,8 +150,9 @@ impl Namespace {
         frozen_inode(self.header.last_frozen.0)
     }
 
-    /// The counter of frozen inodes; the next one gets this value plus 1. At protocol level
-    /// `PACKED_SINCE` it jumps to `PACKED_AFTER`.
+    /// The last sequence number assigned to a frozen inode. From protocol level `PACKED_SINCE` on,
+    /// it is at least `PACKED_AFTER`, so an inode's number shows whether it is charged at its
+    /// packed size; see `tables/packed.rs`.
     fn last_frozen(&self) -> u64 {
         self.header.last_frozen.0.max(if self.level() >= PACKED_SINCE { PACKED_AFTER } else { 0 })
     }

@@ -127,9 +127,10 @@ impl Namespace {
         self.copy_xattrs(frozen, ino)
     }
 
-    /// The inode numbers of `fork`, one directory of a fork, and of the shared inodes below it.
-    /// Shared inodes have no records, so they disappear when that directory is freed. Returns
-    /// `None` unless the directory has its own record and still shares entries.
+    /// The inode numbers of the directory `fork` and of the shared inodes below it. `fork` may be
+    /// any directory in a fork. Shared inodes have no records, so they disappear when that
+    /// directory is freed. Returns `None` unless the directory has its own record and still shares
+    /// entries.
     pub fn shared_inode_range(&self, fork: InodeId) -> Option<RangeInclusive<InodeId>> {
         let sharing =
             self.store.directory(fork)?.sharing().filter(|sharing| sharing.shared_up_to > 0)?;

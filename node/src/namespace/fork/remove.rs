@@ -54,15 +54,16 @@ impl Namespace {
         Ok(OpReply::Done)
     }
 
-    /// The link count of a file that has several hard links.
+    /// The file's link count, if it is greater than 1. `None` for directories and frozen inodes.
     pub(crate) fn hard_link_count(&self, ino: InodeId) -> Option<u32> {
         let file =
             self.store.inode(ino).filter(|inode| !is_frozen(ino) && !inode.is_directory())?;
         Some(file.links).filter(|links| *links > 1)
     }
 
-    /// The directories in a subtree that contain a file with another hard link outside it. Entries
-    /// beyond `SEARCHED_MAX` count as outside.
+    /// Finds the files that have hard links both inside and outside the subtree at `root`, and
+    /// returns their parent directories inside it. The search stops after `SEARCHED_MAX` entries;
+    /// links that it did not reach are assumed to be outside.
     pub(crate) fn directories_with_outside_links(&self, root: InodeId) -> Vec<InodeId> {
         let mut parents: BTreeMap<InodeId, Vec<InodeId>> = BTreeMap::new();
         let mut unvisited = Vec::from_iter(self.store.has_hard_links().then_some(root));
@@ -136,9 +137,9 @@ impl Namespace {
         }
     }
 
-    /// Cleans up an interrupted copy-on-write in `fork`, one removed directory of a fork. Entries
-    /// are unshared from last to first, so only the last shared entry can be a partly copied file.
-    /// Frees the slots (1 MiB sections) copied so far, and returns whether all are freed.
+    /// Cleans up an interrupted copy-on-write in the removed directory `fork`. Entries are unshared
+    /// from last to first, so only the last shared entry can be a partly copied file. Frees the
+    /// slots (1 MiB sections) copied so far, and returns whether all are freed.
     fn free_unshared_slots(&mut self, fork: InodeId, visits: &mut usize) -> bool {
         let Some((cookie, ..)) = self.store.last_shared_entry(fork) else { return true };
         let ino = InodeId(fork.0 + cookie.0);

@@ -18,8 +18,9 @@ const WITH_SNAPSHOTS_MAX: usize = 64;
 const PATH_VISITS_MAX: usize = 1 << 14;
 const PATH_BYTES_MAX: usize = 4096;
 
-/// From this level on, `.snap` admits only snapshots, outlives the last one and has its parent's
-/// ACL, and attributes show whether an inode is in a snapshot.
+/// The protocol level that introduced four rules. Only snapshots can be moved into a `.snap`. A
+/// `.snap` remains after its last snapshot is removed. It inherits its parent's access ACL. An
+/// inode's attributes show whether the inode is in a snapshot.
 const STRICT_SINCE: Level = Level::new(24);
 
 impl Namespace {
@@ -38,9 +39,9 @@ impl Namespace {
         self.snap_dir(ino).is_some_and(|snapshots| self.has_entries(snapshots))
     }
 
-    /// Whether the directory has a `.snap` that only `rmdir` may remove: one that has ever held a
-    /// snapshot. If it vanished with the last snapshot, the next `mkdir -p .snap/NAME` would
-    /// silently create ordinary directories.
+    /// Whether the directory has a `.snap` that has ever held a snapshot. Such a `.snap` stays
+    /// until an explicit `rmdir`. If it vanished with its last snapshot, the next
+    /// `mkdir -p .snap/NAME` would silently create ordinary directories.
     pub(in crate::namespace) fn keeps_snap_dir(&self, ino: InodeId) -> bool {
         if self.level() < STRICT_SINCE {
             return self.has_snapshots(ino);
@@ -56,8 +57,9 @@ impl Namespace {
         self.level() < STRICT_SINCE || self.is_snap_dir(directory.parent)
     }
 
-    /// Flags an inode in a snapshot. `fork_parent` is the inode's directory if the inode is shared,
-    /// as everything below a snapshot's root is.
+    /// Sets `IN_SNAPSHOT` in the attributes if the inode belongs to a snapshot. `fork_parent` is
+    /// the parent directory of a shared inode (one without its own record), and `None` for other
+    /// inodes. Every inode below a snapshot's root is shared.
     pub(in crate::namespace) fn with_snapshot_flag(
         &self,
         mut attributes: Attributes,
@@ -113,7 +115,7 @@ impl Namespace {
                 (new, true)
             }
         };
-        // This also covers a `.snap` that was created at an older level.
+        // Copy the ACL to an existing `.snap` too, since it may predate `STRICT_SINCE`.
         if self.store.xattr(snap_ino, ACCESS_ACL).is_none() {
             self.copy_access_acl(ino, snap_ino, now);
         }
@@ -152,8 +154,9 @@ impl Namespace {
         self.copy_access_acl(directory, snapshots, now);
     }
 
-    /// Gives `.snap` the access ACL of its parent, masked by the mode of `.snap`. Without space for
-    /// the ACL, `.snap` has none until the next snapshot; the parent's ACL still guards the path.
+    /// Gives `.snap` the access ACL of its parent, masked by the mode of `.snap`. If there is no
+    /// space for the ACL, `.snap` has none until the next snapshot. Until then, the parent's ACL
+    /// still restricts who can reach `.snap`.
     fn copy_access_acl(&mut self, directory: InodeId, snapshots: InodeId, now: Timestamp) {
         if self.level() < STRICT_SINCE {
             return;

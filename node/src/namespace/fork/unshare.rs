@@ -136,8 +136,8 @@ impl Namespace {
     /// Finishes unsharing the directory `fork` before its entry for `child` changes. An earlier log
     /// entry may have unshared the operation's target and then run out of budget or space.
     ///
-    /// An inode that was added after forking does not depend on the image. It is exempt, so that it
-    /// can be deleted even if there is no space to finish.
+    /// Does nothing if `child` was added after forking. Such an inode does not depend on the image,
+    /// and must be deletable even if there is no space to finish unsharing.
     fn finish_unsharing(
         &mut self,
         fork: InodeId,
@@ -152,7 +152,8 @@ impl Namespace {
         self.unshare_entries(fork, purpose, budget)
     }
 
-    /// Whether the inode stems from the frozen directory whose entries `fork` shares.
+    /// Whether `fork` inherited the inode from its *base*, the frozen directory whose entries it
+    /// shares.
     fn is_from_base(&self, fork: InodeId, ino: InodeId) -> bool {
         let sharing = self.store.directory(fork).and_then(Inode::sharing);
         let base = sharing.and_then(|sharing| self.store.directory(sharing.base)?.directory());
@@ -224,7 +225,8 @@ impl Namespace {
             }
             let bytes = self.usage().namespace_bytes;
             if bytes >= next_check || self.level() < HEADROOM_SINCE {
-                // Include all remaining entries, because a partial copy would only waste memory.
+                // Require space for all remaining entries, because a partial copy would only waste
+                // memory.
                 let sharing = self.store.directory(fork).and_then(Inode::sharing);
                 let remaining = sharing.map_or(0, |sharing| sharing.shared_entries);
                 self.check_headroom(purpose, remaining * ENTRY_BYTES_MIN)?;

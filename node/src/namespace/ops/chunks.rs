@@ -5,8 +5,9 @@
 //! and the number of extents that refer to it. A client introduces a new chunk with a *claim*: its
 //! hash, its length and the nodes that acknowledged the upload.
 //!
-//! When a chunk is deleted, only the holders in its record are notified. Any other node must keep
-//! asking whether its replica is still needed, so it never gets the verdict `Live`.
+//! When a chunk is deleted, only the holders in its record are notified. A node that is not in the
+//! record therefore never gets the verdict `Live`, so that it keeps asking whether its replica is
+//! still needed.
 
 use std::collections::BTreeMap;
 
@@ -51,9 +52,10 @@ pub(super) struct ChargeChange {
     pub record_growth: i64,
     /// Reserved bytes that the operation fills or frees.
     pub unreserved: u64,
-    /// Whether it adds inline bytes, reserved bytes, or references to chunks of another file.
+    /// Whether the operation adds inline bytes, reserved bytes, or references to chunks of another
+    /// file.
     pub adds_bytes: bool,
-    /// Whether it adds reserved bytes.
+    /// Whether the operation adds reserved bytes.
     pub adds_reservation: bool,
 }
 

@@ -1,4 +1,5 @@
-//! fallocate: preallocates, zeroes or punches a byte range, a bounded part per command.
+//! fallocate: preallocates, zeroes or punches a byte range. Each command handles a bounded part of
+//! the range.
 //!
 //! Preallocated space must stay writable when the cluster is full. It is stored as a *reserved*
 //! extent, which reads as zeros and is charged like a chunk of the same length; a write into it
