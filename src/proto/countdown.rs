@@ -2,8 +2,8 @@
 //!
 //! If this process was stopped, swapped out or suspended, the delay is not the peer's fault. A
 //! [`Countdown`] is therefore polled at short intervals, and a longer gap between two checks is
-//! treated as a stall. Do not use it for leases: other processes rely on them expiring in real
-//! time.
+//! treated as a stall. Do not use a countdown for a lease, which must expire in real time because
+//! other processes rely on that.
 
 use std::time::Duration;
 

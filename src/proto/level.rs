@@ -72,7 +72,8 @@ impl Level {
     ///   namespace is empty. Sessions journal hard links and truncation to zero, and the journal
     ///   entry that names a new file carries its data or chunk. Data nodes: the leader tells them
     ///   which replicas to hold, and they check with it before deleting one.
-    /// - 17: frozen files are charged for their compact representation.
+    /// - 17: frozen files (the immutable copies that forks share) are charged at their compact
+    ///   size.
     /// - 18: the leader serves reads only under a leader lease, so followers can replace it sooner.
     /// - 19: followers also replace an unresponsive leader sooner, and nodes announce the leader to
     ///   their clients. Journal entries that create and remove the same inodes are coalesced.
@@ -84,12 +85,12 @@ impl Level {
     /// - 22: large clusters have more placement groups.
     /// - 23: hosts are failure domains, the capacity includes absent members, and dead members are
     ///   retired. Nodes probe each other, and status reports carry the leader's findings.
-    /// - 24: changes to forks, snapshots and quotas.
-    ///   Sessions hold quota credit. Quotas count extended attributes, users' snapshots and open
-    ///   unlinked files.
-    ///   Forks and snapshots keep quotas, and the leader measures snapshots.
-    ///   `.snap` admits only snapshots, outlives the last one and follows its parent's ACL.
-    ///   Attributes flag the inodes in a snapshot.
+    /// - 24: changes to forks, snapshots and quotas. Sessions hold quota credit, which they spend
+    ///   without asking the leader. Quotas count extended attributes, users' snapshots and open
+    ///   unlinked files. Forks and snapshots keep the quotas of their source, and the leader
+    ///   reports snapshot sizes. A `.snap` directory may contain only snapshots, remains when
+    ///   empty, and mirrors its parent's ACL. Inodes in a snapshot carry a flag in their
+    ///   attributes.
     pub const OWN: Level = Level(24);
 
     /// Returns the level with this number, or [`Level::FIRST`] if the number is lower.

@@ -57,7 +57,7 @@ pub const ENDED_IDS_MAX: usize = 1024;
 /// Maximum record size in a Raft snapshot. It must fit a slot full of inline data, and the largest
 /// cluster map.
 pub const SNAPSHOT_RECORD_BYTES_MAX: usize = 4 << 20;
-/// Maximum number of patches per write.
+/// Maximum number of patches (replaced byte ranges) per write.
 pub const WRITE_PATCHES_MAX: usize = 64;
 /// Maximum number of extents in a slot after compaction. This leaves space for the next write,
 /// which adds at most two per patch.
@@ -128,7 +128,8 @@ pub const UNFINISHED_FRAMES_BYTES_MAX: usize = 256 << 20;
 /// Floor for `UNREAD_ANSWERS_BYTES_MAX` and `UNFINISHED_FRAMES_BYTES_MAX`, which are scaled down on
 /// small nodes.
 pub const CLIENT_QUEUES_BYTES_MIN: usize = 80 << 20;
-/// Maximum number of notices queued while connecting to a peer. The oldest are dropped first.
+/// Maximum number of notices (one-way messages) queued while connecting to a peer. The oldest are
+/// dropped first.
 pub const LINK_NOTICES_QUEUED_MAX: usize = 256;
 /// Initial and maximum reconnect backoff.
 pub const REDIAL_DELAY_MIN: Duration = Duration::from_millis(20);
@@ -231,8 +232,8 @@ pub const AUDIT_FIRST_AFTER: Duration = Duration::from_secs(1);
 pub const AUDIT_RETRY_AFTER: Duration = Duration::from_secs(2);
 /// Period in which a node audits each of its uploads once.
 pub const AUDIT_CYCLE: Duration = Duration::from_secs(60);
-/// Like `AUDIT_CYCLE`, for the first cycle after an audit restart. Audits restart for `dfs fsck`
-/// and after a leader change, which may lose deletions.
+/// Like `AUDIT_CYCLE`, for the first cycle after an audit restart. Audits restart for `dfs fsck`,
+/// and after a leader change because the old leader's pending deletions may be lost.
 pub const AUDIT_CYCLE_AFTER_RESTART: Duration = Duration::from_secs(4);
 /// Cluster-wide audit rate limit; cycles are stretched to meet it. The first cycle after a restart
 /// may run `AUDIT_RESTART_SPEEDUP` times as fast, to catch lost deletions.
@@ -367,10 +368,10 @@ pub const ADMISSION_SESSION_BYTES_MIN: usize = 40 << 10;
 /// Interval at which the leader resends an unacknowledged recall.
 pub const RECALL_RESEND: Duration = Duration::from_millis(300);
 /// How long the leader waits for a session that says it is still flushing a recalled file, measured
-/// from its last commit. Requests blocked on the file time out much earlier. This bounds how long a
-/// session that makes no progress can lock others out. It must still allow sending
-/// `WRITEBACK_BYTES_MAX` to two nodes at 10 Mbit/s, because a delegation is returned only after all
-/// dirty data is flushed.
+/// from the session's last commit. This bounds how long a stuck session can lock others out,
+/// although their individual requests time out much earlier. A delegation is returned only after
+/// all dirty data is flushed, so the limit must allow sending `WRITEBACK_BYTES_MAX` to two nodes at
+/// 10 Mbit/s.
 pub const FLUSH_WAIT_MAX: Duration = Duration::from_secs(120);
 /// After this many single-entry recalls, the leader recalls a session's delegation on the whole
 /// directory. The count restarts whenever the session is granted `NAMES` on that directory.
@@ -394,7 +395,7 @@ pub const WRITEBACK_AGE: Duration = Duration::from_millis(1000);
 pub const WRITEBACK_IDLE: Duration = Duration::from_millis(500);
 pub const WRITEBACK_RETRY: Duration = Duration::from_millis(500);
 /// Background commits and journal flushes are aligned to multiples of this interval so that they
-/// are batched. One Raft round costs the leader as much as twenty files.
+/// are batched. One Raft round costs the leader as much as twenty more files in a batch.
 pub const FLUSH_ALIGNMENT: Duration = Duration::from_millis(200);
 /// Worst-case overhead of committing one dirty range, beyond its data and hashes. The range may
 /// need its own chunk and split an extent in two. This covers the records of the chunk, its upload

@@ -56,9 +56,9 @@ id_u64!(
     SessionId
 );
 id_u64!(
-    /// An inode number, never reused. The root is 1. The upper 32 bits identify an allocation
-    /// range. Each session allocates from its own range, and so does the cluster, starting with
-    /// range 0.
+    /// An inode number, never reused. The root is 1. The cluster hands out numbers to sessions in
+    /// blocks. Below protocol level 14, each session instead gets its own range of 2^32 numbers,
+    /// identified by the upper 32 bits.
     #[derive(Debug)]
     InodeId
 );
@@ -288,10 +288,11 @@ pub struct Attributes {
     pub rdev: u32,
     /// Increases with every change to the inode.
     pub version: u64,
-    /// Increases with every change to the file's data or size, but not on compaction.
-    /// For directories, see [`Self::quota`].
+    /// Increases with every change to the file's data or size, but not on compaction. Directories
+    /// use this field to store [`Self::quota`].
     pub data_version: u64,
-    /// A directory's parent (the root's is the root itself). For other kinds, see [`Self::quota`].
+    /// A directory's parent. The root is its own parent. Other inodes use this field to store
+    /// [`Self::quota`].
     pub parent: InodeId,
     /// Summary of which extended attributes exist.
     pub xattrs: XattrFlags,

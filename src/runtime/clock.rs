@@ -13,8 +13,8 @@ pub fn now() -> Time {
     nanoseconds(ClockId::CLOCK_BOOTTIME)
 }
 
-/// Total time that this machine has spent suspended since boot. `now` must be a fresh reading: the
-/// result is too small by the age of `now`, and never too large.
+/// Total time that this machine has spent suspended since boot. `now` must be a fresh reading,
+/// because any time that has passed since then is subtracted from the result.
 pub fn suspended(now: Time) -> Duration {
     now.since(nanoseconds(ClockId::CLOCK_MONOTONIC))
 }

@@ -69,8 +69,8 @@ pub mod log_filter {
             .split(',')
             .map(|text| text.split_at(text.find(['[', '=']).unwrap_or(text.len())))
             .collect();
-        // The last directive for a target wins. More specific directives therefore come later, and
-        // the original filter comes last.
+        // The last directive for a target wins, so emit more specific directives later and append
+        // the original filter at the end.
         directives.sort_by_key(|(target, _)| target.len());
         let mut translated = String::new();
         for (target, settings) in directives {

@@ -33,8 +33,8 @@ pub const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub enum Encryption {
     /// All traffic is encrypted.
     Secure,
-    /// Everything except chunk data is encrypted, including the chunk hashes. An attacker can read
-    /// file data but cannot modify it undetected.
+    /// Chunk data is sent in plaintext. Everything else is encrypted, including the chunk hashes,
+    /// so an attacker can read file data but cannot modify it undetected.
     Integrity,
 }
 

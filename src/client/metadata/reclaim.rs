@@ -1,9 +1,8 @@
-//! Reclaim after a leader change, as in NFSv4: the session resends the state that the old leader
-//! held only in memory, namely its open inodes and its read delegations
-//! ([`super::delegations::VOLATILE`]).
+//! Reclaim after a leader change, as in NFSv4. The session resends the state that the old leader
+//! did not replicate: its open inodes and its read delegations ([`super::delegations::VOLATILE`]).
 //!
-//! The state is sent in slices. If they do not all reach the leader of one term, the reclaim
-//! restarts. This module only builds the queries.
+//! The state is sent in slices, one per query. If the Raft term changes before the last slice is
+//! acknowledged, the reclaim restarts. This module only builds the queries.
 
 use std::collections::BTreeSet;
 

@@ -63,8 +63,8 @@ pub(crate) struct Revocations {
     /// Recalls in progress. Each stays here until the leader has replied to this client's
     /// `Request::Recalled`, or that request has failed.
     recalls: BTreeMap<(Term, u64), RevocationId>,
-    /// Recently completed recalls. If the leader repeats one, the session may unknowingly hold a
-    /// write delegation, because the reply that granted it was lost.
+    /// Recently completed recalls. If the leader repeats one, it may be waiting for a write
+    /// delegation that the session never learned of, because the reply that granted it was lost.
     completed: BTreeSet<(Term, u64)>,
     /// For each unacknowledged invalidation: the revocation waiting for it, and the delegation
     /// under which the kernel cached the data. There is no revocation if the delegation was already
@@ -182,8 +182,8 @@ impl Revocations {
         waited
     }
 
-    /// Returns the next step of a revocation. `skip_invalidations` injects the bug of not waiting
-    /// for the kernel cache.
+    /// Returns the next step of a revocation. Tests set `skip_invalidations` to inject a bug: the
+    /// revocation then does not wait for kernel cache invalidations.
     pub(crate) fn next(&mut self, id: RevocationId, skip_invalidations: bool) -> Next {
         let Some(revocation) = self.in_progress.get_mut(&id) else { return Next::Wait };
         if !revocation.invalidations.is_empty() && !skip_invalidations {
@@ -213,9 +213,9 @@ impl Revocations {
                 self.recalls.remove(&(term, number));
                 self.completed.insert((term, number));
                 if self.completed.len() > limits::CLIENT_RECALLS_MAX {
-                    // Forget the oldest recall. If the leader repeats it, the client treats it as
-                    // new and recognizes only the next repetition, which merely delays the return
-                    // of the delegation.
+                    // Forget the oldest recall. If the leader repeats it, the first repetition
+                    // looks like a new recall and the second is recognized. That only delays the
+                    // return of the delegation.
                     self.completed.pop_first();
                 }
                 Vec::new()

@@ -7,9 +7,9 @@
 //! When other operations need numbers, the session cancels the slow one by sending `Op::nothing`
 //! under the same number. The cluster executes whichever reaches the log first, and the reply shows
 //! which. If the operation won, the session fetches its outcome. If the no-op won, the operation
-//! can never run under that number, and the session resends it under a new one. The cost is that it
-//! loses its place in the queue. If more than 512 operations of a session are slow, the rest may
-//! still be blocked.
+//! can never run under that number. The session then resends it under a new number, and it loses
+//! its place in the leader's queue. Nothing is canceled while more than half of the window is
+//! outstanding.
 //!
 //! Two other cases use cancellation:
 //!

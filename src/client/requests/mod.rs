@@ -94,7 +94,7 @@ pub(crate) enum RequestPurpose {
     Existence(InodeId),
     /// Reserves space for buffered writes.
     Reservation,
-    /// Returns or requests credit in this quota.
+    /// Returns or requests credit: the part of this quota that the session may spend locally.
     Credit(InodeId),
     /// A no-op. Once it is applied, the cluster refuses all operations that the client abandoned
     /// earlier.
@@ -133,8 +133,7 @@ pub(crate) struct Completed {
     pub(crate) is_uncertain: bool,
     /// The operation's write set, if the session caches metadata.
     pub(crate) write_set: Option<WriteSet>,
-    /// The operation's number, and the number below which the cluster refuses all operations once
-    /// this one is in the log.
+    /// The operation's request number and its [`Pending::refused_below`].
     pub(crate) number: Option<(RequestNumber, RequestNumber)>,
 }
 
@@ -155,9 +154,9 @@ struct Pending {
     number: Option<RequestNumber>,
     /// Whether the operation is being canceled; see [`cancel`].
     is_canceling: bool,
-    /// Once any attempt is in the log, the cluster refuses all operations below this number. This
-    /// is the `answered_below` value sent with the first attempt; later attempts never send a lower
-    /// one.
+    /// The `answered_below` value sent with the first attempt. Later attempts never send a lower
+    /// one. So once any attempt is in the log, the cluster refuses all operations below this
+    /// number.
     refused_below: RequestNumber,
     write_set: Option<WriteSet>,
     /// The current attempt, and when it was sent.
@@ -192,7 +191,7 @@ pub(crate) struct Requests {
     pub(crate) committing_recalls: Vec<u64>,
     /// Configured nodes whose probes have failed.
     probes_failed: BTreeSet<Address>,
-    /// Why one of those nodes refused this client.
+    /// The reason, if one of those nodes refused this client's secret or protocol version.
     refusal: Option<Status>,
     /// The newest epoch that any node has mentioned.
     latest_epoch: Epoch,
@@ -788,8 +787,8 @@ impl Pending {
         )
     }
 
-    /// Whether `Busy` may be returned to the caller, which then compacts the slot (the affected 1
-    /// MiB of the file) and retries under a new request number.
+    /// Whether `Busy` may be returned to the caller. The caller then compacts the affected slot (a
+    /// 1 MiB section of the file) and retries under a new request number.
     ///
     /// `Busy` means either that the slot has too many extents or that the leader is overloaded. An
     /// overloaded leader replies `Busy` even to a retransmission of an operation that it has

@@ -265,8 +265,8 @@ impl Router {
     pub(super) fn on_foreign(&mut self, peer: &Peer, map: Option<&ClusterMap>) -> bool {
         self.foreign.insert(peer.address.clone());
         self.on_failure(peer, map);
-        // `candidates` lists each member with its node ID, and each address that is not foreign
-        // without an ID. If every candidate has an ID, all addresses are therefore foreign.
+        // `candidates` contains the members, which have node IDs, and the non-foreign addresses,
+        // which have none. So if every candidate has an ID, no non-foreign address is left.
         self.candidates(map).iter().all(|candidate| candidate.node.is_some())
     }
 
@@ -318,7 +318,7 @@ impl Router {
             members.sort_by_key(|member| is_not_voter(member));
             return members;
         }
-        // Shuffle per client, which also separates the nodes of a rack.
+        // Shuffle per client, so that consecutive attempts are unlikely to hit the same rack.
         members.sort_by_cached_key(|member| Random::new(self.seed ^ member.id.0).next());
         // Try the voters early: if there is a leader, most voters are alive, no matter how many
         // other nodes are down.

@@ -5,7 +5,7 @@
 //! small files. Commits are therefore batched as in Nagle's algorithm: while a request is in
 //! flight, new commits accumulate until its reply arrives or they fill a request. A commit that
 //! blocks a call or a delegation recall is sent immediately, along with any others that are ready.
-//! The exception is a flush of many files, which only needs the last of them to finish.
+//! Commits for a flush of many files are still batched, because only their total time matters.
 //!
 //! There is no timer, so a lone commit never waits, and a background commit waits at most one round
 //! trip. Each file succeeds or fails independently.

@@ -7,12 +7,13 @@
 //! if the client crashes.
 //!
 //! A write is buffered if the delegation's lease is valid, cluster space is reserved and memory is
-//! available. If only memory is lacking and the file is being committed, the write waits for that.
-//! Otherwise it is written through, after the file's earlier buffered writes.
-//! Write-throughs and `O_SYNC` writes are replicated and committed when they return. A buffered
-//! write is stamped with the current cluster time and its commit carries that time, so `mtime` does
-//! not change at commit. The stamp is later than the file's last change and than anything this
-//! session has changed or seen.
+//! available. If only memory is lacking and a commit of the file is in flight, the write waits for
+//! that commit to free some. Otherwise it is written through, after the file's earlier buffered
+//! writes. Write-throughs and `O_SYNC` writes are replicated and committed when they return.
+//!
+//! A buffered write is stamped with the current cluster time and its commit carries that time, so
+//! `mtime` does not change at commit. The timestamp is never earlier than the file's last change,
+//! and is later than anything this session has changed or seen.
 //!
 //! Dirty data is committed after one second, when four whole slots (1 MiB sections of a file) are
 //! dirty, on `fsync`, on a recall, and at the end of the session. Other operations that change,
@@ -20,10 +21,10 @@
 //! keeps its writes in order, but the next slots of a sequential writer are uploaded meanwhile.
 //! The last commit of an idle file also returns its delegation.
 //!
-//! Commits run as internal calls. Small segments share a chunk, and many files share a request (see
-//! [`commit_queue`]). A failed commit is retried. Data is lost only if the session or the
-//! delegation is lost, or if unreadable extents leave the slot unable to take more
-//! ([`Status::Damaged`]).
+//! Commits run as internal calls. Short dirty ranges share a chunk, and many files share a request
+//! (see [`commit_queue`]). A failed commit is retried. Data is lost only if the session or the
+//! delegation is lost, or if a slot is at its extent limit and cannot be compacted because its data
+//! is unreadable ([`Status::Damaged`]).
 
 mod commit_queue;
 mod credit;
@@ -112,7 +113,7 @@ pub(crate) struct Writeback {
     credits: Credits,
     /// Number of commits in progress.
     commits: usize,
-    /// Commits whose chunks are stored.
+    /// Commits whose chunks are uploaded, and which are waiting to be sent to the leader.
     pub(crate) commit_queue: CommitQueue,
     /// Files whose data is carried by a journal entry instead of a commit.
     in_journal: BTreeSet<InodeId>,
@@ -120,7 +121,7 @@ pub(crate) struct Writeback {
     dropped: Dropped,
     /// Files that lost buffered data, until a `Sync` call reports the loss.
     lost: BTreeMap<InodeId, Status>,
-    /// Full flushes that will fail on completion, because buffered data was lost meanwhile.
+    /// Flushes of all files that will fail on completion, because buffered data was lost meanwhile.
     failed_flushes: BTreeMap<CallId, Status>,
 }
 
@@ -165,8 +166,8 @@ impl Writeback {
 
     // --- writes
 
-    /// Buffers the write if possible, taking ownership of `bytes`. The data is copied if the buffer
-    /// is shared.
+    /// Buffers the write if possible, taking ownership of `bytes`. The data is copied if `bytes`
+    /// shares its allocation.
     pub(crate) fn admit(
         &mut self,
         cluster: &mut Cluster,
@@ -234,7 +235,8 @@ impl Writeback {
         same_file.into_iter().chain(others).find_map(newest)
     }
 
-    /// Reserves space for a blocked write. Refuses unless memory mappings are being written.
+    /// Reserves space for a blocked write, so that it can wait for the buffer. Returns `Refused`
+    /// unless the session has recently been writing through memory mappings.
     pub(crate) fn reserve_for(
         &mut self,
         cluster: &mut Cluster,
@@ -254,8 +256,8 @@ impl Writeback {
         if charge <= self.reservation.inherited { ReserveOutcome::Reserved } else { outcome }
     }
 
-    /// Sets aside the space that [`Self::free_mapped`] handed to a write that has to wait.
-    /// Otherwise another call could take the space, and the mapped data would be lost.
+    /// Sets aside the space that a write inherited from [`Self::free_mapped`] while that write
+    /// waits. Otherwise another call could take the space, and the mapped data would be lost.
     pub(crate) fn keep_space(&mut self, call: CallId, at: WriteAt, length: usize) {
         let inherited = std::mem::take(&mut self.reservation.inherited);
         if inherited > 0 {
@@ -287,7 +289,7 @@ impl Writeback {
         self.dirty.charge() + cluster.requests.journal.charge() + self.reservation.charge()
     }
 
-    /// Reserves space for `bytes` more of stores through memory mappings.
+    /// Reserves space for another `bytes` of data written through memory mappings.
     pub(crate) fn reserve_mapped(&mut self, cluster: &mut Cluster, bytes: u64) -> ReserveOutcome {
         let outcome = self.reserve(cluster, reservation::mapped_charge(bytes));
         if outcome == ReserveOutcome::Reserved {
@@ -420,7 +422,8 @@ impl Writeback {
         self.credits.announce(cluster, &self.dirty, ino);
     }
 
-    /// Spends credit on the journal entry that is about to be appended.
+    /// Spends quota credit on the journal entry that is about to be appended. Credit is the part of
+    /// a quota that this session may use without asking the leader.
     pub(crate) fn spend_on_entry(
         &mut self,
         cluster: &mut Cluster,
@@ -596,7 +599,7 @@ impl Writeback {
         self.dirty.failure(self.waits.files_of(call))
     }
 
-    /// Whether a file that the call waits for is being committed, and no such commit has failed.
+    /// Whether any file that the call waits for is being committed, and none has a commit error.
     pub(crate) fn is_committing_for(&self, call: CallId) -> bool {
         self.failure_for(call).is_none()
             && self.waits.files_of(call).any(|ino| self.dirty.is_committing(ino))

@@ -228,7 +228,7 @@ mod tests {
         assert_eq!(reservation.reserve(NOW, 80), (ReserveOutcome::Requested, Some(80)));
     }
 
-    /// A full cluster grants no more than what the commits have left.
+    /// Commits have used most of the reservation, and a full cluster will not top it up.
     #[test]
     fn shrink_request_does_not_count_as_granted() {
         let mut reservation = Reservation { is_mapped: true, ..Reservation::default() };

@@ -24,7 +24,8 @@ pub(crate) enum WaitPurpose {
     /// Like `Clean`, for a write to this file. It waits for other files only because committing
     /// them frees surplus reserved space.
     Write(InodeId),
-    /// The call is a write that found the buffer full. Any committed part of its file resumes it.
+    /// The call is a write that found the buffer full. It resumes as soon as any part of its file
+    /// is committed.
     Memory,
     /// The call reads the file or its attributes. It waits for a commit that may already have given
     /// up the write delegation, in which case another session may have changed the file.
@@ -135,7 +136,8 @@ impl Waits {
         calls
     }
 
-    /// Whether a call waits for the file, other than a flush that has many files left.
+    /// Whether the file's commit should skip batching because a call waits for it. A flush that
+    /// still waits for many files does not count.
     pub(crate) fn is_urgent(&self, ino: InodeId) -> bool {
         self.calls_waiting_for(ino).any(|call| {
             !self.is_flush(call) || self.calls[&call].files.len() < BULK_FLUSH_FILES_MIN

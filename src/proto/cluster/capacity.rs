@@ -8,10 +8,10 @@
 //! available only once it is reclaimed; a write that needs it earlier is told to retry.
 //!
 //! The capacity is the amount of data that still fits after losing the largest node, so one node's
-//! worth of space is reserved for repair. There is one exception, because a small node joining two
-//! large ones must not shrink the capacity: nodes with 64, 64 and 16 GiB store 64 GiB with two
-//! replicas. If a large node then fails with more than 16 GiB in use, no data is lost, but chunks
-//! stay under-replicated and writes fail until it returns.
+//! worth of space is reserved for repair. The reserve is smaller if a joining node would otherwise
+//! shrink the capacity. For example, two 64 GiB nodes store 64 GiB with two replicas, and still do
+//! after a 16 GiB node joins. If a large node then fails with more than 16 GiB in use, no data is
+//! lost, but chunks stay under-replicated and writes fail until the node returns.
 //!
 //! While a node is down, the cluster draws on the reserve and keeps its capacity, up to what the
 //! remaining nodes can hold ([`NodeCapacities::physical_capacity`]).

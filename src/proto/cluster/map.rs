@@ -136,8 +136,8 @@ pub fn voters_wanted(nodes: usize) -> usize {
     }
 }
 
-/// Like [`voters_wanted`], given the number of eligible nodes and how many are large. Small nodes
-/// vote only to reach three voters, because the namespace must fit on a quorum.
+/// Like [`voters_wanted`], for `eligible` nodes of which `large` are preferred voters. Smaller
+/// nodes are used only to reach three voters, because the namespace must fit on a quorum.
 pub fn voters_wanted_of(eligible: usize, large: usize) -> usize {
     voters_wanted(eligible).min(voters_wanted(large).max(limits::VOTERS))
 }
@@ -227,8 +227,9 @@ impl ClusterMap {
         if prefers_three { limits::VOTERS } else { limits::VOTERS_MAX }
     }
 
-    /// Returns the member that probes `node`: its nearest successor in the ID ring that is in
-    /// another zone, so that probes cross the network. Falls back to the direct successor.
+    /// Returns the member that probes `node` for slowness. With the members arranged in a ring by
+    /// ID, this is the nearest live successor in another zone, so that probes cross the network.
+    /// Falls back to the next live member.
     pub fn monitor_of(&self, node: NodeId) -> Option<NodeId> {
         let index = self.members.binary_search_by_key(&node, |member| member.id).ok()?;
         let ring = self.members[index + 1..].iter().chain(&self.members[..index]);

@@ -270,7 +270,8 @@ fn negative_log2<const N: usize>(words: [u64; N]) -> [u64; N] {
     // word / 2^64 = mantissa * 2^(-zeros - 1), mantissa in [1, 2) with 63 fractional bits.
     let mut mantissas = words.map(|word| word << word.leading_zeros());
     let mut fractions = [0_u64; N];
-    // Squaring doubles the logarithm, so it moves the next bit of the fraction before the point.
+    // Squaring the mantissa doubles its logarithm, which shifts the logarithm's next fractional bit
+    // into the integer part.
     for _ in 0..FRACTION_BITS {
         for (mantissa, fraction) in mantissas.iter_mut().zip(&mut fractions) {
             let square = u128::from(*mantissa) * u128::from(*mantissa);

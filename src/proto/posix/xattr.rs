@@ -68,7 +68,8 @@ impl XattrFlags {
     /// Inode flag: the directory's contents count toward a quota.
     pub const LIMITED: XattrFlags = XattrFlags(64);
     /// Inode flag: the inode is part of a snapshot, and therefore read-only. A cached copy of this
-    /// flag can be stale, because promoting a snapshot recalls no delegations inside it.
+    /// flag can be stale: moving a snapshot out of `.snap` makes it writable without recalling the
+    /// delegations on its inodes.
     pub const IN_SNAPSHOT: XattrFlags = XattrFlags(128);
 
     /// The flags that an attribute with this name sets.

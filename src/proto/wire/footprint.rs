@@ -73,8 +73,8 @@ impl<'a> Footprint<'a> {
 }
 
 impl Op {
-    /// The inode whose `.snap`, if it has one, takes over its owner and permissions as a side
-    /// effect of this operation.
+    /// The inode whose owner and permissions this operation also copies to its `.snap`
+    /// subdirectory, if there is one.
     pub fn updates_snap_dir_of(&self) -> Option<InodeId> {
         match self {
             Op::SetAttributes { ino, set, .. } => {

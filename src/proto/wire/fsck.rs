@@ -71,8 +71,8 @@ pub enum Check {
     /// Lists the chunks recorded on a node, after the given hash. Data nodes send this to the
     /// leader, which returns them as [`Checked::Missing`].
     RecordedOn(Needs<16, (NodeId, Option<ChunkHash>)>),
-    /// Like `Names`, with the same arguments and reply, but includes the entries that forks and
-    /// snapshots share. Those point to the frozen inodes that back them.
+    /// Like `Names`, with the same arguments and reply, but includes the directory entries that
+    /// forks and snapshots share. Such an entry points to the shared, immutable inode.
     VisibleNames(Needs<24, (Option<EntryKey>, Vec<InodeId>)>),
 }
 

@@ -4,9 +4,9 @@
 //! the connection, so that the dialer can tell why.
 //!
 //! The Hello format is frozen, because every release must be able to read it. The protocol level
-//! therefore travels in fields that first-level releases set to 0 and ignore: the frame's request
-//! ID for the dialer, and the token for the acceptor. With a secret, both are encrypted, so an
-//! attacker cannot make the two ends disagree about the level.
+//! therefore travels in fields that the oldest releases set to 0 and ignore. The dialer uses the
+//! frame's request ID, and the acceptor uses the token. With a secret, both fields are encrypted,
+//! so an attacker cannot make the two ends disagree about the level.
 
 use std::fmt;
 

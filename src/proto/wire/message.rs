@@ -188,7 +188,8 @@ pub enum Request {
     Activity,
 
     // --- control lane: leader to data nodes
-    /// Lists replicas that the log records on the receiver, which reports any that it lacks.
+    /// Lists replicas that the receiver should hold according to the log. The receiver reports any
+    /// that it lacks.
     Keep(Needs<16, Vec<HeldReplica>>),
     /// Tells the receiver to fetch and announce these replicas. It may already have them.
     Copy(Needs<16, Vec<ReplicationOrder>>),
@@ -196,8 +197,9 @@ pub enum Request {
     // --- detection of slow nodes
     /// Node to node, on the bulk lane: echoes the payload.
     Probe(Needs<23, ()>),
-    /// From a client: this node seems slow, so the receiver should probe it. From a node to the
-    /// leader: probes have confirmed that it is slow.
+    /// Reports a slow node. From a client, this is a suspicion that the receiver should check by
+    /// probing the node. From a node to the leader, it means that probes have confirmed the
+    /// problem.
     SlowNode(Needs<23, NodeId>),
 }
 
@@ -273,8 +275,9 @@ pub enum Response {
         epoch: Epoch,
         /// The current cluster time.
         time: Timestamp,
-        /// The generation of the session's `READ` and `NAMES` delegations. Each term starts at 1,
-        /// which includes reclaimed delegations. An increase invalidates all earlier delegations.
+        /// The generation of the session's `READ` and `NAMES` delegations. It restarts at 1 in each
+        /// term, and delegations reclaimed after a leader change belong to generation 1. An
+        /// increase invalidates all earlier delegations.
         ///
         /// 0 means that the client must not extend its lease: the leader is still waiting for a
         /// `Query::Reclaim` or an overdue recall, or the lease had already expired.

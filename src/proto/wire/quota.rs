@@ -7,7 +7,8 @@ use crate::types::{Attributes, FileKind, InodeId};
 
 /// First protocol level with quota credit.
 pub const CREDIT_SINCE: Level = Level::new(24);
-/// Identifies the quota of a file that is linked under several. It never has credit.
+/// Placeholder quota ID for a file that has hard links under several quotas. No credit is ever
+/// granted for this ID.
 pub const SEVERAL_QUOTAS: InodeId = InodeId(u64::MAX);
 /// Maximum number of quotas in which one session holds credit.
 pub const SESSION_CREDITS_MAX: usize = 1024;
@@ -50,14 +51,16 @@ impl QuotaUsage {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdjustCredit {
     pub quota: InodeId,
-    /// The credit that is unspent, or spent on unflushed changes. The rest is returned.
+    /// The credit that the session keeps: what is unspent, plus what it has spent on unflushed
+    /// changes. The rest is returned.
     pub keep: QuotaUsage,
     /// The additional credit wanted. The reply says how much of it was granted.
     pub more: QuotaUsage,
 }
 
-/// Applications construct `Attributes`, so it cannot gain a field. The quota is therefore stored in
-/// a field that the inode's type does not use.
+/// Adding a field to `Attributes` would break applications that construct it. The quota is
+/// therefore stored in a spare field: `data_version` for directories, and `parent` for other
+/// inodes.
 impl Attributes {
     /// The quota that applies to this file, or to this directory's contents. Reported from protocol
     /// level 24. A cached value is current only under a write delegation.
@@ -84,7 +87,7 @@ pub struct QuotaLimits {
     pub files: Option<u64>,
 }
 
-/// The settings of a quota, which forks, snapshots and saves keep.
+/// The settings of a quota. Forks, snapshots and `dfs save` preserve them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QuotaPolicy {
     pub limits: QuotaLimits,

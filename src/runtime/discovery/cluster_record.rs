@@ -141,8 +141,8 @@ fn is_own_dfs_process(process: &Path) -> bool {
         && shares("mnt")
 }
 
-/// Whether our parent shell has just forked a child that has not called exec yet. In `dfs-node &
-/// dfs put`, that child may become the node.
+/// Whether our parent shell has just forked a child that has not called exec yet. In
+/// `dfs-node & dfs put`, that child may become the node.
 fn is_shell_spawning() -> bool {
     let shell = std::os::unix::process::parent_id();
     let process = |id: u32| PathBuf::from(format!("/proc/{id}"));

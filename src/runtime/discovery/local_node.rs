@@ -160,8 +160,8 @@ pub fn opaque_root_mount() -> Option<String> {
         .map(|(point, _)| point.display().to_string())
 }
 
-/// Returns the default seed nodes and secret file. Values given by the user take precedence, then
-/// the user's private node, the system-wide node, and the default port.
+/// Returns the default seed nodes and secret file. In order of precedence: the values given by the
+/// user, the node on the user's private Unix socket, the system-wide node, and the default port.
 pub fn find(nodes: Vec<Address>, secret: Option<PathBuf>) -> Seeds {
     if !nodes.is_empty() {
         return (nodes, secret);

@@ -6,8 +6,8 @@
 //! disconnected before it can consume many resources.
 //!
 //! Every queue is bounded so that no peer can starve the others. Without these limits, eight
-//! clients that never read their replies can slow all others to one call per second and make a 256
-//! MiB node use 642 MiB.
+//! clients that never read their replies can slow all others to one call per second and make a
+//! 256 MiB node use 642 MiB.
 //!
 //! - A node reads at most 64 KiB per iteration from a client's control connection, and stops while
 //!   1 MiB of replies is queued for that client. This backpressure also slows a client with very
@@ -75,8 +75,8 @@ const EVENTS_MAX: usize = 1024;
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 /// Maximum number of addresses whose last connect error is remembered.
 const DIAL_ERRORS_MAX: usize = 2 * limits::NODES_MAX;
-/// The clients' send queues and their partially received frames may each use 1/8 of the node's
-/// memory, within fixed bounds.
+/// All clients' send queues together may use 1/8 of the node's memory, within fixed bounds.
+/// Partially received client frames have a separate budget of the same size.
 const CLIENT_QUEUES_SHARE: u64 = 8;
 
 /// The side that is left waiting for a response if a message cannot be sent.

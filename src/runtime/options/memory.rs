@@ -45,7 +45,8 @@ fn machine_memory() -> Option<u64> {
         let line = text.lines().find(|line| line.starts_with("MemTotal:"))?;
         Some(line.split_whitespace().nth(1)?.parse::<u64>().ok()? * 1024)
     });
-    // dfs-node.service derives its own limit from the result, so that limit must not be an input.
+    // dfs-node.service computes its cgroup limit from this result. It sets this variable to exclude
+    // its own cgroup, which avoids a circular dependency.
     let skipped_levels = usize::from(std::env::var_os("DFS_IGNORE_UNIT_MEMORY_LIMIT").is_some());
     machine.into_iter().chain(cgroup_limit(skipped_levels, read)).min()
 }

@@ -57,10 +57,10 @@ pub(super) fn choose_dispositions(steps: &[Candidate]) -> Vec<Disposition> {
                 entries.push(index);
                 removed.extend(entry.removes.and_then(|ino| omittable.remove_entry(&ino)));
             }
-            // This journal entry is sent, so no inode that it mentions can be omitted. Nor can the
-            // parent of such an inode, but that needs no extra code: before the parent is removed,
-            // another journal entry must unlink or move the child. That entry is sent too, and it
-            // mentions the parent.
+            // This entry is sent, so no inode that it mentions can be omitted. The parent of such
+            // an inode must be kept too, which happens automatically: the parent cannot be removed
+            // until a later entry unlinks or moves the child. That later entry also ends up here,
+            // and it mentions the parent.
             None => entry.inos.iter().for_each(|ino| _ = omittable.remove(ino)),
         }
     }

@@ -1,13 +1,13 @@
 //! The journal: an ordered queue of metadata changes that this session has executed locally under a
 //! delegation and that the cluster has not yet acknowledged.
 //!
-//! Entries are flushed to the leader in batches, with one batch in flight at a
-//! time. They are numbered, so a retransmitted entry is applied only once.
+//! Entries are flushed to the leader in batches, with one batch in flight at a time. Entries are
+//! numbered, so a retransmitted one is applied only once.
 //!
 //! No request may overtake an entry that it depends on. The journal tracks the last entry for each
-//! inode, and requests on that inode are held back until it is applied. Only writeback commits are
-//! pipelined behind an unacknowledged batch: they carry the number of the entry, and the cluster
-//! checks that it has been applied.
+//! inode, and requests on that inode are held back until that entry is applied. Only commits of
+//! buffered writes are pipelined behind an unacknowledged batch. Each carries the number of the
+//! entry that it depends on, and the cluster checks that the entry has been applied.
 
 mod coalesce;
 
@@ -30,17 +30,18 @@ use super::write_set::WriteSet;
 
 /// First protocol level at which sessions allocate inode numbers in blocks.
 const BLOCKS_SINCE: Level = Level::new(14);
-/// First protocol level at which a session may swap its legacy inode number range for blocks.
+/// First protocol level at which a session may swap its legacy range of 2^32 inode numbers for
+/// blocks.
 const RANGES_END: Level = Level::new(16);
-/// A timestamp this far in the future means that cluster time was set back. While the session may
-/// make local changes, its estimate of cluster time never lags by this much.
+/// If the journal's clock is this far ahead of the estimated cluster time, cluster time must have
+/// been set back. The estimate itself never lags this much while local changes are allowed.
 const CLOCK_LEAD_MAX: Duration = Duration::from_secs(60);
 /// Initial and maximum size of an inode number block. Each block is four times the size of the
 /// last, so most sessions use few numbers and busy ones rarely ask for more.
 const BLOCK_MIN: u64 = 1 << 8;
 const BLOCK_MAX: u64 = 1 << 16;
-/// Delay before new entries are flushed, unless a request is waiting for them. Soon after a
-/// previous batch, the time is rounded up to [`limits::FLUSH_ALIGNMENT`].
+/// Delay before new entries are flushed, unless a request is waiting for them. If a batch was sent
+/// recently, the flush time is also rounded up to a multiple of [`limits::FLUSH_ALIGNMENT`].
 const BATCH_DELAY: Duration = Duration::from_millis(5);
 /// First protocol level at which batches omit short-lived inodes; see [`coalesce`].
 const COALESCING_SINCE: Level = Level::new(19);
@@ -141,8 +142,8 @@ struct UnflushedAttributes {
     set: SetAttributes,
     /// The file size set by an entry. Later writes are not committed until that entry is applied.
     size: Option<u64>,
-    /// The last entry reflected in `set` and `size`. Both are obsolete once it is applied, because
-    /// a later write may have changed the attributes.
+    /// The last entry reflected in `set` and `size`. Both fields are obsolete once that entry is
+    /// applied, because a later write may have changed the attributes.
     set_by: u64,
     /// When the inode was last linked, renamed or unlinked.
     ctime: Timestamp,
@@ -311,7 +312,8 @@ impl Journal {
         self.charge += charge;
         let is_holding = now < self.holds_until;
         // Some entries must not be held for coalescing. A removal or truncation frees space that
-        // other sessions may need. A referenced chunk is not repaired until its entry is applied.
+        // other sessions may need. If an entry references a chunk, the cluster does not replace
+        // lost replicas of that chunk until the entry is applied.
         let is_urgent = step.change.chunk().is_some()
             || removed.is_some_and(|removed| !removed.is_short_lived)
             || matches!(step.change, Change::SetAttributes { set, .. } if set.size.is_some());
@@ -437,8 +439,8 @@ impl Journal {
     /// stale reply. For example, a late lookup reply could restore a name that this session has
     /// since unlinked, and no recall would ever remove that name.
     ///
-    /// There is a second reason for a locally created directory. Whether the kernel may keep its
-    /// contents cached must depend only on the reply to the batch that creates the directory.
+    /// A locally created directory has a further constraint: only the reply to the batch that
+    /// creates it may decide whether the kernel keeps its contents cached.
     pub(super) fn withhold_grants(&self, grants: &mut Vec<Grant>) {
         grants.retain(|grant| !self.last.contains_key(&grant.ino));
     }

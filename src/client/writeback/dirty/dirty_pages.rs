@@ -37,7 +37,7 @@ impl DirtyPages {
         self.slots.range(first_slot..).map(within).sum()
     }
 
-    /// Counts the dirty pages among those from `first` to before `end`.
+    /// Counts the dirty pages in the page range `first..end`.
     pub(super) fn count_between(&self, first: u64, end: u64) -> u64 {
         let is_dirty = |page: &u64| {
             let slot = self.slots.get(&(page / PER_SLOT));

@@ -331,14 +331,15 @@ impl DirtyFiles {
         Some(taken)
     }
 
-    /// Whether the file's first waiting segment completes a slot beyond the in-flight data. False
-    /// once the file is due, so that an endless stream cannot hold back its other segments.
+    /// Whether a sequential writer's next segment can join the commit in flight; see
+    /// [`DirtyFile::next_in_stream`]. False once the file's next commit is due. Otherwise an
+    /// endless writer could extend the commit forever and starve the file's other segments.
     pub(crate) fn can_extend_commit(&self, now: Time, ino: InodeId) -> bool {
         let Some(dirty) = self.files.get(&ino) else { return false };
         now < dirty.due && dirty.failed.is_none() && dirty.next_in_stream().is_some()
     }
 
-    /// Appends such segments to the in-flight data, and returns them.
+    /// Moves a sequential writer's next segments into the commit in flight, and returns them.
     pub(crate) fn extend_commit(&mut self, ino: InodeId) -> Option<CommitData> {
         let dirty = self.files.get_mut(&ino)?;
         let known = dirty.in_flight.len();
@@ -653,8 +654,8 @@ impl DirtyFile {
         }
     }
 
-    /// The offset of the first waiting segment, if it lies beyond the in-flight data and ends at a
-    /// slot boundary.
+    /// The offset of the first segment that is not in flight, if it looks like a sequential write:
+    /// it lies beyond the in-flight data and ends at a slot boundary.
     fn next_in_stream(&self) -> Option<u64> {
         let (last_offset, last) = self.in_flight.last()?;
         let (&offset, bytes) = self.segments.first_key_value()?;
@@ -712,7 +713,8 @@ impl DirtyFile {
                 }
                 let mut segment = self.remove(start);
                 segment.truncate(from);
-                // A stream will fill this slot too. Growing by doubling would copy it once more.
+                // A sequential writer will probably fill this slot too. Allocate the whole slot now
+                // to avoid copying the segment as it grows.
                 if from + part.len() > segment.capacity() && self.follows_whole_slot(start) {
                     segment = with_slot_capacity(segment);
                 }
