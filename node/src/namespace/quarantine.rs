@@ -81,7 +81,8 @@ fn items_of(command: &Command) -> Vec<WorkItem> {
     }
 }
 
-/// The entry with only the items at these positions of [`items_of`].
+/// Returns a copy of the entry with only the selected items. `positions` are indexes into the
+/// result of [`items_of`].
 fn select(entry: &LogEntry, positions: &[usize]) -> LogEntry {
     fn pick<T: Clone>(all: &[T], positions: &[usize]) -> Vec<T> {
         positions.iter().map(|&index| all[index].clone()).collect()

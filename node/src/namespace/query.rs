@@ -180,7 +180,8 @@ impl Namespace {
         Ok(QueryReply::Extents { attributes, version, extents, chunks, truncated, compactable })
     }
 
-    /// Returns the layouts of the `files` with at most one slot, as many as fit into one reply.
+    /// Returns layouts for as many of the `files` as fit into one reply. Skips files that are
+    /// larger than one slot.
     fn layouts(&self, files: &[InodeId]) -> Vec<FileLayout> {
         let mut layouts = Vec::new();
         let mut extents_count = 0;
@@ -199,7 +200,8 @@ impl Namespace {
             {
                 break;
             }
-            // A larger file that needs compaction may have too much inline data for a prefetch.
+            // Skip a file that needs compaction, unless it is small. It may have too much inline
+            // data to prefetch.
             let is_short =
                 file.size <= limits::SMALL_FILE_BYTES_MAX || layout.compactable.is_empty();
             if !truncated && is_short {
@@ -216,7 +218,7 @@ impl Namespace {
     fn layout(&self, ino: InodeId, file: &File, range: ByteRange) -> (Layout, bool) {
         let (mut layout, truncated) = self.collect_layout(ino, file, range);
         if self.store.shared(ino).is_some() {
-            // Compacting a file that a fork shares would only unshare it.
+            // A fork (copy-on-write clone) shares this file. Compaction would only force a copy.
             layout.compactable.clear();
         }
         layout.chunks.sort_by_key(|location| location.hash);

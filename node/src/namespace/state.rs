@@ -33,7 +33,8 @@ const INODE_BYTES_TYPICAL: u64 = 512;
 /// Maximum lead of a client's timestamp over cluster time. A client that synchronized its clock in
 /// a recent lease renewal is never this far ahead.
 const AHEAD_MAX: Duration = Duration::from_secs(60);
-/// From this level, metadata that grows as a side effect has the limits in `headroom.rs`.
+/// From this protocol level on, the memory limits in `headroom.rs` apply to copy-on-write in forks
+/// and to cached subtree totals.
 pub(super) const HEADROOM_SINCE: Level = Level::new(24);
 
 /// The replicated state outside the tables. It is small, and forms one row of a Raft snapshot.
@@ -59,8 +60,8 @@ pub(super) struct Header {
     pub(super) died_while_leaving: BTreeSet<NodeId>,
     /// The clusters that this one was recovered from, oldest first.
     pub(super) lineage: VecDeque<ClusterId>,
-    /// Counter for frozen inodes (the immutable inodes that forks share), which have their own
-    /// number space.
+    /// Counter for frozen inodes (the immutable inodes that copy-on-write forks share), which have
+    /// their own number space.
     pub(super) last_frozen: Since<16, u64>,
     /// The highest replication factor that any directory has ever set.
     pub(super) replicas_max: Since<16, Replicas>,
@@ -350,7 +351,8 @@ impl Namespace {
         self.store.orphans_after(after)
     }
 
-    /// Work for `Command::Trim`: files with truncated slots, and expired frozen images.
+    /// Work for `Command::Trim`: files with truncated slots, and cached directory images that no
+    /// fork has needed recently.
     pub fn truncations_pending(&self) -> impl Iterator<Item = InodeId> {
         self.store.truncations().chain(self.expired_images())
     }

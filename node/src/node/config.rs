@@ -7,7 +7,8 @@ use dfs_proto::limits;
 use dfs_proto::types::{Address, NodeId};
 
 /// The leader's next heartbeat normally arrives within this time. An idle node runs its periodic
-/// work on each heartbeat, or after this time at the latest, so one wakeup serves both.
+/// work on each heartbeat, which saves a separate wakeup. If no heartbeat arrives, the work runs
+/// after this time.
 pub const HEARTBEAT_LATE: Duration = Duration::from_millis(300);
 
 /// [`HEARTBEAT_LATE`] for data nodes, which get heartbeats at half the usual rate unless repair is

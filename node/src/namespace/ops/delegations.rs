@@ -59,7 +59,7 @@ impl Namespace {
         if self.store.writer(ino).is_none()
             && self.can_delegate_individually(session, ino)
             && self.unshare_for_delegation(ino, &mut 0)
-// Unsharing may have activated a quota.
+// Check again: unsharing (copy-on-write) may activate a quota that a fork inherited.
 && self.quota_allows_delegation(session, ino)
         {
             self.grant_delegation(session, ino);
@@ -81,7 +81,7 @@ impl Namespace {
             if self.store.writer(ino).is_none()
                 && self.can_delegate(session, ino)
                 && self.unshare_for_delegation(ino, &mut spent)
-// Unsharing may have activated a quota.
+// Check again: unsharing (copy-on-write) may activate a quota that a fork inherited.
 && self.quota_allows_delegation(session, ino)
             {
                 self.grant_delegation(session, ino);
@@ -98,9 +98,9 @@ impl Namespace {
         OpReply::Committed { outcomes, attributes }
     }
 
-    /// Records a delegation on an existing inode. For a directory, first removes an unused `.snap`.
-    /// Listings omit `.snap`, so the holder would consider the name free and might create it
-    /// locally.
+    /// Records a delegation on an existing inode. For a directory, first removes its unused `.snap`
+    /// (snapshot directory). Listings omit `.snap`, so the holder would consider the name free and
+    /// might create it locally.
     fn grant_delegation(&mut self, session: SessionId, ino: InodeId) {
         self.remove_snap_dir(ino, self.header.time);
         self.store.put_writer(ino, Some(session));
@@ -128,8 +128,9 @@ impl Namespace {
         numbers: u32,
     ) -> Result<OpReply, Status> {
         let current_bytes = self.reserved(session);
-        // Keep twice the overwrite headroom unreserved: half for overwrites, and half for new
-        // directory entries, which some sessions create without a reservation.
+        // The overwrite headroom is the space that a full cluster holds back for overwrites. Leave
+        // twice that amount unreserved, because some sessions also create directory entries without
+        // a reservation.
         let headroom = 2 * dfs_proto::cluster::capacity::overwrite_headroom(self.capacity());
         let more =
             self.check_namespace_limit().map_or(0, |()| self.spare().saturating_sub(headroom));
@@ -176,8 +177,8 @@ impl Namespace {
     }
 
     /// Whether the inode may be delegated to the session. A directory with a default ACL is never
-    /// delegated. Nor is a directory that keeps its `.snap`: listings omit the snapshots, so the
-    /// holder could mistake the directory for empty and remove it.
+    /// delegated. Nor is a directory whose `.snap` has held snapshots: listings omit `.snap`, so
+    /// the holder could mistake the directory for empty and remove it.
     fn can_delegate(&self, session: SessionId, ino: InodeId) -> bool {
         let is_suitable = |inode: &Inode| {
             let inherits = inode.is_directory() && inode.xattrs.has(XattrFlags::DEFAULT_ACL);

@@ -36,8 +36,8 @@ pub(in crate::namespace) struct NewInode<'a> {
     pub gid: u32,
     pub exclusive: bool,
     /// If the create comes from a client's journal (see `journal.rs`), the bytes left in the
-    /// session's space reservation; otherwise 0. An inode that fits into them skips the space
-    /// check.
+    /// session's space reservation; otherwise 0. An inode that fits into the reservation skips the
+    /// space check.
     pub reserved: u64,
 }
 
@@ -69,8 +69,7 @@ impl Namespace {
         Ok((entry, inode))
     }
 
-    /// Updates a directory after a change of its entries. Returns the cookie for an entry that is
-    /// added.
+    /// Updates a directory after its entries changed. Returns the readdir cookie for a new entry.
     pub(in crate::namespace) fn update_directory(
         &mut self,
         directory: InodeId,
@@ -94,9 +93,9 @@ impl Namespace {
     /// Decrements the link count. A directory has a single name, so its count drops to 0.
     pub(in crate::namespace) fn remove_link(&mut self, ino: InodeId, now: Timestamp) {
         let mut orphan = false;
-        // Use `change_inode`, which does not invalidate the images (frozen copies) that directories
-        // cache for forks. Removing one link does not affect images that contain only the file's
-        // other links.
+        // Directories cache images (immutable copies) of themselves for copy-on-write forks. The
+        // images that contain only the file's other links stay valid, so use `change_inode`, which
+        // invalidates no images.
         self.store.change_inode(ino, |inode| {
             inode.version += 1;
             inode.ctime = now.into();

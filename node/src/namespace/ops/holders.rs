@@ -152,8 +152,9 @@ impl Namespace {
     }
 
     /// Like [`Namespace::verdicts`], for a remote node. If the node has an unrecorded replica that
-    /// is needed, the verdict is `Wanted` and carries the upload ID under which to announce it. A
-    /// data node, or a metadata node that is still catching up, cannot look that ID up locally.
+    /// is needed, the verdict is `Wanted`. The verdict carries the upload ID under which the node
+    /// must announce the replica. A data node, or a metadata node that is still catching up, cannot
+    /// look that ID up locally.
     pub fn verdicts_for(&mut self, node: NodeId, items: &[(ChunkHash, UploadId)]) -> Vec<Verdict> {
         let mut verdicts = self.verdicts(node, items);
         let map = &self.header.map;

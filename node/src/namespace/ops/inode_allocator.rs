@@ -139,9 +139,9 @@ impl Namespace {
         }
         let last = InodeId(self.header.last_inode);
         ranges.insert(last.0 >> 32, last);
-        // `precede` treats every range above the highest listed one as new, so list the newest
-        // range even if its session has ended. `u64::MAX` means that no inode in that range counts
-        // as new.
+        // `precede` treats all inodes above the highest listed range as created later, so list the
+        // newest range even if its session has ended. The mark `u64::MAX` makes every inode in that
+        // range count as created earlier.
         ranges.entry(u64::from(self.header.last_range)).or_insert(InodeId(u64::MAX));
         LastInodes { ranges, blocks }
     }

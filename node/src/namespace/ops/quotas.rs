@@ -29,8 +29,9 @@ use crate::namespace::tables::{Backref, DIRECTORIES_MAX, Frozen, Inode, OwnQuota
 
 /// First protocol level at which an unlinked file remembers its quota.
 const REMOVED_FILES_COUNT_SINCE: Level = Level::new(19);
-/// A quota with only a byte limit allows one entry per block, which is about the memory that an
-/// entry takes, and at least this many. Empty files could otherwise fill the cluster.
+/// A quota with only a byte limit also has an implied entry limit, because empty files could
+/// otherwise fill the cluster. It allows one entry per 512 bytes (about the memory that an entry
+/// takes), but never fewer entries than this.
 const IMPLIED_NAMES_MIN: u64 = 4096;
 /// The smallest possible growth.
 const MIN_GROWTH: QuotaUsage = QuotaUsage { names: 1, blocks: 1 };
@@ -41,13 +42,14 @@ impl Namespace {
     fn own_quota(&self, quota: InodeId) -> Option<OwnQuota> {
         let mut quota_state = self.store.own_quota(quota)?;
         if self.level() < CHARGES_SINCE {
-            // Only the blocks of unlinked files count at these levels.
+            // At these protocol levels, unlinked files count only toward the byte limit.
             quota_state.counted.names -= self.store.hidden_usage(quota).names;
         }
         Some(quota_state)
     }
 
-    /// What is left of the quota after setting `headroom` aside; `u64::MAX` where it has no limit.
+    /// What is left of the quota after setting `headroom` aside. A field without a limit is
+    /// `u64::MAX`.
     pub(super) fn quota_left(&self, quota: InodeId, headroom: QuotaUsage) -> QuotaUsage {
         let OwnQuota { limits, counted, .. } = self.own_quota(quota).unwrap_or_default();
         self.left_within(limits, counted.saturating_add(headroom))
@@ -68,13 +70,15 @@ impl Namespace {
         if self.quota_left(quota, self.headroom(quota)).covers(added) {
             return Ok(());
         }
-        // A holder of credit keeps its delegations up to the limit, and may have deleted files.
+        // The change may fit once the holders have flushed. Even a full quota may have room then: a
+        // session that uses quota credit keeps its delegations until the limit is reached, so it
+        // may have unflushed deletions.
         let may_fit = self.quota_left(quota, QuotaUsage::ZERO).covers(added)
             || self.store.quota_writers(quota).any(|session| self.uses_credit(session));
         Err(if may_fit { Status::QuotaInUse } else { Status::QuotaExceeded })
     }
 
-    /// Checks that the file may grow by `blocks`. Errors: `QuotaExceeded`.
+    /// Checks that the file may grow by `blocks`. Errors: see [`Self::check_quota`].
     pub(super) fn check_growth(&self, ino: InodeId, blocks: u64) -> Result<(), Status> {
         if blocks == 0 || !self.store.has_quotas() {
             return Ok(());
@@ -92,7 +96,7 @@ impl Namespace {
         })
     }
 
-    /// Checks that a new hard link fits into the quota. Errors: `QuotaExceeded`.
+    /// Checks that a new hard link fits into the quota. Errors: see [`Self::check_quota`].
     pub(in crate::namespace) fn check_link_quota(
         &self,
         ino: InodeId,
@@ -102,7 +106,7 @@ impl Namespace {
         if is_refused { Ok(()) } else { self.check_quota(to.parent, self.usage_of_link(ino)) }
     }
 
-    /// Checks whether a rename fits the quotas. Errors: `QuotaExceeded`.
+    /// Checks whether a rename fits the quotas. Errors: see [`Self::check_quota`].
     pub(in crate::namespace) fn check_rename_quota(
         &self,
         from: DirName,
@@ -120,7 +124,8 @@ impl Namespace {
         };
         let source = usage(from);
         let target = usage(to);
-        // A snapshot that leaves `.snap` may count against its new quota already.
+        // A snapshot that is moved out of `.snap` may already be charged to the destination's
+        // quota. Do not count it twice.
         let growth = |new: QuotaUsage, old, from: DirName, to: DirName| {
             let inode =
                 self.child(from.parent, from.name).and_then(|ino| self.store.directory(ino));
@@ -136,7 +141,8 @@ impl Namespace {
         }
     }
 
-    /// Checks that a fork of this frozen directory fits into its quota.
+    /// Checks that a fork (copy-on-write clone) fits into the quota that it will be charged to.
+    /// `frozen` is the immutable image of the fork's source.
     pub(in crate::namespace) fn check_fork_quota(
         &self,
         frozen: InodeId,
@@ -151,7 +157,8 @@ impl Namespace {
 
     /// Whether quotas allow a write delegation on the inode. The quota must have headroom for each
     /// holder, including this session. A file linked under two quotas is never delegated, because
-    /// only one of them would keep headroom for it. See also `DIRECTORIES_MAX`.
+    /// only one quota would keep headroom for the file. While any quota exists, a file linked in
+    /// more than `DIRECTORIES_MAX` directories is not delegated either.
     pub fn quota_allows_delegation(&self, session: SessionId, ino: InodeId) -> bool {
         if self.store.has_quotas() && self.store.directories_of(ino).nth(DIRECTORIES_MAX).is_some()
         {
@@ -345,7 +352,7 @@ impl Namespace {
         }
     }
 
-    /// Credits the quota before the inode is unlinked from `directory`.
+    /// Reduces the quota's usage before the inode is unlinked from `directory`.
     pub(super) fn credit_unlink(&mut self, directory: InodeId, ino: InodeId) {
         if let Some(quota) = self.store.quota_of(directory) {
             let lost = self.usage_of_link(ino);
@@ -466,9 +473,9 @@ impl Namespace {
         self.store.update_delegation_quota(ino);
     }
 
-    /// Measures a subtree before its removal, so that its quota can be credited immediately.
-    /// Errors: `Unfinished`, or `NotPermitted` if it cannot be measured and must be removed entry
-    /// by entry.
+    /// Measures a subtree before its removal, so that its usage can be subtracted from the quota
+    /// immediately. Errors: `Unfinished`, or `NotPermitted` if the subtree cannot be measured and
+    /// must be removed entry by entry.
     pub(in crate::namespace) fn prepare_removal(
         &mut self,
         parent: InodeId,

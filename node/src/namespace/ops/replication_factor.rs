@@ -62,9 +62,9 @@ impl Namespace {
     pub fn content_charge(&self, map: &ClusterMap) -> u64 {
         let usage = self.store.usage();
         let nodes = || map.storage_nodes().count() as u64;
-        // `chosen_bytes` have a per-directory factor. As in `Replicas::charge`, they are scaled
-        // relative to the default factor, but only if the number of storage nodes exceeds that
-        // default.
+        // `chosen_bytes` counts the data whose replication factor was set by a directory. As in
+        // `Replicas::charge`, its charge is scaled by that factor divided by the default factor.
+        // Scaling applies only if the number of storage nodes exceeds the default factor.
         if usage.chosen_bytes == 0 || nodes() <= map.replicas.into() {
             return usage.charged_bytes;
         }

@@ -158,9 +158,9 @@ impl Namespace {
         self.store.session(session).is_some_and(|session| session.may_commit_upload(counter))
     }
 
-    /// Called when a chunk loses its last reference. Remembers the upload under which it was
-    /// recorded, so that the session cannot commit that upload again: the holders are about to
-    /// delete it.
+    /// Called when a chunk loses its last reference. Remembers the upload under which the chunk was
+    /// recorded, so that the session cannot commit that upload again. The holders are about to
+    /// delete the data.
     pub(super) fn record_deleted_upload(&mut self, upload_id: UploadId) {
         if !self.may_commit_upload(upload_id) {
             return;

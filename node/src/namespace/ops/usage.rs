@@ -73,9 +73,9 @@ impl Namespace {
         if let Some(sums) = &sharing.sums {
             return Some(sums.totals).filter(|_| sums.is_finished);
         }
-        // An unchanged directory in a fork has the same totals as the frozen image that it shares.
-        // This shortcut does not work for the original directory, which may contain preallocated
-        // space that the image omits.
+        // An unchanged directory in a fork (copy-on-write clone) has the same totals as the
+        // immutable image that backs it. This shortcut does not work for the fork's source, which
+        // may contain preallocated space that the image omits.
         let frozen = self.store.directory(sharing.base).and_then(Inode::frozen)?;
         let is_unchanged =
             sharing.subtree_id == frozen.subtree_id && sharing.shared_entries == directory.entries;

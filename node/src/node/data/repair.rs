@@ -76,7 +76,8 @@ pub(crate) struct Repair {
     /// [`Self::on_snapshot`].
     snapshot_check_cursor: Option<Option<ChunkHash>>,
     progress: RepairRate,
-    /// Dead members that may hold the only replica of a chunk, and since when.
+    /// Dead members that may hold the only replica of a chunk, each with the time when this node
+    /// first noticed that.
     needed_since: BTreeMap<NodeId, Time>,
     /// The nodes that have received orders. Used only by an injected bug.
     ordered: BTreeSet<NodeId>,
@@ -437,9 +438,9 @@ impl Repair {
         self.planner.put_back(Task { hash, upload_id, length, holders, replicas });
     }
 
-    /// Called on a data node after an audit reply that reflects the log up to `index`. The leader
-    /// knew of all announcements logged by then, so their replicas no longer need protection from a
-    /// stale decision to delete them.
+    /// Called on a data node after an audit reply that reflects the log up to `index`. An announced
+    /// replica is protected from deletion until the leader knows of it. This call ends the
+    /// protection for the announcements logged up to `index`.
     pub fn on_audited(&mut self, index: u64) {
         self.announcements.on_applied(index);
     }

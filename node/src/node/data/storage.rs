@@ -84,8 +84,8 @@ pub(crate) struct Storage {
     costly_requests: u32,
 }
 
-/// Scheduling of audits and loss reports. For each of the two, `*_running` means that a request is
-/// in flight, and `*_after` is the earliest time for the next request.
+/// Scheduling of audits and loss reports. `*_running` means that a request is in flight, and
+/// `*_after` is the earliest time for the next request.
 #[derive(Debug, Default)]
 struct Reports {
     audit_running: bool,
@@ -310,7 +310,7 @@ impl Storage {
         if self.reports.audit_running || now < self.reports.audit_after {
             return;
         }
-        // The leader needs proof of leadership even to answer its own audit.
+        // The leader must confirm its leadership with a quorum even to answer its own audit.
         let can_read = metadata.group.as_ref().is_some_and(|group| group.can_read(now, now));
         if leader == io.id && !can_read {
             return self.on_audit_failed(now);
@@ -407,8 +407,8 @@ impl Storage {
         self.on_loss_reply();
     }
 
-    /// Called on the reply to a loss report. The replicas stay listed until the entry is applied
-    /// here, because the reply may belong to an earlier, shorter report.
+    /// Called on the reply to a loss report. The replicas stay on the lost list until this node
+    /// applies the report's log entry, because the reply may belong to an earlier, shorter report.
     pub fn on_loss_reply(&mut self) {
         self.reports.lost_running = false;
     }
@@ -538,9 +538,9 @@ impl Storage {
     /// Reconciles the store with an applied command. Verifies its chunk claims, and reports missing
     /// replicas that the command records on this node.
     ///
-    /// Committed uploads are no longer charged to their session. Duplicate uploads of the same data
-    /// stay charged as long as an operation may refer to them, because they pin the data even if
-    /// the file is deleted.
+    /// An upload's memory is charged to its session until the upload is committed. A duplicate
+    /// upload of the same data stays charged as long as an operation may refer to it, because the
+    /// duplicate pins the data even if the file is deleted.
     ///
     /// `before` is the result of [`oldest_open_upload`] before the command was applied.
     pub fn on_applied(

@@ -124,7 +124,7 @@ impl Node {
         self.storage.on_bulk_request(&mut self.io, &self.metadata, reply_to, request, payload);
     }
 
-    /// Reads that only a leader may answer, once its leadership is proven.
+    /// Handles a read that only the leader may answer, after a quorum confirms its leadership.
     fn on_read(&mut self, reply_to: ReplyTo, read: Read) {
         match &mut self.leading {
             Some(leader) => leader.on_read(&mut self.io, &self.metadata, reply_to, read),

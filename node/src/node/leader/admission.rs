@@ -186,9 +186,9 @@ impl Admission {
             self.caching.queue.wait_for_log(id);
             return Decision::Wait;
         }
-        // When applied, a duplicate returns its earlier result and an operation of an unknown
-        // session is rejected, so neither has to wait. But if a pending log entry opens the
-        // session, the operation will execute and must wait for recalls like any other.
+        // Two kinds of operation change nothing when applied, so they need not wait: duplicates,
+        // which return their earlier result, and operations of unknown sessions, which are
+        // rejected. A session is not unknown if a pending log entry opens it.
         let namespace = &metadata.namespace;
         let is_unknown =
             namespace.session(id.session).is_none() && !metadata.is_opening(id.session);
@@ -223,10 +223,10 @@ impl Admission {
             if nonempty.is_some_and(|ino| !self.caching.queue.is_changing(ino)) {
                 return Decision::Propose;
             }
-            // Deny a request for write delegations before registering its lock set. The queue
-            // tracks one pending request per inode, so this request would displace the request of
-            // the session that is about to get the delegation. Conflicting operations would then
-            // not wait for that session.
+            // If a request for write delegations must be denied, do so before registering its lock
+            // set. The queue tracks one pending request per inode, so registering would displace
+            // the request of the session that is about to get the delegation. Conflicting
+            // operations would then not wait for that session.
             let is_refused = |ino: &InodeId| {
                 self.is_in_use(io, namespace, id.session, *ino)
                     || level < KNOWS_OPEN_FILES

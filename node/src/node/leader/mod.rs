@@ -331,7 +331,7 @@ impl Leader {
         self.admission.admit(io, metadata, reply_to, command);
     }
 
-    /// Queues a read until leadership is proven.
+    /// Queues a read until a quorum confirms that this node is still the leader.
     pub fn on_read(
         &mut self,
         io: &mut Io,
@@ -573,15 +573,17 @@ impl Leader {
                 let may_be_open = is_recalled || caching.delegations.may_be_open(ino);
                 let namespace = &metadata.namespace;
                 let has_grace_period = self.orphans.on_orphaned(now, namespace, ino, may_be_open);
-                // Only the root of a removed subtree gets a grace period, or a deep subtree would
-                // stay for minutes. The root gets none either if a client is waiting.
+                // Of the directories in a removed subtree, only the root gets a grace period. With
+                // a period per level, freeing a deep subtree would take minutes. The root gets no
+                // grace period either if the reply to the removal waits for garbage collection.
                 if namespace.is_directory(ino)
                     && (by.is_none() || self.removals.on_removed(now, namespace, ino))
                 {
                     self.orphans.cancel_grace(ino);
                     metadata.tasks.run_round_at(now);
                 }
-                // Propose this before the unlink is answered, so that it precedes the next write.
+                // Charge an open, unlinked file to its quota. Propose the charge before replying to
+                // the unlink, so that it precedes the client's next write in the log.
                 if gc::orphans::needs_charge(namespace, open_files, ino) {
                     _ = metadata.propose(io, Command::ChargeOrphans(Needs(vec![ino])));
                 }

@@ -59,7 +59,8 @@ impl Admission {
         if items.is_empty() {
             return Err(Status::QuotaExceeded);
         }
-        // A subtree operation blocks other operations, which these recalls may be waiting for.
+        // A subtree operation must not wait here: it blocks other operations, and the recalls may
+        // depend on those. Start the recalls and have the client retry.
         if self.caching.queue.subtrees.is_pending(id) {
             quotas
                 .into_iter()

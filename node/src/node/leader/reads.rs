@@ -96,7 +96,8 @@ pub struct Reads {
     pending: VecDeque<PendingRead>,
     /// Arrival time of the last read that triggered an immediate leadership confirmation.
     confirming: Time,
-    /// Reads with proof, keyed by round-robin round and arrival. Each link gets one read per round.
+    /// Reads whose proof of leadership has arrived, keyed by (round, arrival order). Each link gets
+    /// one read per round.
     proven: BTreeMap<(u64, u64), PendingRead>,
     /// The round of the newest read of each link in `proven`.
     rounds: BTreeMap<LinkId, u64>,

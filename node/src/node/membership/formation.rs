@@ -298,7 +298,7 @@ impl Formation {
         }
     }
 
-    /// Returns the number of the round.
+    /// Starts a survey round and returns its number.
     fn begin_round(&mut self, now: Time, asked: BTreeSet<Address>) -> u64 {
         self.rounds += 1;
         self.round =

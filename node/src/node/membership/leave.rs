@@ -46,7 +46,7 @@ pub(crate) struct DrainTimeout {
 }
 
 impl DrainTimeout {
-    /// Extends the timeout if the number of sole replicas has decreased.
+    /// Extends the timeout if fewer chunks than before have their only replica on this node.
     fn on_counted(&mut self, now: Time, only_here: Option<u64>) {
         let Some(count) = only_here else { return };
         if self.only_here.replace(count).is_some_and(|before| count < before) {
@@ -285,8 +285,9 @@ impl Leaving {
         if let Some(member) = own.filter(|_| !io.live_peers().is_empty()) {
             let member = Member { state: MemberState::Leaving, ..member.clone() };
             let _ = metadata.propose(io, Command::SetMember(member));
-            // Lead until the next try. A transfer would delay the leave requests of the other nodes
-            // on this host, and they would take this node's data meanwhile.
+            // Stay the leader until the next attempt. Other nodes on this host may be stopping too.
+            // A leadership transfer would delay their leave requests, and this node's data would be
+            // copied to them meanwhile.
             if has_siblings {
                 return;
             }
@@ -500,8 +501,8 @@ pub(crate) fn check_removable(
 }
 
 /// Whether other nodes still have to copy chunks from `node`. They may have space even in a full
-/// cluster, which reserves one node's worth for repair. If they have no space, `node` stays until
-/// space is freed or its drain times out.
+/// cluster, because one node's worth of memory is reserved for repair. If they have no space,
+/// `node` stays until space is freed or its drain times out.
 fn is_data_moving(io: &Io, metadata: &MetadataStore, node: NodeId) -> bool {
     !io.has_injected_bug(InjectedBug::DrainLeavesEarly)
         && metadata.namespace.chunks_on(node) > 0

@@ -35,7 +35,7 @@ const LEADER_INTERVAL: Duration = Duration::from_secs(1);
 const TRIAL_INTERVAL: Duration = Duration::from_millis(500);
 /// The time between two trials of a node that is known to be slow.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// A verdict expires on the leader unless it is repeated within this time.
+/// The leader stops treating a node as slow unless the monitor repeats its report within this time.
 pub const VERDICT_VALID_FOR: Duration = Duration::from_secs(5);
 /// A suspect loses a trial if it takes this many times as long as the third node, plus the
 /// allowance for scheduling noise.
@@ -46,7 +46,7 @@ const ALLOWANCE: Duration = Duration::from_millis(20);
 /// declaring a silent node dead, so a single stall cannot cause a verdict.
 const SCORE_OF_SUSPECT: u32 = 3;
 const SCORE_OF_VERDICT: u32 = 8;
-/// After a suspect was cleared, reports of clients are ignored for this long.
+/// After a suspect was cleared, client reports about it are ignored for this long.
 const REPORTS_IGNORED_FOR: Duration = Duration::from_secs(3);
 
 /// One probe.
@@ -127,8 +127,9 @@ impl Watch {
     }
 }
 
-/// A random third node that is no closer to this one than the suspect. If possible it is outside
-/// the suspect's zone, which may share the fault.
+/// Picks a random third node as the baseline for a trial. To keep the trial fair, that node may be
+/// in the monitor's zone only if the suspect is too. Nodes outside the suspect's zone are
+/// preferred, because the fault may affect the whole zone.
 fn choose_reference(io: &mut Io, suspect: NodeId) -> Option<NodeId> {
     let own_zone = &io.map.member(io.id)?.zone;
     let suspect_zone = &io.map.member(suspect)?.zone;

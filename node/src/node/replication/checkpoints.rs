@@ -9,8 +9,8 @@ use dfs_proto::wire::message::Checkpoint;
 /// the leader compare members that lag by a few seconds.
 const CHECKPOINTS_MAX: usize = 16;
 
-/// A node's recent checkpoints, and its record of the Raft log entries that were skipped because no
-/// voter could apply them.
+/// A node's recent checkpoints, and its record of the last Raft log entry that was skipped because
+/// no voter could apply it.
 #[derive(Debug, Default)]
 pub(crate) struct Checkpoints {
     checkpoints: VecDeque<Checkpoint>,

@@ -57,9 +57,9 @@ impl ClusterClock {
         }
     }
 
-    /// Called when this node becomes the leader. Cluster time continues from the log. There are two
-    /// exceptions, in which it is set to the wall clock. A new cluster has no time in its log yet.
-    /// And a wall clock that is slightly ahead is adopted to compensate for replication delay.
+    /// Called when this node becomes the leader. Cluster time continues from the log. It is set to
+    /// the wall clock only if the cluster is new or the wall clock is slightly ahead. The latter
+    /// compensates for replication delay.
     pub fn begin_term(&mut self, now: Time, wall: Timestamp, is_new_cluster: bool) {
         let expected = self.time(now);
         let is_close = wall > expected && wall <= expected.after(CLOCK_SKEW_MAX);

@@ -100,8 +100,8 @@ impl Namespace {
             first.get_or_insert(offset);
         }
         // Writeback uses the space that the client reserved when it buffered the write. If the
-        // reservation is too small, the commit is checked like any other write. A commit of only
-        // holes counts as one byte, so it needs a reservation too.
+        // reservation is too small, the commit is checked like any other write. A commit that
+        // writes only holes counts as one byte, so it needs a reservation too.
         let written = patches.iter().filter(|patch| patch.source != Source::Hole);
         let bytes = written.fold(0_u64, |sum, patch| sum.saturating_add(patch.length));
         plan.reserved_by_session =
@@ -112,9 +112,9 @@ impl Namespace {
         // metadata limit is reached.
         plan.is_journaled = context.is_journaled && plan.reserved_by_session;
         let added = self.check_plan(&plan, &claims)?;
-        // Two kinds of write are exempt from the metadata limit, although they may add extents:
-        // writes into preallocated space, and overwrites whose new data is in chunks. Applications
-        // do not expect these to fail, least of all through mmap.
+        // Two kinds of write may add extents even at the metadata limit: writes into preallocated
+        // space, and overwrites whose new data is in chunks. Applications do not expect these
+        // writes to fail, especially through mmap.
         let charge_change = plan.charge_change(|bytes| bytes);
         let is_new = plan.adds_blocks() || charge_change.adds_bytes;
         if is_new && charge_change.unreserved == 0 && !plan.reserved_by_session {
@@ -137,8 +137,9 @@ impl Namespace {
             }
             inode.set_file(file);
         });
-        // Deduct no more than the client had to reserve for this write, even if small chunks made
-        // the write cost more. The rest of the reservation is for the client's other dirty data.
+        // Deduct no more than the client had to reserve for this write, even if the per-chunk
+        // overhead made the write use more space. The rest of the reservation is for the client's
+        // other dirty data.
         let charge = added.min(writeback_charge(bytes, patches.len() as u64));
         self.settle_writeback(session, ino, context.writeback, charge);
         self.remove_capability_xattr(ino);

@@ -150,8 +150,8 @@ impl Namespace {
                 if is_hole { None } else { Content::of_source(&patch.source, skip, end - start) };
             self.plan_slot(plan, index);
             plan.change_slot(index, |slot, references| match content {
-                // Zeros written into reserved space leave it reserved, so that a later write there
-                // still has its space.
+                // Zeros written into preallocated space leave it preallocated, so that a later
+                // write there cannot run out of space.
                 None => slot.zero(start, end, references),
                 content => slot.splice(start, end, content, references),
             });
@@ -197,8 +197,8 @@ impl Namespace {
                 File { blocks: plan.file.blocks - plan.old_blocks + blocks, ..plan.file.clone() };
             let before = self.file(plan.ino)?.visible_blocks();
             self.check_growth(plan.ino, file.visible_blocks().saturating_sub(before))?;
-            // Until truncated slots are freed, quotas cannot see space that is preallocated beyond
-            // the end of the file.
+            // While a truncation is pending, the block count that quotas use is capped at the file
+            // size. Preallocation past the end would escape the quota, so have the client retry.
             if !file.truncations.is_empty()
                 && plan.charge_change(|bytes| bytes).adds_reservation
                 && self.reported_quota(plan.ino).is_some()

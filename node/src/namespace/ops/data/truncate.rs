@@ -27,8 +27,8 @@ impl Namespace {
     /// hides them, and the leader proposes `Command::Trim` until all are freed.
     pub(super) fn truncate(&mut self, ino: InodeId, size: u64) -> Result<(), Status> {
         let file = self.file(ino)?;
-        // Reserved space beyond the end is freed even if the size stays the same, as on other file
-        // systems.
+        // Preallocated space beyond the end is freed even if the size stays the same, as on other
+        // file systems.
         let extends_past_end = |(index, slot): (u64, Cow<Slot>)| {
             slot.extents()
                 .last()
@@ -117,7 +117,8 @@ impl Namespace {
         Ok(OpReply::Done)
     }
 
-    /// Frees a bounded number of truncated slots. Also releases frozen images that no fork uses.
+    /// Frees a bounded number of truncated slots. Also releases frozen images (the immutable
+    /// directory copies behind copy-on-write forks) that no fork uses.
     pub(in crate::namespace) fn trim(&mut self, inos: &[InodeId]) -> Result<OpReply, Status> {
         let mut visits = 0;
         for &ino in inos.iter().take(limits::COMMAND_VISITS_MAX) {

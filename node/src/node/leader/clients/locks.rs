@@ -30,8 +30,9 @@ use crate::node::replication::tasks::LeaderTask;
 
 /// Maximum number of owners that the search for a deadlock visits.
 const DEADLOCK_VISITS_MAX: usize = limits::COMMAND_VISITS_MAX;
-/// Once its lock is free, a request yields to earlier waiters for at most this long. Waiting longer
-/// could deadlock, because those waiters may themselves depend on this client.
+/// After the last conflicting lock is released, a request yields to earlier waiters for at most
+/// this long. Waiting longer could deadlock, because those waiters may themselves depend on this
+/// client.
 const QUEUE_WAIT_MAX: Duration = Duration::from_millis(1000);
 /// The same waiter is not notified again within this time.
 const NOTICE_INTERVAL: Duration = Duration::from_millis(200);

@@ -135,7 +135,7 @@ impl OpenFiles {
     ///
     /// Returns `Busy` if the table is full and an inode does not exist. Either the inode's creation
     /// is still in the session's journal, and a retry will soon succeed, or the client is
-    /// Byzantine.
+    /// misbehaving.
     pub fn reclaim(
         &mut self,
         session: SessionId,

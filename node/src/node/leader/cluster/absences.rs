@@ -71,8 +71,8 @@ impl Absences {
     }
 }
 
-/// Whether, without `node`, the cluster keeps its capacity or is at most 90% full. Retirement is
-/// triggered by a timer, and must not make writes fail.
+/// Whether retiring `node` would leave the cluster with the same capacity, or at most 90% full.
+/// Retirement is triggered by a timer, and must not make writes fail.
 pub fn has_space_without(namespace: &Namespace, node: NodeId) -> bool {
     let mut map = namespace.nominal_map().clone();
     map.members.retain(|member| member.id != node);

@@ -6,10 +6,11 @@
 //! are draining or have just left. This gives those nodes time to restart and rejoin. If no node
 //! returns, the cluster is evidently being shut down, and all nodes may leave.
 //!
-//! Hosts with several nodes take turns. `dfs-node --count` restarts none of its nodes until all of
-//! them have exited, so if one node on each host had to wait, none would ever return. Once a node
-//! is draining, the others on its host may therefore follow at once, which also keeps them from
-//! taking its data and vote. Nodes on other hosts wait, unless the cluster can spare both hosts.
+//! Hosts with several nodes drain one host at a time. `dfs-node --count` restarts its nodes only
+//! after all of them have exited, so if one node on each host had to wait, no host would restart.
+//! Once a node is draining, the other nodes on its host may therefore start draining immediately.
+//! This also keeps the first node's data and vote from moving to nodes that are about to stop.
+//! Nodes on other hosts wait, unless the cluster can spare both hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -37,7 +38,8 @@ pub struct Departures {
     chunks_to_move: u64,
     /// When a member last joined, left or handed over a chunk.
     changed_at: Time,
-    /// The members that were allowed to drain. The map shows that only after a Raft round.
+    /// The members that were allowed to drain. The cluster map shows them as draining only once the
+    /// change is committed.
     admitted: BTreeSet<NodeId>,
 }
 
@@ -49,7 +51,8 @@ impl Departures {
     }
 
     /// Whether `node` may start draining. `has_recent_departure` means that another node left
-    /// recently. `since` is when the node first asked, if that is known from before this term.
+    /// recently. `since` is when `node` began waiting to leave, if known; it may predate this
+    /// leader's term.
     pub fn may_leave(
         &mut self,
         io: &Io,
@@ -99,8 +102,9 @@ impl Departures {
         let is_needed = || {
             metadata.namespace.usage().inodes > 1 && check_removable(metadata, would_leave).is_err()
         };
-        // The repair reserve covers only one node, so a whole host may run out of space to drain
-        // to. It then restarts only after its drain has timed out.
+        // The cluster reserves enough space to re-replicate only one node, so draining a whole host
+        // may stall for lack of space. That host restarts only after its drain times out, so wait
+        // for that timeout too.
         let may_stall = awaits_other_host && chunks_to_move > 0;
         let wait = if may_stall { RETURN_TIME + limits::LEAVE_TIME_MAX } else { RETURN_TIME };
         let may_leave = io.now.since(requested_at.max(self.changed_at)) >= wait

@@ -28,7 +28,7 @@ use crate::node::replication::tasks::LeaderTask;
 /// The first clients are served after this time, even if a member has not reported its level.
 const HOLD_MAX: Duration = Duration::from_secs(5);
 
-/// Requests to open a session in a cluster in which no session has been opened before.
+/// Holds the first clients' requests to open a session, until the protocol level is raised.
 #[derive(Default)]
 pub struct FirstClients {
     held: BTreeMap<SessionId, (ReplyTo, Command)>,

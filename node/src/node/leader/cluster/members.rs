@@ -500,7 +500,7 @@ impl Members {
             let replaceable = !live && (self.proven_dead.contains(&member.id) || !awaited);
             let caught_up =
                 live && group.caught_up(member.id) && group.has_entry(member.id, formed_index);
-            // Include members that have already left. If two of five kept their votes after
+            // Include members that have already left. If two of five voters kept their votes after
             // leaving, one more failure would lose the quorum.
             let leaving = member.state == MemberState::Leaving
                 || metadata.namespace.died_while_leaving(member.id);
@@ -538,8 +538,8 @@ impl Members {
             io.map.member(*node).is_some_and(|member| member.state == MemberState::Dead)
         };
         self.dead_since.retain(|node, _| is_dead(node));
-        // During cluster formation, only the bootstrap node votes, so the cluster is certainly dead
-        // if that node dies.
+        // During cluster formation, only the bootstrap node votes, so the cluster cannot outlive
+        // it. If that node dies, the others can safely start over.
         let wanted = TargetSize {
             voters: if io.map.is_forming() { 1 } else { io.map.voters_max() },
             metadata_nodes: if allows_data_nodes { io.config.trees } else { usize::MAX },

@@ -32,7 +32,7 @@ use crate::raft::Configuration;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MemberStatus<'a> {
     pub node: NodeId,
-    /// Its fault zone. A node without a zone shares it with no other node.
+    /// Its fault zone. A node with an empty zone counts as being in a zone of its own.
     pub zone: &'a str,
     /// The member has not been declared dead.
     pub live: bool,
@@ -52,9 +52,9 @@ pub struct MemberStatus<'a> {
     pub has_space: bool,
     /// `has_space` is only an assumption, because the member has not reported its free memory yet.
     pub is_space_unknown: bool,
-    /// The namespace fits, and the member has at least half the memory of the third largest. Small
-    /// members vote only if there are too few large ones, because the voters' memory limits the
-    /// namespace size.
+    /// The namespace fits, and the member has at least half the memory of the third largest member.
+    /// Small members vote only if there are too few large ones, because the voters' memory limits
+    /// the namespace size.
     pub large: bool,
     /// It cannot apply the next log entry, or has not answered yet.
     pub halted: bool,
@@ -276,8 +276,8 @@ fn plan_voters(
             .iter()
             .filter(|&&voter| voter == me || status(voter).is_some_and(|status| status.live))
             .count();
-        // A voter whose only fault is too little memory is removed only if all remaining voters
-        // have enough.
+        // A voter that is healthy but small is removed only if all remaining voters have enough
+        // memory for the namespace.
         let voter_has_space =
             |&voter: &NodeId| status(voter).is_some_and(|member| member.live && member.has_space);
         if 2 * live <= remaining.len()

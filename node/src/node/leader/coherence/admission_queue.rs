@@ -529,8 +529,8 @@ impl AdmissionQueue {
 }
 
 /// Fair sharing of the queue: whether a session with `session_count` of the `total` entries may add
-/// another. One session gets only a small part, and the second half is reserved for sessions with
-/// few entries. Used for both operations and reads.
+/// another. Each session has a fixed limit, and a much lower one once the queue is half full. Used
+/// for both operations and reads.
 fn is_within_share(total: usize, session_count: usize) -> bool {
     let is_half_full = total >= limits::ADMISSION_OPS_MAX / 2;
     let limit =

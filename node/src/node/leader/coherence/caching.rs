@@ -29,13 +29,13 @@ use crate::node::replication::store::MetadataStore;
 use crate::node::replication::tasks::LeaderTask;
 use crate::raft::RaftGroup;
 
-/// Delegations may use 1/16 of the smallest voter's namespace memory, at `DELEGATION_BYTES` per
-/// session and inode. Near the limit, clients are asked to hold fewer. The table of open files has
-/// the same entry limit.
+/// The delegation table may use 1/16 of the smallest voter's namespace memory. Each (session,
+/// inode) entry takes `DELEGATION_BYTES`. Near the limit, clients are asked to return delegations.
+/// The table of open files has the same entry limit.
 const DELEGATION_MEMORY_SHARE: u64 = 16;
 const DELEGATION_BYTES: u64 = 64;
-/// From this protocol level on, a leader renews client leases only with a recent proof of
-/// leadership.
+/// From this protocol level on, a leader renews client leases only if a quorum has recently
+/// confirmed its leadership.
 const RENEWALS_ARE_PROVEN: Level = Level::new(15);
 
 /// One term's leases, delegations and admission queue.
@@ -313,9 +313,9 @@ impl Caching {
         }
     }
 
-    /// Called when the session reports recalls of this term for which it is still writing back.
-    /// Only recalls of write delegations get more time; otherwise a mere reader could block
-    /// everyone.
+    /// Called when the session reports that it is still flushing dirty data for the recalls in
+    /// `numbers`. Only recalls of write delegations get more time; otherwise a mere reader could
+    /// block everyone.
     pub fn on_writeback_running(
         &mut self,
         namespace: &Namespace,

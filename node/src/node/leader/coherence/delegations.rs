@@ -54,9 +54,10 @@ pub struct DelegationTable {
     sessions: BTreeMap<SessionId, SessionDelegations>,
     /// A single flat map: nested maps would take three times the memory per cached file.
     held: BTreeMap<(InodeId, SessionId), Held>,
-    /// Lost delegations that are still in `held`, and are removed incrementally. A failed switch
-    /// cuts off many mounts together, and removing all their delegations in one iteration would
-    /// delay heartbeats. A session gets no grants while it is listed here.
+    /// Delegations that were voided or whose session ended, awaiting incremental removal from
+    /// `held`. A failed network switch cuts off many mounts together, and removing all their
+    /// delegations in one iteration would delay heartbeats. A session gets no grants while it is
+    /// listed here.
     discarded: BTreeMap<SessionId, BTreeSet<InodeId>>,
     /// For each session, the inodes whose delegations were voided. The session may have opened
     /// these inodes without telling the leader, and will report that in its next reclaim. `None`
@@ -111,8 +112,8 @@ impl DelegationTable {
 
     /// Records one part of the session's reclaim; `last` marks the final part. The reclaim is
     /// ignored if the session's generation is above 0, because its delegations are then already
-    /// recorded or void. Returns `Busy` if the delegations do not fit into the table, which leaves
-    /// the reclaim incomplete until they are voided.
+    /// recorded or void. Returns `Busy` if the delegations do not fit into the table, in which case
+    /// the reclaim stays incomplete until the leader voids the session's delegations.
     pub fn reclaim(
         &mut self,
         session: SessionId,
@@ -259,7 +260,7 @@ impl DelegationTable {
         }
     }
 
-    /// Asserts that both sides of the table agree and bounds hold.
+    /// Asserts that `held` agrees with the per-session index, and that the limits hold.
     pub fn check_invariants(&self) {
         let mut inos: BTreeMap<SessionId, BTreeSet<InodeId>> = BTreeMap::new();
         for (&(ino, session), held) in &self.held {

@@ -207,8 +207,8 @@ impl LockSet {
             if held.name_recalls < limits::NAME_RECALLS_MAX || left.is_empty() {
                 recalls.extend(left);
             } else {
-                // The session has invalidated many entries there without looking any up since, so
-                // recall the whole directory.
+                // The session has invalidated many entries in this directory since its last lookup
+                // there, so recall the whole directory.
                 recalls.push((other, Recall::Inode { ino, keep: Delegation::NONE }));
             }
         } else if keeps_entries && held.rights.contains(Delegation::READ) {

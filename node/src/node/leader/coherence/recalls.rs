@@ -31,8 +31,8 @@ use dfs_proto::wire::message::Recall;
 
 /// An inode is contended if it is recalled [`limits::CONTENDED_RECALLS`] times within this window.
 const CONTENDED_WINDOW: Duration = Duration::from_secs(2);
-/// Sessions count as alternating in a directory if their changes interleave at least this often. A
-/// reader would then lose its delegation before benefiting from it.
+/// Sessions count as alternating in a directory if their changes interleave at least this often. At
+/// that rate, a reader would lose its delegation before benefiting from it.
 const ALTERNATION_INTERVAL_MAX: Duration = Duration::from_millis(25);
 /// Maximum number of inodes whose recalls are counted. Inodes beyond the limit get no cooldown.
 const CONTENDED_INODES_MAX: usize = 1 << 14;
@@ -365,8 +365,8 @@ impl Recalls {
         }
     }
 
-    /// Whether the session has neither acknowledged a recall nor shown progress for longer than a
-    /// lease lasts. From then on the leader does not renew the session's lease.
+    /// Whether the session has a recall that is unacknowledged and has made no progress for more
+    /// than one lease period. The leader does not renew such a session's lease.
     pub fn is_overdue(&self, now: Time, session: SessionId) -> bool {
         let mut numbers = self.by_session.range((session, 0)..=(session, u64::MAX));
         numbers.any(|(_, number)| {

@@ -57,11 +57,12 @@ const SHORT_ROUND_MAX: u32 = 4;
 const SHORT_ROUNDS: u32 = 32;
 const ROUND_MAX: u32 = 64;
 /// A round of `ROUND_MAX` entries is *full*. While an operation's count of full rounds is in this
-/// range, its subtree is *quiesced*: all changes in the subtree are blocked. A fork *freezes* its
-/// source, building an immutable image of each directory. A change between rounds invalidates the
-/// partial image of its directory, which also wastes memory. Without blocking, a busy directory too
-/// large for one round could therefore never be forked. The block lasts at most three seconds, and
-/// occurs only with hundreds of thousands of directory entries.
+/// range, its subtree is *quiesced*: all changes in the subtree are blocked.
+///
+/// A fork needs this because it builds an immutable *image* of each source directory. A change
+/// between rounds invalidates the directory's partial image, which wastes work and memory. Without
+/// quiescing, a busy directory that is too large for one round could never be forked. Quiescing
+/// lasts at most three seconds, and occurs only with hundreds of thousands of directory entries.
 const QUIESCED_ROUNDS: Range<u32> = 4..32;
 /// Number of times that step 3 of the module documentation runs.
 const FENCES: u32 = 2;
@@ -306,8 +307,8 @@ impl SubtreeOps {
     pub fn begin_round(&mut self, namespace: &Namespace, id: OpId) -> u32 {
         let Some(pending) = self.pending.get_mut(&id) else { return 1 };
         if pending.round_entries > 0 {
-            // Usage sums and removals build no image, so they always count as disturbed and get
-            // growing rounds.
+            // Usage sums and removals build no image, so `is_disturbed` is always set for them, and
+            // their rounds grow in size.
             let image = namespace.image(pending.directory);
             pending.is_disturbed |=
                 image.is_none() || pending.image.is_some_and(|old| image != Some(old));
@@ -330,7 +331,7 @@ impl SubtreeOps {
 
     /// Called when a log entry has done part of the work. Returns whether it completed the round.
     /// The next round starts in a later iteration, because a sole voter applies entries immediately
-    /// and would starve its sockets.
+    /// and would otherwise starve network I/O.
     pub fn on_part_done(&mut self, id: OpId) -> bool {
         let Some(pending) = self.pending.get_mut(&id) else { return false };
         pending.in_log = pending.in_log.saturating_sub(1);

@@ -67,7 +67,8 @@ pub struct Orphans {
     /// by the number of cached results at the start of this term.
     opened_by: BTreeSet<(InodeId, OpId)>,
     /// The hard-linked files in each directory of the latest `Command::Reap`. A client may cache
-    /// their old link counts while that command is in the log, so they are recalled again after it.
+    /// their old link counts while that command is in the log, so the files' delegations are
+    /// recalled again once the command is applied.
     losing_links: Vec<(InodeId, Vec<InodeId>)>,
 }
 
@@ -188,7 +189,8 @@ impl Orphans {
             self.opened_by =
                 entries.map(|(ino, (session, number))| (ino, OpId { session, number })).collect();
         }
-        // Catch the opens that were reported after the unlink, or to an earlier leader.
+        // Open orphans count against their quota. Find those that were not charged at unlink time,
+        // because the open was reported later or to an earlier leader.
         let scanned = namespace.orphans_after(self.position).take(VISITS_MAX);
         let uncharged: Vec<InodeId> =
             scanned.filter(|ino| needs_charge(namespace, open_files, *ino)).collect();
@@ -239,7 +241,8 @@ impl Orphans {
         }
     }
 
-    /// Extends the grace periods by a pause of this process, in which no client could report.
+    /// Extends the grace periods by the time for which this process was paused, because no client
+    /// could report an open meanwhile.
     pub fn on_pause(&mut self, pause: Duration) {
         for until in self.grace_until.values_mut().chain(self.partition_grace_until.values_mut()) {
             *until = *until + pause;
@@ -269,9 +272,9 @@ pub fn is_any_open(namespace: &Namespace, open_files: &OpenFiles, ino: InodeId) 
         || namespace.shared_inode_range(ino).is_some_and(|all| open_files.is_any_open(all))
 }
 
-/// Whether enough space will soon be freed that a rejected client should retry. A few small files
-/// do not count for a chunk write. Otherwise, lock file churn in a full cluster would delay every
-/// `ENOSPC` until the deadline.
+/// Whether enough space will soon be freed that a rejected client should retry. For a chunk write,
+/// freeing a few small files is not enough. Otherwise, lock file churn in a full cluster would
+/// delay every `ENOSPC` until the deadline.
 pub fn expects_space(namespace: &Namespace, open_files: &OpenFiles, command: &Command) -> bool {
     let needed: usize = match command {
         Command::Request { op: Op::Write { chunks, .. }, .. } => {
