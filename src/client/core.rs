@@ -87,7 +87,7 @@ impl Core {
     }
 
     /// Announces that the session will end after the next flush. That flush then uploads small
-    /// files as chunks. Stored inline, each would need a compaction right afterwards.
+    /// files as chunks, because inline data would have to be compacted into chunks right afterward.
     pub fn prepare_final_flush(&mut self, now: Time) {
         self.calls.data.planner.pause_inlining(now);
     }
@@ -141,9 +141,9 @@ impl Core {
         self.cluster.io.poll_output()
     }
 
-    /// Makes hashing, verification and copies of at least `bytes_min` bytes (normally
-    /// [`Job::BYTES_MIN`]) available as jobs, instead of doing them inline. After each input, the
-    /// caller must then drain [`Core::poll_job`].
+    /// Offloads hashing, verification and copying of at least `bytes_min` bytes (normally
+    /// [`Job::BYTES_MIN`]) to jobs, which the caller can run on other threads. After each input,
+    /// the caller must then drain [`Core::poll_job`].
     pub fn enable_jobs(&mut self, bytes_min: usize) {
         self.cluster.io.jobs.bytes_min = Some(bytes_min);
     }
@@ -265,7 +265,7 @@ impl Core {
         self.cluster.requests.journal.changed_inodes()
     }
 
-    /// Where changes would be lost if the session ended now.
+    /// The parts of the file system that would lose buffered changes if the session ended now.
     pub fn unflushed_scopes(&self) -> BTreeSet<LossScope> {
         let files = self.dirty_files();
         let changes = files.chunks(1).chain(self.cluster.requests.journal.inodes_by_change());

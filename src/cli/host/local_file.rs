@@ -37,7 +37,8 @@ impl LocalFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return Self::temporary_for(target, mode);
             }
-            // The copy of a read-only file is read-only too. Its owner can still update it.
+            // An earlier `dfs get` of a read-only file leaves a read-only copy. If the source is
+            // still read-only, replace that copy although it cannot be opened for writing.
             Err(error)
                 if error.kind() == io::ErrorKind::PermissionDenied
                     && mode & 0o200 == 0
@@ -163,7 +164,7 @@ fn set_acl(file: &File, acl: &[u8]) -> io::Result<()> {
 impl Drop for LocalFile {
     fn drop(&mut self) {
         if let Some((path, _)) = &self.paths {
-            // If this fails too, only the first error is reported.
+            // Ignore errors: the command is already failing with an earlier one.
             let _ = fs::remove_file(path);
         }
     }

@@ -83,7 +83,8 @@ impl Drop for Progress {
 }
 
 /// Runs `work`. If progress is shown on a terminal, `count` computes the total bytes on another
-/// thread. `count` should poll its callback and return `None` once the callback returns false.
+/// thread. `count` receives a function that tells whether the total is still needed, and should
+/// give up with `None` once it is not.
 pub fn with_total<R>(
     mut progress: Progress,
     count: impl Fn(&dyn Fn() -> bool) -> Option<u64> + Sync,

@@ -38,7 +38,8 @@ fn run_script(session: &Session) -> Result<(), Failure> {
     let input = Input::open(Path::new("-")).map_err(failed)?;
     for (number, bytes) in (1u64..).zip(BufReader::new(input).split(b'\n')) {
         let bytes = bytes.map_err(failed)?;
-        // Only a comment may contain invalid bytes. Replacing them in a path would change it.
+        // Allow invalid UTF-8 only in comments. In an argument, the lossy conversion below could
+        // change which file is meant.
         let words = shlex::bytes::split(&bytes).unwrap_or_default();
         if words.iter().any(|word| str::from_utf8(word).is_err()) {
             let message = format!("line {number} is not valid UTF-8; save the script as UTF-8");

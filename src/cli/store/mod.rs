@@ -90,9 +90,9 @@ impl Store {
         self.lookup(path).map_err(|status| lookup_error(path, status))
     }
 
-    /// Like [`Store::find`], for the source of a fork, snapshot or other subtree operation. It does
-    /// not end the session of an unresponsive mount that holds a delegation on the path; see
-    /// [`Client::find`].
+    /// Like [`Store::find`], for the source of a fork, snapshot or other subtree operation. If an
+    /// unresponsive mount holds a delegation on the path, this lookup does not evict that mount;
+    /// see [`Client::find`].
     pub fn find_source(&self, path: &TreePath) -> Result<Attributes, Failure> {
         self.client.find(&path.bytes()).map_err(|status| lookup_error(path, status))
     }
@@ -144,8 +144,8 @@ impl Store {
         Ok((attributes.ino, name))
     }
 
-    /// Returns all entries of a directory, in cookie order. Omits entries added during the call, so
-    /// that it always terminates.
+    /// Returns all entries of a directory, in readdir order. Omits entries added during the call,
+    /// so that the listing ends even if the directory keeps growing.
     pub fn entries(&self, ino: InodeId) -> Result<Vec<DirectoryEntry>, Status> {
         self.first_entries(ino, usize::MAX)
     }

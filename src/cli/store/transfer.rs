@@ -16,7 +16,7 @@ impl Store {
         source: &mut dyn Read,
         source_name: &str,
     ) -> Result<(), Failure> {
-        // Check the directory before reading the source, and name it in the error.
+        // Check the parent directory first, so that an error names the directory, not the file.
         self.parent_and_name(path)?;
         let mut source = LocalStream { inner: source, error: None };
         let result = self.client.put_with_mode(&path.bytes(), &mut source, mode);

@@ -48,8 +48,9 @@ pub struct PendingMetadata {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum OnRefusal {
     Abort,
-    /// Add a message to [`TreeBuilder::errors`]. Abort if more than `no_space_max` entries find
-    /// the cluster full, because each such write first waits seconds for space.
+    /// Add a message to [`TreeBuilder::errors`] and continue. Abort anyway once more than
+    /// `no_space_max` entries have failed because the cluster is full: each of those failures takes
+    /// seconds, as the write first waits for space.
     Continue {
         no_space_max: usize,
     },
@@ -81,7 +82,7 @@ pub struct TreeBuilder<'a> {
     pub on_refusal: OnRefusal,
     /// The latest refusal that was due to a full cluster or quota.
     pub space_error: Option<Status>,
-    /// The paths of the entries that found the cluster full.
+    /// The paths of the entries that failed because the cluster was full.
     without_space: BTreeSet<String>,
 }
 
@@ -145,7 +146,7 @@ impl<'a> TreeBuilder<'a> {
         Ok(())
     }
 
-    /// Fails unless the command should continue after this error.
+    /// Handles an error on one entry. Returns `Ok` if `on_refusal` lets the command continue.
     pub fn tolerate(&mut self, display_path: &str, status: Status) -> Result<(), Failure> {
         if lacks_space(status) {
             self.space_error = Some(status);
@@ -302,7 +303,7 @@ impl<'a> TreeBuilder<'a> {
         Ok(())
     }
 
-    /// See [`set_metadata`].
+    /// Like the free function [`set_metadata`], but handles errors according to `on_refusal`.
     pub fn set_metadata<'t>(
         &mut self,
         inodes: impl Iterator<Item = (InodeId, &'t str, &'t EntryMetadata, u64)>,

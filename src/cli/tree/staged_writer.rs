@@ -116,7 +116,7 @@ pub struct StagedWriter<'a> {
 }
 
 impl<'a> StagedWriter<'a> {
-    /// See [`OnRefusal::Continue`] for `no_space_max`.
+    /// Creates a writer that skips refused entries. See [`OnRefusal::Continue`] for `no_space_max`.
     pub fn new(client: &'a Client, no_space_max: usize) -> Self {
         let mut builder = TreeBuilder::new(client);
         builder.on_refusal = OnRefusal::Continue { no_space_max };
@@ -273,7 +273,8 @@ impl<'a> StagedWriter<'a> {
         self.run_moves(moves, RenameMode::Exchange)
     }
 
-    /// Returns the renames that failed. Stops at the first error that is not a refusal.
+    /// Runs the renames and returns those that failed. Stops at the first error that is not
+    /// specific to one entry (see [`is_refusal`]).
     fn run_moves(&self, moves: Vec<Move>, mode: RenameMode) -> Vec<(Move, Status)> {
         let calls = moves.into_iter().map(|rename| {
             let call = rename.call(mode);

@@ -218,7 +218,8 @@ pub fn remove_abandoned(client: &Client, prefix: &[u8]) -> Result<bool, Status> 
             has_moved = true;
         }
         match write::remove_all(client, ROOT, name, attributes.ino) {
-            // It holds a replaced directory with snapshots, which only the user may remove.
+            // The staging directory contains a directory that the command replaced, and that
+            // directory has snapshots. Leave it, because only the user may remove snapshots.
             Err(Status::NotEmpty) => {}
             removed => removed?,
         }

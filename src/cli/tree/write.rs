@@ -102,9 +102,9 @@ pub fn remove_all(
     remove_all_except(client, parent, name, ino, Path::new(""), &|_, _| false)
 }
 
-/// Removes a directory recursively, except for entries that match `is_protected` and their
-/// ancestors. `is_protected` receives each entry's path, prefixed with `path`, and whether it is a
-/// directory.
+/// Removes a directory recursively, but keeps the entries that match `is_protected` and the
+/// directories that lead to them. `is_protected` receives each entry's path, prefixed with `path`,
+/// and whether the entry is a directory.
 pub fn remove_all_except(
     client: &Client,
     parent: InodeId,

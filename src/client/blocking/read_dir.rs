@@ -75,8 +75,8 @@ impl<'a> ReadDir<'a> {
         ReadDir { allow_unlinked: true, ..self }
     }
 
-    /// Extends the listing once, at its end, with the entries created since it began. This catches
-    /// names that were removed and recreated concurrently, but may yield them twice.
+    /// Also yields the entries created during the listing, in one extra pass at the end. This
+    /// catches names that were removed and recreated concurrently, but may yield them twice.
     pub fn include_recreated(self) -> Self {
         ReadDir { include_recreated: true, ..self }
     }

@@ -71,8 +71,7 @@ const QUEUE_SCAN_MAX: usize = 64;
 struct WriteStats {
     writes: u32,
     bytes: u64,
-    /// Where the last write ended. A write that starts there continues it, and does not count as
-    /// another one.
+    /// Where the last write ended. A write that starts at this offset is not counted in `writes`.
     end: u64,
 }
 
@@ -269,7 +268,8 @@ impl CompactionPlanner {
         self.pause_inlining(now);
     }
 
-    /// For a while, stores only data inline that never needs a compaction.
+    /// Temporarily limits inline writes to `INLINE_KEPT_BYTES_MAX`, the size up to which data may
+    /// stay inline without a later compaction.
     pub(crate) fn pause_inlining(&mut self, now: Time) {
         self.inline_paused_until = now + INLINE_FULL_PAUSE;
     }

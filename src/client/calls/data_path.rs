@@ -378,8 +378,9 @@ impl DataPath {
         self.write(cluster, Caller { id, token }, write.ino, purpose, pieces, write.bytes_counted)
     }
 
-    /// Starts reading a fragmented slot to fill its gaps before the commit, if that is worthwhile.
-    /// Returns whether it did. See [`crate::writeback::dirty::DirtyFiles::begin_fill`].
+    /// If a slot has many short dirty ranges, starts reading its committed data to fill the gaps
+    /// between them, so that the commit creates fewer extents. Returns whether a read was started.
+    /// See [`crate::writeback::dirty::DirtyFiles::begin_fill`].
     pub(super) fn start_gap_fill(&mut self, cluster: &mut Cluster, ino: InodeId) -> bool {
         let Some(slot) = self.writeback.begin_fill(cluster, ino) else { return false };
         let id = cluster.io.next_id();
@@ -460,7 +461,7 @@ impl DataPath {
         self.add_pieces(cluster, id, pieces)
     }
 
-    /// Starts uploading pieces of a write that wait for no job.
+    /// Adds pieces to a write once its hash queue has released them, and starts their uploads.
     fn add_pieces(&mut self, cluster: &mut Cluster, id: CallId, pieces: Vec<Piece>) -> Finished {
         let total: u64 = pieces.iter().map(|piece| piece.length).sum();
         let write = self.table.write_mut(id)?;
@@ -719,8 +720,8 @@ impl DataPath {
         let now = cluster.now();
         let timeout = cluster.io.config.op_timeout;
         for call in self.writeback.waits.calls() {
-            // `is_committing_for` may scan thousands of files, so run it only after half of the
-            // timeout.
+            // `is_committing_for` may scan thousands of files, so run it only for calls that have
+            // used up half of their timeout.
             if let Some(running) = self.table.get_mut(call)
                 && running.deadline < now + timeout / 2
                 && self.writeback.is_committing_for(call)

@@ -101,7 +101,8 @@ impl Calls {
                 cluster.cache.delegations.grant_write(ino);
             }
             let is_granted = cluster.cache.delegations.holds_write(ino);
-            // Do not back off for a refused sibling, which may be free by the time it is needed.
+            // Do not back off if a refused file was requested only as a sibling of a changed file.
+            // Its delegation may be available by the time a call needs it.
             if is_granted || !cluster.policy.siblings.unused.remove(&ino) {
                 cluster.policy.backoff.on_reply(now, ino, is_granted);
             }

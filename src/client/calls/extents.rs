@@ -53,9 +53,9 @@ impl ExtentMap {
         *self = ExtentMap::new(self.ino, self.range);
     }
 
-    /// Builds the query for the rest of the range. `cached_layout` is a cached layout that the
-    /// leader may confirm instead of sending extents. Without one, the query covers at least
-    /// `length_min` bytes for later reads.
+    /// Builds the query for the rest of the range. If `cached_layout` is still current, the leader
+    /// confirms it instead of sending extents. Without a cached layout, the query covers at least
+    /// `length_min` bytes, so that later reads can use the reply too.
     pub(crate) fn next_query(
         &mut self,
         cached_layout: Option<Arc<Layout>>,

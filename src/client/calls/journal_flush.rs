@@ -163,7 +163,8 @@ impl DataPath {
     /// inodes, such as open files, for which the caller must send separate requests.
     pub(super) fn return_idle_delegations(&mut self, cluster: &mut Cluster) -> Vec<InodeId> {
         let now = cluster.now();
-        // A call that waits for the listing still needs the delegations requested along with it.
+        // Keep speculative delegations while a large directory is being listed. They may look
+        // unused only because the call that needs them is waiting for that listing.
         let is_listing = cluster.policy.directories.is_listing_large_directory();
         let due = if is_listing { Vec::new() } else { cluster.policy.speculation.take_due(now) };
         for ino in due {
@@ -182,11 +183,12 @@ impl DataPath {
         idle
     }
 
-    /// Near the limit, makes room for further requests by giving up the oldest acquired files. A
-    /// fast `chmod -R` reaches the limit long before its delegations time out.
+    /// If the session is close to `WRITERS_MAX` write delegations, gives up the oldest speculative
+    /// ones on idle files. A fast `chmod -R` reaches that limit long before its delegations would
+    /// be returned as unused.
     pub(super) fn return_oldest_acquired(&mut self, cluster: &mut Cluster) {
         let now = cluster.now();
-        // The newest delegations are about to be used.
+        // Keep the newest delegations, which the application is about to use.
         let old = cluster.policy.speculation.granted.len().saturating_sub(WRITERS_MAX / 8);
         for _ in 0..old.min(4 * limits::ACQUIRED_INODES_MAX) {
             if cluster.cache.delegations.writers() < WRITERS_MAX - WRITERS_MAX / 8 {

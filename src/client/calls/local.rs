@@ -484,7 +484,8 @@ impl DataPath {
         Ok(cluster.requests.journal.time(time))
     }
 
-    /// Spends quota credit on a new directory entry for an inode with this many blocks.
+    /// Spends quota credit on a new directory entry for an inode with this many blocks. Credit is
+    /// the part of a quota that the cluster has granted to this session in advance.
     fn pay_for_entry(
         &mut self,
         cluster: &mut Cluster,
@@ -498,8 +499,8 @@ impl DataPath {
         }
     }
 
-    /// Spends quota credit on linking the file into the directory `to`, or moving it there `from`
-    /// another.
+    /// Spends quota credit on linking or moving the file into the directory `to`. `from` is the
+    /// source directory of a move, and `None` for a link.
     fn pay_for_link(
         &mut self,
         cluster: &mut Cluster,
@@ -516,7 +517,8 @@ impl DataPath {
             return Ok(());
         }
         let mut file = attrs(ino).ok_or(WaitReason::Leader)?;
-        // Only the leader knows the size of extended attributes, and can charge two quotas.
+        // Fall back to the leader if the file has extended attributes, whose size the client does
+        // not know, or if the file already counts toward a different quota.
         require(file.xattrs.is_plain() && file.quota().is_none_or(|old| old == quota))?;
         self.writeback.dirty.overlay(&mut file);
         let blocks = if file.kind == FileKind::Symlink { file.size / 512 } else { file.blocks };

@@ -39,7 +39,7 @@ pub(crate) enum Content {
     Hole,
     Inline(Bytes),
     Chunk(Bytes),
-    /// A chunk that a job has hashed.
+    /// Like `Chunk`, with the hash already computed by a [job](crate::jobs).
     Hashed(ChunkHash, Bytes),
     /// Data that is packed into a shared chunk with other small pieces.
     Pack(Bytes),
@@ -344,7 +344,9 @@ pub(crate) fn plan(at: WriteAt, bytes: &Bytes, inline_max: usize) -> Vec<Piece> 
 /// Splits data at long runs of zeros. Returns each range and whether it is a hole. An all-zero
 /// buffer is one hole regardless of its length.
 fn split_at_holes(position: u64, bytes: &[u8]) -> Vec<(Range<usize>, bool)> {
-    // Each probe is a cache miss, so rule out holes first. A hole covers one of these spans.
+    // Fast path for data without holes, because testing every block costs a CPU cache miss each.
+    // Any hole fully covers one span of `HOLE_BYTES_MIN / 2` bytes, so it is enough to test the
+    // start of each span.
     let may_be_hole = |span: &[u8]| is_zero(&span[..span.len().min(ZERO_BLOCK_BYTES)]);
     if !bytes.is_empty() && !bytes.chunks(HOLE_BYTES_MIN / 2).any(may_be_hole) {
         return vec![(0..bytes.len(), false)];

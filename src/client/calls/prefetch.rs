@@ -37,7 +37,7 @@ use crate::requests::{RequestPurpose, Target};
 /// miss.
 const DIRECTORIES_MIN: usize = 2;
 const DIRECTORIES_MAX: usize = 32;
-/// No further layouts are requested for shuffled reads while this many requests are in flight.
+/// Prefetching for random-order reads pauses while this many of its requests are in flight.
 const SHUFFLED_REQUESTS_MAX: usize = 8;
 
 /// Called for every read by an application.
@@ -56,7 +56,8 @@ pub(super) fn prefetch_on_miss(cluster: &mut Cluster, chunks: &Chunks, ino: Inod
     if !cluster.io.config.caches || shuffle.requests_in_flight >= SHUFFLED_REQUESTS_MAX {
         return;
     }
-    // A sweep may fill most of the cache, because the reads that follow it add little.
+    // Allow twice the usual prefetch budget. The following reads mostly hit the prefetched data, so
+    // they add little to the cache that could evict it.
     let batch = shuffle.on_miss(cluster.io.now, ino, 2 * chunks.prefetch_budget());
     if !batch.with_data || batch.files.is_empty() {
         prefetch_following(cluster, ino);
@@ -111,8 +112,9 @@ pub(super) fn prefetch_listings(cluster: &mut Cluster, query: &Query, was_cached
     }
 }
 
-/// A data set may have more files than the session has delegations, so a loader's lookups miss even
-/// though the inode is known. The layout is then requested in the same round trip.
+/// Prefetches a file's layout and data in parallel with its lookup, if the inode number is cached.
+/// This helps data loaders that read more files than the session can hold delegations on. Their
+/// lookups miss because the attributes were evicted, although the directory entry is still cached.
 fn prefetch_looked_up(cluster: &mut Cluster, directory: InodeId, name: &Name) {
     let cache = &mut cluster.cache;
     if cache.shuffle_prefetch.on_lookup_miss()
@@ -124,7 +126,8 @@ fn prefetch_looked_up(cluster: &mut Cluster, directory: InodeId, name: &Name) {
     }
 }
 
-/// Records a lookup miss, and lists the directory and its siblings when they are due.
+/// Records a lookup miss. After enough misses, prefetches the listings of the directory and its
+/// siblings.
 fn list_after_miss(cluster: &mut Cluster, directory: InodeId) {
     let now = cluster.now();
     let cache = &mut cluster.cache;
@@ -206,7 +209,7 @@ pub(crate) fn on_layouts_prefetched(
     store_layouts(cluster, chunks, result, limits::SMALL_FILE_BYTES_MAX);
 }
 
-/// Handles the layouts of files that were prefetched for shuffled reads.
+/// Handles the layouts of files that were prefetched for random-order reads.
 pub(crate) fn on_shuffled_prefetched(
     cluster: &mut Cluster,
     chunks: &mut Chunks,

@@ -110,8 +110,8 @@ impl Read {
         Read { for_application: false, ..read }
     }
 
-    /// Queries the extents of the rest of the range. `cached_layout` is a cached layout that the
-    /// leader may confirm instead.
+    /// Queries the extents of the rest of the range. If `cached_layout` is still current, the
+    /// leader confirms it instead of sending extents.
     pub(crate) fn query_extents(
         &mut self,
         cluster: &mut Cluster,
@@ -162,8 +162,9 @@ impl Read {
     ) -> Result<bool, Status> {
         let (located, new_layout) = self.map.on_reply(answer, self.for_application)?;
         if let Some(NewLayout { layout, compactable }) = new_layout {
-            // A small random read suffers only from the fragments within its own range. Counting
-            // the others would make a database rewrite a slot after every few page writes.
+            // For a small random read, judge fragmentation only by the extents that it touches.
+            // Counting the whole slot's extents would make a database workload trigger a compaction
+            // after every few page writes.
             let extents = if self.is_sequential() { &layout.extents } else { &self.map.extents };
             planner.on_hint(cluster.now(), self.map.ino, &compactable, extents);
             cluster.layouts.insert(self.map.ino, layout);
@@ -196,7 +197,8 @@ impl Read {
                 step
             }
         };
-        // The window advances by whole slots, so most small reads can skip this.
+        // The read-ahead window advances by whole slots, so update it only when a read reaches a
+        // slot boundary or misses the cache.
         let range = self.map.range;
         let ends_slot = range.offset / limits::SLOT_BYTES < range.end() / limits::SLOT_BYTES;
         if self.for_application

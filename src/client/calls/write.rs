@@ -75,7 +75,7 @@ pub(crate) struct Committed {
 pub(crate) struct Write {
     pub(crate) ino: InodeId,
     pub(crate) purpose: WritePurpose,
-    /// The data that follows `parts`.
+    /// Pieces that are waiting for their chunks to be hashed. They are then appended to `parts`.
     pub(super) hashing: HashQueue,
     parts: VecDeque<WritePart>,
     retry: Retry,
@@ -138,8 +138,8 @@ impl Write {
         chunks.collect()
     }
 
-    /// The options of a writeback that can take more data, because it is running smoothly and will
-    /// keep the write delegation.
+    /// Returns the commit options if more data may be added to this write. It must be a writeback
+    /// that is not retrying, has not failed, and will not return the write delegation.
     pub(crate) fn extensible_options(&mut self) -> Option<&mut CommitOptions> {
         let WritePurpose::Writeback(options) = &mut self.purpose else { return None };
         (self.retries == 0 && self.failed.is_none() && !options.returns_right).then_some(options)
@@ -487,7 +487,7 @@ mod tests {
         write.on_uploaded(stored(&chunks[0]));
         write.next_commit(false).unwrap();
         write.on_refused(NOW, Status::Conflict, &mut planner, &mut session);
-        // A chunk of a later commit was stored during the pause, so this one was sent again.
+        // Resend the commit during the retry delay, as happens when another upload finishes.
         write.next_commit(false).unwrap();
         let again = write.retry(&mut session);
         write.on_refused(NOW, Status::Conflict, &mut planner, &mut session);

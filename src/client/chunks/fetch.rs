@@ -141,7 +141,8 @@ impl Fetches {
             && range.offset <= fetch.range.offset
             && range.end() >= fetch.range.end()
         {
-            // Credit the node now, so that a backlog of jobs does not make it look slow.
+            // Record the transfer before verifying it. Otherwise a backlog of verification jobs on
+            // this client would make the node look slow.
             loads.outliers.on_transferred(io.now, node, payload.len() as u64);
             let Fetch { hash, total, .. } = *fetch;
             let reply = Unverified { fetch: id, node, hash, total, range, payload, proof };

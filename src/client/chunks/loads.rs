@@ -22,7 +22,7 @@ const HEDGE_DELAY_FACTOR: u32 = 3;
 const HEDGE_DELAY_MIN: Duration = Duration::from_millis(300);
 /// An amount of data that a 100 Mbit/s link transfers within `HEDGE_DELAY_MIN`.
 const LIGHT_LOAD_BYTES: u64 = 2 * limits::CHUNK_BYTES_MAX as u64;
-/// A reply signals congestion if it takes this much longer than twice the node's minimum latency.
+/// A reply signals congestion if its latency exceeds twice the node's minimum plus this delay.
 const QUEUE_DELAY_MAX: Duration = Duration::from_millis(10);
 /// How long a reply counts as recent.
 const RECENT: Duration = Duration::from_secs(10);

@@ -31,7 +31,7 @@ use crate::ids::{CallId, TransferId};
 use crate::io::{Io, Timer, Waiter};
 use crate::jobs::Verdict;
 
-/// The prefetch budget while requests are queueing. More would only delay other reads.
+/// The prefetch budget while replies signal congestion. Prefetching more would delay other reads.
 const CONGESTED_PREFETCH_BYTES: u64 = 6 << 20;
 
 /// A finished transfer.
@@ -75,8 +75,9 @@ impl Chunks {
         self.fetches.unverified()
     }
 
-    /// How many bytes all readers together may prefetch. Before a prefetched chunk is read, up to
-    /// twice this amount moves ahead of it in the LRU order, so the budget is a third of the cache.
+    /// How many bytes all readers together may prefetch. The budget is a third of the cache, so
+    /// that a prefetched chunk is not evicted before it is read. Until then, up to one budget of
+    /// earlier chunks is read, and another budget of later chunks is prefetched.
     pub(crate) fn prefetch_budget(&self) -> u64 {
         let budget = self.cache.capacity() / 3;
         if self.loads.is_congested { budget.min(CONGESTED_PREFETCH_BYTES) } else { budget }

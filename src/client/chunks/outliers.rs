@@ -20,7 +20,7 @@ pub(super) const REVIEW_INTERVAL: Duration = Duration::from_millis(15);
 const SLOWDOWN_MIN: f64 = 4.0;
 const ALLOWANCE: Duration = Duration::from_millis(40);
 const ALLOWANCE_PER_REQUEST: Duration = Duration::from_millis(3);
-/// The fixed work of a request, expressed in bytes.
+/// The fixed overhead of a request. A request's *work* is its payload size plus this many bytes.
 const REQUEST_BYTES: u64 = 64 << 10;
 /// A measurement is halved when it reaches this many requests, so that old ones fade.
 const WINDOW_REQUESTS: u32 = 32;

@@ -20,12 +20,15 @@ use crate::requests::{Completed, RequestPurpose};
 const BATCHED_ACQUIRE_SINCE: Level = Level::new(15);
 /// Maximum number of a directory's children that are examined for one request.
 const CHILDREN_SEARCHED_MAX: usize = 1 << 10;
-/// Larger files are not requested as siblings, because other mounts would drop too many pages.
+/// A larger file is not requested just because a sibling (a file in the same directory) changed.
+/// The delegation would make other mounts drop too many cached pages.
 const SIBLING_BYTES_MAX: u64 = 1 << 20;
-/// A prediction of up to this many inodes shares a request with the siblings.
+/// If listing order predicts at most this many inodes, the changed file's siblings are requested
+/// too, in the same request.
 const SHORT_PREDICTION_MAX: usize = 4;
-/// Directories are requested along with a sibling once the session holds this many of their
-/// siblings, and at least one in `DIRECTORIES_PER_MISS`.
+/// A directory's siblings are requested speculatively once the session holds delegations on at
+/// least `DELEGATED_SIBLINGS_MIN` of them, and on at least one in `DIRECTORIES_PER_MISS`. The
+/// second constant also limits how many are requested at a time.
 const DELEGATED_SIBLINGS_MIN: usize = 4;
 const DIRECTORIES_PER_MISS: usize = 8;
 
@@ -110,7 +113,8 @@ impl Cluster {
         let mut next = self.begin_predicted(directory, ino);
         let tokens = self.policy.siblings.on_miss(self.io.now);
         let mut nearby = Vec::new();
-        // A long prediction shows that the application follows the listing order.
+        // `tokens` is the number of siblings that may be requested. Skip them if many inodes were
+        // predicted, because the application is then following the listing order.
         if tokens > 0 && next.len() <= SHORT_PREDICTION_MAX {
             self.cache.delegation_prefetch.requests_in_flight -= usize::from(!next.is_empty());
             wanted.append(&mut next);
@@ -121,7 +125,8 @@ impl Cluster {
             }
             wanted.extend(siblings);
         }
-        // In separate requests, the other inodes do not delay the call by waiting for recalls.
+        // Request `nearby` and `next` separately from `wanted`, so that the waiting call is not
+        // delayed by recalls of those inodes.
         for inos in [&wanted[..]].into_iter().chain(nearby.chunks(limits::ACQUIRED_INODES_MAX)) {
             self.cache.delegation_prefetch.requests_in_flight += 1;
             self.send_acquire(inos.to_vec());
@@ -129,8 +134,9 @@ impl Cluster {
         self.send_acquire(next);
     }
 
-    /// If changes are spread over the directory's siblings, begins to acquire more of those and
-    /// their files. Returns up to `count` inodes.
+    /// If the session is changing many sibling directories of `directory`, picks more of them and
+    /// their files. Marks up to `count` inodes as requested and returns them for the caller to
+    /// send.
     fn begin_sibling_directories(&mut self, directory: InodeId, count: usize) -> Vec<InodeId> {
         let parent = self.cache.delegations.cached_attributes(directory).map(|attrs| attrs.parent);
         let mut others =
@@ -140,7 +146,8 @@ impl Cluster {
         if held.count() < DELEGATED_SIBLINGS_MIN.max(others.len() / DIRECTORIES_PER_MISS) {
             return inos;
         }
-        // A complete listing shows that no other session has changed the directory since.
+        // Pick only directories whose complete listing is still cached. A change by another session
+        // would have invalidated the listing.
         others.retain(|&other| {
             self.cache.dentries.is_complete(other) && self.may_speculate(other, None)
         });
@@ -171,7 +178,7 @@ impl Cluster {
         }
     }
 
-    /// Begins to acquire up to `count` files in the directory besides `ino`, and returns them.
+    /// Marks up to `count` siblings of `ino` as requested, and returns them for the caller to send.
     fn begin_siblings(&mut self, directory: InodeId, ino: InodeId, count: usize) -> Vec<InodeId> {
         let listed = match self.cache.delegated_dirs.contains(directory) {
             true => Vec::new(),
@@ -181,7 +188,9 @@ impl Cluster {
         let files = delegated.files_after(directory, ino);
         let is_candidate = |&file: &InodeId| {
             let attrs = self.cache.delegations.cached_attributes(file);
-            // Private files can be renamed and unlinked without their delegations.
+            // Pick only files that match `ino` in being private (unreachable by other sessions) or
+            // not. Private files can be renamed and unlinked without their own delegations, so the
+            // two kinds need delegations for different operations.
             delegated.is_private(file) == delegated.is_private(ino)
                 && attrs.is_none_or(|attrs| {
                     attrs.kind != FileKind::Directory && attrs.size <= SIBLING_BYTES_MAX
@@ -195,7 +204,8 @@ impl Cluster {
         siblings
     }
 
-    /// Begins to acquire the inodes that a traversal will reach after `ino`, and returns them.
+    /// Marks the inodes that a traversal will reach after `ino` as requested, and returns them for
+    /// the caller to send.
     fn begin_predicted(&mut self, directory: InodeId, ino: InodeId) -> Vec<InodeId> {
         let mut next = self.next_after(ino);
         // Predictions are based on listings from the leader, which lack locally created inodes. If
@@ -233,8 +243,9 @@ impl Cluster {
         distinct(self.cache.listings.after(ino, None).filter(is_candidate).take(count))
     }
 
-    /// Like [`Self::may_acquire`], for an inode that no call needs yet. Open files are probably
-    /// shared, and an inode in the journal would make the request wait for a flush.
+    /// Like [`Self::may_acquire`], for an inode that no call needs yet. Skips open files, which
+    /// other sessions are probably using too. Also skips inodes with pending journal entries,
+    /// because the request would have to wait for a journal flush.
     fn may_speculate(&self, ino: InodeId, parent: Option<InodeId>) -> bool {
         !self.cache.delegations.holds_write(ino)
             && self.may_acquire(ino, parent)

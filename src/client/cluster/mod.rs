@@ -54,7 +54,7 @@ pub(crate) struct Cluster {
     pub(crate) barrier: bool,
     /// Whether a journal batch reply that was waiting for kernel invalidations can be processed.
     pub(crate) batch_reply_due: bool,
-    /// See [`crate::Core::take_losses`].
+    /// Where and why buffered changes were lost since the last [`crate::Core::take_losses`].
     pub(crate) losses: BTreeMap<LossScope, Status>,
 }
 

@@ -5,10 +5,10 @@
 //! listing is cached. Its own changes to the directory wait meanwhile, so that the listing stays
 //! accurate. The root is never acquired.
 //!
-//! Listing a large directory pays off only if many changes follow, which is a ski rental problem.
-//! The session abandons a long listing and estimates the directory's size. It tries again once its
-//! changes through the leader have cost about as much as the listing would. The same applies after
-//! a recall, so a shared directory is not listed over and over.
+//! Listing a large directory pays off only if many changes follow (the ski rental problem). The
+//! session therefore abandons a long listing, estimates the directory's size, and sends its changes
+//! to the leader. Once those changes have cost about as much as a full listing, it tries again. The
+//! same rule applies after a recall, so a shared directory is not listed over and over.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,16 +26,18 @@ use crate::metadata::directory_contents::DirectoryContents;
 const SMALL_ENTRIES_MAX: usize = 8 * limits::READDIR_ENTRIES_MAX;
 /// Listing this many entries costs about as much as one change through the leader.
 const ENTRIES_PER_CHANGE: usize = 128;
-/// A listing may exceed the estimate by this factor. If it is abandoned, the estimate grows by it.
+/// A listing is abandoned once it reaches this multiple of the directory's estimated size. The next
+/// estimate is then at least that large.
 const ESTIMATE_MARGIN: usize = 4;
-/// An estimate is at most this multiple of the entries seen. Sizes are extrapolated from cookies,
-/// which removed entries have consumed too.
+/// An estimate is at most this multiple of the entries listed so far. Sizes are extrapolated from
+/// the range of readdir cookies, which overestimates them if many entries have been removed.
 const EXTRAPOLATION_MAX: usize = 64;
-/// Maximum number of estimates, and how long each is kept without a change through the leader.
+/// Maximum number of size estimates, and their lifetime. The lifetime restarts whenever this
+/// session changes the directory through the leader.
 const ESTIMATES_MAX: usize = 1024;
 const ESTIMATE_LIFETIME: Duration = Duration::from_secs(10);
 
-/// The size of a large directory.
+/// The estimated size of a large directory.
 #[derive(Debug, Default)]
 struct Estimate {
     entries: usize,
@@ -164,7 +166,8 @@ impl DirectoryAcquisitions {
         let bytes: usize = self.listed.values().map(|listing| listing.contents.bytes()).sum();
         let Some(listing) = self.listed.get_mut(&directory) else { return Listing::TooLong };
         listing.contents.extend(page.entries);
-        // Hash the names early, to leave memory for the session's other directories.
+        // Replace the names with their hashes once this listing uses a quarter of the memory limit,
+        // to leave room for the session's other directories.
         listing.contents.shrink(bytes_max / 4);
         let count = listing.contents.len();
         if page.end {

@@ -51,7 +51,7 @@ pub(crate) struct Speculation {
     pub(crate) granted: VecDeque<(Time, InodeId)>,
     /// The time of the last directory recall.
     last_recall: Time,
-    /// The number of additional directory delegations to return with the last recall.
+    /// How many other directory delegations the last recall allowed the session to return early.
     extra_returns: usize,
     /// Stack of delegated subdirectories that the traversal is expected to reach next.
     pub(crate) subdirectories: Vec<InodeId>,

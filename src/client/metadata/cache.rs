@@ -359,7 +359,8 @@ impl MetadataCache {
                 }
                 let listed = entries.iter().map(listed).collect();
                 self.listings.add(*ino, *after == Cookie(0), listed);
-                // A session without delegations has to query every layout anyway.
+                // Prefetching layouts is useless without delegations, because each read would have
+                // to revalidate its layout with the leader anyway.
                 if !grants.is_empty() {
                     self.shuffle_prefetch.on_listed(entries.iter().filter_map(listed_file));
                 }

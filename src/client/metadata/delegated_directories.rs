@@ -38,9 +38,9 @@ pub(crate) struct DelegatedDirectories {
     /// For each inode that no other session can reach: the delegated directory that holds all links
     /// to the inode, and the number of links.
     ///
-    /// An inode is not listed if it predates the delegation or is linked from several directories.
-    /// Other sessions may have opened or cached such an inode. To save memory, only the recent
-    /// children of a directory with hashed names are listed.
+    /// An inode is omitted if it predates the delegation or is linked from several directories,
+    /// because other sessions may have opened or cached it. A very large directory stores only
+    /// hashes of its names to save memory, and only its recently added children appear here.
     parents: BTreeMap<InodeId, (InodeId, u32)>,
     bytes: usize,
     bytes_max: usize,
@@ -83,7 +83,7 @@ impl DelegatedDirectories {
         self.bytes_max
     }
 
-    /// The delegated directories that were created in `parent`.
+    /// The delegated subdirectories of `parent`.
     pub(crate) fn directories_in(&self, parent: InodeId) -> Vec<InodeId> {
         let all = self.directories.iter().filter(|(_, contents)| contents.parent == parent);
         all.map(|(directory, _)| directory).collect()
@@ -152,7 +152,8 @@ impl DelegatedDirectories {
     }
 
     /// Returns up to `limit` entries after the cookie, whether they reach the end, and the
-    /// directory's newest cookie. `None` if it is not delegated or its names are hashed.
+    /// directory's newest cookie. `None` if the directory is not delegated, or is so large that
+    /// only hashes of its names are stored.
     pub(crate) fn list(
         &self,
         directory: InodeId,
@@ -254,8 +255,8 @@ impl DelegatedDirectories {
 
     // --- returning delegations
 
-    /// Removes the directory from the table. Returns its complete listing and its last cookie,
-    /// unless its names are hashed.
+    /// Removes the directory from the table. Returns its complete listing and its last cookie, or
+    /// `None` if only hashes of its names were stored.
     pub(crate) fn take(&mut self, directory: InodeId) -> Option<(Vec<ListedEntry>, Cookie)> {
         let contents = self.directories.remove(&directory)?;
         self.bytes -= contents.bytes();

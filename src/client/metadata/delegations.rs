@@ -57,7 +57,8 @@ struct InodeDelegations {
     /// Cached only under [`CONTENT`].
     attributes: Option<Attributes>,
     target: Option<Vec<u8>>,
-    /// Derived from `attributes`, but kept when they are invalidated.
+    /// The scope to report if buffered changes to this inode are lost. Derived from `attributes`,
+    /// but kept when they are invalidated.
     loss_scope: LossScope,
     /// Another client may still be changing an entry of this directory, so replies may predate the
     /// change. Cleared by the next grant of `NAMES`.

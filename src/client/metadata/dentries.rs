@@ -20,12 +20,15 @@ const LISTING_ENTRIES_MAX: usize = 1 << 14;
 const PREFETCH_MISSES_MIN: u32 = 2;
 /// A prefetched listing counts as useful after this many hits.
 const USEFUL_HITS_MIN: u32 = 128;
-/// Most lookup misses before the next page of a growing listing. They cost about as much as a page.
+/// While a listing is being prefetched page by page, at most this many lookup misses trigger the
+/// next page. That many misses cost about as much as fetching a page.
 const MISSES_PER_PAGE_MAX: u32 = 16;
-/// A page is worth fetching again if at least this many of its entries had no valid attributes.
+/// A listing page is *unsettled* if at least this many of its entries had no valid attributes,
+/// because other sessions were writing those files. Such a page is worth fetching again later.
 const UNSETTLED_ENTRIES_MIN: usize = 4;
-/// The subdirectories of a directory are listed ahead of their lookups once lookups have caused
-/// `SIBLING_LISTINGS_MIN` of them to be listed, and at least one in `SIBLINGS_PER_MISS`.
+/// The listings of a directory's subdirectories are prefetched once at least `SIBLING_LISTINGS_MIN`
+/// of them, and at least one in `SIBLINGS_PER_MISS`, had to be listed on demand. Each further
+/// lookup miss then prefetches up to `SIBLINGS_PER_MISS` listings.
 const SIBLING_LISTINGS_MIN: usize = 4;
 const SIBLINGS_PER_MISS: usize = 8;
 
@@ -64,11 +67,11 @@ struct Directory {
     misses: u32,
     /// Number of misses that triggers the next prefetch.
     misses_max: u32,
-    /// The cookies before the pages of `listing` in which other sessions were still writing files.
+    /// The cookie from which to refetch each unsettled page; see [`UNSETTLED_ENTRIES_MIN`].
     unsettled: BTreeSet<Cookie>,
     /// Number of subdirectories that were listed because of lookup misses or changes.
     listed_children: usize,
-    /// How much of `listing` [`DentryCache::next_siblings`] has returned.
+    /// Number of entries of `listing` that [`DentryCache::next_siblings`] has already returned.
     siblings_returned: usize,
     bytes: usize,
 }
@@ -135,7 +138,7 @@ impl DentryCache {
         self.directories.get(&directory).is_some_and(|cached| cached.listing_complete)
     }
 
-    /// Whether few files were being written when the directory was last listed.
+    /// Whether the directory has no unsettled listing pages; see [`UNSETTLED_ENTRIES_MIN`].
     pub(crate) fn is_settled(&self, directory: InodeId) -> bool {
         self.directories.get(&directory).is_none_or(|cached| cached.unsettled.is_empty())
     }
@@ -259,7 +262,8 @@ impl DentryCache {
             return self.shrink();
         }
         cached.newest_cookie = newest_cookie;
-        // The first page does not count, because each change to the directory restarts the listing.
+        // The listing is making progress, so prefetch its next page soon. The first page is no sign
+        // of progress, because each change to the directory restarts the listing.
         if after != Cookie(0) && being_written < UNSETTLED_ENTRIES_MIN {
             cached.misses_max = cached.misses_max.min(MISSES_PER_PAGE_MAX);
         }

@@ -48,7 +48,7 @@ fn fetch_activity(store: &Store) -> Result<Box<ClusterActivity>, Failure> {
     store.activity().map_err(|status| Failure::status("top", status))
 }
 
-/// Renders the screen to plain text. The empty note suppresses the key hints.
+/// Renders the screen to plain text. Passing an empty status note to `draw` hides the key hints.
 fn render_text(stats: &Stats, width: u16, height: u16) -> String {
     let Ok(mut terminal) = Terminal::new(TestBackend::new(width, height));
     let Ok(_) = terminal.draw(|frame| draw::draw(frame, Some(stats), &View::default(), Some("")));

@@ -79,7 +79,7 @@ pub enum SortOrder {
 /// The data for one refresh of the screen.
 #[derive(Clone, Debug)]
 pub struct Stats {
-    /// The cluster's health verdict.
+    /// A one-sentence summary of the cluster's health.
     pub sentence: String,
     pub severity: health::Severity,
     pub total: Rates,
