@@ -21,8 +21,8 @@ const DIRECT_PAYLOAD_BYTES_MAX: usize = 16 << 10;
 pub(super) struct EventLoop {
     /// Unlocked while the owner sleeps. `None` once it has exited.
     net: Mutex<Option<Net>>,
-    /// Filled under the machine's lock and drained under that of `net`, which keeps frames in order
-    /// no matter which threads produce and write them.
+    /// Filled under the state machine's lock and drained under that of `net`, which keeps frames in
+    /// order no matter which threads produce and write them.
     outbox: Mutex<VecDeque<LinkAction>>,
     waker: Arc<Waker>,
     /// See [`EventLoop::prepare_to_sleep`].

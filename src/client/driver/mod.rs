@@ -1,7 +1,7 @@
 //! Connects a sans-I/O [`Machine`] to real sockets and a clock.
 //!
 //! The *network thread* handles links and timers, and sleeps without busy-polling when idle. Any
-//! other thread with an input may run the machine directly, under its lock.
+//! other thread with an input may run the state machine directly, under its lock.
 //!
 //! Optional *workers* take over the work that grows with the amount of data. Each bulk link belongs
 //! to one worker, which does its socket copies and encryption. Any worker can run a [`Task`].
@@ -32,7 +32,7 @@ pub use self::options::{
 };
 use self::shared::{NETWORK_THREAD, Shared};
 
-/// Sends inputs to a running machine. The machine stops when the last clone is dropped.
+/// Sends inputs to a running state machine. The machine stops when the last clone is dropped.
 pub struct Handle<I> {
     sender: Sender<I>,
     /// Dropped after `sender`, so that the network thread finds the channel closed when it wakes.
@@ -52,8 +52,8 @@ impl<I> Handle<I> {
     /// Sends an input. Fails with `Busy` if the queue is full, and with `ShuttingDown` if the
     /// machine has stopped.
     ///
-    /// If the machine is idle, the input is handled on the calling thread, because most inputs take
-    /// less time than a thread wakeup.
+    /// If the state machine is idle, the input is handled on the calling thread, because most
+    /// inputs take less time than a thread wakeup.
     pub fn send(&self, input: I) -> Result<(), Status> {
         let Err(input) = self.runner.0.try_run(input) else { return Ok(()) };
         self.sender.try_send(input).map_err(|error| match error {
@@ -81,7 +81,7 @@ impl<I> Drop for WakeOnDrop<I> {
     }
 }
 
-/// Hides the type of the machine from its handles.
+/// Hides the type of the state machine from its handles.
 trait Run<I>: Send + Sync {
     /// See [`Shared::try_input`].
     fn try_run(&self, input: I) -> Result<(), I>;
@@ -103,8 +103,8 @@ pub fn draw_token() -> io::Result<SessionToken> {
     entropy::draw().map(|bytes| SessionToken::new(u128::from_ne_bytes(bytes)))
 }
 
-/// Starts a network thread called `name` for the machine. The thread exits when the machine is done
-/// or its last handle is dropped. Connections are encrypted if there is a secret.
+/// Starts a network thread called `name` for the state machine. The thread exits when the machine
+/// is done or its last handle is dropped. Connections are encrypted if there is a secret.
 pub fn spawn<M: Machine + Send + 'static>(
     name: &str,
     machine: M,
@@ -150,8 +150,8 @@ pub fn spawn_with<M: Machine + Send + 'static>(
     Ok((Handle { sender, runner: WakeOnDrop(shared) }, thread))
 }
 
-/// The owner of an event loop. Dropping it stops the machine, so that callers get an error instead
-/// of hanging if a thread fails, panics or cannot be started.
+/// The owner of an event loop. Dropping it stops the state machine, so that callers get an error
+/// instead of hanging if a thread fails, panics or cannot be started.
 struct DriverThread<M: Machine + 'static> {
     shared: Arc<Shared<M>>,
     index: usize,

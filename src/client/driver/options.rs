@@ -18,12 +18,13 @@ const DEFAULT_THREADS_MAX: usize = 8;
 pub struct Options {
     /// Number of worker threads, capped at [`THREADS_MAX`].
     pub threads: usize,
-    /// Accumulates the CPU time under the machine's lock. Costs two system calls per acquisition.
+    /// Accumulates the CPU time under the state machine's lock. Costs two system calls per
+    /// acquisition.
     pub lock_time: Option<LockTime>,
 }
 
-/// Total CPU time spent under a machine's lock. No number of threads can speed up this part of the
-/// work. Clones share one counter.
+/// Total CPU time spent under a state machine's lock. No number of threads can speed up this part
+/// of the work. Clones share one counter.
 #[derive(Clone, Debug, Default)]
 pub struct LockTime(Arc<AtomicU64>);
 

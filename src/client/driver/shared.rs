@@ -1,4 +1,4 @@
-//! The machine under its lock, and the main loops of the threads that share it.
+//! The state machine under its lock, and the main loops of the threads that share it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -24,7 +24,7 @@ pub(super) const NETWORK_THREAD: usize = 0;
 
 /// A machine that any thread may run, one at a time.
 pub(super) struct Shared<M: Machine> {
-    /// `None` once the machine has stopped.
+    /// `None` once the state machine has stopped.
     state: Mutex<Option<State<M>>>,
     pub loops: Vec<EventLoop>,
     tasks: Mutex<VecDeque<Task<M>>>,
@@ -36,7 +36,7 @@ pub(super) struct Shared<M: Machine> {
 
 struct State<M: Machine> {
     machine: M,
-    /// Inputs of threads that found the machine busy.
+    /// Inputs of threads that found the state machine busy.
     receiver: Receiver<M::Input>,
     /// When the network thread's poll times out.
     wakes_at: Time,
@@ -79,8 +79,8 @@ impl<M: Machine + 'static> Shared<M> {
         }
     }
 
-    /// Handles the input on this thread. Gives the input back if the machine is busy or earlier
-    /// inputs are queued.
+    /// Handles the input on this thread. Gives the input back if the state machine is busy or
+    /// earlier inputs are queued.
     pub fn try_input(&self, input: M::Input) -> Result<(), M::Input> {
         // This also fails if the mutex is poisoned, in which case the network thread drops the
         // machine.
@@ -158,7 +158,7 @@ impl<M: Machine + 'static> Shared<M> {
         own.finish()
     }
 
-    /// Drops the machine with its queued inputs and tasks, and makes all threads exit.
+    /// Drops the state machine with its queued inputs and tasks, and makes all threads exit.
     pub fn stop(&self) {
         let state = lock(&self.state).take();
         drop(state);
@@ -171,7 +171,7 @@ impl<M: Machine + 'static> Shared<M> {
         self.loops.iter().for_each(EventLoop::wake);
     }
 
-    /// Runs `work` under the lock. Returns `None` if the machine has stopped.
+    /// Runs `work` under the lock. Returns `None` if the state machine has stopped.
     fn run<T>(&self, work: impl FnOnce(&mut State<M>) -> T) -> io::Result<Option<T>> {
         let panicked = |_| io::Error::other("a thread panicked while it ran the machine");
         Ok(self.run_locked(self.state.lock().map_err(panicked)?, work))
@@ -216,7 +216,7 @@ impl<M: Machine + 'static> Shared<M> {
         rotated.filter(|worker| worker.wake_if_asleep()).take(count).for_each(drop);
     }
 
-    /// Passes network events to the machine, draining its outputs after each event.
+    /// Passes network events to the state machine, draining its outputs after each event.
     ///
     /// Draining in between matters in a mount, where a listing may arrive together with the recall
     /// that makes it stale. The mount invalidates only inodes that the kernel already has, so the
@@ -231,8 +231,8 @@ impl<M: Machine + 'static> Shared<M> {
         }
     }
 
-    /// Passes a bounded number of queued inputs to the machine, draining its outputs after each
-    /// one. Returns false if all handles were dropped.
+    /// Passes a bounded number of queued inputs to the state machine, draining its outputs after
+    /// each one. Returns false if all handles were dropped.
     fn feed(&self, state: &mut State<M>) -> bool {
         for _ in 0..INPUTS_PER_ITERATION_MAX {
             match state.receiver.try_recv() {

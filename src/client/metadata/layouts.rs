@@ -7,9 +7,9 @@
 //! replace them.
 //!
 //! Random reads should not need one request each, so every cache miss requests twice as long a
-//! range as the last, while the file is unchanged. After about twenty requests the client knows the
-//! layout of 1 GiB, which is roughly what fits in one reply. The cost is that part of each reply is
-//! never used.
+//! range as the last (more for a sequential reader), while the file is unchanged. After about
+//! twenty requests the client knows the layout of 1 GiB, which is roughly what fits in one reply.
+//! The cost is that part of each reply is never used.
 //!
 //! The doubling restarts when the file changes. It also restarts when a fetch fails because chunks
 //! have moved to other nodes.
