@@ -732,6 +732,26 @@ fn contention_suspends_delegations() {
 }
 
 #[test]
+fn contended_directory_is_cached_once_its_changes_pause() {
+    let mut leader = Leader::with(&[A, B]);
+    let is_granted = |leader: &mut Leader| {
+        !leader.query(B, Query::Attributes { ino: ROOT }).unwrap().1.is_empty()
+    };
+    for mode in 0..limits::CONTENDED_RECALLS {
+        assert!(is_granted(&mut leader));
+        leader.send_op(A, chmod(ROOT, 0o770 + mode as u16));
+        leader.acknowledge(B);
+    }
+    for name in 0..10 {
+        leader.create(A, &name.to_string(), false);
+        leader.advance_renewing(limits::CONTENDED_TIME / 50, &[A, B]);
+        assert!(!is_granted(&mut leader));
+    }
+    leader.advance_renewing(limits::CONTENDED_TIME / 5, &[A, B]);
+    assert!(is_granted(&mut leader));
+}
+
+#[test]
 fn session_end_acknowledges_recalls() {
     let mut leader = Leader::with(&[A, B]);
     let file = leader.create(B, "x", true);

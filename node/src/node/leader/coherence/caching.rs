@@ -391,11 +391,15 @@ impl Caching {
         ino: InodeId,
         rights: Delegation,
     ) -> Option<Grant> {
+        let recalls = &self.queue.recalls;
         let accepts_grants = !self.queue.is_changing(ino)
-            && !self.queue.recalls.is_recalled(session, ino, rights)
+            && !recalls.is_recalled(session, ino, rights)
             && match namespace.writer(ino) {
                 Some(writer) => writer == session,
-                None => !self.queue.recalls.is_cooling_down(io.now, ino),
+                None if recalls.is_cooling_down(io.now, ino) => {
+                    namespace.is_directory(ino) && recalls.has_paused(io.now, ino)
+                }
+                None => true,
             };
         (accepts_grants && self.delegations.grant(session, ino, rights))
             .then_some(Grant { ino, rights })

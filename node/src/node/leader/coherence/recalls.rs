@@ -18,7 +18,8 @@
 //! **Contention.** Frequently recalled delegations cost more than they save, so the inode enters a
 //! cooldown in which no delegation on it is granted. For a directory, the cooldown lasts as long as
 //! sessions alternate in changing it. A session that got the directory delegation would list
-//! thousands of entries, only to lose the delegation immediately.
+//! thousands of entries, only to lose the delegation immediately. A directory is exempt once its
+//! changes pause, because every path lookup below it would otherwise go to the leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -34,6 +35,8 @@ const CONTENDED_WINDOW: Duration = Duration::from_secs(2);
 /// Sessions count as alternating in a directory if their changes interleave at least this often. At
 /// that rate, a reader would lose its delegation before benefiting from it.
 const ALTERNATION_INTERVAL_MAX: Duration = Duration::from_millis(25);
+/// A directory that has not changed for this long may be cached during its cooldown.
+const DIRECTORY_PAUSE: Duration = Duration::from_millis(100);
 /// Maximum number of inodes whose recalls are counted. Inodes beyond the limit get no cooldown.
 const CONTENDED_INODES_MAX: usize = 1 << 14;
 
@@ -98,6 +101,8 @@ struct Contention {
     since: Time,
     /// No delegation on the inode is granted before this time.
     cooling_until: Time,
+    /// The time of the last recall, or of the last change to the entries during a cooldown.
+    changed: Time,
     /// The last session that changed this directory during a cooldown, and until when sessions
     /// count as alternating.
     last_writer: Option<SessionId>,
@@ -388,6 +393,7 @@ impl Recalls {
             (contention.count, contention.since) = (0, now);
         }
         contention.count += 1;
+        contention.changed = now;
         if contention.count >= limits::CONTENDED_RECALLS {
             let cooling_until = now + limits::CONTENDED_TIME;
             *contention = Contention { count: 0, since: now, cooling_until, ..*contention };
@@ -398,6 +404,7 @@ impl Recalls {
     pub fn on_entries_changed(&mut self, now: Time, session: SessionId, directory: InodeId) {
         let cooling = self.contended.get_mut(&directory).filter(|entry| now < entry.cooling_until);
         let Some(contention) = cooling else { return };
+        contention.changed = now;
         if contention.last_writer.replace(session).is_some_and(|last| last != session) {
             contention.alternating_until = now + ALTERNATION_INTERVAL_MAX;
             contention.cooling_until = contention.cooling_until.max(contention.alternating_until);
@@ -412,6 +419,12 @@ impl Recalls {
     /// Whether delegations on the inode are suspended after frequent recalls.
     pub fn is_cooling_down(&self, now: Time, ino: InodeId) -> bool {
         self.contended.get(&ino).is_some_and(|contention| now < contention.cooling_until)
+    }
+
+    /// Whether the changes to a contended directory have paused.
+    pub fn has_paused(&self, now: Time, directory: InodeId) -> bool {
+        let contention = self.contended.get(&directory);
+        contention.is_some_and(|contention| now.since(contention.changed) >= DIRECTORY_PAUSE)
     }
 
     /// Drops the statistics of inodes that were not recalled recently.
