@@ -8,7 +8,7 @@
 //!
 //! An unused delegation invalidates other sessions' cached copies of the file, so a token bucket
 //! limits the waste: requesting a sibling takes one token, and a *hit* (a change to a requested
-//! sibling) earns several. A recall empties the bucket.
+//! sibling) earns several. A recall that wastes requested siblings empties the bucket.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -65,7 +65,9 @@ impl Siblings {
 
     /// Called when another session needs an inode that this one had acquired.
     pub(crate) fn on_recalled(&mut self, now: Time) {
-        *self = Siblings { no_refill_until: now + REFILL_AFTER_RECALL, ..Siblings::default() };
+        if !self.unused.is_empty() {
+            *self = Siblings { no_refill_until: now + REFILL_AFTER_RECALL, ..Siblings::default() };
+        }
     }
 
     fn earn(&mut self, now: Time, tokens: usize) {
@@ -100,8 +102,10 @@ mod tests {
     }
 
     #[test]
-    fn recall_suspends_refills() {
+    fn recall_suspends_refills_only_if_siblings_are_unused() {
         let mut siblings = Siblings::default();
+        siblings.on_recalled(START);
+        assert!(wasted(&mut siblings, START, 100) > TOKENS_MAX);
         siblings.on_recalled(START);
         assert_eq!(wasted(&mut siblings, START + WINDOW, 100), 100);
         assert!(wasted(&mut siblings, START + REFILL_AFTER_RECALL, 100) > TOKENS_MAX);
