@@ -319,6 +319,28 @@ fn document(path: &str) -> String {
     fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
+/// A new command must be recorded in `interfaces.txt` before messages or documents refer to it.
+#[test]
+fn quoted_commands_exist() {
+    const UNLISTED: &[&str] = &["debug", "help", "job-helper"];
+    let interfaces = document("tests/compat/interfaces.txt");
+    let exists = |name: &str| {
+        UNLISTED.contains(&name) || interfaces.lines().any(|line| line == format!("dfs: {name}"))
+    };
+    let mut findings = Vec::new();
+    for path in files() {
+        let Ok(text) = fs::read_to_string(&path) else { continue };
+        for quoted in text.split("`dfs ").skip(1) {
+            let name: String =
+                quoted.chars().take_while(|c| c.is_ascii_lowercase() || *c == '-').collect();
+            if name.starts_with(char::is_alphabetic) && !exists(&name) {
+                findings.push(format!("{}: dfs {name}", relative(&path)));
+            }
+        }
+    }
+    assert_none(findings, "these commands are not in tests/compat/interfaces.txt");
+}
+
 /// The names of all test functions.
 fn tests() -> BTreeSet<String> {
     let sources = sources();

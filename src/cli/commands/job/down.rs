@@ -64,7 +64,7 @@ pub fn run(options: &Down) -> Result<(), Failure> {
         if is_mounted(&directory) || state_dir::running_job_ids().any(|id| id == job_id) {
             return Err(Failure::new(format!(
                 "{mount_point} is in use, but has no job record; specify the job's hosts with \
-                 --hosts, or use `dfs unmount` if it is not a job"
+                 --hosts, or use `dfs umount` if it is not a job"
             )));
         }
         let hint = match records.first() {
