@@ -220,7 +220,8 @@ pub fn run_local(global: &Global, command: &LocalCommand) -> Result<(), Failure>
 pub fn check_json(global: &Global, supports_json: bool) -> Result<(), Failure> {
     if global.json && !supports_json {
         let message = "--json is only supported by ls, stat, locate, df, du, quota, diff, snapshot \
-                       (listing), status, top, fsck, put -r, get -r, save, restore and bench";
+                       (listing), status, top, fsck, put -r, put --tar, get -r, save, restore \
+                       and bench";
         return Err(Failure::Usage(message.to_string()));
     }
     Ok(())
@@ -231,4 +232,20 @@ fn remove(store: &Store, path: &TreePath, recursive: bool, force: bool) -> Resul
     // Another client may have removed the path at the same time.
     let is_gone = || matches!(store.lookup(path), Err(Status::NotFound));
     if removed.is_err() && force && is_gone() { Ok(()) } else { removed }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn json_error_lists_the_copy_modes_that_support_it() {
+        let cli: crate::args::Cli = crate::args::parse("dfs --json put a /b".split(' ')).unwrap();
+        let Err(Failure::Usage(message)) = check_json(&cli.global, false) else {
+            panic!("expected a usage error")
+        };
+        for mode in ["put -r", "put --tar", "get -r"] {
+            assert!(message.contains(mode), "{message}");
+        }
+    }
 }
