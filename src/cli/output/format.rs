@@ -68,7 +68,10 @@ pub fn mode_text(attributes: &Attributes) -> String {
 
 /// Seconds since 1970 with nanoseconds, as `stat -c %.Y` prints them.
 pub fn time_text(time: Timestamp) -> String {
-    format!("{}.{:09}", time.seconds, time.nanos)
+    // `time.nanos` counts forward even before 1970: -0.5 s is stored as -1 s plus 0.5 s.
+    let nanos = i128::from(time.seconds) * 1_000_000_000 + i128::from(time.nanos);
+    let sign = if nanos < 0 { "-" } else { "" };
+    format!("{sign}{}.{:09}", nanos.abs() / 1_000_000_000, nanos.abs() % 1_000_000_000)
 }
 
 /// Formats a size with a binary unit: `980B`, `1.5KiB`.
@@ -189,6 +192,20 @@ mod tests {
             [(80, "80ms"), (2500, "2.5s"), (200_000, "3m20s"), (14_700_000, "4h05m")]
         {
             assert_eq!(duration_text(Duration::from_millis(millis)), text);
+        }
+    }
+
+    #[test]
+    fn times_are_signed_decimals() {
+        for (seconds, nanos, text) in [
+            (0, 0, "0.000000000"),
+            (1, 5, "1.000000005"),
+            (-1, 0, "-1.000000000"),
+            (-1, 500_000_000, "-0.500000000"),
+            (-2, 750_000_000, "-1.250000000"),
+            (i64::MIN, 0, "-9223372036854775808.000000000"),
+        ] {
+            assert_eq!(time_text(Timestamp { seconds, nanos }), text);
         }
     }
 

@@ -13,6 +13,8 @@ use dfs_proto::types::{Attributes, ChunkHash, FileKind, Replicas, Timestamp};
 use dfs_proto::wire::quota::QuotaPolicy;
 use serde::{Deserialize, Serialize};
 
+use crate::output::format::time_text;
+
 /// The format version that this release writes, and the newest that it reads.
 pub const FORMAT: u32 = 1;
 /// The format description that `dfs save` copies into every backup directory.
@@ -71,15 +73,7 @@ pub struct UnixTime(pub Timestamp);
 
 impl From<UnixTime> for String {
     fn from(UnixTime(time): UnixTime) -> String {
-        // `time.nanos` counts forward even before 1970: -0.5 s is stored as -1 s plus 0.5 s.
-        let nanos = i128::from(time.seconds) * NANOS_PER_SECOND + i128::from(time.nanos);
-        let sign = if nanos < 0 { "-" } else { "" };
-        let text = format!(
-            "{sign}{}.{:09}",
-            nanos.abs() / NANOS_PER_SECOND,
-            nanos.abs() % NANOS_PER_SECOND
-        );
-        text.trim_end_matches('0').trim_end_matches('.').to_string()
+        time_text(time).trim_end_matches('0').trim_end_matches('.').to_string()
     }
 }
 
