@@ -17,11 +17,11 @@ use super::state::{DirName, Namespace};
 use super::tables::Outcome;
 
 /// Maximum number of cached request outcomes across all sessions. Once half are in use, each
-/// session is limited to `OUTCOMES_SHARE`. Otherwise thousands of sessions that never acknowledge
-/// their replies could exhaust the nodes' memory.
+/// session is limited to `OUTCOMES_PER_SESSION`. Otherwise thousands of sessions that never
+/// acknowledge their replies could exhaust the nodes' memory.
 const OUTCOMES_MAX: usize = 1 << 17;
-const OUTCOMES_SHARE: usize = OUTCOMES_MAX / 2 / limits::SESSIONS_MAX;
-const _: () = assert!(OUTCOMES_SHARE > 0);
+const OUTCOMES_PER_SESSION: usize = OUTCOMES_MAX / 2 / limits::SESSIONS_MAX;
+const _: () = assert!(OUTCOMES_PER_SESSION > 0);
 /// Minimum step for setting cluster time back. A smaller step is treated as clock skew between
 /// leaders and ignored.
 const SET_BACK_MIN: Duration = Duration::from_secs(1);
@@ -105,12 +105,12 @@ impl Namespace {
         if let Some(outcome) = self.store.outcome(id, number) {
             return outcome.0.clone();
         }
-        // Exempt the session's oldest unanswered request from `OUTCOMES_SHARE`. The client
+        // Exempt the session's oldest unanswered request from `OUTCOMES_PER_SESSION`. The client
         // acknowledges replies in order, so until that request is answered, none of the session's
         // cached outcomes can be freed.
         let is_first = number == session.answered_below;
         let is_over_share = self.store.outcomes_total() >= OUTCOMES_MAX / 2
-            && session.outcomes as usize >= OUTCOMES_SHARE;
+            && session.outcomes as usize >= OUTCOMES_PER_SESSION;
         if number - session.answered_below >= limits::SESSION_WINDOW || is_over_share && !is_first {
             return Err(Status::Busy);
         }
@@ -288,7 +288,7 @@ mod tests {
             namespace.open_session(session, false).unwrap();
             namespace.request(session, 1 + count % limits::SESSION_WINDOW, &op, now).unwrap();
         }
-        let excess = 2 + OUTCOMES_SHARE as u64;
+        let excess = 2 + OUTCOMES_PER_SESSION as u64;
         assert!((2..excess).all(|number| namespace.request(SESSION, number, &op, now).is_ok()));
         assert_eq!(namespace.request(SESSION, excess, &op, now), Err(Status::Busy));
         assert_eq!(namespace.request(SESSION, 1, &op, now), Ok(OpReply::Done));

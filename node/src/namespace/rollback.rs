@@ -30,7 +30,7 @@ enum OnSuccess {
 /// Saved header state for a rollback. The tables have their own undo log.
 enum OldHeader {
     /// Most commands change only these fields, which are cheap to save.
-    InodeNumbers {
+    Counters {
         applied: u64,
         time: Timestamp,
         last_inode: u64,
@@ -53,7 +53,7 @@ impl OldHeader {
             | Command::LostCopies { .. }
             | Command::Copied { .. }
             | Command::DropLocks { .. }
-            | Command::Noop => OldHeader::InodeNumbers {
+            | Command::Noop => OldHeader::Counters {
                 applied: header.applied,
                 time: header.time,
                 last_inode: header.last_inode,
@@ -77,7 +77,7 @@ impl Namespace {
 
     /// Fault injection hook, called after a file is created.
     pub(super) fn maybe_inject_panic(&self, name: &Name) {
-        assert!(!self.parts.panics || name.as_bytes() != PANIC_NAME, "injected panic");
+        assert!(!self.parts.permits_faults || name.as_bytes() != PANIC_NAME, "injected panic");
     }
 
     /// Like [`Namespace::apply`], but catches a panic, rolls the state back and returns the panic
@@ -88,7 +88,7 @@ impl Namespace {
         entry: &LogEntry,
         permits_faults: bool,
     ) -> Result<Result<OpReply, Status>, String> {
-        self.parts.panics = permits_faults;
+        self.parts.permits_faults = permits_faults;
         self.attempt(index, entry, OnSuccess::Keep)
     }
 
@@ -137,7 +137,7 @@ impl Namespace {
             resume_unwind(outcome.expect_err("only a panic interrupts a change"));
         }
         match header {
-            OldHeader::InodeNumbers {
+            OldHeader::Counters {
                 applied,
                 time,
                 last_inode,

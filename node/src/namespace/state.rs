@@ -137,7 +137,7 @@ pub(super) struct EntryParts {
     /// Parts that panicked and are skipped.
     pub(super) failing: Vec<u32>,
     /// Fault injection: enables `maybe_inject_panic`.
-    pub(super) panics: bool,
+    pub(super) permits_faults: bool,
     /// Fault injection: selects commands that panic.
     pub(super) injected: Option<fn(&Command) -> bool>,
     /// For tests: forks make deep copies instead of sharing records.

@@ -31,13 +31,13 @@ use super::state::FailureDetector;
 const EARLY_ELECTIONS_SINCE: Level = Level::new(18);
 /// The protocol level from which a leader's silence alone can trigger an early election. Older
 /// followers would reject the early pre-vote.
-const SILENCE_COUNTS_SINCE: Level = Level::new(19);
+const ELECTION_ON_SILENCE_SINCE: Level = Level::new(19);
 /// The hold-off after a leader change.
-const NEW_FOR: Duration = Duration::from_secs(5);
+const NEW_LEADER_HOLD_OFF: Duration = Duration::from_secs(5);
 /// A leader counts as late after this much silence, which is more than one lost packet explains.
-/// The resulting hold-off lasts `LATE_FOR`.
+/// The resulting hold-off lasts `LATE_LEADER_HOLD_OFF`.
 const LATE_AFTER: Duration = Duration::from_millis(450);
-const LATE_FOR: Duration = Duration::from_secs(60);
+const LATE_LEADER_HOLD_OFF: Duration = Duration::from_secs(60);
 /// Once this node suspects the leader, the other followers usually do so too within this time.
 const ALL_SUSPECT_AFTER: Duration = Duration::from_millis(20);
 
@@ -54,7 +54,7 @@ impl RaftGroup {
     pub fn on_leader_link_closed(&mut self, now: Time, cluster: Level) {
         self.advance(now);
         if cluster >= EARLY_ELECTIONS_SINCE && self.follows() {
-            (self.detector.is_link_closed, self.detector.gap_counts) = (true, false);
+            (self.detector.is_link_closed, self.detector.gap_extends_hold_off) = (true, false);
             if self.detector.suspected_at.is_some() {
                 self.schedule_campaign(self.now + ALL_SUSPECT_AFTER);
             }
@@ -68,14 +68,15 @@ impl RaftGroup {
         let detector = &mut self.detector;
         let (last_term, last) = std::mem::replace(&mut detector.heard, (term, now));
         if last_term != term {
-            detector.hold_off_until = detector.hold_off_until.max(now + NEW_FOR);
+            detector.hold_off_until = detector.hold_off_until.max(now + NEW_LEADER_HOLD_OFF);
         }
-        let gap_counts = std::mem::replace(&mut detector.gap_counts, true) || last_term == term;
-        if gap_counts && now.since(last) > LATE_AFTER {
+        let gap_extends_hold_off =
+            std::mem::replace(&mut detector.gap_extends_hold_off, true) || last_term == term;
+        if gap_extends_hold_off && now.since(last) > LATE_AFTER {
             tracing::debug!(silence = ?now.since(last), "the leader was late");
-            detector.hold_off_until = now + LATE_FOR;
+            detector.hold_off_until = now + LATE_LEADER_HOLD_OFF;
         }
-        detector.silence_counts = cluster >= SILENCE_COUNTS_SINCE;
+        detector.may_elect_on_silence = cluster >= ELECTION_ON_SILENCE_SINCE;
     }
 
     /// When to call [`RaftGroup::watch_leader`] next.
@@ -180,7 +181,7 @@ impl RaftGroup {
     }
 
     fn may_elect_early(&self) -> bool {
-        self.follows() && (self.detector.silence_counts || self.detector.is_link_closed)
+        self.follows() && (self.detector.may_elect_on_silence || self.detector.is_link_closed)
     }
 
     /// The leader relies on this node to support no candidate before this time.

@@ -267,7 +267,7 @@ impl RaftGroup {
             return Err(Status::InvalidArgument);
         }
         self.leader_lease.drop_lease();
-        self.detector.gap_counts = false;
+        self.detector.gap_extends_hold_off = false;
         self.node.transfer_leader(to.0);
         Ok(())
     }
@@ -703,7 +703,7 @@ impl RaftGroup {
                 self.leader_contact = self.now;
             }
             self.draw_timeout();
-            self.detector.gap_counts |= self.is_leader();
+            self.detector.gap_extends_hold_off |= self.is_leader();
             self.leader_lease.set_leading(if self.is_leader() { term } else { 0 });
             self.set_windows();
             if !self.is_leader() {

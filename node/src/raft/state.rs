@@ -36,14 +36,14 @@ pub(super) struct FailureDetector {
     pub heard: (u64, Time),
     /// Whether the cluster's protocol level permits an early election when the leader is merely
     /// silent, with its connection still open.
-    pub silence_counts: bool,
+    pub may_elect_on_silence: bool,
     /// Until this time, silence alone does not trigger an early campaign.
     pub hold_off_until: Time,
     /// Whether to treat a long silence during a leader change as a sign of overload, and extend
     /// `hold_off_until`. True if the previous leader (possibly this node) simply went silent. False
     /// if there was no previous leader, or if that leader closed its connection or transferred
     /// leadership.
-    pub gap_counts: bool,
+    pub gap_extends_hold_off: bool,
     /// Whether the leader's link has closed, with no direct leader message since.
     pub is_link_closed: bool,
     /// The time from which the leader is suspected to have failed. After a stall of this process,

@@ -26,8 +26,8 @@ use crate::limits;
 
 /// A node's own overhead (code, Raft log, allocator tables, requests in flight): a fixed amount
 /// plus 1/32 of `--memory`.
-const OWN_MEMORY_BYTES: u64 = 24 << 20;
-const OWN_MEMORY_SHARE: u64 = 32;
+const NODE_OVERHEAD_BYTES: u64 = 24 << 20;
+const NODE_OVERHEAD_DIVISOR: u64 = 32;
 /// Fraction (1/256) of the space taken by metadata if all file data is in full-size chunks. `df`
 /// does not report it as available.
 const RECORDS_SHARE: u64 = 256;
@@ -35,8 +35,8 @@ const RECORDS_SHARE: u64 = 256;
 /// capacity, up to a maximum. Clients cannot reserve this headroom for their buffered writes. A
 /// second amount of the same size is also withheld from reservations, for the directory entries of
 /// new files.
-const CHANGES_SHARE: u64 = 64;
-const CHANGES_BYTES_MAX: u64 = 16 << 20;
+const OVERWRITE_HEADROOM_DIVISOR: u64 = 64;
+const OVERWRITE_HEADROOM_MAX: u64 = 16 << 20;
 /// Fraction (1/4) of a node's memory that one session may fill with uncommitted uploads.
 const UNCOMMITTED_SHARE: u64 = 4;
 
@@ -46,7 +46,7 @@ const ALLOCATION_STEP_MIN: u64 = 16;
 /// Returns how much of a node's memory is available for chunks after subtracting the node's
 /// overhead. At most half of `memory` is subtracted.
 pub fn usable_memory(memory: u64) -> u64 {
-    memory - (OWN_MEMORY_BYTES + memory / OWN_MEMORY_SHARE).min(memory / 2)
+    memory - (NODE_OVERHEAD_BYTES + memory / NODE_OVERHEAD_DIVISOR).min(memory / 2)
 }
 
 /// Bytes charged for one upload of a chunk: its [`allocation`], its [`group_hashes`], and the
@@ -95,7 +95,7 @@ pub fn uncommitted_max(memory: u64) -> u64 {
 
 /// Returns the headroom reserved for modifying existing files.
 pub fn overwrite_headroom(capacity: u64) -> u64 {
-    (capacity / CHANGES_SHARE).min(CHANGES_BYTES_MAX)
+    (capacity / OVERWRITE_HEADROOM_DIVISOR).min(OVERWRITE_HEADROOM_MAX)
 }
 
 /// Returns how much file data fits in `size` bytes of free space after subtracting the chunk

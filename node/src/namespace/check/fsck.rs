@@ -71,7 +71,7 @@ impl Namespace {
             Check::Tables { after } => {
                 Checked::Tables(Box::new(self.check_tables(after.as_ref(), COMMAND_VISITS_MAX)))
             }
-            Check::Stamps { inos } => Checked::Stamps(self.stamps(inos)),
+            Check::Stamps { inos } => Checked::Stamps(self.inode_fingerprints(inos)),
             Check::Weak { hashes } => {
                 let (weak, unreadable) = self.under_replicated_chunks(hashes);
                 Checked::Weak { weak, unreadable }
@@ -402,7 +402,7 @@ impl Namespace {
 
     /// Returns a fingerprint for each inode, or `None` if it does not exist. The fingerprint
     /// changes whenever the inode, its directory entries or its extents change.
-    fn stamps(&self, inos: &[InodeId]) -> Vec<Option<u64>> {
+    fn inode_fingerprints(&self, inos: &[InodeId]) -> Vec<Option<u64>> {
         inos.iter().map(|&ino| self.store.inode(ino).map(|inode| inode.digest(ino))).collect()
     }
 

@@ -17,7 +17,9 @@ use dfs_proto::types::{ChunkHash, Cookie, InodeId, Timestamp};
 use dfs_proto::wire::namespace::Totals;
 
 use crate::namespace::headroom::Purpose;
-use crate::namespace::ops::usage::{LEVELS_MAX, add_entry, totals_of_directory, totals_of_file};
+use crate::namespace::ops::usage::{
+    SUBTREE_DEPTH_MAX, add_entry, totals_of_directory, totals_of_file,
+};
 use crate::namespace::state::Namespace;
 use crate::namespace::tables::{
     Backref, Body, Directory, Entry, File, Frozen, HardLinks, Inode, NameBytes, PACKED_AFTER,
@@ -27,7 +29,7 @@ use crate::namespace::tables::{
 /// Maximum number of directory entries frozen per log entry.
 const FROZEN_MAX: usize = 1024;
 /// Maximum number of inode numbers in a fork.
-const NUMBERS_MAX: u64 = 1 << 31;
+const FORK_INODES_MAX: u64 = 1 << 31;
 /// Estimated memory for freezing one directory entry. Freezing proceeds only if there is space for
 /// `FROZEN_MAX` such entries.
 const NAME_CHARGE: u64 = 1 << 10;
@@ -82,7 +84,7 @@ impl Namespace {
                 self.begin_image(directory, budget)?
             }
         };
-        if depth >= LEVELS_MAX {
+        if depth >= SUBTREE_DEPTH_MAX {
             return Err(Status::Loop);
         }
         let mut image_inode = self.store.directory(image).cloned().ok_or(Status::Stale)?;
@@ -185,7 +187,9 @@ impl Namespace {
                 if subdirectory.is_some_and(Inode::is_snap_dir) {
                     continue;
                 }
-                if image_inode.directory().is_some_and(|directory| directory.cookie >= NUMBERS_MAX)
+                if image_inode
+                    .directory()
+                    .is_some_and(|directory| directory.cookie >= FORK_INODES_MAX)
                 {
                     return Err(Status::TooLong);
                 }
@@ -238,7 +242,7 @@ impl Namespace {
             return 0;
         };
         let max =
-            names.len().min(*budget).min(NUMBERS_MAX.saturating_sub(directory.cookie) as usize);
+            names.len().min(*budget).min(FORK_INODES_MAX.saturating_sub(directory.cookie) as usize);
         let last = self.last_frozen();
         let mut chunks = Vec::new();
         let first = Entry { ino: frozen_inode(last + 1), cookie: Cookie(directory.cookie + 1) };
@@ -434,11 +438,11 @@ impl Contribution {
     /// Accounts for the entry in the frozen directory's inode, and calls `put` to store the entry
     /// under its new cookie.
     fn add_to(self, directory: &mut Inode, put: impl FnOnce(Cookie)) -> Result<(), Status> {
-        if self.levels >= LEVELS_MAX {
+        if self.levels >= SUBTREE_DEPTH_MAX {
             return Err(Status::Loop);
         }
         let cookie = directory.directory().map_or(0, |directory| directory.cookie) + 1;
-        if cookie + self.numbers > NUMBERS_MAX {
+        if cookie + self.numbers > FORK_INODES_MAX {
             return Err(Status::TooLong);
         }
         directory.links = directory.links.saturating_add(u32::from(self.is_directory));

@@ -15,7 +15,7 @@ use crate::namespace::state::Namespace;
 
 /// Chunks are assigned to nodes by placement group, so switching to more groups moves data. To
 /// bound the amount, the cluster switches only while it is at most 1/16 full.
-const MOVED_SHARE: u64 = 16;
+const REGROUP_CAPACITY_DIVISOR: u64 = 16;
 /// Maximum number of retired members (dead, and no longer expected back) kept in the cluster map.
 /// The leader keeps dialing their addresses. This lets a node that restarts with `--bootstrap` find
 /// the existing cluster, and lets a node that was only partitioned rejoin with its vote and its
@@ -141,7 +141,7 @@ impl Namespace {
     fn grow_placement_groups(&mut self) {
         if placement::lacks_groups(&self.header.map) {
             let Space { used, capacity, .. } = self.space();
-            self.header.map.has_many_groups = Since(used <= capacity / MOVED_SHARE);
+            self.header.map.has_many_groups = Since(used <= capacity / REGROUP_CAPACITY_DIVISOR);
         }
     }
 

@@ -20,7 +20,7 @@ use crate::namespace::tables::{Session, frozen_inode, is_frozen};
 /// First protocol level at which sessions take blocks.
 const BLOCKS_SINCE: Level = Level::new(14);
 /// First protocol level at which a session may switch from its range to blocks.
-const RANGES_END: Level = Level::new(16);
+const RANGE_TO_BLOCKS_SINCE: Level = Level::new(16);
 /// Maximum size of a block.
 const BLOCK_MAX: u32 = 1 << 16;
 /// Maximum number of blocks per session. A session may need several: it requests the next block
@@ -109,7 +109,7 @@ impl Namespace {
             self.change_session(id, |session| session.last_inode = range);
             return (range, InodeBlock::default());
         }
-        if wanted == 0 || has_range && self.level() < RANGES_END {
+        if wanted == 0 || has_range && self.level() < RANGE_TO_BLOCKS_SINCE {
             return (last, InodeBlock::default());
         }
         if has_range {

@@ -16,9 +16,9 @@ const COUNTED_MAX: usize = 4096;
 /// Maximum depth of a subtree that can be measured or forked. Both recurse, and a node embedded in
 /// a mount has a 2 MiB stack, so helpers with large stack frames must not be inlined into the
 /// recursion.
-pub(in crate::namespace) const LEVELS_MAX: u32 = 1000;
+pub(in crate::namespace) const SUBTREE_DEPTH_MAX: u32 = 1000;
 /// Number of directory entries fetched at a time.
-const NAMES_VISITED: usize = 64;
+const ENTRIES_PER_BATCH: usize = 64;
 
 /// Adds one directory entry, plus the totals of the inode behind it.
 pub(in crate::namespace) fn add_entry(totals: &mut Totals, child: Totals) {
@@ -94,7 +94,7 @@ impl Namespace {
         if is_frozen(ino) {
             return Err(Status::Stale);
         }
-        if depth >= LEVELS_MAX {
+        if depth >= SUBTREE_DEPTH_MAX {
             return Err(Status::Loop);
         }
         if self.level() < HEADROOM_SINCE {
@@ -123,8 +123,8 @@ impl Namespace {
         directory: InodeId,
         after: &[u8],
     ) -> Vec<(NameBytes, InodeId)> {
-        let names = self.store.entries_after(directory, after).take(NAMES_VISITED);
-        let mut next = Vec::with_capacity(NAMES_VISITED);
+        let names = self.store.entries_after(directory, after).take(ENTRIES_PER_BATCH);
+        let mut next = Vec::with_capacity(ENTRIES_PER_BATCH);
         next.extend(names.map(|dirent| (dirent.name, dirent.backing_ino)));
         // Load each name's `Arc` counter into the CPU cache before cloning. The CPU can overlap the
         // cache misses of plain reads, whereas each atomic increment in `clone` would stall on its

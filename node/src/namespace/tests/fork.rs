@@ -7,7 +7,7 @@
 use dfs_proto::level::Needs;
 
 use super::*;
-use crate::namespace::ops::usage::LEVELS_MAX;
+use crate::namespace::ops::usage::SUBTREE_DEPTH_MAX;
 use crate::namespace::tables::{PACKED_AFTER, frozen_inode};
 
 /// A world at the newest protocol level.
@@ -380,7 +380,7 @@ fn fork_and_measure_deep_subtrees() {
     let top = world.directory(ROOT, "top");
     let mut directories = Vec::new();
     let mut parent = top;
-    for _ in 0..=LEVELS_MAX {
+    for _ in 0..=SUBTREE_DEPTH_MAX {
         parent = world.directory(parent, "d");
         directories.push(parent);
     }
@@ -391,7 +391,7 @@ fn fork_and_measure_deep_subtrees() {
     while let Some(next) = world.namespace.child(last, &name("d")) {
         last = next;
     }
-    assert_eq!(last.0 - fork.0, u64::from(LEVELS_MAX) - 5);
+    assert_eq!(last.0 - fork.0, u64::from(SUBTREE_DEPTH_MAX) - 5);
     world.create(last, "file", NewKind::File).unwrap();
     assert!(matches!(world.op(Op::Measure(Needs(fork))), Ok(OpReply::Totals(_))));
 }

@@ -302,7 +302,7 @@ impl Node {
     /// be stopping. A node under `dfs drain` does not count as stopping: without a leader it cannot
     /// hand off its data, so it keeps running.
     fn may_abandon_cluster(&self) -> bool {
-        let is_stopping = self.leaving.is_leaving() && !self.leaving.is_drained();
+        let is_stopping = self.leaving.is_leaving() && !self.leaving.is_operator_drain();
         self.leaderless() >= limits::LEADERLESS_MIN
             && !is_stopping
             && self.io.stage != Stage::Stopped

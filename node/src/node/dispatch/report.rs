@@ -66,7 +66,7 @@ impl Node {
             trees: Since(ClusterMetadataReport {
                 level: namespace.level(),
                 skipped: self.metadata.checkpoints.skipped,
-                differ: self.metadata.checkpoints.differ,
+                differ: self.metadata.checkpoints.has_no_majority,
                 is_store: Since(self.is_ready() && self.metadata.data_node.is_some()),
             }),
             findings: Since(findings),
@@ -122,8 +122,8 @@ impl Node {
                 let alive_at = contact.alive_at.filter(|_| !self.is_catching_up(node));
                 let silence = alive_at.map(|at| self.io.now.since(at));
                 let silent_ms = silence.map(|silence| silence.as_millis() as u64);
-                let Load { stored, chunks, resident, scrubbed, tree, .. } = contact.load;
-                let tree = Since(tree);
+                let Load { stored, chunks, resident, scrubbed, metadata_report, .. } = contact.load;
+                let tree = Since(metadata_report);
                 MemberReport { stored, chunks, resident, scrubbed, silent_ms, tree, ..base }
             }
             None => base,

@@ -484,13 +484,14 @@ impl Node {
     fn may_join(&self, address: &Address) -> bool {
         let map = self.metadata.namespace.map();
         let is_abandoning_formation = map.is_forming() && self.leaving.is_leaving();
-        let is_invited = map.members.len() <= 1 && self.rejoin.is_invited(self.io.now);
+        let has_declined_recently =
+            map.members.len() <= 1 && self.rejoin.has_declined_recently(self.io.now);
         let is_raising =
             self.leading.as_ref().is_some_and(|leader| leader.first_clients.are_held());
         map.cluster.0 != 0
             && map.admits(address)
             && !is_abandoning_formation
-            && !is_invited
+            && !has_declined_recently
             && !is_raising
     }
 

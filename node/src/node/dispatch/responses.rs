@@ -67,7 +67,7 @@ impl Node {
                     resident,
                     free_bytes,
                     scrubbed,
-                    tree,
+                    metadata_report: tree,
                     wall,
                     has_left_group,
                 };

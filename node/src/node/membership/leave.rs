@@ -122,7 +122,7 @@ impl Leaving {
 
     /// Whether this node is leaving because of `dfs drain`, without a stop signal. It then has no
     /// timeout, and keeps its data if no other node can take it.
-    pub fn is_drained(&self) -> bool {
+    pub fn is_operator_drain(&self) -> bool {
         matches!(self, Leaving::HandingOver { timeout, .. } if timeout.until == Time::NEVER)
     }
 
@@ -181,8 +181,8 @@ impl Leaving {
         // If the map shows this node as draining without a stop signal, `dfs drain` was used. Start
         // draining with no timeout.
         let state = io.map.member(io.id).map(|member| member.state);
-        let is_drained = state == Some(MemberState::Leaving) && io.stage == Stage::Serving;
-        if is_drained && !self.is_leaving() {
+        let is_operator_drain = state == Some(MemberState::Leaving) && io.stage == Stage::Serving;
+        if is_operator_drain && !self.is_leaving() {
             self.begin(io, Time::NEVER);
         }
         if let Leaving::HandingOver { timeout, report_at, .. } = self {
@@ -254,7 +254,7 @@ impl Leaving {
     fn hand_over(&mut self, io: &mut Io, metadata: &mut MetadataStore, may_leave: bool) {
         // If no other node can take the data, the leader would let this node leave, and the data
         // would be lost. For `dfs drain`, stay instead.
-        if self.is_drained() && io.map.storage_nodes().next().is_none() {
+        if self.is_operator_drain() && io.map.storage_nodes().next().is_none() {
             return;
         }
         if metadata.data_node.is_some() && io.has_injected_bug(InjectedBug::StoreLeavesAtOnce) {

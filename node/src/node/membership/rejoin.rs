@@ -101,7 +101,7 @@ impl RejoinState {
     }
 
     /// Whether this node recently declined an invitation.
-    pub fn is_invited(&self, now: Time) -> bool {
+    pub fn has_declined_recently(&self, now: Time) -> bool {
         self.refused.is_some_and(|at| now.since(at) < INVITATION_VALID)
     }
 

@@ -20,9 +20,9 @@ pub(crate) struct Checkpoints {
     pub unskipped_since: Option<u64>,
     /// On the leader: the last log index for which the leader warned that skipping must wait for an
     /// unreachable voter. Prevents repeated warnings.
-    pub awaited: u64,
+    pub skip_warned_index: u64,
     /// On the leader: whether the voters have diverged with no majority.
-    pub differ: bool,
+    pub has_no_majority: bool,
 }
 
 impl Checkpoints {

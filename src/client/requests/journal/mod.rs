@@ -32,7 +32,7 @@ use super::write_set::WriteSet;
 const BLOCKS_SINCE: Level = Level::new(14);
 /// First protocol level at which a session may swap its legacy range of 2^32 inode numbers for
 /// blocks.
-const RANGES_END: Level = Level::new(16);
+const RANGE_TO_BLOCKS_SINCE: Level = Level::new(16);
 /// If the journal's clock is this far ahead of the estimated cluster time, cluster time must have
 /// been set back. The estimate itself never lags this much while local changes are allowed.
 const CLOCK_LEAD_MAX: Duration = Duration::from_secs(60);
@@ -212,7 +212,7 @@ impl Journal {
     /// Whether the session can swap its range for blocks. All inodes numbered from the range must
     /// have reached the cluster first.
     fn may_leave_range(&self, cluster: Level) -> bool {
-        cluster >= RANGES_END && self.last_block > BLOCK_MAX && self.entries.is_empty()
+        cluster >= RANGE_TO_BLOCKS_SINCE && self.last_block > BLOCK_MAX && self.entries.is_empty()
     }
 
     /// Abandons the legacy range if possible. Call this before requesting

@@ -72,14 +72,18 @@ fn early_protocol_levels_use_one_inode_range() {
     assert_eq!(journal.next_inode(), Some(InodeId((7 << 32) + 2)));
     assert_eq!(journal.inode_numbers_needed(BLOCKS_SINCE), 0);
     journal.push(NOW, create((7 << 32) + 2), &[], None);
-    assert_eq!(journal.inode_numbers_needed(RANGES_END), 0, "an inode from the range is unflushed");
+    assert_eq!(
+        journal.inode_numbers_needed(RANGE_TO_BLOCKS_SINCE),
+        0,
+        "an inode from the range is unflushed"
+    );
     journal.drop_first();
-    assert_eq!(journal.inode_numbers_needed(RANGES_END), BLOCK_MIN as u32);
-    journal.drop_legacy_range(RANGES_END);
+    assert_eq!(journal.inode_numbers_needed(RANGE_TO_BLOCKS_SINCE), BLOCK_MIN as u32);
+    journal.drop_legacy_range(RANGE_TO_BLOCKS_SINCE);
     assert!(!journal.has_inode_numbers(), "the cluster refuses these from now on");
     journal.add_inode_numbers(InodeId(0), InodeBlock { after: InodeId(9), last: InodeId(265) });
     assert_eq!(journal.next_inode(), Some(InodeId(10)));
-    assert_eq!(journal.inode_numbers_needed(RANGES_END), 0);
+    assert_eq!(journal.inode_numbers_needed(RANGE_TO_BLOCKS_SINCE), 0);
 }
 
 #[test]

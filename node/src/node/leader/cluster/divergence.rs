@@ -132,7 +132,7 @@ pub fn advance(io: &Io, metadata: &mut MetadataStore, members: &mut Members) {
             step = plan_without(io, group, &halted, &unreported);
             let index = metadata.namespace.applied() + 1;
             if step == Step::Wait
-                && std::mem::replace(&mut metadata.checkpoints.awaited, index) != index
+                && std::mem::replace(&mut metadata.checkpoints.skip_warned_index, index) != index
             {
                 tracing::error!(index, ?unreported, wait = ?SILENT_VOTER_WAIT, "no reachable \
                     voter can apply a log entry that a silent voter may have acknowledged; bring \
@@ -149,7 +149,7 @@ pub fn advance(io: &Io, metadata: &mut MetadataStore, members: &mut Members) {
         let wrong = all.filter_map(|(node, report)| Some((node, report?.checkpoint)));
         members.diverged =
             wrong.filter(|(_, checkpoint)| metadata.checkpoints.contradicts(*checkpoint)).collect();
-        metadata.checkpoints.differ = false;
+        metadata.checkpoints.has_no_majority = false;
         if members.diverged.is_empty() {
             return;
         }
@@ -157,7 +157,7 @@ pub fn advance(io: &Io, metadata: &mut MetadataStore, members: &mut Members) {
             Majority::Own => return,
             Majority::None => {
                 members.diverged.clear();
-                metadata.checkpoints.differ = true;
+                metadata.checkpoints.has_no_majority = true;
                 return;
             }
             Majority::Other(to) => {

@@ -60,7 +60,7 @@ pub struct Load {
     /// Free bytes for chunks; `None` until the node has reported them.
     pub free_bytes: Option<u64>,
     pub scrubbed: ScrubStats,
-    pub tree: MetadataReport,
+    pub metadata_report: MetadataReport,
     /// Its machine's wall clock, if reported.
     pub wall: Option<WallClock>,
     /// Whether the node has discarded its Raft log, and can rejoin the Raft group only under a new
@@ -279,7 +279,7 @@ impl Members {
         let live = self.contacts.iter().filter(|(node, contact)| {
             wanted(**node) && now.since(contact.last_contact) < limits::NODE_DEAD_AFTER
         });
-        let report = |contact: &Contact| contact.alive_at.map(|_| contact.load.tree);
+        let report = |contact: &Contact| contact.alive_at.map(|_| contact.load.metadata_report);
         live.map(|(&node, contact)| (node, report(contact))).collect()
     }
 
@@ -372,12 +372,11 @@ impl Members {
     }
 
     /// Returns the members that are due a heartbeat, and the members that have timed out.
-    /// `is_whole` means that all chunks are fully replicated.
     fn check_silence(
         &mut self,
         io: &Io,
         metadata: &MetadataStore,
-        is_whole: bool,
+        is_fully_replicated: bool,
     ) -> (Vec<NodeId>, Vec<NodeId>) {
         let now = io.now;
         let others = io.map.members.iter().filter(|member| member.id != io.id);
@@ -390,7 +389,8 @@ impl Members {
         let mut to_ping = Vec::new();
         let mut dead = Vec::new();
         let next_heartbeat = metadata.group.as_ref().map_or(now, RaftGroup::next_heartbeat);
-        let may_skip_heartbeats = is_whole && metadata.namespace.level() >= FEWER_HEARTBEATS_SINCE;
+        let may_skip_heartbeats =
+            is_fully_replicated && metadata.namespace.level() >= FEWER_HEARTBEATS_SINCE;
         for &node in others.keys().filter(|node| is_live(node)) {
             // Count only part of the predecessor's silence before this term: if it was briefly
             // partitioned, it needs time to respond to the new leader.
@@ -518,13 +518,13 @@ impl Members {
                 handed_over: live && leaving && !has_chunks,
                 caught_up,
                 is_blank: !caught_up
-                    && answered.is_some_and(|contact| contact.load.tree.applied == 0),
+                    && answered.is_some_and(|contact| contact.load.metadata_report.applied == 0),
                 replaceable,
                 awaited,
                 has_space,
                 is_space_unknown: allows_data_nodes && fits.is_none(),
                 large: has_space && member.is_preferred_voter(preferred_voter_share),
-                halted: answered.is_none_or(|contact| contact.load.tree.is_halted),
+                halted: answered.is_none_or(|contact| contact.load.metadata_report.is_halted),
                 // Until the member has responded to this leader, assume that it has discarded its
                 // log.
                 needs_new_id: has_chunks
