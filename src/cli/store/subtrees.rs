@@ -37,7 +37,7 @@ pub fn totals(store: &Store, path: &TreePath, ino: InodeId) -> Result<Option<Tot
 pub fn explain(what: String, status: Status) -> Failure {
     match status {
         Status::NotSupported => Failure::new(format!(
-            "{what}: this needs nodes of a newer release; `dfs status` shows when all have it"
+            "{what}: all nodes must run a newer release; `dfs status` shows upgrade progress"
         )),
         Status::TimedOut => Failure::new(format!(
             "{what}: {status}; a mount may still be flushing writes to this directory"

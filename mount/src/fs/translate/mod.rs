@@ -301,7 +301,7 @@ impl Translator {
             for entry in listing.iter().take(taken).filter(|entry| !entry.dot) {
                 self.opens.handles.count_lookup(entry.attributes.ino);
                 self.set_id.record(&entry.attributes);
-                self.opens.read_only.record(&entry.attributes);
+                self.opens.snapshot_inodes.record(&entry.attributes);
             }
         }
     }
@@ -317,7 +317,7 @@ impl Translator {
         if gone {
             self.set_id.forget(ino);
             self.snapshots.forget(ino);
-            self.opens.read_only.forget(ino);
+            self.opens.snapshot_inodes.forget(ino);
         }
         gone
     }
@@ -451,13 +451,13 @@ impl Translator {
                     return whiteout::begin(&mut self.calls, token, context, from_parent, name, op);
                 }
                 if !self.snapshots.begin_promotion(&mut self.calls, token, context, &op) {
-                    let kind = self.opens.read_only.rename_reply(from_parent, to_parent);
+                    let kind = self.opens.snapshot_inodes.rename_reply(from_parent, to_parent);
                     self.calls.entry_op(token, kind, op);
                 }
             }
             Request::Link { ino, parent, name } => self.calls.entry_op(
                 token,
-                self.opens.read_only.link_reply(ino, parent),
+                self.opens.snapshot_inodes.link_reply(ino, parent),
                 Op::Link { ino, parent, name: Name::new(name)? },
             ),
             Request::Open { ino, mode } => {
@@ -772,7 +772,10 @@ impl Translator {
             // Crossing a snapshot's boundary must fail with EXDEV; see `read_only`. No quota is
             // involved, but `OtherQuota` is the status that maps to that errno.
             Err(Status::ReadOnly)
-                if matches!(kind, ReplyKind::CrossingLink | ReplyKind::CrossingRename) =>
+                if matches!(
+                    kind,
+                    ReplyKind::CrossSnapshotLink | ReplyKind::CrossSnapshotRename
+                ) =>
             {
                 Reply::Error(Status::OtherQuota)
             }
@@ -785,7 +788,7 @@ impl Translator {
         if let Reply::Entry(attributes) = &reply {
             self.opens.handles.count_lookup(attributes.ino);
             self.snapshots.record(attributes);
-            self.opens.read_only.record(attributes);
+            self.opens.snapshot_inodes.record(attributes);
         }
         self.calls.reply(token, reply);
     }

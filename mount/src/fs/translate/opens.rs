@@ -23,7 +23,7 @@ pub(super) const CREATE_ATTEMPTS_MAX: u32 = 64;
 #[derive(Debug)]
 pub(super) struct Opens {
     pub handles: Handles,
-    pub read_only: SnapshotInodes,
+    pub snapshot_inodes: SnapshotInodes,
     /// For create races; see `create_race`.
     stale_retries: StaleRetries,
     may_open: MayOpen,
@@ -33,7 +33,7 @@ impl Opens {
     pub fn new(may_open: MayOpen) -> Self {
         Opens {
             handles: Handles::default(),
-            read_only: SnapshotInodes::default(),
+            snapshot_inodes: SnapshotInodes::default(),
             stale_retries: StaleRetries::default(),
             may_open,
         }
@@ -56,7 +56,7 @@ impl Opens {
         let thread = context.pid;
         let truncate = mode.truncate.then_some(context);
         let open = PendingOpen { token, thread, truncate, create_reply: None, creation: None };
-        if mode.write && self.read_only.may_contain(ino) {
+        if mode.write && self.snapshot_inodes.may_contain(ino) {
             // Check whether the file is still in a snapshot. An empty `SetAttributes` fails there,
             // and has no effect anywhere else.
             let op = Op::SetAttributes { ino, set: SetAttributes::default(), required_owner: None };
@@ -74,7 +74,7 @@ impl Opens {
         ino: InodeId,
         open: PendingOpen,
     ) {
-        self.read_only.forget(ino);
+        self.snapshot_inodes.forget(ino);
         self.begin(calls, set_id, ino, open);
     }
 

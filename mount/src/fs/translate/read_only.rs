@@ -42,12 +42,12 @@ impl SnapshotInodes {
     /// How to reply to a rename between these directories.
     pub fn rename_reply(&self, from: InodeId, to: InodeId) -> ReplyKind {
         let crosses = self.may_contain(from) != self.may_contain(to);
-        if crosses { ReplyKind::CrossingRename } else { ReplyKind::Done }
+        if crosses { ReplyKind::CrossSnapshotRename } else { ReplyKind::Done }
     }
 
     /// How to reply to a link. Linux reports a read-only destination before it compares mounts.
     pub fn link_reply(&self, ino: InodeId, directory: InodeId) -> ReplyKind {
         let crosses = self.may_contain(ino) && !self.may_contain(directory);
-        if crosses { ReplyKind::CrossingLink } else { ReplyKind::Entry }
+        if crosses { ReplyKind::CrossSnapshotLink } else { ReplyKind::Entry }
     }
 }

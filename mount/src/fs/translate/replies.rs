@@ -21,9 +21,9 @@ pub(super) enum ReplyKind {
     /// The entry of a newly created snapshot.
     Snapshot,
     /// Like `Entry`, for a link from a snapshot to a writable directory.
-    CrossingLink,
+    CrossSnapshotLink,
     /// Like `Done`, for a rename into or out of a snapshot.
-    CrossingRename,
+    CrossSnapshotRename,
     Attributes,
     Target,
     Bytes,
@@ -43,7 +43,10 @@ pub(super) enum ReplyKind {
 pub(super) fn to_reply(kind: ReplyKind, reply: dfs_client::Reply) -> Result<Reply, Status> {
     Ok(match (kind, reply) {
         (
-            ReplyKind::Lookup | ReplyKind::Entry | ReplyKind::Snapshot | ReplyKind::CrossingLink,
+            ReplyKind::Lookup
+            | ReplyKind::Entry
+            | ReplyKind::Snapshot
+            | ReplyKind::CrossSnapshotLink,
             reply,
         ) => Reply::Entry(attributes_of(reply)?),
         (ReplyKind::LookupByNumber, reply) => Reply::Entry(linked_attributes(reply)?),
@@ -70,7 +73,7 @@ pub(super) fn to_reply(kind: ReplyKind, reply: dfs_client::Reply) -> Result<Repl
         (ReplyKind::Quota, dfs_client::Reply::Query(QueryReply::Quota(Needs(quota)))) => {
             Reply::Xattr(format_quota(&quota.ok_or(Status::NoData)?.limits).into())
         }
-        (ReplyKind::Done | ReplyKind::CrossingRename, _) => Reply::Done,
+        (ReplyKind::Done | ReplyKind::CrossSnapshotRename, _) => Reply::Done,
         (ReplyKind::Lock, dfs_client::Reply::Query(QueryReply::Lock(found))) => Reply::Lock(found),
         (ReplyKind::Range, dfs_client::Reply::Op(OpReply::AllocatedOrCopied { done, .. })) => {
             Reply::Written(u32::try_from(done).map_err(|_| Status::Internal)?)

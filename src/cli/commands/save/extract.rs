@@ -159,8 +159,9 @@ impl<'a> Extractor<'a> {
     }
 
     fn create_entries(&mut self, batch: &Batch) -> Result<(), Failure> {
-        let names =
-            batch.iter().map(|(parent, display_path, entry)| new(*parent, display_path, entry));
+        let names = batch
+            .iter()
+            .map(|(parent, display_path, entry)| new_entry(*parent, display_path, entry));
         let mut names = names.collect::<Result<Vec<_>, _>>()?;
         let packs = &mut self.packs;
         let progress = &mut self.progress;
@@ -208,7 +209,7 @@ pub fn set_metadata(client: &Client, ino: InodeId, entry: &Entry) -> Result<(), 
     builder::set_metadata(client, [(ino, &display_path[..], &metadata, 0)].into_iter())
 }
 
-fn new(parent: InodeId, display_path: &str, entry: &Entry) -> Result<NewEntry, Failure> {
+fn new_entry(parent: InodeId, display_path: &str, entry: &Entry) -> Result<NewEntry, Failure> {
     let display_path = child_path(display_path, entry);
     let name = entry.name().and_then(|name| Name::new(name).map_err(|status| status.to_string()));
     let parsed = name.and_then(|name| Ok((name, entry_metadata(entry)?)));
