@@ -299,7 +299,7 @@ impl Core {
 
     /// Number of calls in progress.
     pub fn calls(&self) -> usize {
-        self.calls.unanswered()
+        self.calls.application_calls()
     }
 
     /// Asserts the invariants that hold between inputs.

@@ -72,12 +72,12 @@ pub(crate) struct DataPath {
 
 impl DataPath {
     /// Adds a call that changes nothing to the table, with a new deadline.
-    pub(super) fn run(&mut self, cluster: &Cluster, caller: Caller, work: Work) {
-        self.run_change(cluster, caller, Changed::Nothing, work);
+    pub(super) fn register_call(&mut self, cluster: &Cluster, caller: Caller, work: Work) {
+        self.register_change(cluster, caller, Changed::Nothing, work);
     }
 
     /// Adds a call to the table, with a new deadline.
-    pub(super) fn run_change(
+    pub(super) fn register_change(
         &mut self,
         cluster: &Cluster,
         Caller { id, token }: Caller,
@@ -177,7 +177,7 @@ impl DataPath {
             if layout.is_some() || length == 0 {
                 read.map.fill_from(layout.as_deref(), attributes);
                 let step = read.fetch(cluster, &mut self.chunks, &mut self.read_ahead, id);
-                self.run(cluster, Caller::application(id, token), Work::Read(read));
+                self.register_call(cluster, Caller::application(id, token), Work::Read(read));
                 return self.on_read_step(cluster, id, step);
             }
         }
@@ -188,7 +188,7 @@ impl DataPath {
         }
         let is_cold = cached_layout.is_none();
         read.query_extents(cluster, id, cached_layout);
-        self.run(cluster, Caller::application(id, token), Work::Read(read));
+        self.register_call(cluster, Caller::application(id, token), Work::Read(read));
         if is_cold {
             prefetch_on_miss(cluster, &self.chunks, ino);
         }
@@ -275,7 +275,7 @@ impl DataPath {
             (ReadStep::Done(Err(Status::Unavailable)), Work::Compaction(compaction))
                 if compaction.waiting_call.is_some() =>
             {
-                compaction.read.incomplete()
+                compaction.read.partial_result()
             }
             (ReadStep::Join(parts), _) => {
                 if cluster.io.jobs.accepts(parts.iter().map(|(length, _)| length).sum()) {
@@ -386,7 +386,7 @@ impl DataPath {
         let id = cluster.io.next_id();
         let mut read = Box::new(Read::whole_slot(ino, slot));
         read.query_extents(cluster, id, None);
-        self.run(cluster, Caller::internal(id), Work::Read(read));
+        self.register_call(cluster, Caller::internal(id), Work::Read(read));
         true
     }
 
@@ -437,7 +437,7 @@ impl DataPath {
             WritePurpose::WriteThrough { .. } => Changed::Inode(ino),
             _ => Changed::Nothing,
         };
-        self.run_change(cluster, caller, changed, Work::Write(Box::new(write)));
+        self.register_change(cluster, caller, changed, Work::Write(Box::new(write)));
         self.add_pieces(cluster, caller.id, pieces?)
     }
 
@@ -577,7 +577,7 @@ impl DataPath {
         }
         let id = uploaded.call;
         let running = self.table.get_mut(id)?;
-        if let Work::Chunk(staged) = &mut running.work {
+        if let Work::StageChunk(staged) = &mut running.work {
             if let Err(Status::NoSpace) = uploaded.result {
                 self.planner.on_no_space(cluster.now());
                 self.writeback.dirty.on_no_space(staged.ino);
@@ -780,7 +780,7 @@ impl DataPath {
     /// Ends the session. A mount first spends up to [`FINAL_COMPACTION_TIME`] moving its inline
     /// data into chunks, because other clients would do so only when they read those files.
     pub(super) fn end_session(&mut self, cluster: &mut Cluster, id: CallId, token: Token) {
-        self.run(cluster, Caller::application(id, token), Work::EndSession);
+        self.register_call(cluster, Caller::application(id, token), Work::EndSession);
         let is_mount = cluster.io.config.writeback;
         let until = cluster.now() + if is_mount { FINAL_COMPACTION_TIME } else { Duration::ZERO };
         self.planner.begin_shutdown();
@@ -800,8 +800,8 @@ impl DataPath {
         if !cluster.io.is_ready() {
             return false;
         }
-        let busy =
-            now.since(self.last_call) < BUSY_AFTER_CALL || self.table.unanswered().next().is_some();
+        let busy = now.since(self.last_call) < BUSY_AFTER_CALL
+            || self.table.application_calls().next().is_some();
         let Some((ino, slot, waiting_call)) = self.planner.next(now, busy) else {
             match self.planner.next_start(busy) {
                 Some(at) => cluster.io.arm(at, Timer::Compaction),
@@ -813,7 +813,7 @@ impl DataPath {
         let mut read = Read::whole_slot(ino, slot);
         read.query_extents(cluster, id, None);
         let compaction = Box::new(Compaction { slot, waiting_call, read });
-        self.run(cluster, Caller::internal(id), Work::Compaction(compaction));
+        self.register_call(cluster, Caller::internal(id), Work::Compaction(compaction));
         true
     }
 

@@ -41,7 +41,7 @@ impl DataPath {
         let attrs = cluster.cache.delegations.cached_attributes(ino);
         let is_empty = attrs.is_some_and(|attrs| attrs.size == 0 && attrs.blocks == 0);
         if cluster.level() < JOURNALED_LINKS_SINCE || !is_empty {
-            return Err(WaitReason::Bytes(ino));
+            return Err(WaitReason::Commit(ino));
         }
         let staged = self.staged.as_ref().filter(|staged| staged.ino == ino);
         match staged.map(|staged| staged.result.as_ref().err()) {
@@ -55,7 +55,7 @@ impl DataPath {
             Some(Some(Status::Unavailable)) => Err(Status::TimedOut.into()),
             Some(None) if self.is_staged_chunk_current(ino) => Ok(()),
             None if self.may_stage_chunk(cluster, ino) => Err(WaitReason::Chunk(ino)),
-            _ => Err(WaitReason::Bytes(ino)),
+            _ => Err(WaitReason::Commit(ino)),
         }
     }
 
@@ -98,7 +98,7 @@ impl DataPath {
         // Placeholder until the upload finishes.
         let result = Err(Status::Unavailable);
         let staged = StagedChunk { ino, newest: dirty.newest_write(ino), upload_id, result };
-        self.run(cluster, Caller::internal(id), Work::Chunk(Box::new(staged)));
+        self.register_call(cluster, Caller::internal(id), Work::StageChunk(Box::new(staged)));
         let hash = ChunkHash::of(&bytes);
         self.chunks.cache.insert(hash, 0, bytes.clone());
         let chunk = NewChunk { hash, bytes, upload_id, receipts: Vec::new() };

@@ -44,7 +44,7 @@ pub(super) enum WaitReason {
     /// The operation waits for a journal flush, because too many changes are pending.
     Journal,
     /// The operation waits until this file's dirty data is committed.
-    Bytes(InodeId),
+    Commit(InodeId),
     /// The operation waits until this file's dirty data is uploaded as a chunk.
     Chunk(InodeId),
     /// The operation must be sent to the leader.
@@ -135,7 +135,7 @@ impl DataPath {
         };
         let time = self.admit(cluster, &change)?;
         if let Some(quota) = directory.quota() {
-            self.pay_for_entry(cluster, quota, target.len() as u64 / 512)?;
+            self.charge_quota_for_entry(cluster, quota, target.len() as u64 / 512)?;
         }
         let ino = cluster.requests.journal.next_inode().ok_or(WaitReason::Leader)?;
         if let Change::Create { ino: placeholder, .. } = &mut change {
@@ -234,7 +234,7 @@ impl DataPath {
         let quota_growth = self.quota_growth(cluster, None, parent, ino)?;
         let new = NewName { ino, parent, name: name.clone(), from: None, content: None };
         let time = self.admit(cluster, &Change::Name(Needs(new.clone())))?;
-        self.pay_for_link(cluster, None, parent, ino)?;
+        self.charge_quota_for_link(cluster, None, parent, ino)?;
         let journal_entry = JournalEntry { at: time, change: self.build_name_change(cluster, new) };
         cluster.cache.delegated_dirs.link(parent, name, ino, kind);
         cluster.cache.touch_directory(parent, time);
@@ -284,7 +284,7 @@ impl DataPath {
             mode,
         };
         let time = self.admit(cluster, &change)?;
-        self.pay_for_link(cluster, Some(from.parent), to.parent, source.ino)?;
+        self.charge_quota_for_link(cluster, Some(from.parent), to.parent, source.ino)?;
         if self.has_unjournaled_data(cluster, source.ino) {
             let parent = to.parent;
             let name = to.name.clone();
@@ -486,7 +486,7 @@ impl DataPath {
 
     /// Spends quota credit on a new directory entry for an inode with this many blocks. Credit is
     /// the part of a quota that the cluster has granted to this session in advance.
-    fn pay_for_entry(
+    fn charge_quota_for_entry(
         &mut self,
         cluster: &mut Cluster,
         quota: InodeId,
@@ -501,7 +501,7 @@ impl DataPath {
 
     /// Spends quota credit on linking or moving the file into the directory `to`. `from` is the
     /// source directory of a move, and `None` for a link.
-    fn pay_for_link(
+    fn charge_quota_for_link(
         &mut self,
         cluster: &mut Cluster,
         from: Option<InodeId>,
@@ -522,7 +522,7 @@ impl DataPath {
         require(file.xattrs.is_plain() && file.quota().is_none_or(|old| old == quota))?;
         self.writeback.dirty.overlay(&mut file);
         let blocks = if file.kind == FileKind::Symlink { file.size / 512 } else { file.blocks };
-        self.pay_for_entry(cluster, quota, blocks)?;
+        self.charge_quota_for_entry(cluster, quota, blocks)?;
         cluster.cache.delegations.update_attributes(ino, |file| file.set_quota(Some(quota)));
         Ok(())
     }

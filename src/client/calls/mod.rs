@@ -78,8 +78,8 @@ impl Calls {
     }
 
     /// Number of application calls in progress.
-    pub(crate) fn unanswered(&self) -> usize {
-        self.data.table.unanswered().count()
+    pub(crate) fn application_calls(&self) -> usize {
+        self.data.table.application_calls().count()
     }
 
     // --- starting calls
@@ -89,11 +89,11 @@ impl Calls {
         match call {
             Call::Query(Query::Open { ino, sequence }) => {
                 self.submit(cluster, token, Call::Open { ino });
-                cluster.open_inodes.note_number(ino, sequence);
+                cluster.open_inodes.record_caller_sequence(ino, sequence);
                 return;
             }
             Call::Query(Query::Release { ino, sequence })
-                if !cluster.open_inodes.note_number(ino, sequence) => {}
+                if !cluster.open_inodes.record_caller_sequence(ino, sequence) => {}
             Call::Close { ino } if self.data.close_unflushed(cluster, ino) => {}
             Call::Close { ino } | Call::Query(Query::Release { ino, .. }) => {
                 cluster.close(ino);
@@ -149,7 +149,7 @@ impl Calls {
                 let last = cluster.requests.journal.last_entry().map(|last| (JOURNAL, last));
                 return self.defer(cluster, new, last.into_iter().collect(), Resume::Begin);
             }
-            Err(WaitReason::Bytes(ino)) => return self.await_commit(cluster, new, ino),
+            Err(WaitReason::Commit(ino)) => return self.await_commit(cluster, new, ino),
             Err(WaitReason::Chunk(ino)) => return self.await_chunk(cluster, new, ino),
             Err(WaitReason::Leader) => {
                 if let Some(directory) = op.footprint().directories().next() {
@@ -191,7 +191,7 @@ impl Calls {
         }
         match call {
             Call::Op(op) => {
-                self.data.run_change(
+                self.data.register_change(
                     cluster,
                     Caller::application(id, token),
                     Changed::by_op(&op),
@@ -209,7 +209,11 @@ impl Calls {
             Call::Locate { ino, range } => {
                 let mut map = ExtentMap::new(ino, range);
                 let query = map.next_query(None, 0);
-                self.data.run(cluster, Caller::application(id, token), Work::Locate(Box::new(map)));
+                self.data.register_call(
+                    cluster,
+                    Caller::application(id, token),
+                    Work::Locate(Box::new(map)),
+                );
                 cluster.query(query, RequestPurpose::Call(id));
             }
             Call::Write { .. } => self.begin_write(cluster, Submitted { id, token, call }),
@@ -219,7 +223,7 @@ impl Calls {
                     Ok(work) => {
                         let step = work.next();
                         let work = Work::Range(Box::new(work));
-                        self.data.run_change(
+                        self.data.register_change(
                             cluster,
                             Caller::application(id, token),
                             changed,
@@ -249,7 +253,7 @@ impl Calls {
             Call::EndSession => self.data.end_session(cluster, id, token),
             Call::Status(address) => {
                 let target = address.map_or(Target::Leader, node_at);
-                self.data.run(
+                self.data.register_call(
                     cluster,
                     Caller::application(id, token),
                     Work::Status { first: None },
@@ -288,7 +292,7 @@ impl Calls {
         let Some(target) = target else {
             return cluster.complete_call(token, Err(Status::Unavailable));
         };
-        self.data.run(cluster, Caller::application(id, token), Work::Request);
+        self.data.register_call(cluster, Caller::application(id, token), Work::Request);
         cluster.send_request(request, target, RequestPurpose::Call(id));
     }
 
@@ -313,7 +317,7 @@ impl Calls {
             cluster.complete_call(token, result);
             return prefetch_listings(cluster, &query, true);
         }
-        self.data.run(cluster, Caller::application(id, token), Work::Request);
+        self.data.register_call(cluster, Caller::application(id, token), Work::Request);
         cluster.io.counters.metadata_misses += 1;
         cluster.query(query.clone(), RequestPurpose::Call(id));
         prefetch_listings(cluster, &query, false);
@@ -393,7 +397,7 @@ impl Calls {
                 return true;
             }
             Work::Deferred(_, Resume::WithAttributes) => self.resume(cluster, id),
-            Work::Flush | Work::Deferred(..) | Work::Lock | Work::Chunk(_) => {}
+            Work::Flush | Work::Deferred(..) | Work::Lock | Work::StageChunk(_) => {}
         }
         false
     }
@@ -539,7 +543,7 @@ impl Calls {
                 compaction = Some((job.read.map.ino, job.slot, job.waiting_call))
             }
             Work::Flush | Work::Deferred(..) => self.data.writeback.stop_waiting(id),
-            Work::Chunk(staged) => return self.on_chunk_staged(cluster, id, *staged),
+            Work::StageChunk(staged) => return self.on_chunk_staged(cluster, id, *staged),
             _ => {}
         }
         if let Some(token) = running.token {
@@ -806,7 +810,7 @@ impl Calls {
         }
         match self.data.locks.begin(cluster, id, ino, &lock) {
             Some(result) => cluster.complete_call(token, result.map(|()| Reply::Done)),
-            None => self.data.run(cluster, Caller::application(id, token), Work::Lock),
+            None => self.data.register_call(cluster, Caller::application(id, token), Work::Lock),
         }
     }
 
@@ -824,7 +828,7 @@ impl Calls {
 
     /// Called when a signal has interrupted the caller of a lock request.
     pub(crate) fn interrupt(&mut self, cluster: &mut Cluster, token: Token) {
-        let found = self.data.table.unanswered().find(|(_, other)| *other == token);
+        let found = self.data.table.application_calls().find(|(_, other)| *other == token);
         let Some((id, _)) = found else { return };
         match self.data.table.get_mut(id).map(|running| &running.work) {
             Some(Work::Lock) => self.data.locks.interrupt(cluster, id),

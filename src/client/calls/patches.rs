@@ -103,11 +103,11 @@ impl WritePart {
     }
 
     /// Adds a chunk with these bytes, unless the commit already has the same one. Returns its hash.
-    pub(crate) fn take_chunk(&mut self, bytes: Bytes, session: &mut Session) -> ChunkHash {
-        self.take_hashed(ChunkHash::of(&bytes), bytes, session)
+    pub(crate) fn add_chunk(&mut self, bytes: Bytes, session: &mut Session) -> ChunkHash {
+        self.add_hashed(ChunkHash::of(&bytes), bytes, session)
     }
 
-    fn take_hashed(&mut self, hash: ChunkHash, bytes: Bytes, session: &mut Session) -> ChunkHash {
+    fn add_hashed(&mut self, hash: ChunkHash, bytes: Bytes, session: &mut Session) -> ChunkHash {
         if !self.chunks.iter().any(|chunk| chunk.hash == hash) {
             self.chunks.push(Chunk { hash, bytes, upload_id: session.open_upload(), claim: None });
         }
@@ -152,12 +152,12 @@ pub(crate) fn extend_parts(
                 Source::Inline(bytes)
             }
             Content::Chunk(bytes) => {
-                Source::Chunk { hash: part.take_chunk(bytes, session), offset: 0 }
+                Source::Chunk { hash: part.add_chunk(bytes, session), offset: 0 }
             }
             Content::Hashed(hash, bytes) => {
-                Source::Chunk { hash: part.take_hashed(hash, bytes, session), offset: 0 }
+                Source::Chunk { hash: part.add_hashed(hash, bytes, session), offset: 0 }
             }
-            Content::Pack(bytes) => pack.take(part.patches.len(), &bytes),
+            Content::Pack(bytes) => pack.add(part.patches.len(), &bytes),
             Content::Kept(hash, offset) => Source::Chunk { hash, offset },
         };
         part.patches.push(Patch { at: piece.at, length: piece.length, source });
@@ -176,7 +176,7 @@ struct Pack {
 impl Pack {
     /// Adds the bytes of the patch with this index. The hash in the returned source is filled in
     /// by [`Pack::finish`].
-    fn take(&mut self, patch: usize, bytes: &[u8]) -> Source {
+    fn add(&mut self, patch: usize, bytes: &[u8]) -> Source {
         let offset = self.bytes.len() as u32;
         self.bytes.extend_from_slice(bytes);
         self.patches.push(patch);
@@ -189,7 +189,7 @@ impl Pack {
         if self.patches.is_empty() {
             return;
         }
-        let finished = part.take_chunk(freeze_trimmed(std::mem::take(&mut self.bytes)), session);
+        let finished = part.add_chunk(freeze_trimmed(std::mem::take(&mut self.bytes)), session);
         for patch in self.patches.drain(..) {
             if let Source::Chunk { hash, .. } = &mut part.patches[patch].source {
                 *hash = finished;

@@ -324,7 +324,7 @@ impl Read {
 
     /// Called after chunks could not be fetched. Returns the bytes, with zeros in place of missing
     /// ones, and the offsets in the file where missing parts begin.
-    pub(crate) fn incomplete(&self) -> (Bytes, BTreeSet<u64>) {
+    pub(crate) fn partial_result(&self) -> (Bytes, BTreeSet<u64>) {
         let mut at = self.map.range.offset;
         let mut missing = BTreeSet::new();
         for part in &self.parts {

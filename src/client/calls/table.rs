@@ -38,7 +38,7 @@ pub(crate) enum Work {
     Compaction(Box<Compaction>),
     Write(Box<Write>),
     /// Uploads the data of a file that is about to be renamed or linked.
-    Chunk(Box<StagedChunk>),
+    StageChunk(Box<StagedChunk>),
     /// Allocates, copies or searches a range of a file, with as many requests as necessary.
     Range(Box<RangeWork>),
     /// Takes or releases a lock. `Locks` tracks the request under this call's ID.
@@ -181,7 +181,7 @@ impl CallTable {
     }
 
     /// The application calls in progress.
-    pub(crate) fn unanswered(&self) -> impl Iterator<Item = (CallId, Token)> {
+    pub(crate) fn application_calls(&self) -> impl Iterator<Item = (CallId, Token)> {
         self.running.iter().filter_map(|(id, running)| Some((*id, running.token?)))
     }
 

@@ -70,7 +70,7 @@ impl Calls {
     ) {
         let changed = Changed::by(&call);
         let work = Work::Deferred(Box::new(call), then);
-        self.data.run_change(cluster, Caller::application(id, token), changed, work);
+        self.data.register_change(cluster, Caller::application(id, token), changed, work);
         self.await_files(cluster, id, files, purpose);
     }
 
@@ -159,7 +159,7 @@ impl Calls {
         let is_known = cluster.attributes(ino).is_some();
         let dirty = &self.data.writeback.dirty;
         let awaits_memory = !dirty.has_space(length) && dirty.is_committing(ino);
-        match self.data.writeback.reserve_for(cluster, at, length) {
+        match self.data.writeback.reserve_for_blocked_write(cluster, at, length) {
             ReserveOutcome::Reserved if !(needs_attributes && is_known) => {
                 let then = if needs_attributes { Resume::WithAttributes } else { Resume::Begin };
                 self.data.writeback.keep_space(id, at, length);
@@ -223,7 +223,7 @@ impl Calls {
         };
         files.extend(last_entry.map(|last| (JOURNAL, last)));
         let changes = self.data.table.changes(file);
-        self.data.run(cluster, Caller::application(id, token), Work::Flush);
+        self.data.register_call(cluster, Caller::application(id, token), Work::Flush);
         self.data.table.await_calls(id, changes);
         self.await_files(cluster, id, files, WaitPurpose::Flush(file));
         self.end_flush(cluster, id);

@@ -406,7 +406,7 @@ fn inline_to_chunks(part: &mut WritePart, session: &mut Session) -> Vec<NewChunk
         let Source::Inline(bytes) = &part.patches[index].source else { continue };
         let bytes = bytes.clone();
         let count = part.chunks.len();
-        let hash: ChunkHash = part.take_chunk(bytes.clone(), session);
+        let hash: ChunkHash = part.add_chunk(bytes.clone(), session);
         part.patches[index].source = Source::Chunk { hash, offset: 0 };
         if let Some(new) = part.chunks.get(count) {
             chunks.push(NewChunk { hash, bytes, upload_id: new.upload_id, receipts: Vec::new() });

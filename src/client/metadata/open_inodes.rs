@@ -32,7 +32,7 @@ struct Open {
     /// Sequence number of the last open.
     sequence: u64,
     /// The highest sequence number that a caller has passed in `Query::Open`.
-    callers_number: u64,
+    caller_sequence: u64,
     /// False after the last close, until the client reports the close.
     is_open: bool,
     reported: ReportedToLeader,
@@ -63,10 +63,10 @@ impl OpenInodes {
 
     /// Records a sequence number that the caller supplied in `Query::Open` or `Query::Release`.
     /// Returns false if the caller has already used a higher one for this inode.
-    pub(crate) fn note_number(&mut self, ino: InodeId, number: u64) -> bool {
+    pub(crate) fn record_caller_sequence(&mut self, ino: InodeId, number: u64) -> bool {
         let Some(open) = self.inodes.get_mut(&ino) else { return true };
-        open.callers_number = open.callers_number.max(number);
-        open.callers_number == number
+        open.caller_sequence = open.caller_sequence.max(number);
+        open.caller_sequence == number
     }
 
     /// Records a close that needs no report, or is being reported now.

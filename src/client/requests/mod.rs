@@ -149,7 +149,7 @@ struct Pending {
     purpose: RequestPurpose,
     deadline: Time,
     /// The journal entry that must be applied first.
-    after_step: Option<u64>,
+    after_entry: Option<u64>,
     /// `None` until an operation is first sent, and for other requests.
     number: Option<RequestNumber>,
     /// Whether the operation is being canceled; see [`cancel`].
@@ -269,20 +269,21 @@ impl Requests {
         timeout: Duration,
     ) {
         let deadline = io.now + timeout;
-        let after_step = match &body {
+        let after_entry = match &body {
             Body::Op(op) => self.journal.last_before_op(op, write_set.as_ref()),
             Body::Plain(request) => self.journal.last_before_request(request),
         };
         let pending = Pending { write_set, ..Pending::new(body, target, purpose, deadline) };
-        self.start(io, pending, after_step);
+        self.start(io, pending, after_entry);
     }
 
-    /// Sends the request once the journal entry `after_step` is applied.
-    fn start(&mut self, io: &mut Io, pending: Pending, after_step: Option<u64>) {
-        let after_step = after_step.filter(|_| !io.has_injected_bug(InjectedBug::JournalOvertaken));
+    /// Sends the request once the journal entry `after_entry` is applied.
+    fn start(&mut self, io: &mut Io, pending: Pending, after_entry: Option<u64>) {
+        let after_entry =
+            after_entry.filter(|_| !io.has_injected_bug(InjectedBug::JournalOvertaken));
         let id = io.next_id();
         io.arm(pending.deadline, Timer::Request(id));
-        self.pending.insert(id, Pending { after_step, ..pending });
+        self.pending.insert(id, Pending { after_entry, ..pending });
         self.send(io, id);
     }
 
@@ -518,7 +519,7 @@ impl Requests {
         if pending.needs_session() && !io.is_ready() {
             return; // `on_session` sends it once the session is open.
         }
-        if let Some(step) = pending.after_step.filter(|step| !self.journal.is_applied(*step)) {
+        if let Some(step) = pending.after_entry.filter(|step| !self.journal.is_applied(*step)) {
             self.journal.flush_now(io.now);
             self.behind_journal.insert((step, id));
             return;
@@ -578,7 +579,7 @@ impl Requests {
         if let Some((ticket, ..)) = &pending.sent {
             io.cancel(*ticket);
         }
-        if let Some(step) = pending.after_step {
+        if let Some(step) = pending.after_entry {
             self.behind_journal.remove(&(step, id));
         }
         let is_uncertain = pending.is_uncertain(&result);
@@ -753,7 +754,7 @@ impl Pending {
             target,
             purpose,
             deadline,
-            after_step: None,
+            after_entry: None,
             number: None,
             is_canceling: false,
             refused_below: RequestNumber(0),

@@ -237,7 +237,7 @@ impl Writeback {
 
     /// Reserves space for a blocked write, so that it can wait for the buffer. Returns `Refused`
     /// unless the session has recently been writing through memory mappings.
-    pub(crate) fn reserve_for(
+    pub(crate) fn reserve_for_blocked_write(
         &mut self,
         cluster: &mut Cluster,
         at: WriteAt,
@@ -699,8 +699,10 @@ impl Writeback {
         if !self.waits.is_syncing(ino) {
             self.lost.insert(ino, status);
         }
-        let (flushes, others): (Vec<CallId>, Vec<CallId>) =
-            self.waits.calls_waiting_for_data_of(ino).partition(|call| self.waits.is_flush(*call));
+        let (flushes, others): (Vec<CallId>, Vec<CallId>) = self
+            .waits
+            .calls_waiting_for_data_of(ino)
+            .partition(|call| self.waits.is_flush_of_all_files(*call));
         self.failed_flushes.extend(flushes.into_iter().map(|call| (call, status)));
         others
     }

@@ -140,7 +140,8 @@ impl Waits {
     /// still waits for many files does not count.
     pub(crate) fn is_urgent(&self, ino: InodeId) -> bool {
         self.calls_waiting_for(ino).any(|call| {
-            !self.is_flush(call) || self.calls[&call].files.len() < BULK_FLUSH_FILES_MIN
+            !self.is_flush_of_all_files(call)
+                || self.calls[&call].files.len() < BULK_FLUSH_FILES_MIN
         })
     }
 
@@ -151,7 +152,7 @@ impl Waits {
     }
 
     /// Whether the call is a flush of all files.
-    pub(crate) fn is_flush(&self, call: CallId) -> bool {
+    pub(crate) fn is_flush_of_all_files(&self, call: CallId) -> bool {
         self.calls.get(&call).is_some_and(|wait| wait.purpose == WaitPurpose::Flush(None))
     }
 

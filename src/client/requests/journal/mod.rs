@@ -125,7 +125,7 @@ pub(crate) struct Removed {
 #[derive(Clone, Copy, Debug, Default)]
 struct InodeEntries {
     /// Number of the last entry.
-    any: u64,
+    last_entry: u64,
     /// The last entry that a write must not overtake. Otherwise the write would not find the inode,
     /// or would overwrite timestamps that the application has set since.
     before_write: u64,
@@ -159,7 +159,7 @@ pub(crate) struct Journal {
     first: u64,
     /// Number of entries in the batch in flight.
     in_flight: usize,
-    last: BTreeMap<InodeId, InodeEntries>,
+    by_inode: BTreeMap<InodeId, InodeEntries>,
     charge: u64,
     /// Entries that may increase quota usage, as (entry number, bytes). `quota_growth` is their
     /// sum.
@@ -186,7 +186,7 @@ pub(crate) struct Journal {
     /// Size of the last block received. At early protocol levels, a session instead gets one
     /// inexhaustible *range*. The inode numbers in a range are too large for some applications, so
     /// the session switches to blocks when it can.
-    last_block: u64,
+    last_block_size: u64,
 }
 
 impl Journal {
@@ -200,19 +200,21 @@ impl Journal {
     /// has used, and `block` is a new block if one was requested.
     pub(crate) fn add_inode_numbers(&mut self, last: InodeId, block: InodeBlock) {
         let is_range = block == InodeBlock::default();
-        if is_range && (last.0 >> 32 == 0 || self.last_block > 0) {
+        if is_range && (last.0 >> 32 == 0 || self.last_block_size > 0) {
             return; // No range, or one that is already known.
         }
         let range = InodeBlock { after: last, last: InodeId(last.0 | u64::from(u32::MAX)) };
         let new = if is_range { range } else { block };
-        self.last_block = new.last.0 - new.after.0;
+        self.last_block_size = new.last.0 - new.after.0;
         self.inode_blocks.push_back(new);
     }
 
     /// Whether the session can swap its range for blocks. All inodes numbered from the range must
     /// have reached the cluster first.
     fn may_leave_range(&self, cluster: Level) -> bool {
-        cluster >= RANGE_TO_BLOCKS_SINCE && self.last_block > BLOCK_MAX && self.entries.is_empty()
+        cluster >= RANGE_TO_BLOCKS_SINCE
+            && self.last_block_size > BLOCK_MAX
+            && self.entries.is_empty()
     }
 
     /// Abandons the legacy range if possible. Call this before requesting
@@ -220,7 +222,7 @@ impl Journal {
     pub(crate) fn drop_legacy_range(&mut self, cluster: Level) {
         if self.may_leave_range(cluster) {
             self.inode_blocks.clear();
-            self.last_block = 0;
+            self.last_block_size = 0;
         }
     }
 
@@ -230,10 +232,10 @@ impl Journal {
             return BLOCK_MIN as u32;
         }
         let left: u64 = self.inode_blocks.iter().map(|block| block.last.0 - block.after.0).sum();
-        if cluster < BLOCKS_SINCE || left > self.last_block / 2 {
+        if cluster < BLOCKS_SINCE || left > self.last_block_size / 2 {
             return 0;
         }
-        (4 * self.last_block).clamp(BLOCK_MIN, BLOCK_MAX) as u32
+        (4 * self.last_block_size).clamp(BLOCK_MIN, BLOCK_MAX) as u32
     }
 
     /// Whether this session has a number for a new inode.
@@ -296,13 +298,13 @@ impl Journal {
         let inos: Vec<InodeId> =
             step.change.directories().chain(step.change.inode()).chain(relinked).collect();
         for ino in &inos {
-            self.last.entry(*ino).or_default().any = number;
+            self.by_inode.entry(*ino).or_default().last_entry = number;
         }
         let before_write = match &step.change {
             Change::Create { ino, .. } | Change::SetAttributes { ino, .. } => Some(*ino),
             change => data_of(change).map(|(ino, ..)| ino),
         };
-        if let Some(last) = before_write.and_then(|ino| self.last.get_mut(&ino)) {
+        if let Some(last) = before_write.and_then(|ino| self.by_inode.get_mut(&ino)) {
             last.before_write = number;
             if matches!(step.change, Change::Create { .. }) {
                 last.creation = number;
@@ -337,7 +339,7 @@ impl Journal {
 
     /// Records a directory's link count after an entry that changes the directory was appended.
     pub(crate) fn note_links(&mut self, directory: InodeId, links: Option<u32>) {
-        self.last.entry(directory).and_modify(|last| last.unflushed.links = links);
+        self.by_inode.entry(directory).and_modify(|last| last.unflushed.links = links);
     }
 
     /// Starts holding entries for coalescing. Called before a short-lived inode is removed.
@@ -350,8 +352,8 @@ impl Journal {
     /// Called on close. If the inode was unlinked while open and its creation has not been flushed,
     /// the cluster need not learn of the open either. Returns true in that case.
     pub(crate) fn forget_open(&mut self, ino: InodeId) -> bool {
-        let last = self.last.get(&ino).filter(|last| last.creation > self.sealed_until);
-        let entry = last.map(|last| &mut self.entries[(last.any - self.first) as usize]);
+        let last = self.by_inode.get(&ino).filter(|last| last.creation > self.sealed_until);
+        let entry = last.map(|last| &mut self.entries[(last.last_entry - self.first) as usize]);
         let removed = entry.and_then(|entry| entry.removed.as_mut());
         removed.is_some_and(|removed| removed.ino == ino && removed.open.take().is_some())
     }
@@ -391,7 +393,9 @@ impl Journal {
             }),
         };
         for (ino, set) in change.directories().map(|directory| (directory, new_times)).chain(set) {
-            let Some(InodeEntries { unflushed, .. }) = self.last.get_mut(&ino) else { continue };
+            let Some(InodeEntries { unflushed, .. }) = self.by_inode.get_mut(&ino) else {
+                continue;
+            };
             if unflushed.set_by < self.first {
                 unflushed.set = SetAttributes::default();
                 unflushed.size = None;
@@ -401,7 +405,7 @@ impl Journal {
             unflushed.set_by = number;
         }
         for (ino, links) in link_changes {
-            let Some(InodeEntries { unflushed, .. }) = self.last.get_mut(ino) else { continue };
+            let Some(InodeEntries { unflushed, .. }) = self.by_inode.get_mut(ino) else { continue };
             unflushed.ctime = *at;
             unflushed.links = links.or(unflushed.links);
         }
@@ -410,7 +414,7 @@ impl Journal {
     /// Overlays pending entries on attributes from the leader. Returns whether the inode has
     /// pending entries.
     pub(crate) fn overlay_unflushed(&self, attributes: &mut Attributes) -> bool {
-        let Some(InodeEntries { unflushed, .. }) = self.last.get(&attributes.ino) else {
+        let Some(InodeEntries { unflushed, .. }) = self.by_inode.get(&attributes.ino) else {
             return false;
         };
         if unflushed.set_by >= self.first {
@@ -429,7 +433,7 @@ impl Journal {
     /// [`Self::overlay_unflushed`] cannot tell whether a reply shows the old size or the new one,
     /// so no commit may change the size.
     pub(crate) fn sets_size_of(&self, ino: InodeId) -> bool {
-        let last = self.last.get(&ino).map(|last| last.unflushed);
+        let last = self.by_inode.get(&ino).map(|last| last.unflushed);
         last.is_some_and(|unflushed| unflushed.size.is_some() && unflushed.set_by >= self.first)
     }
 
@@ -442,7 +446,7 @@ impl Journal {
     /// A locally created directory has a further constraint: only the reply to the batch that
     /// creates it may decide whether the kernel keeps its contents cached.
     pub(super) fn withhold_grants(&self, grants: &mut Vec<Grant>) {
-        grants.retain(|grant| !self.last.contains_key(&grant.ino));
+        grants.retain(|grant| !self.by_inode.contains_key(&grant.ino));
     }
 
     /// Whether the journal is too long to accept new entries.
@@ -464,12 +468,12 @@ impl Journal {
 
     /// The last pending entry for the inode.
     pub(crate) fn last_entry_of(&self, ino: InodeId) -> Option<u64> {
-        self.last.get(&ino).map(|last| last.any)
+        self.by_inode.get(&ino).map(|last| last.last_entry)
     }
 
     /// Whether a pending entry renames or removes the inode.
     pub(crate) fn changes_name_of(&self, ino: InodeId) -> bool {
-        self.last.get(&ino).is_some_and(|last| last.any > last.before_write)
+        self.by_inode.get(&ino).is_some_and(|last| last.last_entry > last.before_write)
     }
 
     /// The last pending entry.
@@ -493,7 +497,7 @@ impl Journal {
 
     /// The last pending entry that a write to the file must not overtake.
     pub(super) fn last_before_write(&self, ino: InodeId) -> Option<u64> {
-        let last = self.last.get(&ino).map(|last| last.before_write);
+        let last = self.by_inode.get(&ino).map(|last| last.before_write);
         last.filter(|number| *number >= self.first)
     }
 
@@ -723,8 +727,8 @@ impl Journal {
     fn drop_first(&mut self) -> Option<Entry> {
         let entry = self.entries.pop_front()?;
         for ino in &entry.inos {
-            if self.last.get(ino).is_some_and(|last| last.any == self.first) {
-                self.last.remove(ino);
+            if self.by_inode.get(ino).is_some_and(|last| last.last_entry == self.first) {
+                self.by_inode.remove(ino);
             }
         }
         while let Some((_, bytes)) =
@@ -742,7 +746,7 @@ impl Journal {
         assert!(self.in_flight <= self.entries.len());
         assert_eq!(self.charge, self.entries.iter().map(|entry| entry.charge).sum::<u64>());
         assert!(self.entries.is_empty() == self.due.is_none() || self.in_flight > 0);
-        assert!(self.last.values().all(|last| last.any >= self.first));
+        assert!(self.by_inode.values().all(|last| last.last_entry >= self.first));
     }
 }
 

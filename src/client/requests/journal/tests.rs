@@ -104,7 +104,7 @@ fn batches_are_sent_in_order_and_retried() {
     assert_eq!(journal.on_reply(later, Ok((266, None))).len(), 256);
     assert_eq!(journal.take(later, Level::OWN).unwrap().steps.len(), 34);
     assert_eq!(journal.on_reply(later, Ok((300, None))).len(), 34);
-    assert!(journal.due().is_none() && journal.charge() == 0 && journal.last.is_empty());
+    assert!(journal.due().is_none() && journal.charge() == 0 && journal.by_inode.is_empty());
 }
 
 #[test]

@@ -41,7 +41,7 @@ impl DirtyFiles {
             None => dirty.filled_to = u64::MAX,
         }
         let after = dirty.size();
-        self.resize(before, after);
+        self.update_totals(before, after);
         self.reschedule(ino);
     }
 }

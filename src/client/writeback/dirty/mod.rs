@@ -276,7 +276,7 @@ impl DirtyFiles {
         dirty.pages.add(offset, bytes.len());
         dirty.insert(offset, bytes);
         let after = dirty.size();
-        self.resize(before, after);
+        self.update_totals(before, after);
     }
 
     /// Takes dirty data for a commit. Returns `None` if the file is already being committed or
@@ -327,7 +327,7 @@ impl DirtyFiles {
             kill_privileges,
             chunk_max,
         };
-        self.resize(before, after);
+        self.update_totals(before, after);
         Some(taken)
     }
 
@@ -374,7 +374,7 @@ impl DirtyFiles {
         dirty.in_flight_bytes = dirty.in_flight.iter().map(|(_, bytes)| bytes.len()).sum();
         dirty.recount_pages(from, end);
         let after = dirty.size();
-        self.resize(before, after);
+        self.update_totals(before, after);
         writeback_charge(
             (before.bytes - after.bytes) as u64,
             (before.segments - after.segments) as u64,
@@ -393,7 +393,7 @@ impl DirtyFiles {
         dirty.failed = None;
         dirty.committed = dirty.committed.max(dirty.in_flight_to);
         let after = dirty.size();
-        self.resize(before, after);
+        self.update_totals(before, after);
         self.reschedule(ino);
     }
 
@@ -416,7 +416,7 @@ impl DirtyFiles {
         older.into_iter().for_each(|(offset, bytes)| dirty.insert(offset, bytes));
         newer.into_iter().for_each(|(offset, bytes)| dirty.insert(offset, bytes.freeze()));
         let after = dirty.size();
-        self.resize(before, after);
+        self.update_totals(before, after);
         self.reschedule(ino);
         in_flight
     }
@@ -439,7 +439,7 @@ impl DirtyFiles {
     pub(crate) fn forget(&mut self, ino: InodeId) {
         if let Some(dirty) = self.files.remove(&ino) {
             self.due.remove(&(dirty.due, ino));
-            self.resize(dirty.size(), DirtySize::default());
+            self.update_totals(dirty.size(), DirtySize::default());
         }
     }
 
@@ -596,7 +596,7 @@ impl DirtyFiles {
     }
 
     /// Updates the totals after the [`DirtyFile::size`] of a file has changed.
-    fn resize(&mut self, before: DirtySize, after: DirtySize) {
+    fn update_totals(&mut self, before: DirtySize, after: DirtySize) {
         self.bytes = self.bytes + after.bytes - before.bytes;
         self.segments = self.segments + after.segments - before.segments;
     }
