@@ -5,10 +5,10 @@
 //! No operation may fail and no data may be lost. Timings are printed but not checked, because
 //! everything runs on one machine.
 //!
-//!     export DFS_CROWD_NODES=100 DFS_CROWD_MOUNTS=1000
+//!     export DFS_SCALE_NODES=100 DFS_SCALE_MOUNTS=1000
 //!     cargo test --release --test soak scale -- --nocapture
 //!
-//! `DFS_CROWD_DISTANT=1` adds 2 ms of round-trip time and 1% packet loss. `DFS_CROWD_ROUNDS`
+//! `DFS_SCALE_DISTANT=1` adds 2 ms of round-trip time and 1% packet loss. `DFS_SCALE_ROUNDS`
 //! repeats the failures.
 
 use std::fs::{self, File};
@@ -48,18 +48,18 @@ const THREADS: usize = 8;
 #[test]
 fn p6_large_cluster_survives_node_leader_and_rack_failures() {
     require!(Fuse, NetworkNamespaces, Ip, Nft);
-    let nodes = env_number("DFS_CROWD_NODES").unwrap_or(20) as usize;
-    let mounts = env_number("DFS_CROWD_MOUNTS").unwrap_or(20) as usize;
+    let nodes = env_number("DFS_SCALE_NODES").unwrap_or(20) as usize;
+    let mounts = env_number("DFS_SCALE_MOUNTS").unwrap_or(20) as usize;
     dfs_test_support::program("dfs-node");
     let _lock = SoakLock::take();
-    let mut cluster = LargeCluster::start(nodes, env_number("DFS_CROWD_DISTANT") == Some(1));
+    let mut cluster = LargeCluster::start(nodes, env_number("DFS_SCALE_DISTANT") == Some(1));
     cluster.report_idle();
     let mut mount = cluster.mount(0);
     cluster.fill();
     let root = mount.path();
 
     cluster.under_load(root, "no fault", |_| {});
-    for _ in 0..env_number("DFS_CROWD_ROUNDS").unwrap_or(1) {
+    for _ in 0..env_number("DFS_SCALE_ROUNDS").unwrap_or(1) {
         inject_failures(&mut cluster, root, nodes);
     }
     cluster.read_on_many_mounts(root, mounts);

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use dfs_proto::random::Random;
 use dfs_test_support::linearizability::{
-    self, Finding, Names, NamesAnswer, NamesCall, Operation, Register, RegisterCall,
+    self, Directory, DirectoryCall, DirectoryResponse, Finding, Operation, Register, RegisterCall,
 };
 use dfs_test_support::posix::rename2;
 
@@ -34,12 +34,12 @@ const VERIFY_INTERVAL: Duration = Duration::from_millis(700);
 
 /// The operations on one register or directory, each with its mount.
 type RegisterHistory = Vec<(u64, Operation<RegisterCall, u64>)>;
-type NamesHistory = Vec<(u64, Operation<NamesCall, NamesAnswer>)>;
+type DirectoryHistory = Vec<(u64, Operation<DirectoryCall, DirectoryResponse>)>;
 
 /// A worker's mount index and its operations, each tagged with a register or directory index.
 enum History {
     Registers(u64, Vec<(usize, Operation<RegisterCall, u64>)>),
-    Names(u64, Vec<(usize, Operation<NamesCall, NamesAnswer>)>),
+    Directory(u64, Vec<(usize, Operation<DirectoryCall, DirectoryResponse>)>),
     Nothing,
 }
 
@@ -110,7 +110,7 @@ impl Load {
     /// Checks the histories and the final log under `root`. The workers must have finished.
     pub fn verify(self, run: &Run, root: &Path) {
         let mut registers: BTreeMap<usize, RegisterHistory> = BTreeMap::new();
-        let mut names: BTreeMap<usize, NamesHistory> = BTreeMap::new();
+        let mut names: BTreeMap<usize, DirectoryHistory> = BTreeMap::new();
         for thread in self.threads {
             match thread.join() {
                 Ok(History::Registers(mount, seen)) => {
@@ -118,7 +118,7 @@ impl Load {
                         registers.entry(object).or_default().push((mount, one))
                     });
                 }
-                Ok(History::Names(mount, seen)) => {
+                Ok(History::Directory(mount, seen)) => {
                     seen.into_iter().for_each(|(object, one)| {
                         names.entry(object).or_default().push((mount, one))
                     });
@@ -151,11 +151,11 @@ impl Load {
         for (object, history) in names {
             operations += history.len();
             let checked = without_late_lookups(&history);
-            match linearizability::check(&Names, [None; 4], &checked) {
+            match linearizability::check(&Directory, [None; 4], &checked) {
                 Finding::Linearizable => {}
                 Finding::GaveUp => run.fail(format!("directory {object}: search limit exceeded")),
                 Finding::Violation => {
-                    let text = linearizability::violation_text(&Names, [None; 4], &checked);
+                    let text = linearizability::violation_text(&Directory, [None; 4], &checked);
                     run.fail(format!("directory {object}: not linearizable\n{text}"));
                 }
             }
@@ -217,19 +217,21 @@ fn without_early_reads(history: &RegisterHistory) -> Vec<Operation<RegisterCall,
 /// Removes lookups that may have seen a stale dentry. The kernel that makes a change keeps the old
 /// dentry until the reply arrives, while other mounts may already see the change. This affects only
 /// lookups, which do not take the directory lock. `mount/README.md` lists this limit.
-fn without_late_lookups(history: &NamesHistory) -> Vec<Operation<NamesCall, NamesAnswer>> {
-    let ended = |one: &Operation<NamesCall, NamesAnswer>| {
+fn without_late_lookups(
+    history: &DirectoryHistory,
+) -> Vec<Operation<DirectoryCall, DirectoryResponse>> {
+    let ended = |one: &Operation<DirectoryCall, DirectoryResponse>| {
         one.answer.as_ref().map_or(u64::MAX, |answer| answer.0)
     };
     // The time span of each change, by mount and name.
     let mut changes: BTreeMap<(u64, usize), Vec<(u64, u64)>> = BTreeMap::new();
     for (mount, one) in history {
         let names = match one.call {
-            NamesCall::Unlink(name) | NamesCall::Create(name, _) => vec![name],
-            NamesCall::Rename(from, to)
-            | NamesCall::RenameNoReplace(from, to)
-            | NamesCall::Exchange(from, to) => vec![from, to],
-            NamesCall::Lookup(_) | NamesCall::List => Vec::new(),
+            DirectoryCall::Unlink(name) | DirectoryCall::Create(name, _) => vec![name],
+            DirectoryCall::Rename(from, to)
+            | DirectoryCall::RenameNoReplace(from, to)
+            | DirectoryCall::Exchange(from, to) => vec![from, to],
+            DirectoryCall::Lookup(_) | DirectoryCall::List => Vec::new(),
         };
         for name in names {
             changes.entry((*mount, name)).or_default().push((one.called, ended(one)));
@@ -245,8 +247,8 @@ fn without_late_lookups(history: &NamesHistory) -> Vec<Operation<NamesCall, Name
             *until = latest;
         }
     }
-    let is_late = |mount: u64, one: &Operation<NamesCall, NamesAnswer>| {
-        let NamesCall::Lookup(name) = one.call else { return false };
+    let is_late = |mount: u64, one: &Operation<DirectoryCall, DirectoryResponse>| {
+        let DirectoryCall::Lookup(name) = one.call else { return false };
         let Some(spans) = changes.get(&(mount, name)) else { return false };
         let before = spans.partition_point(|&(started, _)| started < ended(one));
         spans[..before].last().is_some_and(|&(_, until)| one.called < until)
@@ -431,8 +433,8 @@ impl Worker {
             let name = self.random.below(4) as usize;
             let operation = match self.random.below(10) {
                 0..3 => self.create(name, &path(name))?,
-                3 => self.names_operation("unlink", NamesCall::Unlink(name), || {
-                    fs::remove_file(path(name)).map(|()| NamesAnswer::Done)
+                3 => self.names_operation("unlink", DirectoryCall::Unlink(name), || {
+                    fs::remove_file(path(name)).map(|()| DirectoryResponse::Done)
                 })?,
                 4 | 5 => {
                     // Give each mount different source names, so that they never race on the same
@@ -442,16 +444,17 @@ impl Worker {
                     let from = 2 * self.random.below(2) as usize + mount % 2;
                     let to = (from + 1) % 4;
                     if self.random.chance(1, 2) {
-                        let work = || fs::rename(path(from), path(to)).map(|()| NamesAnswer::Done);
-                        self.names_operation("rename", NamesCall::Rename(from, to), work)?
+                        let work =
+                            || fs::rename(path(from), path(to)).map(|()| DirectoryResponse::Done);
+                        self.names_operation("rename", DirectoryCall::Rename(from, to), work)?
                     } else {
                         let work = || {
                             rename2(&path(from), &path(to), libc::RENAME_NOREPLACE)
-                                .map(|()| NamesAnswer::Done)
+                                .map(|()| DirectoryResponse::Done)
                         };
                         self.names_operation(
                             "rename NOREPLACE",
-                            NamesCall::RenameNoReplace(from, to),
+                            DirectoryCall::RenameNoReplace(from, to),
                             work,
                         )?
                     }
@@ -459,27 +462,31 @@ impl Worker {
                 _ => {
                     let work = || {
                         fs::symlink_metadata(path(name))
-                            .map(|found| NamesAnswer::Found(file_number(&found)))
+                            .map(|found| DirectoryResponse::Found(file_number(&found)))
                     };
-                    self.names_operation("stat", NamesCall::Lookup(name), work)?
+                    self.names_operation("stat", DirectoryCall::Lookup(name), work)?
                 }
             };
             seen.push((directory, operation));
             self.think();
         }
-        Ok(History::Names(mount as u64, seen))
+        Ok(History::Directory(mount as u64, seen))
     }
 
     /// Runs a directory operation and returns its history entry.
     fn names_operation(
         &mut self,
         what: &'static str,
-        call: NamesCall,
-        work: impl FnOnce() -> io::Result<NamesAnswer>,
-    ) -> Result<Operation<NamesCall, NamesAnswer>, Failed> {
+        call: DirectoryCall,
+        work: impl FnOnce() -> io::Result<DirectoryResponse>,
+    ) -> Result<Operation<DirectoryCall, DirectoryResponse>, Failed> {
         let (result, called, at) = self.calls.call(what, &[libc::ENOENT, libc::EEXIST], work)?;
         let answer = result.unwrap_or_else(|errno| {
-            if errno == libc::EEXIST { NamesAnswer::Exists } else { NamesAnswer::NotFound }
+            if errno == libc::EEXIST {
+                DirectoryResponse::Exists
+            } else {
+                DirectoryResponse::NotFound
+            }
         });
         Ok(Operation { call, called, answer: Some((at, answer)) })
     }
@@ -490,16 +497,21 @@ impl Worker {
         &mut self,
         name: usize,
         path: &Path,
-    ) -> Result<Operation<NamesCall, NamesAnswer>, Failed> {
+    ) -> Result<Operation<DirectoryCall, DirectoryResponse>, Failed> {
         let open = || OpenOptions::new().write(true).create_new(true).open(path);
         let (result, called, at) = self.calls.call("open O_EXCL", &[libc::EEXIST], open)?;
         let (number, answer) = match result {
-            Ok(file) => {
-                (file_number(&self.calls.succeed("fstat", || file.metadata())?), NamesAnswer::Done)
-            }
-            Err(_) => (0, NamesAnswer::Exists),
+            Ok(file) => (
+                file_number(&self.calls.succeed("fstat", || file.metadata())?),
+                DirectoryResponse::Done,
+            ),
+            Err(_) => (0, DirectoryResponse::Exists),
         };
-        Ok(Operation { call: NamesCall::Create(name, number), called, answer: Some((at, answer)) })
+        Ok(Operation {
+            call: DirectoryCall::Create(name, number),
+            called,
+            answer: Some((at, answer)),
+        })
     }
 
     /// Appends lines to the log, and syncs each before the next.
@@ -601,28 +613,28 @@ mod tests {
         let one = |call, called, at, answer| Operation { call, called, answer: Some((at, answer)) };
         let history = |mount, from, to, lookup, found| {
             vec![
-                (0, one(NamesCall::Create(0, 7), 1, 2, NamesAnswer::Done)),
-                (0, one(NamesCall::Rename(0, 1), 3, 9, NamesAnswer::Done)),
-                (1, one(NamesCall::Lookup(1), 4, 5, NamesAnswer::Found(7))),
-                (mount, one(NamesCall::Lookup(lookup), from, to, found)),
+                (0, one(DirectoryCall::Create(0, 7), 1, 2, DirectoryResponse::Done)),
+                (0, one(DirectoryCall::Rename(0, 1), 3, 9, DirectoryResponse::Done)),
+                (1, one(DirectoryCall::Lookup(1), 4, 5, DirectoryResponse::Found(7))),
+                (mount, one(DirectoryCall::Lookup(lookup), from, to, found)),
             ]
         };
-        let check = |history: NamesHistory| {
-            linearizability::check(&Names, [None; 4], &without_late_lookups(&history))
+        let check = |history: DirectoryHistory| {
+            linearizability::check(&Directory, [None; 4], &without_late_lookups(&history))
         };
-        assert_eq!(check(history(0, 6, 7, 0, NamesAnswer::Found(7))), Finding::Linearizable);
+        assert_eq!(check(history(0, 6, 7, 0, DirectoryResponse::Found(7))), Finding::Linearizable);
         assert_eq!(
-            check(history(0, 6, 7, 2, NamesAnswer::Found(7))),
+            check(history(0, 6, 7, 2, DirectoryResponse::Found(7))),
             Finding::Violation,
             "another name"
         );
         assert_eq!(
-            check(history(1, 6, 7, 0, NamesAnswer::Found(7))),
+            check(history(1, 6, 7, 0, DirectoryResponse::Found(7))),
             Finding::Violation,
             "another mount"
         );
         assert_eq!(
-            check(history(0, 10, 11, 0, NamesAnswer::Found(7))),
+            check(history(0, 10, 11, 0, DirectoryResponse::Found(7))),
             Finding::Violation,
             "after its end"
         );
@@ -631,13 +643,13 @@ mod tests {
     #[test]
     fn late_lookup_filter_handles_nested_changes() {
         let one = |call, called, at| {
-            (0, Operation { call, called, answer: Some((at, NamesAnswer::Done)) })
+            (0, Operation { call, called, answer: Some((at, DirectoryResponse::Done)) })
         };
         let history = vec![
-            one(NamesCall::Rename(0, 1), 1, 9),
-            one(NamesCall::Create(0, 7), 2, 3),
-            one(NamesCall::Unlink(0), 4, 5),
-            one(NamesCall::Lookup(0), 6, 7),
+            one(DirectoryCall::Rename(0, 1), 1, 9),
+            one(DirectoryCall::Create(0, 7), 2, 3),
+            one(DirectoryCall::Unlink(0), 4, 5),
+            one(DirectoryCall::Lookup(0), 6, 7),
         ];
         assert_eq!(without_late_lookups(&history).len(), 3);
     }

@@ -19,8 +19,8 @@ pub struct Operation<C, R> {
 pub trait Model {
     type State: Clone + Ord + Debug;
     type Call: Clone + Debug;
-    type Answer: Clone + PartialEq + Debug;
-    fn apply(&self, state: &Self::State, call: &Self::Call) -> (Self::State, Self::Answer);
+    type Response: Clone + PartialEq + Debug;
+    fn apply(&self, state: &Self::State, call: &Self::Call) -> (Self::State, Self::Response);
 }
 
 /// The result of a linearizability check.
@@ -69,7 +69,7 @@ impl Linearized {
 pub fn check<M: Model>(
     model: &M,
     initial: M::State,
-    operations: &[Operation<M::Call, M::Answer>],
+    operations: &[Operation<M::Call, M::Response>],
 ) -> Finding {
     let mut operations: Vec<_> = operations.iter().collect();
     operations.sort_by_key(|operation| operation.called);
@@ -129,8 +129,8 @@ pub fn check<M: Model>(
 pub fn shortest_violation<M: Model>(
     model: &M,
     initial: M::State,
-    operations: &[Operation<M::Call, M::Answer>],
-) -> Vec<Operation<M::Call, M::Answer>> {
+    operations: &[Operation<M::Call, M::Response>],
+) -> Vec<Operation<M::Call, M::Response>> {
     let mut ends: Vec<u64> = operations
         .iter()
         .filter_map(|operation| operation.answer.as_ref().map(|answer| answer.0))
@@ -138,7 +138,7 @@ pub fn shortest_violation<M: Model>(
     ends.sort_unstable();
     let until = |end: u64| {
         let begun = operations.iter().filter(|operation| operation.called <= end).cloned();
-        let cut = |operation: Operation<M::Call, M::Answer>| Operation {
+        let cut = |operation: Operation<M::Call, M::Response>| Operation {
             answer: operation.answer.filter(|answer| answer.0 <= end),
             ..operation
         };
@@ -160,7 +160,7 @@ pub fn shortest_violation<M: Model>(
 pub fn violation_text<M: Model>(
     model: &M,
     initial: M::State,
-    operations: &[Operation<M::Call, M::Answer>],
+    operations: &[Operation<M::Call, M::Response>],
 ) -> String {
     let shortest = shortest_violation(model, initial, operations);
     let left_out = shortest.len().saturating_sub(SHOWN_MAX);
@@ -186,7 +186,7 @@ pub enum RegisterCall {
 impl Model for Register {
     type State = u64;
     type Call = RegisterCall;
-    type Answer = u64;
+    type Response = u64;
     fn apply(&self, state: &u64, call: &RegisterCall) -> (u64, u64) {
         match call {
             RegisterCall::Read => (*state, *state),
@@ -197,12 +197,12 @@ impl Model for Register {
 
 /// A model of a directory with four possible entry names, identified by index. Each file is
 /// identified by a number that its creator chooses.
-pub struct Names;
+pub struct Directory;
 
-pub type NamesState = [Option<u32>; 4];
+pub type DirectoryState = [Option<u32>; 4];
 
 #[derive(Clone, Debug, PartialEq)]
-pub enum NamesCall {
+pub enum DirectoryCall {
     Create(usize, u32),
     Unlink(usize),
     Lookup(usize),
@@ -213,51 +213,57 @@ pub enum NamesCall {
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub enum NamesAnswer {
+pub enum DirectoryResponse {
     Done,
     Found(u32),
     NotFound,
     Exists,
-    Listed(NamesState),
+    Listed(DirectoryState),
 }
 
-impl Model for Names {
-    type State = NamesState;
-    type Call = NamesCall;
-    type Answer = NamesAnswer;
-    fn apply(&self, state: &NamesState, call: &NamesCall) -> (NamesState, NamesAnswer) {
+impl Model for Directory {
+    type State = DirectoryState;
+    type Call = DirectoryCall;
+    type Response = DirectoryResponse;
+    fn apply(
+        &self,
+        state: &DirectoryState,
+        call: &DirectoryCall,
+    ) -> (DirectoryState, DirectoryResponse) {
         let mut next = *state;
         let answer = match *call {
-            NamesCall::Create(name, _) if state[name].is_some() => NamesAnswer::Exists,
-            NamesCall::Create(name, file) => {
+            DirectoryCall::Create(name, _) if state[name].is_some() => DirectoryResponse::Exists,
+            DirectoryCall::Create(name, file) => {
                 next[name] = Some(file);
-                NamesAnswer::Done
+                DirectoryResponse::Done
             }
-            NamesCall::Unlink(name) if state[name].is_none() => NamesAnswer::NotFound,
-            NamesCall::Unlink(name) => {
+            DirectoryCall::Unlink(name) if state[name].is_none() => DirectoryResponse::NotFound,
+            DirectoryCall::Unlink(name) => {
                 next[name] = None;
-                NamesAnswer::Done
+                DirectoryResponse::Done
             }
-            NamesCall::Lookup(name) => {
-                state[name].map_or(NamesAnswer::NotFound, NamesAnswer::Found)
+            DirectoryCall::Lookup(name) => {
+                state[name].map_or(DirectoryResponse::NotFound, DirectoryResponse::Found)
             }
-            NamesCall::List => NamesAnswer::Listed(*state),
-            NamesCall::Rename(from, _) | NamesCall::RenameNoReplace(from, _)
+            DirectoryCall::List => DirectoryResponse::Listed(*state),
+            DirectoryCall::Rename(from, _) | DirectoryCall::RenameNoReplace(from, _)
                 if state[from].is_none() =>
             {
-                NamesAnswer::NotFound
+                DirectoryResponse::NotFound
             }
-            NamesCall::RenameNoReplace(_, to) if state[to].is_some() => NamesAnswer::Exists,
-            NamesCall::Rename(from, to) | NamesCall::RenameNoReplace(from, to) => {
+            DirectoryCall::RenameNoReplace(_, to) if state[to].is_some() => {
+                DirectoryResponse::Exists
+            }
+            DirectoryCall::Rename(from, to) | DirectoryCall::RenameNoReplace(from, to) => {
                 next[to] = next[from].take();
-                NamesAnswer::Done
+                DirectoryResponse::Done
             }
-            NamesCall::Exchange(from, to) if state[from].is_none() || state[to].is_none() => {
-                NamesAnswer::NotFound
+            DirectoryCall::Exchange(from, to) if state[from].is_none() || state[to].is_none() => {
+                DirectoryResponse::NotFound
             }
-            NamesCall::Exchange(from, to) => {
+            DirectoryCall::Exchange(from, to) => {
                 next.swap(from, to);
-                NamesAnswer::Done
+                DirectoryResponse::Done
             }
         };
         (next, answer)
@@ -297,37 +303,41 @@ mod tests {
         let answered =
             |call, called, at, answer| Operation { call, called, answer: Some((at, answer)) };
         let history = [
-            answered(NamesCall::Create(0, 7), 1, 2, NamesAnswer::Done),
-            answered(NamesCall::Rename(0, 1), 3, 6, NamesAnswer::NotFound),
-            answered(NamesCall::Lookup(1), 7, 8, NamesAnswer::Found(7)),
+            answered(DirectoryCall::Create(0, 7), 1, 2, DirectoryResponse::Done),
+            answered(DirectoryCall::Rename(0, 1), 3, 6, DirectoryResponse::NotFound),
+            answered(DirectoryCall::Lookup(1), 7, 8, DirectoryResponse::Found(7)),
         ];
-        assert_eq!(check(&Names, [None; 4], &history), Finding::Violation);
+        assert_eq!(check(&Directory, [None; 4], &history), Finding::Violation);
     }
 
     #[test]
     fn detects_duplicate_create() {
         let create = |file, called, at, answer| Operation {
-            call: NamesCall::Create(0, file),
+            call: DirectoryCall::Create(0, file),
             called,
             answer: Some((at, answer)),
         };
         let unlink = |called, at| Operation {
-            call: NamesCall::Unlink(0),
+            call: DirectoryCall::Unlink(0),
             called,
-            answer: Some((at, NamesAnswer::Done)),
+            answer: Some((at, DirectoryResponse::Done)),
         };
-        let twice = [create(7, 1, 4, NamesAnswer::Done), create(8, 2, 3, NamesAnswer::Done)];
-        assert_eq!(check(&Names, [None; 4], &twice), Finding::Violation);
+        let twice =
+            [create(7, 1, 4, DirectoryResponse::Done), create(8, 2, 3, DirectoryResponse::Done)];
+        assert_eq!(check(&Directory, [None; 4], &twice), Finding::Violation);
         assert_eq!(
             check(
-                &Names,
+                &Directory,
                 [None; 4],
-                &[create(7, 1, 4, NamesAnswer::Done), create(8, 2, 3, NamesAnswer::Exists)]
+                &[
+                    create(7, 1, 4, DirectoryResponse::Done),
+                    create(8, 2, 3, DirectoryResponse::Exists)
+                ]
             ),
             Finding::Linearizable
         );
         let between = [twice[0].clone(), twice[1].clone(), unlink(1, 4)];
-        assert_eq!(check(&Names, [None; 4], &between), Finding::Linearizable);
+        assert_eq!(check(&Directory, [None; 4], &between), Finding::Linearizable);
     }
 
     /// Builds a linearizable history of three clients: a fast writer, a fast reader, and a slow

@@ -51,10 +51,10 @@ impl Project {
                 files.extend(module_of(&path).map(|module| (module, text)));
             }
         }
-        Project::ty(files)
+        Project::from_files(files)
     }
 
-    fn ty(files: Vec<(Module, String)>) -> Project {
+    fn from_files(files: Vec<(Module, String)>) -> Project {
         let mut constants = Constants::default();
         files.iter().for_each(|(module, text)| constants.add(module, text));
         Project { files, constants }
@@ -343,7 +343,7 @@ fn frozen_limits_are_unchanged() {
 fn types_of(text: &str) -> Types {
     let macros = "macro_rules! ids { ($($(#[$d:meta])* $n:ident,)*) => { \
         $(#[derive(Serialize)] pub struct $n(u64);)* }; } ids!(/** x */ Id, Other,);";
-    Project::ty(vec![(vec!["a".to_string()], format!("{macros} {text}"))]).types()
+    Project::from_files(vec![(vec!["a".to_string()], format!("{macros} {text}"))]).types()
 }
 
 #[test]

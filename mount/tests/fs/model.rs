@@ -14,8 +14,8 @@ use dfs_mount::fs::requests::{Context, Handle, OpenMode, Reply, Request, WriteKi
 use dfs_proto::types::{Attributes, ByteRange, FileKind, InodeId, ROOT, SessionId, Timestamp};
 use dfs_proto::wire::namespace::{NewKind, RenameMode, SetAttributes, SetTime};
 use dfs_test_support::env_number;
-use dfs_test_support::fsx::model::{Body, Model, Mtime, Out, Outcome};
-use dfs_test_support::fsx::ops::{Op, Replacing, SLOTS, Step, draw, pattern};
+use dfs_test_support::fsx::model::{Body, Model, Mtime, Outcome, Output};
+use dfs_test_support::fsx::ops::{FDS_MAX, Op, RenameKind, Step, draw, pattern};
 use dfs_test_support::fsx::shrink;
 
 use crate::world::World;
@@ -27,8 +27,8 @@ const ROOT_USER: Context = Context { uid: 0, gid: 0, pid: 1 };
 /// The system under test.
 struct Mounts {
     world: World,
-    /// The descriptor table, indexed by the operations' `slot`.
-    slots: [Option<Open>; SLOTS],
+    /// The descriptor table, indexed by the operations' `fd`.
+    fds: [Option<Open>; FDS_MAX],
 }
 
 #[derive(Clone, Copy)]
@@ -44,7 +44,7 @@ impl Mounts {
         let config =
             |session| Config::new(vec!["node:1".parse().expect("an address")], SessionId(session));
         let world = World::new(vec![config(42), config(43)], seed);
-        Mounts { world, slots: [None; SLOTS] }
+        Mounts { world, fds: [None; FDS_MAX] }
     }
 
     /// Sends a request to a mount and returns its reply or errno. Panics on timeout.
@@ -236,8 +236,8 @@ impl Mounts {
     fn apply(&mut self, step: &Step, model: &Model) -> Outcome {
         let mount = step.mount;
         match &step.op {
-            Op::Open { slot, .. } if self.slots[*slot].is_some() => return Ok(Out::Skipped),
-            Op::Open { slot, path, how } => {
+            Op::Open { fd, .. } if self.fds[*fd].is_some() => return Ok(Output::Skipped),
+            Op::Open { fd, path, how } => {
                 let mode = OpenMode {
                     truncate: how.truncate,
                     exclusive: how.exclusive,
@@ -278,35 +278,35 @@ impl Mounts {
                         (ino, self.opened(mount, ino, mode)?)
                     }
                 };
-                self.slots[*slot] = Some(Open { mount, ino, handle, append: how.append });
+                self.fds[*fd] = Some(Open { mount, ino, handle, append: how.append });
             }
-            Op::Close { slot } => match self.slots[*slot].take() {
+            Op::Close { fd } => match self.fds[*fd].take() {
                 Some(open) => self.release(open),
-                None => return Ok(Out::Skipped),
+                None => return Ok(Output::Skipped),
             },
-            Op::Write { slot, .. }
-            | Op::Read { slot, .. }
-            | Op::SetLength { slot, .. }
-            | Op::MapWrite { slot, .. }
-            | Op::MapRead { slot }
-            | Op::Sync { slot } => {
-                let Some(open) = self.slots[*slot] else { return Ok(Out::Skipped) };
-                let ino = model.slots[*slot].expect("as in the model").ino;
-                return self.on_slot(open, &step.op, ino, model);
+            Op::Write { fd, .. }
+            | Op::Read { fd, .. }
+            | Op::SetLength { fd, .. }
+            | Op::MapWrite { fd, .. }
+            | Op::MapRead { fd }
+            | Op::Sync { fd } => {
+                let Some(open) = self.fds[*fd] else { return Ok(Output::Skipped) };
+                let ino = model.fds[*fd].expect("as in the model").ino;
+                return self.on_fd(open, &step.op, ino, model);
             }
             op => return self.on_name(mount, op),
         }
-        Ok(Out::Done)
+        Ok(Output::Done)
     }
 
-    fn on_slot(&mut self, open: Open, op: &Op, ino: usize, model: &Model) -> Outcome {
+    fn on_fd(&mut self, open: Open, op: &Op, ino: usize, model: &Model) -> Outcome {
         match op {
             Op::Write { offset, length, seed, .. } => {
                 let kind = if open.append { WriteKind::Append } else { WriteKind::At };
                 self.write(open, *offset, pattern(*seed, *length), kind)?;
             }
             Op::Read { offset, length, .. } => {
-                return Ok(Out::Bytes(self.read(open, *offset, *length as u64)?));
+                return Ok(Output::Bytes(self.read(open, *offset, *length as u64)?));
             }
             Op::SetLength { length, .. } => {
                 self.set(
@@ -320,19 +320,19 @@ impl Mounts {
                     Some((offset, length)) => {
                         self.write(open, offset, pattern(*seed, length), WriteKind::Mapped)?
                     }
-                    None => return Ok(Out::Skipped),
+                    None => return Ok(Output::Skipped),
                 }
             }
-            Op::MapRead { .. } if model.bytes(ino).is_empty() => return Ok(Out::Skipped),
+            Op::MapRead { .. } if model.bytes(ino).is_empty() => return Ok(Output::Skipped),
             Op::MapRead { .. } => {
-                return Ok(Out::Bytes(self.read(open, 0, model.bytes(ino).len() as u64)?));
+                return Ok(Output::Bytes(self.read(open, 0, model.bytes(ino).len() as u64)?));
             }
             _ => {
                 let sync = Request::Sync { ino: open.ino, handle: None, directory: false };
                 self.execute(open.mount, sync)?;
             }
         }
-        Ok(Out::Done)
+        Ok(Output::Done)
     }
 
     fn on_name(&mut self, mount: usize, op: &Op) -> Outcome {
@@ -363,13 +363,13 @@ impl Mounts {
                 self.write(open, found.size, pattern(*seed, *length), WriteKind::Append)?;
                 self.release(open);
             }
-            Op::Rename { from, to, replacing } => {
+            Op::Rename { from, to, how } => {
                 let (from_parent, from_name) = self.parent(mount, from)?;
                 let (to_parent, to_name) = self.parent(mount, to)?;
-                let mode = match replacing {
-                    Replacing::Replace => RenameMode::Replace,
-                    Replacing::NoReplace => RenameMode::NoReplace,
-                    Replacing::Exchange => RenameMode::Exchange,
+                let mode = match how {
+                    RenameKind::Replace => RenameMode::Replace,
+                    RenameKind::NoReplace => RenameMode::NoReplace,
+                    RenameKind::Exchange => RenameMode::Exchange,
                 };
                 let rename = Request::Rename {
                     from_parent,
@@ -401,16 +401,16 @@ impl Mounts {
             }
             Op::ReadLink { path } => {
                 let found = self.walk(mount, path)?;
-                return Ok(Out::Target(self.target(mount, found.ino)?));
+                return Ok(Output::Target(self.target(mount, found.ino)?));
             }
             Op::ReadDir { path } => {
                 let found = self.walk(mount, path)?;
                 return match found.kind {
                     // Modify the directory during about one listing in three.
                     FileKind::Directory if self.world.last_token.is_multiple_of(3) => {
-                        Ok(Out::Names(self.list_while_changing(mount, found)?))
+                        Ok(Output::Names(self.list_while_changing(mount, found)?))
                     }
-                    FileKind::Directory => Ok(Out::Names(self.names(mount, found.ino, false)?)),
+                    FileKind::Directory => Ok(Output::Names(self.names(mount, found.ino, false)?)),
                     _ => Err(libc::ENOTDIR),
                 };
             }
@@ -438,7 +438,7 @@ impl Mounts {
             }
             op => panic!("unsupported operation: {op:?}"),
         }
-        Ok(Out::Done)
+        Ok(Output::Done)
     }
 
     fn make(&mut self, mount: usize, path: &str, kind: NewKind, mode: u16) -> Result<(), i32> {
@@ -495,8 +495,8 @@ impl Mounts {
                 );
             }
         }
-        for (slot, handle) in model.slots.iter().enumerate() {
-            let (Some(open), Some(handle)) = (self.slots[slot], handle) else { continue };
+        for (fd, handle) in model.fds.iter().enumerate() {
+            let (Some(open), Some(handle)) = (self.fds[fd], handle) else { continue };
             let bytes = model.bytes(handle.ino);
             let found = self
                 .entry(open.mount, Request::GetAttributes { ino: open.ino })
@@ -504,17 +504,17 @@ impl Mounts {
             assert_eq!(
                 (found.size, u64::from(found.links)),
                 (bytes.len() as u64, model.inodes[handle.ino].links),
-                "slot {slot}"
+                "fd {fd}"
             );
             assert!(
                 self.read(open, 0, 2 << 20).as_deref() == Ok(bytes),
-                "slot {slot}: the content differs"
+                "fd {fd}: the content differs"
             );
         }
     }
 }
 
-/// Whether this test supports the operation. A new operation needs an arm in `on_slot` or
+/// Whether this test supports the operation. A new operation needs an arm in `on_fd` or
 /// `on_name`.
 fn is_supported(op: &Op) -> bool {
     !matches!(

@@ -10,7 +10,7 @@ use std::fs;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::time::{Duration, Instant, SystemTime};
 
-use dfs_test_support::fsx::model::{Body, Model, Mtime, Out, Outcome};
+use dfs_test_support::fsx::model::{Body, Model, Mtime, Outcome, Output};
 use dfs_test_support::fsx::ops::{Allocate, Op, Step, draw};
 use dfs_test_support::fsx::real::{Real, View};
 use dfs_test_support::fsx::shrink;
@@ -111,9 +111,9 @@ impl Run {
         };
         let found: Vec<usize> =
             paths.iter().filter_map(|path| self.model.find(path).ok()).collect();
-        let opened = slots_of(&step.op)
+        let opened = fds_of(&step.op)
             .into_iter()
-            .filter_map(|slot| self.model.slots[slot])
+            .filter_map(|fd| self.model.fds[fd])
             .map(|handle| handle.ino);
         for ino in found.into_iter().chain(opened) {
             paths.extend(self.model.paths_of(ino));
@@ -158,13 +158,13 @@ impl Run {
         let inode = &self.model.inodes[ino];
         let (kind, size, content) = match &inode.body {
             Body::File(bytes) => {
-                (libc::S_IFREG, Some(bytes.len() as u64), Out::Bytes(bytes.clone()))
+                (libc::S_IFREG, Some(bytes.len() as u64), Output::Bytes(bytes.clone()))
             }
             Body::Directory(entries) => {
-                (libc::S_IFDIR, None, Out::Names(entries.keys().cloned().collect()))
+                (libc::S_IFDIR, None, Output::Names(entries.keys().cloned().collect()))
             }
             Body::Link(target) => {
-                (libc::S_IFLNK, Some(target.len() as u64), Out::Target(target.clone()))
+                (libc::S_IFLNK, Some(target.len() as u64), Output::Target(target.clone()))
             }
         };
         let mode = kind | inode.mode;
@@ -199,13 +199,12 @@ impl Run {
 
     /// Compares all open files with the model, including unlinked ones.
     fn check_open(&self) -> Result<(), String> {
-        for (slot, (file, handle)) in self.real.slots.iter().zip(&self.model.slots).enumerate() {
+        for (fd, (file, handle)) in self.real.fds.iter().zip(&self.model.fds).enumerate() {
             let (Some(file), Some(handle)) = (file, handle) else { continue };
             let inode = &self.model.inodes[handle.ino];
             let bytes = self.model.bytes(handle.ino);
-            let fail = |what: String| {
-                Err(format!("then slot {slot} of mount {} shows {what}", handle.mount))
-            };
+            let fail =
+                |what: String| Err(format!("then fd {fd} of mount {} shows {what}", handle.mount));
             let metadata = match file.metadata() {
                 Ok(metadata) => metadata,
                 Err(error) => return fail(error.to_string()),
@@ -224,7 +223,7 @@ impl Run {
                 return fail(error.to_string());
             }
             if seen != bytes {
-                return fail(difference(&Out::Bytes(seen), &Out::Bytes(bytes.to_vec())));
+                return fail(difference(&Output::Bytes(seen), &Output::Bytes(bytes.to_vec())));
             }
         }
         Ok(())
@@ -241,26 +240,26 @@ impl Run {
                     .map_err(|why| format!("at the end {why}"))?;
             }
             self.check_open()?;
-            self.real.slots.iter_mut().for_each(|slot| *slot = None);
-            self.model.slots.iter_mut().for_each(|slot| *slot = None);
+            self.real.fds.iter_mut().for_each(|fd| *fd = None);
+            self.model.fds.iter_mut().for_each(|fd| *fd = None);
         }
         Ok(())
     }
 }
 
 /// The open files that an operation uses.
-fn slots_of(op: &Op) -> Vec<usize> {
+fn fds_of(op: &Op) -> Vec<usize> {
     match op {
-        Op::Open { slot, .. }
-        | Op::Close { slot }
-        | Op::Write { slot, .. }
-        | Op::Read { slot, .. }
-        | Op::SetLength { slot, .. }
-        | Op::MapWrite { slot, .. }
-        | Op::MapRead { slot }
-        | Op::Sync { slot }
-        | Op::Allocate { slot, .. }
-        | Op::Lock { slot, .. } => vec![*slot],
+        Op::Open { fd, .. }
+        | Op::Close { fd }
+        | Op::Write { fd, .. }
+        | Op::Read { fd, .. }
+        | Op::SetLength { fd, .. }
+        | Op::MapWrite { fd, .. }
+        | Op::MapRead { fd }
+        | Op::Sync { fd }
+        | Op::Allocate { fd, .. }
+        | Op::Lock { fd, .. } => vec![*fd],
         Op::Copy { from, to, .. } => vec![*from, *to],
         _ => Vec::new(),
     }
@@ -290,7 +289,7 @@ fn path_of(op: &Op) -> Option<&str> {
 
 fn format_outcome(outcome: &Outcome) -> String {
     match outcome {
-        Ok(Out::Bytes(bytes)) => format!("{} bytes", bytes.len()),
+        Ok(Output::Bytes(bytes)) => format!("{} bytes", bytes.len()),
         Ok(out) => format!("{out:?}"),
         Err(errno) => std::io::Error::from_raw_os_error(*errno).to_string(),
     }
@@ -304,8 +303,8 @@ fn format_stat(view: &View) -> String {
     )
 }
 
-fn difference(seen: &Out, expected: &Out) -> String {
-    let (Out::Bytes(seen), Out::Bytes(expected)) = (seen, expected) else {
+fn difference(seen: &Output, expected: &Output) -> String {
+    let (Output::Bytes(seen), Output::Bytes(expected)) = (seen, expected) else {
         return format!("{seen:?}, should be {expected:?}");
     };
     let differ: Vec<usize> = (0..seen.len().max(expected.len()))
@@ -392,8 +391,8 @@ fn model_matches_tmpfs() {
             // Skip cross-mount copies: within one file system, the kernel rejects some that it
             // allows between two.
             let between = matches!(&step.op, Op::Copy { from, to, .. } if {
-                let slots = (run.model.slots[*from], run.model.slots[*to]);
-                matches!(slots, (Some(a), Some(b)) if a.mount != b.mount)
+                let fds = (run.model.fds[*from], run.model.fds[*to]);
+                matches!(fds, (Some(a), Some(b)) if a.mount != b.mount)
             });
             // tmpfs does not support `FALLOC_FL_ZERO_RANGE`.
             let zeroes = matches!(&step.op, Op::Allocate { how: Allocate::ZeroRange, .. });

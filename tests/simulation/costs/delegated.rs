@@ -455,7 +455,7 @@ fn stalled_rename_does_not_block_other_directories() {
     let ino = cluster.create_delegated(client, busy, "new", NewKind::File);
     cluster.write(client, ino, 0, &content(1, MIB));
     cluster.run.run_for(FLUSH_WITHIN);
-    cluster.run.world.lossy = Some("Put");
+    cluster.run.world.dropped_kind = Some("Put");
     let renamed = cluster.run.send(client, rename(busy, "new", "final"));
     let began = cluster.run.world.now;
     let lookup = Call::Query(Query::Lookup { parent: quiet, name: name("x") });
@@ -463,7 +463,7 @@ fn stalled_rename_does_not_block_other_directories() {
     let took = cluster.run.world.now - began;
     assert!(took < 50 * MILLISECOND, "{} ms", took / MILLISECOND);
     assert_eq!(cluster.run.wait(renamed).err(), Some(Status::TimedOut), "uploads are dropped");
-    cluster.run.world.lossy = None;
+    cluster.run.world.dropped_kind = None;
     cluster.run.run_for(15 * SECOND);
     cluster.call(client, rename(busy, "new", "final"));
 }

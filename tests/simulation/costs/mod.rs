@@ -81,7 +81,7 @@ impl Cluster {
         let plan = Plan {
             seed,
             nodes: vec![memory; zones.len()],
-            listed: false,
+            uses_peer_list: false,
             replicas: 2,
             zones,
             clients: 1,
@@ -599,7 +599,7 @@ fn a_stale_map_costs_one_request() {
         let mut cluster = Cluster::new(seed, 3);
         let client = cluster.client();
         let (ino, _) = cluster.create(client);
-        cluster.run.world.lossy = Some("map notice");
+        cluster.run.world.dropped_kind = Some("map notice");
         cluster.run.plan.nodes.push(256 << 20);
         cluster.run.start_node(3, Start::Join((0..3).map(address).collect()));
         let joined = |cluster: &Cluster| cluster.leader().map().members.len() == 4;
@@ -702,7 +702,7 @@ fn either_holder_may_die_right_after_a_write() {
         let holders =
             cluster.place(ChunkHash::of(&large)).expect("the chunk is referenced").holders;
         let pid = cluster.pid_of(holders[which]);
-        cluster.run.world.kill(pid, if seed == 3 { Death::Silent } else { Death::Killed });
+        cluster.run.world.kill(pid, if seed == 3 { Death::PowerLoss } else { Death::Killed });
         // Read immediately; `Cluster::client` would wait a few seconds.
         cluster.clients += 1;
         let reader = cluster.run.start_client(cluster.clients);
@@ -735,7 +735,7 @@ fn audit_frees_space_after_lost_deletion() {
     let (ino, text) = cluster.create(client);
     cluster.write(client, ino, 0, &content(10, 4 * MIB));
     cluster.run.run_for(3 * SECOND);
-    cluster.run.world.lossy = Some("DeleteUploads");
+    cluster.run.world.dropped_kind = Some("DeleteUploads");
     cluster.unlink(client, ino, &text);
     // The audit is each node's periodic scan for unreferenced chunks. Allow two cycles: the current
     // scan may have just passed a chunk, and the next scan may reach it last.

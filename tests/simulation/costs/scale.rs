@@ -181,7 +181,7 @@ fn max_latency_after_rack_loss(seed: u64) -> u64 {
     let leader = cluster.leader().id();
     let zone = &map.member(leader).expect("a member").zone;
     for member in map.members.iter().filter(|one| one.zone == *zone && map.is_live(one.id)) {
-        cluster.run.world.kill(cluster.pid_of(member.id), Death::Silent);
+        cluster.run.world.kill(cluster.pid_of(member.id), Death::PowerLoss);
     }
     let call = |number: u64| {
         let start = cluster.run.world.now;
@@ -220,7 +220,7 @@ fn node_failure_times(nodes: usize) -> (u64, u64) {
     let others = cluster.run.world.nodes().filter(|(_, node)| node.id() != leader);
     let fullest = others.max_by_key(|(_, node)| cluster.leader().namespace().chunks_on(node.id()));
     let (pid, dead) = fullest.map(|(pid, node)| (pid, node.id())).expect("a follower");
-    cluster.run.world.kill(pid, Death::Silent);
+    cluster.run.world.kill(pid, Death::PowerLoss);
     let mut longest = 0;
     let mut declared = None;
     for number in 1.. {

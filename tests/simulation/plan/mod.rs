@@ -168,7 +168,7 @@ pub struct Plan {
     pub nodes: Vec<u64>,
     /// Whether all nodes start with a fixed list (`--peers`). Otherwise one bootstraps, and the
     /// others join.
-    pub listed: bool,
+    pub uses_peer_list: bool,
     /// Replicas per chunk.
     pub replicas: u8,
     /// Zone of each node; an empty string if the node has none.
@@ -248,7 +248,7 @@ impl Plan {
         let crash = |death| each(&|host| Fault::Crash { host, death, restart_after: length });
         let faults: Vec<Fault> = match random.below(4) {
             0 => crash(Death::Killed),
-            1 => crash(Death::Silent),
+            1 => crash(Death::PowerLoss),
             2 => each(&|host| Fault::Pause { host, length }),
             _ => vec![Fault::Partition { from: rack.clone(), to: others, both: true, length }],
         };
@@ -303,7 +303,7 @@ impl Plan {
         Plan {
             seed,
             nodes,
-            listed: seed % 4 == 1,
+            uses_peer_list: seed % 4 == 1,
             replicas,
             zones,
             clients,
@@ -354,7 +354,7 @@ impl Plan {
     ///
     /// A prefilled cluster has only small chunks, but its reserve covers just one absent node, and
     /// only at the newest protocol level.
-    pub fn is_tight(&self) -> bool {
+    pub fn may_lack_space(&self) -> bool {
         if self.fill_percent > 0 {
             return self.victims > 1 || self.attrition || self.older_nodes > 0;
         }
@@ -417,7 +417,7 @@ fn draw_faults(
             ));
         }
         0..=2 => {
-            let death = if random.chance(1, 2) { Death::Killed } else { Death::Silent };
+            let death = if random.chance(1, 2) { Death::Killed } else { Death::PowerLoss };
             faults.push((
                 begins,
                 Fault::Crash { host: victim, death, restart_after: random.below(6 * SECOND) },

@@ -69,7 +69,7 @@ impl Plan {
         if scenario == Scenario::MachineFailure || random.chance(1, 6) {
             plan.share_machines(random);
         }
-        if !plan.is_tight() && random.chance(1, 4) {
+        if !plan.may_lack_space() && random.chance(1, 4) {
             (plan.fill_percent, plan.write_max) = (70 + random.below(26), 60_000);
             let storage_nodes = plan.nodes.iter_mut().filter(|memory| **memory > 0);
             storage_nodes.for_each(|memory| *memory = FILLED_MEMORY / count as u64);
@@ -101,7 +101,7 @@ impl Plan {
 
     fn add_machine_failure(&mut self, random: &mut Random, at: u64) {
         let machine = pick(random, &self.machines);
-        let death = pick(random, &[Death::Killed, Death::Silent]);
+        let death = pick(random, &[Death::Killed, Death::PowerLoss]);
         self.victims = 0;
         for host in (0..self.nodes.len()).filter(|host| self.machines[*host] == machine) {
             let restart_after = random.below(6 * SECOND);

@@ -150,7 +150,7 @@ pub struct Expected {
     /// Minimum number of live replicas of each referenced chunk.
     pub replicas_min: usize,
     /// Nodes are so small that a chunk may fit on none.
-    pub tight: bool,
+    pub may_lack_space: bool,
     /// Number of metadata nodes once the cluster has reached the current protocol level.
     pub metadata_nodes: usize,
     /// Nodes may still have uploads of these sessions.
@@ -369,7 +369,8 @@ fn why_chunks_not_converged(leader: &Node, nodes: &[&Node], expected: &Expected)
     for record in &records {
         let live: Vec<NodeId> =
             record.holders.iter().copied().filter(|holder| by_id.contains_key(holder)).collect();
-        let stuck = expected.tight && !live.is_empty() && fits_nowhere(record, &live, &by_id);
+        let stuck =
+            expected.may_lack_space && !live.is_empty() && fits_nowhere(record, &live, &by_id);
         let replicas = leader.namespace().placed_chunk(&record.hash).map(|chunk| chunk.replicas);
         let chosen = replicas.filter(|replicas| replicas.chosen().is_some());
         let replicas_min =

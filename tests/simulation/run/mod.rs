@@ -417,7 +417,7 @@ impl Run {
     /// The start mode of every node except the bootstrap node.
     fn join_mode(&self) -> Start {
         let addresses = self.addresses();
-        if self.plan.listed {
+        if self.plan.uses_peer_list {
             Start::Peers { peers: addresses, replicas: self.plan.replicas }
         } else {
             Start::Join(addresses)
@@ -452,7 +452,8 @@ impl Run {
         while !hosts.is_empty() {
             let host = hosts.swap_remove(self.world.random.below(hosts.len() as u64) as usize);
             let bootstrap = Start::Bootstrap { replicas: self.plan.replicas };
-            let start = if host == 0 && !self.plan.listed { bootstrap } else { self.join_mode() };
+            let start =
+                if host == 0 && !self.plan.uses_peer_list { bootstrap } else { self.join_mode() };
             self.start_node(host, start);
             let pause = self.world.random.below(500 * MILLISECOND);
             self.run_for(pause);
@@ -478,7 +479,7 @@ impl Run {
         Expected {
             nodes: self.plan.nodes.len(),
             replicas_min: self.plan.replicas as usize,
-            tight: self.plan.is_tight(),
+            may_lack_space: self.plan.may_lack_space(),
             metadata_nodes: self.plan.metadata_nodes,
             dead_sessions: self.killed_sessions.clone(),
         }
@@ -521,7 +522,7 @@ impl Run {
         self.workload = Some(Workload::new(plan, shared));
         let mounts: Vec<bool> = (0..plan.clients).map(|client| plan.is_mount(client)).collect();
         let may_own = self.world.writeback && (self.world.caches || plan.mounts);
-        self.trees = Some(Trees::new(plan.seed, &mounts, may_own, plan.is_tight()));
+        self.trees = Some(Trees::new(plan.seed, &mounts, may_own, plan.may_lack_space()));
         (1..self.plan.clients).for_each(|other| _ = self.start_client(other));
         client
     }
@@ -640,7 +641,7 @@ impl Run {
     pub fn fsck(&mut self, client: Pid) {
         let mut report = fsck::run(&mut FsckProbe { run: self, client }, Duration::from_secs(20))
             .expect("the leader replies");
-        if self.plan.is_tight()
+        if self.plan.may_lack_space()
             && report.weak_left == unplaceable_chunks(&self.world, self.plan.replicas.into())
         {
             report.weak_left = 0;

@@ -61,7 +61,7 @@ impl Run {
     /// Checks that a `NoSpace` error was justified. The absence of one node must not cause it.
     pub(super) fn check_no_space(&self) {
         let Some(Ballast { capacity, .. }) = self.ballast else { return };
-        if self.plan.is_tight() {
+        if self.plan.may_lack_space() {
             return;
         }
         let taken = self.namespace().space().used + self.namespace().reserved_charge();

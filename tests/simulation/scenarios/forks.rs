@@ -235,7 +235,7 @@ pub fn fork_busy_directory(plan: Plan, bug: Option<InjectedBug>) {
         (0..world.run.world.random.below(60)).for_each(|_| world.work());
         if seed % 2 == 1 && round == FORKS / 2 {
             let restart_after = 2 * SECOND;
-            world.run.begin(Fault::Crash { host: LEADER, death: Death::Silent, restart_after });
+            world.run.begin(Fault::Crash { host: LEADER, death: Death::PowerLoss, restart_after });
         }
         let began = world.tick();
         let copy = name(&format!("copy{round}"));

@@ -256,7 +256,7 @@ fn peer_restarts_during_formation(seed: u64, downtime: u64) {
     formation.until("the first join", |formation| (1..4).any(|host| formation.is_forming(host)));
     let cluster = formation.node(0).expect("the bootstrap node").map().cluster;
     let host = (1..4).find(|&host| formation.is_forming(host)).expect("just seen");
-    formation.kill(host, if seed.is_multiple_of(2) { Death::Killed } else { Death::Silent });
+    formation.kill(host, if seed.is_multiple_of(2) { Death::Killed } else { Death::PowerLoss });
     let client = formation.world.start_client(10, (0..4).map(address).collect());
     formation.run_for(downtime);
     // With a fast network the cluster may have formed before the death.
@@ -384,7 +384,7 @@ fn restart_with_original_arguments(seed: u64) {
         });
         // Even rounds restart the bootstrap node.
         let host = if round % 2 == 0 { 0 } else { random.below(nodes as u64) as usize };
-        formation.kill(host, if random.below(2) == 0 { Death::Killed } else { Death::Silent });
+        formation.kill(host, if random.below(2) == 0 { Death::Killed } else { Death::PowerLoss });
         formation.run_for(random.below(8 * SECOND));
         formation.start_without_list(host);
         assert_eq!(formation.until_formed(), cluster, "host {host} did not rejoin");
@@ -427,7 +427,7 @@ fn random_faults(seed: u64, kill_after_formation: bool) -> usize {
             let other = random.below(nodes as u64) as usize;
             match random.below(5) {
                 0..=2 if kill_after_formation || formation.live().is_empty() => {
-                    let death = if random.chance(1, 2) { Death::Killed } else { Death::Silent };
+                    let death = if random.chance(1, 2) { Death::Killed } else { Death::PowerLoss };
                     formation.kill(host, death);
                     starts.push((now + random.below(1500 * MILLISECOND), host));
                 }
@@ -470,7 +470,7 @@ fn peers_can_start_in_any_order() {
 #[test]
 fn formation_restarts_if_bootstrap_node_dies() {
     with_seeds(24, |seed| {
-        let death = if seed % 2 == 0 { Death::Killed } else { Death::Silent };
+        let death = if seed % 2 == 0 { Death::Killed } else { Death::PowerLoss };
         bootstrap_node_dies(seed, (seed / 2 % 3) as usize, death);
     });
 }

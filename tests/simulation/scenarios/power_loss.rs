@@ -83,7 +83,7 @@ fn leader_and_client_lose_power(plan: Plan, action: Action) -> Timeline {
     }
     let host = run.leader_host().expect("a leader");
     let leader = run.world.pid_on(host).expect("a running node");
-    [leader, victim].into_iter().for_each(|pid| run.world.kill(pid, Death::Silent));
+    [leader, victim].into_iter().for_each(|pid| run.world.kill(pid, Death::PowerLoss));
     let died = run.world.now;
     let call = match action {
         Action::Sync => Call::Sync { ino: own },
@@ -123,7 +123,7 @@ fn leader_loses_power(plan: Plan, nodes: usize) -> Duration {
     let pause = 6 * SECOND + run.world.random.below(2 * SECOND);
     run.run_for(pause);
     let host = run.leader_host().expect("a leader");
-    run.world.kill(run.world.pid_on(host).expect("a running node"), Death::Silent);
+    run.world.kill(run.world.pid_on(host).expect("a running node"), Death::PowerLoss);
     let died = run.world.now;
     run.call(clients[0], create(ROOT, "new", NewKind::File, 0)).expect("the call succeeds");
     let took = Duration::from_nanos(run.world.now - died);

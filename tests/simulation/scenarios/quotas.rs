@@ -97,7 +97,11 @@ fn two_clients_fill_a_quota(plan: Plan) {
     run.call(clients[1], allocate(reserved, 780 * MIB))
         .expect("the allocation just fits the quota");
     if seed % 2 == 1 {
-        run.begin(Fault::Crash { host: LEADER, death: Death::Silent, restart_after: 2 * SECOND });
+        run.begin(Fault::Crash {
+            host: LEADER,
+            death: Death::PowerLoss,
+            restart_after: 2 * SECOND,
+        });
     }
     let written = fill(&mut run, &files, u64::MAX);
     for client in clients {
@@ -150,7 +154,11 @@ fn random_changes_at_the_limit(plan: Plan) {
     let (mut names, mut pages, mut refused) = (4, 0, 0);
     for step in 0..500 {
         if step == 60 {
-            run.begin(Fault::Crash { host: LEADER, death: Death::Silent, restart_after: SECOND });
+            run.begin(Fault::Crash {
+                host: LEADER,
+                death: Death::PowerLoss,
+                restart_after: SECOND,
+            });
         }
         run.run_for(random.below(20) * MILLISECOND);
         let Tenant { client, directory, files } = &mut tenants[random.below(4) as usize];

@@ -49,7 +49,7 @@ impl QuorumLoss {
                 nodes: memory,
                 zones,
                 replicas: 2,
-                listed: false,
+                uses_peer_list: false,
                 mounts: false,
                 clients: 1,
                 speed,
@@ -100,7 +100,8 @@ impl QuorumLoss {
     }
 
     fn kill(&mut self, host: Host) {
-        let death = if self.run.world.random.chance(1, 2) { Death::Killed } else { Death::Silent };
+        let death =
+            if self.run.world.random.chance(1, 2) { Death::Killed } else { Death::PowerLoss };
         self.run.world.kill(self.run.world.pid_on(host).expect("a running node"), death);
     }
 

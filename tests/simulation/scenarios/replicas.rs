@@ -107,7 +107,7 @@ fn write_across_zones(plan: Plan) {
     assert!(chunks >= 40, "{chunks} chunks");
     // New chunks must span both zones, both before and after the node is declared dead.
     let died = run.world.pid_on(3).expect("a running node");
-    run.world.kill(died, Death::Silent);
+    run.world.kill(died, Death::PowerLoss);
     put(&mut run, 40);
     assert!(assert_zone_spread(&run) >= 80);
     run.run_for(5 * SECOND);

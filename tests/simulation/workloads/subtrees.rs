@@ -51,7 +51,7 @@ impl Subtrees {
         let mut random = Random::new(run.plan.seed ^ 0x5b7e);
         let client = run.start_client(run.plan.clients + CLIENT);
         let mut unchecked = Vec::new();
-        if random.chance(1, 12) && !run.plan.is_tight() && run.plan.fill_percent == 0 {
+        if random.chance(1, 12) && !run.plan.may_lack_space() && run.plan.fill_percent == 0 {
             // Too large to copy or free in one log entry.
             let large = run.create(client, ROOT, "large", NewKind::Directory);
             let count = limits::COMMAND_VISITS_MAX as u64 + random.below(3);
@@ -67,7 +67,7 @@ impl Subtrees {
     pub fn act(&mut self, run: &mut Run) {
         match self.change(run) {
             Ok(what) => run.coverage.count("subtree operations", what),
-            Err(Status::NoSpace) if run.plan.is_tight() || run.plan.fill_percent > 0 => {}
+            Err(Status::NoSpace) if run.plan.may_lack_space() || run.plan.fill_percent > 0 => {}
             Err(Status::SessionGone) => {
                 run.killed_sessions.extend(run.world.session_of(self.client));
                 run.world.kill(self.client, Death::Killed);

@@ -67,8 +67,8 @@ pub enum Notification {
 pub enum Death {
     /// The kernel closes its connections.
     Killed,
-    /// Power loss: peers are not notified.
-    Silent,
+    /// Peers are not notified.
+    PowerLoss,
 }
 
 pub struct World {
@@ -124,7 +124,7 @@ pub struct World {
     /// Messages that each process has sent so far, by kind.
     pub tally: BTreeMap<(Pid, &'static str), Sent>,
     /// All messages of this kind are lost.
-    pub lossy: Option<&'static str>,
+    pub dropped_kind: Option<&'static str>,
     /// Inodes that each process asked the leader to change on behalf of an application. Any other
     /// change was made locally.
     pub requested_inodes: BTreeMap<Pid, BTreeSet<InodeId>>,
@@ -199,7 +199,7 @@ impl World {
             snapshot_between: None,
             log: std::env::var_os("DFS_SIM_LOG").is_some(),
             tally: BTreeMap::new(),
-            lossy: None,
+            dropped_kind: None,
             requested_inodes: BTreeMap::new(),
             id_changes: 0,
             clocks_step_from: u64::MAX,
@@ -763,7 +763,7 @@ impl World {
         let kind = kind(&body);
         let sent = self.tally.entry((pid, kind)).or_default();
         (sent.frames, sent.bytes) = (sent.frames + 1, sent.bytes + (size + HEADER_BYTES) as u64);
-        if self.lossy == Some(kind) {
+        if self.dropped_kind == Some(kind) {
             return;
         }
         if matches!(body, Body::Request(Request::DeleteUploads { .. }))

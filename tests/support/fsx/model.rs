@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use super::ops::{Allocate, Locking, Op, Replacing, SLOTS, Setting, Step, pattern};
+use super::ops::{Allocate, FDS_MAX, LockMode, Op, RenameKind, Step, XattrMode, pattern};
 
-/// The result of a successful operation. `Skipped` means that it did not run: its descriptor slot
-/// was empty (for `Open`, occupied), the file to map was empty, or Linux leaves the result
+/// The result of a successful operation. `Skipped` means that it did not run: its descriptor
+/// was closed (for `Open`, in use), the file to map was empty, or Linux leaves the result
 /// undefined.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Out {
+pub enum Output {
     Done,
     Skipped,
     Bytes(Vec<u8>),
@@ -18,7 +18,7 @@ pub enum Out {
 }
 
 /// A result or an errno.
-pub type Outcome = Result<Out, i32>;
+pub type Outcome = Result<Output, i32>;
 
 /// The expected modification time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,7 +44,7 @@ pub struct Inode {
     pub links: u64,
     pub mtime: Mtime,
     pub xattrs: BTreeMap<String, Vec<u8>>,
-    locks: BTreeMap<usize, Locking>,
+    locks: BTreeMap<usize, LockMode>,
 }
 
 impl Inode {
@@ -71,7 +71,7 @@ pub struct Handle {
 
 pub struct Model {
     pub inodes: Vec<Inode>,
-    pub slots: [Option<Handle>; SLOTS],
+    pub fds: [Option<Handle>; FDS_MAX],
 }
 
 const ROOT: usize = 0;
@@ -82,7 +82,7 @@ impl Model {
     pub fn new() -> Self {
         Model {
             inodes: vec![Inode::new(Body::Directory(BTreeMap::new()), 0o755)],
-            slots: [None; SLOTS],
+            fds: [None; FDS_MAX],
         }
     }
 
@@ -200,8 +200,8 @@ impl Model {
 
     pub fn apply(&mut self, step: &Step) -> Outcome {
         match &step.op {
-            Op::Open { slot, .. } if self.slots[*slot].is_some() => Ok(Out::Skipped),
-            Op::Open { slot, path, how } => {
+            Op::Open { fd, .. } if self.fds[*fd].is_some() => Ok(Output::Skipped),
+            Op::Open { fd, path, how } => {
                 let ino = match self.find(path) {
                     Ok(_) if how.exclusive => return Err(libc::EEXIST),
                     Ok(ino) => match &self.inodes[ino].body {
@@ -217,39 +217,39 @@ impl Model {
                 if how.truncate {
                     self.set_length(ino, 0);
                 }
-                self.slots[*slot] = Some(Handle { ino, mount: step.mount, append: how.append });
-                Ok(Out::Done)
+                self.fds[*fd] = Some(Handle { ino, mount: step.mount, append: how.append });
+                Ok(Output::Done)
             }
-            Op::Close { slot }
-            | Op::Write { slot, .. }
-            | Op::Read { slot, .. }
-            | Op::SetLength { slot, .. }
-            | Op::MapWrite { slot, .. }
-            | Op::MapRead { slot }
-            | Op::Sync { slot }
-            | Op::Allocate { slot, .. }
-            | Op::Lock { slot, .. } => match self.slots[*slot] {
-                Some(handle) => self.on_slot(*slot, handle, &step.op),
-                None => Ok(Out::Skipped),
+            Op::Close { fd }
+            | Op::Write { fd, .. }
+            | Op::Read { fd, .. }
+            | Op::SetLength { fd, .. }
+            | Op::MapWrite { fd, .. }
+            | Op::MapRead { fd }
+            | Op::Sync { fd }
+            | Op::Allocate { fd, .. }
+            | Op::Lock { fd, .. } => match self.fds[*fd] {
+                Some(handle) => self.on_fd(*fd, handle, &step.op),
+                None => Ok(Output::Skipped),
             },
             Op::Copy { from, to, from_offset, to_offset, length } => {
-                match (self.slots[*from], self.slots[*to]) {
+                match (self.fds[*from], self.fds[*to]) {
                     (Some(source), Some(target)) => {
                         self.copy(source, target, *from_offset, *to_offset, *length)
                     }
-                    _ => Ok(Out::Skipped),
+                    _ => Ok(Output::Skipped),
                 }
             }
             op => self.on_path(op),
         }
     }
 
-    fn on_slot(&mut self, slot: usize, handle: Handle, op: &Op) -> Outcome {
+    fn on_fd(&mut self, fd: usize, handle: Handle, op: &Op) -> Outcome {
         let ino = handle.ino;
         match op {
             Op::Close { .. } => {
-                self.slots[slot] = None;
-                self.inodes[ino].locks.remove(&slot);
+                self.fds[fd] = None;
+                self.inodes[ino].locks.remove(&fd);
             }
             Op::Write { offset, length, seed, .. } => {
                 let at = if handle.append { self.bytes(ino).len() as u64 } else { *offset };
@@ -258,39 +258,39 @@ impl Model {
             Op::Read { offset, length, .. } => {
                 let bytes = self.bytes(ino);
                 let from = bytes.len().min(*offset as usize);
-                return Ok(Out::Bytes(bytes[from..bytes.len().min(from + length)].to_vec()));
+                return Ok(Output::Bytes(bytes[from..bytes.len().min(from + length)].to_vec()));
             }
             Op::SetLength { length, .. } => self.set_length(ino, *length),
             Op::MapWrite { offset, length, seed, .. } => {
                 match self.mapped_part(ino, *offset, *length) {
                     Some((offset, length)) => self.write(ino, offset, &pattern(*seed, length)),
-                    None => return Ok(Out::Skipped),
+                    None => return Ok(Output::Skipped),
                 }
             }
-            Op::MapRead { .. } if self.bytes(ino).is_empty() => return Ok(Out::Skipped),
-            Op::MapRead { .. } => return Ok(Out::Bytes(self.bytes(ino).to_vec())),
+            Op::MapRead { .. } if self.bytes(ino).is_empty() => return Ok(Output::Skipped),
+            Op::MapRead { .. } => return Ok(Output::Bytes(self.bytes(ino).to_vec())),
             Op::Allocate { how, offset, length, .. } => self.allocate(ino, *how, *offset, *length),
             Op::Lock { kind, .. } => {
                 let locks = &mut self.inodes[ino].locks;
-                if locks.remove(&slot).is_some() {
-                    return Ok(Out::Done);
+                if locks.remove(&fd).is_some() {
+                    return Ok(Output::Done);
                 }
                 if locks
                     .values()
-                    .any(|held| *held == Locking::Exclusive || *kind == Locking::Exclusive)
+                    .any(|held| *held == LockMode::Exclusive || *kind == LockMode::Exclusive)
                 {
                     return Err(libc::EWOULDBLOCK);
                 }
-                locks.insert(slot, *kind);
+                locks.insert(fd, *kind);
             }
             _ => {}
         }
-        Ok(Out::Done)
+        Ok(Output::Done)
     }
 
-    /// Whether the descriptor in `slot` holds a lock.
-    pub fn locked(&self, slot: usize) -> bool {
-        self.slots[slot].is_some_and(|handle| self.inodes[handle.ino].locks.contains_key(&slot))
+    /// Whether the descriptor holds a lock.
+    pub fn locked(&self, fd: usize) -> bool {
+        self.fds[fd].is_some_and(|handle| self.inodes[handle.ino].locks.contains_key(&fd))
     }
 
     fn allocate(&mut self, ino: usize, how: Allocate, offset: u64, length: u64) {
@@ -315,16 +315,20 @@ impl Model {
         let bytes = self.bytes(source.ino);
         let length = length.min((bytes.len() as u64).saturating_sub(from));
         if length == 0 {
-            return Ok(Out::Count(0));
+            return Ok(Output::Count(0));
         }
         if source.ino == target.ino && to + length > from && to < from + length {
             // The ranges overlap. Across two mounts, the kernel sees separate file systems and does
             // not detect the overlap, so the result is undefined.
-            return if source.mount == target.mount { Err(libc::EINVAL) } else { Ok(Out::Skipped) };
+            return if source.mount == target.mount {
+                Err(libc::EINVAL)
+            } else {
+                Ok(Output::Skipped)
+            };
         }
         let bytes = bytes[from as usize..(from + length) as usize].to_vec();
         self.write(target.ino, to, &bytes);
-        Ok(Out::Count(length))
+        Ok(Output::Count(length))
     }
 
     fn on_path(&mut self, op: &Op) -> Outcome {
@@ -346,7 +350,7 @@ impl Model {
                 let ino = self.file(path)?;
                 self.write(ino, self.bytes(ino).len() as u64, &pattern(*seed, *length));
             }
-            Op::Rename { from, to, replacing } => self.rename(from, to, *replacing)?,
+            Op::Rename { from, to, how } => self.rename(from, to, *how)?,
             Op::Link { from, to } => {
                 let ino = self.find(from)?;
                 let (directory, name) = self.parent(to)?;
@@ -385,11 +389,13 @@ impl Model {
                 self.add(path, Inode::new(Body::Link(target.clone()), 0o777))?;
             }
             Op::ReadLink { path } => match &self.inodes[self.find(path)?].body {
-                Body::Link(target) => return Ok(Out::Target(target.clone())),
+                Body::Link(target) => return Ok(Output::Target(target.clone())),
                 _ => return Err(libc::EINVAL),
             },
             Op::ReadDir { path } => {
-                return Ok(Out::Names(self.entries(self.find(path)?)?.keys().cloned().collect()));
+                return Ok(Output::Names(
+                    self.entries(self.find(path)?)?.keys().cloned().collect(),
+                ));
             }
             Op::Chmod { path, mode } => {
                 let ino = self.find(path)?;
@@ -402,7 +408,7 @@ impl Model {
             Op::SyncDir { path } => drop(self.entries(self.find(path)?)?),
             op => return self.on_xattr(op),
         }
-        Ok(Out::Done)
+        Ok(Output::Done)
     }
 
     /// Resolves a path that must not be a directory.
@@ -413,12 +419,12 @@ impl Model {
 
     fn on_xattr(&mut self, op: &Op) -> Outcome {
         match op {
-            Op::SetXattr { path, name, length, seed, setting } => {
+            Op::SetXattr { path, name, length, seed, how } => {
                 let ino = self.find(path)?;
                 let xattrs = &mut self.inodes[ino].xattrs;
-                match (setting, xattrs.contains_key(name)) {
-                    (Setting::Create, true) => return Err(libc::EEXIST),
-                    (Setting::Replace, false) => return Err(libc::ENODATA),
+                match (how, xattrs.contains_key(name)) {
+                    (XattrMode::Create, true) => return Err(libc::EEXIST),
+                    (XattrMode::Replace, false) => return Err(libc::ENODATA),
                     _ => drop(xattrs.insert(name.clone(), pattern(*seed, *length))),
                 }
             }
@@ -426,7 +432,7 @@ impl Model {
                 return self.inodes[self.find(path)?]
                     .xattrs
                     .get(name)
-                    .map(|value| Out::Bytes(value.clone()))
+                    .map(|value| Output::Bytes(value.clone()))
                     .ok_or(libc::ENODATA);
             }
             Op::RemoveXattr { path, name } => {
@@ -435,17 +441,17 @@ impl Model {
             }
             _ => panic!("not an xattr operation: {op:?}"),
         }
-        Ok(Out::Done)
+        Ok(Output::Done)
     }
 
-    fn rename(&mut self, from: &str, to: &str, replacing: Replacing) -> Result<(), i32> {
+    fn rename(&mut self, from: &str, to: &str, how: RenameKind) -> Result<(), i32> {
         let (source_directory, source_name) = self.parent(from)?;
         let (target_directory, target_name) = self.parent(to)?;
         let source = self.find(from)?;
         let target = self.entries(target_directory)?.get(target_name).copied();
-        match (replacing, target) {
-            (Replacing::NoReplace, Some(_)) => return Err(libc::EEXIST),
-            (Replacing::Exchange, None) => return Err(libc::ENOENT),
+        match (how, target) {
+            (RenameKind::NoReplace, Some(_)) => return Err(libc::EEXIST),
+            (RenameKind::Exchange, None) => return Err(libc::ENOENT),
             _ => {}
         }
         if self.is_ancestor(source, target_directory) {
@@ -458,16 +464,12 @@ impl Model {
             return Ok(());
         };
         if self.is_ancestor(target, source_directory) {
-            return Err(if replacing == Replacing::Exchange {
-                libc::EINVAL
-            } else {
-                libc::ENOTEMPTY
-            });
+            return Err(if how == RenameKind::Exchange { libc::EINVAL } else { libc::ENOTEMPTY });
         }
         if source == target {
             return Ok(());
         }
-        if replacing == Replacing::Exchange {
+        if how == RenameKind::Exchange {
             self.entries_mut(source_directory).insert(source_name.to_string(), target);
             self.entries_mut(target_directory).insert(target_name.to_string(), source);
             self.on_moved(source, source_directory, target_directory);

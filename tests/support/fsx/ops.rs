@@ -4,7 +4,7 @@
 use dfs_proto::random::Random;
 
 /// How many files a run can have open at a time.
-pub const SLOTS: usize = 6;
+pub const FDS_MAX: usize = 6;
 /// Maximum file size: just over 1 MiB, to cross a chunk boundary.
 const FILE_MAX: u64 = 1_100_000;
 
@@ -19,7 +19,7 @@ pub struct OpenFlags {
 
 /// What a rename does if the new name exists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Replacing {
+pub enum RenameKind {
     Replace,
     NoReplace,
     Exchange,
@@ -34,57 +34,57 @@ pub enum Allocate {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Locking {
+pub enum LockMode {
     Shared,
     Exclusive,
 }
 
 /// Whether setting an extended attribute may create or replace it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Setting {
+pub enum XattrMode {
     Any,
     Create,
     Replace,
 }
 
-/// A file operation. Paths are relative to the run's directory, a `slot` indexes the table of open
+/// A file operation. Paths are relative to the run's directory, an `fd` indexes the table of open
 /// descriptors, and a `seed` is expanded into data by [`pattern`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Op {
     Open {
-        slot: usize,
+        fd: usize,
         path: String,
         how: OpenFlags,
     },
     Close {
-        slot: usize,
+        fd: usize,
     },
     Write {
-        slot: usize,
+        fd: usize,
         offset: u64,
         length: usize,
         seed: u64,
     },
     Read {
-        slot: usize,
+        fd: usize,
         offset: u64,
         length: usize,
     },
     SetLength {
-        slot: usize,
+        fd: usize,
         length: u64,
     },
     MapWrite {
-        slot: usize,
+        fd: usize,
         offset: u64,
         length: usize,
         seed: u64,
     },
     MapRead {
-        slot: usize,
+        fd: usize,
     },
     Sync {
-        slot: usize,
+        fd: usize,
     },
     Copy {
         from: usize,
@@ -94,15 +94,15 @@ pub enum Op {
         length: u64,
     },
     Allocate {
-        slot: usize,
+        fd: usize,
         how: Allocate,
         offset: u64,
         length: u64,
     },
     /// Non-blocking flock(2). Unlocks instead if the descriptor already holds a lock.
     Lock {
-        slot: usize,
-        kind: Locking,
+        fd: usize,
+        kind: LockMode,
     },
     Truncate {
         path: String,
@@ -121,7 +121,7 @@ pub enum Op {
     Rename {
         from: String,
         to: String,
-        replacing: Replacing,
+        how: RenameKind,
     },
     Link {
         from: String,
@@ -163,7 +163,7 @@ pub enum Op {
         name: String,
         length: usize,
         seed: u64,
-        setting: Setting,
+        how: XattrMode,
     },
     GetXattr {
         path: String,
@@ -175,7 +175,7 @@ pub enum Op {
     },
 }
 
-/// An operation on one of the two mounts. A slot belongs to the mount that opened it.
+/// An operation on one of the two mounts. A descriptor belongs to the mount that opened it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
     pub mount: usize,
@@ -223,31 +223,31 @@ fn offset(random: &mut Random, length: u64) -> u64 {
     at.min(FILE_MAX - length)
 }
 
-fn op_on_slot(random: &mut Random) -> Op {
-    let slot = random.below(SLOTS as u64) as usize;
+fn op_on_fd(random: &mut Random) -> Op {
+    let fd = random.below(FDS_MAX as u64) as usize;
     let bytes = length(random);
     let at = offset(random, bytes as u64);
     match random.below(24) {
-        0..=7 => Op::Write { slot, offset: at, length: bytes, seed: random.below(1 << 32) },
-        8..=11 => Op::Read { slot, offset: at, length: bytes },
-        12..=13 => Op::SetLength { slot, length: at },
-        14..=15 => Op::MapWrite { slot, offset: at, length: bytes, seed: random.below(1 << 32) },
-        16 => Op::MapRead { slot },
-        17 => Op::Sync { slot },
+        0..=7 => Op::Write { fd, offset: at, length: bytes, seed: random.below(1 << 32) },
+        8..=11 => Op::Read { fd, offset: at, length: bytes },
+        12..=13 => Op::SetLength { fd, length: at },
+        14..=15 => Op::MapWrite { fd, offset: at, length: bytes, seed: random.below(1 << 32) },
+        16 => Op::MapRead { fd },
+        17 => Op::Sync { fd },
         18..=19 => {
-            let to = random.below(SLOTS as u64) as usize;
+            let to = random.below(FDS_MAX as u64) as usize;
             let length = bytes as u64;
-            Op::Copy { from: slot, to, from_offset: at, to_offset: offset(random, length), length }
+            Op::Copy { from: fd, to, from_offset: at, to_offset: offset(random, length), length }
         }
         20..=21 => {
             let how = pick(
                 random,
                 &[Allocate::Plain, Allocate::KeepSize, Allocate::PunchHole, Allocate::ZeroRange],
             );
-            Op::Allocate { slot, how, offset: at, length: bytes as u64 }
+            Op::Allocate { fd, how, offset: at, length: bytes as u64 }
         }
-        22 => Op::Lock { slot, kind: pick(random, &[Locking::Shared, Locking::Exclusive]) },
-        _ => Op::Close { slot },
+        22 => Op::Lock { fd, kind: pick(random, &[LockMode::Shared, LockMode::Exclusive]) },
+        _ => Op::Close { fd },
     }
 }
 
@@ -262,18 +262,18 @@ fn op_on_path(random: &mut Random) -> Op {
             seed: random.below(1 << 32),
         },
         8..=12 => {
-            let replacing = pick(
+            let how = pick(
                 random,
                 &[
-                    Replacing::Replace,
-                    Replacing::Replace,
-                    Replacing::NoReplace,
-                    Replacing::Exchange,
+                    RenameKind::Replace,
+                    RenameKind::Replace,
+                    RenameKind::NoReplace,
+                    RenameKind::Exchange,
                 ],
             );
             let names: &[&str] =
                 pick(random, &[&FILES[..], &FILES[..], &DIRECTORIES[..], &BOTH[..], &LINKS[..]]);
-            Op::Rename { from: path(random, names), to: path(random, names), replacing }
+            Op::Rename { from: path(random, names), to: path(random, names), how }
         }
         13..=15 => Op::Link { from: path(random, &BOTH), to: path(random, &FILES) },
         16..=18 => Op::Unlink { path: path(random, &[&BOTH[..], &LINKS[..]].concat()) },
@@ -296,13 +296,14 @@ fn op_on_path(random: &mut Random) -> Op {
             let name = pick(random, &NAMES).to_string();
             match number {
                 32..=33 => {
-                    let setting = pick(random, &[Setting::Any, Setting::Create, Setting::Replace]);
+                    let how =
+                        pick(random, &[XattrMode::Any, XattrMode::Create, XattrMode::Replace]);
                     Op::SetXattr {
                         path,
                         name,
                         length: random.below(300) as usize,
                         seed: random.below(1 << 32),
-                        setting,
+                        how,
                     }
                 }
                 34 => Op::GetXattr { path, name },
@@ -313,7 +314,7 @@ fn op_on_path(random: &mut Random) -> Op {
 }
 
 fn open(random: &mut Random) -> Op {
-    let slot = random.below(SLOTS as u64) as usize;
+    let fd = random.below(FDS_MAX as u64) as usize;
     let how = OpenFlags {
         create: random.below(4) != 0,
         exclusive: random.below(8) == 0,
@@ -323,7 +324,7 @@ fn open(random: &mut Random) -> Op {
     // O_EXCL is undefined without O_CREAT.
     let how = OpenFlags { exclusive: how.exclusive && how.create, ..how };
     Op::Open {
-        slot,
+        fd,
         path: path(random, &[&FILES[..], &FILES[..], &DIRECTORIES[..], &LINKS[..1]].concat()),
         how,
     }
@@ -340,7 +341,7 @@ pub fn draw(seed: u64, count: usize) -> Vec<Step> {
         }
         let op = match random.below(10) {
             0..=2 => open(&mut random),
-            3..=6 => op_on_slot(&mut random),
+            3..=6 => op_on_fd(&mut random),
             _ => op_on_path(&mut random),
         };
         Step { mount, op, check: random.below(10) < 7 }

@@ -6,14 +6,14 @@ use std::os::fd::{AsRawFd, FromRawFd};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
-use crate::fsx::model::{Model, Out, Outcome};
-use crate::fsx::ops::{Allocate, Locking, Op, Replacing, SLOTS, Setting, Step, pattern};
+use crate::fsx::model::{Model, Outcome, Output};
+use crate::fsx::ops::{Allocate, FDS_MAX, LockMode, Op, RenameKind, Step, XattrMode, pattern};
 use crate::posix::{self, c_path, checked};
 
 /// The same directory on two mounts, and the table of open descriptors.
 pub struct Real {
     pub roots: [PathBuf; 2],
-    pub slots: [Option<File>; SLOTS],
+    pub fds: [Option<File>; FDS_MAX],
 }
 
 /// The observable state of a path on one mount.
@@ -26,7 +26,7 @@ pub struct View {
     pub size: u64,
     pub mtime: (i64, i64),
     pub ctime: (i64, i64),
-    pub content: Out,
+    pub content: Output,
     pub xattrs: Vec<(String, Vec<u8>)>,
 }
 
@@ -36,7 +36,7 @@ fn errno(error: &io::Error) -> i32 {
 
 impl Real {
     pub fn new(roots: [PathBuf; 2]) -> Self {
-        Real { roots, slots: [const { None }; SLOTS] }
+        Real { roots, fds: [const { None }; FDS_MAX] }
     }
 
     /// Executes a step. `model` supplies file sizes and lock state, and must not have applied the
@@ -45,27 +45,27 @@ impl Real {
         self.perform(step, model).map_err(|error| errno(&error))
     }
 
-    fn perform(&mut self, step: &Step, model: &Model) -> io::Result<Out> {
+    fn perform(&mut self, step: &Step, model: &Model) -> io::Result<Output> {
         match &step.op {
-            Op::Open { slot, .. } if self.slots[*slot].is_some() => return Ok(Out::Skipped),
-            Op::Open { slot, path, how } => {
+            Op::Open { fd, .. } if self.fds[*fd].is_some() => return Ok(Output::Skipped),
+            Op::Open { fd, path, how } => {
                 let mut options = OpenOptions::new();
                 options.read(true).write(true).append(how.append).mode(0o644);
                 let mut flags = libc::O_NOFOLLOW;
                 flags |= if how.create { libc::O_CREAT } else { 0 };
                 flags |= if how.exclusive { libc::O_EXCL } else { 0 };
                 flags |= if how.truncate { libc::O_TRUNC } else { 0 };
-                self.slots[*slot] =
+                self.fds[*fd] =
                     Some(options.custom_flags(flags).open(self.roots[step.mount].join(path))?);
-                return Ok(Out::Done);
+                return Ok(Output::Done);
             }
             Op::Copy { from, to, from_offset, to_offset, length } => {
-                let (Some(source), Some(target)) = (&self.slots[*from], &self.slots[*to]) else {
-                    return Ok(Out::Skipped);
+                let (Some(source), Some(target)) = (&self.fds[*from], &self.fds[*to]) else {
+                    return Ok(Output::Skipped);
                 };
                 let handles = (
-                    model.slots[*from].expect("the slot is open in the model"),
-                    model.slots[*to].expect("the slot is open in the model"),
+                    model.fds[*from].expect("the fd is open in the model"),
+                    model.fds[*to].expect("the fd is open in the model"),
                 );
                 let mut length = *length;
                 if handles.0.ino == handles.1.ino {
@@ -78,10 +78,10 @@ impl Real {
                         && to_offset + length > *from_offset
                         && *to_offset < from_offset + length;
                     if handles.0.mount != handles.1.mount && !handles.1.append && overlap {
-                        return Ok(Out::Skipped);
+                        return Ok(Output::Skipped);
                     }
                     if length == 0 && !handles.1.append {
-                        return Ok(Out::Count(0));
+                        return Ok(Output::Count(0));
                     }
                     // Request at least one byte, so that `copy` makes the system call and the
                     // kernel validates the descriptors.
@@ -92,19 +92,19 @@ impl Real {
                 source.metadata()?;
                 return copy(source, target, *from_offset, *to_offset, length);
             }
-            Op::Close { slot } => {
-                return Ok(self.slots[*slot].take().map_or(Out::Skipped, |_| Out::Done));
+            Op::Close { fd } => {
+                return Ok(self.fds[*fd].take().map_or(Output::Skipped, |_| Output::Done));
             }
-            Op::Write { slot, .. }
-            | Op::Read { slot, .. }
-            | Op::SetLength { slot, .. }
-            | Op::MapWrite { slot, .. }
-            | Op::MapRead { slot }
-            | Op::Sync { slot }
-            | Op::Allocate { slot, .. }
-            | Op::Lock { slot, .. } => match &self.slots[*slot] {
-                Some(file) => return on_slot(*slot, file, &step.op, model),
-                None => return Ok(Out::Skipped),
+            Op::Write { fd, .. }
+            | Op::Read { fd, .. }
+            | Op::SetLength { fd, .. }
+            | Op::MapWrite { fd, .. }
+            | Op::MapRead { fd }
+            | Op::Sync { fd }
+            | Op::Allocate { fd, .. }
+            | Op::Lock { fd, .. } => match &self.fds[*fd] {
+                Some(file) => return on_fd(*fd, file, &step.op, model),
+                None => return Ok(Output::Skipped),
             },
             _ => {}
         }
@@ -117,8 +117,8 @@ impl Real {
 }
 
 /// Executes an operation on an open file.
-fn on_slot(slot: usize, file: &File, op: &Op, model: &Model) -> io::Result<Out> {
-    let ino = model.slots[slot].expect("the slot is open in the model").ino;
+fn on_fd(fd: usize, file: &File, op: &Op, model: &Model) -> io::Result<Output> {
+    let ino = model.fds[fd].expect("the fd is open in the model").ino;
     match op {
         Op::Write { offset, length, seed, .. } => {
             file.write_all_at(&pattern(*seed, *length), *offset)?
@@ -133,21 +133,21 @@ fn on_slot(slot: usize, file: &File, op: &Op, model: &Model) -> io::Result<Out> 
                 }
             }
             bytes.truncate(read);
-            return Ok(Out::Bytes(bytes));
+            return Ok(Output::Bytes(bytes));
         }
         Op::SetLength { length, .. } => file.set_len(*length)?,
         Op::MapWrite { offset, length, seed, .. } => {
             let Some((offset, length)) = model.mapped_part(ino, *offset, *length) else {
-                return Ok(Out::Skipped);
+                return Ok(Output::Skipped);
             };
             map_write(file, model.bytes(ino).len(), offset as usize, &pattern(*seed, length))?;
         }
         Op::MapRead { .. } => {
             let length = model.bytes(ino).len();
             return if length == 0 {
-                Ok(Out::Skipped)
+                Ok(Output::Skipped)
             } else {
-                Ok(Out::Bytes(map_read(file, length)?))
+                Ok(Output::Bytes(map_read(file, length)?))
             };
         }
         Op::Sync { .. } => file.sync_all()?,
@@ -161,17 +161,17 @@ fn on_slot(slot: usize, file: &File, op: &Op, model: &Model) -> io::Result<Out> 
             posix::fallocate(file, mode, *offset, *length)?;
         }
         Op::Lock { kind, .. } => {
-            let lock = if *kind == Locking::Shared { libc::LOCK_SH } else { libc::LOCK_EX };
-            let operation = if model.locked(slot) { libc::LOCK_UN } else { lock };
+            let lock = if *kind == LockMode::Shared { libc::LOCK_SH } else { libc::LOCK_EX };
+            let operation = if model.locked(fd) { libc::LOCK_UN } else { lock };
             // SAFETY: the call takes no pointers.
             checked(unsafe { libc::flock(file.as_raw_fd(), operation | libc::LOCK_NB) })?;
         }
         _ => panic!("not an operation on an open file: {op:?}"),
     }
-    Ok(Out::Done)
+    Ok(Output::Done)
 }
 
-fn copy(source: &File, target: &File, from: u64, to: u64, length: u64) -> io::Result<Out> {
+fn copy(source: &File, target: &File, from: u64, to: u64, length: u64) -> io::Result<Output> {
     let mut done = 0;
     while done < length {
         match posix::copy_range(source, from + done, target, to + done, length - done)? {
@@ -179,7 +179,7 @@ fn copy(source: &File, target: &File, from: u64, to: u64, length: u64) -> io::Re
             count => done += count,
         }
     }
-    Ok(Out::Count(done))
+    Ok(Output::Count(done))
 }
 
 /// A shared mapping of a whole file. Data is moved between the mapping and the `scratch` memfd with
@@ -264,7 +264,7 @@ fn map_read(file: &File, length: usize) -> io::Result<Vec<u8>> {
 }
 
 /// Executes an operation on a path.
-fn on_path(root: &Path, op: &Op) -> io::Result<Out> {
+fn on_path(root: &Path, op: &Op) -> io::Result<Output> {
     match op {
         Op::Truncate { path, length } => {
             nix::unistd::truncate(&root.join(path), *length as i64)?;
@@ -285,11 +285,11 @@ fn on_path(root: &Path, op: &Op) -> io::Result<Out> {
                 .open(root.join(path))?
                 .write_all(&pattern(*seed, *length))?;
         }
-        Op::Rename { from, to, replacing } => {
-            let flags = match replacing {
-                Replacing::Replace => 0,
-                Replacing::NoReplace => libc::RENAME_NOREPLACE,
-                Replacing::Exchange => libc::RENAME_EXCHANGE,
+        Op::Rename { from, to, how } => {
+            let flags = match how {
+                RenameKind::Replace => 0,
+                RenameKind::NoReplace => libc::RENAME_NOREPLACE,
+                RenameKind::Exchange => libc::RENAME_EXCHANGE,
             };
             posix::rename2(&root.join(from), &root.join(to), flags)?;
         }
@@ -299,9 +299,11 @@ fn on_path(root: &Path, op: &Op) -> io::Result<Out> {
         Op::Rmdir { path } => fs::remove_dir(root.join(path))?,
         Op::Symlink { path, target } => symlink(target, root.join(path))?,
         Op::ReadLink { path } => {
-            return Ok(Out::Target(fs::read_link(root.join(path))?.to_string_lossy().into_owned()));
+            return Ok(Output::Target(
+                fs::read_link(root.join(path))?.to_string_lossy().into_owned(),
+            ));
         }
-        Op::ReadDir { path } => return Ok(Out::Names(names(&root.join(path))?)),
+        Op::ReadDir { path } => return Ok(Output::Names(names(&root.join(path))?)),
         Op::Chmod { path, mode } => {
             fs::set_permissions(root.join(path), Permissions::from_mode(*mode))?
         }
@@ -327,26 +329,26 @@ fn on_path(root: &Path, op: &Op) -> io::Result<Out> {
         }
         op => return on_xattr(root, op),
     }
-    Ok(Out::Done)
+    Ok(Output::Done)
 }
 
-fn on_xattr(root: &Path, op: &Op) -> io::Result<Out> {
+fn on_xattr(root: &Path, op: &Op) -> io::Result<Output> {
     match op {
-        Op::SetXattr { path, name, length, seed, setting } => {
-            let flags = match setting {
-                Setting::Any => 0,
-                Setting::Create => libc::XATTR_CREATE,
-                Setting::Replace => libc::XATTR_REPLACE,
+        Op::SetXattr { path, name, length, seed, how } => {
+            let flags = match how {
+                XattrMode::Any => 0,
+                XattrMode::Create => libc::XATTR_CREATE,
+                XattrMode::Replace => libc::XATTR_REPLACE,
             };
             posix::set_xattr(&root.join(path), name, &pattern(*seed, *length), flags)?;
         }
         Op::GetXattr { path, name } => {
-            return Ok(Out::Bytes(posix::xattr(&root.join(path), name)?));
+            return Ok(Output::Bytes(posix::xattr(&root.join(path), name)?));
         }
         Op::RemoveXattr { path, name } => posix::remove_xattr(&root.join(path), name)?,
         _ => panic!("not an xattr operation: {op:?}"),
     }
-    Ok(Out::Done)
+    Ok(Output::Done)
 }
 
 fn user_xattrs(path: &Path) -> io::Result<Vec<(String, Vec<u8>)>> {
@@ -366,11 +368,11 @@ fn names(directory: &Path) -> io::Result<Vec<String>> {
 fn view(path: &Path) -> io::Result<View> {
     let metadata = fs::symlink_metadata(path)?;
     let content = if metadata.is_dir() {
-        Out::Names(names(path)?)
+        Output::Names(names(path)?)
     } else if metadata.is_symlink() {
-        Out::Target(fs::read_link(path)?.to_string_lossy().into_owned())
+        Output::Target(fs::read_link(path)?.to_string_lossy().into_owned())
     } else {
-        Out::Bytes(fs::read(path)?)
+        Output::Bytes(fs::read(path)?)
     };
     Ok(View {
         ino: metadata.ino(),

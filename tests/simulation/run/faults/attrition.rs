@@ -73,7 +73,7 @@ impl Run {
         let method = self.world.random.below(4);
         // If nodes are barely larger than a chunk, a replica may not fit anywhere. A drain would
         // then block until a client deletes something.
-        let may_drain = !self.plan.is_tight();
+        let may_drain = !self.plan.may_lack_space();
         if recovered && may_drain && (method == 1 || self.plan.drains_only) {
             self.request_drain(host, restart_after);
         } else if recovered && method == 0 {

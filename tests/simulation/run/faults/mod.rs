@@ -216,7 +216,7 @@ impl Run {
                     Some(_) => {}
                     None => self.begin(Fault::Crash {
                         host: *host,
-                        death: Death::Silent,
+                        death: Death::PowerLoss,
                         restart_after: SECOND,
                     }),
                 }

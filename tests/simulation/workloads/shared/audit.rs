@@ -9,7 +9,7 @@ pub enum FinalCheck {
     FileName(usize),
     File(usize),
     Register(usize),
-    Names,
+    Directory,
     Log,
     Links,
     LinkCount,
@@ -34,7 +34,7 @@ impl Workload {
                 Call::Read { ino: self.shared.registers[register], range: whole },
             ));
         }
-        calls.push((FinalCheck::Names, list(self.shared.names)));
+        calls.push((FinalCheck::Directory, list(self.shared.names)));
         calls.push((FinalCheck::Log, Call::Read { ino: self.shared.log, range: whole }));
         calls.push((FinalCheck::Links, list(self.shared.links)));
         calls.push((
@@ -71,8 +71,8 @@ impl Workload {
                 let at = self.tick();
                 self.record_register_reply(*register, last, at, Ok(reply));
             }
-            (FinalCheck::Names, reply) => {
-                self.names.push(Operation { call: NamesCall::List, called: at, answer: None });
+            (FinalCheck::Directory, reply) => {
+                self.names.push(Operation { call: DirectoryCall::List, called: at, answer: None });
                 let last = self.names.len() - 1;
                 let at = self.tick();
                 self.record_name_reply(last, at, Ok(reply));
@@ -115,12 +115,12 @@ impl Workload {
                 ),
             }
         }
-        match linearizability::check(&Names, [None; 4], &self.names) {
+        match linearizability::check(&Directory, [None; 4], &self.names) {
             Finding::Linearizable => {}
             Finding::GaveUp => self.stats.gave_up += 1,
             Finding::Violation => panic!(
                 "the names are not linearizable:\n{}",
-                linearizability::violation_text(&Names, [None; 4], &self.names)
+                linearizability::violation_text(&Directory, [None; 4], &self.names)
             ),
         }
     }

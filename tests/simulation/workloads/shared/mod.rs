@@ -15,7 +15,8 @@ use dfs_proto::wire::namespace::{
     NewKind, Op, OpReply, Query, QueryReply, RenameMode, SetAttributes, WriteAt,
 };
 use dfs_test_support::linearizability::{
-    self, Finding, Names, NamesAnswer, NamesCall, NamesState, Operation, Register, RegisterCall,
+    self, Directory, DirectoryCall, DirectoryResponse, DirectoryState, Finding, Operation,
+    Register, RegisterCall,
 };
 
 use crate::calls::{create, name};
@@ -72,7 +73,7 @@ enum PendingCall {
         register: usize,
         operation: usize,
     },
-    Names {
+    Directory {
         operation: usize,
     },
     Append {
@@ -184,7 +185,7 @@ pub struct Workload {
     /// Whether client 0 has lost a session. It initializes the registers without a sync, so they
     /// may then be empty.
     registers_may_be_empty: bool,
-    names: Vec<Operation<NamesCall, NamesAnswer>>,
+    names: Vec<Operation<DirectoryCall, DirectoryResponse>>,
     last_in_names: LastUser,
     appends: BTreeMap<u64, Appended>,
     /// Acknowledged records, in order of acknowledgment.
@@ -200,8 +201,8 @@ pub struct Workload {
     pub stats: Stats,
     /// Whether clients read through kernels, page by page.
     pages: bool,
-    /// Whether a sync may fail because no node has space for a chunk, see `Plan::is_tight`.
-    tight: bool,
+    /// Whether a sync may fail because no node has space for a chunk, see `Plan::may_lack_space`.
+    may_lack_space: bool,
 }
 
 /// Whether a failed call definitely had no effect. Statuses below 40 come from the namespace; with
@@ -240,7 +241,7 @@ impl Workload {
             replies: 0,
             stats: Stats::default(),
             pages: plan.mounts,
-            tight: plan.is_tight(),
+            may_lack_space: plan.may_lack_space(),
         }
     }
 
@@ -425,26 +426,26 @@ impl Workload {
         let (call, wire) = match self.random.below(13) {
             0..=3 => {
                 let file = self.unique() as u32;
-                (NamesCall::Create(at, file), create(parent, NAMES[at], NewKind::File, file))
+                (DirectoryCall::Create(at, file), create(parent, NAMES[at], NewKind::File, file))
             }
             4 | 5 => {
-                (NamesCall::Unlink(at), Call::Op(Op::Unlink { parent, name: name(NAMES[at]) }))
+                (DirectoryCall::Unlink(at), Call::Op(Op::Unlink { parent, name: name(NAMES[at]) }))
             }
             6 | 7 => (
-                NamesCall::Lookup(at),
+                DirectoryCall::Lookup(at),
                 Call::Query(Query::Lookup { parent, name: name(NAMES[at]) }),
             ),
-            8 | 9 => (NamesCall::Rename(at, to), rename(RenameMode::Replace)),
-            10 => (NamesCall::RenameNoReplace(at, to), rename(RenameMode::NoReplace)),
-            11 => (NamesCall::Exchange(at, to), rename(RenameMode::Exchange)),
+            8 | 9 => (DirectoryCall::Rename(at, to), rename(RenameMode::Replace)),
+            10 => (DirectoryCall::RenameNoReplace(at, to), rename(RenameMode::NoReplace)),
+            11 => (DirectoryCall::Exchange(at, to), rename(RenameMode::Exchange)),
             _ => (
-                NamesCall::List,
+                DirectoryCall::List,
                 Call::Query(Query::ReadDirectory { ino: parent, after: Cookie(0), limit: 100 }),
             ),
         };
         let called = self.tick();
         self.names.push(Operation { call, called, answer: None });
-        (PendingCall::Names { operation: self.names.len() - 1 }, wire)
+        (PendingCall::Directory { operation: self.names.len() - 1 }, wire)
     }
 
     fn append(&mut self) -> (PendingCall, Call) {
@@ -501,7 +502,7 @@ impl Workload {
         let client = self.actors[index].client;
         let succeeded = result.is_ok();
         match &pending {
-            PendingCall::Names { operation } if succeeded => {
+            PendingCall::Directory { operation } if succeeded => {
                 self.last_in_names.on_used(client, *operation)
             }
             PendingCall::CreateFile { .. }
@@ -631,7 +632,7 @@ impl Workload {
             PendingCall::Register { register, operation } => {
                 self.record_register_reply(register, operation, at, result)
             }
-            PendingCall::Names { operation } => self.record_name_reply(operation, at, result),
+            PendingCall::Directory { operation } => self.record_name_reply(operation, at, result),
             PendingCall::Append { record } => self.record_append_reply(record, result),
             PendingCall::Link { name, .. } => match result {
                 Ok(_) => _ = self.links.insert(name, Some(true)),
@@ -643,8 +644,8 @@ impl Workload {
             },
             PendingCall::Sync { .. } => {
                 if let Err(status) = result {
-                    let allowed =
-                        status == Status::Stale || (self.tight && status == Status::NoSpace);
+                    let allowed = status == Status::Stale
+                        || (self.may_lack_space && status == Status::NoSpace);
                     assert!(allowed || !is_definite(status), "sync: {status:?}");
                 }
             }
@@ -716,11 +717,11 @@ impl Workload {
         let operation = &mut self.names[operation];
         let answer = match result {
             Ok(Reply::Query(QueryReply::Attributes(attributes))) => {
-                NamesAnswer::Found(attributes.uid)
+                DirectoryResponse::Found(attributes.uid)
             }
             Ok(Reply::Query(QueryReply::Directory { entries, end, .. })) => {
                 assert!(end, "four names fit in one reply");
-                let mut listed: NamesState = [None; 4];
+                let mut listed: DirectoryState = [None; 4];
                 for entry in entries {
                     let slot = NAMES
                         .iter()
@@ -731,15 +732,15 @@ impl Workload {
                         "a name is listed once"
                     );
                 }
-                NamesAnswer::Listed(listed)
+                DirectoryResponse::Listed(listed)
             }
-            Ok(Reply::Op(_)) => NamesAnswer::Done,
+            Ok(Reply::Op(_)) => DirectoryResponse::Done,
             Ok(other) => panic!("{:?} returned {other:?}", operation.call),
-            Err(Status::NotFound) => NamesAnswer::NotFound,
-            Err(Status::Exists) => NamesAnswer::Exists,
+            Err(Status::NotFound) => DirectoryResponse::NotFound,
+            Err(Status::Exists) => DirectoryResponse::Exists,
             Err(status) => {
-                let full =
-                    status == Status::NoSpace && matches!(operation.call, NamesCall::Create(..));
+                let full = status == Status::NoSpace
+                    && matches!(operation.call, DirectoryCall::Create(..));
                 assert!(full || !is_definite(status), "{:?}: {status:?}", operation.call);
                 return;
             }

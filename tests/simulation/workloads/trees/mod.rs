@@ -134,7 +134,7 @@ pub struct Trees {
     /// Whether clients may hold directory delegations.
     may_delegate: bool,
     /// The nodes have little memory, so changes may be refused.
-    is_tight: bool,
+    may_lack_space: bool,
     pub counts: Counts,
 }
 
@@ -144,7 +144,7 @@ fn pick<'a, T>(random: &mut Random, choices: &'a [T]) -> Option<&'a T> {
 
 impl Trees {
     /// `mounts[i]` is true if client `i` is a mount.
-    pub fn new(seed: u64, mounts: &[bool], may_delegate: bool, is_tight: bool) -> Self {
+    pub fn new(seed: u64, mounts: &[bool], may_delegate: bool, may_lack_space: bool) -> Self {
         let actor = |is_mount: &bool| Actor {
             is_mount: *is_mount,
             pending: None,
@@ -161,7 +161,7 @@ impl Trees {
             next_token: TOKENS,
             next_name: 0,
             may_delegate,
-            is_tight,
+            may_lack_space,
             counts: Counts::default(),
         }
     }
@@ -332,7 +332,7 @@ impl Trees {
             return self.read(client, tree);
         }
         let state = self.trees[tree].state().clone();
-        let is_large = state.inodes.len() > if self.is_tight { 12 } else { 40 };
+        let is_large = state.inodes.len() > if self.may_lack_space { 12 } else { 40 };
         let directory =
             |trees: &mut Self| trees.random_inode(client, tree, |kind| kind == FileKind::Directory);
         let parent = directory(self)?;
@@ -454,7 +454,7 @@ impl Trees {
     fn write(&mut self, client: usize, tree: usize) -> Option<(Change, Call)> {
         let ino = self.random_inode(client, tree, |kind| kind == FileKind::File)?;
         let mut content = self.trees[tree].state().inodes[&ino].content.to_vec();
-        let most = if self.is_tight { 200 } else { 2000 };
+        let most = if self.may_lack_space { 200 } else { 2000 };
         let length = 1 + self.random.below(most) as usize;
         let at = self.random.below(content.len() as u64 + 1) as usize;
         let at = if at + length > FILE_BYTES_MAX { 0 } else { at };
@@ -529,7 +529,7 @@ impl Trees {
             }
             PendingCall::Flush { .. } | PendingCall::Sync { .. } => {
                 let status = result.expect_err("seen above");
-                let is_allowed = self.is_tight && status == Status::NoSpace;
+                let is_allowed = self.may_lack_space && status == Status::NoSpace;
                 assert!(is_allowed || !is_definite(status), "a flush returned {status:?}");
             }
         }
