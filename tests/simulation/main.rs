@@ -124,7 +124,9 @@ fn check_coverage(coverage: &Coverage) {
     for case in ["fork", "snapshot", "quota exceeded", "removal", "large directory"] {
         assert!(coverage.percent("subtree operations", case) > 0.0, "no {case}");
     }
-    for case in ["Away", "Busy", "SmallFrames", "Panics", "Upgrade", "WhenCandidate", "WhenJoint"] {
+    for case in
+        ["Outage", "Busy", "SmallFrames", "Panics", "Upgrade", "OutageOnCandidate", "OutageOnJoint"]
+    {
         assert!(coverage.percent("faults by kind", case) > 0.0, "no fault {case}");
     }
 }

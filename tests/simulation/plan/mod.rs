@@ -64,21 +64,21 @@ pub enum Fault {
     /// These nodes panic whenever they apply a command of the given kind.
     Panics { hosts: Vec<usize>, command: PanicIn, length: u64 },
     /// These nodes are unreachable at the same time.
-    Away { hosts: Vec<usize>, absence: Absence },
+    Outage { hosts: Vec<usize>, outage: Outage },
     /// The first node to reach this state immediately becomes unreachable.
-    When(Trigger, Absence),
+    OutageOn(Trigger, Outage),
     /// The process gets the CPU only once per period.
     Busy { host: usize, period: u64, length: u64 },
     /// An MTU black hole: a connection of the host stalls at its first large frame.
     SmallFrames { host: usize, length: u64 },
     /// Starts a rolling upgrade. The last old nodes may be unreachable for a while before they are
     /// upgraded.
-    Upgrade { stragglers: Option<Absence> },
+    Upgrade { stragglers: Option<Outage> },
 }
 
 /// A period during which nodes are unreachable but keep their RAM.
 #[derive(Clone, Copy, Debug)]
-pub struct Absence {
+pub struct Outage {
     pub length: u64,
     /// Whether the processes are stopped. Otherwise they are partitioned from all others.
     pub is_stopped: bool,

@@ -7,7 +7,7 @@
 use dfs_proto::level::Level;
 use dfs_proto::random::Random;
 
-use super::{Absence, Fault, LEADER, PanicIn, Plan, Trigger};
+use super::{Fault, LEADER, Outage, PanicIn, Plan, Trigger};
 use crate::world::{Death, MILLISECOND, SECOND};
 
 /// The only protocol level that was never released.
@@ -122,17 +122,17 @@ impl Plan {
         }
         for trigger in [Trigger::Candidate, Trigger::Joint, Trigger::Snapshot] {
             if random.chance(1, 2) {
-                self.faults.push((at, Fault::When(trigger, absence(random, 0, 15))));
+                self.faults.push((at, Fault::OutageOn(trigger, outage(random, 0, 15))));
             }
         }
-        let absence = match random.below(50) {
+        let outage = match random.below(50) {
             // Long enough for sessions and dead members to expire.
-            0 => absence(random, 610, 700),
-            1..=15 => absence(random, 60, 150),
-            _ => absence(random, 2, 12),
+            0 => outage(random, 610, 700),
+            1..=15 => outage(random, 60, 150),
+            _ => outage(random, 2, 12),
         };
         let hosts = self.some_nodes(random);
-        self.faults.push((at + random.below(5 * SECOND), Fault::Away { hosts, absence }));
+        self.faults.push((at + random.below(5 * SECOND), Fault::Outage { hosts, outage }));
     }
 
     fn add_degraded_node(&mut self, random: &mut Random, at: u64) {
@@ -155,10 +155,10 @@ impl Plan {
         let command = pick(random, &PanicIn::ALL);
         self.faults.push((at, Fault::Panics { hosts, command, length: self.length - at }));
         // Also make a node unreachable, so that the leader issues repair and membership commands.
-        let absence = absence(random, 2, 8);
+        let outage = outage(random, 2, 8);
         let fault = match random.below(2) {
-            0 => Fault::When(Trigger::Halted, absence),
-            _ => Fault::Away { hosts: vec![self.some_node(random)], absence },
+            0 => Fault::OutageOn(Trigger::Halted, outage),
+            _ => Fault::Outage { hosts: vec![self.some_node(random)], outage },
         };
         self.faults.push((at, fault));
     }
@@ -178,10 +178,11 @@ impl Plan {
             // Each restart waits for full redundancy, which a tiny cluster may never reach.
             self.nodes.fill(256 << 20);
         }
-        let stragglers = random.chance(1, 3).then(|| absence(random, 75, 100));
+        let stragglers = random.chance(1, 3).then(|| outage(random, 75, 100));
         self.faults.push((SECOND, Fault::Upgrade { stragglers }));
         if random.chance(1, 2) {
-            self.faults.push((SECOND, Fault::When(Trigger::RaiseProposed, absence(random, 0, 6))));
+            self.faults
+                .push((SECOND, Fault::OutageOn(Trigger::RaiseProposed, outage(random, 0, 6))));
         }
     }
 
@@ -197,9 +198,9 @@ impl Plan {
     }
 }
 
-fn absence(random: &mut Random, seconds_min: u64, seconds_max: u64) -> Absence {
+fn outage(random: &mut Random, seconds_min: u64, seconds_max: u64) -> Outage {
     let length = seconds_min * SECOND + random.below((seconds_max - seconds_min) * SECOND);
-    Absence { length, is_stopped: random.chance(1, 2) }
+    Outage { length, is_stopped: random.chance(1, 2) }
 }
 
 fn pick<T: Copy>(random: &mut Random, choices: &[T]) -> T {

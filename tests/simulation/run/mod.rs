@@ -17,7 +17,7 @@ use dfs_proto::wire::namespace::{NewKind, OpReply, WriteAt};
 use dfs_proto::{fsck, limits};
 
 use crate::calls::create;
-use crate::plan::{ATTRITION_SEEDS, Absence, DEPOSED_FOR, Fault, LEADER, PanicIn, Plan, Trigger};
+use crate::plan::{ATTRITION_SEEDS, DEPOSED_FOR, Fault, LEADER, Outage, PanicIn, Plan, Trigger};
 use crate::workloads::shared::{REGISTERS, SharedFiles, Stats, Workload};
 use crate::workloads::subtrees::Subtrees;
 use crate::workloads::trees::{self, Trees};
@@ -79,7 +79,7 @@ pub enum Timer {
     /// Remove a node, if the cluster can tolerate its loss.
     Attrition,
     /// Take the next step of [`Fault::Upgrade`].
-    Upgrade(Option<Absence>),
+    Upgrade(Option<Outage>),
     /// See [`Run::watch_halts`].
     WatchHalts(u64),
 }
@@ -117,7 +117,7 @@ pub struct Run {
     older_hosts: BTreeSet<Host>,
     is_upgrading: bool,
     /// Node outages that begin when a node reaches the trigger state.
-    armed: Vec<(Trigger, Absence)>,
+    armed: Vec<(Trigger, Outage)>,
     /// The time at which the last node outage ends.
     absent_until: u64,
     /// The period during which clients start no calls.

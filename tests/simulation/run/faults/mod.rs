@@ -31,14 +31,14 @@ impl Run {
                 Fault::Suspend { host: one(host)?, client, others, length, later }
             }
             Fault::Corrupt { host, count } => Fault::Corrupt { host: one(host)?, count },
-            Fault::Away { hosts, absence } => Fault::Away { hosts: many(hosts)?, absence },
+            Fault::Outage { hosts, outage } => Fault::Outage { hosts: many(hosts)?, outage },
             Fault::Busy { host, period, length } => {
                 Fault::Busy { host: one(host)?, period, length }
             }
             Fault::SmallFrames { host, length } => Fault::SmallFrames { host: one(host)?, length },
             Fault::Panic { .. }
             | Fault::Panics { .. }
-            | Fault::When(..)
+            | Fault::OutageOn(..)
             | Fault::Upgrade { .. } => fault,
         })
     }
@@ -73,7 +73,7 @@ impl Run {
         if self.active_faults.values().any(|other| fault.conflicts_with(other, nodes)) {
             return;
         }
-        if !matches!(fault, Fault::When(..)) {
+        if !matches!(fault, Fault::OutageOn(..)) {
             self.count_fault(format!("{fault:?}").split(' ').take(1).collect());
         }
         self.inject(fault);
@@ -154,8 +154,8 @@ impl Run {
                     self.watch_halts(0);
                 }
             }
-            Fault::Away { hosts, absence } => self.begin_absence(hosts, *absence),
-            Fault::When(trigger, absence) => self.armed.push((*trigger, *absence)),
+            Fault::Outage { hosts, outage } => self.begin_outage(hosts, *outage),
+            Fault::OutageOn(trigger, outage) => self.armed.push((*trigger, *outage)),
             Fault::Busy { host, period, length } => {
                 self.world.busy.insert(*host, *period);
                 self.end_after(*length, &fault);

@@ -5,7 +5,7 @@ use dfs_node::namespace::{Command, LogEntry};
 use dfs_node::node::Node;
 use dfs_proto::wire::namespace::Op;
 
-use crate::plan::{Absence, PanicIn, Trigger};
+use crate::plan::{Outage, PanicIn, Trigger};
 use crate::run::checks::can_lose_any_node;
 use crate::run::*;
 
@@ -17,10 +17,10 @@ const ACTIVE_TIME_IN_OUTAGE: u64 = 4 * SECOND;
 const STRAGGLERS: usize = 2;
 
 impl Run {
-    pub fn begin_absence(&mut self, hosts: &[Host], absence: Absence) {
+    pub fn begin_outage(&mut self, hosts: &[Host], outage: Outage) {
         let now = self.world.now;
-        let length = absence.length;
-        if absence.is_stopped {
+        let length = outage.length;
+        if outage.is_stopped {
             hosts.iter().for_each(|&host| self.inject(Fault::Pause { host, length }));
         } else {
             let to = self.plan.hosts().filter(|host| !hosts.contains(host)).collect();
@@ -37,11 +37,11 @@ impl Run {
         self.idle.contains(&self.world.now).then(|| self.idle.end - self.world.now)
     }
 
-    /// Starts the absences whose trigger state a node reached during the last event.
+    /// Starts the outages whose trigger state a node reached during the last event.
     pub fn fire_triggers(&mut self) {
         let snapshot = self.world.snapshot_between.take();
         for index in (0..self.armed.len()).rev() {
-            let (trigger, absence) = self.armed[index];
+            let (trigger, outage) = self.armed[index];
             let mut changed =
                 self.world.changed.iter().filter_map(|pid| self.world.processes.get(pid));
             let found = changed.find_map(|process| {
@@ -52,14 +52,14 @@ impl Run {
                     Trigger::Halted => group.is_halted(),
                     Trigger::Joint => group.configuration().is_joint(),
                     Trigger::RaiseProposed => has_unapplied_raise(node),
-                    Trigger::Snapshot => return Some(snapshot?[absence.length as usize % 2]),
+                    Trigger::Snapshot => return Some(snapshot?[outage.length as usize % 2]),
                 };
                 is_reached.then_some(process.host)
             });
             let Some(host) = found else { continue };
             self.armed.remove(index);
-            self.count_fault(format!("When{trigger:?}"));
-            self.begin_absence(&[host], absence);
+            self.count_fault(format!("OutageOn{trigger:?}"));
+            self.begin_outage(&[host], outage);
             if self.world.random.chance(1, 2) {
                 // Also drop the messages that the node just sent.
                 self.world.drop_frames_from(host);
@@ -96,7 +96,7 @@ impl Run {
     }
 
     /// Restarts the next old node with the newest release, once the cluster can tolerate its loss.
-    pub fn continue_upgrade(&mut self, mut stragglers: Option<Absence>) {
+    pub fn continue_upgrade(&mut self, mut stragglers: Option<Outage>) {
         let is_raised = self.level() == Level::OWN;
         let older: Vec<Host> = self.older_hosts.iter().copied().collect();
         self.is_upgrading = !is_raised || !older.is_empty();
@@ -112,7 +112,7 @@ impl Run {
             } else if can_lose_any_node(&self.world, self.plan.nodes.len()) && self.can_remove(host)
             {
                 match stragglers.take_if(|_| older.len() <= STRAGGLERS) {
-                    Some(absence) => self.begin(Fault::Away { hosts: older, absence }),
+                    Some(outage) => self.begin(Fault::Outage { hosts: older, outage }),
                     None => self.send_sigterm(host, restart_after),
                 }
             }
