@@ -62,7 +62,19 @@ impl Hosts {
     }
 
     fn signal(&mut self, host: u16) {
-        self.ports(host).for_each(|port| drain::leave(&mut self.world, port));
+        for port in self.ports(host) {
+            if self.world.nodes.contains_key(&port) {
+                drain::leave(&mut self.world, port);
+            }
+        }
+    }
+
+    /// Simulates `dfs drain` on the host's last node.
+    fn drain_last_node(&mut self, host: u16) {
+        let port = self.ports(host).end - 1;
+        let node = self.world.node(port).id();
+        self.world.call(Request::Drain { node }).unwrap();
+        self.world.run_until("the node exits", |world| !world.nodes.contains_key(&port));
     }
 
     fn is_down(&self, host: u16) -> bool {
@@ -130,6 +142,28 @@ fn rolling_restart_within_one_zone_loses_nothing() {
 #[test]
 fn simultaneous_restart_loses_nothing() {
     for_each_shape(2, "", |cluster| cluster.restart(0..cluster.hosts));
+}
+
+/// A drained node stays in the cluster map for minutes, although its host is not stopping.
+#[test]
+fn simultaneous_restart_after_drain_loses_nothing() {
+    for (seed, shape) in (1..).zip([(2, 2), (2, 4), (3, 3)]) {
+        for drained in [0..1, 1..2, 0..shape.0] {
+            let mut cluster = Hosts::start(World::new(seed), shape, 10);
+            drained.for_each(|host| cluster.drain_last_node(host));
+            cluster.restart(0..cluster.hosts);
+        }
+    }
+}
+
+#[test]
+fn simultaneous_restart_with_lowered_count_loses_nothing() {
+    for (seed, shape) in (1..).zip([(2, 2), (2, 4), (3, 3)]) {
+        let mut cluster = Hosts::start(World::new(seed), shape, 10);
+        (0..cluster.hosts).for_each(|host| cluster.drain_last_node(host));
+        cluster.count -= 1;
+        (0..2).for_each(|_| cluster.restart(0..cluster.hosts));
+    }
 }
 
 #[test]

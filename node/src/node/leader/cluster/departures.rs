@@ -11,6 +11,10 @@
 //! Once a node is draining, the other nodes on its host may therefore start draining immediately.
 //! This also keeps the first node's data and vote from moving to nodes that are about to stop.
 //! Nodes on other hosts wait, unless the cluster can spare both hosts.
+//!
+//! A node that has already left does not prove that the rest of its host is stopping: it may have
+//! been removed by `dfs drain` or a lower `--count`. Its host therefore keeps its turn only while
+//! no other host is draining, and the remaining nodes there count as staying.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -68,8 +72,13 @@ impl Departures {
             return true;
         }
         let host = io.map.member(node).map(Member::host).unwrap_or_default();
-        let mut stopping = self.stopping_hosts(io, &metadata.namespace);
-        if stopping.contains(&host) && fits_on_other_hosts(&metadata.namespace, &stopping) {
+        let mut stopping = self.draining_hosts(io);
+        let departed = hosts_with_departures(io, &metadata.namespace);
+        let has_turn = stopping.contains(&host) || stopping.is_empty() && departed.contains(&host);
+        let awaits_other_host =
+            !stopping.contains(&host) && stopping.union(&departed).any(|other| *other != host);
+        stopping.insert(host);
+        if has_turn && fits_on_other_hosts(&metadata.namespace, &stopping) {
             self.admitted.insert(node);
             return true;
         }
@@ -92,8 +101,6 @@ impl Departures {
         let are_others_leaving = has_recent_departure
             || !self.admitted.is_empty()
             || self.live.iter().any(|&other| is_leaving(other));
-        let awaits_other_host = !stopping.is_empty() && !stopping.contains(&host);
-        stopping.insert(host);
         let would_leave = |member: &Member| {
             member.id == node
                 || self.admitted.contains(&member.id)
@@ -116,17 +123,21 @@ impl Departures {
         may_leave
     }
 
-    /// The hosts on which a node is draining, or has left and may be restarted.
-    fn stopping_hosts(&self, io: &Io, namespace: &Namespace) -> BTreeSet<String> {
-        let is_stopping = |member: &&Member| match member.state {
-            MemberState::Live => self.admitted.contains(&member.id),
-            MemberState::Leaving => true,
-            MemberState::Dead => {
-                namespace.died_while_leaving(member.id) && !namespace.is_retired(member.id)
-            }
+    /// The hosts on which a node is draining or has been allowed to.
+    fn draining_hosts(&self, io: &Io) -> BTreeSet<String> {
+        let is_draining = |member: &&Member| {
+            member.state == MemberState::Leaving || self.admitted.contains(&member.id)
         };
-        io.map.members.iter().filter(is_stopping).map(Member::host).collect()
+        io.map.members.iter().filter(is_draining).map(Member::host).collect()
     }
+}
+
+/// The hosts on which a node has left and may be restarted.
+fn hosts_with_departures(io: &Io, namespace: &Namespace) -> BTreeSet<String> {
+    let has_left = |member: &&Member| {
+        namespace.died_while_leaving(member.id) && !namespace.is_retired(member.id)
+    };
+    io.map.members.iter().filter(has_left).map(Member::host).collect()
 }
 
 /// Whether the nodes outside `hosts` can hold the namespace and one replica of every chunk.
