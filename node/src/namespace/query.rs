@@ -15,6 +15,9 @@ use super::tables::{Body, Content, File, References, Slot, SlotExtent};
 /// Maximum number of slots (1 MiB sections of a file) that one query visits, including truncated
 /// slots that are not freed yet.
 const SLOTS_VISITED_MAX: usize = 4 * limits::COMMAND_VISITS_MAX;
+/// Maximum number of extents in the files that a `Layouts` query skips. They take no space in the
+/// reply, but visiting them takes CPU time.
+const EXTENTS_SKIPPED_MAX: usize = 4 * limits::EXTENTS_ANSWER_MAX;
 /// Waste that `wastes_chunks` always tolerates. A slot may pin twice the chunk bytes that it uses,
 /// plus this amount, before it needs compaction.
 const UNUSED_BYTES_MIN: u64 = 64 << 10;
@@ -185,6 +188,7 @@ impl Namespace {
     fn layouts(&self, files: &[InodeId]) -> Vec<FileLayout> {
         let mut layouts = Vec::new();
         let mut extents_count = 0;
+        let mut extents_skipped = 0;
         let mut inline_bytes = 0;
         for ino in files.iter().copied() {
             let Ok(file) = self.file(ino) else { continue };
@@ -193,6 +197,16 @@ impl Namespace {
             }
             let whole = ByteRange { offset: 0, length: file.size };
             let (layout, truncated) = self.layout(ino, &file, whole);
+            // Skip a file that needs compaction, unless it is small. It may have too much inline
+            // data to prefetch.
+            let is_compactable = !layout.compactable.is_empty();
+            if truncated || is_compactable && file.size > limits::SMALL_FILE_BYTES_MAX {
+                extents_skipped += layout.extents.len();
+                if extents_skipped > EXTENTS_SKIPPED_MAX {
+                    break;
+                }
+                continue;
+            }
             extents_count += layout.extents.len();
             inline_bytes += layout.inline_bytes;
             if extents_count > limits::EXTENTS_ANSWER_MAX
@@ -200,16 +214,9 @@ impl Namespace {
             {
                 break;
             }
-            // Skip a file that needs compaction, unless it is small. It may have too much inline
-            // data to prefetch.
-            let is_short =
-                file.size <= limits::SMALL_FILE_BYTES_MAX || layout.compactable.is_empty();
-            if !truncated && is_short {
-                let Layout { extents, chunks, compactable, .. } = layout;
-                let version = file.layout_version();
-                let is_compactable = !compactable.is_empty();
-                layouts.push(FileLayout { ino, version, extents, chunks, is_compactable });
-            }
+            let Layout { extents, chunks, .. } = layout;
+            let version = file.layout_version();
+            layouts.push(FileLayout { ino, version, extents, chunks, is_compactable });
         }
         layouts
     }

@@ -198,6 +198,23 @@ fn batched_layouts_skip_large_files_and_flag_compaction() {
     assert_eq!(reported, [(small, false), (inline, true), (medium, false)]);
 }
 
+/// Skipped files count only toward `EXTENTS_SKIPPED_MAX`, which 32 of these reach.
+#[test]
+fn skipped_files_leave_room_for_other_layouts() {
+    let mut world = World::new();
+    let [small, fragmented] = ["small", "fragmented"].map(|text| world.file(text));
+    // Each write adds a hole and an inline extent.
+    for index in 1..=64 {
+        world.write(fragmented, WriteAt::Offset(index * 8192), &[b'x'; 2048]).unwrap();
+    }
+    for (skipped, returned) in [(31, 1), (32, 1), (33, 0)] {
+        let files = [vec![fragmented; skipped], vec![small]].concat();
+        let reply = world.namespace.query(&Query::Layouts { files }).unwrap();
+        let QueryReply::Layouts(layouts) = reply else { panic!("{reply:?}") };
+        assert_eq!(layouts.len(), returned, "after {skipped} skipped files");
+    }
+}
+
 /// If the cluster's clock is set back, a client sends future timestamps until it learns of the
 /// change.
 #[test]
