@@ -6,8 +6,9 @@ use std::collections::BTreeMap;
 #[derive(Debug)]
 struct Entry<V> {
     value: V,
-    /// The value of `clock` at the last use.
-    used: u64,
+    /// The value of `clock` at the last use. Negative if the entry was inserted as the oldest and
+    /// has not been used since.
+    used: i64,
 }
 
 /// An unbounded LRU map. The owner enforces its limit by calling [`Lru::pop_oldest`].
@@ -15,9 +16,9 @@ struct Entry<V> {
 pub(crate) struct Lru<K, V> {
     entries: BTreeMap<K, Entry<V>>,
     /// The keys, by `Entry::used`.
-    by_use: BTreeMap<u64, K>,
+    by_use: BTreeMap<i64, K>,
     /// Number of uses so far.
-    clock: u64,
+    clock: i64,
 }
 
 impl<K, V> Default for Lru<K, V> {
@@ -73,6 +74,17 @@ impl<K: Ord + Copy, V> Lru<K, V> {
         &mut entry.value
     }
 
+    /// Returns the entry without marking it as used. If there is none, creates it as the least
+    /// recently used one.
+    pub(crate) fn get_or_insert_oldest(&mut self, key: K, new: impl FnOnce() -> V) -> &mut V {
+        let entry = self.entries.entry(key).or_insert_with(|| {
+            let used = self.by_use.keys().next().map_or(0, |&oldest| oldest.min(0)) - 1;
+            self.by_use.insert(used, key);
+            Entry { value: new(), used }
+        });
+        &mut entry.value
+    }
+
     pub(crate) fn remove(&mut self, key: &K) -> Option<V> {
         let entry = self.entries.remove(key)?;
         self.by_use.remove(&entry.used);
@@ -110,6 +122,18 @@ impl<K: Ord + Copy, V> Lru<K, V> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn entry_inserted_as_oldest_is_evicted_first_unless_used() {
+        let mut lru = Lru::default();
+        lru.use_or_insert(1, || ());
+        for key in [2, 3, 4, 1] {
+            lru.get_or_insert_oldest(key, || ());
+        }
+        lru.use_mut(&3);
+        assert_eq!(lru.oldest_first().map(|(key, _)| key).collect::<Vec<_>>(), [4, 2, 1, 3]);
+        lru.check_invariants();
+    }
 
     #[test]
     fn evicts_least_recently_used_first() {

@@ -13,6 +13,7 @@ use dfs_proto::wire::namespace::Op;
 use crate::cluster::Cluster;
 use crate::delegation_policy::speculation::{UNUSED_DIRECTORY, UNUSED_FILE, WRITERS_MAX};
 use crate::metadata::dentries::Entry;
+use crate::metadata::large_files::is_large;
 use crate::metadata::predictor::ListedKind;
 use crate::requests::{Completed, RequestPurpose};
 
@@ -20,11 +21,8 @@ use crate::requests::{Completed, RequestPurpose};
 const BATCHED_ACQUIRE_SINCE: Level = Level::new(15);
 /// Maximum number of a directory's children that are examined for one request.
 const CHILDREN_SEARCHED_MAX: usize = 1 << 10;
-/// A larger file is not requested just because a sibling (a file in the same directory) changed.
-/// The delegation would make other mounts drop too many cached pages.
-const SIBLING_BYTES_MAX: u64 = 1 << 20;
-/// If listing order predicts at most this many inodes, the changed file's siblings are requested
-/// too, in the same request.
+/// If listing order predicts at most this many inodes, the changed file's siblings (the files in
+/// the same directory) are requested too, in the same request.
 const SHORT_PREDICTION_MAX: usize = 4;
 /// A directory's siblings are requested speculatively once the session holds delegations on at
 /// least `DELEGATED_SIBLINGS_MIN` of them, and on at least one in `DIRECTORIES_PER_MISS`. The
@@ -187,14 +185,15 @@ impl Cluster {
         let delegated = &self.cache.delegated_dirs;
         let files = delegated.files_after(directory, ino);
         let is_candidate = |&file: &InodeId| {
-            let attrs = self.cache.delegations.cached_attributes(file);
+            let is_small_file = match self.cache.delegations.cached_attributes(file) {
+                Some(attrs) => attrs.kind != FileKind::Directory && !is_large(attrs),
+                None => !self.large_files.contains(file),
+            };
             // Pick only files that match `ino` in being private (unreachable by other sessions) or
             // not. Private files can be renamed and unlinked without their own delegations, so the
             // two kinds need delegations for different operations.
             delegated.is_private(file) == delegated.is_private(ino)
-                && attrs.is_none_or(|attrs| {
-                    attrs.kind != FileKind::Directory && attrs.size <= SIBLING_BYTES_MAX
-                })
+                && is_small_file
                 && self.may_speculate(file, Some(directory))
         };
         let children = files.into_iter().flatten().chain(listed).take(CHILDREN_SEARCHED_MAX);

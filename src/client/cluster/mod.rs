@@ -23,7 +23,9 @@ use crate::ids::Token;
 use crate::interface::{Call, LossScope, Output, Reply};
 use crate::io::Io;
 use crate::metadata::cache::{MetadataCache, attributes_in};
+use crate::metadata::delegations::Retention;
 use crate::metadata::in_flight::unlinked_by;
+use crate::metadata::large_files::LargeFiles;
 use crate::metadata::layouts::Layouts;
 use crate::metadata::open_inodes::{AwaitingReports, OpenInodes};
 use crate::metadata::reclaim::Reclaim;
@@ -42,6 +44,7 @@ pub(crate) struct Cluster {
     pub(crate) revocations: Revocations,
     reclaim: Reclaim,
     scans: Scans,
+    large_files: LargeFiles,
     /// Decides when to request and return write delegations.
     pub(crate) policy: DelegationPolicy,
     awaiting_open_reports: Vec<AwaitingReports>,
@@ -70,6 +73,7 @@ impl Cluster {
             revocations: Revocations::default(),
             reclaim: Reclaim::default(),
             scans: Scans::default(),
+            large_files: LargeFiles::default(),
             policy: DelegationPolicy::default(),
             awaiting_open_reports: Vec::new(),
             write_returns: VecDeque::new(),
@@ -174,7 +178,10 @@ impl Cluster {
             return Vec::new();
         }
         if let Ok(response) = &mut completed.result {
-            self.overlay_unflushed(response);
+            for attributes in attributes_in(response) {
+                self.overlay_unflushed(attributes);
+                self.large_files.observe(attributes);
+            }
         }
         match &completed.result {
             Ok(Response::Renewed { term, era, rights_max, .. }) if completed.is_current => {
@@ -184,7 +191,9 @@ impl Cluster {
                 }
                 self.lease_extended = *era != 0; // `era` is 0 if the lease was not extended.
             }
-            Ok(response) if completed.is_current => self.cache.on_reply(&completed.body, response),
+            Ok(response) if completed.is_current => {
+                self.cache.on_reply(&completed.body, response, self.retention(&completed.purpose))
+            }
             _ => {}
         }
         self.follow_scan(completed);
@@ -216,21 +225,29 @@ impl Cluster {
         unlinked
     }
 
-    /// Overlays pending journal entries on a reply from the leader.
-    fn overlay_unflushed(&mut self, response: &mut Response) {
-        for attributes in attributes_in(response) {
-            if !self.requests.overlay_unflushed(self.io.now, attributes) {
-                continue;
+    /// Acquiring a directory lists all of its files, however few of them the application uses.
+    fn retention(&self, purpose: &RequestPurpose) -> Retention {
+        match *purpose {
+            RequestPurpose::ListDelegated(ino) if self.policy.directories.is_long_listing(ino) => {
+                Retention::EvictFirst
             }
-            // With the overlay, these attributes are up to date, but their versions do not count
-            // the unflushed changes. Raise the versions so that the cache does not reject the
-            // reply, which may include the effect of a data commit.
-            if let Some(cached) = self.cache.delegations.cached_attributes(attributes.ino) {
-                attributes.version = attributes.version.max(cached.version);
-                attributes.data_version = attributes.data_version.max(cached.data_version);
-                // An unflushed rename or link may have brought the file under a quota.
-                attributes.set_quota(cached.quota().or(attributes.quota()));
-            }
+            _ => Retention::Normal,
+        }
+    }
+
+    /// Overlays pending journal entries on attributes from the leader.
+    fn overlay_unflushed(&mut self, attributes: &mut Attributes) {
+        if !self.requests.overlay_unflushed(self.io.now, attributes) {
+            return;
+        }
+        // With the overlay, these attributes are up to date, but their versions do not count
+        // the unflushed changes. Raise the versions so that the cache does not reject the
+        // reply, which may include the effect of a data commit.
+        if let Some(cached) = self.cache.delegations.cached_attributes(attributes.ino) {
+            attributes.version = attributes.version.max(cached.version);
+            attributes.data_version = attributes.data_version.max(cached.data_version);
+            // An unflushed rename or link may have brought the file under a quota.
+            attributes.set_quota(cached.quota().or(attributes.quota()));
         }
     }
 

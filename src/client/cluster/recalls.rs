@@ -61,6 +61,7 @@ impl Cluster {
         // delegation too.
         if !keep.contains(Delegation::READ) {
             self.write_returns.extend(self.cache.delegated_dirs.parent(ino));
+            self.large_files.insert(ino); // The change may grow the file.
         }
         let lost = self.revoke(Some(id), ino, keep.with(Delegation::WRITE));
         // Cached data stays valid if the other client only reads and this one had no write

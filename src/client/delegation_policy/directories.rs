@@ -119,6 +119,12 @@ impl DirectoryAcquisitions {
         self.listed.values().any(|listing| listing.entries_max > SMALL_ENTRIES_MAX)
     }
 
+    /// Whether the listing of this directory has outgrown the size that is always worth listing.
+    pub(crate) fn is_long_listing(&self, directory: InodeId) -> bool {
+        let listing = self.listed.get(&directory);
+        listing.is_some_and(|listing| listing.contents.len() >= SMALL_ENTRIES_MAX)
+    }
+
     fn estimate(&mut self, now: Time, directory: InodeId) -> Option<&mut Estimate> {
         self.estimates.use_mut(&directory).filter(|estimate| now < estimate.expires)
     }

@@ -8,7 +8,8 @@
 //! predate the change. Some queries therefore miss right after a change.
 //!
 //! Replies and recalls arrive in order on one connection. Replies from an earlier term or a
-//! replaced connection are not cached.
+//! replaced connection are not cached. A reply may also predate this session's own journaled
+//! changes, so `Journal::withhold_grants` removes its grants on the inodes that they affect.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +27,7 @@ use dfs_proto::wire::namespace::{
 };
 
 use super::delegated_directories::DelegatedDirectories;
-use super::delegations::DelegationTable;
+use super::delegations::{DelegationTable, Retention};
 use super::dentries::{DentryCache, Entry, ListedEntry};
 use super::in_flight::InFlightChanges;
 use super::shuffle::{ListedFile, ShufflePrefetch};
@@ -317,22 +318,28 @@ impl MetadataCache {
     // --- caching replies
 
     /// Caches a reply from the current term, along with the delegations that it grants.
-    pub(crate) fn on_reply(&mut self, body: &Body, response: &Response) {
+    pub(crate) fn on_reply(&mut self, body: &Body, response: &Response, retention: Retention) {
         let (Response::QueryReply { grants, .. } | Response::OpReply { grants, .. }) = response
         else {
             return;
         };
         for grant in grants {
-            self.delegations.grant(*grant);
+            self.delegations.grant(*grant, retention);
         }
         if let (Response::QueryReply { answer, .. }, Body::Plain(Request::Query(query))) =
             (response, body)
         {
-            self.store(query, answer, grants);
+            self.store(query, answer, grants, retention);
         }
     }
 
-    fn store(&mut self, query: &Query, answer: &QueryReply, grants: &[Grant]) {
+    fn store(
+        &mut self,
+        query: &Query,
+        answer: &QueryReply,
+        grants: &[Grant],
+        retention: Retention,
+    ) {
         match (query, answer) {
             (Query::Lookup { parent, name }, QueryReply::Attributes(attributes)) => {
                 if self.is_granted(grants, *parent, Delegation::NAMES) {
@@ -354,7 +361,10 @@ impl MetadataCache {
                 Query::ReadDirectory { ino, after, .. },
                 QueryReply::Directory { entries, newest_cookie, end, attributes },
             ) => {
-                if self.is_granted(grants, *ino, Delegation::NAMES) {
+                // The entry cache evicts whole directories, so it cannot evict one page first.
+                if retention == Retention::Normal
+                    && self.is_granted(grants, *ino, Delegation::NAMES)
+                {
                     self.dentries.store_listing(*ino, *after, entries, *newest_cookie, *end);
                 }
                 let listed = entries.iter().map(listed).collect();
@@ -701,7 +711,8 @@ mod tests {
         let grants = [(DIRECTORY, Delegation::NAMES), (FILE, Delegation::READ)];
         let grants: Vec<_> = grants.map(|(ino, rights)| Grant { ino, rights }).into();
         let answer = QueryReply::Attributes(blank_for_test(FILE));
-        cache.on_reply(&body, &Response::QueryReply { answer, grants, term, epoch });
+        let response = Response::QueryReply { answer, grants, term, epoch };
+        cache.on_reply(&body, &response, Retention::Normal);
         assert!(matches!(cache.serve(NOW, &query), Some(Ok(QueryReply::Attributes(found)))
             if found.ino == FILE));
         let op = Op::Unlink { parent: DIRECTORY, name };

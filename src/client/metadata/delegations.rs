@@ -49,6 +49,15 @@ const DELETED_MIN: usize = 64;
 /// deletion is not slowed down. The rest are left to LRU eviction.
 const DELETED_MAX: usize = 1024;
 
+/// How the contents of a reply compete for space in the cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Retention {
+    /// They count as recently used.
+    Normal,
+    /// They are a by-product of a long scan, and must not evict the working set.
+    EvictFirst,
+}
+
 /// The delegations on one inode, and the metadata cached under them.
 #[derive(Debug, Default)]
 struct InodeDelegations {
@@ -172,13 +181,18 @@ impl DelegationTable {
 
     /// Adds the delegations granted by a reply, except `WRITE`; see
     /// [`DelegationTable::grant_write`].
-    pub(crate) fn grant(&mut self, grant: Grant) {
+    pub(crate) fn grant(&mut self, grant: Grant, retention: Retention) {
         if self.is_returning(grant.ino) {
             return;
         }
         let rights = Delegation(grant.rights.0 & VOLATILE.0);
         if !rights.is_empty() {
-            let held = self.add(grant.ino, rights);
+            let new = InodeDelegations::default;
+            let held = match retention {
+                Retention::Normal => self.held.use_or_insert(grant.ino, new),
+                Retention::EvictFirst => self.held.get_or_insert_oldest(grant.ino, new),
+            };
+            held.rights = held.rights.with(rights);
             held.is_new = false;
             held.entries_changing &= !rights.contains(Delegation::NAMES);
         }
@@ -186,12 +200,12 @@ impl DelegationTable {
 
     /// Records a write delegation granted through the log.
     pub(crate) fn grant_write(&mut self, ino: InodeId) {
-        self.add(ino, Delegation::WRITE);
+        self.add_write(ino);
     }
 
     /// Like [`Self::grant_write`], for an inode that already existed.
     pub(crate) fn acquire(&mut self, ino: InodeId) {
-        self.add(ino, Delegation::WRITE).is_acquired = true;
+        self.add_write(ino).is_acquired = true;
     }
 
     /// Whether the session holds a write delegation on an inode that other sessions may have open.
@@ -201,7 +215,7 @@ impl DelegationTable {
 
     /// Records a locally created inode, which is implicitly write-delegated.
     pub(crate) fn add_new(&mut self, ino: InodeId) {
-        self.add(ino, Delegation::WRITE).is_new = true;
+        self.add_write(ino).is_new = true;
     }
 
     /// Records that other sessions may know of a locally created inode. Returns whether it was
@@ -216,12 +230,10 @@ impl DelegationTable {
         (held.is_new || held.rights.intersects(wanted)).then_some(self.lease.until)
     }
 
-    fn add(&mut self, ino: InodeId, rights: Delegation) -> &mut InodeDelegations {
+    fn add_write(&mut self, ino: InodeId) -> &mut InodeDelegations {
         let held = self.held.use_or_insert(ino, InodeDelegations::default);
-        self.writers += usize::from(
-            rights.contains(Delegation::WRITE) && !held.rights.contains(Delegation::WRITE),
-        );
-        held.rights = held.rights.with(rights);
+        self.writers += usize::from(!held.rights.contains(Delegation::WRITE));
+        held.rights = held.rights.with(Delegation::WRITE);
         held
     }
 
@@ -515,7 +527,7 @@ mod tests {
     #[test]
     fn delegations_are_valid_only_during_lease() {
         let mut table = DelegationTable::new();
-        table.grant(read(A));
+        table.grant(read(A), Retention::Normal);
         assert!(!table.is_valid(second(0), A, CONTENT), "no lease yet");
         assert!(!table.on_renewed(second(0), Term(1), 1));
         assert_eq!(table.valid_until(A, CONTENT), Some(second(0) + LEASE));
@@ -537,7 +549,7 @@ mod tests {
     fn new_leader_extends_only_reclaimed_delegations() {
         let mut table = DelegationTable::new();
         table.on_renewed(second(0), Term(1), 3);
-        table.grant(read(A));
+        table.grant(read(A), Retention::Normal);
         assert!(!table.on_renewed(second(2), Term(2), 0));
         assert_eq!(table.valid_until(A, CONTENT), Some(second(0) + LEASE));
         assert!(!table.on_renewed(second(3), Term(2), 1), "reclaimed in time");
@@ -555,7 +567,7 @@ mod tests {
     fn attributes_never_regress_and_end_with_delegation() {
         let mut table = DelegationTable::new();
         table.on_renewed(second(0), Term(1), 1);
-        table.grant(Grant { ino: A, rights: VOLATILE });
+        table.grant(Grant { ino: A, rights: VOLATILE }, Retention::Normal);
         let attributes = |version| Attributes { version, ..blank_for_test(A) };
         table.store_attributes(&attributes(5));
         table.store_attributes(&attributes(4));
@@ -572,7 +584,7 @@ mod tests {
         let mut table = DelegationTable::new();
         table.set_inodes_max(2);
         table.grant_write(InodeId(1));
-        (2..=4).for_each(|n| table.grant(read(InodeId(n))));
+        (2..=4).for_each(|n| table.grant(read(InodeId(n)), Retention::Normal));
         table.mark_used(InodeId(2));
         assert_eq!(table.surplus(1), [(InodeId(3), Delegation::READ)]);
         table.revoke(InodeId(3), Delegation::NONE);
@@ -590,7 +602,7 @@ mod tests {
             table.grant_write(InodeId(1));
             let is_open = |ino| ino == InodeId(2);
             for ino in (1..=deleted as u64).map(InodeId) {
-                table.grant(read(ino));
+                table.grant(read(ino), Retention::Normal);
                 table.note_deleted(ino);
             }
             assert!(table.take_deleted(usize::MAX, is_open).is_empty());

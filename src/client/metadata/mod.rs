@@ -9,6 +9,7 @@ pub(crate) mod directory_contents;
 mod hashed_names;
 pub(crate) mod in_flight;
 mod inode_set;
+pub(crate) mod large_files;
 pub(crate) mod layouts;
 pub(crate) mod open_inodes;
 pub(crate) mod predictor;

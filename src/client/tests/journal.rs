@@ -10,7 +10,7 @@ use super::*;
 use crate::cluster::Cluster;
 use crate::ids::{CallId, InvalidationId};
 use crate::io::{Io, Phase};
-use crate::metadata::delegations::blank_for_test;
+use crate::metadata::delegations::{Retention, blank_for_test};
 
 /// Writes at offset 0.
 fn put(world: &mut World, ino: InodeId, bytes: impl AsRef<[u8]>) {
@@ -377,7 +377,8 @@ fn new_inodes_are_invalidated_only_if_others_may_change_them() {
         assert!(cluster.cache.lifetime(ino).is_some());
     }
     cluster.cache.delegations.update_attributes(removed, |attributes| attributes.links = 0);
-    cluster.cache.delegations.grant(Grant { ino: granted, rights: Delegation::READ });
+    let grant = Grant { ino: granted, rights: Delegation::READ };
+    cluster.cache.delegations.grant(grant, Retention::Normal);
     let created = || [granted, removed, left].map(|ino| (ino, FileKind::File)).to_vec();
     assert!(cluster.on_batch_applied(created()));
     let Some(Output::Invalidate { id, what }) = cluster.io.poll_output() else {

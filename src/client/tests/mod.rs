@@ -29,6 +29,7 @@ use dfs_proto::wire::namespace::{
 
 use crate::*;
 
+mod acquisition;
 mod control;
 mod data_path;
 mod fake_file;
@@ -662,7 +663,7 @@ impl World {
             Query::Lookup { name, .. } => self.names.get(&name).map_or(QueryReply::Absent, |ino| {
                 QueryReply::Attributes(attributes(*ino, &self.files[ino]))
             }),
-            Query::ReadDirectory { after, limit, .. } => {
+            Query::ReadDirectory { ino, after, limit } => {
                 let entry = |(name, ino): (&Name, &InodeId)| DirectoryEntry {
                     name: name.clone(),
                     cookie: Cookie(ino.0),
@@ -675,10 +676,8 @@ impl World {
                 let newest_cookie = entries.last().map_or(after, |entry| entry.cookie);
                 let end = entries.len() <= limit as usize;
                 entries.truncate(limit as usize);
-                let directory = Attributes {
-                    kind: FileKind::Directory,
-                    ..attributes(DIRECTORY, &File::default())
-                };
+                let directory =
+                    Attributes { kind: FileKind::Directory, ..attributes(ino, &File::default()) };
                 QueryReply::Directory { entries, newest_cookie, end, attributes: directory }
             }
             Query::ReadLink { .. } => QueryReply::LinkTarget(b"target".to_vec()),

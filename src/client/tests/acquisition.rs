@@ -1,0 +1,80 @@
+//! Tests of the side effects of acquiring write delegations in an existing directory.
+
+use super::metadata::{name, stat};
+use super::*;
+use crate::metadata::dentries::Entry;
+
+const PARENT: InodeId = InodeId(2);
+
+fn child(index: u64) -> InodeId {
+    InodeId(10_000 + index)
+}
+
+/// A client of a cluster in which `PARENT` has `count` empty files, named by their index.
+fn with_children(count: u64) -> World {
+    let mut world = World::with_writeback();
+    world.map.epoch = Epoch(2);
+    world.map.level = Since(Level::OWN);
+    world.notice(Notice::Map(world.map.clone()));
+    world.files.insert(PARENT, File::default());
+    for index in 0..count {
+        world.names.insert(name(&index.to_string()), child(index));
+        world.files.insert(child(index), File::default());
+    }
+    world
+}
+
+/// Reports changes to `PARENT` to the policy until the client has acquired the directory.
+fn acquire_parent(world: &mut World) {
+    for _ in 0..1000 {
+        let cluster = &mut world.core.cluster;
+        if cluster.cache.delegated_dirs.contains(PARENT) {
+            return;
+        }
+        cluster.policy.directories.on_changed_by_leader(world.now, PARENT);
+        cluster.on_written_through(PARENT, FileKind::Directory);
+        world.drain();
+        world.run_for(Duration::from_millis(20));
+        while !world.confirm_invalidations().is_empty() {}
+    }
+    panic!("the directory was not acquired");
+}
+
+#[test]
+fn acquiring_large_directory_keeps_working_set() {
+    let mut world = with_children(8000);
+    world.rights_max = 5000;
+    world.run_for(limits::SESSION_RENEW_INTERVAL);
+    assert_eq!(world.cost(stat(INO)), 1);
+    acquire_parent(&mut world);
+    assert_eq!(world.cost(stat(INO)), 0);
+    let cache = &world.core.cluster.cache;
+    assert!(cache.delegations.volatile().len() <= 5000);
+    assert_eq!(cache.peek_entry(PARENT, &name("7999")), Entry::Present(child(7999)));
+    assert_eq!(cache.dentries.peek(PARENT, &name("7999")), Entry::Unknown, "stored only once");
+}
+
+#[test]
+fn large_siblings_are_skipped_without_cached_attributes() {
+    let mut world = with_children(30);
+    let [at_limit, large, grown_here, changed_elsewhere] = [20, 21, 22, 23].map(child);
+    world.files.get_mut(&at_limit).unwrap().size = 1 << 20;
+    world.files.get_mut(&large).unwrap().size = (1 << 20) + 1;
+    acquire_parent(&mut world);
+    world.call(write_to(grown_here, WriteAt::Offset(1 << 30), b"end")).unwrap();
+    world.recall_inode(1, changed_elsewhere);
+    world.confirm_invalidations();
+    for index in 0..10 {
+        world.core.cluster.cache.delegations.invalidate_all_attributes();
+        world.core.cluster.acquire(vec![child(index)], PARENT);
+        world.drain();
+    }
+    let was_requested = |ino| {
+        world.log.iter().any(|(_, request)| {
+            matches!(request, Request::Namespace { op: Op::AcquireWrites(Needs(inos)), .. }
+                if inos.contains(&ino))
+        })
+    };
+    assert!(was_requested(at_limit));
+    assert_eq!([large, grown_here, changed_elsewhere].map(was_requested), [false; 3]);
+}
