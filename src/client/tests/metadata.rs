@@ -511,6 +511,11 @@ fn timed_out_change_bypasses_cache_until_resolved() {
 
 #[test]
 fn late_reply_does_not_resurrect_unlinked_entry() {
+    unlink_before_reply_to(lookup("f"));
+    unlink_before_reply_to(list(0, 512));
+}
+
+fn unlink_before_reply_to(query: Call) {
     let mut world = World::with_writeback();
     let ino = world.create_delegated(DIRECTORY, "f", NewKind::File);
     // The directory is delegated, but the file's attributes are not cached.
@@ -520,11 +525,12 @@ fn late_reply_does_not_resurrect_unlinked_entry() {
     cache.delegated_dirs.create(DIRECTORY, &name("f"), ino, FileKind::File);
     cache.delegations.invalidate_attributes(ino);
     world.held_replies = Some(Vec::new());
-    let query = world.submit(lookup("f"));
+    let query = world.submit(query);
     world.drain();
+    assert!(!world.done.contains_key(&query), "the query must miss the cache");
     world.call(unlink("f")).unwrap();
     assert!(world.names.contains_key(&name("f")), "the unlink is still in the journal");
-    // Another session's access recalls the directory before the lookup reply arrives.
+    // Another session's access recalls the directory before the reply arrives.
     let keep = Delegation::READ.with(Delegation::NAMES);
     world.recall(1, vec![Recall::Inode { ino: DIRECTORY, keep }]);
     world.confirm_invalidations();
