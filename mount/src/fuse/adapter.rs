@@ -401,12 +401,10 @@ impl Filesystem for FuseHandler {
             };
             self.submit_with_permit(permit, req, request, PendingReply::Write(reply));
         };
+        // Only writes that bypass the page cache have a lock owner (`fuse_send_write` in Linux).
+        let may_be_overtaken = kind == WriteKind::At && lock_owner.is_some();
         match &self.turns {
-            // Appends and writebacks of mapped pages must stay in order: the kernel may send the
-            // next one without waiting for the reply.
-            Some(turns) if data.len() >= Job::BYTES_MIN && kind == WriteKind::At => {
-                turns.pass(submit)
-            }
+            Some(turns) if data.len() >= Job::BYTES_MIN && may_be_overtaken => turns.pass(submit),
             _ => submit(),
         }
     }

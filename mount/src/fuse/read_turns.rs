@@ -4,10 +4,17 @@
 //! wait for the reply to RELEASE or to read-ahead. An flock(2) right after close(2) could then
 //! overtake the RELEASE and conflict with the closed file's lock.
 //!
-//! Therefore only one thread reads, and it keeps its turn until it gets a large write at a fixed
-//! offset. The next thread then reads while this one copies and submits the data. Overtaking such a
-//! write is harmless, because whatever depends on it waits for its reply. The cost is that written
-//! data is still copied out of the kernel by one thread at a time.
+//! Therefore only one thread reads, and it keeps its turn until it gets a large uncached write at a
+//! fixed offset. The next thread then reads while this one copies and submits the data. Overtaking
+//! such a write is harmless, because whatever depends on it waits for its reply. The cost is that
+//! written data is still copied out of the kernel by one thread at a time.
+//!
+//! Other writes must not be overtaken:
+//!
+//! - After an append or the writeback of mapped pages, the kernel may send the next write without
+//!   waiting for the reply.
+//! - While a write through the page cache extends a file, the kernel ignores the file's attributes.
+//!   The mount must know of that write when it answers a revalidation, or stale pages are read.
 //!
 //! fuser starts all threads reading, so turns begin once each has had one request. Reordering those
 //! first requests is harmless, because they are too few to open, use and close a file.
