@@ -17,7 +17,7 @@ use std::io;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use crossbeam_channel::{Sender, TrySendError, bounded};
+use crossbeam_channel::{Sender, bounded};
 use dfs_proto::limits;
 use dfs_proto::link::SessionToken;
 use dfs_proto::status::Status;
@@ -55,20 +55,30 @@ impl<I> Handle<I> {
     /// If the state machine is idle, the input is handled on the calling thread, because most
     /// inputs take less time than a thread wakeup.
     pub fn send(&self, input: I) -> Result<(), Status> {
-        let Err(input) = self.runner.0.try_run(input) else { return Ok(()) };
-        self.sender.try_send(input).map_err(|error| match error {
-            TrySendError::Full(_) => Status::Busy,
-            TrySendError::Disconnected(_) => Status::ShuttingDown,
-        })?;
-        self.runner.0.network_thread().wake_if_asleep();
-        Ok(())
+        self.run_or_queue(input, |input| self.sender.try_send(input).map_err(|_| Status::Busy))
     }
 
     /// Like [`Handle::send`], but blocks while the queue is full.
     pub fn send_blocking(&self, input: I) -> Result<(), Status> {
-        let Err(input) = self.runner.0.try_run(input) else { return Ok(()) };
-        self.sender.send(input).map_err(|_| Status::ShuttingDown)?;
-        self.runner.0.network_thread().wake_if_asleep();
+        self.run_or_queue(input, |input| self.sender.send(input).map_err(|_| Status::ShuttingDown))
+    }
+
+    fn run_or_queue(
+        &self,
+        input: I,
+        queue: impl FnOnce(I) -> Result<(), Status>,
+    ) -> Result<(), Status> {
+        let runner = &self.runner.0;
+        let Err(input) = runner.try_run(input) else { return Ok(()) };
+        if runner.is_stopping() {
+            return Err(Status::ShuttingDown);
+        }
+        queue(input)?;
+        // The machine may have stopped and emptied the queue just before this input arrived.
+        if runner.is_stopping() {
+            runner.discard_inputs();
+        }
+        runner.network_thread().wake_if_asleep();
         Ok(())
     }
 }
@@ -86,6 +96,8 @@ trait Run<I>: Send + Sync {
     /// See [`Shared::try_input`].
     fn try_run(&self, input: I) -> Result<(), I>;
     fn network_thread(&self) -> &EventLoop;
+    fn is_stopping(&self) -> bool;
+    fn discard_inputs(&self);
 }
 
 impl<M: Machine + Send + 'static> Run<M::Input> for Shared<M> {
@@ -95,6 +107,14 @@ impl<M: Machine + Send + 'static> Run<M::Input> for Shared<M> {
 
     fn network_thread(&self) -> &EventLoop {
         &self.loops[NETWORK_THREAD]
+    }
+
+    fn is_stopping(&self) -> bool {
+        Shared::is_stopping(self)
+    }
+
+    fn discard_inputs(&self) {
+        Shared::discard_inputs(self)
     }
 }
 
@@ -261,6 +281,25 @@ mod tests {
         handle.send(task()).unwrap();
         assert!(thread.join().is_err());
         assert_eq!(handle.send(task()), Err(Status::ShuttingDown));
+    }
+
+    #[test]
+    fn queued_inputs_are_dropped_after_a_panic() {
+        let (handle, thread) = spawn_idle(1);
+        let barrier = Arc::new(Barrier::new(2));
+        let shared_barrier = barrier.clone();
+        let panic_under_lock = |_: &mut Idle, _, barrier: Arc<Barrier>| {
+            barrier.wait();
+            barrier.wait();
+            panic!("expected by the test")
+        };
+        handle.send(Task::new(|| shared_barrier, panic_under_lock)).unwrap();
+        barrier.wait();
+        let (reply, result) = bounded::<()>(1);
+        handle.send(Task::new(|| reply, |_, _, _| {})).unwrap();
+        barrier.wait();
+        assert!(thread.join().is_err());
+        assert!(result.try_recv().unwrap_err().is_disconnected(), "the caller would wait forever");
     }
 
     /// Answers requests on the control lane as a node would, until `stop` is set.

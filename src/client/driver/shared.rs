@@ -26,6 +26,8 @@ pub(super) const NETWORK_THREAD: usize = 0;
 pub(super) struct Shared<M: Machine> {
     /// `None` once the state machine has stopped.
     state: Mutex<Option<State<M>>>,
+    /// Inputs of threads that found the state machine busy.
+    receiver: Receiver<M::Input>,
     pub loops: Vec<EventLoop>,
     tasks: Mutex<VecDeque<Task<M>>>,
     /// Rotates the search for an idle worker.
@@ -36,8 +38,6 @@ pub(super) struct Shared<M: Machine> {
 
 struct State<M: Machine> {
     machine: M,
-    /// Inputs of threads that found the state machine busy.
-    receiver: Receiver<M::Input>,
     /// When the network thread's poll times out.
     wakes_at: Time,
     /// The event loop of each link that belongs to a worker.
@@ -64,13 +64,13 @@ impl<M: Machine + 'static> Shared<M> {
     ) -> Self {
         let state = State {
             machine,
-            receiver,
             wakes_at: Time(0),
             worker_links: BTreeMap::new(),
             handoffs: Handoffs::default(),
         };
         Shared {
             state: Mutex::new(Some(state)),
+            receiver,
             loops,
             tasks: Mutex::default(),
             next_worker: AtomicUsize::new(0),
@@ -85,7 +85,7 @@ impl<M: Machine + 'static> Shared<M> {
         // This also fails if the mutex is poisoned, in which case the network thread drops the
         // machine.
         let Ok(guard) = self.state.try_lock() else { return Err(input) };
-        if guard.as_ref().is_none_or(|state| !state.receiver.is_empty()) {
+        if guard.is_none() || !self.receiver.is_empty() {
             return Err(input);
         }
         self.run_locked(guard, |state| {
@@ -125,14 +125,14 @@ impl<M: Machine + 'static> Shared<M> {
         // will be later, so that request need not wake this thread just to shorten its sleep.
         let pending = if state.wakes_at > now { state.wakes_at } else { Time::NEVER };
         state.wakes_at = pending.min(state.machine.next_deadline());
-        Some(if state.receiver.is_empty() { state.wakes_at } else { now })
+        Some(if self.receiver.is_empty() { state.wakes_at } else { now })
     }
 
     /// The main loop of the worker with this event loop.
     pub fn run_worker(&self, index: usize) -> io::Result<()> {
         let own = &self.loops[index];
         let mut events = Vec::new();
-        while !self.is_stopping.load(Ordering::SeqCst) {
+        while !self.is_stopping() {
             own.prepare_to_sleep();
             let has_tasks = !lock(&self.tasks).is_empty();
             own.poll(has_tasks.then_some(Duration::ZERO), &mut events)?;
@@ -164,6 +164,17 @@ impl<M: Machine + 'static> Shared<M> {
         drop(state);
         lock(&self.tasks).clear();
         self.stop_threads();
+        self.discard_inputs();
+    }
+
+    pub fn is_stopping(&self) -> bool {
+        self.is_stopping.load(Ordering::SeqCst)
+    }
+
+    /// Drops the queued inputs, so that callers stop waiting for their replies. Dropping the
+    /// receiver would not do that: a bounded channel keeps its messages while it has senders.
+    pub fn discard_inputs(&self) {
+        self.receiver.try_iter().for_each(drop);
     }
 
     fn stop_threads(&self) {
@@ -235,7 +246,7 @@ impl<M: Machine + 'static> Shared<M> {
     /// each one. Returns false if all handles were dropped.
     fn feed(&self, state: &mut State<M>) -> bool {
         for _ in 0..INPUTS_PER_ITERATION_MAX {
-            match state.receiver.try_recv() {
+            match self.receiver.try_recv() {
                 // Read the clock after dequeuing. If the process was paused in between, an earlier
                 // reading would make expired leases look valid.
                 Ok(input) => state.machine.on_input(clock::now(), input),
