@@ -149,6 +149,7 @@ pub fn spawn_with<M: Machine + Send + 'static>(
     for _ in 0..threads {
         let mut net = Net::new()?;
         net.share_secret(&nets[NETWORK_THREAD]);
+        net.share_known_hosts(&nets[NETWORK_THREAD]);
         nets.push(net);
     }
     let loops = nets.into_iter().map(EventLoop::new).collect();

@@ -243,6 +243,11 @@ impl Net {
         self.secret = other.secret.as_ref().map(|watch| watch.subscribe(self.waker.clone()));
     }
 
+    /// Shares resolved host names with `other`, so that both can reach them during a DNS outage.
+    pub fn share_known_hosts(&mut self, other: &Net) {
+        self.resolver.share_known_hosts(&other.resolver);
+    }
+
     /// The most recently loaded secret.
     pub fn secret(&self) -> Option<&Secret> {
         self.secret.as_ref().map(|watch| &**watch.secret())

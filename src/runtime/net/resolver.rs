@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
-use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use dfs_proto::link::{Hello, LinkId};
@@ -29,11 +29,11 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// A host name and its addresses. Their port is 0.
 type LookupResult = (String, Vec<SocketAddr>);
 
-/// The cache entry for a host name.
+/// The state of the lookups of one host name.
 #[derive(Debug, Default)]
-struct CacheEntry {
-    /// `None` until the first lookup completes.
-    addresses: Option<Vec<SocketAddr>>,
+struct LookupState {
+    /// Whether any lookup has completed.
+    has_result: bool,
     /// Whether a lookup is in progress.
     is_pending: bool,
     expires_at: Time,
@@ -54,7 +54,9 @@ pub struct Resolver {
     waker: Arc<Waker>,
     lookup: fn(&str) -> Vec<SocketAddr>,
     thread: Option<(SyncSender<String>, Receiver<LookupResult>)>,
-    names: BTreeMap<String, CacheEntry>,
+    names: BTreeMap<String, LookupState>,
+    /// The last successful result for each host, from any resolver that shares this table.
+    known_hosts: Arc<Mutex<BTreeMap<String, Vec<SocketAddr>>>>,
 }
 
 impl Resolver {
@@ -64,7 +66,17 @@ impl Resolver {
     }
 
     fn with_lookup(waker: Arc<Waker>, lookup: fn(&str) -> Vec<SocketAddr>) -> Self {
-        Resolver { waker, lookup, thread: None, names: BTreeMap::new() }
+        Resolver {
+            waker,
+            lookup,
+            thread: None,
+            names: BTreeMap::new(),
+            known_hosts: Arc::default(),
+        }
+    }
+
+    pub fn share_known_hosts(&mut self, other: &Resolver) {
+        self.known_hosts = other.known_hosts.clone();
     }
 
     /// Returns the resolved targets, an empty list for an unknown host, or `None` while the first
@@ -85,13 +97,16 @@ impl Resolver {
         if needs_lookup && self.queue_lookup(host) {
             self.names.entry(host.clone()).or_default().is_pending = true;
         }
-        let Some(name) = self.names.get(host) else { return Some(Vec::new()) };
+        let known_hosts = self.known_hosts.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(addresses) = known_hosts.get(host) else {
+            return self.names.get(host).is_none_or(|name| name.has_result).then(Vec::new);
+        };
         // Set only the port, to preserve the scope ID of a link-local address.
         let target = |&(mut address): &SocketAddr| {
             address.set_port(port);
             Target::Tcp(address)
         };
-        name.addresses.as_ref().map(|addresses| addresses.iter().map(target).collect())
+        Some(addresses.iter().map(target).collect())
     }
 
     /// Moves completed lookups into the cache. Returns whether there were any.
@@ -100,13 +115,18 @@ impl Resolver {
         let mut any = false;
         while let Ok((host, addresses)) = results.try_recv() {
             any = true;
-            let name = self.names.entry(host).or_default();
+            let name = self.names.entry(host.clone()).or_default();
+            name.has_result = true;
             name.is_pending = false;
             name.expires_at =
                 now + if addresses.is_empty() { RETRY_INTERVAL } else { REFRESH_INTERVAL };
             // An empty result may just be a resolver failure, so keep the cached addresses.
-            if !addresses.is_empty() || name.addresses.is_none() {
-                name.addresses = Some(addresses);
+            if !addresses.is_empty() {
+                let mut known = self.known_hosts.lock().unwrap_or_else(PoisonError::into_inner);
+                if !known.contains_key(&host) && known.len() >= NAMES_MAX {
+                    known.pop_first();
+                }
+                known.insert(host, addresses);
             }
         }
         any
@@ -222,6 +242,22 @@ mod tests {
         until(&mut net, 6, "silent", true);
         until(&mut net, 7, "another", true);
         assert!(net.resolving.is_empty());
+    }
+
+    #[test]
+    fn shared_hosts_stay_known_during_dns_outage() {
+        let [mut first, mut second] = [(); 2].map(|()| Net::new().unwrap());
+        first.resolver = Resolver::with_lookup(first.waker(), lookup);
+        second.resolver = Resolver::with_lookup(second.waker(), |_| Vec::new());
+        second.share_known_hosts(&first);
+        let address = "known:7400".parse().unwrap();
+        for mut net in [first, second] {
+            net.resolver.resolve(clock::now(), &address);
+            while !net.resolver.names["known"].has_result {
+                net.poll(Some(Duration::from_millis(10)), &mut Vec::new()).unwrap();
+            }
+            assert_eq!(net.resolver.resolve(clock::now(), &address).unwrap().len(), 1);
+        }
     }
 
     #[test]
