@@ -62,7 +62,12 @@ impl ChunkCache {
         entry.bytes += cost(&bytes);
         entry.bytes -= entry.ranges.insert(offset, bytes).as_ref().map_or(0, cost);
         self.bytes = self.bytes + entry.bytes - before;
-        while self.bytes > self.bytes_max {
+        self.make_room(0);
+    }
+
+    /// Evicts chunks until `bytes` more would fit.
+    pub(super) fn make_room(&mut self, bytes: usize) {
+        while self.bytes + bytes > self.bytes_max {
             let Some((_, oldest)) = self.entries.pop_oldest() else { break };
             self.bytes -= oldest.bytes;
         }

@@ -68,6 +68,9 @@ impl Chunks {
         range: ByteRange,
     ) {
         self.fetches.begin(io, &mut self.loads, call, location, range);
+        // Replies take memory before they are verified and cached, so evict for them now. The limit
+        // keeps a burst of large reads from emptying a small cache.
+        self.cache.make_room(self.fetching_bytes().min(self.prefetch_budget()) as usize);
     }
 
     /// Bytes that reads have requested from nodes and not verified yet.
@@ -402,6 +405,23 @@ mod tests {
         assert_eq!(read(CALL, 1), [NodeId(1)]);
         assert!(read(CallId(8), 1).is_empty(), "both reads share one fetch");
         assert_eq!(read(CallId(9), 2), [NodeId(2)]);
+    }
+
+    #[test]
+    fn prefetches_in_flight_count_toward_cache_size() {
+        const LENGTH: usize = 64 << 10;
+        let mut io = io();
+        let mut chunks = Chunks::new(30 * LENGTH);
+        (0..30).for_each(|n| chunks.cache.insert(ChunkHash([n; 32]), 0, vec![n; LENGTH].into()));
+        for n in 30..40 {
+            let hash = ChunkHash([n; 32]);
+            let holders = vec![NodeId(1)];
+            let location =
+                ChunkLocation { hash, length: LENGTH as u32, upload_id: UPLOAD, holders };
+            chunks.fetch(&mut io, None, &location, ByteRange { offset: 0, length: LENGTH as u64 });
+            let total = chunks.cache.bytes() + chunks.fetching_bytes() as usize;
+            assert!((29 * LENGTH..=30 * LENGTH).contains(&total), "{total} bytes");
+        }
     }
 
     #[test]
