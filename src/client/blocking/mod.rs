@@ -51,8 +51,11 @@ use crate::interface::{Call, Located, Reply};
 pub const NEW_FILE_MODE: u16 = 0o644;
 /// `put` and `get` transfer a stream in pieces of this size, one call each.
 const STREAM_PIECE_BYTES: usize = limits::CHUNK_BYTES_MAX;
-/// Maximum number of pieces in flight per stream.
-const STREAM_PIECES_IN_FLIGHT: usize = 8;
+/// Maximum number of pieces in flight per `get`. Read-ahead fetches further ones.
+const GET_WINDOW_PIECES: usize = 8;
+/// Maximum number of pieces in flight per `put`. A piece takes one round trip to upload and another
+/// to commit, so keeping the uploads busy takes twice their limit.
+const PUT_WINDOW_PIECES: usize = 2 * limits::CLIENT_UPLOAD_BYTES_MAX / STREAM_PIECE_BYTES;
 /// Maximum number of pieces in flight across all concurrent `put`s. [`Core`] rejects writes beyond
 /// `CLIENT_WRITE_BYTES_MAX`; half of that budget is left for other writes.
 const PUT_PIECES_IN_FLIGHT: usize = limits::CLIENT_WRITE_BYTES_MAX / STREAM_PIECE_BYTES / 2;
@@ -548,7 +551,7 @@ impl Client {
                 offset += length as u64;
             }
             let last = length < STREAM_PIECE_BYTES;
-            while in_flight.len() >= STREAM_PIECES_IN_FLIGHT || last {
+            while in_flight.len() >= PUT_WINDOW_PIECES || last {
                 let Some(oldest) = in_flight.pop_front() else { break };
                 oldest.wait().map_err(StreamError::Cluster)?;
             }
@@ -563,7 +566,7 @@ impl Client {
         let mut offset = 0;
         let mut in_flight: VecDeque<Pending> = VecDeque::new();
         loop {
-            while in_flight.len() < STREAM_PIECES_IN_FLIGHT {
+            while in_flight.len() < GET_WINDOW_PIECES {
                 let range = ByteRange { offset, length: STREAM_PIECE_BYTES as u64 };
                 in_flight.push_back(
                     self.submit(Call::Read { ino, range }).map_err(StreamError::Cluster)?,
