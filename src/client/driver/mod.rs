@@ -12,6 +12,7 @@ mod event_loop;
 mod machine;
 mod options;
 mod shared;
+mod standby_thread;
 
 use std::io;
 use std::sync::Arc;
@@ -31,6 +32,7 @@ pub use self::options::{
     LockTime, Options, THREADS_MAX, THREADS_VARIABLE, default_threads, parse_threads,
 };
 use self::shared::{NETWORK_THREAD, Shared};
+use self::standby_thread::StandbyThread;
 
 /// Sends inputs to a running state machine. The machine stops when the last clone is dropped.
 pub struct Handle<I> {
@@ -140,14 +142,15 @@ pub fn spawn_with<M: Machine + Send + 'static>(
     secret: Option<SecretFile>,
     options: Options,
 ) -> io::Result<(Handle<M::Input>, JoinHandle<()>)> {
-    let threads = options.threads.min(THREADS_MAX);
-    if threads > 0 {
-        machine.enable_tasks();
-    }
     let mut nets = vec![Net::new()?];
     nets[NETWORK_THREAD].set_secret(secret);
-    for _ in 0..threads {
-        let mut net = Net::new()?;
+    let thread = StandbyThread::spawn(name.to_string())?;
+    let (worker_nets, worker_threads): (Vec<_>, Vec<_>) =
+        create_workers(options.threads.min(THREADS_MAX)).into_iter().unzip();
+    if !worker_threads.is_empty() {
+        machine.enable_tasks();
+    }
+    for mut net in worker_nets {
         net.share_secret(&nets[NETWORK_THREAD]);
         net.share_known_hosts(&nets[NETWORK_THREAD]);
         nets.push(net);
@@ -156,23 +159,37 @@ pub fn spawn_with<M: Machine + Send + 'static>(
     let (sender, receiver) = bounded(limits::CLIENT_CALLS_MAX);
     let shared = Arc::new(Shared::new(machine, receiver, loops, options.lock_time));
     let mut workers = Vec::new();
-    for index in 1..=threads {
+    for (index, thread) in (NETWORK_THREAD + 1..).zip(worker_threads) {
         let worker = DriverThread { shared: shared.clone(), index };
-        let builder = std::thread::Builder::new().name(format!("dfs-worker-{index}"));
-        workers.push(builder.spawn(move || worker.run())?);
+        workers.push(thread.run(move || worker.run()));
     }
     let network_thread = DriverThread { shared: shared.clone(), index: NETWORK_THREAD };
-    let thread = std::thread::Builder::new().name(name.to_string()).spawn(move || {
+    let thread = thread.run(move || {
         network_thread.run();
         for worker in workers {
             worker.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         }
-    })?;
+    });
     Ok((Handle { sender, runner: WakeOnDrop(shared) }, thread))
 }
 
+/// Creates `count` workers, or none if the process runs out of threads or file descriptors. Keeping
+/// as many as fit would leave nothing for connections or for the application.
+fn create_workers(count: usize) -> Vec<(Net, StandbyThread)> {
+    let mut workers = Vec::new();
+    let created = (1..=count).try_for_each(|index| {
+        workers.push((Net::new()?, StandbyThread::spawn(format!("dfs-worker-{index}"))?));
+        io::Result::Ok(())
+    });
+    if let Err(error) = created {
+        tracing::warn!(%error, count, "cannot start the worker threads; continuing without them");
+        workers.drain(..).for_each(|(_, thread)| thread.cancel());
+    }
+    workers
+}
+
 /// The owner of an event loop. Dropping it stops the state machine, so that callers get an error
-/// instead of hanging if a thread fails, panics or cannot be started.
+/// instead of hanging if a thread fails or panics.
 struct DriverThread<M: Machine + 'static> {
     shared: Arc<Shared<M>>,
     index: usize,

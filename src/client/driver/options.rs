@@ -16,7 +16,8 @@ const DEFAULT_THREADS_MAX: usize = 8;
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Options {
-    /// Number of worker threads, capped at [`THREADS_MAX`].
+    /// Number of worker threads, capped at [`THREADS_MAX`]. If they cannot all be started, the
+    /// driver logs a warning and uses none.
     pub threads: usize,
     /// Accumulates the CPU time under the state machine's lock. Costs two system calls per
     /// acquisition.

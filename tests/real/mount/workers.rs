@@ -7,7 +7,9 @@ use std::process::Command;
 use std::{io, ptr, thread};
 
 use dfs_test_support::http::get;
-use dfs_test_support::{Cluster, Mount, TempDir, command, free_port, random_bytes, require};
+use dfs_test_support::{
+    Cluster, Mount, TempDir, command, free_port, program, random_bytes, require,
+};
 
 fn mount(cluster: &Cluster) -> Mount {
     Mount::with(&["--nodes", &cluster.addresses(), "-o", "threads=3"])
@@ -130,4 +132,16 @@ fn put_and_get_work_with_workers() {
         assert!(dfs.args(arguments).status().unwrap().success());
     }
     assert!(fs::read(temp.path().join("copy")).unwrap() == content);
+}
+
+#[test]
+fn client_runs_without_workers_if_descriptors_are_scarce() {
+    let cluster = Cluster::start(1);
+    let bytes = random_bytes(1, 3 << 20);
+    cluster.dfs_input(&["put", "-", "/file"], &bytes).ok();
+    let mut shell = Command::new("sh");
+    shell.args(["-c", r#"ulimit -n 40 && exec "$0" cat /file"#]).arg(program("dfs"));
+    shell.env("DFS_NODES", cluster.addresses()).env("DFS_THREADS", "32");
+    let output = shell.output().unwrap();
+    assert!(output.stdout == bytes, "{}", String::from_utf8_lossy(&output.stderr));
 }

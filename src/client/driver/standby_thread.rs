@@ -1,0 +1,37 @@
+//! Threads that are created before their work is known, so that a failure to create one can still
+//! change the plan.
+
+use std::io;
+use std::thread::{Builder, JoinHandle};
+
+use crossbeam_channel::{Sender, bounded};
+
+type Work = Box<dyn FnOnce() + Send>;
+
+/// A thread that waits for its work. It exits if this handle is dropped.
+pub(super) struct StandbyThread {
+    sender: Sender<Work>,
+    thread: JoinHandle<()>,
+}
+
+impl StandbyThread {
+    pub fn spawn(name: String) -> io::Result<Self> {
+        let (sender, receiver) = bounded::<Work>(1);
+        let thread = Builder::new().name(name).spawn(move || {
+            if let Ok(work) = receiver.recv() {
+                work();
+            }
+        })?;
+        Ok(StandbyThread { sender, thread })
+    }
+
+    pub fn run(self, work: impl FnOnce() + Send + 'static) -> JoinHandle<()> {
+        self.sender.send(Box::new(work)).expect("the thread waits for its work");
+        self.thread
+    }
+
+    /// Ends the thread and waits for it, so that another one can take its place.
+    pub fn cancel(self) {
+        _ = self.run(|| {}).join();
+    }
+}
