@@ -191,7 +191,7 @@ impl DataPath {
         // Keep the newest delegations, which the application is about to use.
         let old = cluster.policy.speculation.granted.len().saturating_sub(WRITERS_MAX / 8);
         for _ in 0..old.min(4 * limits::ACQUIRED_INODES_MAX) {
-            if cluster.cache.delegations.writers() < WRITERS_MAX - WRITERS_MAX / 8 {
+            if cluster.cache.delegations.write_delegation_count() < WRITERS_MAX - WRITERS_MAX / 8 {
                 return;
             }
             let Some((_, ino)) = cluster.policy.speculation.granted.pop_front() else { return };

@@ -468,7 +468,11 @@ impl DataPath {
         let charge = Journal::charge_of(change);
         if charge > 0 {
             // Each new inode adds a write delegation, and their number is limited.
-            require(!creates || cluster.cache.delegations.writers() < limits::CLIENT_WRITERS_MAX)?;
+            require(
+                !creates
+                    || cluster.cache.delegations.write_delegation_count()
+                        < limits::CLIENT_WRITERS_MAX,
+            )?;
             match self.writeback.reserve(cluster, charge) {
                 ReserveOutcome::Reserved => {}
                 ReserveOutcome::Requested => return Err(WaitReason::Space),
@@ -481,7 +485,7 @@ impl DataPath {
                 return Err(if is_requesting { WaitReason::Space } else { WaitReason::Leader });
             }
         }
-        Ok(cluster.requests.journal.time(time))
+        Ok(cluster.requests.journal.next_timestamp(time))
     }
 
     /// Spends quota credit on a new directory entry for an inode with this many blocks. Credit is

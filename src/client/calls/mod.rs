@@ -218,7 +218,7 @@ impl Calls {
             }
             Call::Write { .. } => self.begin_write(cluster, Submitted { id, token, call }),
             Call::Allocate { .. } | Call::Copy { .. } | Call::Seek { .. } => {
-                let changed = Changed::by(&call);
+                let changed = Changed::of(&call);
                 match RangeWork::new(call) {
                     Ok(work) => {
                         let step = work.next();

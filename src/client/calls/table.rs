@@ -91,7 +91,7 @@ pub(crate) enum Changed {
 }
 
 impl Changed {
-    pub(crate) fn by(call: &Call) -> Changed {
+    pub(crate) fn of(call: &Call) -> Changed {
         match call {
             Call::Op(op) => Changed::by_op(op),
             Call::Write { ino, .. } | Call::Allocate { ino, .. } | Call::Copy { to: ino, .. } => {

@@ -68,7 +68,7 @@ impl Calls {
         then: Resume,
         purpose: WaitPurpose,
     ) {
-        let changed = Changed::by(&call);
+        let changed = Changed::of(&call);
         let work = Work::Deferred(Box::new(call), then);
         self.data.register_change(cluster, Caller::application(id, token), changed, work);
         self.await_files(cluster, id, files, purpose);

@@ -61,7 +61,7 @@ impl Cluster {
         };
         is_known
             && self.level() >= BATCHED_ACQUIRE_SINCE
-            && self.cache.delegations.writers() < WRITERS_MAX
+            && self.cache.delegations.write_delegation_count() < WRITERS_MAX
             && self.may_request(ino, self.is_directory(ino))
     }
 
@@ -110,7 +110,7 @@ impl Cluster {
         self.begin_acquisitions(&wanted);
         let mut next = self.begin_predicted(directory, ino);
         let tokens = self.policy.siblings.on_miss(self.io.now);
-        let mut nearby = Vec::new();
+        let mut sibling_directories = Vec::new();
         // `tokens` is the number of siblings that may be requested. Skip them if many inodes were
         // predicted, because the application is then following the listing order.
         if tokens > 0 && next.len() <= SHORT_PREDICTION_MAX {
@@ -119,13 +119,16 @@ impl Cluster {
             let room = limits::ACQUIRED_INODES_MAX - wanted.len();
             let siblings = self.begin_siblings(directory, ino, tokens.min(room));
             if !siblings.is_empty() && self.policy.directories.contains(directory) {
-                nearby = self.begin_sibling_directories(directory, tokens - siblings.len());
+                sibling_directories =
+                    self.begin_sibling_directories(directory, tokens - siblings.len());
             }
             wanted.extend(siblings);
         }
-        // Request `nearby` and `next` separately from `wanted`, so that the waiting call is not
-        // delayed by recalls of those inodes.
-        for inos in [&wanted[..]].into_iter().chain(nearby.chunks(limits::ACQUIRED_INODES_MAX)) {
+        // Request `sibling_directories` and `next` separately from `wanted`, so that the waiting
+        // call is not delayed by recalls of those inodes.
+        for inos in
+            [&wanted[..]].into_iter().chain(sibling_directories.chunks(limits::ACQUIRED_INODES_MAX))
+        {
             self.cache.delegation_prefetch.requests_in_flight += 1;
             self.send_acquire(inos.to_vec());
         }
@@ -317,7 +320,7 @@ impl Cluster {
     pub(crate) fn return_via_journal(&mut self, ino: InodeId) {
         let now = self.requests.cluster_now(self.now()).unwrap_or_default();
         let step = JournalEntry {
-            at: self.requests.journal.time(now),
+            at: self.requests.journal.next_timestamp(now),
             change: Change::ReturnWrite { ino },
         };
         self.requests.journal.push(self.io.now, step, &[], None);

@@ -67,7 +67,7 @@ pub(crate) struct Page<'a> {
 /// The directory acquisitions in progress.
 #[derive(Debug, Default)]
 pub(crate) struct DirectoryAcquisitions {
-    listed: BTreeMap<InodeId, Acquisition>,
+    in_progress: BTreeMap<InodeId, Acquisition>,
     estimates: Lru<InodeId, Estimate>,
     /// Calls waiting for a delegation request or a listing. Some may have completed since.
     pub(crate) waiting: BTreeSet<CallId>,
@@ -96,7 +96,7 @@ impl DirectoryAcquisitions {
             entries_max = estimate.entries.saturating_mul(ESTIMATE_MARGIN);
         }
         let deadline = now + op_timeout / 2;
-        self.listed
+        self.in_progress
             .insert(directory, Acquisition { entries_max, deadline, ..Acquisition::default() });
     }
 
@@ -116,12 +116,12 @@ impl DirectoryAcquisitions {
 
     /// Whether a listing is in progress that may take seconds.
     pub(crate) fn is_listing_large_directory(&self) -> bool {
-        self.listed.values().any(|listing| listing.entries_max > SMALL_ENTRIES_MAX)
+        self.in_progress.values().any(|listing| listing.entries_max > SMALL_ENTRIES_MAX)
     }
 
     /// Whether the listing of this directory has outgrown the size that is always worth listing.
     pub(crate) fn is_long_listing(&self, directory: InodeId) -> bool {
-        let listing = self.listed.get(&directory);
+        let listing = self.in_progress.get(&directory);
         listing.is_some_and(|listing| listing.contents.len() >= SMALL_ENTRIES_MAX)
     }
 
@@ -141,13 +141,13 @@ impl DirectoryAcquisitions {
     }
 
     pub(crate) fn contains(&self, directory: InodeId) -> bool {
-        self.listed.contains_key(&directory)
+        self.in_progress.contains_key(&directory)
     }
 
     /// Whether an operation with an unresolved name must wait, because the name could refer to a
     /// directory being acquired.
     pub(crate) fn may_block(&self, op: &Op) -> bool {
-        may_affect_any_directory(op) && !self.listed.is_empty()
+        may_affect_any_directory(op) && !self.in_progress.is_empty()
     }
 
     /// Adds a call whose operation has to wait.
@@ -169,8 +169,8 @@ impl DirectoryAcquisitions {
         page: &Page,
         bytes_max: usize,
     ) -> Listing {
-        let bytes: usize = self.listed.values().map(|listing| listing.contents.bytes()).sum();
-        let Some(listing) = self.listed.get_mut(&directory) else { return Listing::TooLong };
+        let bytes: usize = self.in_progress.values().map(|listing| listing.contents.bytes()).sum();
+        let Some(listing) = self.in_progress.get_mut(&directory) else { return Listing::TooLong };
         listing.contents.extend(page.entries);
         // Replace the names with their hashes once this listing uses a quarter of the memory limit,
         // to leave room for the session's other directories.
@@ -199,7 +199,7 @@ impl DirectoryAcquisitions {
     /// Called when the acquisition of a directory or file has finished. Returns the calls to retry,
     /// some of which may have to wait again.
     pub(crate) fn end(&mut self, directory: InodeId) -> BTreeSet<CallId> {
-        self.listed.remove(&directory);
+        self.in_progress.remove(&directory);
         self.awaits_all = false;
         std::mem::take(&mut self.waiting)
     }

@@ -430,7 +430,7 @@ impl MetadataCache {
     /// that it changes. Queries about them bypass the cache until the operation completes.
     pub(crate) fn begin_change(&mut self, now: Time, op: &Op) -> WriteSet {
         let write_set =
-            WriteSet::by(op, |directory, name| match self.entry(now, directory, name) {
+            WriteSet::of(op, |directory, name| match self.entry(now, directory, name) {
                 Entry::Present(ino) => Some(ino),
                 _ => None,
             });

@@ -100,7 +100,7 @@ pub(crate) struct DelegationTable {
     /// returned differently.
     inodes_max: usize,
     /// Number of inodes with `WRITE`.
-    writers: usize,
+    write_delegation_count: usize,
     /// Write delegation states, for inodes that are not in the default state.
     writes: BTreeMap<InodeId, WriteState>,
     /// Inodes that this session has deleted. The leader never recalls their delegations.
@@ -232,7 +232,7 @@ impl DelegationTable {
 
     fn add_write(&mut self, ino: InodeId) -> &mut InodeDelegations {
         let held = self.held.use_or_insert(ino, InodeDelegations::default);
-        self.writers += usize::from(!held.rights.contains(Delegation::WRITE));
+        self.write_delegation_count += usize::from(!held.rights.contains(Delegation::WRITE));
         held.rights = held.rights.with(Delegation::WRITE);
         held
     }
@@ -262,8 +262,8 @@ impl DelegationTable {
     }
 
     /// Number of inodes on which the session has `WRITE`.
-    pub(crate) fn writers(&self) -> usize {
-        self.writers
+    pub(crate) fn write_delegation_count(&self) -> usize {
+        self.write_delegation_count
     }
 
     /// Whether the inode's delegations are being returned, in which case new grants are ignored.
@@ -289,7 +289,7 @@ impl DelegationTable {
         let Some(held) = self.held.get_mut(&ino) else { return Delegation::NONE };
         let lost = held.rights.without(keep);
         held.rights = held.rights.without(lost);
-        self.writers -= usize::from(lost.contains(Delegation::WRITE));
+        self.write_delegation_count -= usize::from(lost.contains(Delegation::WRITE));
         held.is_acquired &= held.rights.contains(Delegation::WRITE);
         if !held.rights.intersects(CONTENT) {
             held.attributes = None;
@@ -329,7 +329,8 @@ impl DelegationTable {
     /// limit again. It picks none while many returns are in progress, to avoid flooding the kernel
     /// with invalidations.
     pub(crate) fn surplus(&self, count: usize) -> Vec<(InodeId, Delegation)> {
-        let excess = (self.held.len() - self.writers).saturating_sub(self.inodes_max);
+        let excess =
+            (self.held.len() - self.write_delegation_count).saturating_sub(self.inodes_max);
         if excess == 0 || self.returning.len() + count > limits::INVALIDATIONS_IN_FLIGHT_MAX {
             return Vec::new();
         }
@@ -376,12 +377,12 @@ impl DelegationTable {
     /// If some of the oldest files are busy, the result is shorter. Newer inodes are not picked in
     /// their place, because a newly delegated directory may not be in `directories` yet and would
     /// be mistaken for a file.
-    pub(crate) fn idle_writers(
+    pub(crate) fn idle_write_delegations(
         &self,
         directories: &DelegatedDirectories,
         busy: impl Fn(InodeId) -> bool,
     ) -> Vec<InodeId> {
-        let files = self.writers.saturating_sub(directories.len());
+        let files = self.write_delegation_count.saturating_sub(directories.len());
         let surplus = files.saturating_sub(limits::IDLE_WRITERS_MAX);
         let writers =
             self.held.oldest_first().filter(|(_, held)| held.rights.contains(Delegation::WRITE));
@@ -619,8 +620,11 @@ mod tests {
         let newest = InodeId(limits::IDLE_WRITERS_MAX as u64 + 20);
         (1..=newest.0).for_each(|n| table.grant_write(InodeId(n)));
         (1..=10).for_each(|n| directories.add_empty(InodeId(n), InodeId(0)));
-        assert_eq!(table.idle_writers(&directories, |ino| ino.0 > 12), [InodeId(11), InodeId(12)]);
-        assert_eq!(table.idle_writers(&directories, |_| false).len(), 10);
-        assert!(table.idle_writers(&directories, |ino| ino != newest).is_empty());
+        assert_eq!(
+            table.idle_write_delegations(&directories, |ino| ino.0 > 12),
+            [InodeId(11), InodeId(12)]
+        );
+        assert_eq!(table.idle_write_delegations(&directories, |_| false).len(), 10);
+        assert!(table.idle_write_delegations(&directories, |ino| ino != newest).is_empty());
     }
 }

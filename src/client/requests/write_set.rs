@@ -16,7 +16,7 @@ pub(crate) struct WriteSet {
 impl WriteSet {
     /// Computes the write set of `op`. `child` resolves a name if the client knows its inode for
     /// certain.
-    pub(crate) fn by(
+    pub(crate) fn of(
         op: &Op,
         mut child: impl FnMut(InodeId, &Name) -> Option<InodeId>,
     ) -> WriteSet {

@@ -356,7 +356,7 @@ fn idle_delegations_are_returned_in_batches() {
     (0..files).for_each(|n| delegations.grant_write(InodeId(10_000 + n)));
     let before = world.count(is_operation);
     world.run_for(2 * limits::SESSION_RENEW_INTERVAL);
-    let left = world.core.cluster.cache.delegations.writers();
+    let left = world.core.cluster.cache.delegations.write_delegation_count();
     assert_eq!(left, limits::IDLE_WRITERS_MAX);
     assert!(world.count(is_operation) - before < 10);
 }
@@ -438,7 +438,8 @@ fn create_goes_to_leader_at_write_delegation_limit() {
         // This reserves space and inode numbers.
         world.create_delegated(directory, "first", NewKind::File);
         let delegations = &mut world.core.cluster.cache.delegations;
-        for number in delegations.writers()..limits::CLIENT_WRITERS_MAX - 1 + excess {
+        for number in delegations.write_delegation_count()..limits::CLIENT_WRITERS_MAX - 1 + excess
+        {
             delegations.grant_write(InodeId((1 << 50) + number as u64));
         }
         let create =

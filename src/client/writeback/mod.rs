@@ -214,7 +214,7 @@ impl Writeback {
             ReserveOutcome::Refused => return Admission::WriteThrough,
         }
         // File times never go backward, even if another clock stamped the last change.
-        let written = cluster.requests.journal.time(written).max(attributes.ctime);
+        let written = cluster.requests.journal.next_timestamp(written).max(attributes.ctime);
         let bytes = std::mem::take(bytes);
         self.dirty.write(now, ino, offset, bytes, written, kill_privileges);
         self.dirty.overlay(&mut attributes);
@@ -779,7 +779,7 @@ impl Writeback {
             cluster.reserve(request);
         }
         let cache = &cluster.cache;
-        cache.delegations.idle_writers(&cache.delegated_dirs, |ino| {
+        cache.delegations.idle_write_delegations(&cache.delegated_dirs, |ino| {
             self.dirty.is_dirty(ino)
                 || has_locks(ino)
                 || cluster.write_state(ino).is_returning

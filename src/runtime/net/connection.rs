@@ -94,7 +94,7 @@ pub struct Connection {
     /// The negotiated protocol level; `Level::FIRST` during the handshake.
     level: Level,
     /// Whether the peer identified itself as a client.
-    pub client: bool,
+    pub is_client: bool,
     /// Last accounted size of this client's send queue; 0 for a node.
     pub reply_bytes: usize,
     /// Last accounted size of this client's partially received frame; 0 for a node.
@@ -141,7 +141,7 @@ impl Connection {
             phase,
             lane,
             level: Level::FIRST,
-            client: false,
+            is_client: false,
             reply_bytes: 0,
             partial_bytes: 0,
             frame_since: now,
@@ -174,7 +174,7 @@ impl Connection {
     /// clients' combined send queues exceed their limit.
     pub fn queue_bytes_max(&self, congested: bool) -> usize {
         match self.lane {
-            _ if !self.client => limits::SEND_QUEUE_BYTES_MAX,
+            _ if !self.is_client => limits::SEND_QUEUE_BYTES_MAX,
             Lane::Bulk if !congested => limits::CLIENT_CHUNKS_BYTES_MAX,
             _ => limits::CLIENT_ANSWERS_BYTES_MAX,
         }
@@ -182,13 +182,13 @@ impl Connection {
 
     /// Updates `reply_bytes`, and the sum over all clients.
     pub fn update_reply_bytes(&mut self, sum: &mut usize) {
-        let reply_bytes = if self.client { self.sender.queued_bytes() } else { 0 };
+        let reply_bytes = if self.is_client { self.sender.queued_bytes() } else { 0 };
         *sum = *sum - std::mem::replace(&mut self.reply_bytes, reply_bytes) + reply_bytes;
     }
 
     /// Updates `partial_bytes`, and the sum over all clients.
     pub fn update_partial_bytes(&mut self, sum: &mut usize) {
-        let partial_bytes = if self.client { self.receiver.partial_bytes() } else { 0 };
+        let partial_bytes = if self.is_client { self.receiver.partial_bytes() } else { 0 };
         *sum = *sum - std::mem::replace(&mut self.partial_bytes, partial_bytes) + partial_bytes;
     }
 
@@ -196,7 +196,7 @@ impl Connection {
     /// other connections are ready. This limits small frames such as requests, but not chunk data.
     /// An unauthenticated peer is treated as a client.
     pub fn scratch_bytes_max(&self, waiting: usize) -> usize {
-        if self.is_up() && !self.client {
+        if self.is_up() && !self.is_client {
             return usize::MAX;
         }
         let share = limits::CLIENTS_TURN_BYTES_MAX / (waiting + 1);
@@ -205,7 +205,7 @@ impl Connection {
 
     /// Maximum bytes read per event loop iteration.
     pub fn read_bytes_max(&self) -> usize {
-        if self.client && self.lane == Lane::Control {
+        if self.is_client && self.lane == Lane::Control {
             limits::CLIENT_TURN_BYTES_MAX
         } else {
             limits::CONNECTION_TURN_BYTES_MAX
@@ -430,7 +430,7 @@ impl Connection {
     ) -> Result<(), Fault> {
         // Clients only send requests. Reject anything else before decoding it, because some
         // responses expand to many times their encoded size.
-        if self.client && !codec::is_request(frame.body()) {
+        if self.is_client && !codec::is_request(frame.body()) {
             return Err(Status::Malformed.into());
         }
         let body = self.level.on_link(|| codec::decode_body(frame.body(), self.lane))?;
@@ -465,7 +465,7 @@ impl Connection {
         match (frame.header.kind, context.secret) {
             (FrameKind::Hello, None) => {
                 let dialer = decode_hello(frame, |hello| hello.expect.map_or(0, |node| node.0))?;
-                self.client = dialer.kind == ProcessKind::Client;
+                self.is_client = dialer.kind == ProcessKind::Client;
                 let answer = handshake::answer(identity, dialer.lane);
                 self.sender.push_hello(&answer, dialer.sender)?;
                 handshake::check_dialler(identity, &dialer).map_err(Fault::Refused)?;
@@ -481,7 +481,7 @@ impl Connection {
                     Err(status) => return Err(self.refuse(status)),
                 };
                 let dialer: Hello = codec::decode(&payload, HELLO_BODY_BYTES_MAX)?;
-                self.client = dialer.kind == ProcessKind::Client;
+                self.is_client = dialer.kind == ProcessKind::Client;
                 let answer = handshake::answer(identity, dialer.lane);
                 let payload = codec::encode(&answer, HELLO_BODY_BYTES_MAX)?;
                 let (message, keys) = handshake.answer(&payload)?;
@@ -571,7 +571,7 @@ impl Connection {
         };
         self.lane = local.lane;
         self.level = handshake::link_level(&local, &peer);
-        self.client = peer.kind == ProcessKind::Client;
+        self.is_client = peer.kind == ProcessKind::Client;
         self.since = context.now;
         context.events.push(LinkEvent::Up { link: self.link, peer });
     }
@@ -616,7 +616,7 @@ impl Connection {
             deadline = deadline.min(self.read_progress + limits::FRAME_TIMEOUT);
         }
         if self.is_up() && self.sender.queued_bytes() > 0 {
-            let use_short_timeout = congested && self.client;
+            let use_short_timeout = congested && self.is_client;
             deadline = deadline.min(self.write_progress + stall_timeout(use_short_timeout));
         }
         if now >= deadline { Err(Status::TimedOut) } else { Ok(deadline) }

@@ -585,7 +585,7 @@ impl Net {
             Fault::Refused(reason) => (reason, None),
         };
         if fault == Fault::Refused(Status::WrongNode)
-            && !connection.client
+            && !connection.is_client
             && let Ok(peer) = connection.peer.parse::<SocketAddr>()
         {
             self.stale_dialer = Some(peer.ip().to_string());

@@ -233,7 +233,7 @@ mod tests {
         let stream = Stream::Unix(stream);
         let phase = Phase::Up { outgoing: NAMES, incoming: NAMES };
         let mut connection = Connection::new(LinkId(1), String::new(), stream, phase, net.now);
-        connection.client = client;
+        connection.is_client = client;
         connection.lane = lane;
         connection.readable = true;
         net.connections.insert(token, connection);

@@ -256,7 +256,7 @@ impl Journal {
 
     /// Returns a strictly increasing timestamp, normally `now`, for a new entry or buffered write.
     /// Both `make` and the kernel detect changes by file times.
-    pub(crate) fn time(&mut self, now: Timestamp) -> Timestamp {
+    pub(crate) fn next_timestamp(&mut self, now: Timestamp) -> Timestamp {
         let next = self.clock.after(Duration::from_nanos(1));
         self.clock = if next > now.after(CLOCK_LEAD_MAX) { now } else { next.max(now) };
         self.clock
@@ -513,7 +513,7 @@ impl Journal {
             return None;
         }
         let write_set =
-            write_set.map_or_else(|| Cow::Owned(WriteSet::by(op, |_, _| None)), Cow::Borrowed);
+            write_set.map_or_else(|| Cow::Owned(WriteSet::of(op, |_, _| None)), Cow::Borrowed);
         // Returning a delegation exposes the inode to other sessions, which must then also see
         // every earlier change of this session.
         if footprint.has_tree || write_set.has_unknown_inode || matches!(op, Op::ReturnWrite { .. })

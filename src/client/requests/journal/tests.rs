@@ -34,8 +34,8 @@ fn timestamps_follow_clock_that_was_set_back() {
     let at = |seconds| Timestamp { seconds, nanos: 0 };
     let mut journal = Journal::new();
     journal.note_time(at(3600));
-    assert_eq!(journal.time(at(3595)), at(3600).after(Duration::from_nanos(1)));
-    assert_eq!(journal.time(at(7)), at(7));
+    assert_eq!(journal.next_timestamp(at(3595)), at(3600).after(Duration::from_nanos(1)));
+    assert_eq!(journal.next_timestamp(at(7)), at(7));
 }
 
 #[test]
