@@ -61,7 +61,7 @@ pub enum Call {
     /// space with [`crate::Core::free_mapped`] just before writing the mapped data.
     ///
     /// Fails with `NoSpace` if too little is free. A retry may succeed, because other sessions
-    /// release their excess reservations within [`crate::limits::RESERVE_PAUSE`].
+    /// release their excess reservations within [`dfs_proto::limits::RESERVE_PAUSE`].
     ReserveMapped { bytes: u64 },
     /// lseek(2) with `SEEK_DATA` or `SEEK_HOLE`. Returns the resulting offset in
     /// `QueryReply::Sought`, whose `found` field is always true.

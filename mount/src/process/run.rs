@@ -1,7 +1,7 @@
 //! The lifecycle of the mount process: parse the arguments, connect to the cluster, mount, print
 //! the `ready` line, serve until a signal or unmount, and shut down.
 //!
-//! After startup, every exit path goes through [`MountProcess::shut_down`], which unmounts, flushes
+//! After startup, every exit path goes through `MountProcess::shut_down`, which unmounts, flushes
 //! and closes the session. The flush times out only if it makes no progress.
 #![allow(clippy::disallowed_methods)] // Driver code may use the system clock.
 

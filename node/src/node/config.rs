@@ -103,7 +103,7 @@ pub struct NodeConfig {
     pub level: Level,
     /// How long the leader waits after the last membership change before it raises the cluster's
     /// protocol level. Nodes of several releases may be starting together, and the older ones
-    /// cannot join after the raise. Once a node has left, the delay is always [`RAISE_AFTER`],
+    /// cannot join after the raise. Once a node has left, the delay is always `RAISE_AFTER`,
     /// because a node of an older release may be restarting. In a new cluster, the wait ends when
     /// the first client connects.
     pub raise_after: Duration,

@@ -1,7 +1,7 @@
 //! A minimal HTTP server for metrics and the status page that runs inside the main event loop.
 //!
 //! It is polled through [`HttpServer::turn`] and registers no readiness events. Each poll makes a
-//! bounded number of non-blocking system calls, and polls are at least [`POLL_INTERVAL`] apart.
+//! bounded number of non-blocking system calls, and polls are at least `POLL_INTERVAL` apart.
 //! Slow or malicious clients can therefore cost the event loop only a few microseconds.
 
 use std::borrow::Cow;
@@ -127,7 +127,7 @@ impl HttpServer {
         if self.connections.is_empty() { Duration::MAX } else { self.poll_at.since(now) }
     }
 
-    /// Polls all connections if a poll is due. Calls `handler` for at most [`RESPONSES_PER_POLL`]
+    /// Polls all connections if a poll is due. Calls `handler` for at most `RESPONSES_PER_POLL`
     /// requests; the rest wait.
     pub fn turn(&mut self, now: Time, mut handler: impl FnMut(&HttpRequest) -> HttpResponse) {
         if now < self.poll_at {
