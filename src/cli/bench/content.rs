@@ -71,8 +71,8 @@ mod tests {
         let mut pages = Pages::new(2 * PAGE, 7);
         let bytes = pages.stamped(3).to_vec();
         assert!(verify(&bytes, 7, 3).is_ok());
-        assert!(verify(&bytes, 8, 3).is_err(), "wrong file");
-        assert!(verify(&bytes, 7, 4).is_err(), "wrong offset");
-        assert!(verify(&bytes[..PAGE + 1], 7, 3).is_err(), "truncated");
+        assert!(verify(&bytes, 8, 3).is_err(), "another file's pages must fail");
+        assert!(verify(&bytes, 7, 4).is_err(), "misplaced pages must fail");
+        assert!(verify(&bytes[..PAGE + 1], 7, 3).is_err(), "a partial page must fail");
     }
 }

@@ -25,8 +25,8 @@ pub fn clone(run: &mut Run) -> io::Result<()> {
 }
 
 fn clone_into(mut git: Command, repository: &Path, into: &Path) -> io::Result<()> {
-    // Pass `--no-hardlinks`. Otherwise some file systems would skip copying the history and others
-    // would not.
+    // Without `--no-hardlinks`, git would hard-link the history on some file systems and copy it on
+    // others, which would skew the comparison.
     git.args(["clone", "--quiet", "--no-hardlinks", "--branch", "main"]);
     wait_for_success(git.arg(repository).arg(into).spawn()?)
 }
@@ -111,7 +111,7 @@ fn fixture_repository(run: &Run) -> io::Result<PathBuf> {
         let mut git = git(&run.fixtures);
         git.arg("-C").arg(&repository).args(["fast-import", "--quiet"]).stdin(Stdio::piped());
         let mut importer = git.spawn()?;
-        let mut stream = importer.stdin.take().expect("piped");
+        let mut stream = importer.stdin.take().expect("stdin is piped");
         stream.write_all(&history(run.plan))?;
         drop(stream);
         wait_for_success(importer)?;

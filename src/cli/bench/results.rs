@@ -92,7 +92,7 @@ impl WorkloadResult {
         seconds / amount * scale
     }
 
-    /// Speed of the first directory relative to this one. The ratio is taken within each round,
+    /// Speed of the first directory relative to `target`. The ratio is taken within each round,
     /// which cancels out most drift in the machine's speed.
     pub fn ratio(&self, target: usize) -> Summary {
         let speed = |sample: &Sample| self.amount(sample) / sample.seconds;
@@ -190,7 +190,7 @@ mod tests {
         assert_eq!(result.cpu(0), 500.0);
         let result =
             WorkloadResult { workload: workloads::find("read").expect("known workload"), ..result };
-        assert!((result.speed(0).median - 524.288).abs() < 1e-9, "MB/s");
-        assert!((result.cpu(0) - 0.5 / 1.048576).abs() < 1e-9, "s/GB");
+        assert!((result.speed(0).median - 524.288).abs() < 1e-9, "speed must be in MB/s");
+        assert!((result.cpu(0) - 0.5 / 1.048576).abs() < 1e-9, "CPU time must be in s/GB");
     }
 }

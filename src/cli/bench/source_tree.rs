@@ -98,7 +98,7 @@ mod tests {
     fn parents_come_first() {
         let tree = SourceTree::new(300);
         for (index, directory) in tree.directories.iter().enumerate().skip(1) {
-            let parent = directory.parent().expect("below the root");
+            let parent = directory.parent().expect("a subdirectory has a parent");
             assert!(tree.directories[..index].iter().any(|earlier| earlier == parent));
         }
     }

@@ -250,9 +250,9 @@ pub mod tests {
         assert!(
             reason(|report| report.members[2].member.state = MemberState::Leaving)
                 .contains("2 of 3 voters"),
-            "the third may leave at any moment"
+            "a draining voter must not count toward the quorum"
         );
-        // The second node was the only voter, and the change to three is not complete.
+        // Joint consensus: node 2 is the only voter in the old set, and the new set has three.
         let changing = |report: &mut StatusReport| {
             report.recovery.voter_sets.push(vec![NodeId(2)]);
         };
@@ -261,7 +261,7 @@ pub mod tests {
         let lost = |report: &mut StatusReport| {
             (report.repair.weak_chunks, report.repair.lost_chunks) = (7, 7);
         };
-        assert!(reason(lost).contains("`dfs fsck`"), "repair cannot help");
+        assert!(reason(lost).contains("`dfs fsck`"), "lost chunks need fsck, not repair");
         assert!(reason(|report| report.repair.known = false).contains("still scanning"));
         assert!(reason(|report| report.replicas = 1).contains("only replica"));
         // A node that has neither chunks nor a vote is never needed.
@@ -282,10 +282,10 @@ pub mod tests {
                 unconfirmed_member(&report, &report.members[1], Duration::from_millis(waited));
             other.map(|other| other.member.id)
         };
-        assert_eq!(silent(Some(150), 0), Some(NodeId(1)), "no heartbeat can be fresh yet");
+        assert_eq!(silent(Some(150), 0), Some(NodeId(1)), "every heartbeat predates the command");
         assert_eq!(silent(Some(150), 100), Some(NodeId(3)));
         assert_eq!(silent(Some(50), 100), None);
-        assert_eq!(silent(None, 5000), Some(NodeId(3)), "no contact with a new leader yet");
+        assert_eq!(silent(None, 5000), Some(NodeId(3)), "the leader never heard from node 3");
     }
 
     #[test]

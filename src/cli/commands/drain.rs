@@ -118,9 +118,9 @@ fn still_draining<'a>(
         return Ok(member_report);
     }
     let dead_holder = member_report.filter(|node| node.recorded_chunks > 0);
-    // The node is dead or gone. Fail if chunks were lost during the drain. Also fail for chunks
-    // lost earlier if this node may have held them: repair has fixed everything that it can (only
-    // lost chunks remain under-replicated), yet chunks are still recorded on the node.
+    // The node is dead or gone. Fail if chunks were lost during the drain. Also fail if this node
+    // may have held chunks that were lost before the drain. Assume so if repair has nothing left to
+    // copy and chunks are still recorded on the node.
     let is_repaired = report.repair.weak_chunks <= lost;
     if lost > lost_before || lost > 0 && is_repaired && dead_holder.is_some() {
         return Err(Failure::new(format!(

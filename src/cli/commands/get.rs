@@ -37,7 +37,8 @@ pub fn run(store: &Store, path: &TreePath, dst: &Path) -> Result<(), Failure> {
     } else {
         store.fetch(path, &mut sparse::Writer::new(file), &display_path)?;
     }
-    // Only the owner can set times, but a user may overwrite another's file in place.
+    // Setting the mtime is not always possible. For example, we may have overwritten another user's
+    // file in place, and only its owner can set its times.
     if let Err(error) = set_mtime(file, source.mtime)
         && !matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::Unsupported)
     {

@@ -86,7 +86,8 @@ fn list_directory(
     let mut entries = store.entries(item.snapshots)?;
     entries.sort_by_key(|entry| entry.attributes.ctime);
     let mut rows = Vec::new();
-    // Each row builds on the previous one, so start over if a snapshot was removed meanwhile.
+    // Each snapshot is measured relative to the previous one, so start over if any was removed
+    // meanwhile.
     for _ in 0..ATTEMPTS_MAX {
         rows = measure(store.client(), item, &entries, now)?;
         let left = store.entries(item.snapshots)?;

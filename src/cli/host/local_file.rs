@@ -186,7 +186,7 @@ mod tests {
         symlink(&secret, &target).unwrap();
         let error = LocalFile::replacing(&existing, &target).map(drop).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::PermissionDenied);
-        assert_eq!(fs::read_dir(&directory).unwrap().count(), 2, "no temporary file was created");
+        assert_eq!(fs::read_dir(&directory).unwrap().count(), 2, "no temporary file may be left");
     }
 
     #[test]

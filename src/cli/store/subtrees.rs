@@ -45,7 +45,7 @@ pub fn explain(what: String, status: Status) -> Failure {
         Status::NotPermitted => Failure::new(format!(
             "{what}: {status}; you must own the directory and all its contents"
         )),
-        // Resolving the path can also fail with this status.
+        // `Loop` can come from the subtree's depth or from path resolution, so mention both.
         Status::Loop => {
             Failure::new(format!("{what}: directories are nested too deeply, or {status}"))
         }

@@ -18,7 +18,7 @@ use crate::jobs::Job;
 /// Delivers the result of a call to its caller.
 type ReplySender = Sender<Result<Reply, Status>>;
 
-/// A semaphore permit for one `put` piece in flight, released on drop.
+/// A semaphore permit for one in-flight write of a `put`, released on drop.
 pub(super) struct Permit(pub(super) Receiver<()>);
 
 impl Drop for Permit {
@@ -113,8 +113,8 @@ impl ClientMachine {
             Event::WrongCluster => Err(Status::WrongCluster),
             Event::Stopping => Err(Status::ShuttingDown),
             Event::Refused(reason) => {
-                // The state machine keeps retrying, but callers should not block until the secret
-                // is fixed.
+                // The nodes refuse this client, for example because of a wrong secret. The state
+                // machine keeps retrying, but fail the waiting calls instead of blocking them.
                 self.fail_waiting(reason);
                 Err(reason)
             }

@@ -54,7 +54,8 @@ const STREAM_PIECE_BYTES: usize = limits::CHUNK_BYTES_MAX;
 /// Maximum number of pieces in flight per `get`. Read-ahead fetches further ones.
 const GET_WINDOW_PIECES: usize = 8;
 /// Maximum number of pieces in flight per `put`. A piece takes one round trip to upload and another
-/// to commit, so keeping the uploads busy takes twice their limit.
+/// to commit, so only half of the window is uploading at a time. The window is therefore twice the
+/// client's upload limit.
 const PUT_WINDOW_PIECES: usize = 2 * limits::CLIENT_UPLOAD_BYTES_MAX / STREAM_PIECE_BYTES;
 /// Maximum number of pieces in flight across all concurrent `put`s. [`Core`] rejects writes beyond
 /// `CLIENT_WRITE_BYTES_MAX`; half of that budget is left for other writes.
@@ -426,7 +427,7 @@ impl Client {
     /// Waits until this client's writes, and all writes that other clients have buffered so far,
     /// are replicated and committed.
     pub fn sync(&self) -> Result<(), Error> {
-        // The leader runs the remaining stages without further requests.
+        // A sync has several stages. The client requests the first, and the leader runs the rest.
         let done = self.call(Call::Flush).and_then(|_| self.query(Query::Sync(SyncStage::Begin)));
         done.map(drop).map_err(failure("sync"))
     }

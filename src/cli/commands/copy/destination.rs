@@ -81,8 +81,8 @@ impl Origin {
         attribute(directory, MARKER_XATTR).is_some_and(|marker| marker == self.marker)
     }
 
-    /// Whether the local directory is a copy of the same path from a lost cluster, meaning one that
-    /// shares a node address with the current cluster but has a different ID.
+    /// Whether the local directory is a copy of the same path from a cluster that the current one
+    /// has replaced. Assumes so if the two clusters share a node address but have different IDs.
     pub fn is_lost_source_of(&self, directory: &Path) -> bool {
         let path =
             |marker: &[u8]| marker.splitn(2, |&byte| byte == b' ').nth(1).map(<[u8]>::to_vec);
@@ -153,10 +153,10 @@ mod tests {
     #[test]
     fn repeated_command_updates_its_copy() {
         let source_marker = Some(&b"host /a/src"[..]);
-        assert!(copies_into(source_marker, None), "like cp -r");
-        assert!(!copies_into(source_marker, source_marker), "the same command again");
+        assert!(copies_into(source_marker, None), "must copy into an unmarked directory");
+        assert!(!copies_into(source_marker, source_marker), "must update an earlier copy in place");
         assert!(copies_into(source_marker, Some(b"host /b/src")));
-        assert!(copies_into(None, None) && copies_into(None, source_marker), "a file");
+        assert!(copies_into(None, None) && copies_into(None, source_marker), "a file has no marker, so it is always copied into the directory");
     }
 
     #[test]

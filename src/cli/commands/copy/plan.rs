@@ -91,7 +91,8 @@ impl HardLinks {
     /// Changes the [`action`] for a non-directory to `Overwrite` if reusing the existing inode
     /// would break the one-to-one pairing.
     pub fn adjust(&mut self, action: Action, source: Inode, existing: Option<Inode>) -> Action {
-        // Type changes run last and may be skipped, so pair this inode by its other hard links.
+        // Type changes run last and may be skipped, so do not record a pairing for this name. The
+        // source's other hard links determine its destination inode.
         if action == Action::ChangeType {
             return action;
         }
@@ -163,9 +164,9 @@ mod tests {
         assert_eq!(links.adjust(Action::Create, inode(3), None), Action::Create);
         let mut keep = |source, old| links.adjust(Action::Keep, inode(source), Some(inode(old)));
         assert_eq!([keep(1, 10), keep(1, 10)], [Action::Keep; 2]);
-        assert_eq!(keep(1, 11), Action::Overwrite, "joined in the source");
-        assert_eq!(keep(2, 10), Action::Overwrite, "split in the source");
-        assert_eq!(keep(3, 12), Action::Overwrite, "another name is being copied");
+        assert_eq!(keep(1, 11), Action::Overwrite, "source 1 is already paired with inode 10");
+        assert_eq!(keep(2, 10), Action::Overwrite, "inode 10 is already paired with source 1");
+        assert_eq!(keep(3, 12), Action::Overwrite, "source 3 is already getting a new inode");
     }
 
     #[test]

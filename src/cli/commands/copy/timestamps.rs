@@ -30,7 +30,8 @@ impl Timestamps {
         let probe = || {
             let directory = local.parent().unwrap_or(local);
             match File::options().write(true).custom_flags(libc::O_TMPFILE).open(directory) {
-                // A named file changes the directory's mtime, which a dry run must not do.
+                // If `O_TMPFILE` fails, probe with a named file. A dry run must not do so, because
+                // that changes the directory's mtime.
                 Err(_) if !self.dry_run => Precision::of(&TempFile::create(local)?.file),
                 unnamed => Precision::of(&unnamed?),
             }
@@ -60,7 +61,8 @@ impl Precision {
 
     /// `store` sets a time and reads it back.
     fn measure(store: impl Fn(Timestamp) -> io::Result<i128>) -> io::Result<Self> {
-        // One nanosecond short of an even second, so rounding down loses almost a full step.
+        // This time is 1 ns before a multiple of 2 s, the coarsest granularity. A file system
+        // therefore rounds it down by its granularity minus 1 ns.
         let odd = Timestamp { seconds: 1_000_000_001, nanos: 999_999_999 };
         let limit = |seconds| store(Timestamp { seconds, nanos: 0 });
         Ok(Precision {

@@ -80,8 +80,8 @@ impl Binaries {
         // `try` detects `noexec` file systems.
         let enter = "cd -P \"$t\" && [ \"$(pwd -P)\" = \"$t\" ] && [ -O . ] || continue";
         let each_base = format!("for d in {bases} $HOME; do b=$(cd -P $d && pwd -P) || continue");
-        // A state directory named after another host still belongs to this host if its record has
-        // our `Record::host_id` (`$m`). This happens when the host is renamed.
+        // A state directory's name includes the host name, which can change. So recognize our
+        // directory by the host ID (`$m`, see `Record::host_id`) in its `job` file.
         let is_ours = match purpose {
             Purpose::Up => "grep -qF \"$m\" job",
             Purpose::Down => "[ \"$t\" = $b/$n ] || grep -qF \"$m\" job",
@@ -112,8 +112,9 @@ impl Binaries {
         let local_path = local_path.unwrap_or_default();
         let checksum = &self.checksum;
         let bytes = self.archive_bytes();
-        // The first `echo` terminates any partial line from the login shell. `serve` retries
-        // `rmdir`, because on NFS the directory cannot be removed while the helper runs from it.
+        // The first `echo` terminates any partial line from the login shell. `serve` runs `rmdir`
+        // after the helper exits, because on NFS the helper cannot remove the directory that holds
+        // its own binary.
         format!(
             "echo; u=$(id -u); n=dfs-job-$u-$(uname -n)-{job_id}; s=; seen=; {find}; \
             {exit_if_clean} [ $s ] || {create}; cd /; \

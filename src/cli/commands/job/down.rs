@@ -156,8 +156,9 @@ fn stop(job: &Job, recorded: &[Host]) -> Result<(), Failure> {
             Err(message) => failures.push((name, message)),
         }
     }
-    // `--hosts` may name the recorded hosts differently. If we found the job's record on all of
-    // them and on this machine, ignore connection failures under the unlisted names.
+    // `--hosts` may name the recorded hosts differently. If every recorded host and this machine
+    // reported the job's record, all hosts were reached under some name. In that case, ignore
+    // connection failures for names that are not in `--hosts`.
     let found = sessions.iter().filter(|(_, session)| session.greeting.has_record).count();
     if found > recorded.len() {
         failures.retain(|(name, _)| !unlisted.clone().any(|host| host.to_string() == *name));

@@ -249,7 +249,7 @@ impl Helper {
     /// Waits for the node's `ready` line. Returns `None` if the node exits first.
     fn await_ready_line(&self, node: &mut Child) -> Result<Option<String>, String> {
         let (sender, line) = mpsc::channel();
-        let output = node.stdout.take().expect("piped");
+        let output = node.stdout.take().expect("stdout is piped");
         let read = move || {
             let mut line = String::new();
             let _ = BufReader::new(output).read_line(&mut line);

@@ -116,7 +116,7 @@ mod tests {
         for host in ["n2", "ann@n1", "localhost:2222", "10.0.0.1"] {
             assert!(!is_local(host, "n1"), "{host}");
         }
-        assert!(!is_local("n1.stage.org", "n1"), "same name in another domain");
+        assert!(!is_local("n1.stage.org", "n1"), "this name resolves to another machine");
         assert!(!is_local("n1.y.org", "n1.x.org") && !is_local("10.0.0.1", "10"));
     }
 }

@@ -192,10 +192,10 @@ impl Transport {
             _ => format!("cannot run {program}: {}", error_text(&error)),
         })?;
         let (sender, lines) = mpsc::sync_channel(QUEUED_LINES_MAX);
-        let output = BufReader::new(process.stdout.take().expect("piped"));
+        let output = BufReader::new(process.stdout.take().expect("stdout is piped"));
         let errors = Arc::new(Mutex::new(String::new()));
         let captured = errors.clone();
-        let stderr = process.stderr.take().expect("piped");
+        let stderr = process.stderr.take().expect("stderr is piped");
         let read_lines = move || text::lines(output).for_each(|line| _ = sender.send(line));
         let read_errors = move || {
             for line in text::lines(BufReader::new(stderr)) {
@@ -208,7 +208,7 @@ impl Transport {
                 *captured += &(line + "\n");
             }
         };
-        let input = process.stdin.take().expect("piped");
+        let input = process.stdin.take().expect("stdin is piped");
         let bytes_sent = Arc::new(AtomicU64::new(0));
         let (messages, received) = mpsc::channel();
         let counter = bytes_sent.clone();

@@ -26,8 +26,8 @@ const OPTIONS: &[&str] = &[
     "ClearAllForwardings=yes",
     "ForwardX11=no",
     "PermitLocalCommand=no",
-    // Make OpenSSH before 8.7 ignore the remaining options. The pattern is `*` because it overrides
-    // any `IgnoreUnknown` in the user's configuration.
+    // Make OpenSSH before 8.7 ignore the remaining options. This overrides any `IgnoreUnknown` in
+    // the user's configuration, so use `*` to cover the user's patterns too.
     "IgnoreUnknown=*",
     "SessionType=default",
     "StdinNull=no",

@@ -76,8 +76,8 @@ pub fn job_id(directory: &Path) -> String {
     hash[..16].to_string()
 }
 
-/// Identifies this host until it reboots, even if it is renamed. This distinguishes our own state
-/// directories under an old host name from those of other hosts in a shared home directory.
+/// Identifies this host until it reboots, even if it is renamed. In a shared home directory, this
+/// ID tells whether a state directory belongs to this host or another.
 pub fn host_id() -> String {
     identity::namespace_id("uts")
 }

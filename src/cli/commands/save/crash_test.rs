@@ -68,7 +68,8 @@ impl CrashSimulator {
             }
             Step::Remove(path) => {
                 bytes.retain(|file| file != path);
-                // The manifest was just published with link(2), which bypasses `Disk`.
+                // A manifest is published with link(2), which bypasses `Disk`, and then its
+                // temporary name `save` is removed. Record the new, unsynced entry now.
                 if let Some(root) = path.ancestors().nth(3).filter(|_| path.ends_with("save")) {
                     let saves = fs::read_dir(root.join("saves"))?.flatten();
                     names.extend(saves.map(|save| save.path()).max());
@@ -142,7 +143,7 @@ fn read_of(root: &Path, cluster: &str) -> Vec<Vec<u8>> {
     let repository = Repository::open(root).unwrap();
     let names = repository.saves().unwrap();
     let mut saves = names.iter().rev().map(|name| repository.read(name).unwrap());
-    let save = saves.find(|save| save.cluster == cluster).expect("it has a save");
+    let save = saves.find(|save| save.cluster == cluster).expect("the cluster has a save");
     let mut packs = Packs::new(repository.packs_path());
     save.packs.iter().for_each(|&pack| packs.load(pack).unwrap());
     save.top.names.iter().map(|&name| packs.read(name).unwrap()).collect()
@@ -170,7 +171,7 @@ fn crash_at_any_step_preserves_earlier_saves() {
             assert!(read(&root) == new, "{loss:?} after step {fails_at}");
             fs::remove_dir_all(&root).unwrap();
             if result.is_ok() {
-                assert!(fails_at > 15, "only {fails_at} steps");
+                assert!(fails_at > 15, "the save took only {fails_at} disk operations");
                 break;
             }
         }
@@ -277,7 +278,7 @@ fn prune_spares_packs_of_a_concurrent_save() {
         });
         save_of(&root, disk, "one", &new).unwrap();
         let Some(saving) = other.take() else {
-            assert!(at > 15, "only {at} steps");
+            assert!(at > 15, "the save took only {at} disk operations");
             break;
         };
         saving.join().unwrap().unwrap();
@@ -298,7 +299,7 @@ fn save_fails_if_its_packs_vanish() {
         }
         Ok(())
     });
-    let failed = save(&root, disk, &[b"object".to_vec()]).expect_err("its pack is gone");
+    let failed = save(&root, disk, &[b"object".to_vec()]).expect_err("a save must fail if its pack was removed");
     assert!(failed.contains("run it again"), "{failed}");
     assert!(Repository::open(&root).unwrap().saves().unwrap().is_empty());
 }
@@ -359,11 +360,11 @@ fn stray_files_are_ignored_and_kept() {
     }
     save(&root, reliable_disk(), &[b"second".to_vec()]).unwrap();
     assert_eq!(read(&root), [b"second"]);
-    assert!(!list.exists() && packs().len() == 2, "pruning works");
+    assert!(!list.exists() && packs().len() == 2, "the old pack must be pruned despite stray files");
     strays.iter().for_each(|path| assert!(path.exists(), "{path:?}"));
 
     let repository = Repository::open(&root).unwrap();
-    let [name] = &repository.restorable_saves().unwrap()[..] else { panic!("one save is left") };
+    let [name] = &repository.restorable_saves().unwrap()[..] else { panic!("expected one save") };
     fs::rename(root.join("saves").join(name), root.join("saves/pinned")).unwrap();
     save(&root, reliable_disk(), &[b"third".to_vec()]).unwrap();
     assert_eq!(read(&root), [b"third"]);

@@ -280,8 +280,8 @@ struct ReadPlan {
     changed: BTreeSet<usize>,
     /// Files with data that is not in the repository.
     incomplete: Vec<(usize, InodeId)>,
-    /// Files whose reads cannot be verified by hash, with the data version to check afterward
-    /// instead.
+    /// Files whose reads cannot be verified by hash. Each has its data version, which is compared
+    /// again after the reads to detect changes.
     unverified: Vec<(usize, InodeId, u64)>,
     calls: Vec<(MissingExtent, usize, Call)>,
 }
@@ -613,9 +613,9 @@ impl<'a> Saver<'a> {
         Ok(origins?.into_iter().map(EntryKey::Snapshot).collect())
     }
 
-    /// Returns a saved entry that makes walking this directory unnecessary, if there is one. It
-    /// comes from an identical directory in this save, or else from `last`, this directory's
-    /// unchanged entry in the previous save.
+    /// Returns a saved entry to reuse instead of walking this directory. Prefers an identical
+    /// directory in the current save. Falls back to `last`, the directory's entry in the previous
+    /// save, which the caller passes only if it is unchanged.
     fn reusable_subtree(
         &mut self,
         dir_entry: &DirectoryEntry,

@@ -322,7 +322,7 @@ impl Entry {
 
     /// Serializes the entry as one JSON line.
     pub fn to_json_line(&self) -> String {
-        serde_json::to_string(self).expect("all keys are text") + "\n"
+        serde_json::to_string(self).expect("an entry always serializes to JSON") + "\n"
     }
 }
 

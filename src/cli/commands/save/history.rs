@@ -119,7 +119,7 @@ mod tests {
         let save =
             |every| LastSave { path: path.clone(), target: target.clone(), seconds: 1000, every };
         assert!(!save(Some(600)).is_late(at(2200)) && save(Some(600)).is_late(at(2201)));
-        assert!(!save(None).is_late(at(1_000_000)), "no interval is set");
+        assert!(!save(None).is_late(at(1_000_000)), "a save without an interval is never late");
         assert_eq!(save(None).age(at(0)), Duration::ZERO);
         let late: Vec<Problem> = problems(&[save(Some(60)), save(None)], at(4600)).collect();
         assert!(late.len() == 1 && late[0].text.contains("save of /a is 1h00m old"), "{late:?}");

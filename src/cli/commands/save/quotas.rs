@@ -24,7 +24,7 @@ pub fn read<'a>(
     }
     match client.query(Query::QuotaPolicies(Needs(inos))) {
         Ok(QueryReply::QuotaPolicies(Needs(found))) => Ok(found.into_iter().collect()),
-        // The snapshots of an older cluster have no quotas.
+        // The cluster is too old to support this query, so no quotas are saved.
         Err(Status::NotSupported) => Ok(BTreeMap::new()),
         other => {
             Err(Failure::status("cannot read quotas", other.err().unwrap_or(Status::Malformed)))

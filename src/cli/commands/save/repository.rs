@@ -53,7 +53,7 @@ const SYSTEM_ENTRIES: [&str; 8] = [
 /// First characters of other system entries, such as `.DS_Store`, `@eaDir`, `#recycle`,
 /// `$RECYCLE.BIN` and `~snapshot`.
 const SYSTEM_PREFIXES: [char; 5] = ['.', '@', '#', '$', '~'];
-/// A file with an unknown name is checked for being a renamed manifest only up to this size.
+/// Maximum size of an unrecognized file that is parsed to see if it is a renamed manifest.
 const MANIFEST_BYTES_MAX: u64 = 16 << 20;
 
 /// The heartbeat period, and the time without a heartbeat after which a command is presumed dead.
@@ -377,8 +377,9 @@ impl WorkDir {
         Ok(self.others(repository)?.iter().any(|(_, is_active)| *is_active))
     }
 
-    /// Returns the other commands' directories, and whether each is active. Compares only mtimes,
-    /// because the file system's clock may differ from ours.
+    /// Returns the other commands' directories, and whether each is active. Takes the current time
+    /// from our own directory's latest mtime, because the file system's clock may differ from this
+    /// machine's.
     fn others(&self, repository: &Repository) -> io::Result<Vec<(PathBuf, bool)>> {
         let now = last_change(&self.path).unwrap_or_else(SystemTime::now);
         let mut others = Vec::new();

@@ -85,8 +85,8 @@ impl<'a> TempSnapshot<'a> {
             removed => removed,
         };
         if existing.is_none() && matches!(snapshots_of(client, directory), Ok(Some(_))) {
-            // Remove the `.snap` that we created, because it would prevent directory delegations.
-            // This fails harmlessly if it now holds other snapshots.
+            // Remove the `.snap` that we created, because it would keep mounts from getting a
+            // delegation on the directory. This fails harmlessly if it now holds other snapshots.
             let _ = store.remove_entry(directory, &Name::snapshots(), FileKind::Directory);
         }
         let snapshot = opened?;

@@ -58,7 +58,7 @@ fn computes_rates_from_counter_deltas() {
     let rates = stats.nodes.iter().map(|row| row.rates.map(|rates| rates.operations));
     assert_eq!(rates.collect::<Vec<_>>(), [Some(10.0), Some(10.0), None]);
     let clients = stats.clients.iter().map(|row| (row.client, row.rates.operations));
-    assert_eq!(clients.collect::<Vec<_>>(), [(8, 40.0), (7, 20.0)], "busiest first, of both nodes");
+    assert_eq!(clients.collect::<Vec<_>>(), [(8, 40.0), (7, 20.0)], "client rates must be summed over both nodes, and sorted busiest first");
     assert_eq!(stats.json()["nodes"][0]["work"]["operations_per_second"], 10.0);
 }
 
@@ -99,7 +99,7 @@ fn large_screen_shows_all_tables() {
         "lookup",
         "/busy",
     ] {
-        assert!(text.contains(part), "{part} in\n{text}");
+        assert!(text.contains(part), "{part} is missing from\n{text}");
     }
 }
 
@@ -119,7 +119,7 @@ fn shows_latency_in_overflow_bucket() {
         stats.total.latency = Latency::default();
         stats.total.latency.add(Duration::from_secs(seconds));
         let text = render_text(&stats, 100, 40);
-        assert!(text.contains(shown), "{shown} in\n{text}");
+        assert!(text.contains(shown), "{shown} is missing from\n{text}");
     }
 }
 

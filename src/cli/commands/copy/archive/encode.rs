@@ -33,8 +33,8 @@ pub enum Stored<'a> {
     Link(&'a Path),
 }
 
-/// Widens the data ranges of a file to whole blocks. GNU tar expects each range to start in a new
-/// block of the archive, while other readers expect no padding between ranges.
+/// Widens the data ranges of a file to whole blocks. GNU tar expects each range to be padded to a
+/// block boundary, while other readers expect no padding. Whole blocks satisfy both.
 pub fn align_to_blocks(ranges: &[ByteRange], size: u64) -> Vec<ByteRange> {
     let mut aligned: Vec<ByteRange> = Vec::new();
     for range in ranges.iter().filter(|range| range.offset < size) {

@@ -41,7 +41,8 @@ pub fn parse(member: &Member, accounts: &mut Accounts) -> io::Result<(EntryMetad
         None => Timestamp { seconds: field_number("mtime", &fields.mtime)?.unwrap_or(0), nanos: 0 },
     };
     let mut id = |account, set_id: u16| {
-        // A blank or invalid ID defaults to root, which must not yield a setuid-root file.
+        // A blank or invalid ID defaults to root. Clear the setuid or setgid bit in that case, so
+        // that the file does not run with root's privileges.
         optional(owner(member, account, accounts), &mut defects).unwrap_or_else(|| {
             mode &= !set_id;
             0
@@ -136,9 +137,11 @@ fn xattrs(
         let Some(text) = records.get(key) else { continue };
         let acl = match Acl::from_text(text, accounts) {
             Some((acl, unknown)) if unknown.is_empty() => Some(acl),
-            // `tar --xattrs` may have stored the same ACL with numeric IDs.
+            // The text form is unusable, but `tar --xattrs` also stored this ACL as a raw xattr
+            // with numeric IDs. Keep that one.
             _ if found.contains_key(name) => continue,
-            // Dropping the whole ACL would give the mask's permissions to the owning group.
+            // Keep the entries of known accounts. The mode's group bits hold the ACL mask, so
+            // without an ACL the owning group would get the mask's permissions.
             Some((acl, unknown)) => {
                 defects.push(format!("ACL entries for unknown accounts: {}", short_list(&unknown)));
                 Some(acl)

@@ -58,7 +58,8 @@ pub fn parse(mut text: &[u8], records: &mut RecordMap) -> io::Result<()> {
             return Err(invalid("too many pax records"));
         }
         if matches!(key, b"GNU.sparse.offset" | b"GNU.sparse.numbytes") {
-            // Sparse format 0.0 repeats these keys. Format 0.1 lists the same numbers in one map.
+            // Sparse format 0.0 repeats these keys for each data range. Convert them to format 0.1,
+            // which lists all the numbers in one record.
             let map = records.entry(b"GNU.sparse.map".to_vec()).or_default();
             map.extend((!map.is_empty()).then_some(b','));
             map.extend(value);

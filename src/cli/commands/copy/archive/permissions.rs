@@ -17,7 +17,8 @@ use crate::tree::metadata::EntryMetadata;
 const PERMISSION_BITS: u16 = 0o777;
 
 /// The state of a directory before the archive's metadata is applied to it. New entries inherit
-/// from this state, because tar restores a directory after its contents.
+/// from this state, as with tar, which sets a directory's metadata only after extracting its
+/// contents.
 #[derive(Clone)]
 pub struct DirectoryAccess {
     pub mode: u16,

@@ -110,7 +110,8 @@ impl<'a> Reader<'a> {
                         return Err(invalid("the input is empty, not a tar archive"));
                     }
                     _ if extensions.is_some() => return Err(truncated()),
-                    // These zeros may be data of the damaged member.
+                    // While skipping a damaged member, a zero block may be file data rather than
+                    // the end marker.
                     BLOCK if self.is_resynchronizing => continue,
                     _ => return self.read_trailer(offset),
                 }
@@ -189,8 +190,8 @@ impl<'a> Reader<'a> {
         self.map.ranges.len()
     }
 
-    /// Reads the current member up to the next hole or slot (1 MiB) boundary. Returns the file
-    /// offset and the data, or `None` at the end of the member or after an error.
+    /// Reads the current member up to the next hole or 1 MiB boundary. Returns the file offset and
+    /// the data, or `None` at the end of the member or after an error.
     pub fn read_piece(&mut self) -> Option<io::Result<(u64, Bytes)>> {
         let range = self.map.ranges.front_mut()?;
         let offset = range.offset;
@@ -258,7 +259,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Consumes the input after the zero block at `end`. This verifies the checksum of compressed
-    /// data, and spares the process that writes to our pipe a SIGPIPE.
+    /// data, and prevents a SIGPIPE in the process that writes to our pipe.
     ///
     /// Garbage that old archivers leave here is ignored. Valid members are reported as skipped.
     fn read_trailer(&mut self, end: u64) -> io::Result<Option<Item>> {

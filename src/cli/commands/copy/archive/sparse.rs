@@ -14,7 +14,8 @@ use super::pax::{self, Records};
 const RANGES_MAX: usize = 1 << 21;
 /// The width of a number in the old formats. A map entry has two.
 const FIELD_BYTES: usize = 12;
-/// The offset of the flag that follows the 21 entries of a continuation block.
+/// In the old formats, a long map continues in extra blocks of 21 entries each. The byte at this
+/// offset in such a block says whether another block follows.
 const IS_CONTINUED: usize = 21 * 2 * FIELD_BYTES;
 
 /// Where the data of a member belongs in its file.
@@ -43,7 +44,7 @@ impl DataMap {
         let listed = records.get("GNU.sparse.map");
         map.size = size.unwrap_or(data.limit());
         match (records.number::<u64>("GNU.sparse.major")?, listed) {
-            // Continuation blocks do not count toward the stored size.
+            // Bypass the limit on `data`, because the stored size excludes continuation blocks.
             _ if header.entry_type().is_gnu_sparse() => map.read_old(header, data.get_mut())?,
             (Some(2..), _) => return Err(invalid("unsupported sparse file format")),
             (Some(1), _) => map.read_lines(data)?,
