@@ -60,10 +60,10 @@ impl Node {
             command.args(["--join", &node.address.to_string()]);
         }
         let mut process = command.spawn().expect("cannot start dfs-node; build it first");
-        let stdout = BufReader::new(process.stdout.take().expect("piped"));
-        let line = stdout.lines().next().and_then(Result::ok).expect("a ready line");
+        let stdout = BufReader::new(process.stdout.take().expect("stdout is piped"));
+        let line = stdout.lines().next().and_then(Result::ok).expect("dfs-node prints a ready line");
         let address = line.split(' ').find_map(|word| word.strip_prefix("listen=")?.parse().ok());
-        Node { process, address: address.expect("a listen address") }
+        Node { process, address: address.expect("the ready line has a listen address") }
     }
 
     fn kill(&mut self) {

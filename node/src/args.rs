@@ -215,7 +215,7 @@ impl Args {
             if is_alone {
                 private_socket::node()
             } else {
-                options::DEFAULT_ADDRESS.parse().expect("valid")
+                options::DEFAULT_ADDRESS.parse().expect("the default address is valid")
             }
         })
     }

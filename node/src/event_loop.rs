@@ -169,11 +169,11 @@ pub fn serve_supervised(
     let seed = entropy::draw().map(u64::from_ne_bytes).map_err(|error| error.to_string())?;
     let secret = options.secret.as_ref().map(SecretFile::path);
     let record = ClusterRecord::create(ClusterId(0), [&config.address], secret);
-    // A bootstrap node normally waits briefly for its previous cluster to contact it. A node at a
-    // local address skips the wait, because its cluster cannot have survived a reboot. If that
-    // cluster does contact it later, the node can still switch to it. The first node of a `--count`
-    // group waits even at a local address, because it cannot switch clusters once the rest of the
-    // group has joined it.
+    // A bootstrap node may be restarting after a reboot, so it normally waits briefly for its
+    // previous cluster to contact it. A node at a local address skips the wait, because a reboot
+    // would have stopped its whole cluster. If that cluster does contact it later, the node can
+    // still switch to it. The first node of a `--count` group waits even at a local address,
+    // because it cannot switch clusters once the rest of the group has joined it.
     let is_local = config.address.is_local();
     let has_stable_address = listen == options.listen;
     let waits = !is_local || observer.is_some() && has_stable_address;

@@ -401,7 +401,9 @@ impl Filesystem for FuseHandler {
             };
             self.submit_with_permit(permit, req, request, PendingReply::Write(reply));
         };
-        // Only writes that bypass the page cache have a lock owner (`fuse_send_write` in Linux).
+        // Later requests may overtake a write only if it has a fixed offset and bypasses the page
+        // cache; see `read_turns`. Linux sends a lock owner only with writes that bypass the cache
+        // (`fuse_send_write`).
         let may_be_overtaken = kind == WriteKind::At && lock_owner.is_some();
         match &self.turns {
             Some(turns) if data.len() >= Job::BYTES_MIN && may_be_overtaken => turns.pass(submit),

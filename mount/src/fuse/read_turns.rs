@@ -14,10 +14,12 @@
 //! - After an append or the writeback of mapped pages, the kernel may send the next write without
 //!   waiting for the reply.
 //! - While a write through the page cache extends a file, the kernel ignores the file's attributes.
-//!   The mount must know of that write when it answers a revalidation, or stale pages are read.
+//!   The mount must see that write before it answers a later GETATTR. Otherwise it would expect the
+//!   new attributes to make the kernel drop stale pages.
 //!
-//! fuser starts all threads reading, so turns begin once each has had one request. Reordering those
-//! first requests is harmless, because they are too few to open, use and close a file.
+//! At startup, fuser lets all threads read at once, so they take turns only after each has received
+//! one request. Reordering those first requests is harmless, because they are too few to open, use
+//! and close a file.
 
 use std::cell::OnceCell;
 use std::os::fd::{AsFd, OwnedFd};

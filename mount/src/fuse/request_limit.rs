@@ -86,7 +86,7 @@ mod tests {
             std::thread::scope(|scope| {
                 let next = scope.spawn(|| Permit::acquire(&limit, 1));
                 while limit.used.lock().unwrap().waiting == 0 {
-                    assert!(!next.is_finished(), "it did not wait");
+                    assert!(!next.is_finished(), "`acquire` must block at the limit");
                     std::thread::yield_now();
                 }
                 permits.pop();

@@ -225,7 +225,7 @@ mod tests {
         assert_eq!(
             signal_state(polled_before, &status(0, 4, 0), none),
             SignalState::Waiting { pending: 4 },
-            "the main thread takes it"
+            "the signal goes to the main thread, which does not block it"
         );
     }
 

@@ -709,9 +709,9 @@ mod tests {
         // As in a system shutdown, SIGTERM arrives during the flush that follows the unmount.
         sender.send(Signal(libc::SIGTERM)).unwrap();
         process.flush();
-        assert!(!process.flush_failed, "all data is committed");
+        assert!(!process.flush_failed, "the first signal must not abort the flush");
         sender.send(Signal(libc::SIGTERM)).unwrap();
         process.flush();
-        assert!(process.flush_failed, "the user does not want to wait");
+        assert!(process.flush_failed, "a second signal must abort the flush");
     }
 }

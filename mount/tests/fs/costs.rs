@@ -42,7 +42,7 @@ struct Mounts {
 impl Mounts {
     fn new() -> Self {
         let config = |session| {
-            let nodes = vec!["node:1".parse().expect("an address")];
+            let nodes = vec!["node:1".parse().expect("a valid address")];
             Config { caches: true, writeback: true, ..Config::new(nodes, SessionId(session)) }
         };
         let mut mounts =
@@ -226,7 +226,7 @@ fn operation_costs_stay_within_limits() {
     expect("stat", now, 0, 0, 0);
 
     let [now, _] = mounts.costs(|mounts, at| {
-        let ino = mounts.look_up(1, &format!("c{at}")).expect("renamed before");
+        let ino = mounts.look_up(1, &format!("c{at}")).expect("the renamed file exists");
         let mode = OpenMode { read: true, ..OpenMode::default() };
         let Reply::Opened(handle) = mounts.call(1, Request::Open { ino, mode }) else { panic!() };
         let range = ByteRange { offset: 0, length: SMALL as u64 };

@@ -198,7 +198,7 @@ fn open_files_survive_session_loss() {
     assert_eq!(
         world.read(created.ino, handle, 0, 10),
         Reply::Bytes(Bytes::from_static(b"kept")),
-        "the new session holds it"
+        "the new session keeps the unlinked file open"
     );
     assert_eq!(world.call(Request::Release { handle }), Reply::Done);
     world.run_for(Duration::from_secs(3));
@@ -316,7 +316,8 @@ fn fsync_reports_session_loss_once() {
     assert_eq!(world.call(sync()), Reply::Done);
 }
 
-/// The file is closed and may never be fsynced again, so the error must surface elsewhere.
+/// A commit can fail after its file was closed. That file may never be fsynced again, so a
+/// directory fsync must report the error.
 #[test]
 fn directory_fsync_reports_failed_commit_once() {
     let mut world = caching_world(1);
@@ -491,7 +492,7 @@ fn page_fault_fails_without_space() {
     world.mounts[0] = Fs::new(caching, options, world.now, 7);
     world.run_for(Duration::from_secs(2));
     let (filler, full) = world.create("filler");
-    let Reply::Space(space) = world.call(Request::Space { ino: ROOT }) else { panic!("no space") };
+    let Reply::Space(space) = world.call(Request::Space { ino: ROOT }) else { panic!("statfs failed") };
     let range = ByteRange { offset: 0, length: space.available - (24 << 20) };
     let mode = AllocateMode::Reserve { keep_size: false };
     assert_eq!(

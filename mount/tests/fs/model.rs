@@ -42,7 +42,7 @@ struct Open {
 impl Mounts {
     fn new(seed: u64) -> Self {
         let config =
-            |session| Config::new(vec!["node:1".parse().expect("an address")], SessionId(session));
+            |session| Config::new(vec!["node:1".parse().expect("a valid address")], SessionId(session));
         let world = World::new(vec![config(42), config(43)], seed);
         Mounts { world, fds: [None; FDS_MAX] }
     }
@@ -138,7 +138,7 @@ impl Mounts {
                 sync: false,
             },
         )?;
-        assert_eq!(reply, Reply::Written(length), "all or nothing");
+        assert_eq!(reply, Reply::Written(length), "a write must not be short");
         Ok(())
     }
 
@@ -158,7 +158,7 @@ impl Mounts {
     }
 
     fn release(&mut self, open: Open) {
-        self.execute(open.mount, Request::Release { handle: open.handle }).expect("it is open");
+        self.execute(open.mount, Request::Release { handle: open.handle }).expect("releasing an open handle succeeds");
     }
 
     /// Lists a directory. With `changing`, consumes one entry per request and modifies the
@@ -291,7 +291,7 @@ impl Mounts {
             | Op::MapRead { fd }
             | Op::Sync { fd } => {
                 let Some(open) = self.fds[*fd] else { return Ok(Output::Skipped) };
-                let ino = model.fds[*fd].expect("as in the model").ino;
+                let ino = model.fds[*fd].expect("the descriptor is open in the model too").ino;
                 return self.on_fd(open, &step.op, ino, model);
             }
             op => return self.on_name(mount, op),
@@ -469,7 +469,7 @@ impl Mounts {
                         (FileKind::File, bytes.len() as u64),
                         "mount {mount}: {path:?}"
                     );
-                    let handle = self.opened(mount, found.ino, OpenMode::default()).expect("opens");
+                    let handle = self.opened(mount, found.ino, OpenMode::default()).expect("the file can be opened");
                     let open = Open { mount, ino: found.ino, handle, append: false };
                     let seen = self.read(open, 0, 2 << 20);
                     self.release(open);
@@ -500,7 +500,7 @@ impl Mounts {
             let bytes = model.bytes(handle.ino);
             let found = self
                 .entry(open.mount, Request::GetAttributes { ino: open.ino })
-                .expect("an open file");
+                .expect("GETATTR of an open file succeeds");
             assert_eq!(
                 (found.size, u64::from(found.links)),
                 (bytes.len() as u64, model.inodes[handle.ino].links),
@@ -534,7 +534,7 @@ fn run(seed: u64, steps: &[Step]) -> Result<(), (usize, String)> {
         let mut mounts = Mounts::new(seed);
         let mut model = Model::new();
         let root = SetAttributes { mode: Some(0o755), ..SetAttributes::default() };
-        mounts.set(0, ROOT, root).expect("the root's mode");
+        mounts.set(0, ROOT, root).expect("chmod of the root succeeds");
         for (index, step) in steps.iter().enumerate() {
             at = index;
             let seen = mounts.apply(step, &model);

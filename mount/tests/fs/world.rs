@@ -65,7 +65,7 @@ impl World {
     pub fn new(mounts: Vec<Config>, seed: u64) -> Self {
         let now = Time(1_000_000_000);
         let config = NodeConfig::new(
-            "node:1".parse().expect("an address"),
+            "node:1".parse().expect("a valid address"),
             256 << 20,
             Start::Bootstrap { replicas: 2 },
         );
@@ -160,7 +160,7 @@ impl World {
                 match output {
                     FsOutput::Link(action) => self.on_action(mount, action),
                     FsOutput::Reply { token, reply, .. } => {
-                        assert!(self.replies.insert(token, reply).is_none(), "one reply each")
+                        assert!(self.replies.insert(token, reply).is_none(), "a request got two replies")
                     }
                     FsOutput::Event(event) => self.events.push(event),
                     FsOutput::Invalidate { id, invalidation } => {

@@ -224,7 +224,7 @@ mod tests {
         while !audit.due.is_empty() {
             assert!(
                 now <= start + AUDIT_CYCLE + Duration::from_secs(1),
-                "{} were not visited",
+                "{} uploads were not audited within one cycle",
                 audit.due.len()
             );
             now = now.max(audit.next(now)) + Duration::from_millis(1);

@@ -508,7 +508,7 @@ impl ChunkStore {
         assert!(self.usage.charged <= self.usage.budget, "usage is within the budget");
         assert!(
             self.chunks.values().all(|chunk| !chunk.uploads.is_empty()),
-            "no bytes without an upload"
+            "every chunk has at least one upload"
         );
         assert!(self.lost.len() <= LOST_REPORTS_MAX, "reports of losses are bounded");
         self.audit.check_invariants(self.uploads());

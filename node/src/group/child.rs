@@ -18,8 +18,9 @@ use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction
 use nix::unistd::{ForkResult, Pid, fork, getpid, getppid};
 use serde::{Deserialize, Serialize};
 
-/// Makes a node stop without draining. A second stop signal cannot serve this purpose, because one
-/// Ctrl-C reaches a node both from the terminal and from the supervisor, with any delay in between.
+/// Makes a node stop without draining. A second stop signal cannot serve this purpose, because a
+/// single Ctrl-C already reaches a node twice: from the terminal and from the supervisor, with any
+/// delay in between.
 pub const STOP_NOW: Signal = Signal::SIGUSR1;
 
 /// An unchanged report is repeated at this interval, as a heartbeat and in case it was dropped.

@@ -47,8 +47,9 @@ pub fn of_node(group: &Options, count: u16, index: u16) -> Options {
         start,
         memory: group.memory / u64::from(count),
         http: group.http.as_ref().map(|first| nth_address(first, index)),
-        // The lowest protocol levels do not treat hosts as failure domains, so a new cluster must
-        // raise its level without waiting for nodes of older releases to join.
+        // A new cluster normally stays on an old protocol version for a while, so that older
+        // releases can join. Skip that wait, because old versions may place all replicas of a chunk
+        // on one host.
         one_release: group.one_release || matches!(group.start, Start::Bootstrap { .. }),
         // Only the supervisor talks to systemd.
         watchdog: None,

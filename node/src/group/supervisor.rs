@@ -210,8 +210,8 @@ impl Supervisor {
         let report = std::mem::take(&mut slot.report);
         let error = report.error.or(error).map(|error| format!("node {}: {error}", slot.number));
         let has_failed_to_start = error.is_some() && self.cluster.is_none();
-        // Without a ready node, the cluster may be gone, and the remaining nodes would wait for it
-        // forever.
+        // Stop the group if none of its nodes is ready anymore. The cluster may be gone, and
+        // restarted nodes would then wait forever to rejoin it.
         let was_last = !self.slots.iter().any(Slot::is_ready);
         if self.stopping_since.is_some() || has_failed_to_start || was_last {
             self.failure = self.failure.take().or(error);

@@ -54,8 +54,8 @@ impl Controller {
         }
     }
 
-    /// Runs `change` with the object locked. Sources need no lock, because a fork is atomic, so one
-    /// snapshot can be cloned many times concurrently.
+    /// Runs `change` with the object locked. The source of a clone needs no lock, because cloning
+    /// is atomic. One snapshot can therefore be cloned many times concurrently.
     async fn locked<T: Send + 'static>(
         &self,
         id: Id,

@@ -204,8 +204,8 @@ fn if_found<T>(result: Result<T, Error>) -> Result<Option<T>, Status> {
     }
 }
 
-/// A failed operation may still take effect, so the default is `UNAVAILABLE`. The provisioner takes
-/// `INTERNAL` to mean that nothing was created, and could leak the volume.
+/// A failed operation may still take effect, so the default is `UNAVAILABLE`. With `INTERNAL`, the
+/// Kubernetes provisioner would assume that nothing was created, and could leak the volume.
 fn to_status(error: Error) -> Status {
     match error.status.errno() {
         libc::ENOSPC => Status::resource_exhausted(error.to_string()),

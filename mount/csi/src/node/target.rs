@@ -17,7 +17,8 @@ use tonic::Status;
 use super::source::Bind;
 use crate::layout::{DATA, Id};
 
-/// Makes the check for a volume's other targets atomic with adding one.
+/// Serializes publishing, so that two requests cannot both mount a volume that allows only one
+/// target.
 static PUBLISHING: Mutex<()> = Mutex::new(());
 
 /// An absolute, normalized path other than the root.
@@ -99,7 +100,7 @@ impl Target {
     /// Returns the path as the mount table shows it, or `None` if its parent does not exist. The
     /// kubelet directory may be a symbolic link, but the target itself is never followed.
     fn resolve(&self) -> Result<Option<PathBuf>, Status> {
-        let (parent, name) = self.0.parent().zip(self.0.file_name()).expect("not the root");
+        let (parent, name) = self.0.parent().zip(self.0.file_name()).expect("a target is never the root");
         match parent.canonicalize() {
             Ok(parent) => Ok(Some(parent.join(name))),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),

@@ -204,14 +204,15 @@ fn write_error_is_reported_only_in_its_volume() {
     let sync = |path| errno(File::open(path).and_then(|directory| directory.sync_all()));
     let client = connect(&cluster);
     let mut attempt = 0;
-    // On a busy machine, the mount may flush before it is stopped.
+    // Retry, because on a busy machine the mount may flush the writes before it is stopped.
     wait_until(PATIENCE, "both volumes lose a write", || {
         attempt += 1;
         let files = [&a, &b].map(|volume| File::create(volume.join(attempt.to_string())).unwrap());
         let _earlier_losses = [&a, &b].map(sync);
         files.into_iter().for_each(|mut file| file.write_all(b"lost").unwrap());
         machine.signal_mount(libc::SIGSTOP);
-        // Reading the files evicts the stopped mount.
+        // Reading the files makes the cluster evict the stopped mount's session, so its buffered
+        // writes are lost.
         let sizes = ["a", "b"].map(|id| {
             let path = format!("/csi/volumes/{id}/data/{attempt}");
             client.get(path.as_bytes(), &mut Vec::new())

@@ -52,8 +52,9 @@ impl PageDrops {
         self.schedule_check(now, ino);
     }
 
-    /// Whether a check was skipped since the last call. If so, the kernel is dropping all of the
-    /// file's pages before each read, even valid ones, and only an invalidation stops that.
+    /// Whether a check was skipped since the last call. If so, the file is still marked stale, so
+    /// each revalidation drops all of its pages, even valid ones. Only an invalidation clears the
+    /// mark.
     pub fn take_skipped(&mut self, ino: InodeId) -> bool {
         self.skipped.remove(&ino)
     }

@@ -344,7 +344,7 @@ mod tests {
         assert!(read(&mut pages, 2, LEASE));
         assert!(
             pages.are_current(Time(3), INO) && !pages.are_current(Time(101), INO),
-            "after the lease the file may have changed"
+            "pages are current only until the lease expires"
         );
         // The lease lapsed, but the unchanged version proves that no mount modified the file.
         pages.on_attributes(Time(200), INO, 7, Some(Time(300)));
@@ -383,7 +383,7 @@ mod tests {
         pages.on_attributes(Time(4), INO, 8, LEASE);
         assert!(!pages.end_io(INO, Token(1), LEASE));
         pages.on_pages_dropped(INO, before);
-        assert!(pages.is_stale(INO), "the invalidation was sent before the reply");
+        assert!(pages.is_stale(INO), "an invalidation sent before the read finished may miss its pages");
         pages.on_pages_dropped(INO, pages.last_stale_mark());
         assert!(
             !pages.is_stale(INO) && read(&mut pages, 5, LEASE) && pages.are_current(Time(6), INO)
@@ -400,7 +400,7 @@ mod tests {
         pages.on_attributes(Time(3), INO, 8, LEASE);
         assert!(
             read(&mut pages, 3, LEASE) && !pages.are_current(Time(3), INO),
-            "old pages are still there"
+            "the new page is valid, but the stale pages have not been dropped yet"
         );
         pages.on_pages_dropped(INO, mark);
         assert!(pages.are_current(Time(3), INO));
@@ -414,7 +414,7 @@ mod tests {
         read(&mut pages, 2, LEASE);
         pages.on_all_leases_lost();
         assert_eq!(pages.stale_inodes(), [INO]);
-        assert_eq!(pages.len(), 1, "the other inode has no pages");
+        assert_eq!(pages.len(), 1, "an inode without pages is no longer tracked");
         pages.forget(INO);
         assert!(pages.is_empty());
     }

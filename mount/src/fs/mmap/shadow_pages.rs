@@ -439,7 +439,7 @@ mod tests {
         (pages[11], pages[16], pages[6000]) = (1, 2, 3);
         let expected = [(4107, vec![1]), (4112, vec![2]), (10096, vec![3])];
         assert_eq!(changed(&mut shadows, 4096, pages.clone()), expected);
-        assert_eq!(changed(&mut shadows, 4096, pages.clone()), [], "the copies contain them now");
+        assert_eq!(changed(&mut shadows, 4096, pages.clone()), [], "the first writeback updated the shadow copies");
         pages[4095..4097].fill(9);
         assert_eq!(changed(&mut shadows, 4096, pages), [(8191, vec![9, 9])]);
     }
@@ -453,7 +453,7 @@ mod tests {
         assert_eq!(
             changed(&mut shadows, 0, vec![1; 4096]).len(),
             1,
-            "this mount was the only writer, so it kept no copy"
+            "a page read under a write delegation has no shadow copy"
         );
         read(&mut shadows, 0, 4096, vec![0; 4096], false);
         shadows.on_request(&Request::Release { handle: HANDLE }, |_| false);
@@ -464,12 +464,12 @@ mod tests {
     #[test]
     fn unshadowed_pages_are_tracked_until_writeback() {
         let mut shadows = opened();
-        assert!(shadows.has_unshadowed(INO), "a program may have read the file before");
+        assert!(shadows.has_unshadowed(INO), "pages may have been cached before the open");
         shadows.on_write_back(INO);
         read(&mut shadows, 0, 4096, vec![0; 4096], false);
         assert!(!shadows.has_unshadowed(INO));
         read(&mut shadows, 4096, 4096, vec![0; 4096], true);
-        assert!(shadows.has_unshadowed(INO), "this mount may not remain the only writer");
+        assert!(shadows.has_unshadowed(INO), "a read under a write delegation is not shadowed");
         shadows.on_request(&Request::Release { handle: HANDLE }, |_| false);
         assert!(!shadows.has_unshadowed(INO));
         shadows.check_invariants();
@@ -489,7 +489,7 @@ mod tests {
         // it.
         page[8] = 1;
         assert_eq!(changed(&mut shadows, 0, page.clone()), [(8, vec![1])]);
-        assert_eq!(shadows.take_obsolete(|_| true), None, "once is enough");
+        assert_eq!(shadows.take_obsolete(|_| true), None, "the file is returned only once");
         read(&mut shadows, 0, 4096, page.clone(), true);
         assert_eq!(changed(&mut shadows, 0, page.clone()).len(), 1, "written in full");
         read(&mut shadows, 0, 4096, page.clone(), false);
@@ -513,7 +513,7 @@ mod tests {
         assert_eq!(changed(&mut shadows, 0, page), [(100, vec![1])]);
         shadows.on_request(&Request::Release { handle: Handle(8) }, |_| true);
         read(&mut shadows, 0, 4096, vec![0; 4096], true);
-        assert_eq!(changed(&mut shadows, 0, vec![0; 4096]).len(), 1, "no copy is needed any more");
+        assert_eq!(changed(&mut shadows, 0, vec![0; 4096]).len(), 1, "shadowing stops once the direct handle is closed");
     }
 
     #[test]

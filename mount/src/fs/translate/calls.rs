@@ -142,8 +142,8 @@ pub(super) enum Continuation {
         token: Token,
         error: Option<Status>,
     },
-    /// Reply to a GETATTR. It may be part of an open, in which case `ESTALE` uses up the kernel's
-    /// one retry; see `create_race`.
+    /// Reply to a GETATTR. If it fails with `ESTALE`, record the thread: the GETATTR may be part of
+    /// an open, which the kernel retries only once; see `create_race`.
     Attributes {
         token: Token,
         thread: u32,

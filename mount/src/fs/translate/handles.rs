@@ -67,7 +67,7 @@ impl Handles {
 
     /// Allocates the handle for an open that was registered with [`Handles::add_ref`].
     pub fn finish_open(&mut self, ino: InodeId) -> Handle {
-        assert!(self.inodes.contains_key(&ino), "a request is counted before it gets its handle");
+        assert!(self.inodes.contains_key(&ino), "`add_ref` must be called before `finish_open`");
         let handle = self.handle();
         self.files.insert(handle, ino);
         handle

@@ -2,8 +2,8 @@
 //!
 //! A directory fsync flushes the whole mount. But quotas separate tenants, such as Kubernetes
 //! volumes, and one tenant must not consume another's error. An fsync under a quota therefore
-//! reports only that quota's loss. An fsync elsewhere reports every loss once, but a loss under a
-//! quota stays pending until an fsync under that quota has reported it too.
+//! reports only that quota's loss. An fsync outside all quotas reports every loss once. However, a
+//! loss under a quota stays pending until an fsync under that quota has reported it too.
 
 use std::collections::BTreeMap;
 

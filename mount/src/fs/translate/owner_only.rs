@@ -325,7 +325,7 @@ mod tests {
             assert!(
                 matches!(call, Call::Op(Op::SetAttributes { set, .. })
                     if set.kill_privileges && set.mode.is_none()),
-                "another mode may have been set since"
+                "the operation must only clear the bits, because the mode may have changed"
             );
         }
         let mut harness = Harness::new();

@@ -67,7 +67,7 @@ impl PartialWrites {
     }
 
     fn advance(&mut self, calls: &mut Calls, token: Token) {
-        let progress = self.0.get_mut(&token).expect("the caller has found or added it");
+        let progress = self.0.get_mut(&token).expect("the writeback is in progress");
         while progress.in_flight < IN_FLIGHT_MAX
             && let Some((offset, bytes)) = progress.writeback.parts.pop_front()
         {

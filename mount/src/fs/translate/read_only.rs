@@ -7,9 +7,9 @@
 //! - A link or rename across the boundary of a snapshot fails with `EXDEV`, so that applications
 //!   fall back to copying.
 //!
-//! An inode never moves into a snapshot, but promoting a snapshot makes its inodes writable without
-//! recalling their leases. Before an open is refused, the cluster therefore confirms that the file
-//! is still read-only.
+//! An inode never moves into a snapshot, but it can leave one: renaming a snapshot out of `.snap`
+//! makes its inodes writable, and mounts are not notified. Before the mount refuses an open, it
+//! therefore asks the cluster whether the file is still read-only.
 
 use std::collections::BTreeSet;
 
@@ -45,7 +45,8 @@ impl SnapshotInodes {
         if crosses { ReplyKind::CrossSnapshotRename } else { ReplyKind::Done }
     }
 
-    /// How to reply to a link. Linux reports a read-only destination before it compares mounts.
+    /// How to reply to a link. Only a link out of a snapshot gets `EXDEV`. A link into a snapshot
+    /// gets `EROFS`, because Linux checks for a read-only destination first.
     pub fn link_reply(&self, ino: InodeId, directory: InodeId) -> ReplyKind {
         let crosses = self.may_contain(ino) && !self.may_contain(directory);
         if crosses { ReplyKind::CrossSnapshotLink } else { ReplyKind::Entry }

@@ -15,7 +15,8 @@
 //!
 //! The option is off by default, because it would break applications that `mkdir` this name
 //! themselves. Directories that applications create are not flagged and stay ordinary on every
-//! mount. A real entry with the `snapdir=` name always takes precedence.
+//! mount. A real entry with the `snapdir=` name always takes precedence. Whatever name the option
+//! sets, the cluster stores the directory as `.snap`, its *internal name*.
 
 use std::collections::BTreeMap;
 

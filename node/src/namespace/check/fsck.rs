@@ -222,7 +222,8 @@ impl Namespace {
                         - i64::from(sharing.shared_directories);
                 }
                 visits += self.check_quota_of(slice, ino, inode);
-                // Count the references that this directory holds on frozen inodes.
+                // Count this directory's references to frozen inodes, the immutable copies that
+                // forks share.
                 if sharing.shared_up_to > 0 {
                     slice.counts_of(sharing.base).names += 1;
                 }

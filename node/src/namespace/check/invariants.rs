@@ -26,7 +26,7 @@ impl Namespace {
     /// Scans all records and panics if an invariant is violated.
     pub fn check_invariants(&self) {
         self.store.check_invariants();
-        assert_eq!(self.capacity, self.header.capacity(), "derived from the header");
+        assert_eq!(self.capacity, self.header.capacity(), "the cached capacity matches the header");
         check(self);
     }
 }
@@ -38,7 +38,7 @@ impl Namespace {
         if sharing.shared_up_to > 0 {
             let last = InodeId(ino.0 + sharing.shared_up_to);
             let next = InodeId(ino.0 + 1);
-            assert!(!self.store.has_records_between(next, last), "a shared inode has a record");
+            assert!(!self.store.has_records_between(next, last), "a shared inode must not have its own record");
             let names = self.store.entries_after(ino, b"");
             let shared =
                 names.filter(|dirent| dirent.backing_ino != dirent.entry.ino).count() as u64;
@@ -57,7 +57,7 @@ impl Namespace {
             assert_eq!(above, None, "quotas do not nest");
         }
         if sharing.sums.as_ref().is_some_and(|sums| sums.is_finished) {
-            assert_eq!(self.cached_totals(ino), Some(self.recount(ino)), "sums of a directory");
+            assert_eq!(self.cached_totals(ino), Some(self.recount(ino)), "a directory's cached totals match a recount");
         }
         let image = self.store.directory(sharing.image).and_then(Inode::frozen);
         if image.is_some_and(|image| image.is_finished) {
@@ -67,7 +67,7 @@ impl Namespace {
 
     /// Recomputes a subtree's totals without using cached sums.
     fn recount(&self, ino: InodeId) -> Totals {
-        let owner = self.store.inode(ino).expect("a directory").uid;
+        let owner = self.store.inode(ino).expect("the directory exists").uid;
         let mut totals = Totals { owner: Some(owner), ..Totals::default() };
         let names = self.store.entries_after(ino, b"").map(|dirent| dirent.entry.ino);
         for ino in names.filter(|ino| !self.is_snap_dir(*ino)) {
@@ -112,7 +112,7 @@ impl Namespace {
         let mut names = names.filter(|dirent| !self.is_snap_dir(dirent.backing_ino));
         for (name, frozen) in self.store.private_entries(image) {
             let dirent = names.next().expect("an image has no extra entries");
-            assert_eq!(*dirent.name, name, "a frozen name");
+            assert_eq!(*dirent.name, name, "an image has the same names as its source");
             if is_frozen(dirent.backing_ino) {
                 assert_eq!(dirent.backing_ino, frozen, "an image reuses shared inodes");
             } else if self.is_directory(dirent.backing_ino) {
@@ -188,7 +188,7 @@ fn check(namespace: &Namespace) {
                 );
                 let mut recomputed = slot.clone();
                 recomputed.recompute_sums();
-                assert_eq!(recomputed, slot, "sums of a slot");
+                assert_eq!(recomputed, slot, "a slot's cached sums match its extents");
                 counts.entry(ino).or_default().blocks += slot.blocks();
                 for extent in slot.extents() {
                     if let Content::Chunk { hash, .. } = extent.content {
@@ -247,11 +247,11 @@ fn check(namespace: &Namespace) {
                 assert_eq!(
                     outcomes.remove(&id).unwrap_or(0),
                     session.outcomes,
-                    "outcomes of a session"
+                    "a session's outcome count matches its cached outcomes"
                 );
             }
             (Key::Credit(session, _), _) => {
-                assert!(namespace.store.session(session).is_some(), "credit ends with its session")
+                assert!(namespace.store.session(session).is_some(), "quota credit belongs to an existing session")
             }
             (Key::Writer(ino), Record::Writer(Writer { session, .. })) => {
                 assert!(
@@ -288,7 +288,7 @@ fn check_inode(ino: InodeId, inode: &Inode, counts: &InodeCounts) {
                 Some(frozen) => (frozen.references + frozen.images) as u32,
                 None => u32::from(inode.links > 0 && ino != ROOT),
             };
-            assert_eq!(counts.names, names, "a directory has one name until it is removed");
+            assert_eq!(counts.names, names, "number of references to a directory");
             let subdirectories = counts.subdirectories + sharing.shared_directories;
             let links = if inode.links == 0 { 0 } else { 2 + subdirectories };
             assert_eq!(inode.links, links, "links of a directory");

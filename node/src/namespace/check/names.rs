@@ -8,8 +8,8 @@ use crate::namespace::state::Namespace;
 
 impl Namespace {
     /// Returns the next batch of entries that refer to a directory or to an inode in `wanted`,
-    /// which must be sorted. A fork's shared entries refer to frozen inodes, so a frozen directory
-    /// is listed once, however many forks contain it.
+    /// which must be sorted. Forks (copy-on-write clones) share their unmodified directories. A
+    /// shared directory is listed only once, however many forks contain it.
     pub(super) fn visible_names(
         &self,
         after: Option<&(InodeId, Name)>,

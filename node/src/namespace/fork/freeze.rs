@@ -90,7 +90,8 @@ impl Namespace {
         let mut image_inode = self.store.directory(image).cloned().ok_or(Status::Stale)?;
         let outcome = self.freeze_entries(directory, image, &mut image_inode, depth, budget);
         if let (Ok(()), Some(frozen)) = (outcome, image_inode.frozen_mut()) {
-            // If the previous image was freed but nothing has changed, reuse its subtree ID.
+            // Equal subtree IDs mean equal contents. If the previous image was freed but nothing
+            // has changed since, the new image therefore reuses its ID.
             let last = self.store.directory(directory).and_then(Inode::sharing);
             let last = last.map(|sharing| sharing.subtree_id).filter(|subtree_id| *subtree_id > 0);
             (frozen.is_finished, frozen.subtree_id) = (true, last.unwrap_or(image.0));
@@ -153,8 +154,8 @@ impl Namespace {
     }
 
     /// The last sequence number assigned to a frozen inode. From protocol level `PACKED_SINCE` on,
-    /// it is at least `PACKED_AFTER`, so an inode's number shows whether it is charged at its
-    /// packed size; see `tables/packed.rs`.
+    /// it is at least `PACKED_AFTER`. Only inodes numbered above that value can be charged for the
+    /// smaller, packed form in memory accounting; see `tables/packed.rs`.
     fn last_frozen(&self) -> u64 {
         self.header.last_frozen.0.max(if self.level() >= PACKED_SINCE { PACKED_AFTER } else { 0 })
     }
