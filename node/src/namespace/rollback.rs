@@ -134,7 +134,7 @@ impl Namespace {
         if !self.store.undo_entry() {
             // The tables are inconsistent. Crash, and fetch the namespace from another node after
             // the restart.
-            resume_unwind(outcome.expect_err("only a panic interrupts a change"));
+            resume_unwind(outcome.expect_err("a rollback can fail only after a panic"));
         }
         match header {
             OldHeader::Counters {

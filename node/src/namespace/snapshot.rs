@@ -61,7 +61,7 @@ impl OutgoingSnapshot {
         into.extend_from_slice(&[0; 4]);
         self.level
             .in_cluster(|| codec::append(into, row, limits::SNAPSHOT_RECORD_BYTES_MAX))
-            .expect("a row is far smaller than its bound");
+            .expect("every row fits in SNAPSHOT_RECORD_BYTES_MAX");
         let length = (into.len() - start - 4) as u32;
         into[start..start + 4].copy_from_slice(&length.to_le_bytes());
     }

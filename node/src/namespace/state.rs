@@ -272,9 +272,9 @@ impl Namespace {
         let usage = self.store.usage();
         let namespace_free =
             self.limits().namespace_bytes_max.saturating_sub(usage.namespace_bytes);
-        // Deleted files count as free immediately, because writers wait while the nodes free them.
-        // Unused reservations also count as free, because sessions return them before any client
-        // gets `ENOSPC`.
+        // The space of deleted files counts as free immediately, because a write that needs it
+        // waits until the nodes have freed it. Unused reservations also count as free, because
+        // sessions return them before any client gets `ENOSPC`.
         let used = self.used();
         let headroom = dfs_proto::cluster::capacity::overwrite_headroom(capacity);
         // At the metadata limit, no new data can be written.
@@ -361,7 +361,7 @@ impl Namespace {
     pub fn state_hash(&self) -> u64 {
         let encode = || codec::encode(&self.header, limits::SNAPSHOT_RECORD_BYTES_MAX);
         let header =
-            self.level().in_cluster(encode).expect("a header is far smaller than its bound");
+            self.level().in_cluster(encode).expect("the header fits in one snapshot row");
         Digest::new(DigestKind::State).bytes(&header).word(self.store.hash()).end()
     }
 

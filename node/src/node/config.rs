@@ -118,7 +118,7 @@ impl NodeConfig {
     /// A node without a zone or rate limit.
     pub fn new(address: Address, memory: u64, start: Start) -> Self {
         // No need to wait for older releases: with `--peers`, all nodes are present at formation,
-        // and a Unix socket is used by only one account.
+        // and with a Unix socket, one user starts all nodes.
         let are_all_nodes_known =
             matches!(start, Start::Peers { .. }) || matches!(address, Address::Unix(_));
         NodeConfig {

@@ -312,9 +312,9 @@ impl Node {
         self.io.stage == Stage::Serving
     }
 
-    /// Whether all surviving chunks were fully replicated at some point since this node became
-    /// ready, so that another node may stop. Stays true if replicas are lost later, because this
-    /// node still serves.
+    /// Whether repair has caught up at least once since this node became ready: every surviving
+    /// chunk was fully replicated, so another node could stop. Stays true if replicas are lost
+    /// later.
     pub fn is_settled(&self) -> bool {
         self.is_settled
     }
@@ -336,7 +336,7 @@ impl Node {
         self.storage.check_invariants();
         assert!(
             self.io.map.epoch >= self.metadata.namespace.map().epoch,
-            "the newest map known is at least the applied one"
+            "the node's cluster map must not be older than the one in its namespace"
         );
         if let Some(leader) = &self.leading {
             leader.check_invariants();
@@ -426,8 +426,8 @@ impl Node {
         match &mut self.leading {
             Some(leader) => {
                 leader.finish_iteration(io, metadata);
-                // Send the map before repair sends its orders, because a new map makes nodes drop
-                // their orders.
+                // Send the map before repair sends replication orders to data nodes, because a data
+                // node drops its queued orders when it receives a new map.
                 leader.send_map_to_members(io, &metadata.namespace);
                 self.snapshots.advance(io, metadata);
             }

@@ -6,7 +6,8 @@
 //! writable: when it is unshared, or when a snapshot is moved out of `.snap`.
 //!
 //! Quotas do not nest. If a fork is created under another quota, the fork's root drops its copied
-//! quota. If a descendant of the source has a quota, such a fork is refused, as a rename would be.
+//! quota. If a directory below the source has a quota, forking into another quota fails, just as
+//! renaming the source there would.
 
 use dfs_proto::level::{Level, Since};
 use dfs_proto::types::InodeId;

@@ -48,9 +48,9 @@ impl Namespace {
     /// Whether freezing the file `ino` would duplicate `frozen`. Comparing the inodes is enough,
     /// because every change to data or extended attributes increments a version in the inode.
     ///
-    /// Returns false for hard-linked files. Reusing one would lose its links, because
-    /// `freeze_entries` assumes that an already frozen file comes from a fork, and forking breaks
-    /// hard links.
+    /// Returns false for hard-linked files. `freeze_entries` assumes that an already frozen file
+    /// comes from a fork, where each link has become a separate file. It would therefore lose the
+    /// links of a reused file.
     fn is_current_copy(&self, frozen: InodeId, ino: InodeId) -> bool {
         let (Some(copy), Some(inode)) = (self.store.inode(frozen), self.store.inode(ino)) else {
             return false;

@@ -1,4 +1,5 @@
-//! Measures snapshots for `dfs snapshot`. [`dfs_proto::wire::snapshots`] describes the method.
+//! Measures snapshots for `dfs snapshot`. A snapshot *retains* the blocks that it does not share
+//! with the live directory. [`dfs_proto::wire::snapshots`] describes how they are counted.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -22,7 +23,8 @@ const LOOKUP_WORK: usize = 8;
 const BYTES_PER_WORK: u64 = 1 << 10;
 /// Maximum number of differing entries that one step adds to the stack.
 const CHILDREN_MAX: usize = 64;
-/// The change in retained blocks is the newer snapshot's count minus the older snapshot's.
+/// The signs for the older and the newer snapshot. A comparison yields the blocks that the newer
+/// one retains minus the blocks that the older one retains.
 const SIGNS: [i64; 2] = [-1, 1];
 
 impl Namespace {
@@ -45,7 +47,8 @@ impl Namespace {
 
     pub(in crate::namespace) fn snapshot_size(&self, ino: InodeId) -> SnapshotSize {
         let root = self.store.directory(ino);
-        // An empty directory has no base.
+        // A snapshot's image is normally its `base`, the frozen directory whose entries it shares.
+        // An empty snapshot shares no entries, so fall back to its cached image.
         let base = root.and_then(Inode::sharing).map(|sharing| sharing.base);
         let image = base.filter(|base| base.0 > 0).or(self.store.image(ino)).unwrap_or_default();
         let frozen = self.store.directory(image).and_then(Inode::frozen);

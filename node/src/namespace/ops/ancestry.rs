@@ -75,7 +75,8 @@ impl Namespace {
         let mut unvisited = vec![directory];
         let mut visits = 0;
         while let Some(directory) = unvisited.pop() {
-            // Skip a fork's shared entries, which have no records.
+            // Skip the entries that a fork (copy-on-write clone) still shares with its source,
+            // because their inodes have no records.
             for (_, ino) in self.store.private_entries(directory) {
                 visits += 1;
                 if visits > SEARCHED_MAX {

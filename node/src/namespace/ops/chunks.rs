@@ -62,10 +62,10 @@ pub(super) struct ChargeChange {
 /// Merges the live recorded holders with the nodes that acknowledged an upload. The result is
 /// sorted, deduplicated and capped at `HOLDERS_MAX`.
 ///
-/// An acknowledgment from a draining node is ignored. The leader lets such a node exit as soon as
-/// no chunk record lists it, and may have decided that while this commit was still waiting in the
-/// log. The replica would then disappear before the next repair scan, up to half a minute later,
-/// could copy it elsewhere.
+/// An acknowledgment from a draining node is ignored. Such a node may exit as soon as no chunk
+/// record lists it, so the leader may have let it go while this commit was waiting in the log. The
+/// replica would then disappear before the next repair scan, up to half a minute later, could copy
+/// it elsewhere.
 fn live_holders(map: &ClusterMap, recorded: &[NodeId], receipts: &[NodeId]) -> Vec<NodeId> {
     let mut holders: Vec<NodeId> = Vec::with_capacity(recorded.len() + receipts.len());
     let recorded = recorded.iter().copied().filter(|&node| map.is_live(node));

@@ -45,8 +45,7 @@ impl Header {
         self.take_block(1).map(|block| block.last)
     }
 
-    /// Allocates a new range and returns its base. The first usable inode number is the base plus
-    /// 1.
+    /// Allocates a new range and returns its base. Usable numbers start at `base + 1`.
     fn begin_range(&mut self) -> Result<InodeId, Status> {
         self.last_range = self.last_range.checked_add(1).ok_or(Status::NoSpace)?;
         Ok(InodeId(u64::from(self.last_range) << 32))

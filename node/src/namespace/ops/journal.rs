@@ -145,9 +145,9 @@ impl Namespace {
                 )?
             }
             Change::SetAttributes { ino, set } => {
-                // Clamp timestamps that may be readings of the client's clock, in case that clock
-                // runs ahead. A timestamp later than the journal entry itself cannot be such a
-                // reading. An application chose it explicitly, so it stays unchanged.
+                // The client's clock may run ahead, so clamp timestamps that may have come from it.
+                // A timestamp later than the journal entry's own time must have been chosen by the
+                // application, so leave it unchanged.
                 let clamp = |time: SetTime| match time {
                     SetTime::At(time) if time <= client_time => {
                         SetTime::At(self.clamp_client_time(time))

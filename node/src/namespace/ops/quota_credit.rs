@@ -123,8 +123,9 @@ impl Namespace {
                 Some(credit) => {
                     self.store.put_credit(session, quota, Some(credit.saturating_sub(growth)))
                 }
-                // The quota was set while the session was unreachable. The session learns of it
-                // when it acquires its delegations again.
+                // The session has no credit because it was unreachable when the quota was set. Have
+                // the leader recall its delegations. The session learns of the quota when it
+                // reacquires them.
                 None => self.effects.push(Effect::Crowded(quota)),
             }
         }

@@ -142,9 +142,9 @@ impl EntryTable {
         ordinary.chain(frozen)
     }
 
-    /// Asserts that both orders agree.
+    /// Asserts that the name index and the cookie index agree.
     pub fn check_invariants(&self) {
-        assert_eq!(self.entries.len(), self.cookies.len(), "a cookie for each name");
+        assert_eq!(self.entries.len(), self.cookies.len(), "each entry has exactly one cookie");
         for ((directory, _, name), entry) in &self.entries {
             assert_eq!(self.cookies.get(&(*directory, entry.cookie)), Some(name), "cookie index");
         }

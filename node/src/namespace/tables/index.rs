@@ -78,7 +78,7 @@ impl HolderIndex {
 
     pub fn subtract(&mut self, record: &ChunkRecord) {
         for holder in &record.holders {
-            let held = self.0.get_mut(holder).expect("counted when it was recorded");
+            let held = self.0.get_mut(holder).expect("`add` counted every holder of this record");
             held.chunks -= 1;
             held.unreplicated -= u64::from(record.replicas.0.chosen() == Some(1));
             if held.chunks == 0 {

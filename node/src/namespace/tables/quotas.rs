@@ -183,8 +183,8 @@ impl Store {
         written.filter(move |ino| self.writers.get(ino).is_some_and(|writer| writer.quota == quota))
     }
 
-    /// The quota that keeps headroom for a write delegation on the inode. If several apply, this is
-    /// the one with the least free space.
+    /// The quota that must keep headroom (room for buffered changes) for a write delegation on the
+    /// inode. If several quotas apply, returns the one with the least free space.
     pub(super) fn quota_of_writer(&self, ino: InodeId) -> InodeId {
         let left = |quota: &InodeId| {
             let quota_state = self.own_quota(*quota);

@@ -255,13 +255,13 @@ impl Store {
             let mut directories = self.directories_of(*ino);
             let is_cached = directories
                 .any(|dir| self.inodes.get(dir).is_some_and(|dir| has_subtree_cache(dir)));
-            assert!(!is_cached, "an invalidated file has a parent with a cache");
+            assert!(!is_cached, "a file is in `invalidated`, but its parent still has a subtree cache");
         }
         assert_eq!(quotas, self.quotas, "index of quotas");
         for (ino, _) in self.inodes.after(None) {
             let counted = names.range((ino, InodeId(0))..=(ino, InodeId(u64::MAX)));
             let counted: Vec<InodeId> = counted.map(|((_, directory), _)| *directory).collect();
-            assert_eq!(self.directories_of(ino).collect::<Vec<_>>(), counted, "names of {ino:?}");
+            assert_eq!(self.directories_of(ino).collect::<Vec<_>>(), counted, "parents of {ino:?}");
         }
         names.retain(|(ino, _), _| {
             self.hard_links

@@ -111,9 +111,9 @@ pub struct Store {
     pub(super) grown_quotas: BTreeSet<InodeId>,
     /// Derived: link counts by `(file, directory)`, for files with several hard links.
     pub(super) hard_links: BTreeMap<(InodeId, InodeId), u32>,
-    /// Hard-linked files whose parents' caches are already invalidated, so that a file with a
-    /// million links does not visit them all on every write. Cleared when any directory caches an
-    /// image or totals.
+    /// Hard-linked files whose parent directories have already dropped their cached images and
+    /// totals. Without this set, every write to such a file would visit all of its parents. Cleared
+    /// when any directory caches an image or totals.
     pub(super) invalidated: BTreeSet<InodeId>,
     /// Derived: the inodes on which each session holds a write delegation.
     pub(super) delegated_inodes: BTreeMap<SessionId, BTreeSet<InodeId>>,

@@ -39,7 +39,7 @@ fn arbitrary_operations_preserve_invariants() {
                 refused += u64::from(world.op(op).is_err());
             }
         }
-        assert!(refused > 100, "only {refused} were refused");
+        assert!(refused > 100, "only {refused} operations were rejected");
         world.namespace.check_invariants();
     }
 }

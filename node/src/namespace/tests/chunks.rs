@@ -18,7 +18,7 @@ fn chunk_is_deleted_with_last_reference() {
         (1, vec![NodeId(1), NodeId(2)]),
         "the chunk stays recorded under its first upload"
     );
-    assert_eq!(world.namespace.usage().referenced_bytes, 1000, "stored once");
+    assert_eq!(world.namespace.usage().referenced_bytes, 1000, "the shared chunk counts once");
     // Writing the same chunk again at the same place must not delete it.
     world.write_chunk(a, 0, claim(1, 3, &[1, 2])).unwrap();
     world.unlink("a").unwrap();
@@ -91,7 +91,7 @@ fn write_rejects_invalid_chunk_claims() {
     assert_eq!(
         world.write_chunk(ino, 0, claim(1, 1, &[1, 9])),
         Err(Status::MissingReceipts),
-        "acknowledgment from a non-member"
+        "an acknowledgment from a non-member does not count"
     );
     let mut foreign = claim(1, 1, &[1, 2]);
     foreign.upload_id.session = OTHER;
@@ -109,11 +109,11 @@ fn write_rejects_invalid_chunk_claims() {
         assert_eq!(
             world.patch(ino, vec![beyond], vec![stored.clone()]),
             Err(Status::InvalidArgument),
-            "beyond the end of the chunk"
+            "the patch extends past the end of the chunk"
         );
     }
     world.progress(1, 5);
-    assert_eq!(world.write_chunk(ino, 0, claim(1, 4, &[1, 2])), Err(Status::Conflict), "abandoned");
+    assert_eq!(world.write_chunk(ino, 0, claim(1, 4, &[1, 2])), Err(Status::Conflict), "the session abandoned all uploads below 5");
     assert_eq!(world.attributes(ino), before);
     world.write_chunk(ino, 0, claim(1, 5, &[1, 2])).unwrap();
     for node in [1, 2] {
@@ -236,16 +236,16 @@ fn announcements_record_needed_replicas_and_release_surplus() {
     assert_eq!(
         announce(&mut world, ids[0], 7),
         (vec![ids[2], ids[3]], vec![]),
-        "a report about another upload is ignored"
+        "an announcement with the wrong upload ID is ignored"
     );
-    assert_eq!(announce(&mut world, 99, 1), (vec![ids[2], ids[3]], vec![]), "not a member");
+    assert_eq!(announce(&mut world, 99, 1), (vec![ids[2], ids[3]], vec![]), "an announcement from a non-member is ignored");
     assert_eq!(announce(&mut world, ids[0], 1), (vec![ids[0], ids[2]], vec![ids[3]]));
-    assert_eq!(announce(&mut world, ids[3], 1), (vec![ids[0], ids[2]], vec![]), "not needed");
+    assert_eq!(announce(&mut world, ids[3], 1), (vec![ids[0], ids[2]], vec![]), "a replica that is not needed is not recorded");
     assert_eq!(announce(&mut world, ids[1], 1), (vec![ids[0], ids[1]], vec![ids[2]]));
     assert_eq!(
         announce(&mut world, ids[1], 1),
         (vec![ids[0], ids[1]], vec![]),
-        "a repeated report"
+        "a repeated announcement changes nothing"
     );
     // A target dies. While the chunk is under-replicated, a replica on any node is recorded.
     world.apply(Command::MarkDead { node: order[1] }).unwrap();
@@ -337,10 +337,10 @@ fn placement_groups_grow_only_in_nearly_empty_cluster() {
     let has_many = |world: &World| world.namespace.map().has_many_groups.0;
     let mut old = World::new();
     (3..=17).for_each(|node| old.join(node));
-    assert!(!has_many(&old), "older nodes would disagree");
+    assert!(!has_many(&old), "the old protocol level does not support more placement groups");
     old.raise_level();
     old.leave(17);
-    assert!(has_many(&old), "the switch is permanent");
+    assert!(has_many(&old), "the additional groups remain when the cluster shrinks");
 
     let mut world = World::new();
     world.raise_level();
@@ -348,14 +348,14 @@ fn placement_groups_grow_only_in_nearly_empty_cluster() {
     assert!(!has_many(&world));
     let ino = store_on_targets(&mut world, 640, 1 << 20);
     join_raised(&mut world, 17..=17);
-    assert!(!has_many(&world), "640 MiB of 8 GiB");
+    assert!(!has_many(&world), "with 640 MiB of 8 GiB used, adding groups would move too much data");
     world.truncate(ino, 0).unwrap();
     while world.namespace.truncations_pending().next().is_some() {
         world.apply(Command::Trim { inos: vec![ino] }).unwrap();
     }
     world.apply(Command::MarkDead { node: NodeId(17) }).unwrap();
     join_raised(&mut world, 17..=17);
-    assert!(!has_many(&world), "a rejoin does not trigger the switch");
+    assert!(!has_many(&world), "a rejoining node does not add placement groups");
     join_raised(&mut world, 18..=18);
     assert!(has_many(&world));
 }

@@ -18,7 +18,7 @@ fn new_incarnation_replaces_old_permanently() {
     assert_eq!(
         world.apply(Command::SetMember(member(1, 1))),
         Err(Status::Conflict),
-        "a late message of the old incarnation"
+        "a delayed join must not bring back the replaced node"
     );
     world.join(3);
     world.apply(Command::MarkDead { node: NodeId(3) }).unwrap();
@@ -69,7 +69,7 @@ fn corrupt_raft_snapshot_is_rejected() {
         let mut damaged = bytes.clone();
         damaged[at] ^= 0x10;
         if let Ok(hash) = load(&damaged) {
-            panic!("byte {at} of {} is not covered: {hash:x}", bytes.len());
+            panic!("corruption at byte {at} of {} went undetected; state hash {hash:x}", bytes.len());
         }
     }
 }

@@ -56,7 +56,7 @@ fn every_kind_of_copy_enforces_the_quota() {
     }
     let unlimited = world.fork(top, ROOT, "unlimited").unwrap();
     assert_eq!(world.namespace.quota(world.at(unlimited, "homes/user")), Ok(None));
-    world.set_quota(top, LIMITS).expect("quotas in snapshots do not conflict");
+    world.set_quota(top, LIMITS).expect("a quota inside a snapshot does not count as nested");
 }
 
 #[test]
@@ -77,7 +77,7 @@ fn copied_quotas_do_not_nest() {
     let inner = world.fork(user, outer, "inner").unwrap();
     assert_eq!(world.quota_usage(inner), (2, 0));
     let again = world.fork(inner, ROOT, "again").unwrap();
-    assert_eq!(world.namespace.quota(again), Ok(None), "a dropped quota stays dropped");
+    assert_eq!(world.namespace.quota(again), Ok(None), "`inner` lost its quota under `outer`, so a fork of `inner` has none");
 }
 
 #[test]

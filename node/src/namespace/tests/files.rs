@@ -39,7 +39,7 @@ fn truncate_is_atomic_and_frees_incrementally() {
         world.apply(Command::Trim { inos: vec![ino] }).unwrap();
         trims += 1;
     }
-    assert_eq!(trims, 6, "3000 slots and as many extents, 1024 visits a command");
+    assert_eq!(trims, 6, "3000 slots plus 3000 extents are freed at 1024 per command");
     assert_eq!(world.attributes(ino).blocks, 16);
     world.namespace.check_invariants();
 }
@@ -198,7 +198,8 @@ fn batched_layouts_skip_large_files_and_flag_compaction() {
     assert_eq!(reported, [(small, false), (inline, true), (medium, false)]);
 }
 
-/// Skipped files count only toward `EXTENTS_SKIPPED_MAX`, which 32 of these reach.
+/// A layout query skips files with too much inline data. Their extents count only toward
+/// `EXTENTS_SKIPPED_MAX`, which is reached after the fragmented file has been skipped 32 times.
 #[test]
 fn skipped_files_leave_room_for_other_layouts() {
     let mut world = World::new();

@@ -197,7 +197,7 @@ fn large_fork_cannot_exhaust_metadata_memory() {
     }
     assert_eq!(world.fork(source, ROOT, "copy"), Err(Status::NoSpace));
     assert!(world.create(ROOT, "other", NewKind::File).is_ok());
-    assert!(world.namespace.truncations_pending().next().is_some(), "the partial image is freed");
+    assert!(world.namespace.truncations_pending().next().is_some(), "the partial image is queued to be freed");
 }
 
 #[test]
@@ -310,7 +310,7 @@ fn unchanged_directories_keep_origin_across_forks() {
         Ok(QueryReply::Origins(Needs(origins))) => origins[0],
         other => panic!("{other:?}"),
     };
-    assert_eq!(origin(&world, a).number, 0, "never forked");
+    assert_eq!(origin(&world, a).number, 0, "a directory has no origin until it is forked");
     let first = world.fork(source, ROOT, "first").unwrap();
     let numbers = [source, a, b].map(|ino| origin(&world, ino).number);
     assert_eq!(origin(&world, first).number, numbers[0]);

@@ -1,4 +1,5 @@
-//! Tests the memory that forks and snapshots use, and deleting them in a full cluster.
+//! Tests the memory that forks and snapshots use, and deleting them in a full cluster. Forks share
+//! an *image*, which is an immutable copy of the source's metadata.
 
 use dfs_proto::wire::quota::{QuotaLimits, SetQuota};
 
@@ -51,11 +52,11 @@ fn images_share_unchanged_files_after_upgrade() {
     };
     assert!(cost(&mut world, "a") > 1000 && cost(&mut world, "b") > 1000);
     world.raise_level();
-    assert!(cost(&mut world, "c") > 1000, "older images do not record their source");
+    assert!(cost(&mut world, "c") > 1000, "images from before the upgrade cannot be reused");
     assert!(cost(&mut world, "d") < 100);
     world.remove_tree(ROOT, "d").unwrap();
     world.reap_all();
-    assert!(cost(&mut world, "e") < 100, "any surviving image is reused");
+    assert!(cost(&mut world, "e") < 100, "with `d` removed, the image of `c` is reused");
     assert!(fsck::check(&mut world).is_clean());
 }
 
@@ -79,7 +80,7 @@ fn unsharing_stays_within_node_memory() {
 
         let changed = forks.iter().filter(|fork| world.append_to_first(**fork).is_ok()).count();
         let deleted = forks.iter().filter(|fork| world.unlink_in(**fork, "0").is_ok()).count();
-        assert!(changed > 0 && deleted < forks.len(), "{changed}, {deleted}");
+        assert!(changed > 0 && deleted < forks.len(), "{changed} appends and {deleted} unlinks succeeded");
         assert!(nodes == 2 || deleted > changed, "deletions may use the repair reserve");
         let per_node = world.namespace.usage().charged_bytes * 2 / nodes + world.metadata_bytes();
         assert!(per_node < MEMORY + MEMORY / 64, "{per_node}");
@@ -97,7 +98,7 @@ fn deletions_may_exceed_metadata_limit() {
     let inodes = world.namespace.usage().inodes;
     world.limit_metadata(world.metadata_bytes() + 10_000);
     assert_eq!(world.append_to_first(fork), Err(Status::NoSpace));
-    assert_eq!(world.namespace.usage().inodes, inodes, "a hopeless copy is not started");
+    assert_eq!(world.namespace.usage().inodes, inodes, "copy-on-write must not start without enough space to finish");
     world.unlink_in(fork, "0").unwrap();
     assert_eq!(world.namespace.space().available, 0);
 }

@@ -139,7 +139,8 @@ impl Observed {
 }
 
 fn without_versions(attributes: Attributes) -> Attributes {
-    // Only shared inodes get this flag, and eager copies share nothing.
+    // Set `IN_SNAPSHOT` everywhere, so that comparisons ignore it. The files in a deep copy never
+    // get this flag.
     let xattrs = attributes.xattrs.with(XattrFlags::IN_SNAPSHOT);
     Attributes { version: 0, data_version: 0, ctime: Timestamp::default(), xattrs, ..attributes }
 }
@@ -157,7 +158,7 @@ fn observe(
             panic!("{path} cannot be listed")
         };
         for DirectoryEntry { name, cookie, attributes, .. } in entries {
-            assert!(cookie > after, "cookies grow in {path}");
+            assert!(cookie > after, "readdir cookies must increase in {path}");
             after = cookie;
             let path = format!("{path}/{name}");
             let ino = attributes.ino;
@@ -509,7 +510,7 @@ impl Pair {
             if attributes.kind == FileKind::Directory {
                 continue;
             }
-            assert!(origin.had_links || attributes.links == 1, "{path} has hard links");
+            assert!(origin.had_links || attributes.links == 1, "the fork did not record that {path} had hard links");
             if origin.had_links {
                 let ino = *inodes.entry(origin.number).or_insert(attributes.ino);
                 let number = *numbers.entry(attributes.ino).or_insert(origin.number);
@@ -543,7 +544,7 @@ impl Pair {
     fn close(&mut self) {
         let Some(open) = self.open else { return };
         while self.reap() {}
-        assert_eq!(self.real.layout(open).0, self.eager.layout(open).0, "an open file");
+        assert_eq!(self.real.layout(open).0, self.eager.layout(open).0, "an open file keeps its data after its directory is removed");
         let enclosing_fork = self.real.namespace.enclosing_fork(open);
         self.open_in_removed_fork +=
             u64::from(enclosing_fork != open && self.real.namespace.is_orphan(enclosing_fork));
@@ -655,6 +656,6 @@ fn forks_behave_like_deep_copies() {
         unfinished > 50 && nested > 30 && open_in_removed_fork > 0 && quotas > 50 && linked > 50;
     assert!(
         is_enough,
-        "{unfinished}, {nested}, {open_in_removed_fork}, {quotas} and {linked} are too few"
+        "too rare: {unfinished}, {nested}, {open_in_removed_fork}, {quotas}, {linked}"
     );
 }

@@ -230,7 +230,8 @@ fn lists_files_without_live_holder() {
     assert_eq!(report.lost_files, [&b"/dir/deep/lost"[..], b"/file", b"/link"]);
     assert_eq!((report.unreadable_chunks, report.weak, report.weak_left), (2, 1, 1));
     assert!(report.flaws.is_empty() && !report.is_clean());
-    // Truncated data does not count as lost. Lost orphans are counted but not listed.
+    // Truncated data does not count as lost. Unlinked files with lost data are counted, but have no
+    // path to list.
     world.truncate(lost, 0).unwrap();
     world.unlink("file").unwrap();
     world.unlink("link").unwrap();

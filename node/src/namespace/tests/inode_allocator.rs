@@ -80,7 +80,7 @@ fn legacy_client_gets_range_with_reservation() {
     assert_eq!(request_numbers(&mut world, OTHER, 0), (block, last));
 }
 
-/// The first clients of a new cluster connect before its protocol level is raised.
+/// A client that connects before the protocol level is raised starts with a range.
 #[test]
 fn session_switches_from_range_to_blocks() {
     let mut world = world_with_blocks();
@@ -89,7 +89,7 @@ fn session_switches_from_range_to_blocks() {
     assert_eq!(
         request_numbers(&mut world, SESSION, 10),
         (InodeBlock::default(), range),
-        "not at level 14"
+        "at level 14, a session with a range cannot switch to blocks"
     );
     world.namespace.header.map.level = Since(Level::new(16));
     let (block, last) = request_numbers(&mut world, SESSION, 10);

@@ -48,7 +48,7 @@ fn journal_can_truncate_only_to_zero() {
     world.op(Op::AcquireWrite { ino }).unwrap();
     let patches = vec![inline_patch(WriteAt::Offset(0), b"bytes")];
     assert_eq!(world.commit(vec![commit_of(ino, patches, Vec::new())]), [Ok(())]);
-    assert_eq!(world.batch(1, size(0)), (0, Some(Status::NotSupported)), "at a lower level");
+    assert_eq!(world.batch(1, size(0)), (0, Some(Status::NotSupported)), "older protocol levels reject a journaled truncation");
     world.raise_level();
     assert_eq!(world.batch(1, size(1)), (0, Some(Status::NotSupported)));
     assert_eq!(world.attributes(ino).size, 5);
@@ -78,7 +78,7 @@ fn link_and_rename_carry_file_data() {
         assert_eq!(world.batch(1, new("new")), (1, None));
         let links = if is_link { 3 } else { 2 };
         assert_eq!((world.attributes(ino).size, world.attributes(ino).links), (5, links));
-        assert_eq!(world.batch(1, new("new")), (1, None), "a repetition changes nothing");
+        assert_eq!(world.batch(1, new("new")), (1, None), "a resent batch changes nothing");
         assert_eq!((world.attributes(ino).size, world.attributes(ino).links), (5, links));
         world.namespace.check_invariants();
     }
@@ -106,7 +106,7 @@ fn journaled_chunk_needs_only_one_holder() {
     assert_eq!(world.batch(1, stored(&[1])), (1, None));
     assert_eq!(world.attributes(ino).size, 1000);
     let used = before - world.namespace.reserved(SESSION);
-    assert!((1000..=writeback_charge(1000, 1)).contains(&used), "{used} bytes were reserved");
+    assert!((1000..=writeback_charge(1000, 1)).contains(&used), "the chunk used {used} bytes of the reservation");
     world.namespace.check_invariants();
 }
 

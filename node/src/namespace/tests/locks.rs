@@ -45,7 +45,7 @@ fn locks_conflict_only_within_one_kind() {
     assert_eq!(
         lock_as_other(&mut world, ino, lock(LockKind::Fcntl, 1, (5, 5), EXCLUSIVE)),
         REFUSED,
-        "the same key in another session"
+        "the same key in another session is a different lock owner"
     );
     let conflict = world.namespace.test_lock(
         ino,
@@ -88,7 +88,7 @@ fn failed_upgrade_drops_flock_but_keeps_fcntl_lock() {
         assert_eq!(world.op(Op::SetLock { ino, lock: lock(kind, 1, WHOLE, EXCLUSIVE) }), REFUSED);
         assert_eq!(world.repeat(), REFUSED, "a repeated request changes nothing");
         let second = world.op(Op::SetLock { ino, lock: lock(kind, 2, WHOLE, EXCLUSIVE) });
-        assert_eq!(second, if kind == LockKind::Flock { GRANTED } else { REFUSED }, "as on Linux");
+        assert_eq!(second, if kind == LockKind::Flock { GRANTED } else { REFUSED }, "as on Linux, owner 1's failed upgrade releases its lock only with flock");
     }
     world.namespace.check_invariants();
 }
@@ -120,13 +120,13 @@ fn locks_are_freed_with_session_or_inode() {
     let first = unlocked_inodes(&mut world);
     assert!(
         first.len() < inos.len() && first.len() >= 512,
-        "{} removed in one command",
+        "one command unlocked {} inodes",
         first.len()
     );
     assert_eq!(
         lock_as_other(&mut world, inos[1499], lock(LockKind::Flock, 1, WHOLE, EXCLUSIVE)),
         GRANTED,
-        "locks of an ended session are void before they are removed"
+        "an ended session's locks stop blocking others even before they are removed"
     );
     world.namespace.check_invariants();
     while let Some(session) = {
@@ -137,7 +137,7 @@ fn locks_are_freed_with_session_or_inode() {
     }
     world.namespace.check_invariants();
     let owner = LockOwner { kind: LockKind::Flock, session: OTHER, key: 1 };
-    assert!(world.namespace.has_lock(inos[1499], owner), "a new lock on the inode stays");
+    assert!(world.namespace.has_lock(inos[1499], owner), "the cleanup must keep the other session's lock");
     world.apply(Command::DropLocks { session: OTHER }).unwrap();
     assert!(world.namespace.has_lock(inos[1499], owner), "a live session keeps its locks");
 }

@@ -156,7 +156,7 @@ fn decompress(compressed: &[u8]) -> Vec<u8> {
     let mut rest = compressed.iter();
     while let Some(&byte) = rest.next() {
         match byte {
-            0 => bytes.extend(vec![0; usize::from(*rest.next().expect("a number"))]),
+            0 => bytes.extend(vec![0; usize::from(*rest.next().expect("a run length follows each zero"))]),
             byte => bytes.push(byte),
         }
     }
@@ -171,7 +171,7 @@ fn recorded_entries_have_the_same_results() {
         let recording = path.file_name().expect("a name").to_string_lossy().into_owned();
         let level = match recording.rsplit_once('.') {
             Some((_, "entries")) => Level::FIRST,
-            Some((level, "logs")) => Level::new(level.parse().expect("a level")),
+            Some((level, "logs")) => Level::new(level.parse().expect("a `.logs` file is named after its level")),
             _ => continue,
         };
         let bytes = decompress(&fs::read(&path).expect("readable"));
@@ -294,7 +294,7 @@ fn record() {
         .env_remove("DFS_RECORD")
         .status()
         .unwrap();
-    assert!(tests.success(), "a recording needs a namespace without known bugs");
+    assert!(tests.success(), "the namespace tests must pass before their logs are recorded");
     let bytes = fs::read(&runs).unwrap();
 
     // Randomized tests produce hundreds of logs. Keep the one with the most kinds of entries.

@@ -125,9 +125,9 @@ fn preallocated_space_is_writable_in_full_cluster() {
     let after = world.namespace.usage();
     assert!(
         after.charged_bytes < full.charged_bytes + SLOT / 4,
-        "bytes in reserved space are not charged again"
+        "writes into preallocated space are not charged again"
     );
-    assert_eq!(world.attributes(reserved).blocks, length.div_ceil(512), "nor do they add blocks");
+    assert_eq!(world.attributes(reserved).blocks, length.div_ceil(512), "writes into preallocated space add no blocks");
     assert_eq!(world.write_chunk(other, 0, large(1000)), Err(Status::NoSpace));
     // Punching and truncation free reserved space.
     world.allocate(reserved, 20 * SLOT, 8 * SLOT, AllocateMode::Punch).unwrap();
@@ -185,7 +185,7 @@ fn capacity_allows_for_metadata_and_one_node_failure() {
     let usage = world.namespace.usage();
     let spare = world.namespace.spare();
     let left = 8 * (memory - usage.namespace_bytes);
-    assert!(spare > 0 && 2 * (usage.charged_bytes + spare) <= left, "{spare} of {left}");
+    assert!(spare > 0 && 2 * (usage.charged_bytes + spare) <= left, "two replicas of {spare} free bytes must fit in the {left} bytes on 8 nodes");
 }
 
 /// A client reserves space before it buffers writes. The reservation must cover their commit,
@@ -201,7 +201,7 @@ fn reserved_writeback_always_commits() {
     let kept = dfs_proto::cluster::capacity::overwrite_headroom(world.namespace.capacity());
     assert!(
         bytes > world.namespace.capacity() / 64 * 61 && world.namespace.spare() + 1000 > 2 * kept,
-        "some space is left for metadata"
+        "the reservation takes nearly all space, but leaves some for metadata"
     );
     let link = format!("s{}", world.number);
     world.fill_with_links(3000);
@@ -264,7 +264,7 @@ fn commit_cannot_use_other_sessions_reservations() {
     // The first commits succeed by using the headroom set aside for modifying existing files.
     let refused = (0..100).find(|&slot| commit(slot).is_err());
     assert!(refused.is_some_and(|slot| slot <= 32), "{refused:?}");
-    assert!(world.namespace.spare() > 0, "the space that the other session has reserved is left");
+    assert!(world.namespace.spare() > 0, "the commits must not use the other session's reservation");
 }
 
 /// Applications have already seen journaled changes succeed. Rejecting one would block all later
@@ -277,7 +277,7 @@ fn reserved_journal_entries_always_apply() {
     world.op(Op::AcquireWrite { ino: parent }).unwrap();
     assert_eq!(world.reserve_for_session(10_000), 10_000);
     while world.create(ROOT, &format!("f{}", world.number), NewKind::File).is_ok() {}
-    assert_eq!(world.reserve_for_session(20_000), 10_000, "the metadata limit is reached");
+    assert_eq!(world.reserve_for_session(20_000), 10_000, "a reservation cannot grow at the metadata limit");
     // Now a node has less memory, so there is no space for chunks either.
     world.apply(Command::SetMember(Member { memory: 1, ..member(2, 2) })).unwrap();
     let first = world.next_inode(SESSION);
@@ -374,7 +374,7 @@ fn fragmentation_is_capped_at_twice_metadata_limit() {
         (0..limits::SLOT_EXTENTS_MAX as u64).find_map(|at| punch(&mut world, at, 1).err());
     assert_eq!(refused, Some(Status::NoSpace));
     assert_bounded(&world);
-    assert_eq!(punch(&mut world, 0, SLOT), Ok(SLOT), "this frees records");
+    assert_eq!(punch(&mut world, 0, SLOT), Ok(SLOT), "punching the whole slot is allowed because it frees metadata");
     world.reserve(ino, 0, SLOT).unwrap();
     // A writeback commit succeeds even if it needs more than the session has reserved. The
     // reservation then drops to zero.
@@ -549,7 +549,7 @@ fn compaction_merges_fragmented_preallocation() {
             world.allocate(ino, 2000 * hole + 100, 1, AllocateMode::Punch)
         };
         let full = (0..SLOT / 2000).find(|hole| punch(&mut world, *hole) == Err(Status::Busy));
-        let full = full.expect("the slot takes a limited number of extents");
+        let full = full.expect("the slot reaches its extent limit");
         let (slot, slot_version) = world.layout(ino).2[0];
         let compacted = world.op(Op::Compact {
             ino,
@@ -611,7 +611,7 @@ fn compaction_fails_if_too_many_extents_remain() {
     }
     assert_eq!(compact(&mut world), Ok(OpReply::Done));
     world.write(ino, WriteAt::Offset(2000 * writes), b"x").unwrap();
-    assert_eq!(compact(&mut world), Err(Status::Busy), "others can read the chunk");
+    assert_eq!(compact(&mut world), Err(Status::Busy), "the chunk has live holders, so a retry may succeed");
     for node in [1, 2] {
         world.apply(Command::MarkDead { node: NodeId(node) }).unwrap();
     }
@@ -653,9 +653,9 @@ fn compaction_preserves_holes() {
     world.allocate(ino, 4000, 200, AllocateMode::Reserve { keep_size: true }).unwrap();
     assert_eq!(blocks(&world), 128 * 8);
     world.allocate(ino, 12_200, 200, AllocateMode::Reserve { keep_size: true }).unwrap();
-    assert_eq!(blocks(&world), 130 * 8, "the range crosses the border of two pages");
+    assert_eq!(blocks(&world), 130 * 8, "the range spans two pages");
     world.write(ino, WriteAt::Offset(12_200), &[1; 200]).unwrap();
-    assert_eq!(blocks(&world), 130 * 8, "the same after it was written");
+    assert_eq!(blocks(&world), 130 * 8, "writing the preallocated range adds no blocks");
     assert_eq!(world.truncate(ino, 5000).unwrap().blocks, 16);
     world.namespace.check_invariants();
 }
@@ -687,7 +687,7 @@ fn copy_shares_source_chunks() {
         (after.charged_bytes, after.inline_bytes),
         (before.charged_bytes - freed, before.inline_bytes + 6)
     );
-    assert_eq!(world.deleted().len(), 1, "the chunk that the copy replaced");
+    assert_eq!(world.deleted().len(), 1, "the target's overwritten chunk is deleted");
     assert_eq!(world.layout(from).1.len(), 300);
     assert_eq!(world.layout(from).0, world.layout(to).0);
     assert_eq!(world.attributes(from).blocks, world.attributes(to).blocks);

@@ -131,7 +131,7 @@ fn xattrs_per_inode_are_limited() {
     set(&mut world, ino, "user.0", &largest).unwrap();
     assert!(world.namespace.usage().namespace_bytes > usage.namespace_bytes + 900_000);
     let many = world.file("b");
-    // As many as listxattr(2) can return.
+    // The number of attributes is limited by how many names listxattr(2) can return.
     let fit = limits::XATTR_LIST_BYTES_MAX / "user.0000\0".len();
     (0..fit).for_each(|index| _ = set(&mut world, many, &format!("user.{index:04}"), b"").unwrap());
     assert_eq!(set(&mut world, many, "user.more", b""), Err(Status::TooManyAttributes));
@@ -170,7 +170,7 @@ fn xattrs_are_freed_incrementally() {
         world.namespace.check_invariants();
         commands += 1;
     }
-    assert!(commands >= 3, "a command frees a bounded part");
+    assert!(commands >= 3, "freeing 2100 attributes must take several commands");
     let left = world.namespace.usage();
     assert_eq!(left.inodes, usage.inodes);
     // Only the reply cache may have grown.

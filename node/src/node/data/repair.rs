@@ -258,8 +258,8 @@ impl Repair {
     /// Queues the leader's replication orders on a data node.
     pub fn on_orders(&mut self, io: &Io, metadata: &MetadataStore, orders: Vec<ReplicationOrder>) {
         if !metadata.has_namespace(io) {
-            // Drop the orders of older cluster maps first. A new map may have arrived in this same
-            // iteration, and `advance` would then drop the new orders too.
+            // If the cluster map has just changed, drop the old orders now. Otherwise `advance`
+            // would notice the change later and drop these new orders along with them.
             self.planner.forget_old_orders(io.map.epoch);
         }
         orders.into_iter().for_each(|order| self.planner.add_order(order));
@@ -645,7 +645,7 @@ mod tests {
         let hash = ChunkHash::of(b"chunk");
         let length = limits::CHUNK_BYTES_MAX as u32;
         for counter in 0..10 {
-            assert!(repair.budget.admit(now, u64::from(length)), "{counter} were refused");
+            assert!(repair.budget.admit(now, u64::from(length)), "the budget ran out after {counter} refused pulls");
             let upload_id = UploadId { session: SessionId(1), counter };
             repair
                 .pulls
@@ -689,7 +689,7 @@ mod tests {
             }
             let count = repair.pulls.len();
             let first = repair.pulls.iter().min_by_key(|(_, pull)| pull.upload_id.counter);
-            let (&hash, &pull) = first.expect("one is always requested");
+            let (&hash, &pull) = first.expect("the window always allows at least one pull");
             let took = Duration::from_secs_f64(count as f64 / mib_per_second);
             io.now = io.now.max(pull.requested_at + took.min(PULL_TIMEOUT));
             match took < PULL_TIMEOUT {
@@ -701,7 +701,7 @@ mod tests {
         };
         assert!((0..20).all(|_| step(1.0).1), "no pull times out, even initially");
         assert_eq!((0..14).map(|_| step(100.0)).last(), Some((8, true)));
-        assert_eq!(step(0.5), (8, false), "the network has become slow");
+        assert_eq!(step(0.5), (8, false), "a pull times out when the bandwidth suddenly drops");
         assert_eq!((0..20).map(|_| step(0.5)).last(), Some((1, true)));
 
         let hash = ChunkHash::of(b"small");

@@ -57,8 +57,8 @@ const AUDIT_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// that no client reserves.
 const OVERCOMMIT_SHARE: u64 = 128;
 
-/// Maximum number of read misses that a data node adds to an audit, to learn whether it should have
-/// those chunks.
+/// When a read asks a data node for a chunk that it lacks, the node audits the chunk to learn
+/// whether it should have a replica. This limits the number of such chunks per audit.
 const READ_MISSES_MAX: usize = 64;
 /// A data node pauses its loss reports while this many await confirmation by an audit.
 const MISSING_MAX: usize = 2 * limits::COMMAND_VISITS_MAX;

@@ -209,8 +209,8 @@ impl Node {
         let has_caught_up = has_leader && group.applied_index() >= group.commit_index();
         let is_member = namespace.map().is_live(io.id) && namespace.map().epoch == io.map.epoch;
         if !has_caught_up || !is_member {
-            // Start the promotion timeout only after catching up, because fetching a large
-            // namespace may take longer than the timeout.
+            // Start the `VOTE_WAIT_MAX` timer only after catching up, because fetching a large
+            // namespace may take longer than that.
             io.stage = Stage::CatchingUp { since: io.now };
             return;
         }

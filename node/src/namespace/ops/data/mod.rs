@@ -101,7 +101,7 @@ impl Namespace {
         }
         // Writeback uses the space that the client reserved when it buffered the write. If the
         // reservation is too small, the commit is checked like any other write. A commit that
-        // writes only holes counts as one byte, so it needs a reservation too.
+        // writes only holes counts as one byte, so that an empty reservation does not cover it.
         let written = patches.iter().filter(|patch| patch.source != Source::Hole);
         let bytes = written.fold(0_u64, |sum, patch| sum.saturating_add(patch.length));
         plan.reserved_by_session =

@@ -125,7 +125,7 @@ impl ModelTest {
     pub(super) fn drop_unreferenced(&mut self, uploaded_hashes: Vec<ChunkHash>) {
         for effect in self.world.namespace.drain_effects() {
             if let Effect::Deleted { hash, .. } = effect {
-                assert!(self.chunks.remove(&hash).is_some(), "deleted twice");
+                assert!(self.chunks.remove(&hash).is_some(), "a chunk was deleted twice");
             }
         }
         for hash in uploaded_hashes {

@@ -242,7 +242,7 @@ impl ModelTest {
         }
         for effect in self.world.namespace.drain_effects() {
             if let Effect::Deleted { hash, .. } = effect {
-                assert!(self.chunks.remove(&hash).is_some(), "deleted twice");
+                assert!(self.chunks.remove(&hash).is_some(), "a chunk was deleted twice");
             }
         }
     }

@@ -79,7 +79,7 @@ impl ModelTest {
         };
         let names: Vec<&[u8]> =
             names.split(|&byte| byte == 0).filter(|name| !name.is_empty()).collect();
-        assert!(names.iter().eq(inode.xattrs.keys()), "names of inode {ino}");
+        assert!(names.iter().eq(inode.xattrs.keys()), "xattr names of inode {ino}");
         for (name, value) in &inode.xattrs {
             let name = XattrName::new(name.clone()).unwrap();
             let reply = self.world.namespace.query(&Query::Xattr { ino: InodeId(ino), name });
