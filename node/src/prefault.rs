@@ -199,18 +199,18 @@ mod tests {
         assert_eq!(node.idle(), 3040);
         node.memory.used = 3000 * MIB;
         assert_eq!(node.idle(), 3576);
-        assert_eq!(Loop::new(256).idle(), 0, "not worth the work");
+        assert_eq!(Loop::new(256).idle(), 0, "a node this small must not prefault");
     }
 
     #[test]
     fn backs_off_under_load_or_memory_pressure() {
-        assert_eq!(Loop::new(4096).run(1, true, Duration::ZERO), 0, "it has work");
+        assert_eq!(Loop::new(4096).run(1, true, Duration::ZERO), 0, "a busy node must not prefault");
         assert_eq!(Loop::new(4096).run(0, false, Duration::ZERO), 0, "memory is short");
         assert_eq!(Loop::new(4096).run(0, true, Duration::from_secs(1)), 0, "the host is slow");
         let mut node = Loop::new(4096);
         node.idle();
         node.memory.resident = 500 * MIB;
-        assert_eq!(node.idle(), 500, "the kernel has taken pages back");
+        assert_eq!(node.idle(), 500, "prefaulting must stop once the kernel has reclaimed pages");
         let mut node = Loop { resident_max: 100 * MIB, ..Loop::new(4096) };
         assert_eq!(node.idle(), 100, "the node gives up when memory is capped");
     }

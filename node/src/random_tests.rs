@@ -7,7 +7,7 @@ use std::ops::Range;
 pub(crate) fn seeds(count: u64) -> Range<u64> {
     let number = |name: &str| {
         let text = std::env::var(name).ok()?;
-        Some(text.parse::<u64>().expect("the variable contains a number"))
+        Some(text.parse::<u64>().expect("DFS_SEED and DFS_SEEDS must be numbers"))
     };
     match number("DFS_SEED") {
         Some(seed) => seed..seed + 1,

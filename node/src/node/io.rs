@@ -118,7 +118,7 @@ pub(crate) enum Purpose {
     },
     /// Announces new replicas to the leader.
     AnnounceReplicas,
-    /// Measures the speed of `to`, which is either the `watched` member or a baseline for it.
+    /// Measures the speed of `to`: either the `watched` member, or another node to compare it with.
     Probe {
         to: NodeId,
         watched: NodeId,
@@ -171,8 +171,8 @@ struct SessionLink {
     /// The link used for notices: the one on which the session last sent a request to the leader.
     /// `None` if that link is closed.
     link: Option<LinkId>,
-    /// The highest request number among the session's requests for the leader. A client numbers its
-    /// requests in one sequence across all its links.
+    /// The highest request number received from the session, counting only requests meant for the
+    /// leader. A client numbers its requests in one sequence across all its links.
     newest_request: u64,
     /// Number of open control links. While any is open, a delayed request may still arrive.
     links: usize,

@@ -20,7 +20,7 @@ const LEADER_HALTS_MAX: usize = 64;
 impl RaftGroup {
     /// Stops delivering committed entries. `next` is the entry that could not be applied, if any.
     pub fn halt(&mut self, next: Option<Output>) {
-        assert!(self.halted.is_none(), "it has halted already");
+        assert!(self.halted.is_none(), "this member has already halted");
         self.halted = Some(next.into_iter().collect());
         self.halted_for = Duration::ZERO;
         self.node.ping();

@@ -178,7 +178,7 @@ mod tests {
         assert!(!covers(&leader_lease, 170, 170, &three), "the lease counts from the send time");
         assert!(
             covers(&leader_lease, 500, 80, &three),
-            "an echo newer than the read proves without a lease"
+            "a read needs no lease if it arrived no later than the echoed stamp"
         );
         let joint = configuration(&[1, 2, 3], &[1, 4, 5]);
         assert!(!covers(&leader_lease, 100, 80, &joint));
@@ -197,7 +197,7 @@ mod tests {
         assert!(!covers(&leader_lease, 101, 80, &three), "echoes of an earlier term prove nothing");
         assert!(
             covers(&leader_lease, 101, 101, &configuration(&[1], &[])),
-            "a single voter needs nobody"
+            "a single voter needs no echoes"
         );
     }
 

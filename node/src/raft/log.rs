@@ -88,7 +88,7 @@ impl Log {
         );
         assert!(start <= self.last() + 1, "entry {start} would leave a gap after {}", self.last());
         while self.last() >= start {
-            let dropped = self.entries.pop_back().expect("last() counts entries");
+            let dropped = self.entries.pop_back().expect("the log has an entry at `start`");
             self.bytes -= cost(&dropped);
         }
         for entry in entries {

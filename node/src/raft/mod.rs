@@ -637,8 +637,8 @@ impl RaftGroup {
     /// that its peers were silent.
     fn advance(&mut self, now: Time) {
         self.now = self.now.max(now);
-        // Even if a heartbeat interval has already elapsed, this many ticks stay below the election
-        // timeout.
+        // Choose the cap so that the backlog cannot trigger an election, even if the election timer
+        // had already run for one heartbeat interval before the pause.
         let ticks_max = self.node.raft.election_timeout() - self.node.raft.heartbeat_timeout() - 1;
         let mut ticks = 0;
         while self.next_tick <= now {
@@ -727,7 +727,7 @@ impl RaftGroup {
             self.outputs.push_back(Output::Commit { index, term, data: entry.data });
             return;
         }
-        let changes = convert::decode_changes(&entry.context).expect("checked on arrival");
+        let changes = convert::decode_changes(&entry.context).expect("the change was validated when the entry arrived");
         let Ok(state) = self.node.apply_conf_change(&convert::changes_to_library(&changes)) else {
             // Deliver a rejected change as an empty entry. Every member rejects the same changes,
             // because the result depends only on the configuration.

@@ -140,7 +140,7 @@ impl World {
     }
 
     fn group(&mut self, id: NodeId) -> &mut RaftGroup {
-        &mut self.members.get_mut(&id).expect("it is a member").group
+        &mut self.members.get_mut(&id).expect("the node is a member").group
     }
 
     fn schedule(&mut self, at: Time, event: Event) {
@@ -214,7 +214,7 @@ impl World {
             member.state.configuration = configuration;
         }
         let first = *self.history.entry(index).or_insert(member.state.digest);
-        assert_eq!(first, member.state.digest, "{id} committed something else at {index}");
+        assert_eq!(first, member.state.digest, "{id} diverged from the others at {index}");
         member.group.applied_to(index);
     }
 
@@ -290,7 +290,7 @@ impl World {
             }
             Event::Snapshot { from, to, state } => {
                 if self.is_running(to) {
-                    let member = self.members.get_mut(&to).expect("it runs");
+                    let member = self.members.get_mut(&to).expect("the receiver is running");
                     let installed = member.group.install_snapshot(
                         self.now,
                         state.index,
@@ -330,7 +330,7 @@ impl World {
             }
             self.now = self.now.max(due.min(next));
             if next <= due {
-                let (_, event) = self.events.pop_first().expect("it is due");
+                let (_, event) = self.events.pop_first().expect("an event is due");
                 self.deliver(event);
             } else {
                 let now = self.now;
@@ -344,7 +344,7 @@ impl World {
     fn manage(&mut self) {
         let live: BTreeSet<NodeId> = self.members.keys().copied().collect();
         for id in live.clone() {
-            let group = &mut self.members.get_mut(&id).expect("living").group;
+            let group = &mut self.members.get_mut(&id).expect("the node is a member").group;
             if !self.partitioned.contains(&id) && group.is_leader() && !group.is_changing() {
                 let mut voters: BTreeSet<NodeId> =
                     group.configuration().voters.intersection(&live).copied().collect();
@@ -354,7 +354,7 @@ impl World {
                 });
                 voters.extend(standbys.take(self.voters_wanted.saturating_sub(before)));
                 if before < group.configuration().voters.len() && voters.len() == before {
-                    // A dead voter leaves only together with its replacement.
+                    // Keep the dead voters until a standby is ready to replace one.
                     voters = group.configuration().voters.clone();
                 }
                 let learners = live.difference(&voters).copied().collect();
@@ -393,7 +393,7 @@ impl World {
         let ids: Vec<NodeId> =
             self.members.keys().copied().filter(|&id| self.is_running(id)).collect();
         for id in ids {
-            let member = self.members.get_mut(&id).expect("running");
+            let member = self.members.get_mut(&id).expect("the node is running");
             if !member.group.is_leader() {
                 member.reads.clear();
                 continue;
@@ -412,7 +412,7 @@ impl World {
                 if ready {
                     assert!(
                         state.index >= committed,
-                        "{id} answered from {} although {committed} was committed",
+                        "{id} served a read at index {} although {committed} was committed",
                         state.index
                     );
                     served += 1;
@@ -496,7 +496,7 @@ impl World {
             5 => self.partitioned.clear(),
             6 => {
                 let pause = Duration::from_nanos(self.random.below(4000) * MS);
-                self.members.get_mut(&id).expect("chosen").paused_until = self.now + pause;
+                self.members.get_mut(&id).expect("the chosen node is a member").paused_until = self.now + pause;
             }
             7 | 8 => {
                 let is_healthy = self.partitioned.is_empty()
@@ -561,7 +561,7 @@ impl World {
                 "{id} stays behind at {} of {committed}",
                 member.state.index
             );
-            assert_eq!(member.group.leader(), Some(leader), "{id} follows somebody else");
+            assert_eq!(member.group.leader(), Some(leader), "{id} does not follow the leader");
             assert!(member.group.node.store().len() <= 4 * settings().log_entries + 8);
         }
     }

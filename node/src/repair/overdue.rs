@@ -70,7 +70,7 @@ mod tests {
         assert_eq!(scan(0, 0), ([false; 3], false));
         assert_eq!(scan(1, 0), ([false; 3], false));
         assert_eq!(scan(10, 1), ([false; 3], false));
-        assert_eq!(scan(11, 1), ([true; 3], false), "all chunks of the stuck pair");
+        assert_eq!(scan(11, 1), ([true; 3], false), "only the stuck pair's chunks must be overdue");
         assert_eq!(scan(19, 2), ([true; 3], false));
     }
 

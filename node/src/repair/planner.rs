@@ -231,8 +231,9 @@ impl Planner {
         }
     }
 
-    /// Keeps only requeued tasks. Some of these correct a chunk's recorded length, which no scan
-    /// would rediscover. They are revalidated before they run.
+    /// Drops all tasks except requeued ones. Those must stay because a scan cannot rediscover all
+    /// of them: some exist only to correct a chunk's recorded length. They are revalidated before
+    /// they run.
     fn drop_planned_tasks(&mut self) {
         self.tasks.retain(|(rank, _), _| *rank == REQUEUED);
     }

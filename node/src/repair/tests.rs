@@ -118,7 +118,7 @@ fn full_queue_does_not_shorten_retry_delay() {
     assert!(all.add(Time(2), item(2 * COMMAND_VISITS_MAX)));
     all.hurry(Time(2));
     assert_eq!(all.next_deadline(), retry_at);
-    assert!(all.take(Time(2)).is_empty(), "the leader has just refused them");
+    assert!(all.take(Time(2)).is_empty(), "a failed batch must wait for its retry time");
     assert_eq!(all.take(retry_at).len(), COMMAND_VISITS_MAX);
 }
 
@@ -195,7 +195,7 @@ fn leader_plans_for_data_nodes() {
     assert_eq!(orders(&[1, 4]), (vec![5], None), "a placement target lacks its replica");
     assert_eq!(orders(&[1]), (vec![4], None));
     assert_eq!(orders(&[2]), (vec![4, 5], Some(1)), "the only holder is draining");
-    assert_eq!(orders(&[2, 4, 5]), (vec![4], None), "an announcement releases the surplus");
+    assert_eq!(orders(&[2, 4, 5]), (vec![4], None), "node 4 must announce its replica again, so that node 2's extra one is dropped");
     assert_eq!(orders(&[9]), (vec![], None), "there is no live holder");
 }
 
@@ -276,7 +276,7 @@ fn scans_return_to_idle_after_queue_overflow() {
     let namespace = Namespace::new(SpaceLimits::default());
     planner.walk(now, &namespace, &LOCAL);
     assert_eq!(planner.pop(now), None);
-    assert!(planner.next_deadline() > now + Duration::from_secs(10), "nothing is left to do");
+    assert!(planner.next_deadline() > now + Duration::from_secs(10), "with no work left, scans must return to the idle interval");
 }
 
 #[test]
@@ -289,7 +289,7 @@ fn lost_replica_counts_before_next_scan() {
     planner.on_replicas_lost(Time(2), 1);
     assert_eq!(weak(&planner), Some(1));
     planner.walk(planner.next_deadline(), &namespace, &LOCAL);
-    assert_eq!(weak(&planner), Some(0), "the chunk was deleted in the meantime");
+    assert_eq!(weak(&planner), Some(0), "the next scan finds no chunks and must reset the count");
 }
 
 #[test]

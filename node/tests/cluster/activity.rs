@@ -79,5 +79,5 @@ fn lagging_voter_counts_as_unresponsive() {
     world.run(Duration::from_millis(100));
     assert_eq!(silent_ms(&world), None);
     world.paused = None;
-    world.run_until("it has caught up", |world| silent_ms(world).is_some());
+    world.run_until("the follower catches up", |world| silent_ms(world).is_some());
 }

@@ -61,7 +61,7 @@ fn rejoins_after_being_replaced_as_voter() {
     world.start_rejoining(1);
     while !world.node(1).is_ready() {
         let own = world.node(1).map().cluster;
-        assert!(own.0 == 0 || own == cluster, "no client ever sees an empty cluster");
+        assert!(own.0 == 0 || own == cluster, "the node formed a new cluster instead of rejoining");
         world.step();
     }
 }
@@ -94,8 +94,8 @@ fn keeps_new_cluster_once_it_has_clients() {
     world.join(4, &[1]);
     world.run(Duration::from_secs(5));
     let own = world.node(1).map().cluster;
-    assert!(own.0 != 0 && own != old, "its client would lose what it has written");
-    assert_eq!(world.node(4).map().cluster.0, 0, "the old cluster still needs its members");
+    assert!(own.0 != 0 && own != old, "node 1 must keep its new cluster, which has a client");
+    assert_eq!(world.node(4).map().cluster.0, 0, "the new cluster must admit no nodes while the old one is running");
     [2, 3].into_iter().for_each(|port| world.kill(port));
     world.run_until("the rejoin invitations stop", in_same_cluster);
     assert_eq!(world.node(4).map().cluster, own);
@@ -120,6 +120,6 @@ fn forms_new_cluster_if_rejoin_fails() {
     let call = Request::Rejoin { old_cluster: ClusterId(7), join_at: address(9) };
     world.call_node(1, call, Bytes::new()).unwrap();
     world.run(Duration::from_secs(3));
-    assert!(!world.node(1).is_ready(), "it tries to join");
+    assert!(!world.node(1).is_ready(), "the node must first try to join the old cluster");
     world.run_until("the node is ready", World::all_ready);
 }

@@ -176,7 +176,7 @@ fn false_claim_is_corrected_after_failover() {
 fn data_nodes_repair_and_drain() {
     let mut world = with_data_nodes(405);
     world.join(6, &[1]);
-    world.run_until("a third one", World::all_ready);
+    world.run_until("a third data node", World::all_ready);
     let claims = store_many(&mut world, 20, &[4, 5]);
     let all_replicated = |world: &World| claims.iter().all(|claim| is_replicated(world, claim));
     world.kill(5);
@@ -222,14 +222,14 @@ fn demoted_node_needs_new_id_to_vote() {
     let standby = standby(&world);
     assert!(
         world.node(standby).namespace().applied() > 0,
-        "still a metadata node before the upgrade"
+        "the standby must keep the namespace until the protocol level is raised"
     );
     world.call(Request::OpenSession { is_caching: false }).unwrap();
     let old = world.node(standby).id();
     let other = 1 + standby % 4;
     let claim = store(&mut world, &[standby, other]);
-    world.run_until("it becomes a data node", |world| is_data_node(world, standby));
-    assert_eq!(world.node(standby).id(), old, "it keeps its ID, so its replicas still count");
+    world.run_until("the standby is demoted", |world| is_data_node(world, standby));
+    assert_eq!(world.node(standby).id(), old, "a demoted node must keep its ID");
     world.run(Duration::from_secs(5));
     assert!(is_replicated(&world, &claim));
     let victim = followers(&world).into_iter().find(|&port| port != standby).unwrap();
@@ -291,7 +291,7 @@ fn returning_node_reports_lost_replicas() {
     world.run(Duration::from_secs(3));
     let id = world.node(5).id();
     world.paused = Some(5);
-    world.run_until("it is declared dead", |world| !world.node(1).map().is_live(id));
+    world.run_until("node 5 is declared dead", |world| !world.node(1).map().is_live(id));
     claims.iter().for_each(|claim| assert!(world.node_mut(5).chunks_mut().forget(&claim.hash)));
     world.paused = None;
     world.run_until("the node rejoins", |world| world.node(1).map().is_live(id));
@@ -323,7 +323,7 @@ fn extra_replica_stays_until_returning_node_confirms() {
     };
     world.paused = Some(5);
     let id = world.node(5).id();
-    world.run_until("it is declared dead", |world| !world.node(1).map().is_live(id));
+    world.run_until("node 5 is declared dead", |world| !world.node(1).map().is_live(id));
     world.run(Duration::from_secs(2));
     assert!(others_have_two(&world));
     claims.iter().for_each(|claim| assert!(world.node_mut(5).chunks_mut().forget(&claim.hash)));

@@ -147,7 +147,7 @@ fn recovery_skips_panicking_entry() {
     world.node_mut(first).permit_faults();
     let request = world.request(create(POISON, false));
     world.send(CLIENT, leader, request, Bytes::new());
-    world.run_until("the entry is there", |world| {
+    world.run_until("the follower has the entry", |world| {
         let last = |port: u16| world.node(port).group().map(|group| group.last_index());
         last(first) > Some(world.node(first).namespace().applied())
     });

@@ -19,7 +19,7 @@ fn leader_hands_off_and_shutdown_stops_all() {
     let left: NodeId = world.node(leader).id();
     let since = world.now;
     leave(&mut world, leader);
-    world.run_until("gone", |world| !world.nodes.contains_key(&leader));
+    world.run_until("the node exits", |world| !world.nodes.contains_key(&leader));
     assert!(world.now.since(since) < Duration::from_secs(5));
     world.run_until("marked dead", |world| {
         world.nodes.values().all(|(node, _)| {
@@ -52,7 +52,7 @@ fn drained_node_is_not_reported_down() {
     world.join(5, &[1]);
     world.run_until("a new node", |world| world.node(5).is_ready());
     world.kill(5);
-    world.run_until("its death is known", |world| {
+    world.run_until("node 5 is reported down", |world| {
         let report = world.node(world.leader().unwrap()).report();
         health::problems(&report, None).iter().any(|problem| problem.code == Code::NodeDown)
     });
@@ -66,7 +66,7 @@ fn sole_voter_hands_off_before_exit() {
     let ino = world.create("kept", false);
     let since = world.now;
     leave(&mut world, 1);
-    world.run_until("gone", |world| !world.nodes.contains_key(&1));
+    world.run_until("the node exits", |world| !world.nodes.contains_key(&1));
     assert!(world.now.since(since) < Duration::from_secs(5));
     assert_eq!(world.lookup("kept"), Ok(ino));
 }
@@ -219,7 +219,7 @@ fn drained_node_stays_as_last_survivor() {
 fn draining_node_can_recover_cluster() {
     let mut world = world_with_learner(80);
     let ino = world.create("kept", false);
-    world.run_until("it has the file", |world| world.node(4).namespace().exists(ino));
+    world.run_until("node 4 has the file", |world| world.node(4).namespace().exists(ino));
     let drained = world.node(4).id();
     world.call(Request::Drain { node: drained }).unwrap();
     world.run_until("the node is draining", |world| {
@@ -388,10 +388,10 @@ fn stays_until_sole_replicas_are_moved() {
     let started = world.now;
     leave(&mut world, 3);
     while world.nodes.contains_key(&3) {
-        assert!(world.now.since(started) < Duration::from_secs(300), "it never leaves");
+        assert!(world.now.since(started) < Duration::from_secs(300), "node 3 did not exit");
         world.step();
     }
-    assert!(world.now.since(started) > limits::LEAVE_TIME_MAX, "the handoff was too fast");
+    assert!(world.now.since(started) > limits::LEAVE_TIME_MAX, "the test needs a handoff that outlasts the drain timeout");
     assert!(hashes.iter().all(|hash| replica_count(&world, hash) > 0), "chunks are lost");
 }
 
@@ -407,7 +407,7 @@ fn node_settles_after_repair() {
     assert!(!world.node(2).is_settled() && world.node(3).is_settled());
     let started = world.now;
     while !world.node(2).is_settled() {
-        assert!(world.now.since(started) < Duration::from_secs(300), "it is never settled");
+        assert!(world.now.since(started) < Duration::from_secs(300), "node 2 did not settle");
         world.step();
     }
     assert!(hashes.iter().all(|hash| replica_count(&world, hash) > 1));

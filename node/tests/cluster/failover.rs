@@ -63,7 +63,7 @@ fn mutation_waits_for_reclaim_or_lease_expiry() {
     let done = chmod(&mut world, ino);
     assert!(done.since(started) >= limits::SESSION_LEASE, "{:?}", done.since(started));
     world.current_client = OTHER;
-    assert_eq!((renew(&mut world), renew(&mut world)), (0, 2), "its delegations are void");
+    assert_eq!((renew(&mut world), renew(&mut world)), (0, 2), "the expired session must get no lease at first, and then a new generation");
     world.reclaim(0, &[], &[(ino, Delegation::READ)]);
     world.current_client = CLIENT;
     let before = world.now;
@@ -96,7 +96,7 @@ fn mutation_waits_for_reclaim_or_lease_expiry() {
         world.call_node(leader, request.clone(), Bytes::new()).map_err(|failure| failure.status),
         Err(Status::TimedOut)
     );
-    let &(port, term, number) = world.recalls.first().expect("recalled");
+    let &(port, term, number) = world.recalls.first().expect("a recall was sent");
     assert_eq!(port, OTHER);
     world.current_client = OTHER;
     world.call(Request::Recalled { term, number }).unwrap();
@@ -137,7 +137,7 @@ fn dead_session_blocks_only_inodes_it_may_cache() {
     let done = chmod(&mut world, new);
     assert!(done.since(started) < Duration::from_secs(1), "{:?}", done.since(started));
     let done = chmod(&mut world, shared);
-    assert!(done.since(started) >= limits::SESSION_LEASE, "the dead session may have cached it");
+    assert!(done.since(started) >= limits::SESSION_LEASE, "changing a file that the dead session may cache must wait for its lease");
 }
 
 #[test]
@@ -157,7 +157,7 @@ fn write_delegation_survives_failover() {
         world.call_node(leader, read.clone(), Bytes::new()).map_err(|failure| failure.status),
         Err(Status::TimedOut)
     );
-    let &(port, term, number) = world.recalls.first().expect("recalled");
+    let &(port, term, number) = world.recalls.first().expect("a recall was sent");
     assert_eq!(port, CLIENT);
     world.current_client = CLIENT;
     world.op(Op::ReturnWrite { ino }).unwrap();

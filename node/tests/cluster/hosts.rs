@@ -208,7 +208,7 @@ fn nodes_of_a_host_drain_together() {
             let map = cluster.world.node(cluster.world.leader().unwrap()).map();
             assert!(map.storage_nodes().all(|member| !ids.contains(&member.id)));
             cluster.world.run(Duration::from_secs(5));
-            assert!(cluster.is_down(host), "the nodes wait for each other");
+            assert!(cluster.is_down(host), "the host's nodes did not all exit within 5 s");
             cluster.start_host(host);
             cluster.check();
         }

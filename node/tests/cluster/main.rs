@@ -93,7 +93,7 @@ fn namespace_survives_leader_failure() {
     world.run(Duration::from_secs(1));
     let hashes: Vec<u64> =
         world.nodes.values().map(|(node, _)| node.namespace().state_hash()).collect();
-    assert!(hashes.windows(2).all(|pair| pair[0] == pair[1]), "equal states");
+    assert!(hashes.windows(2).all(|pair| pair[0] == pair[1]), "the nodes' namespaces differ");
 }
 
 /// A cluster of `nodes` ready nodes, with an open session for `CLIENT`.
@@ -102,7 +102,7 @@ fn world_with_nodes(seed: u64, nodes: u16) -> World {
     world.start(1, Start::Bootstrap { replicas: 2 });
     (2..=nodes).for_each(|port| world.join(port, &[1]));
     world.run_until("all ready", World::all_ready);
-    assert!(has_voters(&world, voters_wanted(nodes.into())), "ready means that enough nodes vote");
+    assert!(has_voters(&world, voters_wanted(nodes.into())), "the nodes reported ready before there were enough voters");
     world.call(Request::OpenSession { is_caching: false }).unwrap();
     world
 }
@@ -147,7 +147,7 @@ fn five_voters_survive_two_failures_then_a_third() {
             world.leader().is_some()
                 && report(world).is_some_and(|text| text.starts_with("3 nodes are up"))
         });
-        world.run_until("three are left to vote", |world| has_voters(world, 3));
+        world.run_until("the voter set shrinks to three", |world| has_voters(world, 3));
         assert_eq!(report(&world), None);
         let third = world.leader().unwrap();
         world.kill(third);
@@ -176,7 +176,7 @@ fn standby_replaces_dead_voter() {
         .unwrap();
     let gone = world.node(another).id();
     world.kill(another);
-    world.run_until("noticed", |world| {
+    world.run_until("the death is noticed", |world| {
         world.leader().is_some_and(|leader| !world.node(leader).map().is_live(gone))
     });
     world.run(limits::VOTER_REPLACE_AFTER);
@@ -208,7 +208,7 @@ fn restarted_voter_replaces_old_incarnation() {
     world.kill(victim);
     world.join(victim, &[1, 2, 3]);
     let since = world.now;
-    world.run_until("it votes", |world| {
+    world.run_until("the restarted node becomes a voter", |world| {
         world.node(victim).is_ready()
             && world.node(leader).map().voters.contains(&world.node(victim).id())
     });
@@ -234,7 +234,7 @@ fn node_recovers_from_address_mixup() {
     );
     let lives = |world: &World| world.node(leader).map().is_live(old);
     world.run_until("declared dead", |world| !lives(world));
-    world.run_until("back", lives);
+    world.run_until("the node is live again", lives);
     world.run(Duration::from_secs(1));
     let epoch = world.node(leader).map().epoch;
     world.run(Duration::from_secs(3));
@@ -253,7 +253,7 @@ fn a_voter_that_was_wrongly_declared_dead_still_votes() {
     // quorum is lost forever.
     world.kill(others[1]);
     world.paused = None;
-    world.run_until("back", |world| {
+    world.run_until("the node is live again", |world| {
         world.leader().is_some_and(|leader| world.node(leader).map().is_live(old))
     });
     world.create("after", false);
@@ -276,7 +276,7 @@ fn an_unlinked_file_lives_until_it_is_released() {
     let ino = world.create("open", true);
     world.op(Op::Unlink { parent: ROOT, name: name("open") }).unwrap();
     world.run(Duration::from_secs(2));
-    assert!(world.exists(ino), "held");
+    assert!(world.exists(ino), "an open file must survive its unlink");
     world.replace_leader();
     world.run(Duration::from_secs(1));
     assert!(world.exists(ino), "the new leader waits for the session's reclaim");
@@ -350,7 +350,7 @@ fn clock_jumps_do_not_affect_file_times() {
                 assert!(off.abs() <= 2, "{off} s off at step {step}");
                 assert!(
                     attributes.mtime.seconds >= last,
-                    "back by {} s at step {step}",
+                    "mtime went back by {} s at step {step}",
                     last - attributes.mtime.seconds
                 );
                 last = attributes.mtime.seconds;
@@ -374,7 +374,7 @@ fn clock_jumps_do_not_affect_file_times() {
         (1..=5)
             .for_each(|port| _ = world.clock_error.insert(port, (i64::from(port) * 7 - 20) * HOUR));
         world.join(joins, &[1, 2, 3]);
-        world.run_until("one more", |world| world.node(joins).is_ready());
+        world.run_until("the new node is ready", |world| world.node(joins).is_ready());
         world.run(Duration::from_secs(60));
         world.replace_leader();
         check_mtime(&mut world);
@@ -394,7 +394,7 @@ fn file_times_converge_to_corrected_clocks() {
         match world.op(create(&format!("f{files}"), false)).unwrap() {
             OpReply::Entry { attributes, .. } => {
                 let time = attributes.mtime.seconds;
-                assert!(time >= last, "back by {} s", last - time);
+                assert!(time >= last, "mtime went back by {} s", last - time);
                 last = time;
                 time - world.true_wall() - clock_error
             }
@@ -451,7 +451,7 @@ fn receive(world: &mut World, port: u16, sender: u16, request: Request) {
     let mut links = world.pairs.iter();
     let newest =
         links.rfind(|(end, other)| end.0 == sender && other.0 == port && other.1.is_incoming());
-    let link = newest.expect("they are connected").1.1;
+    let link = newest.expect("the sender is connected to the node").1.1;
     let frame = Frame { request: 1_000_000, body: Body::Request(request), payload: Bytes::new() };
     world.deliver(port, LinkEvent::Received { link, frame });
 }
@@ -546,7 +546,7 @@ fn ready_cluster_tolerates_immediate_failure() {
     for seed in 0..20 {
         let mut world = world_with_nodes(100 + seed, 2);
         world.join(3, &[1, 2]);
-        world.run_until("the third", World::all_ready);
+        world.run_until("node 3 is ready", World::all_ready);
         world.kill(1 + (seed % 3) as u16);
         world.create("still here", false);
     }
@@ -556,11 +556,11 @@ fn ready_cluster_tolerates_immediate_failure() {
 fn slow_joiner_is_voter_when_ready() {
     let mut world = world_with_nodes(14, 2);
     world.join(3, &[1]);
-    world.run_until("it is a member", |world| world.node(3).group().is_some());
+    world.run_until("node 3 is a member", |world| world.node(3).group().is_some());
     world.paused = Some(3);
     world.run(Duration::from_secs(9));
     world.paused = None;
-    world.run_until("the third", |world| world.node(3).is_ready());
+    world.run_until("node 3 is ready", |world| world.node(3).is_ready());
     assert_eq!(world.node(3).map().voters.len(), 3);
 }
 
@@ -592,5 +592,5 @@ fn delegation_return_on_old_connection_is_ignored() {
     world.drain(leader);
     world.current_client = CLIENT;
     world.create("x", false);
-    assert!(world.recalls.iter().any(|(port, ..)| *port == OTHER), "it still caches the name");
+    assert!(world.recalls.iter().any(|(port, ..)| *port == OTHER), "the stale return must be ignored, so the create must send a recall");
 }

@@ -28,7 +28,7 @@ fn small_leader_does_not_hand_back_to_draining_node() {
     };
     let (mut world, leader, last) = (510..).find_map(find).unwrap();
     world.kill((1..=3).find(|&port| port != leader && port != last).unwrap());
-    world.run_until("the small one votes", |world| has_voters(world, 3));
+    world.run_until("the small node becomes a voter", |world| has_voters(world, 3));
     world.call(Request::Drain { node: world.node(leader).id() }).unwrap();
     world.run_until("the node exits", |world| !world.nodes.contains_key(&leader));
     world.create("after", false);

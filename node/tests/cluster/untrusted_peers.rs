@@ -314,9 +314,9 @@ fn false_claim_during_join_is_corrected() {
     world.join(4, &[1, 2, 3]);
     let leader = world.leader().unwrap();
     let joining = world.node(4).id();
-    world.run_until("it is a member", |world| world.node(leader).map().is_live(joining));
+    world.run_until("node 4 is a member", |world| world.node(leader).map().is_live(joining));
     world.paused = Some(4);
-    world.run_until("others know it", |world| world.node(1).map().is_live(joining));
+    world.run_until("node 1 knows of node 4", |world| world.node(1).map().is_live(joining));
     // Pick a chunk that is placed on the new node, so that repair does not use another node.
     let is_owner = |bytes: &Bytes| owners(&world, &ChunkHash::of(bytes)).0.contains(&4);
     let bytes = (1..).map(random_chunk).find(is_owner).unwrap();

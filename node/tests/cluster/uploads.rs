@@ -103,7 +103,7 @@ fn dead_client_pins_no_files_created_after_failover() {
         world.op(Op::Unlink { parent: ROOT, name: name(text) }).unwrap();
     }
     world.run_until("the inode is freed", |world| !world.exists(new));
-    assert!(world.exists(old), "the dead client may have it open");
+    assert!(world.exists(old), "the dead client may have the old file open");
 }
 
 /// 1 MiB of random bytes, different for each number.
@@ -176,18 +176,18 @@ fn uncommitted_uploads_of_one_session_are_limited() {
     assert_eq!(
         taken,
         limits::UNCOMMITTED_BYTES_MIN / limits::CHUNK_BYTES_MAX as u64 - 1,
-        "a node of 64 MiB"
+        "a 64 MiB node must apply the minimum per-session upload limit"
     );
     // Retrying an accepted upload still works.
-    upload(&mut world, &[2], 1, &random_chunk(1)).expect("a retry");
+    upload(&mut world, &[2], 1, &random_chunk(1)).expect("a retry is accepted");
     // Other sessions are not affected.
     world.current_client = OTHER;
     world.call(Request::OpenSession { is_caching: false }).unwrap();
     let other =
-        upload(&mut world, &[2, 3], 1, &random_chunk(1000)).expect("space for other sessions");
+        upload(&mut world, &[2, 3], 1, &random_chunk(1000)).expect("other sessions can still upload");
     world.current_client = CLIENT;
     // A committed upload is no longer charged, which makes space for another.
-    let claim = upload(&mut world, &[1, 2], taken, &random_chunk(taken)).expect("a retry");
+    let claim = upload(&mut world, &[1, 2], taken, &random_chunk(taken)).expect("a retry is accepted");
     commit(&mut world, ino, claim);
     world.run(limits::HEARTBEAT_INTERVAL);
     assert_eq!(fill(&mut world, 100), 1);
@@ -270,10 +270,10 @@ fn duplicate_uploads_are_charged_until_finished() {
         commit(&mut world, ino, claim);
         world.run(limits::HEARTBEAT_INTERVAL);
     }
-    assert_eq!(charged(&world), 2, "the first is the live one");
+    assert_eq!(charged(&world), 2, "the namespace records only the first upload, so both duplicates stay charged");
     world.call(renewal(3)).unwrap();
     world.run(limits::HEARTBEAT_INTERVAL);
-    assert_eq!(charged(&world), 1, "the third may still be referenced");
+    assert_eq!(charged(&world), 1, "the client has not marked upload 3 as finished yet");
     world.call(renewal(4)).unwrap();
     world.run(limits::HEARTBEAT_INTERVAL);
     assert_eq!(charged(&world), 0);

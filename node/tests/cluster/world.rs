@@ -354,7 +354,7 @@ impl World {
         let deadline = clients.map_or(deadline, |client| deadline.min(client));
         let arrival = self.queue.first_key_value().map_or(Time::NEVER, |(&(at, _), _)| at);
         if arrival <= deadline.0 {
-            let (_, (to, event)) = self.queue.pop_first().expect("just seen");
+            let (_, (to, event)) = self.queue.pop_first().expect("an event is queued");
             self.now = self.now.max(arrival);
             if self.paused == Some(to) {
                 return self.schedule(to, event);

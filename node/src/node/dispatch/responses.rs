@@ -73,10 +73,10 @@ impl Node {
                 };
                 let own_report = self.metadata.namespace_report(&self.io);
                 // A node halts if it cannot apply a log entry or its namespace has diverged. Repair
-                // a halted node with a Raft snapshot, with two exceptions. If this leader has also
-                // halted and is no further along in the log, a snapshot would not help. If the
-                // cluster has decided to skip the failing entry, the next heartbeat orders the node
-                // to skip it too.
+                // a halted node with a Raft snapshot, with two exceptions. A snapshot would not
+                // help if this leader has also halted and is not ahead of that node. If the cluster
+                // has decided to skip the failing entry, the next heartbeat orders the node to skip
+                // it too.
                 let can_skip = tree.applied + 1 == self.metadata.checkpoints.skipped;
                 if tree.is_halted
                     && !can_skip

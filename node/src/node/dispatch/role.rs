@@ -48,8 +48,8 @@ impl Node {
                 // log. The demotion is stale if this node has applied more log entries than the
                 // leader had when sending the heartbeat, or if this node is still a voter. The
                 // local Raft configuration alone does not prove that this node is a voter, because
-                // a voter can be removed without being notified. The node must also still be
-                // receiving Raft messages from a leader.
+                // a voter can be removed without being notified. The node therefore counts as a
+                // voter only if it also still receives Raft messages from a leader.
                 let is_active_voter = |group: &RaftGroup| {
                     group.configuration().is_voter(self.io.id)
                         && group.silence(self.io.now) < limits::NODE_DEAD_AFTER

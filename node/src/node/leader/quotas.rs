@@ -59,8 +59,9 @@ impl Admission {
         if items.is_empty() {
             return Err(Status::QuotaExceeded);
         }
-        // A subtree operation must not wait here: it blocks other operations, and the recalls may
-        // depend on those. Start the recalls and have the client retry.
+        // An operation on a whole subtree must not wait here. It blocks other operations, which the
+        // writers may need to complete before they can answer the recalls. Start the recalls and
+        // have the client retry.
         if self.caching.queue.subtrees.is_pending(id) {
             quotas
                 .into_iter()

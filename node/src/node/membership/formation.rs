@@ -513,7 +513,7 @@ mod tests {
         let config = NodeConfig::new(address(2), 1 << 30, start);
         let mut io = Io::new(config, Time(0), Timestamp::default(), 1);
         formation.advance(&mut io, false);
-        assert_eq!(formation.reason, "", "it may find a cluster soon");
+        assert_eq!(formation.reason, "", "nothing may be logged before LOG_DELAY");
         io.now = Time(0) + 2 * LOG_DELAY;
         formation.advance(&mut io, false);
         assert!(formation.reason.starts_with("waiting for n:1 "), "{}", formation.reason);
@@ -582,7 +582,7 @@ mod tests {
         formation.conclude_round();
         let number = formation.begin_round(Time(0), [2, 3].map(address).into());
         assert!(!formation.on_reply(old, &address(2), free(20)));
-        assert!(!formation.on_reply(number, &address(4), free(40)), "it was not asked");
+        assert!(!formation.on_reply(number, &address(4), free(40)), "a reply from a node outside the survey must be ignored");
         assert!(!formation.on_reply(number, &address(2), free(20)));
         assert!(!formation.on_reply(number, &address(2), free(20)), "a duplicate counts once");
         assert!(!formation.is_round_over(Time(0)));
@@ -601,7 +601,7 @@ mod tests {
         assert_eq!(
             formation.cluster_state(CLUSTER),
             ClusterState::Formed,
-            "a cluster whose map has not arrived"
+            "a node that has joined must report `Formed` even before the map arrives"
         );
     }
 

@@ -530,7 +530,7 @@ mod tests {
         assert_eq!(until(20, Some(8)), second(50));
         assert_eq!(until(21, None), second(50));
         assert_eq!(until(40, Some(8)), second(50));
-        assert_eq!(until(45, Some(9)), second(50), "another holder has died");
+        assert_eq!(until(45, Some(9)), second(50), "a rising count is not progress");
         assert_eq!(until(49, Some(0)), second(79));
     }
 
@@ -549,7 +549,7 @@ mod tests {
         let members: Vec<Member> = (1..=4).map(member).collect();
         (io.map.members, io.map.voters) = (members, [1, 2, 3].map(NodeId).into());
         io.map.level = Since(Level::OWN);
-        assert!(!awaits_voter(&io, 0), "two of three are a majority");
+        assert!(!awaits_voter(&io, 0), "the other two voters form a quorum");
         io.map.members[2].state = MemberState::Dead;
         assert!(awaits_voter(&io, 0));
         assert!(!awaits_voter(&io, 1 << 30), "the namespace does not fit the fourth node");

@@ -193,9 +193,9 @@ impl RejoinState {
             return self.close_links(io.id);
         };
         self.last_invited = member.id;
-        // Also invite the lowest address on the member's host, which is the bootstrap node's
-        // address under `--count`. With only one invitation per round, that node could time out and
-        // form a new cluster before its turn came.
+        // Also invite the lowest address on the member's host, because that is the bootstrap node
+        // if the host runs several nodes (`--count`). With only one invitation per round, that node
+        // could time out and form a new cluster before its turn came.
         let host = member.host();
         let siblings = io.map.members.iter().filter(|other| {
             other.id != io.id && other.state == member.state && other.host() == host

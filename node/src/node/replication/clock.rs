@@ -58,8 +58,8 @@ impl ClusterClock {
     }
 
     /// Called when this node becomes the leader. Cluster time continues from the log. It is set to
-    /// the wall clock only if the cluster is new or the wall clock is slightly ahead. The latter
-    /// compensates for replication delay.
+    /// the wall clock only if the cluster is new or the wall clock is slightly ahead. A small lead
+    /// is expected, because the log's timestamps reached this node with a delay.
     pub fn begin_term(&mut self, now: Time, wall: Timestamp, is_new_cluster: bool) {
         let expected = self.time(now);
         let is_close = wall > expected && wall <= expected.after(CLOCK_SKEW_MAX);
@@ -215,7 +215,7 @@ mod tests {
             let now = Time(second as u64 * 1_000_000_000);
             clock.follow_wall(now, timestamp(second + wrong_by(second)), false);
             for now in [now, now + SECOND / 2] {
-                assert!(clock.time(now) > last, "back at {now:?}");
+                assert!(clock.time(now) > last, "cluster time did not advance at {now:?}");
                 last = clock.time(now);
             }
         }
@@ -254,7 +254,7 @@ mod tests {
         assert_eq!(
             clock.time(Time(0) + 12 * SECOND),
             timestamp(2001),
-            "a later time in the log moves it forward"
+            "an entry with a later timestamp must advance cluster time"
         );
     }
 
@@ -264,7 +264,7 @@ mod tests {
             let mut clock = first_leader(initial);
             let wall = |second| if second < 30 { initial } else { 0 };
             let soon = error_after(&mut clock, 0..300, wall);
-            assert_eq!(soon, initial, "not yet");
+            assert_eq!(soon, initial, "no correction may start before STEADY_AFTER");
             let later = error_after(&mut clock, 300..400, wall);
             assert!(later.abs() < initial.abs(), "{initial} s, then {later} s");
             assert_eq!(error_after(&mut clock, 400..60 * HOUR, wall), 0, "{initial}");
@@ -278,7 +278,7 @@ mod tests {
             let mut follower = ClusterClock::new(Time(0));
             let now = Time(0) + SECOND;
             follower.on_applied(now, leader.time(now), true);
-            assert!(leader.follow_wall(now, timestamp(1), true), "the others have to know");
+            assert!(leader.follow_wall(now, timestamp(1), true), "a clock step must be published in a log entry");
             assert_eq!(leader.time(now), timestamp(1));
             follower.on_applied(now, leader.time(now), true);
             assert_eq!(follower.time(now), timestamp(1));
@@ -291,7 +291,7 @@ mod tests {
         let mut clock = first_leader(0);
         let jumps = |second: i64| [5, -5, 0, 26, -9][second as usize / 200 % 5] * HOUR;
         assert_eq!(error_after(&mut clock, 0..2 * HOUR, jumps), 0);
-        // A dead RTC battery.
+        // A wall clock that is years behind, as with a dead RTC battery, is ignored.
         let years = 9 * 365 * 24 * HOUR;
         assert_eq!(error_after(&mut first_leader(years), 0..HOUR, |_| 0), years);
     }
@@ -308,7 +308,7 @@ mod tests {
         }
         let other = WallClock::new(now, timestamp(7));
         let own = timestamp(HOUR);
-        assert_eq!(clock.reference_wall(now, own, [other].into_iter()), own, "no majority");
+        assert_eq!(clock.reference_wall(now, own, [other].into_iter()), own, "with only two clocks, the leader's own is the reference");
     }
 
     #[test]

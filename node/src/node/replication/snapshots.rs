@@ -390,10 +390,10 @@ mod tests {
     #[test]
     fn transfer_to_dead_voter_completes() {
         let (mut io, mut metadata, mut transfers) = sending();
-        let id = transfers.outgoing.as_ref().expect("it has begun").id;
+        let id = transfers.outgoing.as_ref().expect("the transfer has begun").id;
         transfers.on_progress(io.now, NodeId(2), id, 1);
         transfers.advance(&mut io, &mut metadata);
-        assert!(transfers.outgoing.is_some(), "it continues while the voter acknowledges slices");
+        assert!(transfers.outgoing.is_some(), "the transfer must continue while the voter acknowledges slices");
         transfers.on_progress(io.now, NodeId(2), id, 2);
         transfers.advance(&mut io, &mut metadata);
         assert!(transfers.outgoing.is_none(), "all slices have arrived");
@@ -404,7 +404,7 @@ mod tests {
         let incoming = Some(incoming(SnapshotLoader::new(Level::FIRST)));
         let mut transfers = SnapshotTransfers { incoming, ..SnapshotTransfers::default() };
         transfers.on_new_leader(NodeId(1));
-        assert!(transfers.incoming.is_some(), "it may begin before it is known to lead");
+        assert!(transfers.incoming.is_some(), "a snapshot from the new leader must be kept");
         transfers.on_new_leader(NodeId(2));
         assert!(transfers.incoming.is_none());
     }
@@ -433,7 +433,7 @@ mod tests {
         let after_gap = Slice { id: 5, ..late };
         let received = transfers.receive(&io, &mut metadata, NodeId(1), after_gap, &[]);
         assert_eq!(received.err(), Some(Status::Conflict));
-        assert!(transfers.incoming.is_none(), "its sender must begin again");
+        assert!(transfers.incoming.is_none(), "a gap in the slices must abort the transfer");
     }
 
     #[test]

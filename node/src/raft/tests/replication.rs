@@ -93,7 +93,7 @@ fn learners_get_entries_in_batches() {
     assert_eq!(group.receive(now, LEARNER, answer), Ok(()));
     for _ in 0..200 {
         group.propose(now, Bytes::from_static(b"entry")).unwrap();
-        assert_eq!(apply(&mut group), [], "nobody waits for the learner");
+        assert_eq!(apply(&mut group), [], "nothing may be sent before the batch is due");
     }
     assert!(group.next_deadline() <= now + BATCH_INTERVAL);
     group.on_deadline(now + BATCH_INTERVAL);
@@ -144,9 +144,9 @@ fn catch_up_bursts_fit_send_queue() {
         let answer = accepted(&group, received);
         assert_eq!(group.receive(now, LEARNER, answer), Ok(()));
         let sent = apply(&mut group);
-        assert_eq!(sent.first().map(|(index, _)| *index), Some(received + 1), "the next entry");
+        assert_eq!(sent.first().map(|(index, _)| *index), Some(received + 1), "sending must resume right after the last acknowledged entry");
         let bytes: usize = sent.iter().map(|(_, length)| length).sum();
-        assert!(bytes <= limits::SEND_QUEUE_BYTES_MAX, "{bytes} bytes in one turn");
+        assert!(bytes <= limits::SEND_QUEUE_BYTES_MAX, "a burst of {bytes} bytes is too large");
         received = sent[sent.len() - 1].0;
     }
 }

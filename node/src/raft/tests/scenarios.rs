@@ -76,7 +76,7 @@ fn proposals_are_batched_and_split_into_frames() {
     };
     assert_eq!(propose_all(&[5; 10]), [[5; 10]; 2], "one message for each follower");
     let large = limits::RAFT_MESSAGE_BYTES_MAX / 3 * 2;
-    assert_eq!(propose_all(&[large; 5]), [[large]; 10], "no two fit into a frame");
+    assert_eq!(propose_all(&[large; 5]), [[large]; 10], "each large entry needs its own frame");
     let too_long = Bytes::from(vec![7; limits::RAFT_MESSAGE_BYTES_MAX + 1]);
     assert_eq!(group.propose(now, too_long), Err(Status::TooLong));
 }
@@ -99,11 +99,11 @@ fn partitioned_leader_loses_lease_before_failover() {
     let start = world.now;
     while world.members[&old].group.can_read(world.now, world.now) {
         world.run(world.now + Duration::from_nanos(10 * MS));
-        assert!(world.now.since(start) <= limits::ELECTION_TIMEOUT, "it still answers reads");
+        assert!(world.now.since(start) <= limits::ELECTION_TIMEOUT, "the partitioned leader's lease did not expire");
     }
-    assert!(world.now > start, "it answers reads before it is cut off");
+    assert!(world.now > start, "the leader had no lease when the partition began");
     assert!(world.members[&old].group.is_leader(), "the lease ends before leadership does");
-    assert_eq!(world.leader(), Some(old), "nobody may lead while the lease lasts");
+    assert_eq!(world.leader(), Some(old), "a new leader was elected during the old lease");
     world.run(start + Duration::from_secs(4));
     assert!(world.leader().is_some_and(|leader| leader != old));
     assert!(!world.members[&old].group.is_leader());
@@ -239,7 +239,7 @@ fn split_vote_retries_are_staggered() {
         [first, second].into_iter().for_each(|id| world.drain(id));
         world.run(start + Duration::from_millis(650));
         assert_eq!(world.leader(), Some(first), "seed {seed}");
-        assert_eq!(world.group(first).term().0, term.0 + 2, "one term had no leader");
+        assert_eq!(world.group(first).term().0, term.0 + 2, "the split vote must cost exactly one extra term");
     }
 }
 
@@ -375,15 +375,15 @@ fn cluster_pause_causes_no_election() {
     group.timeout_ticks = group.node.raft.election_timeout();
     group.node.raft.set_randomized_election_timeout(group.timeout_ticks);
     group.on_deadline(woken);
-    assert_eq!(group.leader(), Some(leader), "it must not campaign");
+    assert_eq!(group.leader(), Some(leader), "the follower must not campaign");
     group.on_deadline(woken + limits::HEARTBEAT_INTERVAL / 4);
-    assert!(group.next_watch() > woken + limits::HEARTBEAT_INTERVAL, "it waits for a heartbeat");
+    assert!(group.next_watch() > woken + limits::HEARTBEAT_INTERVAL, "the follower must give the leader time to send a heartbeat");
     // The leader has just run its quorum check, and has no newer responses.
     let group = world.group(leader);
     group.node.raft.election_elapsed = 0;
     group.node.raft.mut_prs().quorum_recently_active(leader.0);
     group.on_deadline(woken);
-    assert!(group.is_leader(), "it must not step down");
+    assert!(group.is_leader(), "the leader must not step down");
     let sent = std::iter::from_fn(|| group.poll_message()).count();
     assert!((2..=10).contains(&sent), "each follower gets a few heartbeats, not {sent}");
 }
@@ -449,10 +449,10 @@ fn leader_that_commits_its_own_removal_steps_down() {
         led |= member.group.is_leader();
         assert!(
             !member.group.is_leader() || member.state.configuration.is_voter(removed),
-            "it leads although it has no vote"
+            "the removed voter is still the leader"
         );
     }
-    assert!(led, "the removed voter was elected before it committed its removal");
+    assert!(led, "the scenario requires the voter to be elected before its removal commits");
     assert_eq!(world.members[&removed].state.configuration.voters, kept);
     world.run_workload(Duration::from_secs(4));
     assert!(!world.members[&removed].group.is_leader() && world.leader().is_some());
@@ -478,13 +478,13 @@ fn heartbeat_after_pause_restarts_election_timeout() {
         assert_eq!(
             (group.term().0, group.leader()),
             (term, Some(leader)),
-            "it voted for another candidate {:?} after the heartbeat",
+            "the follower abandoned its leader only {:?} after the heartbeat",
             group.now.since(woken)
         );
     }
     let later = until + Duration::from_secs(1);
     let _ = group.receive(later, candidate, vote);
-    assert_eq!(group.term().0, term + 1, "after the election timeout it accepts another candidate");
+    assert_eq!(group.term().0, term + 1, "the follower must accept a candidate after the election timeout");
 }
 
 #[test]
@@ -500,7 +500,7 @@ fn halted_leader_snapshots_applied_configuration() {
     assert!(group.configuration().contains(NodeId(9)));
     assert_eq!(group.applied_configuration(), &old);
     assert_eq!(group.propose_voters(now, &old.voters, &old.learners), Err(Status::Busy));
-    assert!(!group.can_read(group.now, now), "its state is stale");
+    assert!(!group.can_read(group.now, now), "a halted leader must not serve stale reads");
     group.resume();
     world.drain(leader);
     assert!(world.group(leader).applied_configuration().contains(NodeId(9)));

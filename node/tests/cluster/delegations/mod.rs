@@ -189,7 +189,7 @@ impl Leader {
     fn call(&mut self, session: u64, request: Request) -> Result<Response, Status> {
         let text = format!("{request:?}");
         let request = self.send(session, request);
-        self.response(session, request).unwrap_or_else(|| panic!("{session:x} waits: {text}"))
+        self.response(session, request).unwrap_or_else(|| panic!("session {session:x} is blocked on {text}"))
     }
 
     fn renew(&mut self, session: u64) -> Result<u64, Status> {
@@ -443,7 +443,7 @@ fn recall_is_resent_until_acknowledged() {
     leader.connect(B);
     let (term, number, _) = leader.recalls[&B][0].clone();
     leader.advance_renewing(2 * limits::RECALL_RESEND, &[B]);
-    assert!(leader.recalls[&B].len() >= 2, "repeated");
+    assert!(leader.recalls[&B].len() >= 2, "the recall was not resent");
     leader.call(C, Request::Recalled { term, number }).unwrap();
     leader.call(B, Request::Recalled { term: Term(term.0 + 1), number }).unwrap();
     leader.call(B, Request::Recalled { term, number: number + 1 }).unwrap();
@@ -460,7 +460,7 @@ fn create_recalls_cached_entry() {
     let request = leader.send_op(A, create("x", false));
     assert_eq!(leader.recalls(B), [Recall::Name { directory: ROOT, name: name("x") }]);
     let (_, grants) = leader.query(B, lookup("x")).unwrap();
-    assert!(grants.is_empty(), "not on a directory that is about to change");
+    assert!(grants.is_empty(), "a directory that is about to change must not be delegated");
     leader.acknowledge(B);
     assert!(leader.response(A, request).is_some());
     // The session may still cache the other entries, but not the directory's attributes.
@@ -539,13 +539,13 @@ fn open_elsewhere_does_not_prevent_write_delegation() {
     assert_eq!(leader.recalls(B), [Recall::Inode { ino: file.ino, keep: Delegation::NONE }]);
     assert_eq!(leader.response(A, request), None);
     leader.acknowledge(B);
-    let (granted, _) = op_reply(leader.response(A, request).expect("answered").unwrap());
+    let (granted, _) = op_reply(leader.response(A, request).expect("the leader has replied").unwrap());
     assert!(matches!(granted, OpReply::WriteRight { granted: true, .. }));
     leader.send(B, Request::Query(Query::Attributes { ino: file.ino }));
     let (refused, grants) = leader.op(A, Op::AcquireWrite { ino: file.ino }).unwrap();
     assert!(
         matches!(refused, OpReply::WriteRight { granted: false, .. }) && grants.is_empty(),
-        "not while it is being recalled"
+        "a delegation must not be granted again while it is being recalled"
     );
 }
 
@@ -559,9 +559,9 @@ fn retry_replaces_pending_request() {
     let second = leader.send(A, request.clone());
     leader.acknowledge(B);
     assert_eq!(leader.response(A, first), None);
-    let (_, grants) = op_reply(leader.response(A, second).expect("answered").unwrap());
+    let (_, grants) = op_reply(leader.response(A, second).expect("the leader has replied").unwrap());
     assert!(!grants.is_empty());
-    assert_eq!(leader.node.namespace().applied() - entries, 1, "one entry");
+    assert_eq!(leader.node.namespace().applied() - entries, 1, "the request and its retry must share one log entry");
     // Later retries get the original result but no delegations, because the file may have changed.
     let (again, grants) = leader.call(A, request).map(op_reply).unwrap();
     assert!(matches!(again, OpReply::Entry { created: true, .. }) && grants.is_empty());
@@ -604,7 +604,7 @@ fn ignoring_recall_forfeits_lease() {
     leader.advance_renewing(limits::SESSION_LEASE, &[A, B]);
     assert_eq!(leader.response(A, request), None);
     leader.advance_renewing(limits::SESSION_LEASE + Duration::from_millis(1_200), &[A, B]);
-    assert!(leader.response(A, request).is_some(), "within the operation deadline");
+    assert!(leader.response(A, request).is_some(), "the chmod must complete once B has lost its lease");
     assert!(leader.renew(B).is_ok_and(|era| era == 2));
 }
 
@@ -659,14 +659,14 @@ fn flush_reports_extend_deadline_up_to_limit() {
     assert_eq!(
         leader.node.namespace().writer(file.ino),
         Some(SessionId(A)),
-        "an upload may take long"
+        "A must keep its delegation while it reports an ongoing flush"
     );
     leader.commit(A, write(file.ino, "text")).unwrap();
     report(&mut leader, limits::FLUSH_WAIT_MAX, term, number);
     assert_eq!(
         leader.node.namespace().writer(file.ino),
         Some(SessionId(A)),
-        "it has committed something"
+        "a commit must restart the time limit for flushing"
     );
     // Without another commit, renewals that report an ongoing flush stop extending the recall
     // deadline. Those with the wrong term or recall number never extend it.
@@ -693,7 +693,7 @@ fn leader_pause_does_not_consume_flush_time() {
     let end = leader.now + 2 * limits::SESSION_LEASE;
     while leader.now < end {
         leader.advance(Duration::from_millis(500));
-        assert!(leader.renew_committing(A, term, vec![number]).is_ok(), "it was evicted");
+        assert!(leader.renew_committing(A, term, vec![number]).is_ok(), "A was evicted");
     }
     assert_eq!(leader.node.namespace().writer(file.ino), Some(SessionId(A)));
 }

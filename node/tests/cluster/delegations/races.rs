@@ -84,7 +84,7 @@ fn write_delegation_request_yields_to_mutation() {
     assert!(matches!(refused, OpReply::WriteRight { granted: false, .. }));
     assert_eq!(leader.response(A, request), None, "the first request stays pending");
     let change = leader.send_op(B, chmod(file.ino, 0o600));
-    let (refused, _) = op_reply(leader.response(A, request).expect("answered").unwrap());
+    let (refused, _) = op_reply(leader.response(A, request).expect("the leader has replied").unwrap());
     assert!(matches!(refused, OpReply::WriteRight { granted: false, .. }));
     leader.acknowledge(A);
     leader.acknowledge(C);
@@ -199,7 +199,7 @@ fn file_opened_by_handle_survives_unlink() {
     flush_change(&mut leader, A, 2, Change::Unlink { parent, name: name("x") }, Vec::new());
     leader.advance_renewing(3 * limits::REAP_GRACE, &[A, B]);
     assert!(leader.recalls(B).contains(&Recall::Inode { ino, keep: Delegation::NONE }));
-    assert!(leader.recalls(A).is_empty(), "it has removed the name itself");
+    assert!(leader.recalls(A).is_empty(), "`A` unlinked the file, so it needs no recall");
     leader.query(B, Query::Open { ino, sequence: 1 }).unwrap();
     leader.acknowledge(B);
     leader.advance_renewing(Duration::from_secs(70), &[A, B]);
@@ -318,7 +318,7 @@ fn query_flood_does_not_starve_renewals() {
 #[test]
 fn retries_share_a_log_entry() {
     let mut leader = Leader::with(&[A]);
-    let entries = |leader: &Leader| leader.node.group().expect("a member").last_index();
+    let entries = |leader: &Leader| leader.node.group().expect("the node is in the Raft group").last_index();
     let before = entries(&leader);
     let reserve = leader.request(A, Op::SetReservation { bytes: 1 << 20, numbers: Since(0) });
     let requests = [reserve, Request::OpenSession { is_caching: true }];
@@ -518,7 +518,7 @@ fn completed_retry_bypasses_admission_queue() {
     leader.query(B, lookup("x")).unwrap();
     let removal = leader.send_op(C, unlink("x"));
     assert_eq!(op_reply(leader.call(A, make).unwrap()).0, reply);
-    assert_eq!(leader.response(C, removal), None, "it still waits for a recall");
+    assert_eq!(leader.response(C, removal), None, "the unlink must still be waiting for a recall");
 }
 
 /// `A` has only a read delegation, but tries to extend the recall deadline by reporting that it is

@@ -31,7 +31,7 @@ fn reserved_space_is_exclusive() {
     };
     assert!(
         space.available > all - (2 << 20),
-        "reserved space counts as free: its sessions must return it before a write is refused"
+        "reserved space must be reported as free, since the leader can ask for it back"
     );
     assert_eq!(leader.reserve(A, 1 << 20).0, 1 << 20);
     assert_eq!(leader.reserve(B, 1 << 20).0, 1 << 20);

@@ -1,5 +1,5 @@
-//! Forks and subtree removals must first recall the write delegations inside the subtree, so that
-//! they see all buffered changes.
+//! Forks (copy-on-write copies of a directory) and subtree removals must first recall the write
+//! delegations inside the subtree, so that they see all buffered changes.
 
 use dfs_proto::level::Needs;
 use dfs_proto::types::ByteRange;
@@ -136,7 +136,7 @@ fn abandoned_fork_times_out() {
     assert_eq!(
         leader.response(A, fork_request),
         Some(Err(Status::Busy)),
-        "the client never retried"
+        "a fork must time out if its client stops retrying"
     );
     let (_, write_granted) = leader.create_at(A, directory, "new");
     assert!(write_granted, "the fork no longer blocks delegations");
@@ -151,7 +151,7 @@ fn create_in_removed_subtree_fails() {
     let removal = leader.send_op(A, remove_tree("d"));
     leader.acknowledge(B);
     assert!(leader.response(A, removal).is_some_and(|answer| answer.is_ok()));
-    assert!(leader.node.namespace().exists(inner.ino), "it is freed later");
+    assert!(leader.node.namespace().exists(inner.ino), "the subtree must not have been freed yet");
     let reply = leader.send_op(B, create_in(inner.ino, "new", NewKind::File, false));
     leader.acknowledge(A);
     assert_eq!(leader.response(B, reply), Some(Err(Status::NotFound)));
@@ -228,5 +228,5 @@ fn removed_subtree_is_recalled_before_freeing() {
     leader.advance_renewing(Duration::from_secs(2), &[A, B]);
     let namespace = leader.node.namespace();
     assert!(namespace.child(directory, &name("a")).is_none());
-    assert!(namespace.is_orphan(file.ino), "it lives until it is closed");
+    assert!(namespace.is_orphan(file.ino), "the open file must survive until it is closed");
 }

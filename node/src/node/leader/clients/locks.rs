@@ -396,7 +396,7 @@ impl LockQueues {
     pub fn check_invariants(&self) {
         let mut by_owner: BTreeMap<LockOwner, BTreeSet<InodeId>> = BTreeMap::new();
         for (&ino, queue) in &self.queues {
-            assert!(!queue.is_empty(), "no queue is empty");
+            assert!(!queue.is_empty(), "an empty queue was not removed");
             queue
                 .iter()
                 .for_each(|waiter| _ = by_owner.entry(waiter.owner).or_default().insert(ino));

@@ -133,9 +133,8 @@ impl OpenFiles {
     /// Records one part of the session's reclaim; `last` marks the final part. `open` pairs each
     /// inode with the sequence number of its latest open.
     ///
-    /// Returns `Busy` if the table is full and an inode does not exist. Either the inode's creation
-    /// is still in the session's journal, and a retry will soon succeed, or the client is
-    /// misbehaving.
+    /// Returns `Busy` if the table is full and an inode does not exist. A correct client has then
+    /// created the inode locally and not flushed it yet, so a retry will soon succeed.
     pub fn reclaim(
         &mut self,
         session: SessionId,
@@ -259,13 +258,13 @@ mod tests {
         files.open(A, FILE, 1);
         files.open(A, FILE, 3);
         files.close(A, FILE, 2);
-        assert!(files.is_open(FILE), "opened again after that close");
+        assert!(files.is_open(FILE), "close 2 is older than open 3 and must be ignored");
         files.close(A, FILE, 4);
         files.open(A, FILE, 3);
-        assert!(!files.is_open(FILE), "a late open of a file that was closed");
+        assert!(!files.is_open(FILE), "open 3 is older than close 4 and must be ignored");
         files.close(A, FILE, 2);
         files.open(A, FILE, 3);
-        assert!(!files.is_open(FILE), "an old close that is repeated changes nothing");
+        assert!(!files.is_open(FILE), "a duplicate of close 2 must not override close 4");
         files.check_invariants();
     }
 
@@ -293,7 +292,7 @@ mod tests {
         assert!(files.is_freeing_any() && files.is_being_freed(small));
         files.end_freeing(|ino| ino == large);
         assert!(files.is_being_freed(large) && !files.is_being_freed(small));
-        assert!(!files.is_freeing_any(), "the next entry may follow");
+        assert!(!files.is_freeing_any(), "a partly freed file must not block further freeing");
     }
 
     #[test]
@@ -317,9 +316,9 @@ mod tests {
         files.close(A, opened, 4);
         files.close(A, created, 5);
         files.reclaim(A, &[(FILE, 3), (opened, 1), (created, 0)], true, |_| true).unwrap();
-        assert!(!files.is_open(opened) && !files.is_open(created), "closed since");
+        assert!(!files.is_open(opened) && !files.is_open(created), "both closes are newer than the reclaimed opens");
         files.close(A, FILE, 2);
-        assert!(files.is_open(FILE), "opened again since");
+        assert!(files.is_open(FILE), "the reclaimed open is newer than the close");
         files.check_invariants();
     }
 
@@ -329,7 +328,7 @@ mod tests {
         let open: Vec<(InodeId, u64)> = (0..1000).map(|ino| (InodeId(ino), 1)).collect();
         assert_eq!(files.reclaim(A, &open, true, |_| false), Err(Status::Busy));
         assert!(files.by_inode.len() == 100 && !files.has_reclaimed(A));
-        assert_eq!(files.reclaim(A, &open, true, |_| true), Ok(()), "it has created them");
+        assert_eq!(files.reclaim(A, &open, true, |_| true), Ok(()), "a full table must still accept inodes that exist");
         files.check_invariants();
     }
 
@@ -346,9 +345,9 @@ mod tests {
         files.close(B, InodeId(200), 2);
         assert!(!files.is_open(InodeId(200)), "only one session had opened it");
         files.end(A);
-        assert!(all.clone().map(InodeId).all(|ino| files.is_open(ino)), "in other sessions");
+        assert!(all.clone().map(InodeId).all(|ino| files.is_open(ino)), "unrecorded opens must keep the files open");
         (2..=50).map(SessionId).for_each(|session| files.end(session));
-        assert!(!all.map(InodeId).any(|ino| files.is_open(ino)), "nobody is left");
+        assert!(!all.map(InodeId).any(|ino| files.is_open(ino)), "all sessions have ended, so no file may be open");
         files.check_invariants();
     }
 }

@@ -88,9 +88,9 @@ impl Shortage {
     }
 
     /// Handles a request that was refused for lack of space. Asks all sessions to return the
-    /// reserved space that they do not need. The requester is exempt only if its request was for a
-    /// reservation. Returns whether the client should retry, because the sessions may still return
-    /// space.
+    /// reserved space that they do not need. The requesting session is asked too, unless it was
+    /// requesting a reservation. Returns whether the client should retry, because the sessions may
+    /// still return space.
     pub fn ask_for_reserved_space(
         &mut self,
         io: &mut Io,

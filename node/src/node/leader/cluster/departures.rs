@@ -13,8 +13,8 @@
 //! Nodes on other hosts wait, unless the cluster can spare both hosts.
 //!
 //! A node that has already left does not prove that the rest of its host is stopping: it may have
-//! been removed by `dfs drain` or a lower `--count`. Its host therefore keeps its turn only while
-//! no other host is draining, and the remaining nodes there count as staying.
+//! been removed by `dfs drain` or a lower `--count`. The other nodes on its host therefore count as
+//! staying, and may skip the wait only if no other host is draining.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

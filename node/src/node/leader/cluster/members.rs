@@ -500,8 +500,9 @@ impl Members {
             let replaceable = !live && (self.proven_dead.contains(&member.id) || !awaited);
             let caught_up =
                 live && group.caught_up(member.id) && group.has_entry(member.id, formed_index);
-            // Include members that have already left. If two of five voters kept their votes after
-            // leaving, one more failure would lose the quorum.
+            // Members that have already left also count as leaving, so that they lose their votes.
+            // If two of five voters kept their votes after leaving, one more failure would lose the
+            // quorum.
             let leaving = member.state == MemberState::Leaving
                 || metadata.namespace.died_while_leaving(member.id);
             let answered =
@@ -583,12 +584,12 @@ mod tests {
         };
         let may_fetch = |bytes: u64, free: u64| fits(8, bytes, false, Some(free)).unwrap();
         assert!(may_fetch(9, 8) && !may_fetch(11, 8));
-        assert!(!may_fetch(9, 0), "it is full of chunks");
+        assert!(!may_fetch(9, 0), "a node without free memory cannot fetch the namespace");
         assert_eq!(fits(8, 9, false, None), None, "free memory is unknown");
         assert_eq!(fits(8, 20, true, None), Some(true));
         assert_eq!(fits(8, 23, true, None), Some(false), "too large for an 8 GiB node");
-        assert_eq!(fits(64, 150, false, Some(64)), Some(true), "it covers the size limit");
-        assert_eq!(fits(0, 150, false, Some(0)), Some(true), "a node that only votes");
+        assert_eq!(fits(64, 150, false, Some(64)), Some(true), "a 64 GiB node's share covers the namespace's size limit");
+        assert_eq!(fits(0, 150, false, Some(0)), Some(true), "a vote-only node (memory 0) always qualifies");
     }
 
     #[test]

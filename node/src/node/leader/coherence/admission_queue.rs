@@ -166,7 +166,7 @@ impl AdmissionQueue {
             awaited: None,
         };
         let old = self.ops.insert(id, op);
-        assert!(old.is_none(), "an operation is added once");
+        assert!(old.is_none(), "the operation was already queued");
         self.bytes += length;
     }
 
@@ -460,8 +460,8 @@ impl AdmissionQueue {
 
     /// Called when the session's lease expires. Ends the recalls that have only non-evicting
     /// waiters. Such waiters are not allowed to end a session to get its delegations back. Forks
-    /// and `Find` queries then proceed without the session's unflushed changes. Returns the waiting
-    /// `Sync` queries, which the caller must fail.
+    /// (copy-on-write directory copies) and `Find` queries then proceed without the session's
+    /// unflushed changes. Returns the waiting `Sync` queries, which the caller must fail.
     pub fn end_non_evicting_recalls(&mut self, now: Time, session: SessionId) -> Vec<BlockedRead> {
         let mut ended = Vec::new();
         for number in self.recalls.of_session(session) {
@@ -584,7 +584,7 @@ mod tests {
             queue.is_first_for_entries(A)
                 && !queue.is_first_for_entries(B)
                 && !queue.is_first_for_entries(c),
-            "the third queues behind the second"
+            "B must wait for A on entry x, and c must wait for B on entry y"
         );
         queue.remove_op(A);
         assert_eq!(ready(&mut queue), [Waiter::Op(B)]);
@@ -608,7 +608,7 @@ mod tests {
             }
             unreachable!("the queue is bounded")
         };
-        assert_eq!(fill(A.session), limits::SESSION_WINDOW as usize, "a full request window");
+        assert_eq!(fill(A.session), limits::SESSION_WINDOW as usize, "the first session may queue a full request window");
         let sessions = 2..=limits::SESSIONS_MAX as u64;
         let least = sessions.map(|session| fill(SessionId(session))).min();
         assert_eq!(least, Some(limits::ADMISSION_SESSION_OPS));

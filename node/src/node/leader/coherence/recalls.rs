@@ -296,7 +296,7 @@ impl Recalls {
         self.by_session.remove(&(recall.session, number));
         self.by_time.remove(&(recall.send_at, number));
         for waiter in &recall.waiters {
-            let left = self.awaited.get_mut(waiter).expect("counted when it began to wait");
+            let left = self.awaited.get_mut(waiter).expect("every waiter is counted in `awaited`");
             *left -= 1;
             if *left == 0 {
                 self.awaited.remove(waiter);
@@ -440,15 +440,15 @@ impl Recalls {
         for (number, recall) in &self.pending {
             for item in &recall.items {
                 let indexed = self.by_item.get(&(recall.session, item.clone()));
-                assert_eq!(indexed, Some(number), "index of recalls");
+                assert_eq!(indexed, Some(number), "`by_item` does not match `pending`");
             }
         }
         let items: usize = self.pending.values().map(|recall| recall.items.len()).sum();
         assert_eq!(self.by_item.len(), items);
         let sessions = self.pending.iter().map(|(number, recall)| (recall.session, *number));
-        assert_eq!(self.by_session, sessions.collect::<BTreeSet<_>>(), "recalls of each session");
+        assert_eq!(self.by_session, sessions.collect::<BTreeSet<_>>(), "`by_session` is out of date");
         let times = self.pending.iter().map(|(number, recall)| (recall.send_at, *number));
-        assert_eq!(self.by_time, times.collect::<BTreeSet<_>>(), "when to send each recall");
+        assert_eq!(self.by_time, times.collect::<BTreeSet<_>>(), "`by_time` is out of date");
         let waits: usize = self.pending.values().map(|recall| recall.waiters.len()).sum();
         assert_eq!(self.awaited.values().sum::<usize>(), waits);
     }
@@ -506,7 +506,7 @@ mod tests {
         assert!(second.is_empty(), "the full recall covers this one");
         assert_eq!(recalls.take_due(NOW), first);
         assert!(recalls.take_due(NOW).is_empty());
-        assert_eq!(recalls.take_due(NOW + limits::RECALL_RESEND), first, "sent again");
+        assert_eq!(recalls.take_due(NOW + limits::RECALL_RESEND), first, "an unacknowledged recall must be resent");
         recalls.resend(NOW, HOLDER);
         assert_eq!(recalls.take_due(NOW), first, "resent immediately over a new link");
         recalls.check_invariants();
@@ -552,7 +552,7 @@ mod tests {
         assert!(!recalls.is_overdue(late, HOLDER));
         assert!(
             recalls.request(late, READER, recall(Delegation::READ)).is_empty(),
-            "one serves both"
+            "the reader must share the fork's pending recall"
         );
         assert!(!recalls.is_overdue(late + limits::SESSION_LEASE, HOLDER));
         assert!(recalls.is_overdue(late + 2 * limits::SESSION_LEASE, HOLDER));
@@ -568,7 +568,7 @@ mod tests {
         let lease = limits::SESSION_LEASE;
         let wait_max = limits::FLUSH_WAIT_MAX;
         recalls.on_writeback_running(NOW + lease, OTHER, number);
-        assert!(recalls.is_overdue(NOW + lease + lease, HOLDER), "reported by another session");
+        assert!(recalls.is_overdue(NOW + lease + lease, HOLDER), "another session's progress report must not extend the deadline");
         let report = |recalls: &mut Recalls, from: Time, until: Time| {
             let mut at = from;
             while at < until {
@@ -584,7 +584,7 @@ mod tests {
         report(&mut recalls, at, end);
         let late = end + lease + lease;
         recalls.on_writeback_running(late, HOLDER, number);
-        assert!(recalls.is_overdue(late, HOLDER), "nothing was committed for so long");
+        assert!(recalls.is_overdue(late, HOLDER), "without a commit, reports extend the deadline only up to FLUSH_WAIT_MAX");
         recalls.on_writeback_committed(late, HOLDER, FILE);
         assert!(!recalls.is_overdue(late, HOLDER));
     }

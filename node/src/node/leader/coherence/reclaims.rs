@@ -110,14 +110,14 @@ mod tests {
         assert_eq!(
             awaited(&missing, &[written_by_a, written_by_b]),
             Some(B),
-            "it may cache what it writes"
+            "B may also hold a read delegation on the file that it writes"
         );
         assert_eq!(awaited(&missing, &[written_by_b, shared]), Some(C));
         missing.remove(B);
         assert_eq!(awaited(&missing, &[written_by_b]), None);
         assert_eq!(awaited(&missing, &[shared]), Some(C));
         missing.remove(C);
-        assert_eq!(awaited(&missing, &[shared]), None, "nobody waits for its own session");
+        assert_eq!(awaited(&missing, &[shared]), None, "A must not wait for its own reclaim");
     }
 
     #[test]

@@ -108,7 +108,7 @@ mod tests {
         for attempts in 0..ATTEMPTS_MAX {
             now = deletions.next_deadline();
             let mut requests = deletions.take_due(now).into_iter();
-            let sent = requests.next().expect("one for each holder");
+            let sent = requests.next().expect("a deletion request is due");
             assert_eq!((sent.holder, sent.attempts, sent.items.len()), (HOLDER, attempts, 2));
             deletions.retry(now, DeletionRequest { attempts: attempts + 1, ..sent });
         }

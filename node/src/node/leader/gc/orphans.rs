@@ -98,8 +98,9 @@ impl Orphans {
         self.grace_until.remove(&ino);
     }
 
-    /// Whether a client may yet learn that an operation of an earlier term opened the inode. The
-    /// result stays cached until the client has received it.
+    /// Whether an operation of an earlier term may have opened the inode without its client knowing
+    /// yet. That is possible as long as the namespace still caches the operation's result for
+    /// retries.
     fn is_unanswered(&self, namespace: &Namespace, ino: InodeId) -> bool {
         let first = (ino, OpId::MIN);
         let mut operations = self.opened_by.range(first..).take_while(|(key, _)| *key == ino);
@@ -111,8 +112,8 @@ impl Orphans {
     ///
     /// Until all sessions have reclaimed, only inodes created in this term qualify, because this
     /// leader has seen all their opens. Older inodes may have to wait until a killed session is
-    /// evicted. New inodes cannot wait that long: when a mount creates and removes a file, it keeps
-    /// the write delegation until the file is freed, so it would soon reach its delegation limit.
+    /// evicted. New inodes cannot wait that long. A mount that creates and removes a file keeps the
+    /// write delegation until the file is freed, and would soon reach its delegation limit.
     fn find_unused(&mut self, namespace: &Namespace, open_files: &mut OpenFiles) -> Vec<InodeId> {
         let mut candidates = open_files.take_closed();
         candidates.retain(|&ino| namespace.is_orphan(ino));

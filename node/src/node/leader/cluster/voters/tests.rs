@@ -149,7 +149,7 @@ fn grows_to_five_voters_at_five_nodes() {
     assert_eq!(
         plan_configuration(NodeId(1), &current(&[1], &[2, 3]), &seven, single).0,
         ids(&[1]),
-        "during cluster formation"
+        "a limit of one voter, as during cluster formation, must be respected"
     );
 }
 
@@ -164,7 +164,7 @@ fn quorum_survives_zone_loss() {
     let zone_by_zone = current(&[1, 2, 3, 4, 5], &[6, 7, 8, 9]);
     assert_eq!(plan(&zone_by_zone, &nine).0, ids(&[1, 2, 4, 5, 7]));
     let balanced = current(&[1, 2, 4, 5, 7], &[3, 6, 8, 9]);
-    assert_eq!(plan(&balanced, &nine).0, balanced.voters, "converged");
+    assert_eq!(plan(&balanced, &nine).0, balanced.voters, "planning again must change nothing");
     nine[6] = MemberStatus { zone: "c", ..dead(7) };
     assert_eq!(plan(&balanced, &nine).0, ids(&[1, 2, 4, 5, 8]));
     let alone = current(&[1], &[]);
@@ -188,7 +188,7 @@ fn limits_metadata_nodes_to_eight() {
     let eight = current(&[1, 2, 3, 4, 5], &[6, 7, 8]);
     let planned = (eight.voters.clone(), eight.learners.clone());
     assert_eq!(plan_eight(&everywhere, &twenty), planned);
-    assert_eq!(plan_eight(&eight, &twenty), planned, "converged");
+    assert_eq!(plan_eight(&eight, &twenty), planned, "planning again must change nothing");
     twenty.insert(0, MemberStatus { tiebreak: 0, ..healthy(0) });
     assert_eq!(plan_eight(&eight, &twenty), planned, "a new node displaces no learner");
     twenty.remove(0);
@@ -258,12 +258,12 @@ fn data_nodes_change_id_one_at_a_time() {
     (members[6], members[7]) = (silent(7), silent(8));
     assert_eq!(plan(&before, &members, true), ids(&[6, 7, 8]));
     (members[6], members[7]) = (dead(7), dead(8));
-    assert_eq!(plan(&before, &members, false), ids(&[6]), "replicas are missing");
+    assert_eq!(plan(&before, &members, false), ids(&[6]), "no data node may be promoted while replicas are missing");
     let next = current(&[1, 2, 3, 4, 5], &[6, 9]);
     assert_eq!(plan(&before, &members, true), next.learners);
     members[8].has_sole_replicas = true;
     assert_eq!(plan(&before, &members, true), ids(&[6, 10]));
-    assert_eq!(plan(&next, &members, true), next.learners, "node 9 has no new ID yet");
+    assert_eq!(plan(&next, &members, true), next.learners, "the next promotion must wait until node 9 has its new ID");
     // Node 9 restarts as node 21, which is preferred over all other data nodes.
     members[8] = MemberStatus { needs_new_id: true, ..silent(9) };
     assert_eq!(plan(&next, &members, true), next.learners);
@@ -276,7 +276,7 @@ fn data_nodes_change_id_one_at_a_time() {
     assert_eq!(plan(&next, &members, true), next.learners);
     // A dead voter without a standby forces a promotion, even while replicas are missing.
     members.retain(|member| member.node != NodeId(6) && member.node != NodeId(21));
-    assert_eq!(plan(&next, &members, false), ids(&[]), "all voters live");
+    assert_eq!(plan(&next, &members, false), ids(&[]), "no promotion is urgent while all voters are alive");
     members[1] = dead(2);
     assert_eq!(plan(&next, &members, false), ids(&[10]));
 }
@@ -296,7 +296,7 @@ fn full_voter_stays_unless_others_have_space() {
     assert_eq!(
         plan_eight(&two, &[healthy(1), full(2)]).1,
         ids(&[2]),
-        "a full learner stays if it has the only metadata replica besides the leader's"
+        "a full learner must stay if only it and the leader have the namespace"
     );
 }
 
@@ -373,7 +373,7 @@ fn shrinks_to_three_voters_without_standbys() {
     assert_eq!(
         plan(&standby, &[healthy(1), dead(2), dead(3), healthy(4), healthy(5), healthy(6)]).0,
         ids(&[1, 3, 4, 5, 6]),
-        "still five"
+        "one dead voter is replaced, and the other stays to keep the count odd"
     );
     // A draining voter is alive, so dead ones are replaced first.
     let leaving = MemberStatus { leaving: true, ..healthy(2) };
@@ -438,7 +438,7 @@ fn random_plans_keep_quorum_and_converge() {
             let (voters, learners) = plan(&current, &members);
             let context = format!("round {round}: {current:?} became {voters:?} of {members:?}");
             let live = voters.iter().filter(|&&voter| is_alive(&members, voter)).count();
-            assert!(2 * live > voters.len(), "the new voters have a live quorum: {context}");
+            assert!(2 * live > voters.len(), "the new voters lack a live quorum: {context}");
             assert!(voters.contains(&NodeId(1)) && voters.is_disjoint(&learners), "{context}");
             assert!(
                 !voters.len().is_multiple_of(2) || current.voters.len().is_multiple_of(2),
@@ -456,7 +456,7 @@ fn random_plans_keep_quorum_and_converge() {
             };
             assert!(
                 current.voters.difference(&voters).all(may_remove),
-                "only voters that are gone lose the vote: {context}"
+                "removed a voter that is neither gone nor draining: {context}"
             );
             let may_add = |node: &NodeId| {
                 find(node).is_some_and(|member| member.live && !member.leaving && member.caught_up)
@@ -476,7 +476,7 @@ fn random_plans_keep_quorum_and_converge() {
         });
         let eligible = members.iter().filter(|status| status.live && !status.leaving).count();
         (0..3).for_each(|_| (current.voters, current.learners) = plan(&current, &members));
-        assert_eq!(plan(&current, &members).0, current.voters, "converged");
+        assert_eq!(plan(&current, &members).0, current.voters, "planning again must change nothing");
         assert!(
             current.voters.len() >= voters_wanted_of(eligible, eligible),
             "{current:?} of {members:?}"
@@ -491,7 +491,7 @@ fn random_plans_keep_quorum_and_converge() {
             .any(|member| member.live && !member.leaving && !current.voters.contains(&member.node));
         assert!(
             others == 0 || !standby,
-            "no standby is left while a voter needs replacing: {current:?} of {members:?}"
+            "an unfit voter was kept despite a standby: {current:?} of {members:?}"
         );
     }
 }
