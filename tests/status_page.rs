@@ -164,7 +164,8 @@ fn shows_node_failure_within_seconds() {
     browser.screenshot("silent.png", 1200, "light");
 }
 
-/// A follower polls the other nodes for usage and clients only while its page is open.
+/// A follower polls the other nodes for usage and clients only while its page is open. The page
+/// must not show zeros while it waits for the first results.
 #[test]
 fn shows_no_placeholder_zeros() {
     require!(Fuse, Chromedriver);
@@ -191,7 +192,7 @@ fn shows_no_placeholder_zeros() {
     }
 }
 
-/// Bookmarks store the key this way.
+/// A bookmark can carry the key as the password in its URL.
 #[test]
 fn accepts_key_in_url() {
     require!(Chromedriver);

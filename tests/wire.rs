@@ -37,7 +37,7 @@ fn hello(sender: u64, lane: Lane) -> Hello {
     Hello { cluster: CLUSTER, kind: ProcessKind::Node, sender, lane, expect: None, token, level }
 }
 
-/// The Hello of a client that owns its session.
+/// The handshake message of a client whose token matches its session ID.
 fn client_hello(lane: Lane) -> Hello {
     let token = SessionToken::new(CLIENT.into());
     Hello { kind: ProcessKind::Client, token, ..hello(token.session().0, lane) }
@@ -283,7 +283,7 @@ fn key_roles_and_revocation_are_enforced() {
     // Only a node key may claim to be a node.
     pair.connect(LinkId(2), hello(CLIENT, Lane::Control));
     pair.until("the impostor's disconnect", |pair| downs(&pair.at_client).len() == 1);
-    // Adding a key has no effect. The connection closes when its own key is removed.
+    // Adding a key leaves the connection open. Removing the key that it uses closes it.
     let own_key = |pair: &Pair| pair.server.secret().map(|secret| secret.own().clone());
     let first = own_key(&pair);
     secret_file(&directory, "nodes", &[&new, &old]);
@@ -303,7 +303,8 @@ fn key_revocation_closes_outgoing_connections() {
     let new = key(Encryption::Secure);
     let mut pair = Pair::new(&tcp());
     pair.server.set_secret(Some(secret_file(&directory, "stolen", &[&old])));
-    // The two versions differ in length, because they may get the same mtime.
+    // Start with two keys, so that the rewrite below changes the file's length. The client could
+    // otherwise miss the change, because both writes may get the same ctime.
     pair.client.set_secret(Some(secret_file(&directory, "own", &[&old, &new])));
     let link = LinkId(1);
     pair.link(link, hello(CLIENT, Lane::Control));
@@ -520,7 +521,8 @@ fn session_hijacking_is_rejected() {
         pair.server.set_secret(secret.clone());
         pair.client.set_secret(secret);
         pair.link(LinkId(1), client_hello(Lane::Control));
-        // Session IDs are not secret: `status` lists them.
+        // Connect with the same session ID but the wrong token. An attacker can learn the ID,
+        // because `dfs status` lists it.
         pair.connect(
             LinkId(2),
             Hello { token: SessionToken::new(5), ..client_hello(Lane::Control) },

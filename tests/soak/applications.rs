@@ -30,8 +30,8 @@ pub struct Programs {
 /// State shared by the committing and the verifying thread.
 #[derive(Default)]
 struct Git {
-    /// Locked while a repository changes, and during `git fsck`, which lists all objects first and
-    /// reports those that appear later as missing.
+    /// Keeps a repository from changing during `git fsck`, which would report objects created after
+    /// its initial scan as missing.
     repositories: Mutex<()>,
     /// Upper 32 bits: the number of the newest repository. Lower 32 bits: how many commits it has.
     newest: AtomicU64,

@@ -59,7 +59,8 @@ impl Cluster {
         (0..NODES).for_each(|index| cluster.start_node(index));
         for index in 0..MOUNTS {
             let addresses = cluster.addresses();
-            // Cover both ways of running a mount, however many cores this machine has.
+            // Run one mount with worker threads and one without, however many cores this machine
+            // has.
             let arguments = ["--nodes", &addresses, "--threads", ["0", "3"][index % 2]];
             let mount = cluster.mount_host(index).inside(|| Mount::with(&arguments));
             cluster.mounts.push(mount);
@@ -185,7 +186,7 @@ impl Cluster {
         for mount in &mut self.mounts {
             assert!(
                 mount.unmount_in_place().success(),
-                "dfs-mount of {} succeeds",
+                "dfs-mount of {} exited with an error",
                 mount.path().display()
             );
         }

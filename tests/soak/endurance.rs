@@ -84,7 +84,7 @@ fn nearly_full_cluster_has_no_leaks_or_errors() {
     soak.cluster.dfs_ok(&["fsck"]);
     check_memory(&earlier, &later);
     for mount in &mut soak.mounts {
-        assert!(mount.unmount_in_place().success(), "the mount has flushed everything");
+        assert!(mount.unmount_in_place().success(), "the mount must flush its changes and exit cleanly");
     }
 }
 
@@ -184,7 +184,7 @@ impl Soak {
         self.run.log(&format!("restart of node {index}"));
         let node = &mut self.cluster.nodes[index];
         node.signal(libc::SIGTERM);
-        assert!(node.wait(SETTLE_TIMEOUT).success(), "node {index} leaves");
+        assert!(node.wait(SETTLE_TIMEOUT).success(), "node {index} must exit cleanly on SIGTERM");
         let log = format!("node{index}-restarted.log");
         self.cluster.nodes[index] = start_node(&self.cluster, &address, &log);
     }

@@ -242,7 +242,7 @@ pub fn report(samples: &[Sample], windows: &[Window]) -> Vec<String> {
     }
     let head = format!("{:>9} {:>12} {:>12} {:>12} {:>12}", "count", "p50", "p99", "p99.9", "max");
     let mut violations = Vec::new();
-    // In a short run, a single slow election dominates the p99.9.
+    // Double the limit for a short run, where a single slow election dominates the p99.9.
     let is_long = dfs_test_support::env_number("DFS_SOAK_SECONDS").is_some();
     let pause_max = if is_long { CRASH_LATENCY_MAX } else { 2 * CRASH_LATENCY_MAX };
     println!("\n{:<16} {:>7} {head}", "fault", "times");

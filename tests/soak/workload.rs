@@ -179,7 +179,7 @@ impl Load {
     }
 }
 
-/// Odd registers bypass the page cache with `O_DIRECT`.
+/// Odd-numbered registers bypass the page cache with `O_DIRECT`.
 fn is_direct(register: usize) -> bool {
     register % 2 == 1
 }
@@ -626,17 +626,17 @@ mod tests {
         assert_eq!(
             check(history(0, 6, 7, 2, DirectoryResponse::Found(7))),
             Finding::Violation,
-            "another name"
+            "a lookup of a name that the rename does not affect must be correct"
         );
         assert_eq!(
             check(history(1, 6, 7, 0, DirectoryResponse::Found(7))),
             Finding::Violation,
-            "another mount"
+            "a lookup on another mount must not be stale"
         );
         assert_eq!(
             check(history(0, 10, 11, 0, DirectoryResponse::Found(7))),
             Finding::Violation,
-            "after its end"
+            "a lookup after the rename has returned must not be stale"
         );
     }
 

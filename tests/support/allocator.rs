@@ -89,6 +89,6 @@ pub fn assert_bounded_memory<T>(received: usize, call: impl FnOnce() -> T) -> T 
     let result = call();
     let used_bytes = (PEAK.with(Cell::get) - before).max(0) as usize;
     let limit = PREALLOCATED_BYTES_MAX + PER_BYTE * received;
-    assert!(used_bytes <= limit, "{used_bytes} bytes of memory for {received} received");
+    assert!(used_bytes <= limit, "allocated {used_bytes} bytes for {received} bytes of input");
     result
 }

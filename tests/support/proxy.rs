@@ -151,7 +151,7 @@ impl Connection {
                 events |= libc::POLLOUT;
             }
             // poll(2) always reports broken connections, which would make the loop spin when there
-            // is nothing to read or write. It ignores negative descriptors.
+            // is nothing to read or write. In that case pass -1, which poll(2) ignores.
             let fd = if events == 0 { -1 } else { self.ends[end].as_raw_fd() };
             libc::pollfd { fd, events, revents: 0 }
         })

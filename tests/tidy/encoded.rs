@@ -200,8 +200,8 @@ impl<'ast> Visit<'ast> for Visitor<'_> {
         self.aliases.push((self.module.clone(), item.clone()));
     }
 
-    /// Records types with a manual `Serialize` impl by name only. The recorded logs and messages
-    /// check their encoding.
+    /// Records types with a manual `Serialize` impl by name only. Other tests check their encoding
+    /// against recorded logs and messages.
     fn visit_item_impl(&mut self, item: &'ast syn::ItemImpl) {
         let implemented = item.trait_.as_ref().and_then(|(_, path, _)| path.segments.last());
         if implemented.is_some_and(|ty| ty.ident == "Serialize")

@@ -1,5 +1,5 @@
 //! Compares the encoded types and protocol limits with the baselines in `tests/frozen/`, and checks
-//! that `apply` is deterministic.
+//! that `apply`, which executes Raft log entries, is deterministic.
 //!
 //! A cluster may mix this release with any later one. Existing definitions therefore never change,
 //! and types are extended only as `src/proto/level.rs` describes. To record additions, run:
@@ -60,9 +60,9 @@ impl Project {
         Project { files, constants }
     }
 
-    /// The encoded types, with two exceptions. Saves are JSON, so keys may be added anywhere;
-    /// `tests/saves` checks their compatibility. `dfs up` copies its own binary to each host, so
-    /// the job protocol never crosses releases.
+    /// The encoded types, with two exceptions. Backups made by `dfs save` use JSON, so keys may be
+    /// added anywhere; `tests/saves` checks their compatibility. `dfs up` copies its own binary to
+    /// each host, so the job protocol never crosses releases.
     fn types(&self) -> Types {
         let is_command = |module: &Module, name: &str| {
             module.starts_with(&["dfs_cli", "commands", name].map(String::from))
@@ -255,7 +255,8 @@ fn compare_types(
 ) -> (Vec<String>, Vec<String>) {
     let findings = frozen.iter().filter_map(|old| match types.get(&old.name) {
         Some(new) => incompatibility(&old.name, old, new, rules),
-        // The type that referred to it has changed too, and is reported instead.
+        // An external type disappears only if a type that used it changed. That change is reported
+        // instead.
         None if old.name.starts_with("foreign ") => None,
         None => Some(format!(
             "{} is gone.\n    Rule: older releases still send this type. If it was only \

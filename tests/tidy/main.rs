@@ -87,7 +87,7 @@ fn relative(path: &Path) -> String {
 fn collect(directory: &Path, files: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(directory).expect("readable project") {
         let path = entry.expect("readable entry").path();
-        let name = path.file_name().expect("named").to_string_lossy().into_owned();
+        let name = path.file_name().expect("a directory entry has a name").to_string_lossy().into_owned();
         if name == "target" || name == ".git" {
             continue;
         }
@@ -118,7 +118,8 @@ fn sources() -> Vec<(String, String)> {
 
 /// Code lines before the unit tests, numbered from 1, without comments.
 fn code(text: &str) -> impl Iterator<Item = (usize, &str)> {
-    // An out-of-line `mod tests;` may precede the code, so only an inline module ends it.
+    // Stop at the first inline test module. A `mod tests;` declaration does not count, because
+    // product code may follow it.
     let is_inline = |at: usize| text[at..].lines().nth(1).is_some_and(|line| line.contains('{'));
     let mut unit_tests = text.match_indices("#[cfg(test)]\nmod ").map(|(at, _)| at);
     let end = unit_tests.find(|&at| is_inline(at)).unwrap_or(text.len());
@@ -369,7 +370,7 @@ fn guarantees_list_existing_tests() {
         let missing = named.iter().filter(|name| !tests.contains(**name));
         findings.extend(missing.map(|name| format!("P{guarantee}: there is no test {name}")));
     }
-    assert_none(findings, "the guarantees in tests/README.md");
+    assert_none(findings, "each guarantee in tests/README.md must list existing tests");
 }
 
 /// Each row of a design decision table links to the module that explains the decision. Modules must
@@ -419,7 +420,7 @@ fn has_width_limit(path: &Path) -> bool {
     }
 }
 
-/// Otherwise a renamed file would silently escape its rule.
+/// Every path in a rule must match a file, or a renamed file would silently escape its rule.
 #[test]
 fn rules_match_existing_files() {
     let sources = sources();

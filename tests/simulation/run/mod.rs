@@ -98,7 +98,7 @@ pub struct Run {
     trees: Option<Trees>,
     /// Whether actors begin new work.
     working: bool,
-    /// Number of calls that scripts have made.
+    /// Number of scripted calls so far: those that test code makes directly, not through an actor.
     sent: u64,
     /// Replies to scripted calls, by token.
     replies: BTreeMap<u64, Result<Reply, Status>>,
@@ -316,8 +316,8 @@ impl Run {
         // A call may take longer if its process was stopped meanwhile.
         if self.resumed_at.get(&client).is_none_or(|woke| *woke < began) {
             workload.stats.slowest_ns = workload.stats.slowest_ns.max(took);
-            // The timeout restarts whenever the call makes progress: an upload, a part of a large
-            // write, or the commit of earlier writes.
+            // Allow three timeouts, because the timeout restarts whenever the call makes progress:
+            // an upload, a part of a large write, or the commit of earlier writes.
             let mut requests = 3;
             // The kernel model writes a mapping back page by page, and continues after an error.
             if self.plan.mounts && result.is_err() {
@@ -393,7 +393,7 @@ impl Run {
     /// The namespace of the node that has applied the most entries.
     pub fn namespace(&self) -> &Namespace {
         let all = self.world.nodes().map(|(_, node)| node.namespace());
-        all.max_by_key(|namespace| namespace.applied()).expect("a node runs")
+        all.max_by_key(|namespace| namespace.applied()).expect("at least one node is running")
     }
 
     /// The cluster's protocol level.

@@ -83,8 +83,8 @@ impl Run {
                 self.call(mount, Call::Close { ino: ROOT }).expect("closing all files");
             }
         }
-        // Stop the wall clock jumps: once the cluster is empty, cluster time follows the wall
-        // clocks.
+        // Stop the injected wall clock jumps. An empty cluster takes its time from the nodes' wall
+        // clocks, so its time would jump too.
         self.world.step_clocks_from(u64::MAX);
         self.run_for(SECOND);
         self.end_dead_sessions();

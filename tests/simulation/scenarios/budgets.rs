@@ -219,7 +219,8 @@ fn deep_trees_are_forked_or_refused_and_freed() {
         let cycle = Op::Rename { from_parent: ROOT, from_name, to_parent: bottom, to_name, mode };
         assert!(cluster.run.call(cluster.plain, Call::Op(cycle)).is_err());
         if depth > 1000 {
-            // Each cached directory level would cost a round of recalls (0.2 s).
+            // End the caching client's session. Otherwise deleting the tree would recall its
+            // delegations one level at a time, at 0.2 s per level.
             cluster.run.call(cluster.caching, Call::EndSession).unwrap();
         }
         cluster.assert_all_is_freed();
@@ -475,7 +476,7 @@ fn many_clients_get_a_new_map_and_end_their_sessions() {
     run.run_for(3 * SECOND);
     assert!(run.world.tally[&key].frames >= count as u64);
     run.run_for(3 * SECOND);
-    run.call(clients[0], Call::Activity).expect("a report that fits its limits");
+    run.call(clients[0], Call::Activity).expect("the activity report must fit in one message");
     for _ in 0..=limits::ENDED_IDS_MAX {
         let client = run.start_client(2 + count);
         run.call(client, Call::Query(Query::Attributes { ino: ROOT })).unwrap();

@@ -16,7 +16,7 @@ use crate::run::checks::can_lose_any_node;
 use crate::with_seeds;
 use crate::world::{Death, MILLISECOND, SECOND};
 
-/// The leader's machine is suspended repeatedly, each time for the maximum length of a brief fault.
+/// The leader's machine is suspended repeatedly, each time just long enough to force an election.
 /// No node may be declared dead.
 fn suspend_leader_briefly(plan: Plan) {
     let others: Vec<usize> = (0..plan.nodes.len()).collect();
@@ -114,7 +114,7 @@ fn pause_voter_past_compaction(plan: Plan) {
         run.checks.dead.is_empty().then(|| "no node is dead".into())
     });
     run.run_for(SECOND);
-    // TCP does not buffer unread data forever.
+    // Drop the stalled messages, as a TCP timeout would, so that the voter needs a snapshot.
     routes.iter().for_each(|&(from, to)| run.world.drop_stalled(from, to));
     routes.iter().for_each(|&(from, to)| run.world.unblock(from, to));
     run.world.resume(paused);

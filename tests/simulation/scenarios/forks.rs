@@ -262,7 +262,7 @@ pub fn fork_busy_directory(plan: Plan, bug: Option<InjectedBug>) {
         let token = busy.into_iter().next().expect("a busy writer");
         _ = world.run.wait(token);
         let writer = world.writers.iter_mut().find(|writer| writer.pending == Some(token));
-        writer.expect("found before").pending = None;
+        writer.expect("the token belongs to a writer").pending = None;
     }
     world.run.run_until(90 * SECOND, "freeing the forks", |run| {
         why_not_converged(&run.world, &run.expected())

@@ -170,7 +170,7 @@ impl Formation {
         });
         let clusters = self.live();
         assert_eq!(clusters.len(), 1);
-        clusters.into_iter().next().expect("just counted")
+        clusters.into_iter().next().expect("there is exactly one cluster")
     }
 
     /// Partitions two groups of hosts from each other.
@@ -255,7 +255,7 @@ fn peer_restarts_during_formation(seed: u64, downtime: u64) {
     formation.start_all();
     formation.until("the first join", |formation| (1..4).any(|host| formation.is_forming(host)));
     let cluster = formation.node(0).expect("the bootstrap node").map().cluster;
-    let host = (1..4).find(|&host| formation.is_forming(host)).expect("just seen");
+    let host = (1..4).find(|&host| formation.is_forming(host)).expect("a node has joined");
     formation.kill(host, if seed.is_multiple_of(2) { Death::Killed } else { Death::PowerLoss });
     let client = formation.world.start_client(10, (0..4).map(address).collect());
     formation.run_for(downtime);
@@ -302,7 +302,7 @@ fn restarts_during_partition(seed: u64) {
     formation.run_for(20 * SECOND);
     formation.reconnect(&[2], &[0, 1]);
     formation.run_for(20 * SECOND);
-    assert_eq!(formation.formed, [cluster], "no second cluster");
+    assert_eq!(formation.formed, [cluster], "a second cluster was formed");
     assert!([0, 1].iter().all(|&host| formation.node(host).is_some_and(|node| !node.is_ready())));
     // The quorum is permanently lost. A new cluster may form only after the last node that
     // remembers the old one has restarted.
@@ -500,7 +500,7 @@ fn member_that_missed_completion_stays() {
     });
     assert!(
         reached.contains(&true) || reached.len() < 16,
-        "not reached in {} seeds",
+        "none of {} seeds made a member miss the end of formation",
         reached.len()
     );
 }

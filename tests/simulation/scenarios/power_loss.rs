@@ -160,12 +160,12 @@ pub fn partition_leader_and_client(plan: Plan, bug: Option<InjectedBug>) {
         let pause = run.world.random.below(SECOND / 2);
         run.run_for(pause);
     }
-    assert!(missing(&mut run), "the client uses its cache while it is cut off");
+    assert!(missing(&mut run), "the partitioned client must still answer from its cache");
     let made = run.send(writer, create(ROOT, "new", NewKind::File, 0));
     while !run.is_complete(made) {
         run.run_for(MILLISECOND);
     }
-    run.wait(made).expect("the others have a quorum");
+    run.wait(made).expect("the majority side must accept the create");
     assert!(!missing(&mut run), "stale negative lookup");
 }
 

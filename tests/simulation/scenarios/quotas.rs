@@ -1,5 +1,5 @@
 //! Clients fill one quota. Far from the limit, each buffers writes under a delegation and has a
-//! stale view of the other's usage. All acknowledged writes must still fit in the quota.
+//! stale view of the other clients' usage. All acknowledged writes must still fit in the quota.
 
 use bytes::Bytes;
 use dfs_client::{Call, Reply};
@@ -105,7 +105,7 @@ fn two_clients_fill_a_quota(plan: Plan) {
     }
     let written = fill(&mut run, &files, u64::MAX);
     for client in clients {
-        run.call(client, Call::Flush).expect("acknowledged writes fit");
+        run.call(client, Call::Flush).expect("acknowledged writes must fit in the quota");
     }
     let query = Call::Query(Query::Quota(Needs(top)));
     let Ok(Reply::Query(QueryReply::Quota(Needs(Some(Quota { counted, .. }))))) =
@@ -202,7 +202,7 @@ fn random_changes_at_the_limit(plan: Plan) {
     }
     assert!(refused > 0, "the limit was never reached");
     for client in clients {
-        run.call(client, Call::Flush).expect("acknowledged writes fit");
+        run.call(client, Call::Flush).expect("acknowledged writes must fit in the quota");
     }
     let reply = run.call(clients[0], Call::Query(Query::Quota(Needs(top))));
     let Ok(Reply::Query(QueryReply::Quota(Needs(Some(quota))))) = reply else {

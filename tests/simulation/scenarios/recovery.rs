@@ -181,7 +181,7 @@ impl QuorumLoss {
         assert_eq!(
             self.node(host).expect("a running node").map().cluster,
             new,
-            "the second call has no effect"
+            "a repeated recovery request must not create another cluster"
         );
         assert_ne!(new, old_cluster);
     }
@@ -291,7 +291,7 @@ fn two_voters_die(seed: u64, nodes: usize) {
     dead.into_iter().for_each(|host| loss.kill(host));
     let hosts = loss.hosts();
     let lost = loss.lost(&hosts);
-    // Too early: the node was in contact with a leader a moment ago.
+    // The node must refuse to recover, because it was in contact with a leader a moment ago.
     let refused =
         loss.call_once(Call::Recover { address: address(hosts[0]), old_cluster: loss.old });
     assert_eq!(refused.unwrap_err(), Status::Conflict);
@@ -313,7 +313,7 @@ fn two_voters_die(seed: u64, nodes: usize) {
     loss.recover(&plan);
     loss.rejoin(&plan);
     assert_eq!(loss.settle(&hosts), lost);
-    assert!(loss.node(hosts[0]).map(|node| node.map().epoch) > epoch, "epochs only grow");
+    assert!(loss.node(hosts[0]).map(|node| node.map().epoch) > epoch, "recovery must raise the cluster map's epoch");
     loss.check(&lost);
     loss.check_old_client();
     let seen = loss.survey(&hosts);
@@ -338,12 +338,12 @@ fn old_voter_returns(seed: u64) {
     let old = loss.node(stopped).expect("a running node");
     assert!(
         old.map().cluster == loss.old && old.leader_term().is_none(),
-        "the old voter has no quorum"
+        "the resumed voter must stay in the old cluster and not become leader"
     );
     let new = loss.node(survivor[0]).expect("a running node");
     assert!(
         new.leader_term().is_some() && new.map().members.len() == 1,
-        "no node may join unasked"
+        "the survivor must lead the new cluster as its only member"
     );
     // The old voter keeps its chunk replicas when it joins the new cluster.
     let both = loss.hosts();
@@ -363,7 +363,7 @@ fn survivor_dies(seed: u64) {
     let mut loss = QuorumLoss::new(seed, 5);
     assert_eq!(loss.node(0).expect("a running node").map().voters.len(), 5);
     let [one, other] = loss.two_voters();
-    let third = loss.hosts().into_iter().find(|host| ![one, other].contains(host)).expect("five");
+    let third = loss.hosts().into_iter().find(|host| ![one, other].contains(host)).expect("the cluster has a third node");
     [one, other, third].into_iter().for_each(|host| loss.kill(host));
     let hosts = loss.hosts();
     let seen = loss.survey_leaderless(&hosts);

@@ -27,7 +27,8 @@ fn formed(plan: Plan) -> Run {
 }
 
 fn set_replicas(run: &mut Run, client: Pid, ino: InodeId, count: u8) {
-    // The client learns the cluster's protocol level with its first reply.
+    // Make another call first, so that the client learns that the cluster's protocol level supports
+    // the attribute.
     run.call(client, Call::Query(Query::Attributes { ino })).expect("a directory");
     let name = XattrName::new(REPLICAS_ATTRIBUTE).unwrap();
     let value = count.to_string().into();
@@ -76,7 +77,7 @@ fn fill(plan: Plan, count: u8) -> u64 {
     let stored: u64 = run.world.nodes().map(|(_, node)| node.chunks().usage().stored).sum();
     let least = written * u64::from(count);
     let most = (written + 8 * LENGTH) * u64::from(count);
-    assert!((least..most).contains(&stored), "{stored} bytes for {count} times {written}");
+    assert!((least..most).contains(&stored), "{stored} bytes stored for {count} replicas of {written} bytes");
     run.run_until(90 * SECOND, "convergence", |run| why_not_converged(&run.world, &run.expected()));
     written
 }
@@ -190,7 +191,8 @@ fn chunks_have_configured_replica_count() {
 #[test]
 fn directory_replica_count_survives_faults() {
     with_seeds(6, |seed| run_with_three_replicas(Plan::draw(seed)));
-    // Regression: a write was lost after a create of an existing name overtook a delegation return.
+    // Regression: a write was lost when a request to create an existing file overtook the message
+    // that returned a delegation.
     run_with_three_replicas(Plan::draw(13));
     with_seeds(3, |seed| run_with_three_replicas(Plan::with_data_nodes(seed)));
     // Regression: a new leader still considered itself a data node and issued no repair orders.

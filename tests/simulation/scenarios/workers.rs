@@ -79,8 +79,9 @@ pub fn stream_and_crash(seed: u64, workers: Option<WorkerOptions>) {
     }
 }
 
-/// A recall arrives while a worker still has a read reply to send. Invalidating the pages before
-/// that reply would block a thread in the kernel, where even SIGKILL cannot end it.
+/// A delegation is recalled from a mount while a worker still has a read reply to send.
+/// Invalidating the pages before that reply would block a thread in the kernel, where even SIGKILL
+/// cannot end it.
 pub fn recall_during_reply(seed: u64, bug: Option<WorkerBug>) {
     // Short delays, because the mount stops waiting for locked pages after `RECALL_WAIT_MAX`.
     let workers = WorkerOptions { delay_max: Duration::from_millis(2), bug, ..Default::default() };

@@ -113,7 +113,8 @@ impl Subtrees {
                     self.call_for_inode(run, Call::Op(Op::OpenSnapshots(Needs(chosen.ino))))?;
                 let has_others = self.directories.iter().any(|one| one.parent == parent);
                 let ino = match self.call_for_inode(run, fork(chosen.ino, parent, new.clone())) {
-                    // An empty `.snap` may vanish, in which case `Client::snapshot` retries.
+                    // The snapshot directory (`.snap`) may be removed while it is empty. That is
+                    // not a bug: `Client::snapshot` would retry.
                     Err(Status::NotFound | Status::Stale) if !has_others => return Ok("retry"),
                     made => made?,
                 };
@@ -170,7 +171,7 @@ impl Subtrees {
         let ino = if old.is_none() {
             let made = self.call_for_inode(run, create(parent, &text, NewKind::File, 0));
             if of.files_max == Some(of.files.len() as u64) {
-                let status = made.expect_err("the quota is used up");
+                let status = made.expect_err("a create must fail at the quota's file limit");
                 let is_refused = status == Status::QuotaExceeded;
                 return if is_refused { Ok("quota exceeded") } else { Err(status) };
             }

@@ -312,7 +312,7 @@ impl World {
     fn start(&mut self, process: Process) -> Pid {
         let pid = process.pid;
         let host = process.host;
-        assert!(self.on_host.insert(host, pid).is_none(), "a host runs one process");
+        assert!(self.on_host.insert(host, pid).is_none(), "the host already runs a process");
         self.processes.insert(pid, process);
         self.record("start", pid as u64, host as u64);
         self.drain(pid);
@@ -734,7 +734,7 @@ impl World {
             });
         let survives = body == frame.body || level < Level::OWN;
         assert!(survives, "the body changed in a codec round trip: {:?}", frame.body);
-        assert!(frame.payload.len() <= limits::PAYLOAD_BYTES_MAX, "a payload fits its bound");
+        assert!(frame.payload.len() <= limits::PAYLOAD_BYTES_MAX, "the payload is too large");
         // An older client is emulated by the current code, so hide the newer protocol level from
         // it.
         if let Some(&older) = self.older_clients.get(&connection.ends[1 - end].host)

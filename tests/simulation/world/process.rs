@@ -73,7 +73,8 @@ impl Clock {
 
     pub fn wall(&self, now: u64) -> Timestamp {
         let nanos = now + self.base % 1_000_000_000;
-        // Avoids a random draw, so that a seed gives the same run with and without jumps.
+        // Choose the jump by hashing the time. Using the random generator would change the rest of
+        // the run whenever jumps are enabled.
         let choice = if now < self.steps_from {
             0
         } else {

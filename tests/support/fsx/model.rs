@@ -97,7 +97,7 @@ impl Model {
         self.inodes[ino].mtime = Mtime::Any;
         match &mut self.inodes[ino].body {
             Body::Directory(entries) => entries,
-            _ => panic!("looked up as a directory"),
+            _ => panic!("the inode is not a directory"),
         }
     }
 

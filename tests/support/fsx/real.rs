@@ -69,8 +69,8 @@ impl Real {
                 );
                 let mut length = *length;
                 if handles.0.ino == handles.1.ino {
-                    // Copying past the end extends the source too. Clamp to the old size, so that
-                    // later calls do not copy the newly added data.
+                    // Source and target are the same file, so the copy may extend the source. Clamp
+                    // to the old size, so that later calls do not copy the newly added data.
                     length = length.min(
                         (model.bytes(handles.0.ino).len() as u64).saturating_sub(*from_offset),
                     );

@@ -146,7 +146,7 @@ impl Run {
                 Ok(Reply::Done) => {}
                 Ok(other) => panic!("a drain returned {other:?}"),
                 Err(status) => {
-                    // Statuses from 40 on are caused by the state of the cluster.
+                    // Status codes of 40 and above report cluster conditions, such as `NotLeader`.
                     let allowed = status == Status::NoSpace || status.number() >= 40;
                     assert!(allowed, "a drain was refused: {status:?}");
                 }

@@ -49,7 +49,8 @@ struct ByzantineClient {
 impl Run {
     /// Runs a Byzantine client for the duration of the workload.
     pub fn run_byzantine_client(&mut self) {
-        // The first two extra client numbers are used by the final audit and by attrition.
+        // Client numbers `plan.clients` and `plan.clients + 1` are taken by the final audit and by
+        // `attrition.rs`.
         let honest = self.start_client(self.plan.clients + 2);
         let directory = self.create(honest, ROOT, "liar", NewKind::Directory);
         let file = self.create(honest, directory, "file", NewKind::File);
@@ -73,8 +74,8 @@ impl Run {
                 self.run_for(ACTION_INTERVAL / 10);
             }
         }
-        // Its files may refer to data that does not exist, which `fsck` would report as long as the
-        // session has them open. End the session and remove the files.
+        // The Byzantine client's files may refer to data that does not exist, which `fsck` would
+        // report as long as the session has them open. End the session and remove the files.
         byzantine.end_session(self);
         self.world.kill(byzantine.pid, Death::Killed);
         self.remove_all(honest, directory);
@@ -216,7 +217,8 @@ impl ByzantineClient {
         self.next += 1;
         match &mut request {
             Request::OpenSession { is_caching } => *is_caching = self.caches,
-            // After a large `answered_below` all later requests would be refused as too old.
+            // Replace the random `answered_below`. The leader refuses requests numbered below it,
+            // so a large value would block all later requests.
             Request::Renew { answered_below, oldest_open_upload, .. } => {
                 (*answered_below, *oldest_open_upload) = (RequestNumber(self.next), 0)
             }

@@ -9,8 +9,8 @@ use super::*;
 
 impl Run {
     /// Replaces the placeholder [`LEADER`] with the leader's host. Returns `None` if the fault
-    /// targets the leader and there is none. Substituting a follower would be unsafe: a fault that
-    /// only deposes a leader can last long enough for a follower to be declared dead.
+    /// targets the leader and there is none. A follower is no substitute: the same fault that
+    /// merely deposes a leader could get a follower declared dead.
     fn resolve(&self, fault: Fault) -> Option<Fault> {
         let one = |host: Host| if host == LEADER { self.leader_host() } else { Some(host) };
         let many = |hosts: Vec<Host>| hosts.into_iter().map(one).collect::<Option<Vec<_>>>();
@@ -49,9 +49,9 @@ impl Run {
         self.set_timer(length, Timer::End(self.timers.len()));
     }
 
-    /// Cuts brief faults short once they have forced an election. The new leader measures silence
-    /// from the start of its term, so a fixed fault length could not guarantee that the old leader
-    /// returns before it is declared dead.
+    /// Ends brief faults soon after an election, because they must not get the old leader declared
+    /// dead. A fixed fault length could not ensure that: the failure detection timeout starts at
+    /// the election, whose time varies.
     pub(super) fn on_new_leader(&mut self) {
         let active_faults: Vec<(usize, Fault)> =
             self.active_faults.iter().map(|(number, fault)| (*number, fault.clone())).collect();

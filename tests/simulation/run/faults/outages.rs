@@ -12,8 +12,8 @@ use crate::run::*;
 /// How long clients stay active at the start and at the end of a long outage. In between they are
 /// idle, which saves CPU time and keeps the histories short enough to check.
 const ACTIVE_TIME_IN_OUTAGE: u64 = 4 * SECOND;
-/// Maximum number of old nodes left when an upgrade is interrupted. Two nodes are enough to hold
-/// all replicas of a chunk.
+/// An outage may hit the nodes that still run the old release, once at most this many are left. Two
+/// nodes are enough to hold all replicas of a chunk.
 const STRAGGLERS: usize = 2;
 
 impl Run {

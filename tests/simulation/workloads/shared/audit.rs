@@ -95,7 +95,7 @@ impl Workload {
                 let most = self.links.len() as u32;
                 assert!(
                     (1 + acknowledged..=1 + most).contains(&attributes.links),
-                    "{} links, {acknowledged} acknowledged",
+                    "the link count is {} after {acknowledged} acknowledged link calls",
                     attributes.links
                 );
             }

@@ -65,8 +65,8 @@ impl File {
         }
     }
 
-    /// Records a failed change. All changes are valid, so a definite error is a bug unless the file
-    /// is already tainted.
+    /// Records a failed change. The workload makes only valid changes, so an outright refusal
+    /// (unlike a timeout) is a bug, unless the file is already tainted.
     pub fn on_failure(&mut self, change: &str, status: Status) {
         assert!(
             self.tainted || !is_definite(status),
@@ -149,7 +149,7 @@ impl File {
 
     /// Forgets a read that has ended or failed.
     pub fn end_read(&mut self, began: u64) {
-        let count = self.readers.get_mut(&began).expect("every reader began");
+        let count = self.readers.get_mut(&began).expect("`begin_read` registered this read");
         *count -= 1;
         if *count == 0 {
             self.readers.remove(&began);

@@ -205,8 +205,8 @@ pub struct Workload {
     may_lack_space: bool,
 }
 
-/// Whether a failed call definitely had no effect. Statuses below 40 come from the namespace; with
-/// any other, the call may have succeeded.
+/// Whether a failed call definitely had no effect. Status codes below 40 are file system errors
+/// such as `NotFound`. After any other error, the call may have succeeded.
 pub fn is_definite(status: Status) -> bool {
     status.number() < 40 && !matches!(status, Status::Interrupted | Status::WouldBlock)
 }
@@ -590,7 +590,7 @@ impl Workload {
                 Ok(Reply::Op(OpReply::Entry { attributes, created, .. })) => {
                     assert!(
                         created && attributes.kind == FileKind::File,
-                        "an exclusive create creates the file"
+                        "an exclusive create must return a new regular file"
                     );
                     self.files.push(File::new(name, attributes.ino));
                     self.found.insert((self.files.len() - 1, self.actors[index].client));
@@ -616,7 +616,7 @@ impl Workload {
             }
             PendingCall::FindFile { file } => match result {
                 Ok(Reply::Query(QueryReply::Attributes(attributes))) => {
-                    assert_eq!(attributes.ino, self.files[file].ino, "a name is never used again");
+                    assert_eq!(attributes.ino, self.files[file].ino, "a lookup returned the wrong inode");
                     self.found.insert((file, self.actors[index].client));
                 }
                 Ok(other) => panic!("lookup returned {other:?}"),
@@ -729,7 +729,7 @@ impl Workload {
                         .expect("a known name");
                     assert!(
                         listed[slot].replace(entry.attributes.uid).is_none(),
-                        "a name is listed once"
+                        "a listing contains a duplicate name"
                     );
                 }
                 DirectoryResponse::Listed(listed)

@@ -104,7 +104,8 @@ impl Tree {
     ) {
         let before = self.state();
         let mut touched = before.touched(&change);
-        // Otherwise all changes that create nothing would appear to share inode 0.
+        // Skip the placeholder 0, or all changes that create nothing would appear to affect the
+        // same inode.
         touched.extend((new_ino != InodeId(0)).then_some(new_ino));
         let published = before.published(&change);
         let is_uncertain = state.is_none();

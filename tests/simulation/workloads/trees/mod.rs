@@ -528,7 +528,7 @@ impl Trees {
                 self.trees[tree].note_synced(client, length, ino);
             }
             PendingCall::Flush { .. } | PendingCall::Sync { .. } => {
-                let status = result.expect_err("seen above");
+                let status = result.expect_err("the arms above handle success");
                 let is_allowed = self.may_lack_space && status == Status::NoSpace;
                 assert!(is_allowed || !is_definite(status), "a flush returned {status:?}");
             }

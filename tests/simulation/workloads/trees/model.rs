@@ -61,7 +61,8 @@ impl State {
         self.inodes.get(&parent)?.entries.get(name).copied()
     }
 
-    /// The inodes that the change affects: the directories and the previous targets of the entries.
+    /// The inodes that the change affects: for a change to directory entries, their parents and the
+    /// inodes that they pointed to before.
     pub fn touched(&self, change: &Change) -> Vec<InodeId> {
         let place = |parent: &InodeId, name| [Some(*parent), self.child(*parent, name)];
         let touched = match change {

@@ -63,7 +63,7 @@ impl TreeRead {
         let Ok(Reply::Query(QueryReply::Directory { entries, end, .. })) = result else {
             return false;
         };
-        assert!(*end || !entries.is_empty(), "a partial listing is not empty");
+        assert!(*end || !entries.is_empty(), "only the last part of a listing may be empty");
         let shown = |entry: &DirectoryEntry| DirectoryEntry {
             attributes_valid: entry.attributes_valid && !is_mount,
             ..entry.clone()
