@@ -1,9 +1,10 @@
 //! Jobs: hashing, verification and copies that the state machine hands to its driver, so that they
 //! can run on other threads.
 //!
-//! A job is a pure function of immutable data. It is an output and its result is an input, so the
-//! state machine stays deterministic. Results are opaque, so a driver cannot declare data verified.
-//! Each job belongs to a call or fetch, whose limits also bound the memory of jobs.
+//! A job is a pure function of immutable data. The state machine emits the job as an output and
+//! receives the result as an input, so it stays deterministic. Results are opaque, so a driver
+//! cannot declare data verified. Each job belongs to a call or fetch, whose limits also bound the
+//! memory of jobs.
 
 use std::collections::VecDeque;
 

@@ -15,9 +15,9 @@
 //! has too many extents, and then one write waits for the compaction.
 //!
 //! **Partly used chunks.** A chunk occupies its full size while any part of it is referenced. A
-//! slot that uses less than half of its own chunks is compacted if that frees more than 64 KiB. The
-//! client that punched the hole or truncated the file does this, or else a later reader. Until
-//! then, `df` counts the whole chunk.
+//! slot that references less than half of the bytes in its chunks is compacted if that frees more
+//! than 64 KiB. The client that punched the hole or truncated the file does this, or else a later
+//! reader. Until then, `df` counts the whole chunk.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -459,7 +459,7 @@ mod tests {
             now = now + WRITER_PAUSE / 2;
             planner.note_written(now, InodeId(1), n * 100, &[patch(n * 100, 10)], 1 << 20);
             planner.note_written(now, InodeId(2), n * 1000, &[patch(n * 1000, 1000)], 1 << 20);
-            assert_eq!(planner.next(now, true), None, "the next write would make it fail");
+            assert_eq!(planner.next(now, true), None, "compaction must wait for a pause");
         }
         let paused = now + WRITER_PAUSE;
         assert_eq!(planner.next(paused, false), Some((InodeId(1), 0, None)));
@@ -500,7 +500,7 @@ mod tests {
         for _ in 0..2 {
             planner.on_hint(NOW, InodeId(2), &[0], &many_pieces());
         }
-        assert_eq!(planner.queue.len(), 1, "queued once");
+        assert_eq!(planner.queue.len(), 1, "a repeated hint must not queue the slot twice");
         assert!(
             planner.demand(InodeId(2), 5, CallId(9)) && planner.demand(InodeId(2), 5, CallId(10))
         );
@@ -553,7 +553,7 @@ mod tests {
         assert_eq!(
             planner.next(idle_at + PACE_IDLE, true),
             None,
-            "slower while the client is busy"
+            "compactions are paced more slowly while the client is busy"
         );
         let mut at = idle_at;
         let mut begun = 1;
@@ -587,7 +587,7 @@ mod tests {
         for n in 0..=limits::COMPACTION_AFTER_WRITES as u64 {
             planner.note_written(later, InodeId(9), n * 100, &[patch(n * 100, 10)], 1 << 20);
         }
-        assert_eq!(planner.next(later, true), Some((InodeId(1), 0, None)), "9 is being written");
+        assert_eq!(planner.next(later, true), Some((InodeId(1), 0, None)), "inode 9 must wait because it is still being written");
         let paused = later + WRITER_PAUSE + PACE_BUSY;
         assert_eq!(planner.next(paused, true), Some((InodeId(9), 0, None)));
         // An idle, fragmented slot is compacted as soon as it is read.

@@ -71,7 +71,7 @@ pub(crate) struct DataPath {
 }
 
 impl DataPath {
-    /// Adds a call that changes nothing to the table, with a new deadline.
+    /// Like `register_change`, for a call that modifies no file or directory.
     pub(super) fn register_call(&mut self, cluster: &Cluster, caller: Caller, work: Work) {
         self.register_change(cluster, caller, Changed::Nothing, work);
     }

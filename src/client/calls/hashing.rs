@@ -58,7 +58,7 @@ impl HashQueue {
     /// batches at the front of the queue.
     pub fn on_hashed(&mut self, index: usize, hash: ChunkHash) -> Option<Vec<Piece>> {
         let batch = self.batches.iter_mut().rfind(|batch| batch.first_index <= index);
-        let batch = batch.expect("a batch waits for all its jobs");
+        let batch = batch.expect("a batch stays queued until all its hash jobs finish");
         let content = &mut batch.pieces[index - batch.first_index].content;
         let Content::Chunk(bytes) = content else { unreachable!("each chunk is hashed once") };
         *content = Content::Hashed(hash, std::mem::take(bytes));

@@ -247,7 +247,7 @@ impl DataPath {
         );
         cluster.requests.journal.add_quota_growth(quota_growth);
         let mut attributes =
-            *cluster.cache.delegations.cached_attributes(ino).expect("found above");
+            *cluster.cache.delegations.cached_attributes(ino).expect("the attributes were cached when the link began");
         self.writeback.dirty.overlay(&mut attributes);
         Ok(OpReply::Entry { attributes, created: true, write_granted: true })
     }

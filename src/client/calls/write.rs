@@ -457,7 +457,7 @@ mod tests {
         let replied = OpReply::Written { offset: 0, attributes: blank_for_test(FILE) };
         let committed = write.on_committed(replied, &mut session).unwrap();
         assert!(committed.end == 100_000 && committed.reply.is_some());
-        assert_eq!(session.oldest_open_upload(), 2, "the upload is closed");
+        assert_eq!(session.oldest_open_upload(), 2, "the commit must close upload 1");
     }
 
     #[test]
@@ -528,7 +528,7 @@ mod tests {
         }
         write.next_commit(false).unwrap();
         let step = write.on_refused(NOW, Status::Busy, &mut planner, &mut session);
-        assert!(matches!(step, WriteStep::Fail(Status::Busy)), "the deadline has passed");
+        assert!(matches!(step, WriteStep::Fail(Status::Busy)), "without `allow_retry`, the write fails at the retry limit");
     }
 
     #[test]

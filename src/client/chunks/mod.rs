@@ -68,8 +68,9 @@ impl Chunks {
         range: ByteRange,
     ) {
         self.fetches.begin(io, &mut self.loads, call, location, range);
-        // Replies take memory before they are verified and cached, so evict for them now. The limit
-        // keeps a burst of large reads from emptying a small cache.
+        // Replies take memory before they are verified and cached, so evict for them now. Make room
+        // for at most the prefetch budget, so that a burst of large reads cannot empty a small
+        // cache.
         self.cache.make_room(self.fetching_bytes().min(self.prefetch_budget()) as usize);
     }
 
@@ -79,8 +80,8 @@ impl Chunks {
     }
 
     /// How many bytes all readers together may prefetch. The budget is a third of the cache, so
-    /// that a prefetched chunk is not evicted before it is read. Until then, up to one budget of
-    /// earlier chunks is read, and another budget of later chunks is prefetched.
+    /// that a prefetched chunk is not evicted before it is read. While the chunk waits, reads of
+    /// earlier chunks may use one third of the cache, and prefetches of later chunks another third.
     pub(crate) fn prefetch_budget(&self) -> u64 {
         let budget = self.cache.capacity() / 3;
         if self.loads.is_congested { budget.min(CONGESTED_PREFETCH_BYTES) } else { budget }
@@ -350,7 +351,7 @@ mod tests {
         while let Some(Timer::Upload(id)) = io.take_due() {
             chunks.on_upload_timer(&mut io, id);
         }
-        assert_eq!(io.unanswered().len(), 2, "the first is sent again");
+        assert_eq!(io.unanswered().len(), 2, "only the refused chunk is resent, to both nodes");
         assert_eq!(answer(&mut io, &mut chunks, 0), 1);
         assert_eq!(answer(&mut io, &mut chunks, 0), at_a_time);
     }

@@ -47,7 +47,8 @@ impl Cluster {
             && (may_request_directory || !is_directory)
             && !self.cache.delegations.holds_write(ino)
             && !self.write_state(ino).is_requested
-            // An earlier return that is still in flight might also return the new delegation.
+            // A request in flight may be giving up an earlier delegation on this inode. If it were
+            // applied late, it would give up the new delegation too.
             && !self.cache.in_flight.is_changing_inode(ino)
             && self.policy.backoff.may_request(self.now(), ino)
     }

@@ -225,7 +225,9 @@ impl Cluster {
         unlinked
     }
 
-    /// Acquiring a directory lists all of its files, however few of them the application uses.
+    /// The cache priority of a reply. To use a directory's write delegation, the session must list
+    /// the whole directory. A long listing of that kind is evicted first, because the application
+    /// may use few of its files.
     fn retention(&self, purpose: &RequestPurpose) -> Retention {
         match *purpose {
             RequestPurpose::ListDelegated(ino) if self.policy.directories.is_long_listing(ino) => {
@@ -272,7 +274,7 @@ impl Cluster {
             self.cache.delegations.write_states().any(|(_, state)| state.is_requested);
         assert!(
             is_requesting || self.policy.directories.waiting.is_empty(),
-            "no delegation request to wait for"
+            "calls are waiting for a delegation, but none has been requested"
         );
     }
 }

@@ -27,7 +27,8 @@ impl Cluster {
             }
             (&Query::Lookup { parent, .. }, QueryReply::Attributes(found)) => {
                 let delegations = &self.cache.delegations;
-                // The session loses `READ` on a directory whenever another session changes it.
+                // Skip directories that other sessions are changing. Each such change recalls this
+                // session's `READ` delegation on the directory.
                 if delegations.allows_prefetch()
                     && delegations.is_valid(self.io.now, parent, Delegation::READ)
                     && let Some(after) = self.scans.on_miss(parent, found.ino)

@@ -115,7 +115,7 @@ mod tests {
     fn second_consecutive_write_requests_delegation() {
         let mut files = AcquisitionBackoff::default();
         assert!(!files.on_written(at(0), FILE));
-        assert!(!files.on_written(at(5000), FILE), "too long ago");
+        assert!(!files.on_written(at(5000), FILE), "the previous write is older than `WINDOW`");
         assert!(files.on_written(at(5001), FILE));
     }
 

@@ -8,7 +8,7 @@
 //!
 //! An unused delegation invalidates other sessions' cached copies of the file, so a token bucket
 //! limits the waste: requesting a sibling takes one token, and a *hit* (a change to a requested
-//! sibling) earns several. A recall that wastes requested siblings empties the bucket.
+//! sibling) earns several. A recall empties the bucket if any requested sibling is still unused.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -46,7 +46,8 @@ impl Siblings {
             self.tokens = if now >= self.no_refill_until { TOKENS_MAX } else { 0 };
         }
         self.misses += 1;
-        // Without this token, an empty bucket could never produce another hit.
+        // A miss earns one token. Otherwise an empty bucket would stay empty for the whole burst:
+        // no sibling would be requested, so there would be no hits.
         self.earn(now, 1);
         if self.misses >= MISSES_MIN { self.tokens } else { 0 }
     }

@@ -12,7 +12,7 @@ use mio::Waker;
 
 /// How long a thread may spend sending queued frames before it exits.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
-/// Limits for writing frames on the calling thread. Within them, that is faster than waking the
+/// Up to these limits, the calling thread writes frames itself, which is faster than waking the
 /// thread that owns the sockets.
 const DIRECT_FRAMES_MAX: usize = 4;
 const DIRECT_PAYLOAD_BYTES_MAX: usize = 16 << 10;
@@ -21,8 +21,8 @@ const DIRECT_PAYLOAD_BYTES_MAX: usize = 16 << 10;
 pub(super) struct EventLoop {
     /// Unlocked while the owner sleeps. `None` once it has exited.
     net: Mutex<Option<Net>>,
-    /// Filled under the state machine's lock and drained under that of `net`, which keeps frames in
-    /// order no matter which threads produce and write them.
+    /// Actions are queued under the state machine's lock and executed under the `net` lock. Frames
+    /// therefore stay in order, no matter which threads produce and write them.
     outbox: Mutex<VecDeque<LinkAction>>,
     waker: Arc<Waker>,
     /// See [`EventLoop::prepare_to_sleep`].
@@ -126,7 +126,7 @@ impl EventLoop {
     }
 
     fn with_net<T>(&self, work: impl FnOnce(&mut Net) -> T) -> T {
-        work(lock(&self.net).as_mut().expect("the owner has not exited"))
+        work(lock(&self.net).as_mut().expect("the event loop must not be used after `close`"))
     }
 }
 

@@ -3,10 +3,10 @@
 //! The *network thread* handles links and timers, and sleeps without busy-polling when idle. Any
 //! other thread with an input may run the state machine directly, under its lock.
 //!
-//! Optional *workers* take over the work that grows with the amount of data. Each bulk link belongs
-//! to one worker, which does its socket copies and encryption. Any worker can run a [`Task`].
-//! Control links stay with the network thread, so that renewals and recalls never queue behind
-//! chunks.
+//! Optional *workers* take over the work that grows with the amount of data. Each bulk link (a
+//! connection for chunk data) belongs to one worker, which does its socket copies and encryption.
+//! Any worker can run a [`Task`]. Control links stay with the network thread, so that renewals and
+//! recalls never queue behind chunks.
 
 mod event_loop;
 mod machine;
@@ -174,7 +174,8 @@ pub fn spawn_with<M: Machine + Send + 'static>(
 }
 
 /// Creates `count` workers, or none if the process runs out of threads or file descriptors. Keeping
-/// as many as fit would leave nothing for connections or for the application.
+/// the workers created so far would leave the process at its limit, with nothing to spare for
+/// connections or for the application.
 fn create_workers(count: usize) -> Vec<(Net, StandbyThread)> {
     let mut workers = Vec::new();
     let created = (1..=count).try_for_each(|index| {
@@ -317,7 +318,7 @@ mod tests {
         handle.send(Task::new(|| reply, |_, _, _| {})).unwrap();
         barrier.wait();
         assert!(thread.join().is_err());
-        assert!(result.try_recv().unwrap_err().is_disconnected(), "the caller would wait forever");
+        assert!(result.try_recv().unwrap_err().is_disconnected(), "the queued input must be dropped, or its caller would wait forever");
     }
 
     /// Answers requests on the control lane as a node would, until `stop` is set.
@@ -389,7 +390,7 @@ mod tests {
         }
         assert!(
             clock::now().since(started) < Duration::from_secs(2),
-            "the network thread sleeps while calls wait"
+            "the calls were too slow; the network thread may have missed wakeups"
         );
         client.sync().unwrap();
         drop(client);

@@ -45,8 +45,8 @@ pub fn parse_threads(text: &str) -> Result<usize, String> {
     threads.ok_or_else(|| format!("expected a number of threads from 0 to {THREADS_MAX}"))
 }
 
-/// The default number of worker threads, given the value of [`THREADS_VARIABLE`]. Without one, it
-/// depends on the cores that the CPU affinity and the cgroup's quota allow.
+/// The default number of worker threads, given the value of [`THREADS_VARIABLE`]. If the variable
+/// is unset, the number depends on how many cores the CPU affinity and cgroup quota allow.
 pub fn default_threads(variable: Option<String>) -> Result<usize, String> {
     match variable.filter(|text| !text.is_empty()) {
         Some(text) => {

@@ -1,5 +1,5 @@
-//! Threads that are created before their work is known, so that a failure to create one can still
-//! change the plan.
+//! Threads that are spawned first and given their work later. If a worker thread cannot be spawned,
+//! the driver can then still fall back to running without workers.
 
 use std::io;
 use std::thread::{Builder, JoinHandle};
@@ -26,11 +26,11 @@ impl StandbyThread {
     }
 
     pub fn run(self, work: impl FnOnce() + Send + 'static) -> JoinHandle<()> {
-        self.sender.send(Box::new(work)).expect("the thread waits for its work");
+        self.sender.send(Box::new(work)).expect("the thread cannot exit before it receives its work");
         self.thread
     }
 
-    /// Ends the thread and waits for it, so that another one can take its place.
+    /// Ends the thread and waits for it, so that it stops counting toward the thread limit.
     pub fn cancel(self) {
         _ = self.run(|| {}).join();
     }

@@ -361,7 +361,8 @@ impl MetadataCache {
                 Query::ReadDirectory { ino, after, .. },
                 QueryReply::Directory { entries, newest_cookie, end, attributes },
             ) => {
-                // The entry cache evicts whole directories, so it cannot evict one page first.
+                // Do not cache the entries of an `EvictFirst` page. The entry cache evicts only
+                // whole directories, so it cannot give one page a lower priority.
                 if retention == Retention::Normal
                     && self.is_granted(grants, *ino, Delegation::NAMES)
                 {
@@ -740,7 +741,7 @@ mod tests {
         ] {
             let write_set = cache.begin_change(NOW, op);
             cache.end_change(op, write_set, &completed(op, number, result));
-            assert_eq!(cache.in_flight.has_uncertain(), is_uncertain, "after {number}");
+            assert_eq!(cache.in_flight.has_uncertain(), is_uncertain, "after request {number}");
         }
     }
 }

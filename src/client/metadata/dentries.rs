@@ -419,7 +419,7 @@ mod tests {
         assert_eq!(names.entry(DIRECTORY, &name("x")), Entry::Unknown, "the listing has a gap");
         names.store_listing(DIRECTORY, Cookie(2), &[entry(3)], Cookie(8), true);
         assert_eq!(names.entry(DIRECTORY, &name("x")), Entry::Absent);
-        assert_eq!(names.entry(DIRECTORY, &Name::snapshots()), Entry::Unknown, "never listed");
+        assert_eq!(names.entry(DIRECTORY, &Name::snapshots()), Entry::Unknown, "listings omit the snapshot directory, so it may still exist");
         let (listing, end) = names.list(DIRECTORY, Cookie(1), 1).unwrap();
         assert_eq!((listing.len(), listing[0].ino, end), (1, InodeId(102), false));
         let (listing, end) = names.list(DIRECTORY, Cookie(2), 1).unwrap();
@@ -454,7 +454,7 @@ mod tests {
             assert_eq!(names.entry(DIRECTORY, &name(&n.to_string())), Entry::Unknown);
             listings += usize::from(names.on_miss(DIRECTORY, true).is_some());
         }
-        assert_eq!(listings, 12, "after 2 unknown names, then after 4, and so on");
+        assert_eq!(listings, 12, "the number of misses between prefetches must double each time");
         // All names are known, except one that another session is changing.
         names.store_empty(DIRECTORY);
         names.invalidate(DIRECTORY, &name("new"));

@@ -1,7 +1,8 @@
 //! The entries of one [delegated directory](super::delegated_directories).
 //!
-//! A directory that outgrows its memory switches to [hashed names](super::hashed_names), which take
-//! a tenth of the space. Lookups and changes stay local, but listings then come from the leader.
+//! A directory that exceeds its memory limit switches to [hashed names](super::hashed_names), which
+//! take a tenth of the space. Lookups and changes stay local, but listings then come from the
+//! leader.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -49,7 +50,8 @@ pub(crate) struct DirectoryContents {
     entries: Entries,
     len: usize,
     pub(super) subdirectories: u32,
-    /// The children other than directories. A file may be missing once one of its links is removed.
+    /// The children other than directories. Removing a link drops the file from this set, even if
+    /// the directory has another link to it.
     pub(super) files: InodeSet,
 }
 

@@ -115,7 +115,7 @@ pub(crate) fn unlinked_by(op: &Op, write_set: &WriteSet) -> (Vec<InodeId>, bool)
 }
 
 fn decrement<K: Ord + Clone>(counts: &mut BTreeMap<K, u32>, key: &K) {
-    let count = counts.get_mut(key).expect("`begin` has counted it");
+    let count = counts.get_mut(key).expect("`begin` must precede `end`");
     *count -= 1;
     if *count == 0 {
         counts.remove(key);

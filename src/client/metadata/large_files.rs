@@ -1,8 +1,9 @@
 //! Remembers which files may be large, even after their attributes have left the cache.
 //!
-//! A write delegation makes other mounts drop their cached pages of the file, so a large file is
-//! not acquired just because a [sibling](crate::delegation_policy::siblings) changed. Requiring
-//! cached attributes instead would rule out most files of a directory that outgrows the cache.
+//! A write delegation makes other mounts drop their cached pages of the file. The client therefore
+//! skips large files when it speculatively requests delegations on the
+//! [siblings](crate::delegation_policy::siblings) of a changed file. It cannot rely on cached
+//! attributes for the sizes, because in a huge directory most of them have been evicted.
 
 use dfs_proto::types::{Attributes, InodeId};
 

@@ -295,7 +295,7 @@ mod tests {
         assert_eq!(revocations.on_invalidated(InvalidationId(10)), Some(ID));
         revocations.check_invariants();
         assert_eq!(revocations.next(ID, false), Next::ReturnWrite(vec![FILE]));
-        assert_eq!(revocations.next(ID, false), Next::Wait, "it is sent once");
+        assert_eq!(revocations.next(ID, false), Next::Wait, "`ReturnWrite` is issued only once");
         assert_eq!(revocations.committing(RECALL.0, |_| true), [RECALL.1]);
         assert_eq!(revocations.committing(RECALL.0, |_| false), [0; 0]);
         assert_eq!(revocations.on_open_reported(FILE), [ID]);
@@ -306,7 +306,7 @@ mod tests {
         assert_eq!(
             revocations.begin_recall(RevocationId(3), term, number),
             Some(true),
-            "a repeated recall"
+            "the repeat of a completed recall is recognized"
         );
     }
 

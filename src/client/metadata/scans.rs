@@ -1,5 +1,6 @@
-//! Detects an application that looks up more files in order than the cache can hold. By the time it
-//! reaches a file, the attributes from an earlier listing have been evicted.
+//! Detects a *scan*: an application looks up files in listing order, in a directory that is too
+//! large for the cache. The attributes from an earlier listing are evicted before the scan needs
+//! them, so the client prefetches each listing page again.
 //!
 //! Listing order is mostly creation order, and so is inode number order. Lookup misses that return
 //! ascending inode numbers therefore reveal a scan, and a sparse index of the pages seen so far
@@ -42,7 +43,8 @@ impl Scans {
     pub(crate) fn on_page(&mut self, directory: InodeId, last: InodeId, cookie: Cookie) {
         let page_ends = &mut self.scan(directory).page_ends;
         if page_ends.len() >= PAGES_MAX {
-            // Keep the start of the index. A scan extends it from there, page by page.
+            // Evict the last page, because scans begin at the first one. A scan adds the later
+            // pages to the index again as it reaches them.
             page_ends.pop_last();
         }
         page_ends.insert(last, cookie);

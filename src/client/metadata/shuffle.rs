@@ -200,7 +200,8 @@ impl ShufflePrefetch {
         if sweep.files_left == 0 && sweep.misses.add(page, &self.small.pages[&page]) {
             let Misses { files, bytes, .. } = std::mem::take(&mut sweep.misses);
             sweep.files_left = SWEEP_FACTOR * files;
-            // Most of a larger data set would be evicted before it is read.
+            // Prefetch no data if the files exceed `bytes_max`, because most of it would be evicted
+            // before it is read.
             sweep.bytes_left = if bytes <= bytes_max { bytes_max } else { 0 };
         }
         let count = sweep.files_left.min(BATCH_MAX);

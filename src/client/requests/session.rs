@@ -125,14 +125,14 @@ mod tests {
     fn only_overtaken_operations_are_stragglers() {
         let mut session = Session::new(SessionId(1));
         let numbers: Vec<_> = std::iter::from_fn(|| session.allocate_number()).collect();
-        assert_eq!(session.take_stragglers(), None, "the whole cluster is slow");
+        assert_eq!(session.take_stragglers(), None, "there are no stragglers while every request is outstanding");
         let half = numbers.len() / 2;
         let waiting = [numbers[0], numbers[5], numbers[half + 1]];
         let answered = numbers.iter().filter(|number| !waiting.contains(number));
         answered.for_each(|number| session.retire_number(*number));
         let stragglers = session.take_stragglers().unwrap();
         assert_eq!(waiting.map(|number| stragglers.contains(&number)), [true, true, false]);
-        assert_eq!(session.take_stragglers(), None, "each is canceled only once");
+        assert_eq!(session.take_stragglers(), None, "each straggler is returned only once");
         session.retire_number(waiting[0]);
         assert_eq!(session.take_stragglers(), None, "the window is no longer full");
     }

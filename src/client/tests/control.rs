@@ -171,7 +171,7 @@ fn file_created_by_timed_out_call_is_closed() {
     let find = |world: &World| world.log.iter().find_map(|(_, request)| released(request));
     world.run_until(|world| find(world).is_some());
     assert_eq!(find(&world), Some(world.names[&name("late")]));
-    assert_eq!(numbers(&world).len(), 1, "a new number would let the cluster drop the outcome");
+    assert_eq!(numbers(&world).len(), 1, "retries must keep the request number, or the cluster may forget the result");
 }
 
 #[test]
@@ -221,7 +221,7 @@ fn sync_reports_unresponsive_mount() {
     let token = world.submit(sync());
     world.run_for(limits::OP_TIMEOUT / 2);
     world.silent_writer = false;
-    assert!(world.wait(token).is_ok(), "the mount is back");
+    assert!(world.wait(token).is_ok(), "the sync succeeds once the mount responds again");
 }
 
 /// A node closes the connection on a malformed request, which would fail all other requests too.
@@ -328,8 +328,8 @@ fn client_terminates_when_cluster_is_replaced() {
     }
 }
 
-/// Every address has belonged to another cluster at some point. Only observations since the latest
-/// cluster map count toward giving up.
+/// The client gives up once another cluster has answered at every known address. A new cluster map
+/// resets that record, so the client continues if the answers came partly before the map.
 #[test]
 fn client_continues_while_one_node_may_be_unreachable() {
     let mut world = World::start(true, true);
@@ -341,7 +341,7 @@ fn client_continues_while_one_node_may_be_unreachable() {
         assert!(world.call(touch(INO)).is_err());
         world.nodes.iter_mut().for_each(|node| (node.dead, node.foreign) = (false, false));
         world.leader = 2 - world.leader;
-        world.call(touch(INO)).expect("its cluster is back");
+        world.call(touch(INO)).expect("calls succeed once the original cluster is back");
     };
     replace(&mut world, &[0, 1]);
     world.map.epoch = Epoch(2);

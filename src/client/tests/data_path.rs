@@ -245,7 +245,7 @@ fn prefetched_file_is_compacted_only_after_read() {
 /// For each node, returns a world in which `bytes` are stored and another node is the leader. The
 /// client picks a replica at random, so tests inject their fault into each node in turn.
 fn each_node_with(bytes: &[u8]) -> impl Iterator<Item = (usize, World)> {
-    assert!(bytes.len() as u64 > limits::SLOT_BYTES, "a short write would be cached");
+    assert!(bytes.len() as u64 > limits::SLOT_BYTES, "the data must exceed one slot, or reads would hit the client's cache");
     (0..3).map(move |node| {
         let mut world = World::new();
         world.leader = (node + 1) % 3;
@@ -448,7 +448,7 @@ fn failed_upload_waits_for_commit_in_flight() {
     world.drain();
     world.run_for(limits::FULL_WAIT_MAX + Duration::from_secs(2));
     // If the write failed now, a delayed commit could overwrite the application's next write.
-    assert!(!world.done.contains_key(&write), "its commit is still in flight");
+    assert!(!world.done.contains_key(&write), "the write must wait for its commit's reply");
     world.replies_to_drop = 0;
     assert_eq!(world.wait(write).err(), Some(Status::NoSpace));
     assert_eq!(world.locations.len(), known.len());
@@ -606,7 +606,7 @@ fn renewal_reports_oldest_open_upload() {
             None
         }
     });
-    assert_eq!(needed_from.max(), Some(4), "there were three uploads");
+    assert_eq!(needed_from.max(), Some(4), "uploads 1 to 3 must be reported as closed");
 }
 
 #[test]

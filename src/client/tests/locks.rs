@@ -73,7 +73,7 @@ fn interrupt_does_not_wait_for_unresponsive_leader() {
         world.drain();
         world.run_for(limits::SIGNAL_POLL_INTERVAL);
     }
-    assert_eq!(world.done.remove(&waits).expect("answered").err(), Some(Status::Interrupted));
+    assert_eq!(world.done.remove(&waits).expect("the interrupted call must have completed").err(), Some(Status::Interrupted));
     world.core.check_invariants();
 }
 
@@ -108,7 +108,7 @@ fn renewal_reports_recall_waiting_for_locks() {
     assert_eq!(
         reported_recalls(&world),
         [7],
-        "otherwise the leader would evict a session with thousands of locks"
+        "renewals must list the recall, so that the leader allows it more time"
     );
 }
 
@@ -123,7 +123,7 @@ fn unlock_during_publication_does_not_leak() {
     assert_eq!(released.err(), Some(Status::TimedOut));
     world.nodes.iter_mut().for_each(|node| node.unresponsive = false);
     world.run_for(limits::OP_TIMEOUT);
-    assert!(!world.holds(ino, OWNER), "the owner may have exited and cannot unlock again");
+    assert!(!world.holds(ino, OWNER), "the timed-out unlock must complete in the background");
     world.core.check_invariants();
 }
 
@@ -144,7 +144,7 @@ fn mass_unlock_on_exit_leaks_nothing() {
     let query = world.submit(Call::Query(Query::Space));
     world.drain();
     world.release_replies();
-    assert!(!files().any(|ino| world.holds(ino, OWNER)), "other clients would wait for them");
+    assert!(!files().any(|ino| world.holds(ino, OWNER)), "every lock must be released");
     assert!(
         matches!(world.done.get(&query), Some(Ok(_))),
         "unlocks must not crowd out other calls"
@@ -185,7 +185,7 @@ fn uncertain_lock_is_restored_after_leader_outage() {
     assert_eq!(world.wait(downgrade).err(), Some(Status::TimedOut));
     world.run_for(2 * limits::OP_TIMEOUT);
     assert!(world.refusals.is_empty());
-    assert!(world.outcomes.last_key_value().unwrap().1.is_ok(), "it was sent again");
+    assert!(world.outcomes.last_key_value().unwrap().1.is_ok(), "the request that restores the lock must be retried");
 }
 
 /// Threads of one process share a lock owner.
@@ -202,8 +202,8 @@ fn interrupted_thread_does_not_release_other_threads_lock() {
     world.drain();
     world.core.interrupt(world.now, waits);
     world.drain();
-    assert_eq!(world.done.remove(&waits).expect("answered").err(), Some(Status::Interrupted));
-    assert!(!world.done.contains_key(&locks), "its reply is in flight");
+    assert_eq!(world.done.remove(&waits).expect("the interrupted call must have completed").err(), Some(Status::Interrupted));
+    assert!(!world.done.contains_key(&locks), "the second lock call still awaits its reply");
     world.release_replies();
     world.wait(locks).unwrap();
     world.run_for(limits::OP_TIMEOUT);

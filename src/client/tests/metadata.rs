@@ -425,7 +425,7 @@ fn expired_delegations_are_not_reclaimed() {
         request, Request::Query(Query::Reclaim { term: Term(2), rights, .. })
         if !rights.is_empty())
     };
-    assert_eq!(world.count(reported), 0, "an intermediate leader may have voided them");
+    assert_eq!(world.count(reported), 0, "expired delegations may have been canceled, so they must not be reclaimed");
     assert!(world.confirm_invalidations().contains(&Invalidation::Inode { ino: InodeId(10) }));
     world.era = 1;
     world.run_for(Duration::from_secs(1));
@@ -442,7 +442,7 @@ fn own_changes_update_cache() {
     };
     assert_eq!(attrs.ino, world.names[&name("new")]);
     assert_eq!((world.cost(lookup("new")), world.cost(lookup("y"))), (0, 0));
-    assert_eq!(world.cost(list(0, 512)), 1, "its cookie is only known to the leader");
+    assert_eq!(world.cost(list(0, 512)), 1, "only the leader knows the new entry's readdir cookie");
     world.call(unlink("a")).unwrap();
     assert_eq!((world.cost(lookup("a")), world.cost(lookup("b"))), (0, 0));
     world.call(rename(DIRECTORY, "b", "a")).unwrap();
@@ -476,7 +476,7 @@ fn own_change_in_flight_bypasses_cache() {
     let queries = [lookup("a"), stat(InodeId(10)), stat(DIRECTORY), list(0, 512)]
         .map(|call| world.submit(call));
     world.drain();
-    assert!(world.done.is_empty(), "another client may already see the new state");
+    assert!(world.done.is_empty(), "queries affected by the pending unlink must bypass the cache");
     assert_eq!(world.cost(lookup("b")), 0);
     world.release_replies();
     world.wait(change).unwrap();
@@ -498,13 +498,13 @@ fn timed_out_change_bypasses_cache_until_resolved() {
     assert_eq!(
         (world.cost(lookup("a")), world.cost(lookup("a"))),
         (1, 1),
-        "the unlink may still run"
+        "lookups must bypass the cache while the timed-out unlink may still run"
     );
     assert_eq!(world.core.listing_lifetime(DIRECTORY), None);
     world.names.remove(&name("a"));
     world.replies_to_drop = 0;
     world.run_for(Duration::from_secs(12));
-    assert_eq!(world.cost(lookup("a")), 1, "entries cached during the uncertainty are dropped");
+    assert_eq!(world.cost(lookup("a")), 1, "entries cached while the unlink's outcome was unknown must be dropped");
     assert_eq!(world.call(lookup("a")).err(), Some(Status::NotFound));
     assert!(world.core.listing_lifetime(DIRECTORY).is_some());
 }

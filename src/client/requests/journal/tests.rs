@@ -75,12 +75,12 @@ fn early_protocol_levels_use_one_inode_range() {
     assert_eq!(
         journal.inode_numbers_needed(RANGE_TO_BLOCKS_SINCE),
         0,
-        "an inode from the range is unflushed"
+        "no block is requested while an inode from the legacy range is unflushed"
     );
     journal.drop_first();
     assert_eq!(journal.inode_numbers_needed(RANGE_TO_BLOCKS_SINCE), BLOCK_MIN as u32);
     journal.drop_legacy_range(RANGE_TO_BLOCKS_SINCE);
-    assert!(!journal.has_inode_numbers(), "the cluster refuses these from now on");
+    assert!(!journal.has_inode_numbers(), "the rest of the legacy range must be discarded");
     journal.add_inode_numbers(InodeId(0), InodeBlock { after: InodeId(9), last: InodeId(265) });
     assert_eq!(journal.next_inode(), Some(InodeId(10)));
     assert_eq!(journal.inode_numbers_needed(RANGE_TO_BLOCKS_SINCE), 0);
@@ -146,7 +146,7 @@ fn requests_wait_for_entries_on_their_inodes() {
     );
     assert_eq!(last(DIRECTORY), Some(2));
     let op = Op::ReturnWrite { ino: DIRECTORY };
-    assert_eq!(journal.last_before_op(&op, None), Some(3), "waits for all entries");
+    assert_eq!(journal.last_before_op(&op, None), Some(3), "a delegation return waits for all journal entries");
     assert!(journal.is_applied(0) && !journal.is_applied(1));
 }
 
