@@ -72,8 +72,9 @@ pub const ZONE_BYTES_MAX: usize = 255;
 pub const NODES_MAX: usize = 1024;
 /// Maximum memory size that a node may report, so that the sum over all nodes fits in 64 bits.
 pub const NODE_MEMORY_MAX: u64 = 1 << 50;
-/// Maximum number of epochs by which a received cluster map may be ahead. A map that is further
-/// ahead is treated as forged: if it were accepted, no genuine map could ever supersede it.
+/// Maximum number of epochs (map versions) by which a received cluster map may be ahead. A map that
+/// is further ahead is treated as forged: if it were accepted, no genuine map could ever supersede
+/// it.
 pub const EPOCH_JUMP_MAX: u64 = 1 << 32;
 /// Default number of replicas per chunk. The bootstrap node can override it.
 pub const REPLICAS_DEFAULT: u8 = 2;
@@ -395,7 +396,8 @@ pub const WRITEBACK_AGE: Duration = Duration::from_millis(1000);
 pub const WRITEBACK_IDLE: Duration = Duration::from_millis(500);
 pub const WRITEBACK_RETRY: Duration = Duration::from_millis(500);
 /// Background commits and journal flushes are aligned to multiples of this interval so that they
-/// are batched. One Raft round costs the leader as much as twenty more files in a batch.
+/// are batched. For the leader, an extra Raft round is as expensive as adding twenty files to a
+/// batch.
 pub const FLUSH_ALIGNMENT: Duration = Duration::from_millis(200);
 /// Worst-case overhead of committing one dirty range, beyond its data and hashes. The range may
 /// need its own chunk and split an extent in two. This covers the records of the chunk, its upload
@@ -435,8 +437,8 @@ pub const KERNEL_ATTRIBUTES_TTL: Duration = Duration::from_secs(5);
 /// lock-free ones.
 pub const RECALL_WAIT_MAX: Duration = Duration::from_millis(20);
 /// Like `RECALL_WAIT_MAX`, for a file that may have dirty mmap pages, which the kernel must write
-/// back before the delegation is returned. This is longer than calls keep pages locked, and well
-/// below the lease duration.
+/// back before the delegation is returned. The wait is long enough for system calls to unlock those
+/// pages, and well below the lease duration.
 pub const MAPPED_RECALL_WAIT_MAX: Duration = Duration::from_secs(1);
 /// Linux revalidates a file's attributes before a cached read. If another reply with attributes of
 /// that file arrives before the revalidation reply is processed, Linux discards the revalidation

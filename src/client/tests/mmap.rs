@@ -1,5 +1,5 @@
 //! Tests that the writeback of memory-mapped pages can always use the space reserved for it, even
-//! on a full cluster. A store through a mapping cannot fail later with `ENOSPC`.
+//! on a full cluster. An application that writes through a mapping has no way to receive `ENOSPC`.
 
 use super::metadata::name;
 use super::writeback::{COMMITTED_AFTER, is_commit, is_write_through, write_at};
@@ -55,15 +55,16 @@ fn space_is_kept_while_write_buffer_is_full() {
     assert_eq!(world.count(is_write_through), 0);
 }
 
-/// The test makes the attributes unknown by dropping a commit's reply. The reply to the retry is
-/// not cached, because it may predate another session's change.
+/// A write can be buffered only if the client knows the file's attributes. The test makes them
+/// unknown by dropping a commit's reply. The reply to the retry is not cached, because it may
+/// predate another session's change.
 #[test]
 fn space_is_kept_while_attributes_are_unknown() {
     let (mut world, ino) = World::with_file();
     world.put(ino, 0, b"dirty");
     world.replies_to_drop = 1;
     world.call(Call::Sync { ino }).unwrap();
-    assert!(world.count(is_commit) > 1, "the commit was retried");
+    assert!(world.count(is_commit) > 1, "the dropped reply must cause a retry");
     world.call(reserve(4096)).unwrap();
     world.space_available = 0;
     world.core.free_mapped(4096);

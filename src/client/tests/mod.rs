@@ -76,7 +76,8 @@ struct World {
     log: Vec<(usize, Request)>,
     /// A stack of errors for the next operations. Each file of a commit consumes one.
     refusals: Vec<Status>,
-    /// Whether a slot has too many extents for another write, until it is compacted.
+    /// Simulates a slot (a 1 MiB section of a file) with too many extents: writes fail with `Busy`
+    /// until the client compacts it.
     is_slot_full: bool,
     /// Number of upcoming operations that are applied but get no reply.
     replies_to_drop: u32,
@@ -253,7 +254,7 @@ impl World {
     /// Delivers a notice from the leader.
     fn notice(&mut self, notice: Notice) {
         let is_to_leader = |link: &&LinkId| self.links[*link] == self.leader;
-        let link = *self.links.keys().find(is_to_leader).expect("a link to the leader");
+        let link = *self.links.keys().find(is_to_leader).expect("the client is connected to the leader");
         self.deliver(link, Frame { request: 0, body: Body::Notice(notice), payload: Bytes::new() });
     }
 

@@ -100,7 +100,7 @@ impl World {
                 Source::Inline(part) => part.clone(),
                 Source::Chunk { hash, offset } => {
                     let chunk =
-                        self.nodes.iter().find_map(|node| node.chunks.get(hash)).expect("a holder");
+                        self.nodes.iter().find_map(|node| node.chunks.get(hash)).expect("some node stores the chunk");
                     chunk.slice(*offset as usize..*offset as usize + extent.length as usize)
                 }
             };
@@ -216,7 +216,7 @@ fn local_setattr_checks_owner() {
         let result = world.call(Call::Op(Op::SetAttributes { ino, set, required_owner }));
         assert_eq!(result.err(), refusal);
     }
-    assert_eq!(world.count(is_operation), before, "the check is done locally");
+    assert_eq!(world.count(is_operation), before, "the client must check the owner locally");
 }
 
 #[test]
@@ -282,7 +282,7 @@ fn returning_commit_with_lost_reply_counts_as_done() {
         "the commit was applied but not acknowledged"
     );
     world.replies_to_drop = 0;
-    assert!(matches!(world.call(Call::Sync { ino }), Ok(Reply::Done)), "nothing is lost");
+    assert!(matches!(world.call(Call::Sync { ino }), Ok(Reply::Done)), "fsync must not report a loss");
     assert!(!world.is_dirty());
     assert_eq!(world.committed(ino), b"bytes");
     // The old dirty data must not hide another client's later write.
@@ -384,7 +384,7 @@ fn sync_does_not_time_out_while_uploads_progress() {
     let (mut world, ino) = World::with_file();
     world.put(ino, 0, random_bytes(20_000, 1));
     world.held_replies = Some(Vec::new());
-    // Four times the limit on upload bytes in flight.
+    // Write 64 MiB to another file, four times as much as the client uploads at once.
     for slot in 0..64u8 {
         let bytes = vec![slot + 1; limits::CHUNK_BYTES_MAX];
         world.submit(write_at(INO, u64::from(slot) * limits::SLOT_BYTES, bytes));
@@ -404,7 +404,7 @@ fn dirty_data_is_not_read_without_lease() {
     world.run_for(Duration::from_secs(5));
     let token = world.submit(Call::Read { ino, range: ByteRange { offset: 0, length: 5 } });
     world.drain();
-    assert!(!world.done.contains_key(&token), "others may have changed the file meanwhile");
+    assert!(!world.done.contains_key(&token), "the read must wait until the lease is renewed");
     world.nodes.iter_mut().for_each(|node| node.unresponsive = false);
     assert!(matches!(world.wait(token), Ok(Reply::Bytes(bytes)) if bytes == b"bytes"[..]));
 }
@@ -650,7 +650,8 @@ fn recalls_need_no_log_entry_after_timed_out_create() {
         world.confirm_invalidations();
     }
     assert_eq!((world.count(is_recalled), world.count(is_return_write) - before), (20, 0));
-    // The leader repeats the recall of the delegation that the client holds unknowingly.
+    // The client does not know that the create granted it a delegation. It only acknowledges the
+    // first recall, and returns the delegation when the leader repeats that recall.
     world.recall_inode(21, unacknowledged);
     world.confirm_invalidations();
     assert_eq!((world.count(is_recalled), world.count(is_return_write) - before), (21, 0));
@@ -661,7 +662,7 @@ fn recalls_need_no_log_entry_after_timed_out_create() {
     assert!(!world.write_delegations.contains(&unacknowledged));
 }
 
-/// The recalls listed in the last renewal.
+/// The recalls that the last lease renewal reported as still in progress.
 pub(super) fn reported_recalls(world: &World) -> Vec<u64> {
     let reported = |(_, request): &(usize, Request)| {
         if let Request::Renew { committing_recalls, .. } = request {
@@ -684,7 +685,7 @@ fn renewal_reports_recalls_waiting_for_commit() {
     assert_eq!(
         reported_recalls(&world),
         [0; 0],
-        "a pending invalidation does not count as a commit"
+        "the recall must not be listed until the kernel cache is invalidated"
     );
     world.confirm_invalidations();
     world.run_for(renewal);
@@ -727,8 +728,8 @@ fn closing_file_unpins_delegation() {
 fn recall_waits_for_return_in_flight() {
     for has_create_in_flight in [false, true] {
         let (mut world, _) = World::with_file();
-        // A delegation granted to a retry may have been recalled since, so it is returned
-        // immediately.
+        // Drop the create's reply to force a retry. The client immediately returns the delegation
+        // in the retry's reply, because the leader may have recalled it meanwhile.
         world.replies_to_drop = 1;
         let unacknowledged = world.submit(create_to_write("unheard"));
         world.drain();
@@ -755,7 +756,7 @@ fn recall_waits_for_return_in_flight() {
         assert_eq!(
             (world.count(is_recalled), world.count(is_return_write)),
             (1, 1),
-            "otherwise the session appears to ignore the recall"
+            "the client must return the delegation and acknowledge the recall"
         );
         world.core.check_invariants();
     }

@@ -77,7 +77,7 @@ fn dead_target_is_replaced_within_its_zone() {
     world.map.epoch = Epoch(3);
     let holders = write(&mut world, 12, 5);
     assert!(holders.iter().all(|holders| spans_both_zones(holders)), "{holders:?}");
-    // A live node in the same zone is better than an unresponsive one in another.
+    // With the west nodes dead or unresponsive, both replicas must go to the east zone.
     world.nodes[3].unresponsive = true;
     world.kill(2);
     world.map.members.push(Member {

@@ -17,7 +17,8 @@ use dfs_proto::types::InodeId;
 
 use crate::ids::CallId;
 
-/// The commits that can be sent, and those that still have to wait for the journal.
+/// The commits that can be sent, and those that wait for an entry of the journal (the client's log
+/// of local metadata changes), such as the file's creation.
 #[derive(Debug, Default)]
 pub(crate) struct CommitQueue {
     /// The file of each ready commit.
@@ -107,7 +108,7 @@ mod tests {
         (4..=last + 1).for_each(|call| ready.add(CallId(call), InodeId(10 + call)));
         assert!(
             ready.due(nobody).into_iter().eq((2..=last).map(CallId)),
-            "one more than fit into a request"
+            "a full batch is due at once, and the extra commit stays queued"
         );
         (4..=last + 1).for_each(|call| ready.remove(CallId(call)));
         assert_eq!(ready.due(nobody), []);

@@ -1,6 +1,7 @@
-//! Quota credit for buffered changes. A background commit cannot report `EDQUOT` to the
-//! application, so the client acknowledges a change under a quota only if it has credit for it.
-//! Otherwise the change goes to the leader, which checks it against the quota.
+//! Quota credit: the part of a quota that this session may use without asking the leader. A
+//! background commit cannot report `EDQUOT` to the application, so the client acknowledges a change
+//! under a quota only if it has credit for it. Otherwise the change goes to the leader, which
+//! checks it against the quota.
 //!
 //! The client charges each change its worst-case cost, whereas the cluster deducts the actual cost.
 //! Each credit request gives back the difference, so overwrites and deleted files do not use up the
@@ -23,7 +24,7 @@ use super::reservation::ReserveOutcome;
 use crate::cluster::Cluster;
 use crate::requests::RequestPurpose;
 
-/// Bounds on the size of a request, which is otherwise twice the previous grant.
+/// A request asks for about twice the previous grant, clamped to these bounds.
 const REQUEST_MIN: QuotaUsage = QuotaUsage { names: 256, blocks: (4 << 20) / 512 };
 const REQUEST_MAX: QuotaUsage = QuotaUsage {
     names: limits::JOURNAL_ENTRIES_MAX as u64,
@@ -75,8 +76,9 @@ impl Credits {
         self.by_quota.values().any(|credit| credit.request.is_some())
     }
 
-    /// Called before a change to the inode is sent to the leader. Makes the first request for
-    /// credit, without which the session would get no write delegation under a small quota.
+    /// Called before a change to the inode is sent to the leader. Sends the session's first credit
+    /// request, which tells the cluster that the session uses credit. Until then, the cluster
+    /// grants it no write delegation under a small quota.
     pub(super) fn announce(&mut self, cluster: &mut Cluster, dirty: &DirtyFiles, ino: InodeId) {
         if cluster.io.config.writeback
             && !self.is_announced
@@ -203,8 +205,8 @@ impl Credits {
                 {
                     credit.paused_until = now + BACKOFF;
                 }
-                // Unflushed changes hold more credit than is left to grant. Flush them, because
-                // they may turn out to need less.
+                // A grant this small means that the quota is nearly used up. Unflushed changes are
+                // charged at their worst-case cost, so flush them to free the excess.
                 if !granted.covers(more.combine(keep, |more, keep| more.min(keep / 4))) {
                     dirty.commit_all_soon(now);
                     cluster.requests.journal.flush_now(now);

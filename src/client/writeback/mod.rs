@@ -60,7 +60,8 @@ use crate::io::Timer;
 use crate::metadata::dentries::Entry;
 use crate::requests::RequestPurpose;
 
-/// A pseudo-inode that stands for the journal in the set of files that a call waits for.
+/// A pseudo-inode that stands for the journal in the set of files that a call waits for. The
+/// journal holds the metadata changes that this client has made locally and not yet flushed.
 pub(crate) const JOURNAL: InodeId = InodeId(0);
 
 /// How a write is handled.
@@ -808,8 +809,8 @@ impl Writeback {
             && self.is_new_and_closed(cluster, ino)
     }
 
-    /// Whether the file was opened through the leader, is closed again, and has only uncommitted
-    /// data.
+    /// Whether the file is dirty, has no committed data yet, and has been closed. Only files that
+    /// were opened with a request to the leader count as closed.
     pub(crate) fn is_new_and_closed(&self, cluster: &Cluster, ino: InodeId) -> bool {
         let attrs = cluster.cache.delegations.cached_attributes(ino);
         let is_new = attrs.is_some_and(|attrs| attrs.data_version == 0);
@@ -859,8 +860,8 @@ impl Writeback {
                 self.unlinked.forget(ino);
                 self.forget(cluster, ino);
             }
-            // The file is an orphan: it is in its grace period, or another session has it open.
-            // Check again later.
+            // The file is unlinked but not freed yet: either the unlink is very recent, or another
+            // session has the file open. Check again later.
             Ok(Response::QueryReply { answer: QueryReply::Attributes(attributes), .. })
                 if attributes.links == 0 => {}
             _ => {
@@ -874,7 +875,7 @@ impl Writeback {
         self.dirty.check_invariants();
         self.waits.check_invariants(|ino| ino == JOURNAL || self.dirty.is_dirty(ino));
         let committing = self.dirty.files().filter(|ino| self.dirty.is_committing(*ino)).count();
-        assert!(committing <= self.commits + self.in_journal.len(), "uncounted commit");
+        assert!(committing <= self.commits + self.in_journal.len(), "more files are being committed than `commits` and `in_journal` record");
         self.commit_queue.check_invariants(self.commits);
         assert!(
             self.reservation.is_requested()

@@ -26,8 +26,8 @@ const SURPLUS_MAX: u64 = 64 << 20;
 /// A client that has nothing to commit returns its reserved space after this time.
 const IDLE_MAX: Duration = Duration::from_secs(5);
 
-/// Slack kept while memory mappings are written. Charges are rounded up per part of a commit, so
-/// their sum may exceed the estimate.
+/// Extra space kept reserved while memory mappings are written. A large commit is sent in parts,
+/// and the space for each part is rounded up, so the total may exceed the estimate.
 const ROUNDING_BYTES: u64 = 64 << 10;
 
 /// Upper bound on the space needed for data stored through mappings. In the worst case, the kernel
@@ -257,7 +257,7 @@ mod tests {
             (ReserveOutcome::Reserved, Some(first + 2 * first))
         );
         reservation.on_reply(NOW, Some(first));
-        assert_eq!(reservation.reserve(NOW, first + 1), (ReserveOutcome::Refused, None), "paused");
+        assert_eq!(reservation.reserve(NOW, first + 1), (ReserveOutcome::Refused, None), "a partial grant pauses further requests");
         let later = NOW + limits::RESERVE_PAUSE;
         assert_eq!(
             reservation.reserve(later, first + 1),

@@ -199,9 +199,9 @@ fn capacity_of_largest(sizes: &[u64], replicas: u8) -> u64 {
 /// Returns how much data fits with `replica_count` replicas on distinct nodes. `sizes` must be in
 /// ascending order.
 fn replicated_capacity(sizes: &[u64], replica_count: usize) -> u64 {
-    // However large a node is, it holds at most one replica of a chunk. If the `largest` biggest
-    // nodes hold one replica each, the other nodes must hold the remaining replicas. Each value of
-    // `largest` thus gives an upper bound, and the lowest bound is the capacity.
+    // However large a node is, it holds at most one replica of a chunk. If the k largest nodes hold
+    // one replica each, the other nodes must hold the remaining replicas. Each k (`largest` below)
+    // thus gives an upper bound, and the lowest bound is the capacity.
     let bound_excluding = |largest: usize| {
         let others = &sizes[..sizes.len().saturating_sub(largest)];
         let sum: u128 = others.iter().map(|&size| u128::from(size)).sum();
@@ -288,7 +288,7 @@ mod tests {
                     let after = remaining(&nodes);
                     assert!(
                         after >= before,
-                        "{replicas} copies on {nodes:?} beside {namespace}: {before}, then {after}"
+                        "{replicas} replicas, {nodes:?}, metadata {namespace}: {before} > {after}"
                     );
                 }
             }
@@ -306,9 +306,9 @@ mod tests {
         assert_eq!(charge(&[100; 3]), 8);
         assert_eq!(charge(&[100; 4]), 12);
         assert_eq!(charge(&[100; 9]), 32);
-        assert_eq!(charge(&[1, 1, 100, 100]), 8, "the small ones store nothing");
+        assert_eq!(charge(&[1, 1, 100, 100]), 8, "nodes too small to add capacity must not add to the charge");
         let sizes = [6; 4];
-        assert!(charge(&sizes) > capacity_of(&sizes, 2), "it fits nowhere");
+        assert!(charge(&sizes) > capacity_of(&sizes, 2), "a namespace that fits on no node must cost more than the whole capacity");
         assert_eq!(charge(&[]), 8);
         let sizes = NodeCapacities {
             all: vec![100; 9],

@@ -398,7 +398,7 @@ mod tests {
             let ids = || map.members.iter().map(|member| member.id);
             let mut monitored: Vec<NodeId> = ids().flat_map(|id| map.monitored_by(id)).collect();
             monitored.sort();
-            assert!(ids().eq(monitored), "zones of {zone_size}");
+            assert!(ids().eq(monitored), "with {zone_size} nodes per zone");
         }
     }
 
@@ -460,7 +460,7 @@ mod tests {
         }
         assert!(map.why_degraded().unwrap().ends_with("start 1 more node"));
         map.members[19].memory = 0;
-        assert_eq!(large(&map), 4, "a vote-only node qualifies");
+        assert_eq!(large(&map), 4, "a vote-only node is a preferred voter");
         map.level = Since(Level::FIRST);
         assert_eq!((large(&map), map.voters_wanted()), (20, 5), "older levels ignore node size");
     }

@@ -34,8 +34,8 @@ const MANY_GROUPS_SINCE: Level = Level::new(22);
 /// Maximum number of storage nodes over which [`PLACEMENT_GROUPS`] spread evenly enough.
 pub const FEW_GROUPS_NODES_MAX: usize = 16;
 
-/// Number of node costs computed together. Each is a long dependency chain of multiplications, and
-/// the CPU can overlap several chains.
+/// Number of nodes whose ranking scores ([`costs`]) are computed together. Each is a long
+/// dependency chain of multiplications, and the CPU can overlap several chains.
 const LANES: usize = 4;
 
 /// The index of a placement group: less than [`PLACEMENT_GROUPS`], or than [`MANY_GROUPS`] in a
@@ -374,7 +374,7 @@ mod tests {
             for (node, count) in first_counts(&map) {
                 assert!(
                     (count as f64 / share - 1.0).abs() < 0.12,
-                    "{nodes} nodes: {node} leads {count} of {share}"
+                    "{nodes} nodes: {node} ranks first in {count} groups, expected {share}"
                 );
             }
         }
@@ -388,7 +388,7 @@ mod tests {
         for (id, parts) in [(11, 1.0), (22, 2.0), (33, 4.0), (44, 1.0)] {
             let expected = PLACEMENT_GROUPS as f64 * parts / 8.0;
             let count = counts[&NodeId(id)] as f64;
-            assert!((count / expected - 1.0).abs() < 0.12, "{id}: {count} of {expected}");
+            assert!((count / expected - 1.0).abs() < 0.12, "node {id} ranks first in {count} groups, expected {expected}");
         }
     }
 
@@ -407,7 +407,7 @@ mod tests {
             assert_eq!(before, after);
         }
         let expected = PLACEMENT_GROUPS as f64 * 2.0 / 6.0;
-        assert!((moved as f64 / expected - 1.0).abs() < 0.12, "{moved} of {expected}");
+        assert!((moved as f64 / expected - 1.0).abs() < 0.12, "{moved} groups moved, expected {expected}");
     }
 
     #[test]
@@ -432,8 +432,8 @@ mod tests {
         assert_eq!(choose(&[], &[1, 2, 3, 4], 2), [1, 2]);
         assert_eq!(choose(&[], &[2, 3, 4], 2), [2, 4]);
         assert_eq!(choose(&[2], &[3, 4], 1), [4]);
-        assert_eq!(choose(&[2], &[3, 5, 4], 9), [5, 4, 3], "no zone counts as a distinct zone");
-        assert_eq!(choose(&[2], &[3], 2), [3], "there is no other zone");
+        assert_eq!(choose(&[2], &[3, 5, 4], 9), [5, 4, 3], "a node without a zone counts as its own zone");
+        assert_eq!(choose(&[2], &[3], 2), [3], "a zone is reused if no other is available");
         for group in (0..64).map(PlacementGroup) {
             let order = order(&map, group);
             assert_eq!(choose_holders(&map, &[], order.iter().copied(), order.len()), order);
@@ -492,7 +492,7 @@ mod tests {
         let few = imbalance(PLACEMENT_GROUPS);
         let many = imbalance(MANY_GROUPS);
         println!("{few:.2}, then {many:.2}");
-        assert!(few > 2.5 && many < 1.7, "{few:.2}, then {many:.2}");
+        assert!(few > 2.5 && many < 1.7, "imbalance: {few:.2} with few groups, {many:.2} with many");
     }
 
     #[test]

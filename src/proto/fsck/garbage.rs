@@ -1,8 +1,8 @@
 //! Finds deleted files and directories whose space is not being reclaimed.
 //!
 //! Since protocol level 23 the leader detects this itself. Earlier releases never free a removed
-//! directory with `COMMAND_VISITS_MAX` or more entries, so on those fsck looks for removed
-//! directories that do not shrink.
+//! directory with `COMMAND_VISITS_MAX` or more entries, so with an older leader, fsck looks for
+//! removed directories that do not shrink.
 
 use std::time::Duration;
 

@@ -625,7 +625,7 @@ mod tests {
             Checker { probe: &mut probe, report, applied: 0, findings: OpenFindings::default() };
         run.scan_tables().unwrap();
         assert_eq!((run.report.flaws.len(), run.report.flaws_more), (FLAWS_MAX, UNLISTED));
-        assert_eq!(run.applied, 4, "two scans of two slices");
+        assert_eq!(run.applied, 4, "fsck must scan twice, with two requests per scan");
     }
 
     /// A cluster with an unreachable leader and one node that is missing a replica.

@@ -337,10 +337,10 @@ mod tests {
         let nodes = [seen(1, OLD, (2, 30)), seen(4, OLD, (0, 0)), seen(5, OLD, (2, 20))];
         assert_eq!(plan(&nodes).unwrap().joiners, [metadata_joiner(5, OLD), joiner(4, OLD)]);
         let (_, mut report) = seen(2, NEW, (0, 0));
-        assert!(!has_joined(&report, NEW, false), "it may still be receiving the namespace");
+        assert!(!has_joined(&report, NEW, false), "a metadata node has not joined until it has the namespace");
         report.trees.0.is_store.0 = true;
         assert!(has_joined(&report, NEW, false) && !has_joined(&report, OLD, false));
-        assert!(!has_joined(&report, NEW, true), "too few others have it");
+        assert!(!has_joined(&report, NEW, true), "with `copies_tree`, joining as a data node is not enough");
         assert!(has_joined(&seen(2, NEW, (9, 1)).1, NEW, true));
     }
 
@@ -352,7 +352,7 @@ mod tests {
             joiners.map(|joiner| joiner.copies_tree).collect::<Vec<bool>>()
         };
         assert_eq!(copying(&nodes), [true, true, false, false]);
-        // The command was interrupted.
+        // Resume a recovery that was interrupted after two nodes got the new namespace.
         (nodes[0], nodes[1]) = (leading(4, NEW), seen(5, NEW, (9, 90)));
         assert_eq!(copying(&nodes), [true, false, false]);
     }
@@ -398,7 +398,7 @@ mod tests {
         joint.iter_mut().for_each(|(_, report)| {
             report.recovery.voter_sets.push(vec![NodeId(1), NodeId(4), NodeId(5)])
         });
-        assert!(plan(&joint).is_ok(), "1 of 3 in the first");
+        assert!(plan(&joint).is_ok(), "the first voter set has no quorum, so recovery is allowed");
         joint[1].1.node = NodeId(2);
         assert!(plan(&joint).is_err());
     }

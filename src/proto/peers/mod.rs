@@ -214,7 +214,7 @@ impl Peers {
         let ticket = Ticket(self.next_ticket);
         self.next_ticket += 1;
         let id = self.connection_to(to, request.lane());
-        let connection = self.connections.get_mut(&id).expect("just found");
+        let connection = self.connections.get_mut(&id).expect("`connection_to` returns a valid ID");
         if connection.waiting.len().max(connection.queue.len()) >= REQUESTS_PER_LINK_MAX {
             return self.reject(ticket, Status::Busy);
         }
@@ -235,7 +235,7 @@ impl Peers {
     /// before the handshake completes.
     pub fn notify(&mut self, now: Time, to: &Peer, notice: Notice, payload: Bytes) {
         let id = self.connection_to(to, notice.lane());
-        let connection = self.connections.get_mut(&id).expect("just found");
+        let connection = self.connections.get_mut(&id).expect("`connection_to` returns a valid ID");
         match connection.state {
             State::Down { redial_at } if now < redial_at => return,
             State::Down { .. } | State::Dialing { .. } => connection.queue_notice(notice, payload),
@@ -453,7 +453,7 @@ impl Peers {
             .map(|(id, _)| *id)
             .collect();
         for id in idle {
-            let connection = self.connections.remove(&id).expect("just listed");
+            let connection = self.connections.remove(&id).expect("the ID came from this table");
             if let Some(connections) = self.by_address.get_mut(&connection.peer.address) {
                 connections.retain(|(_, _, other)| *other != id);
             }
@@ -463,7 +463,7 @@ impl Peers {
 
     /// Dials the peer, unless it has a link or a dial is in progress.
     fn dial(&mut self, now: Time, id: ConnectionId) {
-        let connection = self.connections.get_mut(&id).expect("callers hold a live connection");
+        let connection = self.connections.get_mut(&id).expect("callers pass a valid ID");
         if !matches!(connection.state, State::Down { .. }) {
             return;
         }
@@ -522,7 +522,7 @@ impl Peers {
 
     /// Sends queued messages while the link is up and flow control allows.
     fn send_queued(&mut self, id: ConnectionId) {
-        let connection = self.connections.get_mut(&id).expect("callers hold a live connection");
+        let connection = self.connections.get_mut(&id).expect("callers pass a valid ID");
         let State::Up { link, .. } = connection.state else { return };
         while connection.fetch_bytes < FETCH_BYTES_MAX
             && let Some(queued) = connection.queue.pop_front()
@@ -669,7 +669,7 @@ impl Connection {
         if self.notices_queued >= limits::LINK_NOTICES_QUEUED_MAX {
             let oldest =
                 self.queue.iter().position(|queued| matches!(queued, Queued::Notice { .. }));
-            self.queue.remove(oldest.expect("notices are counted"));
+            self.queue.remove(oldest.expect("a notice is queued if `notices_queued` is nonzero"));
             self.notices_queued -= 1;
         }
         self.queue.push_back(Queued::Notice { notice, payload });

@@ -133,7 +133,7 @@ fn responses_extend_deadline() {
     let first = send_request(&mut peers, 0, Request::Identify);
     let second = send_request(&mut peers, 0, Request::Identify);
     let link = connected(&mut peers);
-    assert_eq!(peers.postpone(second, TIMEOUT), None, "nothing was answered yet");
+    assert_eq!(peers.postpone(second, TIMEOUT), None, "only a response on the link can extend a deadline");
     // The peer is not told about the cancellation and responds anyway.
     peers.cancel(first);
     peers.on_event(at(900), response_event(link, first.0));
@@ -193,7 +193,7 @@ fn lanes_are_independent_and_wrong_cluster_is_rejected() {
     assert_ne!(control, bulk);
     peers.on_event(at(1), LinkEvent::Up { link: control, peer: hello(9) });
     assert_eq!(failed(&mut peers).1, Status::WrongCluster);
-    assert_eq!(peers.waiting(), 1, "the other lane still dials");
+    assert_eq!(peers.waiting(), 1, "the request on the bulk connection must still be pending");
     peers.check_invariants();
 }
 

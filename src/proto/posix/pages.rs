@@ -16,9 +16,9 @@ const BLOCKS_PER_PAGE: u64 = PAGE_BYTES / 512;
 // reserved space on both sides.
 const _: () = assert!(3 * SLOT_BYTES / PAGE_BYTES / 2 <= COMPACTED_EXTENTS_MAX as u64);
 const _: () = assert!(SLOT_BYTES.is_multiple_of(PAGE_BYTES));
-// Even on the smallest node, the leader's admission queue must hold `SESSION_WINDOW` one-page
-// writes from a session. Each takes less than two pages there, and a session may use as much queue
-// memory as the Raft log does.
+// Even on the smallest node, the leader's queue of pending operations must hold `SESSION_WINDOW`
+// one-page writes from a session. Each takes less than two pages there, and a session may use as
+// much queue memory as the Raft log does.
 const _: () = assert!(2 * SESSION_WINDOW * PAGE_BYTES <= RAFT_LOG_BYTES_MIN as u64);
 
 /// Returns the half-open range of pages that overlap the byte range.

@@ -92,8 +92,8 @@ pub struct SetAttributes {
 }
 
 impl SetAttributes {
-    /// Merges two changes, with `later` taking precedence. Valid only for changes that just set
-    /// values.
+    /// Merges two changes, with `later` taking precedence. The result is valid only if both changes
+    /// assign plain values that do not depend on the inode's state.
     pub fn then(&self, later: &SetAttributes) -> SetAttributes {
         let mode = self.mode.map(|mode| match later.kill_privileges {
             true => without_privileges(mode),

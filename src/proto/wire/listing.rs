@@ -2,9 +2,9 @@
 //!
 //! An application may add or rename entries while it reads a directory. A listing that included
 //! them might never end, so it covers only the entries that existed when the first page was read.
-//! New entries get higher cookies, an entry renamed within its directory keeps its cookie, and one
-//! that replaces another inherits that entry's cookie. Remembering the highest cookie at the time
-//! of the first page is therefore enough.
+//! Entries are ordered by cookie (readdir position), and new entries get higher cookies. A rename
+//! within the directory assigns no new cookie: the entry keeps its own, or takes that of the entry
+//! it replaces. Remembering the highest cookie at the time of the first page is therefore enough.
 
 use crate::types::Cookie;
 use crate::wire::namespace::DirectoryEntry;

@@ -1,9 +1,9 @@
 //! Wire types for measuring snapshots.
 //!
-//! A snapshot *retains* the blocks that are no longer at the same place in its live directory.
-//! Comparing every snapshot with the live directory takes quadratic time, because old snapshots
-//! differ by all later changes. Instead, each snapshot is visited only where it differs from the
-//! previous one, and the client keeps a running total.
+//! A snapshot *retains* a block if the live directory no longer has that block at the same path and
+//! file offset. Comparing every snapshot with the live directory takes quadratic time, because old
+//! snapshots differ by all later changes. Instead, each snapshot is visited only where it differs
+//! from the previous one, and the client keeps a running total.
 //!
 //! The leader keeps no cursor. It does a bounded amount of work per request, and returns the
 //! unfinished comparisons for the client to send again.

@@ -246,7 +246,7 @@ mod tests {
         let user_clusters = choose_cluster(vec![open.clone()], None);
         assert_eq!(user_clusters, Ok(Some((open.nodes.clone(), None))));
         let again = choose_cluster(vec![open.clone(), open.clone()], None);
-        assert_eq!(again, user_clusters, "the same nodes belong to one cluster");
+        assert_eq!(again, user_clusters, "two records with the same nodes are not ambiguous");
         let refusal = choose_cluster(vec![open, closed], None).unwrap_err();
         let options = "--nodes 10.0.0.1:7400, or --nodes 10.0.0.2:7400 --secret-file /none";
         assert!(refusal.ends_with(options), "{refusal}");
@@ -268,13 +268,13 @@ mod tests {
         };
         let old = "a,b,c";
         let new = "c";
-        assert_eq!(regroup(&[old, new], &[("c", 2)]), [cluster("c")], "a and b are gone");
+        assert_eq!(regroup(&[old, new], &[("c", 2)]), [cluster("c")], "nodes a and b do not respond, so both records reduce to node c");
         assert_eq!(regroup(&[old, new], &[("a", 1), ("c", 2)]), [cluster("a"), cluster("c")]);
-        assert_eq!(regroup(&["a", new], &[("c", 2)]), [cluster("c"), cluster("a")], "a is silent");
+        assert_eq!(regroup(&["a", new], &[("c", 2)]), [cluster("c"), cluster("a")], "a cluster with no reachable node is kept");
         assert_eq!(
             regroup(&["a", new], &[("a", 0), ("c", 2)]),
             [cluster("c")],
-            "a waits for others"
+            "a node that has not joined a cluster is dropped"
         );
         assert_eq!(regroup(&["a", "b"], &[("a", 0), ("b", 0)]), [cluster("a"), cluster("b")]);
     }

@@ -29,7 +29,7 @@ impl Exposition {
 
     /// Starts a counter.
     pub fn counter(&mut self, name: &'static str, help: &str) -> Metric<'_> {
-        assert!(name.ends_with("_total"), "{name} is a counter");
+        assert!(name.ends_with("_total"), "the counter name {name} must end in `_total`");
         self.metric(name, "counter", help)
     }
 

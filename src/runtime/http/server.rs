@@ -356,11 +356,11 @@ mod tests {
         assert!(server.connections.len() <= CONNECTIONS_MAX);
         let resumed = clock::now() + 2 * TIMEOUT;
         server.turn(resumed, echo);
-        assert!(!server.connections.is_empty(), "a stall of the server does not count");
+        assert!(!server.connections.is_empty(), "a server stall must not make connections time out");
         while server.poll_at <= resumed + TIMEOUT {
             server.turn(server.poll_at, echo);
         }
-        assert!(server.connections.is_empty(), "the connections timed out");
+        assert!(server.connections.is_empty(), "idle connections must time out");
         drop(silent);
     }
 }

@@ -27,7 +27,7 @@ fn refusal_marker(error: &io::Error) -> Option<NodeId> {
 impl Net {
     /// Starts connecting, after resolving the host name if necessary.
     pub(super) fn dial(&mut self, link: LinkId, address: &Address, hello: Hello) {
-        assert!(!link.is_incoming(), "incoming links are numbered by the driver");
+        assert!(!link.is_incoming(), "cannot dial with the ID of an incoming link");
         assert!(!self.links.contains_key(&link), "link IDs are never reused");
         match self.resolver.resolve(self.now, address) {
             Some(targets) => self.dial_targets(link, address, hello, targets.into()),

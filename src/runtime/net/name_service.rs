@@ -18,7 +18,7 @@ pub fn use_built_in_sources() {
     {
         // SAFETY: the strings are NUL-terminated, and no other thread is running yet.
         let result = unsafe { __nss_configure_lookup(database.as_ptr(), sources.as_ptr()) };
-        assert_eq!(result, 0, "the C library knows these databases and sources");
+        assert_eq!(result, 0, "glibc rejected a built-in NSS database or source");
     }
 }
 

@@ -203,7 +203,7 @@ impl Sender {
     }
 
     fn advance(&mut self, written: usize) {
-        assert!(written <= self.queued, "the kernel took more than it was given");
+        assert!(written <= self.queued, "wrote more bytes than were queued");
         self.queued -= written;
         let mut left = self.written + written;
         while let Some(length) = self.segments.front().and_then(Segment::bytes).map(<[u8]>::len) {
@@ -228,7 +228,7 @@ fn last_buffer(segments: &mut VecDeque<Segment>) -> &mut Vec<u8> {
     }
     match segments.back_mut() {
         Some(Segment::Encoded(bytes)) => bytes,
-        _ => unreachable!("there is a buffer now"),
+        _ => unreachable!("the code above ensures that the last segment is a buffer"),
     }
 }
 

@@ -8,8 +8,8 @@ use dfs_proto::types::InodeId;
 
 use super::{DirtyFile, DirtyFiles};
 
-/// Largest gap that is filled. Within this limit, the merged segment needs no more space than was
-/// reserved for the short ones.
+/// Largest gap that is filled. Space is reserved with a fixed overhead per segment. Merging two
+/// segments saves that overhead once, which is enough to cover a gap of this size.
 const FILLED_GAP_MAX: u64 = limits::WRITEBACK_RUN_CHARGE / 2;
 
 impl DirtyFiles {

@@ -139,8 +139,8 @@ pub(crate) fn charge(at: WriteAt, length: usize) -> u64 {
     writeback_charge(length as u64, (start + length as u64).div_ceil(limits::SLOT_BYTES))
 }
 
-/// When to commit data written at `now`. The time is rounded up to a grid, so that files written
-/// together share packets, wakeups and log writes.
+/// When to commit data written at `now`. The time is rounded up to `FLUSH_ALIGNMENT`, so that files
+/// written together share packets, wakeups and log writes.
 fn due_after_write(now: Time) -> Time {
     (now + limits::WRITEBACK_AGE).next_multiple_of(limits::FLUSH_ALIGNMENT)
 }
@@ -303,8 +303,8 @@ impl DirtyFiles {
                     let bytes = dirty.remove(offset);
                     dirty.add_to_commit(offset, bytes);
                 }
-                // The remaining data may belong to older writes, so the committed watermark cannot
-                // advance.
+                // Any data left behind may belong to older writes, so `committed` can advance only
+                // if this commit takes everything.
                 let takes_all = dirty.segments.is_empty();
                 dirty.in_flight_to = if takes_all { dirty.newest } else { dirty.committed };
             }
@@ -536,8 +536,8 @@ impl DirtyFiles {
         }
     }
 
-    /// Whether the attributes that [`DirtyFiles::overlay`] computes may be wrong. The number of
-    /// blocks of a dirty file that has both holes and data may still grow with the commit.
+    /// Whether the attributes that [`DirtyFiles::overlay`] computes may be wrong. In a sparse file,
+    /// dirty pages may fill holes, so the commit may raise the block count above the estimate.
     pub(crate) fn is_overlay_uncertain(&self, committed: &Attributes) -> bool {
         let sparse = (1..pages::blocks_of(committed.size)).contains(&committed.blocks);
         sparse && self.is_dirty(committed.ino)
@@ -617,7 +617,7 @@ impl DirtyFiles {
             assert_eq!(
                 !dirty.committing,
                 self.due.contains(&(dirty.due, *ino)),
-                "a file is due at some time unless it is being committed"
+                "`due` must list exactly the files that are not being committed"
             );
             due += usize::from(!dirty.committing);
             let mut last = 0;
@@ -706,7 +706,7 @@ impl DirtyFile {
         let (start, mut segment) = match before.filter(|&(_, until)| until >= at) {
             Some((start, until)) => {
                 let from = (at - start) as usize;
-                let segment = self.segments.get_mut(&start).expect("just seen");
+                let segment = self.segments.get_mut(&start).expect("the segment was found above");
                 if end <= until {
                     segment[from..from + part.len()].copy_from_slice(&part);
                     return;

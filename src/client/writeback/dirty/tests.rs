@@ -37,7 +37,7 @@ fn small_writes_merge_and_newest_wins() {
     let taken = dirty_files.take(INO, CommitScope::All).unwrap();
     assert_eq!(taken.segments, [(8, Bytes::from_static(b"ddaacccccc"))], "adjacent writes merge");
     write(&mut dirty_files, 9, b"X");
-    assert_eq!(read(&dirty_files, b"", 18)[8..12], *b"dXaa", "in-flight data is older");
+    assert_eq!(read(&dirty_files, b"", 18)[8..12], *b"dXaa", "a new write overrides the data being committed");
     dirty_files.on_failed(NOW, INO, Status::TimedOut);
     dirty_files.check_invariants();
     assert_eq!(read(&dirty_files, b"", 18)[8..12], *b"dXaa");
@@ -59,7 +59,7 @@ fn abandoned_data_is_not_awaited_until_taken() {
     assert!(dirty_files.newest_writes().is_empty() && dirty_files.is_committed(INO, last));
     dirty_files.take(INO, CommitScope::All).unwrap();
     dirty_files.on_failed(NOW, INO, Status::TimedOut);
-    assert!(!dirty_files.is_committed(INO, last), "the data is no longer abandoned");
+    assert!(!dirty_files.is_committed(INO, last), "starting a commit must undo `abandon`");
     dirty_files.check_invariants();
 }
 
@@ -78,7 +78,7 @@ fn commit_charge_never_exceeds_reservation() {
         let dirty = dirty_files.charge();
         assert!(
             dirty <= charge(WriteAt::Offset(5), length),
-            "the charge at admission must cover the buffered write"
+            "the space reserved before a write must cover its buffered data"
         );
         let segments = dirty_files.take(INO, CommitScope::All).unwrap().segments;
         let stored: u64 = segments
@@ -153,12 +153,13 @@ fn short_gaps_are_filled_with_committed_data() {
     let start = limits::SLOT_BYTES;
     let few = limits::WRITE_PATCHES_MAX as u64;
     (0..few).for_each(|n| write(&mut dirty_files, start + 8 * n + 6, b"ab"));
-    assert_eq!(dirty_files.begin_fill(INO), None, "they fit into one commit");
+    assert_eq!(dirty_files.begin_fill(INO), None, "segments that fit into one commit need no gap filling");
     (few..=few + 1).for_each(|n| write(&mut dirty_files, start + 8 * n + 6, b"ab"));
     write(&mut dirty_files, start + 100_000, b"far");
     assert_eq!(dirty_files.begin_fill(INO), Some(1));
     assert!(dirty_files.is_committing(INO) && dirty_files.take(INO, CommitScope::All).is_none());
-    // A write during the fill wins over the committed data, which ends partway through the range.
+    // A write during the fill overrides the committed data. Only 300 bytes are committed, so the
+    // gaps beyond them are filled with zeros.
     write(&mut dirty_files, start + 8, b"new");
     dirty_files.end_fill(INO, start, Some(&[b'.'; 300]));
     dirty_files.check_invariants();
