@@ -111,7 +111,7 @@ impl Server {
             });
             link.is_some()
         });
-        (stream, link.expect("waited for"))
+        (stream, link.expect("the link is up"))
     }
 
     /// Sends a request from a new peer as a barrier. Once it arrives, the server has read all
@@ -179,7 +179,7 @@ fn cut_off(stream: &TcpStream) {
     let length = size_of::<libc::sock_fprog>() as libc::socklen_t;
     let level = libc::SOL_SOCKET;
     let option = libc::SO_ATTACH_FILTER;
-    // SAFETY: the kernel copies the program during the call, which it outlives.
+    // SAFETY: the filter program outlives the call, and the kernel copies it.
     let result = unsafe {
         libc::setsockopt(stream.as_raw_fd(), level, option, (&raw const program).cast(), length)
     };
@@ -320,7 +320,8 @@ fn ranges_beyond_a_chunk_are_malformed() {
     }
 }
 
-/// Some responses decode to many times their encoded size.
+/// Some responses decode to many times their encoded size, so a client could use them to exhaust
+/// the server's memory.
 #[test]
 fn clients_may_only_send_requests() {
     let mut server = Server::new();

@@ -454,7 +454,8 @@ mod tests {
         assert!(!file.refresh(later()));
         key(&path).unwrap();
         assert!(file.refresh(later()) && !Arc::ptr_eq(file.secret(), &first));
-        // A program that rewrites the file truncates it first, often within the same tick.
+        // A program that rewrites the file truncates it first, and both steps often get the same
+        // ctime.
         for _ in 0..50 {
             fs::write(&path, "").unwrap();
             assert!(!file.refresh(later()));

@@ -7,7 +7,7 @@ use dfs_proto::countdown::Countdown;
 
 use crate::clock;
 
-/// A timeout that does not count stalls of this process.
+/// A timeout that does not count stalls, during which this process is stopped or swapped out.
 #[derive(Debug)]
 pub struct Timeout(Countdown);
 

@@ -36,7 +36,7 @@ pub fn run(bytes: &[u8]) {
         let used_bytes = live_bytes().saturating_sub(before);
         assert!(
             used_bytes <= SLACK_BYTES + PER_BYTE * used,
-            "{used_bytes} bytes of memory, where the namespace counts {used}"
+            "{used_bytes} bytes are allocated, but the namespace accounts for {used}"
         );
     }
 }

@@ -8,7 +8,8 @@ const UNCOMPRESSED_BYTES_MAX: usize = 4 << 20;
 
 /// The input is an archive. It is parsed as it is, and again with valid header checksums.
 pub fn run(bytes: &[u8]) {
-    // A decompressor may allocate its whole window, however short the input is.
+    // This first pass has no memory check, because a decompressor may allocate its whole window
+    // even for a short input.
     let _ = parse_archive(bytes, UNCOMPRESSED_BYTES_MAX);
     let mut plain = bytes.to_vec();
     plain.resize(bytes.len().max(512), 0);

@@ -2,8 +2,8 @@
 //! bytes.
 //!
 //! The recordings are in `tests/frozen/`. Before each release, a test run with `DFS_RECORD` set
-//! adds one message of every kind. `LEVEL.bodies` is encoded at that protocol level, and the older
-//! `NAME.messages` at the first level.
+//! adds one message of every kind. A file named `N.bodies` is encoded at protocol level N. The
+//! older `*.messages` files use the first level.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -80,7 +80,7 @@ fn record_messages() {
 
 fn record() {
     let path = directory().join(format!("{}.bodies", Level::OWN.number()));
-    let mut recording = File::create_new(path).expect("a recording is never replaced");
+    let mut recording = File::create_new(path).expect("this level has no recording yet");
     let mut random = Random::new(1);
     let mut seen = BTreeSet::new();
     for attempt in 0..ATTEMPTS {

@@ -1,5 +1,5 @@
-//! End-to-end tests with real processes and FUSE mounts. They form one executable because each
-//! takes seconds to link. To run one file: `cargo test --test real mount::lifecycle::`.
+//! End-to-end tests with real processes and FUSE mounts. They form one executable because linking
+//! takes seconds per executable. To run one file: `cargo test --test real mount::lifecycle::`.
 //!
 //! Tests run in parallel and must not change process-wide state. A prefix such as `p3_` refers to a
 //! guarantee listed in `tests/README.md`.

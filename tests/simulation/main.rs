@@ -225,14 +225,14 @@ fn no_failures_without_faults() {
 }
 
 /// A Byzantine client only delays other clients: by about a second, or by a few lease periods if it
-/// ignores recalls. Even without it, a call may wait up to a second for another mount to write back
-/// its mapped pages.
+/// ignores recalls. Even without such a client, a call may wait up to a second for another mount to
+/// write back its mapped pages.
 #[test]
 fn byzantine_client_only_causes_delays() {
     let from = env_number("DFS_SEEDS_FROM").unwrap_or(1);
     let seeds = from..from + env_number("DFS_SEEDS").unwrap_or(7);
-    // These clusters have data nodes. They have no metadata replica against which to check a chunk
-    // claim (the length and replica holders that a client reports for a chunk).
+    // Also cover clusters with data nodes. A data node stores no metadata, so it cannot check there
+    // what a client claims about a chunk's length and replica holders.
     let with_data_nodes = (1..4).map(|seed| Plan::with_data_nodes(5 * seed));
     // Regression seed 41: a directory's link count was too low while its delegation was being
     // returned.

@@ -45,8 +45,8 @@ fn machine_memory() -> Option<u64> {
         let line = text.lines().find(|line| line.starts_with("MemTotal:"))?;
         Some(line.split_whitespace().nth(1)?.parse::<u64>().ok()? * 1024)
     });
-    // dfs-node.service computes its cgroup limit from this result. It sets this variable to exclude
-    // its own cgroup, which avoids a circular dependency.
+    // dfs-node.service computes its own cgroup limit from this result, so the result must not
+    // depend on that limit. The service sets this variable to skip its own cgroup.
     let skipped_levels = usize::from(std::env::var_os("DFS_IGNORE_UNIT_MEMORY_LIMIT").is_some());
     machine.into_iter().chain(cgroup_limit(skipped_levels, read)).min()
 }

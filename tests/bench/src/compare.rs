@@ -139,7 +139,7 @@ fn start_with_latency(memory: &str, round_trip: Duration) -> Result<Vec<Node>> {
     Ok(nodes)
 }
 
-/// Binds a proxy listener. The node gets the same port on another, unused loopback address.
+/// Binds a proxy listener. The node gets the same port on 127.0.0.2, which is otherwise unused.
 fn route() -> Result<Route> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let node = SocketAddr::from(([127, 0, 0, 2], listener.local_addr()?.port()));

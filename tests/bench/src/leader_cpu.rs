@@ -54,7 +54,7 @@ const WORKLOADS: [Workload; 5] = [
 ];
 /// Multiplies the count of deferred operations, which are otherwise too cheap to measure.
 const DEFERRED_FACTOR: usize = 5;
-/// Linux checks the permissions of the directory twice, and looks up the name.
+/// Before a create, Linux checks the permissions of the directory twice, and looks up the name.
 const QUERIES_BEFORE_CREATE: usize = 3;
 
 #[derive(clap::Args)]
@@ -170,7 +170,8 @@ impl Cluster {
         Ok((used - idle) * 1e6 / (count * usize::from(options.mounts)) as f64)
     }
 
-    /// Prints a table row. Each cost is followed by its median per-round ratio to `first`.
+    /// Prints a table row. Each cost is followed by its ratio to the same cost in `first`, as a
+    /// median over the rounds.
     fn print(&self, first: &Cluster) -> Result<()> {
         if wait_until_stable(&self.client, &self.nodes)? != self.leader {
             return Err(

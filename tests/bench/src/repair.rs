@@ -280,8 +280,8 @@ fn kill_and_measure(
 
 /// MiB stored on each node.
 fn stored_mib(client: &Client) -> Result<BTreeMap<NodeId, f64>, Error> {
-    // The status does not show the age of its values, so wait for twice the maximum heartbeat
-    // interval.
+    // The leader learns these values through heartbeats. Wait for twice the maximum heartbeat
+    // interval, so that they are current.
     thread::sleep(Duration::from_secs(1));
     let mib = |one: &MemberReport| (one.member.id, one.stored as f64 / f64::from(1 << 20));
     Ok(client.status()?.members.iter().map(mib).collect())

@@ -35,7 +35,7 @@ fn compares_two_directories() {
         }
         assert_eq!(workload["directories"][0]["first_is_faster_by"]["median"], 1.0, "{workload}");
     }
-    assert!(std::fs::read_to_string(chart).expect("drawn").ends_with("</svg>\n"));
+    assert!(std::fs::read_to_string(chart).expect("the chart exists").ends_with("</svg>\n"));
     assert!(names(one.path()).is_empty() && names(two.path()).is_empty(), "leftover files");
 }
 
@@ -101,7 +101,7 @@ fn reports_invalid_directories() {
     let missing = run("dfs", &["bench", "/no/such/place"], None).failed();
     assert!(missing.contains("/no/such/place: no such file or directory"), "{missing}");
     let alone = run("dfs", &["bench", "--svg", "x", "/tmp"], None);
-    assert_eq!(alone.code(), 2, "nothing to compare");
+    assert_eq!(alone.code(), 2, "--svg needs a second directory to compare with");
     let one = TempDir::new();
     let two = TempDir::new();
     let options = ["bench", "--quick", "--only", "shared-log", "--also", text(&two), text(&one)];
@@ -109,5 +109,5 @@ fn reports_invalid_directories() {
     assert!(other.contains("is not the same directory as"), "{other}");
     assert!(names(one.path()).is_empty());
     let alone = run("dfs", &["bench", "--only", "shared-log", text(&one)], None);
-    assert_eq!(alone.code(), 2, "there is no other mount");
+    assert_eq!(alone.code(), 2, "shared-log needs a second mount, given with --also");
 }

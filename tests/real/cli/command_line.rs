@@ -59,7 +59,7 @@ fn signal_terminates_idle_script() {
     // After the first `put`, the shell catches signals in order to remove partial uploads.
     writeln!(input, "put '{}' /file\npwd", local.display()).expect("a pipe");
     let mut output = BufReader::new(child.stdout.take().expect("piped"));
-    output.read_line(&mut String::new()).expect("the directory");
+    output.read_line(&mut String::new()).expect("the output of `pwd`");
     terminate(&mut child);
 }
 
@@ -89,7 +89,7 @@ fn start_on(terminal: &File, cluster: &Cluster, command: &str) -> KillOnDrop {
 fn terminal_output_masks_control_characters() {
     let cluster = Cluster::start(1);
     cluster.dfs_ok(&["mkdir", "/a\x1b[2Jb"]);
-    assert_eq!(text(&cluster.dfs_ok(&["ls"])), "a\x1b[2Jb\n", "scripts get every byte");
+    assert_eq!(text(&cluster.dfs_ok(&["ls"])), "a\x1b[2Jb\n", "piped output is not masked");
     let (mut screen, program_end) = terminal();
     let mut ls = command("dfs");
     ls.args(["--nodes", &cluster.addresses(), "ls"]).stdout(program_end);
@@ -119,7 +119,7 @@ fn ctrl_c_cancels_command_but_not_shell() {
     let exists = |path: &str| cluster.dfs(&["stat", path]).code() == 0;
     press("mkdir /one\r");
     wait_until(Duration::from_secs(20), "the first command is done", || exists("/one"));
-    // Blocks on input. The incomplete file has a temporary name.
+    // This `put` blocks on stdin. Meanwhile, `ls` shows its partial file under a temporary name.
     press("put - /one/file\r");
     let is_waiting = || !cluster.dfs_ok(&["ls", "/one"]).is_empty();
     wait_until(Duration::from_secs(20), "`put` waits for input", is_waiting);
@@ -127,7 +127,7 @@ fn ctrl_c_cancels_command_but_not_shell() {
     wait_until(Duration::from_secs(20), "the partial file is removed", || !is_waiting());
     press("mkdir /on\ttwo\r");
     wait_until(Duration::from_secs(20), "Tab has completed the path", || exists("/one/two"));
-    // Blocks on a FIFO whose reader opens it late and reads only one byte.
+    // The next `get` blocks on a FIFO whose reader opens it late and reads only one byte.
     cluster.dfs_input(&["put", "-", "/large"], &random_bytes(1, 1 << 20)).ok();
     let pipe = cluster.temp.path().join("pipe");
     assert!(Command::new("mkfifo").arg(&pipe).status().expect("mkfifo runs").success());
@@ -202,7 +202,7 @@ fn top_reconnects_to_new_cluster() {
     let _top = start_on(&top_end, &cluster, "top");
     // Drain the output so that `top` does not block.
     std::thread::spawn(move || std::io::copy(&mut screen, &mut std::io::sink()));
-    // The second session belongs to this `dfs shell`.
+    // Expect two sessions: one for `top`, and one for the `dfs shell` that requests the status.
     let has_session = |cluster: &Cluster| {
         let shown = text(&cluster.dfs_input(&["shell"], b"status --json\n").ok());
         shown.contains("\"sessions\":2")

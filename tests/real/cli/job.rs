@@ -192,7 +192,8 @@ fn up_shares_directory_and_down_cleans_up() {
     hosts.ok(1, "dfs down");
     hosts.ok(0, "dfs down --hosts a,b,c /tmp/x/job");
     hosts.assert_nothing_left();
-    // With a private `/tmp`, as in a systemd service, the local job state is reached through ssh.
+    // With a private `/tmp`, as in a systemd service, `dfs down` cannot see the job's state on its
+    // own host. It must then reach that host through ssh too.
     hosts.ok(0, &format!("{UP} a,b /tmp/job"));
     let hide = "umount -l /tmp/job; mount -t tmpfs none /tmp/dfs-job-*; exec \"$@\"";
     let own = hosts.command(0, "dfs down --hosts a,b /tmp/job");

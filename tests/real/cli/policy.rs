@@ -61,7 +61,7 @@ fn quotas_and_replica_counts_survive_copying() {
     assert_eq!(nested.code(), 0, "{}", nested.stderr());
     assert!(nested.stderr().contains("/p/homes/user: its quota was not restored"));
 
-    // The manual's recipe for an existing build directory.
+    // Follow the manual's recipe for giving an existing build directory a single replica.
     sh("mkdir -p project/target/debug; echo a >project/main.c");
     cluster.dfs_ok(&["fork", "/project", "/run"]);
     sh("find run/target -type d").lines().for_each(|path| set_replicas(path, b"1"));

@@ -204,7 +204,8 @@ fn copy_of_lost_cluster_is_protected() {
         assert_eq!(names(&copy), ["a"]);
         assert_eq!(fs::read(copy.join("a")).unwrap(), b"first");
     }
-    // Another cluster that has the same path.
+    // `/data` from a cluster at another address is a different source, so it goes into a
+    // subdirectory.
     let other = Cluster::start(1);
     fill(&other, "other");
     other.dfs_ok(&get);
@@ -251,7 +252,7 @@ fn delete_respects_excludes_and_safeguards() {
     assert!(plan.contains("removed    gone\n") && !plan.contains("x.o"), "{plan}");
     let mount = Mount::new(&cluster);
     let copy = mount.path().join("copy");
-    assert!(copy.join("gone").exists(), "nothing has been deleted yet");
+    assert!(copy.join("gone").exists(), "a dry run must not delete anything");
     cluster.dfs_ok(&[&put[..], &excluded].concat());
     let left = ["a", "a.log", "b", "old", "x.o"];
     assert_eq!(
@@ -263,7 +264,8 @@ fn delete_respects_excludes_and_safeguards() {
     assert_eq!(names(&back), left);
     cluster.dfs_ok(&[&put[..], &["--delete"]].concat());
     assert_eq!(names(&copy), ["a", "b"]);
-    // A directory that replaces a file also records its source.
+    // A directory that replaces a file also records its source, so the second run updates it
+    // instead of creating `/file/src`.
     cluster.dfs_input(&["put", "-", "/file"], b"old").ok();
     for _ in 0..2 {
         cluster.dfs_ok(&["put", "-r", "--delete", text(&source), "/file"]);
@@ -309,7 +311,7 @@ fn unreadable_file_is_reported_and_skipped() {
     assert_eq!(piped.status.code(), Some(1));
     fs::write(&archive, piped.stdout).unwrap();
     let listed = Command::new("tar").arg("-tf").arg(&archive).output().unwrap();
-    assert!(!listed.status.success(), "the archive does not look complete");
+    assert!(!listed.status.success(), "tar must reject the incomplete archive");
     let stderr = quickly(&["get", "-r", "/num", text(&out)]).stderr();
     assert!(stderr.contains("1 entry was not copied") && stderr.contains("/out/1: "), "{stderr}");
     assert_eq!(names(&out), ["2", "3"]);

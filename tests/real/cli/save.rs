@@ -213,7 +213,7 @@ fn busy_files_are_saved_consistently() {
         stop.store(true, Ordering::Relaxed);
         saved
     });
-    let last = saved.into_iter().map(|saved| saved.ok()).next_back().expect("five");
+    let last = saved.into_iter().map(|saved| saved.ok()).next_back().expect("the last of five saves");
     let last: serde_json::Value = serde_json::from_slice(&last).unwrap();
     let names: Vec<String> = (0..=FILES).map(|name| format!("/{name}")).collect();
     let names = names.iter().map(String::as_str);
@@ -333,8 +333,8 @@ fn restores_duplicate_entries() {
     });
     other.dfs_ok(&["restore", target]);
     let listed = String::from_utf8(other.dfs_ok(&["ls", "/"])).unwrap();
-    // At any moment one file may be missing or named `new`. The save lists the directory in several
-    // requests, continuing past its original end.
+    // Allow for a few missing files. The save lists the directory in several requests, and during
+    // each one a file may be unlinked and not yet replaced.
     assert!(listed.lines().count() >= NAMES - 10, "{}", listed.lines().count());
 }
 
@@ -552,7 +552,7 @@ fn interrupted_save_and_restore_clean_up() {
     let is_restoring = || cluster.dfs(&["stat", "/.dfs-restore"]).code() == 0;
     interrupt(&["restore", target], &is_restoring);
     let left = cluster.dfs_ok(&["ls"]);
-    assert!(left.is_empty() || left.len() == 16, "all or nothing: {left:?}");
+    assert!(left.is_empty() || left.len() == 16, "expected all eight files or none: {left:?}");
     remove();
     cluster.dfs_ok(&["restore", target]);
     remove();

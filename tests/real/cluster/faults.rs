@@ -91,13 +91,13 @@ fn p3_fsynced_data_survives_either_holder() {
     for which in 0..2 {
         let mut cluster = Cluster::start(3);
         let mount = Mount::new(&cluster);
-        // One chunk, so the file has no other holders.
+        // The file is a single chunk, so each holder has a replica of all its data.
         let content = random_bytes(11 + which as u64, 1 << 20);
         let mut file = File::create(mount.path().join("safe")).unwrap();
         file.write_all(&content).unwrap();
         file.sync_all().unwrap();
         let holders = cluster.holders("/safe");
-        assert!(holders.len() >= 2, "on two nodes when fsync returns: {holders:?}");
+        assert!(holders.len() >= 2, "expected two replicas after fsync: {holders:?}");
         cluster.node(&holders[which]).kill();
         // The first mount may still have the bytes in its cache.
         let other = Mount::new(&cluster);

@@ -107,7 +107,7 @@ fn pages_require_reader_key() {
     for header in [&bearer, &basic(&key(&reader))] {
         assert_eq!(get(&http, "/metrics", &[header]).0, 200);
     }
-    assert_eq!(get(&http, "/healthz", &[]).0, 200, "needs no key");
+    assert_eq!(get(&http, "/healthz", &[]).0, 200, "/healthz needs no key");
 
     // The command in the hint prints the key.
     let hint = get(&http, "/", &[]).2;
@@ -156,7 +156,7 @@ fn hostile_connections_do_not_delay_requests() {
         let hostile = open_hostile_connections(&http);
         let delayed = time_requests();
         println!("500 requests took {usual:?}, and {delayed:?} beside 1000 hostile connections");
-        assert_eq!(get(&http, "/healthz", &[]).0, 200, "others are still served");
+        assert_eq!(get(&http, "/healthz", &[]).0, 200, "valid HTTP requests are still served");
         drop(hostile);
         delayed.saturating_sub(3 * usual)
     });

@@ -180,7 +180,7 @@ fn p7_full_cluster_returns_enospc() {
     let mut stored = Vec::new();
     let refused = loop {
         let number = stored.len() as u64;
-        assert!(number < 64, "64 x 4 MiB on two copies do not fit into 2 x 32 MiB");
+        assert!(number < 64, "two nodes of 32 MiB accepted 64 files of 4 MiB");
         let path = format!("/f{number}");
         let put = cluster.dfs_input(&["put", "-", &path], &random_bytes(number, 4 * MIB));
         if put.code() != 0 {
@@ -189,7 +189,7 @@ fn p7_full_cluster_returns_enospc() {
         stored.push(path);
     };
     assert!(refused.failed().contains("no space left"), "{}", refused.stderr());
-    assert!(stored.len() >= 2, "{} files of 4 MiB fit", stored.len());
+    assert!(stored.len() >= 2, "only {} files of 4 MiB fit", stored.len());
     for (number, path) in stored.iter().enumerate() {
         assert!(
             cluster.dfs_ok(&["cat", path]) == random_bytes(number as u64, 4 * MIB),
@@ -512,7 +512,7 @@ fn mount_errors_are_one_line() {
     assert!(mount(&nodes, mounted.path().to_str().expect("UTF-8")).contains("mount"));
     let nobody = format!("127.0.0.1:{}", free_port());
     std::fs::create_dir(path("free")).expect("a directory");
-    assert!(mount(&nobody, &path("free")).contains("dfs-node"), "says what to start");
+    assert!(mount(&nobody, &path("free")).contains("dfs-node"), "the error must suggest starting dfs-node");
     let mounts = std::fs::read_to_string("/proc/mounts").expect("mounts");
     assert!(!mounts.contains(&path("free")), "a failed mount leaves nothing mounted");
 }
@@ -681,7 +681,7 @@ fn peers_form_cluster_and_rejoin() {
         status.contains("no cluster yet") && status.contains(&ports[1])
     });
     dfs_with(&ports[0], &["--op-timeout", "2s", "put", "-", "/early"], Some(b"x")).failed();
-    assert!(!last.is_ready_within(Duration::ZERO), "nothing forms before all are up");
+    assert!(!last.is_ready_within(Duration::ZERO), "no cluster may form until all peers are up");
     let mut nodes =
         vec![first, spawn(1, 0), last].into_iter().map(StartingNode::ready).collect::<Vec<_>>();
     assert!(nodes.iter().all(|node| node.cluster == nodes[0].cluster));
@@ -740,7 +740,7 @@ fn quorum_loss_is_reported_and_recoverable() {
             && message.contains("nothing was done"),
         "{message}"
     );
-    // Recovery is refused briefly after the last contact with a leader.
+    // Retry, because the node refuses recovery if it has heard from a leader recently.
     let mut message = String::new();
     wait_until(Duration::from_secs(60), "recovery succeeds", || {
         let asked = dfs_with(&address, &["recover", "--yes"], None);

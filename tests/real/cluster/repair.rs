@@ -139,7 +139,8 @@ fn p6_join_rebalances_and_drain_moves_data() {
     let total: u64 = nodes.iter().map(replicas).sum();
     let moved =
         replicas(nodes.iter().find(|node| node["node"] == joined.as_str()).expect("the new node"));
-    // A quarter on average, with high variance because there are few chunks.
+    // The new node gets a quarter of the replicas on average. The variance is high, because there
+    // are few chunks.
     assert!(
         (total / 16..total * 7 / 16).contains(&moved),
         "{moved} of {total} replicas moved to a fourth node"
@@ -305,8 +306,8 @@ fn double_failure_loses_only_affected_files() {
     });
 }
 
-/// Three of five voters crash. The ten survivors include data nodes, some of which remain data
-/// nodes after recovery.
+/// Three of five voters crash. The ten survivors include data nodes, which store chunks but no
+/// metadata. Some of them keep that role after recovery.
 #[test]
 fn recovers_cluster_with_data_nodes() {
     let mut cluster = Cluster::start(13);

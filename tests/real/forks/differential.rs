@@ -174,8 +174,8 @@ impl Run<'_> {
         let user = self.pick(&[ROOT, OWNER, OWNER, GROUP_MEMBER]);
         let seed = self.random.next();
         let [found, expected] = [&self.mounted(&tree.path), &tree.copy].map(|root| {
-            // Refresh the kernel's cached attributes, which it uses for ownership checks. See the
-            // mount's `owner_only`.
+            // Refresh the kernel's cached attributes, which it uses for ownership checks. See
+            // `mount/src/fs/translate/owner_only.rs`.
             let _ = [&path, &other].map(|path| fs::symlink_metadata(root.join(path)));
             let (call, result) =
                 as_user(user, || change(seed, &root.join(&path), &root.join(&other)));

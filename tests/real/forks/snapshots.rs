@@ -233,7 +233,8 @@ fn snapshot_matches_read_only_bind_mount() {
     }
     assert!(differences.is_empty(), "{differences:#?}");
 
-    // Both mounts have cached the file as read-only.
+    // Moving the snapshot out of `.snap` makes it writable, although both mounts have cached this
+    // file as read-only.
     let _held = File::open(second.path().join("tree/.snap/s/sub/file")).unwrap();
     fs::rename(first.path().join("tree/.snap/s"), first.path().join("promoted")).unwrap();
     for root in [second.path(), first.path()] {
@@ -369,7 +370,7 @@ fn sandbox_example_works_in_bind_mounts() {
     run(&outer.path().join("project"));
     run(inner.path());
     assert_eq!((names(&parent).len(), names(inner.path()).len()), (3, 0));
-    // As in a container, which sees only the project.
+    // Detach the other mounts, to imitate a container that sees only the project.
     for hidden in [outer.path(), mount.path()] {
         umount2(hidden, MntFlags::MNT_DETACH).unwrap();
     }

@@ -32,7 +32,7 @@ fn large_reads_see_remote_overwrites() {
     for round in 0..30 {
         let expected = random_bytes(round, LENGTH);
         thread::scope(|scope| {
-            // Keeps replies in flight while the recall arrives.
+            // Keep read replies in flight while the write recalls the reader's delegation.
             scope.spawn(|| [read(), read(), read()]);
             writer.write_all_at(&expected, 0).unwrap();
             assert!(read() == expected, "stale data in round {round}");

@@ -247,8 +247,8 @@ fn acls_match_tmpfs() {
         for name in [ACCESS_ACL, DEFAULT_ACL] {
             for (index, list) in lists.iter().enumerate() {
                 for file in ["f", "foreign", "d", "l", "p"] {
-                    // An empty ACL is a removal. Unlike disk file systems, tmpfs then also applies
-                    // the setgid check.
+                    // Setting an empty ACL removes the ACL. Unlike disk file systems, tmpfs then
+                    // also clears setgid if the caller is not in the file's group.
                     if file == "foreign" && [acl(&[]), Vec::new()].contains(list) {
                         continue;
                     }
@@ -393,7 +393,8 @@ fn privilege_clearing_matches_tmpfs() {
             for user in [ROOT, ANN, BOB] {
                 for mode in [0o6777, 0o6767, 0o2767, 0o4777] {
                     for owner in [ANN, BOB] {
-                        // Known deviation: FUSE cannot distinguish this call from a write.
+                        // Known deviation: to a FUSE daemon, this call looks like the request that
+                        // clears privileges before a write.
                         if label == "chown(-1, -1)" && user.uid != 0 && user.uid != owner.uid {
                             continue;
                         }

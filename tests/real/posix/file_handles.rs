@@ -123,7 +123,7 @@ fn handle_from_other_cluster_is_stale() {
         (inode, handle_of(&mount.path().join("f")).unwrap(), mount, cluster)
     });
     let [(old_inode, old, ..), (inode, _, mount, _cluster)] = &handles;
-    assert_eq!(old_inode, inode, "each cluster begins with the same numbers");
+    assert_eq!(old_inode, inode, "this test needs the same inode number in both clusters");
     assert!(is_stale(read_by_handle(mount.path(), old)));
 }
 

@@ -73,8 +73,8 @@ fn unlinked_file_lives_until_last_close() {
     fs::remove_dir(b.path().join("gone")).unwrap();
     let inside = PathBuf::from(format!("/proc/self/fd/{}/file", directory.as_raw_fd()));
     assert_eq!(errno(File::create(&inside)), libc::ENOENT);
-    // Unreferenced orphans are freed together. Once this file is freed, we know that the directory
-    // survived a collection.
+    // Garbage collection frees all removed inodes that are not open. Remove a closed file and wait
+    // until it is freed, to prove that the open directory survives a collection.
     fs::write(a.path().join("closed"), b"x").unwrap();
     File::open(a.path()).unwrap().sync_all().unwrap();
     let before = inodes(&cluster);
@@ -414,7 +414,8 @@ fn statfs_accounts_for_replication() {
     fs::write(mount.path().join("big"), random_bytes(4, 20 << 20)).unwrap();
     let after = space();
     let taken = (before.f_bavail - after.f_bavail) * after.f_frsize;
-    // Available space already excludes the metadata overhead of a few KiB per MiB.
+    // Allow slightly less than 20 MiB, because statfs deducts the metadata overhead (a few KiB per
+    // MiB) from the available space in advance.
     assert!((19 << 20..24 << 20).contains(&taken), "20 MiB of data take {taken} bytes");
     fs::remove_file(mount.path().join("big")).unwrap();
     wait_until(Duration::from_secs(30), "deleted space counts as free", || {

@@ -136,8 +136,7 @@ fn p7_preallocated_range_is_writable_when_full() {
     }
     let start = 20 * MIB as usize;
     let rest = 4 * MIB as usize;
-    // SAFETY: a fresh mapping of an open file, within its size, unmapped before the slice is used
-    // again.
+    // SAFETY: the mapping is new and lies within the file. The slice is not used after `munmap`.
     unsafe {
         let flags = libc::PROT_READ | libc::PROT_WRITE;
         let map = libc::mmap(
@@ -158,8 +157,9 @@ fn p7_preallocated_range_is_writable_when_full() {
     assert!(fs::read(other.path().join("reserved")).unwrap() == content);
 }
 
-/// The store raises SIGBUS, as on a full tmpfs. Reporting the error later would lose data silently,
-/// because many applications, such as Python scripts, ignore errors from `msync` and `close`.
+/// In a full cluster, a write to a mapped page raises SIGBUS, as on tmpfs. Reporting the error
+/// later would lose data silently, because many applications, such as Python scripts, ignore errors
+/// from `msync` and `close`.
 #[test]
 fn p7_mapped_write_raises_sigbus_when_full() {
     require!(Fuse);
@@ -168,7 +168,7 @@ fn p7_mapped_write_raises_sigbus_when_full() {
 }
 
 /// The kernel reads ahead around each fault. Most of those pages are never dirtied, and some
-/// already contain data.
+/// already contain data. They must not tie up much of the free space.
 #[test]
 fn p7_scattered_mapped_writes_can_fill_cluster() {
     require!(Fuse);

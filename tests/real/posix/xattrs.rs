@@ -38,7 +38,7 @@ fn p2_xattrs_are_coherent() {
         set_xattr(writer, "user.k", &[round; 100], 0).unwrap();
         assert_eq!(xattr(reader, "user.k").unwrap(), [round; 100]);
         assert_eq!(fget_xattr(&open, "user.k").unwrap(), [round; 100]);
-        assert!(ctime() > before, "setting one changes the ctime");
+        assert!(ctime() > before, "setxattr must update the ctime");
         assert_eq!(xattrs(reader).unwrap(), ["user.k"]);
         remove_xattr(reader, "user.k").unwrap();
         assert!(xattrs(writer).unwrap().is_empty());
@@ -91,7 +91,7 @@ fn p2_acls_are_enforced_across_mounts() {
     fs::create_dir(a.path().join("d/by_call")).unwrap();
     cluster.dfs_ok(&["mkdir", "/d/by_command"]);
     let mode = |name: &str| fs::metadata(b.path().join("d").join(name)).unwrap().mode();
-    assert_eq!(mode("by_command"), mode("by_call"), "the default ACL counts, not the umask");
+    assert_eq!(mode("by_command"), mode("by_call"), "`dfs mkdir` must apply the default ACL instead of the umask");
     remove_xattr(&b.path().join("d"), DEFAULT_ACL).unwrap();
     as_user(User { umask: 0o077, ..ROOT }, || fs::write(a.path().join("d/bare"), b"")).unwrap();
     assert_eq!(fs::metadata(b.path().join("d/bare")).unwrap().mode() & 0o777, 0o600);

@@ -79,7 +79,7 @@ fn create_race_does_not_bypass_permissions() {
         });
         done.store(true, Ordering::Relaxed);
         let (opened, refused) = outcome.expect("each open returns the user's own file or EACCES");
-        assert!(opened > 0 && refused > 0, "{opened} opened, {refused} refused: no race");
+        assert!(opened > 0 && refused > 0, "the threads never raced: {opened} opened, {refused} refused");
     });
 }
 
@@ -233,10 +233,11 @@ fn get_preserves_foreign_owner() {
     assert_eq!(fs::read(&report).unwrap(), b"new");
     let seen = fs::metadata(&report).unwrap();
     assert_eq!((seen.uid(), seen.gid(), seen.mode() & 0o777), (ANN.uid, ANN.gid, 0o660));
-    assert_eq!(fs::read_dir(&shared).unwrap().count(), 1, "nothing else is left");
+    assert_eq!(fs::read_dir(&shared).unwrap().count(), 1, "no temporary file remains");
 }
 
-/// The file must still be replaced atomically, so that a failed transfer keeps the old data.
+/// Even a file with an ACL must be replaced atomically, so that a failed transfer keeps the old
+/// data.
 #[test]
 fn get_preserves_acl() {
     let cluster = Cluster::start(1);

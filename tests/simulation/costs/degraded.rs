@@ -49,7 +49,7 @@ impl Cluster {
         self.run.run_for(2 * SECOND);
         let codes = self.codes();
         stalled.iter().for_each(|&pid| self.run.world.resume(pid));
-        let reply = self.run.wait(token).expect("the call outlasts the stall");
+        let reply = self.run.wait(token).expect("the call succeeds once the nodes resume");
         assert!(codes.contains(&"DATA_UNAVAILABLE") && !codes.contains(&"DATA_LOST"), "{codes:?}");
         reply
     }
@@ -117,7 +117,7 @@ fn a_call_does_not_time_out_while_its_own_process_is_stopped() {
     cluster.run.run_for(SECOND);
     nodes.iter().for_each(|&pid| cluster.run.world.resume(pid));
     for call in calls {
-        cluster.run.wait(call).expect("only a second of its deadline has passed");
+        cluster.run.wait(call).expect("the client's pause does not count toward the timeout");
     }
 }
 

@@ -77,7 +77,7 @@ fn metadata_changes_share_one_flush() {
     assert_eq!(
         (uploads, entries),
         (20, commits + watermarks),
-        "each file has a chunk on two nodes"
+        "expected two uploads per file, and log entries for commits and watermarks"
     );
     // The first file is committed alone. Files whose uploads finish before its reply share the next
     // commit.
@@ -274,7 +274,7 @@ fn file_replaced_after_lookup_is_still_readable() {
         assert_eq!(cluster.read(client, old, 0, 8192), content(old.0, 4096));
         cluster.run.run_for(COMMIT_WITHIN);
     }
-    // Without a reader nothing is uploaded.
+    // A new file that is unlinked while nobody has it open is never uploaded.
     cluster.create_file(client, own, "brief");
     let cost = cluster.costs(client, |cluster| {
         cluster.call(client, Call::Op(Op::Unlink { parent: own, name: name("brief") }));
@@ -370,7 +370,7 @@ fn links_and_renames_of_small_files_are_batched() {
             files.push(ino);
         }
     });
-    // The second flush returns the files' delegations.
+    // There are two flushes: one for the changes, and one that returns the files' delegations.
     assert_eq!(cost, [(0, 0, 0), (2, 0, 2)]);
     let (requests, uploads, _) =
         cluster.costs(client, |cluster| cluster.run.run_for(2 * COMMIT_WITHIN));
@@ -487,7 +487,7 @@ fn second_create_acquires_directory_delegation() {
     );
     cluster.costs(client, create_delegated("b"));
     let (requests, _, entries) = cluster.costs_with_flush(client, create_delegated("c"))[0];
-    assert!(requests <= 2 && entries <= 1, "delegation and listing: {requests}, {entries}");
+    assert!(requests <= 2 && entries <= 1, "acquiring and listing the directory: {requests} requests, {entries} entries");
     assert_eq!(cluster.costs_with_flush(client, create_delegated("d")), ONE_FLUSH);
     // Other clients may have the old file open, so the client first requests its delegation.
     let unlink = Call::Op(Op::Unlink { parent: shared, name: name("old") });

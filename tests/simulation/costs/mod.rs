@@ -45,7 +45,8 @@ const MIB: usize = 1 << 20;
 struct Cluster {
     run: Run,
     names: u32,
-    /// The last client number used. It starts high to leave hosts free for nodes that join.
+    /// The last client number used. Clients and nodes share one range of simulated hosts, so this
+    /// starts high to leave room for nodes that join later.
     clients: usize,
 }
 
@@ -347,7 +348,7 @@ fn recall_costs_one_ack_and_keeps_other_entries_cached() {
     cluster.requests_for(reader, &[Call::Query(Query::Attributes { ino: other })]);
     let before = cluster.counters(reader);
     cluster.write(writer, ino, 0, &content(2, 4096));
-    assert_eq!(cluster.requests_since(reader, before), (1, 0), "the recall acknowledgment");
+    assert_eq!(cluster.requests_since(reader, before), (1, 0), "the reader only acknowledges the recall");
     assert_eq!(cluster.read(reader, ino, 0, 4096), content(2, 4096));
     assert_eq!(
         cluster.requests_for(reader, &read_calls).0,
@@ -383,7 +384,7 @@ fn create_and_unlink_cost_two_requests_each_with_caching() {
     assert_eq!(
         cluster.requests_for(client, std::slice::from_ref(&lookup)),
         (0, 0),
-        "a new directory is empty"
+        "a lookup needs no request, because the new directory is known to be empty"
     );
     let before = cluster.counters(client);
     let ino = cluster.add_inode(client, create_op(directory, "file", NewKind::File, false));
@@ -401,7 +402,7 @@ fn create_and_unlink_cost_two_requests_each_with_caching() {
     let before = cluster.counters(client);
     cluster.call(client, Call::Op(Op::Unlink { parent: directory, name: name("file") }));
     cluster.run.run_for(SECOND);
-    assert_eq!(cluster.requests_since(client, before), (2, 0), "unlink, and the close");
+    assert_eq!(cluster.requests_since(client, before), (2, 0), "one request unlinks, and one reports the earlier close");
     assert_eq!(cluster.leader().namespace().usage().inodes, 2);
 }
 
@@ -480,7 +481,7 @@ fn a_small_write_costs_one_request_and_a_chunk_three() {
         cluster.unlink(client, ino, &text);
         cluster.run.run_for(8 * SECOND);
     });
-    assert_eq!(after, (5, 0, 5), "before the compaction, one query finds that the file is gone");
+    assert_eq!(after, (5, 0, 5), "the fifth request is a query by compaction, which finds the file deleted");
 }
 
 #[test]
@@ -742,5 +743,5 @@ fn audit_frees_space_after_lost_deletion() {
     let took = cluster.until_empty(2 * limits::AUDIT_CYCLE.as_nanos() as u64);
     println!("free after {} s", took / SECOND);
     let lost = cluster.sent_by_all("DeleteUploads").frames;
-    assert!(lost > 0, "deletions were lost");
+    assert!(lost > 0, "the test must drop at least one deletion request");
 }

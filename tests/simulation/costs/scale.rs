@@ -64,7 +64,7 @@ fn idle_data_node_wakes_only_for_heartbeats() {
     cluster.run.plan.nodes.push(256 << 20);
     cluster.run.start_node(10, Start::Join((0..3).map(address).collect()));
     let is_data_node = |(_, node): &(Pid, &Node)| node.namespace().applied() == 0;
-    // Wait until the probe connections are open too.
+    // Wait until the nodes have also opened the connections for their health probes.
     cluster.run.run_for(10 * SECOND);
     let before = cluster.sent_by_all("Ping").frames;
     for _ in 0..200 {
@@ -154,7 +154,7 @@ fn failover(seed: u64, nodes: usize) -> u64 {
     cluster.run.world.now - start
 }
 
-/// The bounds allow an extra half second in some runs: the simulator ignores half of all connection
+/// The bounds allow an extra half second in some runs. The simulator ignores half of all connection
 /// attempts to a dead node, whereas a real kernel would refuse them immediately.
 #[test]
 fn a_killed_leader_is_replaced_before_an_election_timeout_ends() {
@@ -283,7 +283,7 @@ fn seventeenth_node_adds_placement_groups() {
     (0..200)
         .for_each(|at| assert!(cluster.read(reader, ino, at << 20, BYTES) == content(at, BYTES)));
     assert_eq!(cluster.stored(), 2 * 200 * BYTES as u64);
-    assert!((100..250).contains(&copies), "{copies}: only the older chunks move, and only once");
+    assert!((100..250).contains(&copies), "{copies} replicas copied; only chunks from before the join should move, once");
 }
 
 #[test]
@@ -313,6 +313,7 @@ fn contended_creates_cost_four_requests_and_few_recalls() {
     let asked = |at: usize| cluster.requests_since(mounts[at], before[at]).0;
     let requests = (0..mounts.len()).map(asked).sum::<u64>() as f64 / 3000.0;
     let recalls = cluster.sent_by_all("recall notice").frames - recalls;
-    // Delegations are granted again after each stall of the simulated network.
+    // Some recalls remain. When the simulated network stalls, the directory no longer looks
+    // contended, so the leader grants delegations again.
     assert!(requests < 4.3 && recalls < 1000, "{requests:.2} requests each, {recalls} recalls");
 }

@@ -107,7 +107,8 @@ fn unmount(cluster: &mut Cluster, client: Pid) {
     cluster.call(client, Call::EndSession);
 }
 
-/// Compacting each file after the final flush would slow down whichever mount comes next.
+/// The final flush must store small files in chunks. If it left them inline in the metadata, each
+/// would need a compaction later, which would slow down the next mount.
 #[test]
 fn unmount_commits_small_files_in_batches() {
     let cluster = DataSet::new(600, 20, 4096, Writer::Unmounts).cluster;

@@ -83,7 +83,7 @@ fn small_file_costs_one_request_and_a_deferred_commit() {
     assert_eq!(
         later,
         (1, 2, 1 + watermarks),
-        "a chunk on two nodes, and its commit, which returns the delegation"
+        "expected two replica uploads, and one commit that also returns the delegation"
     );
     let after = cluster.costs(client, |cluster| cluster.run.run_for(10 * SECOND));
     println!("ten seconds after: {after:?}");
@@ -103,14 +103,14 @@ fn small_writes_to_one_file_are_one_commit() {
     });
     assert!(
         now.0 <= 1 && now.1 == 0 && now.2 <= 1,
-        "more space is reserved once half of the first MiB is used: {now:?}"
+        "expected at most one request, to extend the space reservation: {now:?}"
     );
     let later = cluster.costs(client, |cluster| cluster.run.run_for(COMMIT_WITHIN));
     let watermarks = 1;
     assert_eq!(
         (later.0 + now.0, later.1, later.2 + now.2),
         (2, 2, 2 + watermarks),
-        "one chunk on two nodes, one commit"
+        "expected one space reservation, two replica uploads and one commit"
     );
     assert_eq!(cluster.locate(client, ino).extents.len(), 1);
     let reader = cluster.client();
@@ -210,7 +210,7 @@ fn synced_writes_are_compacted_once_when_idle() {
             cluster.write_synced(client, ino, at, content(round, 4096));
         }
     });
-    assert_eq!(cost.1, 0, "the next write would make a compaction fail");
+    assert_eq!(cost.1, 0, "compaction must not upload a chunk while the writes continue");
     let reservations = 3;
     let watermarks = 1;
     assert!(
@@ -223,7 +223,8 @@ fn synced_writes_are_compacted_once_when_idle() {
     assert_eq!((cluster.inline_bytes(), cluster.stored()), (0, 2 * (writes / 2) * 4096));
 }
 
-/// A database would otherwise rewrite a whole slot after every few page writes.
+/// Compaction rewrites a whole slot (a 1 MiB section of a file). If small reads triggered it, a
+/// database would pay that cost after every few page writes.
 #[test]
 fn only_large_reads_compact_fragmented_slots_at_once() {
     let mut cluster = Cluster::new(25, 3);

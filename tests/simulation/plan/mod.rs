@@ -54,8 +54,8 @@ pub enum Fault {
     /// Blocks messages from the host to `towards`, then kills the host or pauses it for `stop`. The
     /// blocked messages are lost, including replies to requests that it already executed.
     Mute { host: usize, towards: Vec<usize>, length: u64, stop: Option<u64> },
-    /// Suspends a machine that runs a node and a client. Its connectivity to the other nodes
-    /// returns `later` after it resumes.
+    /// Suspends a machine that runs a node and a client. After it resumes, the other nodes stay
+    /// unreachable for `later` nanoseconds.
     Suspend { host: usize, client: usize, others: Vec<usize>, length: u64, later: u64 },
     /// A bit flips in some chunks of a node.
     Corrupt { host: usize, count: u64 },
@@ -289,7 +289,7 @@ impl Plan {
         }
         let write_max = if random.chance(1, 6) { 1_500_000 } else { 60_000 };
         let actors_per_client = 1 + random.below(2) as usize;
-        // Avoids a random draw, which would change the plans of regression seeds.
+        // Derived from the seed, because a random draw would change the plans of regression seeds.
         let mounts = matches!(seed % 6, 3 | 4);
         let zones = (0..count)
             .map(|node| if seed % 7 == 3 { ["east", "west", "north"][node % 3] } else { "" })
@@ -352,8 +352,8 @@ impl Plan {
     /// cluster keeps one node's worth of space in reserve, which exceeds the sum of these
     /// remainders unless the nodes are tiny.
     ///
-    /// A prefilled cluster has only small chunks, but its reserve covers just one absent node, and
-    /// only at the newest protocol level.
+    /// A prefilled cluster has only small chunks, so fragmentation does not matter. It may still
+    /// lack space if more than one node is absent, or if some nodes run an older release.
     pub fn may_lack_space(&self) -> bool {
         if self.fill_percent > 0 {
             return self.victims > 1 || self.attrition || self.older_nodes > 0;
@@ -362,8 +362,8 @@ impl Plan {
         least < self.nodes.len() as u64 * 2 * limits::CHUNK_BYTES_MAX as u64
     }
 
-    /// Whether some nodes become data nodes before the clients start. That happens so early only if
-    /// no node runs an older release.
+    /// Whether the cluster has data nodes, which store no metadata, by the time the clients start.
+    /// This requires that no node runs an older release.
     pub fn has_data_nodes(&self) -> bool {
         self.metadata_nodes < self.nodes.len() && self.older_nodes == 0
     }

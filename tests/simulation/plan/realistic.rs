@@ -113,8 +113,8 @@ impl Plan {
     fn add_outages(&mut self, random: &mut Random, at: u64) {
         self.victims = usize::MAX;
         // Restart a node to cause the elections, membership changes and Raft snapshots that the
-        // triggers below wait for. The crash must precede the outage, during which the node could
-        // receive the only replica of a chunk.
+        // triggers below wait for. The crash must come before the outage. During the outage, the
+        // node could receive the only replica of a chunk, which a later crash would destroy.
         if random.chance(2, 3) {
             let host = self.some_node(random);
             let restart_after = random.below(3 * SECOND);

@@ -17,7 +17,7 @@ impl Run {
         }
         let index = workload.actors[actor].client;
         let client = self.clients[index];
-        // Applications on a stopped mount keep running, because its kernel does.
+        // Stopping a mount's daemon does not stop the kernel, so applications can still make calls.
         let Some(pid) =
             client.filter(|pid| self.plan.is_mount(index) || !self.world.is_paused(*pid))
         else {
@@ -49,7 +49,7 @@ impl Run {
         if !self.working || trees.is_busy(client) {
             return;
         }
-        // Applications on a stopped mount keep running, because its kernel does.
+        // Stopping a mount's daemon does not stop the kernel, so applications can still make calls.
         let Some(pid) = self.clients[client]
             .filter(|pid| self.plan.is_mount(client) || !self.world.is_paused(*pid))
         else {

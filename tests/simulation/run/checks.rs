@@ -20,7 +20,8 @@ use crate::world::{SECOND, World};
 const CLUSTER_TIME_ERROR_MAX: i64 = 5;
 
 /// Checking invariants takes time proportional to the state, so it is done only after a certain
-/// amount of activity. An event loop iteration counts 1, plus this weight if it applied entries.
+/// amount of activity. Each event loop iteration adds 1 to the activity, and `APPLY_WEIGHT` more if
+/// it applied log entries.
 const APPLY_WEIGHT: u64 = 32;
 const ACTIVITY_PER_CHECK: u64 = 16 * APPLY_WEIGHT;
 
