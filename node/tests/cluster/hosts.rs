@@ -157,6 +157,20 @@ fn simultaneous_restart_after_drain_loses_nothing() {
 }
 
 #[test]
+fn simultaneous_restart_during_drains_loses_nothing() {
+    for (seed, shape) in (1..).zip([(2, 3), (2, 4), (3, 3)]) {
+        let mut cluster = Hosts::start(World::new(seed), shape, 60);
+        for host in 0..cluster.hosts {
+            let node = cluster.world.node(cluster.ports(host).end - 1).id();
+            cluster.world.call(Request::Drain { node }).unwrap();
+        }
+        let members = &cluster.world.node(cluster.world.leader().unwrap()).map().members;
+        assert!(members.iter().filter(|member| member.state == MemberState::Leaving).count() >= 2);
+        cluster.restart(0..cluster.hosts);
+    }
+}
+
+#[test]
 fn simultaneous_restart_with_lowered_count_loses_nothing() {
     for (seed, shape) in (1..).zip([(2, 2), (2, 4), (3, 3)]) {
         let mut cluster = Hosts::start(World::new(seed), shape, 10);

@@ -10,7 +10,8 @@
 //! after all of them have exited, so if one node on each host had to wait, no host would restart.
 //! Once a node is draining, the other nodes on its host may therefore start draining immediately.
 //! This also keeps the first node's data and vote from moving to nodes that are about to stop.
-//! Nodes on other hosts wait, unless the cluster can spare both hosts.
+//! Nodes on other hosts wait, unless the cluster can spare both hosts. If several hosts have
+//! draining nodes, for example after `dfs drain`, the one with the fewest other nodes goes first.
 //!
 //! A node that has already left does not prove that the rest of its host is stopping: it may have
 //! been removed by `dfs drain` or a lower `--count`. The other nodes on its host therefore count as
@@ -74,14 +75,18 @@ impl Departures {
         let host = io.map.member(node).map(Member::host).unwrap_or_default();
         let mut stopping = self.draining_hosts(io);
         let departed = hosts_with_departures(io, &metadata.namespace);
-        let has_turn = stopping.contains(&host) || stopping.is_empty() && departed.contains(&host);
-        let awaits_other_host =
-            !stopping.contains(&host) && stopping.union(&departed).any(|other| *other != host);
-        stopping.insert(host);
-        if has_turn && fits_on_other_hosts(&metadata.namespace, &stopping) {
+        let is_first =
+            stopping.iter().min_by_key(|host| self.staying_nodes(io, host)) == Some(&host);
+        let has_turn = is_first || stopping.is_empty() && departed.contains(&host);
+        let fits_without = |hosts: &_| self.fits_on_other_hosts(&metadata.namespace, hosts);
+        if has_turn && fits_without(&BTreeSet::from([host.clone()]))
+            || stopping.contains(&host) && fits_without(&stopping)
+        {
             self.admitted.insert(node);
             return true;
         }
+        let awaits_other_host = !is_first && stopping.union(&departed).any(|other| *other != host);
+        stopping.insert(host);
         // Wait for the pending membership change. Otherwise two nodes could each be allowed to
         // leave on the assumption that the other stays.
         if metadata.is_member_changing() {
@@ -130,6 +135,28 @@ impl Departures {
         };
         io.map.members.iter().filter(is_draining).map(Member::host).collect()
     }
+
+    /// The number of live nodes on `host` that have not been allowed to drain.
+    fn staying_nodes(&self, io: &Io, host: &str) -> usize {
+        let is_staying = |member: &&Member| {
+            member.state == MemberState::Live && !self.admitted.contains(&member.id)
+        };
+        io.map.members.iter().filter(is_staying).filter(|member| member.host() == host).count()
+    }
+
+    /// Whether the nodes outside `hosts` can hold the namespace and one replica of every chunk.
+    fn fits_on_other_hosts(&self, namespace: &Namespace, hosts: &BTreeSet<String>) -> bool {
+        let mut map = namespace.map().clone();
+        map.members.retain(|member| {
+            member.takes_chunks()
+                && !self.admitted.contains(&member.id)
+                && !hosts.contains(&member.host())
+        });
+        let usage = namespace.usage();
+        let space = NodeCapacities::of(&map).physical_capacity(1, usage.namespace_bytes);
+        usage.charged_bytes <= space
+            && map.members.iter().any(|member| map.is_metadata_node(member.id))
+    }
 }
 
 /// The hosts on which a node has left and may be restarted.
@@ -138,13 +165,4 @@ fn hosts_with_departures(io: &Io, namespace: &Namespace) -> BTreeSet<String> {
         namespace.died_while_leaving(member.id) && !namespace.is_retired(member.id)
     };
     io.map.members.iter().filter(has_left).map(Member::host).collect()
-}
-
-/// Whether the nodes outside `hosts` can hold the namespace and one replica of every chunk.
-fn fits_on_other_hosts(namespace: &Namespace, hosts: &BTreeSet<String>) -> bool {
-    let mut map = namespace.map().clone();
-    map.members.retain(|member| member.takes_chunks() && !hosts.contains(&member.host()));
-    let usage = namespace.usage();
-    let space = NodeCapacities::of(&map).physical_capacity(1, usage.namespace_bytes);
-    usage.charged_bytes <= space && map.members.iter().any(|member| map.is_metadata_node(member.id))
 }
