@@ -187,6 +187,12 @@ impl<W: Write> Packer<'_, W> {
     fn flush(&mut self, failed: Failed) -> Result<(), Failure> {
         self.bytes = 0;
         let batch = std::mem::take(&mut self.batch);
+        // Decide now what to close, because `open` updates the sizes and drops deleted files.
+        let closes: Vec<_> = batch
+            .iter()
+            .filter(|item| item.metadata.size > 0)
+            .map(|item| ((), 0, Call::Close { ino: item.attributes.ino }))
+            .collect();
         let items = self.open(batch)?;
         self.has_sparse_members |= items.iter().any(|item| item.length() < item.metadata.size);
         let files: Vec<_> = items.iter().map(|item| (item.attributes, item.data.clone())).collect();
@@ -218,11 +224,7 @@ impl<W: Write> Packer<'_, W> {
         })?;
         // Go one past the end to pad the last member.
         advance_to(out, items.len() + 1).map_err(failed)?;
-        let releases = items
-            .iter()
-            .filter(|item| item.metadata.size > 0)
-            .map(|item| ((), 0, Call::Close { ino: item.attributes.ino }));
-        pipelined(self.client, CtrlC::Cancels, releases).for_each(drop);
+        pipelined(self.client, CtrlC::Cancels, closes.into_iter()).for_each(drop);
         for index in changed {
             self.notes.push(format!("written meanwhile: {}", items[index].path.display()));
         }
@@ -241,7 +243,6 @@ impl<W: Write> Packer<'_, W> {
             (item, 0, call)
         });
         let mut opened = Vec::new();
-        let mut closes = Vec::new();
         for (mut item, reply) in pipelined(self.client, CtrlC::Cancels, opens) {
             match reply {
                 Ok(Reply::Query(QueryReply::Attributes(now))) if now.links > 0 => {
@@ -259,13 +260,10 @@ impl<W: Write> Packer<'_, W> {
                     }
                     opened.push(item);
                 }
-                Ok(_) | Err(Status::NotFound | Status::Stale) => {
-                    closes.push(((), 0, Call::Close { ino: item.attributes.ino }))
-                }
+                Ok(_) | Err(Status::NotFound | Status::Stale) => {}
                 Err(status) => return Err(cannot_read(&item.path, status)),
             }
         }
-        pipelined(self.client, CtrlC::Cancels, closes.into_iter()).for_each(drop);
         Ok(opened)
     }
 }
