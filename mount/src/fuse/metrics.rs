@@ -76,7 +76,7 @@ pub fn text(fs: &Fs, tallies: &BTreeMap<&'static str, Tally>, running: usize) ->
 pub(super) fn driver_text(options: &driver::Options) -> String {
     let mut exposition = Exposition::default();
     exposition
-        .gauge("dfs_mount_worker_threads", "Threads for hashing, encryption and copies.")
+        .gauge("dfs_mount_worker_threads", "Threads configured for hashing, encryption and copies.")
         .value(&[], options.threads as u64);
     if let Some(lock_time) = &options.lock_time {
         exposition

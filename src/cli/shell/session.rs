@@ -22,8 +22,8 @@ use crate::store::{Store, TreePath};
 #[command(name = "dfs", about = "Shell commands", max_term_width = 100)]
 #[command(no_binary_name = true, subcommand_required = true)]
 pub struct Line {
-    /// Print JSON (ls, stat, locate, df, du, quota, diff, snapshot, status, top, fsck, put -r, get
-    /// -r, save, restore, bench)
+    /// Print JSON (ls, stat, locate, df, du, quota, diff, snapshot, status, top, fsck, put -r,
+    /// put --tar, get -r, save, restore, bench)
     #[arg(long, global = true)]
     json: bool,
     #[command(subcommand)]
