@@ -91,7 +91,8 @@ impl Node {
         }
         let mut process = command.spawn().expect("cannot start dfs-node; build it first");
         let stdout = BufReader::new(process.stdout.take().expect("stdout is piped"));
-        let line = stdout.lines().next().and_then(Result::ok).expect("dfs-node prints a ready line");
+        let line =
+            stdout.lines().next().and_then(Result::ok).expect("dfs-node prints a ready line");
         let address = line.split(' ').find_map(|word| word.strip_prefix("listen=")?.parse().ok());
         Node { process, address: address.expect("the ready line has a listen address") }
     }

@@ -30,7 +30,10 @@ pub fn parse(words: Vec<OsString>) -> Result<Args, clap::Error> {
 #[doc(hidden)]
 pub fn parse_with_count(words: Vec<OsString>) -> Result<(Args, u16), clap::Error> {
     let matches = matches(words)?;
-    Ok((Args::from_arg_matches(&matches)?, *matches.get_one("count").expect("--count has a default")))
+    Ok((
+        Args::from_arg_matches(&matches)?,
+        *matches.get_one("count").expect("--count has a default"),
+    ))
 }
 
 fn matches(mut words: Vec<OsString>) -> Result<ArgMatches, clap::Error> {

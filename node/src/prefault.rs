@@ -204,7 +204,11 @@ mod tests {
 
     #[test]
     fn backs_off_under_load_or_memory_pressure() {
-        assert_eq!(Loop::new(4096).run(1, true, Duration::ZERO), 0, "a busy node must not prefault");
+        assert_eq!(
+            Loop::new(4096).run(1, true, Duration::ZERO),
+            0,
+            "a busy node must not prefault"
+        );
         assert_eq!(Loop::new(4096).run(0, false, Duration::ZERO), 0, "memory is short");
         assert_eq!(Loop::new(4096).run(0, true, Duration::from_secs(1)), 0, "the host is slow");
         let mut node = Loop::new(4096);

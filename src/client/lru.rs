@@ -143,7 +143,11 @@ mod tests {
         }
         assert_eq!(lru.use_mut(&1), Some(&mut 10));
         assert_eq!(lru.get(&2), Some(&20), "`get` does not count as a use");
-        assert_eq!(lru.use_if(&2, |_| None::<()>), None, "a failed `use_if` does not count as a use");
+        assert_eq!(
+            lru.use_if(&2, |_| None::<()>),
+            None,
+            "a failed `use_if` does not count as a use"
+        );
         assert_eq!(lru.use_or_insert(3, || unreachable!()), &30);
         assert_eq!(lru.oldest_first().map(|(key, _)| key).collect::<Vec<_>>(), [2, 4, 1, 3]);
         lru.check_invariants();

@@ -84,7 +84,10 @@ fn nearly_full_cluster_has_no_leaks_or_errors() {
     soak.cluster.dfs_ok(&["fsck"]);
     check_memory(&earlier, &later);
     for mount in &mut soak.mounts {
-        assert!(mount.unmount_in_place().success(), "the mount must flush its changes and exit cleanly");
+        assert!(
+            mount.unmount_in_place().success(),
+            "the mount must flush its changes and exit cleanly"
+        );
     }
 }
 

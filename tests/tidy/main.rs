@@ -87,7 +87,8 @@ fn relative(path: &Path) -> String {
 fn collect(directory: &Path, files: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(directory).expect("readable project") {
         let path = entry.expect("readable entry").path();
-        let name = path.file_name().expect("a directory entry has a name").to_string_lossy().into_owned();
+        let name =
+            path.file_name().expect("a directory entry has a name").to_string_lossy().into_owned();
         if name == "target" || name == ".git" {
             continue;
         }

@@ -30,7 +30,8 @@ impl Pool {
     ) -> Result<T, Status> {
         let Pool { resource, threads, timeout } = self;
         let finished = async {
-            let permit = threads.clone().acquire_owned().await.expect("the semaphore is never closed");
+            let permit =
+                threads.clone().acquire_owned().await.expect("the semaphore is never closed");
             let task = tokio::task::spawn_blocking(move || {
                 let _permit = permit;
                 work()

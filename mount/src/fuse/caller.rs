@@ -284,7 +284,10 @@ mod tests {
         let user = Context { uid: 1000, gid: 5, pid: 0 };
         assert!(user.keeps_setgid(5) && !user.keeps_setgid(6));
         let inode = crate::fs::translate::test_attributes();
-        assert!(user.has_privilege(&inode, Privilege::SetSetgid), "without /proc, the kernel's own check is trusted");
+        assert!(
+            user.has_privilege(&inode, Privilege::SetSetgid),
+            "without /proc, the kernel's own check is trusted"
+        );
         assert!(!user.has_privilege(&inode, Privilege::ActAsOwner));
         assert!(!user.sees_trusted());
         let root = Context { uid: 0, gid: 0, pid: 0 };

@@ -492,7 +492,9 @@ fn page_fault_fails_without_space() {
     world.mounts[0] = Fs::new(caching, options, world.now, 7);
     world.run_for(Duration::from_secs(2));
     let (filler, full) = world.create("filler");
-    let Reply::Space(space) = world.call(Request::Space { ino: ROOT }) else { panic!("statfs failed") };
+    let Reply::Space(space) = world.call(Request::Space { ino: ROOT }) else {
+        panic!("statfs failed")
+    };
     let range = ByteRange { offset: 0, length: space.available - (24 << 20) };
     let mode = AllocateMode::Reserve { keep_size: false };
     assert_eq!(

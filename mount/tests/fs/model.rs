@@ -41,8 +41,9 @@ struct Open {
 
 impl Mounts {
     fn new(seed: u64) -> Self {
-        let config =
-            |session| Config::new(vec!["node:1".parse().expect("a valid address")], SessionId(session));
+        let config = |session| {
+            Config::new(vec!["node:1".parse().expect("a valid address")], SessionId(session))
+        };
         let world = World::new(vec![config(42), config(43)], seed);
         Mounts { world, fds: [None; FDS_MAX] }
     }
@@ -158,7 +159,8 @@ impl Mounts {
     }
 
     fn release(&mut self, open: Open) {
-        self.execute(open.mount, Request::Release { handle: open.handle }).expect("releasing an open handle succeeds");
+        self.execute(open.mount, Request::Release { handle: open.handle })
+            .expect("releasing an open handle succeeds");
     }
 
     /// Lists a directory. With `changing`, consumes one entry per request and modifies the
@@ -469,7 +471,9 @@ impl Mounts {
                         (FileKind::File, bytes.len() as u64),
                         "mount {mount}: {path:?}"
                     );
-                    let handle = self.opened(mount, found.ino, OpenMode::default()).expect("the file can be opened");
+                    let handle = self
+                        .opened(mount, found.ino, OpenMode::default())
+                        .expect("the file can be opened");
                     let open = Open { mount, ino: found.ino, handle, append: false };
                     let seen = self.read(open, 0, 2 << 20);
                     self.release(open);

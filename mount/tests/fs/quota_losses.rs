@@ -50,7 +50,10 @@ fn session_loss_is_reported_once_in_each_affected_quota() {
     make(world, below_names, "lost", NewKind::Directory);
     world.lose_session();
     let lookup = Request::Lookup { parent: below_names, name: "lost".into() };
-    assert!(!matches!(world.call(lookup), Reply::Entry(_)), "the unflushed mkdir is lost with the session");
+    assert!(
+        !matches!(world.call(lookup), Reply::Entry(_)),
+        "the unflushed mkdir is lost with the session"
+    );
     assert!(!sync_fails(world, clean));
     for ino in [ROOT, below_data, names] {
         assert_eq!([sync_fails(world, ino), sync_fails(world, ino)], [true, false], "{ino}");

@@ -160,7 +160,10 @@ impl World {
                 match output {
                     FsOutput::Link(action) => self.on_action(mount, action),
                     FsOutput::Reply { token, reply, .. } => {
-                        assert!(self.replies.insert(token, reply).is_none(), "a request got two replies")
+                        assert!(
+                            self.replies.insert(token, reply).is_none(),
+                            "a request got two replies"
+                        )
                     }
                     FsOutput::Event(event) => self.events.push(event),
                     FsOutput::Invalidate { id, invalidation } => {

@@ -216,7 +216,11 @@ mod tests {
             let time = Timestamp { seconds, nanos: 0 };
             let entry = LogEntry { time, ..LogEntry::empty() };
             let bytes = entry.encode().unwrap();
-            assert_eq!(codec::encode(&entry, 100).as_ref(), Ok(&bytes), "an entry of the first protocol level does not store its level");
+            assert_eq!(
+                codec::encode(&entry, 100).as_ref(),
+                Ok(&bytes),
+                "an entry of the first protocol level does not store its level"
+            );
             assert_eq!(LogEntry::decode(&bytes, Level::OWN), Ok(entry));
         }
     }

@@ -360,8 +360,7 @@ impl Namespace {
     /// A hash of the whole state. It is equal on all nodes that have applied the same entries.
     pub fn state_hash(&self) -> u64 {
         let encode = || codec::encode(&self.header, limits::SNAPSHOT_RECORD_BYTES_MAX);
-        let header =
-            self.level().in_cluster(encode).expect("the header fits in one snapshot row");
+        let header = self.level().in_cluster(encode).expect("the header fits in one snapshot row");
         Digest::new(DigestKind::State).bytes(&header).word(self.store.hash()).end()
     }
 

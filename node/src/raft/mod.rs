@@ -727,7 +727,8 @@ impl RaftGroup {
             self.outputs.push_back(Output::Commit { index, term, data: entry.data });
             return;
         }
-        let changes = convert::decode_changes(&entry.context).expect("the change was validated when the entry arrived");
+        let changes = convert::decode_changes(&entry.context)
+            .expect("the change was validated when the entry arrived");
         let Ok(state) = self.node.apply_conf_change(&convert::changes_to_library(&changes)) else {
             // Deliver a rejected change as an empty entry. Every member rejects the same changes,
             // because the result depends only on the configuration.

@@ -496,7 +496,8 @@ impl World {
             5 => self.partitioned.clear(),
             6 => {
                 let pause = Duration::from_nanos(self.random.below(4000) * MS);
-                self.members.get_mut(&id).expect("the chosen node is a member").paused_until = self.now + pause;
+                self.members.get_mut(&id).expect("the chosen node is a member").paused_until =
+                    self.now + pause;
             }
             7 | 8 => {
                 let is_healthy = self.partitioned.is_empty()

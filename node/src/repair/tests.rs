@@ -195,7 +195,11 @@ fn leader_plans_for_data_nodes() {
     assert_eq!(orders(&[1, 4]), (vec![5], None), "a placement target lacks its replica");
     assert_eq!(orders(&[1]), (vec![4], None));
     assert_eq!(orders(&[2]), (vec![4, 5], Some(1)), "the only holder is draining");
-    assert_eq!(orders(&[2, 4, 5]), (vec![4], None), "node 4 must announce its replica again, so that node 2's extra one is dropped");
+    assert_eq!(
+        orders(&[2, 4, 5]),
+        (vec![4], None),
+        "node 4 must announce its replica again, so that node 2's extra one is dropped"
+    );
     assert_eq!(orders(&[9]), (vec![], None), "there is no live holder");
 }
 
@@ -276,7 +280,10 @@ fn scans_return_to_idle_after_queue_overflow() {
     let namespace = Namespace::new(SpaceLimits::default());
     planner.walk(now, &namespace, &LOCAL);
     assert_eq!(planner.pop(now), None);
-    assert!(planner.next_deadline() > now + Duration::from_secs(10), "with no work left, scans must return to the idle interval");
+    assert!(
+        planner.next_deadline() > now + Duration::from_secs(10),
+        "with no work left, scans must return to the idle interval"
+    );
 }
 
 #[test]

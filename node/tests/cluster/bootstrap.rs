@@ -95,7 +95,11 @@ fn keeps_new_cluster_once_it_has_clients() {
     world.run(Duration::from_secs(5));
     let own = world.node(1).map().cluster;
     assert!(own.0 != 0 && own != old, "node 1 must keep its new cluster, which has a client");
-    assert_eq!(world.node(4).map().cluster.0, 0, "the new cluster must admit no nodes while the old one is running");
+    assert_eq!(
+        world.node(4).map().cluster.0,
+        0,
+        "the new cluster must admit no nodes while the old one is running"
+    );
     [2, 3].into_iter().for_each(|port| world.kill(port));
     world.run_until("the rejoin invitations stop", in_same_cluster);
     assert_eq!(world.node(4).map().cluster, own);

@@ -52,8 +52,9 @@ fn a_removed_voter_with_a_higher_term_becomes_a_data_node() {
     world.paused = None;
     world.run(Duration::from_secs(15));
     world.reconnect(away);
-    world
-        .run_until("the removed voter discards its log", |world| world.node(port).group().is_none());
+    world.run_until("the removed voter discards its log", |world| {
+        world.node(port).group().is_none()
+    });
     assert_eq!(world.node(leader).leader_term(), Some(term), "no election was needed");
     assert_eq!(world.node(port).report().leader, Some(world.node(leader).id()));
 }

@@ -391,7 +391,10 @@ fn stays_until_sole_replicas_are_moved() {
         assert!(world.now.since(started) < Duration::from_secs(300), "node 3 did not exit");
         world.step();
     }
-    assert!(world.now.since(started) > limits::LEAVE_TIME_MAX, "the test needs a handoff that outlasts the drain timeout");
+    assert!(
+        world.now.since(started) > limits::LEAVE_TIME_MAX,
+        "the test needs a handoff that outlasts the drain timeout"
+    );
     assert!(hashes.iter().all(|hash| replica_count(&world, hash) > 0), "chunks are lost");
 }
 

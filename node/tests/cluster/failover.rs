@@ -63,7 +63,11 @@ fn mutation_waits_for_reclaim_or_lease_expiry() {
     let done = chmod(&mut world, ino);
     assert!(done.since(started) >= limits::SESSION_LEASE, "{:?}", done.since(started));
     world.current_client = OTHER;
-    assert_eq!((renew(&mut world), renew(&mut world)), (0, 2), "the expired session must get no lease at first, and then a new generation");
+    assert_eq!(
+        (renew(&mut world), renew(&mut world)),
+        (0, 2),
+        "the expired session must get no lease at first, and then a new generation"
+    );
     world.reclaim(0, &[], &[(ino, Delegation::READ)]);
     world.current_client = CLIENT;
     let before = world.now;
@@ -137,7 +141,10 @@ fn dead_session_blocks_only_inodes_it_may_cache() {
     let done = chmod(&mut world, new);
     assert!(done.since(started) < Duration::from_secs(1), "{:?}", done.since(started));
     let done = chmod(&mut world, shared);
-    assert!(done.since(started) >= limits::SESSION_LEASE, "changing a file that the dead session may cache must wait for its lease");
+    assert!(
+        done.since(started) >= limits::SESSION_LEASE,
+        "changing a file that the dead session may cache must wait for its lease"
+    );
 }
 
 #[test]

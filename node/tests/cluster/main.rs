@@ -102,7 +102,10 @@ fn world_with_nodes(seed: u64, nodes: u16) -> World {
     world.start(1, Start::Bootstrap { replicas: 2 });
     (2..=nodes).for_each(|port| world.join(port, &[1]));
     world.run_until("all ready", World::all_ready);
-    assert!(has_voters(&world, voters_wanted(nodes.into())), "the nodes reported ready before there were enough voters");
+    assert!(
+        has_voters(&world, voters_wanted(nodes.into())),
+        "the nodes reported ready before there were enough voters"
+    );
     world.call(Request::OpenSession { is_caching: false }).unwrap();
     world
 }
@@ -592,5 +595,8 @@ fn delegation_return_on_old_connection_is_ignored() {
     world.drain(leader);
     world.current_client = CLIENT;
     world.create("x", false);
-    assert!(world.recalls.iter().any(|(port, ..)| *port == OTHER), "the stale return must be ignored, so the create must send a recall");
+    assert!(
+        world.recalls.iter().any(|(port, ..)| *port == OTHER),
+        "the stale return must be ignored, so the create must send a recall"
+    );
 }

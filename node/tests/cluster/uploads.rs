@@ -183,11 +183,12 @@ fn uncommitted_uploads_of_one_session_are_limited() {
     // Other sessions are not affected.
     world.current_client = OTHER;
     world.call(Request::OpenSession { is_caching: false }).unwrap();
-    let other =
-        upload(&mut world, &[2, 3], 1, &random_chunk(1000)).expect("other sessions can still upload");
+    let other = upload(&mut world, &[2, 3], 1, &random_chunk(1000))
+        .expect("other sessions can still upload");
     world.current_client = CLIENT;
     // A committed upload is no longer charged, which makes space for another.
-    let claim = upload(&mut world, &[1, 2], taken, &random_chunk(taken)).expect("a retry is accepted");
+    let claim =
+        upload(&mut world, &[1, 2], taken, &random_chunk(taken)).expect("a retry is accepted");
     commit(&mut world, ino, claim);
     world.run(limits::HEARTBEAT_INTERVAL);
     assert_eq!(fill(&mut world, 100), 1);
@@ -270,7 +271,11 @@ fn duplicate_uploads_are_charged_until_finished() {
         commit(&mut world, ino, claim);
         world.run(limits::HEARTBEAT_INTERVAL);
     }
-    assert_eq!(charged(&world), 2, "the namespace records only the first upload, so both duplicates stay charged");
+    assert_eq!(
+        charged(&world),
+        2,
+        "the namespace records only the first upload, so both duplicates stay charged"
+    );
     world.call(renewal(3)).unwrap();
     world.run(limits::HEARTBEAT_INTERVAL);
     assert_eq!(charged(&world), 1, "the client has not marked upload 3 as finished yet");

@@ -291,7 +291,10 @@ mod tests {
         mail_server.join().unwrap();
         assert!(matches!(found, Finding::Problem { .. }), "{found:?}");
         assert!(text(&found).contains(&format!("$ sudo ss -ltnp 'sport = :{port}'")));
-        assert!(matches!(check_node(&address), Finding::Passed(_)), "the port must be reported as free after the listener exits");
+        assert!(
+            matches!(check_node(&address), Finding::Passed(_)),
+            "the port must be reported as free after the listener exits"
+        );
         assert!(verdict(0).is_ok() && verdict(2).is_err());
     }
 

@@ -294,10 +294,12 @@ mod tests {
         let message =
             run(Path::new("/proc/self"), Duration::ZERO).expect_err("not a mount").to_string();
         assert!(message.contains("not a mount point"), "{message}");
-        let message = run(Path::new("/proc"), Duration::ZERO).expect_err("not a dfs mount").to_string();
-        assert!(message.contains("not a dfs mount"), "{message}");
         let message =
-            run(Path::new("/no/such/place"), Duration::ZERO).expect_err("the path does not exist").to_string();
+            run(Path::new("/proc"), Duration::ZERO).expect_err("not a dfs mount").to_string();
+        assert!(message.contains("not a dfs mount"), "{message}");
+        let message = run(Path::new("/no/such/place"), Duration::ZERO)
+            .expect_err("the path does not exist")
+            .to_string();
         assert!(message.contains("no such file"), "{message}");
     }
 
@@ -308,7 +310,8 @@ mod tests {
         let pid = std::process::id();
         let program = std::env::current_exe().expect("test executable exists");
         assert!(has_path_argument(pid, &program));
-        let same_name = Path::new("/elsewhere").join(program.file_name().expect("the executable has a file name"));
+        let same_name = Path::new("/elsewhere")
+            .join(program.file_name().expect("the executable has a file name"));
         assert!(!has_path_argument(pid, &same_name));
     }
 

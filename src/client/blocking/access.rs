@@ -102,7 +102,11 @@ mod tests {
         assert_eq!((&access, access.initial_mode()), (&new(), (0o755, 0o022)));
         assert!(access.remaining_ops(&blank_for_test(InodeId(8))).is_empty());
         let unknown = Access::for_put(Err(Status::TimedOut), new());
-        assert_eq!(unknown, Err(Status::TimedOut), "a failed lookup must fail the put, because the old file may be private");
+        assert_eq!(
+            unknown,
+            Err(Status::TimedOut),
+            "a failed lookup must fail the put, because the old file may be private"
+        );
     }
 
     /// If access were granted earlier, the directory's group or a user in the directory's default
@@ -117,7 +121,10 @@ mod tests {
             let access = Access::for_put(Ok((old, acl.clone())), new()).unwrap();
             assert_eq!(access.initial_mode(), (0o600, 0));
             let changes = access.remaining_ops(&created);
-            assert!(matches!(changes[0], Op::RemoveXattr { .. }), "the inherited ACL must be removed first");
+            assert!(
+                matches!(changes[0], Op::RemoveXattr { .. }),
+                "the inherited ACL must be removed first"
+            );
             let Op::SetAttributes { set, .. } = &changes[1] else { panic!("{changes:?}") };
             assert_eq!((set.gid, set.mode), (Some(6), acl.is_empty().then_some(0o640)));
             match changes.get(2) {

@@ -587,7 +587,11 @@ mod tests {
         for n in 0..=limits::COMPACTION_AFTER_WRITES as u64 {
             planner.note_written(later, InodeId(9), n * 100, &[patch(n * 100, 10)], 1 << 20);
         }
-        assert_eq!(planner.next(later, true), Some((InodeId(1), 0, None)), "inode 9 must wait because it is still being written");
+        assert_eq!(
+            planner.next(later, true),
+            Some((InodeId(1), 0, None)),
+            "inode 9 must wait because it is still being written"
+        );
         let paused = later + WRITER_PAUSE + PACE_BUSY;
         assert_eq!(planner.next(paused, true), Some((InodeId(9), 0, None)));
         // An idle, fragmented slot is compacted as soon as it is read.

@@ -246,8 +246,11 @@ impl DataPath {
             None,
         );
         cluster.requests.journal.add_quota_growth(quota_growth);
-        let mut attributes =
-            *cluster.cache.delegations.cached_attributes(ino).expect("the attributes were cached when the link began");
+        let mut attributes = *cluster
+            .cache
+            .delegations
+            .cached_attributes(ino)
+            .expect("the attributes were cached when the link began");
         self.writeback.dirty.overlay(&mut attributes);
         Ok(OpReply::Entry { attributes, created: true, write_granted: true })
     }

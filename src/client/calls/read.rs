@@ -526,7 +526,11 @@ mod tests {
         let step = read.on_fetched(fetched(Ok(bytes.clone())), false);
         assert_eq!(step, ReadStep::Done(Ok(bytes.clone())));
         cache.insert(hash, 0, bytes.clone());
-        assert_eq!(read.begin_round(&mut cache), ReadStep::Done(Ok(bytes)), "the chunk is now served from the cache");
+        assert_eq!(
+            read.begin_round(&mut cache),
+            ReadStep::Done(Ok(bytes)),
+            "the chunk is now served from the cache"
+        );
     }
 
     #[test]

@@ -528,7 +528,10 @@ mod tests {
         }
         write.next_commit(false).unwrap();
         let step = write.on_refused(NOW, Status::Busy, &mut planner, &mut session);
-        assert!(matches!(step, WriteStep::Fail(Status::Busy)), "without `allow_retry`, the write fails at the retry limit");
+        assert!(
+            matches!(step, WriteStep::Fail(Status::Busy)),
+            "without `allow_retry`, the write fails at the retry limit"
+        );
     }
 
     #[test]

@@ -318,7 +318,10 @@ mod tests {
         handle.send(Task::new(|| reply, |_, _, _| {})).unwrap();
         barrier.wait();
         assert!(thread.join().is_err());
-        assert!(result.try_recv().unwrap_err().is_disconnected(), "the queued input must be dropped, or its caller would wait forever");
+        assert!(
+            result.try_recv().unwrap_err().is_disconnected(),
+            "the queued input must be dropped, or its caller would wait forever"
+        );
     }
 
     /// Answers requests on the control lane as a node would, until `stop` is set.

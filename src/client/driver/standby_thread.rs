@@ -26,7 +26,9 @@ impl StandbyThread {
     }
 
     pub fn run(self, work: impl FnOnce() + Send + 'static) -> JoinHandle<()> {
-        self.sender.send(Box::new(work)).expect("the thread cannot exit before it receives its work");
+        self.sender
+            .send(Box::new(work))
+            .expect("the thread cannot exit before it receives its work");
         self.thread
     }
 

@@ -535,9 +535,15 @@ mod tests {
         table.grant_write(B);
         assert!(!table.is_valid(second(4), A, CONTENT) && !table.is_valid(second(4), B, CONTENT));
         assert_eq!(table.held(A), Delegation::READ, "lease expiry alone discards nothing");
-        assert!(!table.on_renewed(second(4), Term(1), 1), "an unchanged generation keeps the delegations");
+        assert!(
+            !table.on_renewed(second(4), Term(1), 1),
+            "an unchanged generation keeps the delegations"
+        );
         assert!(table.is_valid(second(5), A, CONTENT));
-        assert!(table.on_renewed(second(5), Term(1), 2), "a higher generation voids the volatile delegations");
+        assert!(
+            table.on_renewed(second(5), Term(1), 2),
+            "a higher generation voids the volatile delegations"
+        );
         assert_eq!(table.void(), [(A, Delegation::READ)]);
         assert!(
             !table.is_valid(second(5), A, CONTENT)
@@ -553,9 +559,15 @@ mod tests {
         table.grant(read(A), Retention::Normal);
         assert!(!table.on_renewed(second(2), Term(2), 0));
         assert_eq!(table.valid_until(A, CONTENT), Some(second(0) + LEASE));
-        assert!(!table.on_renewed(second(3), Term(2), 1), "generation 1 in a new term means that the reclaim arrived in time");
+        assert!(
+            !table.on_renewed(second(3), Term(2), 1),
+            "generation 1 in a new term means that the reclaim arrived in time"
+        );
         assert_eq!(table.valid_until(A, CONTENT), Some(second(3) + LEASE));
-        assert!(!table.on_renewed(second(9), Term(1), 3), "a reply from an earlier term is ignored");
+        assert!(
+            !table.on_renewed(second(9), Term(1), 3),
+            "a reply from an earlier term is ignored"
+        );
         assert_eq!(table.valid_until(A, CONTENT), Some(second(3) + LEASE));
         assert!(
             table.on_renewed(second(4), Term(3), 2),

@@ -419,7 +419,11 @@ mod tests {
         assert_eq!(names.entry(DIRECTORY, &name("x")), Entry::Unknown, "the listing has a gap");
         names.store_listing(DIRECTORY, Cookie(2), &[entry(3)], Cookie(8), true);
         assert_eq!(names.entry(DIRECTORY, &name("x")), Entry::Absent);
-        assert_eq!(names.entry(DIRECTORY, &Name::snapshots()), Entry::Unknown, "listings omit the snapshot directory, so it may still exist");
+        assert_eq!(
+            names.entry(DIRECTORY, &Name::snapshots()),
+            Entry::Unknown,
+            "listings omit the snapshot directory, so it may still exist"
+        );
         let (listing, end) = names.list(DIRECTORY, Cookie(1), 1).unwrap();
         assert_eq!((listing.len(), listing[0].ino, end), (1, InodeId(102), false));
         let (listing, end) = names.list(DIRECTORY, Cookie(2), 1).unwrap();

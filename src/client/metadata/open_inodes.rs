@@ -185,13 +185,19 @@ mod tests {
         open_inodes.on_reported(FILE, sequence);
         open_inodes.close_later(FILE);
         open_inodes.open(FILE, ReportedToLeader::No);
-        assert!(!open_inodes.is_unreported(FILE), "reopening needs no report, because the leader never saw the close");
+        assert!(
+            !open_inodes.is_unreported(FILE),
+            "reopening needs no report, because the leader never saw the close"
+        );
         open_inodes.close_later(FILE);
         open_inodes.check_invariants();
         assert_eq!(open_inodes.report(FILE), Query::Release { ino: FILE, sequence: 3 });
         open_inodes.open(FILE, ReportedToLeader::No);
         open_inodes.on_reported(FILE, sequence);
-        assert!(open_inodes.is_unreported(FILE), "a late reply to the first open must not mark the new open as reported");
+        assert!(
+            open_inodes.is_unreported(FILE),
+            "a late reply to the first open must not mark the new open as reported"
+        );
     }
 
     #[test]

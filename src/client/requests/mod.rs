@@ -852,7 +852,9 @@ mod tests {
         );
         assert_eq!(requests.behind_journal.len(), 1);
         io.now = io.now + limits::OP_TIMEOUT;
-        let Some(Timer::Request(id)) = io.take_due() else { panic!("expected the request's timer to be due") };
+        let Some(Timer::Request(id)) = io.take_due() else {
+            panic!("expected the request's timer to be due")
+        };
         assert!(requests.on_timer(&mut io, id).is_some());
         assert!(requests.behind_journal.is_empty(), "a timed-out request must leave the queue");
     }

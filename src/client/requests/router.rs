@@ -442,7 +442,11 @@ mod tests {
         let asked_next = |router: &mut Router| (0..6).any(|_| next(router) == first);
         router.on_leader(now, &first);
         router.on_no_reply(now, &first, sent, Status::TimedOut, None);
-        assert_eq!(router.target(None).unwrap(), first, "a timeout does not unseat a leader that has replied to another request");
+        assert_eq!(
+            router.target(None).unwrap(),
+            first,
+            "a timeout does not unseat a leader that has replied to another request"
+        );
         let sent = now + limits::HEARTBEAT_INTERVAL;
         let now = now + UNRESPONSIVE_SKIP_TIME;
         router.on_no_reply(now, &first, sent, Status::TimedOut, None);

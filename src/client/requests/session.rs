@@ -125,7 +125,11 @@ mod tests {
     fn only_overtaken_operations_are_stragglers() {
         let mut session = Session::new(SessionId(1));
         let numbers: Vec<_> = std::iter::from_fn(|| session.allocate_number()).collect();
-        assert_eq!(session.take_stragglers(), None, "there are no stragglers while every request is outstanding");
+        assert_eq!(
+            session.take_stragglers(),
+            None,
+            "there are no stragglers while every request is outstanding"
+        );
         let half = numbers.len() / 2;
         let waiting = [numbers[0], numbers[5], numbers[half + 1]];
         let answered = numbers.iter().filter(|number| !waiting.contains(number));

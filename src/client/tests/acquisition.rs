@@ -51,7 +51,11 @@ fn acquiring_large_directory_keeps_working_set() {
     let cache = &world.core.cluster.cache;
     assert!(cache.delegations.volatile().len() <= 5000);
     assert_eq!(cache.peek_entry(PARENT, &name("7999")), Entry::Present(child(7999)));
-    assert_eq!(cache.dentries.peek(PARENT, &name("7999")), Entry::Unknown, "the entry cache must not duplicate the delegated directory's listing");
+    assert_eq!(
+        cache.dentries.peek(PARENT, &name("7999")),
+        Entry::Unknown,
+        "the entry cache must not duplicate the delegated directory's listing"
+    );
 }
 
 #[test]

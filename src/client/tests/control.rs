@@ -171,7 +171,11 @@ fn file_created_by_timed_out_call_is_closed() {
     let find = |world: &World| world.log.iter().find_map(|(_, request)| released(request));
     world.run_until(|world| find(world).is_some());
     assert_eq!(find(&world), Some(world.names[&name("late")]));
-    assert_eq!(numbers(&world).len(), 1, "retries must keep the request number, or the cluster may forget the result");
+    assert_eq!(
+        numbers(&world).len(),
+        1,
+        "retries must keep the request number, or the cluster may forget the result"
+    );
 }
 
 #[test]

@@ -245,7 +245,10 @@ fn prefetched_file_is_compacted_only_after_read() {
 /// For each node, returns a world in which `bytes` are stored and another node is the leader. The
 /// client picks a replica at random, so tests inject their fault into each node in turn.
 fn each_node_with(bytes: &[u8]) -> impl Iterator<Item = (usize, World)> {
-    assert!(bytes.len() as u64 > limits::SLOT_BYTES, "the data must exceed one slot, or reads would hit the client's cache");
+    assert!(
+        bytes.len() as u64 > limits::SLOT_BYTES,
+        "the data must exceed one slot, or reads would hit the client's cache"
+    );
     (0..3).map(move |node| {
         let mut world = World::new();
         world.leader = (node + 1) % 3;

@@ -47,7 +47,10 @@ fn sync_reports_data_loss_already_seen_by_other_call() {
     world.write_delegations.remove(&ino);
     assert_eq!(world.call(touch(ino)).err(), Some(Status::RightLost));
     assert!(matches!(world.call(Call::Sync { ino }), Err(Status::RightLost)));
-    assert!(matches!(world.call(Call::Sync { ino }), Ok(Reply::Done)), "the data loss is reported only once");
+    assert!(
+        matches!(world.call(Call::Sync { ino }), Ok(Reply::Done)),
+        "the data loss is reported only once"
+    );
 }
 
 /// An unmount ends the session after the flush, which would lose anything still uncommitted.
@@ -63,7 +66,10 @@ fn flush_commits_other_files_before_reporting_loss() {
     assert_eq!(world.call(Call::Flush).err(), Some(Status::RightLost));
     assert!(world.refusals.is_empty() && world.core.dirty_files().is_empty());
     assert_eq!(world.events.last(), Some(&Event::DataLost(Status::RightLost)));
-    assert!(matches!(world.call(Call::Flush), Ok(Reply::Done)), "the data loss is reported only once");
+    assert!(
+        matches!(world.call(Call::Flush), Ok(Reply::Done)),
+        "the data loss is reported only once"
+    );
 }
 
 /// Calls `stat` while a commit that returns the write delegation is in flight, then delivers the
@@ -76,7 +82,10 @@ fn size_during_commit(world: &mut World, ino: InodeId) -> u64 {
     let sent = world.now;
     let call = world.submit(stat(ino));
     world.drain();
-    assert!(!world.done.contains_key(&call), "`stat` must wait, because the commit may have let other sessions write");
+    assert!(
+        !world.done.contains_key(&call),
+        "`stat` must wait, because the commit may have let other sessions write"
+    );
     world.release_replies();
     let result = world.wait(call);
     assert_eq!(world.now, sent, "`stat` must complete as soon as the commit's reply arrives");

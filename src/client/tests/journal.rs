@@ -198,7 +198,11 @@ fn file_growing_during_upload_is_committed_before_rename() {
     world.wait(renamed).unwrap();
     assert_eq!(world.files[&ino].size, 100_004);
     world.settle(4);
-    assert_eq!(world.core.cluster.requests.session.oldest_open_upload(), 3, "the unused upload and the commit's upload must both be closed");
+    assert_eq!(
+        world.core.cluster.requests.session.oldest_open_upload(),
+        3,
+        "the unused upload and the commit's upload must both be closed"
+    );
 }
 
 /// Data that cannot go in the journal is committed before the rename. This applies to a large file,
@@ -288,7 +292,11 @@ fn write_after_truncation_is_committed_in_order() {
     let before = commits(&world);
     let sync = world.submit(Call::Sync { ino });
     world.drain();
-    assert_eq!(commits(&world), before, "the commit must wait until the truncation is acknowledged");
+    assert_eq!(
+        commits(&world),
+        before,
+        "the commit must wait until the truncation is acknowledged"
+    );
     world.release_replies();
     world.wait(sync).unwrap();
     world.call(write_to(ino, WriteAt::End, b" more")).unwrap();

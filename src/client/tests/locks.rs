@@ -73,7 +73,10 @@ fn interrupt_does_not_wait_for_unresponsive_leader() {
         world.drain();
         world.run_for(limits::SIGNAL_POLL_INTERVAL);
     }
-    assert_eq!(world.done.remove(&waits).expect("the interrupted call must have completed").err(), Some(Status::Interrupted));
+    assert_eq!(
+        world.done.remove(&waits).expect("the interrupted call must have completed").err(),
+        Some(Status::Interrupted)
+    );
     world.core.check_invariants();
 }
 
@@ -185,7 +188,10 @@ fn uncertain_lock_is_restored_after_leader_outage() {
     assert_eq!(world.wait(downgrade).err(), Some(Status::TimedOut));
     world.run_for(2 * limits::OP_TIMEOUT);
     assert!(world.refusals.is_empty());
-    assert!(world.outcomes.last_key_value().unwrap().1.is_ok(), "the request that restores the lock must be retried");
+    assert!(
+        world.outcomes.last_key_value().unwrap().1.is_ok(),
+        "the request that restores the lock must be retried"
+    );
 }
 
 /// Threads of one process share a lock owner.
@@ -202,7 +208,10 @@ fn interrupted_thread_does_not_release_other_threads_lock() {
     world.drain();
     world.core.interrupt(world.now, waits);
     world.drain();
-    assert_eq!(world.done.remove(&waits).expect("the interrupted call must have completed").err(), Some(Status::Interrupted));
+    assert_eq!(
+        world.done.remove(&waits).expect("the interrupted call must have completed").err(),
+        Some(Status::Interrupted)
+    );
     assert!(!world.done.contains_key(&locks), "the second lock call still awaits its reply");
     world.release_replies();
     world.wait(locks).unwrap();

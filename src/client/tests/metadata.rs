@@ -425,7 +425,11 @@ fn expired_delegations_are_not_reclaimed() {
         request, Request::Query(Query::Reclaim { term: Term(2), rights, .. })
         if !rights.is_empty())
     };
-    assert_eq!(world.count(reported), 0, "expired delegations may have been canceled, so they must not be reclaimed");
+    assert_eq!(
+        world.count(reported),
+        0,
+        "expired delegations may have been canceled, so they must not be reclaimed"
+    );
     assert!(world.confirm_invalidations().contains(&Invalidation::Inode { ino: InodeId(10) }));
     world.era = 1;
     world.run_for(Duration::from_secs(1));
@@ -504,7 +508,11 @@ fn timed_out_change_bypasses_cache_until_resolved() {
     world.names.remove(&name("a"));
     world.replies_to_drop = 0;
     world.run_for(Duration::from_secs(12));
-    assert_eq!(world.cost(lookup("a")), 1, "entries cached while the unlink's outcome was unknown must be dropped");
+    assert_eq!(
+        world.cost(lookup("a")),
+        1,
+        "entries cached while the unlink's outcome was unknown must be dropped"
+    );
     assert_eq!(world.call(lookup("a")).err(), Some(Status::NotFound));
     assert!(world.core.listing_lifetime(DIRECTORY).is_some());
 }

@@ -254,7 +254,8 @@ impl World {
     /// Delivers a notice from the leader.
     fn notice(&mut self, notice: Notice) {
         let is_to_leader = |link: &&LinkId| self.links[*link] == self.leader;
-        let link = *self.links.keys().find(is_to_leader).expect("the client is connected to the leader");
+        let link =
+            *self.links.keys().find(is_to_leader).expect("the client is connected to the leader");
         self.deliver(link, Frame { request: 0, body: Body::Notice(notice), payload: Bytes::new() });
     }
 

@@ -99,8 +99,11 @@ impl World {
                 Source::Hole => continue,
                 Source::Inline(part) => part.clone(),
                 Source::Chunk { hash, offset } => {
-                    let chunk =
-                        self.nodes.iter().find_map(|node| node.chunks.get(hash)).expect("some node stores the chunk");
+                    let chunk = self
+                        .nodes
+                        .iter()
+                        .find_map(|node| node.chunks.get(hash))
+                        .expect("some node stores the chunk");
                     chunk.slice(*offset as usize..*offset as usize + extent.length as usize)
                 }
             };
@@ -282,7 +285,10 @@ fn returning_commit_with_lost_reply_counts_as_done() {
         "the commit was applied but not acknowledged"
     );
     world.replies_to_drop = 0;
-    assert!(matches!(world.call(Call::Sync { ino }), Ok(Reply::Done)), "fsync must not report a loss");
+    assert!(
+        matches!(world.call(Call::Sync { ino }), Ok(Reply::Done)),
+        "fsync must not report a loss"
+    );
     assert!(!world.is_dirty());
     assert_eq!(world.committed(ino), b"bytes");
     // The old dirty data must not hide another client's later write.

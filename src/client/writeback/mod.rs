@@ -875,7 +875,10 @@ impl Writeback {
         self.dirty.check_invariants();
         self.waits.check_invariants(|ino| ino == JOURNAL || self.dirty.is_dirty(ino));
         let committing = self.dirty.files().filter(|ino| self.dirty.is_committing(*ino)).count();
-        assert!(committing <= self.commits + self.in_journal.len(), "more files are being committed than `commits` and `in_journal` record");
+        assert!(
+            committing <= self.commits + self.in_journal.len(),
+            "more files are being committed than `commits` and `in_journal` record"
+        );
         self.commit_queue.check_invariants(self.commits);
         assert!(
             self.reservation.is_requested()

@@ -257,7 +257,11 @@ mod tests {
             (ReserveOutcome::Reserved, Some(first + 2 * first))
         );
         reservation.on_reply(NOW, Some(first));
-        assert_eq!(reservation.reserve(NOW, first + 1), (ReserveOutcome::Refused, None), "a partial grant pauses further requests");
+        assert_eq!(
+            reservation.reserve(NOW, first + 1),
+            (ReserveOutcome::Refused, None),
+            "a partial grant pauses further requests"
+        );
         let later = NOW + limits::RESERVE_PAUSE;
         assert_eq!(
             reservation.reserve(later, first + 1),

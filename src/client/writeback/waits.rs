@@ -196,7 +196,10 @@ impl Waits {
     pub(crate) fn check_invariants(&self, is_dirty: impl Fn(InodeId) -> bool) {
         let by_call: usize = self.calls.values().map(|wait| wait.files.len()).sum();
         assert_eq!(by_call, self.files.values().map(BTreeSet::len).sum::<usize>());
-        assert!(self.files.keys().all(|ino| is_dirty(*ino)), "a call is still waiting for a clean file");
+        assert!(
+            self.files.keys().all(|ino| is_dirty(*ino)),
+            "a call is still waiting for a clean file"
+        );
     }
 }
 
@@ -250,6 +253,10 @@ mod tests {
         );
         assert_eq!(waits.end_waits(B, true, |_, _| false), []);
         assert!(waits.files_of(CallId(1)).eq([A]) && waits.files_of(CallId(2)).eq([B]));
-        assert_eq!(waits.end_waits(A, true, |_, _| false), [], "call 1 writes to A, so it must keep waiting after A's commit fails");
+        assert_eq!(
+            waits.end_waits(A, true, |_, _| false),
+            [],
+            "call 1 writes to A, so it must keep waiting after A's commit fails"
+        );
     }
 }

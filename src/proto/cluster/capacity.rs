@@ -306,9 +306,16 @@ mod tests {
         assert_eq!(charge(&[100; 3]), 8);
         assert_eq!(charge(&[100; 4]), 12);
         assert_eq!(charge(&[100; 9]), 32);
-        assert_eq!(charge(&[1, 1, 100, 100]), 8, "nodes too small to add capacity must not add to the charge");
+        assert_eq!(
+            charge(&[1, 1, 100, 100]),
+            8,
+            "nodes too small to add capacity must not add to the charge"
+        );
         let sizes = [6; 4];
-        assert!(charge(&sizes) > capacity_of(&sizes, 2), "a namespace that fits on no node must cost more than the whole capacity");
+        assert!(
+            charge(&sizes) > capacity_of(&sizes, 2),
+            "a namespace that fits on no node must cost more than the whole capacity"
+        );
         assert_eq!(charge(&[]), 8);
         let sizes = NodeCapacities {
             all: vec![100; 9],

@@ -388,7 +388,10 @@ mod tests {
         for (id, parts) in [(11, 1.0), (22, 2.0), (33, 4.0), (44, 1.0)] {
             let expected = PLACEMENT_GROUPS as f64 * parts / 8.0;
             let count = counts[&NodeId(id)] as f64;
-            assert!((count / expected - 1.0).abs() < 0.12, "node {id} ranks first in {count} groups, expected {expected}");
+            assert!(
+                (count / expected - 1.0).abs() < 0.12,
+                "node {id} ranks first in {count} groups, expected {expected}"
+            );
         }
     }
 
@@ -407,7 +410,10 @@ mod tests {
             assert_eq!(before, after);
         }
         let expected = PLACEMENT_GROUPS as f64 * 2.0 / 6.0;
-        assert!((moved as f64 / expected - 1.0).abs() < 0.12, "{moved} groups moved, expected {expected}");
+        assert!(
+            (moved as f64 / expected - 1.0).abs() < 0.12,
+            "{moved} groups moved, expected {expected}"
+        );
     }
 
     #[test]
@@ -432,7 +438,11 @@ mod tests {
         assert_eq!(choose(&[], &[1, 2, 3, 4], 2), [1, 2]);
         assert_eq!(choose(&[], &[2, 3, 4], 2), [2, 4]);
         assert_eq!(choose(&[2], &[3, 4], 1), [4]);
-        assert_eq!(choose(&[2], &[3, 5, 4], 9), [5, 4, 3], "a node without a zone counts as its own zone");
+        assert_eq!(
+            choose(&[2], &[3, 5, 4], 9),
+            [5, 4, 3],
+            "a node without a zone counts as its own zone"
+        );
         assert_eq!(choose(&[2], &[3], 2), [3], "a zone is reused if no other is available");
         for group in (0..64).map(PlacementGroup) {
             let order = order(&map, group);
@@ -492,7 +502,10 @@ mod tests {
         let few = imbalance(PLACEMENT_GROUPS);
         let many = imbalance(MANY_GROUPS);
         println!("{few:.2}, then {many:.2}");
-        assert!(few > 2.5 && many < 1.7, "imbalance: {few:.2} with few groups, {many:.2} with many");
+        assert!(
+            few > 2.5 && many < 1.7,
+            "imbalance: {few:.2} with few groups, {many:.2} with many"
+        );
     }
 
     #[test]

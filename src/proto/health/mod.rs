@@ -614,7 +614,11 @@ pub mod tests {
     fn reports_missing_leader_or_cluster() {
         let lost = |report: &mut StatusReport| (report.from_leader, report.leader) = (false, None);
         assert_eq!(evaluate(lost).1, ["NO_LEADER"]);
-        assert_eq!(evaluate(|report| report.from_leader = false).1.len(), 0, "a follower that knows the leader reports no problem");
+        assert_eq!(
+            evaluate(|report| report.from_leader = false).1.len(),
+            0,
+            "a follower that knows the leader reports no problem"
+        );
         assert_eq!(evaluate(|report| report.cluster = ClusterId(0)).1, ["NO_CLUSTER"]);
         let report = healthy();
         let problem_list = problems(&report, Some("no majority"));

@@ -337,10 +337,16 @@ mod tests {
         let nodes = [seen(1, OLD, (2, 30)), seen(4, OLD, (0, 0)), seen(5, OLD, (2, 20))];
         assert_eq!(plan(&nodes).unwrap().joiners, [metadata_joiner(5, OLD), joiner(4, OLD)]);
         let (_, mut report) = seen(2, NEW, (0, 0));
-        assert!(!has_joined(&report, NEW, false), "a metadata node has not joined until it has the namespace");
+        assert!(
+            !has_joined(&report, NEW, false),
+            "a metadata node has not joined until it has the namespace"
+        );
         report.trees.0.is_store.0 = true;
         assert!(has_joined(&report, NEW, false) && !has_joined(&report, OLD, false));
-        assert!(!has_joined(&report, NEW, true), "with `copies_tree`, joining as a data node is not enough");
+        assert!(
+            !has_joined(&report, NEW, true),
+            "with `copies_tree`, joining as a data node is not enough"
+        );
         assert!(has_joined(&seen(2, NEW, (9, 1)).1, NEW, true));
     }
 

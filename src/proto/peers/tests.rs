@@ -133,7 +133,11 @@ fn responses_extend_deadline() {
     let first = send_request(&mut peers, 0, Request::Identify);
     let second = send_request(&mut peers, 0, Request::Identify);
     let link = connected(&mut peers);
-    assert_eq!(peers.postpone(second, TIMEOUT), None, "only a response on the link can extend a deadline");
+    assert_eq!(
+        peers.postpone(second, TIMEOUT),
+        None,
+        "only a response on the link can extend a deadline"
+    );
     // The peer is not told about the cancellation and responds anyway.
     peers.cancel(first);
     peers.on_event(at(900), response_event(link, first.0));

@@ -202,7 +202,10 @@ mod tests {
         let nodes = ["10.0.0.1:7400", "unix:/a b"].map(|node| node.parse::<Address>().unwrap());
         let secret = Path::new("/etc/dfs/secret");
         let record = ClusterRecord::create(ClusterId(0), &nodes, Some(secret)).unwrap();
-        assert!(LocalClusters::find().is_node_starting, "a new record without a cluster ID means that a node is starting");
+        assert!(
+            LocalClusters::find().is_node_starting,
+            "a new record without a cluster ID means that a node is starting"
+        );
         record.set_cluster(cluster).unwrap();
         let found = LocalClusters::find().clusters.remove(&cluster).unwrap();
         assert_eq!(found.nodes, nodes);

@@ -268,9 +268,17 @@ mod tests {
         };
         let old = "a,b,c";
         let new = "c";
-        assert_eq!(regroup(&[old, new], &[("c", 2)]), [cluster("c")], "nodes a and b do not respond, so both records reduce to node c");
+        assert_eq!(
+            regroup(&[old, new], &[("c", 2)]),
+            [cluster("c")],
+            "nodes a and b do not respond, so both records reduce to node c"
+        );
         assert_eq!(regroup(&[old, new], &[("a", 1), ("c", 2)]), [cluster("a"), cluster("c")]);
-        assert_eq!(regroup(&["a", new], &[("c", 2)]), [cluster("c"), cluster("a")], "a cluster with no reachable node is kept");
+        assert_eq!(
+            regroup(&["a", new], &[("c", 2)]),
+            [cluster("c"), cluster("a")],
+            "a cluster with no reachable node is kept"
+        );
         assert_eq!(
             regroup(&["a", new], &[("a", 0), ("c", 2)]),
             [cluster("c")],

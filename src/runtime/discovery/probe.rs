@@ -280,7 +280,11 @@ mod tests {
         let tried = std::iter::from_fn(|| last.accept().ok()).count();
         assert!(tried < 10, "the last address was probed in {tried} of 20 calls");
         drop(listeners);
-        assert_eq!(why_unreachable(&addresses, SILENCE_MAX), None, "the last address must be probed once all others are closed");
+        assert_eq!(
+            why_unreachable(&addresses, SILENCE_MAX),
+            None,
+            "the last address must be probed once all others are closed"
+        );
     }
 
     #[test]
@@ -301,7 +305,11 @@ mod tests {
             why_unreachable(&addresses, time).map(|found| found.why)
         };
         assert_eq!(why(&[&unknown, &free], Duration::ZERO), None);
-        assert_eq!(why(&[&unknown], Duration::from_secs(3600)), message, "an unknown host must fail without waiting for the timeout");
+        assert_eq!(
+            why(&[&unknown], Duration::from_secs(3600)),
+            message,
+            "an unknown host must fail without waiting for the timeout"
+        );
         drop(listener);
         let both = format!("no node is listening at {free}, and cannot resolve unknown.invalid");
         assert_eq!(why(&[&free, &unknown], Duration::ZERO), Some(both));

@@ -356,7 +356,10 @@ mod tests {
         assert!(server.connections.len() <= CONNECTIONS_MAX);
         let resumed = clock::now() + 2 * TIMEOUT;
         server.turn(resumed, echo);
-        assert!(!server.connections.is_empty(), "a server stall must not make connections time out");
+        assert!(
+            !server.connections.is_empty(),
+            "a server stall must not make connections time out"
+        );
         while server.poll_at <= resumed + TIMEOUT {
             server.turn(server.poll_at, echo);
         }

@@ -336,7 +336,10 @@ impl Net {
         self.flush();
         let timeout = self.poll_timeout(timeout);
         self.planned_wait = timeout.unwrap_or(Duration::MAX);
-        Wait { timeout, ..self.wait.take().expect("`end_poll` must be called before the next poll") }
+        Wait {
+            timeout,
+            ..self.wait.take().expect("`end_poll` must be called before the next poll")
+        }
     }
 
     /// The part of [`Net::poll`] after the wait.

@@ -32,7 +32,11 @@ fn chunk(cluster: &Cluster, path: &str, index: usize) -> String {
 fn fsck(cluster: &Cluster, arguments: &[&str]) -> (serde_json::Value, i32) {
     let finished = cluster.dfs(&[&["--json", "fsck"][..], arguments].concat());
     let code = finished.code();
-    assert!(code == 0 || finished.stderr().lines().count() == 1, "expected a one-line error: {}", finished.stderr());
+    assert!(
+        code == 0 || finished.stderr().lines().count() == 1,
+        "expected a one-line error: {}",
+        finished.stderr()
+    );
     (
         serde_json::from_slice(&finished.output.stdout)
             .unwrap_or_else(|_| serde_json::json!({ "failed": finished.stderr() })),
@@ -103,7 +107,10 @@ fn reports_missing_replica() {
     cluster.dfs_ok(&["debug", "drop", &hash]);
     let (report, _) = fsck(&cluster, &[]);
     assert_eq!(report["missing_copies"], 1, "{report}");
-    assert_eq!(report["missing_copies_left"], 0, "fsck must tell the leader about the missing replica: {report}");
+    assert_eq!(
+        report["missing_copies_left"], 0,
+        "fsck must tell the leader about the missing replica: {report}"
+    );
     assert!(
         report["flaws"].as_array().expect("flaws").is_empty() && report["unreadable_chunks"] == 0,
         "{report}"

@@ -52,7 +52,10 @@ fn accepts_loosely_formatted_config() {
     let shown = String::from_utf8_lossy(&status.stdout);
     assert!(shown.contains("\"rack#7\""), "{shown} {status:?}");
     let can_stop = ["--nodes", &host, "--secret-file", &secret, "can-stop", &host];
-    assert!(run("dfs", &can_stop, None).failed().contains("must not stop"), "can-stop must find the node by an address without a port");
+    assert!(
+        run("dfs", &can_stop, None).failed().contains("must not stop"),
+        "can-stop must find the node by an address without a port"
+    );
     let mount = Mount::with(&["-o", &format!("secret_file={secret},cache=64MiB"), &host]);
     fs::write(mount.path().join("a"), "from the mount").unwrap();
     assert!(mount.unmount().success());

@@ -213,7 +213,8 @@ fn busy_files_are_saved_consistently() {
         stop.store(true, Ordering::Relaxed);
         saved
     });
-    let last = saved.into_iter().map(|saved| saved.ok()).next_back().expect("the last of five saves");
+    let last =
+        saved.into_iter().map(|saved| saved.ok()).next_back().expect("the last of five saves");
     let last: serde_json::Value = serde_json::from_slice(&last).unwrap();
     let names: Vec<String> = (0..=FILES).map(|name| format!("/{name}")).collect();
     let names = names.iter().map(String::as_str);

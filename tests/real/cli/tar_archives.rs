@@ -224,7 +224,11 @@ fn invalid_member_is_reported() {
         let put = put(&cluster, &[file("bad", &[]), bad, link.clone(), file("good", &[])]);
         assert!(put.code() == 1 && put.stderr().contains("/in/bad: "), "{}", put.stderr());
         let target = mount.path().join("in");
-        assert_eq!(names(&target), ["bad", "good"], "a link to the invalid member must not use an earlier member of that name");
+        assert_eq!(
+            names(&target),
+            ["bad", "good"],
+            "a link to the invalid member must not use an earlier member of that name"
+        );
         fs::remove_dir_all(target).unwrap();
     }
     for damaged in [

@@ -45,7 +45,11 @@ fn p3_data_survives_loss_of_multi_node_host() {
         let bytes = random_bytes(1, 24 * MIB);
         cluster.dfs_input(&["put", "-", "/file"], &bytes).ok();
         wait_for_status(&cluster, "a safe layout", |status| status["health"] == "healthy");
-        assert_eq!(cluster.dfs_json(&["status"])["nodes"][0]["zone"], "", "a node started without --zone reports no zone");
+        assert_eq!(
+            cluster.dfs_json(&["status"])["nodes"][0]["zone"],
+            "",
+            "a node started without --zone reports no zone"
+        );
         let lost = cluster.nodes.iter_mut().filter(|node| node.address.starts_with("127.0.0.1:"));
         lost.for_each(|node| node.kill());
         assert!(cluster.dfs_ok(&["cat", "/file"]) == bytes);

@@ -512,7 +512,10 @@ fn mount_errors_are_one_line() {
     assert!(mount(&nodes, mounted.path().to_str().expect("UTF-8")).contains("mount"));
     let nobody = format!("127.0.0.1:{}", free_port());
     std::fs::create_dir(path("free")).expect("a directory");
-    assert!(mount(&nobody, &path("free")).contains("dfs-node"), "the error must suggest starting dfs-node");
+    assert!(
+        mount(&nobody, &path("free")).contains("dfs-node"),
+        "the error must suggest starting dfs-node"
+    );
     let mounts = std::fs::read_to_string("/proc/mounts").expect("mounts");
     assert!(!mounts.contains(&path("free")), "a failed mount leaves nothing mounted");
 }

@@ -739,7 +739,10 @@ fn locks_and_waiters_survive_failover() {
         });
         let mut holder = waiters.remove(got.expect("just found"));
         fresh.fails("flock 0 sh", libc::EWOULDBLOCK);
-        assert!(waiters.iter().all(|waiter| waiter.replies.try_recv().is_err()), "two waiters got the exclusive lock");
+        assert!(
+            waiters.iter().all(|waiter| waiter.replies.try_recv().is_err()),
+            "two waiters got the exclusive lock"
+        );
         holder.ok("close 0");
     }
     wait_until(REPLY_TIMEOUT, "the lock is free", || fresh.request("flock 0 ex").is_ok());

@@ -91,7 +91,11 @@ fn p2_acls_are_enforced_across_mounts() {
     fs::create_dir(a.path().join("d/by_call")).unwrap();
     cluster.dfs_ok(&["mkdir", "/d/by_command"]);
     let mode = |name: &str| fs::metadata(b.path().join("d").join(name)).unwrap().mode();
-    assert_eq!(mode("by_command"), mode("by_call"), "`dfs mkdir` must apply the default ACL instead of the umask");
+    assert_eq!(
+        mode("by_command"),
+        mode("by_call"),
+        "`dfs mkdir` must apply the default ACL instead of the umask"
+    );
     remove_xattr(&b.path().join("d"), DEFAULT_ACL).unwrap();
     as_user(User { umask: 0o077, ..ROOT }, || fs::write(a.path().join("d/bare"), b"")).unwrap();
     assert_eq!(fs::metadata(b.path().join("d/bare")).unwrap().mode() & 0o777, 0o600);

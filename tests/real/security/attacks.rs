@@ -243,7 +243,10 @@ fn p8_unauthenticated_peers_do_not_stall_mounts() {
         assert_responsive_during(&cluster, &mount, what, |stop| {
             let listen = ["--listen", "127.0.0.1:0", "--advertise", own, "--join", &addresses];
             let impostor = StartingNode::spawn(&listen, &temp.path().join("liar.log"));
-            assert!(!impostor.is_ready_within(ATTACK_DURATION), "a node that advertises {what} was allowed to join");
+            assert!(
+                !impostor.is_ready_within(ATTACK_DURATION),
+                "a node that advertises {what} was allowed to join"
+            );
             repeat(stop, || std::thread::sleep(Duration::from_millis(10)))
         });
     }

@@ -79,7 +79,10 @@ fn create_race_does_not_bypass_permissions() {
         });
         done.store(true, Ordering::Relaxed);
         let (opened, refused) = outcome.expect("each open returns the user's own file or EACCES");
-        assert!(opened > 0 && refused > 0, "the threads never raced: {opened} opened, {refused} refused");
+        assert!(
+            opened > 0 && refused > 0,
+            "the threads never raced: {opened} opened, {refused} refused"
+        );
     });
 }
 

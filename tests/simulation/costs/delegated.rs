@@ -487,7 +487,10 @@ fn second_create_acquires_directory_delegation() {
     );
     cluster.costs(client, create_delegated("b"));
     let (requests, _, entries) = cluster.costs_with_flush(client, create_delegated("c"))[0];
-    assert!(requests <= 2 && entries <= 1, "acquiring and listing the directory: {requests} requests, {entries} entries");
+    assert!(
+        requests <= 2 && entries <= 1,
+        "acquiring and listing the directory: {requests} requests, {entries} entries"
+    );
     assert_eq!(cluster.costs_with_flush(client, create_delegated("d")), ONE_FLUSH);
     // Other clients may have the old file open, so the client first requests its delegation.
     let unlink = Call::Op(Op::Unlink { parent: shared, name: name("old") });

@@ -204,7 +204,11 @@ fn refused_delegations_need_no_return() {
         }
         cluster.run.run_for(100 * MILLISECOND);
     });
-    assert_eq!((requests, entries), (4, 2), "expected two logged chmods, and two other requests that are not logged");
+    assert_eq!(
+        (requests, entries),
+        (4, 2),
+        "expected two logged chmods, and two other requests that are not logged"
+    );
 }
 
 /// Models log rotation.
@@ -238,7 +242,10 @@ fn delegation_is_returned_after_rename() {
     while cluster.leader().namespace().attributes(log).unwrap().size < 2500 {
         cluster.run.run_for(MILLISECOND / 100);
     }
-    assert!(is_writer(&cluster), "the client keeps the delegation after the commit, until the rename is flushed");
+    assert!(
+        is_writer(&cluster),
+        "the client keeps the delegation after the commit, until the rename is flushed"
+    );
     cluster.run.run_for(SECOND);
     assert!(!is_writer(&cluster));
 }

@@ -348,7 +348,11 @@ fn recall_costs_one_ack_and_keeps_other_entries_cached() {
     cluster.requests_for(reader, &[Call::Query(Query::Attributes { ino: other })]);
     let before = cluster.counters(reader);
     cluster.write(writer, ino, 0, &content(2, 4096));
-    assert_eq!(cluster.requests_since(reader, before), (1, 0), "the reader only acknowledges the recall");
+    assert_eq!(
+        cluster.requests_since(reader, before),
+        (1, 0),
+        "the reader only acknowledges the recall"
+    );
     assert_eq!(cluster.read(reader, ino, 0, 4096), content(2, 4096));
     assert_eq!(
         cluster.requests_for(reader, &read_calls).0,
@@ -402,7 +406,11 @@ fn create_and_unlink_cost_two_requests_each_with_caching() {
     let before = cluster.counters(client);
     cluster.call(client, Call::Op(Op::Unlink { parent: directory, name: name("file") }));
     cluster.run.run_for(SECOND);
-    assert_eq!(cluster.requests_since(client, before), (2, 0), "one request unlinks, and one reports the earlier close");
+    assert_eq!(
+        cluster.requests_since(client, before),
+        (2, 0),
+        "one request unlinks, and one reports the earlier close"
+    );
     assert_eq!(cluster.leader().namespace().usage().inodes, 2);
 }
 
@@ -481,7 +489,11 @@ fn a_small_write_costs_one_request_and_a_chunk_three() {
         cluster.unlink(client, ino, &text);
         cluster.run.run_for(8 * SECOND);
     });
-    assert_eq!(after, (5, 0, 5), "the fifth request is a query by compaction, which finds the file deleted");
+    assert_eq!(
+        after,
+        (5, 0, 5),
+        "the fifth request is a query by compaction, which finds the file deleted"
+    );
 }
 
 #[test]

@@ -283,7 +283,10 @@ fn seventeenth_node_adds_placement_groups() {
     (0..200)
         .for_each(|at| assert!(cluster.read(reader, ino, at << 20, BYTES) == content(at, BYTES)));
     assert_eq!(cluster.stored(), 2 * 200 * BYTES as u64);
-    assert!((100..250).contains(&copies), "{copies} replicas copied; only chunks from before the join should move, once");
+    assert!(
+        (100..250).contains(&copies),
+        "{copies} replicas copied; only chunks from before the join should move, once"
+    );
 }
 
 #[test]

@@ -108,7 +108,10 @@ fn large_directory_is_delegated_after_enough_changes() {
     };
     let is_delegated = |cluster: &Cluster| cluster.leader().namespace().writer(parent).is_some();
     unlink(&mut cluster, &files[..50]);
-    assert!(!is_delegated(&cluster), "50 changes do not justify a delegation, which requires a full listing");
+    assert!(
+        !is_delegated(&cluster),
+        "50 changes do not justify a delegation, which requires a full listing"
+    );
     (0..250).for_each(|n| touch(&mut cluster, client, parent, &format!("new{n}")));
     assert!(is_delegated(&cluster));
     let (requests, ..) = cluster.costs(client, |cluster| unlink(cluster, &files[50..2050]));

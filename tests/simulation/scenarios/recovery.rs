@@ -313,7 +313,10 @@ fn two_voters_die(seed: u64, nodes: usize) {
     loss.recover(&plan);
     loss.rejoin(&plan);
     assert_eq!(loss.settle(&hosts), lost);
-    assert!(loss.node(hosts[0]).map(|node| node.map().epoch) > epoch, "recovery must raise the cluster map's epoch");
+    assert!(
+        loss.node(hosts[0]).map(|node| node.map().epoch) > epoch,
+        "recovery must raise the cluster map's epoch"
+    );
     loss.check(&lost);
     loss.check_old_client();
     let seen = loss.survey(&hosts);
@@ -363,7 +366,11 @@ fn survivor_dies(seed: u64) {
     let mut loss = QuorumLoss::new(seed, 5);
     assert_eq!(loss.node(0).expect("a running node").map().voters.len(), 5);
     let [one, other] = loss.two_voters();
-    let third = loss.hosts().into_iter().find(|host| ![one, other].contains(host)).expect("the cluster has a third node");
+    let third = loss
+        .hosts()
+        .into_iter()
+        .find(|host| ![one, other].contains(host))
+        .expect("the cluster has a third node");
     [one, other, third].into_iter().for_each(|host| loss.kill(host));
     let hosts = loss.hosts();
     let seen = loss.survey_leaderless(&hosts);

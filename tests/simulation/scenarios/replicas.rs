@@ -77,7 +77,10 @@ fn fill(plan: Plan, count: u8) -> u64 {
     let stored: u64 = run.world.nodes().map(|(_, node)| node.chunks().usage().stored).sum();
     let least = written * u64::from(count);
     let most = (written + 8 * LENGTH) * u64::from(count);
-    assert!((least..most).contains(&stored), "{stored} bytes stored for {count} replicas of {written} bytes");
+    assert!(
+        (least..most).contains(&stored),
+        "{stored} bytes stored for {count} replicas of {written} bytes"
+    );
     run.run_until(90 * SECOND, "convergence", |run| why_not_converged(&run.world, &run.expected()));
     written
 }

@@ -100,7 +100,8 @@ impl Target {
     /// Returns the path as the mount table shows it, or `None` if its parent does not exist. The
     /// kubelet directory may be a symbolic link, but the target itself is never followed.
     fn resolve(&self) -> Result<Option<PathBuf>, Status> {
-        let (parent, name) = self.0.parent().zip(self.0.file_name()).expect("a target is never the root");
+        let (parent, name) =
+            self.0.parent().zip(self.0.file_name()).expect("a target is never the root");
         match parent.canonicalize() {
             Ok(parent) => Ok(Some(parent.join(name))),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),

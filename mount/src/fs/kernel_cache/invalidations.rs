@@ -519,7 +519,10 @@ mod tests {
         take_sent(&mut table);
         let conditions = RecallConditions { just_listed: true, ..with_cached_dentry(Time(1)) };
         table.begin_recall(Time(1), RecallId(7), mark(), vec![INO], None, conditions);
-        assert!(take_sent(&mut table).is_empty(), "invalidating all dentries now would miss those that READDIRPLUS will add");
+        assert!(
+            take_sent(&mut table).is_empty(),
+            "invalidating all dentries now would miss those that READDIRPLUS will add"
+        );
         table.on_deadline(Time(1) + limits::RECALL_WAIT_MAX, mark());
         for (id, _) in take_sent(&mut table) {
             table.on_invalidated(id, mark());
@@ -590,7 +593,10 @@ mod tests {
         let first = take_sent(&mut table);
         assert_eq!(first.len(), 1);
         table.on_invalidated(first[0].0, mark());
-        assert!(completed(&mut table).is_empty(), "an invalidation sent before the recall must not complete it");
+        assert!(
+            completed(&mut table).is_empty(),
+            "an invalidation sent before the recall must not complete it"
+        );
         let second = take_sent(&mut table);
         table.on_invalidated(second[0].0, mark());
         assert_eq!((completed(&mut table), table.in_flight()), (vec![7], 0));

@@ -383,7 +383,10 @@ mod tests {
         pages.on_attributes(Time(4), INO, 8, LEASE);
         assert!(!pages.end_io(INO, Token(1), LEASE));
         pages.on_pages_dropped(INO, before);
-        assert!(pages.is_stale(INO), "an invalidation sent before the read finished may miss its pages");
+        assert!(
+            pages.is_stale(INO),
+            "an invalidation sent before the read finished may miss its pages"
+        );
         pages.on_pages_dropped(INO, pages.last_stale_mark());
         assert!(
             !pages.is_stale(INO) && read(&mut pages, 5, LEASE) && pages.are_current(Time(6), INO)

@@ -439,7 +439,11 @@ mod tests {
         assert_eq!(space.on_write(&states, INO, page, 4096), 4096);
         assert_eq!(space.on_write(&states, INO, page, 4096), 0);
         states.insert(1, RequestState { written_back: Some(INO), ..RequestState::default() });
-        assert_eq!(space.on_write(&states, INO, 64 * page, 100), 4096, "a writeback releases the whole page, even if the file ends inside it");
+        assert_eq!(
+            space.on_write(&states, INO, 64 * page, 100),
+            4096,
+            "a writeback releases the whole page, even if the file ends inside it"
+        );
     }
     #[test]
     fn reclaiming_space_skips_locked_pages() {

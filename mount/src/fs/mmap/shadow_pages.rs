@@ -439,7 +439,11 @@ mod tests {
         (pages[11], pages[16], pages[6000]) = (1, 2, 3);
         let expected = [(4107, vec![1]), (4112, vec![2]), (10096, vec![3])];
         assert_eq!(changed(&mut shadows, 4096, pages.clone()), expected);
-        assert_eq!(changed(&mut shadows, 4096, pages.clone()), [], "the first writeback updated the shadow copies");
+        assert_eq!(
+            changed(&mut shadows, 4096, pages.clone()),
+            [],
+            "the first writeback updated the shadow copies"
+        );
         pages[4095..4097].fill(9);
         assert_eq!(changed(&mut shadows, 4096, pages), [(8191, vec![9, 9])]);
     }
@@ -513,7 +517,11 @@ mod tests {
         assert_eq!(changed(&mut shadows, 0, page), [(100, vec![1])]);
         shadows.on_request(&Request::Release { handle: Handle(8) }, |_| true);
         read(&mut shadows, 0, 4096, vec![0; 4096], true);
-        assert_eq!(changed(&mut shadows, 0, vec![0; 4096]).len(), 1, "shadowing stops once the direct handle is closed");
+        assert_eq!(
+            changed(&mut shadows, 0, vec![0; 4096]).len(),
+            1,
+            "shadowing stops once the direct handle is closed"
+        );
     }
 
     #[test]

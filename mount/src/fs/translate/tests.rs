@@ -496,7 +496,11 @@ fn directory_stream_keeps_one_batch_and_drops_it_on_rewind() {
         harness.submit(list(offset));
         let (id, _) = harness.expect_call();
         harness.complete(id, Err(Status::Stale));
-        assert_eq!(harness.expect_reply().1, Reply::Error(Status::NotFound), "listing a removed directory fails with ENOENT");
+        assert_eq!(
+            harness.expect_reply().1,
+            Reply::Error(Status::NotFound),
+            "listing a removed directory fails with ENOENT"
+        );
     }
     let token = harness.submit(Request::ReleaseDirectory { handle });
     assert_eq!(harness.expect_reply(), (token, Reply::Done));

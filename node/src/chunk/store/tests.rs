@@ -179,7 +179,10 @@ fn new_uploads_are_audited_until_settled() {
     assert_eq!(store.next_audit(at(10)), first);
     let asked = store.audit_batch(first, 10);
     assert_eq!(asked.len(), 3);
-    assert!(store.audit_batch(first, 10).is_empty(), "uploads are not audited again before the retry delay");
+    assert!(
+        store.audit_batch(first, 10).is_empty(),
+        "uploads are not audited again before the retry delay"
+    );
     // Without a reply, all three are audited again. Then each gets a different verdict.
     let second = first + AUDIT_RETRY_AFTER;
     assert_eq!(store.audit_batch(second, 10), asked);

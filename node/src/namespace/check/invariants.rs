@@ -38,7 +38,10 @@ impl Namespace {
         if sharing.shared_up_to > 0 {
             let last = InodeId(ino.0 + sharing.shared_up_to);
             let next = InodeId(ino.0 + 1);
-            assert!(!self.store.has_records_between(next, last), "a shared inode must not have its own record");
+            assert!(
+                !self.store.has_records_between(next, last),
+                "a shared inode must not have its own record"
+            );
             let names = self.store.entries_after(ino, b"");
             let shared =
                 names.filter(|dirent| dirent.backing_ino != dirent.entry.ino).count() as u64;
@@ -57,7 +60,11 @@ impl Namespace {
             assert_eq!(above, None, "quotas do not nest");
         }
         if sharing.sums.as_ref().is_some_and(|sums| sums.is_finished) {
-            assert_eq!(self.cached_totals(ino), Some(self.recount(ino)), "a directory's cached totals match a recount");
+            assert_eq!(
+                self.cached_totals(ino),
+                Some(self.recount(ino)),
+                "a directory's cached totals match a recount"
+            );
         }
         let image = self.store.directory(sharing.image).and_then(Inode::frozen);
         if image.is_some_and(|image| image.is_finished) {
@@ -251,7 +258,10 @@ fn check(namespace: &Namespace) {
                 );
             }
             (Key::Credit(session, _), _) => {
-                assert!(namespace.store.session(session).is_some(), "quota credit belongs to an existing session")
+                assert!(
+                    namespace.store.session(session).is_some(),
+                    "quota credit belongs to an existing session"
+                )
             }
             (Key::Writer(ino), Record::Writer(Writer { session, .. })) => {
                 assert!(

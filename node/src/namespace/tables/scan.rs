@@ -255,7 +255,10 @@ impl Store {
             let mut directories = self.directories_of(*ino);
             let is_cached = directories
                 .any(|dir| self.inodes.get(dir).is_some_and(|dir| has_subtree_cache(dir)));
-            assert!(!is_cached, "a file is in `invalidated`, but its parent still has a subtree cache");
+            assert!(
+                !is_cached,
+                "a file is in `invalidated`, but its parent still has a subtree cache"
+            );
         }
         assert_eq!(quotas, self.quotas, "index of quotas");
         for (ino, _) in self.inodes.after(None) {

@@ -230,7 +230,10 @@ impl Slot {
         content: Option<Content>,
         references: &mut References,
     ) {
-        assert!(start < end && u64::from(end) <= limits::SLOT_BYTES, "the range must be non-empty and inside the slot");
+        assert!(
+            start < end && u64::from(end) <= limits::SLOT_BYTES,
+            "the range must be non-empty and inside the slot"
+        );
         // Include adjacent extents, which may merge with the new one.
         let first = self.extents.partition_point(|extent| extent.end() < start);
         let last = self.extents.partition_point(|extent| extent.start <= end);
@@ -245,7 +248,9 @@ impl Slot {
         let middle = content.map(|content| SlotExtent::new(start, end - start, content));
         for extent in before.chain(middle).chain(after) {
             match new.last().and_then(|last| last.joined(&extent)) {
-                Some(joined) => *new.last_mut().expect("`joined` was built from the last extent") = joined,
+                Some(joined) => {
+                    *new.last_mut().expect("`joined` was built from the last extent") = joined
+                }
                 None => new.push(extent),
             }
         }

@@ -113,7 +113,11 @@ fn write_rejects_invalid_chunk_claims() {
         );
     }
     world.progress(1, 5);
-    assert_eq!(world.write_chunk(ino, 0, claim(1, 4, &[1, 2])), Err(Status::Conflict), "the session abandoned all uploads below 5");
+    assert_eq!(
+        world.write_chunk(ino, 0, claim(1, 4, &[1, 2])),
+        Err(Status::Conflict),
+        "the session abandoned all uploads below 5"
+    );
     assert_eq!(world.attributes(ino), before);
     world.write_chunk(ino, 0, claim(1, 5, &[1, 2])).unwrap();
     for node in [1, 2] {
@@ -238,9 +242,17 @@ fn announcements_record_needed_replicas_and_release_surplus() {
         (vec![ids[2], ids[3]], vec![]),
         "an announcement with the wrong upload ID is ignored"
     );
-    assert_eq!(announce(&mut world, 99, 1), (vec![ids[2], ids[3]], vec![]), "an announcement from a non-member is ignored");
+    assert_eq!(
+        announce(&mut world, 99, 1),
+        (vec![ids[2], ids[3]], vec![]),
+        "an announcement from a non-member is ignored"
+    );
     assert_eq!(announce(&mut world, ids[0], 1), (vec![ids[0], ids[2]], vec![ids[3]]));
-    assert_eq!(announce(&mut world, ids[3], 1), (vec![ids[0], ids[2]], vec![]), "a replica that is not needed is not recorded");
+    assert_eq!(
+        announce(&mut world, ids[3], 1),
+        (vec![ids[0], ids[2]], vec![]),
+        "a replica that is not needed is not recorded"
+    );
     assert_eq!(announce(&mut world, ids[1], 1), (vec![ids[0], ids[1]], vec![ids[2]]));
     assert_eq!(
         announce(&mut world, ids[1], 1),
@@ -348,7 +360,10 @@ fn placement_groups_grow_only_in_nearly_empty_cluster() {
     assert!(!has_many(&world));
     let ino = store_on_targets(&mut world, 640, 1 << 20);
     join_raised(&mut world, 17..=17);
-    assert!(!has_many(&world), "with 640 MiB of 8 GiB used, adding groups would move too much data");
+    assert!(
+        !has_many(&world),
+        "with 640 MiB of 8 GiB used, adding groups would move too much data"
+    );
     world.truncate(ino, 0).unwrap();
     while world.namespace.truncations_pending().next().is_some() {
         world.apply(Command::Trim { inos: vec![ino] }).unwrap();

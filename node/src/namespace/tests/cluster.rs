@@ -69,7 +69,10 @@ fn corrupt_raft_snapshot_is_rejected() {
         let mut damaged = bytes.clone();
         damaged[at] ^= 0x10;
         if let Ok(hash) = load(&damaged) {
-            panic!("corruption at byte {at} of {} went undetected; state hash {hash:x}", bytes.len());
+            panic!(
+                "corruption at byte {at} of {} went undetected; state hash {hash:x}",
+                bytes.len()
+            );
         }
     }
 }

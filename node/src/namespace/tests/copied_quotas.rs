@@ -77,7 +77,11 @@ fn copied_quotas_do_not_nest() {
     let inner = world.fork(user, outer, "inner").unwrap();
     assert_eq!(world.quota_usage(inner), (2, 0));
     let again = world.fork(inner, ROOT, "again").unwrap();
-    assert_eq!(world.namespace.quota(again), Ok(None), "`inner` lost its quota under `outer`, so a fork of `inner` has none");
+    assert_eq!(
+        world.namespace.quota(again),
+        Ok(None),
+        "`inner` lost its quota under `outer`, so a fork of `inner` has none"
+    );
 }
 
 #[test]

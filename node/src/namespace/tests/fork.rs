@@ -197,7 +197,10 @@ fn large_fork_cannot_exhaust_metadata_memory() {
     }
     assert_eq!(world.fork(source, ROOT, "copy"), Err(Status::NoSpace));
     assert!(world.create(ROOT, "other", NewKind::File).is_ok());
-    assert!(world.namespace.truncations_pending().next().is_some(), "the partial image is queued to be freed");
+    assert!(
+        world.namespace.truncations_pending().next().is_some(),
+        "the partial image is queued to be freed"
+    );
 }
 
 #[test]

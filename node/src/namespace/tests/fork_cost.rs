@@ -80,7 +80,10 @@ fn unsharing_stays_within_node_memory() {
 
         let changed = forks.iter().filter(|fork| world.append_to_first(**fork).is_ok()).count();
         let deleted = forks.iter().filter(|fork| world.unlink_in(**fork, "0").is_ok()).count();
-        assert!(changed > 0 && deleted < forks.len(), "{changed} appends and {deleted} unlinks succeeded");
+        assert!(
+            changed > 0 && deleted < forks.len(),
+            "{changed} appends and {deleted} unlinks succeeded"
+        );
         assert!(nodes == 2 || deleted > changed, "deletions may use the repair reserve");
         let per_node = world.namespace.usage().charged_bytes * 2 / nodes + world.metadata_bytes();
         assert!(per_node < MEMORY + MEMORY / 64, "{per_node}");
@@ -98,7 +101,11 @@ fn deletions_may_exceed_metadata_limit() {
     let inodes = world.namespace.usage().inodes;
     world.limit_metadata(world.metadata_bytes() + 10_000);
     assert_eq!(world.append_to_first(fork), Err(Status::NoSpace));
-    assert_eq!(world.namespace.usage().inodes, inodes, "copy-on-write must not start without enough space to finish");
+    assert_eq!(
+        world.namespace.usage().inodes,
+        inodes,
+        "copy-on-write must not start without enough space to finish"
+    );
     world.unlink_in(fork, "0").unwrap();
     assert_eq!(world.namespace.space().available, 0);
 }

@@ -510,7 +510,10 @@ impl Pair {
             if attributes.kind == FileKind::Directory {
                 continue;
             }
-            assert!(origin.had_links || attributes.links == 1, "the fork did not record that {path} had hard links");
+            assert!(
+                origin.had_links || attributes.links == 1,
+                "the fork did not record that {path} had hard links"
+            );
             if origin.had_links {
                 let ino = *inodes.entry(origin.number).or_insert(attributes.ino);
                 let number = *numbers.entry(attributes.ino).or_insert(origin.number);
@@ -544,7 +547,11 @@ impl Pair {
     fn close(&mut self) {
         let Some(open) = self.open else { return };
         while self.reap() {}
-        assert_eq!(self.real.layout(open).0, self.eager.layout(open).0, "an open file keeps its data after its directory is removed");
+        assert_eq!(
+            self.real.layout(open).0,
+            self.eager.layout(open).0,
+            "an open file keeps its data after its directory is removed"
+        );
         let enclosing_fork = self.real.namespace.enclosing_fork(open);
         self.open_in_removed_fork +=
             u64::from(enclosing_fork != open && self.real.namespace.is_orphan(enclosing_fork));

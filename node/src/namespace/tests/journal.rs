@@ -48,7 +48,11 @@ fn journal_can_truncate_only_to_zero() {
     world.op(Op::AcquireWrite { ino }).unwrap();
     let patches = vec![inline_patch(WriteAt::Offset(0), b"bytes")];
     assert_eq!(world.commit(vec![commit_of(ino, patches, Vec::new())]), [Ok(())]);
-    assert_eq!(world.batch(1, size(0)), (0, Some(Status::NotSupported)), "older protocol levels reject a journaled truncation");
+    assert_eq!(
+        world.batch(1, size(0)),
+        (0, Some(Status::NotSupported)),
+        "older protocol levels reject a journaled truncation"
+    );
     world.raise_level();
     assert_eq!(world.batch(1, size(1)), (0, Some(Status::NotSupported)));
     assert_eq!(world.attributes(ino).size, 5);
@@ -106,7 +110,10 @@ fn journaled_chunk_needs_only_one_holder() {
     assert_eq!(world.batch(1, stored(&[1])), (1, None));
     assert_eq!(world.attributes(ino).size, 1000);
     let used = before - world.namespace.reserved(SESSION);
-    assert!((1000..=writeback_charge(1000, 1)).contains(&used), "the chunk used {used} bytes of the reservation");
+    assert!(
+        (1000..=writeback_charge(1000, 1)).contains(&used),
+        "the chunk used {used} bytes of the reservation"
+    );
     world.namespace.check_invariants();
 }
 

@@ -88,7 +88,11 @@ fn failed_upgrade_drops_flock_but_keeps_fcntl_lock() {
         assert_eq!(world.op(Op::SetLock { ino, lock: lock(kind, 1, WHOLE, EXCLUSIVE) }), REFUSED);
         assert_eq!(world.repeat(), REFUSED, "a repeated request changes nothing");
         let second = world.op(Op::SetLock { ino, lock: lock(kind, 2, WHOLE, EXCLUSIVE) });
-        assert_eq!(second, if kind == LockKind::Flock { GRANTED } else { REFUSED }, "as on Linux, owner 1's failed upgrade releases its lock only with flock");
+        assert_eq!(
+            second,
+            if kind == LockKind::Flock { GRANTED } else { REFUSED },
+            "as on Linux, owner 1's failed upgrade releases its lock only with flock"
+        );
     }
     world.namespace.check_invariants();
 }
@@ -137,7 +141,10 @@ fn locks_are_freed_with_session_or_inode() {
     }
     world.namespace.check_invariants();
     let owner = LockOwner { kind: LockKind::Flock, session: OTHER, key: 1 };
-    assert!(world.namespace.has_lock(inos[1499], owner), "the cleanup must keep the other session's lock");
+    assert!(
+        world.namespace.has_lock(inos[1499], owner),
+        "the cleanup must keep the other session's lock"
+    );
     world.apply(Command::DropLocks { session: OTHER }).unwrap();
     assert!(world.namespace.has_lock(inos[1499], owner), "a live session keeps its locks");
 }

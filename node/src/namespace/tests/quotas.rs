@@ -102,7 +102,11 @@ fn forks_count_in_full_and_snapshots_are_exempt() {
     let inner = world.namespace.child(copy, &name("below")).unwrap();
     let file = world.namespace.child(inner, &name("file-7")).unwrap();
     world.write(file, WriteAt::Offset(4096), b"more").unwrap();
-    assert_eq!(world.quota_usage(inner), (22, 21 * PAGE), "a write in the fork adds only its new page");
+    assert_eq!(
+        world.quota_usage(inner),
+        (22, 21 * PAGE),
+        "a write in the fork adds only its new page"
+    );
     // A snapshot does not count until it is moved out of `.snap`.
     let opened = world.op(Op::OpenSnapshots(Needs(quota_dir))).unwrap();
     let OpReply::Entry { attributes: snapshots, .. } = opened else { panic!() };
@@ -110,7 +114,11 @@ fn forks_count_in_full_and_snapshots_are_exempt() {
     assert_eq!(world.quota_usage(quota_dir), (22, 21 * PAGE));
     let removed = RemoveTree { parent: quota_dir, name: name("copy"), required_owner: None };
     world.op(Op::RemoveTree(Needs(removed))).unwrap();
-    assert_eq!(world.quota_usage(quota_dir), (0, 0), "a removed subtree stops counting even before it is freed");
+    assert_eq!(
+        world.quota_usage(quota_dir),
+        (0, 0),
+        "a removed subtree stops counting even before it is freed"
+    );
     world.write(file, WriteAt::Offset(9 * 4096), b"still open").unwrap();
     assert_eq!(world.quota_usage(quota_dir), (0, 0));
     world.rename((snapshots.ino, "old"), (quota_dir, "again"), RenameMode::NoReplace).unwrap();
@@ -177,7 +185,11 @@ fn non_root_manages_only_own_quotas() {
     set(Some(10), None).unwrap();
     set(Some(10), unlimited()).unwrap();
     set(None, unlimited()).unwrap();
-    assert_eq!(set(Some(10), None), Err(Status::NotPermitted), "the owner cannot remove a quota that root has set");
+    assert_eq!(
+        set(Some(10), None),
+        Err(Status::NotPermitted),
+        "the owner cannot remove a quota that root has set"
+    );
     set(None, None).unwrap();
 }
 
@@ -192,7 +204,11 @@ fn rename_into_snap_dir_never_returns_exdev() {
     let OpReply::Entry { attributes: snapshots, .. } = opened else { panic!() };
     world.op(Op::AcquireWrite { ino: file }).unwrap();
     let moved = world.rename((quota_dir, "fork"), (snapshots.ino, "old"), RenameMode::NoReplace);
-    assert_eq!(moved, Err(Status::NotPermitted), "on `EXDEV`, `mv` would start copying, and its mkdir would take a snapshot");
+    assert_eq!(
+        moved,
+        Err(Status::NotPermitted),
+        "on `EXDEV`, `mv` would start copying, and its mkdir would take a snapshot"
+    );
     world.op(Op::ReturnWrite { ino: file }).unwrap();
     let moved = world.rename((quota_dir, "fork"), (snapshots.ino, "old"), RenameMode::NoReplace);
     assert_eq!(moved, Err(Status::NotPermitted));

@@ -156,7 +156,12 @@ fn decompress(compressed: &[u8]) -> Vec<u8> {
     let mut rest = compressed.iter();
     while let Some(&byte) = rest.next() {
         match byte {
-            0 => bytes.extend(vec![0; usize::from(*rest.next().expect("a run length follows each zero"))]),
+            0 => {
+                bytes.extend(vec![
+                    0;
+                    usize::from(*rest.next().expect("a run length follows each zero"))
+                ])
+            }
             byte => bytes.push(byte),
         }
     }
@@ -171,7 +176,9 @@ fn recorded_entries_have_the_same_results() {
         let recording = path.file_name().expect("a name").to_string_lossy().into_owned();
         let level = match recording.rsplit_once('.') {
             Some((_, "entries")) => Level::FIRST,
-            Some((level, "logs")) => Level::new(level.parse().expect("a `.logs` file is named after its level")),
+            Some((level, "logs")) => {
+                Level::new(level.parse().expect("a `.logs` file is named after its level"))
+            }
             _ => continue,
         };
         let bytes = decompress(&fs::read(&path).expect("readable"));

@@ -72,7 +72,11 @@ fn replication_factor_is_inherited_at_creation() {
     assert_eq!(world.set_replicas(file, "1"), Err(Status::NotDirectory));
     assert_eq!(world.set_replicas(below, "0"), Err(Status::InvalidArgument));
     let listed = world.namespace.query(&Query::Xattrs { ino: three });
-    assert_eq!(listed, Ok(QueryReply::Xattrs(Bytes::new())), "the attribute must not be listed, or `cp -a` would copy it");
+    assert_eq!(
+        listed,
+        Ok(QueryReply::Xattrs(Bytes::new())),
+        "the attribute must not be listed, or `cp -a` would copy it"
+    );
     let remove = Op::RemoveXattr { ino: below, name: attribute(), required_owner: None };
     world.op(remove.clone()).unwrap();
     assert_eq!(world.op(remove), Err(Status::NoData));
@@ -133,7 +137,11 @@ fn shared_chunk_uses_highest_factor() {
         length: 1000,
         kill_privileges: false,
     };
-    assert_eq!(world.op(copy(scratch, ordinary)), Err(Status::NotSupported), "the source's chunk has too few replicas for the target to share it");
+    assert_eq!(
+        world.op(copy(scratch, ordinary)),
+        Err(Status::NotSupported),
+        "the source's chunk has too few replicas for the target to share it"
+    );
     assert_eq!(world.write_chunk(ordinary, 0, claim(1, 2, &[1])), Err(Status::MissingReceipts));
     world.write_chunk(ordinary, 0, claim(1, 2, &[1, 2])).unwrap();
     world.op(copy(ordinary, scratch)).unwrap();

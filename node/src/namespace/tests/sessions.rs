@@ -131,7 +131,11 @@ fn unacknowledged_outcomes_are_bounded() {
     let window = limits::SESSION_WINDOW as usize;
     assert!((100..164).all(|session| fill(session, 1) == window));
     assert_eq!(fill(164, 2), 16, "once the reply cache is half full, each session gets 16 entries");
-    assert_eq!(world.apply(request(164, 1)), Ok(OpReply::Done), "a session's oldest unanswered request is always accepted");
+    assert_eq!(
+        world.apply(request(164, 1)),
+        Ok(OpReply::Done),
+        "a session's oldest unanswered request is always accepted"
+    );
     assert_eq!(world.apply(request(164, 18)), Err(Status::Busy));
 }
 

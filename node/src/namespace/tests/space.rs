@@ -127,7 +127,11 @@ fn preallocated_space_is_writable_in_full_cluster() {
         after.charged_bytes < full.charged_bytes + SLOT / 4,
         "writes into preallocated space are not charged again"
     );
-    assert_eq!(world.attributes(reserved).blocks, length.div_ceil(512), "writes into preallocated space add no blocks");
+    assert_eq!(
+        world.attributes(reserved).blocks,
+        length.div_ceil(512),
+        "writes into preallocated space add no blocks"
+    );
     assert_eq!(world.write_chunk(other, 0, large(1000)), Err(Status::NoSpace));
     // Punching and truncation free reserved space.
     world.allocate(reserved, 20 * SLOT, 8 * SLOT, AllocateMode::Punch).unwrap();
@@ -185,7 +189,10 @@ fn capacity_allows_for_metadata_and_one_node_failure() {
     let usage = world.namespace.usage();
     let spare = world.namespace.spare();
     let left = 8 * (memory - usage.namespace_bytes);
-    assert!(spare > 0 && 2 * (usage.charged_bytes + spare) <= left, "two replicas of {spare} free bytes must fit in the {left} bytes on 8 nodes");
+    assert!(
+        spare > 0 && 2 * (usage.charged_bytes + spare) <= left,
+        "two replicas of {spare} free bytes must fit in the {left} bytes on 8 nodes"
+    );
 }
 
 /// A client reserves space before it buffers writes. The reservation must cover their commit,
@@ -264,7 +271,10 @@ fn commit_cannot_use_other_sessions_reservations() {
     // The first commits succeed by using the headroom set aside for modifying existing files.
     let refused = (0..100).find(|&slot| commit(slot).is_err());
     assert!(refused.is_some_and(|slot| slot <= 32), "{refused:?}");
-    assert!(world.namespace.spare() > 0, "the commits must not use the other session's reservation");
+    assert!(
+        world.namespace.spare() > 0,
+        "the commits must not use the other session's reservation"
+    );
 }
 
 /// Applications have already seen journaled changes succeed. Rejecting one would block all later
@@ -277,7 +287,11 @@ fn reserved_journal_entries_always_apply() {
     world.op(Op::AcquireWrite { ino: parent }).unwrap();
     assert_eq!(world.reserve_for_session(10_000), 10_000);
     while world.create(ROOT, &format!("f{}", world.number), NewKind::File).is_ok() {}
-    assert_eq!(world.reserve_for_session(20_000), 10_000, "a reservation cannot grow at the metadata limit");
+    assert_eq!(
+        world.reserve_for_session(20_000),
+        10_000,
+        "a reservation cannot grow at the metadata limit"
+    );
     // Now a node has less memory, so there is no space for chunks either.
     world.apply(Command::SetMember(Member { memory: 1, ..member(2, 2) })).unwrap();
     let first = world.next_inode(SESSION);
@@ -374,7 +388,11 @@ fn fragmentation_is_capped_at_twice_metadata_limit() {
         (0..limits::SLOT_EXTENTS_MAX as u64).find_map(|at| punch(&mut world, at, 1).err());
     assert_eq!(refused, Some(Status::NoSpace));
     assert_bounded(&world);
-    assert_eq!(punch(&mut world, 0, SLOT), Ok(SLOT), "punching the whole slot is allowed because it frees metadata");
+    assert_eq!(
+        punch(&mut world, 0, SLOT),
+        Ok(SLOT),
+        "punching the whole slot is allowed because it frees metadata"
+    );
     world.reserve(ino, 0, SLOT).unwrap();
     // A writeback commit succeeds even if it needs more than the session has reserved. The
     // reservation then drops to zero.
@@ -611,7 +629,11 @@ fn compaction_fails_if_too_many_extents_remain() {
     }
     assert_eq!(compact(&mut world), Ok(OpReply::Done));
     world.write(ino, WriteAt::Offset(2000 * writes), b"x").unwrap();
-    assert_eq!(compact(&mut world), Err(Status::Busy), "the chunk has live holders, so a retry may succeed");
+    assert_eq!(
+        compact(&mut world),
+        Err(Status::Busy),
+        "the chunk has live holders, so a retry may succeed"
+    );
     for node in [1, 2] {
         world.apply(Command::MarkDead { node: NodeId(node) }).unwrap();
     }

@@ -645,7 +645,10 @@ mod tests {
         let hash = ChunkHash::of(b"chunk");
         let length = limits::CHUNK_BYTES_MAX as u32;
         for counter in 0..10 {
-            assert!(repair.budget.admit(now, u64::from(length)), "the budget ran out after {counter} refused pulls");
+            assert!(
+                repair.budget.admit(now, u64::from(length)),
+                "the budget ran out after {counter} refused pulls"
+            );
             let upload_id = UploadId { session: SessionId(1), counter };
             repair
                 .pulls

@@ -202,7 +202,10 @@ mod tests {
         let rights = vec![(InodeId(7), Delegation::READ); limits::RECLAIM_ITEMS_MAX];
         let query = Query::Reclaim { term: Term(2), open: Vec::new(), rights, last: false };
         let report = Read::Query { session: SessionId(1), query };
-        assert!(ITERATION_COST_MAX / report.cost() < 10, "a full reclaim takes about 1 ms, so an iteration must serve only a few");
+        assert!(
+            ITERATION_COST_MAX / report.cost() < 10,
+            "a full reclaim takes about 1 ms, so an iteration must serve only a few"
+        );
     }
 
     #[test]

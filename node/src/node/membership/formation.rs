@@ -582,7 +582,10 @@ mod tests {
         formation.conclude_round();
         let number = formation.begin_round(Time(0), [2, 3].map(address).into());
         assert!(!formation.on_reply(old, &address(2), free(20)));
-        assert!(!formation.on_reply(number, &address(4), free(40)), "a reply from a node outside the survey must be ignored");
+        assert!(
+            !formation.on_reply(number, &address(4), free(40)),
+            "a reply from a node outside the survey must be ignored"
+        );
         assert!(!formation.on_reply(number, &address(2), free(20)));
         assert!(!formation.on_reply(number, &address(2), free(20)), "a duplicate counts once");
         assert!(!formation.is_round_over(Time(0)));

@@ -292,7 +292,11 @@ mod tests {
         let rounds: Vec<_> = (0..28).map(|_| round(limits::LEADER_RETRY)).collect();
         assert!(rounds[..15].iter().all(|cursor| cursor.len() == 1));
         assert_eq!(rounds[15..].iter().flatten().cloned().collect::<BTreeSet<_>>(), pool);
-        assert_eq!(round(Duration::from_secs(60)).len(), 1, "after a long gap, the search starts over with one target");
+        assert_eq!(
+            round(Duration::from_secs(60)).len(),
+            1,
+            "after a long gap, the search starts over with one target"
+        );
     }
 
     #[test]
@@ -309,6 +313,9 @@ mod tests {
         assert_eq!(cursor, joining.candidates);
         joining.candidates.retain(|candidate| *candidate < address(7));
         let round = joining.next_addresses(joining.candidates.clone());
-        assert_eq!(round, joining.candidates, "a short candidate list must be covered in a single round");
+        assert_eq!(
+            round, joining.candidates,
+            "a short candidate list must be covered in a single round"
+        );
     }
 }

@@ -278,7 +278,10 @@ mod tests {
             let mut follower = ClusterClock::new(Time(0));
             let now = Time(0) + SECOND;
             follower.on_applied(now, leader.time(now), true);
-            assert!(leader.follow_wall(now, timestamp(1), true), "a clock step must be published in a log entry");
+            assert!(
+                leader.follow_wall(now, timestamp(1), true),
+                "a clock step must be published in a log entry"
+            );
             assert_eq!(leader.time(now), timestamp(1));
             follower.on_applied(now, leader.time(now), true);
             assert_eq!(follower.time(now), timestamp(1));
@@ -308,7 +311,11 @@ mod tests {
         }
         let other = WallClock::new(now, timestamp(7));
         let own = timestamp(HOUR);
-        assert_eq!(clock.reference_wall(now, own, [other].into_iter()), own, "with only two clocks, the leader's own is the reference");
+        assert_eq!(
+            clock.reference_wall(now, own, [other].into_iter()),
+            own,
+            "with only two clocks, the leader's own is the reference"
+        );
     }
 
     #[test]

@@ -393,7 +393,10 @@ mod tests {
         let id = transfers.outgoing.as_ref().expect("the transfer has begun").id;
         transfers.on_progress(io.now, NodeId(2), id, 1);
         transfers.advance(&mut io, &mut metadata);
-        assert!(transfers.outgoing.is_some(), "the transfer must continue while the voter acknowledges slices");
+        assert!(
+            transfers.outgoing.is_some(),
+            "the transfer must continue while the voter acknowledges slices"
+        );
         transfers.on_progress(io.now, NodeId(2), id, 2);
         transfers.advance(&mut io, &mut metadata);
         assert!(transfers.outgoing.is_none(), "all slices have arrived");

@@ -144,7 +144,11 @@ fn catch_up_bursts_fit_send_queue() {
         let answer = accepted(&group, received);
         assert_eq!(group.receive(now, LEARNER, answer), Ok(()));
         let sent = apply(&mut group);
-        assert_eq!(sent.first().map(|(index, _)| *index), Some(received + 1), "sending must resume right after the last acknowledged entry");
+        assert_eq!(
+            sent.first().map(|(index, _)| *index),
+            Some(received + 1),
+            "sending must resume right after the last acknowledged entry"
+        );
         let bytes: usize = sent.iter().map(|(_, length)| length).sum();
         assert!(bytes <= limits::SEND_QUEUE_BYTES_MAX, "a burst of {bytes} bytes is too large");
         received = sent[sent.len() - 1].0;

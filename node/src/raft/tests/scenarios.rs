@@ -99,7 +99,10 @@ fn partitioned_leader_loses_lease_before_failover() {
     let start = world.now;
     while world.members[&old].group.can_read(world.now, world.now) {
         world.run(world.now + Duration::from_nanos(10 * MS));
-        assert!(world.now.since(start) <= limits::ELECTION_TIMEOUT, "the partitioned leader's lease did not expire");
+        assert!(
+            world.now.since(start) <= limits::ELECTION_TIMEOUT,
+            "the partitioned leader's lease did not expire"
+        );
     }
     assert!(world.now > start, "the leader had no lease when the partition began");
     assert!(world.members[&old].group.is_leader(), "the lease ends before leadership does");
@@ -239,7 +242,11 @@ fn split_vote_retries_are_staggered() {
         [first, second].into_iter().for_each(|id| world.drain(id));
         world.run(start + Duration::from_millis(650));
         assert_eq!(world.leader(), Some(first), "seed {seed}");
-        assert_eq!(world.group(first).term().0, term.0 + 2, "the split vote must cost exactly one extra term");
+        assert_eq!(
+            world.group(first).term().0,
+            term.0 + 2,
+            "the split vote must cost exactly one extra term"
+        );
     }
 }
 
@@ -377,7 +384,10 @@ fn cluster_pause_causes_no_election() {
     group.on_deadline(woken);
     assert_eq!(group.leader(), Some(leader), "the follower must not campaign");
     group.on_deadline(woken + limits::HEARTBEAT_INTERVAL / 4);
-    assert!(group.next_watch() > woken + limits::HEARTBEAT_INTERVAL, "the follower must give the leader time to send a heartbeat");
+    assert!(
+        group.next_watch() > woken + limits::HEARTBEAT_INTERVAL,
+        "the follower must give the leader time to send a heartbeat"
+    );
     // The leader has just run its quorum check, and has no newer responses.
     let group = world.group(leader);
     group.node.raft.election_elapsed = 0;
@@ -484,7 +494,11 @@ fn heartbeat_after_pause_restarts_election_timeout() {
     }
     let later = until + Duration::from_secs(1);
     let _ = group.receive(later, candidate, vote);
-    assert_eq!(group.term().0, term + 1, "the follower must accept a candidate after the election timeout");
+    assert_eq!(
+        group.term().0,
+        term + 1,
+        "the follower must accept a candidate after the election timeout"
+    );
 }
 
 #[test]

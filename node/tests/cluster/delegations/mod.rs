@@ -189,7 +189,8 @@ impl Leader {
     fn call(&mut self, session: u64, request: Request) -> Result<Response, Status> {
         let text = format!("{request:?}");
         let request = self.send(session, request);
-        self.response(session, request).unwrap_or_else(|| panic!("session {session:x} is blocked on {text}"))
+        self.response(session, request)
+            .unwrap_or_else(|| panic!("session {session:x} is blocked on {text}"))
     }
 
     fn renew(&mut self, session: u64) -> Result<u64, Status> {
@@ -539,7 +540,8 @@ fn open_elsewhere_does_not_prevent_write_delegation() {
     assert_eq!(leader.recalls(B), [Recall::Inode { ino: file.ino, keep: Delegation::NONE }]);
     assert_eq!(leader.response(A, request), None);
     leader.acknowledge(B);
-    let (granted, _) = op_reply(leader.response(A, request).expect("the leader has replied").unwrap());
+    let (granted, _) =
+        op_reply(leader.response(A, request).expect("the leader has replied").unwrap());
     assert!(matches!(granted, OpReply::WriteRight { granted: true, .. }));
     leader.send(B, Request::Query(Query::Attributes { ino: file.ino }));
     let (refused, grants) = leader.op(A, Op::AcquireWrite { ino: file.ino }).unwrap();
@@ -559,9 +561,14 @@ fn retry_replaces_pending_request() {
     let second = leader.send(A, request.clone());
     leader.acknowledge(B);
     assert_eq!(leader.response(A, first), None);
-    let (_, grants) = op_reply(leader.response(A, second).expect("the leader has replied").unwrap());
+    let (_, grants) =
+        op_reply(leader.response(A, second).expect("the leader has replied").unwrap());
     assert!(!grants.is_empty());
-    assert_eq!(leader.node.namespace().applied() - entries, 1, "the request and its retry must share one log entry");
+    assert_eq!(
+        leader.node.namespace().applied() - entries,
+        1,
+        "the request and its retry must share one log entry"
+    );
     // Later retries get the original result but no delegations, because the file may have changed.
     let (again, grants) = leader.call(A, request).map(op_reply).unwrap();
     assert!(matches!(again, OpReply::Entry { created: true, .. }) && grants.is_empty());
@@ -604,7 +611,10 @@ fn ignoring_recall_forfeits_lease() {
     leader.advance_renewing(limits::SESSION_LEASE, &[A, B]);
     assert_eq!(leader.response(A, request), None);
     leader.advance_renewing(limits::SESSION_LEASE + Duration::from_millis(1_200), &[A, B]);
-    assert!(leader.response(A, request).is_some(), "the chmod must complete once B has lost its lease");
+    assert!(
+        leader.response(A, request).is_some(),
+        "the chmod must complete once B has lost its lease"
+    );
     assert!(leader.renew(B).is_ok_and(|era| era == 2));
 }
 

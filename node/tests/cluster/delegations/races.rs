@@ -84,7 +84,8 @@ fn write_delegation_request_yields_to_mutation() {
     assert!(matches!(refused, OpReply::WriteRight { granted: false, .. }));
     assert_eq!(leader.response(A, request), None, "the first request stays pending");
     let change = leader.send_op(B, chmod(file.ino, 0o600));
-    let (refused, _) = op_reply(leader.response(A, request).expect("the leader has replied").unwrap());
+    let (refused, _) =
+        op_reply(leader.response(A, request).expect("the leader has replied").unwrap());
     assert!(matches!(refused, OpReply::WriteRight { granted: false, .. }));
     leader.acknowledge(A);
     leader.acknowledge(C);
@@ -318,7 +319,8 @@ fn query_flood_does_not_starve_renewals() {
 #[test]
 fn retries_share_a_log_entry() {
     let mut leader = Leader::with(&[A]);
-    let entries = |leader: &Leader| leader.node.group().expect("the node is in the Raft group").last_index();
+    let entries =
+        |leader: &Leader| leader.node.group().expect("the node is in the Raft group").last_index();
     let before = entries(&leader);
     let reserve = leader.request(A, Op::SetReservation { bytes: 1 << 20, numbers: Since(0) });
     let requests = [reserve, Request::OpenSession { is_caching: true }];

@@ -156,7 +156,10 @@ mod tests {
         assert!(copies_into(source_marker, None), "must copy into an unmarked directory");
         assert!(!copies_into(source_marker, source_marker), "must update an earlier copy in place");
         assert!(copies_into(source_marker, Some(b"host /b/src")));
-        assert!(copies_into(None, None) && copies_into(None, source_marker), "a file has no marker, so it is always copied into the directory");
+        assert!(
+            copies_into(None, None) && copies_into(None, source_marker),
+            "a file has no marker, so it is always copied into the directory"
+        );
     }
 
     #[test]

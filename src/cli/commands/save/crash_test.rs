@@ -299,7 +299,8 @@ fn save_fails_if_its_packs_vanish() {
         }
         Ok(())
     });
-    let failed = save(&root, disk, &[b"object".to_vec()]).expect_err("a save must fail if its pack was removed");
+    let failed = save(&root, disk, &[b"object".to_vec()])
+        .expect_err("a save must fail if its pack was removed");
     assert!(failed.contains("run it again"), "{failed}");
     assert!(Repository::open(&root).unwrap().saves().unwrap().is_empty());
 }
@@ -360,7 +361,10 @@ fn stray_files_are_ignored_and_kept() {
     }
     save(&root, reliable_disk(), &[b"second".to_vec()]).unwrap();
     assert_eq!(read(&root), [b"second"]);
-    assert!(!list.exists() && packs().len() == 2, "the old pack must be pruned despite stray files");
+    assert!(
+        !list.exists() && packs().len() == 2,
+        "the old pack must be pruned despite stray files"
+    );
     strays.iter().for_each(|path| assert!(path.exists(), "{path:?}"));
 
     let repository = Repository::open(&root).unwrap();

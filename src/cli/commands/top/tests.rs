@@ -58,7 +58,11 @@ fn computes_rates_from_counter_deltas() {
     let rates = stats.nodes.iter().map(|row| row.rates.map(|rates| rates.operations));
     assert_eq!(rates.collect::<Vec<_>>(), [Some(10.0), Some(10.0), None]);
     let clients = stats.clients.iter().map(|row| (row.client, row.rates.operations));
-    assert_eq!(clients.collect::<Vec<_>>(), [(8, 40.0), (7, 20.0)], "client rates must be summed over both nodes, and sorted busiest first");
+    assert_eq!(
+        clients.collect::<Vec<_>>(),
+        [(8, 40.0), (7, 20.0)],
+        "client rates must be summed over both nodes, and sorted busiest first"
+    );
     assert_eq!(stats.json()["nodes"][0]["work"]["operations_per_second"], 10.0);
 }
 

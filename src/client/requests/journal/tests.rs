@@ -146,7 +146,11 @@ fn requests_wait_for_entries_on_their_inodes() {
     );
     assert_eq!(last(DIRECTORY), Some(2));
     let op = Op::ReturnWrite { ino: DIRECTORY };
-    assert_eq!(journal.last_before_op(&op, None), Some(3), "a delegation return waits for all journal entries");
+    assert_eq!(
+        journal.last_before_op(&op, None),
+        Some(3),
+        "a delegation return waits for all journal entries"
+    );
     assert!(journal.is_applied(0) && !journal.is_applied(1));
 }
 

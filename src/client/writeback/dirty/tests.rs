@@ -37,7 +37,11 @@ fn small_writes_merge_and_newest_wins() {
     let taken = dirty_files.take(INO, CommitScope::All).unwrap();
     assert_eq!(taken.segments, [(8, Bytes::from_static(b"ddaacccccc"))], "adjacent writes merge");
     write(&mut dirty_files, 9, b"X");
-    assert_eq!(read(&dirty_files, b"", 18)[8..12], *b"dXaa", "a new write overrides the data being committed");
+    assert_eq!(
+        read(&dirty_files, b"", 18)[8..12],
+        *b"dXaa",
+        "a new write overrides the data being committed"
+    );
     dirty_files.on_failed(NOW, INO, Status::TimedOut);
     dirty_files.check_invariants();
     assert_eq!(read(&dirty_files, b"", 18)[8..12], *b"dXaa");
@@ -153,7 +157,11 @@ fn short_gaps_are_filled_with_committed_data() {
     let start = limits::SLOT_BYTES;
     let few = limits::WRITE_PATCHES_MAX as u64;
     (0..few).for_each(|n| write(&mut dirty_files, start + 8 * n + 6, b"ab"));
-    assert_eq!(dirty_files.begin_fill(INO), None, "segments that fit into one commit need no gap filling");
+    assert_eq!(
+        dirty_files.begin_fill(INO),
+        None,
+        "segments that fit into one commit need no gap filling"
+    );
     (few..=few + 1).for_each(|n| write(&mut dirty_files, start + 8 * n + 6, b"ab"));
     write(&mut dirty_files, start + 100_000, b"far");
     assert_eq!(dirty_files.begin_fill(INO), Some(1));

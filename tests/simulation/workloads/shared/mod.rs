@@ -616,7 +616,10 @@ impl Workload {
             }
             PendingCall::FindFile { file } => match result {
                 Ok(Reply::Query(QueryReply::Attributes(attributes))) => {
-                    assert_eq!(attributes.ino, self.files[file].ino, "a lookup returned the wrong inode");
+                    assert_eq!(
+                        attributes.ino, self.files[file].ino,
+                        "a lookup returned the wrong inode"
+                    );
                     self.found.insert((file, self.actors[index].client));
                 }
                 Ok(other) => panic!("lookup returned {other:?}"),

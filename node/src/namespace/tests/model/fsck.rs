@@ -83,5 +83,8 @@ fn fsck_has_no_false_positives_under_concurrent_changes() {
         );
         assert_eq!(report.inodes, test.inodes.len() as u64);
     }
-    assert!(slices > 5000, "only {slices} slices ran ({uncounted} records changed too often to check)");
+    assert!(
+        slices > 5000,
+        "only {slices} slices ran ({uncounted} records changed too often to check)"
+    );
 }

@@ -316,7 +316,10 @@ mod tests {
         files.close(A, opened, 4);
         files.close(A, created, 5);
         files.reclaim(A, &[(FILE, 3), (opened, 1), (created, 0)], true, |_| true).unwrap();
-        assert!(!files.is_open(opened) && !files.is_open(created), "both closes are newer than the reclaimed opens");
+        assert!(
+            !files.is_open(opened) && !files.is_open(created),
+            "both closes are newer than the reclaimed opens"
+        );
         files.close(A, FILE, 2);
         assert!(files.is_open(FILE), "the reclaimed open is newer than the close");
         files.check_invariants();
@@ -328,7 +331,11 @@ mod tests {
         let open: Vec<(InodeId, u64)> = (0..1000).map(|ino| (InodeId(ino), 1)).collect();
         assert_eq!(files.reclaim(A, &open, true, |_| false), Err(Status::Busy));
         assert!(files.by_inode.len() == 100 && !files.has_reclaimed(A));
-        assert_eq!(files.reclaim(A, &open, true, |_| true), Ok(()), "a full table must still accept inodes that exist");
+        assert_eq!(
+            files.reclaim(A, &open, true, |_| true),
+            Ok(()),
+            "a full table must still accept inodes that exist"
+        );
         files.check_invariants();
     }
 
@@ -345,9 +352,15 @@ mod tests {
         files.close(B, InodeId(200), 2);
         assert!(!files.is_open(InodeId(200)), "only one session had opened it");
         files.end(A);
-        assert!(all.clone().map(InodeId).all(|ino| files.is_open(ino)), "unrecorded opens must keep the files open");
+        assert!(
+            all.clone().map(InodeId).all(|ino| files.is_open(ino)),
+            "unrecorded opens must keep the files open"
+        );
         (2..=50).map(SessionId).for_each(|session| files.end(session));
-        assert!(!all.map(InodeId).any(|ino| files.is_open(ino)), "all sessions have ended, so no file may be open");
+        assert!(
+            !all.map(InodeId).any(|ino| files.is_open(ino)),
+            "all sessions have ended, so no file may be open"
+        );
         files.check_invariants();
     }
 }

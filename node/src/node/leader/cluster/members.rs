@@ -588,8 +588,16 @@ mod tests {
         assert_eq!(fits(8, 9, false, None), None, "free memory is unknown");
         assert_eq!(fits(8, 20, true, None), Some(true));
         assert_eq!(fits(8, 23, true, None), Some(false), "too large for an 8 GiB node");
-        assert_eq!(fits(64, 150, false, Some(64)), Some(true), "a 64 GiB node's share covers the namespace's size limit");
-        assert_eq!(fits(0, 150, false, Some(0)), Some(true), "a vote-only node (memory 0) always qualifies");
+        assert_eq!(
+            fits(64, 150, false, Some(64)),
+            Some(true),
+            "a 64 GiB node's share covers the namespace's size limit"
+        );
+        assert_eq!(
+            fits(0, 150, false, Some(0)),
+            Some(true),
+            "a vote-only node (memory 0) always qualifies"
+        );
     }
 
     #[test]

@@ -90,9 +90,17 @@ mod tests {
         map.voters = [2, 3, 4].map(NodeId).into();
         assert_eq!(choose_limits(&map), before);
         map.members.remove(0);
-        assert_eq!(choose_limits(&map).namespace_bytes_max, 2 << 30, "with only three members, the small one sets the limit");
+        assert_eq!(
+            choose_limits(&map).namespace_bytes_max,
+            2 << 30,
+            "with only three members, the small one sets the limit"
+        );
         map.members = [(1, 8), (2, 8), (3, 64), (4, 64), (5, 64)].map(member).into();
         map.voters = [1, 2, 3].map(NodeId).into();
-        assert_eq!(choose_limits(&map).namespace_bytes_max, 2 << 30, "the limit must fit the two small voters, which are a majority");
+        assert_eq!(
+            choose_limits(&map).namespace_bytes_max,
+            2 << 30,
+            "the limit must fit the two small voters, which are a majority"
+        );
     }
 }

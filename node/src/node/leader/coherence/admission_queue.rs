@@ -608,7 +608,11 @@ mod tests {
             }
             unreachable!("the queue is bounded")
         };
-        assert_eq!(fill(A.session), limits::SESSION_WINDOW as usize, "the first session may queue a full request window");
+        assert_eq!(
+            fill(A.session),
+            limits::SESSION_WINDOW as usize,
+            "the first session may queue a full request window"
+        );
         let sessions = 2..=limits::SESSIONS_MAX as u64;
         let least = sessions.map(|session| fill(SessionId(session))).min();
         assert_eq!(least, Some(limits::ADMISSION_SESSION_OPS));

@@ -344,7 +344,11 @@ mod tests {
     fn late_reclaim_does_not_restore_voided_delegations() {
         let mut table = DelegationTable::new(100);
         table.void(A);
-        assert_eq!(table.generation(A), 2, "generation 1 would tell the client that its old delegations are valid");
+        assert_eq!(
+            table.generation(A),
+            2,
+            "generation 1 would tell the client that its old delegations are valid"
+        );
         table.reclaim(A, &[(FILE, Delegation::READ)], true).unwrap();
         assert_eq!(table.held(A, FILE), Delegation::NONE);
         table.begin(B);
@@ -370,7 +374,10 @@ mod tests {
                 (table.held(A, FILE), table.sessions_with(FILE).count()),
                 (Delegation::NONE, 0)
             );
-            assert!(!table.grant(A, FILE, Delegation::READ), "grants must wait until the voided delegations are removed");
+            assert!(
+                !table.grant(A, FILE, Delegation::READ),
+                "grants must wait until the voided delegations are removed"
+            );
             table.check_invariants();
             table.remove_discarded();
         }
@@ -405,7 +412,11 @@ mod tests {
         let byzantine = SessionId(99);
         table.begin(byzantine);
         let take = |ino: &u64| table.grant(byzantine, InodeId(*ino), Delegation::READ);
-        assert_eq!((0..20_000).filter(take).count(), MAX / 2, "a client that returns no delegations is capped at half the table");
+        assert_eq!(
+            (0..20_000).filter(take).count(),
+            MAX / 2,
+            "a client that returns no delegations is capped at half the table"
+        );
         let mut readers: Vec<(SessionId, VecDeque<InodeId>)> =
             (1..=10).map(|id| (SessionId(id), VecDeque::new())).collect();
         readers.iter().for_each(|(reader, _)| table.begin(*reader));
@@ -437,14 +448,13 @@ mod tests {
         let mut table = DelegationTable::new(4);
         let rights = [1, 2, 3].map(|ino| (InodeId(ino), Delegation::READ));
         assert_eq!(table.reclaim(A, &rights, true), Err(Status::Busy));
-        assert_eq!(
-            table.generation(A),
-            0,
-            "a reclaim that does not fit must stay incomplete"
-        );
+        assert_eq!(table.generation(A), 0, "a reclaim that does not fit must stay incomplete");
         table.void(A);
         table.remove_discarded();
-        assert!(table.may_be_open(FILE), "after an incomplete reclaim, the session may have any file open");
+        assert!(
+            table.may_be_open(FILE),
+            "after an incomplete reclaim, the session may have any file open"
+        );
         assert_eq!(table.reclaim(A, &rights, true), Ok(()));
         assert_eq!((table.generation(A), table.len()), (2, 0));
         table.check_invariants();

@@ -446,7 +446,11 @@ impl Recalls {
         let items: usize = self.pending.values().map(|recall| recall.items.len()).sum();
         assert_eq!(self.by_item.len(), items);
         let sessions = self.pending.iter().map(|(number, recall)| (recall.session, *number));
-        assert_eq!(self.by_session, sessions.collect::<BTreeSet<_>>(), "`by_session` is out of date");
+        assert_eq!(
+            self.by_session,
+            sessions.collect::<BTreeSet<_>>(),
+            "`by_session` is out of date"
+        );
         let times = self.pending.iter().map(|(number, recall)| (recall.send_at, *number));
         assert_eq!(self.by_time, times.collect::<BTreeSet<_>>(), "`by_time` is out of date");
         let waits: usize = self.pending.values().map(|recall| recall.waiters.len()).sum();
@@ -506,7 +510,11 @@ mod tests {
         assert!(second.is_empty(), "the full recall covers this one");
         assert_eq!(recalls.take_due(NOW), first);
         assert!(recalls.take_due(NOW).is_empty());
-        assert_eq!(recalls.take_due(NOW + limits::RECALL_RESEND), first, "an unacknowledged recall must be resent");
+        assert_eq!(
+            recalls.take_due(NOW + limits::RECALL_RESEND),
+            first,
+            "an unacknowledged recall must be resent"
+        );
         recalls.resend(NOW, HOLDER);
         assert_eq!(recalls.take_due(NOW), first, "resent immediately over a new link");
         recalls.check_invariants();
@@ -568,7 +576,10 @@ mod tests {
         let lease = limits::SESSION_LEASE;
         let wait_max = limits::FLUSH_WAIT_MAX;
         recalls.on_writeback_running(NOW + lease, OTHER, number);
-        assert!(recalls.is_overdue(NOW + lease + lease, HOLDER), "another session's progress report must not extend the deadline");
+        assert!(
+            recalls.is_overdue(NOW + lease + lease, HOLDER),
+            "another session's progress report must not extend the deadline"
+        );
         let report = |recalls: &mut Recalls, from: Time, until: Time| {
             let mut at = from;
             while at < until {
@@ -584,7 +595,10 @@ mod tests {
         report(&mut recalls, at, end);
         let late = end + lease + lease;
         recalls.on_writeback_running(late, HOLDER, number);
-        assert!(recalls.is_overdue(late, HOLDER), "without a commit, reports extend the deadline only up to FLUSH_WAIT_MAX");
+        assert!(
+            recalls.is_overdue(late, HOLDER),
+            "without a commit, reports extend the deadline only up to FLUSH_WAIT_MAX"
+        );
         recalls.on_writeback_committed(late, HOLDER, FILE);
         assert!(!recalls.is_overdue(late, HOLDER));
     }

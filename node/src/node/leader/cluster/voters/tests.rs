@@ -258,12 +258,20 @@ fn data_nodes_change_id_one_at_a_time() {
     (members[6], members[7]) = (silent(7), silent(8));
     assert_eq!(plan(&before, &members, true), ids(&[6, 7, 8]));
     (members[6], members[7]) = (dead(7), dead(8));
-    assert_eq!(plan(&before, &members, false), ids(&[6]), "no data node may be promoted while replicas are missing");
+    assert_eq!(
+        plan(&before, &members, false),
+        ids(&[6]),
+        "no data node may be promoted while replicas are missing"
+    );
     let next = current(&[1, 2, 3, 4, 5], &[6, 9]);
     assert_eq!(plan(&before, &members, true), next.learners);
     members[8].has_sole_replicas = true;
     assert_eq!(plan(&before, &members, true), ids(&[6, 10]));
-    assert_eq!(plan(&next, &members, true), next.learners, "the next promotion must wait until node 9 has its new ID");
+    assert_eq!(
+        plan(&next, &members, true),
+        next.learners,
+        "the next promotion must wait until node 9 has its new ID"
+    );
     // Node 9 restarts as node 21, which is preferred over all other data nodes.
     members[8] = MemberStatus { needs_new_id: true, ..silent(9) };
     assert_eq!(plan(&next, &members, true), next.learners);
@@ -276,7 +284,11 @@ fn data_nodes_change_id_one_at_a_time() {
     assert_eq!(plan(&next, &members, true), next.learners);
     // A dead voter without a standby forces a promotion, even while replicas are missing.
     members.retain(|member| member.node != NodeId(6) && member.node != NodeId(21));
-    assert_eq!(plan(&next, &members, false), ids(&[]), "no promotion is urgent while all voters are alive");
+    assert_eq!(
+        plan(&next, &members, false),
+        ids(&[]),
+        "no promotion is urgent while all voters are alive"
+    );
     members[1] = dead(2);
     assert_eq!(plan(&next, &members, false), ids(&[10]));
 }
@@ -476,7 +488,11 @@ fn random_plans_keep_quorum_and_converge() {
         });
         let eligible = members.iter().filter(|status| status.live && !status.leaving).count();
         (0..3).for_each(|_| (current.voters, current.learners) = plan(&current, &members));
-        assert_eq!(plan(&current, &members).0, current.voters, "planning again must change nothing");
+        assert_eq!(
+            plan(&current, &members).0,
+            current.voters,
+            "planning again must change nothing"
+        );
         assert!(
             current.voters.len() >= voters_wanted_of(eligible, eligible),
             "{current:?} of {members:?}"
