@@ -23,6 +23,9 @@ use dfs_proto::random::Random;
 use dfs_test_support::{Cluster, Mount, env_number, require, wait_until};
 
 const DEFAULT_DURATION: Duration = Duration::from_secs(15);
+/// On a slow machine, the run continues for up to [`OVERTIME_MAX`] to exceed this many calls.
+const CALLS_MIN: u64 = 1000;
+const OVERTIME_MAX: Duration = Duration::from_secs(120);
 const WORKERS_PER_MOUNT: usize = 8;
 /// Extra latency allowed on a loaded machine.
 const SLACK: Duration = Duration::from_secs(5);
@@ -290,6 +293,10 @@ impl Watchdog {
         }
     }
 
+    fn calls(&self) -> u64 {
+        self.workers.iter().map(|worker| worker.progress.lock().expect("not poisoned").calls).sum()
+    }
+
     fn watch(&mut self, duration: Duration) {
         let end = Instant::now() + duration;
         wait_until(duration + 10 * SLACK, "the watch period ends", || {
@@ -345,7 +352,8 @@ fn p4_no_deadlock_under_random_suspensions() {
         Watchdog { mounts, workers, stopped_mount: None, last_check: Instant::now() };
     let end = Instant::now() + duration;
     let mut stops = 0;
-    while Instant::now() < end {
+    while Instant::now() < end || watchdog.calls() <= CALLS_MIN {
+        assert!(Instant::now() < end + OVERTIME_MAX, "only {} calls were made", watchdog.calls());
         watchdog.watch(Duration::from_millis(random.below(3000)));
         let longest = [300, 2000, STOP_MAX.as_millis() as u64][random.below(3) as usize];
         let pause = Duration::from_millis(1 + random.below(longest));
@@ -385,11 +393,10 @@ fn p4_no_deadlock_under_random_suspensions() {
 /// Prints statistics, and checks the error rate and the maximum latency.
 fn report(watchdog: &Watchdog, stops: u32, seed: u64) {
     let mut errors: BTreeMap<String, u64> = BTreeMap::new();
-    let mut calls = 0;
+    let calls = watchdog.calls();
     let mut longest = (Duration::ZERO, String::new());
     for worker in &watchdog.workers {
         let progress = worker.progress.lock().expect("not poisoned");
-        calls += progress.calls;
         if progress.longest.0 > longest.0 {
             longest = progress.longest.clone();
         }
@@ -397,7 +404,6 @@ fn report(watchdog: &Watchdog, stops: u32, seed: u64) {
             *errors.entry(error.clone()).or_default() += count;
         }
     }
-    assert!(calls > 1000, "the workers made only {calls} calls");
     eprintln!(
         "seed {seed}: {calls} calls, {stops} stops; longest on a running mount {:?}: {}; errors \
         {errors:?}",
