@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use dfs_test_support::{Cluster, Mount, Options, require, wait_until};
+use dfs_test_support::{Cluster, Mount, Options, require, wait_until, with_private_descriptors};
 
 const MIB: u64 = 1 << 20;
 
@@ -98,22 +98,24 @@ fn two_mounts_cannot_exceed_quota() {
 #[test]
 fn unlinked_file_counts_until_closed() {
     require!(Fuse);
-    let cluster = Cluster::start_with(1, Options { memory: "2GiB", ..Options::default() });
-    let mount = Mount::new(&cluster);
-    wait_for_quota_support(&cluster);
-    for (mib, rounds) in [(4, 10), (450, 1)] {
-        let name = format!("/box{mib}");
-        cluster.dfs_ok(&["mkdir", &name]);
-        cluster.dfs_ok(&["quota", &name, &format!("{mib}MiB")]);
-        let path = mount.path().join(&name[1..]).join("temporary");
-        for _ in 0..rounds {
-            let file = File::create(&path).unwrap();
-            fs::remove_file(&path).unwrap();
-            let written = fill_open(file);
-            assert!(((mib - 1) * MIB..=mib * MIB).contains(&written), "{written} of {mib} MiB");
+    with_private_descriptors(|| {
+        let cluster = Cluster::start_with(1, Options { memory: "2GiB", ..Options::default() });
+        let mount = Mount::new(&cluster);
+        wait_for_quota_support(&cluster);
+        for (mib, rounds) in [(4, 10), (450, 1)] {
+            let name = format!("/box{mib}");
+            cluster.dfs_ok(&["mkdir", &name]);
+            cluster.dfs_ok(&["quota", &name, &format!("{mib}MiB")]);
+            let path = mount.path().join(&name[1..]).join("temporary");
+            for _ in 0..rounds {
+                let file = File::create(&path).unwrap();
+                fs::remove_file(&path).unwrap();
+                let written = fill_open(file);
+                assert!(((mib - 1) * MIB..=mib * MIB).contains(&written), "{written} of {mib} MiB");
+            }
         }
-    }
-    cluster.dfs_ok(&["fsck"]);
+        cluster.dfs_ok(&["fsck"]);
+    });
 }
 
 #[test]

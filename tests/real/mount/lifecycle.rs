@@ -16,7 +16,7 @@ use dfs_proto::random::Random;
 use dfs_test_support::posix::errno;
 use dfs_test_support::{
     Cluster, Mount, TempDir, detach, names, random_bytes, require, run, run_with_timeout,
-    wait_until,
+    wait_until, with_private_descriptors,
 };
 
 /// Extra latency allowed on a loaded machine.
@@ -101,7 +101,7 @@ fn lazy_unmount_keeps_open_files_working() {
     file.read_exact_at(&mut seen, 0).unwrap();
     assert_eq!(&seen, b"replaced");
     // Files can still be created through the open directory.
-    let below = PathBuf::from(format!("/proc/self/fd/{}", directory.as_raw_fd()));
+    let below = PathBuf::from(format!("/proc/thread-self/fd/{}", directory.as_raw_fd()));
     fs::write(below.join("made"), b"late").unwrap();
     assert_eq!(names(&other.path().join("d")), ["f", "made"]);
     let last = random_bytes(3, 3 << 20);
@@ -332,7 +332,7 @@ fn killed_mount_blocks_others_for_one_lease() {
 fn churn_entries(directory: &File, seed: u64, stop: &AtomicBool, count: &AtomicUsize) -> i32 {
     let mut random = Random::new(seed);
     // Use the descriptor, because the mount may be detached before its daemon exits.
-    let directory = PathBuf::from(format!("/proc/self/fd/{}", directory.as_raw_fd()));
+    let directory = PathBuf::from(format!("/proc/thread-self/fd/{}", directory.as_raw_fd()));
     while !stop.load(Ordering::Relaxed) {
         let mut name = || directory.join(format!("n{}", random.below(4)));
         let one = name();
@@ -395,9 +395,11 @@ fn signal_during_invalidations(signal: i32, rounds: u64, mut ended: impl FnMut(&
 #[test]
 fn sigkill_during_invalidations_does_not_hang() {
     require!(Fuse);
-    signal_during_invalidations(libc::SIGKILL, 3, |victim| {
-        victim.wait(HANG_TIMEOUT);
-        assert!(umount(&[], victim), "the dead mount must not be busy");
+    with_private_descriptors(|| {
+        signal_during_invalidations(libc::SIGKILL, 3, |victim| {
+            victim.wait(HANG_TIMEOUT);
+            assert!(umount(&[], victim), "the dead mount must not be busy");
+        });
     });
 }
 
@@ -426,7 +428,8 @@ fn sigterm_keeps_acknowledged_writes() {
             let count = count.clone();
             std::thread::spawn(move || {
                 // Use the descriptor, because the mount is detached before its daemon exits.
-                let below = PathBuf::from(format!("/proc/self/fd/{}", directory.as_raw_fd()));
+                let below =
+                    PathBuf::from(format!("/proc/thread-self/fd/{}", directory.as_raw_fd()));
                 let mut written = 0;
                 while fs::write(below.join(format!("{program}-{written}")), b"kept").is_ok() {
                     written += 1;
