@@ -26,10 +26,10 @@ use dfs_proto::link::{LinkAction, LinkEvent, LinkId};
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
-use dfs_proto::types::{ClusterId, InodeId, Name, ROOT, SessionId};
+use dfs_proto::types::{ClusterId, FileKind, InodeId, Name, ROOT, SessionId};
 use dfs_proto::wire::namespace::{AllocateMode, LockWait, Query, QueryReply, WriteAt};
 
-use crate::fs::kernel_cache::{CacheOutput, KernelCache, Leases};
+use crate::fs::kernel_cache::{CacheOutput, KernelCache, Leases, SizeExtension};
 use crate::fs::mmap::reservations::{MappedSpace, SpaceOutcome};
 use crate::fs::mmap::shadow_pages::ShadowPages;
 use crate::fs::request_state::{RequestState, RequestStates};
@@ -206,6 +206,7 @@ impl Fs {
     /// Increments an inode's lookup count without a lookup. For tests only.
     pub fn count_lookup(&mut self, ino: InodeId) {
         self.translator.count_lookup(ino);
+        self.kernel_cache.on_size_offered(ino, 0);
     }
 
     /// Handles FORGET: the kernel released `count` lookup references to an inode.
@@ -236,6 +237,23 @@ impl Fs {
     /// READDIRPLUS, each of them counts as a lookup.
     pub fn on_listing_taken(&mut self, listing: &Listing, taken: usize) {
         self.translator.on_listing_taken(listing, taken);
+        for entry in listing.iter().take(taken) {
+            if listing.plus && entry.attributes.kind == FileKind::File {
+                self.kernel_cache.on_size_offered(entry.attributes.ino, entry.attributes.size);
+            }
+        }
+    }
+
+    /// Declares that the driver uses [`Fs::poll_size_extension`]. Otherwise, a cached read may miss
+    /// data that another mount has appended.
+    pub fn enable_size_extensions(&mut self) {
+        self.kernel_cache.enable_size_extensions();
+    }
+
+    /// Returns the next extension. The driver sends it like an [`FsOutput::Invalidate`], and then
+    /// calls [`Fs::on_invalidated`].
+    pub fn poll_size_extension(&mut self) -> Option<SizeExtension> {
+        self.kernel_cache.poll_size_extension()
     }
 
     /// Submits a call on behalf of the mount process. `Call::Flush` is treated as the session's

@@ -6,13 +6,15 @@
 //! FUSE_NOTIFY_INC_EPOCH.
 
 use std::io::{self, Write};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use dfs_proto::posix::pages::PAGE_BYTES;
 use dfs_proto::types::{InodeId, ROOT};
+use nix::errno::Errno;
 
+use crate::fs::kernel_cache::SizeExtension;
 use crate::fs::requests::KernelInvalidation;
 
 /// Size of each pool for blocking invalidations, so that one blocked invalidation does not delay
@@ -22,20 +24,27 @@ const BLOCKING_THREADS: usize = 4;
 // Codes of FUSE notifications (`enum fuse_notify_code`).
 const INVAL_INODE: i32 = 2;
 const INVAL_ENTRY: i32 = 3;
+const STORE: i32 = 4;
 const INC_EPOCH: i32 = 8;
+
+#[derive(Debug, PartialEq)]
+enum Notification {
+    Invalidate(KernelInvalidation),
+    Extend { ino: InodeId, size: u64 },
+}
 
 /// The queues of the notifier threads. Dropping it stops the threads.
 pub struct Notifier {
     // The queues are bounded in practice, because `kernel_cache::invalidations` limits the number
     // of invalidations in flight.
     /// Dentry invalidations, which may block on a directory lock.
-    dentries: Sender<(u64, KernelInvalidation)>,
+    dentries: Sender<(u64, Notification)>,
     /// Page invalidations, which may block on page locks. Queuing them behind dentry invalidations
     /// could deadlock: `unlink` holds a directory lock and waits for a file lock, while `lseek` to
     /// the end holds that file lock and waits for the page invalidation.
-    pages: Sender<(u64, KernelInvalidation)>,
+    pages: Sender<(u64, Notification)>,
     /// Invalidations that never block.
-    nonblocking: Sender<(u64, KernelInvalidation)>,
+    nonblocking: Sender<(u64, Notification)>,
 }
 
 impl Notifier {
@@ -49,13 +58,21 @@ impl Notifier {
         let (dentries, dentries_queue) = unbounded();
         let (pages, pages_queue) = unbounded();
         let (nonblocking, nonblocking_queue) = unbounded();
-        let spawn = |name: &str, queue: Receiver<(u64, KernelInvalidation)>| {
+        let spawn = |name: &str, queue: Receiver<(u64, Notification)>| {
             let device = device.clone();
             let report = report.clone();
             std::thread::Builder::new().name(name.into()).spawn(move || {
-                for (id, invalidation) in queue {
-                    let written = write(&device, &invalidation);
-                    if !report(id, has_inode(&device, &invalidation, written)) {
+                for (id, notification) in queue {
+                    let is_known = match notification {
+                        Notification::Invalidate(what) => {
+                            has_inode(&device, &what, write(&device, &what))
+                        }
+                        Notification::Extend { ino, size } => {
+                            extend_size(&device, ino, size);
+                            true
+                        }
+                    };
+                    if !report(id, is_known) {
                         return;
                     }
                 }
@@ -79,7 +96,12 @@ impl Notifier {
             }
         };
         // Ignore the error: a send fails only if the notifier threads have already exited.
-        let _ = sender.send((id, invalidation));
+        let _ = sender.send((id, Notification::Invalidate(invalidation)));
+    }
+
+    /// Queues a size extension without blocking.
+    pub(super) fn extend_size(&self, SizeExtension { id, ino, size }: SizeExtension) {
+        let _ = self.pages.send((id, Notification::Extend { ino, size }));
     }
 }
 
@@ -109,12 +131,36 @@ fn write(device: &std::fs::File, invalidation: &KernelInvalidation) -> io::Resul
         KernelInvalidation::Attributes { ino } => (INVAL_INODE, inode(*ino, -1, 0)),
         KernelInvalidation::AllNames => (INC_EPOCH, Vec::new()),
     };
-    let mut message = Vec::with_capacity(16 + body.len());
-    message.extend_from_slice(&(16 + body.len() as u32).to_ne_bytes());
-    message.extend_from_slice(&code.to_ne_bytes());
-    message.extend_from_slice(&0u64.to_ne_bytes());
-    message.extend_from_slice(&body);
-    (&mut &*device).write(&message).map(drop)
+    (&mut &*device).write(&message(code, &body, 0)).map(drop)
+}
+
+/// Raises the kernel's size of an open file to `size`, which must not be 0.
+///
+/// Only FUSE_NOTIFY_STORE can do that, and only if it carries data. But any data could overwrite a
+/// newer write in the page cache. This function therefore stores the file's last byte from a null
+/// pointer: `fuse_notify_store` sets the size first, then fails with EFAULT and leaves the page's
+/// contents unchanged. `cached_reads_reach_the_end_of_a_growing_file` tests this on a real kernel.
+#[allow(unsafe_code)]
+fn extend_size(device: &std::fs::File, ino: InodeId, size: u64) {
+    // `struct fuse_notify_store_out`: inode, offset, length and padding.
+    let body = [&ino.0.to_ne_bytes()[..], &(size - 1).to_ne_bytes(), &1u32.to_ne_bytes(), &[0; 4]];
+    let mut message = message(STORE, &body.concat(), 1);
+    let parts = [
+        libc::iovec { iov_base: message.as_mut_ptr().cast(), iov_len: message.len() },
+        libc::iovec { iov_base: std::ptr::null_mut(), iov_len: 1 },
+    ];
+    // SAFETY: the kernel only reads the buffers, and checks their addresses.
+    let written = unsafe { libc::writev(device.as_raw_fd(), parts.as_ptr(), 2) };
+    let result = Errno::result(written);
+    if result != Err(Errno::EFAULT) && has_file_system(device) == Some(true) {
+        tracing::error!(?result, %ino, size, "cannot update the kernel's file size");
+    }
+}
+
+/// Encodes a notification that is followed by `data_bytes` of data.
+fn message(code: i32, body: &[u8], data_bytes: u32) -> Vec<u8> {
+    let length = 16 + body.len() as u32 + data_bytes;
+    [&length.to_ne_bytes()[..], &code.to_ne_bytes(), &0u64.to_ne_bytes(), body].concat()
 }
 
 /// Interprets the result of an invalidation. Returns `false` if the kernel did not know the inode.
@@ -179,6 +225,6 @@ mod tests {
         let drop_pages = KernelInvalidation::Inode { ino: InodeId(5) };
         notifier.send(9, drop_pages.clone());
         assert_eq!(dentries_queue.len(), BLOCKING_THREADS + 1);
-        assert_eq!(pages_queue.try_recv(), Ok((9, drop_pages)));
+        assert_eq!(pages_queue.try_recv(), Ok((9, Notification::Invalidate(drop_pages))));
     }
 }

@@ -275,7 +275,10 @@ impl Machine for Server {
             }
             Input::CanMapUncached(supported) => self.fs.set_can_map_uncached(supported),
             Input::KeepsInvalidNames(keeps) => self.fs.set_keeps_invalid_names(keeps),
-            Input::Notifier(notifier) => self.notifier = Some(notifier),
+            Input::Notifier(notifier) => {
+                self.notifier = Some(notifier);
+                self.fs.enable_size_extensions();
+            }
             Input::Invalidated(id) => self.fs.on_invalidated(now, id),
             Input::UnknownInode(id) => self.fs.on_unknown_inode(now, id),
             Input::Report => self.report(),
@@ -333,6 +336,11 @@ impl Machine for Server {
                 }
                 FsOutput::Event(event) => self.on_event(event),
             }
+        }
+        while let Some(notifier) = &self.notifier
+            && let Some(extension) = self.fs.poll_size_extension()
+        {
+            notifier.extend_size(extension);
         }
         None
     }

@@ -7,6 +7,7 @@ use std::io::{self, Read, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown, symlink};
 use std::path::Path;
+use std::sync::Mutex;
 use std::time::{Duration, Instant, SystemTime};
 
 use dfs_test_support::posix::rename2;
@@ -234,6 +235,39 @@ fn reader_sees_truncate_extend_and_replace() {
         assert_eq!(fs::read_to_string(&at_b).unwrap(), format!("replaced {round}"));
         assert_eq!(reader.metadata().unwrap().nlink(), 0, "the open file is unlinked");
     }
+}
+
+/// Concurrent readers, `fstat` calls and local writes make the kernel ignore sizes in replies.
+#[test]
+fn cached_reads_reach_the_end_of_a_growing_file() {
+    require!(Fuse);
+    // Seventeen records end one byte into a page, which a store would mark as up to date.
+    const RECORD: [u8; 241] = [7; 241];
+    let (cluster, a, b) = two_mounts();
+    fs::write(b.path().join("f"), RECORD).unwrap();
+    cluster.dfs_ok(&["sync"]);
+    // There is no contention yet, so this descriptor uses the page cache.
+    let file = OpenOptions::new().read(true).write(true).open(b.path().join("f")).unwrap();
+    let remote = OpenOptions::new().write(true).open(a.path().join("f")).unwrap();
+    let size = Mutex::new(RECORD.len() as u64);
+    let append_and_read = || {
+        for round in 0..100 {
+            let mut size = size.lock().unwrap();
+            let offset = *size;
+            remote.write_all_at(&RECORD, offset).unwrap();
+            *size += RECORD.len() as u64;
+            drop(size);
+            let mut seen = [0; RECORD.len()];
+            let count = file.read_at(&mut seen, offset).unwrap();
+            assert_eq!(seen[..count], RECORD, "at {offset}");
+            match round % 3 {
+                0 => assert!(file.metadata().unwrap().len() > offset),
+                1 => file.write_all_at(&RECORD, 0).unwrap(),
+                _ => {}
+            }
+        }
+    };
+    std::thread::scope(|scope| (0..4).for_each(|_| _ = scope.spawn(append_and_read)));
 }
 
 /// A shared mapping of the first bytes of a file.

@@ -22,6 +22,7 @@ use std::task::{Context as Poller, Poll, Waker};
 use std::time::Duration;
 
 use dfs_client::{Call, Config, Reply};
+use dfs_mount::fs::kernel_cache::SizeExtension;
 use dfs_mount::fs::requests::{
     CachePolicy, Context, KernelInvalidation, Reply as FuseReply, Request, WriteKind,
 };
@@ -94,6 +95,7 @@ impl Mount {
         // Only some kernels can invalidate all dentries in one step (FUSE_NOTIFY_INC_EPOCH).
         let has_epochs = !seed.is_multiple_of(3);
         fs.set_can_forget_all_names(has_epochs);
+        fs.enable_size_extensions();
         let kernel = Kernel(Rc::new(RefCell::new(State::new(now, has_epochs))));
         Mount {
             fs,
@@ -307,6 +309,15 @@ impl Mount {
                 FsOutput::Link(action) => self.outputs.push_back(ProcessOutput::Link(action)),
                 FsOutput::Event(event) => self.outputs.push_back(ProcessOutput::Client(event)),
             }
+        }
+        while let Some(SizeExtension { id, ino, size, .. }) = self.fs.poll_size_extension() {
+            moved = true;
+            let kernel = self.kernel.clone();
+            self.spawn(Box::pin(async move {
+                kernel.state(|state| state.extend_size(ino, size));
+                kernel.lock(Lockable::Page(ino, (size - 1) / PAGE), Mode::Exclusive).await;
+                Outcome::Invalidated { id }
+            }));
         }
         while let Some(job) = self.fs.poll_job() {
             self.workers.start(now, Work::Job(job));

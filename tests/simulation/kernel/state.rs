@@ -56,6 +56,8 @@ pub struct Inode {
     pub version: u64,
     /// `i_size`. An extending write updates it without waiting for new attributes.
     pub size: u64,
+    /// The largest size in any reply, even an ignored one, or after any write.
+    pub largest_size: u64,
     pub pages: BTreeMap<u64, Vec<u8>>,
     /// Pages modified through a shared mapping and not yet written back.
     pub dirty: BTreeSet<u64>,
@@ -70,6 +72,7 @@ impl Inode {
             valid_until,
             version,
             size: attributes.size,
+            largest_size: attributes.size,
             pages: BTreeMap::new(),
             dirty: BTreeSet::new(),
             lookups: 1,
@@ -270,6 +273,7 @@ impl State {
             self.inodes.insert(attributes.ino, Inode::new(attributes, valid_until, version));
             return Freshness::New;
         };
+        inode.largest_size = inode.largest_size.max(inode.size).max(attributes.size);
         if inode.version > version_before {
             return Freshness::Stale;
         }
@@ -279,6 +283,15 @@ impl State {
         (inode.attributes, inode.valid_until, inode.size) =
             (attributes, valid_until, attributes.size);
         if changed { Freshness::Changed } else { Freshness::Same }
+    }
+
+    /// The size update of a FUSE_NOTIFY_STORE that ends at `size`.
+    pub fn extend_size(&mut self, ino: InodeId, size: u64) {
+        let inode = self.inodes.get_mut(&ino).expect("an open file is cached");
+        if size > inode.size {
+            inode.size = size;
+            self.invalidate_attributes(ino);
+        }
     }
 
     /// Invalidates the cached attributes, and any that are in flight.

@@ -304,24 +304,25 @@ impl Kernel {
     }
 
     /// The file size for a cached read. Linux ignores a reply that was overtaken by an
-    /// invalidation, a write or another reply, and keeps its old pages and size. The model also
-    /// keeps the pages, but retries if the sizes differ: the stale size is a known limitation (see
-    /// `mount/README.md`) and must not mask other errors.
+    /// invalidation, a write or another reply, and keeps its old pages and size. So does the model,
+    /// except that it retries if the file has shrunk: the stale size is then a known limitation
+    /// (see `mount/README.md`) and must not mask other errors.
     async fn size(&self, ino: InodeId) -> Result<u64, Status> {
         if let Some(attributes) = self.state(|state| state.attributes(ino)) {
             return Ok(attributes.size);
         }
         loop {
             let version_before = self.state(|state| state.attribute_version);
+            let largest_size = self.state(|state| state.inodes[&ino].largest_size);
             let (reply, at) = self.send_request(user(0), Request::Revalidate { ino }).await;
             let (actual, lifetime) = attributes(reply)?;
             let taken = self.update_attributes(actual, at + lifetime, version_before).await;
-            if taken
-                || self.state(|state| {
-                    state.inodes.get(&ino).is_some_and(|inode| inode.size == actual.size)
-                })
-            {
+            let size = self.state(|state| state.inodes[&ino].size);
+            if taken || size == actual.size {
                 return Ok(actual.size);
+            }
+            if actual.size >= largest_size && size < actual.size {
+                return Ok(size);
             }
         }
     }

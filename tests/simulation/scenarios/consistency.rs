@@ -508,6 +508,38 @@ fn appends_are_visible_on_other_mounts() {
     with_seeds(6, |seed| tail_growing_file(Plan::draw(seed), None, None));
 }
 
+/// Reads overlap later appends, whose recalls make the kernel ignore the sizes in replies.
+#[test]
+fn cached_reads_reach_the_end_of_a_growing_file() {
+    with_seeds(20, |seed| {
+        let speed = Speed { latency_ns: 50_000, jitter_ns: 300_000, ns_per_byte: 1 };
+        let plan = Plan { clients: 2, mounts: true, speed, ..Plan::draw(seed).without_faults() };
+        let mut run = Run::new(plan, None);
+        run.form();
+        let [writer, reader] = [run.start_client(0), run.start_client(1)];
+        // This makes all descriptors use the page cache.
+        run.world.emulate_old_kernel(reader);
+        run.world.keep_open(reader);
+        let ino = create_file(&mut run, writer, "growing");
+        let record = |number: u8| Bytes::from(vec![number + 1; 100]);
+        let mut reads = Vec::new();
+        for number in 0..100 {
+            let bytes = record(number);
+            let append = Call::Write { ino, at: WriteAt::End, bytes, kill_privileges: false };
+            run.call(writer, append).expect("an append");
+            let range = ByteRange { offset: 100 * u64::from(number), length: 100 };
+            reads.push((number, run.send(reader, Call::Read { ino, range })));
+            let longest = if number % 10 == 0 { SECOND } else { 3 * MILLISECOND };
+            let pause = run.world.random.below(longest);
+            run.run_for(pause);
+        }
+        for (number, token) in reads {
+            let Ok(Reply::Bytes(seen)) = run.wait(token) else { panic!("read {number} failed") };
+            assert_eq!(seen, record(number), "record {number}");
+        }
+    });
+}
+
 #[test]
 fn shared_register_is_linearizable() {
     with_seeds(100, |seed| share_register(Plan::draw(seed)));

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use dfs_proto::limits;
 use dfs_proto::posix::pages::PAGE_BYTES;
-use dfs_proto::types::{FileKind, InodeId, Name};
-use dfs_proto::wire::namespace::DirectoryEntry;
+use dfs_proto::types::{ByteRange, FileKind, InodeId, Name};
+use dfs_proto::wire::namespace::{AllocateMode, DirectoryEntry};
 
 use crate::fs::requests::{Handle, Reply, Request, Token, WriteKind};
 
@@ -29,6 +29,8 @@ pub(super) enum InFlight {
     /// fallocate(2), or the destination of copy_file_range(2).
     ModifyRange {
         ino: InodeId,
+        /// On success, the file is at least this large, plus any copied bytes.
+        size_min: u64,
     },
     /// Looks up, creates or removes a directory entry, with `parents` locked. `cacheable` is set if
     /// the reply's attributes may get a TTL. That is safe for a new inode, and for a lookup, where
@@ -54,6 +56,7 @@ pub(super) enum InFlight {
     },
     Read {
         ino: InodeId,
+        range: ByteRange,
         paged: bool,
     },
     Write {
@@ -104,8 +107,18 @@ impl InFlight {
             Request::SetAttributes { ino, set } | Request::Truncate { ino, set, .. } => {
                 InFlight::SetAttributes { ino: *ino, truncates: set.size.is_some() }
             }
-            Request::Allocate { ino, .. } | Request::Copy { to: (ino, _), .. } => {
-                InFlight::ModifyRange { ino: *ino }
+            Request::Allocate { ino, range, mode, .. } => {
+                let size_min = match mode {
+                    AllocateMode::Reserve { keep_size: false }
+                    | AllocateMode::Zero { keep_size: false } => {
+                        range.offset.saturating_add(range.length)
+                    }
+                    _ => 0,
+                };
+                InFlight::ModifyRange { ino: *ino, size_min }
+            }
+            Request::Copy { to: (ino, _), to_offset, .. } => {
+                InFlight::ModifyRange { ino: *ino, size_min: *to_offset }
             }
             Request::Open { ino, mode } => {
                 InFlight::Open { ino: *ino, direct: mode.direct, truncate: mode.truncate }
@@ -116,7 +129,9 @@ impl InFlight {
                 name: Name::new(name.as_slice()).ok(),
                 direct: mode.direct,
             },
-            Request::Read { ino, paged, .. } => InFlight::Read { ino: *ino, paged: *paged },
+            Request::Read { ino, range, paged, .. } => {
+                InFlight::Read { ino: *ino, range: *range, paged: *paged }
+            }
             Request::Write { ino, handle, offset, bytes, kind, .. } => {
                 let mapped = *kind == WriteKind::Mapped;
                 let paged = mapped || is_cached(handle);
@@ -182,13 +197,20 @@ impl InFlightRequests {
         self.locked_pages.contains_key(&ino)
     }
 
+    /// Whether any request is truncating the file.
+    pub fn truncates(&self, file: InodeId) -> bool {
+        self.requests.values().any(|(_, request)| {
+matches!(*request, InFlight::SetAttributes { ino, truncates: true } if ino == file)
+})
+    }
+
     /// Whether an in-flight request may change the file's size, which is currently `size`. The
     /// kernel ignores the file's attributes until such a request completes
     /// (`FUSE_I_SIZE_UNSTABLE`).
     pub fn may_resize(&self, ino: InodeId, size: u64) -> bool {
         self.requests.values().any(|(_, request)| match *request {
             InFlight::SetAttributes { ino: other, truncates } => other == ino && truncates,
-            InFlight::ModifyRange { ino: other } => other == ino,
+            InFlight::ModifyRange { ino: other, .. } => other == ino,
             // A long write counts even if it ends before `size`, because the next part of the same
             // write(2) may extend the file.
             InFlight::Write { ino: other, offset, end, paged: true, mapped: false } => {
@@ -221,7 +243,7 @@ pub(super) fn supersedes(request: &InFlight, reply: &Reply) -> Option<(InodeId, 
         (
             &(InFlight::Write { ino, .. }
             | InFlight::SetAttributes { ino, .. }
-            | InFlight::ModifyRange { ino }),
+            | InFlight::ModifyRange { ino, .. }),
             _,
         ) => Some((ino, limits::REPLY_PROCESSING_MAX)),
         (
@@ -239,7 +261,9 @@ pub(super) fn supersedes(request: &InFlight, reply: &Reply) -> Option<(InodeId, 
 /// The inode whose pages are locked during this request.
 fn pages_locked_by(request: &InFlight) -> Option<InodeId> {
     match *request {
-        InFlight::Read { ino, paged: true } | InFlight::Write { ino, paged: true, .. } => Some(ino),
+        InFlight::Read { ino, paged: true, .. } | InFlight::Write { ino, paged: true, .. } => {
+            Some(ino)
+        }
         _ => None,
     }
 }

@@ -23,7 +23,7 @@
 //!   Unlike for stat and fstat, that request carries a file handle. If the size or mtime changed,
 //!   the kernel drops all pages before reading. Stale pages are therefore harmless as long as the
 //!   attributes have a zero TTL, each reply shows a new mtime, and the request is not superseded.
-//!   [`ReaderQueue`] handles the last condition.
+//!   [`ReaderQueue`] handles the last condition, and [`Sizes`] keeps the size current.
 //! - Invalidating an inode that the kernel does not know has no effect. The mount retries until the
 //!   kernel has processed the reply that introduces the inode, or a FORGET for it arrives.
 //! - An open without FOPEN_KEEP_CACHE drops the pages some time after the reply.
@@ -36,6 +36,7 @@ mod invalidations;
 mod page_drops;
 mod pages;
 mod reader_queue;
+mod sizes;
 mod snap_dirs;
 mod ttl;
 
@@ -58,9 +59,11 @@ use invalidations::{
 use page_drops::PageDrops;
 use pages::{Access, Pages, StaleMark};
 use reader_queue::{Delayed, QueueOutput, ReaderQueue, ReaderReply};
+use sizes::Sizes;
 use snap_dirs::SnapDirs;
 use ttl::Ttls;
 
+pub use sizes::SizeExtension;
 pub use ttl::Leases;
 
 /// If the kernel revalidated a file this recently, we expect it to do so again before the next
@@ -90,6 +93,7 @@ pub enum CacheOutput {
 pub struct KernelCache {
     ttls: Ttls,
     pages: Pages,
+    sizes: Sizes,
     invalidations: Invalidations,
     requests: InFlightRequests,
     /// Handles whose reads and writes go through the kernel's page cache.
@@ -101,8 +105,8 @@ pub struct KernelCache {
     page_drops: PageDrops,
     /// *Readers*: threads that are revalidating attributes before a cached read.
     readers: ReaderQueue,
-    /// Files whose readers are waiting for a page invalidation. Only an invalidation sent at or
-    /// after the stored mark releases the readers.
+    /// Files whose readers are waiting for a page invalidation. Each value is the logical time at
+    /// which the readers began to wait. An invalidation sent before then does not release them.
     readers_await_drop: BTreeMap<InodeId, StaleMark>,
     /// A counter that makes each result of [`KernelCache::fake_mtime`] differ from the previous
     /// one.
@@ -183,7 +187,9 @@ impl KernelCache {
         // A new request proves that the kernel has processed the thread's previous reply. A
         // writeback of mapped pages is the exception, because processing that reply can trigger it.
         if !matches!(request, Request::Write { kind: WriteKind::Mapped, .. }) {
-            self.readers.on_thread_request(now, thread);
+            if let Some((ino, size)) = self.readers.on_thread_request(now, thread) {
+                self.sizes.on_accepted(ino, size);
+            }
             self.run_reader_queue(now);
         }
         match request {
@@ -192,6 +198,7 @@ impl KernelCache {
                     self.page_drops.on_revalidate(now, *ino);
                 }
                 self.readers.on_request(*ino, token);
+                self.sizes.on_revalidate(*ino, token);
             }
             Request::Read { ino, .. } | Request::Write { ino, .. } => self.pages.begin_io(
                 now,
@@ -283,8 +290,12 @@ impl KernelCache {
                 if attributes.kind == FileKind::File =>
             {
                 self.attributes(now, attributes, leases);
-                if self.must_revalidate(ino, leases) {
-                    if self.requests.may_resize(ino, attributes.size) {
+                let has_grown = self.sizes.on_size_known(ino, token, attributes.size);
+                // Keep valid pages: the read that cached them already had the current size.
+                if self.must_revalidate(ino, leases)
+                    || (has_grown && !self.pages.has_valid_pages(ino))
+                {
+                    if has_grown || self.requests.may_resize(ino, attributes.size) {
                         self.readers.supersede(now, ino, None);
                     }
                     self.readers
@@ -317,15 +328,19 @@ impl KernelCache {
         while let Some(output) = self.readers.poll() {
             match output {
                 QueueOutput::Reply(ReaderReply { token, mut attributes, .. }) => {
-                    self.requests.end(token);
                     self.fake_mtime(&mut attributes);
+                    let reply = Reply::Attributes(attributes);
+                    if let Some((_, request)) = self.requests.end(token) {
+                        self.sizes.on_reply(token, &request, &reply, |_| false);
+                    }
                     self.outputs.push_back(CacheOutput::Reply {
                         token: token.0,
-                        reply: Reply::Attributes(attributes),
+                        reply,
                         policy: CachePolicy::default(),
                     });
                 }
                 QueueOutput::DropPages(ino) => {
+                    self.sizes.on_dropping(ino);
                     self.pages.mark_stale(ino);
                     self.readers_await_drop.insert(ino, self.pages.last_stale_mark());
                     self.drop_pages(now, ino);
@@ -384,7 +399,7 @@ impl KernelCache {
         // Writebacks of mapped pages are exempt, because no application waits for their replies.
         let written_file = match self.requests.get(token) {
             Some((_, InFlight::Write { ino, mapped: false, .. })) => Some(ino),
-            Some((_, InFlight::ModifyRange { ino })) => Some(ino),
+            Some((_, InFlight::ModifyRange { ino, .. })) => Some(ino),
             _ => None,
         };
         if let Some(waiting) = written_file.and_then(|ino| self.awaiting_mode.get_mut(ino)) {
@@ -414,6 +429,19 @@ impl KernelCache {
     /// Lets the driver send read replies of at least `bytes_min` bytes asynchronously.
     pub(super) fn enable_async_replies(&mut self, bytes_min: usize) {
         self.async_reply_bytes_min = Some(bytes_min);
+    }
+
+    pub(super) fn enable_size_extensions(&mut self) {
+        self.sizes.is_enabled = true;
+    }
+
+    pub(super) fn poll_size_extension(&mut self) -> Option<SizeExtension> {
+        self.sizes.poll_extension()
+    }
+
+    /// Records a file size that the kernel got without a lookup, such as from READDIRPLUS.
+    pub(super) fn on_size_offered(&mut self, ino: InodeId, size: u64) {
+        self.sizes.on_offered(ino, size);
     }
 
     pub(super) fn is_async_reply(&self, token: u64) -> bool {
@@ -538,8 +566,15 @@ impl KernelCache {
         self.advance(now);
     }
 
-    /// Called when an invalidation completes.
+    /// Called when an invalidation or a [`SizeExtension`] completes.
     pub fn on_invalidated(&mut self, now: Time, id: u64) {
+        if let Some(ino) = self.sizes.on_extended(id) {
+            // The extension also superseded requests that have yet to arrive, which matters only
+            // if pages were read since the invalidation.
+            let unknown_thread = self.pages.has_pages(ino).then_some(0);
+            self.readers.supersede(now, ino, unknown_thread);
+            self.readers.on_dropped(now, ino);
+        }
         self.invalidations.on_invalidated(InvalidationId(id), self.pages.last_stale_mark());
         self.advance(now);
         self.run_reader_queue(now);
@@ -553,6 +588,7 @@ impl KernelCache {
     /// Called when the kernel evicts an inode.
     pub fn on_forget(&mut self, ino: InodeId) {
         self.pages.forget(ino);
+        self.sizes.forget(ino);
         self.ttls.forget(ino);
         self.snap_dirs.forget(ino);
         self.page_drops.forget(ino);
@@ -630,7 +666,7 @@ impl KernelCache {
 
     /// Perturbs the mtime by changing its nanoseconds, so that the kernel drops all pages before it
     /// reads. An invalidation would not work here: it would supersede this reply, and the read
-    /// would use the old size.
+    /// would miss a truncation.
     fn fake_mtime(&mut self, attributes: &mut Attributes) {
         self.fake_mtimes = self.fake_mtimes % 999_999 + 1;
         attributes.mtime.nanos = (attributes.mtime.nanos + self.fake_mtimes) % 1_000_000_000;
@@ -678,7 +714,10 @@ impl KernelCache {
                     self.pages.on_pages_dropped(ino, mark);
                     if self.readers_await_drop.get(&ino).is_some_and(|&since| since <= mark) {
                         self.readers_await_drop.remove(&ino);
-                        self.readers.on_dropped(now, ino);
+                        // An extension could arrive after the truncation has set the size.
+                        if self.requests.truncates(ino) || !self.sizes.extend(ino) {
+                            self.readers.on_dropped(now, ino);
+                        }
                     }
                     if self.pages.is_stale(ino) {
                         self.page_drops.schedule_check(now, ino);
@@ -703,6 +742,7 @@ impl KernelCache {
             let paged = matches!(request, InFlight::Write { paged: true, .. });
             self.supersede(now, ino, thread, paged, leases);
         }
+        self.sizes.on_reply(token, request, reply, |ino| (leases.content)(ino).is_some());
         let mut policy = CachePolicy::default();
         match (request, reply) {
             (InFlight::Attributes, Reply::Attributes(attributes) | Reply::Entry(attributes)) => {
@@ -772,7 +812,7 @@ impl KernelCache {
         leases: &Leases,
     ) -> Vec<Duration> {
         match (request, reply) {
-            (&InFlight::Read { ino, paged: true }, Reply::Bytes(_)) => {
+            (&InFlight::Read { ino, paged: true, .. }, Reply::Bytes(_)) => {
                 self.on_pages_filled(now, ino, token, (leases.content)(ino))
             }
             // Schedule a check instead of invalidating now. If the writer reads next, an
@@ -796,8 +836,9 @@ impl KernelCache {
                         let Attributes { ino, data_version, .. } = *attributes;
                         pages.would_be_stale(now, ino, data_version, (leases.content)(ino))
                     });
-                    // Entries that the kernel caches only after blocking get a zero TTL, because a
-                    // recall could miss them.
+                    // The kernel may block on a page lock partway through this reply. A recall
+                    // during that wait would miss the entries not yet cached, so give those a zero
+                    // TTL.
                     let cacheable_count =
                         self.requests.entries_before_wait(&listing.entries[listing.start..]);
                     ttls[cacheable_count..].fill(Duration::ZERO);

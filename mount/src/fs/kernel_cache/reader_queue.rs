@@ -29,12 +29,11 @@
 //!
 //! # Limitations
 //!
-//! Dropping pages does not update the file size, so a superseded reader misses data beyond the
-//! kernel's cached size. That size can be stale, because other mounts extend the file without a
-//! recall while this session holds no delegation. A reader is superseded if an invalidation (from a
-//! recall or `page_drops.rs`) arrives while it waits for its reply. A reader can also be superseded
-//! if its thread is descheduled for 5 ms after the reply, and in that case it may also read old
-//! data.
+//! Dropping pages does not update the file size. `sizes.rs` handles files that grow, but after a
+//! truncation by another mount, a superseded reader may use an old size. A reader is superseded if
+//! an invalidation (from a recall or `page_drops.rs`) arrives while it waits for its reply. The
+//! active reader is also superseded if its thread is descheduled until the wait for it times out,
+//! and in that case it may also read old data.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -94,7 +93,9 @@ struct ActiveReader {
     thread: u32,
     /// The newest request at the time this reader became active.
     newest_token: Token,
-    until: Time,
+    /// The file size in the reply.
+    size: u64,
+    since: Time,
     superseded: bool,
 }
 
@@ -220,19 +221,23 @@ impl ReaderQueue {
     }
 
     /// Records a new request from `thread`, which proves that it has processed its previous reply.
-    pub fn on_thread_request(&mut self, now: Time, thread: u32) {
-        let Some(ino) = self.threads.remove(&thread) else { return };
-        let Some(file) = self.files.get_mut(&ino) else { return };
+    /// If it was the active reader and was not superseded, returns the file and size in that reply.
+    pub fn on_thread_request(&mut self, now: Time, thread: u32) -> Option<(InodeId, u64)> {
+        let ino = self.threads.remove(&thread)?;
+        let file = self.files.get_mut(&ino)?;
+        let mut accepted = None;
         file.unconfirmed.remove(&thread);
         file.superseding.remove(&thread);
         if let Some(active) = file.active.take_if(|active| active.thread == thread) {
             if active.superseded {
                 self.drop_pages(ino, active.newest_token);
             } else {
+                accepted = Some((ino, active.size));
                 self.release_replies(now, ino, active.newest_token);
             }
         }
         self.advance(now, ino);
+        accepted
     }
 
     /// Called when the page invalidation completes.
@@ -334,7 +339,9 @@ impl ReaderQueue {
     /// Releases the file's replies and recalls that no longer have to wait.
     fn advance(&mut self, now: Time, ino: InodeId) {
         let Some(file) = self.files.get_mut(&ino) else { return };
-        if let Some(active) = file.active.take_if(|active| active.until <= now) {
+        if file.active_deadline().is_some_and(|until| until <= now)
+            && let Some(active) = file.active.take()
+        {
             self.drop_pages(ino, active.newest_token);
             self.forget(ino, active.thread);
         }
@@ -374,7 +381,8 @@ impl ReaderQueue {
         file.active = Some(ActiveReader {
             thread,
             newest_token,
-            until: now + limits::READER_WAIT_MAX,
+            size: newest_attributes.size,
+            since: now,
             superseded: false,
         });
         if thread != 0 {
@@ -398,11 +406,7 @@ impl ReaderQueue {
             .map(|&(_, until)| until)
             .chain(file.superseding.values().copied());
         let delays = file.delays.iter().map(|delay| delay.until);
-        let due = replies
-            .chain(unconfirmed)
-            .chain(delays)
-            .chain(file.active.as_ref().map(|active| active.until))
-            .min();
+        let due = replies.chain(unconfirmed).chain(delays).chain(file.active_deadline()).min();
         if due != file.due {
             file.due.into_iter().for_each(|due| _ = self.deadlines.remove(&(due, ino)));
             self.deadlines.extend(due.map(|due| (due, ino)));
@@ -415,6 +419,15 @@ impl ReaderQueue {
 }
 
 impl FileReaders {
+    /// When to stop waiting for the active reader and invalidate the pages. That supersedes a
+    /// reader that is merely descheduled, so it gets more time if it delays nothing.
+    fn active_deadline(&self) -> Option<Time> {
+        let active = self.active.as_ref()?;
+        let is_urgent = active.superseded || !self.replies.is_empty() || !self.delays.is_empty();
+        let wait = if is_urgent { limits::READER_WAIT_MAX } else { limits::STALE_PAGES_AGE_MAX };
+        Some(active.since + wait)
+    }
+
     /// Whether any reader up to `newest_token` may not have processed its reply yet.
     fn is_busy(&self, newest_token: Token) -> bool {
         self.requests.range(..=newest_token).next().is_some()

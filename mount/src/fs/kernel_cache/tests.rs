@@ -91,6 +91,7 @@ impl Harness {
     fn new() -> Self {
         let mut kernel_cache = KernelCache::new(Duration::ZERO);
         kernel_cache.set_can_forget_all_names(true);
+        kernel_cache.enable_size_extensions();
         let leases = Some(seconds(104));
         Harness {
             kernel_cache,
@@ -780,4 +781,102 @@ fn write_clearing_setuid_waits_for_attribute_invalidation() {
         assert_eq!(harness.expect_reply().0, token);
     }
     harness.expect_nothing();
+}
+
+fn sized(size: u64) -> Reply {
+    Reply::Attributes(Attributes { size, ..attributes(1) })
+}
+
+impl Harness {
+    /// Starts without a lease, and with a file that has this size in the kernel.
+    fn with_size(size: u64) -> Self {
+        let mut harness = Harness::new();
+        harness.kernel_cache.on_size_offered(INO, size);
+        harness.content = None;
+        harness
+    }
+
+    /// Starts a revalidation that finds this size.
+    fn find_size(&mut self, size: u64) {
+        let token = self.submit(&Request::Revalidate { ino: INO });
+        self.complete(token, sized(size));
+    }
+
+    /// Completes the next extension, and returns its size.
+    fn extension(&mut self) -> Option<u64> {
+        let extension = self.kernel_cache.poll_size_extension()?;
+        self.invalidated(extension.id);
+        Some(extension.size)
+    }
+
+    /// Expects a page invalidation, then the extension, then the reply.
+    fn expect_growth(&mut self, size: u64) {
+        let id = self.expect(KernelInvalidation::Inode { ino: INO });
+        self.expect_nothing();
+        assert_eq!(self.extension(), None, "the last page's padding would become readable");
+        self.invalidated(id);
+        self.expect_nothing();
+        assert_eq!(self.extension(), Some(size));
+        self.expect_reply();
+    }
+}
+
+#[test]
+fn size_is_extended_before_the_reply_only_if_the_file_grew() {
+    let mut harness = Harness::with_size(100);
+    // The kernel may ignore this reply.
+    harness.cache_policy(&Request::GetAttributes { ino: INO }, sized(300));
+    harness.find_size(300);
+    harness.expect_growth(300);
+    for size in [300, 50] {
+        harness.find_size(size);
+        harness.expect_reply();
+        assert_eq!(harness.extension(), None);
+    }
+    harness.find_size(200);
+    harness.expect_growth(200);
+}
+
+#[test]
+fn leased_file_is_extended_only_after_remote_writes() {
+    let mut harness = Harness::with_size(100);
+    harness.content = Some(seconds(104));
+    harness.find_size(200);
+    harness.expect_growth(200);
+    harness.cache_policy(&write(200, WriteKind::At), Reply::Written(3));
+    harness.find_size(203);
+    harness.expect_reply();
+    assert_eq!(harness.extension(), None, "the kernel knows of its own writes");
+}
+
+#[test]
+fn reply_that_may_reduce_the_size_is_not_superseded() {
+    let mut harness = Harness::with_size(100);
+    harness.cache_policy(&write(500, WriteKind::At), Reply::Written(3));
+    harness.find_size(200);
+    harness.expect_reply();
+    // The reader is descheduled, but nothing waits for it.
+    harness.wait(2 * limits::READER_WAIT_MAX);
+    harness.expect_nothing();
+    assert_eq!(harness.extension(), None);
+}
+
+#[test]
+fn extension_does_not_undo_a_truncation() {
+    let set = SetAttributes { size: Some(150), ..SetAttributes::default() };
+    for (request, reply) in [
+        (Request::SetAttributes { ino: INO, set }, sized(150)),
+        (Request::GetAttributes { ino: INO }, sized(150)),
+        (read(), Reply::Bytes(vec![1; 150].into())),
+    ] {
+        let mut harness = Harness::with_size(100);
+        harness.find_size(200);
+        let id = harness.expect(KernelInvalidation::Inode { ino: INO });
+        let token = harness.submit(&request);
+        harness.complete(token, reply);
+        harness.wait(limits::REPLY_PROCESSING_MAX);
+        assert_eq!(harness.expect_reply().0, token);
+        harness.invalidated(id);
+        assert_eq!(harness.extension(), Some(150));
+    }
 }
