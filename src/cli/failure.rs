@@ -18,9 +18,11 @@ const EXIT_BROKEN_PIPE: u8 = 128 + 13;
 pub enum Failure {
     /// One line for stderr; exit code 1.
     Message(String),
-    /// The cluster had no space for the given action; exit code 1. `df::name_shortage` finds out
+    /// The cluster had no space for the given action; exit code 1. The `shortage` module finds out
     /// which resource ran out.
     NoSpace(String),
+    /// Like `NoSpace`, for a quota.
+    OverQuota(String),
     /// A usage error that clap cannot detect; exit code 2.
     Usage(String),
     /// The output pipe was closed by its reader; exit silently.
@@ -39,6 +41,7 @@ impl Failure {
             Failure::Reported(code) => *code,
             Failure::Message(_)
             | Failure::NoSpace(_)
+            | Failure::OverQuota(_)
             | Failure::Usage(_)
             | Failure::Interrupted => {
                 // `eprintln!` would panic if stderr is full or closed, and change the exit code.
@@ -57,12 +60,14 @@ impl Failure {
     pub fn status(what: impl fmt::Display, status: Status) -> Self {
         match status {
             Status::NoSpace => Failure::NoSpace(what.to_string()),
-            _ => Failure::with_advice(what, status),
+            Status::QuotaExceeded => Failure::OverQuota(what.to_string()),
+            _ => Failure::explained(what, status, None),
         }
     }
 
-    fn with_advice(what: impl fmt::Display, status: Status) -> Self {
-        Failure::Message(match advice(status) {
+    /// Creates a failure for a cluster operation. `cause` replaces the usual advice for `status`.
+    pub fn explained(what: impl fmt::Display, status: Status, cause: Option<&str>) -> Self {
+        Failure::Message(match cause.or(advice(status)) {
             Some(advice) => format!("{what}: {status}; {advice}"),
             None => format!("{what}: {status}"),
         })
@@ -84,7 +89,10 @@ impl fmt::Display for Failure {
             Failure::Message(line) | Failure::Usage(line) => {
                 f.write_str(&line.replace(char::is_control, "?"))
             }
-            Failure::NoSpace(what) => Failure::with_advice(what, Status::NoSpace).fmt(f),
+            Failure::NoSpace(what) => Failure::explained(what, Status::NoSpace, None).fmt(f),
+            Failure::OverQuota(what) => {
+                Failure::explained(what, Status::QuotaExceeded, None).fmt(f)
+            }
             Failure::BrokenPipe => f.write_str("broken pipe"),
             Failure::Interrupted => f.write_str("interrupted"),
             Failure::Reported(_) => f.write_str("failed"),
@@ -110,6 +118,7 @@ fn advice(status: Status) -> Option<&'static str> {
         Status::Unavailable | Status::TimedOut => {
             "see `dfs status`, and restart any nodes that are down"
         }
+        Status::QuotaExceeded => "`dfs quota` shows its limits and usage",
         Status::Busy => "try again",
         Status::SilentWriter => {
             "bring that mount's machine back; if the mount was killed, its unflushed data is lost, \

@@ -12,6 +12,7 @@ mod interrupt;
 mod output;
 mod pipelined;
 mod shell;
+mod shortage;
 mod store;
 mod tree;
 

@@ -42,6 +42,7 @@ use crate::args::{ClusterCommand, Global, LocalCommand};
 use crate::bench;
 use crate::failure::Failure;
 use crate::output::{print, print_either, print_text};
+use crate::shortage;
 use crate::store::{self, Store, TreePath};
 
 /// Opens a session with the cluster, and runs one command in it.
@@ -68,7 +69,33 @@ pub fn run_in_session(
     command: &ClusterCommand,
 ) -> Result<(), Failure> {
     check_json(global, command.supports_json())?;
-    dispatch(global, store, cwd, command).map_err(|failure| df::name_shortage(store, failure))
+    dispatch(global, store, cwd, command)
+        .map_err(|failure| name_shortage(store, cwd, command, failure))
+}
+
+/// Adds the exhausted resource to a failure that is due to a full cluster or quota.
+fn name_shortage(
+    store: &Store,
+    cwd: &TreePath,
+    command: &ClusterCommand,
+    failure: Failure,
+) -> Failure {
+    let failure = shortage::name_resource(store, failure);
+    let (source, target) = match command {
+        ClusterCommand::Put { path, .. } => (None, path),
+        ClusterCommand::Fork { src, dst } => (Some(src), dst),
+        ClusterCommand::Mv { from, to } => (Some(from), to),
+        ClusterCommand::Snapshot { dir: Some(dir), .. } => (Some(dir), dir),
+        _ => return failure,
+    };
+    let Ok(target) = cwd.resolve(target) else { return failure };
+    let entries_below = |source: &OsString| {
+        let found = store.lookup(&cwd.resolve(source).ok()?).ok()?;
+        Some(store.client().totals_at(found.ino).ok()?.names)
+    };
+    shortage::name_limit(store, failure, &target, || {
+        1 + source.and_then(entries_below).unwrap_or(0)
+    })
 }
 
 fn dispatch(
@@ -115,12 +142,14 @@ fn dispatch(
             let path = path.as_ref().map_or(Ok(cwd.absolute()), |path| cwd.resolve(path))?;
             ls::run(store, &path, *holders, *long, json)
         }
-        ClusterCommand::Mkdir { parents: false, paths } => {
-            each(paths, &|path| store.make_directory(path))
-        }
-        ClusterCommand::Mkdir { parents: true, paths } => {
-            each(paths, &|path| mkdir::with_parents(store, path))
-        }
+        ClusterCommand::Mkdir { parents, paths } => each(paths, &|path| {
+            let created = if *parents {
+                mkdir::with_parents(store, path)
+            } else {
+                store.make_directory(path)
+            };
+            created.map_err(|failure| shortage::name_limit(store, failure, path, || 1))
+        }),
         ClusterCommand::Rm { recursive, force, paths } => {
             each(paths, &|path| remove(store, path, *recursive, *force))
         }

@@ -13,11 +13,11 @@ use dfs_proto::wire::namespace::{Op, SetAttributes, SetTime, WriteAt};
 
 use super::copy::local;
 use super::copy::local_reader::DataReader;
-use super::df::name_shortage;
 use super::mkdir::missing_directory;
 use crate::failure::Failure;
 use crate::interrupt::{self, Input};
 use crate::pipelined::{CtrlC, pipelined};
+use crate::shortage;
 use crate::store::{Store, TreePath};
 
 pub fn run(store: &Store, sources: &[PathBuf], path: &TreePath) -> Result<(), Failure> {
@@ -40,7 +40,8 @@ pub fn run(store: &Store, sources: &[PathBuf], path: &TreePath) -> Result<(), Fa
     for src in sources {
         let target = put_target(store, path, src)?;
         if let Err(failure) = put(store, src, &target) {
-            failures.push(name_shortage(store, failure).to_string());
+            let failure = shortage::name_limit(store, failure, &target, || 1);
+            failures.push(shortage::name_resource(store, failure).to_string());
             // Continue, unless the command was canceled or the cluster is gone.
             if interrupt::check().is_err() || sources.len() == 1 || store.lookup(path).is_err() {
                 break;

@@ -12,13 +12,13 @@ use serde_json::{Value, json};
 
 use crate::args::Global;
 use crate::commands::clock_skew;
-use crate::commands::df;
 use crate::commands::recover;
 use crate::commands::save::history::{self, LastSave};
 use crate::failure::Failure;
 use crate::interrupt;
 use crate::output::format::{duration_text, size_text, table};
 use crate::output::{print, print_text};
+use crate::shortage;
 use crate::store::{self, Store};
 
 /// Refresh interval of `--watch`.
@@ -121,7 +121,7 @@ fn status_text(
         "tree     {} inodes, {namespace}, {} sessions, log applied up to {}\n",
         report.inodes, report.sessions, report.applied
     );
-    out += &format!("space    {}\n", df::summary(report));
+    out += &format!("space    {}\n", shortage::summary(report));
     for save in saves {
         let age = duration_text(save.age(now));
         out += &format!("saved    {} {age} ago, to {}\n", save.path, save.target);

@@ -16,6 +16,7 @@ use super::metadata::EntryMetadata;
 use super::write;
 use crate::failure::Failure;
 use crate::pipelined::{CtrlC, pipelined};
+use crate::shortage;
 
 /// Identifies a source file, so that its hard links can be recreated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -82,6 +83,9 @@ pub struct TreeBuilder<'a> {
     pub on_refusal: OnRefusal,
     /// The latest refusal that was due to a full cluster or quota.
     pub space_error: Option<Status>,
+    /// Which resource ran out first. This is determined at once, because removing the incomplete
+    /// files frees the resource again.
+    pub shortage: Option<String>,
     /// The paths of the entries that failed because the cluster was full.
     without_space: BTreeSet<String>,
 }
@@ -99,6 +103,7 @@ impl<'a> TreeBuilder<'a> {
             errors: Vec::new(),
             on_refusal: OnRefusal::Abort,
             space_error: None,
+            shortage: None,
             without_space: BTreeSet::new(),
         }
     }
@@ -153,6 +158,7 @@ impl<'a> TreeBuilder<'a> {
         }
         if matches!(status, Status::NoSpace | Status::Full) {
             self.without_space.insert(display_path.to_string());
+            self.shortage = self.shortage.take().or_else(|| shortage::in_cluster(self.client));
         }
         let continues = match self.on_refusal {
             OnRefusal::Abort => false,
@@ -160,7 +166,26 @@ impl<'a> TreeBuilder<'a> {
                 is_refusal(status) && self.without_space.len() <= no_space_max
             }
         };
-        if continues { Ok(()) } else { Err(cannot_create(display_path)(status)) }
+        if continues {
+            Ok(())
+        } else {
+            Err(self.failure(format!("cannot create {display_path}"), status))
+        }
+    }
+
+    /// Sets [`Self::shortage`] if a quota refused a change that adds `entries` to the directory.
+    pub fn diagnose_quota(&mut self, status: Status, directory: InodeId, entries: u64) {
+        if status == Status::QuotaExceeded && self.shortage.is_none() {
+            self.shortage = shortage::in_quota(self.client, directory, entries);
+        }
+    }
+
+    /// Like [`Failure::status`], but names the resource that ran out.
+    pub fn failure(&self, what: String, status: Status) -> Failure {
+        match self.shortage.as_deref().filter(|_| lacks_space(status)) {
+            None => Failure::status(what, status),
+            cause => Failure::explained(what, status, cause),
+        }
     }
 
     /// Applies the deferred directory metadata.
@@ -224,6 +249,7 @@ impl<'a> TreeBuilder<'a> {
                 // under that name.
                 Err(Status::Exists) => {}
                 Err(status) => {
+                    self.diagnose_quota(status, new.parent, 1);
                     self.tolerate(&new.display_path, status)?;
                     self.errors.push(format!("{} ({status})", new.display_path));
                     // The other hard links must fail too: in an archive, they come without data.
@@ -263,6 +289,7 @@ impl<'a> TreeBuilder<'a> {
         });
         for (index, written) in pipelined(self.client, CtrlC::Cancels, calls) {
             if let Err(status) = written {
+                self.diagnose_quota(status, entries[index].parent, 0);
                 self.tolerate(&entries[index].display_path, status)?;
                 errors.borrow_mut().entry(index).or_insert_with(|| status.to_string());
             }
@@ -295,6 +322,7 @@ impl<'a> TreeBuilder<'a> {
             match linked {
                 Ok(_) | Err(Status::Exists) => new.ino = Some(ino),
                 Err(status) => {
+                    self.diagnose_quota(status, new.parent, 1);
                     self.tolerate(&new.display_path, status)?;
                     self.errors.push(format!("{} ({status})", new.display_path));
                 }

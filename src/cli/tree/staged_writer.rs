@@ -296,10 +296,12 @@ impl<'a> StagedWriter<'a> {
     pub fn discard(&mut self, failed: &[(Move, Status)]) -> Result<Discarded, Failure> {
         let mut discarded = Discarded::default();
         let mut files = HashSet::new();
-        for (Move { from, display_path, .. }, status) in failed {
+        for (Move { from, to, display_path, .. }, status) in failed {
             self.builder.tolerate(display_path, *status)?;
             let mut what = "";
+            let mut entries = 0;
             let removed = remove_staged(self.client, from.clone(), |entry| {
+                entries += 1;
                 if entry.kind == FileKind::Directory {
                     what = " and its contents";
                     self.discarded_directories.insert(entry.ino);
@@ -310,6 +312,7 @@ impl<'a> StagedWriter<'a> {
                 }
             });
             removed.map_err(cannot_create(display_path))?;
+            self.builder.diagnose_quota(*status, to.0, entries);
             let reason = match status {
                 Status::NotEmpty => "a non-empty directory has this name".to_string(),
                 status => status.to_string(),

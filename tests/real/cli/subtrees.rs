@@ -418,6 +418,8 @@ fn forks_that_fill_the_cluster_can_be_found_and_removed() {
         assert!(refused.contains(advice) && refused.contains("dfs rm -r"), "{refused}");
         let refused = cluster.dfs(&["put", "/etc/passwd", "/new"]).failed();
         assert!(refused.contains(advice) && refused.contains("of 64.0MiB"), "{refused}");
+        let refused = cluster.dfs(&["put", "-r", "/etc/passwd", "/new"]).stderr().to_string();
+        assert!(refused.contains(advice), "{refused}");
 
         let space = cluster.dfs_json(&["df"]);
         assert_eq!(space["available"], 0);

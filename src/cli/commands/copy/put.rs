@@ -144,6 +144,7 @@ pub fn run(
         if let Err(status) = upload.writer.clean_up() {
             tracing::warn!(%status, "could not remove the temporary files of a failed put");
         }
+        upload.report.shortage = upload.writer.builder.shortage.take();
         copied.map(|()| upload.report)
     };
     if options.dry_run {
@@ -663,7 +664,8 @@ impl<'a> Upload<'a> {
         self.full_batches += 1;
         if self.full_batches == FULL_BATCHES_MAX {
             self.publish()?;
-            let failure = Failure::status(format!("stopped copying to {}", self.root), status);
+            let failure =
+                self.writer.builder.failure(format!("stopped copying to {}", self.root), status);
             let failed = short_list(&self.report.failed);
             return Err(Failure::new(format!("{failure}; not copied: {failed}")));
         }

@@ -26,6 +26,8 @@ pub struct Report {
     pub torn: Vec<String>,
     /// Entries that could not be copied, with reasons.
     pub failed: Vec<String>,
+    /// Which resource ran out, if entries failed for lack of space or quota.
+    pub shortage: Option<String>,
     /// How many of `failed` came from [`Report::record_unsupported`].
     unsupported: usize,
     /// The changes that a dry run would make. `None` in a real run.
@@ -158,6 +160,8 @@ impl Report {
         }
         let count = self.failed.len();
         let names = if count == 1 { "entry was" } else { "entries were" };
-        Err(Failure::new(format!("{count} {names} not copied: {}", short_list(&self.failed))))
+        let failed = short_list(&self.failed);
+        let cause = self.shortage.as_ref().map_or(String::new(), |cause| format!("; {cause}"));
+        Err(Failure::new(format!("{count} {names} not copied: {failed}{cause}")))
     }
 }

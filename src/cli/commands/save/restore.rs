@@ -30,6 +30,7 @@ use crate::host::mounts;
 use crate::interrupt;
 use crate::output::format::size_text;
 use crate::output::progress::Progress;
+use crate::shortage;
 use crate::store::{Store, TreePath, subtrees};
 use crate::tree::staging::{self, StagingDir};
 use crate::tree::write;
@@ -166,7 +167,10 @@ fn restore(
             let damaged = damaged.into_iter().collect();
             Ok(Restored { save: name, path, files, bytes, damaged, is_check: false })
         }
-        Err(failure) => Err(clean_up(client, ino, failure)),
+        Err(failure) => {
+            let failure = shortage::name_limit(store, failure, &path, || summary.inodes);
+            Err(clean_up(client, ino, shortage::name_resource(store, failure)))
+        }
     }
 }
 

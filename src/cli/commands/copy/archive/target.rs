@@ -478,6 +478,11 @@ impl<'a> Target<'a> {
         }
     }
 
+    pub fn into_report(mut self) -> Report {
+        self.report.shortage = self.writer.builder.shortage.take();
+        self.report
+    }
+
     /// Call this after [`Target::clean_up`], which modifies the cluster's root directory.
     pub fn set_directory_times(&mut self) -> Result<(), Failure> {
         keep_last(&mut self.directory_times, |(ino, _)| *ino);

@@ -71,7 +71,7 @@ pub fn run(store: &Store, archive: &Path, path: &TreePath) -> Result<Report, Fai
         read_error.map(unreadable).map_or(Ok(()), Err)
     });
     interrupt::check().map_err(|_| Failure::Interrupted)?;
-    let mut report = target.report;
+    let mut report = target.into_report();
     let Err(failure) = result else { return Ok(report) };
     match &report.failed[..] {
         [] => Err(failure),
