@@ -25,12 +25,14 @@ mod rollback;
 mod snapshot;
 mod state;
 mod tables;
+mod waste;
 
 #[cfg(test)]
 pub(crate) mod tests;
 
 pub(crate) use ops::locks::owner_of;
 pub(crate) use quarantine::WorkItem;
+pub(crate) use waste::WasteScan;
 
 pub use command::{Command, Effect, LogEntry, Raise, SpaceLimits};
 pub use ops::holders::{PlacedChunk, count_replicas};

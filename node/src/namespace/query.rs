@@ -289,7 +289,7 @@ impl Namespace {
     /// Whether the slot uses so little of its chunks that compaction would free most of their
     /// space. Chunks with other references would not be freed, so they do not count. A compacted
     /// slot uses its whole chunk, so this cannot trigger repeatedly.
-    fn wastes_chunks(&self, slot: &Slot) -> bool {
+    pub(super) fn wastes_chunks(&self, slot: &Slot) -> bool {
         let mut references = References::new();
         slot.unreference(&mut references);
         let exclusive_lengths = references.iter().filter_map(|(hash, change)| {

@@ -8,7 +8,7 @@
 //!
 //! A removed subtree or snapshot stops counting at once, although an open descriptor can *pin* it
 //! (keep it from being freed). The leader limits pinned subtrees separately; see
-//! [`Namespace::check_pinned_trees`].
+//! [`Namespace::check_pinned_trees`] and `node/leader/uncounted/removed_trees.rs`.
 
 use dfs_proto::level::{Level, Needs, Since};
 use dfs_proto::limits;
@@ -18,7 +18,7 @@ use dfs_proto::wire::namespace::{Fork, Op};
 use dfs_proto::wire::quota::QuotaUsage;
 
 use crate::namespace::state::Namespace;
-use crate::namespace::tables::{Backref, Body, Inode, XATTR_RECORD_BYTES};
+use crate::namespace::tables::{Backref, Body, DIRECTORIES_MAX, Inode, XATTR_RECORD_BYTES};
 
 /// First protocol level with these charges. Earlier snapshots are never charged. An inode's earlier
 /// extended attributes are not charged until one of them changes.
@@ -155,16 +155,55 @@ impl Namespace {
             _ => return Ok(()),
         };
         let Some(quota) = quota else { return Ok(()) };
-        let was_in_quota = |ino: InodeId| {
+        let mut pinned = QuotaUsage::ZERO;
+        for ino in self.pinned_trees(quota, is_open) {
+            // A change since the removal has dropped the totals, so the subtree may have any size.
+            if self.has_private_entries(ino) && self.cached_totals(ino).is_none() {
+                return Err(refusal);
+            }
+            pinned = pinned.saturating_add(self.usage_of_link(ino));
+        }
+        if self.quota_left(quota, QuotaUsage::ZERO).covers(pinned) { Ok(()) } else { Err(refusal) }
+    }
+
+    /// The roots of the quota's removed subtrees and snapshots that open descriptors pin.
+    pub(in crate::namespace) fn pinned_trees(
+        &self,
+        quota: InodeId,
+        is_open: impl Fn(InodeId) -> bool,
+    ) -> impl Iterator<Item = InodeId> {
+        let was_in_quota = move |ino: InodeId| {
             let charge = self.store.directory(ino).and_then(Inode::snapshot_charge);
             charge.is_some_and(|(charged, _)| charged == quota)
                 || self.store.orphan_quota(ino) == Some((quota, false))
         };
-        let pinned = (self.orphans().take(ORPHANS_SEARCHED_MAX))
-            .filter(|&ino| was_in_quota(ino) && self.has_entries(ino) && is_open(ino))
-            .map(|ino| self.usage_of_link(ino))
-            .fold(QuotaUsage::ZERO, QuotaUsage::saturating_add);
-        if self.quota_left(quota, QuotaUsage::ZERO).covers(pinned) { Ok(()) } else { Err(refusal) }
+        (self.orphans().take(ORPHANS_SEARCHED_MAX))
+            .filter(move |&ino| was_in_quota(ino) && self.has_entries(ino) && is_open(ino))
+    }
+
+    /// If the inode is in a removed subtree, the quota from which that subtree was removed.
+    pub(crate) fn former_quota(&self, ino: InodeId) -> Option<InodeId> {
+        if !self.store.has_quotas() {
+            return None;
+        }
+        let of_directory = |directory| {
+            // Quota lookups are cached, so try one before walking up to the root.
+            if self.store.quota_of(directory).is_some() {
+                return None;
+            }
+            let root = self.path_to_root(directory).find(|ino| self.is_orphan(*ino))?;
+            self.store.orphan_quota(root).map(|(quota, _)| quota)
+        };
+        match self.is_directory(ino) {
+            true => of_directory(ino),
+            false => self.store.directories_of(ino).take(DIRECTORIES_MAX).find_map(of_directory),
+        }
+    }
+
+    /// Whether the inode has a link outside all removed subtrees.
+    pub(crate) fn has_surviving_link(&self, ino: InodeId) -> bool {
+        let mut directories = self.store.directories_of(ino).take(DIRECTORIES_MAX);
+        directories.any(|directory| !self.is_in_removed_directory(directory))
     }
 
     /// The removed directories that contain snapshots which still count against the quota.

@@ -55,6 +55,11 @@ impl Namespace {
         self.left_within(limits, counted.saturating_add(headroom))
     }
 
+    /// The blocks that are left of the quota; `u64::MAX` if it has no byte limit.
+    pub(crate) fn quota_blocks_left(&self, quota: InodeId) -> u64 {
+        self.quota_left(quota, QuotaUsage::ZERO).blocks
+    }
+
     fn left_within(&self, limits: QuotaLimits, used: QuotaUsage) -> QuotaUsage {
         let blocks_max = limits.bytes.map(|bytes| bytes / 512);
         let implied = blocks_max.filter(|_| self.level() >= CHARGES_SINCE);
@@ -306,7 +311,7 @@ impl Namespace {
     }
 
     /// The blocks that each link to the inode counts against a quota.
-    pub(in crate::namespace) fn visible_blocks(&self, ino: InodeId) -> u64 {
+    pub(crate) fn visible_blocks(&self, ino: InodeId) -> u64 {
         self.store.inode(ino).map_or(0, |inode| inode.counted_blocks())
     }
 
@@ -424,7 +429,7 @@ impl Namespace {
     }
 
     /// Whether this is a directory with at least one unshared entry.
-    fn has_private_entries(&self, ino: InodeId) -> bool {
+    pub(super) fn has_private_entries(&self, ino: InodeId) -> bool {
         self.is_directory(ino) && !self.is_unchanged_fork(ino)
     }
 

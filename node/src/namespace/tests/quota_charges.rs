@@ -177,3 +177,45 @@ fn pinned_tree_restricts_removals_by_users() {
     world.op(Op::Unlink { parent: ROOT, name: name(&older[0]) }).unwrap();
     assert_eq!(check(&world, Some(7), tree), Ok(()), "the search ends before the tree");
 }
+
+#[test]
+fn change_does_not_hide_pinned_tree() {
+    let mut world = world();
+    let (top, file) = limited(&mut world, 40);
+    let tree = world.directory(top, "tree");
+    let below = world.directory(tree, "below");
+    label(&mut world, below, 20).unwrap();
+    world.remove_tree(top, "tree").unwrap();
+    label(&mut world, file, 20).unwrap();
+    label(&mut world, below, 19).unwrap();
+    let removal = RemoveTree { parent: top, name: name("next"), required_owner: Some(7) };
+    let checked = world.namespace.check_pinned_trees(&Op::RemoveTree(Needs(removal)), |_| true);
+    assert_eq!(checked, Err(Status::NotPermitted));
+}
+
+#[test]
+fn waste_is_found_wherever_the_quota_counts() {
+    let waste = |world: &World, quota, is_open| {
+        let [stepwise, at_once] = [1, usize::MAX].map(|budget| {
+            let mut scan = crate::namespace::WasteScan::new(&world.namespace, quota);
+            (0..1000).find_map(|_| scan.advance(&world.namespace, &mut { budget }, |_| is_open))
+        });
+        assert_eq!(stepwise, at_once);
+        at_once.unwrap()
+    };
+    let mut world = world();
+    let (top, _) = limited(&mut world, 1000);
+    let tree = world.directory(top, "tree");
+    let file = world.create(tree, "file", NewKind::File).unwrap().ino;
+    world.write_chunk(file, 3 * SLOT, claim(1, 1, &[1, 2])).unwrap();
+    assert_eq!(waste(&world, top, false), 0);
+    world.truncate(file, 3 * SLOT + 100).unwrap();
+    assert_eq!(waste(&world, top, false), 900);
+    snapshot(&mut world, tree, "root", None).unwrap();
+    assert_eq!(waste(&world, top, false), 400, "root's snapshot accounts for half of the chunk");
+    snapshot(&mut world, tree, "user", Some(10)).unwrap();
+    world.fork(tree, top, "fork").unwrap();
+    assert_eq!(waste(&world, top, false), 1200);
+    world.remove_tree(top, "fork").unwrap();
+    assert_eq!([false, true].map(|is_open| waste(&world, top, is_open)), [800, 1200]);
+}

@@ -31,6 +31,7 @@ use super::coherence::lock_set;
 use super::coherence::recalls::{OpId, Waiter};
 use super::coherence::subtrees::{LogState, SubtreeAction, SubtreeOp};
 use super::gc::orphans::is_any_open;
+use super::uncounted::UncountedSpace;
 use crate::namespace::{Command, Namespace, SessionInodeNumbers};
 use crate::node::config::InjectedBug;
 use crate::node::io::{Io, ReplyTo};
@@ -64,6 +65,7 @@ pub struct Admission {
     pub caching: Caching,
     pub open_files: OpenFiles,
     pub locks: LockQueues,
+    pub uncounted: UncountedSpace,
 }
 
 /// Operations.
@@ -74,6 +76,7 @@ impl Admission {
             caching: Caching::new(io, metadata, term),
             open_files: OpenFiles::new(table_max(&metadata.namespace)),
             locks: LockQueues::default(),
+            uncounted: UncountedSpace::default(),
         }
     }
 
@@ -274,6 +277,9 @@ impl Admission {
         {
             return Decision::Fail(Status::NotFound);
         }
+        if let Err(status) = self.uncounted.admit(namespace, op) {
+            return Decision::Fail(status);
+        }
         let Some(directory) = lock_set::subtree_root(namespace, op) else {
             let changes = pending.lock_set.iter().flat_map(|lock_set| &lock_set.changes);
             let changed: Vec<InodeId> = changes.map(|(ino, _)| *ino).collect();
@@ -299,6 +305,12 @@ impl Admission {
         // A removal must not silently discard other sessions' writes, so it evicts unresponsive
         // writers.
         let is_removal = matches!(op, Op::RemoveTree(_));
+        let frees_quota = is_removal && !namespace.quotas_of(&[directory]).is_empty();
+        // The removal of an ancestor may be in the log already.
+        let parents = lock_set::directories(op);
+        if frees_quota && queue.subtrees.block_conflicting(namespace, id, &[], &parents) {
+            return Decision::Wait;
+        }
         let waiter = if is_removal { Waiter::Op(id) } else { Waiter::NonEvictingOp(id) };
         let is_awaiting = queue.recalls.is_awaited_by(waiter);
         if !is_awaiting && io.has_injected_bug(InjectedBug::GrantedBeforeCopy) {
@@ -307,7 +319,7 @@ impl Admission {
         let now = io.now;
         let leases = &self.caching.leases;
         let is_silent = |session| !is_removal && leases.is_expired(now, session);
-        let subtree = SubtreeOp { id, directory, is_usage_sum };
+        let subtree = SubtreeOp { id, directory, is_usage_sum, frees_quota };
         let log = log_state(metadata);
         match queue.subtrees.advance(namespace, subtree, log, is_awaiting, is_silent) {
             SubtreeAction::Wait => Decision::Wait,
@@ -343,7 +355,8 @@ impl Admission {
             && *acquire_write
         {
             *acquire_write = !self.is_in_busy_subtree(io, namespace, *parent)
-                && !self.is_quota_awaited(namespace, *parent);
+                && !self.is_quota_awaited(namespace, *parent)
+                && !self.uncounted.denies_delegation(namespace, *parent);
         }
     }
 
@@ -399,6 +412,7 @@ impl Admission {
             || self.is_in_busy_subtree(io, namespace, ino)
             || !namespace.quota_allows_delegation(session, ino)
             || self.is_quota_awaited(namespace, ino)
+            || self.uncounted.denies_delegation(namespace, ino)
             || self.locks.is_wanted_by_other(session, ino)
             || namespace.is_locked_by_other(session, ino)
             || namespace.writer(ino).is_some_and(|writer| writer != session)

@@ -11,6 +11,7 @@ mod coherence;
 pub(crate) mod gc;
 mod quotas;
 mod reads;
+mod uncounted;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -131,7 +132,8 @@ impl Leader {
         {
             return Time(0);
         }
-        self.deletions.next_deadline().min(metadata.tasks.next_round())
+        let next_scan = self.admission.uncounted.waste.next_deadline();
+        self.deletions.next_deadline().min(next_scan).min(metadata.tasks.next_round())
     }
 
     /// Sends due deletions and, once per round, runs all other leader tasks.
@@ -144,6 +146,7 @@ impl Leader {
     ) {
         let Some(group) = &metadata.group else { return };
         let next_heartbeat = group.next_heartbeat();
+        self.admission.advance_uncounted(io, metadata);
         let deletions = self.deletions.take_due(io.now);
         let is_round = metadata.tasks.begin_round(io.now, next_heartbeat);
         for request in deletions {
@@ -496,7 +499,7 @@ impl Leader {
     /// Called before the effects of the entry are handled.
     pub fn on_applied(&mut self, io: &Io, metadata: &mut MetadataStore, applied: &Applied) {
         let Applied { term, command, result, .. } = *applied;
-        let Admission { caching, open_files, locks, .. } = &mut self.admission;
+        let Admission { caching, open_files, locks, uncounted, .. } = &mut self.admission;
         if term == self.term {
             if !caching.is_log_applied {
                 caching.on_log_applied(&metadata.namespace);
@@ -532,6 +535,9 @@ impl Leader {
                     record_opens(open_files, &metadata.namespace, *session, op, result);
                 }
                 locks.on_applied(io.now, *session, op, result);
+                if result.is_ok() {
+                    uncounted.waste.on_applied(&metadata.namespace, op);
+                }
             }
             _ => {}
         }

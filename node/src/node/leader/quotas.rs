@@ -14,6 +14,7 @@ use super::Leader;
 use super::admission::Admission;
 use super::coherence::lock_set;
 use super::coherence::recalls::{OpId, Waiter};
+use super::gc::orphans::is_any_open;
 use crate::namespace::{Command, Namespace};
 use crate::node::io::Io;
 use crate::node::replication::store::MetadataStore;
@@ -22,6 +23,16 @@ use crate::node::replication::store::MetadataStore;
 const NOBODY: Waiter = Waiter::NonEvictingOp(OpId::MIN);
 
 impl Admission {
+    /// Updates the limits on uncounted space, and recalls the delegations that they rule out.
+    pub fn advance_uncounted(&mut self, io: &Io, metadata: &mut MetadataStore) {
+        let namespace = &metadata.namespace;
+        let is_open = |ino| is_any_open(namespace, &self.open_files, ino);
+        for quota in self.uncounted.advance(io.now, namespace, is_open) {
+            self.on_quota_nearly_full(io, namespace, quota);
+            metadata.tasks.run_round_at(io.now);
+        }
+    }
+
     /// Called when an applied log entry leaves the quota nearly exhausted.
     pub fn on_quota_nearly_full(&mut self, io: &Io, namespace: &Namespace, quota: InodeId) {
         let recalls = &mut self.caching.queue.recalls;

@@ -90,6 +90,9 @@ pub struct SubtreeOp {
     pub id: OpId,
     pub directory: InodeId,
     pub is_usage_sum: bool,
+    /// Whether it removes a subtree under a quota. Changes in the subtree wait while such a removal
+    /// is in the log, because they would be applied under no quota.
+    pub frees_quota: bool,
 }
 
 /// The progress of a subtree operation that is waiting or in the log.
@@ -97,6 +100,7 @@ pub struct SubtreeOp {
 struct Pending {
     directory: InodeId,
     is_usage_sum: bool,
+    frees_quota: bool,
     /// Sessions that have yet to be scanned.
     unchecked: BTreeSet<SessionId>,
     /// Sessions with pending recalls. They are scanned again afterwards.
@@ -127,6 +131,7 @@ impl Pending {
         Pending {
             directory: subtree.directory,
             is_usage_sum: subtree.is_usage_sum,
+            frees_quota: subtree.frees_quota,
             unchecked: namespace.writing_sessions(),
             recalled: BTreeSet::new(),
             silent: BTreeSet::new(),
@@ -150,6 +155,7 @@ impl Pending {
     /// Whether all changes in the subtree are blocked.
     fn is_quiesced(&self) -> bool {
         !self.is_usage_sum && QUIESCED_ROUNDS.contains(&self.full_rounds)
+            || self.frees_quota && self.in_log > 0
     }
 }
 
