@@ -2,12 +2,15 @@
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
+use std::os::unix::fs::FileExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use dfs_test_support::{Cluster, Mount, Options, require, wait_until, with_private_descriptors};
+use dfs_test_support::{
+    Cluster, Mount, Options, TempDir, random_bytes, require, wait_until, with_private_descriptors,
+};
 
 const MIB: u64 = 1 << 20;
 
@@ -279,4 +282,106 @@ fn directory_moves_between_quotas_while_it_is_written() {
     fs::rename(mount.path().join("small/job"), mount.path().join("kept")).unwrap();
     assert_eq!(used(&cluster, "/small"), (4096, 2));
     cluster.dfs_ok(&["fsck"]);
+}
+
+/// Starts a cluster in which `/box` has a quota of 8 MiB and belongs to the user of [`as_user`].
+fn with_sandbox() -> (Cluster, Mount) {
+    let cluster = Cluster::start_with(1, Options { memory: "1GiB", ..Options::default() });
+    let mount = Mount::with(&["--nodes", &cluster.addresses(), "-o", "snapdir"]);
+    wait_for_quota_support(&cluster);
+    cluster.dfs_ok(&["mkdir", "/box"]);
+    std::os::unix::fs::chown(mount.path().join("box"), Some(1001), None).unwrap();
+    cluster.dfs_ok(&["quota", "/box", "8MiB"]);
+    (cluster, mount)
+}
+
+#[test]
+fn files_in_removed_open_directory_stay_within_quota() {
+    require!(Fuse, Root);
+    let (cluster, mount) = with_sandbox();
+    let tree = mount.path().join("box/tree");
+    fs::create_dir_all(tree.join("inner")).unwrap();
+    let files = ["a", "inner/b"].map(|name| File::create(tree.join(name)).unwrap());
+    let _pin = File::open(&tree).unwrap();
+    cluster.dfs_ok(&["rm", "-r", "/box/tree"]);
+    let written: u64 = files.iter().map(|file| fill_open(file.try_clone().unwrap())).sum();
+    assert!((7 * MIB..=8 * MIB).contains(&written), "{written}");
+    cluster.dfs_ok(&["fsck"]);
+}
+
+#[test]
+fn partly_used_chunks_are_bounded() {
+    require!(Fuse, Root);
+    let (cluster, mount) = with_sandbox();
+    let home = mount.path().join("box");
+    // Each step keeps a chunk of 1 MiB, of which the quota counts 4 KiB.
+    let script = "mkdir d; cd d; for n in {1..60}; do
+        dd if=/dev/urandom of=f bs=1M count=1 conv=fsync status=none
+        truncate -s 1 f; mkdir .snap/$n; rm f; echo step $n >&2; done";
+    let error = as_user(&home, script).unwrap_err();
+    assert!(error.contains("step 20") && error.contains("quota exceeded"), "{error}");
+    cluster.dfs_ok(&["snapshot", "/box", "by-root"]);
+    as_user(&home, "rmdir d/.snap/*").unwrap();
+    let is_written = || as_user(&home, "echo data >new").is_ok();
+    wait_until(Duration::from_secs(30), "writes are allowed again", is_written);
+    cluster.dfs_ok(&["fsck"]);
+}
+
+#[test]
+fn overwrites_are_compacted_instead_of_refused() {
+    require!(Fuse, Root);
+    let (cluster, mount) = with_sandbox();
+    let path = mount.path().join("box/file");
+    let file = File::create(&path).unwrap();
+    let mut expected = vec![0; 6 * MIB as usize];
+    // Each round leaves one page of the previous round's chunks in use.
+    for round in 0..16 {
+        for slot in 0..6 {
+            let offset = slot * MIB + round * 4096;
+            let bytes = random_bytes(offset + 1, (MIB - round * 4096) as usize);
+            file.write_all_at(&bytes, offset).unwrap();
+            file.sync_all().unwrap();
+            expected[offset as usize..][..bytes.len()].copy_from_slice(&bytes);
+        }
+    }
+    drop(file);
+    let is_small = || cluster.dfs_json(&["df"])["used"].as_u64().unwrap() < 40 * MIB;
+    wait_until(Duration::from_secs(30), "the old chunks are freed", is_small);
+    assert!(cluster.dfs_ok(&["cat", "/box/file"]) == expected);
+}
+
+#[test]
+fn commands_name_the_exceeded_limit() {
+    require!(Tar);
+    let cluster = Cluster::start(1);
+    wait_for_quota_support(&cluster);
+    let local = TempDir::new();
+    let [tree, file, archive, saves] = ["tree", "tree/0", "a.tar", "saves"]
+        .map(|name| local.path().join(name).to_str().unwrap().to_string());
+    fs::create_dir(&tree).unwrap();
+    (0..4).for_each(|n| fs::write(format!("{tree}/{n}"), random_bytes(n, 50_000)).unwrap());
+    let pack =
+        Command::new("tar").args(["-cf", &archive, "tree"]).current_dir(local.path()).status();
+    assert!(pack.unwrap().success());
+    cluster.dfs_ok(&["mkdir", "/box"]);
+    cluster.dfs_ok(&["put", "-r", &tree, "/box/tree"]);
+    cluster.dfs_ok(&["save", &saves, "/box/tree"]);
+    cluster.dfs_ok(&["mv", "/box/tree", "/tree"]);
+    let assert_names = |limit: &str, command: &[&str]| {
+        let refused = cluster.dfs(command);
+        let error = refused.stderr();
+        assert!(refused.code() == 1 && error.contains(limit), "{command:?}: {error}");
+    };
+    for (size, files, limit) in [("1GiB", "3", "file limit"), ("16KiB", "99", "space limit")] {
+        cluster.dfs_ok(&["quota", "/box", size, "--files", files]);
+        assert_names(limit, &["put", "-r", &tree, "/box"]);
+        assert_names(limit, &["put", "--tar", &archive, "/box"]);
+        assert_names(limit, &["fork", "/tree", "/box/fork"]);
+        assert_names(limit, &["mv", "/tree", "/box"]);
+        assert_names(limit, &["restore", &saves]);
+    }
+    assert_names("space limit (0B of 16.0KiB used)", &["put", &file, "/box"]);
+    cluster.dfs_ok(&["quota", "/box", "--files", "1"]);
+    assert_names("file limit (1 of 1 used)", &["mkdir", "-p", "/box/a/b"]);
+    assert_names("file limit", &["put", &file, "/box"]);
 }
