@@ -320,7 +320,7 @@ impl Namespace {
         if let Some(quota) = self.store.quota_of(directory).filter(|_| is_counted) {
             let counts = slice.counts_of(quota);
             add(&mut counts.quota_names.0, 1);
-            add(&mut counts.quota_blocks.0, self.visible_blocks(entry.ino));
+            add(&mut counts.quota_blocks.0, self.counted_blocks(entry.ino));
         }
         // A removed directory has no links, but keeps its entries until it is reaped.
         let adds_link = is_counted && !self.is_orphan(directory);

@@ -113,7 +113,7 @@ impl Walk<'_> {
             let Some(ino) = *version else { continue };
             if kind(ino) != comparison.live.and_then(kind) {
                 let totals = namespace.cached_totals(ino);
-                let blocks = totals.map_or(namespace.visible_blocks(ino), |totals| totals.blocks);
+                let blocks = totals.map_or(namespace.counted_blocks(ino), |totals| totals.blocks);
                 change += sign * i64::try_from(blocks).unwrap_or(i64::MAX);
                 *version = None;
             } else if self.is_same([*version, comparison.live]) {

@@ -254,7 +254,7 @@ impl Namespace {
     }
 
     pub(in crate::namespace) fn remove_entry(&mut self, at: DirName, entry: Entry, now: Timestamp) {
-        self.credit_unlink(at.parent, entry.ino);
+        self.uncharge_link(at.parent, entry.ino);
         let subdirectories = -i64::from(self.is_directory(entry.ino));
         self.store.put_entry(at.parent, at.name.as_bytes(), None);
         self.update_directory(at.parent, DirectoryChange { entries: -1, subdirectories }, now);

@@ -90,7 +90,7 @@ impl Namespace {
         }
         if let Some((quota, is_counted)) = self.store.orphan_quota(ino) {
             let blocks =
-                blocks.saturating_add(if is_counted { 0 } else { self.visible_blocks(ino) });
+                blocks.saturating_add(if is_counted { 0 } else { self.counted_blocks(ino) });
             return self.check_quota(quota, QuotaUsage { names: 0, blocks });
         }
         self.store.links_by_directory(ino).into_iter().try_for_each(|(directory, names)| {
@@ -311,7 +311,7 @@ impl Namespace {
     }
 
     /// The blocks that each link to the inode counts against a quota.
-    pub(crate) fn visible_blocks(&self, ino: InodeId) -> u64 {
+    pub(crate) fn counted_blocks(&self, ino: InodeId) -> u64 {
         self.store.inode(ino).map_or(0, |inode| inode.counted_blocks())
     }
 
@@ -324,7 +324,7 @@ impl Namespace {
         if self.is_unchanged_fork(fork) {
             let QuotaUsage { names, blocks } = self.usage_of_link(fork);
             return (
-                QuotaUsage { names: names - 1, blocks: blocks - self.visible_blocks(fork) },
+                QuotaUsage { names: names - 1, blocks: blocks - self.counted_blocks(fork) },
                 1,
             );
         }
@@ -338,7 +338,7 @@ impl Namespace {
             visits += 1;
             let totals = self.cached_totals(dirent.backing_ino).unwrap_or_default();
             sum.names += 1 + totals.names;
-            let blocks = totals.blocks.saturating_add(self.visible_blocks(dirent.backing_ino));
+            let blocks = totals.blocks.saturating_add(self.counted_blocks(dirent.backing_ino));
             sum.blocks = sum.blocks.saturating_add(blocks);
         }
         (sum, visits)
@@ -358,7 +358,7 @@ impl Namespace {
     }
 
     /// Reduces the quota's usage before the inode is unlinked from `directory`.
-    pub(super) fn credit_unlink(&mut self, directory: InodeId, ino: InodeId) {
+    pub(super) fn uncharge_link(&mut self, directory: InodeId, ino: InodeId) {
         if let Some(quota) = self.store.quota_of(directory) {
             let lost = self.usage_of_link(ino);
             self.store.change_quota_usage(quota, |counted| {
@@ -397,10 +397,10 @@ impl Namespace {
         to: InodeId,
     ) {
         if self.store.quota_of(from) != self.store.quota_of(to) {
-            self.credit_unlink(from, ino);
+            self.uncharge_link(from, ino);
             self.charge_link(to, ino);
         }
-        target.into_iter().for_each(|target| self.credit_unlink(to, target));
+        target.into_iter().for_each(|target| self.uncharge_link(to, target));
     }
 
     /// Measures any subtree that a rename would move across a quota boundary. Errors: `Unfinished`.

@@ -59,7 +59,7 @@ pub use reads::Read;
 
 /// A status report names at most this many quarantined items; the node logs all of them. A
 /// quarantined item is background work that was suspended because it causes a panic.
-const NAMED_MAX: usize = 3;
+const QUARANTINED_REPORTED_MAX: usize = 3;
 
 /// The state of the leader role, which lasts for one term.
 pub struct Leader {
@@ -210,7 +210,8 @@ impl Leader {
         findings.slow_nodes = self.members.slow_nodes(io).collect();
         findings.leaked_inodes = self.leak_check.leaked(&metadata.namespace);
         let quarantined = || metadata.namespace.quarantine.items();
-        findings.quarantined = quarantined().take(NAMED_MAX).map(ToString::to_string).collect();
+        findings.quarantined =
+            quarantined().take(QUARANTINED_REPORTED_MAX).map(ToString::to_string).collect();
         findings.quarantined_count = quarantined().count() as u64;
         findings
     }

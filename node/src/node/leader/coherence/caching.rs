@@ -256,7 +256,7 @@ impl Caching {
         for read in self.queue.take_expired_reads(now) {
             metadata.fail(io, read.reply_to, Status::Unavailable);
         }
-        self.queue.subtrees.check_clients();
+        self.queue.subtrees.requeue_waiting();
         self.send_recalls(io);
         self.evict_silent_sessions(io, metadata);
     }

@@ -267,7 +267,7 @@ impl SubtreeOps {
                 if is_silent(session) {
                     if pending.silent.insert(session) {
                         let directory = pending.directory.0;
-                        tracing::warn!(%session, directory, "forking without an expired session");
+                        tracing::warn!(%session, directory, "subtree operation omits the unflushed changes of an expired session");
                     }
                 } else {
                     pending.recalled.insert(session);
@@ -348,7 +348,7 @@ impl SubtreeOps {
     }
 
     /// Called periodically. Reevaluates the waiting operations, to detect abandoned ones.
-    pub fn check_clients(&mut self) {
+    pub fn requeue_waiting(&mut self) {
         let waiting = self.pending.iter().filter(|(_, pending)| pending.in_log == 0);
         self.unfinished.extend(waiting.map(|(id, _)| *id));
     }
