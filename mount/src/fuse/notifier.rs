@@ -82,7 +82,7 @@ impl Notifier {
             spawn("notify-names", dentries_queue.clone())?;
             spawn("notify-pages", pages_queue.clone())?;
         }
-        spawn("notify-prompt", nonblocking_queue)?;
+        spawn("notify-attrs", nonblocking_queue)?;
         Ok(Notifier { dentries, pages, nonblocking })
     }
 

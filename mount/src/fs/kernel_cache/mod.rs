@@ -117,7 +117,7 @@ pub struct KernelCache {
     /// Replies that are held until the kernel's cached mode of an inode is invalidated. A mode
     /// changes without the kernel's knowledge when a write clears setuid or setgid, and when a
     /// `.snap` directory inherits a change to its parent (see `snap_dirs`).
-    awaiting_mode: BTreeMap<InodeId, Vec<(Token, Reply)>>,
+    awaiting_mode_invalidation: BTreeMap<InodeId, Vec<(Token, Reply)>>,
     /// Upcoming recalls that must wait for the writeback of dirty mapped pages.
     write_back_recalls: BTreeSet<u64>,
     /// Whether the kernel allows shared mappings of files opened with `FOPEN_DIRECT_IO`.
@@ -281,7 +281,7 @@ impl KernelCache {
     ) {
         let token = Token(token);
         if let Some(ino) = self.snap_dirs.on_reply(token).filter(|ino| lookups(*ino) > 0) {
-            self.awaiting_mode.entry(ino).or_default().push((token, reply));
+            self.awaiting_mode_invalidation.entry(ino).or_default().push((token, reply));
             self.invalidations.invalidate_attributes(ino, self.pages.last_stale_mark());
             return self.advance(now);
         }
@@ -365,7 +365,7 @@ impl KernelCache {
     /// to that write. Linux refreshes only times and size after a write, so it would keep reporting
     /// the old mode, and use it for exec.
     pub fn on_set_id_cleared(&mut self, now: Time, ino: InodeId) {
-        self.awaiting_mode.entry(ino).or_default();
+        self.awaiting_mode_invalidation.entry(ino).or_default();
         self.invalidations.invalidate_attributes(ino, self.pages.last_stale_mark());
         self.advance(now);
     }
@@ -402,7 +402,9 @@ impl KernelCache {
             Some((_, InFlight::ModifyRange { ino, .. })) => Some(ino),
             _ => None,
         };
-        if let Some(waiting) = written_file.and_then(|ino| self.awaiting_mode.get_mut(ino)) {
+        if let Some(waiting) =
+            written_file.and_then(|ino| self.awaiting_mode_invalidation.get_mut(ino))
+        {
             return waiting.push((token, reply));
         }
         let request = self.requests.end(token);
@@ -706,7 +708,9 @@ impl KernelCache {
                     self.outputs.push_back(CacheOutput::RecallDone { id })
                 }
                 InvalidationOutput::AttributesDropped { ino } => {
-                    for (token, reply) in self.awaiting_mode.remove(&ino).unwrap_or_default() {
+                    for (token, reply) in
+                        self.awaiting_mode_invalidation.remove(&ino).unwrap_or_default()
+                    {
                         self.reply_uncached(now, token, reply);
                     }
                 }

@@ -402,9 +402,8 @@ impl<'a> Upload<'a> {
         }
         let old = directory.copy.filter(Parent::is_preexisting);
         let old = old.map_or(Ok(Default::default()), |copy| read::directory(self.client, copy.ino));
-        let display_path =
-            |status| Failure::status(format!("{}", directory.path.display()), status);
-        let mut old = old.map_err(display_path)?;
+        let failed = |status| Failure::status(format!("{}", directory.path.display()), status);
+        let mut old = old.map_err(failed)?;
         for name in names {
             let local = directory.local.join(&name);
             let path = directory.path.join(&name);
