@@ -96,9 +96,9 @@ fn injected_repair_skips_placement_groups() {
 #[test]
 fn injected_drain_leaves_early() {
     for seed in 0..8 {
-        run_drains(Plan::draw, seed, None).expect("drains succeed without the bug");
+        run_drains(Plan::basic, seed, None).expect("drains succeed without the bug");
     }
-    let run = |seed, bug| run_drains(Plan::draw, seed, Some(bug));
+    let run = |seed, bug| run_drains(Plan::basic, seed, Some(bug));
     assert_caught(run, InjectedBug::DrainLeavesEarly, 0, &["left early"]);
 }
 
@@ -146,7 +146,7 @@ fn injected_read_from_deposed() {
     // Non-caching clients, caching clients, and mounts.
     for kind in 0..3 {
         let run = |seed, bug| {
-            catch_panic(|| read_from_deposed_leader(Plan::draw(3 * seed + kind), Some(bug)))
+            catch_panic(|| read_from_deposed_leader(Plan::basic(3 * seed + kind), Some(bug)))
         };
         assert_caught(run, InjectedBug::ReadFromDeposed, 0, &["stale negative lookup"]);
     }
@@ -154,19 +154,19 @@ fn injected_read_from_deposed() {
 
 #[test]
 fn injected_leases_cut_short() {
-    let run = |seed, bug| catch_panic(|| partition_leader_and_client(Plan::draw(seed), Some(bug)));
+    let run = |seed, bug| catch_panic(|| partition_leader_and_client(Plan::basic(seed), Some(bug)));
     assert_caught(run, InjectedBug::LeasesCutShort, 0, &["stale negative lookup"]);
 }
 
 #[test]
 fn injected_copied_unreported() {
-    let run = |seed, bug| catch_panic(|| fork_busy_directory(Plan::draw(seed), Some(bug)));
+    let run = |seed, bug| catch_panic(|| fork_busy_directory(Plan::basic(seed), Some(bug)));
     assert_caught(run, InjectedBug::CopiedUnreported, 0, &["a fork lacks", "a fork has"]);
 }
 
 #[test]
 fn injected_granted_before_copy() {
-    let run = |seed, bug| catch_panic(|| fork_busy_directory(Plan::draw(seed), Some(bug)));
+    let run = |seed, bug| catch_panic(|| fork_busy_directory(Plan::basic(seed), Some(bug)));
     assert_caught(run, InjectedBug::GrantedBeforeCopy, 2, &["a fork lacks", "a fork has"]);
 }
 
@@ -177,7 +177,7 @@ fn injected_recall_ignored() {
 
 #[test]
 fn injected_recall_obeyed_early() {
-    let run = |seed, bug| catch_panic(|| watch_changing_entry(Plan::draw(seed), Some(bug)));
+    let run = |seed, bug| catch_panic(|| watch_changing_entry(Plan::basic(seed), Some(bug)));
     let evidence = ["stale dentry"];
     assert_caught(run, dfs_client::InjectedBug::RecallObeyedEarly, 0, &evidence);
 }
@@ -189,13 +189,13 @@ fn injected_names_assumed() {
 
 #[test]
 fn injected_others_forgotten() {
-    let run = |seed, bug| catch_panic(|| unlink_open_logs(Plan::draw(seed), Some(bug)));
+    let run = |seed, bug| catch_panic(|| unlink_open_logs(Plan::basic(seed), Some(bug)));
     assert_caught(run, dfs_client::InjectedBug::OthersForgotten, 0, &["are lost"]);
 }
 
 #[test]
 fn injected_names_without_bytes() {
-    let run = |seed, bug| catch_panic(|| replace_file_and_crash(Plan::draw(seed), Some(bug)));
+    let run = |seed, bug| catch_panic(|| replace_file_and_crash(Plan::basic(seed), Some(bug)));
     assert_caught(
         run,
         dfs_client::InjectedBug::NamesWithoutBytes,
@@ -223,19 +223,19 @@ fn injected_commits_overtake() {
 /// Uses a scenario, because in the standard workload one mount rarely watches another's writes.
 #[test]
 fn injected_attributes_overtake() {
-    let run = |seed, bug| catch_panic(|| tail_growing_file(Plan::draw(seed), Some(bug), None));
+    let run = |seed, bug| catch_panic(|| tail_growing_file(Plan::basic(seed), Some(bug), None));
     assert_caught(run, dfs_client::InjectedBug::AttributesOvertake, 0, &["had been written"]);
 }
 
 #[test]
 fn injected_readers_forgotten() {
-    let run = |seed, bug| catch_panic(|| tail_growing_file(Plan::draw(seed), None, Some(bug)));
+    let run = |seed, bug| catch_panic(|| tail_growing_file(Plan::basic(seed), None, Some(bug)));
     assert_caught(run, InjectedBug::ReadersForgotten, 10, &["had been written"]);
 }
 
 #[test]
 fn injected_stores_left_behind() {
-    let run = |seed, bug| catch_panic(|| increment_mapped_counters(Plan::draw(seed), Some(bug)));
+    let run = |seed, bug| catch_panic(|| increment_mapped_counters(Plan::basic(seed), Some(bug)));
     assert_caught(run, dfs_client::InjectedBug::StoresLeftBehind, 0, &["lost increments"]);
 }
 

@@ -44,7 +44,7 @@ const FIXED_SEEDS: u64 = 64;
 /// Seeds of [`Plan::realistic`] that once found a bug.
 const REALISTIC_REGRESSION_SEEDS: &[u64] =
     &[1018, 1105, 2070, 5477, 5857, 5974, 6977, 101617, 101643, 200514, 202612, 202679, 204694];
-/// Seeds of [`Plan::draw`] that once found a bug.
+/// Seeds of [`Plan::basic`] that once found a bug.
 const REGRESSION_SEEDS: &[u64] = &[
     58, 1000, 1057, 1137, 1139, 1311, 5055, 20164, 20331, 20795, 21673, 22474, 23739, 30853, 40889,
     41184, 41259, 41458, 50621, 66157, 91725, 200397, 211867, 300247, 401842, 404667, 502480,
@@ -149,7 +149,7 @@ fn one_seed() {
 #[test]
 fn basic_plans_regressions() {
     let seeds = env_number("DFS_SEED").map_or(REGRESSION_SEEDS.to_vec(), |seed| vec![seed]);
-    check_seeds("basic_plans", Plan::draw, seeds.into_iter(), None);
+    check_seeds("basic_plans", Plan::basic, seeds.into_iter(), None);
 }
 
 /// Runs `count` plans of one kind. `DFS_SEED=n` replays one of them, `DFS_SEEDS=n` runs n of them
@@ -217,7 +217,7 @@ fn with_seeds(count: u64, mut script: impl FnMut(u64)) {
 #[test]
 fn no_failures_without_faults() {
     with_seeds(4, |seed| {
-        let report = Run::new(Plan::draw(seed).without_faults(), None).run_all_phases();
+        let report = Run::new(Plan::basic(seed).without_faults(), None).run_all_phases();
         assert_eq!(report.stats.unknown, 0, "no call fails without a fault");
         assert_eq!(report.declared_dead, 0, "no node dies without a fault");
         assert!(report.stats.operations > 50, "{} calls", report.stats.operations);
@@ -236,7 +236,7 @@ fn byzantine_client_only_causes_delays() {
     let with_data_nodes = (1..4).map(|seed| Plan::with_data_nodes(5 * seed));
     // Regression seed 41: a directory's link count was too low while its delegation was being
     // returned.
-    for plan in seeds.chain([41]).map(Plan::draw).chain(with_data_nodes) {
+    for plan in seeds.chain([41]).map(Plan::basic).chain(with_data_nodes) {
         let seed = plan.seed;
         let report =
             run_byzantine_plan(plan, None).unwrap_or_else(|why| panic!("seed {seed}: {why}"));

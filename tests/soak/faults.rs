@@ -128,9 +128,9 @@ impl Faults {
         let duration = self.between(FAULT_MS);
         run.log(&format!("node {victim} is stopped for {duration:?}"));
         let node = cluster.machines[victim].node.as_ref().expect("all nodes run between faults");
-        node.stop();
+        node.pause();
         pause(run, duration);
-        node.cont();
+        node.resume();
     }
 
     /// Blocks the traffic between a node and all other machines, or some of them, in one or both

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use dfs_proto::random::Random;
 use dfs_test_support::linearizability::{
-    self, Directory, DirectoryCall, DirectoryResponse, Finding, Operation, Register, RegisterCall,
+    self, Directory, DirectoryCall, DirectoryResponse, Operation, Register, RegisterCall, Verdict,
 };
 use dfs_test_support::posix::rename2;
 
@@ -140,9 +140,9 @@ impl Load {
                 without_early_reads(&history)
             };
             match linearizability::check(&Register, 0, &checked) {
-                Finding::Linearizable => {}
-                Finding::GaveUp => run.fail(format!("register {object}: search limit exceeded")),
-                Finding::Violation => run.fail(format!(
+                Verdict::Linearizable => {}
+                Verdict::GaveUp => run.fail(format!("register {object}: search limit exceeded")),
+                Verdict::Violation => run.fail(format!(
                     "register {object}: not linearizable\n{}",
                     before_violation(&checked, &history)
                 )),
@@ -152,9 +152,9 @@ impl Load {
             operations += history.len();
             let checked = without_late_lookups(&history);
             match linearizability::check(&Directory, [None; 4], &checked) {
-                Finding::Linearizable => {}
-                Finding::GaveUp => run.fail(format!("directory {object}: search limit exceeded")),
-                Finding::Violation => {
+                Verdict::Linearizable => {}
+                Verdict::GaveUp => run.fail(format!("directory {object}: search limit exceeded")),
+                Verdict::Violation => {
                     let text = linearizability::violation_text(&Directory, [None; 4], &checked);
                     run.fail(format!("directory {object}: not linearizable\n{text}"));
                 }
@@ -190,7 +190,7 @@ fn is_direct(register: usize) -> bool {
 /// limitation.
 fn without_early_reads(history: &RegisterHistory) -> Vec<Operation<RegisterCall, u64>> {
     let ended = |one: &Operation<RegisterCall, u64>| {
-        one.answer.as_ref().map_or(u64::MAX, |answer| answer.0)
+        one.response.as_ref().map_or(u64::MAX, |response| response.0)
     };
     let writes: BTreeMap<u64, (u64, u64, u64)> = history
         .iter()
@@ -200,8 +200,11 @@ fn without_early_reads(history: &RegisterHistory) -> Vec<Operation<RegisterCall,
         })
         .collect();
     let is_early = |mount: u64, one: &Operation<RegisterCall, u64>| {
-        let value =
-            one.answer.as_ref().filter(|_| one.call == RegisterCall::Read).map(|answer| answer.1);
+        let value = one
+            .response
+            .as_ref()
+            .filter(|_| one.call == RegisterCall::Read)
+            .map(|response| response.1);
         let write = value.and_then(|value| writes.get(&value));
         write.is_some_and(|&(writer, started, until)| {
             writer == mount && started < ended(one) && one.called < until
@@ -221,7 +224,7 @@ fn without_late_lookups(
     history: &DirectoryHistory,
 ) -> Vec<Operation<DirectoryCall, DirectoryResponse>> {
     let ended = |one: &Operation<DirectoryCall, DirectoryResponse>| {
-        one.answer.as_ref().map_or(u64::MAX, |answer| answer.0)
+        one.response.as_ref().map_or(u64::MAX, |response| response.0)
     };
     // The time span of each change, by mount and name.
     let mut changes: BTreeMap<(u64, usize), Vec<(u64, u64)>> = BTreeMap::new();
@@ -263,7 +266,7 @@ fn without_late_lookups(
 /// Formats the operations leading up to a linearizability violation.
 fn before_violation(checked: &[Operation<RegisterCall, u64>], history: &RegisterHistory) -> String {
     let ended = |one: &Operation<RegisterCall, u64>| {
-        one.answer.as_ref().map_or(one.called, |answer| answer.0)
+        one.response.as_ref().map_or(one.called, |response| response.0)
     };
     let end = linearizability::shortest_violation(&Register, 0, checked)
         .iter()
@@ -286,7 +289,7 @@ fn before_violation(checked: &[Operation<RegisterCall, u64>], history: &Register
             RegisterCall::Read => {
                 format!(
                     "{from:.3}..{to:.3} ms: mount {mount} reads  {:x}{mark}",
-                    one.answer.as_ref().map_or(0, |answer| answer.1)
+                    one.response.as_ref().map_or(0, |response| response.1)
                 )
             }
         }
@@ -396,7 +399,7 @@ impl Worker {
                     .call("pwrite O_SYNC", &[], || file.write_all_at(&record(value), 0))?;
                 seen.push((
                     index,
-                    Operation { call: RegisterCall::Write(value), called, answer: Some((at, 0)) },
+                    Operation { call: RegisterCall::Write(value), called, response: Some((at, 0)) },
                 ));
             } else {
                 let mut bytes = [0; 16];
@@ -415,7 +418,7 @@ impl Worker {
                 }
                 seen.push((
                     index,
-                    Operation { call: RegisterCall::Read, called, answer: Some((at, value)) },
+                    Operation { call: RegisterCall::Read, called, response: Some((at, value)) },
                 ));
             }
             self.think();
@@ -481,14 +484,14 @@ impl Worker {
         work: impl FnOnce() -> io::Result<DirectoryResponse>,
     ) -> Result<Operation<DirectoryCall, DirectoryResponse>, Failed> {
         let (result, called, at) = self.calls.call(what, &[libc::ENOENT, libc::EEXIST], work)?;
-        let answer = result.unwrap_or_else(|errno| {
+        let response = result.unwrap_or_else(|errno| {
             if errno == libc::EEXIST {
                 DirectoryResponse::Exists
             } else {
                 DirectoryResponse::NotFound
             }
         });
-        Ok(Operation { call, called, answer: Some((at, answer)) })
+        Ok(Operation { call, called, response: Some((at, response)) })
     }
 
     /// Creates a file. Its number in the history is its inode number, which is known only
@@ -500,7 +503,7 @@ impl Worker {
     ) -> Result<Operation<DirectoryCall, DirectoryResponse>, Failed> {
         let open = || OpenOptions::new().write(true).create_new(true).open(path);
         let (result, called, at) = self.calls.call("open O_EXCL", &[libc::EEXIST], open)?;
-        let (number, answer) = match result {
+        let (number, response) = match result {
             Ok(file) => (
                 file_number(&self.calls.succeed("fstat", || file.metadata())?),
                 DirectoryResponse::Done,
@@ -510,7 +513,7 @@ impl Worker {
         Ok(Operation {
             call: DirectoryCall::Create(name, number),
             called,
-            answer: Some((at, answer)),
+            response: Some((at, response)),
         })
     }
 
@@ -592,25 +595,26 @@ mod tests {
         let write = |value, called, at| Operation {
             call: RegisterCall::Write(value),
             called,
-            answer: Some((at, 0)),
+            response: Some((at, 0)),
         };
         let read = |value, called, at| Operation {
             call: RegisterCall::Read,
             called,
-            answer: Some((at, value)),
+            response: Some((at, value)),
         };
         let other = [(1, write(8, 3, 4)), (1, read(8, 5, 6))];
         let history = |early| {
             [&[(0, write(7, 1, 9)), early], other.as_slice(), &[(0, read(7, 10, 11))]].concat()
         };
         let check = |history| linearizability::check(&Register, 0, &without_early_reads(&history));
-        assert_eq!(check(history((0, read(7, 1, 2)))), Finding::Linearizable);
-        assert_eq!(check(history((1, read(7, 1, 2)))), Finding::Violation);
+        assert_eq!(check(history((0, read(7, 1, 2)))), Verdict::Linearizable);
+        assert_eq!(check(history((1, read(7, 1, 2)))), Verdict::Violation);
     }
 
     #[test]
     fn late_lookups_are_allowed_only_for_same_mount_and_name() {
-        let one = |call, called, at, answer| Operation { call, called, answer: Some((at, answer)) };
+        let one =
+            |call, called, at, response| Operation { call, called, response: Some((at, response)) };
         let history = |mount, from, to, lookup, found| {
             vec![
                 (0, one(DirectoryCall::Create(0, 7), 1, 2, DirectoryResponse::Done)),
@@ -622,20 +626,20 @@ mod tests {
         let check = |history: DirectoryHistory| {
             linearizability::check(&Directory, [None; 4], &without_late_lookups(&history))
         };
-        assert_eq!(check(history(0, 6, 7, 0, DirectoryResponse::Found(7))), Finding::Linearizable);
+        assert_eq!(check(history(0, 6, 7, 0, DirectoryResponse::Found(7))), Verdict::Linearizable);
         assert_eq!(
             check(history(0, 6, 7, 2, DirectoryResponse::Found(7))),
-            Finding::Violation,
+            Verdict::Violation,
             "a lookup of a name that the rename does not affect must be correct"
         );
         assert_eq!(
             check(history(1, 6, 7, 0, DirectoryResponse::Found(7))),
-            Finding::Violation,
+            Verdict::Violation,
             "a lookup on another mount must not be stale"
         );
         assert_eq!(
             check(history(0, 10, 11, 0, DirectoryResponse::Found(7))),
-            Finding::Violation,
+            Verdict::Violation,
             "a lookup after the rename has returned must not be stale"
         );
     }
@@ -643,7 +647,7 @@ mod tests {
     #[test]
     fn late_lookup_filter_handles_nested_changes() {
         let one = |call, called, at| {
-            (0, Operation { call, called, answer: Some((at, DirectoryResponse::Done)) })
+            (0, Operation { call, called, response: Some((at, DirectoryResponse::Done)) })
         };
         let history = vec![
             one(DirectoryCall::Rename(0, 1), 1, 9),

@@ -221,12 +221,12 @@ impl Node {
     }
 
     /// Suspends the process with SIGSTOP.
-    pub fn stop(&self) {
+    pub fn pause(&self) {
         self.signal(libc::SIGSTOP);
     }
 
     /// Resumes the process with SIGCONT.
-    pub fn cont(&self) {
+    pub fn resume(&self) {
         self.signal(libc::SIGCONT);
     }
 

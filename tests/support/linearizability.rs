@@ -11,7 +11,7 @@ pub struct Operation<C, R> {
     pub call: C,
     pub called: u64,
     /// The time and value of the response, or `None` if the outcome is unknown.
-    pub answer: Option<(u64, R)>,
+    pub response: Option<(u64, R)>,
 }
 
 /// The sequential specification of an object. `apply` returns the state after a call, and the
@@ -25,7 +25,7 @@ pub trait Model {
 
 /// The result of a linearizability check.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Finding {
+pub enum Verdict {
     Linearizable,
     /// The history is not linearizable.
     Violation,
@@ -70,11 +70,11 @@ pub fn check<M: Model>(
     model: &M,
     initial: M::State,
     operations: &[Operation<M::Call, M::Response>],
-) -> Finding {
+) -> Verdict {
     let mut operations: Vec<_> = operations.iter().collect();
     operations.sort_by_key(|operation| operation.called);
     let answered =
-        |index: usize| operations[index].answer.as_ref().map_or(NEVER, |answer| answer.0);
+        |index: usize| operations[index].response.as_ref().map_or(NEVER, |response| response.0);
     // `answered_from[i]` is the earliest response time in `operations[i..]`.
     let mut answered_from = vec![NEVER; operations.len() + 1];
     for index in (0..operations.len()).rev() {
@@ -94,7 +94,7 @@ pub fn check<M: Model>(
             .map(|&index| answered(index))
             .fold(answered_from[done.frontier], u64::min);
         if bound == NEVER {
-            return Finding::Linearizable;
+            return Verdict::Linearizable;
         }
         let open = done.skipped.iter().copied().chain(done.frontier..operations.len());
         // Push in reverse, so that the search tries the earliest call first. That choice is usually
@@ -105,11 +105,11 @@ pub fn check<M: Model>(
             .into_iter()
             .rev()
         {
-            let (next, answer) = model.apply(&state, &operations[index].call);
-            if operations[index].answer.as_ref().is_some_and(|(_, seen)| *seen != answer) {
+            let (next, response) = model.apply(&state, &operations[index].call);
+            if operations[index].response.as_ref().is_some_and(|(_, seen)| *seen != response) {
                 continue;
             }
-            if operations[index].answer.is_none() && next == state {
+            if operations[index].response.is_none() && next == state {
                 continue; // No response and no effect: the operation can be omitted.
             }
             let with = done.with(index);
@@ -118,10 +118,10 @@ pub fn check<M: Model>(
             }
         }
         if seen.len() > states_max {
-            return Finding::GaveUp;
+            return Verdict::GaveUp;
         }
     }
-    Finding::Violation
+    Verdict::Violation
 }
 
 /// Returns the shortest non-linearizable prefix of a history, or the whole history if there is no
@@ -133,13 +133,13 @@ pub fn shortest_violation<M: Model>(
 ) -> Vec<Operation<M::Call, M::Response>> {
     let mut ends: Vec<u64> = operations
         .iter()
-        .filter_map(|operation| operation.answer.as_ref().map(|answer| answer.0))
+        .filter_map(|operation| operation.response.as_ref().map(|response| response.0))
         .collect();
     ends.sort_unstable();
     let until = |end: u64| {
         let begun = operations.iter().filter(|operation| operation.called <= end).cloned();
         let cut = |operation: Operation<M::Call, M::Response>| Operation {
-            answer: operation.answer.filter(|answer| answer.0 <= end),
+            response: operation.response.filter(|response| response.0 <= end),
             ..operation
         };
         begun.map(cut).collect::<Vec<_>>()
@@ -147,10 +147,10 @@ pub fn shortest_violation<M: Model>(
     // Binary search works because every extension of a non-linearizable prefix is also
     // non-linearizable.
     let at = ends
-        .partition_point(|&end| check(model, initial.clone(), &until(end)) != Finding::Violation);
+        .partition_point(|&end| check(model, initial.clone(), &until(end)) != Verdict::Violation);
     let mut shortest = ends.get(at).map_or_else(|| operations.to_vec(), |&end| until(end));
     shortest.sort_by_key(|operation| {
-        operation.answer.as_ref().map_or(operation.called, |answer| answer.0)
+        operation.response.as_ref().map_or(operation.called, |response| response.0)
     });
     shortest
 }
@@ -164,13 +164,12 @@ pub fn violation_text<M: Model>(
 ) -> String {
     let shortest = shortest_violation(model, initial, operations);
     let left_out = shortest.len().saturating_sub(SHOWN_MAX);
-    let lines =
-        shortest.into_iter().skip(left_out).map(
-            |Operation { call, called, answer }| match answer {
-                Some((at, answer)) => format!("{called}..{at}: {call:?} -> {answer:?}"),
-                None => format!("{called}..: {call:?}"),
-            },
-        );
+    let lines = shortest.into_iter().skip(left_out).map(|Operation { call, called, response }| {
+        match response {
+            Some((at, response)) => format!("{called}..{at}: {call:?} -> {response:?}"),
+            None => format!("{called}..: {call:?}"),
+        }
+    });
     lines.collect::<Vec<_>>().join("\n")
 }
 
@@ -231,7 +230,7 @@ impl Model for Directory {
         call: &DirectoryCall,
     ) -> (DirectoryState, DirectoryResponse) {
         let mut next = *state;
-        let answer = match *call {
+        let response = match *call {
             DirectoryCall::Create(name, _) if state[name].is_some() => DirectoryResponse::Exists,
             DirectoryCall::Create(name, file) => {
                 next[name] = Some(file);
@@ -266,7 +265,7 @@ impl Model for Directory {
                 DirectoryResponse::Done
             }
         };
-        (next, answer)
+        (next, response)
     }
 }
 
@@ -277,9 +276,9 @@ mod tests {
     fn operation(
         call: RegisterCall,
         called: u64,
-        answer: Option<(u64, u64)>,
+        response: Option<(u64, u64)>,
     ) -> Operation<RegisterCall, u64> {
-        Operation { call, called, answer }
+        Operation { call, called, response }
     }
 
     #[test]
@@ -288,43 +287,43 @@ mod tests {
         let write = |value, from, to| operation(Write(value), from, Some((to, 0)));
         let read = |value, from, to| operation(Read, from, Some((to, value)));
         let check = |history: &[_]| check(&Register, 0, history);
-        assert_eq!(check(&[write(1, 1, 2), read(1, 3, 4)]), Finding::Linearizable);
-        assert_eq!(check(&[write(1, 1, 2), read(0, 3, 4)]), Finding::Violation);
-        assert_eq!(check(&[write(1, 1, 5), read(0, 3, 4)]), Finding::Linearizable);
-        assert_eq!(check(&[write(1, 1, 9), read(1, 2, 3), read(0, 4, 5)]), Finding::Violation);
+        assert_eq!(check(&[write(1, 1, 2), read(1, 3, 4)]), Verdict::Linearizable);
+        assert_eq!(check(&[write(1, 1, 2), read(0, 3, 4)]), Verdict::Violation);
+        assert_eq!(check(&[write(1, 1, 5), read(0, 3, 4)]), Verdict::Linearizable);
+        assert_eq!(check(&[write(1, 1, 9), read(1, 2, 3), read(0, 4, 5)]), Verdict::Violation);
         let lost = operation(Write(7), 1, None);
-        assert_eq!(check(&[lost.clone(), read(0, 2, 3), read(7, 4, 5)]), Finding::Linearizable);
-        assert_eq!(check(&[lost.clone(), read(0, 2, 3)]), Finding::Linearizable);
-        assert_eq!(check(&[lost, read(7, 2, 3), read(0, 4, 5)]), Finding::Violation);
+        assert_eq!(check(&[lost.clone(), read(0, 2, 3), read(7, 4, 5)]), Verdict::Linearizable);
+        assert_eq!(check(&[lost.clone(), read(0, 2, 3)]), Verdict::Linearizable);
+        assert_eq!(check(&[lost, read(7, 2, 3), read(0, 4, 5)]), Verdict::Violation);
     }
 
     #[test]
     fn detects_duplicate_rename() {
         let answered =
-            |call, called, at, answer| Operation { call, called, answer: Some((at, answer)) };
+            |call, called, at, response| Operation { call, called, response: Some((at, response)) };
         let history = [
             answered(DirectoryCall::Create(0, 7), 1, 2, DirectoryResponse::Done),
             answered(DirectoryCall::Rename(0, 1), 3, 6, DirectoryResponse::NotFound),
             answered(DirectoryCall::Lookup(1), 7, 8, DirectoryResponse::Found(7)),
         ];
-        assert_eq!(check(&Directory, [None; 4], &history), Finding::Violation);
+        assert_eq!(check(&Directory, [None; 4], &history), Verdict::Violation);
     }
 
     #[test]
     fn detects_duplicate_create() {
-        let create = |file, called, at, answer| Operation {
+        let create = |file, called, at, response| Operation {
             call: DirectoryCall::Create(0, file),
             called,
-            answer: Some((at, answer)),
+            response: Some((at, response)),
         };
         let unlink = |called, at| Operation {
             call: DirectoryCall::Unlink(0),
             called,
-            answer: Some((at, DirectoryResponse::Done)),
+            response: Some((at, DirectoryResponse::Done)),
         };
         let twice =
             [create(7, 1, 4, DirectoryResponse::Done), create(8, 2, 3, DirectoryResponse::Done)];
-        assert_eq!(check(&Directory, [None; 4], &twice), Finding::Violation);
+        assert_eq!(check(&Directory, [None; 4], &twice), Verdict::Violation);
         assert_eq!(
             check(
                 &Directory,
@@ -334,10 +333,10 @@ mod tests {
                     create(8, 2, 3, DirectoryResponse::Exists)
                 ]
             ),
-            Finding::Linearizable
+            Verdict::Linearizable
         );
         let between = [twice[0].clone(), twice[1].clone(), unlink(1, 4)];
-        assert_eq!(check(&Directory, [None; 4], &between), Finding::Linearizable);
+        assert_eq!(check(&Directory, [None; 4], &between), Verdict::Linearizable);
     }
 
     /// Builds a linearizable history of three clients: a fast writer, a fast reader, and a slow
@@ -366,10 +365,10 @@ mod tests {
     #[test]
     fn reports_stale_read_in_long_history() {
         let mut history = long_history(20_000);
-        assert_eq!(check(&Register, 0, &history), Finding::Linearizable);
+        assert_eq!(check(&Register, 0, &history), Verdict::Linearizable);
         let stale = operation(RegisterCall::Read, 150_008, Some((150_009, 14_999)));
         history.push(stale.clone());
-        assert_eq!(check(&Register, 0, &history), Finding::Violation);
+        assert_eq!(check(&Register, 0, &history), Verdict::Violation);
         let text = violation_text(&Register, 0, &history);
         assert!(
             text.lines().count() <= SHOWN_MAX && text.ends_with("150008..150009: Read -> 14999"),

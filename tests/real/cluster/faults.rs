@@ -139,7 +139,7 @@ fn p4_calls_complete_while_node_is_suspended() {
     fs::write(mount.path().join("before"), random_bytes(1, 2 << 20)).unwrap();
     // The victim is the leader in the first iteration and a follower in the second.
     for _ in 0..2 {
-        cluster.node(&victim).stop();
+        cluster.node(&victim).pause();
         for round in 0..20 {
             let before = mount.path().join("before");
             let path = mount.path().join(format!("during{round}"));
@@ -151,7 +151,7 @@ fn p4_calls_complete_while_node_is_suspended() {
                 fs::remove_file(&path).unwrap();
             });
         }
-        cluster.node(&victim).cont();
+        cluster.node(&victim).resume();
         wait_for_voters(&cluster);
     }
 }

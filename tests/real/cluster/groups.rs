@@ -78,11 +78,11 @@ fn group_hands_over_sole_replicas_and_rejoins() {
     // As with Ctrl-C on a busy machine, the supervisor forwards a signal that the nodes have
     // already received.
     let interrupt = |group: &Node, nodes: &[u32]| {
-        group.stop();
+        group.pause();
         group.signal(libc::SIGINT);
         nodes.iter().for_each(|&node| send_signal(node, libc::SIGINT));
         wait_until(TIMEOUT, "the drain", || group.log_text().contains("leaving the cluster"));
-        group.cont();
+        group.resume();
     };
     assert_eq!(stop_with(&mut cluster.nodes[0], interrupt), Some(0));
     cluster.nodes[0] = spawn(&cluster, &first, &options).ready();

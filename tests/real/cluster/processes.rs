@@ -165,11 +165,11 @@ fn p4_no_hang_when_the_leader_dies() {
     // the leader can then be suspended safely.
     cluster.dfs_input(&["put", "-", "/after"], b"three vote again").ok();
     let leader = cluster.leader();
-    cluster.node(&leader).stop();
+    cluster.node(&leader).pause();
     let started = Instant::now();
     cluster.dfs_input(&["put", "-", "/while-stopped"], b"still served").ok();
     assert!(started.elapsed() < OPERATION_TIMEOUT);
-    cluster.node(&leader).cont();
+    cluster.node(&leader).resume();
     assert_eq!(cluster.dfs_ok(&["cat", "/while-stopped"]), b"still served");
 }
 

@@ -214,9 +214,9 @@ fn p6_suspended_node_rejoins_with_chunks() {
     cluster.dfs_ok(&["sync"]);
     wait_until_recovered(&cluster, 4);
     let victim = follower(&cluster);
-    cluster.node(&victim).stop();
+    cluster.node(&victim).pause();
     wait_until_recovered(&cluster, 3);
-    cluster.node(&victim).cont();
+    cluster.node(&victim).resume();
     wait_until_recovered(&cluster, 4);
     let status = cluster.dfs_json(&["status"]);
     let nodes = status["nodes"].as_array().expect("nodes");

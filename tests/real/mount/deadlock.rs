@@ -370,9 +370,9 @@ fn p4_no_deadlock_under_random_suspensions() {
             // Stay below the failure detection timeout. Removing a voter would leave only two for
             // the rest of the run.
             let node = &cluster.nodes[random.below(3) as usize];
-            node.stop();
+            node.pause();
             watchdog.watch(pause.min(Duration::from_millis(1500)));
-            node.cont();
+            node.resume();
         }
         stops += 1;
     }

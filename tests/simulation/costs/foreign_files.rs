@@ -33,10 +33,10 @@ fn tree(seed: u64) -> Tree {
     tree_with(seed, None)
 }
 
-/// Builds the tree. `sabotage` is a bug to inject into both clients.
-fn tree_with(seed: u64, sabotage: Option<InjectedBug>) -> Tree {
+/// Builds the tree. `bug` is a bug to inject into both clients.
+fn tree_with(seed: u64, bug: Option<InjectedBug>) -> Tree {
     let mut cluster = Cluster::new(seed, 3);
-    cluster.run.world.sabotage = sabotage;
+    cluster.run.world.injected_bug = bug;
     let creator = cluster.writeback_client();
     let client = cluster.writeback_client();
     let create_delegated = |cluster: &mut Cluster, parent, text: &str, kind| {
@@ -178,8 +178,8 @@ fn lock_files(tree: &mut Tree) -> Vec<InodeId> {
 
 #[test]
 fn injected_refusals_ignored() {
-    let changes_are_seen = |sabotage| {
-        let mut tree = tree_with(68, sabotage);
+    let changes_are_seen = |bug| {
+        let mut tree = tree_with(68, bug);
         let set = SetAttributes { mode: Some(0o600), ..SetAttributes::default() };
         lock_files(&mut tree).into_iter().all(|ino| {
             let chmod = Op::SetAttributes { ino, set, required_owner: None };

@@ -87,7 +87,7 @@ impl Cluster {
             zones,
             clients: 1,
             speed,
-            ..Plan::draw(0).without_faults()
+            ..Plan::basic(0).without_faults()
         };
         let mut run = Run::new(plan, None);
         run.world.duplicate_rate = 0; // Duplicates would distort the counts.
@@ -210,11 +210,11 @@ impl Cluster {
     }
 
     fn sent(&self, pid: Pid, kind: &'static str) -> Sent {
-        self.run.world.tally.get(&(pid, kind)).copied().unwrap_or_default()
+        self.run.world.traffic.get(&(pid, kind)).copied().unwrap_or_default()
     }
 
     fn sent_by_all(&self, kind: &'static str) -> Sent {
-        let of_kind = self.run.world.tally.iter().filter(|((_, sent), _)| *sent == kind);
+        let of_kind = self.run.world.traffic.iter().filter(|((_, sent), _)| *sent == kind);
         of_kind.fold(Sent::default(), |sum, (_, sent)| Sent {
             frames: sum.frames + sent.frames,
             bytes: sum.bytes + sent.bytes,

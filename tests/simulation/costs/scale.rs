@@ -26,7 +26,7 @@ fn messages(nodes: usize) -> [f64; 3] {
         let sent = cluster
             .run
             .world
-            .tally
+            .traffic
             .iter()
             .filter(|((pid, kind), _)| *pid == leader && *kind != "Ping");
         sent.map(|(_, sent)| sent.frames).sum::<u64>()

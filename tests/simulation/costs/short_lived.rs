@@ -39,7 +39,7 @@ fn assert_coalesced(work: impl Fn(&mut Cluster, Pid, InodeId, u64)) {
         }
         cluster.run.run_for(3 * SECOND);
     });
-    let sent = cluster.run.world.tally.iter().filter(|((pid, _), _)| *pid == client);
+    let sent = cluster.run.world.traffic.iter().filter(|((pid, _), _)| *pid == client);
     let bytes: u64 = sent.map(|(_, sent)| sent.bytes).sum();
     println!("{control} requests with {bytes} bytes, {entries} entries");
     assert!(control.max(entries) < FILES / 50 && bulk == 0, "{control}, {bulk}, {entries}");

@@ -216,18 +216,18 @@ pub struct Plan {
 impl Plan {
     /// Generates a basic plan. Scripted scenarios and regression seeds depend on the plan that each
     /// seed produces, so the order of random draws must not change.
-    pub fn draw(seed: u64) -> Plan {
-        Plan::draw_with(seed, None)
+    pub fn basic(seed: u64) -> Plan {
+        Plan::basic_with(seed, None)
     }
 
     /// A larger cluster with five metadata nodes and some data nodes.
     pub fn with_data_nodes(seed: u64) -> Plan {
-        Plan { metadata_nodes: 5, ..Plan::draw_with(seed, Some(7 + seed as usize % 3)) }
+        Plan { metadata_nodes: 5, ..Plan::basic_with(seed, Some(7 + seed as usize % 3)) }
     }
 
     /// A cluster of 30 to 36 nodes.
     pub fn with_many_nodes(seed: u64) -> Plan {
-        Plan::draw_with(seed, Some(30 + seed as usize % 7))
+        Plan::basic_with(seed, Some(30 + seed as usize % 7))
     }
 
     /// A cluster in four racks. The only fault: all nodes of one rack die, stop or are cut off.
@@ -235,7 +235,7 @@ impl Plan {
         const RACKS: [&str; 4] = ["north", "east", "south", "west"];
         let mut random = Random::new(seed ^ 0x7ac4);
         let count = 12 + seed as usize % 23;
-        let mut plan = Plan::draw_with(seed, Some(count)).without_faults();
+        let mut plan = Plan::basic_with(seed, Some(count)).without_faults();
         (plan.nodes, plan.older_nodes) = (vec![256 << 20; count], 0);
         plan.zones = (0..count).map(|host| RACKS[host % RACKS.len()]).collect();
         // The first rack has the bootstrap node, which is usually the leader.
@@ -257,7 +257,7 @@ impl Plan {
     }
 
     /// `count` is the number of nodes, or `None` for a random number.
-    fn draw_with(seed: u64, count: Option<usize>) -> Plan {
+    fn basic_with(seed: u64, count: Option<usize>) -> Plan {
         let mut random = Random::new(seed ^ 0x5eed);
         let choices = if random.chance(1, 4) { 5 } else { 2 };
         let drawn = 3 + random.below(choices) as usize;

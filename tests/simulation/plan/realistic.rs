@@ -22,7 +22,7 @@ const BRIEF_PAUSE_MAX: u64 = 1600 * MILLISECOND;
 /// The main theme of a plan. Brief faults and faults of clients occur in all of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scenario {
-    /// One node at a time fails, as in [`Plan::draw`].
+    /// One node at a time fails, as in [`Plan::basic`].
     NodeFailures,
     /// All nodes of one machine die.
     MachineFailure,
@@ -51,7 +51,7 @@ impl Plan {
             _ => Scenario::Upgrade,
         };
         let count = pick(random, &[3, 3, 4, 4, 5, 5, 5, 6, 6, 7, 8, 9, 10]);
-        let mut plan = Plan::draw_with(seed, Some(count));
+        let mut plan = Plan::basic_with(seed, Some(count));
         plan.scenario = Some(scenario);
         plan.older_nodes = 0;
         plan.drift_ppm = pick(random, &[100, 100, 5_000, 50_000]);

@@ -702,14 +702,14 @@ pub fn run_with_data_nodes(seed: u64, bug: Option<InjectedBug>) -> Result<Report
 
 /// Runs one seed, optionally with a bug injected into the nodes. The error is the panic message.
 pub fn run_seed(seed: u64, bug: Option<InjectedBug>) -> Result<Report, String> {
-    catch_panic(|| Run::new(Plan::draw(seed), bug).run_all_phases())
+    catch_panic(|| Run::new(Plan::basic(seed), bug).run_all_phases())
 }
 
 /// Runs one seed with a bug injected into the clients and mounts.
 pub fn run_client_seed(seed: u64, bug: dfs_client::InjectedBug) -> Result<Report, String> {
     catch_panic(|| {
-        let mut run = Run::new(Plan::draw(seed), None);
-        run.world.sabotage = Some(bug);
+        let mut run = Run::new(Plan::basic(seed), None);
+        run.world.injected_bug = Some(bug);
         run.run_all_phases()
     })
 }

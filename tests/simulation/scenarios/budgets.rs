@@ -46,7 +46,7 @@ impl Cluster {
     fn new(nodes: Vec<u64>) -> Self {
         let speed = Speed { latency_ns: 20_000, jitter_ns: 30_000, ns_per_byte: 1 };
         let replicas = nodes.len().min(2) as u8;
-        let drawn = Plan::draw(0).without_faults();
+        let drawn = Plan::basic(0).without_faults();
         let plan =
             Plan { nodes, replicas, speed, metadata_nodes: 3, clients: 0, batches: true, ..drawn };
         let mut run = Run::new(plan, None);
@@ -471,10 +471,10 @@ fn many_clients_get_a_new_map_and_end_their_sessions() {
     run.run_for(2 * SECOND);
     let leader = run.leader_host().unwrap();
     let key = (run.world.pid_on(leader).unwrap(), "map notice");
-    run.world.tally.clear();
+    run.world.traffic.clear();
     run.begin(Fault::Pause { host: (leader + 1) % 3, length: 4 * SECOND });
     run.run_for(3 * SECOND);
-    assert!(run.world.tally[&key].frames >= count as u64);
+    assert!(run.world.traffic[&key].frames >= count as u64);
     run.run_for(3 * SECOND);
     run.call(clients[0], Call::Activity).expect("the activity report must fit in one message");
     for _ in 0..=limits::ENDED_IDS_MAX {
@@ -570,10 +570,10 @@ fn a_follower_catches_up_after_more_entries_than_the_log_keeps() {
     run.world.pause(follower);
     (0..300).for_each(|size| _ = run.call(*plain, truncate(ino, size)).unwrap());
     run.call_all(*plain, (0..66_000).map(|size| truncate(ino, size)));
-    run.world.tally.clear();
+    run.world.traffic.clear();
     run.world.resume(follower);
     cluster.wait_for_convergence();
-    assert!(cluster.run.world.tally.keys().any(|(_, kind)| *kind == "Snapshot"));
+    assert!(cluster.run.world.traffic.keys().any(|(_, kind)| *kind == "Snapshot"));
     cluster.assert_all_is_freed();
 }
 

@@ -11,7 +11,7 @@ use dfs_proto::types::{ByteRange, Cookie, InodeId, ROOT};
 use dfs_proto::wire::namespace::{
     LockWait, NewKind, Op, Query, QueryReply, RenameMode, SetAttributes, SetLock, WriteAt,
 };
-use dfs_test_support::linearizability::{self, Finding, Operation, Register, RegisterCall};
+use dfs_test_support::linearizability::{self, Operation, Register, RegisterCall, Verdict};
 
 use crate::calls::{create, create_delegated, create_file, name, read, unlink, write};
 use crate::plan::Plan;
@@ -60,7 +60,7 @@ fn upload_races_deletion(plan: Plan) {
             run.run_for(SECOND);
         }
     }
-    assert!(run.world.tally.contains_key(&(other, "PutExisting")), "no upload was deduplicated");
+    assert!(run.world.traffic.contains_key(&(other, "PutExisting")), "no upload was deduplicated");
     run.run_until(60 * SECOND, "collecting the garbage", |run| {
         let stored: u64 = run.world.nodes().map(|(_, node)| node.chunks().usage().stored).sum();
         let left = (stored > 0)
@@ -80,7 +80,7 @@ pub fn tail_growing_file(
     let speed = Speed { latency_ns: 200_000, jitter_ns: 2 * MILLISECOND, ns_per_byte: 8 };
     let mut run =
         Run::new(Plan { clients: 2, mounts: true, speed, ..plan.without_faults() }, node_bug);
-    run.world.sabotage = bug;
+    run.world.injected_bug = bug;
     run.form();
     let writer = run.start_client(0);
     let watcher = run.start_client(1);
@@ -155,14 +155,14 @@ fn share_register(plan: Plan) {
             if let Some((call, called, token)) =
                 pending[actor].take_if(|(_, _, token)| run.is_complete(*token))
             {
-                let answer = match run.wait(token) {
+                let response = match run.wait(token) {
                     Ok(Reply::Bytes(bytes)) => u64::from_le_bytes(
                         bytes[..].try_into().unwrap_or_else(|_| panic!("a read saw {bytes:?}")),
                     ),
                     Ok(_) => 0,
                     Err(status) => panic!("{call:?} returned {status}"),
                 };
-                seen.push(Operation { call, called, answer: Some((run.world.now, answer)) });
+                seen.push(Operation { call, called, response: Some((run.world.now, response)) });
                 idle_until[actor] = run.world.now + run.world.random.below(3 * MILLISECOND);
             }
             if pending[actor].is_none()
@@ -181,10 +181,10 @@ fn share_register(plan: Plan) {
         }
         run.run_for(20_000);
     }
-    let finding = linearizability::check(&Register, 0, &seen);
+    let verdict = linearizability::check(&Register, 0, &seen);
     assert_eq!(
-        finding,
-        Finding::Linearizable,
+        verdict,
+        Verdict::Linearizable,
         "not linearizable:\n{}",
         linearizability::violation_text(&Register, 0, &seen)
     );
@@ -198,7 +198,7 @@ pub fn increment_mapped_counters(plan: Plan, bug: Option<InjectedBug>) {
     const INCREMENTS: u64 = 300;
     let speed = Speed { latency_ns: 50_000, jitter_ns: 300_000, ns_per_byte: 1 };
     let mut run = Run::new(Plan { clients: 2, mounts: true, speed, ..plan.without_faults() }, None);
-    run.world.sabotage = bug;
+    run.world.injected_bug = bug;
     run.form();
     let mounts = [run.start_client(0), run.start_client(1)];
     let ino = create_file(&mut run, mounts[0], "numbers");
@@ -244,7 +244,7 @@ pub fn increment_mapped_counters(plan: Plan, bug: Option<InjectedBug>) {
 pub fn watch_changing_entry(plan: Plan, bug: Option<InjectedBug>) {
     let speed = Speed { latency_ns: 50_000, jitter_ns: 50_000, ns_per_byte: 1 };
     let mut run = Run::new(Plan { clients: 2, mounts: true, speed, ..plan.without_faults() }, None);
-    run.world.sabotage = bug;
+    run.world.injected_bug = bug;
     run.form();
     let changer = run.start_client(0);
     let watcher = run.start_client(1);
@@ -338,7 +338,7 @@ pub fn unlink_open_logs(plan: Plan, bug: Option<InjectedBug>) {
     let plan =
         Plan { nodes, zones, clients: 2, mounts: false, older_nodes: 0, ..plan.without_faults() };
     let mut run = Run::new(plan, None);
-    run.world.sabotage = bug;
+    run.world.injected_bug = bug;
     run.form();
     run.run_until(60 * SECOND, "raising the level", |run| {
         let is_low = |(_, node): (Pid, &Node)| node.map().level.0 < Level::OWN;
@@ -384,7 +384,7 @@ pub fn replace_file_and_crash(plan: Plan, bug: Option<InjectedBug>) {
     let plan =
         Plan { nodes, zones, clients: 2, mounts: false, older_nodes: 0, ..plan.without_faults() };
     let mut run = Run::new(plan, None);
-    run.world.sabotage = bug;
+    run.world.injected_bug = bug;
     run.form();
     run.run_until(60 * SECOND, "raising the level", |run| {
         let is_low = |(_, node): (Pid, &Node)| node.map().level.0 < Level::OWN;
@@ -500,12 +500,12 @@ fn chmod_after_rename(plan: Plan) {
 
 #[test]
 fn deduplicated_upload_survives_concurrent_deletion() {
-    with_seeds(3, |seed| upload_races_deletion(Plan::draw(seed)));
+    with_seeds(3, |seed| upload_races_deletion(Plan::basic(seed)));
 }
 
 #[test]
 fn appends_are_visible_on_other_mounts() {
-    with_seeds(6, |seed| tail_growing_file(Plan::draw(seed), None, None));
+    with_seeds(6, |seed| tail_growing_file(Plan::basic(seed), None, None));
 }
 
 /// Reads overlap later appends, whose recalls make the kernel ignore the sizes in replies.
@@ -513,7 +513,7 @@ fn appends_are_visible_on_other_mounts() {
 fn cached_reads_reach_the_end_of_a_growing_file() {
     with_seeds(20, |seed| {
         let speed = Speed { latency_ns: 50_000, jitter_ns: 300_000, ns_per_byte: 1 };
-        let plan = Plan { clients: 2, mounts: true, speed, ..Plan::draw(seed).without_faults() };
+        let plan = Plan { clients: 2, mounts: true, speed, ..Plan::basic(seed).without_faults() };
         let mut run = Run::new(plan, None);
         run.form();
         let [writer, reader] = [run.start_client(0), run.start_client(1)];
@@ -542,53 +542,53 @@ fn cached_reads_reach_the_end_of_a_growing_file() {
 
 #[test]
 fn shared_register_is_linearizable() {
-    with_seeds(100, |seed| share_register(Plan::draw(seed)));
+    with_seeds(100, |seed| share_register(Plan::basic(seed)));
 }
 
 #[test]
 fn locked_mmap_stores_are_not_lost() {
-    with_seeds(20, |seed| increment_mapped_counters(Plan::draw(seed), None));
+    with_seeds(20, |seed| increment_mapped_counters(Plan::basic(seed), None));
 }
 
 #[test]
 fn mount_never_uses_stale_dentry() {
-    with_seeds(6, |seed| watch_changing_entry(Plan::draw(seed), None));
+    with_seeds(6, |seed| watch_changing_entry(Plan::basic(seed), None));
 }
 
 #[test]
 fn unlinked_open_file_keeps_its_data() {
-    with_seeds(6, |seed| unlink_open_logs(Plan::draw(seed), None));
+    with_seeds(6, |seed| unlink_open_logs(Plan::basic(seed), None));
 }
 
 #[test]
 fn file_replacement_is_crash_atomic() {
-    with_seeds(6, |seed| replace_file_and_crash(Plan::draw(seed), None));
+    with_seeds(6, |seed| replace_file_and_crash(Plan::basic(seed), None));
 }
 
 #[test]
 fn call_completes_if_daemon_stops_after_reply() {
-    with_seeds(4, |seed| stop_daemon_after_reply(Plan::draw(seed)));
+    with_seeds(4, |seed| stop_daemon_after_reply(Plan::basic(seed)));
 }
 
 #[test]
 fn blocked_change_does_not_block_others() {
-    with_seeds(3, |seed| block_on_paused_client(Plan::draw(seed)));
+    with_seeds(3, |seed| block_on_paused_client(Plan::basic(seed)));
 }
 
 #[test]
 fn exactly_one_concurrent_create_succeeds() {
-    with_seeds(4, |seed| race_creates(Plan::draw(seed)));
+    with_seeds(4, |seed| race_creates(Plan::basic(seed)));
 }
 
 #[test]
 fn chmod_after_rename_with_dirty_data() {
-    with_seeds(4, |seed| chmod_after_rename(Plan::draw(seed)));
+    with_seeds(4, |seed| chmod_after_rename(Plan::basic(seed)));
 }
 
 #[test]
 fn caches_stay_coherent_with_workers() {
     with_seeds(3, |seed| {
-        let plan = || Plan::draw(seed).with_workers();
+        let plan = || Plan::basic(seed).with_workers();
         tail_growing_file(plan(), None, None);
         share_register(plan());
         increment_mapped_counters(plan(), None);

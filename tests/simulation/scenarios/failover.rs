@@ -197,25 +197,25 @@ fn drop_large_leader_frames(plan: Plan) {
 
 #[test]
 fn briefly_suspended_leader_is_not_declared_dead() {
-    with_seeds(10, |seed| suspend_leader_briefly(Plan::draw(seed)));
+    with_seeds(10, |seed| suspend_leader_briefly(Plan::basic(seed)));
 }
 
 #[test]
 fn leader_behind_mtu_black_hole_is_replaced() {
-    with_seeds(12, |seed| drop_large_leader_frames(Plan::draw(seed)));
+    with_seeds(12, |seed| drop_large_leader_frames(Plan::basic(seed)));
 }
 
 #[test]
 fn deposed_leader_serves_no_stale_reads() {
-    with_seeds(45, |seed| read_from_deposed_leader(Plan::draw(seed), None));
+    with_seeds(45, |seed| read_from_deposed_leader(Plan::basic(seed), None));
 }
 
 #[test]
 fn lagging_voter_catches_up_by_snapshot() {
-    with_seeds(3, |seed| pause_voter_past_compaction(Plan::draw(seed)));
+    with_seeds(3, |seed| pause_voter_past_compaction(Plan::basic(seed)));
 }
 
 #[test]
 fn paused_client_finds_replaced_nodes() {
-    with_seeds(4, |seed| replace_all_nodes(Plan::draw(seed)));
+    with_seeds(4, |seed| replace_all_nodes(Plan::basic(seed)));
 }

@@ -271,5 +271,5 @@ pub fn fork_busy_directory(plan: Plan, bug: Option<InjectedBug>) {
 
 #[test]
 fn fork_of_busy_directory_is_atomic() {
-    with_seeds(12, |seed| fork_busy_directory(Plan::draw(seed), None));
+    with_seeds(12, |seed| fork_busy_directory(Plan::basic(seed), None));
 }

@@ -221,7 +221,7 @@ fn hundred_concurrent_peers() {
     let took = formation.world.now - begun;
     assert!(took < 1500 * MILLISECOND, "{} ms", took / MILLISECOND);
     let slices = |formation: &Formation| {
-        let sent = formation.world.tally.iter().filter(|((_, kind), _)| *kind == "Snapshot");
+        let sent = formation.world.traffic.iter().filter(|((_, kind), _)| *kind == "Snapshot");
         sent.map(|(_, sent)| sent.frames).sum::<u64>()
     };
     formation.run_for(3 * SECOND);

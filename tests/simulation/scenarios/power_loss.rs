@@ -183,7 +183,7 @@ fn only_conflicting_calls_wait_for_dead_client() {
     with_seeds(12, |seed| {
         for action in ACTIONS {
             let Timeline { elected, answered } =
-                leader_and_client_lose_power(Plan::draw(seed), action);
+                leader_and_client_lose_power(Plan::basic(seed), action);
             println!("seed {seed}: elected after {elected:?}, {action:?} done after {answered:?}");
             let latest = SLACK
                 + match action {
@@ -205,7 +205,7 @@ fn only_conflicting_calls_wait_for_dead_client() {
 fn failover_after_power_loss_is_subsecond() {
     with_seeds(12, |seed| {
         let nodes = [3, 5, 12][seed as usize % 3];
-        let took = leader_loses_power(Plan::draw(seed), nodes);
+        let took = leader_loses_power(Plan::basic(seed), nodes);
         println!("seed {seed}, {nodes} nodes: {took:?}");
         assert!(took < Duration::from_secs(1), "{took:?} with {nodes} nodes");
     });
@@ -213,5 +213,5 @@ fn failover_after_power_loss_is_subsecond() {
 
 #[test]
 fn partitioned_client_serves_no_stale_reads() {
-    with_seeds(20, |seed| partition_leader_and_client(Plan::draw(seed), None));
+    with_seeds(20, |seed| partition_leader_and_client(Plan::basic(seed), None));
 }

@@ -121,7 +121,7 @@ fn two_clients_fill_a_quota(plan: Plan) {
 
 #[test]
 fn concurrent_writers_stay_within_quota() {
-    with_seeds(4, |seed| two_clients_fill_a_quota(Plan::draw(seed)));
+    with_seeds(4, |seed| two_clients_fill_a_quota(Plan::basic(seed)));
 }
 
 /// A client's directory and files. Each file is (inode, size in pages, hard link names).
@@ -213,5 +213,5 @@ fn random_changes_at_the_limit(plan: Plan) {
 
 #[test]
 fn quota_is_exact_with_buffered_changes() {
-    with_seeds(4, |seed| random_changes_at_the_limit(Plan::draw(seed)));
+    with_seeds(4, |seed| random_changes_at_the_limit(Plan::basic(seed)));
 }

@@ -43,7 +43,7 @@ impl QuorumLoss {
         };
         let memory = vec![64 << 20; nodes];
         let zones = vec![""; nodes];
-        let drawn = Plan::draw(seed).without_faults();
+        let drawn = Plan::basic(seed).without_faults();
         let mut run = Run::new(
             Plan {
                 nodes: memory,

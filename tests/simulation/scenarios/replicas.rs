@@ -181,22 +181,22 @@ fn check_replica_count(plan: Plan, replicas: u8) {
 
 #[test]
 fn replicas_span_zones_despite_node_failure() {
-    with_seeds(4, |seed| write_across_zones(Plan::draw(seed)));
+    with_seeds(4, |seed| write_across_zones(Plan::basic(seed)));
 }
 
 #[test]
 fn chunks_have_configured_replica_count() {
     with_seeds(4, |seed| {
-        check_replica_count(Plan::draw(seed), if seed % 4 < 2 { 1 } else { 3 });
+        check_replica_count(Plan::basic(seed), if seed % 4 < 2 { 1 } else { 3 });
     });
 }
 
 #[test]
 fn directory_replica_count_survives_faults() {
-    with_seeds(6, |seed| run_with_three_replicas(Plan::draw(seed)));
+    with_seeds(6, |seed| run_with_three_replicas(Plan::basic(seed)));
     // Regression: a write was lost when a request to create an existing file overtook the message
     // that returned a delegation.
-    run_with_three_replicas(Plan::draw(13));
+    run_with_three_replicas(Plan::basic(13));
     with_seeds(3, |seed| run_with_three_replicas(Plan::with_data_nodes(seed)));
     // Regression: a new leader still considered itself a data node and issued no repair orders.
     run_with_three_replicas(Plan::with_data_nodes(102));
@@ -205,7 +205,7 @@ fn directory_replica_count_survives_faults() {
 #[test]
 fn capacity_is_inverse_to_replica_count() {
     with_seeds(1, |seed| {
-        let stored = [1, 2, 3].map(|count| fill(Plan::draw(seed), count) * u64::from(count));
+        let stored = [1, 2, 3].map(|count| fill(Plan::basic(seed), count) * u64::from(count));
         assert!(
             stored.iter().all(|bytes| bytes.abs_diff(stored[1]) < stored[1] / 10),
             "{stored:?}"

@@ -22,7 +22,7 @@ const MIB: usize = 1 << 20;
 /// Starts a healthy cluster, and two clients or mounts with writeback.
 fn start(seed: u64, mounts: bool, workers: Option<WorkerOptions>) -> (Run, [Pid; 2]) {
     let speed = Speed { latency_ns: 50_000, jitter_ns: 100_000, ns_per_byte: 0 };
-    let base = Plan::draw(0).without_faults();
+    let base = Plan::basic(0).without_faults();
     let nodes = vec![1 << 30; base.nodes.len()];
     let mut run = Run::new(Plan { seed, nodes, clients: 2, mounts, speed, workers, ..base }, None);
     (run.world.caches, run.world.writeback) = (true, true);

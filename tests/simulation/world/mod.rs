@@ -109,7 +109,7 @@ pub struct World {
     /// The worker threads of new clients and mounts, if they have any.
     pub workers: Option<WorkerOptions>,
     /// A bug to inject into new clients and mounts.
-    pub sabotage: Option<InjectedBug>,
+    pub injected_bug: Option<InjectedBug>,
     /// Hosts whose clients emulate an older release.
     pub older_clients: BTreeMap<Host, Level>,
     /// CPU-starved hosts, each with a period in nanoseconds. The host's process runs only once per
@@ -122,7 +122,7 @@ pub struct World {
     /// Whether to print all events. The variable `DFS_SIM_LOG` sets this.
     pub log: bool,
     /// Messages that each process has sent so far, by kind.
-    pub tally: BTreeMap<(Pid, &'static str), Sent>,
+    pub traffic: BTreeMap<(Pid, &'static str), Sent>,
     /// All messages of this kind are lost.
     pub dropped_kind: Option<&'static str>,
     /// Inodes that each process asked the leader to change on behalf of an application. Any other
@@ -142,7 +142,7 @@ pub struct Sent {
     pub bytes: u64,
 }
 
-/// The kind of a message, for [`World::tally`].
+/// The kind of a message, for [`World::traffic`].
 fn kind(body: &Body) -> &'static str {
     match body {
         Body::Request(Request::Map { .. }) => "Map",
@@ -192,13 +192,13 @@ impl World {
             writeback: false,
             cache_bytes: None,
             workers: None,
-            sabotage: None,
+            injected_bug: None,
             older_clients: BTreeMap::new(),
             busy: BTreeMap::new(),
             drift_ppm: 100,
             snapshot_between: None,
             log: std::env::var_os("DFS_SIM_LOG").is_some(),
-            tally: BTreeMap::new(),
+            traffic: BTreeMap::new(),
             dropped_kind: None,
             requested_inodes: BTreeMap::new(),
             id_changes: 0,
@@ -264,7 +264,7 @@ impl World {
         let config = Config {
             caches,
             writeback: caches && self.writeback,
-            sabotage: self.sabotage,
+            sabotage: self.injected_bug,
             cache_bytes: self.cache_bytes.unwrap_or(defaults.cache_bytes),
             ..defaults
         };
@@ -761,7 +761,7 @@ impl World {
         }
         let size = bytes.len() + frame.payload.len();
         let kind = kind(&body);
-        let sent = self.tally.entry((pid, kind)).or_default();
+        let sent = self.traffic.entry((pid, kind)).or_default();
         (sent.frames, sent.bytes) = (sent.frames + 1, sent.bytes + (size + HEADER_BYTES) as u64);
         if self.dropped_kind == Some(kind) {
             return;

@@ -90,12 +90,12 @@ fn unreachable_cluster_gives_retryable_errors() {
     let arguments = ["controller", "--nodes", &cluster.addresses(), "--timeout", "1s"];
     let controller = Driver::start(|command| command.args(arguments));
     controller.retry(&create("a")).unwrap();
-    cluster.nodes[0].stop();
+    cluster.nodes[0].pause();
     assert_eq!(code(&controller.call(&create("b"))), Code::Unavailable);
     // The creation is still running, so the deletion must not overtake it.
     assert_eq!(code(&controller.call(&delete("b"))), Code::Aborted);
     assert_eq!(code(&controller.call(&delete("a"))), Code::Unavailable);
-    cluster.nodes[0].cont();
+    cluster.nodes[0].resume();
     controller.retry(&create("b")).unwrap();
     controller.retry(&delete("a")).unwrap();
 }

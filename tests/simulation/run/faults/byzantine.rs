@@ -284,7 +284,7 @@ pub fn ignores_recalls(seed: u64) -> bool {
 
 /// Runs one seed with a Byzantine client and no other faults.
 pub fn run_byzantine_seed(seed: u64, bug: Option<InjectedBug>) -> Result<Report, String> {
-    run_byzantine_plan(Plan::draw(seed), bug)
+    run_byzantine_plan(Plan::basic(seed), bug)
 }
 
 /// Runs a plan with a Byzantine client and no other faults.

@@ -65,14 +65,18 @@ impl Workload {
                 self.registers[*register].push(Operation {
                     call: RegisterCall::Read,
                     called: at,
-                    answer: None,
+                    response: None,
                 });
                 let last = self.registers[*register].len() - 1;
                 let at = self.tick();
                 self.record_register_reply(*register, last, at, Ok(reply));
             }
             (FinalCheck::Directory, reply) => {
-                self.names.push(Operation { call: DirectoryCall::List, called: at, answer: None });
+                self.names.push(Operation {
+                    call: DirectoryCall::List,
+                    called: at,
+                    response: None,
+                });
                 let last = self.names.len() - 1;
                 let at = self.tick();
                 self.record_name_reply(last, at, Ok(reply));
@@ -107,18 +111,18 @@ impl Workload {
     pub fn check_histories(&mut self) {
         for history in &self.registers {
             match linearizability::check(&Register, 0, history) {
-                Finding::Linearizable => {}
-                Finding::GaveUp => self.stats.gave_up += 1,
-                Finding::Violation => panic!(
+                Verdict::Linearizable => {}
+                Verdict::GaveUp => self.stats.gave_up += 1,
+                Verdict::Violation => panic!(
                     "a register is not linearizable:\n{}",
                     linearizability::violation_text(&Register, 0, history)
                 ),
             }
         }
         match linearizability::check(&Directory, [None; 4], &self.names) {
-            Finding::Linearizable => {}
-            Finding::GaveUp => self.stats.gave_up += 1,
-            Finding::Violation => panic!(
+            Verdict::Linearizable => {}
+            Verdict::GaveUp => self.stats.gave_up += 1,
+            Verdict::Violation => panic!(
                 "the names are not linearizable:\n{}",
                 linearizability::violation_text(&Directory, [None; 4], &self.names)
             ),

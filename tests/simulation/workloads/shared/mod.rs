@@ -15,8 +15,8 @@ use dfs_proto::wire::namespace::{
     NewKind, Op, OpReply, Query, QueryReply, RenameMode, SetAttributes, WriteAt,
 };
 use dfs_test_support::linearizability::{
-    self, Directory, DirectoryCall, DirectoryResponse, DirectoryState, Finding, Operation,
-    Register, RegisterCall,
+    self, Directory, DirectoryCall, DirectoryResponse, DirectoryState, Operation, Register,
+    RegisterCall, Verdict,
 };
 
 use crate::calls::{create, name};
@@ -404,7 +404,7 @@ impl Workload {
             )
         };
         let called = self.tick();
-        self.registers[register].push(Operation { call, called, answer: None });
+        self.registers[register].push(Operation { call, called, response: None });
         (PendingCall::Register { register, operation: self.registers[register].len() - 1 }, wire)
     }
 
@@ -444,7 +444,7 @@ impl Workload {
             ),
         };
         let called = self.tick();
-        self.names.push(Operation { call, called, answer: None });
+        self.names.push(Operation { call, called, response: None });
         (PendingCall::Directory { operation: self.names.len() - 1 }, wire)
     }
 
@@ -515,7 +515,8 @@ impl Workload {
             }
             PendingCall::Link { name, began } if succeeded => {
                 // Other clients had to flush their earlier links before this one could be created.
-                self.unflushed_links.retain(|_, (of, answer)| *of == client || *answer > *began);
+                self.unflushed_links
+                    .retain(|_, (of, response)| *of == client || *response > *began);
                 self.unflushed_links.insert(name.clone(), (client, self.replies));
             }
             _ => {}
@@ -553,7 +554,7 @@ impl Workload {
         self.links.extend(lost.map(|(name, _)| (name.clone(), Some(false))));
         let LastUser { client: last, from } = self.last_in_names;
         if last == client {
-            self.names[from..].iter_mut().for_each(|operation| operation.answer = None);
+            self.names[from..].iter_mut().for_each(|operation| operation.response = None);
         }
         let LastUser { client: last, from } = self.last_in_files;
         if last == client {
@@ -562,7 +563,7 @@ impl Workload {
         for (_, _, what) in self.unsynced.remove(&client).unwrap_or_default() {
             match what {
                 Unsynced::Register(register, operation) => {
-                    self.registers[register][operation].answer = None
+                    self.registers[register][operation].response = None
                 }
                 Unsynced::File(file) => self.files[file].tainted = true,
                 Unsynced::Append(record) => _ = self.appends.insert(record, Appended::Unknown),
@@ -703,9 +704,9 @@ impl Workload {
                 } else {
                     u64::from_le_bytes(bytes[..].try_into().expect("a register holds eight bytes"))
                 };
-                operation.answer = Some((at, value));
+                operation.response = Some((at, value));
             }
-            (RegisterCall::Write(_), Ok(_)) => operation.answer = Some((at, 0)),
+            (RegisterCall::Write(_), Ok(_)) => operation.response = Some((at, 0)),
             (call, Ok(other)) => panic!("{call:?} returned {other:?}"),
             (call, Err(status)) => {
                 assert!(
@@ -718,7 +719,7 @@ impl Workload {
 
     fn record_name_reply(&mut self, operation: usize, at: u64, result: Result<Reply, Status>) {
         let operation = &mut self.names[operation];
-        let answer = match result {
+        let response = match result {
             Ok(Reply::Query(QueryReply::Attributes(attributes))) => {
                 DirectoryResponse::Found(attributes.uid)
             }
@@ -748,7 +749,7 @@ impl Workload {
                 return;
             }
         };
-        operation.answer = Some((at, answer));
+        operation.response = Some((at, response));
     }
 
     fn record_append_reply(&mut self, record: u64, result: Result<Reply, Status>) {
