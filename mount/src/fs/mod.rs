@@ -36,7 +36,7 @@ use crate::fs::request_state::{RequestState, RequestStates};
 use crate::fs::requests::{
     CachePolicy, Context, KernelInvalidation, Listing, Reply, Request, Token, WriteKind,
 };
-use crate::fs::translate::{Effect, Options, Translator, Writeback};
+use crate::fs::translate::{Effect, Options, ReadOnlyProbe, Translator, Writeback};
 use failed_writes::FailedWrites;
 use mmap::barriers::{Barriers, Blocked, file_to_write_back};
 
@@ -139,6 +139,11 @@ impl Fs {
     /// Limits the replica count that applications may set.
     pub(crate) fn with_max_replicas(self, max_replicas: Option<u8>) -> Self {
         Fs { max_replicas, ..self }
+    }
+
+    pub(crate) fn with_read_only_probe(mut self, probe: ReadOnlyProbe) -> Self {
+        self.translator.set_read_only_probe(probe);
+        self
     }
 
     /// Starts a kernel request. Exactly one reply with `token` follows.

@@ -76,6 +76,14 @@ pub fn change(point: &Path, options: &MountOptions) -> Result<(), String> {
     Ok(())
 }
 
+/// Whether the file system at `point` is currently read-only. `None` if it is no longer there.
+pub(crate) fn is_read_only(point: &Path) -> Option<bool> {
+    let mounted =
+        mounts().ok()?.into_iter().rfind(|mount| mount.point == point && mount.is_fuse())?;
+    // Ignore the per-mount flag, because a request may come through a writable bind mount.
+    Some(mounted.has_option("ro"))
+}
+
 fn set_flags(path: &Path, flags: libc::c_ulong) -> io::Result<()> {
     let flags = MsFlags::MS_REMOUNT | MsFlags::from_bits_retain(flags);
     Ok(mount(None::<&str>, path, None::<&str>, flags, None::<&str>)?)

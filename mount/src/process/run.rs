@@ -33,7 +33,7 @@ use dfs_runtime::timeout::Timeout;
 use crate::fs::Fs;
 use crate::fs::mmap::reservations::UsesMapping;
 use crate::fs::requests::Context;
-use crate::fs::translate::{HasPrivilege, KeepsSetgid, MayOpen, Options};
+use crate::fs::translate::{HasPrivilege, KeepsSetgid, MayOpen, Options, ReadOnlyProbe};
 use crate::fuse::FuseHandler;
 use crate::fuse::notifier::Notifier;
 use crate::fuse::read_turns::{self, ReadTurns};
@@ -267,8 +267,12 @@ fn start_server(
     config.cache_bytes = dfs_runtime::options::cache_memory(args.cache) as usize;
     config.caches = true;
     config.writeback = true;
-    let fs =
-        Fs::new(config, options, clock::now(), random.next()).with_max_replicas(extra.max_replicas);
+    let fs = Fs::new(config, options, clock::now(), random.next())
+        .with_max_replicas(extra.max_replicas)
+        .with_read_only_probe(ReadOnlyProbe {
+            point: args.point.clone(),
+            is_read_only: remount::is_read_only,
+        });
     let failed = |error| format!("cannot start a thread: {error}");
     let mut options = driver::Options::default();
     options.threads = extra.threads;

@@ -112,6 +112,19 @@ fn remount_read_only_with_open_files() {
 }
 
 #[test]
+fn snapdir_creation_follows_remounts() {
+    require!(Fuse);
+    let cluster = Cluster::start(1);
+    for (before, after) in [("rw", "ro"), ("ro", "rw")] {
+        let list = format!("{before},snapdir");
+        let mount = Mount::with(&["--nodes", &cluster.addresses(), "-o", &list]);
+        assert!(remount(mount.path(), after).status.success());
+        let is_created = mount.path().join(".snap").try_exists().unwrap();
+        assert_eq!(is_created, after == "rw", "remounted {after}");
+    }
+}
+
+#[test]
 fn remount_errors_are_explained() {
     require!(Fuse, UtilLinux);
     let cluster = Cluster::start(1);

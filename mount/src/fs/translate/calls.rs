@@ -103,8 +103,6 @@ pub(super) struct SnapdirLookup {
     pub token: Token,
     pub directory: InodeId,
     pub user: u32,
-    /// Whether the snapshot directory may be created on demand.
-    pub may_create: bool,
     pub step: SnapdirStep,
 }
 

@@ -57,6 +57,7 @@ pub use create_race::MayOpen;
 pub use owner_only::HasPrivilege;
 pub(crate) use partial_writes::Writeback;
 pub use set_id::KeepsSetgid;
+pub(crate) use snapshots::ReadOnlyProbe;
 
 /// The file system's mount options, and callbacks that inspect the calling process.
 #[derive(Clone, Debug, Default)]
@@ -65,7 +66,7 @@ pub struct Options {
     pub relaxed: Duration,
     /// `snapdir=`: the name under which every directory exposes its snapshots.
     pub snapdir: Option<Name>,
-    /// `ro`.
+    /// `ro`, as given at mount time.
     pub read_only: bool,
     pub keeps_setgid: KeepsSetgid,
     pub may_open: MayOpen,
@@ -113,6 +114,10 @@ impl Translator {
             lost: BTreeSet::new(),
             losses: Losses::default(),
         }
+    }
+
+    pub(crate) fn set_read_only_probe(&mut self, probe: ReadOnlyProbe) {
+        self.snapshots.read_only_probe = Some(probe);
     }
 
     /// Starts a kernel request. Its reply carries the same `token`.
@@ -198,7 +203,7 @@ impl Translator {
                 whiteout::on_step(calls, token, whiteout, result)
             }
             Continuation::LookUpSnapdir(lookup) => {
-                if let Some(found) = snapshots::on_step(calls, lookup, result) {
+                if let Some(found) = snapshots::on_step(&self.snapshots, calls, lookup, result) {
                     self.send_result(lookup.token, ReplyKind::Lookup, Ok(found));
                 }
             }

@@ -19,6 +19,7 @@
 //! sets, the cluster stores the directory as `.snap`, its *internal name*.
 
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 
 use dfs_client::Call;
 use dfs_proto::level::Needs;
@@ -31,19 +32,36 @@ use super::calls::{Calls, Continuation, Promotion, SnapdirLookup, SnapdirStep};
 use super::replies::{ReplyKind, attributes_of};
 use crate::fs::requests::{Context, Reply, Token};
 
+/// Callback that reads the mount's current `ro` flag. FUSE does not report remounts, and the kernel
+/// permits lookups on a read-only mount, including those that would create a `.snap`.
+#[derive(Debug)]
+pub(crate) struct ReadOnlyProbe {
+    pub point: PathBuf,
+    pub is_read_only: fn(&Path) -> Option<bool>,
+}
+
 /// Recognizes requests that involve a snapshot directory.
 #[derive(Debug, Default)]
 pub(super) struct Snapshots {
     /// The `snapdir=` name.
     name: Option<Name>,
-    is_read_only: bool,
+    /// Used if the probe is missing or has no result.
+    was_mounted_read_only: bool,
+    pub read_only_probe: Option<ReadOnlyProbe>,
     /// Maps each snapshot directory that the kernel knows to its parent.
     snapdir_parents: BTreeMap<InodeId, InodeId>,
 }
 
 impl Snapshots {
-    pub fn new(name: Option<Name>, is_read_only: bool) -> Self {
-        Snapshots { name, is_read_only, snapdir_parents: BTreeMap::new() }
+    pub fn new(name: Option<Name>, was_mounted_read_only: bool) -> Self {
+        Snapshots { name, was_mounted_read_only, ..Snapshots::default() }
+    }
+
+    fn is_read_only(&self) -> bool {
+        self.read_only_probe
+            .as_ref()
+            .and_then(|probe| (probe.is_read_only)(&probe.point))
+            .unwrap_or(self.was_mounted_read_only)
     }
 
     /// Records a looked-up inode if it is a snapshot directory.
@@ -70,9 +88,7 @@ impl Snapshots {
         let matches = self.name.as_ref() == Some(name);
         if matches {
             let user = context.uid;
-            let may_create = !self.is_read_only;
-            let lookup =
-                SnapdirLookup { token, directory, user, may_create, step: SnapdirStep::Name };
+            let lookup = SnapdirLookup { token, directory, user, step: SnapdirStep::Name };
             let query = Query::Lookup { parent: directory, name: name.clone() };
             calls.call(Continuation::LookUpSnapdir(lookup), Call::Query(query));
         }
@@ -156,6 +172,7 @@ pub(super) fn on_promotion_step(
 
 /// Advances a snapshot directory lookup. Returns the entry once it is found.
 pub(super) fn on_step(
+    snapshots: &Snapshots,
     calls: &mut Calls,
     lookup: SnapdirLookup,
     result: Result<dfs_client::Reply, Status>,
@@ -171,7 +188,7 @@ pub(super) fn on_step(
             let query = Query::Lookup { parent: directory, name: Name::snapshots() };
             return next(SnapdirStep::Snapshots, Call::Query(query));
         }
-        (SnapdirStep::Snapshots, Err(Status::NotFound)) if lookup.may_create => {
+        (SnapdirStep::Snapshots, Err(Status::NotFound)) if !snapshots.is_read_only() => {
             let query = Query::Attributes { ino: directory };
             return next(SnapdirStep::Owner, Call::Query(query));
         }
