@@ -23,7 +23,7 @@
 //!   Unlike for stat and fstat, that request carries a file handle. If the size or mtime changed,
 //!   the kernel drops all pages before reading. Stale pages are therefore harmless as long as the
 //!   attributes have a zero TTL, each reply shows a new mtime, and the request is not superseded.
-//!   [`ReaderQueue`] handles the last condition, and [`Sizes`] keeps the size current.
+//!   `ReaderQueue` handles the last condition, and [`Sizes`] keeps the size current.
 //! - Invalidating an inode that the kernel does not know has no effect. The mount retries until the
 //!   kernel has processed the reply that introduces the inode, or a FORGET for it arrives.
 //! - An open without FOPEN_KEEP_CACHE drops the pages some time after the reply.
@@ -323,7 +323,7 @@ impl KernelCache {
         self.pages.is_stale(ino) || (self.ttls.is_strict() && (leases.content)(ino).is_none())
     }
 
-    /// Processes the outputs of the [`ReaderQueue`].
+    /// Processes the outputs of the `ReaderQueue`.
     fn run_reader_queue(&mut self, now: Time) {
         while let Some(output) = self.readers.poll() {
             match output {
