@@ -271,8 +271,8 @@ impl Write {
     pub(crate) fn allow_retry(&mut self, refusal: Status) {
         // Waiting does not help if there is no space to compact the slot.
         if !self.no_space_to_compact {
-            // While waiting for space, keep half of the retries, because the commit may then be
-            // refused for another reason.
+            // Waiting for space may use up only half of the retries. The rest are reserved in case
+            // the commit is later refused for another reason.
             let left = if refusal == Status::FreeingSpace { RETRIES_MAX / 2 } else { 1 };
             self.retries = self.retries.min(RETRIES_MAX - left);
         }

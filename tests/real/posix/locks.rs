@@ -605,8 +605,8 @@ fn waiter_survives_cgroup_freeze() {
 fn killed_mount_loses_locks_after_lease() {
     require!(Fuse);
     let (cluster, a, mut b) = two_mounts(1);
-    // Use two files. A second lock on the same file would be delegated to the mount, and even
-    // non-blocking requests would then wait for its lease to expire.
+    // Use two files. If mount `b` locked one file twice, it would request a write delegation. Once
+    // `b` is killed, even a non-blocking lock on that file would wait for `b`'s lease to expire.
     let [mut x, mut other] = ["f", "g"].map(|name| Locker::on(&a.path().join(name)));
     let mut y = Locker::on(&b.path().join("f"));
     let mut z = Locker::on(&b.path().join("g"));

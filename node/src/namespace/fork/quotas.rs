@@ -49,7 +49,8 @@ impl Namespace {
         Some(self.copied_quota_of(ino)?.directory)
     }
 
-    /// Whether there are copied quotas among the shared descendants of one directory of a fork.
+    /// Whether the image that `fork` shares has a quota below its root. `fork` may be any directory
+    /// in a fork.
     pub(in crate::namespace) fn shares_quotas(&self, fork: InodeId) -> bool {
         #[cfg(test)]
         if self.parts.forks_eagerly {

@@ -72,7 +72,8 @@ pub(crate) struct Repair {
     pull_after: Time,
     /// Free bytes of the nodes that are low on space, as the leader last reported.
     pub low_on_space: BTreeMap<NodeId, u64>,
-    /// `Some` during the check that follows a Raft snapshot; holds the last chunk checked. See
+    /// Where to resume the check for missing replicas after a Raft snapshot. `None` means that no
+    /// check is running, and `Some(None)` that it starts at the first chunk. See
     /// [`Self::on_snapshot`].
     snapshot_check_cursor: Option<Option<ChunkHash>>,
     progress: RepairRate,
