@@ -56,7 +56,7 @@ impl RemovedTrees {
         let quota = namespace.former_quota(ino).filter(|_| !namespace.has_surviving_link(ino));
         let Some(quota) = quota else { return Ok(()) };
         let grown = self.blocks.entry(quota).or_default();
-        let blocks = namespace.visible_blocks(ino).saturating_add(bytes.div_ceil(512));
+        let blocks = namespace.counted_blocks(ino).saturating_add(bytes.div_ceil(512));
         let others = grown.iter().filter(|(other, _)| **other != ino);
         let total = others.fold(blocks, |sum, (_, blocks)| sum.saturating_add(*blocks));
         let is_full = grown.len() >= GROWN_MAX && !grown.contains_key(&ino);
