@@ -303,6 +303,13 @@ impl KernelCache {
                     return self.run_reader_queue(now);
                 }
             }
+            (Some(&(_, InFlight::SetAttributes { ino, truncates: true })), _)
+                if self.sizes.is_extending(ino) =>
+            {
+                let until = now + sizes::EXTENSION_WAIT_MAX;
+                self.readers.delay(now, ino, until, Delayed::Reply { token, reply });
+                return self.run_reader_queue(now);
+            }
             (Some((_, in_flight)), _) => {
                 if let Some((ino, timeout)) = supersedes(in_flight, &reply)
                     && self.readers.has_reader(ino)

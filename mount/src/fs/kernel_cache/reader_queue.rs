@@ -95,7 +95,7 @@ struct ActiveReader {
     newest_token: Token,
     /// The file size in the reply.
     size: u64,
-    since: Time,
+    until: Time,
     superseded: bool,
 }
 
@@ -339,9 +339,7 @@ impl ReaderQueue {
     /// Releases the file's replies and recalls that no longer have to wait.
     fn advance(&mut self, now: Time, ino: InodeId) {
         let Some(file) = self.files.get_mut(&ino) else { return };
-        if file.active_deadline().is_some_and(|until| until <= now)
-            && let Some(active) = file.active.take()
-        {
+        if let Some(active) = file.active.take_if(|active| active.until <= now) {
             self.drop_pages(ino, active.newest_token);
             self.forget(ino, active.thread);
         }
@@ -382,7 +380,7 @@ impl ReaderQueue {
             thread,
             newest_token,
             size: newest_attributes.size,
-            since: now,
+            until: now + limits::READER_WAIT_MAX,
             superseded: false,
         });
         if thread != 0 {
@@ -406,7 +404,8 @@ impl ReaderQueue {
             .map(|&(_, until)| until)
             .chain(file.superseding.values().copied());
         let delays = file.delays.iter().map(|delay| delay.until);
-        let due = replies.chain(unconfirmed).chain(delays).chain(file.active_deadline()).min();
+        let active = file.active.as_ref().map(|active| active.until);
+        let due = replies.chain(unconfirmed).chain(delays).chain(active).min();
         if due != file.due {
             file.due.into_iter().for_each(|due| _ = self.deadlines.remove(&(due, ino)));
             self.deadlines.extend(due.map(|due| (due, ino)));
@@ -419,15 +418,6 @@ impl ReaderQueue {
 }
 
 impl FileReaders {
-    /// When to stop waiting for the active reader and invalidate the pages. That supersedes a
-    /// reader that is merely descheduled, so it gets more time if it delays nothing.
-    fn active_deadline(&self) -> Option<Time> {
-        let active = self.active.as_ref()?;
-        let is_urgent = active.superseded || !self.replies.is_empty() || !self.delays.is_empty();
-        let wait = if is_urgent { limits::READER_WAIT_MAX } else { limits::STALE_PAGES_AGE_MAX };
-        Some(active.since + wait)
-    }
-
     /// Whether any reader up to `newest_token` may not have processed its reply yet.
     fn is_busy(&self, newest_token: Token) -> bool {
         self.requests.range(..=newest_token).next().is_some()

@@ -13,6 +13,7 @@
 //! The kernel does not say which replies it ignored, so its size is known only within bounds.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use dfs_proto::types::{Attributes, FileKind, InodeId};
 
@@ -21,6 +22,9 @@ use crate::fs::requests::{Reply, Token};
 
 /// Distinguishes the IDs of extensions from those of invalidations.
 const EXTENSION_BIT: u64 = 1 << 63;
+/// How long a truncation's reply waits for an extension that would undo it. The wait is bounded
+/// because the extension may need a page whose writeback the truncation blocks.
+pub(super) const EXTENSION_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// Raises the kernel's size of a file, if it is smaller. May block on the last page's lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,6 +109,10 @@ impl Sizes {
         self.extensions.insert(extension.id, extension);
         self.unsent.push_back(extension);
         true
+    }
+
+    pub fn is_extending(&self, ino: InodeId) -> bool {
+        self.extensions.values().any(|extension| extension.ino == ino)
     }
 
     /// If `id` belongs to an extension, completes it and returns its file.

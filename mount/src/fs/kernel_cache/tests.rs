@@ -855,10 +855,25 @@ fn reply_that_may_reduce_the_size_is_not_superseded() {
     harness.cache_policy(&write(500, WriteKind::At), Reply::Written(3));
     harness.find_size(200);
     harness.expect_reply();
-    // The reader is descheduled, but nothing waits for it.
-    harness.wait(2 * limits::READER_WAIT_MAX);
     harness.expect_nothing();
     assert_eq!(harness.extension(), None);
+}
+
+#[test]
+fn truncation_waits_for_a_queued_extension() {
+    let mut harness = Harness::with_size(100);
+    harness.content = Some(seconds(104));
+    harness.find_size(200);
+    harness.complete_invalidation(KernelInvalidation::Inode { ino: INO });
+    let set = SetAttributes { size: Some(0), ..SetAttributes::default() };
+    let truncation = harness.submit(&Request::SetAttributes { ino: INO, set });
+    harness.complete(truncation, sized(0));
+    harness.wait(2 * limits::REPLY_PROCESSING_MAX);
+    harness.expect_nothing();
+    assert_eq!(harness.extension(), Some(200));
+    assert_ne!(harness.expect_reply().0, truncation, "the reader is answered first");
+    harness.wait(limits::REPLY_PROCESSING_MAX);
+    assert_eq!(harness.expect_reply().0, truncation);
 }
 
 #[test]
