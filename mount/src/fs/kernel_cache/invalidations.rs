@@ -278,6 +278,19 @@ impl Invalidations {
         }
     }
 
+    /// Called when the kernel evicts an inode. A directory is evicted only after all its dentries,
+    /// so its recalls stop waiting for them to expire.
+    pub fn on_forget(&mut self, ino: InodeId) {
+        for (&id, recall) in &mut self.recalls {
+            if recall.inodes == [ino] && recall.dentry_expiry.is_some() {
+                self.deadlines.remove(&(recall.deadline, id));
+                recall.deadline = Time(0);
+                recall.dentry_expiry = Some(recall.deadline);
+                self.deadlines.insert((recall.deadline, id));
+            }
+        }
+    }
+
     /// Handles recall deadlines: starts the fallback, or stops waiting for dentries to expire.
     pub fn on_deadline(&mut self, now: Time, mark: StaleMark) {
         while let Some(&(at, id)) = self.deadlines.first()
@@ -576,6 +589,20 @@ mod tests {
             with_cached_dentry(Time(1)),
         );
         assert_eq!(completed(&mut table), [8]);
+    }
+
+    #[test]
+    fn eviction_of_the_directory_ends_the_wait_for_its_dentries() {
+        let mut table = Invalidations::new(false);
+        let now = Time(1);
+        table.begin_recall(now, RecallId(7), mark(), vec![INO], None, with_cached_dentry(now));
+        take_sent(&mut table).into_iter().for_each(|(id, _)| table.on_invalidated(id, mark()));
+        table.on_forget(InodeId(6));
+        assert_eq!(table.next_deadline(), now + LATER);
+        table.on_forget(INO);
+        table.check_invariants();
+        table.on_deadline(now, mark());
+        assert_eq!(completed(&mut table), [7]);
     }
 
     #[test]

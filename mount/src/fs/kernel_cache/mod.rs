@@ -601,6 +601,7 @@ impl KernelCache {
         self.ttls.forget(ino);
         self.snap_dirs.forget(ino);
         self.page_drops.forget(ino);
+        self.invalidations.on_forget(ino);
     }
 
     /// Called when the session, and with it every lease, is lost.
