@@ -65,6 +65,8 @@ impl WasteScan {
                     for ino in store.hidden_inodes(self.quota).chain(pinned) {
                         self.push(namespace, ino);
                     }
+                    // Finding them may have visited thousands of other quotas' inodes.
+                    *budget = 0;
                 }
             }
         }

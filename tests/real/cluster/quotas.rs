@@ -9,7 +9,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use dfs_test_support::{
-    Cluster, Mount, Options, TempDir, random_bytes, require, wait_until, with_private_descriptors,
+    Cluster, Mount, Options, TempDir, posix, random_bytes, require, wait_until,
+    with_private_descriptors,
 };
 
 const MIB: u64 = 1 << 20;
@@ -348,6 +349,21 @@ fn overwrites_are_compacted_instead_of_refused() {
     let is_small = || cluster.dfs_json(&["df"])["used"].as_u64().unwrap() < 40 * MIB;
     wait_until(Duration::from_secs(30), "the old chunks are freed", is_small);
     assert!(cluster.dfs_ok(&["cat", "/box/file"]) == expected);
+}
+
+#[test]
+fn short_copies_from_outside_the_quota_are_not_refused() {
+    require!(Fuse, Root);
+    let (_cluster, mount) = with_sandbox();
+    let data = random_bytes(1, 100 * MIB as usize);
+    fs::write(mount.path().join("archive"), &data).unwrap();
+    let archive = File::open(mount.path().join("archive")).unwrap();
+    for offset in (0..100).map(|index| index * MIB) {
+        let path = mount.path().join(format!("box/{offset}"));
+        let record = File::create(&path).unwrap();
+        assert_eq!(posix::copy_range(&archive, offset, &record, 0, 4096).unwrap(), 4096);
+        assert!(fs::read(path).unwrap() == data[offset as usize..][..4096]);
+    }
 }
 
 #[test]

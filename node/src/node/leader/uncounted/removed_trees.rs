@@ -54,7 +54,9 @@ impl RemovedTrees {
             _ => return Ok(()),
         };
         let quota = namespace.former_quota(ino).filter(|_| !namespace.has_surviving_link(ino));
-        let Some(quota) = quota else { return Ok(()) };
+        let Some(quota) = quota.filter(|quota| namespace.quota_size(*quota).is_some()) else {
+            return Ok(());
+        };
         let grown = self.blocks.entry(quota).or_default();
         let blocks = namespace.counted_blocks(ino).saturating_add(bytes.div_ceil(512));
         let others = grown.iter().filter(|(other, _)| **other != ino);

@@ -26,6 +26,8 @@ const QUOTA_BYTES_MIN: u64 = 8 << 20;
 /// All scans together visit this many entries and extents per `STEP_INTERVAL`.
 const STEP_BUDGET: usize = 4096;
 const STEP_INTERVAL: Duration = Duration::from_millis(5);
+/// A quota that is restricted but still writable is measured only once per this many refreshes.
+const REFRESHES_PER_SCAN: u64 = 30;
 
 /// What the leader does about a quota's waste. Under either restriction, it grants no write
 /// delegations, so that it sees each write before the application gets a result.
@@ -56,6 +58,7 @@ pub struct WasteLimits {
     scans: VecDeque<(InodeId, WasteScan)>,
     restrictions: BTreeMap<InodeId, Restriction>,
     next_step: Time,
+    refreshes: u64,
 }
 
 fn quota_size(namespace: &Namespace, quota: InodeId) -> Option<u64> {
@@ -106,8 +109,13 @@ impl WasteLimits {
     /// Called periodically. Forgets removed quotas, and measures the restricted ones again.
     pub fn refresh(&mut self, namespace: &Namespace) {
         self.written.retain(|quota, _| namespace.has_quota(*quota));
-        let restricted: Vec<InodeId> = self.restrictions.keys().copied().collect();
-        restricted.into_iter().for_each(|quota| self.begin_scan(namespace, quota));
+        self.refreshes += 1;
+        let scans_all = self.refreshes.is_multiple_of(REFRESHES_PER_SCAN);
+        for (quota, restriction) in self.restrictions.clone() {
+            if scans_all || restriction == Restriction::Refuse {
+                self.begin_scan(namespace, quota);
+            }
+        }
     }
 
     /// When [`Self::advance`] has to be called next.
@@ -161,7 +169,8 @@ impl WasteLimits {
         !self.restrictions.is_empty() && self.restriction_on(namespace, ino).is_some()
     }
 
-    /// Errors: `QuotaExceeded`, or `Busy`, which makes a client compact the slots and retry.
+    /// Errors: `QuotaExceeded`; `Busy`, which makes a client compact the slots and retry; or
+    /// `NotSupported`, which makes the kernel copy the bytes instead of sharing their chunk.
     pub fn check(&self, namespace: &Namespace, op: &Op) -> Result<(), Status> {
         let restriction = match op {
             _ if self.restrictions.is_empty() => None,
@@ -181,6 +190,11 @@ impl WasteLimits {
                 if patches.iter().any(|patch| namespace.overwrites_wasteful_slot(*ino, patch)) =>
             {
                 Err(Status::Busy)
+            }
+            (Some(Restriction::CompactFirst), Op::Copy { length, .. })
+                if *length < limits::SLOT_BYTES =>
+            {
+                Err(Status::NotSupported)
             }
             _ => Ok(()),
         }
