@@ -144,7 +144,8 @@ fn simultaneous_restart_loses_nothing() {
     for_each_shape(2, "", |cluster| cluster.restart(0..cluster.hosts));
 }
 
-/// A drained node stays in the cluster map for minutes, although its host is not stopping.
+/// After `dfs drain`, a node stays in the cluster map for minutes. The leader must not take that
+/// entry as a sign that the node's whole host is stopping.
 #[test]
 fn simultaneous_restart_after_drain_loses_nothing() {
     for (seed, shape) in (1..).zip([(2, 2), (2, 4), (3, 3)]) {

@@ -5,9 +5,9 @@
 //! becomes chunks that end at slot boundaries. A slot is a 1 MiB section of a file, and a
 //! compaction rewrites a slot with fewer extents.
 //!
-//! Compaction preserves sparseness. It merges only ranges with no whole page between them, and
-//! packs the data between larger holes into one chunk. `st_blocks` counts pages with any data, so
-//! it never grows. The cost is that a sparse slot keeps up to 384 extents.
+//! Compaction preserves sparseness. It fills a hole between two data ranges with zeros only if the
+//! hole contains no whole page. The resulting ranges share one chunk. No empty page gains data, so
+//! compaction never increases `st_blocks`. The cost is that a sparse slot keeps up to 384 extents.
 //!
 //! A slot with 512 extents must be compacted before the next write, even if some of its chunks have
 //! no live replica. That data must not become zeros, because a partitioned node may bring it back.

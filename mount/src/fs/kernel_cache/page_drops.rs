@@ -52,9 +52,9 @@ impl PageDrops {
         self.schedule_check(now, ino);
     }
 
-    /// Whether a check was skipped since the last call. If so, the file is still marked stale, so
-    /// each revalidation drops all of its pages, even valid ones. Only an invalidation clears the
-    /// mark.
+    /// Whether a check was skipped since the last call. If so, the caller sends the skipped
+    /// invalidation. Without it, `KernelCache` would keep the file marked as stale, and each
+    /// revalidation would drop even its valid pages. Only an invalidation clears the mark.
     pub fn take_skipped(&mut self, ino: InodeId) -> bool {
         self.skipped.remove(&ino)
     }

@@ -188,9 +188,10 @@ impl Leaving {
         if let Leaving::HandingOver { timeout, report_at, .. } = self {
             timeout.on_counted(now, only_here);
             let namespace_bytes = metadata.namespace.usage().namespace_bytes;
-            // A node that is still `Live` is waiting for permission to drain, which the leader
-            // withholds while other departing nodes might return. Neither that wait nor the wait
-            // for a replacement voter counts toward the timeout, as long as there is a leader.
+            // A node that is still `Live` is waiting for the leader's permission to drain. If other
+            // nodes are leaving too, the leader may make it wait so that they can restart and
+            // rejoin first. Neither that wait nor the wait for a replacement voter counts toward
+            // the timeout, as long as there is a leader.
             let is_waiting = state == Some(MemberState::Live);
             if leaderless < limits::LEADERLESS_MIN
                 && (is_waiting || awaits_voter(io, namespace_bytes))
