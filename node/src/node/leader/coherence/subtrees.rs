@@ -267,7 +267,7 @@ impl SubtreeOps {
                 if is_silent(session) {
                     if pending.silent.insert(session) {
                         let directory = pending.directory.0;
-                        tracing::warn!(%session, directory, "subtree operation omits the unflushed changes of an expired session");
+                        tracing::warn!(%session, directory, "omitting an expired session's changes");
                     }
                 } else {
                     pending.recalled.insert(session);
