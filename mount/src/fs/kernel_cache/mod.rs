@@ -291,10 +291,10 @@ impl KernelCache {
             {
                 self.attributes(now, attributes, leases);
                 let has_grown = self.sizes.on_size_known(ino, token, attributes.size);
-                // Keep valid pages: the read that cached them already had the current size.
-                if self.must_revalidate(ino, leases)
-                    || (has_grown && !self.pages.has_valid_pages(ino))
-                {
+                // The kernel already has this size if it has used it to read valid pages.
+                let is_current =
+                    self.pages.has_valid_pages(ino) && self.sizes.was_read_at(ino, attributes.size);
+                if self.must_revalidate(ino, leases) || has_grown && !is_current {
                     if has_grown || self.requests.may_resize(ino, attributes.size) {
                         self.readers.supersede(now, ino, None);
                     }

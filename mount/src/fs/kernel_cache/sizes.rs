@@ -40,6 +40,8 @@ pub struct SizeExtension {
 struct Bounds {
     min: u64,
     max: u64,
+    /// The value of `max` when pages were last read.
+    max_at_read: u64,
 }
 
 /// A revalidation whose reply has not been sent.
@@ -91,6 +93,11 @@ impl Sizes {
         size >= revalidation.old_max && self.bounds.get(&ino).is_some_and(|old| size > old.min)
     }
 
+    /// Whether the kernel has read pages since it was told this size.
+    pub fn was_read_at(&self, ino: InodeId, size: u64) -> bool {
+        self.bounds.get(&ino).is_some_and(|bounds| bounds.max_at_read == size)
+    }
+
     /// Called when the file's readers begin to wait for a page invalidation.
     pub fn on_dropping(&mut self, ino: InodeId) {
         self.revalidations_up_to(ino, Token::MAX)
@@ -120,7 +127,9 @@ impl Sizes {
         let SizeExtension { ino, size, .. } = self.extensions.remove(&id)?;
         // A truncation may have reached the kernel before or after the extension.
         let min = self.needed_size(ino);
-        self.bounds.entry(ino).and_modify(|old| *old = Bounds { min, max: old.max.max(size) });
+        self.bounds
+            .entry(ino)
+            .and_modify(|old| *old = Bounds { min, max: old.max.max(size), ..*old });
         Some(ino)
     }
 
@@ -146,13 +155,15 @@ impl Sizes {
                     self.on_local_change(ino, size, is_leased);
                 }
             }
-            // The kernel takes a short read as the end of the file.
-            (&InFlight::Read { ino, range, paged: true }, Reply::Bytes(bytes))
-                if (bytes.len() as u64) < range.length =>
-            {
-                let end = range.offset + bytes.len() as u64;
-                self.bounds.entry(ino).and_modify(|bounds| bounds.min = bounds.min.min(end));
-                self.limit(ino, token, end);
+            (&InFlight::Read { ino, range, paged: true }, Reply::Bytes(bytes)) => {
+                let Some(bounds) = self.bounds.get_mut(&ino) else { return };
+                bounds.max_at_read = bounds.max;
+                // The kernel takes a short read as the end of the file.
+                if (bytes.len() as u64) < range.length {
+                    let end = range.offset + bytes.len() as u64;
+                    bounds.min = bounds.min.min(end);
+                    self.limit(ino, token, end);
+                }
             }
             (
                 &(InFlight::Write { ino, offset, mapped: false, .. }
@@ -168,8 +179,9 @@ impl Sizes {
 
     /// Records a size that the kernel may ignore, unless the inode is new to it.
     pub fn on_offered(&mut self, ino: InodeId, size: u64) {
-        let bounds = self.bounds.entry(ino).or_insert(Bounds { min: size, max: size });
-        *bounds = Bounds { min: bounds.min.min(size), max: bounds.max.max(size) };
+        let bounds =
+            self.bounds.entry(ino).or_insert(Bounds { min: size, max: size, max_at_read: 0 });
+        *bounds = Bounds { min: bounds.min.min(size), max: bounds.max.max(size), ..*bounds };
     }
 
     /// Records that the kernel accepted an offered size, which replaces any larger one.
