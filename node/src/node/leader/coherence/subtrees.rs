@@ -267,7 +267,7 @@ impl SubtreeOps {
                 if is_silent(session) {
                     if pending.silent.insert(session) {
                         let directory = pending.directory.0;
-                        tracing::warn!(%session, directory, "omitting an expired session's changes");
+                        tracing::warn!(%session, directory, "skipping an expired session");
                     }
                 } else {
                     pending.recalled.insert(session);
