@@ -71,6 +71,7 @@ start_cluster
 mount_dfs
 start_moosefs
 
+# Later rounds overwrite the files, because MooseFS frees deleted ones too late for the next round.
 for round in 1 2 3; do
     for job in write read random-read append; do
         for system in dfs moosefs; do
@@ -80,6 +81,6 @@ for round in 1 2 3; do
             echo "round $round, $job, $system: $(grep -o 'IOPS=[^(]*' <<<"$result")"
         done
     done
-    rm "$scratch"/{dfs,moosefs}/stream.*
 done
+rm "$scratch"/{dfs,moosefs}/stream.*
 "$bin/dfs" bench "$scratch"/{dfs,moosefs} "$@"
