@@ -11,7 +11,9 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant, SystemTime};
 
 use dfs_test_support::posix::rename2;
-use dfs_test_support::{Cluster, Mount, names, random_bytes, require, two_mounts, wait_until};
+use dfs_test_support::{
+    Cluster, Mount, names, random_bytes, require, two_mounts, wait_until, with_private_descriptors,
+};
 
 /// Counts the FUSE requests (by type) and the messages to nodes (`control`, `bulk`) that `calls`
 /// causes. Omits zero counts, gauges and lease renewals.
@@ -87,6 +89,11 @@ fn expect_requests(mount: &Mount, expected: &str, operation: impl Fn(u64)) {
 #[test]
 fn fuse_request_counts_are_minimal() {
     require!(Fuse);
+    // Another test's child process would send a FLUSH for each descriptor that it inherits.
+    with_private_descriptors(check_request_counts);
+}
+
+fn check_request_counts() {
     let (_cluster, a, b) = two_mounts();
     let directory = a.path().join("d");
     fs::create_dir(&directory).unwrap();
