@@ -7,6 +7,7 @@ use dfs_proto::types::{InodeId, SessionId};
 
 use super::directory::DEPTH_MAX;
 use crate::namespace::state::Namespace;
+use crate::namespace::tables::DIRECTORIES_MAX;
 
 /// Maximum number of directories that [`Namespace::is_in`] visits. In practice, only files with
 /// many hard links have more ancestors.
@@ -43,6 +44,11 @@ impl Namespace {
     /// limit, so that files can still be created in very deep directories.
     pub fn is_in_removed_directory(&self, ino: InodeId) -> bool {
         self.is_directory(ino) && self.path_to_root(ino).any(|directory| self.is_orphan(directory))
+    }
+
+    /// The directories that link to the inode, up to `DIRECTORIES_MAX`.
+    pub(crate) fn parents(&self, ino: InodeId) -> impl Iterator<Item = InodeId> {
+        self.store.directories_of(ino).take(DIRECTORIES_MAX)
     }
 
     /// The directory and its ancestors, innermost first.

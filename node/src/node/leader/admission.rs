@@ -413,6 +413,7 @@ impl Admission {
             || !namespace.quota_allows_delegation(session, ino)
             || self.is_quota_awaited(namespace, ino)
             || self.uncounted.denies_delegation(namespace, ino)
+            || self.caching.reaping.denies_delegation(namespace, ino)
             || self.locks.is_wanted_by_other(session, ino)
             || namespace.is_locked_by_other(session, ino)
             || namespace.writer(ino).is_some_and(|writer| writer != session)

@@ -12,7 +12,7 @@ use super::*;
 const RETAINED: Delegation = Delegation(Delegation::READ.0 | Delegation::NAMES.0);
 
 /// A cluster at the latest protocol level, with a directory `/d`.
-fn with_directory(sessions: &[u64]) -> (Leader, InodeId) {
+pub(super) fn with_directory(sessions: &[u64]) -> (Leader, InodeId) {
     let mut leader = Leader::with(sessions);
     leader.advance_renewing(Duration::from_secs(12), sessions);
     assert_eq!(leader.node.namespace().level(), Level::OWN);
@@ -229,4 +229,67 @@ fn removed_subtree_is_recalled_before_freeing() {
     let namespace = leader.node.namespace();
     assert!(namespace.child(directory, &name("a")).is_none());
     assert!(namespace.is_orphan(file.ino), "the open file must survive until it is closed");
+}
+
+/// Removes `top` from the root, and checks that it is freed although `poll` runs every 20 ms.
+fn assert_freed_despite(mut leader: Leader, top: &str, mut poll: impl FnMut(&mut Leader)) {
+    let directory = leader.node.namespace().child(ROOT, &name(top)).unwrap();
+    let removal = leader.send_op(A, remove_tree(top));
+    assert!(leader.response(A, removal).is_some_and(|answer| answer.is_ok()));
+    for _ in 0..100 {
+        poll(&mut leader);
+        leader.advance_renewing(Duration::from_millis(20), &[A, B]);
+        for ino in Vec::from_iter(leader.node.namespace().written_by(SessionId(B))) {
+            leader.op(B, Op::ReturnWrite { ino }).unwrap();
+        }
+        leader.acknowledge(A);
+        leader.acknowledge(B);
+        if !leader.node.namespace().exists(directory) {
+            return;
+        }
+    }
+    panic!("the removed directory was not freed");
+}
+
+/// Creates 100 entries of this kind in `parent`.
+fn fill(leader: &mut Leader, parent: InodeId, kind: NewKind) -> Vec<InodeId> {
+    let create = |n: u32| {
+        let text = n.to_string();
+        leader.op(A, create_in(parent, &text, kind.clone(), false)).unwrap();
+        leader.node.namespace().child(parent, &name(&text)).unwrap()
+    };
+    (0..100).map(create).collect()
+}
+
+#[test]
+fn reader_does_not_keep_removed_subtree_alive() {
+    for kind in [NewKind::File, NewKind::Directory] {
+        let (mut leader, directory) = with_directory(&[A, B]);
+        let mut inos = fill(&mut leader, directory, kind);
+        assert_freed_despite(leader, "d", |leader| {
+            leader.query(B, Query::Attributes { ino: inos.pop().unwrap() }).unwrap();
+        });
+    }
+}
+
+#[test]
+fn reader_does_not_keep_removed_fork_alive() {
+    let (mut leader, directory) = with_directory(&[A, B]);
+    let inner = fill(&mut leader, directory, NewKind::Directory)[0];
+    fill(&mut leader, inner, NewKind::File);
+    leader.op(A, fork(directory, "copy")).unwrap();
+    let child = |parent, text: &str| leader.node.namespace().child(parent, &name(text)).unwrap();
+    let shared = child(child(ROOT, "copy"), "0");
+    let mut inos = Vec::from_iter((0..100).map(|n| child(shared, &n.to_string())));
+    assert_freed_despite(leader, "copy", |leader| {
+        leader.query(B, Query::Attributes { ino: inos.pop().unwrap() }).unwrap();
+    });
+}
+
+#[test]
+fn writer_does_not_keep_removed_subtree_alive() {
+    let (mut leader, directory) = with_directory(&[A, B]);
+    let ino = fill(&mut leader, directory, NewKind::File)[0];
+    leader.call(A, Request::ReturnRights { rights: vec![(ino, RETAINED)] }).unwrap();
+    assert_freed_despite(leader, "d", |leader| _ = leader.op(B, Op::AcquireWrite { ino }).unwrap());
 }

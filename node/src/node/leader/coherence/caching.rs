@@ -20,6 +20,7 @@ use super::admission_queue::AdmissionQueue;
 use super::delegations::DelegationTable;
 use super::leases::Leases;
 use super::lock_set;
+use super::reaping::Reaping;
 use super::recalls::{OpId, PendingRecall, Waiter};
 use super::reclaims::PendingReclaims;
 use crate::namespace::{Command, Namespace, Session, SessionState};
@@ -44,6 +45,7 @@ pub struct Caching {
     pub leases: Leases,
     pub delegations: DelegationTable,
     pub queue: AdmissionQueue,
+    pub(crate) reaping: Reaping,
     /// Whether all entries of earlier terms have been applied.
     pub is_log_applied: bool,
     /// Sessions that switched links in this event loop iteration.
@@ -61,6 +63,7 @@ impl Caching {
             leases: Leases::new(io.now - too_early, others_led_until(io, metadata) - too_early),
             delegations: DelegationTable::new(table_max(&metadata.namespace)),
             queue: AdmissionQueue::default(),
+            reaping: Reaping::default(),
             is_log_applied: false,
             relinked: BTreeSet::new(),
         };
@@ -159,8 +162,8 @@ impl Caching {
     }
 
     /// Called before `children` are unlinked from a removed directory. Recalls a batch of the
-    /// delegations on the children and on the directory. Returns whether any such delegation
-    /// exists.
+    /// delegations on the children and on the directory, and suspends new ones. Returns whether any
+    /// such delegation exists.
     pub fn recall_all(
         &mut self,
         now: Time,
@@ -168,6 +171,7 @@ impl Caching {
         directory: InodeId,
         children: Vec<InodeId>,
     ) -> bool {
+        self.reaping.suspend(now, directory);
         // A fork (a copy-on-write copy of a directory) shares unmodified inodes with its source.
         // The shared inodes have no records of their own and disappear with the fork, so recall
         // their whole range of inode numbers.
@@ -380,9 +384,9 @@ impl Caching {
             && !self.leases.is_expired(io.now, session)
     }
 
-    /// Tries to grant a read delegation. Grants nothing if the inode is about to change, is cooling
-    /// down after frequent recalls, is write-delegated to another session, or is being recalled
-    /// from this session. The cooldown does not apply to the holder of the write delegation.
+    /// Tries to grant a read delegation. Grants nothing if the inode is about to change or be
+    /// freed, is cooling down after frequent recalls, is write-delegated to another session, or is
+    /// being recalled from this session. The holder of the write delegation has no cooldown.
     fn grant(
         &mut self,
         io: &Io,
@@ -396,6 +400,7 @@ impl Caching {
             && !recalls.is_recalled(session, ino, rights)
             && match namespace.writer(ino) {
                 Some(writer) => writer == session,
+                None if self.reaping.denies_delegation(namespace, ino) => false,
                 None if recalls.is_cooling_down(io.now, ino) => {
                     namespace.is_directory(ino) && recalls.has_paused(io.now, ino)
                 }

@@ -6,6 +6,7 @@ pub(crate) mod caching;
 pub(crate) mod delegations;
 pub(crate) mod leases;
 pub(crate) mod lock_set;
+pub(crate) mod reaping;
 pub(crate) mod recalls;
 pub(crate) mod reclaims;
 pub(crate) mod subtrees;

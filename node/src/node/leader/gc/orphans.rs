@@ -202,6 +202,7 @@ impl Orphans {
             for (directory, files) in self.losing_links.drain(..) {
                 caching.recall_all(io.now, namespace, directory, files);
             }
+            caching.reaping.expire(io.now, namespace);
             self.find_unused(namespace, open_files)
         };
         let last_of_full_batch = unused.get(FREED_MAX - 1).copied();
