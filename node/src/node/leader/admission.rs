@@ -507,22 +507,17 @@ impl Admission {
         let queue = &mut self.caching.queue;
         let other_writers = || namespace.writers().filter(|(_, writer)| *writer != session);
         let is_directory = |(ino, _): &(InodeId, SessionId)| namespace.is_directory(*ino);
-        let is_recalled =
-            |(ino, writer): &(InodeId, SessionId)| queue.recalls.is_write_recalled(*writer, *ino);
         // Recall directory delegations first: until they are returned, the leader does not know
         // which files were created in those directories.
-        let (mut next, mut writers): (SyncStage, Vec<(InodeId, SessionId)>) = match stage {
-            SyncStage::Begin => {
+        let (next, writers): (SyncStage, Vec<(InodeId, SessionId)>) = match stage {
+            SyncStage::Begin if other_writers().any(|writer| is_directory(&writer)) => {
                 (SyncStage::DirectoriesRecalled, other_writers().filter(is_directory).collect())
             }
-            SyncStage::DirectoriesRecalled => {
-                (stage, other_writers().filter(is_directory).filter(is_recalled).collect())
+            SyncStage::Begin | SyncStage::DirectoriesRecalled => {
+                (SyncStage::AllRecalled, other_writers().collect())
             }
-            SyncStage::AllRecalled => (stage, other_writers().filter(is_recalled).collect()),
+            SyncStage::AllRecalled => return false,
         };
-        if writers.is_empty() && stage != SyncStage::AllRecalled {
-            (next, writers) = (SyncStage::AllRecalled, other_writers().collect());
-        }
         let recall = |(ino, _)| lock_set::recall_for_reader(namespace, session, ino);
         let items: Vec<(SessionId, Recall)> = writers.into_iter().filter_map(recall).collect();
         if items.is_empty() {

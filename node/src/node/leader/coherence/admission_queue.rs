@@ -439,9 +439,9 @@ impl AdmissionQueue {
 /// Recalls.
 impl AdmissionQueue {
     /// Completes a recall that was acknowledged or is no longer needed. Ordinary reads wake
-    /// immediately. Operations and `Sync` queries wake only after their last recall, because
-    /// reevaluating them is expensive: thousands of sessions may cache a directory, and `Sync`
-    /// visits all write delegations.
+    /// immediately. Operations and `Sync` queries wake only after their last recall. `Sync` relies
+    /// on that, and reevaluating an operation is expensive, because thousands of sessions may cache
+    /// a directory.
     pub fn finish_recall(&mut self, now: Time, number: u64) -> Option<PendingRecall> {
         let recall = self.recalls.finish(now, number)?;
         for waiter in &recall.waiters {
