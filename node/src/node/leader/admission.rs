@@ -11,6 +11,7 @@
 //! Each decision depends only on the current state, so a retry takes the same path as a first
 //! attempt.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,6 +19,7 @@ use dfs_proto::level::{Level, Needs};
 use dfs_proto::limits;
 use dfs_proto::posix::locks::LockOwner;
 use dfs_proto::status::Status;
+use dfs_proto::time::Time;
 use dfs_proto::types::{Delegation, InodeId, SessionId, Term};
 use dfs_proto::wire::message::{Recall, Response};
 use dfs_proto::wire::namespace::{Op, OpReply, Query, QueryReply, SyncStage};
@@ -66,6 +68,8 @@ pub struct Admission {
     pub open_files: OpenFiles,
     pub locks: LockQueues,
     pub uncounted: UncountedSpace,
+    /// The quotas that a refused subtree operation needs, and until when its retry is expected.
+    pub(super) quotas_awaiting_retry: BTreeMap<InodeId, Time>,
 }
 
 /// Operations.
@@ -77,6 +81,7 @@ impl Admission {
             open_files: OpenFiles::new(table_max(&metadata.namespace)),
             locks: LockQueues::default(),
             uncounted: UncountedSpace::default(),
+            quotas_awaiting_retry: BTreeMap::new(),
         }
     }
 

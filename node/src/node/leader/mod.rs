@@ -182,6 +182,7 @@ impl Leader {
         clients::sessions::expire(io, metadata, &mut self.admission.caching, is_short);
         let Admission { caching, locks, .. } = &mut self.admission;
         locks.advance(io, metadata, &mut caching.leases);
+        self.admission.quotas_awaiting_retry.retain(|_, until| io.now < *until);
         // The limit depends on the memory of the voters, which may have changed.
         self.admission.open_files.max = table_max(&metadata.namespace);
         let Admission { caching, open_files, .. } = &mut self.admission;

@@ -6,6 +6,7 @@
 //! quota that is reserved for an unresponsive session's writes stays reserved until the session
 //! reconnects or ends.
 
+use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, SessionId};
 use dfs_proto::wire::message::Recall;
@@ -45,10 +46,13 @@ impl Admission {
     /// returned. Granting new delegations would starve that operation.
     pub(super) fn is_quota_awaited(&self, namespace: &Namespace, ino: InodeId) -> bool {
         let awaited = &self.caching.queue.awaited_quotas;
-        !awaited.is_empty() && {
-            let quotas = namespace.quotas_of(&[ino]);
-            awaited.values().any(|awaited| !awaited.is_disjoint(&quotas))
+        if awaited.is_empty() && self.quotas_awaiting_retry.is_empty() {
+            return false;
         }
+        namespace.quotas_of(&[ino]).iter().any(|quota| {
+            self.quotas_awaiting_retry.contains_key(quota)
+                || awaited.values().any(|quotas| quotas.contains(quota))
+        })
     }
 
     /// Blocks an operation until the writers under its quotas have flushed, then proposes it again.
@@ -74,9 +78,10 @@ impl Admission {
         // writers may need to complete before they can answer the recalls. Start the recalls and
         // have the client retry.
         if self.caching.queue.subtrees.is_pending(id) {
-            quotas
-                .into_iter()
-                .for_each(|quota| self.on_quota_nearly_full(io, &metadata.namespace, quota));
+            for quota in quotas {
+                self.quotas_awaiting_retry.insert(quota, now + limits::ATTEMPT_TIMEOUT);
+                self.on_quota_nearly_full(io, &metadata.namespace, quota);
+            }
             metadata.tasks.run_round_at(now);
             return Err(Status::Busy);
         }
