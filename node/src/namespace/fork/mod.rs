@@ -137,6 +137,13 @@ impl Namespace {
         Some(fork..=InodeId(fork.0 + sharing.shared_up_to))
     }
 
+    /// Whether freeing the inode may free others: its entries, or a frozen directory that it uses.
+    pub(crate) fn refers_to_inodes(&self, ino: InodeId) -> bool {
+        let sharing = self.store.directory(ino).and_then(|directory| directory.sharing());
+        self.has_entries(ino)
+            || sharing.is_some_and(|sharing| sharing.shared_up_to > 0 || sharing.image.0 > 0)
+    }
+
     /// For a shared inode, returns the nearest ancestor directory that has its own record, which
     /// need not be the fork's root. For any other inode, returns `ino`.
     pub fn enclosing_fork(&self, ino: InodeId) -> InodeId {

@@ -730,13 +730,13 @@ impl Leader {
     /// Returns the status of an operation that was refused with `NoSpace`, see
     /// [`Self::check_space`].
     fn check_refusal(&mut self, io: &mut Io, namespace: &Namespace, command: &Command) -> Status {
-        let mut expects_space =
-            gc::orphans::expects_space(namespace, &self.admission.open_files, command)
-                || self.admission.absences.expects_space(io.now, namespace);
+        let mut expects_space = self.admission.absences.expects_space(io.now, namespace);
+        // Ask for reserved space even if there is garbage, because a busy cluster always has some.
         if !expects_space && let Command::Request { session, op, .. } = command {
             self.shortage.wait_for_stalled(io.now, namespace, &self.admission.caching);
             expects_space = self.shortage.ask_for_reserved_space(io, namespace, *session, op);
         }
+        expects_space |= gc::orphans::expects_space(namespace, &self.admission.open_files, command);
         if expects_space { Status::FreeingSpace } else { Status::NoSpace }
     }
 }

@@ -23,7 +23,7 @@ use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
-use dfs_proto::wire::namespace::Op;
+use dfs_proto::wire::namespace::{Op, Patch, Source, WriteAt};
 
 use crate::namespace::{Command, LastInodes, Namespace, WorkItem};
 use crate::node::io::Io;
@@ -154,7 +154,9 @@ impl Orphans {
         }
     }
 
-    /// Whether an orphan is about to be freed from a quota that the operation is charged to.
+    /// Whether an orphan is about to be freed from a quota that the operation is charged to. Small
+    /// files count only if the operation may then fit. Otherwise, lock file churn would delay every
+    /// `EDQUOT` until the deadline.
     pub fn will_free_quota(&self, namespace: &Namespace, open_files: &OpenFiles, op: &Op) -> bool {
         let quotas = lock_set::charged_quotas(namespace, op);
         let is_charged = |ino: &InodeId| {
@@ -162,11 +164,17 @@ impl Orphans {
         };
         let is_unused = self.unused(namespace, open_files);
         let closed = namespace.orphans().filter(|ino| !open_files.is_open(*ino));
+        let blocks_left = quotas.iter().map(|quota| namespace.quota_blocks_left(*quota)).min();
+        let mut missing = missing_blocks(namespace, op, blocks_left.unwrap_or(0));
         closed
             .take(VISITS_MAX)
             .filter(is_charged)
             .chain(quotas.iter().flat_map(|quota| namespace.orphans_with_snapshots(*quota)))
-            .any(|ino| is_unused(&ino) || self.grace_until.contains_key(&ino))
+            .filter(|ino| is_unused(ino) || self.grace_until.contains_key(ino))
+            .any(|ino| {
+                missing = missing.saturating_sub(namespace.counted_blocks(ino));
+                missing == 0 || namespace.refers_to_inodes(ino) || !is_small(namespace, ino)
+            })
     }
 
     /// Called periodically. Proposes to free a bounded batch of garbage.
@@ -256,6 +264,29 @@ impl Orphans {
     }
 }
 
+/// A low estimate of the blocks that must be freed before a refused operation fits into its quota.
+fn missing_blocks(namespace: &Namespace, op: &Op, blocks_left: u64) -> u64 {
+    let growth = match op {
+        Op::Write { ino, patches, .. } => {
+            let size = namespace.attributes(*ino).map_or(0, |file| file.size);
+            let allocated = size.max(namespace.counted_blocks(*ino) * 512);
+            let beyond_end = |patch: &Patch| {
+                let offset = if let WriteAt::Offset(offset) = patch.at { offset } else { size };
+                patch.length.saturating_sub(allocated.saturating_sub(offset))
+            };
+            let data = patches.iter().filter(|patch| patch.source != Source::Hole);
+            data.map(beyond_end).max().unwrap_or(0) / 512
+        }
+        Op::Allocate { ino, range, .. } => {
+            (range.length / 512).saturating_sub(namespace.counted_blocks(*ino))
+        }
+        Op::Copy { .. } => 0,
+        // Other operations may have reached the limit on the number of files instead.
+        _ => return 0,
+    };
+    growth.saturating_sub(blocks_left).max(1)
+}
+
 /// Whether this is an open, unlinked file that its quota does not count yet.
 pub fn needs_charge(namespace: &Namespace, open_files: &OpenFiles, ino: InodeId) -> bool {
     namespace.is_uncharged_orphan(ino) && open_files.is_open(ino)
@@ -291,7 +322,7 @@ pub fn expects_space(namespace: &Namespace, open_files: &OpenFiles, command: &Co
     trimmable(namespace).next().is_some()
         || closed.enumerate().any(|(earlier, ino)| {
             earlier >= enough_small_files
-                || namespace.is_directory(ino)
+                || namespace.refers_to_inodes(ino)
                 || namespace
                     .attributes(ino)
                     .is_ok_and(|file| file.blocks * 512 > SMALL_FILE_CHARGE as u64)
