@@ -3,6 +3,7 @@
 
 mod races;
 mod space;
+mod starvation;
 mod subtrees;
 
 use std::collections::BTreeMap;

@@ -7,7 +7,7 @@ use dfs_proto::wire::namespace::ChunkClaim;
 use super::*;
 
 /// Writes a chunk of 1 MiB, a different one for each counter.
-fn write_chunk(leader: &Leader, session: u64, ino: InodeId, counter: u64) -> Op {
+pub(super) fn write_chunk(leader: &Leader, session: u64, ino: InodeId, counter: u64) -> Op {
     let hash = ChunkHash::of(&counter.to_le_bytes());
     let length = 1 << 20;
     let upload_id = UploadId { session: SessionId(session), counter };
