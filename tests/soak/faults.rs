@@ -10,9 +10,9 @@ use crate::cluster::{Cluster, MOUNTS, NODES};
 use crate::monitor::{Run, Window};
 use crate::network::Host;
 
-/// Duration range of a partition between a mount and a node, in milliseconds. Stays below the 4 s
-/// lease because of two documented limits: other nodes do not relay requests to the leader, and a
-/// mount whose lease expires may lose unsynced data.
+/// Duration range of a partition between a mount and a node, in milliseconds. It must be shorter
+/// than the 4 s lease. A mount that is cut off from the leader cannot renew its lease through
+/// another node, and may lose unsynced data if the lease expires.
 const MOUNT_PARTITION_MS: Range<u64> = 200..3_000;
 /// Duration range of other faults, in milliseconds. The maximum exceeds the lease, the election
 /// timeout and the failure detection timeout.

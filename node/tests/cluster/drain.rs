@@ -124,8 +124,8 @@ fn draining_nodes_do_not_trade_leadership() {
 #[test]
 fn two_of_three_voters_leave_concurrently() {
     for seed in 73..77 {
-        // Put both followers on a second host. Nodes on one host stop together, so neither waits
-        // for the other to restart.
+        // Put both followers on a second host, so that the leader lets them drain concurrently. If
+        // they were on different hosts, it might make one wait for the other to restart.
         let mut world = world_with_nodes(seed, 1);
         [0, 1].into_iter().for_each(|index| world.join(world::PORTS_PER_HOST + index, &[1]));
         world.run_until("three voters", |world| world.all_ready() && has_voters(world, 3));
@@ -199,7 +199,8 @@ fn drained_node_stays_if_peer_dies() {
     assert_eq!(world.lookup("kept"), Ok(ino));
 }
 
-/// The drained node's vote is no longer needed, so only its data keeps it running.
+/// A drained node must keep running if no other node can take its data, even though it is no longer
+/// needed for a quorum.
 #[test]
 fn drained_node_stays_as_last_survivor() {
     let mut world = World::three_nodes(81);

@@ -41,8 +41,8 @@ fn restores_lost_cluster() {
         let first = cluster.dfs_json(&["save", target]);
         assert!(first["bytes_written"].as_u64() > Some(5 << 20), "{first}");
         let before = describe(mount.path());
-        // The mount compacts small files a few seconds after they are written, which changes the
-        // saved directory listings once.
+        // The mount compacts small files a few seconds after they are written, so a later save may
+        // have to rewrite their directory listings. Repeat the save until it writes nothing.
         let finds_nothing = || cluster.dfs_json(&["save", target])["bytes_written"] == 0;
         wait_until(Duration::from_secs(20), "a save finds nothing new", finds_nothing);
         fs::write(mount.path().join("many/700"), "other").unwrap();

@@ -124,7 +124,8 @@ pub struct Run {
     idle: Range<u64>,
     subtrees: Option<Subtrees>,
     ballast: Option<Ballast>,
-    /// Files that clients may have open. `opening` has the tokens of creates that will open one.
+    /// Files that clients may have open. `opening` holds the tokens of pending create calls that
+    /// also open the new file.
     opened: BTreeSet<(Pid, InodeId)>,
     opening: BTreeSet<u64>,
     pub coverage: Coverage,
@@ -210,7 +211,7 @@ impl Run {
         self.world.start_node(host, self.plan.address(host), config)
     }
 
-    /// Starts the client with this number. From `plan.clients` on, clients have no workload.
+    /// Starts the client with this index. Only the first `plan.clients` clients run a workload.
     pub fn start_client(&mut self, client: usize) -> Pid {
         let host = self.plan.client_host(client);
         let nodes = self.addresses();
@@ -554,7 +555,7 @@ impl Run {
         } else {
             self.run_for(self.plan.length)
         }
-        // Faults end on their own timers, at most a second after this wait.
+        // Wait for the remaining faults to end. The longest may outlast this wait by a second.
         let is_fault_free = self.plan.faults.is_empty() && !self.plan.attrition;
         self.run_for(if is_fault_free { SECOND } else { 10 * SECOND });
     }

@@ -93,9 +93,9 @@ impl Namespace {
     /// Decrements the link count. A directory has a single name, so its count drops to 0.
     pub(in crate::namespace) fn remove_link(&mut self, ino: InodeId, now: Timestamp) {
         let mut orphan = false;
-        // Directories cache images (immutable copies) of themselves for copy-on-write forks. The
-        // images that contain only the file's other links stay valid, so use `change_inode`, which
-        // invalidates no images.
+        // For copy-on-write forks, a directory caches an immutable copy of itself, called an image.
+        // Removing this link does not affect the images of other directories that link to the file.
+        // So use `change_inode`, which does not invalidate them.
         self.store.change_inode(ino, |inode| {
             inode.version += 1;
             inode.ctime = now.into();

@@ -10,9 +10,9 @@
 //!
 //! This module holds only the unreplicated bookkeeping; the `admission` module makes the decisions.
 //!
-//! A client may have 1,024 operations queued, and as many queries waiting for other writers. Once
-//! either table is half full, only clients with fewer than four requests in it may add more, so no
-//! client can be locked out.
+//! Operations and blocked reads have separate queues, and a client may have 1,024 requests in each.
+//! Once a queue is half full, the limit drops to four per client, which leaves room for every
+//! client.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -391,8 +391,8 @@ impl AdmissionQueue {
 
 /// Waits after a leader change.
 impl AdmissionQueue {
-    /// Sets the reclaims that changes may have to wait for, once the entries of earlier terms are
-    /// applied.
+    /// Records which sessions have yet to reclaim their delegations; operations may have to wait
+    /// for them. Called once the new leader has applied the log entries of earlier terms.
     pub fn expect_reclaims(&mut self, missing: PendingReclaims) {
         self.pending_reclaims = missing;
     }
@@ -458,10 +458,10 @@ impl AdmissionQueue {
         Some(recall)
     }
 
-    /// Called when the session's lease expires. Ends the recalls that have only non-evicting
-    /// waiters. Such waiters are not allowed to end a session to get its delegations back. Forks
-    /// (copy-on-write directory copies) and `Find` queries then proceed without the session's
-    /// unflushed changes. Returns the waiting `Sync` queries, which the caller must fail.
+    /// Called when the session's lease expires. A pending recall would now get the session evicted,
+    /// so this ends the recalls whose waiters must never cause an eviction. Of those waiters, forks
+    /// (copy-on-write directory copies) and `Find` queries proceed without the session's unflushed
+    /// changes. `Sync` queries are returned, and the caller must fail them.
     pub fn end_non_evicting_recalls(&mut self, now: Time, session: SessionId) -> Vec<BlockedRead> {
         let mut ended = Vec::new();
         for number in self.recalls.of_session(session) {
