@@ -293,3 +293,31 @@ fn writer_does_not_keep_removed_subtree_alive() {
     leader.call(A, Request::ReturnRights { rights: vec![(ino, RETAINED)] }).unwrap();
     assert_freed_despite(leader, "d", |leader| _ = leader.op(B, Op::AcquireWrite { ino }).unwrap());
 }
+
+/// A client does not report a close while it holds a delegation on the file.
+#[test]
+fn open_files_of_removed_fork_are_recalled_until_closed() {
+    let (mut leader, directory) = with_directory(&[A, B]);
+    leader.op(A, create_in(directory, "f", NewKind::File, false)).unwrap();
+    leader.op(A, fork(directory, "copy")).unwrap();
+    let copy = leader.node.namespace().child(ROOT, &name("copy")).unwrap();
+    let ino = leader.node.namespace().child(copy, &name("f")).unwrap();
+    leader.query(B, Query::Open { ino, sequence: 1 }).unwrap();
+    leader.op(A, remove_tree("copy")).unwrap();
+    for _ in 0..2 {
+        leader.acknowledge(B);
+        let (_, grants) = leader.query(B, Query::Attributes { ino }).unwrap();
+        assert_eq!(grants, [grant(ino, Delegation::READ)], "an open file can still be cached");
+        let is_recalled = (0..12).any(|_| {
+            leader.advance_renewing(Duration::from_millis(500), &[A, B]);
+            leader.recalls(B).contains(&Recall::Inode { ino, keep: Delegation::NONE })
+        });
+        assert!(is_recalled && leader.node.namespace().exists(ino));
+    }
+    leader.query(B, Query::Release { ino, sequence: 2 }).unwrap();
+    for session in [B, A] {
+        leader.acknowledge(session);
+        leader.advance_renewing(Duration::from_secs(1), &[A, B]);
+    }
+    assert!(!leader.node.namespace().exists(copy));
+}

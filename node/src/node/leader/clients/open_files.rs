@@ -203,8 +203,16 @@ impl OpenFiles {
 
     /// Whether any session has any of these inodes open.
     pub fn is_any_open(&self, inos: RangeInclusive<InodeId>) -> bool {
+        self.open_between(inos).next().is_some()
+    }
+
+    /// The open inodes in this range. An inode may appear once per session.
+    pub(crate) fn open_between(
+        &self,
+        inos: RangeInclusive<InodeId>,
+    ) -> impl Iterator<Item = InodeId> {
         let all = (*inos.start(), SessionId(0))..=(*inos.end(), SessionId(u64::MAX));
-        self.by_inode.range(all).next().is_some() || self.unrecorded.range(inos).next().is_some()
+        self.by_inode.range(all).map(|(ino, _)| ino).chain(self.unrecorded.range(inos)).copied()
     }
 
     /// Whether another session has the inode open, as far as that is recorded.

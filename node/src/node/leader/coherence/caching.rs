@@ -144,10 +144,9 @@ impl Caching {
         waits
     }
 
-    /// Called when session `by` removed an inode's last link. If the session removed the link
-    /// locally, in a delegated directory, nothing was recalled beforehand. Yet other sessions may
-    /// have reached the inode by file handle. This method recalls their delegations on the inode,
-    /// and returns whether there were any.
+    /// Recalls the delegations on a removed inode from all sessions except `by`, which removed it.
+    /// Returns whether there were any. For example, an unlink in a delegated directory recalls
+    /// nothing beforehand, yet other sessions may have reached the inode by file handle.
     pub fn recall_removed(&mut self, now: Time, ino: InodeId, by: Option<SessionId>) -> bool {
         let others = self.delegations.sessions_with(ino).filter(|(other, _)| Some(*other) != by);
         let recall = |(other, _)| (other, Recall::Inode { ino, keep: Delegation::NONE });

@@ -40,6 +40,8 @@ const GRACES_MAX: usize = 16_384;
 /// How long an orphan is kept if a partitioned session may have it open. The session reports its
 /// open files when it reconnects.
 const PARTITION_GRACE: Duration = Duration::from_secs(60);
+/// How often the leader checks whether the files that keep removed forks allocated are still open.
+const OPEN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of unlinked or truncated files freed per command.
 const FREED_MAX: usize = 64;
 /// Maximum number of orphans scanned per round. The next round continues after them.
@@ -70,6 +72,8 @@ pub struct Orphans {
     /// their old link counts while that command is in the log, so the files' delegations are
     /// recalled again once the command is applied.
     losing_links: Vec<(InodeId, Vec<InodeId>)>,
+    /// When [`Self::recall_open_shared_files`] runs next.
+    next_open_check: Time,
 }
 
 impl Orphans {
@@ -177,6 +181,29 @@ impl Orphans {
             })
     }
 
+    /// Makes clients report closes in removed forks. A shared file keeps its link count there, so
+    /// its client sees no reason to report the close before it returns the delegation.
+    fn recall_open_shared_files(
+        &mut self,
+        now: Time,
+        namespace: &Namespace,
+        caching: &mut Caching,
+        open_files: &OpenFiles,
+    ) {
+        let cached: BTreeSet<InodeId> = namespace
+            .orphans_after(self.position)
+            .take(VISITS_MAX)
+            .filter_map(|ino| namespace.shared_inode_range(ino))
+            .flat_map(|shared| open_files.open_between(shared).take(VISITS_MAX))
+            .filter(|ino| caching.delegations.sessions_with(*ino).next().is_some())
+            .take(VISITS_MAX)
+            .collect();
+        self.next_open_check = now + OPEN_CHECK_INTERVAL;
+        for ino in cached {
+            caching.recall_removed(now, ino, None);
+        }
+    }
+
     /// Called periodically. Proposes to free a bounded batch of garbage.
     pub fn advance(
         &mut self,
@@ -197,6 +224,9 @@ impl Orphans {
             let entries = namespace.remembered_entries().into_iter();
             self.opened_by =
                 entries.map(|(ino, (session, number))| (ino, OpId { session, number })).collect();
+        }
+        if io.now >= self.next_open_check {
+            self.recall_open_shared_files(io.now, namespace, caching, open_files);
         }
         // Open orphans count against their quota. Find those that were not charged at unlink time,
         // because the open was reported later or to an earlier leader.
