@@ -169,7 +169,10 @@ impl Orphans {
         let is_unused = self.unused(namespace, open_files);
         let closed = namespace.orphans().filter(|ino| !open_files.is_open(*ino));
         let blocks_left = quotas.iter().map(|quota| namespace.quota_blocks_left(*quota)).min();
-        let mut missing = missing_blocks(namespace, op, blocks_left.unwrap_or(0));
+        let mut missing = match namespace.orphans().nth(VISITS_MAX) {
+            None => missing_blocks(namespace, op, blocks_left.unwrap_or(0)),
+            Some(_) => 0, // The orphans that are not visited may free enough.
+        };
         closed
             .take(VISITS_MAX)
             .filter(is_charged)
