@@ -25,7 +25,9 @@ use dfs_proto::limits;
 use dfs_proto::wire::message::{MemberReport, StatusReport};
 use dfs_runtime::secret::SecretFile;
 use dfs_test_support::proxy::Proxy;
-use dfs_test_support::{Mount, Node, StartingNode, TempDir, env_number, random_bytes, require};
+use dfs_test_support::{
+    Mount, Node, SetOnDrop, StartingNode, TempDir, env_number, random_bytes, require,
+};
 
 use crate::cluster::{PORT, PORT_BEHIND_PROXY, start_proxy};
 use crate::network::{Host, Network, SoakLock};
@@ -360,15 +362,6 @@ impl LargeCluster {
         for mount in &mut mounts {
             assert!(mount.unmount_in_place().success(), "{}", mount.log_text());
         }
-    }
-}
-
-/// Sets a stop flag on drop, even during a panic.
-struct SetOnDrop<'a>(&'a AtomicBool);
-
-impl Drop for SetOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
     }
 }
 

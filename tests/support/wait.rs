@@ -1,9 +1,19 @@
 //! Polling, timeouts and latency assertions for tests that run in real time.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Sets a stop flag on drop, even during a panic.
+pub struct SetOnDrop<'a>(pub &'a AtomicBool);
+
+impl Drop for SetOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
 
 /// Polls until the condition holds. Panics with `what` on timeout.
 pub fn wait_until(timeout: Duration, what: &str, mut condition: impl FnMut() -> bool) {

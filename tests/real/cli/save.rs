@@ -17,8 +17,8 @@ use std::time::Duration;
 use dfs_proto::random::Random;
 use dfs_test_support::posix::*;
 use dfs_test_support::{
-    Cluster, Mount, Options, TempDir, names, program, random_bytes, require, send_signal,
-    wait_child, wait_until,
+    Cluster, Mount, Options, SetOnDrop, TempDir, names, program, random_bytes, require,
+    send_signal, wait_child, wait_until,
 };
 
 use super::fixtures::{describe, populate, terminal, text, wait_for_fork_support};
@@ -192,7 +192,8 @@ fn busy_files_are_saved_consistently() {
     let mount = Mount::new(&cluster);
     let target = text(saves.path());
     let stop = AtomicBool::new(false);
-    let saved = std::thread::scope(|scope| {
+    let last = std::thread::scope(|scope| {
+        let _stop = SetOnDrop(&stop);
         scope.spawn(|| {
             let at = |name: u64| mount.path().join(name.to_string());
             for round in (1u64..).take_while(|_| !stop.load(Ordering::Relaxed)) {
@@ -209,12 +210,9 @@ fn busy_files_are_saved_consistently() {
         wait_until(Duration::from_secs(30), "all files are there", || {
             fs::read_dir(mount.path()).unwrap().count() as u64 >= FILES
         });
-        let saved: Vec<_> = (0..5).map(|_| cluster.dfs(&["--json", "save", target])).collect();
-        stop.store(true, Ordering::Relaxed);
-        saved
+        let [.., last] = [(); 5].map(|()| cluster.dfs_ok(&["--json", "save", target]));
+        last
     });
-    let last =
-        saved.into_iter().map(|saved| saved.ok()).next_back().expect("the last of five saves");
     let last: serde_json::Value = serde_json::from_slice(&last).unwrap();
     let names: Vec<String> = (0..=FILES).map(|name| format!("/{name}")).collect();
     let names = names.iter().map(String::as_str);
@@ -267,6 +265,7 @@ fn files_replaced_during_save_are_included() {
     let stop = AtomicBool::new(false);
     let rounds = AtomicU64::new(0);
     let saved = std::thread::scope(|scope| {
+        let _stop = SetOnDrop(&stop);
         scope.spawn(|| {
             for round in (101..2000).take_while(|_| !stop.load(Ordering::Relaxed)) {
                 rounds.store(round, Ordering::Relaxed);
@@ -291,9 +290,7 @@ fn files_replaced_during_save_are_included() {
         let before = rounds.load(Ordering::Relaxed);
         wait_until(timeout, "ten rounds", || rounds.load(Ordering::Relaxed) > before + 10);
         send_signal(save.id(), libc::SIGCONT);
-        let saved = save.wait();
-        stop.store(true, Ordering::Relaxed);
-        saved
+        save.wait()
     });
     assert!(saved.unwrap().success());
     other.dfs_ok(&["restore", target]);
@@ -329,8 +326,8 @@ fn restores_duplicate_entries() {
                 fs::rename(at("new"), at(&name.to_string())).unwrap();
             }
         });
+        let _stop = SetOnDrop(&stop);
         cluster.dfs_ok(&["save", target]);
-        stop.store(true, Ordering::Relaxed);
     });
     other.dfs_ok(&["restore", target]);
     let listed = String::from_utf8(other.dfs_ok(&["ls", "/"])).unwrap();

@@ -396,7 +396,6 @@ fn renaming_a_large_new_file_adds_no_log_entry() {
             cluster.call(client, rename(own, "new", &format!("f{n}")));
         }
     });
-    println!("{cost:?}");
     assert_eq!((cost[0].1, cost[1].1), (20, 0), "uploads");
     assert!(cost[0].0 + cost[1].0 <= 4 && cost[0].2 + cost[1].2 <= 4, "{cost:?}");
     let left = cluster.costs(client, |cluster| cluster.run.run_for(COMMIT_WITHIN));
