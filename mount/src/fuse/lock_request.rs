@@ -67,7 +67,7 @@ pub fn kind_of(request: &fuser::Request, decoded: &Decoded) -> Option<LockKind> 
     // SAFETY: fuser decodes each request in the buffer that read(2) filled, and that buffer
     // outlives this call. The length from the kernel, checked above, shows that the body is there.
     // All bit patterns are valid. The buffer is aligned, and header and body are multiples of eight
-    // bytes. If fuser ever copied the header elsewhere, the comparison below would fail.
+    // bytes. This relies on fuser's internals, so Cargo.toml pins its exact version.
     let body = unsafe { std::ptr::with_exposed_provenance::<Body>(address).read() };
     let Decoded { handle, owner, start, end, mode, pid } = *decoded;
     let expected = Body { handle, owner, start, end, mode, pid, ..body };

@@ -86,9 +86,9 @@ impl Calls {
         }
     }
 
-    /// Resumes the file's waiting reads after a failed commit, provided that the session certainly
-    /// still holds the write delegation. The reads were waiting because the commit could have given
-    /// up the delegation.
+    /// Resumes the file's blocked reads after a failed commit. A commit can also return the write
+    /// delegation, so reads wait for its outcome. They stay blocked if the delegation may have been
+    /// returned despite the error.
     fn continue_readers(&mut self, cluster: &mut Cluster, ino: InodeId) {
         if cluster.write_state(ino).may_be_gone() {
             return;

@@ -6,9 +6,9 @@
 //! changes entries locally and journals the changes. Before another session can access the
 //! directory, the leader recalls the delegation and this session flushes its journal.
 //!
-//! Until then this table is authoritative. It assigns readdir cookies by the same rules as the
-//! namespace, so they stay valid when the journal is applied. Attributes are kept in
-//! [`super::delegations`].
+//! While the session holds the delegation, this table is authoritative. It assigns readdir cookies
+//! by the same rules as the leader's namespace, so the cookies stay valid when the leader applies
+//! the journal. Attributes are kept in [`super::delegations`].
 //!
 //! The costs: the most recent changes are lost if the client crashes, another session's first
 //! access takes a recall per directory, and the session has to allocate inode numbers itself.

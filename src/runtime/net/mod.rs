@@ -158,8 +158,8 @@ pub struct Net {
     reply_bytes_max: usize,
     partial_bytes_max: usize,
     refusals: RefusalLog,
-    /// The host of the last node that connected expecting a different node ID here, typically the
-    /// ID from before a restart.
+    /// The host of the last node that was rejected because it expected a different node ID at this
+    /// address. Typically it still uses the ID that this node had before a restart.
     stale_dialer: Option<String>,
     scratch: Vec<u8>,
     last_token: Token,
@@ -550,8 +550,8 @@ impl Net {
 
     // ---- timeouts and teardown
 
-    /// Checks the deadlines of all connections. This runs rarely, because progress only postpones a
-    /// deadline and needs no sweep.
+    /// Checks the deadlines of all connections. This runs only when `sweep_at` is reached. Progress
+    /// on a connection can only extend its deadline, so it never requires an earlier sweep.
     fn sweep(&mut self) {
         let now = self.now;
         let congested = self.is_congested();

@@ -3,8 +3,9 @@
 //! the leader.
 //!
 //! Costs are tuples of (control requests, chunk transfer requests, Raft log entries). A lease
-//! renewal can add a log entry, because it carries the session's watermarks: the numbers below
-//! which all its requests and uploads are complete. Tests wait for that entry before they measure.
+//! renewal carries the session's watermarks: every request or upload with a sequence number below
+//! its watermark is complete. Recording new watermarks takes a log entry, so tests wait for that
+//! entry before they measure.
 
 use dfs_proto::posix::locks::{LockKind, LockMode, LockRange};
 use dfs_proto::types::Timestamp;

@@ -93,9 +93,9 @@ impl Ttls {
             if supported { limits::KERNEL_ATTRIBUTES_TTL } else { limits::KERNEL_NAMES_TTL };
     }
 
-    /// Records a recall that needs all dentries invalidated. If the mount cannot do that, the
-    /// recall must wait for the dentries to expire. In that case, this method suspends dentry
-    /// caching in the directory, so that later recalls do not have to wait.
+    /// Temporarily disables dentry caching in a directory after a recall that cannot be handled by
+    /// invalidating a single dentry. This applies only to mounts that cannot invalidate all
+    /// dentries at once, where each such recall would have to wait for cached dentries to expire.
     pub fn on_contention(&mut self, now: Time, directory: InodeId) {
         let is_cached = self.dentry_expiry(now, directory).is_some_and(|until| now < until);
         if !self.can_invalidate_all_dentries && (is_cached || self.is_contended(now, directory)) {

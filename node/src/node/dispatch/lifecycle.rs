@@ -94,7 +94,7 @@ impl Node {
         }
     }
 
-    /// Does the due work for joining, staying in or leaving the cluster.
+    /// Advances the membership state machine: joining, readiness, readmission and draining.
     pub(crate) fn advance_stage(&mut self) {
         let status = OwnStatus::of(&self.io);
         let is_leaving = self.leaving.is_leaving();
@@ -154,7 +154,8 @@ impl Node {
         }
     }
 
-    /// Asks to join, or for the newest map, if the cluster seems to have dropped this node.
+    /// Sends a join request if this node has not joined yet or may have been dropped from the
+    /// cluster. Otherwise requests the latest cluster map if the local copy may be stale.
     fn contact_cluster(&mut self, status: OwnStatus) {
         let now = self.io.now;
         let silence = self.watch.silence(now);

@@ -1,11 +1,11 @@
 //! Raises the cluster's protocol level, the version number that determines which features and
 //! message formats are in use.
 //!
-//! A raise locks out nodes of older releases, so it normally waits until the membership has been
-//! stable for a while. A new cluster cannot wait that long, because its first client needs the
-//! features of the newer levels, small inode numbers and a correct clock. Older nodes may therefore
-//! join until the first client arrives. That client's request to open a session is held until the
-//! cluster reaches the highest level that all members support.
+//! Raising the level locks out nodes of older releases, so the leader normally waits until the
+//! membership has been stable for a while. A new cluster skips this wait, because its first client
+//! needs features of the newer levels, such as 32-bit inode numbers. Nodes of older releases may
+//! join until that client asks to open a session. The leader then holds the request until it has
+//! corrected the cluster clock and raised the level to the highest that all members support.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -125,8 +125,8 @@ impl FirstClients {
     }
 }
 
-/// Called periodically. Raises the level if all live members support a higher level, and the
-/// cluster can do without its dead members.
+/// Called periodically. Raises the level if all live members support a higher level, and no dead
+/// member is still needed as a voter or for its replicas.
 pub fn raise_when_stable(
     io: &Io,
     metadata: &mut MetadataStore,
