@@ -2,15 +2,15 @@
 //! release supports all levels from the first up to its own. Peers exchange their levels in the
 //! handshake, and the connection uses the lower one.
 //!
-//! All format changes between two releases share one level. To add level 25, raise [`Level::OWN`]
+//! All format changes between two releases share one level. To add level 26, raise [`Level::OWN`]
 //! and describe the level there. Released encodings never change. Types are only extended at the
 //! end, in one of these ways:
 //!
-//! - `field: Since<25, T>`, if an older peer can do without the field.
-//! - `Variant(Needs<25, T>)` for anything else. On a connection with a lower level, such a request
+//! - `field: Since<26, T>`, if an older peer can do without the field.
+//! - `Variant(Needs<26, T>)` for anything else. On a connection with a lower level, such a request
 //!   fails with `NotSupported`, so keep a fallback.
 //! - A new [`Status`](crate::status::Status) or operation kind, paired with an older one that is
-//!   sent to peers below level 25. The enum's `newer()` lists these pairs.
+//!   sent to peers below level 26. The enum's `newer()` lists these pairs.
 //!
 //! At lower levels, an extended type encodes exactly as it did before.
 //!
@@ -91,7 +91,8 @@ impl Level {
     ///   reports snapshot sizes. A `.snap` directory may contain only snapshots, remains when
     ///   empty, and mirrors its parent's ACL. Inodes in a snapshot carry a flag in their
     ///   attributes.
-    pub const OWN: Level = Level(24);
+    /// - 25: an unresponsive session loses single delegations and locks instead of being evicted.
+    pub const OWN: Level = Level(25);
 
     /// Returns the level with this number, or [`Level::FIRST`] if the number is lower.
     pub const fn new(number: u16) -> Level {
