@@ -24,6 +24,8 @@ use nix::sys::signal::{SIGKILL, kill};
 use nix::sys::wait::waitpid;
 use nix::unistd::Pid;
 
+use super::descriptors::close_range;
+
 /// The usual fusectl mount point. Each connection's files are owned by the mounting user.
 const CONTROL_DIRECTORY: &str = "/sys/fs/fuse/connections";
 const CONTROL_FS_TYPE: &std::ffi::CStr = c"fusectl";
@@ -102,7 +104,7 @@ unsafe fn watch(parent: libc::pid_t, control: RawFd, exit_pipe: RawFd) -> ! {
         // Close all other descriptors, especially the FUSE connection itself.
         libc::dup2(control, CONTROL_FD);
         libc::dup2(exit_pipe, EXIT_PIPE_FD);
-        close_from(EXIT_PIPE_FD + 1);
+        close_range(EXIT_PIPE_FD + 1..RawFd::MAX);
         let signals = libc::signalfd(-1, &all, libc::SFD_CLOEXEC);
         let poll = |fd| libc::pollfd { fd, events: libc::POLLIN, revents: 0 };
         let mut poll_fds = [poll(EXIT_PIPE_FD), poll(signals)];
@@ -123,25 +125,6 @@ unsafe fn watch(parent: libc::pid_t, control: RawFd, exit_pipe: RawFd) -> ! {
         }
         libc::write(CONTROL_FD, c"1".as_ptr().cast(), 1);
         libc::_exit(0)
-    }
-}
-
-/// Closes all descriptors from `first` upward.
-///
-/// # Safety
-/// None of them may be used afterward.
-unsafe fn close_from(first: RawFd) {
-    // SAFETY: system calls whose arguments are integers or pointers to live data.
-    unsafe {
-        if libc::syscall(libc::SYS_close_range, first as libc::c_uint, libc::c_uint::MAX, 0) == 0 {
-            return;
-        }
-        // Linux before 5.9 has no close_range(2).
-        let mut limit = std::mem::zeroed::<libc::rlimit>();
-        libc::getrlimit(libc::RLIMIT_NOFILE, &mut limit);
-        for descriptor in first..limit.rlim_cur.min(1 << 20) as RawFd {
-            libc::close(descriptor);
-        }
     }
 }
 

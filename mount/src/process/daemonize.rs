@@ -6,9 +6,11 @@
 
 use std::fs::File;
 use std::io::{self, PipeReader, PipeWriter, Read, Write};
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsRawFd, RawFd};
 
 use nix::unistd::{dup2_stderr, dup2_stdin, dup2_stdout, setsid};
+
+use super::descriptors::close_range;
 
 const READY: u8 = b'+';
 const FAILED: u8 = b'-';
@@ -88,14 +90,10 @@ fn detach() -> io::Result<()> {
 }
 
 /// Closes all inherited descriptors except the standard ones and the pipe.
-fn close_inherited(keep: i32) {
-    let keep = keep as u32;
-    // SAFETY: apart from the pipe, this process does not own a descriptor above 2 yet. On a kernel
-    // without close_range the calls have no effect.
+fn close_inherited(keep: RawFd) {
+    // SAFETY: apart from the pipe, this process does not own a descriptor above 2 yet.
     unsafe {
-        if keep > 3 {
-            libc::syscall(libc::SYS_close_range, 3u32, keep - 1, 0u32);
-        }
-        libc::syscall(libc::SYS_close_range, keep + 1, u32::MAX, 0u32);
+        close_range(3..keep);
+        close_range(keep + 1..RawFd::MAX);
     }
 }

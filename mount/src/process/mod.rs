@@ -8,6 +8,8 @@ pub mod args;
 pub mod daemonize;
 #[expect(unsafe_code, reason = "system calls")]
 pub mod dead_mount;
+#[expect(unsafe_code, reason = "system calls")]
+mod descriptors;
 pub mod embedded;
 pub mod flush_record;
 pub mod http;
