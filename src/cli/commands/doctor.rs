@@ -20,6 +20,7 @@ use nix::sys::resource::{Resource, getrlimit};
 use crate::args::Global;
 use crate::commands::clock_skew;
 use crate::failure::{Failure, error_text};
+use crate::host::kernel;
 use crate::host::mount_requirements::{
     Finding, check_fuse_device, check_fusermount, note, problem,
 };
@@ -30,6 +31,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// each other node.
 const OPEN_FILES_MIN: u64 = 4096;
 
+const KERNEL_RELEASE: &str = "/proc/sys/kernel/osrelease";
 const UPDATEDB: &str = "/etc/updatedb.conf";
 
 /// Runs all checks. Returns the text to print and the number of problems found.
@@ -49,7 +51,9 @@ pub fn run(global: &Global) -> (String, usize) {
     findings.extend(responses.into_iter().map(|(address, response)| check_node(address, response)));
     findings.extend(any_compatible.then(|| check_clock(global)).flatten());
     let problems = findings.iter().filter(|found| found.is_problem()).count();
-    (findings.iter().map(text).collect(), problems)
+    let mut report = kernel_text(read_lossy(KERNEL_RELEASE).unwrap_or_default().trim());
+    report.extend(findings.iter().map(text));
+    (report, problems)
 }
 
 /// Fails if any problems were found.
@@ -66,6 +70,18 @@ fn text(finding: &Finding) -> String {
         Finding::Passed(message) => format!("ok     {message}\n"),
         Finding::Note { message, fix } => format!("note   {message}\n       $ {fix}\n"),
         Finding::Problem { message, fix } => format!("wrong  {message}\n       $ {fix}\n"),
+    }
+}
+
+/// Lists what the kernel lacks. Unlike a [`Finding`], this has no command that fixes it.
+fn kernel_text(release: &str) -> String {
+    match kernel::limits(release).as_deref() {
+        None => format!("note   cannot read the release of Linux from {KERNEL_RELEASE}\n"),
+        Some([]) => format!("ok     Linux {release} has all features that dfs uses\n"),
+        Some(limits) => format!(
+            "note   Linux {release} has these limits, unless its vendor lifted them:\n       {}\n",
+            limits.join("\n       ")
+        ),
     }
 }
 
@@ -304,6 +320,13 @@ mod tests {
         assert!(text(&found).contains("fuse.dfs-mount /' /etc/updatedb.conf"), "{found:?}");
         assert_eq!(check_updatedb("PRUNEFS=\"fuse.dfs-mount NFS\""), None);
         assert_eq!(check_updatedb(""), None);
+    }
+
+    #[test]
+    fn reports_what_the_kernel_lacks() {
+        let old = kernel_text("6.1.0-18-amd64");
+        assert!(old.starts_with("note ") && old.contains("before 6.6, shared mappings"), "{old}");
+        assert!(kernel_text("6.16.0").starts_with("ok "));
     }
 
     #[test]

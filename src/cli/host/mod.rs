@@ -2,6 +2,7 @@
 
 pub(crate) mod accounts;
 pub(crate) mod identity;
+pub(crate) mod kernel;
 pub(crate) mod local_file;
 pub(crate) mod mount_requirements;
 pub(crate) mod mounts;
