@@ -18,9 +18,13 @@ pub fn workspace_root() -> &'static Path {
 
 /// The path of a dfs binary, in the same profile as the running executable.
 ///
-/// Tests rebuild stale binaries on first use. Benchmarks need a prior `cargo build`.
+/// Tests rebuild stale binaries on first use. Benchmarks need a prior `cargo build`. `DFS_BIN`
+/// names a directory of binaries to use instead, without building.
 pub fn program(name: &str) -> PathBuf {
     static BUILT: Once = Once::new();
+    if let Some(directory) = std::env::var_os("DFS_BIN") {
+        return workspace_root().join(directory).join(name);
+    }
     let mut directory = std::env::current_exe().expect("path of the executable");
     directory.pop();
     // Test executables are in `target/PROFILE/deps`.

@@ -10,6 +10,7 @@ pub mod arbitrary;
 pub mod fsx;
 pub mod http;
 pub mod linearizability;
+pub mod mapping;
 pub mod posix;
 pub mod proxy;
 pub mod raw_client;

@@ -66,6 +66,9 @@ impl Mount {
     fn start(temp: TempDir, directory: PathBuf, arguments: &[&str]) -> Self {
         let log = temp.path().join("mount.log");
         let mut command = command("dfs-mount");
+        if let Some(options) = extra_mount_options() {
+            command.args(["-o", &options]);
+        }
         command.args(["-f", "--log", "info"]).args(arguments).arg(&directory);
         command
             .stdin(Stdio::null())
@@ -205,6 +208,11 @@ impl Drop for Mount {
             let _ = Command::new("umount").arg("-l").arg(&self.directory).output();
         }
     }
+}
+
+/// The options in `DFS_MOUNT_OPTIONS`, which every [`Mount`] gets in addition to its own.
+pub fn extra_mount_options() -> Option<String> {
+    std::env::var("DFS_MOUNT_OPTIONS").ok().filter(|options| !options.is_empty())
 }
 
 /// A cluster of three nodes, and two mounts of it.

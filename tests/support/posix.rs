@@ -183,6 +183,12 @@ pub fn rename2(from: &Path, to: &Path, flags: u32) -> io::Result<()> {
     .map(drop)
 }
 
+/// flock(2).
+pub fn flock(file: &impl AsRawFd, operation: i32) -> io::Result<()> {
+    // SAFETY: plain system call with an open descriptor.
+    checked(unsafe { libc::flock(file.as_raw_fd(), operation) }).map(drop)
+}
+
 /// fallocate(2).
 pub fn fallocate(file: &impl AsRawFd, mode: i32, offset: u64, length: u64) -> io::Result<()> {
     // SAFETY: plain system call with an open descriptor.

@@ -78,7 +78,7 @@ impl Prerequisite {
                 feature("network namespaces", can_unshare(CloneFlags::CLONE_NEWNET))
             }
             Self::Cgroups => feature("cgroup v2", cgroup_root().is_some()),
-            Self::Idmap => feature("Linux 6.12", kernel_version() >= vec![6, 12]),
+            Self::Idmap => feature("Linux 6.12", kernel_is_at_least(6, 12)),
             Self::Attr => package("attr", "getfattr"),
             Self::Bsdtar => package("libarchive-tools", "bsdtar"),
             Self::Busybox => package("busybox", "busybox"),
@@ -138,7 +138,8 @@ fn can_unshare(flags: CloneFlags) -> bool {
     std::thread::spawn(move || unshare(flags).is_ok()).join().expect("the probe does not panic")
 }
 
-fn kernel_version() -> Vec<u32> {
+/// Whether the running kernel is this release of Linux or a later one.
+pub fn kernel_is_at_least(major: u32, minor: u32) -> bool {
     let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    release.split('.').map_while(|number| number.parse().ok()).collect()
+    release.split('.').map_while(|number| number.parse::<u32>().ok()).ge([major, minor])
 }

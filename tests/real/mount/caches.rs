@@ -10,7 +10,8 @@ use std::path::Path;
 use std::sync::Mutex;
 use std::time::{Duration, Instant, SystemTime};
 
-use dfs_test_support::posix::rename2;
+use dfs_test_support::mapping::{MapMode, Mapping};
+use dfs_test_support::posix::{flock, rename2};
 use dfs_test_support::{
     Cluster, Mount, names, random_bytes, require, two_mounts, wait_until, with_private_descriptors,
 };
@@ -128,15 +129,6 @@ fn check_request_counts() {
     // A read invalidates the cached atime.
     expect_requests(&b, "getattr", |number| _ = fs::metadata(path(number)).unwrap());
     expect_requests(&b, "", |number| _ = fs::metadata(path(number)).unwrap());
-}
-
-fn flock(file: &File, operation: i32) -> io::Result<()> {
-    // SAFETY: the descriptor is open.
-    if unsafe { libc::flock(file.as_raw_fd(), operation) } == 0 {
-        Ok(())
-    } else {
-        Err(io::Error::last_os_error())
-    }
 }
 
 #[test]
@@ -277,57 +269,6 @@ fn cached_reads_reach_the_end_of_a_growing_file() {
     std::thread::scope(|scope| (0..4).for_each(|_| _ = scope.spawn(append_and_read)));
 }
 
-/// A shared mapping of the first bytes of a file.
-struct Mapping(*mut u8, usize);
-
-impl Mapping {
-    fn new(file: &File, length: usize, protection: i32) -> Self {
-        // SAFETY: a new mapping at an address that the kernel chooses.
-        let at = unsafe {
-            libc::mmap(
-                std::ptr::null_mut(),
-                length,
-                protection,
-                libc::MAP_SHARED,
-                file.as_raw_fd(),
-                0,
-            )
-        };
-        assert_ne!(at, libc::MAP_FAILED, "{}", io::Error::last_os_error());
-        Mapping(at.cast(), length)
-    }
-
-    fn byte(&self, at: usize) -> u8 {
-        assert!(at < self.1);
-        // SAFETY: the offset is inside the mapping. The read is volatile because the file can
-        // change.
-        unsafe { self.0.add(at).read_volatile() }
-    }
-
-    fn set(&self, at: usize, value: u8) {
-        assert!(at < self.1);
-        // SAFETY: the offset is inside the mapping, and tests call this only on writable mappings.
-        unsafe { self.0.add(at).write_volatile(value) };
-    }
-
-    fn sync(&self) {
-        assert_eq!(
-            // SAFETY: the address and length are those of the live mapping.
-            unsafe { libc::msync(self.0.cast(), self.1, libc::MS_SYNC) },
-            0,
-            "{}",
-            io::Error::last_os_error()
-        );
-    }
-}
-
-impl Drop for Mapping {
-    fn drop(&mut self) {
-        // SAFETY: mapped by `new`, and not used after.
-        unsafe { libc::munmap(self.0.cast(), self.1) };
-    }
-}
-
 #[test]
 fn mapping_sees_remote_write_and_msync() {
     require!(Fuse);
@@ -336,31 +277,31 @@ fn mapping_sees_remote_write_and_msync() {
     let open = |mount: &Mount, name: &str| {
         OpenOptions::new().read(true).write(true).open(mount.path().join(name)).unwrap()
     };
-    let both = libc::PROT_READ | libc::PROT_WRITE;
+    let byte = |mapping: &Mapping, offset| mapping.load(offset, 1).unwrap()[0];
     for round in 1..=20u8 {
         let name = format!("m{round}");
         fs::write(a.path().join(&name), vec![0; length]).unwrap();
         let file_a = open(&a, &name);
         let file_b = open(&b, &name);
-        let map_a = Mapping::new(&file_a, length, both);
-        let map_b = Mapping::new(&file_b, length, libc::PROT_READ);
-        assert_eq!(map_b.byte(5000), 0);
-        map_a.set(5000, round);
-        map_a.sync();
-        assert_eq!(map_b.byte(5000), round, "after msync");
+        let map_a = Mapping::new(&file_a, length, MapMode::SharedWrite).unwrap();
+        let map_b = Mapping::new(&file_b, length, MapMode::SharedRead).unwrap();
+        assert_eq!(byte(&map_b, 5000), 0);
+        map_a.store(5000, &[round]).unwrap();
+        map_a.sync().unwrap();
+        assert_eq!(byte(&map_b, 5000), round, "after msync");
         file_a.write_all_at(&[round + 100], 5001).unwrap();
-        assert_eq!(map_b.byte(5001), round + 100, "after write");
+        assert_eq!(byte(&map_b, 5001), round + 100, "after write");
         file_b.write_all_at(&[round], 5002).unwrap();
-        assert_eq!(map_a.byte(5002), round, "in the reverse direction");
+        assert_eq!(byte(&map_a, 5002), round, "in the reverse direction");
     }
     // Sustained contention suspends delegations. Pages are then invalidated asynchronously after
     // each use, so the mapping may lag briefly.
     let file_a = open(&a, "m1");
     let file_b = open(&b, "m1");
-    let map = Mapping::new(&file_b, length, libc::PROT_READ);
+    let map = Mapping::new(&file_b, length, MapMode::SharedRead).unwrap();
     for round in 1..=100u8 {
         file_a.write_all_at(&[round], 0).unwrap();
-        wait_until(Duration::from_secs(20), "the mapping is updated", || map.byte(0) == round);
+        wait_until(Duration::from_secs(20), "the mapping is updated", || byte(&map, 0) == round);
         let mut seen = [0];
         file_b.read_exact_at(&mut seen, 0).unwrap();
         assert_eq!(seen, [round], "read(2) is never stale");

@@ -6,5 +6,6 @@ mod deadlock;
 mod lifecycle;
 mod model;
 mod options;
+mod page_cache;
 mod workers;
 mod writeback;

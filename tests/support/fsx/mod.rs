@@ -7,11 +7,9 @@ pub mod real;
 
 use std::time::{Duration, Instant};
 
-use ops::Step;
-
 /// Minimizes a failing sequence by delta debugging: removes ever smaller blocks of steps until time
 /// runs out. `fails` returns the index of the failing step.
-pub fn shrink(
+pub fn shrink<Step: Clone>(
     mut steps: Vec<Step>,
     within: Duration,
     mut fails: impl FnMut(&[Step]) -> Option<usize>,

@@ -1,0 +1,92 @@
+//! Runs racing threads under the conditions that expose stale caches.
+//!
+//! They share one CPU with busy loops, so they are preempted between receiving a reply and applying
+//! it. Meanwhile `stat` callers overtake them, which makes the kernel discard their replies.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use dfs_proto::random::Random;
+use dfs_test_support::{SetOnDrop, env_number};
+use nix::sched::{CpuSet, sched_getcpu, sched_setaffinity};
+use nix::unistd::Pid;
+
+const SECONDS: u64 = 3;
+const BUSY_THREADS: usize = 3;
+
+/// Runs `round` once for each variant, and continues until `DFS_SECONDS` have passed.
+///
+/// Rounds should be short and use a new file, because mounts stop caching a contended one.
+pub fn rounds<V: std::fmt::Debug>(variants: &[V], round: impl Fn(&V, &mut Random)) {
+    let end = Instant::now() + Duration::from_secs(env_number("DFS_SECONDS").unwrap_or(SECONDS));
+    let mut random = Random::new(env_number("DFS_SEED").unwrap_or(0));
+    for (number, variant) in variants.iter().cycle().enumerate() {
+        if number >= variants.len() && Instant::now() > end {
+            break;
+        }
+        println!("round {number}: {variant:?}");
+        round(variant, &mut random);
+    }
+}
+
+/// A step that one thread repeats.
+pub type Actor<'a> = Box<dyn FnMut(&mut Random) + Send + 'a>;
+
+/// Repeats each of `others` on its own thread until `main` returns, while more threads `stat` and
+/// list the `watched` files.
+pub fn race<'a>(
+    random: &mut Random,
+    watched: &'a [PathBuf],
+    mut others: Vec<Actor<'a>>,
+    main: impl FnOnce(&mut Random) + Send,
+) {
+    for path in watched {
+        others.push(Box::new(move |_| _ = fs::metadata(path).unwrap()));
+        others.push(Box::new(move |_| list(path.parent().unwrap())));
+    }
+    let mut cpu = CpuSet::new();
+    cpu.set(sched_getcpu().unwrap()).unwrap();
+    // User-Mode Linux has one CPU, but reports the number of the host's.
+    let has_choice = std::thread::available_parallelism().unwrap().get() > 1;
+    let stop = &AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        scope.spawn(move || {
+            let _stop = SetOnDrop(stop);
+            if has_choice {
+                // The threads below inherit this.
+                sched_setaffinity(Pid::from_raw(0), &cpu).unwrap();
+            }
+            for _ in 0..BUSY_THREADS {
+                scope.spawn(move || {
+                    while !stop.load(Ordering::Relaxed) {
+                        std::hint::black_box(());
+                    }
+                });
+            }
+            for mut actor in others {
+                let mut random = random.fork();
+                scope.spawn(move || {
+                    let _stop = SetOnDrop(stop);
+                    while !stop.load(Ordering::Relaxed) {
+                        actor(&mut random);
+                        pause(&mut random);
+                    }
+                });
+            }
+            main(random);
+        });
+    });
+}
+
+/// Varies the order of the threads.
+pub fn pause(random: &mut Random) {
+    std::thread::sleep(Duration::from_micros(random.below(3000)));
+}
+
+fn list(directory: &Path) {
+    for entry in fs::read_dir(directory).unwrap() {
+        entry.unwrap().metadata().unwrap();
+    }
+}

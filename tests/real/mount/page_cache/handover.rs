@@ -1,0 +1,191 @@
+//! Writers that share a file: each sees what the previous one left, and no write is undone.
+
+use std::fs::{self, File};
+use std::io::{Seek, SeekFrom};
+use std::os::unix::fs::FileExt;
+use std::sync::Mutex;
+
+use dfs_proto::random::Random;
+use dfs_test_support::mapping::{MapMode, Mapping, send_from};
+use dfs_test_support::posix::flock;
+use dfs_test_support::require;
+use nix::fcntl::{FcntlArg, OFlag, fcntl};
+
+use super::contention::{Actor, pause, race, rounds};
+use super::{Mounts, assert_same, open, read};
+
+const REWRITE_BYTES: usize = 6000;
+
+#[derive(Clone, Copy, Debug)]
+enum Lock {
+    Flock,
+    /// An open file description lock on the whole file.
+    Range,
+}
+
+impl Lock {
+    fn hold(self, file: &File) -> Held<'_> {
+        self.set(file, libc::F_WRLCK);
+        Held(self, file)
+    }
+
+    fn set(self, file: &File, mode: i32) {
+        let range = libc::flock { l_type: mode as _, l_whence: 0, l_start: 0, l_len: 0, l_pid: 0 };
+        match self {
+            Lock::Flock if mode == libc::F_UNLCK => flock(file, libc::LOCK_UN).unwrap(),
+            Lock::Flock => flock(file, libc::LOCK_EX).unwrap(),
+            Lock::Range => _ = fcntl(file, FcntlArg::F_OFD_SETLKW(&range)).unwrap(),
+        }
+    }
+}
+
+/// Unlocks on drop, so that a failed assertion does not block the other threads.
+struct Held<'a>(Lock, &'a File);
+
+impl Drop for Held<'_> {
+    fn drop(&mut self) {
+        self.0.set(self.1, libc::F_UNLCK);
+    }
+}
+
+/// Checks that the file holds `content`, and replaces both with bytes of another length. It checks
+/// in only one way, because each refreshes the cache for the others.
+fn check_and_rewrite(mut file: &File, content: &mut Vec<u8>, random: &mut Random) {
+    let size = content.len();
+    match random.below(8) {
+        0 => assert_eq!(file.metadata().unwrap().len(), size as u64, "fstat"),
+        1 => assert_eq!(file.seek(SeekFrom::End(0)).unwrap(), size as u64, "SEEK_END"),
+        2 => assert_same(&send_from(file, 0, 2 * REWRITE_BYTES).unwrap(), content, "sendfile"),
+        3 => {
+            let mapping = Mapping::new(file, size, MapMode::PrivateRead).unwrap();
+            assert_same(&mapping.load(0, size).unwrap(), content, "mapping");
+        }
+        _ => assert_same(&read(file, 0, 2 * REWRITE_BYTES).unwrap(), content, "read"),
+    }
+    *content = vec![content[0] % 255 + 1; 1 + random.below(REWRITE_BYTES as u64) as usize];
+    file.set_len(if random.chance(3, 4) { 0 } else { content.len() as u64 }).unwrap();
+    file.write_all_at(content, 0).unwrap();
+    if random.chance(1, 2) {
+        file.sync_all().unwrap();
+    }
+}
+
+fn rewrite_under_locks(mounts: &Mounts) {
+    rounds(&[Lock::Flock, Lock::Range], |lock, random| {
+        let paths = mounts.new_cached_file(&[1; 3000]);
+        let content = Mutex::new(vec![1; 3000]);
+        let files = [0, 1, 0, 1].map(|mount| open(&paths[mount], OFlag::O_RDWR).unwrap());
+        let update = &|file: &File, random: &mut Random| {
+            let _held = lock.hold(file);
+            let mut content = content.try_lock().expect("the previous holder has finished");
+            check_and_rewrite(file, &mut content, random);
+        };
+        let others =
+            files[1..].iter().map(|file| -> Actor { Box::new(move |random| update(file, random)) });
+        race(random, &paths, others.collect(), |random| {
+            (0..10).for_each(|_| update(&files[0], random));
+        });
+        for path in &paths {
+            assert_same(&fs::read(path).unwrap(), &content.lock().unwrap(), "at the end");
+        }
+    });
+}
+
+#[test]
+fn lock_holder_sees_previous_rewrite() {
+    require!(Fuse);
+    rewrite_under_locks(&Mounts::new());
+}
+
+#[test]
+fn open_sees_previous_rewrite() {
+    require!(Fuse);
+    let mounts = Mounts::new();
+    // Unlocked readers keep filling the cache with pages that are about to be stale.
+    rounds(&[0, 2], |&readers, random| {
+        let mut content = vec![1; 3000];
+        let paths = mounts.new_cached_file(&content);
+        let readers = paths[..readers].iter().map(|path| -> Actor {
+            let file = File::open(path).unwrap();
+            Box::new(move |_| _ = read(&file, 0, REWRITE_BYTES).unwrap())
+        });
+        race(random, &paths, readers.collect(), |random| {
+            for path in paths.iter().cycle().take(20) {
+                check_and_rewrite(&open(path, OFlag::O_RDWR).unwrap(), &mut content, random);
+            }
+        });
+    });
+}
+
+/// Before Linux 6.16, neither `munmap` nor an invalidation waits for writeback. Scattered pages
+/// need one request each, so most are still queued in the kernel at the unlock.
+#[test]
+fn lock_holder_sees_scattered_stores() {
+    require!(Fuse);
+    const STRIDE: usize = 8192;
+    const SIZE: usize = 600 * STRIDE;
+    let mounts = Mounts::new();
+    rounds(&[Lock::Range, Lock::Flock], |lock, _| {
+        let mut content = vec![1; SIZE];
+        let paths = mounts.new_file(&content);
+        let [first, second] = paths.each_ref().map(|path| open(path, OFlag::O_RDWR).unwrap());
+        // Once both mounts write the file, neither buffers its writes.
+        for file in [&second, &first].repeat(4) {
+            file.write_all_at(&[1], 0).unwrap();
+        }
+        let held = lock.hold(&first);
+        let mapping = Mapping::new(&first, SIZE, MapMode::SharedWrite).unwrap();
+        for offset in (0..SIZE).step_by(STRIDE) {
+            mapping.store(offset, &[2]).unwrap();
+            content[offset] = 2;
+        }
+        drop(mapping);
+        drop(held);
+
+        let _held = lock.hold(&second);
+        let last = SIZE - STRIDE;
+        assert_eq!(read(&second, last, 1).unwrap(), [2], "the last store");
+        second.write_all_at(&[3], last as u64).unwrap();
+        content[last] = 3;
+        drop(first);
+        assert_same(&fs::read(&paths[1]).unwrap(), &content, "after all writeback");
+        fs::remove_file(&paths[0]).unwrap();
+    });
+}
+
+/// A journal whose header is mapped, and whose records are written to the same page.
+#[test]
+fn mapped_stores_keep_concurrent_writes() {
+    require!(Fuse);
+    const HEADER: usize = 8;
+    let mounts = Mounts::new();
+    let writers = [OFlag::O_WRONLY | OFlag::O_APPEND, OFlag::O_WRONLY, OFlag::O_RDWR];
+    rounds(&writers, |&flags, random| {
+        let paths = mounts.new_file(&[0; HEADER]);
+        let file = open(&paths[0], OFlag::O_RDWR).unwrap();
+        let writer = open(&paths[0], flags).unwrap();
+        let mut content = vec![0; HEADER];
+        let append = |random: &mut Random| {
+            let record = [1 + random.below(255) as u8; 21];
+            writer.write_all_at(&record, content.len() as u64).unwrap();
+            content.extend(record);
+        };
+        const STORES: u8 = 60;
+        race(random, &paths[..1], vec![Box::new(append)], |random| {
+            let header = Mapping::new(&file, HEADER, MapMode::SharedWrite).unwrap();
+            for version in 1..=STORES {
+                assert_eq!(header.load(0, HEADER).unwrap(), [version - 1; HEADER]);
+                header.store(0, &[version; HEADER]).unwrap();
+                if random.chance(1, 4) {
+                    header.sync().unwrap();
+                }
+                pause(random);
+            }
+        });
+        file.sync_all().unwrap();
+        content[..HEADER].fill(STORES);
+        for (mount, path) in paths.iter().enumerate() {
+            assert_same(&fs::read(path).unwrap(), &content, &format!("mount {mount}"));
+        }
+    });
+}
