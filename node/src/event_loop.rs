@@ -169,16 +169,15 @@ pub fn serve_supervised(
     let seed = entropy::draw().map(u64::from_ne_bytes).map_err(|error| error.to_string())?;
     let secret = options.secret.as_ref().map(SecretFile::path);
     let record = ClusterRecord::create(ClusterId(0), [&config.address], secret);
-    // A bootstrap node may be restarting after a reboot, so it normally waits briefly for its
-    // previous cluster to contact it. A node at a local address skips the wait, because a reboot
-    // would have stopped its whole cluster. If that cluster does contact it later, the node can
-    // still switch to it. The first node of a `--count` group waits even at a local address,
-    // because it cannot switch clusters once the rest of the group has joined it.
+    // A node waits briefly for its previous cluster before it forms a new one. A single local
+    // bootstrap node starts at once, because it rarely has one and can still switch to it later.
     let is_local = config.address.is_local();
-    let has_stable_address = listen == options.listen;
-    let waits = !is_local || observer.is_some() && has_stable_address;
+    let has_ephemeral_port = options.advertise.is_none() && listen != options.listen;
+    let has_peers = observer.is_some() || matches!(options.start, Start::Peers { .. });
+    let waits = !has_ephemeral_port && (!is_local || has_peers);
     let create = if waits { Node::new_or_rejoining } else { Node::new };
     let mut node = create(config, clock::now(), clock::wall(), seed);
+    node.has_ephemeral_port = has_ephemeral_port;
     if options.debug_faults {
         tracing::warn!("--debug-faults is set: clients may corrupt chunks on this node");
         node.permit_faults();

@@ -23,6 +23,8 @@ impl PageSource for Pages<'_> {
     fn ready(&mut self) -> Result<(), &'static str> {
         if self.node.is_settled() {
             Ok(())
+        } else if self.node.has_conflict() {
+            Err("another cluster claims the same addresses, so no node may stop; see `dfs status`")
         } else if self.node.is_ready() {
             Err("some chunks are under-replicated, so no other node may stop yet")
         } else {

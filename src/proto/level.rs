@@ -92,6 +92,7 @@ impl Level {
     ///   empty, and mirrors its parent's ACL. Inodes in a snapshot carry a flag in their
     ///   attributes.
     /// - 25: an unresponsive session loses single delegations and locks instead of being evicted.
+    ///   Clusters exchange claims to addresses, and status reports name a conflicting cluster.
     pub const OWN: Level = Level(25);
 
     /// Returns the level with this number, or [`Level::FIRST`] if the number is lower.

@@ -22,6 +22,15 @@ groups:
             Bring back the missing nodes to restore a quorum of voters. If they are permanently
             lost, see `dfs recover`.
 
+      - alert: DfsClusterConflict
+        expr: max(dfs_cluster_problems{code="CLUSTER_CONFLICT"}) > 0
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: Two clusters claim the same addresses
+          description: >-
+            Do not restart nodes until one of the clusters is shut down. `dfs status` names them.
+
       - alert: DfsDataLost
         expr: max(dfs_cluster_problems{code="DATA_LOST"}) > 0
         for: 30s

@@ -134,4 +134,13 @@ impl NodeConfig {
             trees: limits::METADATA_NODES_MAX,
         }
     }
+
+    /// The other nodes' addresses in `--join` or `--peers`.
+    pub(crate) fn seeds(&self) -> impl Iterator<Item = &Address> {
+        let listed: &[Address] = match &self.start {
+            Start::Bootstrap { .. } => &[],
+            Start::Join(addresses) | Start::Peers { peers: addresses, .. } => addresses,
+        };
+        listed.iter().filter(|address| **address != self.address)
+    }
 }

@@ -17,13 +17,14 @@ use super::config::{NodeConfig, Start};
 use super::data::storage::Storage;
 use super::io::{Io, NodeOutput, Purpose, Stage};
 use super::leader::Leader;
+use super::membership::claim_sender::ClaimSender;
+use super::membership::claims::Rival;
 use super::membership::formation::Formation;
 use super::membership::join::Joining;
 use super::membership::join_failures;
 use super::membership::leader_watch::LeaderWatch;
 use super::membership::leave::Leaving;
 use super::membership::probes::Probes;
-use super::membership::rejoin::RejoinState;
 use super::overview::Overview;
 use super::replication::snapshots::SnapshotTransfers;
 use super::replication::store::MetadataStore;
@@ -46,7 +47,10 @@ pub struct Node {
     pub(super) joining: Joining,
     pub(super) formation: Formation,
     pub(super) leaving: Leaving,
-    pub(super) rejoin: RejoinState,
+    pub(super) claim_sender: ClaimSender,
+    pub(super) rival: Rival,
+    /// Whether the OS chose this node's port. A claim to its address is then a coincidence.
+    pub(crate) has_ephemeral_port: bool,
     pub(super) snapshots: SnapshotTransfers,
     pub(super) overview: Overview,
     pub(super) probes: Probes,
@@ -72,13 +76,11 @@ impl Node {
         node
     }
 
-    /// Like [`Node::new`], but a bootstrap node first waits briefly to be contacted by its previous
-    /// cluster. Use this if the cluster may survive a reboot of this machine.
+    /// Like [`Node::new`], but the node waits briefly to be contacted by its previous cluster
+    /// before it forms a new one. Use this if the cluster may survive a restart of this node.
     pub fn new_or_rejoining(config: NodeConfig, now: Time, wall: Timestamp, seed: u64) -> Self {
         let mut node = Node::without_cluster(config, now, wall, seed);
-        if matches!(node.io.config.start, Start::Bootstrap { .. }) {
-            node.rejoin.wait_for_invitation(now);
-        }
+        node.formation.wait_for_claims();
         node
     }
 
@@ -93,7 +95,9 @@ impl Node {
             joining: Joining::new(config, now),
             formation: Formation::new(&config.start, &config.address, now),
             leaving: Leaving::No,
-            rejoin: RejoinState::new(io.id),
+            claim_sender: ClaimSender::new(&io),
+            rival: Rival::default(),
+            has_ephemeral_port: false,
             snapshots: SnapshotTransfers::default(),
             overview: Overview::default(),
             probes: Probes::default(),
@@ -116,8 +120,12 @@ impl Node {
         if self.io.stage == Stage::Stopped {
             return;
         }
-        if RejoinState::owns(link) {
-            return self.rejoin.on_link_event(self.io.now, event);
+        if ClaimSender::owns(link) {
+            let own = self.own_claim();
+            if let Some(counterclaim) = self.claim_sender.on_link_event(&self.io, own, event) {
+                self.on_rival(counterclaim);
+            }
+            return;
         }
         if !link.is_incoming() {
             return self.io.on_link_event(event);
@@ -147,7 +155,7 @@ impl Node {
             return;
         }
         self.io.on_deadline();
-        self.rejoin.on_deadline(now);
+        self.claim_sender.on_deadline(now);
         if let Some(group) = &mut self.metadata.group {
             group.on_deadline(now);
         }
@@ -173,7 +181,7 @@ impl Node {
             .min(group)
             .min(leading)
             .min(self.leaving.next_deadline())
-            .min(self.rejoin.next_deadline())
+            .min(self.claim_sender.next_deadline())
             .min(self.joining.next_deadline())
             .min(self.storage.next_deadline(&self.io, &self.metadata))
             .min(self.snapshots.next_deadline())
@@ -226,8 +234,8 @@ impl Node {
     /// this node's address.
     pub fn on_stale_dial(&mut self, now: Time, host: String) {
         self.set_time(now, self.io.wall);
-        if let Some(member) = self.rejoin.on_stale_dial(&self.io, host) {
-            self.joining.add_candidate(self.io.now, member);
+        if let Some(member) = self.formation.on_stale_dial(&self.io, host) {
+            self.joining.on_stale_dial(&self.io, member);
         }
     }
 
@@ -314,9 +322,14 @@ impl Node {
 
     /// Whether repair has caught up at least once since this node became ready: every surviving
     /// chunk was fully replicated, so another node could stop. Stays true if replicas are lost
-    /// later.
+    /// later, but is false while another cluster claims the same addresses.
     pub fn is_settled(&self) -> bool {
-        self.is_settled
+        self.is_settled && !self.has_conflict()
+    }
+
+    /// Whether another cluster claims the same addresses.
+    pub(crate) fn has_conflict(&self) -> bool {
+        self.rival.conflict(self.io.now).is_some()
     }
 
     /// The term in which this node is the leader, as far as it knows. `None` on other nodes.
@@ -360,6 +373,7 @@ impl Node {
             self.leaving.on_pause(paused);
             self.snapshots.on_pause(paused);
             self.formation.on_pause(paused);
+            self.rival.on_pause(paused);
             self.watch.last_contact = now;
         }
         self.io.now = self.io.now.max(now);
@@ -381,7 +395,7 @@ impl Node {
             self.finish_iteration();
         }
         self.io.flush_links();
-        self.rejoin.flush_links(&mut self.io);
+        self.claim_sender.flush_links(&mut self.io);
     }
 
     /// Handles peer responses and Raft output, and resumes waiting operations. Returns whether

@@ -3,6 +3,7 @@
 
 mod activity;
 mod bootstrap;
+mod claims;
 mod consensus;
 mod data_nodes;
 mod delegations;

@@ -7,7 +7,9 @@ use bytes::Bytes;
 use dfs_node::node::{InjectedBug, Node, NodeConfig, NodeOutput, Start};
 use dfs_proto::level::Level;
 use dfs_proto::limits;
-use dfs_proto::link::{Hello, Lane, LinkAction, LinkEvent, LinkId, ProcessKind, SessionToken};
+use dfs_proto::link::{
+    Hello, Lane, LinkAction, LinkEvent, LinkId, NO_LISTENER, ProcessKind, SessionToken,
+};
 use dfs_proto::peers::{Peer, Peers, PeersOutput, Ticket};
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
@@ -52,6 +54,8 @@ pub struct World {
     pub paused: Option<u16>,
     /// Two nodes that cannot connect to each other.
     pub partition: Option<(u16, u16)>,
+    /// Nodes that can reach each other and the clients, but no other nodes. See [`World::cut_off`].
+    pub island: Vec<u16>,
     pub clients: BTreeMap<u16, Peers>,
     /// The client that [`World::call`] and similar methods use.
     pub current_client: u16,
@@ -99,6 +103,7 @@ impl World {
             busy_until: Time(0),
             paused: None,
             partition: None,
+            island: Vec::new(),
             clients: BTreeMap::new(),
             current_client: CLIENT,
             recalls: Vec::new(),
@@ -154,7 +159,7 @@ impl World {
         self.start_with(port, address(port), start, Node::new_or_rejoining);
     }
 
-    fn start_with(
+    pub fn start_with(
         &mut self,
         port: u16,
         advertised: Address,
@@ -225,6 +230,21 @@ impl World {
         }
     }
 
+    /// Separates these nodes from the others. An empty list restores the network.
+    pub fn cut_off(&mut self, ports: &[u16]) {
+        self.island = ports.to_vec();
+        for (end, other) in self.pairs.clone() {
+            if self.is_cut(end.0, other.0) {
+                self.disconnect(end, other);
+            }
+        }
+    }
+
+    fn is_cut(&self, one: u16, other: u16) -> bool {
+        self.island.contains(&one) != self.island.contains(&other)
+            && [one, other].iter().all(|port| !self.clients.contains_key(port))
+    }
+
     /// Kills the leader, and waits for the next one.
     pub fn replace_leader(&mut self) {
         self.kill(self.leader().unwrap());
@@ -277,8 +297,11 @@ impl World {
     pub fn connect(&mut self, from: u16, link: LinkId, port: u16, hello: Hello) {
         let down = |reason, wrong_node| LinkEvent::Down { link, reason, wrong_node };
         let is_partitioned = [Some((from, port)), Some((port, from))].contains(&self.partition);
-        let Some((_, identity)) = self.nodes.get(&port).filter(|_| !is_partitioned) else {
+        if is_partitioned || self.is_cut(from, port) {
             return self.schedule(from, down(Status::Disconnected, None));
+        }
+        let Some((_, identity)) = self.nodes.get(&port) else {
+            return self.schedule(from, down(Status::Disconnected, Some(NO_LISTENER)));
         };
         let answer = handshake::answer(identity, hello.lane);
         let accepted = handshake::check_dialler(identity, &hello);

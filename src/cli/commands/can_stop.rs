@@ -105,6 +105,10 @@ pub fn quorum_blocker(report: &StatusReport, member: &MemberReport) -> Option<St
 /// Returns the reason why the node must not be stopped, if any. Relies on `report`, which may not
 /// reflect a very recent node failure.
 fn stop_blocker(report: &StatusReport, member: &MemberReport) -> Option<String> {
+    let mut problems = health::problems(report, None).into_iter();
+    if let Some(conflict) = problems.find(|problem| problem.code == health::Code::ClusterConflict) {
+        return Some(conflict.text);
+    }
     if let Some(reason) = quorum_blocker(report, member) {
         return Some(reason);
     }

@@ -10,7 +10,7 @@ use std::fmt;
 
 use crate::cluster::capacity::capacity;
 use crate::cluster::map::{ClusterMap, HOST_ZONES_SINCE, MemberState};
-use crate::wire::message::{MemberReport, StatusReport};
+use crate::wire::message::{Findings, MemberReport, StatusReport};
 use crate::wire::namespace::Space;
 
 /// Usage threshold for `NEARLY_FULL`.
@@ -130,6 +130,9 @@ codes! {
     WorkQuarantined = "WORK_QUARANTINED", Degraded,
         "A bug makes a background task fail, such as freeing a file. The leader retries it every \
         minute, and other work continues. Report the leader's log";
+    ClusterConflict = "CLUSTER_CONFLICT", Critical,
+        "Two clusters claim the same addresses, so a restarted node may join the wrong one. Copy \
+         the files you need from one cluster, shut it down, and start its nodes again";
 }
 
 impl fmt::Display for Code {
@@ -154,7 +157,7 @@ pub fn problems(report: &StatusReport, leaderless: Option<&str>) -> Vec<Problem>
         let members = report.members.iter();
         let texts = check_cluster(code, report, leaderless)
             .into_iter()
-            .chain(members.filter_map(|member| check_member(code, member)));
+            .chain(members.filter_map(|member| check_member(code, member, &report.findings.0)));
         problem_list.extend(texts.map(|text| Problem { code, text }));
     }
     problem_list.sort_by_key(|problem| std::cmp::Reverse(problem.code.severity()));
@@ -224,6 +227,12 @@ fn check_cluster(code: Code, report: &StatusReport, leaderless: Option<&str>) ->
                 "a bug blocks {}, including {}; report the leader's log",
                 count(findings.quarantined_count, "background task", "background tasks"),
                 findings.quarantined.join(", ")
+            )
+        }),
+        Code::ClusterConflict => findings.conflicting_cluster.0.as_ref().map(|(cluster, at)| {
+            format!(
+                "another cluster ({cluster}, at {at}) claims the same addresses; before you \
+                 restart any node, copy the files you need from one cluster and shut it down"
             )
         }),
         Code::HostRisk => host_risk(report),
@@ -439,7 +448,7 @@ fn older_nodes(report: &StatusReport) -> Option<String> {
     })
 }
 
-fn check_member(code: Code, report: &MemberReport) -> Option<String> {
+fn check_member(code: Code, report: &MemberReport, findings: &Findings) -> Option<String> {
     let address = &report.member.address;
     let state = report.member.state;
     match code {
@@ -454,8 +463,12 @@ fn check_member(code: Code, report: &MemberReport) -> Option<String> {
             ))
         }
         Code::NodeLeaving if state == MemberState::Leaving => Some(format!(
-            "{address} is draining; {} left",
-            count(report.recorded_chunks, "chunk is", "chunks are")
+            "{address} is draining; {} left{}",
+            count(report.recorded_chunks, "chunk is", "chunks are"),
+            match findings.blocked_chunks {
+                0 => "",
+                _ => ", and the other nodes are full, so add a node or remove files",
+            }
         )),
         Code::NodeHalted if report.tree.0.is_halted => Some(format!(
             "{address} halted because of a bug and is resynchronizing its metadata; report the bug \

@@ -78,6 +78,8 @@ pub fn needed(request: &Request) -> Access {
         | Request::Keep(_)
         | Request::Copy(_)
         | Request::Probe(_)
+        | Request::Claim(_)
+        | Request::Rival(_)
         | Request::Survey => Access::Node,
     }
 }

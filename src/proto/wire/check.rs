@@ -178,6 +178,7 @@ fn request(request: &Request) -> Result<(), Status> {
         Request::Get { range, .. } => chunk_range(range),
         Request::Join { member } => self::member(member),
         Request::Rejoin { join_at, .. } => address(join_at),
+        Request::Claim(Needs(claim)) | Request::Rival(Needs(claim)) => address(&claim.join_at),
         Request::DeleteUploads { items }
         | Request::Audit { items }
         | Request::LostCopies { items } => require(items.len() <= limits::CHUNK_ITEMS_MAX),
@@ -301,6 +302,7 @@ fn response(response: &Response) -> Result<(), Status> {
             )
         }
         Response::Identity { address, .. } => self::address(address),
+        Response::Counterclaim(Needs(claim)) => address(&claim.join_at),
         Response::Fsck(checked) => self::fsck_reply(checked),
         Response::Surveyed { state: ClusterState::None { peers }, .. } => {
             require(peers.len() <= limits::NODES_MAX)?;
@@ -489,6 +491,7 @@ fn address(address: &Address) -> Result<(), Status> {
 fn report(report: &StatusReport) -> Result<(), Status> {
     require(report.members.len() <= limits::NODES_MAX)?;
     require(report.findings.0.slow_nodes.len() <= limits::NODES_MAX)?;
+    report.findings.0.conflicting_cluster.0.iter().try_for_each(|(_, at)| address(at))?;
     let recovery = &report.recovery;
     require(
         recovery.voter_sets.len() <= 2

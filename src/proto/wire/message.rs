@@ -20,6 +20,7 @@ use crate::types::{
 };
 use crate::wire::activity::NodeActivity;
 use crate::wire::fsck::{Check, Checked};
+use crate::wire::internal::AddressClaim;
 use crate::wire::namespace::{Op, OpReply, Query, QueryReply, Space};
 
 /// First protocol level with [`Notice::Leader`].
@@ -201,6 +202,14 @@ pub enum Request {
     /// probing the node. From a node to the leader, it means that probes have confirmed the
     /// problem.
     SlowNode(Needs<23, NodeId>),
+
+    // --- clusters that expect members at the same address
+    /// Node to a node outside its cluster: the sender's cluster expects a member at this address.
+    #[doc(hidden)]
+    Claim(Needs<25, AddressClaim>),
+    /// Member to leader, and leader to members: relays the claim of another cluster.
+    #[doc(hidden)]
+    Rival(Needs<25, AddressClaim>),
 }
 
 /// An instruction to a data node to create a replica.
@@ -358,6 +367,9 @@ pub enum Response {
     Fsck(Checked),
     Activity(Box<NodeActivity>),
     ClusterActivity(Box<ClusterActivity>),
+    /// The reply to `Claim` from a member of another cluster.
+    #[doc(hidden)]
+    Counterclaim(Needs<25, AddressClaim>),
 }
 
 /// The state of a member's namespace replica, as reported to the leader.
@@ -647,7 +659,7 @@ pub struct StatusReport {
 }
 
 /// Problems found by background monitoring. Nodes other than the leader fill in only the chunk
-/// counts and the metadata limit.
+/// counts, the metadata limit and the conflicting cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Findings {
@@ -668,6 +680,8 @@ pub struct Findings {
     pub quarantined_count: u64,
     /// The limit on `StatusReport::namespace_bytes`, or 0 if the node is too old to report it.
     pub namespace_bytes_max: Since<24, u64>,
+    /// Another cluster that claims some of this cluster's addresses, and one of its members.
+    pub conflicting_cluster: Since<25, Option<(ClusterId, Address)>>,
 }
 
 /// The cluster-wide state of namespace replication.

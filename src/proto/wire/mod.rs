@@ -10,6 +10,8 @@ pub mod frame;
 pub mod fsck;
 pub mod handshake;
 pub mod inode;
+#[doc(hidden)]
+pub mod internal;
 pub mod listing;
 pub mod message;
 pub mod names;

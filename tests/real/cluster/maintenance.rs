@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use dfs_test_support::{Cluster, StartingNode, random_bytes, wait_until};
+use dfs_test_support::http::{get, http_address};
+use dfs_test_support::{
+    Cluster, Node, StartingNode, dfs_with, free_port, random_bytes, wait_until,
+};
 use serde_json::Value;
 
 const MIB: usize = 1 << 20;
@@ -124,4 +127,31 @@ fn status_and_can_stop_report_insufficient_space() {
     wait_for_status(&cluster, "blocked repair", |status| {
         problem(status, "COPIES_MISSING").is_some_and(|text| text.contains("no node has space"))
     });
+}
+
+#[test]
+fn conflicting_clusters_halt_a_rolling_restart() {
+    let mut cluster = Cluster::start(0);
+    let port = free_port();
+    let hosts = [1, 2].map(|host| format!("127.0.58.{host}:{port}"));
+    let options = ["--memory", "64MiB", "--http", "127.0.0.1:0"];
+    hosts.iter().for_each(|host| start_node(&mut cluster, host, &options));
+    cluster.dfs_input(&["put", "-", "/file"], b"first").ok();
+    cluster.nodes[0].signal(libc::SIGTERM);
+    assert!(cluster.nodes[0].wait(TIMEOUT).success());
+    // The bootstrap node restarts, and is written to before it hears from its cluster.
+    cluster.nodes[1].pause();
+    let mut second = Cluster::start(0);
+    start_node(&mut second, &hosts[0], &options);
+    second.dfs_input(&["put", "-", "/file"], b"second").ok();
+    cluster.nodes[1].resume();
+    let readiness = |node: &Node| get(&http_address(node), "/readyz", &[]);
+    for (node, content) in [(&cluster.nodes[1], "first"), (&second.nodes[0], "second")] {
+        wait_until(TIMEOUT, "a conflict", || readiness(node).2.contains("another cluster"));
+        assert_eq!(readiness(node).0, 503);
+        let dfs = |arguments: &[&str]| dfs_with(&node.address, arguments, None);
+        assert!(dfs(&["status"]).stdout().starts_with("Critical: another cluster"));
+        assert!(dfs(&["can-stop", &node.address]).failed().contains("another cluster"));
+        assert_eq!(dfs(&["cat", "/file"]).stdout(), content);
+    }
 }

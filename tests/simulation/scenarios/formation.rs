@@ -8,9 +8,11 @@ use dfs_client::Event as ClientEvent;
 use dfs_node::node::{Node, NodeConfig, Start};
 use dfs_proto::limits;
 use dfs_proto::random::Random;
-use dfs_proto::types::{Address, ClusterId, NodeId};
+use dfs_proto::types::{Address, ClusterId, NodeId, ROOT};
+use dfs_proto::wire::namespace::NewKind;
 use dfs_test_support::env_number;
 
+use crate::calls::create;
 use crate::run::address;
 use crate::with_seeds;
 use crate::world::network::{Host, Pid, Speed};
@@ -25,6 +27,8 @@ struct Formation {
     clients_ready: BTreeSet<Pid>,
     /// Maximum number of formed clusters allowed to coexist.
     live_max: usize,
+    /// Nodes that have received a stop signal.
+    signaled: BTreeSet<Pid>,
 }
 
 impl Formation {
@@ -44,6 +48,7 @@ impl Formation {
             formed: Vec::new(),
             clients_ready: BTreeSet::new(),
             live_max: 1,
+            signaled: BTreeSet::new(),
         }
     }
 
@@ -74,6 +79,12 @@ impl Formation {
         if let Some(pid) = self.world.pid_on(host) {
             self.world.kill(pid, death);
         }
+    }
+
+    fn signal(&mut self, host: Host) {
+        let pid = self.world.pid_on(host).expect("a running node");
+        self.signaled.insert(pid);
+        self.world.leave(pid);
     }
 
     fn node(&self, host: Host) -> Option<&Node> {
@@ -124,7 +135,10 @@ impl Formation {
                 Notification::Client { client, event: ClientEvent::Ready { .. } } => {
                     _ = self.clients_ready.insert(client)
                 }
-                Notification::NodeStopped { pid, reason } => panic!("node {pid} stopped: {reason}"),
+                Notification::NodeStopped { pid, reason } => {
+                    assert!(self.signaled.remove(&pid), "node {pid} stopped: {reason}");
+                    self.world.kill(pid, Death::Killed);
+                }
                 _ => {}
             }
         }
@@ -391,6 +405,56 @@ fn restart_with_original_arguments(seed: u64) {
     }
 }
 
+/// A cluster with a file grows with `--join`. Its first nodes then restart together, with any mix
+/// of options. Either the other nodes restart too, or the network between them comes up late.
+fn grown_cluster_restarts(seed: u64) {
+    let mut random = Random::new(seed ^ 0xc1);
+    let listed = 1 + random.below(3) as usize;
+    let nodes = listed + 2 + random.below(3) as usize;
+    let (first, later): (Vec<Host>, Vec<Host>) = (0..nodes).partition(|&host| host < listed);
+    let replicas = limits::REPLICAS_DEFAULT;
+    let peers = |count| Start::Peers { peers: (0..count).map(address).collect(), replicas };
+    let join = || Start::Join((0..listed).map(address).collect());
+    let mut formation = Formation::new(seed, nodes);
+    formation.live_max = nodes;
+    first.iter().for_each(|&host| formation.start_as(host, peers(listed)));
+    later.iter().for_each(|&host| formation.start_as(host, join()));
+    let cluster = formation.until_formed();
+    let client = formation.world.start_client(10, (0..nodes).map(address).collect());
+    formation.until("a session", |formation| formation.clients_ready.contains(&client));
+    formation.world.submit(client, 1, create(ROOT, "kept", NewKind::File, 0));
+    let all_have_file = |formation: &Formation| {
+        formation.world.nodes().all(|(_, node)| node.is_settled() && node.report().inodes == 2)
+    };
+    formation.until("the file", all_have_file);
+
+    let is_network_late = random.chance(1, 2);
+    let mut stopping: Vec<Host> = (0..if is_network_late { listed } else { nodes }).collect();
+    stopping.iter().for_each(|&host| formation.signal(host));
+    if is_network_late {
+        formation.until("the first nodes to exit", |formation| formation.signaled.is_empty());
+        formation.partition(&first, &later);
+    }
+    while !stopping.is_empty() {
+        let exited = |it: &Formation| stopping.iter().position(|&host| it.node(host).is_none());
+        formation.until("a node to exit", |formation| exited(formation).is_some());
+        let host = stopping.remove(exited(&formation).expect("a node has exited"));
+        let start = match random.below(6) {
+            0 => Start::Bootstrap { replicas },
+            1 => peers(host + 1),
+            2.. if host < listed => peers(listed),
+            _ => join(),
+        };
+        formation.start_as(host, start);
+    }
+    if is_network_late {
+        formation.run_for(random.below(20 * SECOND));
+        formation.reconnect(&first, &later);
+    }
+    assert_eq!(formation.until_formed(), cluster);
+    formation.until("all nodes to settle", all_have_file);
+}
+
 /// Injects random faults while nodes start, and returns the number of clusters formed. That must be
 /// exactly one, unless `kill_after_formation` is set. In that case a cluster may be lost and
 /// replaced, but two must never coexist.
@@ -508,6 +572,11 @@ fn member_that_missed_completion_stays() {
 #[test]
 fn restarted_nodes_rejoin_their_cluster() {
     with_seeds(24, restart_with_original_arguments);
+}
+
+#[test]
+fn empty_cluster_never_replaces_grown_cluster() {
+    with_seeds(40, grown_cluster_restarts);
 }
 
 #[test]

@@ -15,6 +15,7 @@ use dfs_proto::wire::message::Failure;
 use crate::namespace::Command;
 use crate::node::core::Node;
 use crate::node::io::{NodeOutput, ReplyTo, Stage};
+use crate::node::membership::claims::Rival;
 use crate::node::membership::formation::FormationStep;
 use crate::node::membership::join::{self, OwnStatus};
 use crate::node::membership::leave::{DrainConditions, Leaving};
@@ -96,6 +97,7 @@ impl Node {
 
     /// Advances the membership state machine: joining, readiness, readmission and draining.
     pub(crate) fn advance_stage(&mut self) {
+        self.advance_rival();
         let status = OwnStatus::of(&self.io);
         let is_leaving = self.leaving.is_leaving();
         if self.io.stage != Stage::Joining && !is_leaving && status == OwnStatus::Removed {
@@ -125,19 +127,15 @@ impl Node {
         }
         self.advance_formation();
         self.contact_cluster(status);
-        // Invite restarted nodes back into the cluster. A draining node sends no invitations,
-        // because the whole cluster may be shutting down.
-        if self.io.stage == Stage::Serving && !self.leaving.is_leaving() {
-            self.rejoin.invite_lost_member(&self.io, &self.metadata, &self.watch);
+        // A draining node sends claims too: it may be waiting for the others to restart.
+        if self.io.cluster.0 != 0 && !self.leaving.is_stopping() {
+            self.claim_sender.advance(&self.io, &self.metadata, &self.watch);
         }
     }
 
     fn advance_formation(&mut self) {
         if self.leaving.is_leaving() {
             return;
-        }
-        if self.rejoin.is_bootstrap_due(&self.io) {
-            return self.form_cluster();
         }
         let leader_is_silent =
             self.watch.silence(self.io.now) > limits::ELECTION_TIMEOUT && self.leading.is_none();
@@ -234,29 +232,6 @@ impl Node {
 
 /// Abandoning a cluster or an incarnation.
 impl Node {
-    /// Handles an invitation to rejoin a cluster that still lists this node's address. `join_at` is
-    /// one of its members.
-    pub(crate) fn on_invitation(
-        &mut self,
-        reply_to: ReplyTo,
-        cluster: ClusterId,
-        join_at: Address,
-    ) {
-        let Node { io, metadata, rejoin, .. } = self;
-        if self.leaving.is_leaving() || join_at == io.config.address {
-            return metadata.fail(io, reply_to, Status::Conflict);
-        }
-        if let Err(status) = rejoin.check_invitation(io, metadata, cluster, &join_at) {
-            return metadata.fail(io, reply_to, status);
-        }
-        // Reply before the links are closed.
-        io.reply_done(reply_to);
-        if io.cluster.0 != 0 {
-            self.abandon_cluster();
-        }
-        self.joining.add_candidate(self.io.now, join_at);
-    }
-
     /// Joins again under a new ID, because other nodes have declared the old ID dead and assume
     /// that it never returns. The node keeps its chunks, and the leader decides which of them are
     /// still needed.
@@ -285,7 +260,8 @@ impl Node {
         tracing::warn!(%old, new = %self.io.id, "this node continues as a new incarnation");
         self.stop_leading();
         self.io.on_new_id();
-        self.rejoin.close_links(self.io.id);
+        self.claim_sender.close_links(self.io.id);
+        self.rival = Rival::default();
         self.snapshots = SnapshotTransfers::default();
         self.storage.reset(self.io.config.rate);
     }
@@ -313,8 +289,7 @@ impl Node {
     pub(crate) fn on_recover(&mut self, reply_to: ReplyTo, old_cluster: ClusterId) {
         let can_recover = can_recover(&self.io, &self.metadata);
         let is_own = old_cluster == self.io.cluster;
-        if !is_own && can_recover && self.metadata.namespace.lineage().any(|old| old == old_cluster)
-        {
+        if !is_own && can_recover && self.was_recovered_from(old_cluster) {
             // Already done: the reply was lost, or two operators ran the same command.
             return self.io.reply_done(reply_to);
         }

@@ -2,6 +2,7 @@
 //! responses and committed entries, and drive changes of membership and role. This module has no
 //! state of its own.
 
+mod claims;
 mod commits;
 mod fsck;
 mod lifecycle;

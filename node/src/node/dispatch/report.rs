@@ -27,6 +27,9 @@ impl Node {
             self.leading.as_ref().map(|leader| leader.findings(io, &self.metadata, &self.storage));
         let mut findings = findings.unwrap_or_else(|| self.storage.repair.findings());
         findings.namespace_bytes_max = Since(namespace.limits().namespace_bytes_max);
+        let conflict = self.rival.conflict(io.now);
+        findings.conflicting_cluster =
+            Since(conflict.map(|claim| (claim.cluster, claim.join_at.clone())));
         StatusReport {
             cluster: io.cluster,
             node: io.id,
@@ -41,14 +44,11 @@ impl Node {
                 // Hide retired members (dead nodes that no longer count toward capacity) only while
                 // there is a leader. Without a leader, `dfs recover` needs all addresses.
                 .filter(|member| leader.is_none() || !namespace.is_retired(member.id))
-                .filter(|member| !self.has_left_cleanly(member))
+                // `dfs drain` ends a conflict over the address of a member that has left.
+                .filter(|member| conflict.is_some() || !self.has_left_cleanly(member))
                 .map(|member| self.member_report(member, leader))
                 .collect(),
-            why_degraded: self
-                .rejoin
-                .explain(io)
-                .or_else(|| self.formation.explain(io.cluster))
-                .or_else(|| io.map.why_degraded()),
+            why_degraded: self.formation.explain(io.cluster).or_else(|| io.map.why_degraded()),
             applied: namespace.applied(),
             inodes: usage.inodes,
             sessions: namespace.sessions().len() as u64,

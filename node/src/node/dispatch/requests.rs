@@ -60,7 +60,10 @@ impl Node {
                 }
                 ProcessKind::Node => {
                     if let Request::Rejoin { old_cluster, join_at } = request {
-                        return self.on_invitation(reply_to, old_cluster, join_at);
+                        return self.on_older_claim(reply_to, old_cluster, join_at);
+                    }
+                    if let Request::Claim(Needs(claim)) = request {
+                        return self.on_claim(reply_to, claim);
                     }
                     let is_public = matches!(
                         request,
@@ -361,6 +364,10 @@ impl Node {
                 }
                 self.io.reply_done(reply_to);
             }
+            Request::Rival(Needs(claim)) => {
+                self.io.reply_done(reply_to);
+                self.on_relayed_claim(node, claim);
+            }
             Request::DeleteUploads { items } => {
                 // Without a current namespace, confirm the deletion with the leader first. Check
                 // the map too, because a node that was removed from the Raft group may still have a
@@ -477,21 +484,17 @@ impl Node {
     /// in `--peers` may, because they jointly determine whether formation completed. No node may
     /// join while:
     ///
-    /// - the cluster is forming and this node, its only voter, is stopping;
-    /// - this node is the only member and its previous cluster is inviting it back, because that
-    ///   cluster's restarted members would join this one by mistake;
+    /// - this node is about to exit, and the cluster may end with it;
+    /// - it may belong to a conflicting cluster;
     /// - a new cluster's first clients are waiting for its protocol level to be raised.
     fn may_join(&self, address: &Address) -> bool {
         let map = self.metadata.namespace.map();
-        let is_abandoning_formation = map.is_forming() && self.leaving.is_leaving();
-        let has_declined_recently =
-            map.members.len() <= 1 && self.rejoin.has_declined_recently(self.io.now);
         let is_raising =
             self.leading.as_ref().is_some_and(|leader| leader.first_clients.are_held());
         map.cluster.0 != 0
             && map.admits(address)
-            && !is_abandoning_formation
-            && !has_declined_recently
+            && !self.leaving.is_stopping()
+            && !self.may_belong_to_rival(address)
             && !is_raising
     }
 

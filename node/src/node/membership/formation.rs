@@ -16,8 +16,10 @@
 //! node's own map may predate the end of formation, in which case the cluster survives on other
 //! nodes.
 //!
-//! Limitations: formation needs all listed nodes. If they all restart at the same time, they form a
-//! new cluster, even if unlisted nodes are still running the old cluster.
+//! The listed nodes may all have restarted while their cluster runs on unlisted ones. Formation
+//! therefore waits briefly for that cluster's claims (see [`super::claims`]), and does not start
+//! while any listed node is claimed. The wait only keeps clients from seeing an empty cluster,
+//! which would yield to a later claim too. `--bootstrap` works like a list of one node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -29,9 +31,12 @@ use dfs_proto::time::Time;
 use dfs_proto::types::{Address, ClusterId, NodeId};
 use dfs_proto::wire::message::{ClusterState, Request};
 
+use super::claims::CLAIM_VALID;
 use crate::node::config::Start;
 use crate::node::io::{Io, Purpose};
 
+/// How long a node that could form a cluster first waits for claims.
+const CLAIM_WAIT: Duration = Duration::from_secs(1);
 /// How often a waiting node logs the reason again.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a non-bootstrap node waits before logging. Most nodes find a cluster within this time.
@@ -104,7 +109,7 @@ struct Round {
 #[derive(Debug)]
 pub(crate) struct Formation {
     own_address: Address,
-    /// The listed addresses, including this node's; empty without `--peers`.
+    /// The listed addresses, including this node's; empty with `--join`.
     peers: BTreeSet<Address>,
     own_cluster: OwnCluster,
     /// Whether this incarnation bootstrapped its cluster.
@@ -119,6 +124,13 @@ pub(crate) struct Formation {
     rounds: u64,
     /// The incarnations that replied in the previous round, if none of them was in a cluster.
     free_before: Option<BTreeMap<Address, NodeId>>,
+    /// How long to wait for claims; zero unless a previous cluster may be running.
+    claim_wait: Duration,
+    /// Since when the same nodes have been in no cluster. The wait for claims starts then, because
+    /// the network may have been down before.
+    free_since: Time,
+    /// When the latest claim to this node's address expires. `None` once it has.
+    claimed_until: Option<Time>,
     /// Why there is no cluster yet.
     reason: String,
     logged_at: Time,
@@ -128,7 +140,8 @@ impl Formation {
     pub fn new(start: &Start, own_address: &Address, now: Time) -> Self {
         let peers = match start {
             Start::Peers { peers, .. } => peers.iter().cloned().collect(),
-            Start::Bootstrap { .. } | Start::Join(_) => BTreeSet::new(),
+            Start::Bootstrap { .. } => BTreeSet::from([own_address.clone()]),
+            Start::Join(_) => BTreeSet::new(),
         };
         Formation {
             own_address: own_address.clone(),
@@ -139,13 +152,52 @@ impl Formation {
             round: None,
             rounds: 0,
             free_before: None,
+            claim_wait: Duration::ZERO,
+            free_since: now,
+            claimed_until: None,
             reason: String::new(),
             logged_at: now,
         }
     }
 
-    /// Extends the current round's timeout by the time for which this process was paused.
+    pub fn wait_for_claims(&mut self) {
+        self.claim_wait = CLAIM_WAIT;
+    }
+
+    /// Whether this node was started with `--peers` or `--bootstrap`.
+    pub fn forms_clusters(&self) -> bool {
+        !self.peers.is_empty()
+    }
+
+    /// Called when the cluster of the node at `member` claims this node's address.
+    pub fn on_claim(&mut self, now: Time, member: &Address) {
+        let is_first = self.claimed_until.replace(now + CLAIM_VALID).is_none();
+        (self.round, self.free_before) = (None, None);
+        if is_first || now.since(self.logged_at) >= LOG_INTERVAL {
+            let reason = format!(
+                "rejoining this node's previous cluster, which still runs at {member}; if this \
+                 persists, run `dfs status` there"
+            );
+            self.log_reason(now, reason);
+        }
+    }
+
+    /// Called when a node on `host` dialed an earlier incarnation of this one, which is all that
+    /// some older releases do. Returns an address to join at, assuming that the port is the same.
+    pub fn on_stale_dial(&mut self, io: &Io, host: String) -> Option<Address> {
+        let Address::Tcp { port, .. } = self.own_address else { return None };
+        if io.cluster.0 != 0 || !self.forms_clusters() {
+            return None;
+        }
+        // Unlike a claim, a dial may be a replay, so it must not delay formation forever.
+        self.claim_wait = CLAIM_VALID;
+        Some(Address::Tcp { host, port })
+    }
+
+    /// Extends the timeouts by the time for which this process was paused.
     pub fn on_pause(&mut self, pause: Duration) {
+        self.free_since = self.free_since + pause;
+        self.claimed_until = self.claimed_until.map(|until| until + pause);
         if let Some(round) = &mut self.round {
             round.began = round.began + pause;
         }
@@ -160,12 +212,12 @@ impl Formation {
     /// if it has not joined a cluster.
     pub fn cluster_state(&self, cluster: ClusterId) -> ClusterState {
         match &self.own_cluster {
-            OwnCluster::None if cluster.0 == 0 => {
+            OwnCluster::None if cluster.0 == 0 && self.claimed_until.is_none() => {
                 ClusterState::None { peers: self.peers.iter().cloned().collect() }
             }
             OwnCluster::Forming { founder, .. } => ClusterState::Forming { founder: *founder },
-            // `OwnCluster::None` with a cluster ID means that this node has joined a cluster whose
-            // map has not arrived yet. It must not appear available for forming another cluster.
+            // A node that is claimed, or has joined a cluster whose map has not arrived yet, must
+            // not appear available for forming another cluster.
             OwnCluster::None | OwnCluster::Formed => ClusterState::Formed,
         }
     }
@@ -203,12 +255,9 @@ impl Formation {
         }
     }
 
-    /// Forgets this node's cluster, which ended before it was completely formed.
+    /// Forgets this node's cluster, which had no files.
     pub fn forget(&mut self) {
-        assert!(
-            matches!(self.own_cluster, OwnCluster::Forming { .. }),
-            "only a cluster that was never formed is forgotten"
-        );
+        self.claimed_until = None;
         (self.own_cluster, self.has_bootstrapped) = (OwnCluster::None, false);
         (self.round, self.free_before) = (None, None);
         self.reason.clear();
@@ -224,6 +273,9 @@ impl Formation {
             return Some(format!("no cluster yet: {}", self.reason));
         }
         Some(match self.peers.first() {
+            Some(first) if *first == self.own_address => {
+                "no cluster yet: looking for this node's previous cluster".to_string()
+            }
             Some(first) => format!("no cluster yet: {}", waiting_for(first)),
             None => "no cluster yet: waiting for the nodes given with --join".to_string(),
         })
@@ -236,8 +288,14 @@ impl Formation {
     /// `leader_is_silent` means that the leader has not contacted this node recently.
     pub fn advance(&mut self, io: &mut Io, leader_is_silent: bool) -> FormationStep {
         let is_free = io.cluster.0 == 0 && self.own_cluster == OwnCluster::None;
+        if self.claimed_until.take_if(|until| *until <= io.now).is_some() {
+            self.reason.clear();
+        }
+        if is_free && self.claimed_until.is_some() {
+            return FormationStep::Wait;
+        }
         if self.peers.len() == 1 && is_free {
-            return self.bootstrap();
+            return self.bootstrap(io.now);
         }
         let founder = self.peers.first().filter(|first| **first != self.own_address);
         if let Some(founder) =
@@ -254,8 +312,11 @@ impl Formation {
                 // Start the next round after the usual interval. Otherwise, nodes that wait for
                 // each other would send surveys in a tight loop.
                 Verdict::Wait(reason) => self.log_reason(io.now, reason),
-                Verdict::SurveyAgain => self.begin_survey(io, targets),
-                Verdict::FormCluster if io.cluster.0 == 0 => return self.bootstrap(),
+                Verdict::SurveyAgain => {
+                    self.free_since = io.now;
+                    self.begin_survey(io, targets);
+                }
+                Verdict::FormCluster if io.cluster.0 == 0 => return self.bootstrap(io.now),
                 Verdict::FormCluster => {}
                 Verdict::Forget => return FormationStep::Forget,
             }
@@ -263,11 +324,13 @@ impl Formation {
         FormationStep::Wait
     }
 
-    fn bootstrap(&mut self) -> FormationStep {
-        tracing::info!(
-            peers = self.peers.len(),
-            "all listed peers are up and in no cluster: forming one"
-        );
+    fn bootstrap(&mut self, now: Time) -> FormationStep {
+        if now.since(self.free_since) < self.claim_wait {
+            return FormationStep::Wait;
+        }
+        if let peers @ 2.. = self.peers.len() {
+            tracing::info!(peers, "all listed peers are up and in no cluster: forming one");
+        }
         self.has_bootstrapped = true;
         FormationStep::FormCluster
     }
@@ -404,11 +467,8 @@ impl Formation {
         if !silent.is_empty() || free.len() < round.asked.len() {
             return Verdict::Wait(format!("waiting for {}", list(silent)));
         }
-        if before.as_ref() == Some(&free) {
-            return Verdict::FormCluster;
-        }
         self.free_before = Some(free);
-        Verdict::SurveyAgain
+        if self.free_before == before { Verdict::FormCluster } else { Verdict::SurveyAgain }
     }
 
     /// Logs what this node is waiting for, whenever that changes and again at intervals.

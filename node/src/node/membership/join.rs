@@ -21,6 +21,9 @@ const WARN_INTERVAL: Duration = Duration::from_secs(10);
 const STARTUP_GRACE: Duration = Duration::from_secs(2);
 /// In a large cluster, a node contacts one member per round for this long, and several after that.
 const SINGLE_TARGET_PERIOD: Duration = Duration::from_secs(3);
+/// A new node tries only the addresses on its command line for this long. The operator may be
+/// moving it to another cluster, while the previous one still claims its address.
+const SEEDS_FIRST: Duration = Duration::from_millis(500);
 
 /// Sends join requests in rounds until the map contains this node. Each round contacts some of the
 /// nodes that may know the leader.
@@ -29,6 +32,10 @@ pub(crate) struct Joining {
     /// Addresses from the command line, from leader hints, and from the cluster maps that this node
     /// had under earlier IDs (incarnations).
     candidates: BTreeSet<Address>,
+    /// A member of the cluster that last claimed this node.
+    claimant: Option<Address>,
+    /// When this node starts to follow claims.
+    claims_from: Time,
     /// The presumed leader's address. With `--peers`, it starts as the lowest listed address,
     /// because that node forms the cluster and the others cannot redirect requests until they have
     /// joined.
@@ -53,17 +60,14 @@ pub(crate) struct Joining {
 
 impl Joining {
     pub fn new(config: &NodeConfig, now: Time) -> Self {
-        let candidates = match &config.start {
-            Start::Bootstrap { .. } => BTreeSet::new(),
-            Start::Join(addresses) | Start::Peers { peers: addresses, .. } => {
-                addresses.iter().filter(|&address| *address != config.address).cloned().collect()
-            }
-        };
+        let candidates: BTreeSet<Address> = config.seeds().cloned().collect();
         let leader = match &config.start {
             Start::Peers { peers, .. } => peers.iter().min().filter(|&at| *at != config.address),
             Start::Bootstrap { .. } | Start::Join(_) => None,
         };
         Joining {
+            claims_from: if candidates.is_empty() { now } else { now + SEEDS_FIRST },
+            claimant: None,
             candidates,
             leader: leader.cloned(),
             cursor: None,
@@ -114,6 +118,7 @@ impl Joining {
     /// cluster's members as candidates.
     pub fn set_only_candidate(&mut self, now: Time, address: Address) {
         self.candidates.clear();
+        self.claimant = None;
         self.add_candidate(now, address);
     }
 
@@ -126,6 +131,18 @@ impl Joining {
         self.leader = Some(leader.clone());
         if self.candidates.insert(leader) {
             self.next_round = now;
+        }
+    }
+
+    /// Called when the cluster of the node at `member` claims this node's address.
+    pub fn on_claim(&mut self, io: &Io, member: Address) {
+        self.claimant = Some(member).filter(|member| *member != io.config.address);
+    }
+
+    /// Adds a guessed address of a member of this node's previous cluster.
+    pub fn on_stale_dial(&mut self, io: &Io, guess: Address) {
+        if io.now >= self.claims_from {
+            self.on_leader_hint(io.now, &io.config.address, guess);
         }
     }
 
@@ -172,6 +189,7 @@ impl Joining {
             None => self.next_addresses(pool),
         };
         addresses.extend(self.leader.clone());
+        addresses.extend(self.claimant.clone().filter(|_| io.now >= self.claims_from));
         for address in addresses {
             let purpose = Purpose::Join { candidate: address.clone() };
             io.request_at(address, Request::Join { member: member.clone() }, purpose);

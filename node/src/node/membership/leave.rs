@@ -105,6 +105,11 @@ impl Leaving {
         !matches!(self, Leaving::No)
     }
 
+    /// Whether the node has finished draining, and is about to exit.
+    pub fn is_stopping(&self) -> bool {
+        matches!(self, Leaving::Stopping { .. })
+    }
+
     /// Extends the drain timeout by the time for which this process was paused.
     pub fn on_pause(&mut self, pause: Duration) {
         if let Leaving::HandingOver { since, timeout, .. } = self {
@@ -165,7 +170,7 @@ impl Leaving {
 
     /// Stops the node after a short delay, in which its last messages are sent.
     pub fn stop_soon(&mut self, io: &Io, reason: &str) {
-        if !matches!(self, Leaving::Stopping { .. }) && io.stage != Stage::Stopped {
+        if !self.is_stopping() && io.stage != Stage::Stopped {
             *self = Leaving::Stopping { at: io.now + STOP_GRACE, reason: reason.to_string() };
         }
     }

@@ -1,0 +1,265 @@
+//! Sends this cluster's claims (see [`super::claims`]) to the addresses at which it misses a
+//! member: those in the cluster map, and the *seeds* from each member's `--peers` or `--join`.
+//!
+//! Claims have their own connections, whose handshakes omit the cluster ID, because a node of
+//! another cluster would reject it. Each exchange starts with `Identify`, which all releases
+//! support. An older node then gets a `Rejoin` request, which it obeys only if it was started with
+//! `--bootstrap`, and its status report stands in for a counterclaim.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use dfs_proto::cluster::map::{Member, MemberState};
+use dfs_proto::level::{Level, Needs};
+use dfs_proto::limits;
+use dfs_proto::link::{Lane, LinkAction, LinkEvent, LinkId, ProcessKind};
+use dfs_proto::peers::{Peer, Peers, PeersOutput, Ticket};
+use dfs_proto::random::Random;
+use dfs_proto::time::Time;
+use dfs_proto::types::{Address, NodeId};
+use dfs_proto::wire::internal::{AddressClaim, CLAIMS_SINCE};
+use dfs_proto::wire::message::{Request, Response};
+
+use super::claims::{claim_from_report, is_binding};
+use super::leader_watch::LeaderWatch;
+use crate::node::io::{Io, NodeOutput};
+use crate::node::replication::store::MetadataStore;
+
+/// A leader that is silent for this long may have been restarted.
+const LEADER_SILENCE: Duration = limits::HEARTBEAT_INTERVAL.saturating_mul(2);
+/// How often a follower claims its seeds. The leader claims most of them in every round.
+const SEED_INTERVAL: Duration = Duration::from_secs(2);
+/// The bit in a link ID that distinguishes these links from the links of [`Io`].
+const CLAIM_LINK: u64 = LinkId::INCOMING >> 1;
+
+#[derive(Clone)]
+struct Target {
+    address: Address,
+    /// See [`AddressClaim::is_retired`].
+    is_retired: bool,
+}
+
+pub(crate) struct ClaimSender {
+    links: Peers,
+    /// The protocol level of each open link.
+    levels: BTreeMap<LinkId, Level>,
+    pending: BTreeMap<Ticket, Target>,
+    /// The member that last responded at each seed, which may advertise a different address.
+    seed_members: BTreeMap<Address, NodeId>,
+    /// When a follower next claims its seeds.
+    seeds_due: Time,
+    rounds: usize,
+}
+
+/// Choosing addresses.
+impl ClaimSender {
+    pub fn new(io: &Io) -> Self {
+        let mut links = Peers::new(ProcessKind::Node, io.id.0, Random::new(io.id.0));
+        links.set_level(io.config.level);
+        ClaimSender {
+            links,
+            levels: BTreeMap::new(),
+            pending: BTreeMap::new(),
+            seed_members: BTreeMap::new(),
+            seeds_due: io.now + SEED_INTERVAL,
+            rounds: 0,
+        }
+    }
+
+    /// Called in every round. Contacts a batch of addresses, round-robin.
+    pub fn advance(&mut self, io: &Io, metadata: &MetadataStore, watch: &LeaderWatch) {
+        let missing = missing_members(io, metadata, watch);
+        if missing.is_empty() && io.now < self.seeds_due {
+            return;
+        }
+        self.seeds_due = io.now + SEED_INTERVAL;
+        let seeds = self.vacant_seeds(io);
+        let mut all = seeds.clone();
+        let mut retired = BTreeSet::new();
+        // Only the first node of a `--count` group forms clusters, so it gets its turn sooner.
+        let mut first_on_host = BTreeMap::<String, &Address>::new();
+        for member in missing {
+            if all.insert(&member.address) && metadata.namespace.is_retired(member.id) {
+                retired.insert(&member.address);
+            }
+            let first = first_on_host.entry(member.host()).or_insert(&member.address);
+            *first = (*first).min(&member.address);
+        }
+        if all.is_empty() && self.pending.is_empty() {
+            return self.close_links(io.id);
+        }
+        self.rounds += 1;
+        let mut batch = BTreeSet::new();
+        for pool in [seeds, first_on_host.into_values().collect(), all] {
+            let start = self.rounds * limits::SEARCH_ADDRESSES_MAX % pool.len().max(1);
+            batch.extend(
+                pool.iter().copied().cycle().skip(start).take(limits::SEARCH_ADDRESSES_MAX),
+            );
+        }
+        for address in batch {
+            let target = Target { address: address.clone(), is_retired: retired.contains(address) };
+            self.request(io.now, target, Request::Identify);
+        }
+    }
+
+    /// The seeds at which the cluster has no live member.
+    fn vacant_seeds<'a>(&self, io: &'a Io) -> BTreeSet<&'a Address> {
+        let mut seeds: BTreeSet<&Address> = io.config.seeds().collect();
+        seeds.retain(|seed| self.seed_members.get(seed).is_none_or(|&node| !io.map.is_live(node)));
+        for member in io.map.members.iter().filter(|member| member.state != MemberState::Dead) {
+            seeds.remove(&member.address);
+        }
+        seeds
+    }
+}
+
+/// The members that may have restarted, as far as it is this node's job to find out. Followers
+/// leave that to the leader while they can, because each connection costs a handshake.
+fn missing_members<'a>(
+    io: &'a Io,
+    metadata: &MetadataStore,
+    watch: &LeaderWatch,
+) -> Vec<&'a Member> {
+    let others = io.map.members.iter().filter(|member| member.id != io.id);
+    if metadata.leader_term().is_some() {
+        // Without a quorum, no member can be declared dead.
+        let is_missing = |member: &&Member| {
+            member.state == MemberState::Dead || io.is_link_down(member.id, Lane::Control)
+        };
+        return others.filter(is_missing).collect();
+    }
+    let is_data_node = metadata.data_node.is_some();
+    // Data nodes get heartbeats at half the rate.
+    if watch.silence(io.now) <= LEADER_SILENCE * if is_data_node { 2 } else { 1 } {
+        return Vec::new();
+    }
+    if watch.leaderless(io.now) >= limits::LEADERLESS_MIN {
+        return others.collect();
+    }
+    let leader = metadata.leader().or(watch.last);
+    let seeds = || io.config.seeds().take(limits::SEARCH_ADDRESSES_MAX);
+    let is_seed = |member: &Member| seeds().any(|seed| *seed == member.address);
+    others.filter(|member| Some(member.id) == leader || !is_data_node && is_seed(member)).collect()
+}
+
+/// Exchanging claims.
+impl ClaimSender {
+    /// Fetches the claim of a node whose release predates claims.
+    pub fn ask_older_node(&mut self, now: Time, address: Address) {
+        self.request(now, Target { address, is_retired: false }, Request::Status);
+    }
+
+    fn request(&mut self, now: Time, target: Target, request: Request) {
+        if self.pending.len() >= limits::NODES_MAX {
+            return;
+        }
+        let peer = Peer { address: target.address.clone(), node: None };
+        let ticket = self.links.request(now, &peer, request, Bytes::new(), limits::ATTEMPT_TIMEOUT);
+        self.pending.insert(ticket, target);
+    }
+
+    /// Handles an event on one of these links. Returns the counterclaim, if it carried one.
+    pub fn on_link_event(
+        &mut self,
+        io: &Io,
+        own: AddressClaim,
+        mut event: LinkEvent,
+    ) -> Option<AddressClaim> {
+        let (LinkEvent::Up { link, .. }
+        | LinkEvent::Received { link, .. }
+        | LinkEvent::Down { link, .. }) = &mut event;
+        link.0 &= !CLAIM_LINK;
+        let link = *link;
+        match &event {
+            LinkEvent::Up { peer, .. } => {
+                self.levels.entry(link).and_modify(|level| *level = peer.level.min(*level));
+            }
+            LinkEvent::Down { .. } => _ = self.levels.remove(&link),
+            LinkEvent::Received { .. } => {}
+        }
+        self.links.on_event(io.now, event);
+        let (target, response) = self.poll_response()?;
+        let is_retired = target.is_retired;
+        match response {
+            Response::Identity { cluster, node, .. } if cluster == io.cluster => {
+                if io.config.seeds().any(|seed| *seed == target.address) {
+                    self.seed_members.insert(target.address, node);
+                }
+            }
+            Response::Identity { .. } if self.levels.get(&link) >= Some(&CLAIMS_SINCE) => {
+                let claim = AddressClaim { is_retired, ..own };
+                self.request(io.now, target, Request::Claim(Needs(claim)));
+            }
+            Response::Identity { .. } => {
+                if is_binding(&own) {
+                    let rejoin = Request::Rejoin { old_cluster: own.cluster, join_at: own.join_at };
+                    self.request(io.now, target.clone(), rejoin);
+                }
+                self.request(io.now, target, Request::Status);
+            }
+            Response::Counterclaim(Needs(claim)) => {
+                return Some(AddressClaim { is_retired, ..claim });
+            }
+            Response::Status(report) => {
+                let claim = claim_from_report(target.address, &report);
+                return Some(AddressClaim { is_retired, ..claim });
+            }
+            _ => {}
+        }
+        None
+    }
+
+    /// Returns the next response, and forgets failed requests. A later round repeats them.
+    fn poll_response(&mut self) -> Option<(Target, Response)> {
+        loop {
+            match self.links.poll_output()? {
+                PeersOutput::Answered { ticket, response, .. } => {
+                    return Some((self.pending.remove(&ticket)?, response));
+                }
+                PeersOutput::Failed { ticket, .. } => _ = self.pending.remove(&ticket),
+                PeersOutput::NoticeReceived { .. } | PeersOutput::NodeFound { .. } => {}
+            }
+        }
+    }
+}
+
+/// The links.
+impl ClaimSender {
+    pub fn owns(link: LinkId) -> bool {
+        !link.is_incoming() && link.0 & CLAIM_LINK != 0
+    }
+
+    /// Closes the links. New ones identify this node as `id`.
+    pub fn close_links(&mut self, id: NodeId) {
+        self.links.restart(id.0);
+    }
+
+    pub fn on_deadline(&mut self, now: Time) {
+        self.links.on_deadline(now);
+    }
+
+    pub fn next_deadline(&self) -> Time {
+        self.links.next_deadline()
+    }
+
+    /// Queues pending link actions for the driver.
+    pub fn flush_links(&mut self, io: &mut Io) {
+        let response = self.poll_response();
+        debug_assert!(response.is_none(), "responses are handled as they arrive");
+        while let Some(mut action) = self.links.poll_action() {
+            match &action {
+                LinkAction::Connect { link, hello, .. } => {
+                    _ = self.levels.insert(*link, hello.level)
+                }
+                LinkAction::Close { link } => _ = self.levels.remove(link),
+                LinkAction::Send { .. } => {}
+            }
+            let (LinkAction::Connect { link, .. }
+            | LinkAction::Send { link, .. }
+            | LinkAction::Close { link }) = &mut action;
+            link.0 |= CLAIM_LINK;
+            io.push_output(NodeOutput::Link(action));
+        }
+    }
+}

@@ -1,0 +1,34 @@
+//! Parts of messages that only nodes exchange. They are not offered to users, and their Rust names
+//! may change in any release.
+
+use serde::{Deserialize, Serialize};
+
+use crate::level::Level;
+use crate::types::{Address, ClusterId, Epoch};
+
+/// First protocol level with [`AddressClaim`].
+pub const CLAIMS_SINCE: Level = Level::new(25);
+
+/// A member's description of its cluster, for a node that the cluster expects to be a member.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AddressClaim {
+    pub cluster: ClusterId,
+    /// The member's own address.
+    pub join_at: Address,
+    pub epoch: Epoch,
+    pub contents: ClusterContents,
+    /// Whether the cluster has formed and has a leader.
+    pub is_serving: bool,
+    /// False if the member runs an older release, or cannot tell whether `contents` is complete.
+    pub can_yield: bool,
+    /// The claimed address is only that of a retired member, so another cluster may keep it.
+    pub is_retired: bool,
+}
+
+/// What would be lost with a cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum ClusterContents {
+    Nothing,
+    Sessions,
+    Files,
+}
