@@ -14,7 +14,7 @@ use nix::sched::{CpuSet, sched_getcpu, sched_setaffinity};
 use nix::unistd::Pid;
 
 const SECONDS: u64 = 3;
-const BUSY_THREADS: usize = 3;
+const BUSY_THREADS_MAX: u64 = 6;
 
 /// Runs `round` once for each variant, and continues until `DFS_SECONDS` have passed.
 ///
@@ -42,6 +42,7 @@ pub fn race<'a>(
     mut others: Vec<Actor<'a>>,
     main: impl FnOnce(&mut Random) + Send,
 ) {
+    let users = others.len();
     for path in watched {
         others.push(Box::new(move |_| _ = fs::metadata(path).unwrap()));
         others.push(Box::new(move |_| list(path.parent().unwrap())));
@@ -58,17 +59,20 @@ pub fn race<'a>(
                 // The threads below inherit this.
                 sched_setaffinity(Pid::from_raw(0), &cpu).unwrap();
             }
-            for _ in 0..BUSY_THREADS {
+            for _ in 0..=random.below(BUSY_THREADS_MAX) {
                 scope.spawn(move || {
                     while !stop.load(Ordering::Relaxed) {
                         std::hint::black_box(());
                     }
                 });
             }
-            for mut actor in others {
+            for (index, mut actor) in others.into_iter().enumerate() {
                 let mut random = random.fork();
                 scope.spawn(move || {
                     let _stop = SetOnDrop(stop);
+                    if index < users && random.chance(1, 2) {
+                        delay_wakeups();
+                    }
                     while !stop.load(Ordering::Relaxed) {
                         actor(&mut random);
                         pause(&mut random);
@@ -78,6 +82,12 @@ pub fn race<'a>(
             main(random);
         });
     });
+}
+
+/// Makes this thread wait for the CPU after each reply, instead of preempting a busy loop.
+fn delay_wakeups() {
+    // SAFETY: the parameters are integers, for which zero is valid, and outlive the call.
+    assert_eq!(unsafe { libc::sched_setscheduler(0, libc::SCHED_BATCH, &std::mem::zeroed()) }, 0);
 }
 
 /// Varies the order of the threads.

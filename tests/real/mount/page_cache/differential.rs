@@ -25,7 +25,7 @@ const SHRINK_BUDGET: Duration = Duration::from_secs(15);
 /// How long an unlocked mapping may lag behind another mount's change.
 const MAPPING_LAG: Duration = Duration::from_secs(10);
 
-#[derive(Clone, Copy, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 enum Sharing {
     OneMount,
     /// The mounts take turns under `flock`, and do nothing else to stay coherent.
@@ -188,7 +188,7 @@ fn check(mounts: &Mounts, sharing: Sharing) {
     let first = env_number("DFS_SEEDS_FROM").unwrap_or(0);
     let seeds = first..first + env_number("DFS_SEEDS").unwrap_or(SEEDS);
     let failures: Vec<String> = seeds.filter_map(failure).take(FAILURES_SHOWN).collect();
-    assert!(failures.is_empty(), "dfs differs from tmpfs:\n{}", failures.concat());
+    assert!(failures.is_empty(), "dfs differs from tmpfs ({sharing:?}):\n{}", failures.concat());
 }
 
 #[test]
@@ -207,4 +207,13 @@ fn descriptors_on_two_mounts_match_tmpfs() {
 fn descriptors_under_locks_match_tmpfs() {
     require!(Fuse);
     check(&Mounts::new(), Sharing::Locked);
+}
+
+#[test]
+fn nocache_descriptors_match_tmpfs() {
+    require!(Fuse);
+    let mounts = Mounts::uncached();
+    for sharing in [Sharing::OneMount, Sharing::Unlocked, Sharing::Locked] {
+        check(&mounts, sharing);
+    }
 }

@@ -12,12 +12,11 @@ use dfs_test_support::{require, wait_until};
 use nix::fcntl::OFlag;
 
 use super::contention::{Actor, pause, race, rounds};
-use super::{Mounts, assert_same, open, read};
+use super::{APPEND, Mounts, assert_same, open, read};
 
 const READERS: usize = 3;
 /// Larger than any file here.
 const READ_BYTES: usize = 64 << 10;
-const APPEND: OFlag = OFlag::O_WRONLY.union(OFlag::O_APPEND);
 
 /// The writer is always on mount 0.
 #[derive(Debug)]
@@ -185,4 +184,10 @@ fn followers_survive_truncation() {
 fn direct_reads_are_exact_during_truncation() {
     require!(Fuse);
     follow_truncations(&Mounts::new(), OFlag::O_DIRECT);
+}
+
+#[test]
+fn nocache_reads_are_exact_during_truncation() {
+    require!(Fuse);
+    follow_truncations(&Mounts::uncached(), OFlag::O_RDONLY);
 }

@@ -12,7 +12,7 @@ use dfs_test_support::require;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 
 use super::contention::{Actor, pause, race, rounds};
-use super::{Mounts, assert_same, open, read};
+use super::{APPEND, Mounts, assert_same, open, read};
 
 const REWRITE_BYTES: usize = 6000;
 
@@ -48,20 +48,34 @@ impl Drop for Held<'_> {
     }
 }
 
-/// Checks that the file holds `content`, and replaces both with bytes of another length. It checks
-/// in only one way, because each refreshes the cache for the others.
-fn check_and_rewrite(mut file: &File, content: &mut Vec<u8>, random: &mut Random) {
-    let size = content.len();
-    match random.below(8) {
-        0 => assert_eq!(file.metadata().unwrap().len(), size as u64, "fstat"),
-        1 => assert_eq!(file.seek(SeekFrom::End(0)).unwrap(), size as u64, "SEEK_END"),
-        2 => assert_same(&send_from(file, 0, 2 * REWRITE_BYTES).unwrap(), content, "sendfile"),
-        3 => {
-            let mapping = Mapping::new(file, size, MapMode::PrivateRead).unwrap();
-            assert_same(&mapping.load(0, size).unwrap(), content, "mapping");
-        }
-        _ => assert_same(&read(file, 0, 2 * REWRITE_BYTES).unwrap(), content, "read"),
+/// A way to observe a file. A round uses only one, because each refreshes the cache for the others.
+#[derive(Clone, Copy, Debug)]
+enum Probe {
+    Read,
+    Stat,
+    SeekEnd,
+    Sendfile,
+    Load,
+}
+
+const PROBES: [Probe; 5] = [Probe::Read, Probe::Stat, Probe::SeekEnd, Probe::Sendfile, Probe::Load];
+
+impl Probe {
+    fn check(self, mut file: &File, content: &[u8]) {
+        let size = content.len();
+        let found = match self {
+            Probe::Stat => return assert_eq!(file.metadata().unwrap().len(), size as u64),
+            Probe::SeekEnd => return assert_eq!(file.seek(SeekFrom::End(0)).unwrap(), size as u64),
+            Probe::Read => read(file, 0, 2 * REWRITE_BYTES),
+            Probe::Sendfile => send_from(file, 0, 2 * REWRITE_BYTES),
+            Probe::Load => Mapping::new(file, size, MapMode::PrivateRead).unwrap().load(0, size),
+        };
+        assert_same(&found.unwrap(), content, "the previous rewrite");
     }
+}
+
+/// Replaces the file's `content` with other bytes of another length.
+fn rewrite(file: &File, content: &mut Vec<u8>, random: &mut Random) {
     *content = vec![content[0] % 255 + 1; 1 + random.below(REWRITE_BYTES as u64) as usize];
     file.set_len(if random.chance(3, 4) { 0 } else { content.len() as u64 }).unwrap();
     file.write_all_at(content, 0).unwrap();
@@ -70,15 +84,17 @@ fn check_and_rewrite(mut file: &File, content: &mut Vec<u8>, random: &mut Random
     }
 }
 
-fn rewrite_under_locks(mounts: &Mounts) {
-    rounds(&[Lock::Flock, Lock::Range], |lock, random| {
+fn rewrite_under_locks(mounts: &Mounts, probes: &[Probe]) {
+    rounds(probes, |probe, random| {
+        let lock = if random.chance(1, 2) { Lock::Flock } else { Lock::Range };
         let paths = mounts.new_cached_file(&[1; 3000]);
         let content = Mutex::new(vec![1; 3000]);
         let files = [0, 1, 0, 1].map(|mount| open(&paths[mount], OFlag::O_RDWR).unwrap());
         let update = &|file: &File, random: &mut Random| {
             let _held = lock.hold(file);
             let mut content = content.try_lock().expect("the previous holder has finished");
-            check_and_rewrite(file, &mut content, random);
+            probe.check(file, &content);
+            rewrite(file, &mut content, random);
         };
         let others =
             files[1..].iter().map(|file| -> Actor { Box::new(move |random| update(file, random)) });
@@ -94,24 +110,41 @@ fn rewrite_under_locks(mounts: &Mounts) {
 #[test]
 fn lock_holder_sees_previous_rewrite() {
     require!(Fuse);
-    rewrite_under_locks(&Mounts::new());
+    rewrite_under_locks(&Mounts::new(), &[Probe::Read]);
+}
+
+#[test]
+fn lock_holder_sees_previous_size() {
+    require!(Fuse);
+    rewrite_under_locks(
+        &Mounts::new(),
+        &[Probe::Stat, Probe::SeekEnd, Probe::Sendfile, Probe::Load],
+    );
+}
+
+#[test]
+fn nocache_lock_holder_sees_previous_rewrite() {
+    require!(Fuse);
+    rewrite_under_locks(&Mounts::uncached(), &PROBES);
 }
 
 #[test]
 fn open_sees_previous_rewrite() {
     require!(Fuse);
     let mounts = Mounts::new();
-    // Unlocked readers keep filling the cache with pages that are about to be stale.
-    rounds(&[0, 2], |&readers, random| {
+    rounds(&PROBES, |probe, random| {
         let mut content = vec![1; 3000];
         let paths = mounts.new_cached_file(&content);
-        let readers = paths[..readers].iter().map(|path| -> Actor {
+        // Unlocked readers keep filling the cache with pages that are about to be stale.
+        let readers = paths[..random.below(3) as usize].iter().map(|path| -> Actor {
             let file = File::open(path).unwrap();
             Box::new(move |_| _ = read(&file, 0, REWRITE_BYTES).unwrap())
         });
         race(random, &paths, readers.collect(), |random| {
             for path in paths.iter().cycle().take(20) {
-                check_and_rewrite(&open(path, OFlag::O_RDWR).unwrap(), &mut content, random);
+                let file = open(path, OFlag::O_RDWR).unwrap();
+                probe.check(&file, &content);
+                rewrite(&file, &mut content, random);
             }
         });
     });
@@ -153,24 +186,25 @@ fn lock_holder_sees_scattered_stores() {
     });
 }
 
-/// A journal whose header is mapped, and whose records are written to the same page.
+/// A journal whose header is mapped, and whose records are written to the same page. Another mount
+/// writes to later pages instead, because machines cannot share one without a lock.
 #[test]
 fn mapped_stores_keep_concurrent_writes() {
     require!(Fuse);
     const HEADER: usize = 8;
+    const STORES: u8 = 60;
     let mounts = Mounts::new();
-    let writers = [OFlag::O_WRONLY | OFlag::O_APPEND, OFlag::O_WRONLY, OFlag::O_RDWR];
-    rounds(&writers, |&flags, random| {
-        let paths = mounts.new_file(&[0; HEADER]);
+    let writers = [(0, APPEND), (0, OFlag::O_WRONLY), (0, OFlag::O_RDWR), (1, APPEND)];
+    rounds(&writers, |&(mount, flags), random| {
+        let mut content = vec![0; if mount == 0 { HEADER } else { 64 << 10 }];
+        let paths = mounts.new_file(&content);
         let file = open(&paths[0], OFlag::O_RDWR).unwrap();
-        let writer = open(&paths[0], flags).unwrap();
-        let mut content = vec![0; HEADER];
+        let writer = open(&paths[mount], flags).unwrap();
         let append = |random: &mut Random| {
             let record = [1 + random.below(255) as u8; 21];
             writer.write_all_at(&record, content.len() as u64).unwrap();
             content.extend(record);
         };
-        const STORES: u8 = 60;
         race(random, &paths[..1], vec![Box::new(append)], |random| {
             let header = Mapping::new(&file, HEADER, MapMode::SharedWrite).unwrap();
             for version in 1..=STORES {

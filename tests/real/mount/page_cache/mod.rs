@@ -17,6 +17,8 @@ use dfs_test_support::{Cluster, Mount, extra_mount_options};
 use nix::fcntl::OFlag;
 use nix::sys::stat::Mode;
 
+const APPEND: OFlag = OFlag::O_WRONLY.union(OFlag::O_APPEND);
+
 /// Two mounts of one cluster.
 struct Mounts {
     mounts: [Mount; 2],
@@ -29,6 +31,10 @@ struct Mounts {
 impl Mounts {
     fn new() -> Self {
         Self::with(&[])
+    }
+
+    fn uncached() -> Self {
+        Self::with(&["-o", "nocache"])
     }
 
     fn with(arguments: &[&str]) -> Self {
