@@ -148,9 +148,20 @@ class Crate:
             body = f"let _: {'_' if 'impl ' in output else output} = {call};"
             return self.check([*generics, inner["generics"]], inputs, body)
         except UnnameableError:
-            return self.check(generics, [], f"let _ = {path};")
+            if "sig" not in inner or not inner["generics"]["params"]:
+                return self.check(generics, [], f"let _ = {path};")
+            # A generic function has to be called, with its unnameable arguments inferred.
+            inputs, arguments = [], []
+            for _, node in inner["sig"]["inputs"]:
+                try:
+                    inputs.append(self.type(node))
+                    arguments.append(f"a{len(inputs) - 1}")
+                except UnnameableError:
+                    arguments.append("any()")
+            body = f"let _ = {path}({', '.join(arguments)});"
+            return self.check([*generics, inner["generics"]], inputs, body)
 
-    def fields(self, path: str, kind: Json | str, generics: Json) -> Iterator[str]:
+    def fields(self, path: str, kind: Json | str, generics: Json, item: Json) -> Iterator[str]:
         """Reads each field of a struct or variant, and constructs it if all fields are public."""
         shape = [] if isinstance(kind, str) else next(iter(kind.values()))
         if isinstance(shape, dict):
@@ -166,18 +177,18 @@ class Crate:
         if fields:
             body = f"if let {path} {{ {names}, .. }} = &a0 {{ {body}}}"
             yield self.check([generics], [self.self_type], body)
-        if None not in shape:
+        if None not in shape and "non_exhaustive" not in item["attrs"]:
             values = ", ".join(f"{field['name']}: any()" for field in fields)
             yield self.check([generics], [], f"let _: {self.self_type} = {path} {{ {values} }};")
 
-    def data_type(self, path: str, inner: Json) -> Iterator[str]:
+    def data_type(self, path: str, inner: Json, owner: Json) -> Iterator[str]:
         params = ", ".join(param["name"] for param in named_params(inner["generics"]))
         self.self_type = own_type = f"{path}<{params}>" if params else path
         if "kind" in inner:
-            yield from self.fields(path, inner["kind"], inner["generics"])
+            yield from self.fields(path, inner["kind"], inner["generics"], owner)
         for variant in map(self.item, inner.get("variants", [])):
             kind = variant["inner"]["variant"]["kind"]
-            yield from self.fields(f"{path}::{variant['name']}", kind, inner["generics"])
+            yield from self.fields(f"{path}::{variant['name']}", kind, inner["generics"], variant)
         traits = []
         for impl in (self.item(number)["inner"]["impl"] for number in inner["impls"]):
             try:
@@ -201,7 +212,7 @@ class Crate:
                 case {"struct": inner} | {"enum": inner}:
                     yield f"use {path} as _;"
                     if public_paths[self.definition(number)] == path:
-                        yield from self.data_type(path, inner)
+                        yield from self.data_type(path, inner, self.item(number))
                 case {"trait": {"items": items, "generics": {"params": []}}}:
                     for item in map(self.item, items):
                         use = "=" if "function" in item["inner"] else ":"
