@@ -11,6 +11,8 @@
 mod compat;
 pub mod fs;
 pub mod fuse;
+#[doc(hidden)]
+pub mod internal;
 pub mod process;
 
 #[doc(hidden)]

@@ -14,6 +14,7 @@ mod failed_writes;
 pub mod kernel_cache;
 mod max_replicas;
 pub mod mmap;
+mod ordering;
 pub(crate) mod request_state;
 pub mod requests;
 pub mod translate;
@@ -29,7 +30,7 @@ use dfs_proto::time::Time;
 use dfs_proto::types::{ClusterId, FileKind, InodeId, Name, ROOT, SessionId};
 use dfs_proto::wire::namespace::{AllocateMode, LockWait, Query, QueryReply, WriteAt};
 
-use crate::fs::kernel_cache::{CacheOutput, KernelCache, Leases, SizeExtension};
+use crate::fs::kernel_cache::{CacheOutput, DrainScope, KernelCache, Leases, SizeExtension};
 use crate::fs::mmap::reservations::{MappedSpace, SpaceOutcome};
 use crate::fs::mmap::shadow_pages::ShadowPages;
 use crate::fs::request_state::{RequestState, RequestStates};
@@ -38,7 +39,7 @@ use crate::fs::requests::{
 };
 use crate::fs::translate::{Effect, Options, ReadOnlyProbe, Translator, Writeback};
 use failed_writes::FailedWrites;
-use mmap::barriers::{Barriers, Blocked, file_to_write_back};
+use mmap::barriers::{Barriers, Blocked};
 
 /// An action for the driver.
 #[derive(Debug)]
@@ -66,6 +67,9 @@ const PROBE_TOKEN: u64 = 1 << 62;
 /// whose reply is waiting.
 const RESERVATION_BIT: u64 = 1 << 61;
 
+/// Token bits for the query that precedes a lock grant. The remaining bits identify the request.
+const GRANT_BITS: u64 = PROBE_TOKEN | RESERVATION_BIT;
+
 /// Size of each session's range of link (connection) IDs. The driver sees the client's link IDs
 /// offset by `sessions_lost` times this value.
 const LINKS_PER_SESSION: u64 = 1 << 40;
@@ -74,13 +78,17 @@ const LINKS_PER_SESSION: u64 = 1 << 40;
 pub struct Fs {
     core: dfs_client::Core,
     translator: Translator,
-    kernel_cache: KernelCache,
+    pub(crate) kernel_cache: KernelCache,
     request_states: RequestStates,
     /// Number of interventions by each safeguard.
     safeguard_actions: BTreeMap<&'static str, u64>,
     shadow_pages: ShadowPages,
     mapped_space: MappedSpace,
     barriers: Barriers,
+    /// Reads that wait for a cached write, by the write's token.
+    reads_after_write: BTreeMap<u64, Vec<Blocked>>,
+    /// The request that most recently began to wait for a barrier.
+    newly_blocked: Option<u64>,
     failed_writes: FailedWrites,
     /// Whether this kernel may keep a dentry after it was invalidated.
     has_dentry_invalidation_bug: bool,
@@ -109,6 +117,7 @@ impl Fs {
         let mut random = Random::new(seed);
         let core = dfs_client::Core::new(config.clone(), now, random.next());
         let mut kernel_cache = KernelCache::new(options.relaxed);
+        kernel_cache.set_timeout(config.op_timeout);
         if config.sabotage == Some(dfs_client::InjectedBug::AttributesOvertake) {
             kernel_cache.inject_bug();
         }
@@ -121,6 +130,8 @@ impl Fs {
             mapped_space: MappedSpace::new(options.uses_mapping),
             translator: Translator::new(options),
             barriers: Barriers::default(),
+            reads_after_write: BTreeMap::new(),
+            newly_blocked: None,
             failed_writes: FailedWrites::default(),
             has_dentry_invalidation_bug: false,
             outputs: VecDeque::new(),
@@ -178,7 +189,11 @@ impl Fs {
             request => request,
         };
         let core = &self.core;
-        if !self.kernel_cache.bypasses_pages(&request) {
+        if let Request::Write { handle, .. } = request
+            && self.kernel_cache.bypasses_pages(&request)
+        {
+            self.shadow_pages.on_direct_write(handle);
+        } else {
             state.pages =
                 self.shadow_pages.on_request(&request, |ino| core.has_exclusive_write(now, ino));
             // A page without a shadow copy is written back in full. Keep the write delegation, so
@@ -211,7 +226,6 @@ impl Fs {
     /// Increments an inode's lookup count without a lookup. For tests only.
     pub fn count_lookup(&mut self, ino: InodeId) {
         self.translator.count_lookup(ino);
-        self.kernel_cache.on_size_offered(ino, 0);
     }
 
     /// Handles FORGET: the kernel released `count` lookup references to an inode.
@@ -244,7 +258,7 @@ impl Fs {
         self.translator.on_listing_taken(listing, taken);
         for entry in listing.iter().take(taken) {
             if listing.plus && entry.attributes.kind == FileKind::File {
-                self.kernel_cache.on_size_offered(entry.attributes.ino, entry.attributes.size);
+                self.kernel_cache.on_listed(&entry.attributes);
             }
         }
     }
@@ -259,6 +273,12 @@ impl Fs {
     /// calls [`Fs::on_invalidated`].
     pub fn poll_size_extension(&mut self) -> Option<SizeExtension> {
         self.kernel_cache.poll_size_extension()
+    }
+
+    /// Returns a request that has begun to wait for the kernel, and thus for later requests. The
+    /// driver must not count it against a limit that could keep those out.
+    pub(crate) fn poll_waiting(&mut self) -> Option<u64> {
+        self.newly_blocked.take().or_else(|| self.kernel_cache.poll_held())
     }
 
     /// Submits a call on behalf of the mount process. `Call::Flush` is treated as the session's
@@ -345,6 +365,9 @@ impl Fs {
         self.mapped_space.on_deadline(now);
         let translator = &self.translator;
         self.kernel_cache.on_deadline(now, |ino| translator.lookups(ino));
+        while let Some(timeout) = self.kernel_cache.poll_timeout() {
+            self.on_timeout(now, timeout);
+        }
         self.drain(now);
     }
 
@@ -465,7 +488,11 @@ impl Fs {
             while let Some(output) = self.kernel_cache.poll() {
                 match output {
                     CacheOutput::Reply { token, reply, policy } => {
-                        self.outputs.push_back(FsOutput::Reply { token, reply, policy })
+                        self.outputs.push_back(FsOutput::Reply { token, reply, policy });
+                        for read in self.reads_after_write.remove(&token).unwrap_or_default() {
+                            self.resume(now, read);
+                            idle = false;
+                        }
                     }
                     CacheOutput::Invalidate { id, invalidation } => {
                         self.outputs.push_back(FsOutput::Invalidate { id, invalidation })
@@ -475,7 +502,7 @@ impl Fs {
                         match self.barriers.take(id) {
                             Some(blocked) => self.resume(now, blocked),
                             // Nothing waits for this writeback: either `take_obsolete` triggered
-                            // it, or its barrier was removed when the session was lost.
+                            // it, or its barrier timed out or ended with the session.
                             None if Barriers::is_barrier(id) => {}
                             None => self.core.on_invalidated(now, id),
                         }
@@ -499,12 +526,12 @@ impl Fs {
                         | Invalidation::Name { directory: ino, .. }
                         | Invalidation::Names { directory: ino }) = &what;
                         self.translator.on_foreign_change(*ino);
-                        if self.shadow_pages.is_writable(*ino) && self.core.is_write_recalled(*ino)
-                        {
-                            self.kernel_cache.mark_write_recall(id);
+                        if self.may_be_dirty(*ino) && self.core.is_write_recalled(*ino) {
+                            let blocked = Blocked::Recall { id, ino: *ino };
+                            self.drain_first(now, *ino, DrainScope::File, blocked);
+                        } else {
+                            self.recall(now, id, what);
                         }
-                        let translator = &self.translator;
-                        self.kernel_cache.on_recall(now, id, what, |ino| translator.lookups(ino));
                     }
                     dfs_client::Output::Done { token: PROBE_TOKEN, result } => {
                         if let Ok(dfs_client::Reply::Query(QueryReply::Attributes(attributes))) =
@@ -536,6 +563,11 @@ impl Fs {
                             result,
                         });
                     }
+                    dfs_client::Output::Done { token, result }
+                        if token & GRANT_BITS == GRANT_BITS =>
+                    {
+                        self.on_grant_attributes(now, token & !GRANT_BITS, result)
+                    }
                     dfs_client::Output::Done { token, result } if token & RESERVATION_BIT != 0 => {
                         self.on_reservation(now, token & !RESERVATION_BIT, result)
                     }
@@ -563,9 +595,10 @@ impl Fs {
         }
     }
 
-    /// Starts a request. An unlock, a lock downgrade or a `SEEK_DATA`/`SEEK_HOLE` first waits for
-    /// the writeback of the file's mapped pages. Lock requests skip this wait while the session
-    /// holds a write delegation, because a recall of that delegation forces the same writeback.
+    fn recall(&mut self, now: Time, id: u64, what: Invalidation) {
+        self.kernel_cache.on_recall(now, id, what, |ino| self.translator.lookups(ino));
+    }
+
     fn start_request(&mut self, now: Time, token: u64, context: Context, request: Request) {
         if let Request::Write { ino, kind: WriteKind::Mapped, .. } = &request
             && self.barriers.is_fenced(*ino)
@@ -577,21 +610,9 @@ impl Fs {
         {
             return self.finish_request(now, token, Reply::Error(Status::NotPermitted));
         }
-        if let Some(ino) = file_to_write_back(&request)
-            && self.shadow_pages.is_writable(ino)
-            && self.kernel_cache.has_pages(ino)
-            && (matches!(request, Request::Seek { .. })
-                || !self.core.keep_exclusive_write(now, ino))
-            && self.config.sabotage != Some(dfs_client::InjectedBug::StoresLeftBehind)
-        {
-            let blocked = Blocked::Request { token, context, request, interrupted: false };
-            return self.write_back_first(now, ino, blocked);
-        }
-        self.translate_request(token, context, request);
+        self.start_in_order(now, token, context, request);
     }
 
-    /// Completes a request. Before a lock is granted, the kernel must drop any pages of the file
-    /// that are stale or have no shadow copy.
     fn finish_request(&mut self, now: Time, token: u64, reply: Reply) {
         let Some(state) = self.request_states.get_mut(&token) else {
             return self.send_reply(now, token, reply);
@@ -604,15 +625,7 @@ impl Fs {
         if let Some(ino) = state.locked
             && reply == Reply::Done
         {
-            let has_write_delegation = self.core.has_exclusive_write(now, ino);
-            let leased = has_write_delegation
-                || with_leases(&self.core, now, |leases| (leases.content)(ino).is_some());
-            let unshadowed = !has_write_delegation
-                && self.shadow_pages.has_unshadowed(ino)
-                && self.kernel_cache.has_pages(ino);
-            if unshadowed || self.kernel_cache.may_have_old_pages(ino, leased) {
-                return self.write_back_first(now, ino, Blocked::Reply { token, reply });
-            }
+            return self.grant_in_order(now, token, ino);
         }
         self.send_reply(now, token, reply);
     }
@@ -644,33 +657,6 @@ impl Fs {
         }
     }
 
-    fn write_back_first(&mut self, now: Time, ino: InodeId, blocked: Blocked) {
-        self.count_safeguard("lock_barriers");
-        self.shadow_pages.on_write_back(ino);
-        let id = self.barriers.add(blocked);
-        self.kernel_cache.write_back(now, id, ino, self.config.op_timeout);
-    }
-
-    fn resume(&mut self, now: Time, blocked: Blocked) {
-        match blocked {
-            Blocked::Request { token, context, request, interrupted } => {
-                self.translate_request(token, context, request);
-                if interrupted {
-                    self.translator.on_interrupt(token);
-                }
-            }
-            Blocked::Reply { token, reply } => self.send_reply(now, token, reply),
-            Blocked::Space { token } => {
-                let freed = self.mapped_space.on_dropped(now, token);
-                self.core.free_mapped(freed);
-                if let Some(bytes) = self.mapped_space.needed(token) {
-                    self.core.submit(now, RESERVATION_BIT | token, Call::ReserveMapped { bytes });
-                }
-            }
-            Blocked::StaleWritebacks { .. } => {}
-        }
-    }
-
     /// Passes a request to the translator. A writeback of mapped pages is reduced to the modified
     /// bytes, and split so that ranges with reserved space are written separately.
     fn translate_request(&mut self, token: u64, context: Context, request: Request) {
@@ -693,10 +679,12 @@ impl Fs {
                 return self.translator.write_back(Token(token), *handle, writeback);
             }
         }
+        self.shadow_pages.locks.on_request(token, &request);
         self.translator.on_request(token, context, request);
     }
 
     fn send_reply(&mut self, now: Time, token: u64, reply: Reply) {
+        self.shadow_pages.locks.on_reply(token, &reply);
         if let Some(state) = self.request_states.remove(&token) {
             self.failed_writes.on_reply(&state, &reply);
             self.shadow_pages.on_reply(state.pages, &reply);
@@ -758,18 +746,15 @@ impl Fs {
         self.kernel_cache.on_session_lost(now);
         self.mapped_space.on_session_lost();
         self.translator.on_new_session();
-        for blocked in self.barriers.take_all() {
-            if let Blocked::StaleWritebacks { ino } = blocked {
-                files_to_fence.insert(ino);
-            }
-            self.resume(now, blocked);
+        for id in self.barriers.on_session_lost() {
+            self.barriers.take(id).into_iter().for_each(|blocked| self.resume(now, blocked));
         }
         files_to_fence.extend(self.shadow_pages.mappable_files());
         // Reject writebacks of these files' dirty mapped pages, which could overwrite data that
         // other mounts wrote after the session expired; see `mmap/barriers.rs`.
         for ino in files_to_fence {
-            if self.shadow_pages.is_writable(ino) && self.kernel_cache.has_pages(ino) {
-                self.write_back_first(now, ino, Blocked::StaleWritebacks { ino });
+            if self.may_be_dirty(ino) {
+                self.drain_first(now, ino, DrainScope::File, Blocked::StaleWritebacks { ino });
             }
         }
         for (id, call) in std::mem::take(&mut self.calls_to_retry) {

@@ -311,6 +311,18 @@ pub enum Reply {
     Xattrs(Bytes),
 }
 
+impl Reply {
+    /// The attributes in a reply that describes one inode.
+    pub(crate) fn attributes(&mut self) -> Option<&mut Attributes> {
+        match self {
+            Reply::Entry(found) | Reply::Attributes(found) | Reply::Created(_, found) => {
+                Some(found)
+            }
+            _ => None,
+        }
+    }
+}
+
 /// What the kernel may cache from a reply, and for how long. The default caches nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CachePolicy {
@@ -338,7 +350,8 @@ pub enum ContentCache {
 /// A kernel cache invalidation.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum KernelInvalidation {
-    /// One dentry, positive or negative. May block on the directory lock.
+    /// One dentry, positive or negative. May block on the directory lock. If `parent` is a file,
+    /// this only waits for its inode lock.
     Entry { parent: InodeId, name: Vec<u8> },
     /// An inode's attributes and pages. Dirty pages are written back first. May block on page
     /// locks.

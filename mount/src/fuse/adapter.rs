@@ -21,7 +21,7 @@ use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 
 use bytes::Bytes;
@@ -32,11 +32,14 @@ use dfs_proto::types::ByteRange;
 use dfs_proto::wire::namespace::{NewKind, RenameMode, SeekTarget, SetAttributes, SetLock};
 use fuser::*;
 
+use crate::fs::kernel_cache::BACKGROUND_MAX;
 use crate::fs::requests::{Context, Handle, NewXattr, OpenMode, Request as FsRequest, WriteKind};
 use crate::fuse::convert::{
     allocate_mode, inode, new_kind, permissions, set_time, timestamp_of_request,
 };
 use crate::fuse::lock_request;
+use crate::fuse::notifier::Features;
+use crate::fuse::queue_watch::QueueWatch;
 use crate::fuse::read_turns::ReadTurns;
 use crate::fuse::replies::PendingReply;
 use crate::fuse::request_limit::{Permit, RequestLimit};
@@ -44,8 +47,8 @@ use crate::fuse::server::Input;
 
 /// The first FUSE protocol version with FUSE_NOTIFY_INC_EPOCH, which invalidates all dentries.
 const INC_EPOCH_MIN_VERSION: Version = Version(7, 44);
-/// Maximum number of background requests (read-ahead, asynchronous I/O) in flight.
-const BACKGROUND_MAX: u16 = 64;
+/// From this version on, an invalidation waits for all writebacks of its pages.
+const AWAITED_WRITEBACK_MIN_VERSION: Version = Version(7, 45);
 
 /// Implements fuser's `Filesystem`.
 pub struct FuseHandler {
@@ -55,16 +58,27 @@ pub struct FuseHandler {
     idmap: bool,
     /// Set if several threads read requests.
     pub(crate) turns: Option<Arc<ReadTurns>>,
+    queue: Arc<QueueWatch>,
+    /// Set by the handshake.
+    pub(crate) features: Arc<OnceLock<Features>>,
 }
 
 impl FuseHandler {
     /// Creates a handler that passes all requests to `server`.
     pub fn new(server: driver::Handle<Input>, idmap: bool) -> Self {
-        FuseHandler { server, limit: Arc::default(), idmap, turns: None }
+        FuseHandler {
+            server,
+            limit: Arc::default(),
+            idmap,
+            turns: None,
+            queue: Arc::default(),
+            features: Arc::default(),
+        }
     }
 
     fn submit(&self, req: &Request, request: FsRequest, pending: PendingReply) {
-        let permit = if may_wait_for_other_requests(&request) {
+        // A lock request may wait for an unlock that is still in the kernel's queue.
+        let permit = if matches!(request, FsRequest::SetLock { .. }) {
             Permit::unlimited(&self.limit)
         } else {
             Permit::acquire(&self.limit, 0)
@@ -87,6 +101,7 @@ impl FuseHandler {
             reply_object: pending,
             permit,
         });
+        self.queue.on_received();
     }
 }
 
@@ -130,6 +145,11 @@ impl Filesystem for FuseHandler {
         let _ = self
             .server
             .send_blocking(Input::CanForgetAllNames(config.kernel_abi() >= INC_EPOCH_MIN_VERSION));
+        let needs_markers = config.kernel_abi() < AWAITED_WRITEBACK_MIN_VERSION;
+        let _ = self.features.set(Features {
+            queue: needs_markers.then(|| self.queue.clone()),
+            can_expire: config.capabilities().contains(InitFlags::FUSE_HAS_EXPIRE_ONLY),
+        });
         let can_map = config.capabilities().contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP);
         let _ = self.server.send_blocking(Input::CanMapUncached(can_map));
         let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
@@ -385,6 +405,7 @@ impl Filesystem for FuseHandler {
         } else {
             WriteKind::At
         };
+        self.queue.begin_write();
         let permit = Permit::acquire(&self.limit, data.len());
         let submit = || {
             // Copy the data, because fuser reuses its buffer for the next request. Later stages
@@ -400,6 +421,7 @@ impl Filesystem for FuseHandler {
                 sync,
             };
             self.submit_with_permit(permit, req, request, PendingReply::Write(reply));
+            self.queue.end_write();
         };
         // Later requests may overtake a write only if it has a fixed offset and bypasses the page
         // cache; see `read_turns`. Linux sends a lock owner only with writes that bypass the cache
@@ -740,22 +762,6 @@ fn has_dentry_invalidation_bug(release: &str) -> bool {
     matches!((numbers.next(), numbers.next()), (Some(6), Some(19..)) | (Some(7), Some(0..=1)))
 }
 
-/// Whether the reply to this request may depend on requests that are still in the kernel's queue:
-///
-/// - A lock request may wait for an unlock.
-/// - An unlock or seek may wait for the writeback of mapped pages.
-/// - A revalidation (the GETATTR before a cached read) may wait for the kernel to drop pages that
-///   other reads and writes have locked.
-///
-/// Such requests are exempt from the [`RequestLimit`]. If they used up all permits, the mount would
-/// stop reading the kernel's queue and never receive the requests that they are waiting for.
-fn may_wait_for_other_requests(request: &FsRequest) -> bool {
-    matches!(
-        request,
-        FsRequest::SetLock { .. } | FsRequest::Seek { .. } | FsRequest::Revalidate { .. }
-    )
-}
-
 fn bytes_of(name: &OsStr) -> Vec<u8> {
     name.as_bytes().to_vec()
 }
@@ -776,10 +782,6 @@ fn make_node(parent: INodeNo, name: &OsStr, kind: NewKind, mode: u32, umask: u32
 
 #[cfg(test)]
 mod tests {
-    use dfs_proto::posix::locks::{LockKind, LockRange};
-    use dfs_proto::types::InodeId;
-    use dfs_proto::wire::namespace::LockWait;
-
     use super::*;
 
     #[test]
@@ -790,34 +792,5 @@ mod tests {
         for release in ["5.15.0", "6.18.44-1", "7.2-rc1", "8.0.1", ""] {
             assert!(!has_dentry_invalidation_bug(release), "{release}");
         }
-    }
-
-    /// Thousands of threads may read one file. If their revalidations exhausted the request limit,
-    /// the mount would never receive the READs and WRITEs that those revalidations wait for.
-    #[test]
-    fn revalidations_bypass_request_limit() {
-        let ino = InodeId(5);
-        assert!(may_wait_for_other_requests(&FsRequest::Revalidate { ino }));
-        assert!(!may_wait_for_other_requests(&FsRequest::GetAttributes { ino }));
-    }
-
-    /// Thousands of processes may unlock a file concurrently, and all of them wait for the
-    /// writeback of its mapped pages.
-    #[test]
-    fn unlocks_and_seeks_bypass_request_limit() {
-        let ino = InodeId(5);
-        let handle = Handle(1);
-        let range = LockRange { first: 0, last: 9 };
-        let lock = SetLock {
-            kind: LockKind::Fcntl,
-            key: 1,
-            range,
-            mode: None,
-            wait: LockWait::Never,
-            pid: 1,
-        };
-        assert!(may_wait_for_other_requests(&FsRequest::SetLock { ino, handle, lock }));
-        let seek = FsRequest::Seek { ino, handle, offset: 0, what: SeekTarget::Data };
-        assert!(may_wait_for_other_requests(&seek));
     }
 }

@@ -11,6 +11,7 @@ pub mod convert;
 pub mod lock_request;
 pub mod metrics;
 pub mod notifier;
+pub(crate) mod queue_watch;
 pub(crate) mod read_turns;
 pub mod replies;
 pub mod request_limit;

@@ -8,6 +8,7 @@
 use std::io::{self, Write};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use dfs_proto::posix::pages::PAGE_BYTES;
@@ -16,21 +17,26 @@ use nix::errno::Errno;
 
 use crate::fs::kernel_cache::SizeExtension;
 use crate::fs::requests::KernelInvalidation;
+use crate::fuse::queue_watch::QueueWatch;
 
-/// Size of each pool for blocking invalidations, so that one blocked invalidation does not delay
-/// the others.
-const BLOCKING_THREADS: usize = 4;
+/// Maximum size of each pool. A pool grows whenever all its threads are in the kernel, so that
+/// blocked notifications do not delay those for other files.
+const THREADS_MAX: usize = 128;
 
 // Codes of FUSE notifications (`enum fuse_notify_code`).
 const INVAL_INODE: i32 = 2;
 const INVAL_ENTRY: i32 = 3;
 const STORE: i32 = 4;
 const INC_EPOCH: i32 = 8;
+/// A flag of `INVAL_ENTRY`.
+const EXPIRE_ONLY: u32 = 1;
 
-#[derive(Debug, PartialEq)]
+#[derive(Debug)]
 enum Notification {
     Invalidate(KernelInvalidation),
     Extend { ino: InodeId, size: u64 },
+    Expire { parent: InodeId, name: Vec<u8> },
+    Marker(Arc<QueueWatch>),
 }
 
 /// The queues of the notifier threads. Dropping it stops the threads.
@@ -45,6 +51,66 @@ pub struct Notifier {
     pages: Sender<(u64, Notification)>,
     /// Invalidations that never block.
     nonblocking: Sender<(u64, Notification)>,
+    pub(crate) features: Features,
+}
+
+/// What the FUSE handshake has shown about the kernel.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Features {
+    /// Set if the kernel needs queue markers.
+    pub queue: Option<Arc<QueueWatch>>,
+    pub can_expire: bool,
+}
+
+/// The threads that serve one queue.
+struct Pool {
+    name: &'static str,
+    device: Arc<std::fs::File>,
+    queue: Receiver<(u64, Notification)>,
+    threads_max: usize,
+    threads: AtomicUsize,
+    busy: AtomicUsize,
+}
+
+impl Pool {
+    fn grow(
+        self: &Arc<Self>,
+        report: impl Fn(u64, bool) -> bool + Clone + Send + 'static,
+    ) -> io::Result<()> {
+        let pool = self.clone();
+        let run = move || {
+            for (id, notification) in &pool.queue {
+                let busy = pool.busy.fetch_add(1, SeqCst) + 1;
+                if (pool.threads.load(SeqCst)..pool.threads_max).contains(&busy)
+                    && let Err(error) = pool.grow(report.clone())
+                {
+                    tracing::warn!(%error, "cannot start another notifier thread");
+                }
+                let is_known = notify(&pool.device, notification);
+                pool.busy.fetch_sub(1, SeqCst);
+                if !report(id, is_known) {
+                    return;
+                }
+            }
+        };
+        self.threads.fetch_add(1, SeqCst);
+        let thread = std::thread::Builder::new().name(self.name.into()).spawn(run);
+        thread.map(drop).inspect_err(|_| _ = self.threads.fetch_sub(1, SeqCst))
+    }
+}
+
+/// Sends a notification, and returns whether the kernel knew the inode.
+fn notify(device: &std::fs::File, notification: Notification) -> bool {
+    match notification {
+        Notification::Invalidate(what) => return has_inode(device, &what, write(device, &what)),
+        Notification::Extend { ino, size } => extend_size(device, ino, size),
+        Notification::Expire { parent, name } => {
+            let written = write_message(device, INVAL_ENTRY, &entry(parent, &name, EXPIRE_ONLY));
+            return has_inode(device, &KernelInvalidation::Entry { parent, name }, written);
+        }
+        Notification::Marker(queue) => queue.wait(device),
+    }
+    true
 }
 
 impl Notifier {
@@ -55,35 +121,30 @@ impl Notifier {
         report: impl Fn(u64, bool) -> bool + Clone + Send + 'static,
     ) -> io::Result<Self> {
         let device = Arc::new(std::fs::File::from(device));
-        let (dentries, dentries_queue) = unbounded();
-        let (pages, pages_queue) = unbounded();
-        let (nonblocking, nonblocking_queue) = unbounded();
-        let spawn = |name: &str, queue: Receiver<(u64, Notification)>| {
-            let device = device.clone();
-            let report = report.clone();
-            std::thread::Builder::new().name(name.into()).spawn(move || {
-                for (id, notification) in queue {
-                    let is_known = match notification {
-                        Notification::Invalidate(what) => {
-                            has_inode(&device, &what, write(&device, &what))
-                        }
-                        Notification::Extend { ino, size } => {
-                            extend_size(&device, ino, size);
-                            true
-                        }
-                    };
-                    if !report(id, is_known) {
-                        return;
-                    }
-                }
-            })
+        let start = |name, threads_max| {
+            let (sender, queue) = unbounded();
+            let (threads, busy) = Default::default();
+            let pool = Pool { name, device: device.clone(), queue, threads_max, threads, busy };
+            Arc::new(pool).grow(report.clone()).map(|()| sender)
         };
-        for _ in 0..BLOCKING_THREADS {
-            spawn("notify-names", dentries_queue.clone())?;
-            spawn("notify-pages", pages_queue.clone())?;
+        Ok(Notifier {
+            dentries: start("notify-names", THREADS_MAX)?,
+            pages: start("notify-pages", THREADS_MAX)?,
+            nonblocking: start("notify-attrs", 1)?,
+            features: Features::default(),
+        })
+    }
+
+    /// Makes the kernel look up a name again before it uses its dentry.
+    pub(super) fn expire(&self, id: u64, parent: InodeId, name: Vec<u8>) {
+        let _ = self.dentries.send((id, Notification::Expire { parent, name }));
+    }
+
+    /// Reports `id` after the requests that are now in the kernel's queue.
+    pub(super) fn mark_queue(&self, id: u64) {
+        if let Some(queue) = &self.features.queue {
+            let _ = self.pages.send((id, Notification::Marker(queue.clone())));
         }
-        spawn("notify-attrs", nonblocking_queue)?;
-        Ok(Notifier { dentries, pages, nonblocking })
     }
 
     /// Queues an invalidation without blocking.
@@ -121,7 +182,7 @@ pub fn has_file_system(connection: &std::fs::File) -> Option<bool> {
 /// Writes an invalidation to the kernel.
 fn write(device: &std::fs::File, invalidation: &KernelInvalidation) -> io::Result<()> {
     let (code, body) = match invalidation {
-        KernelInvalidation::Entry { parent, name } => (INVAL_ENTRY, entry(*parent, name)),
+        KernelInvalidation::Entry { parent, name } => (INVAL_ENTRY, entry(*parent, name, 0)),
         KernelInvalidation::Inode { ino } => (INVAL_INODE, inode(*ino, 0, 0)),
         KernelInvalidation::Pages { ino, first, end } => {
             let [from, to] = [first, end].map(|page| page.saturating_mul(PAGE_BYTES) as i64);
@@ -131,7 +192,11 @@ fn write(device: &std::fs::File, invalidation: &KernelInvalidation) -> io::Resul
         KernelInvalidation::Attributes { ino } => (INVAL_INODE, inode(*ino, -1, 0)),
         KernelInvalidation::AllNames => (INC_EPOCH, Vec::new()),
     };
-    (&mut &*device).write(&message(code, &body, 0)).map(drop)
+    write_message(device, code, &body)
+}
+
+fn write_message(mut device: &std::fs::File, code: i32, body: &[u8]) -> io::Result<()> {
+    device.write(&message(code, body, 0)).map(drop)
 }
 
 /// Raises the kernel's size of an open file to `size`, which must not be 0.
@@ -152,7 +217,9 @@ fn extend_size(device: &std::fs::File, ino: InodeId, size: u64) {
     // SAFETY: the kernel only reads the buffers, and checks their addresses.
     let written = unsafe { libc::writev(device.as_raw_fd(), parts.as_ptr(), 2) };
     let result = Errno::result(written);
-    if result != Err(Errno::EFAULT) && has_file_system(device) == Some(true) {
+    if !matches!(result, Err(Errno::EFAULT | Errno::ENOENT))
+        && has_file_system(device) == Some(true)
+    {
         tracing::error!(?result, %ino, size, "cannot update the kernel's file size");
     }
 }
@@ -176,6 +243,8 @@ fn has_inode(
         Err(error) if error.raw_os_error() == Some(libc::ENOENT) => {
             matches!(invalidation, KernelInvalidation::Entry { .. })
         }
+        // The parent is a file, whose inode lock was to be awaited.
+        Err(error) if error.raw_os_error() == Some(libc::ENOTDIR) => true,
         // The file system is unmounted.
         Err(error)
             if matches!(
@@ -199,10 +268,10 @@ fn inode(ino: InodeId, offset: i64, length: i64) -> Vec<u8> {
 }
 
 /// The body of FUSE_NOTIFY_INVAL_ENTRY.
-fn entry(parent: InodeId, name: &[u8]) -> Vec<u8> {
+fn entry(parent: InodeId, name: &[u8], flags: u32) -> Vec<u8> {
     let mut body = parent.0.to_ne_bytes().to_vec();
     body.extend_from_slice(&(name.len() as u32).to_ne_bytes());
-    body.extend_from_slice(&0u32.to_ne_bytes());
+    body.extend_from_slice(&flags.to_ne_bytes());
     body.extend_from_slice(name);
     body.push(0);
     body
@@ -217,14 +286,15 @@ mod tests {
         let (dentries, dentries_queue) = unbounded();
         let (pages, pages_queue) = unbounded();
         let (nonblocking, _nonblocking_queue) = unbounded();
-        let notifier = Notifier { dentries, pages, nonblocking };
-        for id in 0..=BLOCKING_THREADS as u64 {
+        let notifier = Notifier { dentries, pages, nonblocking, features: Features::default() };
+        for id in 0..=THREADS_MAX as u64 {
             let name = id.to_string().into_bytes();
             notifier.send(id, KernelInvalidation::Entry { parent: ROOT, name });
         }
         let drop_pages = KernelInvalidation::Inode { ino: InodeId(5) };
         notifier.send(9, drop_pages.clone());
-        assert_eq!(dentries_queue.len(), BLOCKING_THREADS + 1);
-        assert_eq!(pages_queue.try_recv(), Ok((9, Notification::Invalidate(drop_pages))));
+        assert_eq!(dentries_queue.len(), THREADS_MAX + 1);
+        let sent = pages_queue.try_recv();
+        assert!(matches!(sent, Ok((9, Notification::Invalidate(what))) if what == drop_pages));
     }
 }

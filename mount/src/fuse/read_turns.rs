@@ -13,9 +13,8 @@
 //!
 //! - After an append or the writeback of mapped pages, the kernel may send the next write without
 //!   waiting for the reply.
-//! - While a write through the page cache extends a file, the kernel ignores the file's attributes.
-//!   The mount must see that write before it answers a later GETATTR. Otherwise it would expect the
-//!   new attributes to make the kernel drop stale pages.
+//! - The kernel may drop and reread a page while a cached write to it is in flight. The mount must
+//!   see the write first, or it would answer the read with the old data.
 //!
 //! At startup, fuser lets all threads read at once, so they take turns only after each has received
 //! one request. Reordering those first requests is harmless, because they are too few to open, use

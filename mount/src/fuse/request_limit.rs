@@ -42,6 +42,11 @@ impl Permit {
         Permit { limit: limit.clone(), requests: 0, bytes: 0 }
     }
 
+    /// Exempts a request that has begun to wait for later ones.
+    pub(super) fn exempt(&mut self) {
+        *self = Permit::unlimited(&self.limit);
+    }
+
     /// Waits until the limits allow another request with `bytes` bytes.
     pub fn acquire(limit: &Arc<RequestLimit>, bytes: usize) -> Self {
         let mut used = limit.used.lock().unwrap_or_else(PoisonError::into_inner);

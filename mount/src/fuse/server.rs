@@ -18,13 +18,14 @@ use dfs_proto::types::InodeId;
 use dfs_proto::wire::namespace::LockWait;
 use dfs_runtime::clock;
 
-use crate::fs::requests::{CachePolicy, Context, Reply, Request};
+use crate::fs::requests::{CachePolicy, Context, KernelInvalidation, Reply, Request};
 use crate::fs::{Fs, FsOutput};
 use crate::fuse::metrics;
 use crate::fuse::notifier::Notifier;
 use crate::fuse::replies::PendingReply;
 use crate::fuse::request_limit::Permit;
 use crate::fuse::signal_watch::SignalWatch;
+use crate::internal;
 
 /// Shorter suspends are ignored as noise. [`clock::suspended`] subtracts two consecutive clock
 /// readings, so it has some jitter.
@@ -165,6 +166,12 @@ impl Server {
         }
     }
 
+    fn exempt_waiting(&mut self) {
+        while let Some(token) = self.fs.poll_waiting() {
+            self.requests.entry(token).and_modify(|request| request.permit.exempt());
+        }
+    }
+
     fn metrics(&self) -> String {
         metrics::text(&self.fs, &self.tallies, self.requests.len())
             + &metrics::driver_text(&self.driver_options)
@@ -269,6 +276,7 @@ impl Machine for Server {
                     InFlightRequest { reply_object, permit, kind, received: now, is_watched };
                 self.requests.insert(token, running);
                 self.fs.on_request(now, token, context, request);
+                self.exempt_waiting();
             }
             Input::CanForgetAllNames(supported) => {
                 self.fs.set_can_forget_all_names(supported && !self.keeps_submounts)
@@ -276,6 +284,12 @@ impl Machine for Server {
             Input::CanMapUncached(supported) => self.fs.set_can_map_uncached(supported),
             Input::KeepsInvalidNames(keeps) => self.fs.set_keeps_invalid_names(keeps),
             Input::Notifier(notifier) => {
+                if notifier.features.can_expire {
+                    self.fs.kernel_cache.enable_dentry_expiry();
+                }
+                if notifier.features.queue.is_some() {
+                    internal::enable_queue_markers(&mut self.fs);
+                }
                 self.notifier = Some(notifier);
                 self.fs.enable_size_extensions();
             }
@@ -318,7 +332,14 @@ impl Machine for Server {
             match output {
                 FsOutput::Link(action) => return Some(action),
                 FsOutput::Invalidate { id, invalidation } => match &self.notifier {
-                    Some(notifier) => notifier.send(id, invalidation),
+                    Some(notifier) => {
+                        match (self.fs.kernel_cache.expires_only(&invalidation), invalidation) {
+                            (true, KernelInvalidation::Entry { parent, name }) => {
+                                notifier.expire(id, parent, name)
+                            }
+                            (_, invalidation) => notifier.send(id, invalidation),
+                        }
+                    }
                     None => self.fs.on_invalidated(clock::now(), id),
                 },
                 FsOutput::Reply { token, reply, policy } => self.on_reply(token, reply, policy),
@@ -342,6 +363,12 @@ impl Machine for Server {
         {
             notifier.extend_size(extension);
         }
+        while let Some(notifier) = &self.notifier
+            && let Some(id) = internal::poll_queue_marker(&mut self.fs)
+        {
+            notifier.mark_queue(id);
+        }
+        self.exempt_waiting();
         None
     }
 

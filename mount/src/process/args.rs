@@ -68,6 +68,10 @@ struct RawArgs {
     /// Changes in directories that several machines use may then take up to a second
     #[arg(long, overrides_with = "keep_submounts")]
     keep_submounts: bool,
+    /// Bypass the kernel's caches, so that reads are exact even while another machine resizes the
+    /// file. Small reads and stat are slower, and shared mappings need Linux 6.6
+    #[arg(long, overrides_with = "nocache")]
+    nocache: bool,
     /// Serve this mount's metrics and the cluster status page over HTTP at this address. If the
     /// cluster has a secret, requests need a reader key (`dfs keygen --role reader`)
     #[arg(long, value_name = "ADDR", value_parser = parse_http_address)]
@@ -305,6 +309,7 @@ pub fn parse(
 pub(crate) struct ExtraArgs {
     pub max_replicas: Option<u8>,
     pub keep_submounts: bool,
+    pub nocache: bool,
     pub threads: usize,
 }
 
@@ -313,10 +318,11 @@ pub(crate) fn parse_extra(
     words: &[OsString],
     environment: impl Fn(&str) -> Option<String>,
 ) -> Result<ExtraArgs, clap::Error> {
-    let RawArgs { max_replicas, keep_submounts, threads, .. } = with_long_options(words.to_vec())?;
+    let RawArgs { max_replicas, keep_submounts, nocache, threads, .. } =
+        with_long_options(words.to_vec())?;
     let default = || driver::default_threads(environment(driver::THREADS_VARIABLE));
     let threads = threads.map_or_else(default, Ok).or_else(usage_error)?;
-    Ok(ExtraArgs { max_replicas, keep_submounts, threads })
+    Ok(ExtraArgs { max_replicas, keep_submounts, nocache, threads })
 }
 
 /// Parses the command line, treating long options inside `-o` as regular arguments.
@@ -337,7 +343,7 @@ fn with_long_options(mut words: Vec<OsString>) -> Result<RawArgs, clap::Error> {
 
 /// Converts `op_timeout=20s` to `--op-timeout=20s`.
 fn long_option(word: &str) -> Option<OsString> {
-    if matches!(word, "insecure" | "keep_submounts" | "keep-submounts") {
+    if matches!(word, "insecure" | "nocache" | "keep_submounts" | "keep-submounts") {
         return Some(format!("--{}", word.replace('_', "-")).into());
     }
     let (name, value) = word.split_once('=')?;

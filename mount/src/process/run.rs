@@ -95,6 +95,7 @@ fn start(mut args: Args, extra: ExtraArgs) -> Result<(), String> {
         let fixed = [
             ("max_replicas=", extra.max_replicas.is_some()),
             ("keep_submounts", extra.keep_submounts),
+            ("nocache", extra.nocache),
         ];
         for (option, _) in fixed.iter().filter(|(_, is_set)| *is_set) {
             let point = args.point.display();
@@ -267,12 +268,15 @@ fn start_server(
     config.cache_bytes = dfs_runtime::options::cache_memory(args.cache) as usize;
     config.caches = true;
     config.writeback = true;
-    let fs = Fs::new(config, options, clock::now(), random.next())
+    let mut fs = Fs::new(config, options, clock::now(), random.next())
         .with_max_replicas(extra.max_replicas)
         .with_read_only_probe(ReadOnlyProbe {
             point: args.point.clone(),
             is_read_only: remount::is_read_only,
         });
+    if extra.nocache {
+        crate::internal::disable_kernel_caches(&mut fs);
+    }
     let failed = |error| format!("cannot start a thread: {error}");
     let mut options = driver::Options::default();
     options.threads = extra.threads;
@@ -478,6 +482,7 @@ impl MountProcess {
         };
         let device = duplicate()?;
         let mut handler = FuseHandler::new(self.server.clone(), args.options.idmap);
+        let features = handler.features.clone();
         let mut config = fuser::Config::default();
         if extra.threads > 0 {
             config.n_threads = Some(read_turns::THREADS);
@@ -492,8 +497,9 @@ impl MountProcess {
             let input = if has_inode { Input::Invalidated(id) } else { Input::UnknownInode(id) };
             server.send_blocking(input).is_ok()
         };
-        let notifier = Notifier::start(device, on_invalidated)
+        let mut notifier = Notifier::start(device, on_invalidated)
             .map_err(|error| format!("cannot start the notifier's threads: {error}"))?;
+        notifier.features = features.get().cloned().unwrap_or_default();
         let _ = self.server.send_blocking(Input::Notifier(notifier));
         let serve = move || {
             if let Err(error) = session.run() {

@@ -487,6 +487,7 @@ fn page_fault_fails_without_space() {
     const READ: u64 = 128 << 10;
     let caching = Config { caches: true, writeback: true, ..config(42) };
     let mut world = World::new(vec![caching.clone()], 7);
+    world.stalls_ranges = true;
     let uses_mapping = UsesMapping(|thread, _| thread == USER.pid);
     let options = Options { uses_mapping, ..Options::default() };
     world.mounts[0] = Fs::new(caching, options, world.now, 7);

@@ -39,6 +39,8 @@ pub struct World {
     /// A dirty mmap page: the mount, and the writeback request that its kernel sends before it
     /// invalidates a file's pages.
     pub dirty_page: Option<(usize, Context, Request)>,
+    /// If set, page range invalidations never complete, as if their writeback had stalled.
+    pub stalls_ranges: bool,
     /// The token of the last request.
     pub last_token: u64,
     /// Allocations by the mounts. Zero unless [`allocator::CountingAllocator`] is installed.
@@ -83,6 +85,7 @@ impl World {
             events: Vec::new(),
             invalidations: Vec::new(),
             dirty_page: None,
+            stalls_ranges: false,
             last_token: 0,
             allocated: Allocated::default(),
             wake_ups: 0,
@@ -167,15 +170,18 @@ impl World {
                     }
                     FsOutput::Event(event) => self.events.push(event),
                     FsOutput::Invalidate { id, invalidation } => {
-                        if matches!(invalidation, KernelInvalidation::Inode { .. })
-                            && let Some((_, context, write_back)) =
-                                self.dirty_page.take_if(|(writer, ..)| *writer == mount)
+                        if matches!(
+                            invalidation,
+                            KernelInvalidation::Inode { .. }
+                                | KernelInvalidation::Pages { first: 0, .. }
+                        ) && let Some((_, context, write_back)) =
+                            self.dirty_page.take_if(|(writer, ..)| *writer == mount)
                         {
                             self.submit(mount, context, write_back);
                         }
-                        // Page range invalidations never complete, as if the pages were dirty and
-                        // the kernel never wrote them back.
-                        if !matches!(invalidation, KernelInvalidation::Pages { .. }) {
+                        if !(self.stalls_ranges
+                            && matches!(invalidation, KernelInvalidation::Pages { .. }))
+                        {
                             self.mounts[mount].on_invalidated(self.now, id)
                         }
                         self.invalidations.push(invalidation);

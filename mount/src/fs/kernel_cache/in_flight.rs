@@ -2,18 +2,11 @@
 //! them. An invalidation that needs one of these locks blocks until the request completes.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
-use dfs_proto::limits;
-use dfs_proto::posix::pages::PAGE_BYTES;
-use dfs_proto::types::{ByteRange, FileKind, InodeId, Name};
+use dfs_proto::types::{ByteRange, InodeId, Name};
 use dfs_proto::wire::namespace::{AllocateMode, DirectoryEntry};
 
-use crate::fs::requests::{Handle, Reply, Request, Token, WriteKind};
-
-/// A WRITE of at most this size is the last part of its write(2). Linux splits long writes into
-/// requests of at least 32 pages (depending on the version), and the first page may be partial.
-const LAST_PART_BYTES_MAX: u64 = 31 * PAGE_BYTES;
+use crate::fs::requests::{Handle, OpenMode, Request, Token, WriteKind};
 
 /// The cache-relevant details of an in-flight request.
 #[derive(Clone, Debug)]
@@ -37,14 +30,13 @@ pub(super) enum InFlight {
     /// the kernel ignores outdated attributes.
     Name {
         parents: [InodeId; 2],
-        /// The entry in `parents[0]` that the reply describes.
+        /// The entry in `parents[0]` that the reply describes, or that the request removes.
         name: Option<Name>,
         cacheable: bool,
     },
     Open {
         ino: InodeId,
-        direct: bool,
-        truncate: bool,
+        mode: OpenMode,
     },
     OpenDirectory {
         ino: InodeId,
@@ -52,7 +44,7 @@ pub(super) enum InFlight {
     Create {
         parent: InodeId,
         name: Option<Name>,
-        direct: bool,
+        mode: OpenMode,
     },
     Read {
         ino: InodeId,
@@ -71,6 +63,15 @@ pub(super) enum InFlight {
         ino: InodeId,
         paged: bool,
     },
+    /// Acquires a lock.
+    Lock {
+        ino: InodeId,
+    },
+    /// Unlocks, syncs or closes a file.
+    Finish {
+        ino: InodeId,
+    },
+    Release,
 }
 
 impl InFlight {
@@ -91,10 +92,9 @@ impl InFlight {
             Request::Lookup { parent, name } | Request::MakeNode { parent, name, .. } => {
                 entry_request(*parent, name, true)
             }
-            Request::Link { parent, name, .. } => entry_request(*parent, name, false),
-            Request::Unlink { parent, .. } | Request::RemoveDirectory { parent, .. } => {
-                InFlight::Name { parents: [*parent, *parent], name: None, cacheable: false }
-            }
+            Request::Link { parent, name, .. }
+            | Request::Unlink { parent, name }
+            | Request::RemoveDirectory { parent, name } => entry_request(*parent, name, false),
             Request::Rename { from_parent, to_parent, .. } => {
                 InFlight::Name { parents: [*from_parent, *to_parent], name: None, cacheable: false }
             }
@@ -120,14 +120,12 @@ impl InFlight {
             Request::Copy { to: (ino, _), to_offset, .. } => {
                 InFlight::ModifyRange { ino: *ino, size_min: *to_offset }
             }
-            Request::Open { ino, mode } => {
-                InFlight::Open { ino: *ino, direct: mode.direct, truncate: mode.truncate }
-            }
+            Request::Open { ino, mode } => InFlight::Open { ino: *ino, mode: *mode },
             Request::OpenDirectory { ino } => InFlight::OpenDirectory { ino: *ino },
             Request::Create { parent, name, mode, .. } => InFlight::Create {
                 parent: *parent,
                 name: Name::new(name.as_slice()).ok(),
-                direct: mode.direct,
+                mode: *mode,
             },
             Request::Read { ino, range, paged, .. } => {
                 InFlight::Read { ino: *ino, range: *range, paged: *paged }
@@ -141,8 +139,45 @@ impl InFlight {
             Request::ReadDirectory { handle, .. } => {
                 InFlight::List { ino: directory?, paged: is_cached(handle) }
             }
+            Request::SetLock { ino, lock, .. } if lock.mode.is_some() => {
+                InFlight::Lock { ino: *ino }
+            }
+            Request::SetLock { ino, .. }
+            | Request::Sync { ino, .. }
+            | Request::Flush { ino, .. } => InFlight::Finish { ino: *ino },
+            Request::Release { .. } | Request::ReleaseDirectory { .. } => InFlight::Release,
             _ => return None,
         })
+    }
+
+    /// The inode of a request that uses or changes a file.
+    pub fn inode(&self) -> Option<InodeId> {
+        match *self {
+            InFlight::Revalidate { ino }
+            | InFlight::SetAttributes { ino, .. }
+            | InFlight::ModifyRange { ino, .. }
+            | InFlight::Open { ino, .. }
+            | InFlight::Read { ino, .. }
+            | InFlight::Write { ino, .. }
+            | InFlight::Lock { ino }
+            | InFlight::Finish { ino } => Some(ino),
+            _ => None,
+        }
+    }
+
+    /// Whether the kernel applies the attributes in the reply even if they are superseded.
+    pub fn always_sets_size(&self) -> bool {
+        matches!(
+            self,
+            InFlight::SetAttributes { .. }
+                | InFlight::Create { .. }
+                | InFlight::Name { cacheable: false, .. }
+        )
+    }
+
+    /// Whether the kernel may count this as a background request.
+    pub fn may_be_background(&self) -> bool {
+        matches!(self, InFlight::Read { .. } | InFlight::Write { .. } | InFlight::Release)
     }
 }
 
@@ -155,6 +190,7 @@ pub(super) struct InFlightRequests {
     locked_directories: BTreeMap<InodeId, usize>,
     /// Number of requests that hold page locks, per inode.
     locked_pages: BTreeMap<InodeId, usize>,
+    background: usize,
 }
 
 impl InFlightRequests {
@@ -164,6 +200,7 @@ impl InFlightRequests {
         pages_locked_by(&request)
             .into_iter()
             .for_each(|ino| *self.locked_pages.entry(ino).or_default() += 1);
+        self.background += usize::from(request.may_be_background());
         self.requests.insert(token, (thread, request));
     }
 
@@ -184,6 +221,7 @@ impl InFlightRequests {
     /// Releases the page locks of a completed request. Returns the inode if none of its pages
     /// remain locked.
     pub fn unlock_pages(&mut self, request: &InFlight) -> Option<InodeId> {
+        self.background -= usize::from(request.may_be_background());
         pages_locked_by(request).filter(|&ino| decrement(&mut self.locked_pages, ino))
     }
 
@@ -197,26 +235,16 @@ impl InFlightRequests {
         self.locked_pages.contains_key(&ino)
     }
 
-    /// Whether any request is truncating the file.
-    pub fn truncates(&self, file: InodeId) -> bool {
-        self.requests.values().any(|(_, request)| {
-matches!(*request, InFlight::SetAttributes { ino, truncates: true } if ino == file)
-})
+    /// An upper bound on the number of background requests.
+    pub fn background(&self) -> usize {
+        self.background
     }
 
-    /// Whether an in-flight request may change the file's size, which is currently `size`. The
-    /// kernel ignores the file's attributes until such a request completes
-    /// (`FUSE_I_SIZE_UNSTABLE`).
-    pub fn may_resize(&self, ino: InodeId, size: u64) -> bool {
-        self.requests.values().any(|(_, request)| match *request {
-            InFlight::SetAttributes { ino: other, truncates } => other == ino && truncates,
-            InFlight::ModifyRange { ino: other, .. } => other == ino,
-            // A long write counts even if it ends before `size`, because the next part of the same
-            // write(2) may extend the file.
-            InFlight::Write { ino: other, offset, end, paged: true, mapped: false } => {
-                other == ino && (end >= size || end - offset > LAST_PART_BYTES_MAX)
-            }
-            _ => false,
+    /// The writebacks of the file's mapped pages, oldest first.
+    pub fn writebacks(&self, file: InodeId) -> impl Iterator<Item = Token> {
+        self.requests.iter().filter_map(move |(token, (_, request))| match *request {
+            InFlight::Write { ino, mapped: true, .. } if ino == file => Some(*token),
+            _ => None,
         })
     }
 
@@ -230,31 +258,6 @@ matches!(*request, InFlight::SetAttributes { ino, truncates: true } if ino == fi
     pub fn entries_before_wait(&self, entries: &[DirectoryEntry]) -> usize {
         let may_wait = |entry: &DirectoryEntry| self.locks_pages(entry.attributes.ino);
         entries.iter().position(may_wait).unwrap_or(entries.len())
-    }
-}
-
-/// Checks whether the reply *supersedes* pending revalidations of a file, making the kernel ignore
-/// their replies (see [`super::reader_queue`]). If so, returns the file and the maximum time to
-/// delay the reply while those revalidations finish.
-pub(super) fn supersedes(request: &InFlight, reply: &Reply) -> Option<(InodeId, Duration)> {
-    match (request, reply) {
-        (InFlight::Write { mapped: true, .. }, _) => None,
-        (&InFlight::Write { ino, paged: true, .. }, _) => Some((ino, limits::PAGED_WRITE_WAIT_MAX)),
-        (
-            &(InFlight::Write { ino, .. }
-            | InFlight::SetAttributes { ino, .. }
-            | InFlight::ModifyRange { ino, .. }),
-            _,
-        ) => Some((ino, limits::REPLY_PROCESSING_MAX)),
-        (
-            InFlight::Attributes | InFlight::Name { .. } | InFlight::Create { .. },
-            Reply::Attributes(attributes)
-            | Reply::Entry(attributes)
-            | Reply::Created(_, attributes),
-        ) if attributes.kind == FileKind::File => {
-            Some((attributes.ino, limits::REPLY_PROCESSING_MAX))
-        }
-        _ => None,
     }
 }
 

@@ -5,8 +5,7 @@
 //! leader waits for the recall. The recall therefore has a *fallback*, which uses only non-blocking
 //! invalidations: it invalidates the attributes and, if necessary, all dentries. The fallback
 //! normally starts after [`limits::RECALL_WAIT_MAX`]. It can start immediately if the lock is known
-//! to be held. Remaining pages are marked stale and are dropped before the kernel can use them with
-//! new attributes.
+//! to be held. Remaining pages are left to the next refresh.
 //!
 //! A recall thus never waits indefinitely for a kernel lock. The cost is that a fallback may flush
 //! the mount's entire dentry cache.
@@ -19,7 +18,6 @@ use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
 
-use super::pages::StaleMark;
 use crate::fs::requests::KernelInvalidation;
 
 /// Retry interval for invalidating an inode that the kernel does not know. The reply that
@@ -48,9 +46,8 @@ struct Waiter {
 /// An in-flight invalidation.
 #[derive(Debug)]
 struct SentInvalidation {
-    /// The latest [`StaleMark`] when the invalidation was sent. Pages that became stale later may
-    /// survive the invalidation.
-    mark: StaleMark,
+    /// Set if no waiter needs the dentry to be removed.
+    expires_only: bool,
     waiters: Vec<Waiter>,
     /// Set if the invalidation was requested again while in flight and must be resent. Holds the
     /// recalls that wait for the resend.
@@ -62,6 +59,8 @@ struct SentInvalidation {
 struct Recall {
     /// Number of outstanding invalidations.
     remaining: usize,
+    /// Number of outstanding dentry invalidations. The last one ends the wait for their expiry.
+    entries: usize,
     fell_back: bool,
     /// Time until the fallback. Excludes stalls of this process, during which the kernel cannot
     /// write pages back.
@@ -69,6 +68,7 @@ struct Recall {
     /// When to check the countdown or, after the fallback, to stop waiting.
     deadline: Time,
     inodes: Vec<InodeId>,
+    to_expire: Vec<KernelInvalidation>,
     /// When the last affected dentry expires, if the kernel has any cached.
     dentry_expiry: Option<Time>,
 }
@@ -80,10 +80,10 @@ pub enum InvalidationOutput {
     Send { id: InvalidationId, invalidation: KernelInvalidation },
     /// The recall is complete.
     RecallDone { id: RecallId },
-    /// The kernel dropped all of the inode's pages that were stale as of `mark`.
-    PagesDropped { ino: InodeId, mark: StaleMark },
-    /// The kernel dropped the inode's attributes.
-    AttributesDropped { ino: InodeId },
+    /// An invalidation is complete, and has not been requested again since it was sent.
+    Settled(KernelInvalidation),
+    /// An invalidation is complete.
+    Done { id: InvalidationId },
 }
 
 /// The invalidations and recalls in progress.
@@ -114,15 +114,15 @@ impl Invalidations {
     }
 
     /// Starts a recall of the attributes and pages of `inodes`. If `conditions.dentry_expiry` is in
-    /// the future, the recall also covers the dentry `name`, or all dentries if `name` is `None`.
+    /// the future, the recall also covers the dentries `names`, or all dentries if that is empty. With
+    /// `conditions.expires_only`, the fallback expires `names` instead of all dentries.
     /// Returns `true` if pages may remain cached afterward.
     pub fn begin_recall(
         &mut self,
         now: Time,
         id: RecallId,
-        mark: StaleMark,
         inodes: Vec<InodeId>,
-        name: Option<KernelInvalidation>,
+        mut names: Vec<KernelInvalidation>,
         conditions: RecallConditions,
     ) -> bool {
         let must_wait = conditions.writeback_timeout.is_some();
@@ -131,36 +131,54 @@ impl Invalidations {
         let dentry_expiry = conditions.dentry_expiry.filter(|&until| now < until);
         let mut needed: Vec<KernelInvalidation> =
             inodes.iter().map(|&ino| KernelInvalidation::Inode { ino }).collect();
-        let entry = name.filter(|_| dentry_expiry.is_some());
-        let needs_all_dentries = dentry_expiry.is_some() && entry.is_none();
-        // The fallback invalidates all cached dentries, but misses those that an in-flight
-        // READDIRPLUS reply is about to add. Right after a listing, therefore, fall back only at
-        // the deadline. Invalidating a single dentry is safe, because it takes the directory lock
-        // and thus waits for that reply.
-        let fall_back_now = !conditions.just_listed
+        let to_expire =
+            if conditions.expires_only { std::mem::take(&mut names) } else { Vec::new() };
+        // A thread that was slow to process its reply has given the dentry a later expiry.
+        let may_be_late = !conditions.directory_locked
+            && conditions.dentry_expiry.is_some_and(|until| now < until + limits::OP_TIMEOUT);
+        if dentry_expiry.is_none() && !may_be_late {
+            names.clear();
+        }
+        let needs_all_dentries = dentry_expiry.is_some() && names.is_empty();
+        // The fallback can miss the dentries that a reply in flight is about to add or renew. Right
+        // after such a reply, therefore, fall back only at the deadline.
+        let fall_back_now = !conditions.just_replied
             && (too_many
                 || pages_locked
                 || needs_all_dentries
-                || (entry.is_some() && conditions.directory_locked));
-        needed.extend(entry.filter(|_| !fall_back_now));
+                || (!names.is_empty() && conditions.directory_locked));
+        // If the fallback has to wait for expiry, the directory lock may become free before then.
+        if fall_back_now && self.can_invalidate_all_dentries {
+            names.clear();
+        }
+        let entries = names.len();
+        needed.extend(names);
         // Only the fallback can invalidate all dentries. If that is needed, count one extra
         // invalidation, so that the recall cannot complete before the fallback runs.
         let remaining = needed.len() + usize::from(needs_all_dentries);
         let timeout = conditions.writeback_timeout.unwrap_or(limits::RECALL_WAIT_MAX);
         let countdown = Countdown::new(now, timeout);
         let deadline = countdown.next_check();
-        let recall =
-            Recall { remaining, fell_back: false, countdown, deadline, inodes, dentry_expiry };
+        let recall = Recall {
+            remaining,
+            entries,
+            fell_back: false,
+            countdown,
+            deadline,
+            inodes,
+            to_expire,
+            dentry_expiry,
+        };
         self.recalls.insert(id, recall);
         self.deadlines.insert((deadline, id));
         let drops_pages = !too_many && !pages_locked;
         if drops_pages {
             needed.into_iter().for_each(|invalidation| {
-                self.send_or_resend(invalidation, mark, vec![Waiter { id, fell_back: false }])
+                self.send_or_resend(invalidation, vec![Waiter { id, fell_back: false }])
             });
         }
         if fall_back_now {
-            self.fall_back(now, id, mark);
+            self.fall_back(now, id);
         } else {
             self.finish_if_done(id);
         }
@@ -172,7 +190,6 @@ impl Invalidations {
     pub fn begin_drop(
         &mut self,
         id: RecallId,
-        mark: StaleMark,
         parts: Vec<KernelInvalidation>,
         countdown: Countdown,
     ) {
@@ -180,41 +197,43 @@ impl Invalidations {
         let remaining = parts.len();
         let recall = Recall {
             remaining,
+            entries: 0,
             fell_back: false,
             countdown,
             deadline,
             inodes: Vec::new(),
+            to_expire: Vec::new(),
             dentry_expiry: None,
         };
         self.recalls.insert(id, recall);
         self.deadlines.insert((deadline, id));
         for part in parts {
-            self.send_or_resend(part, mark, vec![Waiter { id, fell_back: false }]);
+            self.send_or_resend(part, vec![Waiter { id, fell_back: false }]);
         }
         self.finish_if_done(id);
     }
 
     /// Invalidates the inode's attributes and pages, independently of any recall.
-    pub fn drop_pages(&mut self, ino: InodeId, mark: StaleMark) {
-        self.send_or_resend(KernelInvalidation::Inode { ino }, mark, Vec::new());
+    pub fn drop_pages(&mut self, ino: InodeId) {
+        self.send_or_resend(KernelInvalidation::Inode { ino }, Vec::new());
     }
 
     /// Invalidates the inode's attributes. Emits [`InvalidationOutput::AttributesDropped`] on
     /// completion.
-    pub fn invalidate_attributes(&mut self, ino: InodeId, mark: StaleMark) {
-        self.send_or_resend(KernelInvalidation::Attributes { ino }, mark, Vec::new());
+    pub fn invalidate_attributes(&mut self, ino: InodeId) {
+        self.send_or_resend(KernelInvalidation::Attributes { ino }, Vec::new());
     }
 
     /// Invalidates all dentries if the kernel supports it, independently of any recall.
-    pub fn invalidate_all_dentries(&mut self, mark: StaleMark) {
+    pub fn invalidate_all_dentries(&mut self) {
         if self.can_invalidate_all_dentries {
-            self.send_or_resend(KernelInvalidation::AllNames, mark, Vec::new());
+            self.send_or_resend(KernelInvalidation::AllNames, Vec::new());
         }
     }
 
-    /// Whether an invalidation of the inode's pages is in flight.
-    pub fn is_dropping(&self, ino: InodeId) -> bool {
-        self.invalidations.contains_key(&KernelInvalidation::Inode { ino })
+    /// Whether this invalidation only has to expire its dentry.
+    pub fn expires_only(&self, invalidation: &KernelInvalidation) -> bool {
+        self.invalidations.get(invalidation).is_some_and(|sent| sent.expires_only)
     }
 
     /// Schedules a retry because the kernel did not know the inode. Either the reply that
@@ -226,12 +245,7 @@ impl Invalidations {
 
     /// Sends the retries that are due. If `kernel_has_inode` returns `false`, the kernel has
     /// evicted the inode and the invalidation counts as complete.
-    pub fn retry(
-        &mut self,
-        now: Time,
-        mark: StaleMark,
-        kernel_has_inode: impl Fn(InodeId) -> bool,
-    ) {
+    pub fn retry(&mut self, now: Time, kernel_has_inode: impl Fn(InodeId) -> bool) {
         while let Some(&(at, id)) = self.retries.first()
             && at <= now
         {
@@ -246,35 +260,38 @@ impl Invalidations {
                     let invalidation = self.by_id[&id].clone();
                     self.outputs.push_back(InvalidationOutput::Send { id, invalidation });
                 }
-                _ => self.on_invalidated(id, mark),
+                _ => self.on_invalidated(id),
             }
         }
     }
 
-    /// Completes an invalidation. `mark` is the current stale mark.
-    pub fn on_invalidated(&mut self, id: InvalidationId, mark: StaleMark) {
+    /// Completes an invalidation.
+    pub fn on_invalidated(&mut self, id: InvalidationId) {
         self.retry_timeouts.remove(&id);
         let Some(invalidation) = self.by_id.remove(&id) else { return };
         let sent =
             self.invalidations.remove(&invalidation).expect("both tables contain the invalidation");
-        if let KernelInvalidation::Inode { ino } = invalidation {
-            self.outputs.push_back(InvalidationOutput::PagesDropped { ino, mark: sent.mark });
-        }
-        if let KernelInvalidation::Attributes { ino } = invalidation
-            && sent.resend.is_none()
-        {
-            self.outputs.push_back(InvalidationOutput::AttributesDropped { ino });
+        self.outputs.push_back(InvalidationOutput::Done { id });
+        if sent.resend.is_none() {
+            self.outputs.push_back(InvalidationOutput::Settled(invalidation.clone()));
         }
         for Waiter { id, fell_back } in sent.waiters {
-            if let Some(recall) = self.recalls.get_mut(&id)
-                && recall.fell_back == fell_back
-            {
-                recall.remaining -= 1;
-                self.finish_if_done(id);
+            let Some(recall) = self.recalls.get_mut(&id) else { continue };
+            recall.remaining -= usize::from(recall.fell_back == fell_back);
+            if let KernelInvalidation::Entry { .. } = invalidation {
+                recall.entries -= 1;
+                if recall.entries == 0 && recall.dentry_expiry.take().is_some() && recall.fell_back
+                {
+                    self.deadlines.remove(&(recall.deadline, id));
+                }
             }
+            self.finish_if_done(id);
         }
         if let Some(waiters) = sent.resend {
-            self.send(invalidation, mark, waiters);
+            self.send(
+                SentInvalidation { waiters, resend: None, expires_only: sent.expires_only },
+                invalidation,
+            );
         }
     }
 
@@ -292,7 +309,7 @@ impl Invalidations {
     }
 
     /// Handles recall deadlines: starts the fallback, or stops waiting for dentries to expire.
-    pub fn on_deadline(&mut self, now: Time, mark: StaleMark) {
+    pub fn on_deadline(&mut self, now: Time) {
         while let Some(&(at, id)) = self.deadlines.first()
             && at <= now
         {
@@ -303,7 +320,7 @@ impl Invalidations {
                 recall.dentry_expiry = None;
                 self.finish_if_done(id);
             } else if recall.countdown.is_over(now) {
-                self.fall_back(now, id, mark);
+                self.fall_back(now, id);
             } else {
                 recall.deadline = recall.countdown.next_check();
                 self.deadlines.insert((recall.deadline, id));
@@ -333,8 +350,8 @@ impl Invalidations {
         self.outputs.pop_front()
     }
 
-    /// Number of in-flight invalidations.
-    pub fn in_flight(&self) -> usize {
+    #[cfg(test)]
+    fn in_flight(&self) -> usize {
         self.by_id.len()
     }
 
@@ -352,7 +369,7 @@ impl Invalidations {
     }
 
     /// Switches a recall to non-blocking invalidations.
-    fn fall_back(&mut self, now: Time, id: RecallId, mark: StaleMark) {
+    fn fall_back(&mut self, now: Time, id: RecallId) {
         let recall = self.recalls.get_mut(&id).expect("only a recall in flight falls back");
         self.deadlines.remove(&(recall.deadline, id));
         recall.fell_back = true;
@@ -366,11 +383,19 @@ impl Invalidations {
         if recall.dentry_expiry.is_some() {
             self.deadlines.insert((recall.deadline, id));
         }
+        let to_expire = std::mem::take(&mut recall.to_expire);
+        recall.entries += to_expire.len();
+        for entry in to_expire {
+            let expires_only = self.invalidations.get(&entry).is_none_or(|sent| sent.expires_only);
+            // These may block, so they only shorten the wait for expiry.
+            self.send_or_resend(entry.clone(), vec![Waiter { id, fell_back: false }]);
+            self.invalidations.entry(entry).and_modify(|sent| sent.expires_only = expires_only);
+        }
         let attributes = inodes.into_iter().map(|ino| KernelInvalidation::Attributes { ino });
         for invalidation in
             attributes.chain(invalidates_all_dentries.then_some(KernelInvalidation::AllNames))
         {
-            self.send_or_resend(invalidation, mark, vec![Waiter { id, fell_back: true }]);
+            self.send_or_resend(invalidation, vec![Waiter { id, fell_back: true }]);
         }
         self.finish_if_done(id);
     }
@@ -389,24 +414,24 @@ impl Invalidations {
     /// Sends an invalidation. If an identical invalidation is in flight, sends the new one after
     /// that one completes. The earlier invalidation is not enough, because it may miss recently
     /// cached data.
-    fn send_or_resend(
-        &mut self,
-        invalidation: KernelInvalidation,
-        mark: StaleMark,
-        waiters: Vec<Waiter>,
-    ) {
+    fn send_or_resend(&mut self, invalidation: KernelInvalidation, waiters: Vec<Waiter>) {
         match self.invalidations.get_mut(&invalidation) {
-            Some(sent) => sent.resend.get_or_insert_default().extend(waiters),
-            None => self.send(invalidation, mark, waiters),
+            Some(sent) => {
+                sent.expires_only = false;
+                sent.resend.get_or_insert_default().extend(waiters)
+            }
+            None => self.send(
+                SentInvalidation { waiters, resend: None, expires_only: false },
+                invalidation,
+            ),
         }
     }
 
-    fn send(&mut self, invalidation: KernelInvalidation, mark: StaleMark, waiters: Vec<Waiter>) {
+    fn send(&mut self, sent: SentInvalidation, invalidation: KernelInvalidation) {
         let id = InvalidationId(self.next_id);
         self.next_id += 1;
         self.by_id.insert(id, invalidation.clone());
-        self.invalidations
-            .insert(invalidation.clone(), SentInvalidation { mark, waiters, resend: None });
+        self.invalidations.insert(invalidation.clone(), sent);
         self.outputs.push_back(InvalidationOutput::Send { id, invalidation });
     }
 }
@@ -418,8 +443,10 @@ pub struct RecallConditions {
     pub dentry_expiry: Option<Time>,
     /// Whether an in-flight request holds the directory lock.
     pub directory_locked: bool,
-    /// Whether the kernel may still be processing a READDIRPLUS reply for the directory.
-    pub just_listed: bool,
+    /// Set if the recall covers a whole directory, whose names are not changing yet.
+    pub expires_only: bool,
+    /// Whether the kernel may still be processing a reply that the fallback would miss.
+    pub just_replied: bool,
     /// Whether an in-flight request holds page locks.
     pub pages_locked: bool,
     /// If set, the recall waits up to this long for dirty pages to be written back.
@@ -429,14 +456,9 @@ pub struct RecallConditions {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fs::kernel_cache::pages::Pages;
 
     const INO: InodeId = InodeId(5);
     const LATER: Duration = Duration::from_millis(500);
-
-    fn mark() -> StaleMark {
-        Pages::default().last_stale_mark()
-    }
 
     fn entry() -> KernelInvalidation {
         KernelInvalidation::Entry { parent: INO, name: b"a".to_vec() }
@@ -477,9 +499,8 @@ mod tests {
         table.begin_recall(
             Time(1),
             RecallId(7),
-            mark(),
             vec![INO],
-            Some(entry()),
+            vec![entry()],
             with_cached_dentry(Time(1)),
         );
         let sent = take_sent(&mut table);
@@ -487,9 +508,9 @@ mod tests {
             sent.iter().map(|(_, invalidation)| invalidation.clone()).collect::<Vec<_>>(),
             [KernelInvalidation::Inode { ino: INO }, entry()]
         );
-        table.on_invalidated(sent[0].0, mark());
+        table.on_invalidated(sent[0].0);
         assert!(completed(&mut table).is_empty());
-        table.on_invalidated(sent[1].0, mark());
+        table.on_invalidated(sent[1].0);
         assert_eq!(completed(&mut table), [7]);
         assert_eq!(table.next_deadline(), Time::NEVER);
     }
@@ -500,26 +521,25 @@ mod tests {
         table.begin_recall(
             Time(1),
             RecallId(7),
-            mark(),
             vec![INO],
-            Some(entry()),
+            vec![entry()],
             with_cached_dentry(Time(1)),
         );
         let blocked = take_sent(&mut table);
-        table.on_deadline(table.next_deadline(), mark());
+        table.on_deadline(table.next_deadline());
         let sent = take_sent(&mut table);
         let expected = [KernelInvalidation::Attributes { ino: INO }, KernelInvalidation::AllNames];
         assert_eq!(
             sent.iter().map(|(_, invalidation)| invalidation.clone()).collect::<Vec<_>>(),
             expected
         );
-        table.on_invalidated(sent[0].0, mark());
+        table.on_invalidated(sent[0].0);
         // Late completions of the original invalidations are ignored.
-        table.on_invalidated(blocked[0].0, mark());
+        table.on_invalidated(blocked[0].0);
         assert!(completed(&mut table).is_empty());
-        table.on_invalidated(sent[1].0, mark());
+        table.on_invalidated(sent[1].0);
         assert_eq!(completed(&mut table), [7]);
-        table.on_invalidated(blocked[1].0, mark());
+        table.on_invalidated(blocked[1].0);
         assert_eq!((completed(&mut table).len(), table.in_flight()), (0, 0));
     }
 
@@ -527,18 +547,18 @@ mod tests {
     fn recall_waits_for_in_flight_listing_under_overload() {
         let mut table = Invalidations::new(true);
         for number in 0..limits::INVALIDATIONS_IN_FLIGHT_MAX as u64 {
-            table.drop_pages(InodeId(100 + number), mark());
+            table.drop_pages(InodeId(100 + number));
         }
         take_sent(&mut table);
-        let conditions = RecallConditions { just_listed: true, ..with_cached_dentry(Time(1)) };
-        table.begin_recall(Time(1), RecallId(7), mark(), vec![INO], None, conditions);
+        let conditions = RecallConditions { just_replied: true, ..with_cached_dentry(Time(1)) };
+        table.begin_recall(Time(1), RecallId(7), vec![INO], vec![], conditions);
         assert!(
             take_sent(&mut table).is_empty(),
             "invalidating all dentries now would miss those that READDIRPLUS will add"
         );
-        table.on_deadline(Time(1) + limits::RECALL_WAIT_MAX, mark());
+        table.on_deadline(Time(1) + limits::RECALL_WAIT_MAX);
         for (id, _) in take_sent(&mut table) {
-            table.on_invalidated(id, mark());
+            table.on_invalidated(id);
         }
         assert_eq!(completed(&mut table), [7]);
     }
@@ -549,25 +569,17 @@ mod tests {
         table.begin_recall(
             Time(1),
             RecallId(1),
-            mark(),
             vec![],
-            Some(entry()),
+            vec![entry()],
             with_cached_dentry(Time(1)),
         );
         let old = take_sent(&mut table);
         table.discard_recalls();
-        table.begin_recall(
-            Time(2),
-            RecallId(1),
-            mark(),
-            vec![INO],
-            None,
-            RecallConditions::default(),
-        );
+        table.begin_recall(Time(2), RecallId(1), vec![INO], vec![], RecallConditions::default());
         let new = take_sent(&mut table);
-        table.on_invalidated(old[0].0, mark());
+        table.on_invalidated(old[0].0);
         assert!(completed(&mut table).is_empty());
-        table.on_invalidated(new[0].0, mark());
+        table.on_invalidated(new[0].0);
         assert_eq!(completed(&mut table), [1]);
     }
 
@@ -575,79 +587,65 @@ mod tests {
     fn recall_without_epochs_waits_for_dentry_expiry() {
         let mut table = Invalidations::new(false);
         let conditions = RecallConditions { directory_locked: true, ..with_cached_dentry(Time(1)) };
-        table.begin_recall(Time(1), RecallId(7), mark(), vec![], Some(entry()), conditions);
-        assert!(take_sent(&mut table).is_empty() && completed(&mut table).is_empty());
+        table.begin_recall(Time(1), RecallId(7), vec![], vec![entry()], conditions);
+        let blocked = take_sent(&mut table);
+        assert!(completed(&mut table).is_empty());
         assert_eq!(table.next_deadline(), Time(1) + LATER);
-        table.on_deadline(Time(1) + LATER, mark());
+        table.on_deadline(Time(1) + LATER);
         assert_eq!(completed(&mut table), [7]);
-        table.begin_recall(
-            Time(1) + LATER,
-            RecallId(8),
-            mark(),
-            vec![],
-            Some(entry()),
-            with_cached_dentry(Time(1)),
-        );
+        table.on_invalidated(blocked[0].0);
+        let now = Time(1) + LATER;
+        table.begin_recall(now, RecallId(8), vec![], vec![entry()], conditions);
         assert_eq!(completed(&mut table), [8]);
+        let conditions = RecallConditions { directory_locked: true, ..with_cached_dentry(now) };
+        table.begin_recall(now, RecallId(9), vec![], vec![entry()], conditions);
+        take_sent(&mut table).into_iter().for_each(|(id, _)| table.on_invalidated(id));
+        assert_eq!(completed(&mut table), [9], "the lock became free before the dentry expired");
     }
 
     #[test]
     fn eviction_of_the_directory_ends_the_wait_for_its_dentries() {
         let mut table = Invalidations::new(false);
         let now = Time(1);
-        table.begin_recall(now, RecallId(7), mark(), vec![INO], None, with_cached_dentry(now));
-        take_sent(&mut table).into_iter().for_each(|(id, _)| table.on_invalidated(id, mark()));
+        table.begin_recall(now, RecallId(7), vec![INO], vec![], with_cached_dentry(now));
+        take_sent(&mut table).into_iter().for_each(|(id, _)| table.on_invalidated(id));
         table.on_forget(InodeId(6));
         assert_eq!(table.next_deadline(), now + LATER);
         table.on_forget(INO);
         table.check_invariants();
-        table.on_deadline(now, mark());
+        table.on_deadline(now);
         assert_eq!(completed(&mut table), [7]);
     }
 
     #[test]
     fn duplicate_invalidation_is_resent() {
         let mut table = Invalidations::new(true);
-        table.drop_pages(INO, mark());
-        table.begin_recall(
-            Time(1),
-            RecallId(7),
-            mark(),
-            vec![INO],
-            None,
-            RecallConditions::default(),
-        );
+        table.drop_pages(INO);
+        table.begin_recall(Time(1), RecallId(7), vec![INO], vec![], RecallConditions::default());
         let first = take_sent(&mut table);
         assert_eq!(first.len(), 1);
-        table.on_invalidated(first[0].0, mark());
+        table.on_invalidated(first[0].0);
         assert!(
             completed(&mut table).is_empty(),
             "an invalidation sent before the recall must not complete it"
         );
         let second = take_sent(&mut table);
-        table.on_invalidated(second[0].0, mark());
+        table.on_invalidated(second[0].0);
         assert_eq!((completed(&mut table), table.in_flight()), (vec![7], 0));
     }
 
     #[test]
     fn unknown_inode_is_retried_until_evicted() {
         let mut table = Invalidations::new(true);
-        table.begin_recall(
-            Time(1),
-            RecallId(7),
-            mark(),
-            vec![INO],
-            None,
-            RecallConditions::default(),
-        );
+        table.begin_recall(Time(1), RecallId(7), vec![INO], vec![], RecallConditions::default());
         let first = take_sent(&mut table);
         table.on_unknown_inode(Time(1), first[0].0);
         assert!(completed(&mut table).is_empty());
         let at = table.next_deadline();
-        table.retry(at, mark(), |_| true);
+        table.retry(at, |_| true);
         assert_eq!(take_sent(&mut table), first);
         table.on_unknown_inode(at, first[0].0);
-        table.retry(table.next_deadline(), mark(), |_| false);
+        table.retry(table.next_deadline(), |_| false);
         assert_eq!(
             (completed(&mut table), table.in_flight()),
             (vec![7], 0),
@@ -658,20 +656,13 @@ mod tests {
     #[test]
     fn unknown_inode_retries_time_out() {
         let mut table = Invalidations::new(true);
-        table.begin_recall(
-            Time(1),
-            RecallId(7),
-            mark(),
-            vec![INO],
-            None,
-            RecallConditions::default(),
-        );
+        table.begin_recall(Time(1), RecallId(7), vec![INO], vec![], RecallConditions::default());
         let (id, _) = take_sent(&mut table)[0];
         table.on_unknown_inode(Time(1), id);
         while table.in_flight() > 0 {
             let now = table.retries.first().unwrap().0;
             assert!(now <= Time(1) + RETRY_TIMEOUT);
-            table.retry(now, mark(), |_| true);
+            table.retry(now, |_| true);
             table.on_unknown_inode(now, id);
         }
         assert_eq!(completed(&mut table), [7]);
@@ -683,14 +674,14 @@ mod tests {
         let timeout = limits::MAPPED_RECALL_WAIT_MAX;
         let conditions =
             RecallConditions { writeback_timeout: Some(timeout), ..Default::default() };
-        table.begin_recall(Time(1), RecallId(7), mark(), vec![InodeId(5)], None, conditions);
+        table.begin_recall(Time(1), RecallId(7), vec![InodeId(5)], vec![], conditions);
         let resumed = Time(1) + 3 * timeout;
         let mut now = resumed;
-        table.on_deadline(now, mark());
+        table.on_deadline(now);
         while !table.recalls[&RecallId(7)].fell_back {
             table.check_invariants();
             now = table.next_deadline();
-            table.on_deadline(now, mark());
+            table.on_deadline(now);
         }
         assert!((timeout / 2..=timeout).contains(&now.since(resumed)));
     }

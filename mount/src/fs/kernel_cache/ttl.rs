@@ -2,6 +2,11 @@
 //! TTL is capped by the session lease and by a fixed maximum. The `relaxed=` mount option sets a
 //! minimum TTL that overrides both caps.
 //!
+//! Without FUSE_NOTIFY_INC_EPOCH, a recall may have to wait for dentries to expire. A directory in
+//! which that happens is not cached for a while. Jobs often share one new directory after another,
+//! so new directories then begin with a *slow start*: their TTL is their age, which keeps a wait
+//! proportional to the time spent in them.
+//!
 //! Two cases need extra invalidations:
 //!
 //! - The kernel's TTL clock stops during a system suspend, but leases keep running. See
@@ -15,9 +20,10 @@ use std::time::Duration;
 
 use dfs_proto::limits;
 use dfs_proto::time::Time;
-use dfs_proto::types::{Attributes, FileKind, InodeId, Name};
-use dfs_proto::wire::namespace::{DirectoryEntry, RenameMode};
+use dfs_proto::types::{Attributes, InodeId, Name};
+use dfs_proto::wire::namespace::DirectoryEntry;
 
+use super::dentries::{Affected, Dentries};
 use crate::fs::requests::Listing;
 
 // A recall waits `RECALL_WAIT_MAX` for the kernel to finish processing a READDIRPLUS reply, so that
@@ -63,13 +69,16 @@ pub(super) struct Ttls {
     relaxed: Duration,
     /// Maximum dentry TTL.
     max_dentry_ttl: Duration,
-    /// When each directory's last cached dentry expires.
-    dentry_expiry: BTreeMap<InodeId, Time>,
-    /// When each directory's last listing with nonzero TTLs was sent.
-    listed: BTreeMap<InodeId, Time>,
+    pub dentries: Dentries,
+    /// When each directory's last reply was sent that a recall's fallback could miss. An epoch
+    /// misses READDIRPLUS. Expiring a dentry misses a LOOKUP that renews it, which takes no lock.
+    replied: BTreeMap<InodeId, Time>,
     can_invalidate_all_dentries: bool,
     /// When dentry caching resumes in each directory; see [`Ttls::on_contention`].
     contended: BTreeMap<InodeId, Time>,
+    /// Until when new directories get a slow start, and when it began for each.
+    slow_starts_until: Time,
+    slow_starts: BTreeMap<InodeId, Time>,
     /// For the injected bug only: the latest lease on each inode, even if it was lost.
     lost_leases: Option<BTreeMap<InodeId, Time>>,
 }
@@ -97,9 +106,14 @@ impl Ttls {
     /// invalidating a single dentry. This applies only to mounts that cannot invalidate all
     /// dentries at once, where each such recall would have to wait for cached dentries to expire.
     pub fn on_contention(&mut self, now: Time, directory: InodeId) {
-        let is_cached = self.dentry_expiry(now, directory).is_some_and(|until| now < until);
-        if !self.can_invalidate_all_dentries && (is_cached || self.is_contended(now, directory)) {
+        let is_cached = self.dentries.expiry(directory, None).is_some_and(|until| now < until);
+        let is_starting =
+            self.slow_starts.get(&directory).is_some_and(|&at| now < at + self.max_dentry_ttl);
+        if !self.can_invalidate_all_dentries
+            && (is_cached || is_starting || self.is_contended(now, directory))
+        {
             self.contended.insert(directory, now + CONTENTION_PERIOD);
+            self.slow_starts_until = now + CONTENTION_PERIOD;
         }
     }
 
@@ -112,20 +126,21 @@ impl Ttls {
         self.relaxed.is_zero()
     }
 
-    /// When the directory's last cached dentry expires, which a recall may have to wait for.
-    /// Ignores the `relaxed` TTL, which explicitly permits stale entries.
-    pub fn dentry_expiry(&self, now: Time, directory: InodeId) -> Option<Time> {
+    /// See [`Dentries::recall`]. The expiry ignores the `relaxed` TTL, which explicitly permits
+    /// stale entries.
+    pub fn recall(&mut self, now: Time, directory: InodeId, name: Option<&Name>) -> Affected {
         let latest = now + self.max_dentry_ttl + limits::REPLY_PROCESSING_MAX;
-        self.dentry_expiry.get(&directory).map(|&until| until.min(latest))
+        let affected = self.dentries.recall(now, directory, name.map(Name::as_bytes));
+        Affected { expiry: affected.expiry.map(|until| until.min(latest)), ..affected }
     }
 
-    /// Whether the kernel may still be processing a listing with nonzero TTLs.
-    pub fn was_just_listed(&self, now: Time, directory: InodeId) -> bool {
-        self.listed.get(&directory).is_some_and(|&at| now < at + limits::REPLY_PROCESSING_MAX)
+    /// Whether the kernel may still be processing a reply in [`Ttls::replied`].
+    pub fn has_just_replied(&self, now: Time, directory: InodeId) -> bool {
+        self.replied.get(&directory).is_some_and(|&at| now < at + limits::REPLY_PROCESSING_MAX)
     }
 
-    /// Records the start of a rename or exchange. A moved dentry keeps its TTL in its new
-    /// directory. Returns `true` if a cached dentry may move into a directory on which this session
+    /// Records that a dentry is about to become `name` in the directory `to`, where it keeps its
+    /// TTL. Returns `true` if a cached dentry may move into a directory on which this session
     /// has no lease. The caller must then invalidate all dentries. With a `relaxed` TTL, the result
     /// is always `false`.
     pub fn on_rename(
@@ -133,35 +148,30 @@ impl Ttls {
         now: Time,
         from: InodeId,
         to: InodeId,
-        mode: RenameMode,
+        name: &[u8],
         leases: &Leases,
     ) -> bool {
-        // A lookup may refresh the old dentry just before the rename, so assume a full TTL.
-        let until = now + self.max_dentry_ttl + limits::REPLY_PROCESSING_MAX;
-        let reverse_move = (mode == RenameMode::Exchange).then_some((to, from));
-        let mut is_uncovered = false;
-        for (old, new) in [(from, to)].into_iter().chain(reverse_move) {
-            let has_dentries = self.dentry_expiry.get(&old).is_some_and(|&expires| now < expires);
-            if has_dentries && old != new {
-                let expiry = self.dentry_expiry.entry(new).or_insert(until);
-                *expiry = until.max(*expiry);
-                is_uncovered |= (leases.names)(new).is_none();
-            }
-        }
-        is_uncovered && self.is_strict()
+        // A lookup may renew the old dentry just before the rename, so assume a full TTL.
+        let renewed = now + self.max_ttl(now, from) + limits::REPLY_PROCESSING_MAX;
+        let Some(until) = self.dentries.expiry(from, None).filter(|&expiry| now < expiry) else {
+            return false;
+        };
+        self.record(now, to, Some(name), false, until.max(renewed));
+        from != to && (leases.names)(to).is_none() && self.is_strict()
     }
 
     /// After a system suspend, assumes that every dentry has its full TTL left.
     pub fn on_wake(&mut self, now: Time) {
         let until = now + self.max_dentry_ttl + limits::REPLY_PROCESSING_MAX;
-        self.dentry_expiry.values_mut().for_each(|expiry| *expiry = until.max(*expiry));
+        self.dentries.prolong(until);
     }
 
     /// Called when the kernel evicts an inode, and with it all child dentries.
     pub fn forget(&mut self, ino: InodeId) {
-        self.dentry_expiry.remove(&ino);
-        self.listed.remove(&ino);
+        self.dentries.forget(ino);
+        self.replied.remove(&ino);
         self.contended.remove(&ino);
+        self.slow_starts.remove(&ino);
     }
 
     /// The TTL for the attributes in a reply.
@@ -187,31 +197,77 @@ impl Ttls {
         leases: &Leases,
     ) -> Duration {
         let lease = name.and_then(|name| (leases.name)(directory, name, ino));
-        let lease = lease.filter(|_| !self.is_contended(now, directory));
-        let ttl = self.ttl(now, lease, self.max_dentry_ttl);
+        self.dentry(now, directory, name, ino.is_none(), lease)
+    }
+
+    /// Records a LOOKUP reply that may renew a cached dentry.
+    pub fn on_renewed(&mut self, now: Time, directory: InodeId) {
+        if !self.can_invalidate_all_dentries {
+            self.replied.insert(directory, now);
+        }
+    }
+
+    fn dentry(
+        &mut self,
+        now: Time,
+        directory: InodeId,
+        name: Option<&Name>,
+        is_negative: bool,
+        lease: Option<Time>,
+    ) -> Duration {
+        if now < self.slow_starts_until && !self.dentries.has_used(directory) {
+            self.slow_starts.entry(directory).or_insert(now);
+        }
+        let ttl = self.ttl(now, lease, self.max_ttl(now, directory));
         if !ttl.is_zero() {
             // Add a margin, because the kernel starts the TTL only when it processes the reply, and
             // rounds the TTL up to a clock tick.
-            let until = now + ttl + limits::REPLY_PROCESSING_MAX;
-            let expiry = self.dentry_expiry.entry(directory).or_insert(until);
-            *expiry = until.max(*expiry);
+            self.record(
+                now,
+                directory,
+                name.map(Name::as_bytes),
+                is_negative,
+                now + ttl + limits::REPLY_PROCESSING_MAX,
+            );
         }
         ttl
     }
 
-    /// The TTL for each entry of a READDIRPLUS reply. `stale` returns whether caching a file's
-    /// attributes would let the kernel use stale pages.
+    fn max_ttl(&self, now: Time, directory: InodeId) -> Duration {
+        if self.is_contended(now, directory) {
+            return Duration::ZERO;
+        }
+        let age = self.slow_starts.get(&directory).map_or(Duration::MAX, |&at| now.since(at));
+        age.saturating_sub(limits::REPLY_PROCESSING_MAX).min(self.max_dentry_ttl)
+    }
+
+    fn record(
+        &mut self,
+        now: Time,
+        directory: InodeId,
+        name: Option<&[u8]>,
+        is_negative: bool,
+        until: Time,
+    ) {
+        match name.filter(|_| !self.can_invalidate_all_dentries) {
+            Some(name) => self.dentries.add(now, directory, name, is_negative, until),
+            None => self.dentries.add_unnamed(directory, until),
+        }
+    }
+
+    /// The TTL for each entry of a READDIRPLUS reply. `may_cache` can forbid one.
     pub fn entries(
         &mut self,
         now: Time,
         directory: InodeId,
         listing: &Listing,
         leases: &Leases,
-        stale: impl Fn(&Attributes) -> bool,
+        mut may_cache: impl FnMut(InodeId) -> bool,
     ) -> Vec<Duration> {
+        let is_short = Dentries::can_remember(listing.entries.len());
         let mut ttl = |entry: &DirectoryEntry| {
             let attributes = &entry.attributes;
-            if !entry.attributes_valid || (attributes.kind == FileKind::File && stale(attributes)) {
+            if !entry.attributes_valid || !may_cache(attributes.ino) {
                 return Duration::ZERO;
             }
             let ttl = self.ttl(
@@ -224,12 +280,13 @@ impl Ttls {
             if ttl.is_zero() {
                 ttl
             } else {
-                self.name(now, directory, Some(&entry.name), Some(attributes.ino), leases).min(ttl)
+                let lease = (leases.name)(directory, &entry.name, Some(attributes.ino));
+                self.dentry(now, directory, is_short.then_some(&entry.name), false, lease).min(ttl)
             }
         };
         let ttls: Vec<Duration> = listing.entries[listing.start..].iter().map(&mut ttl).collect();
-        if ttls.iter().any(|ttl| !ttl.is_zero()) {
-            self.listed.insert(directory, now);
+        if self.can_invalidate_all_dentries && ttls.iter().any(|ttl| !ttl.is_zero()) {
+            self.replied.insert(directory, now);
         }
         ttls
     }
@@ -255,7 +312,7 @@ mod tests {
             let ttls = &mut Ttls::new(Duration::ZERO);
             ttls.set_can_forget_all_names(can_invalidate_all);
             let mut now = Time::default();
-            assert!(caches(ttls, now, shared));
+            assert!(caches(ttls, now, shared) && caches(ttls, now, other));
             for _ in 0..3 {
                 ttls.on_contention(now, shared);
                 now = now + CONTENTION_PERIOD / 2;

@@ -1,10 +1,11 @@
 //! Writeback barriers, which hold a request or reply until the kernel has written back and dropped
-//! a file's pages. They serve three purposes:
+//! a file's pages. They serve these purposes:
 //!
 //! - **File locks cover shared mappings.** Dirty pages are written back before an unlock. Pages
-//!   that are stale or have no shadow copy (see [`crate::fs::mmap::shadow_pages`]) are dropped
-//!   before a lock is granted. As a result, the kernel rereads a file whenever a lock on it moves
-//!   between mounts.
+//!   that have no shadow copy (see [`crate::fs::mmap::shadow_pages`]) are dropped before a lock is
+//!   granted. As a result, the kernel rereads a file whenever a lock on it moves between mounts.
+//! - **Write delegations cover them too.** Dirty pages are written back before one is returned.
+//! - **Direct I/O is ordered after earlier stores,** which Linux ensures only from 6.6 on.
 //! - **`SEEK_DATA` sees mmap writes.** Otherwise it would miss data stored into a hole, and `cp`
 //!   would skip that data.
 //! - **Fencing after a lost session.** Other mounts may have acquired the session's locks and write
@@ -14,13 +15,14 @@
 //! Locks need no barrier while the session holds a write delegation. Any access by another client,
 //! even a lock request, recalls the delegation, and the recall writes the pages back. The session
 //! therefore must not return that delegation voluntarily.
+//!
+//! If the writeback stalls, a request fails. A recall cannot fail, so the file is fenced instead.
 
 use std::collections::BTreeMap;
 
-use dfs_proto::posix::locks::LockMode;
 use dfs_proto::types::InodeId;
 
-use crate::fs::requests::{Context, Reply, Request};
+use crate::fs::requests::{Context, Request};
 
 /// This bit is set in every barrier ID, because `KernelCache` uses one ID space for barriers and
 /// recalls.
@@ -29,26 +31,18 @@ const BARRIER_ID_BIT: u64 = 1 << 63;
 /// The work that a barrier holds back.
 #[derive(Debug)]
 pub enum Blocked {
-    /// An unlock, lock downgrade or seek. `interrupted` records a signal, which is forwarded to the
-    /// translator when the request resumes.
+    /// An unlock, lock downgrade, seek or direct I/O. `interrupted` records a signal, which is
+    /// forwarded to the translator when the request resumes.
     Request { token: u64, context: Context, request: Request, interrupted: bool },
     /// The reply that grants a lock.
-    Reply { token: u64, reply: Reply },
+    Grant { token: u64, ino: InodeId },
+    /// The recall of a write delegation.
+    Recall { id: u64, ino: InodeId },
     /// The reply to a page fault for which no space could be reserved yet.
     Space { token: u64 },
     /// Writebacks of pages dirtied before the session was lost. All of them are rejected, because
     /// the kernel may use the handle of any process that maps the file, so the writer is unknown.
     StaleWritebacks { ino: InodeId },
-}
-
-/// The file whose mapped pages must be written back before this request, if any. A shared lock
-/// counts as an unlock, because it may downgrade an exclusive one.
-pub fn file_to_write_back(request: &Request) -> Option<InodeId> {
-    match request {
-        Request::SetLock { ino, lock, .. } if lock.mode != Some(LockMode::Exclusive) => Some(*ino),
-        Request::Seek { ino, .. } => Some(*ino),
-        _ => None,
-    }
 }
 
 /// The active barriers.
@@ -74,6 +68,11 @@ impl Barriers {
         let id = self.next_id();
         self.blocked.insert(id, blocked);
         id
+    }
+
+    /// Rejects the file's writebacks until the barrier `id` completes.
+    pub fn fence(&mut self, id: u64, ino: InodeId) {
+        self.blocked.insert(id, Blocked::StaleWritebacks { ino });
     }
 
     /// Allocates a barrier ID without blocking anything on it.
@@ -105,8 +104,11 @@ impl Barriers {
         self.blocked.remove(&id)
     }
 
-    /// Removes all barriers after the session, and with it every lock, was lost.
-    pub fn take_all(&mut self) -> impl Iterator<Item = Blocked> + use<> {
-        std::mem::take(&mut self.blocked).into_values()
+    /// Discards the recalls of a lost session. Returns the barriers that were waiting for space.
+    pub fn on_session_lost(&mut self) -> Vec<u64> {
+        self.blocked.retain(|_, blocked| !matches!(blocked, Blocked::Recall { .. }));
+        let space =
+            self.blocked.iter().filter(|(_, blocked)| matches!(blocked, Blocked::Space { .. }));
+        space.map(|(id, _)| *id).collect()
     }
 }

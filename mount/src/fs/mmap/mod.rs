@@ -8,5 +8,6 @@
 //! - `barriers`: the lock or session that protected the store may be gone by then.
 
 pub(super) mod barriers;
+mod lock_edges;
 pub mod reservations;
 pub mod shadow_pages;

@@ -8,13 +8,14 @@
 //! - This mount has no write delegation for the file, so applications on other mounts may lock and
 //!   modify different bytes of the same page (false sharing).
 //! - One local process maps the file while another writes it with direct I/O, which this mount uses
-//!   for `O_WRONLY`, `O_APPEND` and `O_DIRECT`. The kernel drops the affected pages before a direct
-//!   write, but a page fault can reread the old data before the write takes effect.
+//!   for `O_WRONLY`, `O_APPEND` and `O_DIRECT`. The affected pages are dropped before and after
+//!   a direct write, but in between a page fault can reread the old data.
 //!
 //! In both cases, while the file is open for writing, the mount stores a shadow copy of each page
-//! that the kernel reads. To bound memory, the oldest shadow copies are evicted. A page without a
-//! shadow copy is written in full, so pages cached before shadowing began must be dropped before a
-//! file lock is granted; see [`ShadowPages::has_unshadowed`].
+//! that the kernel reads. To bound memory, the oldest shadow copies are evicted, except for pages
+//! that a lock covers in part. A page without a shadow copy is written in full, so such pages must
+//! be dropped before a lock is granted or a direct write begins; see
+//! [`ShadowPages::has_unshadowed`].
 //!
 //! Diffing can be expensive. Storing floats such as 1.0 changes only some bytes of each number,
 //! which turns one page into hundreds of small writes. Once neither case above applies, the mount
@@ -28,16 +29,16 @@ use bytes::Bytes;
 use dfs_proto::types::InodeId;
 use dfs_proto::wire::namespace::{AllocateMode, SetAttributes};
 
+use super::lock_edges::LockEdges;
 use crate::fs::request_state::PageChange;
 use crate::fs::requests::{Handle, OpenMode, Reply, Request, WriteKind};
 
 const PAGE_BYTES: usize = 4096;
-/// Maximum number of shadow pages (32 MiB).
+/// Maximum number of shadow pages (32 MiB), besides those at the edges of locks.
 const SHADOW_PAGES_MAX: usize = (32 << 20) / PAGE_BYTES;
 /// Two changed ranges are merged if fewer than this many unchanged bytes separate them. Such short
 /// gaps are common, because new bytes often match old ones by chance, and each range costs a write.
-/// A larger value would be unsafe: the gap could contain a whole 32-bit word that another mount is
-/// updating under its own lock.
+/// Gaps at the edge of a lock, or in a file with a direct writer, are never merged.
 const WORD_BYTES: usize = 4;
 
 /// A page as the kernel last read or wrote it. Bytes beyond the end of `bytes` are zeros.
@@ -71,7 +72,8 @@ pub struct ShadowPages {
     /// The same handles, by inode.
     files: BTreeMap<InodeId, BTreeSet<Handle>>,
     /// Files open for writing that may have cached pages without a shadow copy. The kernel cached
-    /// those pages either before the file was opened for writing or under a write delegation.
+    /// those pages either before the file was opened for writing or under a write delegation, or
+    /// their copies were evicted.
     unshadowed: BTreeSet<InodeId>,
     /// Files with shadow copies whose mapped pages have been written back. A file is removed from
     /// this map when a read creates new shadow copies for it.
@@ -80,7 +82,10 @@ pub struct ShadowPages {
     shadows: BTreeMap<(InodeId, u64), ShadowPage>,
     /// Eviction order: the same pages by [`ShadowPage::sequence`], oldest first.
     by_sequence: BTreeMap<u64, (InodeId, u64)>,
+    /// Pages that were spared from eviction until the next change of a lock.
+    pinned: BTreeMap<u64, (InodeId, u64)>,
     last_sequence: u64,
+    pub(crate) locks: LockEdges,
 }
 
 impl ShadowPages {
@@ -111,6 +116,11 @@ impl ShadowPages {
     /// locked.
     pub fn has_unshadowed(&self, ino: InodeId) -> bool {
         self.unshadowed.contains(&ino)
+    }
+
+    /// Called for a write that bypasses the page cache, which it may do without `O_DIRECT`.
+    pub(crate) fn on_direct_write(&mut self, handle: Handle) {
+        self.writable.entry(handle).and_modify(|file| file.mode.direct = true);
     }
 
     /// Called when the mount makes the kernel write back and drop all pages of the file.
@@ -145,6 +155,11 @@ impl ShadowPages {
             Request::Create { mode, .. } if mode.write => PageChange::Opened(None, *mode),
             Request::Release { handle } => {
                 self.close(*handle);
+                return None;
+            }
+            Request::SetLock { .. } => {
+                self.by_sequence.extend(std::mem::take(&mut self.pinned));
+                self.evict();
                 return None;
             }
             Request::Read { ino, range, paged: true, .. } if self.is_writable(*ino) => {
@@ -237,14 +252,30 @@ impl ShadowPages {
     /// file offsets. Pages without a shadow copy are returned in full.
     pub fn changed(&self, ino: InodeId, offset: u64, bytes: &Bytes) -> Vec<(u64, Bytes)> {
         let mut parts: Vec<Range<usize>> = Vec::new();
+        let is_exact = self.has_mapping_and_direct_writer(ino);
+        let edges: BTreeSet<u64> = self.locks.edges(ino).collect();
+        let may_merge = |gap: Range<usize>| {
+            let around = offset + gap.start as u64..=offset + gap.end as u64;
+            gap.is_empty()
+                || gap.len() < WORD_BYTES && !is_exact && edges.range(around).next().is_none()
+        };
+        let mut push = |part: Range<usize>| match parts.last_mut() {
+            Some(last) if may_merge(last.end..part.start) => last.end = part.end,
+            _ => parts.push(part),
+        };
         for (key, offset_in_page, part) in split_into_pages(ino, offset, bytes) {
             let Some(shadow) = self.shadows.get(&key) else {
-                push_merged(&mut parts, part);
+                push(part);
                 continue;
             };
             let old = shadow.bytes.get(offset_in_page..).unwrap_or_default();
-            for range in diff(old, &bytes[part.clone()]) {
-                push_merged(&mut parts, part.start + range.start..part.start + range.end);
+            let new = &bytes[part.clone()];
+            if old.get(..new.len()) == Some(new) {
+                continue;
+            }
+            let old = old.iter().chain(std::iter::repeat(&0));
+            for (index, _) in part.zip(old).filter(|(index, old)| bytes[*index] != **old) {
+                push(index..index + 1);
             }
         }
         parts.into_iter().map(|part| (offset + part.start as u64, bytes.slice(part))).collect()
@@ -252,8 +283,8 @@ impl ShadowPages {
 
     /// Panics if an invariant is violated.
     pub fn check_invariants(&self) {
-        assert_eq!(self.shadows.len(), self.by_sequence.len());
-        assert!(self.shadows.len() <= SHADOW_PAGES_MAX);
+        assert_eq!(self.shadows.len(), self.by_sequence.len() + self.pinned.len());
+        assert!(self.by_sequence.len() <= SHADOW_PAGES_MAX);
         assert!(self.shadows.keys().all(|(ino, _)| self.is_writable(*ino)));
         assert_eq!(self.writable.len(), self.files.values().map(BTreeSet::len).sum::<usize>());
         assert!(
@@ -292,6 +323,7 @@ impl ShadowPages {
     /// a handle only after all its mappings are gone.
     fn close(&mut self, handle: Handle) {
         let Some(WritableFile { ino, .. }) = self.writable.remove(&handle) else { return };
+        self.locks.on_closed(ino, handle);
         let Some(handles) = self.files.get_mut(&ino) else { return };
         handles.remove(&handle);
         if handles.is_empty() {
@@ -307,12 +339,22 @@ impl ShadowPages {
         let sequence = self.last_sequence;
         if let Some(old) = self.shadows.insert(key, ShadowPage { sequence, bytes }) {
             self.by_sequence.remove(&old.sequence);
+            self.pinned.remove(&old.sequence);
         }
         self.by_sequence.insert(sequence, key);
-        if self.shadows.len() > SHADOW_PAGES_MAX
-            && let Some((_, oldest)) = self.by_sequence.pop_first()
+        self.evict();
+    }
+
+    fn evict(&mut self) {
+        while self.by_sequence.len() > SHADOW_PAGES_MAX
+            && let Some((sequence, (ino, page))) = self.by_sequence.pop_first()
         {
-            self.shadows.remove(&oldest);
+            if self.locks.is_near_edge(ino, page) {
+                self.pinned.insert(sequence, (ino, page));
+            } else {
+                self.shadows.remove(&(ino, page));
+                self.unshadowed.insert(ino);
+            }
         }
     }
 
@@ -334,6 +376,7 @@ impl ShadowPages {
         for key in keys.collect::<Vec<_>>() {
             let shadow = self.shadows.remove(&key).expect("the key was found in the same table");
             self.by_sequence.remove(&shadow.sequence);
+            self.pinned.remove(&shadow.sequence);
         }
     }
 }
@@ -357,31 +400,11 @@ fn split_into_pages(
     })
 }
 
-/// Ranges in which `new` differs from `old`. Bytes beyond the end of `old` count as zeros.
-fn diff(old: &[u8], new: &[u8]) -> Vec<Range<usize>> {
-    let mut ranges = Vec::new();
-    if old.get(..new.len()) == Some(new) {
-        return ranges;
-    }
-    for (index, byte) in new.iter().enumerate() {
-        if old.get(index).copied().unwrap_or(0) != *byte {
-            push_merged(&mut ranges, index..index + 1);
-        }
-    }
-    ranges
-}
-
-/// Appends a range, merging it with the last one if the gap is smaller than `WORD_BYTES`.
-fn push_merged(parts: &mut Vec<Range<usize>>, part: Range<usize>) {
-    match parts.last_mut() {
-        Some(last) if part.start < last.end + WORD_BYTES => last.end = part.end,
-        _ => parts.push(part),
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use dfs_proto::posix::locks::{LockKind, LockMode, LockRange};
     use dfs_proto::types::ByteRange;
+    use dfs_proto::wire::namespace::{LockWait, SetLock};
 
     use super::*;
 
@@ -550,6 +573,28 @@ mod tests {
         let mut shadows = opened();
         read(&mut shadows, 0, 4096, vec![0; 4096], false);
         assert_eq!(changed(&mut shadows, 0, new.clone()), [(0, new[..2045].to_vec())]);
+    }
+
+    #[test]
+    fn bytes_between_locks_are_never_written() {
+        let mut shadows = opened();
+        shadows.on_write_back(INO);
+        for first in [0, 2] {
+            let (kind, mode, wait) = (LockKind::Fcntl, Some(LockMode::Exclusive), LockWait::Never);
+            let lock = SetLock {
+                kind,
+                key: 1,
+                range: LockRange { first, last: first },
+                mode,
+                wait,
+                pid: 1,
+            };
+            shadows.locks.on_request(1, &Request::SetLock { ino: INO, handle: HANDLE, lock });
+            shadows.locks.on_reply(1, &Reply::Done);
+        }
+        read(&mut shadows, 0, (2 * SHADOW_PAGES_MAX * PAGE_BYTES) as u64, Vec::new(), false);
+        assert_eq!(changed(&mut shadows, 0, vec![1, 0, 1, 0]), [(0, vec![1]), (2, vec![1])]);
+        assert!(shadows.has_unshadowed(INO), "the next lock must drop the evicted pages");
     }
 
     #[test]

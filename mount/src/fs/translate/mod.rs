@@ -327,6 +327,13 @@ impl Translator {
         gone
     }
 
+    /// Closes a handle whose reply never reached the kernel.
+    pub(super) fn discard_handle(&mut self, handle: Handle) {
+        if let Some(ino) = self.opens.handles.close(handle) {
+            self.opens.drop_ref(&mut self.calls, ino);
+        }
+    }
+
     /// Called when another mount changes the inode.
     pub fn on_foreign_change(&mut self, ino: InodeId) {
         self.on_change();

@@ -1,18 +1,19 @@
 //! Scripted tests of [`KernelCache`]. Each test stands in for the client (leases and recalls), the
 //! translator (replies) and the kernel (requests and invalidations).
 
-use dfs_proto::types::{ByteRange, Cookie, Name, ROOT};
+mod names;
+mod pages;
+
+use dfs_proto::types::{ByteRange, Cookie, FileKind, Name, ROOT};
 use dfs_proto::wire::namespace::{DirectoryEntry, RenameMode, SetAttributes};
 
 use super::*;
-use crate::fs::requests::{ContentCache, Listing, OpenMode};
+use crate::fs::requests::{ContentCache, Handle, Listing, OpenMode};
 use crate::fs::translate::test_attributes;
 
 /// The inode of `test_attributes`.
 const INO: InodeId = InodeId(9);
 const HANDLE: Handle = Handle(1);
-/// The thread that makes all requests.
-const THREAD: u32 = 1;
 
 /// A [`KernelCache`] with fake leases and a fake clock.
 struct Harness {
@@ -29,6 +30,8 @@ struct Harness {
     /// The kernel's lookup count for every inode.
     lookups: u64,
     token: u64,
+    /// The thread that makes the next request.
+    thread: u32,
 }
 
 fn seconds(seconds: u64) -> Time {
@@ -56,6 +59,10 @@ fn create() -> Request {
 fn read() -> Request {
     let range = ByteRange { offset: 0, length: 4096 };
     Request::Read { ino: INO, handle: HANDLE, range, paged: true }
+}
+
+fn page() -> Reply {
+    Reply::Bytes(vec![1; 4096].into())
 }
 
 fn list() -> Request {
@@ -102,6 +109,7 @@ impl Harness {
             covers_names: true,
             lookups: 1,
             token: 0,
+            thread: 1,
         }
     }
 
@@ -126,9 +134,9 @@ impl Harness {
 
     fn submit(&mut self, request: &Request) -> u64 {
         self.token += 1;
-        let token = self.token;
+        let (token, thread) = (self.token, self.thread);
         self.with(|kernel_cache, now, leases| {
-            kernel_cache.on_request(now, token, THREAD, request, Some(INO), leases)
+            kernel_cache.on_request(now, token, thread, request, Some(INO), leases)
         });
         token
     }
@@ -175,12 +183,24 @@ impl Harness {
         self.invalidated(id);
     }
 
-    /// Completes all invalidations, and asserts that there is no other output.
-    fn complete_all_invalidations(&mut self) {
-        while let Some(output) = self.poll() {
-            let CacheOutput::Invalidate { id, .. } = output else { panic!("{output:?}") };
-            self.invalidated(id);
+    /// Completes all notifications until nothing is left to do. Returns the other outputs.
+    fn settle(&mut self) -> Vec<CacheOutput> {
+        let mut others = Vec::new();
+        loop {
+            match self.poll() {
+                Some(CacheOutput::Invalidate { id, .. }) => self.invalidated(id),
+                Some(other) => others.push(other),
+                None if self.extension().is_none() => return others,
+                None => {}
+            }
         }
+    }
+
+    /// Completes the next extension, and returns its size.
+    fn extension(&mut self) -> Option<u64> {
+        let extension = self.kernel_cache.poll_size_extension()?;
+        self.invalidated(extension.id);
+        Some(extension.size)
     }
 
     fn expect_nothing(&mut self) {
@@ -215,7 +235,7 @@ impl Harness {
     }
 
     fn read(&mut self) {
-        self.cache_policy(&read(), Reply::Bytes(bytes::Bytes::new()));
+        self.cache_policy(&read(), page());
     }
 
     fn stat(&mut self, data_version: u64) -> CachePolicy {
@@ -231,16 +251,6 @@ impl Harness {
             Reply::Opened(HANDLE),
         )
         .content
-    }
-
-    /// Revalidates the file, as the kernel does before a cached read.
-    fn revalidate(&mut self) -> Attributes {
-        let token = self.submit(&Request::Revalidate { ino: INO });
-        self.complete(token, Reply::Attributes(attributes(2)));
-        match self.expect_reply() {
-            (_, Reply::Attributes(attributes), _) => attributes,
-            other => panic!("{other:?}"),
-        }
     }
 }
 
@@ -354,6 +364,7 @@ fn old_kernel_uses_page_cache_without_lease() {
 fn recall_waits_for_page_invalidation() {
     let mut harness = Harness::new();
     harness.stat(1);
+    harness.open();
     harness.read();
     harness.content = None;
     harness.recall(7, Invalidation::Inode { ino: INO });
@@ -361,7 +372,7 @@ fn recall_waits_for_page_invalidation() {
     harness.expect_nothing();
     harness.invalidated(id);
     assert_eq!(harness.poll(), Some(CacheOutput::RecallDone { id: 7 }));
-    assert!(!harness.kernel_cache.pages.is_stale(INO));
+    assert!(!harness.kernel_cache.has_pages(INO));
     // The kernel does not have the inode, so there is nothing to invalidate.
     harness.lookups = 0;
     harness.recall(8, Invalidation::Inode { ino: INO });
@@ -369,160 +380,10 @@ fn recall_waits_for_page_invalidation() {
 }
 
 #[test]
-fn stale_pages_are_never_used() {
-    let mut harness = Harness::new();
-    harness.stat(1);
-    harness.read();
-    harness.recall(7, Invalidation::Inode { ino: INO });
-    let blocked = harness.expect(KernelInvalidation::Inode { ino: INO });
-    harness.wait(limits::RECALL_WAIT_MAX);
-    harness.complete_invalidation(KernelInvalidation::Attributes { ino: INO });
-    assert_eq!(
-        harness.poll(),
-        Some(CacheOutput::RecallDone { id: 7 }),
-        "the recall does not wait for the pages"
-    );
-    // The lease is back, but the pages are still there.
-    assert!(
-        harness.stat(2).attributes.is_zero(),
-        "the kernel must revalidate before it uses the pages"
-    );
-    let refreshed = [harness.revalidate(), harness.revalidate()];
-    let times = refreshed.map(|attributes| attributes.mtime);
-    assert!(
-        times[0] != times[1] && times.iter().all(|time| *time != attributes(2).mtime),
-        "a new time makes the kernel drop its pages"
-    );
-    let other = harness.cache_policy(&lookup(), Reply::Entry(attributes(2)));
-    assert!(other.attributes.is_zero() && !other.entry.is_zero());
-    assert_eq!(harness.open(), ContentCache::Refill);
-    harness.invalidated(blocked);
-    // The open triggered another invalidation.
-    harness.complete_invalidation(KernelInvalidation::Inode { ino: INO });
-    assert!(!harness.stat(2).attributes.is_zero());
-    assert_eq!(harness.revalidate(), attributes(2));
-}
-
-#[test]
-fn unleased_pages_are_dropped_immediately() {
-    let mut harness = Harness::new();
-    harness.content = None;
-    harness.read();
-    let id = harness.expect(KernelInvalidation::Inode { ino: INO });
-    // Further reads in the meantime need only one more invalidation.
-    harness.read();
-    harness.read();
-    harness.invalidated(id);
-    assert!(harness.kernel_cache.pages.is_stale(INO));
-    harness.complete_invalidation(KernelInvalidation::Inode { ino: INO });
-    harness.expect_nothing();
-    assert!(!harness.kernel_cache.pages.is_stale(INO));
-    // A direct read leaves nothing to invalidate.
-    let range = ByteRange { offset: 5, length: 100 };
-    harness.cache_policy(
-        &Request::Read { ino: INO, handle: HANDLE, range, paged: false },
-        Reply::Bytes(bytes::Bytes::new()),
-    );
-    harness.expect_nothing();
-}
-
-#[test]
-fn invalidation_is_deferred_while_reader_revalidates() {
-    let mut harness = Harness::new();
-    harness.content = None;
-    // Simulate 200 ms of two mounts sharing a file: each read revalidates first, and its pages are
-    // stale immediately.
-    for _ in 0..20 {
-        harness.revalidate();
-        harness.read();
-        harness.wait(limits::STALE_PAGES_AGE_MAX / 5);
-        harness.expect_nothing();
-    }
-    // Once the reads stop, the remaining pages are dropped, or a mapping would expose them forever.
-    harness.wait(limits::STALE_PAGES_AGE_MAX);
-    harness.expect(KernelInvalidation::Inode { ino: INO });
-}
-
-/// Linux ignores a file's attributes while it is truncating or extending the file.
-#[test]
-fn reader_waits_for_an_invalidation_while_the_size_may_change() {
-    let set = SetAttributes { size: Some(5), ..SetAttributes::default() };
-    let bytes = bytes::Bytes::from(vec![0u8; 1 << 20]);
-    let kind = WriteKind::At;
-    let part = Request::Write { ino: INO, handle: HANDLE, offset: 0, bytes, kind, sync: false };
-    for (request, size) in [
-        (Request::SetAttributes { ino: INO, set }, 9),
-        (write(9, kind), 9),
-        // The first part of a long write(2) that may go on to extend the file.
-        (part, 2 << 20),
-    ] {
-        let mut harness = Harness::new();
-        harness.open();
-        harness.content = None;
-        let resizes = harness.submit(&request);
-        let token = harness.submit(&Request::Revalidate { ino: INO });
-        harness.complete(token, Reply::Attributes(Attributes { size, ..attributes(2) }));
-        if let Request::Write { .. } = request {
-            // The write holds page locks, so its reply waits only briefly for the reader.
-            harness.expect_nothing();
-            harness.complete(resizes, Reply::Written(3));
-            harness.wait(limits::PAGED_WRITE_WAIT_MAX);
-            assert_eq!(harness.expect_reply().0, resizes);
-        }
-        let id = harness.expect(KernelInvalidation::Inode { ino: INO });
-        harness.expect_nothing();
-        harness.invalidated(id);
-        assert_eq!(harness.expect_reply().0, token);
-    }
-}
-
-#[test]
-fn continuous_reader_resumes_caching_with_new_lease() {
-    let mut harness = Harness::new();
-    let lease = harness.content.take();
-    harness.revalidate();
-    harness.read();
-    harness.content = lease;
-    for _ in 0..20 {
-        harness.revalidate();
-        harness.read();
-        harness.wait(limits::STALE_PAGES_AGE_MAX / 5);
-        harness.complete_all_invalidations();
-    }
-    assert_eq!(harness.revalidate(), attributes(2), "the kernel keeps its pages");
-}
-
-#[test]
-fn read_racing_with_write_is_invalidated() {
-    for (offset, read_ends_first, drops) in [(9, true, true), (9, false, true), (4096, true, false)]
-    {
-        let mut harness = Harness::new();
-        harness.stat(1);
-        harness.open();
-        // The kernel copied the new data into the page, then dropped the page, and a page fault
-        // rereads it.
-        let write = harness.submit(&write(offset, WriteKind::At));
-        let read = harness.submit(&read());
-        if read_ends_first {
-            harness.complete(read, Reply::Bytes(bytes::Bytes::new()));
-        }
-        harness.with(|kernel_cache, now, leases| {
-            kernel_cache.on_written(now, write, offset, &attributes(2), leases)
-        });
-        harness.complete(write, Reply::Written(3));
-        if !read_ends_first {
-            harness.complete(read, Reply::Bytes(bytes::Bytes::new()));
-        }
-        harness.wait(limits::STALE_PAGES_AGE_MAX);
-        let mut outputs = std::iter::from_fn(|| harness.poll());
-        assert_eq!(outputs.any(|output| matches!(output, CacheOutput::Invalidate { .. })), drops);
-    }
-}
-
-#[test]
 fn read_after_idle_period_probes_data_version() {
     let mut harness = Harness::new();
     harness.stat(1);
+    harness.open();
     harness.now = seconds(110);
     harness.content = Some(seconds(114));
     let probed = |harness: &mut Harness| {
@@ -534,26 +395,6 @@ fn read_after_idle_period_probes_data_version() {
     assert_eq!(probed(&mut harness), None);
     harness.read();
     assert_eq!(harness.open(), ContentCache::Keep);
-}
-
-#[test]
-fn append_cached_at_wrong_offset_is_invalidated() {
-    let mut harness = Harness::new();
-    harness.stat(1);
-    assert_eq!(harness.open(), ContentCache::Refill);
-    for (offset, is_stale) in [(5, false), (8, true)] {
-        let token = harness.submit(&write(5, WriteKind::Append));
-        harness.with(|kernel_cache, now, leases| {
-            kernel_cache.on_written(now, token, offset, &attributes(offset), leases)
-        });
-        harness.complete(token, Reply::Written(3));
-        assert_eq!(harness.expect_reply().0, token);
-        assert_eq!(harness.kernel_cache.pages.is_stale(INO), is_stale);
-    }
-    assert_ne!(harness.revalidate().mtime, attributes(2).mtime);
-    harness.wait_for_deadline();
-    // The stale pages must also be invalidated explicitly, because a mapping would still show them.
-    harness.expect(KernelInvalidation::Inode { ino: INO });
 }
 
 #[test]
@@ -592,6 +433,7 @@ fn recall_ignores_relaxed_ttl() {
     harness.submit(&create());
     harness.recall(1, Invalidation::Name { directory: ROOT, name: Name::new("a").unwrap() });
     harness.complete_invalidation(KernelInvalidation::Inode { ino: ROOT });
+    harness.expect(entry_invalidation(ROOT, "a"));
     harness.complete_invalidation(KernelInvalidation::Attributes { ino: ROOT });
     harness.expect_nothing();
     harness.wait(limits::KERNEL_NAMES_TTL + limits::RECALL_WAIT_MAX);
@@ -680,12 +522,12 @@ fn listing_entries_after_locked_file_get_zero_ttl() {
 fn listing_is_cached_until_the_lease_is_lost() {
     let mut harness = Harness::new();
     let open = Request::OpenDirectory { ino: INO };
-    assert_eq!(harness.cache_policy(&open, Reply::Opened(HANDLE)).content, ContentCache::Keep);
+    assert_eq!(harness.cache_policy(&open, Reply::Opened(HANDLE)).content, ContentCache::Refill);
     let token = harness.submit(&list());
     harness.names = None;
     harness.recall(1, Invalidation::Names { directory: INO });
     harness.complete(token, listing(Vec::new(), 0));
-    assert!(harness.kernel_cache.pages.is_stale(INO), "the listing may be outdated");
+    assert!(!harness.kernel_cache.listings.is_valid(INO), "the listing may be outdated");
     while harness.poll().is_some() {}
     assert_eq!(harness.cache_policy(&open, Reply::Opened(HANDLE)).content, ContentCache::Bypass);
     harness.names = Some(seconds(104));
@@ -698,29 +540,12 @@ fn only_one_handle_at_a_time_fills_the_cached_listing() {
     let mut harness = Harness::new();
     let open = Request::OpenDirectory { ino: INO };
     let other = Handle(HANDLE.0 + 1);
-    assert_eq!(harness.cache_policy(&open, Reply::Opened(HANDLE)).content, ContentCache::Keep);
+    assert_eq!(harness.cache_policy(&open, Reply::Opened(HANDLE)).content, ContentCache::Refill);
     assert_eq!(harness.cache_policy(&open, Reply::Opened(other)).content, ContentCache::Bypass);
     harness.submit(&Request::ReleaseDirectory { handle: other });
     assert_eq!(harness.cache_policy(&open, Reply::Opened(other)).content, ContentCache::Bypass);
     harness.submit(&Request::ReleaseDirectory { handle: HANDLE });
     assert_eq!(harness.cache_policy(&open, Reply::Opened(other)).content, ContentCache::Keep);
-}
-
-#[test]
-fn session_loss_discards_recalls_and_invalidates_pages() {
-    let mut harness = Harness::new();
-    harness.stat(1);
-    harness.read();
-    harness.recall(1, Invalidation::Inode { ino: INO });
-    let id = harness.expect(KernelInvalidation::Inode { ino: INO });
-    (harness.content, harness.names) = (None, None);
-    harness.with(|kernel_cache, now, _| kernel_cache.on_session_lost(now));
-    harness.invalidated(id);
-    harness.expect_nothing();
-    harness.wait_for_deadline();
-    harness.complete_invalidation(KernelInvalidation::Inode { ino: INO });
-    harness.kernel_cache.on_forget(INO);
-    assert!(harness.kernel_cache.is_empty());
 }
 
 #[test]
@@ -741,31 +566,6 @@ fn resume_from_suspend_invalidates_caches() {
 }
 
 #[test]
-fn invalidations_do_not_wait_for_pages_of_requests_in_flight() {
-    let mut harness = Harness::new();
-    harness.stat(1);
-    harness.read();
-    let token = harness.submit(&read());
-    harness.content = None;
-    harness.recall(7, Invalidation::Inode { ino: INO });
-    // The in-flight read holds page locks, so only the attributes are invalidated at first.
-    harness.complete_invalidation(KernelInvalidation::Attributes { ino: INO });
-    assert_eq!(harness.poll(), Some(CacheOutput::RecallDone { id: 7 }));
-    harness.complete(token, Reply::Bytes(bytes::Bytes::new()));
-    assert_eq!(harness.expect_reply().0, token);
-    harness.complete_all_invalidations();
-    assert!(!harness.kernel_cache.pages.is_stale(INO));
-    // A long request does not postpone the invalidation beyond the timeout.
-    harness.submit(&read());
-    harness.kernel_cache.pages.mark_stale(INO);
-    harness.recall(8, Invalidation::Inode { ino: INO });
-    harness.complete_invalidation(KernelInvalidation::Attributes { ino: INO });
-    assert_eq!(harness.poll(), Some(CacheOutput::RecallDone { id: 8 }));
-    harness.wait_for_deadline();
-    harness.expect(KernelInvalidation::Inode { ino: INO });
-}
-
-#[test]
 fn write_clearing_setuid_waits_for_attribute_invalidation() {
     let mut harness = Harness::new();
     harness.stat(1);
@@ -781,117 +581,4 @@ fn write_clearing_setuid_waits_for_attribute_invalidation() {
         assert_eq!(harness.expect_reply().0, token);
     }
     harness.expect_nothing();
-}
-
-fn sized(size: u64) -> Reply {
-    Reply::Attributes(Attributes { size, ..attributes(1) })
-}
-
-impl Harness {
-    /// Starts without a lease, and with a file that has this size in the kernel.
-    fn with_size(size: u64) -> Self {
-        let mut harness = Harness::new();
-        harness.kernel_cache.on_size_offered(INO, size);
-        harness.content = None;
-        harness
-    }
-
-    /// Starts a revalidation that finds this size.
-    fn find_size(&mut self, size: u64) {
-        let token = self.submit(&Request::Revalidate { ino: INO });
-        self.complete(token, sized(size));
-    }
-
-    /// Completes the next extension, and returns its size.
-    fn extension(&mut self) -> Option<u64> {
-        let extension = self.kernel_cache.poll_size_extension()?;
-        self.invalidated(extension.id);
-        Some(extension.size)
-    }
-
-    /// Expects a page invalidation, then the extension, then the reply.
-    fn expect_growth(&mut self, size: u64) {
-        let id = self.expect(KernelInvalidation::Inode { ino: INO });
-        self.expect_nothing();
-        assert_eq!(self.extension(), None, "the last page's padding would become readable");
-        self.invalidated(id);
-        self.expect_nothing();
-        assert_eq!(self.extension(), Some(size));
-        self.expect_reply();
-    }
-}
-
-#[test]
-fn size_is_extended_before_the_reply_only_if_the_file_grew() {
-    let mut harness = Harness::with_size(100);
-    // The kernel may ignore this reply.
-    harness.cache_policy(&Request::GetAttributes { ino: INO }, sized(300));
-    harness.find_size(300);
-    harness.expect_growth(300);
-    for size in [300, 50] {
-        harness.find_size(size);
-        harness.expect_reply();
-        assert_eq!(harness.extension(), None);
-    }
-    harness.find_size(200);
-    harness.expect_growth(200);
-}
-
-#[test]
-fn leased_file_is_extended_only_after_remote_writes() {
-    let mut harness = Harness::with_size(100);
-    harness.content = Some(seconds(104));
-    harness.find_size(200);
-    harness.expect_growth(200);
-    harness.cache_policy(&write(200, WriteKind::At), Reply::Written(3));
-    harness.find_size(203);
-    harness.expect_reply();
-    assert_eq!(harness.extension(), None, "the kernel knows of its own writes");
-}
-
-#[test]
-fn reply_that_may_reduce_the_size_is_not_superseded() {
-    let mut harness = Harness::with_size(100);
-    harness.cache_policy(&write(500, WriteKind::At), Reply::Written(3));
-    harness.find_size(200);
-    harness.expect_reply();
-    harness.expect_nothing();
-    assert_eq!(harness.extension(), None);
-}
-
-#[test]
-fn truncation_waits_for_a_queued_extension() {
-    let mut harness = Harness::with_size(100);
-    harness.content = Some(seconds(104));
-    harness.find_size(200);
-    harness.complete_invalidation(KernelInvalidation::Inode { ino: INO });
-    let set = SetAttributes { size: Some(0), ..SetAttributes::default() };
-    let truncation = harness.submit(&Request::SetAttributes { ino: INO, set });
-    harness.complete(truncation, sized(0));
-    harness.wait(2 * limits::REPLY_PROCESSING_MAX);
-    harness.expect_nothing();
-    assert_eq!(harness.extension(), Some(200));
-    assert_ne!(harness.expect_reply().0, truncation, "the reader is answered first");
-    harness.wait(limits::REPLY_PROCESSING_MAX);
-    assert_eq!(harness.expect_reply().0, truncation);
-}
-
-#[test]
-fn extension_does_not_undo_a_truncation() {
-    let set = SetAttributes { size: Some(150), ..SetAttributes::default() };
-    for (request, reply) in [
-        (Request::SetAttributes { ino: INO, set }, sized(150)),
-        (Request::GetAttributes { ino: INO }, sized(150)),
-        (read(), Reply::Bytes(vec![1; 150].into())),
-    ] {
-        let mut harness = Harness::with_size(100);
-        harness.find_size(200);
-        let id = harness.expect(KernelInvalidation::Inode { ino: INO });
-        let token = harness.submit(&request);
-        harness.complete(token, reply);
-        harness.wait(limits::REPLY_PROCESSING_MAX);
-        assert_eq!(harness.expect_reply().0, token);
-        harness.invalidated(id);
-        assert_eq!(harness.extension(), Some(150));
-    }
 }

@@ -1,0 +1,218 @@
+//! *Drains* a file: waits until all stores through its mappings have reached the mount.
+//!
+//! An invalidation writes dirty pages back and waits for them. Before Linux 6.16, however, a page
+//! counts as clean once a copy of it is queued, for example by `munmap`. Such a writeback can be in
+//! four places, which a drain checks in order:
+//!
+//! 1. Held back by a truncation or sync, whose thread has the inode lock.
+//! 2. In the background queue, but only while [`BACKGROUND_MAX`] requests are active.
+//! 3. In the queue from which the mount reads, ahead of a queue marker.
+//! 4. Chained to an earlier writeback of the same page, and queued when that completes.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use dfs_proto::countdown::Countdown;
+use dfs_proto::time::Time;
+use dfs_proto::types::InodeId;
+
+use super::in_flight::{InFlight, InFlightRequests};
+use super::notifications::{Notification, Notifications};
+use super::span::Span;
+use crate::fs::requests::Token;
+
+/// Maximum number of background requests (read-ahead, writeback, asynchronous I/O and RELEASE) in
+/// flight.
+pub(crate) const BACKGROUND_MAX: u16 = 64;
+/// The background queue is FIFO, and only writebacks and RELEASE can pile up in it. So if this many
+/// other transfers arrive in a row, it has no old writebacks even though it never became empty.
+const TRANSFERS_IN_A_ROW: usize = 4096;
+/// How often to check whether the background queue is empty.
+const RETRY_DELAY: Duration = Duration::from_millis(1);
+/// Linux chains at most two writebacks of a page to the one in flight. Further rounds would only
+/// wait for stores that came after the drain began.
+const ROUNDS_MAX: u32 = 3;
+
+/// How much a drain has to wait for.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum DrainScope {
+    /// The dirty pages in the bytes `start..end`. Direct I/O waits for queued writebacks itself.
+    Bytes {
+        start: u64,
+        end: u64,
+    },
+    /// The whole file, for a request that holds its inode lock.
+    LockedFile,
+    File,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Wait {
+    Pages(u64),
+    InodeLock(u64),
+    Marker(u64),
+    Retry(Time),
+    /// For the file's writebacks up to this request.
+    Writebacks(Token),
+}
+
+#[derive(Debug)]
+pub(super) struct Drain {
+    pub ino: InodeId,
+    pub scope: DrainScope,
+    pub began: Token,
+    wait: Wait,
+    rounds: u32,
+    /// An upper bound on the background requests that were active when the marker was sent.
+    background: usize,
+    transfers_in_a_row: usize,
+    /// Whether a writeback of the file has completed since the marker was sent.
+    has_written: bool,
+    /// `None` once the stall was reported.
+    countdown: Option<Countdown>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Drains {
+    /// Whether the kernel queues copies of pages.
+    pub uses_markers: bool,
+    drains: BTreeMap<u64, Drain>,
+    finished: VecDeque<(u64, Drain)>,
+}
+
+impl Drains {
+    pub fn begin(
+        &mut self,
+        id: u64,
+        ino: InodeId,
+        scope: DrainScope,
+        began: Token,
+        countdown: Countdown,
+        notifications: &mut Notifications,
+    ) {
+        let span = match scope {
+            DrainScope::Bytes { start, end } => Span::of_bytes(start, end),
+            _ => Span::ALL,
+        };
+        let drain = Drain {
+            ino,
+            scope,
+            began,
+            wait: Wait::Pages(notifications.send(Notification::drop_pages(ino, span))),
+            rounds: 0,
+            background: 0,
+            transfers_in_a_row: 0,
+            has_written: false,
+            countdown: Some(countdown),
+        };
+        self.drains.insert(id, drain);
+    }
+
+    pub fn is_draining(&self, ino: InodeId) -> bool {
+        self.drains.values().any(|drain| drain.ino == ino)
+    }
+
+    pub fn on_request(&mut self, request: &InFlight) {
+        for drain in self.drains.values_mut().filter(|_| request.may_be_background()) {
+            drain.background += 1;
+            match request {
+                InFlight::Write { mapped: true, .. } => drain.transfers_in_a_row = 0,
+                InFlight::Release => {}
+                _ => drain.transfers_in_a_row += 1,
+            }
+        }
+    }
+
+    /// Called when a writeback of the file completes, which restarts the timeout.
+    pub fn on_written_back(&mut self, ino: InodeId, countdown: Countdown) {
+        for drain in self.drains.values_mut().filter(|drain| drain.ino == ino) {
+            drain.has_written = true;
+            drain.countdown = drain.countdown.and(Some(countdown));
+        }
+    }
+
+    /// Advances the drains. `notified` is the notification that has just completed, if any.
+    pub fn advance(
+        &mut self,
+        now: Time,
+        notified: Option<u64>,
+        requests: &InFlightRequests,
+        notifications: &mut Notifications,
+    ) {
+        let mut done = Vec::new();
+        for (id, drain) in &mut self.drains {
+            let is_ready = match drain.wait {
+                Wait::Pages(sent) | Wait::InodeLock(sent) | Wait::Marker(sent) => {
+                    notified == Some(sent)
+                }
+                Wait::Retry(at) => at <= now,
+                Wait::Writebacks(last) => {
+                    requests.writebacks(drain.ino).next().is_none_or(|first| first > last)
+                }
+            };
+            if is_ready {
+                let is_simple =
+                    !self.uses_markers || matches!(drain.scope, DrainScope::Bytes { .. });
+                match (!is_simple).then(|| drain.next(now, requests, notifications)).flatten() {
+                    Some(wait) => drain.wait = wait,
+                    None => done.push(*id),
+                }
+            }
+        }
+        self.finished.extend(done.iter().filter_map(|id| self.drains.remove_entry(id)));
+    }
+
+    pub fn poll_finished(&mut self) -> Option<(u64, Drain)> {
+        self.finished.pop_front()
+    }
+
+    /// Returns the drains that have just exceeded their timeout.
+    pub fn take_stalled(&mut self, now: Time) -> impl Iterator<Item = u64> {
+        self.drains.iter_mut().filter_map(move |(id, drain)| {
+            drain.countdown.take_if(|countdown| countdown.is_over(now)).map(|_| *id)
+        })
+    }
+
+    pub fn next_deadline(&self) -> Time {
+        let deadline = |drain: &Drain| match drain.wait {
+            Wait::Retry(at) => Some(at),
+            _ => drain.countdown.map(|countdown| countdown.next_check()),
+        };
+        self.drains.values().filter_map(deadline).min().unwrap_or(Time::NEVER)
+    }
+}
+
+impl Drain {
+    /// Starts the next step, if there is one.
+    fn next(
+        &mut self,
+        now: Time,
+        requests: &InFlightRequests,
+        notifications: &mut Notifications,
+    ) -> Option<Wait> {
+        match self.wait {
+            Wait::Pages(_) if self.scope == DrainScope::File => {
+                let id = notifications.send(Notification::wait_for_inode_lock(self.ino));
+                return Some(Wait::InodeLock(id));
+            }
+            Wait::Marker(_) => {
+                if self.background >= BACKGROUND_MAX.into()
+                    && self.transfers_in_a_row < TRANSFERS_IN_A_ROW
+                {
+                    return Some(Wait::Retry(now + RETRY_DELAY));
+                }
+                self.rounds += 1;
+                match requests.writebacks(self.ino).last() {
+                    Some(last) => return Some(Wait::Writebacks(last)),
+                    None if !self.has_written => return None,
+                    None => {}
+                }
+            }
+            _ => {}
+        }
+        self.background = requests.background();
+        self.has_written = false;
+        (self.rounds < ROUNDS_MAX)
+            .then(|| Wait::Marker(notifications.send(Notification::QueueMarker)))
+    }
+}

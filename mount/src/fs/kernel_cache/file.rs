@@ -1,0 +1,298 @@
+//! What the kernel has cached of one regular file, and whether that is out of date.
+//!
+//! The mount observes the file's data version in every reply. A new version makes all cached pages
+//! stale, unless a lease shows that this mount made the change. The file is then *due* for a
+//! refresh; see [`super::refresh`].
+//!
+//! Request tokens increase, so they serve as a logical clock.
+//!
+//! # Shrinking
+//!
+//! No notification can lower the kernel's size. Only a reply can, and every notification supersedes
+//! the replies in flight. The first revalidation after another mount's truncation is therefore
+//! answered before the refresh, and the mount avoids notifications until the kernel has applied it.
+//! A lock holder always gets the new size: its grant waits for the refresh, and all later replies
+//! carry that size, so it does not matter which one the kernel applies.
+
+use dfs_proto::limits;
+use dfs_proto::time::Time;
+use dfs_proto::types::Attributes;
+
+use super::span::Span;
+use crate::fs::requests::Token;
+
+/// Progress in lowering the kernel's size.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+enum Shrink {
+    #[default]
+    Done,
+    Needed,
+    /// `thread` was sent the size. Its next request proves that it has applied the reply. Refreshes
+    /// wait for that, but not beyond `until`.
+    Sent {
+        thread: u32,
+        until: Time,
+    },
+}
+
+/// How far observed attributes can be trusted to be the latest.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Source {
+    /// They are current, and no other mount can change the file before this time without a recall.
+    Leased(Time),
+    /// They were current at some time during this request.
+    Request(Token),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct File {
+    /// The latest data version and size, and when they were first seen.
+    version: u64,
+    size: u64,
+    observed: Token,
+    /// Until when all changes are this mount's own.
+    leased_until: Time,
+    /// The pages that the kernel may have, including those that requests are filling.
+    pages: Span,
+    /// Those of them that may be out of date.
+    stale: Span,
+    /// The last request that added pages.
+    filled: Token,
+    /// The size that the kernel probably has. It does not say which replies it ignored, so this is
+    /// relied on only if `is_resized` is not set.
+    kernel_size: u64,
+    is_resized: bool,
+    shrink: Shrink,
+    /// The last request whose reply gave the attributes a TTL.
+    cached: Token,
+    /// Requests up to this one are certainly superseded.
+    superseded: Token,
+    /// Requests up to this one may be superseded. So may all others while `notifications` is not 0.
+    maybe_superseded: Token,
+    notifications: u32,
+    /// A thread that may have yet to apply a reply that cannot be superseded, and that sets the
+    /// size. It holds the inode lock until then.
+    resizing_thread: Option<u32>,
+    /// Whether such a reply has become outdated, and can undo a refresh.
+    may_revert: bool,
+}
+
+/// The work of one refresh.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Changes {
+    pub stale: Span,
+    pub size: u64,
+    pub is_resized: bool,
+}
+
+impl File {
+    /// A file that is new to the kernel, which will take its size from these attributes.
+    pub fn new(attributes: &Attributes, clock: Token) -> Self {
+        let Attributes { data_version: version, size, .. } = *attributes;
+        File { version, size, kernel_size: size, observed: clock, ..File::default() }
+    }
+
+    pub fn size(&self) -> u64 {
+        self.size
+    }
+
+    pub fn pages(&self) -> Span {
+        self.pages
+    }
+
+    pub fn last_fill(&self) -> Token {
+        self.filled
+    }
+
+    pub fn is_leased(&self, now: Time) -> bool {
+        now < self.leased_until
+    }
+
+    pub fn has_stale_pages(&self) -> bool {
+        !self.stale.is_empty()
+    }
+
+    pub fn is_due(&self) -> bool {
+        self.has_stale_pages() || self.is_resized || self.size > self.kernel_size
+    }
+
+    pub fn observe(&mut self, now: Time, clock: Token, attributes: &Attributes, source: Source) {
+        let Attributes { data_version: version, size, .. } = *attributes;
+        // Replies can overtake each other. The version alone cannot tell, because it goes back when
+        // buffered changes are lost.
+        if matches!(source, Source::Request(token) if token <= self.observed)
+            && version < self.version
+        {
+            return;
+        }
+        if (version, size) != (self.version, self.size) {
+            if !self.is_leased(now) {
+                self.mark_stale(Span::ALL);
+                if size != self.size || size != self.kernel_size {
+                    self.on_foreign_size(size);
+                }
+            }
+            (self.version, self.size, self.observed) = (version, size, clock);
+        }
+        if let Source::Leased(until) = source {
+            self.leased_until = until;
+        }
+    }
+
+    fn on_foreign_size(&mut self, size: u64) {
+        self.is_resized = true;
+        self.may_revert |= self.resizing_thread.is_some();
+        if size < self.size.max(self.kernel_size) {
+            self.shrink = Shrink::Needed;
+        }
+    }
+
+    /// Extends an unbroken lease.
+    pub fn renew(&mut self, now: Time, lease: Option<Time>) {
+        if let Some(until) = lease.filter(|_| self.is_leased(now)) {
+            self.leased_until = until;
+        }
+    }
+
+    /// Called when the file may change without the mount's knowledge.
+    pub fn on_lease_lost(&mut self) {
+        self.leased_until = Time::default();
+        self.mark_stale(Span::ALL);
+    }
+
+    pub fn mark_stale(&mut self, span: Span) {
+        self.stale.add(span.intersection(self.pages));
+    }
+
+    pub fn mark_resized(&mut self) {
+        self.is_resized = true;
+    }
+
+    pub fn on_fill(&mut self, token: Token, span: Span) {
+        self.pages.add(span);
+        self.filled = token;
+    }
+
+    /// Called for a request that `thread` can send only after it has applied its previous reply.
+    pub fn on_thread_seen(&mut self, thread: u32) {
+        // All threads outside the mount's PID namespace have ID 0.
+        self.resizing_thread.take_if(|other| *other == thread && thread != 0);
+        if matches!(self.shrink, Shrink::Sent { thread: other, .. } if other == thread) {
+            self.shrink = Shrink::Done;
+        }
+    }
+
+    /// Called when a reply with `size` is ready, which the kernel applies unless it is superseded.
+    pub fn on_size_found(&mut self, token: Token, size: u64) {
+        self.is_resized |= size != self.size && token > self.superseded;
+    }
+
+    /// Called when that reply is sent.
+    pub fn on_size_sent(&mut self, token: Token, size: u64) {
+        if token > self.superseded {
+            self.kernel_size = size;
+        }
+    }
+
+    /// Called when `thread` is sent a reply whose size the kernel always applies.
+    pub fn on_size_set(&mut self, thread: u32, size: u64) {
+        self.kernel_size = size;
+        self.shrink = Shrink::Done;
+        self.resizing_thread = Some(thread);
+        if size != self.size {
+            self.on_foreign_size(self.size);
+        }
+    }
+
+    /// Called when `thread` is sent a reply that raises the kernel's size to at least `end`.
+    pub fn on_size_raised(&mut self, thread: u32, end: u64) {
+        self.kernel_size = self.kernel_size.max(end);
+        self.resizing_thread = Some(thread);
+    }
+
+    /// Records a short read, which the kernel takes as the end of the file.
+    pub fn on_short_read(&mut self, clock: Token, token: Token, end: u64) {
+        self.on_size_sent(token, end.min(self.kernel_size));
+        if token > self.observed && end < self.size {
+            self.on_foreign_size(end);
+            self.mark_stale(Span::ALL);
+            (self.version, self.size, self.observed) = (self.version + 1, end, clock);
+        }
+    }
+
+    /// Whether the kernel's size may be too large.
+    pub fn is_shrinking(&self) -> bool {
+        self.shrink != Shrink::Done
+    }
+
+    /// Returns whether the reply to a revalidation lowers the size, and must be sent at once.
+    pub fn try_shrink(&mut self, now: Time, token: Token, thread: u32, size: u64) -> bool {
+        let is_smaller = self.is_shrinking() && size < self.kernel_size
+            || self.shrink == Shrink::Needed && size == self.kernel_size;
+        let lowers = is_smaller && size == self.size && !self.may_be_superseded(token);
+        if lowers {
+            self.shrink = Shrink::Sent { thread, until: now + limits::REPLY_PROCESSING_MAX };
+        }
+        lowers
+    }
+
+    pub fn may_be_superseded(&self, token: Token) -> bool {
+        self.notifications > 0 || token <= self.maybe_superseded
+    }
+
+    /// Whether a notification would probably supersede a reply that lowers the size.
+    pub fn is_shrink_in_flight(&self, now: Time) -> bool {
+        matches!(self.shrink, Shrink::Sent { until, .. } if now < until)
+    }
+
+    pub fn on_ttl_given(&mut self, token: Token) {
+        self.cached = self.cached.max(token);
+    }
+
+    /// Whether the kernel may have pages or unexpired attributes.
+    pub fn is_cached(&self) -> bool {
+        !self.pages.is_empty() || self.cached > self.superseded
+    }
+
+    pub fn take_may_revert(&mut self) -> bool {
+        std::mem::take(&mut self.may_revert)
+    }
+
+    pub fn on_notification_sent(&mut self) {
+        self.notifications += 1;
+        if self.is_shrinking() {
+            self.shrink = Shrink::Needed;
+        }
+    }
+
+    /// Completes a notification that was sent at `sent`. An invalidation has a `dropped` span.
+    pub fn on_notified(&mut self, clock: Token, sent: Token, dropped: Option<Span>) {
+        // The kernel may have evicted the inode and looked it up again.
+        self.notifications = self.notifications.saturating_sub(1);
+        self.maybe_superseded = clock;
+        let Some(dropped) = dropped else { return };
+        self.superseded = self.superseded.max(sent);
+        // An invalidation waits for the pages that earlier requests have locked.
+        if self.filled <= sent {
+            self.pages = self.pages.without(dropped);
+            self.stale = self.stale.intersection(self.pages);
+        }
+    }
+
+    /// Starts a refresh. Later changes make the file due again.
+    pub fn take_changes(&mut self) -> Changes {
+        let is_resized = std::mem::take(&mut self.is_resized) || self.size > self.kernel_size;
+        if is_resized {
+            // The old last page is padded with zeros, which the new size would expose as data.
+            self.mark_stale(Span::from_byte(self.size.min(self.kernel_size)));
+        }
+        Changes { stale: std::mem::take(&mut self.stale), size: self.size, is_resized }
+    }
+
+    pub fn on_extended(&mut self, size: u64) {
+        self.kernel_size = self.kernel_size.max(size);
+        if size > self.size {
+            self.shrink = Shrink::Needed;
+        }
+    }
+}

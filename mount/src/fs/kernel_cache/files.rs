@@ -1,0 +1,525 @@
+//! Decides which replies wait for a refresh, and runs the refreshes.
+//!
+//! While an open file is due, the mount holds every reply after which an application could use the
+//! old pages or size: opens, lock grants, direct writes and all replies with attributes. Reads,
+//! cached writes, writebacks and truncations never wait for a refresh, because they hold page locks
+//! or block writeback. A closed file stays due until it is opened.
+//!
+//! A mapping uses pages without any request. Pages that are stale, or that no lease covers, are
+//! therefore also dropped after [`limits::STALE_PAGES_AGE_MAX`].
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use dfs_proto::limits;
+use dfs_proto::time::Time;
+use dfs_proto::types::{Attributes, FileKind, InodeId};
+
+use super::file::{File, Source};
+use super::in_flight::{InFlight, InFlightRequests};
+use super::notifications::{Notification, Notifications};
+use super::refresh::{Refresh, Refreshed};
+use super::span::Span;
+use crate::fs::requests::{ContentCache, Handle, OpenMode, Reply, Token};
+
+#[derive(Debug)]
+struct FileHandle {
+    ino: InodeId,
+    is_cached: bool,
+    is_direct_writer: bool,
+}
+
+/// The additional state of an open file.
+#[derive(Debug, Default)]
+struct OpenFile {
+    handles: u32,
+    cached_handles: u32,
+    direct_writers: u32,
+    /// Number of revalidations whose reply is not ready.
+    revalidations: u32,
+    /// The cached write in flight. The kernel sends one at a time.
+    cached_write: Option<(Token, Span)>,
+    /// The direct write that waits for a refresh.
+    held_write: Option<Token>,
+    /// The pages read since the last cached write, and the reader if there was only one.
+    recent_reads: Option<(Span, Option<u32>)>,
+    /// When to drop pages that a mapping must not keep.
+    check_at: Option<Time>,
+    /// When the last completed drain began; see [`super::drains`].
+    drained: Token,
+}
+
+#[derive(Debug)]
+struct SentNotification {
+    ino: InodeId,
+    at: Token,
+    dropped: Option<Span>,
+}
+
+/// A request that has stopped waiting for a file. `size` is safe to give to the kernel.
+#[derive(Debug)]
+pub(super) struct Released {
+    pub token: Token,
+    pub size: Option<u64>,
+}
+
+/// The regular files that the kernel knows.
+#[derive(Debug, Default)]
+pub(super) struct Files {
+    /// The newest request.
+    clock: Token,
+    files: BTreeMap<InodeId, File>,
+    open: BTreeMap<InodeId, OpenFile>,
+    handles: BTreeMap<Handle, FileHandle>,
+    refreshes: BTreeMap<InodeId, Refresh>,
+    /// Files whose refresh may be able to advance.
+    ready: Vec<InodeId>,
+    sent: BTreeMap<u64, SentNotification>,
+    /// The opens and lock grants that wait for an inode lock, by notification ID.
+    lock_waits: BTreeMap<u64, (InodeId, Vec<Token>)>,
+    /// Truncations that wait for a size extension, which would otherwise undo them.
+    truncations: BTreeMap<InodeId, Token>,
+    checks: BTreeSet<(Time, InodeId)>,
+    released: VecDeque<Released>,
+}
+
+impl Files {
+    pub fn get(&self, ino: InodeId) -> Option<&File> {
+        self.files.get(&ino)
+    }
+
+    pub fn len(&self) -> usize {
+        self.files.len()
+    }
+
+    pub fn clock(&self) -> Token {
+        self.clock
+    }
+
+    pub fn is_open(&self, ino: InodeId) -> bool {
+        self.open.contains_key(&ino)
+    }
+
+    pub fn is_cached(&self, handle: Handle) -> bool {
+        self.handles.get(&handle).is_some_and(|handle| handle.is_cached)
+    }
+
+    pub fn has_direct_writer(&self, ino: InodeId) -> bool {
+        self.open.get(&ino).is_some_and(|open| open.direct_writers > 0)
+    }
+
+    pub fn pages(&self, ino: InodeId) -> Span {
+        self.get(ino).map(File::pages).unwrap_or_default()
+    }
+
+    pub fn is_leased(&self, now: Time, ino: InodeId) -> bool {
+        self.get(ino).is_some_and(|file| file.is_leased(now))
+    }
+
+    pub fn has_stale_pages(&self, ino: InodeId) -> bool {
+        self.get(ino).is_some_and(File::has_stale_pages) || self.refreshes.contains_key(&ino)
+    }
+
+    /// The cached write in flight to any of these pages.
+    pub fn cached_write(&self, ino: InodeId, span: Span) -> Option<Token> {
+        let (token, written) = self.open.get(&ino)?.cached_write?;
+        written.overlaps(span).then_some(token)
+    }
+
+    /// Whether the open file has had pages since its last drain.
+    pub fn is_undrained(&self, ino: InodeId) -> bool {
+        let both = self.get(ino).zip(self.open.get(&ino));
+        both.is_some_and(|(file, open)| file.last_fill() > open.drained)
+    }
+
+    pub fn on_drained(&mut self, ino: InodeId, began: Token) {
+        self.open.entry(ino).and_modify(|open| open.drained = open.drained.max(began));
+    }
+
+    /// Records attributes from the client.
+    pub fn observe(&mut self, now: Time, attributes: &Attributes, source: Source) {
+        let ino = attributes.ino;
+        if attributes.kind != FileKind::File {
+            return;
+        }
+        let file = self.files.entry(ino).or_insert_with(|| File::new(attributes, self.clock));
+        file.observe(now, self.clock, attributes, source);
+        self.refreshes.entry(ino).and_modify(|refresh| refresh.limit(file.size()));
+        self.schedule_check(now, ino);
+    }
+
+    /// Records an entry that the kernel took from a READDIRPLUS reply.
+    pub fn on_listed(&mut self, attributes: &Attributes) {
+        let new = || File::new(attributes, self.clock);
+        let file = self.files.entry(attributes.ino).or_insert_with(new);
+        if !self.open.contains_key(&attributes.ino) {
+            file.on_size_found(Token::MAX, attributes.size);
+            file.on_ttl_given(self.clock);
+        }
+    }
+
+    /// Returns whether the reply to `token` may give the attributes a TTL, and records that it did.
+    pub fn try_cache(&mut self, ino: InodeId, token: Token) -> bool {
+        let Some(file) = self.files.get_mut(&ino) else { return true };
+        if (file.is_due() || file.is_shrinking()) && self.open.contains_key(&ino) {
+            return false;
+        }
+        file.on_ttl_given(token);
+        true
+    }
+
+    pub fn on_opened(&mut self, ino: InodeId, handle: Handle, mode: OpenMode, how: ContentCache) {
+        self.on_closed(handle);
+        self.files.entry(ino).or_default();
+        let is_cached = how != ContentCache::Bypass;
+        let is_direct_writer = mode.write && !is_cached;
+        let open = self.open.entry(ino).or_default();
+        open.handles += 1;
+        open.cached_handles += u32::from(is_cached);
+        open.direct_writers += u32::from(is_direct_writer);
+        self.handles.insert(handle, FileHandle { ino, is_cached, is_direct_writer });
+        if is_direct_writer {
+            // The kernel drops the pages on this open anyway. Once the mount knows that they are
+            // gone, the writes need not wait.
+            self.files.entry(ino).and_modify(|file| file.mark_stale(Span::ALL));
+        }
+    }
+
+    pub fn on_closed(&mut self, handle: Handle) {
+        let Some(handle) = self.handles.remove(&handle) else { return };
+        let open = self.open.get_mut(&handle.ino).expect("the file of a handle is open");
+        open.handles -= 1;
+        open.cached_handles -= u32::from(handle.is_cached);
+        open.direct_writers -= u32::from(handle.is_direct_writer);
+        if open.handles == 0 {
+            self.cancel_check(handle.ino);
+            self.open.remove(&handle.ino);
+        }
+    }
+
+    /// Observes a request. `lease` returns the lease on a file's data.
+    pub fn on_request(
+        &mut self,
+        now: Time,
+        token: Token,
+        thread: u32,
+        request: &InFlight,
+        lease: impl Fn(InodeId) -> Option<Time>,
+    ) {
+        self.clock = self.clock.max(token);
+        let Some(ino) = request.inode() else { return };
+        let Some(file) = self.files.get_mut(&ino) else { return };
+        // A thread can start a writeback while it applies a reply.
+        if !matches!(request, InFlight::Write { mapped: true, .. }) {
+            file.on_thread_seen(thread);
+        }
+        self.ready.extend(self.refreshes.contains_key(&ino).then_some(ino));
+        let Some(open) = self.open.get_mut(&ino) else { return };
+        match *request {
+            InFlight::Revalidate { .. } => return open.revalidations += 1,
+            InFlight::Read { range, paged: true, .. } => {
+                let span = Span::of_bytes(range.offset, range.end());
+                file.on_fill(token, span);
+                let (pages, reader) = open.recent_reads.get_or_insert((span, Some(thread)));
+                pages.add(span);
+                reader.take_if(|reader| *reader != thread || thread == 0);
+            }
+            InFlight::Write { offset, end, paged: true, mapped: false, .. } => {
+                let span = Span::of_bytes(offset, end);
+                file.on_fill(token, span);
+                open.cached_write = Some((token, span));
+            }
+            InFlight::Write { .. } => {}
+            _ => return,
+        }
+        file.renew(now, lease(ino));
+        self.schedule_check(now, ino);
+    }
+
+    /// Records that a write took effect at `actual` offset.
+    pub fn on_written(&mut self, thread: u32, request: &InFlight, actual: u64) {
+        let &InFlight::Write { ino, offset, end, paged, mapped: false } = request else { return };
+        let (Some(file), Some(open)) = (self.files.get_mut(&ino), self.open.get_mut(&ino)) else {
+            return;
+        };
+        let span = Span::of_bytes(offset, end);
+        if actual != offset {
+            file.mark_stale(Span::from_byte(actual.min(offset)));
+        } else if !paged {
+            file.mark_stale(span);
+        } else if let Some((read, reader)) = open.recent_reads.take()
+            && reader != Some(thread)
+        {
+            // The kernel updates and unlocks a page before it sends the write. In between, another
+            // thread may have dropped the page and read the old data.
+            file.mark_stale(span.intersection(read));
+        }
+    }
+
+    /// Returns whether a reply must wait. Its attributes must have been observed.
+    pub fn hold(
+        &mut self,
+        now: Time,
+        token: Token,
+        thread: u32,
+        request: &InFlight,
+        reply: &mut Reply,
+        notifications: &mut Notifications,
+    ) -> bool {
+        let Some(ino) = request.inode().or(reply.attributes().map(|found| found.ino)) else {
+            return false;
+        };
+        let Some(file) = self.files.get_mut(&ino) else { return false };
+        if let Some(found) = reply.attributes() {
+            match request.always_sets_size() {
+                true => found.size = file.size(),
+                false => file.on_size_found(token, found.size),
+            }
+        }
+        let Some(open) = self.open.get_mut(&ino) else { return false };
+        if let InFlight::Revalidate { .. } = request {
+            open.revalidations = open.revalidations.saturating_sub(1);
+        }
+        let refresh = self.refreshes.get(&ino);
+        match (request, reply) {
+            (InFlight::Revalidate { .. }, Reply::Attributes(found)) => {
+                if file.try_shrink(now, token, thread, found.size) {
+                    // If the kernel already has this size, only a new mtime makes it drop the stale
+                    // pages. Applications never see this reply.
+                    let nanos = found.mtime.nanos + 1 + (token.0 % 999_999) as u32;
+                    found.mtime.nanos = nanos % 1_000_000_000;
+                    return false;
+                }
+                // The refresh, if any, does the work of the check.
+                self.cancel_check(ino);
+                self.schedule_check(now, ino);
+                self.refresh(ino, Some(token))
+            }
+            (InFlight::SetAttributes { truncates: true, .. }, _) => {
+                let waits = refresh.is_some_and(Refresh::is_extending);
+                self.truncations.extend(waits.then_some((ino, token)));
+                waits
+            }
+            // Without another handle, the kernel may not know the inode yet.
+            (_, Reply::Created(..)) => open.handles > 1 && self.refresh(ino, Some(token)),
+            (_, Reply::Attributes(_) | Reply::Entry(_)) => self.refresh(ino, Some(token)),
+            (InFlight::Open { .. }, Reply::Opened(_)) | (InFlight::Lock { .. }, Reply::Done) => {
+                if file.take_may_revert() {
+                    let id = notifications.send(Notification::wait_for_inode_lock(ino));
+                    self.lock_waits.insert(id, (ino, Vec::new()));
+                }
+                match self.lock_waits.values_mut().rfind(|(other, _)| *other == ino) {
+                    Some((_, waiters)) => waiters.push(token),
+                    None => return self.refresh(ino, Some(token)),
+                }
+                true
+            }
+            (&InFlight::Write { end, paged: false, .. }, Reply::Written(_)) => {
+                // Keep another thread's reply from raising the size before the writer does: that
+                // thread would later zero the rest of the last page, which may hold newer data.
+                if open.cached_handles > 0 && end >= file.size() {
+                    file.mark_resized();
+                }
+                if !file.has_stale_pages() && (refresh.is_none() || file.pages().is_empty()) {
+                    return false;
+                }
+                // Concurrent writes are asynchronous. Holding them all could fill the kernel's
+                // background queue, and block the read-ahead that the refresh waits for.
+                let waits = *open.held_write.get_or_insert(token) == token;
+                self.refresh(ino, waits.then_some(token)) && waits
+            }
+            _ => false,
+        }
+    }
+
+    /// Starts a refresh if the file is open and due. Returns whether one is running, in which case
+    /// `waiter` is released after it.
+    pub fn refresh(&mut self, ino: InodeId, waiter: Option<Token>) -> bool {
+        let Some(file) = self.files.get(&ino).filter(|_| self.is_open(ino)) else { return false };
+        let is_needed = file.is_due() || self.refreshes.contains_key(&ino);
+        if is_needed {
+            self.refreshes.entry(ino).or_default().join(file, waiter);
+            self.ready.push(ino);
+        }
+        is_needed
+    }
+
+    /// Records the effect of a reply that is being sent.
+    pub fn on_reply(
+        &mut self,
+        now: Time,
+        token: Token,
+        thread: u32,
+        request: &InFlight,
+        reply: &mut Reply,
+    ) {
+        let found = reply.attributes().map(|found| (found.ino, found.size));
+        let Some(ino) = request.inode().or(found.map(|(ino, _)| ino)) else { return };
+        let Some(file) = self.files.get_mut(&ino) else { return };
+        match found {
+            Some((_, size)) if request.always_sets_size() => return file.on_size_set(thread, size),
+            Some((_, size)) => return file.on_size_sent(token, size),
+            None => {}
+        }
+        match (request, &*reply) {
+            (&InFlight::Read { range, paged: true, .. }, Reply::Bytes(bytes))
+                if (bytes.len() as u64) < range.length =>
+            {
+                file.on_short_read(self.clock, token, range.offset + bytes.len() as u64);
+                self.refreshes.entry(ino).and_modify(|refresh| refresh.limit(file.size()));
+            }
+            (
+                &(InFlight::Write { offset, mapped: false, .. }
+                | InFlight::ModifyRange { size_min: offset, .. }),
+                &Reply::Written(length),
+            ) => file.on_size_raised(thread, offset.saturating_add(length.into())),
+            (&InFlight::ModifyRange { size_min, .. }, Reply::Done) => {
+                file.on_size_raised(thread, size_min)
+            }
+            // The change may have taken effect in part, or may still do so.
+            (
+                InFlight::Write { .. }
+                | InFlight::ModifyRange { .. }
+                | InFlight::SetAttributes { truncates: true, .. },
+                Reply::Error(_),
+            ) => file.on_lease_lost(),
+            _ => return,
+        }
+        if let Some(open) = self.open.get_mut(&ino) {
+            open.cached_write.take_if(|(write, _)| *write == token);
+            open.held_write.take_if(|write| *write == token);
+        }
+        self.schedule_check(now, ino);
+    }
+
+    pub fn on_pages_unlocked(&mut self, ino: InodeId) {
+        self.ready.extend(self.refreshes.contains_key(&ino).then_some(ino));
+    }
+
+    pub fn on_lease_lost(&mut self, now: Time, ino: InodeId) {
+        self.files.entry(ino).and_modify(File::on_lease_lost);
+        self.schedule_check(now, ino);
+    }
+
+    pub fn on_all_leases_lost(&mut self, now: Time) {
+        self.files.values_mut().for_each(File::on_lease_lost);
+        for ino in self.open.keys().copied().collect::<Vec<_>>() {
+            self.schedule_check(now, ino);
+        }
+    }
+
+    /// Observes a notification that is being sent, for any reason.
+    pub fn on_notification(&mut self, id: u64, notification: &Notification) {
+        if let Some((ino, dropped)) = notification.target()
+            && let Some(file) = self.files.get_mut(&ino)
+            && self.sent.insert(id, SentNotification { ino, at: self.clock, dropped }).is_none()
+        {
+            file.on_notification_sent();
+        }
+    }
+
+    pub fn on_notified(&mut self, id: u64) {
+        if let Some((ino, waiters)) = self.lock_waits.remove(&id) {
+            self.files.entry(ino).and_modify(File::mark_resized);
+            for token in waiters {
+                if !self.refresh(ino, Some(token)) {
+                    self.released.push_back(Released { token, size: None });
+                }
+            }
+        }
+        let Some(SentNotification { ino, at, dropped }) = self.sent.remove(&id) else { return };
+        let Some(file) = self.files.get_mut(&ino) else { return };
+        file.on_notified(self.clock, at, dropped);
+        if let Some(refresh) = self.refreshes.get_mut(&ino) {
+            refresh.on_notified(id, file);
+            refresh.limit(file.size());
+            self.ready.push(ino);
+            if !refresh.is_extending() {
+                let truncation = self.truncations.remove(&ino);
+                self.released.extend(truncation.map(|token| Released { token, size: None }));
+            }
+        }
+    }
+
+    /// Advances the refreshes, and returns the next request that has stopped waiting.
+    pub fn poll(
+        &mut self,
+        now: Time,
+        requests: &InFlightRequests,
+        notifications: &mut Notifications,
+    ) -> Option<Released> {
+        while self.released.is_empty()
+            && let Some(ino) = self.ready.pop()
+        {
+            let Some(refresh) = self.refreshes.get_mut(&ino) else { continue };
+            let file = self.files.get_mut(&ino).expect("only known files are refreshed");
+            let is_revalidating = self.open.get(&ino).is_some_and(|open| open.revalidations > 0);
+            let is_busy = requests.locks_pages(ino)
+                || file.is_shrink_in_flight(now)
+                || is_revalidating && !refresh.has_started();
+            let Some(Refreshed { waiters, size, next }) =
+                refresh.advance(now, ino, file, is_busy, notifications)
+            else {
+                continue;
+            };
+            let size = Some(size);
+            self.released.extend(waiters.into_iter().map(|token| Released { token, size }));
+            self.refreshes.remove(&ino);
+            self.refreshes.extend(next.map(|next| (ino, next)));
+            self.ready.push(ino);
+            self.schedule_check(now, ino);
+        }
+        self.released.pop_front()
+    }
+
+    pub fn on_deadline(&mut self, now: Time) {
+        while let Some(&(at, ino)) = self.checks.first()
+            && at <= now
+        {
+            self.cancel_check(ino);
+            let Some(file) = self.files.get_mut(&ino) else { continue };
+            if !file.is_leased(now) {
+                file.mark_stale(Span::ALL);
+            }
+            if file.has_stale_pages() {
+                self.refresh(ino, None);
+            }
+        }
+        self.ready.extend(self.refreshes.keys());
+    }
+
+    pub fn next_deadline(&self) -> Time {
+        let postponed = self.refreshes.values().filter_map(Refresh::deadline);
+        postponed.chain(self.checks.first().map(|&(at, _)| at)).min().unwrap_or(Time::NEVER)
+    }
+
+    /// Called when the kernel evicts the inode.
+    pub fn forget(&mut self, ino: InodeId) {
+        self.files.remove(&ino);
+        self.truncations.remove(&ino);
+        let waiters = self.refreshes.remove(&ino).into_iter().flat_map(Refresh::into_waiters);
+        self.released.extend(waiters.map(|token| Released { token, size: None }));
+    }
+
+    pub fn check_invariants(&self) {
+        let handles: u32 = self.open.values().map(|open| open.handles).sum();
+        assert_eq!(handles as usize, self.handles.len());
+        let checks = self.open.iter().filter_map(|(ino, open)| Some((open.check_at?, *ino)));
+        assert_eq!(checks.collect::<BTreeSet<_>>(), self.checks);
+        assert!(self.refreshes.keys().all(|ino| self.files.contains_key(ino)));
+    }
+
+    fn schedule_check(&mut self, now: Time, ino: InodeId) {
+        if let Some(open) = self.open.get_mut(&ino).filter(|open| open.check_at.is_none())
+            && let Some(file) = self.files.get(&ino)
+            && (file.has_stale_pages() || !file.pages().is_empty() && !file.is_leased(now))
+        {
+            self.checks.insert((*open.check_at.insert(now + limits::STALE_PAGES_AGE_MAX), ino));
+        }
+    }
+
+    fn cancel_check(&mut self, ino: InodeId) {
+        if let Some(at) = self.open.get_mut(&ino).and_then(|open| open.check_at.take()) {
+            self.checks.remove(&(at, ino));
+        }
+    }
+}

@@ -1,0 +1,63 @@
+//! Stores the replies that wait for refreshes, and bounds the wait.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use dfs_proto::countdown::Countdown;
+use dfs_proto::time::Time;
+
+use crate::fs::requests::{ContentCache, Reply, Token};
+
+#[derive(Debug)]
+pub(super) struct HeldReply {
+    pub reply: Reply,
+    /// The cache mode of the handle that the reply opens.
+    pub content: ContentCache,
+    /// Number of files that the reply waits for. Only a listing has several.
+    pub files: usize,
+    pub countdown: Countdown,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct HeldReplies {
+    replies: BTreeMap<Token, HeldReply>,
+    /// The replies that [`HeldReplies::poll_new`] has not returned yet.
+    new: VecDeque<Token>,
+}
+
+impl HeldReplies {
+    pub fn add(&mut self, token: Token, reply: HeldReply) {
+        self.replies.insert(token, reply);
+        self.new.push_back(token);
+    }
+
+    pub fn poll_new(&mut self) -> Option<Token> {
+        self.new.pop_front()
+    }
+
+    /// Ends the wait for one file. Returns the reply if that was the last.
+    pub fn release(&mut self, token: Token) -> Option<HeldReply> {
+        let held = self.replies.get_mut(&token)?;
+        held.files -= 1;
+        if held.files == 0 { self.remove(token) } else { None }
+    }
+
+    pub fn iter_mut(&mut self) -> impl Iterator<Item = (&Token, &mut HeldReply)> {
+        self.replies.iter_mut()
+    }
+
+    pub fn pop_expired(&mut self, now: Time) -> Option<(Token, HeldReply)> {
+        let token = self
+            .iter_mut()
+            .find_map(|(token, held)| held.countdown.is_over(now).then_some(*token))?;
+        Some((token, self.remove(token)?))
+    }
+
+    pub fn next_deadline(&self) -> Time {
+        self.replies.values().map(|held| held.countdown.next_check()).min().unwrap_or(Time::NEVER)
+    }
+
+    fn remove(&mut self, token: Token) -> Option<HeldReply> {
+        self.new.retain(|other| *other != token);
+        self.replies.remove(&token)
+    }
+}

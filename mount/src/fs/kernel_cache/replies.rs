@@ -1,0 +1,278 @@
+//! The path of a reply through the [`KernelCache`]: it is observed, held if necessary, and sent
+//! with its cache policy.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use dfs_proto::countdown::Countdown;
+use dfs_proto::limits;
+use dfs_proto::status::Status;
+use dfs_proto::time::Time;
+use dfs_proto::types::{Attributes, InodeId};
+
+use super::file::{File, Source};
+use super::files::Released;
+use super::held::HeldReply;
+use super::in_flight::InFlight;
+use super::{CacheOutput, KernelCache, Leases, Timeout};
+use crate::fs::requests::{CachePolicy, ContentCache, Listing, Reply, Token};
+
+impl KernelCache {
+    /// Sends or queues the reply to a request. `lookups` returns the kernel's lookup count for an
+    /// inode.
+    pub fn on_reply(
+        &mut self,
+        now: Time,
+        token: u64,
+        mut reply: Reply,
+        lookups: impl Fn(InodeId) -> u64,
+        leases: &Leases,
+    ) {
+        if let Some(found) = reply.attributes() {
+            self.observe(now, token, found, leases);
+        }
+        let token = Token(token);
+        if let Some(ino) = self.snap_dirs.on_reply(token).filter(|ino| lookups(*ino) > 0) {
+            self.awaiting_mode_invalidation.entry(ino).or_default().push((token, reply));
+            self.invalidations.invalidate_attributes(ino);
+            return self.advance(now);
+        }
+        let content = self.open_handle(now, token, &reply, leases).unwrap_or_default();
+        let mut countdown = self.countdown(now);
+        let files = match (self.requests.get(token), &mut reply) {
+            (_, Reply::Listing(listing)) if listing.plus => self.hold_listing(now, token, listing),
+            (Some((thread, request)), reply) => {
+                if let InFlight::SetAttributes { truncates: true, .. } = request {
+                    countdown = Countdown::new(now, limits::MAPPED_RECALL_WAIT_MAX);
+                }
+                self.files.hold(now, token, *thread, request, reply, &mut self.notifications).into()
+            }
+            _ => 0,
+        };
+        match files {
+            0 => self.reply(now, token, reply, content, lookups, leases),
+            _ => self.held.add(token, HeldReply { reply, content, files, countdown }),
+        }
+        self.advance(now);
+    }
+
+    /// Records the handle that a reply opens, and chooses its cache mode.
+    fn open_handle(
+        &mut self,
+        now: Time,
+        token: Token,
+        reply: &Reply,
+        leases: &Leases,
+    ) -> Option<ContentCache> {
+        let (ino, handle, mode) = match (&self.requests.get(token)?.1, reply) {
+            (&InFlight::Open { ino, mode }, &Reply::Opened(handle)) => (ino, handle, mode),
+            (&InFlight::Create { mode, .. }, Reply::Created(handle, file)) => {
+                (file.ino, *handle, mode)
+            }
+            (&InFlight::OpenDirectory { ino }, &Reply::Opened(handle)) if !self.is_disabled => {
+                return Some(self.listings.open(ino, handle, (leases.listing)(ino).is_some()));
+            }
+            _ => return None,
+        };
+        // Caching a file that is changing would cost a refresh per read. Older kernels need the
+        // page cache for shared mappings nevertheless.
+        let is_changing = (leases.content)(ino).is_none() && self.ttls.is_strict()
+            || !mode.write && self.files.has_direct_writer(ino);
+        let is_current = self.files.is_leased(now, ino) && !self.files.has_stale_pages(ino);
+        let content = if mode.direct || self.is_disabled || is_changing && self.can_map_uncached {
+            ContentCache::Bypass
+        } else if is_current && self.has_pages(ino) && !mode.truncate {
+            ContentCache::Keep
+        } else {
+            ContentCache::Refill
+        };
+        self.files.on_opened(ino, handle, mode, content);
+        Some(content)
+    }
+
+    /// Observes the known files in a READDIRPLUS reply. Returns how many it must wait for.
+    fn hold_listing(&mut self, now: Time, token: Token, listing: &mut Listing) -> usize {
+        let mut waits = 0;
+        for index in listing.start..listing.entries.len() {
+            let found = &listing.entries[index].attributes;
+            let ino = found.ino;
+            if self.files.get(ino).is_none() {
+                continue;
+            }
+            // The entries may have been fetched for an earlier request, so they can be outdated
+            // although this one is not superseded.
+            self.files.observe(now, found, Source::Request(Token::MIN));
+            if let Some(size) =
+                self.files.get(ino).map(File::size).filter(|size| *size != found.size)
+            {
+                let entry = &mut Arc::make_mut(&mut listing.entries)[index];
+                (entry.attributes.size, entry.attributes_valid) = (size, false);
+            }
+            waits += usize::from(self.files.refresh(ino, Some(token)));
+        }
+        waits
+    }
+
+    pub(super) fn release(&mut self, now: Time, Released { token, size }: Released) {
+        let Some(HeldReply { mut reply, content, .. }) = self.held.release(token) else { return };
+        if let (Some(size), Some(found)) = (size, reply.attributes())
+            && self.requests.get(token).is_some_and(|(_, request)| request.always_sets_size())
+        {
+            found.size = size;
+        }
+        self.reply_late(now, token, reply, content);
+    }
+
+    /// Fails the requests whose refresh makes no progress.
+    pub(super) fn expire_held_replies(&mut self, now: Time) {
+        while let Some((token, HeldReply { mut reply, content, .. })) = self.held.pop_expired(now) {
+            // A truncation is let through. The extension sets the size first, and can then block
+            // on a page whose writeback waits for this reply.
+            if let Some(&(thread, ref request)) = self.requests.get(token)
+                && !matches!(request, InFlight::SetAttributes { truncates: true, .. })
+            {
+                let ino = request.inode();
+                tracing::warn!(?ino, "failing a call: the kernel has not dropped its stale pages");
+                let reply = std::mem::replace(&mut reply, Reply::Error(Status::TimedOut));
+                if let Reply::Opened(handle) | Reply::Created(handle, _) = reply {
+                    self.files.on_closed(handle);
+                }
+                self.timeouts.push_back(Timeout::Reply { thread, ino, reply });
+            }
+            self.reply_late(now, token, reply, content);
+        }
+    }
+
+    /// Sends a delayed reply as if no lease were held, because the leases may have expired since.
+    pub(super) fn reply_late(
+        &mut self,
+        now: Time,
+        token: Token,
+        reply: Reply,
+        content: ContentCache,
+    ) {
+        self.reply(now, token, reply, content, |_| u64::MAX, &Leases::NONE);
+    }
+
+    /// Sends a reply with its cache policy. A write reply is held while the kernel may still cache
+    /// a cleared setuid or setgid bit.
+    fn reply(
+        &mut self,
+        now: Time,
+        token: Token,
+        mut reply: Reply,
+        content: ContentCache,
+        lookups: impl Fn(InodeId) -> u64,
+        leases: &Leases,
+    ) {
+        match self.requests.get(token) {
+            Some(&(_, InFlight::Write { ino, mapped: true, .. })) => self.on_written_back(now, ino),
+            Some((_, InFlight::Write { ino, .. } | InFlight::ModifyRange { ino, .. })) => {
+                if let Some(waiting) = self.awaiting_mode_invalidation.get_mut(ino) {
+                    return waiting.push((token, reply));
+                }
+            }
+            _ => {}
+        }
+        let mut policy = CachePolicy::default();
+        if let Some((thread, request)) = self.requests.end(token) {
+            self.files.on_reply(now, token, thread, &request, &mut reply);
+            if !self.is_disabled {
+                policy = self.policy(now, token, &request, &reply, lookups, leases);
+                policy.content = content;
+            }
+            let is_async = matches!(&reply, Reply::Bytes(bytes)
+                if self.async_reply_bytes_min.is_some_and(|min| bytes.len() >= min));
+            if is_async {
+                self.unsent_replies.insert(token, request);
+            } else {
+                self.unlock_pages(&request);
+            }
+        }
+        self.outputs.push_back(CacheOutput::Reply { token: token.0, reply, policy });
+    }
+
+    /// Restarts the timeouts of whatever waits for the file's dirty pages.
+    fn on_written_back(&mut self, now: Time, ino: InodeId) {
+        let countdown = self.countdown(now);
+        self.drains.on_written_back(ino, countdown);
+        for (token, held) in self.held.iter_mut() {
+            let file = self.requests.get(*token).and_then(|(_, request)| request.inode());
+            if file
+                .or(held.reply.attributes().map(|found| found.ino))
+                .is_none_or(|file| file == ino)
+            {
+                held.countdown = countdown;
+            }
+        }
+    }
+
+    /// Returns the TTLs for a reply, and records them.
+    fn policy(
+        &mut self,
+        now: Time,
+        token: Token,
+        request: &InFlight,
+        reply: &Reply,
+        lookups: impl Fn(InodeId) -> u64,
+        leases: &Leases,
+    ) -> CachePolicy {
+        let mut policy = CachePolicy::default();
+        if let Reply::Attributes(found) | Reply::Entry(found) | Reply::Created(_, found) = reply {
+            self.snap_dirs.on_attributes(found);
+            // The count includes this reply, so 1 means that the inode is new to the kernel.
+            let is_new = matches!(reply, Reply::Created(..)) && lookups(found.ino) <= 1;
+            if is_new || !request.always_sets_size() {
+                policy.attributes = self.attributes_ttl(now, token, found, leases);
+            }
+        }
+        match (request, reply) {
+            (InFlight::Name { parents: [parent, _], name, .. }, Reply::Entry(found)) => {
+                policy.entry = self.ttls.name(now, *parent, name.as_ref(), Some(found.ino), leases);
+                if !policy.entry.is_zero() && lookups(found.ino) > 1 {
+                    self.ttls.on_renewed(now, *parent);
+                }
+            }
+            (InFlight::Name { parents: [parent, _], name, .. }, Reply::Absent) => {
+                policy.entry = self.ttls.name(now, *parent, name.as_ref(), None, leases);
+            }
+            (InFlight::Name { parents: [parent, _], name: Some(name), .. }, Reply::Done) => {
+                self.ttls.dentries.remove(*parent, name.as_bytes());
+            }
+            (InFlight::Create { parent, name, .. }, Reply::Created(_, found))
+                if !policy.attributes.is_zero() =>
+            {
+                let ttl = self.ttls.name(now, *parent, name.as_ref(), Some(found.ino), leases);
+                policy.entry = ttl.min(policy.attributes);
+                policy.attributes = policy.entry;
+            }
+            (&InFlight::List { ino, paged }, Reply::Listing(listing)) => {
+                // No recall will cover these entries, and the handle can be rewound.
+                if paged && !(self.listings.is_valid(ino) && (leases.listing)(ino).is_some()) {
+                    self.listings.invalidate(ino);
+                    self.invalidations.drop_pages(ino);
+                }
+                if listing.plus {
+                    let may_cache = |file| self.files.try_cache(file, token);
+                    policy.entries = self.ttls.entries(now, ino, listing, leases, may_cache);
+                    let count =
+                        self.requests.entries_before_wait(&listing.entries[listing.start..]);
+                    policy.entries[count..].fill(Duration::ZERO);
+                }
+            }
+            _ => {}
+        }
+        policy
+    }
+
+    fn attributes_ttl(
+        &mut self,
+        now: Time,
+        token: Token,
+        found: &Attributes,
+        leases: &Leases,
+    ) -> Duration {
+        let ttl = self.ttls.attributes(now, found, leases);
+        if !ttl.is_zero() && self.files.try_cache(found.ino, token) { ttl } else { Duration::ZERO }
+    }
+}

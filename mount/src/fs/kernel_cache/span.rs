@@ -1,0 +1,76 @@
+//! Ranges of pages.
+
+use dfs_proto::posix::pages::{PAGE_BYTES, touched};
+
+/// The pages `first..end` of a file. A set of pages is approximated by the span that encloses it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Span {
+    pub first: u64,
+    pub end: u64,
+}
+
+impl Span {
+    pub const ALL: Span = Span { first: 0, end: u64::MAX };
+
+    /// The pages that contain the bytes `start..end`.
+    pub fn of_bytes(start: u64, end: u64) -> Span {
+        let (first, end) = touched(start, end);
+        Span { first, end }
+    }
+
+    /// The page that contains `offset`, and all later ones.
+    pub fn from_byte(offset: u64) -> Span {
+        Span { first: offset / PAGE_BYTES, end: u64::MAX }
+    }
+
+    pub fn is_empty(self) -> bool {
+        self.first >= self.end
+    }
+
+    pub fn overlaps(self, other: Span) -> bool {
+        !self.intersection(other).is_empty()
+    }
+
+    pub fn intersection(self, other: Span) -> Span {
+        Span { first: self.first.max(other.first), end: self.end.min(other.end) }
+    }
+
+    /// Grows to enclose `other`.
+    pub fn add(&mut self, other: Span) {
+        if self.is_empty() {
+            *self = other;
+        } else if !other.is_empty() {
+            *self = Span { first: self.first.min(other.first), end: self.end.max(other.end) };
+        }
+    }
+
+    /// The span that encloses the pages outside `other`.
+    pub fn without(self, other: Span) -> Span {
+        let mut rest = self.intersection(Span { first: 0, end: other.first });
+        rest.add(self.intersection(Span { first: other.end, end: u64::MAX }));
+        rest
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn operations_give_the_smallest_enclosing_span() {
+        let spans = || (0..5).flat_map(|first| (0..5).map(move |end| Span { first, end }));
+        let has = |span: Span, page| (span.first..span.end).contains(&page);
+        let check = |span: Span, expected: &dyn Fn(u64) -> bool| {
+            let pages = || (0..5).filter(|page| expected(*page));
+            let found = span.first..span.end;
+            assert_eq!((found.clone().min(), found.max()), (pages().min(), pages().max()));
+        };
+        for (a, b) in spans().flat_map(|a| spans().map(move |b| (a, b))) {
+            let mut sum = a;
+            sum.add(b);
+            check(sum, &|page| has(a, page) || has(b, page));
+            check(a.intersection(b), &|page| has(a, page) && has(b, page));
+            check(a.without(b), &|page| has(a, page) && !has(b, page));
+        }
+    }
+}

@@ -1,0 +1,293 @@
+//! Refreshes and drains.
+
+use dfs_proto::posix::locks::{LockKind, LockMode, LockRange};
+use dfs_proto::status::Status;
+use dfs_proto::wire::namespace::{LockWait, SetLock};
+
+use super::*;
+
+const FIRST_PAGE: KernelInvalidation = KernelInvalidation::Pages { ino: INO, first: 0, end: 1 };
+const STAT: Request = Request::GetAttributes { ino: INO };
+const REVALIDATE: Request = Request::Revalidate { ino: INO };
+
+fn sized(data_version: u64, size: u64) -> Attributes {
+    Attributes { size, ..attributes(data_version) }
+}
+
+fn set_attributes(size: Option<u64>) -> Request {
+    Request::SetAttributes { ino: INO, set: SetAttributes { size, ..SetAttributes::default() } }
+}
+
+impl Harness {
+    /// Starts with a file of 100 bytes that is open and cached.
+    fn with_page(is_leased: bool) -> Self {
+        let mut harness = Harness::new();
+        harness.kernel_cache.set_can_map_uncached(false);
+        harness.content.take_if(|_| !is_leased);
+        harness.cache_policy(&STAT, Reply::Attributes(sized(1, 100)));
+        harness.open();
+        harness.read();
+        harness
+    }
+
+    fn answer(&mut self, request: &Request, reply: Reply) -> u64 {
+        let token = self.submit(request);
+        self.complete(token, reply);
+        token
+    }
+
+    fn grant_lock(&mut self, found: Attributes) {
+        let (kind, mode, wait) = (LockKind::Flock, Some(LockMode::Exclusive), LockWait::Never);
+        let lock = SetLock { kind, key: 1, range: LockRange::WHOLE, mode, wait, pid: 1 };
+        let token = self.submit(&Request::SetLock { ino: INO, handle: HANDLE, lock });
+        self.with(|kernel_cache, now, leases| kernel_cache.observe(now, token, &found, leases));
+        self.complete(token, Reply::Done);
+    }
+
+    fn finish_write(&mut self, request: &Request, offset: u64, found: Attributes) {
+        let token = self.submit(request);
+        self.with(|cache, now, leases| cache.on_written(now, token, offset, &found, leases));
+        self.complete(token, Reply::Written(3));
+    }
+
+    /// Expects the steps of a refresh, and only then a reply.
+    fn expect_refresh(&mut self, size: u64) -> Reply {
+        let id = self.expect(FIRST_PAGE);
+        assert_eq!(self.extension(), None, "the last page's padding would become readable");
+        self.invalidated(id);
+        self.expect_nothing();
+        assert_eq!(self.extension(), Some(size));
+        self.complete_invalidation(FIRST_PAGE);
+        self.expect_reply().1
+    }
+
+    fn run_for(&mut self, duration: Duration) {
+        (0..100).for_each(|_| self.wait(duration / 100));
+    }
+
+    fn pass_marker(&mut self) {
+        self.expect_nothing();
+        let id = self.kernel_cache.poll_queue_marker().expect("a marker");
+        self.invalidated(id);
+    }
+}
+
+#[test]
+fn every_reply_with_a_new_size_waits_for_a_refresh() {
+    let grown = sized(2, 200);
+    for (request, reply) in [
+        (STAT, Reply::Attributes(grown)),
+        (REVALIDATE, Reply::Attributes(grown)),
+        (set_attributes(None), Reply::Attributes(grown)),
+        (lookup(), Reply::Entry(grown)),
+        (list(), listing(vec![DirectoryEntry { attributes: grown, ..entry(1, true) }], 0)),
+    ] {
+        let mut harness = Harness::with_page(false);
+        let token = harness.answer(&request, reply.clone());
+        assert_eq!(harness.kernel_cache.poll_held(), Some(token), "exempt from the request limit");
+        assert_eq!(harness.expect_refresh(200), reply);
+        harness.read();
+        harness.cache_policy(&request, reply);
+        harness.expect_nothing();
+    }
+}
+
+#[test]
+fn closed_file_is_refreshed_when_it_is_opened() {
+    let mut harness = Harness::with_page(false);
+    harness.cache_policy(&Request::Release { handle: HANDLE }, Reply::Done);
+    harness.cache_policy(&STAT, Reply::Attributes(sized(2, 200)));
+    harness.answer(&Request::Open { ino: INO, mode: OpenMode::default() }, Reply::Opened(HANDLE));
+    harness.expect_refresh(200);
+}
+
+#[test]
+fn change_during_a_refresh_needs_another() {
+    let mut harness = Harness::with_page(false);
+    harness.answer(&STAT, Reply::Attributes(sized(2, 200)));
+    harness.answer(&STAT, Reply::Attributes(sized(3, 300)));
+    assert_eq!(harness.expect_refresh(200), Reply::Attributes(sized(2, 200)));
+    harness.complete_invalidation(KernelInvalidation::Attributes { ino: INO });
+    assert_eq!(harness.extension(), Some(300));
+}
+
+#[test]
+fn stalled_refresh_fails_the_request() {
+    let mut harness = Harness::with_page(false);
+    harness.grant_lock(sized(2, 100));
+    let blocked = harness.expect(FIRST_PAGE);
+    harness.run_for(limits::OP_TIMEOUT);
+    assert_eq!(harness.expect_reply().1, Reply::Error(Status::TimedOut));
+    harness.answer(&REVALIDATE, Reply::Attributes(sized(2, 100)));
+    harness.expect_nothing();
+    harness.invalidated(blocked);
+    assert_eq!(harness.settle().len(), 1);
+}
+
+#[test]
+fn direct_write_waits_only_for_its_own_pages() {
+    let direct = |offset| {
+        let (handle, bytes) = (Handle(2), bytes::Bytes::from_static(b"abc"));
+        Request::Write { ino: INO, handle, offset, bytes, kind: WriteKind::At, sync: false }
+    };
+    let mut harness = Harness::with_page(true);
+    harness.finish_write(&direct(100), 100, sized(1, 103));
+    assert_eq!(harness.expect_refresh(103), Reply::Written(3));
+    harness.read();
+    harness.finish_write(&direct(9000), 9000, sized(1, 9003));
+    harness.expect_reply();
+    harness.expect_nothing();
+}
+
+#[test]
+fn cached_write_keeps_its_page_unless_it_raced_or_moved() {
+    for (writer, offset, is_stale) in [(1, 100, false), (2, 100, true), (1, 108, true)] {
+        let mut harness = Harness::with_page(true);
+        harness.thread = writer;
+        harness.finish_write(&write(100, WriteKind::Append), offset, sized(2, offset + 3));
+        harness.expect_reply();
+        harness.wait(limits::STALE_PAGES_AGE_MAX);
+        assert_eq!(harness.poll().is_some(), is_stale);
+    }
+}
+
+#[test]
+fn unleased_pages_are_dropped_once_revalidations_stop() {
+    let mut harness = Harness::with_page(false);
+    for _ in 0..20 {
+        harness.cache_policy(&REVALIDATE, Reply::Attributes(sized(1, 100)));
+        harness.wait(limits::STALE_PAGES_AGE_MAX / 5);
+        harness.expect_nothing();
+    }
+    harness.wait_for_deadline();
+    harness.expect(FIRST_PAGE);
+}
+
+#[test]
+fn recall_leaves_locked_pages_to_a_refresh() {
+    let mut harness = Harness::with_page(true);
+    harness.submit(&read());
+    harness.recall(7, Invalidation::Inode { ino: INO });
+    harness.complete_invalidation(KernelInvalidation::Attributes { ino: INO });
+    assert_eq!(harness.poll(), Some(CacheOutput::RecallDone { id: 7 }));
+    harness.answer(&REVALIDATE, Reply::Attributes(sized(2, 100)));
+    harness.expect_nothing();
+    harness.wait(limits::RECALL_WAIT_MAX);
+    harness.complete_invalidation(FIRST_PAGE);
+    harness.expect_reply();
+}
+
+#[test]
+fn session_loss_discards_recalls_and_drops_pages() {
+    let mut harness = Harness::with_page(true);
+    harness.recall(1, Invalidation::Inode { ino: ROOT });
+    harness.with(|kernel_cache, now, _| kernel_cache.on_session_lost(now));
+    assert_eq!(harness.settle(), []);
+    harness.wait_for_deadline();
+    harness.complete_invalidation(FIRST_PAGE);
+    harness.kernel_cache.on_forget(INO);
+    assert!(harness.kernel_cache.is_empty());
+}
+
+#[test]
+fn reply_that_lowers_the_size_precedes_the_refresh() {
+    let mut harness = Harness::with_page(false);
+    harness.cache_policy(&REVALIDATE, Reply::Attributes(sized(2, 50)));
+    harness.thread = 2;
+    harness.answer(&STAT, Reply::Attributes(sized(2, 50)));
+    harness.expect_nothing();
+    harness.thread = 1;
+    harness.read();
+    harness.expect_refresh(50);
+}
+
+#[test]
+fn nothing_supersedes_the_smaller_size_of_a_lock_holder() {
+    let mut harness = Harness::with_page(false);
+    harness.content = Some(seconds(104));
+    harness.grant_lock(sized(2, 50));
+    harness.expect_refresh(50);
+    for request in [STAT, REVALIDATE] {
+        let policy = harness.cache_policy(&request, Reply::Attributes(sized(2, 50)));
+        assert_eq!(policy.attributes, Duration::ZERO);
+        harness.recall(7, Invalidation::Inode { ino: INO });
+        assert_eq!(harness.poll(), Some(CacheOutput::RecallDone { id: 7 }));
+        harness.run_for(Duration::from_secs(1));
+        harness.expect_nothing();
+    }
+    harness.read();
+    let policy = harness.cache_policy(&STAT, Reply::Attributes(sized(2, 50)));
+    assert_ne!(policy.attributes, Duration::ZERO, "the read proves that the size was applied");
+}
+
+#[test]
+fn lock_waits_for_a_late_reply_that_would_restore_the_old_size() {
+    let mut harness = Harness::with_page(false);
+    harness.cache_policy(&set_attributes(None), Reply::Attributes(sized(1, 100)));
+    harness.thread = 2;
+    harness.grant_lock(sized(2, 200));
+    let inode_lock = harness.expect(entry_invalidation(INO, "-"));
+    harness.expect_nothing();
+    harness.invalidated(inode_lock);
+    harness.expect_refresh(200);
+}
+
+#[test]
+fn extension_does_not_undo_a_truncation() {
+    for (request, reply) in [
+        (set_attributes(Some(150)), Reply::Attributes(sized(3, 150))),
+        (read(), Reply::Bytes(vec![1; 150].into())),
+    ] {
+        let mut harness = Harness::with_page(false);
+        harness.answer(&STAT, Reply::Attributes(sized(2, 200)));
+        let id = harness.expect(FIRST_PAGE);
+        harness.cache_policy(&request, reply);
+        harness.invalidated(id);
+        assert_eq!(harness.extension(), Some(150));
+    }
+    let mut harness = Harness::with_page(false);
+    harness.answer(&STAT, Reply::Attributes(sized(2, 200)));
+    harness.complete_invalidation(FIRST_PAGE);
+    let truncation = harness.answer(&set_attributes(Some(0)), Reply::Attributes(sized(3, 0)));
+    harness.expect_nothing();
+    assert_eq!(harness.extension(), Some(200));
+    assert_eq!(harness.expect_reply().0, truncation);
+}
+
+fn draining() -> Harness {
+    let mut harness = Harness::with_page(true);
+    harness.kernel_cache.enable_queue_markers();
+    harness.with(|kernel_cache, now, _| kernel_cache.drain(now, 7, INO, DrainScope::File));
+    harness.complete_invalidation(KernelInvalidation::Inode { ino: INO });
+    harness.complete_invalidation(entry_invalidation(INO, "-"));
+    harness
+}
+
+#[test]
+fn drain_waits_for_queued_writebacks_beyond_its_timeout() {
+    let mut harness = draining();
+    let writeback = harness.submit(&write(0, WriteKind::Mapped));
+    harness.pass_marker();
+    harness.run_for(limits::OP_TIMEOUT);
+    assert_eq!(harness.kernel_cache.poll_timeout(), Some(Timeout::Drain { id: 7 }));
+    assert!(harness.kernel_cache.may_be_dirty(INO));
+    harness.complete(writeback, Reply::Written(3));
+    harness.expect_reply();
+    harness.pass_marker();
+    assert_eq!(harness.poll(), Some(CacheOutput::RecallDone { id: 7 }));
+    assert!(!harness.kernel_cache.may_be_dirty(INO));
+}
+
+#[test]
+fn drain_waits_while_the_background_queue_may_hold_writebacks() {
+    for count in [BACKGROUND_MAX - 1, BACKGROUND_MAX] {
+        let mut harness = draining();
+        (0..count).for_each(|_| harness.read());
+        harness.pass_marker();
+        if count == BACKGROUND_MAX {
+            harness.wait_for_deadline();
+            harness.pass_marker();
+        }
+        assert_eq!(harness.poll(), Some(CacheOutput::RecallDone { id: 7 }));
+    }
+}
