@@ -5,7 +5,10 @@ use std::io::{self, Seek, SeekFrom};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 
+use nix::sched::{CloneFlags, clone};
 use nix::sys::memfd::{MFdFlags, memfd_create};
+use nix::sys::signal::{SIGBUS, SIGSEGV, SigHandler, signal};
+use nix::sys::wait::{WaitStatus, waitpid};
 
 use crate::posix::checked;
 
@@ -17,14 +20,10 @@ pub enum MapMode {
     PrivateRead,
 }
 
-/// A mapping of the first bytes of a file.
-///
-/// Loads and stores are made by system calls, so that a failed page fault returns `EFAULT`. SIGBUS
-/// would end all tests in the process and leave their mounts behind.
+/// A mapping of the first bytes of a file. A load or store whose page fault fails gives `EFAULT`.
 pub struct Mapping {
     address: *mut libc::c_void,
     length: usize,
-    buffer: File,
 }
 
 impl Mapping {
@@ -34,7 +33,6 @@ impl Mapping {
             MapMode::SharedRead => (libc::PROT_READ, libc::MAP_SHARED),
             MapMode::PrivateRead => (libc::PROT_READ, libc::MAP_PRIVATE),
         };
-        let buffer = memory_file()?;
         // SAFETY: a new mapping at an address that the kernel chooses.
         let address = unsafe {
             libc::mmap(std::ptr::null_mut(), length, protection, flags, file.as_raw_fd(), 0)
@@ -42,26 +40,21 @@ impl Mapping {
         if address == libc::MAP_FAILED {
             return Err(io::Error::last_os_error());
         }
-        Ok(Mapping { address, length, buffer })
+        Ok(Mapping { address, length })
     }
 
     pub fn load(&self, offset: usize, length: usize) -> io::Result<Vec<u8>> {
         assert!(offset + length <= self.length);
-        // SAFETY: the range is inside the mapping.
-        let count =
-            unsafe { libc::pwrite(self.buffer.as_raw_fd(), self.address.add(offset), length, 0) };
-        check_copied(count, length)?;
-        first_bytes(&self.buffer, length)
+        let mut bytes = vec![0; length];
+        // SAFETY: the ranges are inside the mapping and the vector.
+        unsafe { copy(self.address.add(offset).cast(), bytes.as_mut_ptr(), length)? };
+        Ok(bytes)
     }
 
     pub fn store(&self, offset: usize, bytes: &[u8]) -> io::Result<()> {
-        let length = bytes.len();
-        assert!(offset + length <= self.length);
-        self.buffer.write_all_at(bytes, 0)?;
+        assert!(offset + bytes.len() <= self.length);
         // SAFETY: the range is inside the mapping, and there are no references to it.
-        let count =
-            unsafe { libc::pread(self.buffer.as_raw_fd(), self.address.add(offset), length, 0) };
-        check_copied(count, length)
+        unsafe { copy(bytes.as_ptr(), self.address.add(offset).cast(), bytes.len()) }
     }
 
     /// msync(2).
@@ -99,9 +92,31 @@ fn sendfile(from: &File, offset: usize, to: &File, length: usize) -> io::Result<
     Ok(checked(count)? as usize)
 }
 
-/// A copy is short if a page fault fails after the first byte.
-fn check_copied(count: isize, length: usize) -> io::Result<()> {
-    if checked(count)? as usize == length { Ok(()) } else { Err(nix::Error::EFAULT.into()) }
+/// Copies in a child process that shares our memory, because SIGBUS here would end all tests and
+/// leave their mounts behind. It also shares our descriptors: closing copies would flush the files.
+///
+/// # Safety
+/// Both ranges must be mapped and must not overlap, and nothing may refer to the destination.
+unsafe fn copy(from: *const u8, to: *mut u8, length: usize) -> io::Result<()> {
+    extern "C" fn on_fault(_signal: i32) {
+        // SAFETY: ends only the child.
+        unsafe { libc::_exit(1) }
+    }
+    // SAFETY: the child has its own signal handlers, and the caller vouches for the ranges.
+    let run = Box::new(|| unsafe {
+        for fault in [SIGBUS, SIGSEGV] {
+            let _ = signal(fault, SigHandler::Handler(on_fault));
+        }
+        std::ptr::copy_nonoverlapping(from, to, length);
+        0
+    });
+    let flags = CloneFlags::CLONE_VM | CloneFlags::CLONE_FILES | CloneFlags::CLONE_VFORK;
+    // SAFETY: the stack has room for a signal frame, and this thread sleeps until the child exits.
+    let child = unsafe { clone(run, &mut [0; 64 << 10], flags, Some(libc::SIGCHLD))? };
+    match waitpid(child, None)? {
+        WaitStatus::Exited(_, 0) => Ok(()),
+        _ => Err(nix::Error::EFAULT.into()),
+    }
 }
 
 fn memory_file() -> io::Result<File> {
