@@ -6,11 +6,12 @@
 type Version = (u32, u32);
 
 /// Each limit, and the first release without it. Keep this in sync with `node/install.md`.
-const LIMITS: [(Version, &str); 7] = [
+const LIMITS: [(Version, &str); 8] = [
     ((4, 18), "dfs is not supported"),
     ((5, 10), "dfs is not tested"),
     ((5, 12), "the Kubernetes volume driver does not work"),
     ((5, 14), "`fallocate --zero-range` is not supported"),
+    ((6, 4), "a change in a shared directory can wait 1 s (fixed in updates of 6.1)"),
     ((6, 6), "shared mappings fail with O_APPEND, O_DIRECT or -o nocache"),
     ((6, 12), "-o idmap is ignored"),
     ((6, 16), "changes are slower in directories that several mounts use"),
@@ -31,9 +32,9 @@ mod tests {
     #[test]
     fn limits_end_with_the_release_that_lifts_them() {
         for (release, count) in [
-            ("3.10.0-1160.el7.x86_64", Some(7)),
-            ("4.18.0-553.el8_10.x86_64", Some(6)),
-            ("5.10.0-32-amd64", Some(5)),
+            ("3.10.0-1160.el7.x86_64", Some(8)),
+            ("4.18.0-553.el8_10.x86_64", Some(7)),
+            ("5.10.0-32-amd64", Some(6)),
             ("6.5.13", Some(3)),
             ("6.6-rc1", Some(2)),
             ("6.12.43+deb12-amd64", Some(1)),
