@@ -2,13 +2,17 @@
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Write};
-use std::os::fd::{AsRawFd, FromRawFd};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
+use nix::fcntl::{FcntlArg, fcntl};
+
 use crate::fsx::model::{Model, Outcome, Output};
 use crate::fsx::ops::{Allocate, FDS_MAX, LockMode, Op, RenameKind, Step, XattrMode, pattern};
+use crate::mapping::{MapMode, Mapping};
 use crate::posix::{self, c_path, checked};
+use crate::prerequisites::kernel_is_at_least;
 
 /// The same directory on two mounts, and the table of open descriptors.
 pub struct Real {
@@ -140,22 +144,30 @@ fn on_fd(fd: usize, file: &File, op: &Op, model: &Model) -> io::Result<Output> {
             let Some((offset, length)) = model.mapped_part(ino, *offset, *length) else {
                 return Ok(Output::Skipped);
             };
-            map_write(file, model.bytes(ino).len(), offset as usize, &pattern(*seed, length))?;
+            let mapping = map(file, model.bytes(ino).len())?;
+            mapping.store(offset as usize, &pattern(*seed, length))?;
+            mapping.sync()?;
         }
         Op::MapRead { .. } => {
             let length = model.bytes(ino).len();
             return if length == 0 {
                 Ok(Output::Skipped)
             } else {
-                Ok(Output::Bytes(map_read(file, length)?))
+                Ok(Output::Bytes(map(file, length)?.load(0, length)?))
             };
         }
         Op::Sync { .. } => file.sync_all()?,
         Op::Allocate { how, offset, length, .. } => {
+            let punch = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
             let mode = match how {
                 Allocate::Plain => 0,
                 Allocate::KeepSize => libc::FALLOC_FL_KEEP_SIZE,
-                Allocate::PunchHole => libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE,
+                Allocate::PunchHole => punch,
+                // FUSE does not support this mode yet, so get the same result in two calls.
+                Allocate::ZeroRange if !kernel_is_at_least(5, 14) => {
+                    posix::fallocate(file, punch, *offset, *length)?;
+                    0
+                }
                 Allocate::ZeroRange => libc::FALLOC_FL_ZERO_RANGE,
             };
             posix::fallocate(file, mode, *offset, *length)?;
@@ -182,85 +194,17 @@ fn copy(source: &File, target: &File, from: u64, to: u64, length: u64) -> io::Re
     Ok(Output::Count(done))
 }
 
-/// A shared mapping of a whole file. Data is moved between the mapping and the `scratch` memfd with
-/// pread(2) and pwrite(2). An access beyond the end of the file then fails with EFAULT instead of
-/// killing the process with SIGBUS.
-struct Mapping {
-    address: *mut libc::c_void,
-    length: usize,
-    scratch: File,
-}
-
-impl Mapping {
-    fn new(file: &File, length: usize) -> io::Result<Self> {
-        // The kernel does not refresh the size on mmap or on a page fault. Applications call fstat
-        // first anyway, to size the mapping.
-        file.metadata()?;
-        // SAFETY: the name is NUL-terminated, nothing else owns the new descriptor, and the kernel
-        // chooses an unused address for the mapping.
-        unsafe {
-            let scratch = checked(libc::memfd_create(c"mapped".as_ptr(), 0))?;
-            let scratch = File::from_raw_fd(scratch);
-            let protection = libc::PROT_READ | libc::PROT_WRITE;
-            let address = libc::mmap(
-                std::ptr::null_mut(),
-                length,
-                protection,
-                libc::MAP_SHARED,
-                file.as_raw_fd(),
-                0,
-            );
-            if address == libc::MAP_FAILED {
-                return Err(io::Error::last_os_error());
-            }
-            Ok(Mapping { address, length, scratch })
-        }
+/// Maps a whole file.
+fn map(file: &File, length: usize) -> io::Result<Mapping> {
+    // The kernel does not refresh the size on mmap or on a page fault. Applications call fstat
+    // first anyway, to size the mapping.
+    file.metadata()?;
+    if fcntl(file, FcntlArg::F_GETFL)? & libc::O_APPEND != 0 && !kernel_is_at_least(6, 6) {
+        // These kernels cannot share a mapping of such a descriptor.
+        let path = format!("/proc/self/fd/{}", file.as_raw_fd());
+        return map(&File::options().read(true).write(true).open(path)?, length);
     }
-}
-
-impl Drop for Mapping {
-    fn drop(&mut self) {
-        // SAFETY: `new` mapped this range, and no references into it exist.
-        unsafe { libc::munmap(self.address, self.length) };
-    }
-}
-
-fn map_write(file: &File, length: usize, offset: usize, bytes: &[u8]) -> io::Result<()> {
-    let mapping = Mapping::new(file, length)?;
-    mapping.scratch.write_all_at(bytes, 0)?;
-    let mut done = 0;
-    while done < bytes.len() {
-        // SAFETY: offset and length lie within the mapping.
-        let moved = unsafe {
-            let at = mapping.address.cast::<u8>().add(offset + done);
-            libc::pread(mapping.scratch.as_raw_fd(), at.cast(), bytes.len() - done, done as i64)
-        };
-        if moved <= 0 {
-            return Err(io::Error::last_os_error());
-        }
-        done += moved as usize;
-    }
-    // SAFETY: the address and length are those of the live mapping.
-    checked(unsafe { libc::msync(mapping.address, length, libc::MS_SYNC) }).map(drop)
-}
-
-fn map_read(file: &File, length: usize) -> io::Result<Vec<u8>> {
-    let mapping = Mapping::new(file, length)?;
-    let mut done = 0;
-    while done < length {
-        // SAFETY: the range `done..length` is within the mapping.
-        let moved = unsafe {
-            let at = mapping.address.cast::<u8>().add(done);
-            libc::pwrite(mapping.scratch.as_raw_fd(), at.cast(), length - done, done as i64)
-        };
-        if moved <= 0 {
-            return Err(io::Error::last_os_error());
-        }
-        done += moved as usize;
-    }
-    let mut bytes = vec![0; length];
-    mapping.scratch.read_exact_at(&mut bytes, 0)?;
-    Ok(bytes)
+    Mapping::new(file, length, MapMode::SharedWrite)
 }
 
 /// Executes an operation on a path.
