@@ -59,7 +59,9 @@ pub fn race<'a>(
                 // The threads below inherit this.
                 sched_setaffinity(Pid::from_raw(0), &cpu).unwrap();
             }
-            for _ in 0..=random.below(BUSY_THREADS_MAX) {
+            // With one CPU, more loops would only starve the mounts.
+            let busy_threads = if has_choice { 1 + random.below(BUSY_THREADS_MAX) } else { 1 };
+            for _ in 0..busy_threads {
                 scope.spawn(move || {
                     while !stop.load(Ordering::Relaxed) {
                         std::hint::black_box(());
