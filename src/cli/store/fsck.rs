@@ -46,11 +46,34 @@ impl dfs_proto::fsck::Probe for ClientProbe<'_> {
 
     fn status(&mut self) -> Result<Option<StatusReport>, Status> {
         let report = self.0.status().map_err(|error| error.status)?;
-        Ok(report.from_leader.then_some(*report))
+        // Another node answers if the leader does not, but knows nothing about garbage.
+        if report.from_leader { Ok(Some(*report)) } else { Err(Status::Unavailable) }
     }
 
-    fn is_linked(&mut self, ino: InodeId) -> bool {
-        let answer = self.0.call(Call::Query(Query::Attributes { ino }));
-        matches!(answer, Ok(Reply::Query(QueryReply::Attributes(found))) if found.links > 0)
+    fn try_is_linked(&mut self, ino: InodeId) -> Result<bool, Status> {
+        interrupt::check()?;
+        has_links(self.0.call(Call::Query(Query::Attributes { ino })))
+    }
+}
+
+fn has_links(answer: Result<Reply, Status>) -> Result<bool, Status> {
+    match answer {
+        Ok(Reply::Query(QueryReply::Attributes(found))) => Ok(found.links > 0),
+        Ok(_) => Err(Status::Malformed),
+        Err(Status::Stale | Status::NotFound) => Ok(false),
+        Err(status) => Err(status),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_link_query_is_not_an_answer() {
+        assert_eq!(has_links(Err(Status::Stale)), Ok(false));
+        for status in [Status::TimedOut, Status::Unavailable, Status::Busy, Status::SessionGone] {
+            assert_eq!(has_links(Err(status)), Err(status));
+        }
     }
 }

@@ -53,8 +53,12 @@ impl<P: Probe> Checker<'_, P> {
     /// Waits until the removed directories have not changed for `timeout`, and returns how many
     /// remain.
     fn count_stuck_directories(&mut self, timeout: Duration) -> Result<u64, Status> {
-        let mut inos: Vec<InodeId> = std::mem::take(&mut self.findings.removed_directories);
-        inos.retain(|&ino| !self.probe.is_linked(ino));
+        let mut inos: Vec<InodeId> = Vec::new();
+        for ino in std::mem::take(&mut self.findings.removed_directories) {
+            if !self.probe.try_is_linked(ino)? {
+                inos.push(ino);
+            }
+        }
         let mut before = Vec::new();
         let mut unchanged = Duration::ZERO;
         loop {

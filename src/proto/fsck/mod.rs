@@ -29,6 +29,8 @@ const FLAWS_MAX: usize = 1000;
 const ITEMS_MAX: usize = 1 << 20;
 /// Maximum number of namespace scans before giving up on records that keep changing.
 const SCANS_MAX: u32 = 6;
+/// Maximum number of times that the check starts over because a node died during it.
+const RESTARTS_MAX: u32 = 2;
 /// Polling interval while waiting for repair.
 const PROGRESS_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -47,6 +49,10 @@ pub trait Probe {
     /// Whether the inode is known to have a link.
     fn is_linked(&mut self, _ino: InodeId) -> bool {
         true
+    }
+    /// Like [`Self::is_linked`], for a probe whose query can fail. The checker calls only this one.
+    fn try_is_linked(&mut self, ino: InodeId) -> Result<bool, Status> {
+        Ok(self.is_linked(ino))
     }
 }
 
@@ -140,6 +146,20 @@ impl Report {
 /// Checks the cluster, and waits for repair until it makes no progress for `timeout`. Fails only if
 /// the leader does not respond.
 pub fn run(probe: &mut impl Probe, timeout: Duration) -> Result<Report, Status> {
+    let mut report = run_once(probe, timeout)?;
+    for _ in 0..RESTARTS_MAX {
+        // If a silent node has since been declared dead, only a new scan finds the chunks that are
+        // now under-replicated or lost.
+        let map = probe.map()?;
+        if report.silent.iter().all(|(node, _)| map.is_live(*node)) {
+            break;
+        }
+        report = run_once(probe, timeout)?;
+    }
+    Ok(report)
+}
+
+fn run_once(probe: &mut impl Probe, timeout: Duration) -> Result<Report, Status> {
     let mut run =
         Checker { probe, report: Report::default(), applied: 0, findings: OpenFindings::default() };
     run.scan_tables()?;
@@ -281,24 +301,19 @@ impl<P: Probe> Checker<'_, P> {
             self.report.nodes += 1;
             let checked = self.compare_records(node)?.and_then(|()| self.compare_uploads(node));
             if let Err(status) = checked {
-                self.on_node_failure(node, status)?;
+                self.on_node_failure(node, status);
             }
         }
         self.report.missing = self.findings.missing() as u64;
         Ok(())
     }
 
-    /// Handles a node that failed to respond. A node that has since been declared dead is not
-    /// reported, because its chunks show up as under-replicated anyway.
-    fn on_node_failure(&mut self, node: NodeId, status: Status) -> Result<(), Status> {
+    fn on_node_failure(&mut self, node: NodeId, status: Status) {
         self.findings.missing.remove(&node);
         self.findings.unreferenced.remove(&node);
-        if self.probe.map()?.is_live(node)
-            && !self.report.silent.iter().any(|(silent, _)| *silent == node)
-        {
+        if !self.report.silent.iter().any(|(silent, _)| *silent == node) {
             self.report.silent.push((node, status));
         }
-        Ok(())
     }
 
     /// Finds recorded replicas that are missing from the node. The outer `Result` fails if a
@@ -424,7 +439,7 @@ impl<P: Probe> Checker<'_, P> {
                     Ok(Checked::Items(absent)) => left.extend(self.recorded(node, absent)?),
                     Ok(_) => return Err(Status::Malformed),
                     Err(status) => {
-                        self.on_node_failure(node, status)?;
+                        self.on_node_failure(node, status);
                         break;
                     }
                 }
@@ -447,7 +462,7 @@ impl<P: Probe> Checker<'_, P> {
                     Ok(Checked::Items(items)) => left.extend(items),
                     Ok(_) => return Err(Status::Malformed),
                     Err(status) => {
-                        self.on_node_failure(node, status)?;
+                        self.on_node_failure(node, status);
                         break;
                     }
                 }
@@ -658,5 +673,42 @@ mod tests {
             Checker { probe: &mut probe, report, applied: 0, findings: OpenFindings::default() };
         assert_eq!(run.check_nodes(), Err(Status::Unavailable));
         assert!(run.report.silent.is_empty());
+    }
+
+    /// A cluster whose only node dies after the namespace scan, with the only replica of a chunk.
+    struct Dying {
+        is_dead: bool,
+    }
+
+    impl Probe for Dying {
+        fn map(&mut self) -> Result<ClusterMap, Status> {
+            if self.is_dead { Ok(ClusterMap::default()) } else { Leaderless.map() }
+        }
+
+        fn check(&mut self, _node: Option<NodeId>, check: Check) -> Result<Checked, Status> {
+            let unreadable = Vec::from_iter(self.is_dead.then_some(ChunkHash([1; 32])));
+            match check {
+                Check::Tables { .. } => Ok(Checked::Tables(Box::new(TablesSlice {
+                    unreadable,
+                    ..TablesSlice::default()
+                }))),
+                Check::Weak { .. } => Ok(Checked::Weak { weak: Vec::new(), unreadable }),
+                Check::Unreadable { .. } => {
+                    Ok(Checked::Unreadable { inos: Vec::new(), next: None })
+                }
+                _ => {
+                    self.is_dead = true;
+                    Err(Status::TimedOut)
+                }
+            }
+        }
+
+        fn pause(&mut self, _length: Duration) {}
+    }
+
+    #[test]
+    fn node_that_dies_during_the_check_does_not_count_as_intact() {
+        let report = run(&mut Dying { is_dead: false }, Duration::ZERO).unwrap();
+        assert_eq!((report.unreadable_chunks, report.silent), (1, Vec::new()));
     }
 }
