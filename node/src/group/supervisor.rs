@@ -9,6 +9,7 @@ use std::time::Duration;
 use dfs_node::args::{Options, Progress};
 use dfs_node::event_loop::SAME_SIGNAL_WITHIN;
 use dfs_node::node::Start;
+use dfs_proto::countdown::Countdown;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Address, ClusterId};
 use dfs_runtime::clock;
@@ -39,7 +40,9 @@ struct Slot {
     pid: Option<Pid>,
     start_at: Time,
     report: Report,
-    reported_at: Time,
+    /// Runs out if the node sends no report. The nodes share the supervisor's pauses, such as a
+    /// suspend of the machine, so those must not count.
+    watchdog: Countdown,
 }
 
 impl Slot {
@@ -56,6 +59,8 @@ impl Slot {
 
 struct Supervisor {
     slots: Vec<Slot>,
+    /// systemd's watchdog timeout, or `Duration::MAX` without one.
+    watchdog_timeout: Duration,
     signals: SignalFd,
     reports: UnixDatagram,
     /// The other end of `reports`, which all nodes share.
@@ -85,6 +90,7 @@ pub fn run(group: &Options, count: u16) -> Result<(), String> {
         supervisor.read_signals(now);
         supervisor.read_reports(now);
         supervisor.reap(now);
+        supervisor.kill_unresponsive(now);
         if supervisor.stopping_since.is_none() {
             supervisor.announce_readiness();
         } else if supervisor.is_whole_cluster_stopping() {
@@ -95,11 +101,14 @@ pub fn run(group: &Options, count: u16) -> Result<(), String> {
             supervisor.announce_handover(now);
             if let Some(watchdog) = group.watchdog {
                 (watchdog.notify)();
-                supervisor.kill_unresponsive(now, watchdog.interval * notify::PER_WATCHDOG_TIMEOUT);
             }
         }
     }
     supervisor.failure.map_or(Ok(()), Err)
+}
+
+fn start_watchdog(now: Time, timeout: Duration) -> Countdown {
+    Countdown::new(now, timeout.saturating_add(REPORT_INTERVAL)).with_step(REPORT_INTERVAL)
 }
 
 impl Supervisor {
@@ -112,16 +121,20 @@ impl Supervisor {
         let (reports, report_sender) = UnixDatagram::pair()?;
         reports.set_nonblocking(true)?;
         report_sender.set_nonblocking(true)?;
+        let watchdog_timeout = group
+            .watchdog
+            .map_or(Duration::MAX, |watchdog| watchdog.interval * notify::PER_WATCHDOG_TIMEOUT);
         let slot = |index| Slot {
             number: usize::from(index) + 1,
             options: options::of_node(group, count, index),
             pid: None,
             start_at: Time(0),
             report: Report::default(),
-            reported_at: Time(0),
+            watchdog: start_watchdog(Time(0), watchdog_timeout),
         };
         Ok(Supervisor {
             slots: (0..count).map(slot).collect(),
+            watchdog_timeout,
             signals: SignalFd::with_flags(&signals, SfdFlags::SFD_NONBLOCK)?,
             reports,
             report_sender,
@@ -150,7 +163,7 @@ impl Supervisor {
                 Ok(pid) => {
                     tracing::info!(number = slot.number, %pid, "started a node");
                     self.slots[index].pid = Some(pid);
-                    self.slots[index].reported_at = now;
+                    self.slots[index].watchdog = start_watchdog(now, self.watchdog_timeout);
                 }
                 Err(error) => return self.on_exit(now, index, Some(format!("fork: {error}"))),
             }
@@ -181,7 +194,7 @@ impl Supervisor {
             let pid = Some(Pid::from_raw(report.pid));
             if let Some(slot) = self.slots.iter_mut().find(|slot| slot.pid == pid) {
                 slot.report = report;
-                slot.reported_at = now;
+                slot.watchdog = start_watchdog(now, self.watchdog_timeout);
             }
         }
     }
@@ -245,13 +258,15 @@ impl Supervisor {
     }
 
     /// Applies systemd's watchdog to each node, so that one hung node does not take down the rest.
-    fn kill_unresponsive(&self, now: Time, timeout: Duration) {
-        for slot in &self.slots {
+    fn kill_unresponsive(&mut self, now: Time) {
+        let timeout = self.watchdog_timeout;
+        for slot in &mut self.slots {
             if let Some(pid) = slot.pid
-                && now.since(slot.reported_at) > timeout + REPORT_INTERVAL
+                && slot.watchdog.is_over(now)
             {
                 tracing::error!("node {}: unresponsive for {timeout:?}; killing it", slot.number);
                 let _ = kill(pid, Signal::SIGKILL);
+                slot.watchdog = start_watchdog(now, timeout);
             }
         }
     }

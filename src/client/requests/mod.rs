@@ -343,6 +343,7 @@ impl Requests {
     /// Extends all deadlines by the time for which this process was paused.
     pub(crate) fn on_pause(&mut self, pause: Duration) {
         self.pending.values_mut().for_each(|pending| pending.deadline = pending.deadline + pause);
+        self.journal.on_pause(pause);
     }
 
     /// Called when an attempt is due or the request's deadline has passed.

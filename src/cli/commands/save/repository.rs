@@ -16,8 +16,10 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::thread;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
+use dfs_proto::time::Time;
+use dfs_runtime::clock;
 use dfs_runtime::entropy;
 use jiff::civil::DateTime;
 use jiff::{SignedDuration, Timestamp};
@@ -276,7 +278,7 @@ impl Repository {
             used.extend(save.packs);
         }
         for (path, _) in packs.iter().filter(|(_, pack)| !used.contains(pack)) {
-            if work.last_heartbeat.get().elapsed() >= HEARTBEAT_TIMEOUT {
+            if clock::now().since(work.last_heartbeat.get()) >= HEARTBEAT_TIMEOUT {
                 return Ok(()); // Our heartbeat lapsed, so other commands have stopped waiting.
             }
             work.heartbeat()?;
@@ -332,7 +334,8 @@ pub fn now() -> String {
 /// One command's directory for incomplete files and its heartbeat. Removed on drop.
 pub struct WorkDir {
     pub path: PathBuf,
-    last_heartbeat: Cell<Instant>,
+    /// Not an `Instant`, which ignores a suspend. Other commands count that time.
+    last_heartbeat: Cell<Time>,
 }
 
 impl WorkDir {
@@ -342,7 +345,7 @@ impl WorkDir {
         let name = format!("{:016x}", u64::from_ne_bytes(entropy::draw()?));
         let path = repository.root.join("work").join(name);
         disk.make_directory(&path)?;
-        let work = WorkDir { path, last_heartbeat: Cell::new(Instant::now()) };
+        let work = WorkDir { path, last_heartbeat: Cell::new(clock::now()) };
         work.write_heartbeat()?;
         for (path, is_active) in work.others(repository)? {
             if !is_active {
@@ -361,14 +364,14 @@ impl WorkDir {
 
     /// Writes a heartbeat if one is due. Must be called regularly.
     pub fn heartbeat(&self) -> io::Result<()> {
-        if self.last_heartbeat.get().elapsed() >= HEARTBEAT_INTERVAL {
+        if clock::now().since(self.last_heartbeat.get()) >= HEARTBEAT_INTERVAL {
             self.write_heartbeat()?;
         }
         Ok(())
     }
 
     fn write_heartbeat(&self) -> io::Result<()> {
-        self.last_heartbeat.set(Instant::now());
+        self.last_heartbeat.set(clock::now());
         fs::write(self.path.join("sign"), "at work\n")
     }
 

@@ -715,6 +715,11 @@ impl Journal {
         }
     }
 
+    /// Excludes a pause of this process from `CHUNK_WAIT`. No retry was possible meanwhile.
+    pub(super) fn on_pause(&mut self, pause: Duration) {
+        self.refused = self.refused.map(|(entry, since)| (entry, since + pause));
+    }
+
     /// Drops the permanently refused first entry, and any that were coalesced with it.
     pub(crate) fn drop_refused(&mut self) -> Option<Entry> {
         let refused = self.drop_first()?;

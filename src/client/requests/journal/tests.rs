@@ -1,7 +1,7 @@
 //! Unit tests of the journal: batching, retries, request ordering and inode numbers.
 
-use dfs_proto::types::{Delegation, Name};
-use dfs_proto::wire::namespace::NewKind;
+use dfs_proto::types::{ChunkHash, Delegation, Name, SessionId, UploadId};
+use dfs_proto::wire::namespace::{ChunkClaim, NewKind};
 
 use super::*;
 
@@ -164,4 +164,19 @@ fn full_batches_are_sent_immediately_and_remainder_waits() {
     }
     assert_eq!(journal.take(NOW, Level::OWN), None);
     assert_eq!(journal.take(NOW + BATCH_DELAY, Level::OWN).unwrap().steps.len(), 3);
+}
+
+#[test]
+fn own_pause_does_not_use_up_the_wait_for_a_chunk() {
+    let upload_id = UploadId { session: SessionId(1), counter: 1 };
+    let chunk = ChunkClaim { hash: ChunkHash([1; 32]), length: 1, upload_id, receipts: Vec::new() };
+    let name = Name::new("new").unwrap();
+    let name = NewName { ino: InodeId(9), parent: DIRECTORY, name, from: None, content: None };
+    let change = Change::StoredName(Needs(StoredName { name, chunk }));
+    let mut journal = Journal::new();
+    journal.push(NOW, JournalEntry { at: Timestamp::default(), change }, &[], None);
+    assert!(journal.should_retry(NOW, Status::MissingReceipts));
+    journal.on_pause(CHUNK_WAIT);
+    assert!(journal.should_retry(NOW + CHUNK_WAIT, Status::MissingReceipts));
+    assert!(!journal.should_retry(NOW + 2 * CHUNK_WAIT, Status::MissingReceipts));
 }
