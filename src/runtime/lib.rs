@@ -16,3 +16,10 @@ pub mod options;
 pub mod secret;
 pub mod text;
 pub mod timeout;
+
+/// Shared between the dfs programs. Not offered to users: it may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    #[cfg(feature = "programs")]
+    pub use crate::options::logging::init_syslog;
+}

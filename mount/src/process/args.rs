@@ -89,7 +89,7 @@ struct RawArgs {
     /// Log format: text or json
     #[arg(long, value_name = "FORMAT", default_value = "text")]
     log_format: LogFormat,
-    /// Append log lines to this file instead of stderr
+    /// Append log lines to this file instead of syslog (or stderr, with --foreground)
     #[arg(long, value_name = "FILE")]
     log_file: Option<PathBuf>,
     /// [SOURCE] MOUNTPOINT; SOURCE is an address list, or `dfs` for the default

@@ -29,6 +29,7 @@ use dfs_runtime::entropy;
 use dfs_runtime::http::server::HttpServer;
 use dfs_runtime::secret::SecretFile;
 use dfs_runtime::timeout::Timeout;
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 use crate::fs::Fs;
 use crate::fs::mmap::reservations::UsesMapping;
@@ -177,6 +178,21 @@ fn print_line(line: &str) -> std::io::Result<()> {
     stdout.flush()
 }
 
+/// A background mount has no stderr once it is ready. It therefore logs to syslog by default, and
+/// logs its panics too.
+fn start_logging(args: &Args) -> Result<(), String> {
+    if args.foreground || args.log_file.is_some() {
+        dfs_runtime::options::init_logging(&args.log, args.log_format, args.log_file.as_deref())?;
+    } else {
+        let point = args.point.to_string_lossy();
+        dfs_runtime::internal::init_syslog(&args.log, args.log_format, "dfs-mount", &point)?;
+    }
+    if !args.foreground {
+        std::panic::set_hook(Box::new(|panic| tracing::error!("{panic}")));
+    }
+    Ok(())
+}
+
 /// Runs a mount until it exits. Calls `announce` with the `ready` line once it is usable.
 fn run(
     args: &Args,
@@ -184,7 +200,11 @@ fn run(
     secret: Option<SecretFile>,
     announce: impl FnOnce(&str) -> Result<(), String>,
 ) -> Result<(), String> {
-    dfs_runtime::options::init_logging(&args.log, args.log_format, args.log_file.as_deref())?;
+    start_logging(args)?;
+    // A mount has up to two connections per node, which can exceed the usual soft limit of 1,024.
+    if let Ok((_, hard)) = getrlimit(Resource::RLIMIT_NOFILE) {
+        let _ = setrlimit(Resource::RLIMIT_NOFILE, hard, hard);
+    }
     let Signals { ending: signals, report } =
         signals::listen().map_err(|error| format!("cannot listen for signals: {error}"))?;
     let (nodes, embedded) = match &args.cluster {

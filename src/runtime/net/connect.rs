@@ -3,6 +3,7 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::time::Duration;
 
 use dfs_proto::limits;
 use dfs_proto::link::{Hello, LinkId, NO_LISTENER};
@@ -17,6 +18,9 @@ use crate::net::connection::{Connection, Fault, Phase, connect_timeout};
 use crate::net::resolver::Resolving;
 use crate::net::stream::{Stream, Target};
 use crate::options::error_text;
+
+/// A lasting shortage of file descriptors is logged again after this time.
+const SHORTAGE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Returns [`NO_LISTENER`] if a connect error shows that nothing is listening at the address.
 fn refusal_marker(error: &io::Error) -> Option<NodeId> {
@@ -83,9 +87,27 @@ impl Net {
                 self.links.insert(link, token);
             }
             Err(error) => {
+                self.log_descriptor_shortage(address, &error);
                 self.note_dial_error(address.to_string(), &error);
                 self.report_down(link, Status::Disconnected, refusal_marker(&error));
             }
+        }
+    }
+
+    /// Logs an error if a dial failed for lack of file descriptors. To the state machines, that
+    /// looks like an unreachable node.
+    fn log_descriptor_shortage(&mut self, address: &Address, error: &io::Error) {
+        let is_shortage =
+            |error: &io::Error| matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE));
+        // A failed name lookup does not say why, so also try to get a descriptor.
+        if self.now >= self.shortage_log_at
+            && (is_shortage(error)
+                || self.registry.try_clone().is_err_and(|error| is_shortage(&error)))
+        {
+            self.shortage_log_at = self.now + SHORTAGE_LOG_INTERVAL;
+            let limit = descriptors_max();
+            tracing::error!(%address, limit, "cannot connect: too many open files; raise the \
+                limit on file descriptors (ulimit -n, or LimitNOFILE with systemd)");
         }
     }
 
@@ -266,17 +288,20 @@ fn connect_first(
     Err(failure)
 }
 
+fn descriptors_max() -> usize {
+    getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(soft, _)| soft as usize)
+}
+
 /// Returns the connection limit. It leaves 1/16 of `RLIMIT_NOFILE` for other uses, such as
 /// reloading the secret file.
 fn connections_max() -> usize {
-    let descriptors = getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(soft, _)| soft as usize);
+    let descriptors = descriptors_max();
     CONNECTIONS_MAX.min(descriptors - descriptors / 16)
 }
 
 #[cfg(test)]
 mod tests {
     use std::net::{SocketAddr, TcpListener, TcpStream};
-    use std::time::Duration;
 
     use super::*;
     use crate::clock;

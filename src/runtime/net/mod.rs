@@ -158,6 +158,8 @@ pub struct Net {
     reply_bytes_max: usize,
     partial_bytes_max: usize,
     refusals: RefusalLog,
+    /// The earliest time at which a shortage of file descriptors is logged again.
+    shortage_log_at: Time,
     /// The host of the last node that was rejected because it expected a different node ID at this
     /// address. Typically it still uses the ID that this node had before a restart.
     stale_dialer: Option<String>,
@@ -205,6 +207,7 @@ impl Net {
             reply_bytes_max: limits::UNREAD_ANSWERS_BYTES_MAX,
             partial_bytes_max: limits::UNFINISHED_FRAMES_BYTES_MAX,
             refusals: RefusalLog::default(),
+            shortage_log_at: Time(0),
             stale_dialer: None,
             scratch: vec![0; SCRATCH_BYTES],
             last_token: LISTENER,

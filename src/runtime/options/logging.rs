@@ -2,6 +2,9 @@
 
 use std::str::FromStr;
 
+#[cfg(feature = "programs")]
+use tracing_subscriber::fmt::writer::{BoxMakeWriter, MakeWriterExt};
+
 /// The format of log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LogFormat {
@@ -32,18 +35,6 @@ pub fn init_logging(
     format: LogFormat,
     file: Option<&std::path::Path>,
 ) -> Result<(), String> {
-    use tracing_subscriber::EnvFilter;
-    use tracing_subscriber::fmt::writer::BoxMakeWriter;
-
-    let parse = |text: &str| EnvFilter::try_new(crate::compat::log_filter::translate(text));
-    let filter = match std::env::var("RUST_LOG") {
-        Ok(text) if !text.is_empty() => {
-            parse(&text).map_err(|error| format!("RUST_LOG='{text}': {error}"))?
-        }
-        _ => parse(level).map_err(|error| {
-            format!("--log '{level}': {error}; expected a level such as info or debug")
-        })?,
-    };
     let writer = match file {
         Some(path) => {
             let open = std::fs::OpenOptions::new().create(true).append(true).open(path);
@@ -53,6 +44,40 @@ pub fn init_logging(
             BoxMakeWriter::new(std::sync::Mutex::new(file))
         }
         None => BoxMakeWriter::new(std::io::stderr),
+    };
+    install(level, format, writer)
+}
+
+/// Like [`init_logging`], but logs to syslog as well as stderr. Text lines start with `instance`,
+/// which tells several processes of one program apart.
+#[cfg(feature = "programs")]
+pub fn init_syslog(
+    level: &str,
+    format: LogFormat,
+    program: &str,
+    instance: &str,
+) -> Result<(), String> {
+    let mut prefix = format!("{program}[{}]: ", std::process::id());
+    if format == LogFormat::Text {
+        prefix += &format!("{instance}: ");
+    }
+    let syslog = super::syslog::Syslog::new("/dev/log".into(), prefix)
+        .map_err(|error| format!("cannot create a socket for syslog: {error}"))?;
+    install(level, format, BoxMakeWriter::new(syslog.and(std::io::stderr)))
+}
+
+#[cfg(feature = "programs")]
+fn install(level: &str, format: LogFormat, writer: BoxMakeWriter) -> Result<(), String> {
+    use tracing_subscriber::EnvFilter;
+
+    let parse = |text: &str| EnvFilter::try_new(crate::compat::log_filter::translate(text));
+    let filter = match std::env::var("RUST_LOG") {
+        Ok(text) if !text.is_empty() => {
+            parse(&text).map_err(|error| format!("RUST_LOG='{text}': {error}"))?
+        }
+        _ => parse(level).map_err(|error| {
+            format!("--log '{level}': {error}; expected a level such as info or debug")
+        })?,
     };
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)

@@ -3,8 +3,10 @@
 //!
 //! Parse errors show the expected syntax.
 
-mod logging;
+pub(crate) mod logging;
 mod memory;
+#[cfg(feature = "programs")]
+mod syslog;
 
 use std::io;
 use std::str::FromStr;

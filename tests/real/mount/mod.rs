@@ -4,6 +4,7 @@ mod caches;
 mod daemon;
 mod deadlock;
 mod lifecycle;
+mod logging;
 mod model;
 mod options;
 mod page_cache;

@@ -1,0 +1,61 @@
+//! A mount's errors reach the operator.
+
+use std::fs;
+use std::os::unix::net::UnixDatagram;
+use std::process::Command;
+use std::time::Duration;
+
+use dfs_test_support::{Cluster, Mount, TempDir, program, random_bytes, require, wait_until};
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+#[test]
+fn background_mount_logs_to_syslog() {
+    require!(Fuse);
+    let cluster = Cluster::start(1);
+    let temp = TempDir::new();
+    fs::create_dir(temp.path().join("dev")).unwrap();
+    let syslog = UnixDatagram::bind(temp.path().join("dev/log")).unwrap();
+    syslog.set_read_timeout(Some(TIMEOUT)).unwrap();
+    // The mount gets a private /dev with our socket. Its namespace must not keep the mounts of
+    // concurrent tests alive.
+    let script = r#"
+        umount --all --lazy --no-canonicalize --internal-only --types fuse.dfs-mount
+        set -e
+        for name in fuse null urandom; do touch dev/$name; mount --bind /dev/$name dev/$name; done
+        mount --rbind dev /dev
+        mkdir mnt
+        exec "$@" mnt
+    "#;
+    let mut mount = Command::new("unshare");
+    mount.args(["--mount", "sh", "-c", script, "sh"]).arg(program("dfs-mount"));
+    mount.args(["--insecure", "--nodes", &cluster.addresses()]).env_remove("RUST_LOG");
+    assert!(mount.current_dir(temp.path()).status().unwrap().success());
+    cluster.dfs_ok(&["shutdown", "--yes"]);
+    let mut line = String::new();
+    wait_until(TIMEOUT, "the mount logs the shutdown", || {
+        let mut buffer = [0; 1000];
+        let length = syslog.recv(&mut buffer).expect("a log line");
+        line = String::from_utf8_lossy(&buffer[..length]).into();
+        line.ends_with("the cluster was shut down; unmounting")
+    });
+    assert!(line.starts_with("<28>dfs-mount[") && line.contains("/mnt: "), "{line}");
+}
+
+#[test]
+fn descriptor_shortage_is_logged_once() {
+    require!(Fuse);
+    let cluster = Cluster::start(1);
+    let bytes = random_bytes(1, 1 << 20);
+    cluster.dfs_input(&["put", "-", "/file"], &bytes).ok();
+    let mount = Mount::new(&cluster);
+    let set_limit = |soft: u32| {
+        let arguments = [format!("--pid={}", mount.pid()), format!("--nofile={soft}:")];
+        assert!(Command::new("prlimit").args(arguments).status().unwrap().success());
+    };
+    set_limit(3);
+    fs::read(mount.path().join("file")).map(drop).expect_err("reading needs a new connection");
+    assert_eq!(mount.log_text().matches("too many open files").count(), 1);
+    set_limit(1024);
+    assert!(fs::read(mount.path().join("file")).unwrap() == bytes);
+}
