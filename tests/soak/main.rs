@@ -10,8 +10,8 @@
 //! - `DFS_SOAK_FAULTS=loss,kill` restricts the kinds of fault; `none` disables them.
 //! - `DFS_SOAK_LOGS=DIRECTORY` keeps all logs after a failure.
 //!
-//! This executable also contains tests of a large cluster (`scale.rs`) and of a nearly full one
-//! (`endurance.rs`).
+//! This executable also contains tests of a large cluster (`scale.rs`), a nearly full one
+//! (`endurance.rs`) and routine maintenance (`operator/`).
 #![allow(clippy::disallowed_methods)]
 
 mod applications;
@@ -21,6 +21,7 @@ mod endurance;
 mod faults;
 mod monitor;
 mod network;
+mod operator;
 mod scale;
 mod workload;
 
