@@ -11,6 +11,8 @@ mod compat;
 pub mod config_file;
 #[expect(unsafe_code, reason = "system calls")]
 pub mod event_loop;
+#[doc(hidden)]
+pub mod internal;
 pub mod namespace;
 pub mod node;
 #[expect(unsafe_code, reason = "system calls")]

@@ -21,6 +21,7 @@ use dfs_proto::wire::namespace::QueryReply;
 
 use crate::calls::Calls;
 use crate::calls::prefetch::{on_layouts_prefetched, on_listing, on_shuffled_prefetched};
+use crate::calls::suspension::Salvage;
 use crate::chunks::{Chunks, FetchReply};
 use crate::cluster::Cluster;
 use crate::config::Config;
@@ -45,6 +46,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(200);
 pub struct Core {
     pub(super) cluster: Cluster,
     pub(super) calls: Calls,
+    salvage: Option<Salvage>,
 }
 
 impl Core {
@@ -64,6 +66,7 @@ impl Core {
                 Locks::new(config.session),
             ),
             cluster: Cluster::new(Io::new(config, now, seed), table_max),
+            salvage: None,
         };
         core.cluster.requests.probe(&mut core.cluster.io);
         core.pump();
@@ -327,6 +330,9 @@ impl Core {
             io.on_pause(pause);
             self.cluster.requests.on_pause(pause);
             self.calls.data.on_pause(pause);
+            if let Some(salvage) = &mut self.salvage {
+                salvage.deadline = salvage.deadline + pause;
+            }
         }
     }
 
@@ -593,8 +599,22 @@ impl Core {
     }
 
     fn on_session_renewed(&mut self, result: Result<Response, Status>) {
-        if let Err(status) = result {
-            tracing::warn!(%status, "cannot renew the session; retrying");
+        let cluster = &mut self.cluster;
+        match result {
+            Ok(Response::Suspended(Needs(suspension))) => {
+                let request = self.calls.on_suspended(cluster, suspension, &mut self.salvage);
+                let Cluster { io, requests, .. } = cluster;
+                return match request {
+                    Some(request) => requests.end_suspension(io, request),
+                    None => io.arm(io.now + io.config.timing.renew / 4, Timer::RenewSession),
+                };
+            }
+            // The replies to `end_suspension`. A renewal shows the session's new state.
+            Ok(Response::Done) | Err(Status::Conflict) => {
+                return cluster.requests.renew_session(&mut cluster.io);
+            }
+            Ok(_) => {}
+            Err(status) => tracing::warn!(%status, "cannot renew the session; retrying"),
         }
         self.calls.on_renewed(&mut self.cluster);
         let soon = self.cluster.on_renewed();

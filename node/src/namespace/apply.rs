@@ -12,6 +12,7 @@ use dfs_proto::wire::namespace::{Op, OpReply};
 use super::command::{Command, LogEntry};
 use super::ops::data::{CopyRange, SlotVersion, WriteContext};
 use super::ops::directory::NewInode;
+use super::ops::suspension::SUSPENDED;
 use super::ops::xattr::NewXattr;
 use super::state::{DirName, Namespace};
 use super::tables::Outcome;
@@ -59,6 +60,8 @@ impl Namespace {
             Command::EndSession { session } => self.end_session(*session),
             Command::ExpireSession { session } => self.expire_session(*session),
             Command::EvictSession { session } => self.evict_session(*session),
+            Command::Revoke(Needs((session, inos))) => self.revoke(*session, inos),
+            Command::Resume(Needs((session, index))) => self.resume_session(*session, *index),
             Command::Request { session, number, answered_below, oldest_open_upload, op } => {
                 self.record_progress(*session, answered_below.0, *oldest_open_upload)?;
                 self.request(*session, number.0, op, now)
@@ -118,6 +121,9 @@ impl Namespace {
             // Reject the highest request number. `answered_below` can never exceed it, so the
             // outcome would stay until the session ends.
             return Err(Status::InvalidArgument);
+        }
+        if self.suspension_blocks_op(id, op) {
+            return Err(SUSPENDED);
         }
         let outcome = self.execute(id, op, now);
         if !outcome.as_ref().is_err_and(|status| is_transient(*status)) {

@@ -157,6 +157,13 @@ pub enum Command {
     Retire(Needs<23, NodeId>),
     /// Counts unlinked files against their quotas again, because they are still open.
     ChargeOrphans(Needs<24, Vec<InodeId>>),
+    /// Revokes an unresponsive session's write delegations and locks on these inodes, and suspends
+    /// the session.
+    #[doc(hidden)]
+    Revoke(Needs<25, (SessionId, Vec<InodeId>)>),
+    /// Resumes a suspended session whose client knows of the revocations up to this log index.
+    #[doc(hidden)]
+    Resume(Needs<25, (SessionId, u64)>),
 }
 
 /// Arguments of [`Command::Raise`].

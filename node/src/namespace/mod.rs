@@ -31,6 +31,7 @@ mod waste;
 pub(crate) mod tests;
 
 pub(crate) use ops::locks::owner_of;
+pub(crate) use ops::suspension::{SUSPENDED, SUSPENSION_SINCE};
 pub(crate) use quarantine::WorkItem;
 pub(crate) use waste::WasteScan;
 

@@ -50,6 +50,7 @@ impl OldHeader {
             | Command::Reap { .. }
             | Command::Trim { .. }
             | Command::ChargeOrphans(_)
+            | Command::Revoke(_)
             | Command::LostCopies { .. }
             | Command::Copied { .. }
             | Command::DropLocks { .. }

@@ -16,7 +16,9 @@ use dfs_proto::wire::quota::QuotaUsage;
 use serde::{Deserialize, Serialize};
 
 use super::state::{Header, Namespace, OutgoingSnapshot};
-use super::tables::{ChunkRecord, Entry, Inode, Key, Outcome, Record, Session, Slot, Writer};
+use super::tables::{
+    ChunkRecord, Entry, Inode, Key, Outcome, Record, Revocation, Session, Slot, Writer,
+};
 
 /// Upper bound for the sum of all writeback reservations: the memory of the largest possible
 /// cluster.
@@ -51,6 +53,7 @@ enum Row {
         value: Vec<u8>,
     },
     Credit(Needs<24, (SessionId, InodeId, QuotaUsage)>),
+    Revocation(Needs<25, (SessionId, InodeId, Revocation)>),
 }
 
 impl OutgoingSnapshot {
@@ -81,6 +84,9 @@ fn row_of(key: Key, record: Record) -> Row {
             Row::Writer(ino, session, Since(quota))
         }
         (Key::Credit(id, quota), Record::Credit(credit)) => Row::Credit(Needs((id, quota, credit))),
+        (Key::Revocation(id, ino), Record::Revocation(record)) => {
+            Row::Revocation(Needs((id, ino, record)))
+        }
         (Key::Locks(ino), Record::Locks(table)) => Row::Locks(ino, table),
         (Key::Xattr(ino, name), Record::Xattr(value)) => {
             Row::Xattr { ino, name: name.to_vec(), value: value.into() }
@@ -215,6 +221,9 @@ impl SnapshotLoader {
             }
             Row::Xattr { ino, name, value } => store.put_xattr(ino, &name, Some(&value)),
             Row::Credit(Needs((id, quota, credit))) => store.put_credit(id, quota, Some(credit)),
+            Row::Revocation(Needs((id, ino, record))) => {
+                store.put_revocation(id, ino, Some(record))
+            }
             Row::End(hash) => self.state_hash = Some(hash),
             Row::Locks(_, table) if !table.is_well_formed() => return Err(Status::Malformed),
             Row::Locks(ino, table) => store.put(Key::Locks(ino), Some(Record::Locks(table))),

@@ -122,6 +122,7 @@ pub fn operation_of(request: &Request) -> Operation {
         Request::OpenSession { .. }
         | Request::Renew { .. }
         | Request::EndSession
+        | Request::Resume(_)
         | Request::Recalled { .. }
         | Request::ReturnRights { .. } => Operation::Session,
         _ => Operation::Other,

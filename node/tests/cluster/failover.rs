@@ -234,12 +234,12 @@ fn new_leader_replies_to_logged_operation() {
     assert_eq!(outcomes[0], outcomes[1]);
 }
 
-/// The leader has proposed evicting an unresponsive session, because another session needs its file
-/// or lock. The followers are unreachable, so the eviction cannot commit yet, but the leader
-/// briefly keeps serving renewals. It must not grant the session a new lease, because other
-/// sessions may write the file as soon as the eviction is applied.
+/// The leader has proposed revoking an unresponsive session's delegation or lock, which another
+/// session needs. The followers are unreachable, so the revocation cannot commit yet, but the
+/// leader briefly keeps serving renewals. It must not grant the session a new lease, because other
+/// sessions may write the file as soon as the revocation is applied.
 #[test]
-fn no_lease_while_eviction_is_pending() {
+fn no_lease_while_revocation_is_pending() {
     for has_lock in [false, true] {
         let (mut world, ino) = two_caching_sessions(37);
         let exclusive = lock(ino, 0, Some(LockMode::Exclusive));
@@ -266,10 +266,12 @@ fn no_lease_while_eviction_is_pending() {
         }
         world.paused = None;
         let silent = SessionId(SESSION + 1);
-        let exists = |world: &World| world.node(leader).namespace().session(silent).is_some();
-        assert!(exists(&world), "the eviction is not committed yet");
-        world.run_until("the end of the session", |world| !exists(world));
-        assert_eq!(world.call(renewal(1)), Err(Status::SessionGone));
+        let is_revoked = |world: &World| {
+            dfs_node::internal::is_suspended(world.node(leader).namespace(), silent)
+        };
+        assert!(!is_revoked(&world), "the revocation is not committed yet");
+        world.run_until("the revocation", is_revoked);
+        assert!(matches!(world.call(renewal(1)), Ok(Response::Suspended(_))));
     }
 }
 

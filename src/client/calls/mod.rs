@@ -19,6 +19,7 @@ pub(crate) mod prefetch;
 mod range;
 pub(crate) mod read;
 mod read_ahead;
+pub(crate) mod suspension;
 mod table;
 mod waiting;
 pub(crate) mod write;

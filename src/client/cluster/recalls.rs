@@ -202,6 +202,18 @@ impl Cluster {
         self.revoke(None, ino, Delegation::READ.with(Delegation::NAMES));
     }
 
+    /// Drops idle write delegations that the cluster has revoked, and everything cached under them.
+    pub(crate) fn drop_revoked(&mut self, inos: impl IntoIterator<Item = InodeId>) {
+        for ino in inos {
+            // As in `revoke_inode`, another session may have added a hard link.
+            self.write_returns.extend(self.cache.delegated_dirs.parent(ino));
+            self.large_files.insert(ino);
+            self.cache.end_directory_delegation(ino);
+            self.drop_write_delegation(ino);
+        }
+        self.void_delegations();
+    }
+
     /// Gives up the least recently used delegations if the session is over its limit, or else those
     /// on deleted inodes. Returns whether it gave up any.
     pub(crate) fn return_surplus(&mut self) -> bool {

@@ -682,6 +682,14 @@ impl Requests {
         }
     }
 
+    /// Sends `Resume` or `EndSession` in place of the next renewal. It bypasses the journal, which
+    /// may be blocked by a revoked delegation.
+    pub(crate) fn end_suspension(&mut self, io: &mut Io, request: Request) {
+        let purpose = RequestPurpose::RenewSession;
+        let pending = Pending::new(Body::Plain(request), Target::Leader, purpose, io.op_deadline());
+        self.start(io, pending, None);
+    }
+
     // --- cluster map
 
     /// Records that a node knows a map of this epoch.

@@ -54,6 +54,7 @@ pub fn needed(request: &Request) -> Access {
         | Request::OpenSession { .. }
         | Request::Renew { .. }
         | Request::EndSession
+        | Request::Resume(_)
         | Request::Query(_)
         | Request::Recalled { .. }
         | Request::ReturnRights { .. }

@@ -201,6 +201,7 @@ fn request(request: &Request) -> Result<(), Status> {
         | Request::OpenSession { .. }
         | Request::Recalled { .. }
         | Request::EndSession
+        | Request::Resume(_)
         | Request::Shutdown
         | Request::Drain { .. }
         | Request::Put { .. }
@@ -293,6 +294,9 @@ fn response(response: &Response) -> Result<(), Status> {
             self::grants(grants)
         }
         Response::Renewed { time, .. } => timestamp(time),
+        Response::Suspended(Needs(suspension)) => {
+            require(suspension.revoked.len() <= limits::SESSION_WRITERS_MAX)
+        }
         Response::Bytes { range, total, proof } => {
             chunk_range(range)?;
             require(

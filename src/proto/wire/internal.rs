@@ -1,10 +1,10 @@
-//! Parts of messages that only nodes exchange. They are not offered to users, and their Rust names
-//! may change in any release.
+//! Parts of messages that only the dfs crates handle. They are not offered to users, and their Rust
+//! names may change in any release.
 
 use serde::{Deserialize, Serialize};
 
 use crate::level::Level;
-use crate::types::{Address, ClusterId, Epoch};
+use crate::types::{Address, ClusterId, Epoch, InodeId};
 
 /// First protocol level with [`AddressClaim`].
 pub const CLAIMS_SINCE: Level = Level::new(25);
@@ -31,4 +31,16 @@ pub enum ClusterContents {
     Nothing,
     Sessions,
     Files,
+}
+
+/// What a session lost to other sessions while it was unresponsive. Until the client resumes or
+/// ends the session, it can only flush changes under its remaining write delegations.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Suspension {
+    /// The log index of the latest revocation.
+    pub index: u64,
+    /// The inodes on which the session lost its write delegation and its locks.
+    pub revoked: Vec<InodeId>,
+    /// Whether the log had any such locks.
+    pub has_lost_locks: bool,
 }

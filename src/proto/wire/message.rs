@@ -20,7 +20,7 @@ use crate::types::{
 };
 use crate::wire::activity::NodeActivity;
 use crate::wire::fsck::{Check, Checked};
-use crate::wire::internal::AddressClaim;
+use crate::wire::internal::{AddressClaim, Suspension};
 use crate::wire::namespace::{Op, OpReply, Query, QueryReply, Space};
 
 /// First protocol level with [`Notice::Leader`].
@@ -210,6 +210,12 @@ pub enum Request {
     /// Member to leader, and leader to members: relays the claim of another cluster.
     #[doc(hidden)]
     Rival(Needs<25, AddressClaim>),
+
+    // --- clients to the leader
+    /// Confirms that the client has dropped the delegations listed in the [`Suspension`] with this
+    /// index. Fails with `Conflict` if more have been revoked since. Idempotent.
+    #[doc(hidden)]
+    Resume(Needs<25, u64>),
 }
 
 /// An instruction to a data node to create a replica.
@@ -370,6 +376,9 @@ pub enum Response {
     /// The reply to `Claim` from a member of another cluster.
     #[doc(hidden)]
     Counterclaim(Needs<25, AddressClaim>),
+    /// The reply to `Renew` for a suspended session. It does not extend the lease.
+    #[doc(hidden)]
+    Suspended(Needs<25, Suspension>),
 }
 
 /// The state of a member's namespace replica, as reported to the leader.

@@ -256,11 +256,13 @@ fn evicted_mount_reports_data_loss() {
     let here = one.path().join("f");
     let there = other.path().join("f");
     let file = OpenOptions::new().read(true).write(true).create_new(true).open(&here).unwrap();
+    let unrelated = File::create(one.path().join("unrelated")).unwrap();
     loop {
         file.write_all_at(b"old", 0).unwrap();
         file.sync_all().unwrap();
         let started = Instant::now();
         file.write_all_at(b"new", 0).unwrap();
+        unrelated.write_all_at(b"kept", 0).unwrap();
         one.signal(libc::SIGSTOP);
         // Retry if the machine was so slow that writeback may have started.
         if started.elapsed() < dfs_proto::limits::WRITEBACK_AGE {
@@ -285,6 +287,9 @@ fn evicted_mount_reports_data_loss() {
     wait_until(Duration::from_secs(10), "a new open works", || {
         fs::read(&here).is_ok_and(|bytes| bytes == b"old")
     });
+    unrelated.sync_all().expect("no other mount needed this file");
+    drop(unrelated);
+    assert_same(&other.path().join("unrelated"), b"kept");
     fs::write(&here, b"next").unwrap();
     assert_same(&there, b"next");
     // `dfs umount` reports the loss, because no directory fsync has done so.

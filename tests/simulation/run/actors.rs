@@ -79,14 +79,20 @@ impl Run {
         self.trees.iter_mut().for_each(|trees| trees.on_session_loss(client));
     }
 
-    /// Detects evicted sessions. A paused client may not know of its eviction yet, but other
+    /// Detects evicted and suspended sessions. A paused client may not know of that yet, but other
     /// clients can already observe the loss of its latest writes.
     pub(super) fn detect_evictions(&mut self) {
         for index in 0..self.clients.len() {
             let session = self.clients[index].and_then(|pid| self.world.session_of(pid));
             let Some(session) = session else { continue };
-            let ended = self.world.nodes().any(|(_, node)| node.namespace().has_ended(session));
-            if ended && self.evicted_sessions.insert(session) {
+            let is_cut_off = self.world.nodes().any(|(_, node)| {
+                node.namespace().has_ended(session)
+                    || dfs_node::internal::is_suspended(node.namespace(), session)
+            });
+            if !is_cut_off {
+                // A resumed session may be suspended again.
+                self.evicted_sessions.remove(&session);
+            } else if self.evicted_sessions.insert(session) {
                 self.on_session_loss(index);
             }
         }

@@ -9,4 +9,5 @@ pub mod power_loss;
 mod quotas;
 mod recovery;
 mod replicas;
+mod revocation;
 pub mod workers;

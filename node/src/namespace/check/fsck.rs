@@ -155,7 +155,9 @@ impl Namespace {
                 let TablesSlice { weak, unreadable, .. } = &mut slice.reply;
                 self.classify_chunk(hash, chunk, weak, unreadable);
             }
-            (Key::Session(_), Record::Session(_)) | (Key::Credit(..), Record::Credit(_)) => {}
+            (Key::Session(_), Record::Session(_))
+            | (Key::Credit(..), Record::Credit(_))
+            | (Key::Revocation(..), Record::Revocation(_)) => {}
             (Key::Outcome(id, number), Record::Outcome(_)) => {
                 let window = self.store.session(*id).map(|session| {
                     let first = session.answered_below;
@@ -541,6 +543,8 @@ fn add_sums(sums: &mut Sums, usage: Usage, digest: u64) {
 /// `dfs fsck` could not decode a new `Position` variant, so each credit is presented as an extended
 /// attribute of this inode.
 const CREDITS: InodeId = InodeId(u64::MAX);
+/// Revocations are presented in the same way, with this prefix, which sorts after all credits.
+const REVOCATIONS: [u64; 2] = [u64::MAX, u64::MAX];
 
 fn position_of(key: &Key) -> Position {
     match key {
@@ -553,6 +557,10 @@ fn position_of(key: &Key) -> Position {
         Key::Writer(ino) => Position::Writer(*ino),
         Key::Locks(ino) => Position::Locks(*ino),
         Key::Xattr(ino, name) => Position::Xattr(*ino, name.to_vec()),
+        Key::Revocation(id, ino) => Position::Xattr(
+            CREDITS,
+            [REVOCATIONS, [id.0, ino.0]].into_iter().flatten().flat_map(u64::to_be_bytes).collect(),
+        ),
         Key::Credit(id, quota) => {
             Position::Xattr(CREDITS, [id.0, quota.0].map(u64::to_be_bytes).concat())
         }
@@ -570,8 +578,10 @@ fn key_of(position: &Position) -> Key {
         Position::Writer(ino) => Key::Writer(*ino),
         Position::Locks(ino) => Key::Locks(*ino),
         Position::Xattr(CREDITS, key) => {
-            let key = key.as_slice().try_into().map_or(u128::MAX, u128::from_be_bytes);
-            Key::Credit(SessionId((key >> 64) as u64), InodeId(key as u64))
+            let revocation = key.strip_prefix(REVOCATIONS.map(u64::to_be_bytes).as_flattened());
+            let table = if revocation.is_some() { Key::Revocation } else { Key::Credit };
+            let key = revocation.unwrap_or(key).try_into().map_or(u128::MAX, u128::from_be_bytes);
+            table(SessionId((key >> 64) as u64), InodeId(key as u64))
         }
         Position::Xattr(ino, name) => Key::Xattr(*ino, name.as_slice().into()),
     }

@@ -257,10 +257,10 @@ fn check(namespace: &Namespace) {
                     "a session's outcome count matches its cached outcomes"
                 );
             }
-            (Key::Credit(session, _), _) => {
+            (Key::Credit(session, _) | Key::Revocation(session, _), _) => {
                 assert!(
                     namespace.store.session(session).is_some(),
-                    "quota credit belongs to an existing session"
+                    "quota credit and revocations belong to an existing session"
                 )
             }
             (Key::Writer(ino), Record::Writer(Writer { session, .. })) => {

@@ -307,7 +307,13 @@ impl Namespace {
         self.set_attributes(ino, set, at).map(|_| ())
     }
 
+    /// Errors: `Busy`, on which the client keeps the entry and all later ones in its journal.
+    fn require_not_revoked(&self, session: SessionId, ino: InodeId) -> Result<(), Status> {
+        if self.store.is_revoked(session, ino) { Err(Status::Busy) } else { Ok(()) }
+    }
+
     fn require_delegation(&self, session: SessionId, ino: InodeId) -> Result<(), Status> {
+        self.require_not_revoked(session, ino)?;
         if self.store.writer(ino) == Some(session) { Ok(()) } else { Err(Status::RightLost) }
     }
 
@@ -335,6 +341,7 @@ impl Namespace {
         name: &Name,
     ) -> Result<(), Status> {
         let Some(ino) = self.child(parent, name) else { return Ok(()) };
+        self.require_not_revoked(session, ino)?;
         let is_hard_linked =
             self.store.inode(ino).is_some_and(|inode| !inode.is_directory() && inode.links != 1);
         let is_delegated =

@@ -90,12 +90,17 @@ impl Namespace {
                 break;
             }
         }
-        for ino in inos {
-            let Some(mut table) = self.store.locks(ino).cloned() else { continue };
-            table.remove_session(session);
-            self.store.put_locks(ino, Some(table));
-            self.effects.push(Effect::Unlocked(ino));
-        }
+        inos.into_iter().for_each(|ino| _ = self.drop_locks_on(session, ino));
+    }
+
+    /// Removes the session's locks on the inode. Returns whether it had any.
+    pub(super) fn drop_locks_on(&mut self, session: SessionId, ino: InodeId) -> bool {
+        let has_any = |table: &&LockTable| table.sessions().any(|(holder, _)| holder == session);
+        let Some(mut table) = self.store.locks(ino).filter(has_any).cloned() else { return false };
+        table.remove_session(session);
+        self.store.put_locks(ino, Some(table));
+        self.effects.push(Effect::Unlocked(ino));
+        true
     }
 
     /// Locks that prevent the owner from locking the range in this mode. Locks of ended sessions do

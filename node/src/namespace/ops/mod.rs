@@ -17,5 +17,6 @@ mod quota_credit;
 mod quotas;
 mod replication_factor;
 mod session;
+pub(super) mod suspension;
 pub(super) mod usage;
 pub(super) mod xattr;

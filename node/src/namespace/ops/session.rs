@@ -97,6 +97,7 @@ impl Namespace {
         }
         self.release_delegations(id);
         self.release_credit(id);
+        self.clear_revocations(id);
         self.store.put_session(id, None);
         self.drop_locks(id);
         if self.header.ended_sessions.len() >= limits::ENDED_IDS_MAX {

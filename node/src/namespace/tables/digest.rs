@@ -23,6 +23,7 @@ pub enum DigestKind {
     Xattr = 10,
     Locks = 11,
     Credit = 12,
+    Revocation = 13,
 }
 
 /// Folds words into 64 bits.

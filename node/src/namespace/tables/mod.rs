@@ -27,8 +27,8 @@ pub use inode::{
 pub use packed::{PACKED_AFTER, PACKED_SINCE};
 pub use quotas::DIRECTORIES_MAX;
 pub use record::{
-    ChunkRecord, Entry, Key, NameBytes, Outcome, Record, Session, SessionState, Usage, Writer,
-    XATTR_RECORD_BYTES,
+    ChunkRecord, Entry, Key, NameBytes, Outcome, Record, Revocation, Session, SessionState, Usage,
+    Writer, XATTR_RECORD_BYTES,
 };
 pub use sharing::NamedEntry;
 pub use slot::{Content, References, Reservations, Slot, SlotExtent};

@@ -47,6 +47,7 @@ pub enum Key {
     /// The session, and a directory with a quota. Credit is the part of that quota reserved for the
     /// session's buffered changes. See `ops/quota_credit.rs`.
     Credit(SessionId, InodeId),
+    Revocation(SessionId, InodeId),
 }
 
 /// A record of any table.
@@ -63,6 +64,15 @@ pub enum Record {
     Locks(Box<LockTable>),
     Xattr(Box<[u8]>),
     Credit(QuotaUsage),
+    Revocation(Revocation),
+}
+
+/// A write delegation or locks that a suspended session has lost. See `ops/suspension.rs`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Revocation {
+    /// The log index of the revocation.
+    pub index: u64,
+    pub had_locks: bool,
 }
 
 /// A write delegation on a file or directory.
@@ -345,6 +355,13 @@ impl Record {
                 let digest = Digest::new(DigestKind::Credit).word(session.0).word(quota.0);
                 digest.word(credit.names).word(credit.blocks).end()
             }
+            (
+                Key::Revocation(session, ino),
+                Record::Revocation(Revocation { index, had_locks }),
+            ) => {
+                let digest = Digest::new(DigestKind::Revocation).word(session.0).word(ino.0);
+                digest.word(*index).word(u64::from(*had_locks)).end()
+            }
             (Key::Locks(ino), Record::Locks(table)) => digest_of_locks(*ino, table),
             (Key::Xattr(ino, name), Record::Xattr(value)) => {
                 Digest::new(DigestKind::Xattr).word(ino.0).bytes(name).bytes(value).end()
@@ -378,7 +395,7 @@ impl Record {
             (_, Record::Chunk(chunk)) => chunk.memory_bytes(),
             (_, Record::Session(session)) => session.memory_bytes(),
             (_, Record::Outcome(outcome)) => outcome.memory_bytes(),
-            (_, Record::Writer(_) | Record::Credit(_)) => 96,
+            (_, Record::Writer(_) | Record::Credit(_) | Record::Revocation(_)) => 96,
             (_, Record::Locks(table)) => memory_of_locks(table),
             (_, Record::Entry(_) | Record::Xattr(_)) => {
                 unreachable!("record type does not match its key")

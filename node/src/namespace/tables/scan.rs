@@ -10,7 +10,9 @@ use dfs_proto::wire::quota::QuotaUsage;
 
 use super::index::{HolderIndex, LockIndex, XattrIndex};
 use super::inode::{Inode, is_frozen};
-use super::record::{ChunkRecord, Entry, Key, NameBytes, Outcome, Record, Session, Usage, Writer};
+use super::record::{
+    ChunkRecord, Entry, Key, NameBytes, Outcome, Record, Revocation, Session, Usage, Writer,
+};
 use super::sharing::has_subtree_cache;
 use super::slot::Slot;
 use super::store::{Capture, IndexState, Store};
@@ -69,8 +71,9 @@ impl Store {
             Key::Locks(_) => 7,
             Key::Xattr(..) => 8,
             Key::Credit(..) => 9,
+            Key::Revocation(..) => 10,
         });
-        for table in rank..10 {
+        for table in rank..11 {
             let after = if table == rank { key.cloned() } else { None };
             let found = match (table, after) {
                 (0, Some(Key::Inode(ino))) => {
@@ -101,10 +104,14 @@ impl Store {
                     next(&self.xattrs, Some((ino, name))).map(xattr_row)
                 }
                 (8, _) => next(&self.xattrs, None).map(xattr_row),
-                (_, Some(Key::Credit(id, quota))) => {
+                (9, Some(Key::Credit(id, quota))) => {
                     next(&self.credits, Some((id, quota))).map(credit_row)
                 }
-                (_, _) => next(&self.credits, None).map(credit_row),
+                (9, _) => next(&self.credits, None).map(credit_row),
+                (_, Some(Key::Revocation(id, ino))) => {
+                    next(&self.revocations, Some((id, ino))).map(revocation_row)
+                }
+                (_, _) => next(&self.revocations, None).map(revocation_row),
             };
             if found.is_some() {
                 return found;
@@ -157,6 +164,10 @@ fn credit_row(((id, quota), credit): (&(SessionId, InodeId), &QuotaUsage)) -> (K
     (Key::Credit(*id, *quota), Record::Credit(*credit))
 }
 
+fn revocation_row(((id, ino), revocation): (&(SessionId, InodeId), &Revocation)) -> (Key, Record) {
+    (Key::Revocation(*id, *ino), Record::Revocation(*revocation))
+}
+
 /// Checks that need a full scan.
 impl Store {
     /// Every record, in key order.
@@ -172,6 +183,7 @@ impl Store {
             .chain(self.locks.iter().map(locks_row))
             .chain(self.xattrs.iter().map(xattr_row))
             .chain(self.credits.iter().map(credit_row))
+            .chain(self.revocations.iter().map(revocation_row))
     }
 
     /// Corrupts the usage totals, to test that fsck notices.

@@ -19,7 +19,9 @@ use super::index::{HolderCounts, HolderIndex, LockIndex, XattrIndex, XattrSums};
 use super::inode::{Backref, Inode, is_frozen};
 use super::inode_map::{InodeMap, merged};
 use super::packed::PackedFile;
-use super::record::{ChunkRecord, Entry, Key, NameBytes, Outcome, Record, Session, Usage, Writer};
+use super::record::{
+    ChunkRecord, Entry, Key, NameBytes, Outcome, Record, Revocation, Session, Usage, Writer,
+};
 use super::slot::Slot;
 use super::slot_table::SlotTable;
 use super::undo::{self, Undo};
@@ -74,6 +76,7 @@ pub struct Store {
     pub(super) sessions: BTreeMap<SessionId, Session>,
     pub(super) outcomes: BTreeMap<(SessionId, u64), Box<Outcome>>,
     pub(super) writers: BTreeMap<InodeId, Writer>,
+    pub(super) revocations: BTreeMap<(SessionId, InodeId), Revocation>,
     pub(super) locks: BTreeMap<InodeId, Box<LockTable>>,
     pub(super) xattrs: BTreeMap<(InodeId, NameBytes), Box<[u8]>>,
     /// Derived: the total sizes of the extended attributes of each inode.
@@ -253,6 +256,12 @@ impl Store {
                 let old = self.writers.remove(&ino);
                 self.unindex_writer(ino, old);
                 old.map(Record::Writer)
+            }
+            (Key::Revocation(id, ino), Some(Record::Revocation(revocation))) => {
+                self.revocations.insert((id, ino), revocation).map(Record::Revocation)
+            }
+            (Key::Revocation(id, ino), None) => {
+                self.revocations.remove(&(id, ino)).map(Record::Revocation)
             }
             (Key::Credit(id, quota), Some(Record::Credit(credit))) => {
                 self.credits.insert((id, quota), credit).map(Record::Credit)
@@ -489,6 +498,10 @@ impl Store {
         self.put(Key::Writer(ino), writer);
     }
 
+    pub fn put_revocation(&mut self, session: SessionId, ino: InodeId, record: Option<Revocation>) {
+        self.put(Key::Revocation(session, ino), record.map(Record::Revocation));
+    }
+
     /// Sets or removes the locks of an inode. An empty table is not stored.
     pub fn put_locks(&mut self, ino: InodeId, table: Option<LockTable>) {
         let table = table.filter(|table| !table.is_empty());
@@ -677,6 +690,15 @@ impl Store {
     /// All write delegations.
     pub fn writers(&self) -> impl Iterator<Item = (InodeId, SessionId)> {
         self.writers.iter().map(|(&ino, writer)| (ino, writer.session))
+    }
+
+    pub fn revocations(&self, session: SessionId) -> impl Iterator<Item = (InodeId, Revocation)> {
+        let all = (session, InodeId(0))..=(session, InodeId(u64::MAX));
+        self.revocations.range(all).map(|((_, ino), revocation)| (*ino, *revocation))
+    }
+
+    pub fn is_revoked(&self, session: SessionId, ino: InodeId) -> bool {
+        self.revocations.contains_key(&(session, ino))
     }
 
     /// Sessions that hold at least one write delegation.

@@ -179,3 +179,21 @@ fn extreme_request_numbers_leak_no_outcomes() {
     assert!(world.namespace.outcome(SESSION, RequestNumber(last - 1)).is_none());
     world.namespace.check_invariants();
 }
+
+#[test]
+fn suspension_lasts_until_the_client_knows_of_every_revocation() {
+    let mut world = World::new();
+    world.raise_level();
+    let files = ["a", "b"].map(|name| world.file(name));
+    files.iter().for_each(|&ino| _ = world.op(Op::AcquireWrite { ino }).unwrap());
+    let [first, second] = files.map(|ino| {
+        assert_eq!(world.namespace.writer(ino), Some(SESSION));
+        world.apply(Command::Revoke(Needs((SESSION, vec![ino, ROOT])))).unwrap();
+        world.namespace.suspension(SESSION).unwrap()
+    });
+    assert_eq!(second.revoked, files);
+    assert_eq!(world.apply(Command::Resume(Needs((SESSION, first.index)))), Err(Status::Conflict));
+    assert_eq!(world.op(Op::AcquireWrite { ino: files[0] }), Err(crate::namespace::SUSPENDED));
+    world.apply(Command::Resume(Needs((SESSION, second.index)))).unwrap();
+    world.op(Op::AcquireWrite { ino: files[0] }).unwrap();
+}

@@ -220,6 +220,9 @@ impl Node {
                 leader.first_clients.open_session(io, metadata, reply_to, session, is_caching);
             }
             Request::EndSession => self.propose_for(reply_to, Command::EndSession { session }),
+            Request::Resume(Needs(index)) => {
+                self.propose_for(reply_to, Command::Resume(Needs((session, index))))
+            }
             Request::Renew { answered_below, oldest_open_upload, term, committing_recalls } => {
                 let read = Read::Renew {
                     session,

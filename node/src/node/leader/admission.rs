@@ -34,7 +34,7 @@ use super::coherence::recalls::{OpId, Waiter};
 use super::coherence::subtrees::{LogState, SubtreeAction, SubtreeOp};
 use super::gc::orphans::is_any_open;
 use super::uncounted::UncountedSpace;
-use crate::namespace::{Command, Namespace, SessionInodeNumbers};
+use crate::namespace::{Command, Namespace, SUSPENDED, SessionInodeNumbers};
 use crate::node::config::InjectedBug;
 use crate::node::io::{Io, ReplyTo};
 use crate::node::replication::store::MetadataStore;
@@ -464,6 +464,9 @@ impl Admission {
         if metadata.namespace.session(session).is_none() {
             return metadata.fail(io, reply_to, Status::SessionGone);
         }
+        if metadata.namespace.suspension_blocks_query(session, &query) {
+            return metadata.fail(io, reply_to, SUSPENDED);
+        }
         let is_silent = |writer| self.caching.leases.is_expired(io.now, writer);
         let recall = lock_set::recall_for_query(&metadata.namespace, session, &query, is_silent);
         let may_wait = recall.is_some() || matches!(query, Query::Sync(_));
@@ -510,7 +513,14 @@ impl Admission {
     ) -> bool {
         let namespace = &metadata.namespace;
         let queue = &mut self.caching.queue;
-        let other_writers = || namespace.writers().filter(|(_, writer)| *writer != session);
+        // Skip a silent session once others have taken over some of its files. Otherwise nothing
+        // could make a sync succeed for ten minutes after a mount was killed.
+        let leases = &self.caching.leases;
+        let is_abandoned =
+            |writer| leases.is_expired(io.now, writer) && namespace.is_suspended(writer);
+        let other_writers = || {
+            namespace.writers().filter(|(_, writer)| *writer != session && !is_abandoned(*writer))
+        };
         let is_directory = |(ino, _): &(InodeId, SessionId)| namespace.is_directory(*ino);
         // Recall directory delegations first: until they are returned, the leader does not know
         // which files were created in those directories.

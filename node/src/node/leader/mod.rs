@@ -385,7 +385,7 @@ impl Leader {
                         );
                     }
                     let renewal = Renewal { session, answered_below, oldest_open_upload, received };
-                    self.renew(io, metadata, &renewal)
+                    self.renew(io, metadata, reply_to.link, &renewal)
                 }
                 Read::Fsck(check) => metadata.namespace.check(&check).map(Response::Fsck),
                 Read::Audit { node, items } => {
@@ -405,12 +405,22 @@ impl Leader {
         &mut self,
         io: &Io,
         metadata: &mut MetadataStore,
+        link: LinkId,
         renewal: &Renewal,
     ) -> Result<Response, Status> {
         let term = metadata.leader_term().unwrap_or_default();
         let epoch = io.map.epoch;
         let era = clients::sessions::renew(io, metadata, &mut self.admission.caching, renewal)
             .ok_or(Status::SessionGone)?;
+        if let Some(suspension) = metadata.namespace.suspension(renewal.session) {
+            return clients::sessions::report_suspension(
+                io,
+                metadata,
+                link,
+                renewal.session,
+                suspension,
+            );
+        }
         let time = metadata.cluster_time(io);
         let rights_max = self.delegations_max();
         Ok(Response::Renewed { term, epoch, time, era, rights_max })
@@ -528,6 +538,10 @@ impl Leader {
                 metadata.tasks.run_round_at(io.now);
             }
             Command::Trim { .. } => metadata.tasks.run_round_at(io.now),
+            // This completes the recalls that waited for the revoked delegations.
+            Command::Revoke(Needs((session, _))) if term == self.term && result.is_ok() => {
+                caching.void_delegations(io, &metadata.namespace, *session)
+            }
             Command::Request { session, number, op, .. } => {
                 // Ignore opens in log entries of earlier terms: if the file is still open, the
                 // session lists it in its reclaim. The exception is an operation that the client

@@ -36,6 +36,7 @@ enum ProposalKey {
     Request(SessionId, RequestNumber),
     OpenSession(SessionId),
     EndSession(SessionId),
+    Resume(SessionId),
     SetMember(NodeId),
     MarkDead(NodeId),
     Retire(NodeId),
@@ -51,6 +52,7 @@ impl ProposalKey {
             Command::Request { session, number, .. } => Some(Self::Request(*session, *number)),
             Command::OpenSession { session, .. } => Some(Self::OpenSession(*session)),
             Command::EndSession { session } => Some(Self::EndSession(*session)),
+            Command::Resume(resume) => Some(Self::Resume(resume.0.0)),
             Command::SetMember(member) => Some(Self::SetMember(member.id)),
             Command::MarkDead { node } => Some(Self::MarkDead(*node)),
             Command::Retire(node) => Some(Self::Retire(node.0)),
@@ -63,7 +65,10 @@ impl ProposalKey {
     /// Whether two commands with this key are always duplicates. A node's successive reports share
     /// a key, but list different replicas.
     fn is_unique(&self) -> bool {
-        matches!(self, Self::Request(..) | Self::OpenSession(_) | Self::EndSession(_))
+        matches!(
+            self,
+            Self::Request(..) | Self::OpenSession(_) | Self::EndSession(_) | Self::Resume(_)
+        )
     }
 }
 

@@ -6,8 +6,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use dfs_proto::level::Needs;
 use dfs_proto::time::Time;
-use dfs_proto::types::{NodeId, SessionId};
+use dfs_proto::types::{InodeId, NodeId, SessionId};
 
 use crate::namespace::Command;
 
@@ -34,6 +35,8 @@ pub(crate) enum LeaderTask {
     Expire(SessionId),
     /// End an expired session.
     Evict(SessionId),
+    /// Revoke what a session holds on a list of inodes that starts with this one.
+    Revoke(SessionId, InodeId),
     /// Reopen an expired session whose client has renewed its lease.
     Revive(SessionId),
     /// Record which cached results and uploads the session no longer needs.
@@ -60,6 +63,7 @@ impl LeaderTask {
             Command::Retire(_) => Some(Self::Retire),
             Command::ExpireSession { session } => Some(Self::Expire(*session)),
             Command::EvictSession { session } => Some(Self::Evict(*session)),
+            Command::Revoke(Needs((session, inos))) => Some(Self::Revoke(*session, *inos.first()?)),
             Command::OpenSession { session, .. } => Some(Self::Revive(*session)),
             Command::Progress { session, .. } => Some(Self::Progress(*session)),
             Command::Trim { .. } => Some(Self::Trim),

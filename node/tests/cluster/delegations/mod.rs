@@ -24,7 +24,8 @@ use dfs_proto::types::{
 };
 use dfs_proto::wire::message::{Body, Failure, Grant, Notice, Recall, Request, Response};
 use dfs_proto::wire::namespace::{
-    NewKind, Op, OpReply, Patch, Query, QueryReply, SetAttributes, Source, WriteAt, WritebackCommit,
+    NewKind, Op, OpReply, Patch, Query, QueryReply, SetAttributes, Source, SyncStage, WriteAt,
+    WritebackCommit,
 };
 
 const A: u64 = 0xa;
@@ -200,7 +201,7 @@ impl Leader {
 
     /// Renews a session, reporting that it is still flushing writes for the given recalls. Returns
     /// the delegation generation (a counter that advances when the session loses all its
-    /// delegations), or 0 if no lease was granted.
+    /// delegations), or 0 if no lease was granted. `RightLost` means that the session is suspended.
     fn renew_committing(
         &mut self,
         session: u64,
@@ -217,6 +218,7 @@ impl Leader {
             },
         )? {
             Response::Renewed { era, rights_max: 1.., .. } => Ok(era),
+            Response::Suspended(_) => Err(Status::RightLost),
             other => panic!("{other:?}"),
         }
     }
@@ -593,14 +595,21 @@ fn recall_wait_ends_at_lease_expiry() {
 }
 
 #[test]
-fn a_silent_writer_is_evicted() {
-    let mut leader = Leader::with(&[A, B]);
-    let file = leader.create(A, "x", true);
-    let request = leader.send(B, Request::Query(Query::Attributes { ino: file.ino }));
-    leader.advance_renewing(limits::SESSION_LEASE + Duration::from_secs(1), &[B]);
-    assert!(leader.response(B, request).is_some());
-    assert_eq!(leader.renew(A), Err(Status::SessionGone));
-    assert_eq!(leader.node.namespace().writer(file.ino), None);
+fn silent_writer_is_suspended_or_evicted_if_its_release_is_older() {
+    for (level, error) in [(Level::OWN, Status::RightLost), (Level::new(24), Status::SessionGone)] {
+        let mut leader = Leader::with(&[A, B]);
+        leader.connect_at(A, level);
+        let [file, other] = ["x", "y"].map(|name| leader.create(A, name, true).ino);
+        let request = leader.send(B, Request::Query(Query::Attributes { ino: file }));
+        leader.advance_renewing(limits::SESSION_LEASE + Duration::from_secs(1), &[B]);
+        assert!(leader.response(B, request).is_some());
+        let writers = [file, other].map(|ino| leader.node.namespace().writer(ino));
+        assert_eq!(writers, [None, Some(SessionId(A))]);
+        leader.query(B, Query::Sync(SyncStage::Begin)).expect("a sync skips the session");
+        assert_eq!(leader.query(A, Query::Attributes { ino: file }), Err(Status::SilentWriter));
+        assert!(leader.renew(A).is_err());
+        assert_eq!(leader.renew(A), Err(error));
+    }
 }
 
 #[test]
@@ -683,7 +692,7 @@ fn flush_reports_extend_deadline_up_to_limit() {
     // deadline. Those with the wrong term or recall number never extend it.
     report(&mut leader, 3 * limits::SESSION_LEASE, term, number);
     assert_eq!(leader.node.namespace().writer(file.ino), None);
-    assert_eq!(leader.renew(A), Err(Status::SessionGone));
+    assert_eq!(leader.renew(A), Err(Status::RightLost));
 
     for (term, number) in [(Term(term.0 + 1), number), (term, number + 1)] {
         let mut leader = Leader::with(&[A, B]);

@@ -196,7 +196,7 @@ fn pending_quota_check_blocks_write_delegations() {
 }
 
 #[test]
-fn removal_evicts_unresponsive_writer() {
+fn removal_suspends_unresponsive_writer() {
     let (mut leader, directory) = with_directory(&[A, B]);
     leader.create_at(B, directory, "b");
     let inodes = leader.node.namespace().usage().inodes;
@@ -204,8 +204,10 @@ fn removal_evicts_unresponsive_writer() {
     leader.advance_renewing(2 * limits::SESSION_LEASE, &[A]);
     let answer = leader.response(A, removal);
     assert!(matches!(answer, Some(Ok(Response::OpReply { replied: OpReply::Done, .. }))));
-    assert_eq!(leader.renew(B), Err(Status::SessionGone));
+    assert_eq!(leader.renew(B), Err(Status::RightLost));
     leader.advance_renewing(Duration::from_secs(5), &[A]);
+    assert_eq!(leader.node.namespace().usage().inodes, inodes - 1, "B may have the file open");
+    leader.advance_renewing(Duration::from_secs(60), &[A]);
     assert_eq!(leader.node.namespace().usage().inodes, inodes - 2);
 }
 

@@ -90,6 +90,11 @@ impl Entry {
         self.disposition != Disposition::Sent
     }
 
+    /// Whether the entry does more than return a delegation.
+    fn is_change(&self) -> bool {
+        !matches!(self.step.change, Change::ReturnWrite { .. })
+    }
+
     fn candidate(&self) -> Candidate<'_> {
         let removes = self.removed.filter(|removed| removed.open.is_none());
         Candidate {
@@ -471,6 +476,15 @@ impl Journal {
         self.by_inode.get(&ino).map(|last| last.last_entry)
     }
 
+    /// The first pending entry that changes a matching inode.
+    pub(crate) fn first_change_to(&self, matches: impl Fn(&InodeId) -> bool) -> Option<u64> {
+        let position = self
+            .entries
+            .iter()
+            .position(|entry| entry.is_change() && entry.inos.iter().any(&matches));
+        Some(self.first + position? as u64)
+    }
+
     /// Whether a pending entry renames or removes the inode.
     pub(crate) fn changes_name_of(&self, ino: InodeId) -> bool {
         self.by_inode.get(&ino).is_some_and(|last| last.last_entry > last.before_write)
@@ -667,8 +681,7 @@ impl Journal {
 
     /// The inodes of each unapplied change.
     pub(crate) fn inodes_by_change(&self) -> impl Iterator<Item = &[InodeId]> {
-        let changes = |entry: &&Entry| !matches!(entry.step.change, Change::ReturnWrite { .. });
-        self.entries.iter().filter(changes).map(|entry| entry.inos.as_slice())
+        self.entries.iter().filter(|entry| entry.is_change()).map(|entry| entry.inos.as_slice())
     }
 
     /// Handles the reply to a batch, and returns the newly applied entries. `result` holds the

@@ -21,6 +21,7 @@ use dfs_proto::wire::namespace::{
 };
 
 use super::chunks::collect_claims;
+use crate::namespace::SUSPENDED;
 use crate::namespace::state::Namespace;
 use crate::namespace::tables::{Slot, check_set_attributes};
 use plan::Plan;
@@ -68,6 +69,8 @@ impl Namespace {
             // `Stale` would make the client treat the file as deleted.
             let committed = if *after_step > last_step {
                 Err(Status::TooEarly)
+            } else if self.store.is_revoked(session, *ino) {
+                Err(SUSPENDED)
             } else {
                 let begun = self.begin_part();
                 begun.and_then(|()| self.write(session, *ino, patches, chunks, context))

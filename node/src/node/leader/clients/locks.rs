@@ -24,6 +24,7 @@ use dfs_proto::wire::namespace::{LockOutcome, LockWait, Op, OpReply, SetLock};
 
 use crate::namespace::{Command, Namespace, SessionState, WorkItem, owner_of};
 use crate::node::io::{Io, ReplyTo};
+use crate::node::leader::coherence::caching::revoke;
 use crate::node::leader::coherence::leases::Leases;
 use crate::node::replication::store::MetadataStore;
 use crate::node::replication::tasks::LeaderTask;
@@ -108,7 +109,7 @@ impl LockQueues {
     ) -> bool {
         let Some(mode) = lock.mode else { return true };
         let owner = owner_of(session, lock);
-        evict_expired_blockers(io, metadata, leases, ino, owner, lock.range, mode);
+        revoke_expired_locks(io, metadata, leases, ino, owner, lock.range, mode);
         if metadata.namespace.session(session).is_none() || lock.wait == LockWait::Never {
             return true;
         }
@@ -172,7 +173,7 @@ impl LockQueues {
         self.retain(ino, |waiter| !waiter.is(owner, range));
     }
 
-    /// Periodic work: drops waiters that stopped retrying, evicts expired sessions that block
+    /// Periodic work: drops waiters that stopped retrying, revokes expired locks that block
     /// others, and releases the locks of ended sessions.
     pub fn advance(&mut self, io: &mut Io, metadata: &mut MetadataStore, leases: &mut Leases) {
         let now = io.now;
@@ -182,7 +183,7 @@ impl LockQueues {
             self.changed.insert(ino);
             for waiter in self.queues.get(&ino).into_iter().flatten().take(CHECKED_WAITERS) {
                 let Waiter { owner, range, mode, .. } = *waiter;
-                evict_expired_blockers(io, metadata, leases, ino, owner, range, mode);
+                revoke_expired_locks(io, metadata, leases, ino, owner, range, mode);
             }
         }
         let is_blocked =
@@ -206,9 +207,9 @@ impl LockQueues {
     }
 }
 
-/// Evicts expired sessions whose locks block the request. The evictions come before the request in
-/// the log.
-fn evict_expired_blockers(
+/// Revokes the locks of expired sessions that block the request. The revocations come before the
+/// request in the log.
+fn revoke_expired_locks(
     io: &Io,
     metadata: &mut MetadataStore,
     leases: &mut Leases,
@@ -224,11 +225,10 @@ fn evict_expired_blockers(
         .collect();
     for session in blocking {
         let existing = metadata.namespace.session(session);
-        if existing.is_some_and(|existing| existing.state == SessionState::Expired) {
-            tracing::info!(%session, %ino, "an expired session blocks a lock: evicting");
-            let command = Command::EvictSession { session };
-            metadata.propose_task(io, LeaderTask::Evict(session), command);
-            leases.on_end_proposed(session, metadata.last_index());
+        if existing.is_some_and(|existing| existing.state == SessionState::Expired)
+            && leases.is_expired(io.now, session)
+        {
+            revoke(io, metadata, leases, session, vec![ino]);
         }
     }
 }

@@ -4,11 +4,16 @@
 //! reserved space, and its next renewal revives it. After several minutes without a renewal (less
 //! if space is short), the leader evicts it.
 
+use dfs_proto::level::Needs;
 use dfs_proto::limits;
+use dfs_proto::link::LinkId;
+use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{RequestNumber, SessionId};
+use dfs_proto::wire::internal::Suspension;
+use dfs_proto::wire::message::Response;
 
-use crate::namespace::{Command, SessionState};
+use crate::namespace::{Command, SUSPENDED, SUSPENSION_SINCE, SessionState};
 use crate::node::io::Io;
 use crate::node::leader::coherence::caching::Caching;
 use crate::node::leader::coherence::leases::LEASE_EXPIRES_AFTER;
@@ -68,6 +73,24 @@ pub fn renew(
         metadata.propose_task(io, LeaderTask::Progress(session), command);
     }
     Some(generation)
+}
+
+/// The reply to a suspended session's renewal. Evicts the session if its client cannot be told what
+/// it has lost.
+pub fn report_suspension(
+    io: &Io,
+    metadata: &mut MetadataStore,
+    link: LinkId,
+    session: SessionId,
+    suspension: Suspension,
+) -> Result<Response, Status> {
+    if io.level_of(link) >= SUSPENSION_SINCE
+        && suspension.revoked.len() <= limits::SESSION_WRITERS_MAX
+    {
+        return Ok(Response::Suspended(Needs(suspension)));
+    }
+    metadata.propose_task(io, LeaderTask::Evict(session), Command::EndSession { session });
+    Err(SUSPENDED)
 }
 
 /// Called periodically. Expires sessions whose lease has run out, and evicts them after

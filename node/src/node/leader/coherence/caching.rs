@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use dfs_proto::cluster::map::Member;
-use dfs_proto::level::Level;
+use dfs_proto::level::{Level, Needs};
 use dfs_proto::limits;
 use dfs_proto::link::LinkId;
 use dfs_proto::status::Status;
@@ -23,7 +23,7 @@ use super::lock_set;
 use super::reaping::Reaping;
 use super::recalls::{OpId, PendingRecall, Waiter};
 use super::reclaims::PendingReclaims;
-use crate::namespace::{Command, Namespace, Session, SessionState};
+use crate::namespace::{Command, Namespace, SUSPENSION_SINCE, Session, SessionState};
 use crate::node::config::InjectedBug;
 use crate::node::io::Io;
 use crate::node::replication::store::MetadataStore;
@@ -138,7 +138,7 @@ impl Caching {
         if waits {
             self.send_recalls(io);
             if is_any_silent {
-                self.evict_silent_sessions(io, metadata);
+                self.revoke_from_silent_sessions(io, metadata);
             }
         }
         waits
@@ -261,11 +261,11 @@ impl Caching {
         }
         self.queue.subtrees.requeue_waiting();
         self.send_recalls(io);
-        self.evict_silent_sessions(io, metadata);
+        self.revoke_from_silent_sessions(io, metadata);
     }
 
-    /// Evicts sessions whose lease has expired while others wait for their write delegations.
-    fn evict_silent_sessions(&mut self, io: &mut Io, metadata: &mut MetadataStore) {
+    /// Revokes the write delegations that others wait for, if the holder's lease has expired.
+    fn revoke_from_silent_sessions(&mut self, io: &mut Io, metadata: &mut MetadataStore) {
         let silent: Vec<SessionId> = self
             .queue
             .recalls
@@ -275,16 +275,20 @@ impl Caching {
             .collect();
         for session in silent {
             self.void_delegations(io, &metadata.namespace, session);
-            // Neither a `Sync` query nor a fork may evict the session, which would lose its dirty
-            // data.
+            // Neither a `Sync` query nor a fork may cost the session its dirty data.
             for read in self.queue.end_non_evicting_recalls(io.now, session) {
                 metadata.fail(io, read.reply_to, Status::SilentWriter);
             }
-            if !self.queue.recalls.of_session(session).is_empty() {
-                tracing::warn!(%session, "lease expired with a recall pending: evicting");
-                let command = Command::EndSession { session };
-                metadata.propose_task(io, LeaderTask::Evict(session), command);
-                self.leases.on_end_proposed(session, metadata.last_index());
+            for number in self.queue.recalls.of_session(session) {
+                let items =
+                    self.queue.recalls.get(number).into_iter().flat_map(|recall| &recall.items);
+                let inos = items.filter_map(|item| match item {
+                    Recall::Inode { ino, .. } => Some(*ino),
+                    Recall::Name { .. } => None,
+                });
+                let inos =
+                    inos.filter(|ino| metadata.namespace.writer(*ino) == Some(session)).collect();
+                revoke(io, metadata, &mut self.leases, session, inos);
             }
         }
     }
@@ -345,6 +349,30 @@ impl Caching {
     ) {
         rights.iter().for_each(|&(ino, rights)| self.delegations.remove(session, ino, rights));
     }
+}
+
+/// Takes the write delegations and locks on `inos` away from a session whose lease has expired.
+/// Evicts the session instead if the cluster's level is too low, or if the session buffers nothing.
+pub fn revoke(
+    io: &Io,
+    metadata: &mut MetadataStore,
+    leases: &mut Leases,
+    session: SessionId,
+    inos: Vec<InodeId>,
+) {
+    let Some(&ino) = inos.first() else { return };
+    let namespace = &metadata.namespace;
+    if !namespace.is_suspended(session) && !leases.is_ending(session, namespace.applied()) {
+        tracing::warn!(%session, %ino, "revoking an unresponsive session's delegation or lock");
+    }
+    let is_caching = namespace.session(session).is_some_and(|record| record.is_caching);
+    if is_caching && namespace.level() >= SUSPENSION_SINCE {
+        let command = Command::Revoke(Needs((session, inos)));
+        metadata.propose_task(io, LeaderTask::Revoke(session, ino), command);
+    } else {
+        metadata.propose_task(io, LeaderTask::Evict(session), Command::EndSession { session });
+    }
+    leases.on_end_proposed(session, metadata.last_index());
 }
 
 /// The latest time at which an earlier leader may have renewed leases. Falls back to the current

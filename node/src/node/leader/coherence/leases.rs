@@ -30,7 +30,7 @@ pub struct Leases {
     /// Every lease counts as renewed at this time, either after a pause or by an earlier leader.
     all_renewed: Time,
     renewed: BTreeMap<SessionId, Time>,
-    /// Sessions whose termination was proposed, and the last log index at that time.
+    /// Sessions whose end or suspension was proposed, and the last log index at that time.
     ending: BTreeMap<SessionId, u64>,
 }
 
@@ -65,13 +65,13 @@ impl Leases {
         }
     }
 
-    /// Records that an entry ending the session was proposed, at or before `last_index`.
+    /// Records that an entry at or before `last_index` ends or suspends the session.
     pub fn on_end_proposed(&mut self, session: SessionId, last_index: u64) {
         self.ending.insert(session, last_index);
     }
 
-    /// Whether an entry after `applied` may end the session. If so, the client must not get a
-    /// lease, because others may change its cached data once that entry is applied.
+    /// Whether an entry after `applied` may end or suspend the session. If so, the client must not
+    /// get a lease, because others may change its cached data once that entry is applied.
     pub fn is_ending(&self, session: SessionId, applied: u64) -> bool {
         self.ending.get(&session).is_some_and(|&index| applied < index)
     }

@@ -2,18 +2,19 @@
 //!
 //! **Deadlines.** A session that must first commit megabytes over a lossy network is slow, not
 //! dead, but it must not block others forever. If it does not complete a recall within one lease
-//! period, its lease is no longer renewed, and it is evicted one period later. Each commit of the
-//! recalled file restarts the deadline. For a write delegation, a lease renewal that reports
-//! writeback in progress also restarts the deadline, for up to two minutes after the last commit.
-//! The reason is that the session may have to commit all its other files first, which takes almost
-//! that long at 10 Mbit/s. Other clients may thus wait up to two minutes for a file, unless their
-//! calls time out first.
+//! period, its lease is no longer renewed, and the delegation is revoked one period later. Each
+//! commit of the recalled file restarts the deadline. For a write delegation, a lease renewal that
+//! reports writeback in progress also restarts the deadline, for up to two minutes after the last
+//! commit. The reason is that the session may have to commit all its other files first, which takes
+//! almost that long at 10 Mbit/s. Other clients may thus wait up to two minutes for a file, unless
+//! their calls time out first.
 //!
-//! **Non-evicting waiters.** `dfs sync` never causes a session to be evicted. It fails if a writing
-//! mount is partitioned or killed, because it cannot know that everything is replicated. After a
-//! mount is killed, `dfs sync` may fail with `SilentWriter` for ten minutes, or until someone uses
-//! that mount's files. Forks (copy-on-write copies of a directory) do not evict either, and a
-//! recall that only forks wait for has no deadline.
+//! **Non-evicting waiters** never cause a revocation, or the eviction that replaces it at older
+//! protocol levels. `dfs sync` fails instead if a writing mount is partitioned or killed, because
+//! it cannot know that everything is replicated. After a mount is killed, `dfs sync` may fail with
+//! `SilentWriter` for ten minutes, or until someone uses that mount's files. Forks (copy-on-write
+//! copies of a directory) do not evict either, and a recall that only forks wait for has no
+//! deadline.
 //!
 //! **Contention.** Frequently recalled delegations cost more than they save, so the inode enters a
 //! cooldown in which no delegation on it is granted. For a directory, the cooldown lasts as long as

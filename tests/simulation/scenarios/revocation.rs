@@ -1,0 +1,186 @@
+//! A paused client loses only what another client needed.
+
+use bytes::Bytes;
+use dfs_client::Call;
+use dfs_proto::level::Level;
+use dfs_proto::posix::locks::{LockKind, LockMode, LockRange};
+use dfs_proto::status::Status;
+use dfs_proto::types::{InodeId, ROOT};
+use dfs_proto::wire::namespace::{LockWait, NewKind, SetLock};
+
+use crate::calls::{create_delegated, create_file, read, write};
+use crate::plan::{Fault, LEADER, Plan};
+use crate::run::Run;
+use crate::world::network::Pid;
+use crate::world::{Death, SECOND};
+
+struct Scene {
+    run: Run,
+    paused: Pid,
+    other: Pid,
+    /// A directory and two files in it, all delegated to `paused`.
+    directory: InodeId,
+    needed: InodeId,
+    unrelated: InodeId,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Session {
+    Resumed,
+    Ended,
+}
+
+fn scenes() -> impl Iterator<Item = Scene> {
+    (0..4).map(|seed| {
+        let drawn = Plan::basic(seed).without_faults();
+        let nodes = vec![256 << 20; 3];
+        let plan = Plan { nodes, replicas: 2, clients: 0, mounts: false, older_nodes: 0, ..drawn };
+        let mut run = Run::new(plan, None);
+        run.form();
+        run.run_until(60 * SECOND, "raising the level", |run| {
+            (run.level() < Level::OWN).then(String::new)
+        });
+        (run.world.caches, run.world.writeback) = (true, true);
+        let [paused, other] = [0, 1].map(|client| run.start_client(client));
+        run.run_for(2 * SECOND);
+        let directory = create_delegated(&mut run, paused, ROOT, "job", NewKind::Directory);
+        let [needed, unrelated] = ["needed", "unrelated"].map(|name| {
+            let ino = create_delegated(&mut run, paused, directory, name, NewKind::File);
+            run.call(paused, Call::Open { ino }).unwrap();
+            ino
+        });
+        run.call(paused, Call::Flush).unwrap();
+        Scene { run, paused, other, directory, needed, unrelated }
+    })
+}
+
+impl Scene {
+    fn write(&mut self, client: Pid, ino: InodeId, text: &'static str) {
+        self.run.call(client, write(ino, &Bytes::from(text))).unwrap();
+    }
+
+    fn lock(&mut self, client: Pid, ino: InodeId) -> Result<(), Status> {
+        let lock = SetLock {
+            kind: LockKind::Flock,
+            key: 1,
+            range: LockRange::WHOLE,
+            mode: Some(LockMode::Exclusive),
+            wait: LockWait::Never,
+            pid: 1,
+        };
+        self.run.call(client, Call::Lock { ino, lock }).map(drop)
+    }
+
+    fn entries(&mut self, client: Pid, directory: InodeId) -> usize {
+        self.run.list(client, directory).unwrap().len()
+    }
+
+    /// Pauses the client with buffered data in the unrelated file, and asserts that it survives.
+    fn pause(&mut self, meanwhile: impl FnOnce(&mut Self)) -> Session {
+        let session = self.run.world.session_of(self.paused).unwrap();
+        self.write(self.paused, self.unrelated, "kept");
+        self.run.world.pause(self.paused);
+        if self.run.plan.seed >= 2 {
+            self.run.run_for(90 * SECOND); // Long enough to lose the connection and its recalls.
+        }
+        meanwhile(self);
+        self.run.fsck(self.other);
+        if self.run.plan.seed % 2 == 1 {
+            self.run.begin(Fault::Crash {
+                host: LEADER,
+                death: Death::Killed,
+                restart_after: SECOND,
+            });
+            self.run.run_for(10 * SECOND);
+        }
+        assert_eq!(self.run.namespace().attributes(self.unrelated).unwrap().size, 0);
+        self.run.world.resume(self.paused);
+        self.run.run_for(5 * SECOND);
+        assert_eq!(read(&mut self.run, self.other, self.unrelated), "kept");
+        if self.run.namespace().has_ended(session) { Session::Ended } else { Session::Resumed }
+    }
+}
+
+#[test]
+fn revoking_idle_delegations_loses_nothing() {
+    for mut scene in scenes() {
+        let Scene { paused, other, directory, needed, unrelated, .. } = scene;
+        scene.lock(paused, unrelated).unwrap();
+        let session = scene.pause(|scene| {
+            scene.run.create(other, directory, "new", NewKind::File);
+            scene.write(other, needed, "theirs");
+        });
+        assert_eq!(session, Session::Resumed);
+        assert_eq!(scene.entries(paused, directory), 3);
+        assert_eq!(read(&mut scene.run, paused, needed), "theirs");
+        assert_eq!(scene.lock(other, unrelated), Err(Status::WouldBlock));
+    }
+}
+
+#[test]
+fn revoking_a_dirty_file_loses_only_that_file() {
+    for mut scene in scenes() {
+        let Scene { paused, other, needed, .. } = scene;
+        scene.write(paused, needed, "stale data");
+        assert_eq!(scene.pause(|scene| scene.write(other, needed, "theirs")), Session::Ended);
+        assert_eq!(read(&mut scene.run, other, needed), "theirs");
+    }
+}
+
+#[test]
+fn revoking_a_changed_directory_loses_a_suffix_of_the_journal() {
+    for mut scene in scenes() {
+        let Scene { paused, other, directory, .. } = scene;
+        let elsewhere = create_delegated(&mut scene.run, paused, ROOT, "else", NewKind::Directory);
+        for (parent, name) in [(elsewhere, "before"), (directory, "lost"), (elsewhere, "after")] {
+            create_delegated(&mut scene.run, paused, parent, name, NewKind::File);
+        }
+        let session = scene.pause(|scene| assert_eq!(scene.entries(other, directory), 2));
+        assert_eq!(session, Session::Ended);
+        assert_eq!([directory, elsewhere].map(|ino| scene.entries(other, ino)), [2, 1]);
+    }
+}
+
+#[test]
+fn revoking_a_lock_loses_no_buffered_data() {
+    for is_granted_locally in [false, true] {
+        for mut scene in scenes() {
+            let Scene { paused, other, needed, .. } = scene;
+            let ino = if is_granted_locally {
+                needed
+            } else {
+                create_file(&mut scene.run, other, "lock")
+            };
+            scene.lock(paused, ino).unwrap();
+            let session = scene.pause(|scene| {
+                scene.run.run_for(6 * SECOND);
+                scene.lock(other, ino).unwrap();
+            });
+            assert_eq!(session, Session::Ended);
+        }
+    }
+}
+
+/// The random workloads, while clients take turns to be stopped or partitioned past their lease.
+#[test]
+fn workloads_stay_consistent_through_revocations() {
+    crate::check_plans(4, |seed| {
+        let mut plan =
+            Plan { older_nodes: 0, length: 24 * SECOND, ..Plan::basic(seed).without_faults() };
+        for turn in 0..3 {
+            let host = plan.client_host(turn as usize % plan.clients);
+            let length = 6 * SECOND;
+            let fault = match (seed + turn) % 3 {
+                0 => Fault::Partition {
+                    from: vec![host],
+                    to: Vec::from_iter(0..plan.nodes.len()),
+                    both: true,
+                    length,
+                },
+                _ => Fault::Pause { host, length },
+            };
+            plan.faults.push(((1 + 8 * turn) * SECOND, fault));
+        }
+        plan
+    });
+}
