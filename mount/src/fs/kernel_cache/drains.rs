@@ -29,6 +29,10 @@ pub(crate) const BACKGROUND_MAX: u16 = 64;
 const TRANSFERS_IN_A_ROW: usize = 4096;
 /// How often to check whether the background queue is empty.
 const RETRY_DELAY: Duration = Duration::from_millis(1);
+/// How often to check who has the inode lock. A link, unlink, rename or copy can hold it while it
+/// waits, at the leader, for the recall that this drain delays. Such a request blocks no writeback,
+/// so a drain goes on if it finds the same one twice.
+const LOCK_CHECK_DELAY: Duration = Duration::from_millis(50);
 /// Linux chains at most two writebacks of a page to the one in flight. Further rounds would only
 /// wait for stores that came after the drain began.
 const ROUNDS_MAX: u32 = 3;
@@ -49,7 +53,12 @@ pub(crate) enum DrainScope {
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Wait {
     Pages(u64),
-    InodeLock(u64),
+    InodeLock {
+        sent: u64,
+        check_at: Time,
+        /// The request that may have held the lock at the last check.
+        holder: Option<Token>,
+    },
     Marker(u64),
     Retry(Time),
     /// For the file's writebacks up to this request.
@@ -142,7 +151,14 @@ impl Drains {
         let mut done = Vec::new();
         for (id, drain) in &mut self.drains {
             let is_ready = match drain.wait {
-                Wait::Pages(sent) | Wait::InodeLock(sent) | Wait::Marker(sent) => {
+                Wait::InodeLock { sent, check_at, holder: previous } if check_at <= now => {
+                    // A sync may be waiting for these writebacks, and holding back others.
+                    let is_idle = requests.writebacks(drain.ino).next().is_none();
+                    let holder = requests.possible_lock_holder(drain.ino).filter(|_| is_idle);
+                    drain.wait = Wait::InodeLock { sent, check_at: now + LOCK_CHECK_DELAY, holder };
+                    notified == Some(sent) || holder.is_some() && holder == previous
+                }
+                Wait::Pages(sent) | Wait::InodeLock { sent, .. } | Wait::Marker(sent) => {
                     notified == Some(sent)
                 }
                 Wait::Retry(at) => at <= now,
@@ -175,7 +191,7 @@ impl Drains {
 
     pub fn next_deadline(&self) -> Time {
         let deadline = |drain: &Drain| match drain.wait {
-            Wait::Retry(at) => Some(at),
+            Wait::Retry(at) | Wait::InodeLock { check_at: at, .. } => Some(at),
             _ => drain.countdown.map(|countdown| countdown.next_check()),
         };
         self.drains.values().filter_map(deadline).min().unwrap_or(Time::NEVER)
@@ -192,8 +208,9 @@ impl Drain {
     ) -> Option<Wait> {
         match self.wait {
             Wait::Pages(_) if self.scope == DrainScope::File => {
-                let id = notifications.send(Notification::wait_for_inode_lock(self.ino));
-                return Some(Wait::InodeLock(id));
+                let sent = notifications.send(Notification::wait_for_inode_lock(self.ino));
+                let check_at = now + LOCK_CHECK_DELAY;
+                return Some(Wait::InodeLock { sent, check_at, holder: None });
             }
             Wait::Marker(_) => {
                 if self.background >= BACKGROUND_MAX.into()

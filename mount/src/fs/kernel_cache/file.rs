@@ -11,10 +11,11 @@
 //! No notification can lower the kernel's size. Only a reply can, and every notification supersedes
 //! the replies in flight. The first revalidation after another mount's truncation is therefore
 //! answered before the refresh, and the mount avoids notifications until the kernel has applied it.
+//! If it was superseded already, the reader's short read gets the same chance.
+//!
 //! A lock holder always gets the new size: its grant waits for the refresh, and all later replies
 //! carry that size, so it does not matter which one the kernel applies.
 
-use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::Attributes;
 
@@ -27,11 +28,9 @@ enum Shrink {
     #[default]
     Done,
     Needed,
-    /// `thread` was sent the size. Its next request proves that it has applied the reply. Refreshes
-    /// wait for that, but not beyond `until`.
+    /// `thread` was sent the size. Its next request proves that it has applied the reply.
     Sent {
         thread: u32,
-        until: Time,
     },
 }
 
@@ -177,7 +176,7 @@ impl File {
     pub fn on_thread_seen(&mut self, thread: u32) {
         // All threads outside the mount's PID namespace have ID 0.
         self.resizing_thread.take_if(|other| *other == thread && thread != 0);
-        if matches!(self.shrink, Shrink::Sent { thread: other, .. } if other == thread) {
+        if self.shrink == (Shrink::Sent { thread }) {
             self.shrink = Shrink::Done;
         }
     }
@@ -192,6 +191,13 @@ impl File {
         if token > self.superseded {
             self.kernel_size = size;
         }
+    }
+
+    /// Returns the size for a reply that the kernel always applies. It can become outdated while
+    /// the reply is held.
+    pub fn size_to_set(&mut self, thread: u32) -> u64 {
+        self.resizing_thread = Some(thread);
+        self.size
     }
 
     /// Called when `thread` is sent a reply whose size the kernel always applies.
@@ -212,6 +218,10 @@ impl File {
 
     /// Records a short read, which the kernel takes as the end of the file.
     pub fn on_short_read(&mut self, clock: Token, token: Token, end: u64) {
+        // Lowering the size supersedes the other requests.
+        if end < self.kernel_size {
+            self.maybe_superseded = clock;
+        }
         self.on_size_sent(token, end.min(self.kernel_size));
         if token > self.observed && end < self.size {
             self.on_foreign_size(end);
@@ -226,23 +236,18 @@ impl File {
     }
 
     /// Returns whether the reply to a revalidation lowers the size, and must be sent at once.
-    pub fn try_shrink(&mut self, now: Time, token: Token, thread: u32, size: u64) -> bool {
+    pub fn try_shrink(&mut self, token: Token, thread: u32, size: u64) -> bool {
         let is_smaller = self.is_shrinking() && size < self.kernel_size
             || self.shrink == Shrink::Needed && size == self.kernel_size;
         let lowers = is_smaller && size == self.size && !self.may_be_superseded(token);
         if lowers {
-            self.shrink = Shrink::Sent { thread, until: now + limits::REPLY_PROCESSING_MAX };
+            self.shrink = Shrink::Sent { thread };
         }
         lowers
     }
 
     pub fn may_be_superseded(&self, token: Token) -> bool {
         self.notifications > 0 || token <= self.maybe_superseded
-    }
-
-    /// Whether a notification would probably supersede a reply that lowers the size.
-    pub fn is_shrink_in_flight(&self, now: Time) -> bool {
-        matches!(self.shrink, Shrink::Sent { until, .. } if now < until)
     }
 
     pub fn on_ttl_given(&mut self, token: Token) {

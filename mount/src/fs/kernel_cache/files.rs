@@ -6,9 +6,11 @@
 //! or block writeback. A closed file stays due until it is opened.
 //!
 //! A mapping uses pages without any request. Pages that are stale, or that no lease covers, are
-//! therefore also dropped after [`limits::STALE_PAGES_AGE_MAX`].
+//! therefore also dropped after [`limits::STALE_PAGES_AGE_MAX`], or at once if a page fault seems
+//! to have read them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
 
 use dfs_proto::limits;
 use dfs_proto::time::Time;
@@ -20,6 +22,9 @@ use super::notifications::{Notification, Notifications};
 use super::refresh::{Refresh, Refreshed};
 use super::span::Span;
 use crate::fs::requests::{ContentCache, Handle, OpenMode, Reply, Token};
+
+/// A paged read this soon after a revalidation is attributed to read(2), not to a page fault.
+const REVALIDATION_AGE_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 struct FileHandle {
@@ -36,6 +41,10 @@ struct OpenFile {
     direct_writers: u32,
     /// Number of revalidations whose reply is not ready.
     revalidations: u32,
+    revalidated_at: Option<Time>,
+    /// The threads that revalidated while the kernel's size may be too large, and until when
+    /// refreshes wait for their next request. Either that reply or their read lowers the size.
+    shrinking_readers: BTreeMap<u32, Time>,
     /// The cached write in flight. The kernel sends one at a time.
     cached_write: Option<(Token, Span)>,
     /// The direct write that waits for a refresh.
@@ -214,6 +223,7 @@ impl Files {
         }
         self.ready.extend(self.refreshes.contains_key(&ino).then_some(ino));
         let Some(open) = self.open.get_mut(&ino) else { return };
+        open.shrinking_readers.retain(|reader, until| *reader != thread && now < *until);
         match *request {
             InFlight::Revalidate { .. } => return open.revalidations += 1,
             InFlight::Read { range, paged: true, .. } => {
@@ -271,18 +281,19 @@ impl Files {
         let Some(file) = self.files.get_mut(&ino) else { return false };
         if let Some(found) = reply.attributes() {
             match request.always_sets_size() {
-                true => found.size = file.size(),
+                true => found.size = file.size_to_set(thread),
                 false => file.on_size_found(token, found.size),
             }
         }
         let Some(open) = self.open.get_mut(&ino) else { return false };
         if let InFlight::Revalidate { .. } = request {
             open.revalidations = open.revalidations.saturating_sub(1);
+            open.revalidated_at = Some(now);
         }
         let refresh = self.refreshes.get(&ino);
         match (request, reply) {
             (InFlight::Revalidate { .. }, Reply::Attributes(found)) => {
-                if file.try_shrink(now, token, thread, found.size) {
+                if file.try_shrink(token, thread, found.size) {
                     // If the kernel already has this size, only a new mtime makes it drop the stale
                     // pages. Applications never see this reply.
                     let nanos = found.mtime.nanos + 1 + (token.0 % 999_999) as u32;
@@ -355,17 +366,29 @@ impl Files {
         let found = reply.attributes().map(|found| (found.ino, found.size));
         let Some(ino) = request.inode().or(found.map(|(ino, _)| ino)) else { return };
         let Some(file) = self.files.get_mut(&ino) else { return };
+        if matches!(request, InFlight::Revalidate { .. })
+            && file.is_shrinking()
+            && let Some(open) = self.open.get_mut(&ino)
+        {
+            open.shrinking_readers.insert(thread, now + limits::REPLY_PROCESSING_MAX);
+        }
         match found {
             Some((_, size)) if request.always_sets_size() => return file.on_size_set(thread, size),
             Some((_, size)) => return file.on_size_sent(token, size),
             None => {}
         }
         match (request, &*reply) {
-            (&InFlight::Read { range, paged: true, .. }, Reply::Bytes(bytes))
-                if (bytes.len() as u64) < range.length =>
-            {
-                file.on_short_read(self.clock, token, range.offset + bytes.len() as u64);
-                self.refreshes.entry(ino).and_modify(|refresh| refresh.limit(file.size()));
+            (&InFlight::Read { range, paged: true, .. }, Reply::Bytes(bytes)) => {
+                if (bytes.len() as u64) < range.length {
+                    file.on_short_read(self.clock, token, range.offset + bytes.len() as u64);
+                    self.refreshes.entry(ino).and_modify(|refresh| refresh.limit(file.size()));
+                }
+                let revalidated_at = self.open.get(&ino).and_then(|open| open.revalidated_at);
+                let is_fault = revalidated_at.is_none_or(|at| at + REVALIDATION_AGE_MAX <= now);
+                if is_fault && !file.is_leased(now) && !file.is_shrinking() {
+                    file.mark_stale(Span::ALL);
+                    self.refresh(ino, None);
+                }
             }
             (
                 &(InFlight::Write { offset, mapped: false, .. }
@@ -452,10 +475,11 @@ impl Files {
         {
             let Some(refresh) = self.refreshes.get_mut(&ino) else { continue };
             let file = self.files.get_mut(&ino).expect("only known files are refreshed");
-            let is_revalidating = self.open.get(&ino).is_some_and(|open| open.revalidations > 0);
-            let is_busy = requests.locks_pages(ino)
-                || file.is_shrink_in_flight(now)
-                || is_revalidating && !refresh.has_started();
+            let has_readers = |open: &OpenFile| {
+                open.shrinking_readers.values().any(|until| now < *until)
+                    || open.revalidations > 0 && !refresh.has_started()
+            };
+            let is_busy = requests.locks_pages(ino) || self.open.get(&ino).is_some_and(has_readers);
             let Some(Refreshed { waiters, size, next }) =
                 refresh.advance(now, ino, file, is_busy, notifications)
             else {

@@ -248,6 +248,21 @@ impl InFlightRequests {
         })
     }
 
+    /// The oldest link, unlink, rename or copy, which may hold the file's inode lock while it waits
+    /// for other mounts. `None` if a truncation has that lock.
+    pub fn possible_lock_holder(&self, file: InodeId) -> Option<Token> {
+        let mut oldest = None;
+        for (token, (_, request)) in self.requests.iter().rev() {
+            match *request {
+                InFlight::SetAttributes { ino, truncates: true } if ino == file => return None,
+                InFlight::ModifyRange { ino, .. } if ino == file => oldest = Some(*token),
+                InFlight::Name { cacheable: false, .. } => oldest = Some(*token),
+                _ => {}
+            }
+        }
+        oldest
+    }
+
     /// Returns how many leading entries of a READDIRPLUS reply the kernel can cache without
     /// blocking. Only those entries may get a TTL.
     ///

@@ -26,6 +26,7 @@ impl Harness {
         harness.content.take_if(|_| !is_leased);
         harness.cache_policy(&STAT, Reply::Attributes(sized(1, 100)));
         harness.open();
+        harness.cache_policy(&REVALIDATE, Reply::Attributes(sized(1, 100)));
         harness.read();
         harness
     }
@@ -164,6 +165,15 @@ fn unleased_pages_are_dropped_once_revalidations_stop() {
 }
 
 #[test]
+fn unleased_page_of_a_fault_is_dropped_at_once() {
+    let mut harness = Harness::new();
+    harness.content = None;
+    harness.open();
+    harness.read();
+    harness.expect(FIRST_PAGE);
+}
+
+#[test]
 fn recall_leaves_locked_pages_to_a_refresh() {
     let mut harness = Harness::with_page(true);
     harness.submit(&read());
@@ -230,6 +240,29 @@ fn lock_waits_for_a_late_reply_that_would_restore_the_old_size() {
     harness.expect_nothing();
     harness.invalidated(inode_lock);
     harness.expect_refresh(200);
+}
+
+#[test]
+fn lock_waits_for_a_held_reply_that_would_restore_the_old_size() {
+    let mut harness = Harness::with_page(false);
+    harness.answer(&set_attributes(None), Reply::Attributes(sized(2, 200)));
+    harness.expect(FIRST_PAGE);
+    harness.thread = 2;
+    harness.grant_lock(sized(3, 300));
+    harness.expect(entry_invalidation(INO, "-"));
+}
+
+#[test]
+fn next_refresh_waits_for_the_short_read_of_a_superseded_reader() {
+    let mut harness = Harness::with_page(false);
+    harness.answer(&STAT, Reply::Attributes(sized(2, 50)));
+    harness.answer(&REVALIDATE, Reply::Attributes(sized(2, 50)));
+    harness.answer(&STAT, Reply::Attributes(sized(3, 60)));
+    harness.expect_refresh(50);
+    harness.expect_reply();
+    harness.expect_nothing();
+    harness.cache_policy(&read(), Reply::Bytes(vec![1; 60].into()));
+    harness.expect_refresh(60);
 }
 
 #[test]
