@@ -1,18 +1,34 @@
 //! The kernel model's rename(2), unlink(2), rmdir(2) and link(2).
 
+use std::collections::BTreeSet;
+
 use dfs_client::Reply;
 use dfs_mount::fs::requests::Request;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
-use dfs_proto::types::{InodeId, Name};
+use dfs_proto::types::{FileKind, InodeId, Name};
 use dfs_proto::wire::namespace::{OpReply, RenameMode};
 
 use super::Kernel;
+use super::attributes::ANY_VERSION;
+use super::connection::user;
 use super::replies::entry;
-use super::state::{Lockable, Mode};
-use super::syscalls::{require_present, user};
+use super::state::Mode;
+use super::syscalls::require_present;
+use super::threads::Guard;
 
 impl Kernel {
+    /// Locks the regular files among the inodes whose entries change.
+    async fn lock_files(&self, inodes: impl IntoIterator<Item = InodeId>) -> Vec<Guard> {
+        let mut guards = Vec::new();
+        for ino in BTreeSet::from_iter(inodes) {
+            if self.state(|state| state.inodes[&ino].attributes.kind) == FileKind::File {
+                guards.push(self.lock(ino, Mode::Exclusive).await);
+            }
+        }
+        guards
+    }
+
     pub(super) async fn rename(
         &self,
         from_parent: InodeId,
@@ -22,16 +38,17 @@ impl Kernel {
         mode: RenameMode,
     ) -> Result<Reply, Status> {
         // lock_rename: lock both directories in a fixed order.
-        let _first = self.lock(Lockable::Inode(from_parent.min(to_parent)), Mode::Exclusive).await;
+        let _first = self.lock(from_parent.min(to_parent), Mode::Exclusive).await;
         let _second = match from_parent == to_parent {
             true => None,
             false => {
-                let second = Lockable::Inode(from_parent.max(to_parent));
+                let second = from_parent.max(to_parent);
                 Some(self.lock(second, Mode::Exclusive).await)
             }
         };
         let renamed = require_present(self.lookup_locked(from_parent, from_name.as_bytes()).await)?;
         let replaced = self.lookup_locked(to_parent, to_name.as_bytes()).await?;
+        let _file_locks = self.lock_files([renamed].into_iter().chain(replaced)).await;
         let from = from_name.as_bytes().to_vec();
         let to = to_name.as_bytes().to_vec();
         let request = Request::Rename {
@@ -52,7 +69,7 @@ impl Kernel {
             // invalidate all dentries with FUSE_NOTIFY_INC_EPOCH. On kernels that lack it, the
             // moved dentry can be stale for up to a second. That is a known limitation (see
             // `mount/README.md`), so the model drops the dentry on those kernels.
-            if reply.is_ok() && state.has_epochs {
+            if reply.is_ok() && state.linux.has_epochs() {
                 let exchanged = target.filter(|_| mode == RenameMode::Exchange);
                 state.dentries.extend(moved.map(|dentry| (to, dentry)));
                 state.dentries.extend(exchanged.map(|dentry| (from, dentry)));
@@ -67,6 +84,10 @@ impl Kernel {
         reply.map(|_| Reply::Op(OpReply::Done))
     }
 
+    pub async fn unlink(&self, parent: InodeId, name: &Name) -> Result<Reply, Status> {
+        self.remove(parent, name, Request::Unlink { parent, name: name.as_bytes().to_vec() }).await
+    }
+
     /// unlink(2) or rmdir(2).
     pub(super) async fn remove(
         &self,
@@ -74,8 +95,9 @@ impl Kernel {
         name: &Name,
         request: Request,
     ) -> Result<Reply, Status> {
-        let _lock = self.lock(Lockable::Inode(parent), Mode::Exclusive).await;
+        let _lock = self.lock(parent, Mode::Exclusive).await;
         let ino = require_present(self.lookup_locked(parent, name.as_bytes()).await)?;
+        let _file_lock = self.lock_files([ino]).await;
         let reply = self.reply_to(request).await;
         self.state(|state| {
             state.drop_dentry(parent, name.as_bytes());
@@ -85,21 +107,14 @@ impl Kernel {
         reply.map(|_| Reply::Op(OpReply::Done))
     }
 
-    pub(super) async fn link(
-        &self,
-        ino: InodeId,
-        parent: InodeId,
-        name: &Name,
-    ) -> Result<Reply, Status> {
-        let _lock = self.lock(Lockable::Inode(parent), Mode::Exclusive).await;
+    pub async fn link(&self, ino: InodeId, parent: InodeId, name: &Name) -> Result<Reply, Status> {
+        let _lock = self.lock(parent, Mode::Exclusive).await;
+        let _file_lock = self.lock(ino, Mode::Exclusive).await;
         let epoch = self.state(|state| state.epoch);
         let (reply, at) = self
             .send_request(user(0), Request::Link { ino, parent, name: name.as_bytes().to_vec() })
             .await;
-        self.state(|state| {
-            state.invalidate_attributes(parent);
-            state.invalidate_attributes(ino);
-        });
+        self.state(|state| state.invalidate_attributes(parent));
         let found = entry(reply)?;
         let linked = found.attributes.ok_or(Status::Internal)?;
         self.count_lookup(&found.attributes);
@@ -112,6 +127,7 @@ impl Kernel {
                 epoch,
             )
         });
+        self.update_attributes(linked, found.attributes_lifetime, ANY_VERSION).await;
         Ok(Reply::Op(OpReply::Entry { attributes: linked, created: true, write_granted: false }))
     }
 }

@@ -4,31 +4,45 @@
 //! Linux would, and otherwise sends requests to the `Fs`, which represents the FUSE daemon. The
 //! kernel keeps running while the daemon is stopped. System calls and invalidations are async tasks
 //! that wait for replies and locks, so a deadlock shows up as a call that never completes.
+//!
+//! Comments name the Linux functions that the model follows. A thread can pause wherever it calls
+//! `preempt`, and [`Linux`] lists the differences between kernels.
 
+mod applications;
+mod attributes;
+mod connection;
 mod entries;
-mod mapped_locks;
+mod files;
+mod mappings;
+mod notifications;
 mod open;
+mod pages;
+mod races;
+mod reads;
 mod replies;
 mod state;
 mod syscalls;
+mod threads;
+mod version;
+mod writeback;
+mod writes;
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt::Arguments;
 use std::future::Future;
-use std::ops::Range;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context as Poller, Poll, Waker};
-use std::time::Duration;
 
 use dfs_client::{Call, Config, Reply};
 use dfs_mount::fs::kernel_cache::SizeExtension;
 use dfs_mount::fs::requests::{
-    CachePolicy, Context, KernelInvalidation, Reply as FuseReply, Request, WriteKind,
+    CachePolicy, KernelInvalidation, Reply as FuseReply, Request, WriteKind,
 };
 use dfs_mount::fs::translate::Options;
 use dfs_mount::fs::{Fs, FsOutput};
-use dfs_proto::limits;
+use dfs_mount::internal;
 use dfs_proto::link::LinkEvent;
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
@@ -37,13 +51,39 @@ use dfs_proto::types::InodeId;
 
 use crate::world::process::ProcessOutput;
 use crate::world::workers::{Work, WorkerBug, WorkerOptions, Workers};
-use state::{Freshness, Lockable, Mode, State};
+use connection::Queued;
+use state::State;
 
-pub use state::PAGE;
+pub use mappings::Mapping;
+pub use races::Race;
+pub use reads::Data;
+pub use state::{OpenFile, PAGE};
+pub use threads::Load;
+pub use version::Linux;
 
 /// The state, shared by the tasks of one mount.
 #[derive(Clone)]
 pub struct Kernel(Rc<RefCell<State>>);
+
+impl Kernel {
+    fn state<T>(&self, work: impl FnOnce(&mut State) -> T) -> T {
+        work(&mut self.0.borrow_mut())
+    }
+
+    fn linux(&self) -> Linux {
+        self.0.borrow().linux
+    }
+
+    /// The races so far, oldest first.
+    pub fn races(&self) -> Vec<Race> {
+        self.0.borrow().races.clone()
+    }
+
+    /// Logs a step of the running thread if `DFS_SIM_LOG` is set.
+    pub fn trace(&self, step: Arguments) {
+        self.0.borrow().trace(step);
+    }
+}
 
 type Task = Pin<Box<dyn Future<Output = Outcome>>>;
 
@@ -54,6 +94,8 @@ enum Outcome {
         token: u64,
         result: Result<Reply, Status>,
     },
+    /// A process from [`Mount::start_process`] has ended.
+    Exited,
     /// The invalidation is complete.
     Invalidated {
         id: u64,
@@ -85,18 +127,15 @@ pub struct Mount {
     /// Number of page invalidations issued while there were such replies. If the read was of the
     /// same file, the invalidation blocks in the kernel.
     pub early_invalidations: usize,
-    /// Whether to print all requests and outputs of the daemon, see `World::log`.
-    log: bool,
 }
 
 impl Mount {
     pub fn new(config: Config, now: Time, seed: u64) -> Self {
         let mut fs = Fs::new(config, Options::default(), now, seed);
-        // Only some kernels can invalidate all dentries in one step (FUSE_NOTIFY_INC_EPOCH).
-        let has_epochs = !seed.is_multiple_of(3);
-        fs.set_can_forget_all_names(has_epochs);
         fs.enable_size_extensions();
-        let kernel = Kernel(Rc::new(RefCell::new(State::new(now, has_epochs))));
+        // Half of the mounts get the newest kernel.
+        let linux = Linux::ALL.get(seed as usize % 6).copied().unwrap_or(Linux::V6_18);
+        let kernel = Kernel(Rc::new(RefCell::new(State::new(now, linux, !seed))));
         Mount {
             fs,
             kernel,
@@ -109,8 +148,45 @@ impl Mount {
             stopped: false,
             missed: Vec::new(),
             random: Random::new(seed ^ 0x6b65),
-            log: std::env::var_os("DFS_SIM_LOG").is_some(),
         }
+    }
+
+    /// Selects the kernel. Must precede the first call.
+    pub fn set_linux(&mut self, linux: Linux) {
+        self.kernel.state(|state| state.linux = linux);
+    }
+
+    /// Applies the `nocache` option. Must precede the first call.
+    pub fn disable_caches(&mut self) {
+        internal::disable_kernel_caches(&mut self.fs);
+    }
+
+    /// FUSE_INIT: tells the daemon what the kernel supports.
+    fn initialize(&mut self) {
+        let linux = self.kernel.linux();
+        if linux.has_temporary_pages() {
+            internal::enable_queue_markers(&mut self.fs);
+        }
+        self.fs.set_can_forget_all_names(linux.has_epochs());
+        self.fs.set_can_map_uncached(linux.maps_direct_files());
+    }
+
+    pub fn kernel(&self) -> Kernel {
+        self.kernel.clone()
+    }
+
+    pub fn set_load(&mut self, load: Load) {
+        self.kernel.state(|state| state.load = load);
+    }
+
+    /// Starts a process that makes its own system calls. It first runs with the mount's next event.
+    pub fn start_process(&mut self, process: impl AsyncFnOnce(Kernel) + 'static) {
+        let kernel = self.kernel.clone();
+        self.spawn(Box::pin(async move {
+            kernel.state(|state| state.adopt(dfs_proto::types::ROOT));
+            process(kernel).await;
+            Outcome::Exited
+        }));
     }
 
     pub fn start_workers(&mut self, options: WorkerOptions, seed: u64) {
@@ -120,7 +196,7 @@ impl Mount {
 
     /// Emulates Linux before 6.6, see [`Fs::set_can_map_uncached`].
     pub fn emulate_old_kernel(&mut self) {
-        self.fs.set_can_map_uncached(false);
+        self.set_linux(Linux::V6_1);
     }
 
     /// Makes applications keep their files open.
@@ -180,10 +256,13 @@ impl Mount {
     }
 
     pub fn next_deadline(&self) -> Time {
-        let scheduled = self.kernel.0.borrow().scheduled.values().copied().min();
+        let state = self.kernel.0.borrow();
+        let kernel = state.timers.first().map_or(Time::NEVER, |(at, _)| *at);
+        if self.stopped {
+            return kernel;
+        }
         let daemon = self.fs.next_deadline().min(self.workers.next_deadline());
-        let daemon = if self.stopped { Time::NEVER } else { daemon };
-        daemon.min(scheduled.unwrap_or(Time::NEVER))
+        kernel.min(daemon).min(state.connection.next_read())
     }
 
     /// Stops or resumes the daemon.
@@ -211,6 +290,9 @@ impl Mount {
     }
 
     fn spawn(&mut self, task: Task) {
+        if self.next_task == 1 {
+            self.initialize();
+        }
         self.tasks.insert(self.next_task, task);
         self.next_task += 1;
     }
@@ -241,6 +323,7 @@ impl Mount {
                 Outcome::Call { token, result } => {
                     self.outputs.push_back(ProcessOutput::Done { token, result })
                 }
+                Outcome::Exited => {}
                 Outcome::Invalidated { id } => {
                     self.deliver(now, move |fs, now| fs.on_invalidated(now, id))
                 }
@@ -254,15 +337,13 @@ impl Mount {
     /// The daemon reads its requests and writes its replies. Returns whether it did anything.
     fn run_daemon(&mut self, now: Time) -> bool {
         let mut moved = false;
+        self.kernel.state(|state| state.thread = 0);
         let uncounted = std::mem::take(&mut self.kernel.0.borrow_mut().uncounted_lookups);
         uncounted.into_iter().for_each(|ino| self.fs.count_lookup(ino));
-        loop {
-            let request = self.kernel.0.borrow_mut().requests.pop_front();
-            let Some((token, context, request)) = request else { break };
+        while let Some((token, queued)) = self.kernel.state(|state| state.connection.read(now)) {
+            let Queued { context, request, .. } = queued;
             moved = true;
-            if self.log {
-                eprintln!("K {now:?} {:p} req {token} {context:?} {request:?}", &self.kernel.0);
-            }
+            self.kernel.trace(format_args!("request {token} of T{}: {request:?}", context.pid));
             // Later requests can overtake only these; see `mount/src/fuse/read_turns.rs`.
             if let (Request::Write { bytes, kind, .. }, Some(options)) =
                 (&request, self.workers.options)
@@ -278,9 +359,7 @@ impl Mount {
         forgets.into_iter().for_each(|(ino, count)| self.fs.on_forget(ino, count));
         while let Some(output) = self.fs.poll_output() {
             moved = true;
-            if self.log {
-                eprintln!("K {now:?} {:p} out {output:?}", &self.kernel.0);
-            }
+            self.kernel.trace(format_args!("{output:?}"));
             match output {
                 FsOutput::Reply { token, reply, policy } if self.fs.is_async_reply(token) => {
                     self.unsent_replies += 1;
@@ -289,22 +368,14 @@ impl Mount {
                         self.fs.on_reply_sent(now, token);
                     }
                 }
-                FsOutput::Reply { token, reply, policy } => {
-                    self.send_reply(now, token, reply, policy)
-                }
+                FsOutput::Reply { token, reply, policy } => self.send_reply(token, reply, policy),
                 FsOutput::Done { token, result } => {
                     self.outputs.push_back(ProcessOutput::Done { token, result })
                 }
                 FsOutput::Invalidate { id, invalidation } => {
                     let drops_pages = matches!(invalidation, KernelInvalidation::Inode { .. });
                     self.early_invalidations += usize::from(drops_pages && self.unsent_replies > 0);
-                    let kernel = self.kernel.clone();
-                    self.spawn(Box::pin(async move {
-                        match kernel.invalidate(invalidation).await {
-                            true => Outcome::Invalidated { id },
-                            false => Outcome::UnknownInode { id },
-                        }
-                    }));
+                    self.notify(id, async move |kernel| kernel.invalidate(invalidation).await);
                 }
                 FsOutput::Link(action) => self.outputs.push_back(ProcessOutput::Link(action)),
                 FsOutput::Event(event) => self.outputs.push_back(ProcessOutput::Client(event)),
@@ -312,12 +383,15 @@ impl Mount {
         }
         while let Some(SizeExtension { id, ino, size, .. }) = self.fs.poll_size_extension() {
             moved = true;
-            let kernel = self.kernel.clone();
-            self.spawn(Box::pin(async move {
-                kernel.state(|state| state.extend_size(ino, size));
-                kernel.lock(Lockable::Page(ino, (size - 1) / PAGE), Mode::Exclusive).await;
-                Outcome::Invalidated { id }
-            }));
+            self.kernel.trace(format_args!("extension {id} of {ino} to {size}"));
+            self.notify(id, async move |kernel| kernel.extend_size(ino, size).await);
+        }
+        while let Some(id) = internal::poll_queue_marker(&mut self.fs) {
+            moved = true;
+            self.notify(id, async |kernel| {
+                kernel.wait_for_pending_requests().await;
+                true
+            });
         }
         while let Some(job) = self.fs.poll_job() {
             self.workers.start(now, Work::Job(job));
@@ -335,7 +409,7 @@ impl Mount {
             }
             Work::Reply(token, reply, policy) => {
                 self.unsent_replies -= 1;
-                self.send_reply(now, token, reply, policy);
+                self.send_reply(token, reply, policy);
                 self.workers.start(now, Work::ReplySent(token));
             }
             Work::ReplySent(token) => self.fs.on_reply_sent(now, token),
@@ -343,153 +417,22 @@ impl Mount {
         true
     }
 
-    fn send_reply(&mut self, now: Time, token: u64, reply: FuseReply, policy: CachePolicy) {
-        let mut delay_max = Duration::from_millis(30);
+    fn send_reply(&mut self, token: u64, reply: FuseReply, policy: CachePolicy) {
         if let FuseReply::Listing(listing) = &reply {
             self.fs.on_listing_taken(listing, listing.iter().count());
-            // The mount assumes that the kernel caches the entries within this time.
-            delay_max = limits::REPLY_PROCESSING_MAX;
         }
-        let mut state = self.kernel.0.borrow_mut();
-        // A reply wakes the waiting thread, but other threads may run first. Write
-        // replies are not delayed, because the model updates its pages only when they
-        // arrive. Linux updates them before it sends the write, so other processes see
-        // the data too early (a limitation listed in `mount/README.md`).
-        let delayed = self.random.chance(1, 3) && !matches!(reply, FuseReply::Written(_));
-        state.replies.insert(token, ((reply, policy), now));
-        if delayed {
-            let is_long = self.random.chance(1, 20);
-            let most = if is_long { delay_max } else { Duration::from_micros(200) };
-            let delay = self.random.below(most.as_nanos() as u64);
-            state.scheduled.insert(token, now + Duration::from_nanos(delay));
-        }
-        state.changes += 1;
-    }
-}
-
-/// Waits until the function returns a value.
-struct When<F>(F);
-
-impl<T, F: FnMut() -> Option<T> + Unpin> Future for When<F> {
-    type Output = T;
-    fn poll(mut self: Pin<&mut Self>, _: &mut Poller<'_>) -> Poll<T> {
-        match (self.0)() {
-            Some(value) => Poll::Ready(value),
-            None => Poll::Pending,
-        }
-    }
-}
-
-/// A lock that is held until this is dropped.
-struct Guard {
-    kernel: Kernel,
-    what: Lockable,
-    number: u64,
-}
-
-impl Drop for Guard {
-    fn drop(&mut self) {
-        self.kernel.0.borrow_mut().unlock(self.what, self.number);
-    }
-}
-
-impl Kernel {
-    fn state<T>(&self, work: impl FnOnce(&mut State) -> T) -> T {
-        work(&mut self.0.borrow_mut())
+        self.kernel.state(|state| state.on_reply(token, reply, policy));
     }
 
-    async fn lock(&self, what: Lockable, mode: Mode) -> Guard {
-        let number = self.state(|state| state.queue_lock(what, mode));
-        let kernel = self.clone();
-        When(move || kernel.state(|state| state.try_lock(what, number)).then_some(())).await;
-        Guard { kernel: self.clone(), what, number }
-    }
-
-    /// Sends a request to the daemon. Returns the reply and the time at which the daemon wrote it.
-    async fn send_request(
-        &self,
-        context: Context,
-        request: Request,
-    ) -> ((FuseReply, CachePolicy), Time) {
-        let number = self.state(|state| state.send_request(context, request));
-        let kernel = self.clone();
-        When(move || kernel.state(|state| state.take_reply(number))).await
-    }
-
-    /// Executes a cache invalidation from the daemon. Returns `false` if the inode is not cached.
-    async fn invalidate(&self, invalidation: KernelInvalidation) -> bool {
-        if let KernelInvalidation::Inode { ino }
-        | KernelInvalidation::Pages { ino, .. }
-        | KernelInvalidation::Attributes { ino } = invalidation
-            && !self.state(|state| state.inodes.contains_key(&ino))
-        {
-            return false;
-        }
-        match invalidation {
-            KernelInvalidation::Entry { parent, name } => {
-                // fuse_reverse_inval_entry takes the directory lock, which lookups and directory
-                // changes hold until their reply arrives.
-                let _lock = self.lock(Lockable::Inode(parent), Mode::Exclusive).await;
-                self.state(|state| {
-                    state.drop_dentry(parent, &name);
-                    state.invalidate_attributes(parent);
-                });
-            }
-            KernelInvalidation::Inode { ino } => {
-                self.state(|state| state.invalidate_attributes(ino));
-                self.drop_pages(ino, 0..u64::MAX).await;
-            }
-            KernelInvalidation::Pages { ino, first, end } => {
-                self.state(|state| state.invalidate_attributes(ino));
-                self.drop_pages(ino, first..end).await;
-            }
-            KernelInvalidation::Attributes { ino } => {
-                self.state(|state| state.invalidate_attributes(ino))
-            }
-            KernelInvalidation::AllNames => self.state(|state| {
-                state.epoch += 1;
-                state.changes += 1;
-            }),
-        }
-        true
-    }
-
-    /// Drops these pages of a file. Writes dirty ones back first, and waits for locked ones.
-    async fn drop_pages(&self, ino: InodeId, range: Range<u64>) {
-        let pages: BTreeSet<u64> = self.state(|state| {
-            let held = state.inodes.get(&ino).into_iter().flat_map(|inode| inode.pages.keys());
-            let all = held.copied().chain(state.locked_pages(ino));
-            all.filter(|page| range.contains(page)).collect()
-        });
-        for page in pages {
-            let _lock = self.lock(Lockable::Page(ino, page), Mode::Exclusive).await;
-            // The page is dropped even if it cannot be written back. The next msync reports that.
-            let written = self.launder(ino, page).await;
-            self.state(|state| {
-                state.changes += 1;
-                state.write_back_errors.extend(written.err().map(|status| (ino, status)));
-                if let Some(inode) = state.inodes.get_mut(&ino) {
-                    inode.pages.remove(&page);
-                }
-            });
-        }
-    }
-
-    /// Caches attributes from a reply, and drops the pages if the file changed. Returns `false` if
-    /// the reply is stale. `version_before` is the value of `attribute_version` when the request
-    /// was sent.
-    async fn update_attributes(
-        &self,
-        attributes: dfs_proto::types::Attributes,
-        valid_until: Time,
-        version_before: u64,
-    ) -> bool {
-        let ino = attributes.ino;
-        let freshness =
-            self.state(|state| state.update_attributes(attributes, valid_until, version_before));
-        if freshness == Freshness::Changed {
-            self.drop_pages(ino, 0..u64::MAX).await;
-        }
-        freshness != Freshness::Stale
+    /// Runs a notifier thread of the daemon. `send` returns whether the kernel knew the inode.
+    fn notify(&mut self, id: u64, send: impl AsyncFnOnce(&Kernel) -> bool + 'static) {
+        let kernel = self.kernel.clone();
+        self.spawn(Box::pin(async move {
+            kernel.preempt().await;
+            let is_known = send(&kernel).await;
+            kernel.preempt().await;
+            kernel.trace(format_args!("completes notification {id}"));
+            if is_known { Outcome::Invalidated { id } } else { Outcome::UnknownInode { id } }
+        }));
     }
 }

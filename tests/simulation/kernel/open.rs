@@ -8,9 +8,10 @@ use dfs_proto::types::{Attributes, FileKind, InodeId, Name};
 use dfs_proto::wire::namespace::OpReply;
 
 use super::Kernel;
+use super::attributes::ANY_VERSION;
+use super::connection::user;
 use super::replies::{created, opened};
-use super::state::{Lockable, Mode, OpenFile};
-use super::syscalls::user;
+use super::state::Mode;
 
 /// Whether Linux lets the user open the file. Only the owner and the bits for others matter,
 /// because the workload uses no groups.
@@ -55,7 +56,7 @@ impl Kernel {
     ) -> Result<Reply, Status> {
         let mode = OpenMode { read: true, write: choice.is_multiple_of(3), ..OpenMode::default() };
         let text = name.as_bytes().to_vec();
-        let lock = self.lock(Lockable::Inode(parent), Mode::Exclusive).await;
+        let lock = self.lock(parent, Mode::Exclusive).await;
         if let Some(ino) = self.lookup_locked(parent, &text).await? {
             drop(lock);
             return Err(match self.open_existing(ino, uid, mode).await {
@@ -65,7 +66,7 @@ impl Kernel {
                 status => status,
             });
         }
-        let (epoch, version_before) = self.state(|state| (state.epoch, state.attribute_version));
+        let epoch = self.state(|state| state.epoch);
         let request = Request::Create { parent, name: text.clone(), permissions, umask: 0, mode };
         let (reply, at) = self.send_request(user(uid), request).await;
         self.state(|state| state.invalidate_attributes(parent));
@@ -84,11 +85,9 @@ impl Kernel {
         self.state(|state| {
             state.instantiate(parent, &text, Some(new_inode.ino), at + found.name_lifetime, epoch)
         });
-        self.update_attributes(new_inode, at + found.attributes_lifetime, version_before).await;
+        self.update_attributes(new_inode, found.attributes_lifetime, ANY_VERSION).await;
         drop(lock);
-        let open = OpenFile { handle: opened.handle, ino: new_inode.ino, direct: opened.direct };
-        self.state(|state| state.open.push(open));
-        self.close(open, choice).await;
+        self.put_file(self.finish_open(new_inode.ino, mode, opened).await, choice).await;
         if new_inode.uid != uid {
             return Err(Status::Exists);
         }
@@ -105,7 +104,7 @@ impl Kernel {
         let (reply, _) = self.send_request(user(uid), Request::Open { ino, mode }).await;
         match opened(reply) {
             Ok(opened) => {
-                self.send_request(user(uid), Request::Release { handle: opened.handle }).await;
+                self.release(self.finish_open(ino, mode, opened).await).await;
                 Status::Exists
             }
             Err(status) => status,

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use dfs_mount::fs::requests::{CachePolicy, ContentCache, Handle, Listing, Reply};
 use dfs_proto::status::Status;
 use dfs_proto::types::Attributes;
@@ -55,6 +56,14 @@ pub fn attributes((reply, policy): (Reply, CachePolicy)) -> Result<(Attributes, 
         Reply::Attributes(attributes) => Ok((attributes, policy.attributes)),
         Reply::Error(status) => Err(status),
         other => panic!("expected attributes, got {other:?}"),
+    }
+}
+
+pub fn data(reply: Reply) -> Result<Bytes, Status> {
+    match reply {
+        Reply::Bytes(bytes) => Ok(bytes),
+        Reply::Error(status) => Err(status),
+        other => panic!("expected data, got {other:?}"),
     }
 }
 

@@ -1,14 +1,23 @@
 //! State of the kernel model: the dentry, attribute and page caches, and their locks.
-//!
-//! Cache lifetimes, the locks taken by invalidations, and the handling of stale replies follow
-//! Linux 6.18 (fs/fuse). All times use the daemon's clock.
+//! All times use the daemon's clock.
 
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt::Arguments;
+use std::ops::Range;
+use std::panic::Location;
+use std::rc::Rc;
 
-use dfs_mount::fs::requests::{CachePolicy, Context, Handle, Reply, Request};
+use dfs_mount::fs::requests::{Handle, OpenMode};
+use dfs_proto::random::Random;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, FileKind, InodeId, Timestamp};
+
+use super::connection::Connection;
+use super::races::Race;
+use super::threads::Load;
+use super::version::Linux;
 
 /// Unit of the page cache.
 pub const PAGE: u64 = 4096;
@@ -17,15 +26,6 @@ pub const PAGE: u64 = 4096;
 pub enum Mode {
     Shared,
     Exclusive,
-}
-
-/// The object that a lock protects.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Lockable {
-    /// `i_rwsem`. Lookups and entry changes take it on a directory, and writes on a file.
-    Inode(InodeId),
-    /// The lock of one folio.
-    Page(InodeId, u64),
 }
 
 /// A FIFO reader-writer lock.
@@ -46,37 +46,132 @@ pub struct Dentry {
     pub epoch: u64,
 }
 
+/// A page of a file. Threads may keep using it after it has left the cache.
+pub struct Page {
+    pub ino: InodeId,
+    pub index: u64,
+    pub bytes: RefCell<Vec<u8>>,
+    pub is_up_to_date: Cell<bool>,
+    pub is_locked: Cell<bool>,
+    pub is_dirty: Cell<bool>,
+    /// The file's size when the page left the cache.
+    pub dropped_at_size: Cell<Option<u64>>,
+}
+
+impl Page {
+    pub fn new(ino: InodeId, index: u64) -> Rc<Page> {
+        Rc::new(Page {
+            ino,
+            index,
+            bytes: RefCell::new(vec![0; PAGE as usize]),
+            is_up_to_date: Cell::new(false),
+            is_locked: Cell::new(false),
+            is_dirty: Cell::new(false),
+
+            dropped_at_size: Cell::new(None),
+        })
+    }
+
+    pub fn unlock(&self) {
+        assert!(self.is_locked.replace(false), "unlocked a page that was not locked");
+    }
+
+    pub fn indexes(&self) -> Range<u64> {
+        self.index..self.index + 1
+    }
+
+    /// The part of a file range that is in this page.
+    pub fn clamp(&self, range: &Range<u64>) -> Range<u64> {
+        range.start.max(self.index * PAGE)..range.end.min((self.index + 1) * PAGE)
+    }
+
+    /// Appends this page's part of a file range to `buffer`.
+    pub fn copy_to(&self, range: &Range<u64>, buffer: &mut Vec<u8>) {
+        let part = self.clamp(range);
+        let start = (part.start % PAGE) as usize;
+        buffer.extend_from_slice(&self.bytes.borrow()[start..][..part.count()]);
+    }
+
+    /// Stores this page's part of `bytes`, which belong at `offset` in the file.
+    pub fn copy_from(&self, offset: u64, bytes: &[u8]) {
+        let part = self.clamp(&(offset..offset + bytes.len() as u64));
+        if !part.is_empty() {
+            let bytes = &bytes[(part.start - offset) as usize..(part.end - offset) as usize];
+            let start = (part.start % PAGE) as usize;
+            self.bytes.borrow_mut()[start..][..bytes.len()].copy_from_slice(bytes);
+        }
+    }
+}
+
+/// A set of attributes. Each includes the previous ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Fields {
+    None,
+    Permissions,
+    Size,
+    All,
+}
+
+/// The writeback state of a file.
+#[derive(Default)]
+pub struct Writeback {
+    /// The pages that are queued, or whose request has no reply yet.
+    pub pages: BTreeSet<u64>,
+    /// Copies of the pages that have no request yet.
+    pub queued: BTreeMap<u64, Vec<u8>>,
+    /// `FUSE_NOWRITE`.
+    pub is_blocked: bool,
+    /// The open files that have been mapped. Requests may use any of them.
+    pub handles: BTreeSet<Handle>,
+    /// The error for the next fsync or close.
+    pub error: Option<Status>,
+}
+
 /// A cached inode.
-#[derive(Clone, Debug)]
 pub struct Inode {
+    /// The size is `i_size`, which reads use even if it is not valid.
     pub attributes: Attributes,
+    /// The complement of `inval_mask`.
+    pub valid: Fields,
     pub valid_until: Time,
-    /// Increases with every attribute change. The kernel ignores replies to requests sent before
-    /// the last change.
+    /// `attr_version`, which increases with every attribute change.
     pub version: u64,
-    /// `i_size`. An extending write updates it without waiting for new attributes.
-    pub size: u64,
-    /// The largest size in any reply, even an ignored one, or after any write.
-    pub largest_size: u64,
-    pub pages: BTreeMap<u64, Vec<u8>>,
-    /// Pages modified through a shared mapping and not yet written back.
-    pub dirty: BTreeSet<u64>,
+    /// `FUSE_I_SIZE_UNSTABLE`: a truncation or an extending cached write is in progress.
+    pub is_size_unstable: bool,
+    pub pages: BTreeMap<u64, Rc<Page>>,
+    pub writeback: Writeback,
     pub lookups: u64,
+    /// Whether a cached write is in progress.
+    pub has_cached_write: bool,
+    /// Number of cached writes that failed.
+    pub failed_writes: u64,
 }
 
 impl Inode {
     /// Creates an inode with a lookup count of one.
-    fn new(attributes: Attributes, valid_until: Time, version: u64) -> Self {
+    pub fn new(attributes: Attributes) -> Self {
         Inode {
             attributes,
-            valid_until,
-            version,
-            size: attributes.size,
-            largest_size: attributes.size,
+            valid: Fields::None,
+            valid_until: Time(0),
+            version: 0,
+            is_size_unstable: false,
             pages: BTreeMap::new(),
-            dirty: BTreeSet::new(),
+            writeback: Writeback::default(),
             lookups: 1,
+            has_cached_write: false,
+            failed_writes: 0,
         }
+    }
+
+    /// Invalidates all other attributes. This does not affect replies in flight.
+    pub fn keep_only(&mut self, fields: Fields) {
+        self.valid = self.valid.min(fields);
+    }
+
+    /// Whether the kernel ignores the reply to a request that began at this attribute version.
+    pub fn ignores_reply(&self, version: u64) -> bool {
+        self.version > version || self.is_size_unstable
     }
 }
 
@@ -85,50 +180,88 @@ impl Inode {
 pub struct OpenFile {
     pub handle: Handle,
     pub ino: InodeId,
+    pub mode: OpenMode,
+    /// `FOPEN_DIRECT_IO`.
     pub direct: bool,
 }
 
 /// The kernel state of one mount.
-#[derive(Debug, Default)]
 pub struct State {
+    pub linux: Linux,
+    pub load: Load,
+    /// Whether a thread tends to pause at a preemption point.
+    pub slow_points: BTreeMap<(u32, &'static Location<'static>), bool>,
+    pub random: Random,
     pub now: Time,
-    /// The running task. Each task represents a thread.
+    /// The running task. Each task represents a thread, and 0 the daemon.
     pub thread: u32,
     pub dentries: BTreeMap<(InodeId, Vec<u8>), Dentry>,
     pub inodes: BTreeMap<InodeId, Inode>,
     /// The FUSE dentry epoch. Dentries from an earlier epoch must be looked up again.
     pub epoch: u64,
-    /// Whether the daemon can begin a new epoch.
-    pub has_epochs: bool,
     /// The newest [`Inode::version`].
     pub attribute_version: u64,
+    /// Descriptors that applications left open for reuse.
     pub open: Vec<OpenFile>,
     /// Whether applications keep their descriptors open and reuse them.
     pub keeps_open: bool,
-    locks: BTreeMap<Lockable, Lock>,
+    locks: BTreeMap<InodeId, Lock>,
     next: u64,
-    /// Requests that the daemon has not read yet.
-    pub requests: VecDeque<(u64, Context, Request)>,
+    pub connection: Connection,
+    pub races: Vec<Race>,
     pub forgets: Vec<(InodeId, u64)>,
     /// Inodes that the workload accessed by number, without a lookup. The daemon must increment
     /// their lookup counts.
     pub uncounted_lookups: Vec<InodeId>,
-    /// Replies, and when the daemon wrote them.
-    pub replies: BTreeMap<u64, ((Reply, CachePolicy), Time)>,
-    /// Wake-up times of threads that are delayed after their reply, by request ID.
-    pub scheduled: BTreeMap<u64, Time>,
-    /// Files that are mapped, with the descriptor that keeps them open.
-    pub mapped: BTreeMap<InodeId, Handle>,
-    /// Files whose dirty pages could not be written back when they were dropped. The next msync
-    /// reports the error.
-    pub write_back_errors: BTreeMap<InodeId, Status>,
+    /// The sleeping threads, by wake-up time.
+    pub timers: BTreeSet<(Time, u32)>,
+    /// The kernel's name in the log, if `DFS_SIM_LOG` is set.
+    log_name: Option<u16>,
     /// Counts the state changes that may unblock a task.
     pub changes: u64,
 }
 
 impl State {
-    pub fn new(now: Time, has_epochs: bool) -> Self {
-        State { now, has_epochs, ..State::default() }
+    pub fn new(now: Time, linux: Linux, seed: u64) -> Self {
+        State {
+            linux,
+            load: Load::Light,
+            slow_points: BTreeMap::new(),
+            random: Random::new(seed),
+            now,
+            thread: 0,
+            dentries: BTreeMap::new(),
+            inodes: BTreeMap::new(),
+            epoch: 0,
+            attribute_version: 0,
+            open: Vec::new(),
+            keeps_open: false,
+            locks: BTreeMap::new(),
+            next: 0,
+            connection: Connection::default(),
+            races: Vec::new(),
+            forgets: Vec::new(),
+            uncounted_lookups: Vec::new(),
+            timers: BTreeSet::new(),
+            log_name: std::env::var_os("DFS_SIM_LOG").map(|_| seed as u16),
+            changes: 0,
+        }
+    }
+
+    /// Logs a step of the running thread.
+    pub fn trace(&self, step: Arguments) {
+        if let Some(name) = self.log_name {
+            eprintln!("K{name:04x} {} T{} {:.900}", self.now.0, self.thread, step.to_string());
+        }
+    }
+
+    pub fn inode(&mut self, ino: InodeId) -> &mut Inode {
+        self.inodes.get_mut(&ino).expect("an inode in use is cached")
+    }
+
+    /// `i_size_read`.
+    pub fn size(&self, ino: InodeId) -> u64 {
+        self.inodes[&ino].attributes.size
     }
 
     pub fn next_id(&mut self) -> u64 {
@@ -137,15 +270,15 @@ impl State {
     }
 
     /// Queues for a lock. Returns a ticket for [`State::try_lock`].
-    pub fn queue_lock(&mut self, what: Lockable, mode: Mode) -> u64 {
+    pub fn queue_lock(&mut self, ino: InodeId, mode: Mode) -> u64 {
         let number = self.next_id();
-        self.locks.entry(what).or_default().waiting.push_back((number, mode));
+        self.locks.entry(ino).or_default().waiting.push_back((number, mode));
         number
     }
 
     /// Acquires the lock if it is available and this ticket is first in the queue.
-    pub fn try_lock(&mut self, what: Lockable, number: u64) -> bool {
-        let lock = self.locks.get_mut(&what).expect("a queued lock request");
+    pub fn try_lock(&mut self, ino: InodeId, number: u64) -> bool {
+        let lock = self.locks.get_mut(&ino).expect("a queued lock request");
         let Some(&(first, mode)) = lock.waiting.front() else { return false };
         let free = lock.holders.is_empty()
             || (mode == Mode::Shared && lock.holders.iter().all(|(_, held)| *held == Mode::Shared));
@@ -158,50 +291,15 @@ impl State {
         true
     }
 
-    pub fn unlock(&mut self, what: Lockable, number: u64) {
-        let lock = self.locks.get_mut(&what).expect("held");
+    pub fn unlock(&mut self, ino: InodeId, number: u64) {
+        let lock = self.locks.get_mut(&ino).expect("held");
         let before = lock.holders.len();
         lock.holders.retain(|(held, _)| *held != number);
         assert_eq!(before, lock.holders.len() + 1, "released a lock that was not held");
         if lock.holders.is_empty() && lock.waiting.is_empty() {
-            self.locks.remove(&what);
+            self.locks.remove(&ino);
         }
         self.changes += 1;
-    }
-
-    pub fn is_locked(&self, what: Lockable) -> bool {
-        self.locks.get(&what).is_some_and(|lock| !lock.holders.is_empty())
-    }
-
-    /// Pages whose lock has holders or waiters.
-    pub fn locked_pages(&self, ino: InodeId) -> Vec<u64> {
-        let of = |what: &Lockable| match what {
-            Lockable::Page(of, page) if *of == ino => Some(*page),
-            _ => None,
-        };
-        self.locks.keys().filter_map(of).collect()
-    }
-
-    /// Queues a request for the daemon and returns its ID.
-    pub fn send_request(&mut self, context: Context, request: Request) -> u64 {
-        // No request may refer to an inode after its FORGET. The daemon relies on this: it drops
-        // its state for a forgotten directory and assumes that the kernel has no dentries in it.
-        let unknown =
-            inodes_of(&request).into_iter().flatten().find(|ino| !self.inodes.contains_key(ino));
-        assert_eq!(unknown, None, "request for an uncached inode: {request:?}");
-        let number = self.next_id();
-        self.requests.push_back((number, Context { pid: self.thread, ..context }, request));
-        self.changes += 1;
-        number
-    }
-
-    /// Returns the reply once it has arrived and the waiting thread has been scheduled.
-    pub fn take_reply(&mut self, number: u64) -> Option<((Reply, CachePolicy), Time)> {
-        if self.scheduled.get(&number).is_some_and(|at| *at > self.now) {
-            return None;
-        }
-        self.scheduled.remove(&number);
-        self.replies.remove(&number)
     }
 
     /// Caches a placeholder for an inode that is accessed by number.
@@ -209,19 +307,14 @@ impl State {
         if self.inodes.contains_key(&ino) {
             return;
         }
-        self.inodes.insert(ino, Inode::new(placeholder_attributes(ino), Time(0), 0));
+        self.inodes.insert(ino, Inode::new(placeholder_attributes(ino)));
         self.uncounted_lookups.push(ino);
         self.changes += 1;
     }
 
     /// Evicts an unused inode, as under memory pressure. No system call may be in progress.
     pub fn evict(&mut self, ino: InodeId) {
-        let is_locked = self.locks.keys().any(|what| {
-            let (Lockable::Inode(of) | Lockable::Page(of, _)) = what;
-            *of == ino
-        });
-        let busy = is_locked || self.open.iter().any(|open| open.ino == ino);
-        if busy || ino == dfs_proto::types::ROOT || self.mapped.contains_key(&ino) {
+        if ino == dfs_proto::types::ROOT || self.open.iter().any(|open| open.ino == ino) {
             return;
         }
         if let Some(inode) = self.inodes.remove(&ino) {
@@ -256,61 +349,6 @@ impl State {
         self.dentries.remove(&(parent, name.to_vec()));
         self.changes += 1;
     }
-
-    /// Stores attributes from a reply. `version_before` is `attribute_version` when the request was
-    /// sent. After [`Freshness::Changed`] the caller must drop the pages.
-    pub fn update_attributes(
-        &mut self,
-        attributes: Attributes,
-        valid_until: Time,
-        version_before: u64,
-    ) -> Freshness {
-        self.attribute_version += 1;
-        let version = self.attribute_version;
-        self.changes += 1;
-        let Some(inode) = self.inodes.get_mut(&attributes.ino) else {
-            // Only lookups add inodes.
-            self.inodes.insert(attributes.ino, Inode::new(attributes, valid_until, version));
-            return Freshness::New;
-        };
-        inode.largest_size = inode.largest_size.max(inode.size).max(attributes.size);
-        if inode.version > version_before {
-            return Freshness::Stale;
-        }
-        // AUTO_INVAL_DATA: a different size or mtime means that the data changed.
-        let changed = inode.size != attributes.size || inode.attributes.mtime != attributes.mtime;
-        inode.version = version;
-        (inode.attributes, inode.valid_until, inode.size) =
-            (attributes, valid_until, attributes.size);
-        if changed { Freshness::Changed } else { Freshness::Same }
-    }
-
-    /// The size update of a FUSE_NOTIFY_STORE that ends at `size`.
-    pub fn extend_size(&mut self, ino: InodeId, size: u64) {
-        let inode = self.inodes.get_mut(&ino).expect("an open file is cached");
-        if size > inode.size {
-            inode.size = size;
-            self.invalidate_attributes(ino);
-        }
-    }
-
-    /// Invalidates the cached attributes, and any that are in flight.
-    pub fn invalidate_attributes(&mut self, ino: InodeId) {
-        self.attribute_version += 1;
-        let version = self.attribute_version;
-        self.changes += 1;
-        if let Some(inode) = self.inodes.get_mut(&ino) {
-            inode.version = version;
-            inode.valid_until = Time(0);
-        }
-    }
-
-    /// Returns the attributes if they are cached and still valid.
-    pub fn attributes(&self, ino: InodeId) -> Option<Attributes> {
-        let inode = self.inodes.get(&ino)?;
-        (self.now < inode.valid_until)
-            .then_some(Attributes { size: inode.size, ..inode.attributes })
-    }
 }
 
 /// Placeholder attributes for [`State::adopt`].
@@ -335,35 +373,4 @@ fn placeholder_attributes(ino: InodeId) -> Attributes {
         xattrs: Default::default(),
         replicas: Default::default(),
     }
-}
-
-/// The inodes that a request refers to. Omits requests with a handle, because open inodes are
-/// always cached.
-fn inodes_of(request: &Request) -> [Option<InodeId>; 2] {
-    match *request {
-        Request::Lookup { parent, .. }
-        | Request::MakeNode { parent, .. }
-        | Request::Create { parent, .. }
-        | Request::Unlink { parent, .. }
-        | Request::RemoveDirectory { parent, .. } => [Some(parent), None],
-        Request::Rename { from_parent, to_parent, .. } => [Some(from_parent), Some(to_parent)],
-        Request::Link { ino, parent, .. } => [Some(ino), Some(parent)],
-        Request::GetAttributes { ino }
-        | Request::Revalidate { ino }
-        | Request::SetAttributes { ino, .. }
-        | Request::ReadLink { ino }
-        | Request::Open { ino, .. }
-        | Request::OpenDirectory { ino }
-        | Request::Sync { ino, .. } => [Some(ino), None],
-        _ => [None, None],
-    }
-}
-
-/// How attributes from a reply compare with the cached ones.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Freshness {
-    New,
-    Same,
-    Changed,
-    Stale,
 }

@@ -5,6 +5,7 @@ pub mod consistency;
 pub mod failover;
 pub mod forks;
 mod formation;
+mod page_cache;
 pub mod power_loss;
 mod quotas;
 mod recovery;

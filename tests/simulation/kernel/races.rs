@@ -1,0 +1,16 @@
+//! The races inside Linux that the mount cannot prevent. The model records when one happens, so
+//! that a test can tell its consequences from a bug. `mount/README.md` describes them for users.
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Race {
+    /// A thread accepted a smaller size, and erased cached data that was added before it got to
+    /// `truncate_pagecache`.
+    LateTruncation,
+    /// A page was dropped and requested again after a writer had updated it, but before the write
+    /// was queued.
+    RereadPage,
+    /// A reply that cannot be superseded, other than to a truncation, lowered the size.
+    RevertedSize,
+    /// A reply with a smaller size was superseded.
+    IgnoredShrink,
+}

@@ -1,0 +1,54 @@
+//! The generations of Linux that the model distinguishes, and how they differ.
+
+/// A kernel generation. The order is that of the releases.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Linux {
+    /// As in early releases of RHEL 8.
+    V4_18,
+    /// Also stands for 5.10 and RHEL 9.
+    V6_1,
+    /// Before the backports in its late stable releases.
+    V6_12,
+    V6_18,
+}
+
+impl Linux {
+    pub const ALL: [Linux; 4] = [Linux::V4_18, Linux::V6_1, Linux::V6_12, Linux::V6_18];
+
+    /// Whether a cached write keeps all of its pages locked until the reply. Later kernels unlock
+    /// those that are up to date before they send the request.
+    pub(super) fn locks_written_pages(self) -> bool {
+        self == Linux::V4_18
+    }
+
+    /// Whether a short read lowers the size only if no other inode has newer attributes.
+    pub(super) fn needs_equal_versions(self) -> bool {
+        self == Linux::V4_18
+    }
+
+    /// FUSE_DIRECT_IO_ALLOW_MMAP. With it, direct I/O first writes back the dirty pages in its
+    /// range, and a direct write first drops them.
+    pub(super) fn maps_direct_files(self) -> bool {
+        self >= Linux::V6_12
+    }
+
+    pub(super) fn drops_pages_after_direct_write(self) -> bool {
+        self >= Linux::V6_18
+    }
+
+    /// Whether sendfile(2) uses `filemap_splice_read` instead of the path of read(2).
+    pub(super) fn splices_from_pages(self) -> bool {
+        self >= Linux::V6_12
+    }
+
+    /// Whether writeback uses temporary pages. Outside fs/fuse, it then counts as complete as soon
+    /// as it is queued.
+    pub(super) fn has_temporary_pages(self) -> bool {
+        self < Linux::V6_18
+    }
+
+    /// FUSE_NOTIFY_INC_EPOCH.
+    pub(super) fn has_epochs(self) -> bool {
+        self >= Linux::V6_18
+    }
+}

@@ -1,0 +1,225 @@
+//! Coherence of the kernel's page cache and file size: processes on two mounts share one file, on
+//! every kernel generation and under CPU load.
+
+mod history;
+mod processes;
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use dfs_client::Call;
+use dfs_proto::random::Random;
+use dfs_proto::types::ROOT;
+use dfs_proto::wire::namespace::{Query, WriteAt};
+use dfs_test_support::env_number;
+
+use crate::calls::{create_file, name, write};
+use crate::kernel::{Linux, Load, PAGE, Race};
+use crate::plan::Plan;
+use crate::run::Run;
+use crate::run::panics::catch_panic;
+use crate::world::SECOND;
+use crate::world::network::{Pid, Speed};
+use processes::Role::{self, Auditor, Follower, SlotWriter, Toucher, Watcher, Writer};
+use processes::Step::{self, *};
+use processes::{FILE_NAME, Handover, Process, Shared, Workload};
+
+const LOADS: [Load; 4] = [Load::Light, Load::Heavy, Load::Heavy, Load::Stalling];
+
+fn start(seed: u64, linux: Linux) -> (Run, [Pid; 2]) {
+    let speed = Speed { latency_ns: 20_000, jitter_ns: 100_000, ns_per_byte: 1 };
+    let (nodes, zones) = (vec![256 << 20; 3], vec![""; 3]);
+    let plan = Plan::basic(seed).without_faults();
+    let plan = Plan { nodes, zones, clients: 2, mounts: true, older_nodes: 0, speed, ..plan };
+    let mut run = Run::new(if seed % 5 == 4 { plan.with_workers() } else { plan }, None);
+    run.form();
+    let mounts = [run.start_client(0), run.start_client(1)];
+    mounts.iter().for_each(|mount| run.world.mount(*mount).set_linux(linux));
+    (run, mounts)
+}
+
+fn share_file(seed: u64, linux: Linux, load: Load, workload: Workload) {
+    let (mut run, mounts) = start(seed, linux);
+    if !workload.uses_caches {
+        mounts.iter().for_each(|mount| run.world.mount(*mount).disable_caches());
+    }
+    let ino = create_file(&mut run, mounts[0], FILE_NAME);
+    let shared = Rc::new(Shared::default());
+    let (change, bytes) = shared.history.borrow_mut().begin_write(0..workload.initial_size);
+    run.call(mounts[0], write(ino, &bytes.into())).expect("a write");
+    shared.history.borrow_mut().complete(change);
+    // The descriptors of a file that has been idle use the page cache.
+    let mut random = Random::new(seed);
+    run.call(
+        mounts[usize::from(!workload.roles[1].is_empty())],
+        Call::Query(Query::Attributes { ino }),
+    )
+    .expect("a stat");
+    run.run_for(random.below(4) * SECOND);
+    for roles in [workload.roles, [&[Auditor], &[Auditor]]] {
+        for (mount, pid) in mounts.into_iter().enumerate() {
+            run.world.mount(pid).set_load(load);
+            for &role in roles[mount] {
+                let (shared, random) = (shared.clone(), random.fork());
+                shared.running.update(|count| count + 1);
+                run.world.mount(pid).start_process(async move |kernel| {
+                    Process { kernel, mount, ino, role, workload, shared, random }.run().await
+                });
+            }
+            run.call(pid, Call::Map).expect("a call that wakes the mount");
+        }
+        run.run_until(3600 * SECOND, "sharing the file", |_| {
+            let is_running = shared.running.get() > 0
+                && shared.failure.get().is_none()
+                && shared.violation.get().is_none();
+            is_running.then(|| "a process is blocked".into())
+        });
+        if let Some(why) = shared.violation.get() {
+            let races = mounts.map(|pid| run.world.mount(pid).kernel().races()).concat();
+            assert!(races.iter().any(|race| can_damage(*race, &workload)), "{why}");
+            return println!("seed {seed} ends after {races:?}: {why}");
+        }
+        if let Some((role, status)) = shared.failure.get() {
+            return assert!(load == Load::Stalling, "a call of a {role:?} failed with {status:?}");
+        }
+    }
+}
+
+/// Whether a race can change the file's content, after which the history is useless.
+fn can_damage(race: Race, workload: &Workload) -> bool {
+    match race {
+        Race::LateTruncation => workload.uses_caches,
+        // A read asks the mount first, which then drops the page.
+        Race::RereadPage => workload.steps.contains(&Store),
+        Race::RevertedSize | Race::IgnoredShrink => false,
+    }
+}
+
+/// Runs `count` seeds. Any 16 consecutive seeds cover all kernels and loads.
+fn check(count: u64, workload: Workload) {
+    let all = 0..env_number("DFS_SEEDS").unwrap_or(count);
+    let fails = |&seed: &u64| {
+        let (linux, load) = (Linux::ALL[seed as usize % 4], LOADS[seed as usize / 4 % 4]);
+        catch_panic(|| share_file(seed, linux, load, workload))
+            .inspect_err(|why| println!("DFS_SEED={seed} ({linux:?}, {load:?}): {why}"))
+            .is_err()
+    };
+    let seeds = env_number("DFS_SEED").map_or(all, |seed| seed..seed + 1);
+    let failures: Vec<u64> = seeds.filter(fails).collect();
+    assert!(failures.is_empty(), "seeds {failures:?} failed");
+}
+
+fn small_file(roles: [&'static [Role]; 2], handover: Handover, steps: &'static [Step]) -> Workload {
+    Workload { roles, handover, steps, initial_size: 3000, turns: 24, uses_caches: true }
+}
+
+const ALL_STEPS: &[Step] =
+    &[Read, SendFile, SeekEnd, Append, Write, Rewrite, Touch, Sync, Step::Load, Store, Unmap];
+
+#[test]
+fn process_sees_its_own_writes() {
+    check(16, small_file([&[Writer], &[]], Handover::Message, ALL_STEPS));
+}
+
+#[test]
+fn readers_do_not_disturb_a_local_writer() {
+    let roles = &[Writer, Follower, Follower, Watcher];
+    check(16, small_file([roles, &[]], Handover::Message, ALL_STEPS));
+}
+
+#[test]
+fn followers_see_local_appends() {
+    let roles = &[Writer, Follower, Follower, Watcher];
+    check(16, small_file([roles, &[]], Handover::Message, &[Append]));
+}
+
+#[test]
+fn followers_see_remote_appends() {
+    let readers = &[Follower, Follower, Follower, Watcher, Watcher];
+    check(16, small_file([&[Writer], readers], Handover::Message, &[Append]));
+}
+
+#[test]
+fn open_descriptors_see_completed_writes() {
+    let roles: &[Role] = &[Writer, SlotWriter, Follower, Watcher];
+    check(16, small_file([roles; 2], Handover::Message, &[Read, SeekEnd, Append, Write]));
+}
+
+#[test]
+fn followers_survive_rotation() {
+    let readers = &[Follower, Follower, Watcher];
+    check(16, small_file([&[Writer], readers], Handover::Message, &[Append, Append, Rewrite]));
+}
+
+#[test]
+fn lock_holders_see_rewrites() {
+    let roles: &[Role] = &[Writer, Writer, Watcher, Watcher];
+    check(16, small_file([roles; 2], Handover::Lock, &[Read, Read, SeekEnd, Rewrite, Sync]));
+}
+
+#[test]
+fn stores_preserve_other_bytes_of_their_page() {
+    let roles: &[Role] = &[Writer, SlotWriter, Follower, Watcher];
+    let steps = &[Read, Append, Write, Step::Load, Store, Store, Unmap];
+    check(16, small_file([roles; 2], Handover::Lock, steps));
+}
+
+/// The writebacks exceed the kernel's limit on background requests.
+#[test]
+fn unlock_waits_for_queued_writeback() {
+    let workload = small_file([&[Writer]; 2], Handover::Lock, &[ReadEnd, ReadEnd, Scatter]);
+    check(4, Workload { initial_size: 600 * PAGE, turns: 6, ..workload });
+}
+
+#[test]
+fn lock_shows_all_changes() {
+    let roles: &[Role] = &[Writer, Writer, Follower, Watcher, Toucher];
+    check(16, small_file([roles; 2], Handover::Lock, ALL_STEPS));
+}
+
+#[test]
+fn open_shows_all_changes() {
+    let roles: &[Role] = &[Writer, Follower, Watcher, Toucher];
+    check(16, small_file([roles; 2], Handover::Reopen, ALL_STEPS));
+}
+
+#[test]
+fn nocache_has_no_exceptions() {
+    let roles: &[Role] = &[Writer, SlotWriter, Follower, Watcher, Toucher];
+    let steps = &[Read, SendFile, Append, Write, Rewrite];
+    check(16, Workload { uses_caches: false, ..small_file([roles; 2], Handover::Message, steps) });
+}
+
+/// Each mount copies the other's file into its own. It holds the inode lock of its own file while
+/// it recalls the other, so a recall must not depend on that lock.
+#[test]
+fn crosswise_copies_do_not_deadlock() {
+    const NAMES: [&str; 2] = ["one", "two"];
+    let (mut run, mounts) = start(1, Linux::V6_1);
+    let inodes = [0, 1].map(|mount| create_file(&mut run, mounts[mount], NAMES[mount]));
+    let [ready, copied] = [0; 2].map(|count| Rc::new(Cell::new(count)));
+    for (mount, pid) in mounts.into_iter().enumerate() {
+        let (ready, copied) = (ready.clone(), copied.clone());
+        run.world.mount(pid).start_process(async move |kernel| {
+            let open = async |index: usize| {
+                kernel.stat(ROOT, &name(NAMES[index])).await.expect("a stat");
+                kernel.open(inodes[index], libc::O_RDWR).await.expect("an open")
+            };
+            let (own, other) = (open(mount).await, open(1 - mount).await);
+            // Get a write delegation, and a page that could be dirty.
+            for _ in 0..8 {
+                kernel.sleep(Duration::from_millis(100)).await;
+                kernel.write(own, WriteAt::Offset(0), "data".into()).await.expect("a write");
+            }
+            ready.update(|count| count + 1);
+            while ready.get() < 2 {
+                kernel.sleep(Duration::from_micros(10)).await;
+            }
+            kernel.copy(other, own, 4).await.expect("a copy");
+            copied.update(|count| count + 1);
+        });
+        run.call(pid, Call::Map).expect("a call that wakes the mount");
+    }
+    run.run_until(3 * SECOND, "copying", |_| (copied.get() < 2).then(|| "a copy hangs".into()));
+}
