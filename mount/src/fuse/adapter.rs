@@ -47,6 +47,7 @@ use crate::fuse::server::Input;
 
 /// The first FUSE protocol version with FUSE_NOTIFY_INC_EPOCH, which invalidates all dentries.
 const INC_EPOCH_MIN_VERSION: Version = Version(7, 44);
+const LINUX_5_17_VERSION: Version = Version(7, 36);
 /// From this version on, an invalidation waits for all writebacks of its pages.
 const AWAITED_WRITEBACK_MIN_VERSION: Version = Version(7, 45);
 
@@ -148,6 +149,7 @@ impl Filesystem for FuseHandler {
         let needs_markers = config.kernel_abi() < AWAITED_WRITEBACK_MIN_VERSION;
         let _ = self.features.set(Features {
             queue: needs_markers.then(|| self.queue.clone()),
+            is_old: config.kernel_abi() < LINUX_5_17_VERSION,
             can_expire: config.capabilities().contains(InitFlags::FUSE_HAS_EXPIRE_ONLY),
         });
         let can_map = config.capabilities().contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP);

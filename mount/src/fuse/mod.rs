@@ -18,5 +18,6 @@ pub mod request_limit;
 pub mod server;
 pub mod signal_watch;
 pub mod syscall_probe;
+mod thread_wait;
 
 pub use adapter::FuseHandler;

@@ -36,6 +36,7 @@ enum Notification {
     Invalidate(KernelInvalidation),
     Extend { ino: InodeId, size: u64 },
     Expire { parent: InodeId, name: Vec<u8> },
+    AwaitThreads(Vec<u32>),
     Marker(Arc<QueueWatch>),
 }
 
@@ -60,6 +61,8 @@ pub(crate) struct Features {
     /// Set if the kernel needs queue markers.
     pub queue: Option<Arc<QueueWatch>>,
     pub can_expire: bool,
+    /// Whether it precedes Linux 5.17.
+    pub is_old: bool,
 }
 
 /// The threads that serve one queue.
@@ -108,6 +111,7 @@ fn notify(device: &std::fs::File, notification: Notification) -> bool {
             let written = write_message(device, INVAL_ENTRY, &entry(parent, &name, EXPIRE_ONLY));
             return has_inode(device, &KernelInvalidation::Entry { parent, name }, written);
         }
+        Notification::AwaitThreads(threads) => super::thread_wait::until_run(threads),
         Notification::Marker(queue) => queue.wait(device),
     }
     true
@@ -138,6 +142,11 @@ impl Notifier {
     /// Makes the kernel look up a name again before it uses its dentry.
     pub(super) fn expire(&self, id: u64, parent: InodeId, name: Vec<u8>) {
         let _ = self.dentries.send((id, Notification::Expire { parent, name }));
+    }
+
+    /// Reports `id` once these threads have run.
+    pub(super) fn await_threads(&self, id: u64, threads: Vec<u32>) {
+        let _ = self.pages.send((id, Notification::AwaitThreads(threads)));
     }
 
     /// Reports `id` after the requests that are now in the kernel's queue.

@@ -284,6 +284,8 @@ impl Machine for Server {
             Input::CanMapUncached(supported) => self.fs.set_can_map_uncached(supported),
             Input::KeepsInvalidNames(keeps) => self.fs.set_keeps_invalid_names(keeps),
             Input::Notifier(notifier) => {
+                self.fs.kernel_cache.enable_thread_waits();
+                self.fs.kernel_cache.set_old_kernel(notifier.features.is_old);
                 if notifier.features.can_expire {
                     self.fs.kernel_cache.enable_dentry_expiry();
                 }
@@ -358,15 +360,16 @@ impl Machine for Server {
                 FsOutput::Event(event) => self.on_event(event),
             }
         }
-        while let Some(notifier) = &self.notifier
-            && let Some(extension) = self.fs.poll_size_extension()
-        {
-            notifier.extend_size(extension);
-        }
-        while let Some(notifier) = &self.notifier
-            && let Some(id) = internal::poll_queue_marker(&mut self.fs)
-        {
-            notifier.mark_queue(id);
+        if let Some(notifier) = &self.notifier {
+            while let Some(extension) = self.fs.poll_size_extension() {
+                notifier.extend_size(extension);
+            }
+            while let Some(id) = internal::poll_queue_marker(&mut self.fs) {
+                notifier.mark_queue(id);
+            }
+            while let Some((id, threads)) = self.fs.kernel_cache.poll_thread_wait() {
+                notifier.await_threads(id, threads);
+            }
         }
         self.exempt_waiting();
         None

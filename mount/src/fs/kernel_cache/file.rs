@@ -224,10 +224,15 @@ impl File {
         }
         self.on_size_sent(token, end.min(self.kernel_size));
         if token > self.observed && end < self.size {
-            self.on_foreign_size(end);
-            self.mark_stale(Span::ALL);
-            (self.version, self.size, self.observed) = (self.version + 1, end, clock);
+            self.infer_size(clock, end);
         }
+    }
+
+    /// Records a new size that a reply without attributes has revealed.
+    pub fn infer_size(&mut self, clock: Token, size: u64) {
+        self.on_foreign_size(size);
+        self.mark_stale(Span::ALL);
+        (self.version, self.size, self.observed) = (self.version + 1, size, clock);
     }
 
     /// Whether the kernel's size may be too large.

@@ -21,6 +21,7 @@ use super::in_flight::{InFlight, InFlightRequests};
 use super::notifications::{Notification, Notifications};
 use super::refresh::{Refresh, Refreshed};
 use super::span::Span;
+use super::stragglers::Stragglers;
 use crate::fs::requests::{ContentCache, Handle, OpenMode, Reply, Token};
 
 /// A paged read this soon after a revalidation is attributed to read(2), not to a page fault.
@@ -45,6 +46,7 @@ struct OpenFile {
     /// The threads that revalidated while the kernel's size may be too large, and until when
     /// refreshes wait for their next request. Either that reply or their read lowers the size.
     shrinking_readers: BTreeMap<u32, Time>,
+    stragglers: Stragglers,
     /// The cached write in flight. The kernel sends one at a time.
     cached_write: Option<(Token, Span)>,
     /// The direct write that waits for a refresh.
@@ -74,6 +76,9 @@ pub(super) struct Released {
 /// The regular files that the kernel knows.
 #[derive(Debug, Default)]
 pub(super) struct Files {
+    /// Set for kernels before Linux 5.17, whose readers can be stragglers, and whose
+    /// copy_file_range(2) may not raise the size.
+    pub is_old_kernel: bool,
     /// The newest request.
     clock: Token,
     files: BTreeMap<InodeId, File>,
@@ -85,6 +90,8 @@ pub(super) struct Files {
     sent: BTreeMap<u64, SentNotification>,
     /// The opens and lock grants that wait for an inode lock, by notification ID.
     lock_waits: BTreeMap<u64, (InodeId, Vec<Token>)>,
+    /// The file of each wait for stragglers, and the request that it delays, by notification ID.
+    thread_waits: BTreeMap<u64, (InodeId, Option<Token>)>,
     /// Truncations that wait for a size extension, which would otherwise undo them.
     truncations: BTreeMap<InodeId, Token>,
     checks: BTreeSet<(Time, InodeId)>,
@@ -224,6 +231,18 @@ impl Files {
         self.ready.extend(self.refreshes.contains_key(&ino).then_some(ino));
         let Some(open) = self.open.get_mut(&ino) else { return };
         open.shrinking_readers.retain(|reader, until| *reader != thread && now < *until);
+        // A thread can start these while it holds a page or applies a reply.
+        if !matches!(
+            request,
+            InFlight::Read { paged: true, .. } | InFlight::Write { mapped: true, .. }
+        ) {
+            open.stragglers.remove(thread);
+        }
+        if self.is_old_kernel
+            && matches!(request, InFlight::Revalidate { .. } | InFlight::Read { paged: true, .. })
+        {
+            open.stragglers.on_reader(thread);
+        }
         match *request {
             InFlight::Revalidate { .. } => return open.revalidations += 1,
             InFlight::Read { range, paged: true, .. } => {
@@ -265,7 +284,36 @@ impl Files {
         }
     }
 
-    /// Returns whether a reply must wait. Its attributes must have been observed.
+    /// Called when `thread` is sent the file's size.
+    pub fn on_size_offered(&mut self, ino: InodeId, thread: u32) {
+        if let Some(open) = self.open.get_mut(&ino).filter(|open| open.cached_handles > 0)
+            && self.files.get(&ino).is_some_and(File::is_shrinking)
+        {
+            open.stragglers.add(thread);
+        }
+    }
+
+    /// Returns whether the reply to a change must wait for stragglers. They need no lock to run, so
+    /// any request can wait for them.
+    pub fn hold_for_stragglers(
+        &mut self,
+        token: Token,
+        request: &InFlight,
+        notifications: &mut Notifications,
+    ) -> bool {
+        let (InFlight::Write { ino, mapped: false, .. }
+        | InFlight::ModifyRange { ino, .. }
+        | InFlight::SetAttributes { ino, truncates: true }) = *request
+        else {
+            return false;
+        };
+        let start = |threads| notifications.send(Notification::AwaitThreads { ino, threads });
+        let id = self.open.get_mut(&ino).and_then(|open| open.stragglers.wait(start));
+        self.thread_waits.extend(id.map(|id| (id, (ino, Some(token)))));
+        id.is_some()
+    }
+
+    /// Returns whether a reply must wait for a refresh. Its attributes must have been observed.
     pub fn hold(
         &mut self,
         now: Time,
@@ -324,6 +372,12 @@ impl Files {
                 }
                 true
             }
+            (&InFlight::ModifyRange { size_min, .. }, &mut Reply::Written(length @ 1..))
+                if self.is_old_kernel =>
+            {
+                file.infer_size(self.clock, file.size().max(size_min + u64::from(length)));
+                (open.cached_handles > 0 || open.handles > 1) && self.refresh(ino, Some(token))
+            }
             (&InFlight::Write { end, paged: false, .. }, Reply::Written(_)) => {
                 // Keep another thread's reply from raising the size before the writer does: that
                 // thread would later zero the rest of the last page, which may hold newer data.
@@ -374,13 +428,17 @@ impl Files {
         }
         match found {
             Some((_, size)) if request.always_sets_size() => return file.on_size_set(thread, size),
-            Some((_, size)) => return file.on_size_sent(token, size),
+            Some((_, size)) => {
+                file.on_size_sent(token, size);
+                return self.on_size_offered(ino, thread);
+            }
             None => {}
         }
         match (request, &*reply) {
             (&InFlight::Read { range, paged: true, .. }, Reply::Bytes(bytes)) => {
                 if (bytes.len() as u64) < range.length {
                     file.on_short_read(self.clock, token, range.offset + bytes.len() as u64);
+                    self.open.entry(ino).and_modify(|open| open.stragglers.on_last_page_read());
                     self.refreshes.entry(ino).and_modify(|refresh| refresh.limit(file.size()));
                 }
                 let revalidated_at = self.open.get(&ino).and_then(|open| open.revalidated_at);
@@ -432,6 +490,9 @@ impl Files {
 
     /// Observes a notification that is being sent, for any reason.
     pub fn on_notification(&mut self, id: u64, notification: &Notification) {
+        if let Notification::AwaitThreads { ino, .. } = notification {
+            self.thread_waits.entry(id).or_insert((*ino, None));
+        }
         if let Some((ino, dropped)) = notification.target()
             && let Some(file) = self.files.get_mut(&ino)
             && self.sent.insert(id, SentNotification { ino, at: self.clock, dropped }).is_none()
@@ -449,10 +510,16 @@ impl Files {
                 }
             }
         }
-        let Some(SentNotification { ino, at, dropped }) = self.sent.remove(&id) else { return };
-        let Some(file) = self.files.get_mut(&ino) else { return };
-        file.on_notified(self.clock, at, dropped);
-        if let Some(refresh) = self.refreshes.get_mut(&ino) {
+        let ino = if let Some((ino, waiter)) = self.thread_waits.remove(&id) {
+            self.open.entry(ino).and_modify(|open| open.stragglers.on_waited(id));
+            self.released.extend(waiter.map(|token| Released { token, size: None }));
+            ino
+        } else {
+            let Some(SentNotification { ino, at, dropped }) = self.sent.remove(&id) else { return };
+            self.files.entry(ino).and_modify(|file| file.on_notified(self.clock, at, dropped));
+            ino
+        };
+        if let Some((file, refresh)) = self.files.get_mut(&ino).zip(self.refreshes.get_mut(&ino)) {
             refresh.on_notified(id, file);
             refresh.limit(file.size());
             self.ready.push(ino);
@@ -480,8 +547,9 @@ impl Files {
                     || open.revalidations > 0 && !refresh.has_started()
             };
             let is_busy = requests.locks_pages(ino) || self.open.get(&ino).is_some_and(has_readers);
+            let stragglers = self.open.get_mut(&ino).map(|open| &mut open.stragglers);
             let Some(Refreshed { waiters, size, next }) =
-                refresh.advance(now, ino, file, is_busy, notifications)
+                refresh.advance(now, ino, file, stragglers, is_busy, notifications)
             else {
                 continue;
             };

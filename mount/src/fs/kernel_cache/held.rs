@@ -12,8 +12,8 @@ pub(super) struct HeldReply {
     pub reply: Reply,
     /// The cache mode of the handle that the reply opens.
     pub content: ContentCache,
-    /// Number of files that the reply waits for. Only a listing has several.
-    pub files: usize,
+    /// Number of things that the reply waits for, such as the files of a listing.
+    pub waits: usize,
     pub countdown: Countdown,
 }
 
@@ -34,11 +34,11 @@ impl HeldReplies {
         self.new.pop_front()
     }
 
-    /// Ends the wait for one file. Returns the reply if that was the last.
+    /// Ends one wait. Returns the reply if that was the last.
     pub fn release(&mut self, token: Token) -> Option<HeldReply> {
         let held = self.replies.get_mut(&token)?;
-        held.files -= 1;
-        if held.files == 0 { self.remove(token) } else { None }
+        held.waits -= 1;
+        if held.waits == 0 { self.remove(token) } else { None }
     }
 
     pub fn iter_mut(&mut self) -> impl Iterator<Item = (&Token, &mut HeldReply)> {

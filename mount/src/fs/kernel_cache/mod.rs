@@ -43,6 +43,7 @@ mod refresh;
 mod replies;
 mod snap_dirs;
 mod span;
+mod stragglers;
 mod ttl;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -132,6 +133,8 @@ pub struct KernelCache {
     /// `None` if the driver does not send size extensions.
     extensions: Option<VecDeque<SizeExtension>>,
     markers: VecDeque<u64>,
+    /// `None` if the driver cannot wait for threads.
+    thread_waits: Option<VecDeque<(u64, Vec<u32>)>>,
     timeouts: VecDeque<Timeout>,
     outputs: VecDeque<CacheOutput>,
 }
@@ -299,6 +302,20 @@ impl KernelCache {
     /// Whether an invalidation must leave its dentry in place, and only make it expire.
     pub(crate) fn expires_only(&self, invalidation: &KernelInvalidation) -> bool {
         self.ttls.dentries.can_expire && self.invalidations.expires_only(invalidation)
+    }
+
+    pub(crate) fn enable_thread_waits(&mut self) {
+        self.thread_waits.get_or_insert_default();
+    }
+
+    /// Returns an ID for [`KernelCache::on_invalidated`], and the threads that must run before.
+    pub(crate) fn poll_thread_wait(&mut self) -> Option<(u64, Vec<u32>)> {
+        self.thread_waits.as_mut()?.pop_front()
+    }
+
+    /// See [`Files::is_old_kernel`].
+    pub(crate) fn set_old_kernel(&mut self, is_old: bool) {
+        self.files.is_old_kernel = is_old;
     }
 
     pub(crate) fn disable(&mut self) {
@@ -618,6 +635,10 @@ impl KernelCache {
             }
             Notification::Extend { ino, size } => match &mut self.extensions {
                 Some(extensions) => extensions.push_back(SizeExtension { id, ino, size }),
+                None => self.files.on_notified(id),
+            },
+            Notification::AwaitThreads { threads, .. } => match &mut self.thread_waits {
+                Some(waits) => waits.push_back((id, threads)),
                 None => self.files.on_notified(id),
             },
             Notification::QueueMarker => self.markers.push_back(id),

@@ -28,6 +28,11 @@ pub(super) enum Notification {
     },
     /// Completes once the mount has received all requests that are now in the kernel's queue.
     QueueMarker,
+    /// Completes once these threads have run; see [`super::stragglers`].
+    AwaitThreads {
+        ino: InodeId,
+        threads: Vec<u32>,
+    },
 }
 
 impl Notification {

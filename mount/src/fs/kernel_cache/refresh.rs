@@ -6,7 +6,7 @@
 //!
 //! 1. Drop the stale pages. This waits for the reads in flight, and later reads get newer data. It
 //!    also supersedes all replies with an older size.
-//! 2. Raise the size.
+//! 2. Wait for [stragglers](super::stragglers), and raise the size.
 //! 3. Drop the empty page that step 2 leaves behind. A reader would hold a reference to it while
 //!    waiting for its data, and could then combine that data with a later size.
 //!
@@ -20,12 +20,14 @@ use dfs_proto::types::InodeId;
 use super::file::{Changes, File};
 use super::notifications::{Notification, Notifications};
 use super::span::Span;
+use super::stragglers::Stragglers;
 use crate::fs::requests::Token;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 enum Step {
     #[default]
     DropStale,
+    AwaitStragglers,
     Extend,
     DropLast,
     Done,
@@ -87,7 +89,8 @@ impl Refresh {
             return;
         }
         self.step = match self.step {
-            Step::DropStale if self.changes.is_resized => Step::Extend,
+            Step::DropStale if self.changes.is_resized => Step::AwaitStragglers,
+            Step::AwaitStragglers => Step::Extend,
             Step::Extend => {
                 file.on_extended(self.changes.size);
                 Step::DropLast
@@ -106,9 +109,17 @@ impl Refresh {
         now: Time,
         ino: InodeId,
         file: &mut File,
+        stragglers: Option<&mut Stragglers>,
         is_busy: bool,
         notifications: &mut Notifications,
     ) -> Option<Refreshed> {
+        if self.step == Step::AwaitStragglers && self.sent.is_none() {
+            let start = |threads| notifications.send(Notification::AwaitThreads { ino, threads });
+            self.sent = stragglers.and_then(|stragglers| stragglers.wait(start));
+            if self.sent.is_none() {
+                self.step = Step::Extend;
+            }
+        }
         if self.sent.is_some() {
             return None;
         }
@@ -118,7 +129,7 @@ impl Refresh {
         let size = self.changes.size;
         let is_done = match self.step {
             Step::DropStale => !file.is_due(),
-            Step::Extend | Step::DropLast => size == 0,
+            Step::AwaitStragglers | Step::Extend | Step::DropLast => size == 0,
             Step::Done => true,
         };
         if is_done {

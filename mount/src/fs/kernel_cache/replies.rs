@@ -39,19 +39,28 @@ impl KernelCache {
         }
         let content = self.open_handle(now, token, &reply, leases).unwrap_or_default();
         let mut countdown = self.countdown(now);
-        let files = match (self.requests.get(token), &mut reply) {
+        let waits = match (self.requests.get(token), &mut reply) {
             (_, Reply::Listing(listing)) if listing.plus => self.hold_listing(now, token, listing),
             (Some((thread, request)), reply) => {
                 if let InFlight::SetAttributes { truncates: true, .. } = request {
                     countdown = Countdown::new(now, limits::MAPPED_RECALL_WAIT_MAX);
                 }
-                self.files.hold(now, token, *thread, request, reply, &mut self.notifications).into()
+                let notifications = &mut self.notifications;
+                usize::from(self.files.hold_for_stragglers(token, request, notifications))
+                    + usize::from(self.files.hold(
+                        now,
+                        token,
+                        *thread,
+                        request,
+                        reply,
+                        notifications,
+                    ))
             }
             _ => 0,
         };
-        match files {
+        match waits {
             0 => self.reply(now, token, reply, content, lookups, leases),
-            _ => self.held.add(token, HeldReply { reply, content, files, countdown }),
+            _ => self.held.add(token, HeldReply { reply, content, waits, countdown }),
         }
         self.advance(now);
     }
@@ -177,6 +186,11 @@ impl KernelCache {
         let mut policy = CachePolicy::default();
         if let Some((thread, request)) = self.requests.end(token) {
             self.files.on_reply(now, token, thread, &request, &mut reply);
+            if let Reply::Listing(listing @ Listing { plus: true, .. }) = &reply {
+                for entry in &listing.entries[listing.start..] {
+                    self.files.on_size_offered(entry.attributes.ino, thread);
+                }
+            }
             if !self.is_disabled {
                 policy = self.policy(now, token, &request, &reply, lookups, leases);
                 policy.content = content;

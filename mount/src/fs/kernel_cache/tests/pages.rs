@@ -226,6 +226,7 @@ fn nothing_supersedes_the_smaller_size_of_a_lock_holder() {
         harness.expect_nothing();
     }
     harness.read();
+    harness.settle();
     let policy = harness.cache_policy(&STAT, Reply::Attributes(sized(2, 50)));
     assert_ne!(policy.attributes, Duration::ZERO, "the read proves that the size was applied");
 }
@@ -285,6 +286,42 @@ fn extension_does_not_undo_a_truncation() {
     harness.expect_nothing();
     assert_eq!(harness.extension(), Some(200));
     assert_eq!(harness.expect_reply().0, truncation);
+}
+
+#[test]
+fn file_grows_only_after_stragglers_have_run() {
+    let shrink = (STAT, Reply::Attributes(sized(2, 50)));
+    let last_page = (read(), Reply::Bytes(vec![1; 100].into()));
+    for (request, reply) in [shrink, last_page] {
+        for is_local in [true, false] {
+            let mut harness = Harness::with_page(false);
+            harness.kernel_cache.enable_thread_waits();
+            harness.kernel_cache.set_old_kernel(true);
+            harness.thread = 2;
+            harness.answer(&request, reply.clone());
+            assert_eq!(harness.settle().len(), 1);
+            harness.thread = 1;
+            match is_local {
+                true => harness.finish_write(&write(100, WriteKind::At), 100, sized(3, 103)),
+                false => harness.grant_lock(sized(3, 103)),
+            }
+            assert_eq!(harness.settle(), []);
+            let (id, threads) = harness.kernel_cache.poll_thread_wait().unwrap();
+            assert_eq!(threads, [2]);
+            harness.invalidated(id);
+            assert_eq!(harness.settle().len(), 1);
+        }
+    }
+}
+
+#[test]
+fn copy_raises_the_size_on_old_kernels() {
+    let mut harness = Harness::with_page(true);
+    harness.kernel_cache.set_old_kernel(true);
+    let file = (INO, HANDLE);
+    let copy = Request::Copy { from: file, from_offset: 0, to: file, to_offset: 100, length: 9 };
+    harness.answer(&copy, Reply::Written(9));
+    harness.expect_refresh(109);
 }
 
 fn draining() -> Harness {
