@@ -158,7 +158,8 @@ impl Fs {
     }
 
     /// Starts a kernel request. Exactly one reply with `token` follows.
-    pub fn on_request(&mut self, now: Time, token: u64, context: Context, request: Request) {
+    pub fn on_request(&mut self, now: Time, token: u64, context: Context, mut request: Request) {
+        self.kernel_cache.clamp_copy(&mut request);
         if let Some(ino) = with_leases(&self.core, now, |leases| {
             self.kernel_cache.inode_to_probe(now, &request, leases)
         }) {

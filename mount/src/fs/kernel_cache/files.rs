@@ -27,6 +27,9 @@ use crate::fs::requests::{ContentCache, Handle, OpenMode, Reply, Token};
 /// A paged read this soon after a revalidation is attributed to read(2), not to a page fault.
 const REVALIDATION_AGE_MAX: Duration = Duration::from_secs(1);
 
+/// How many checks in a row are skipped, because they could supersede a reply that lowers the size.
+const SKIPPED_CHECKS_MAX: u32 = 20;
+
 #[derive(Debug)]
 struct FileHandle {
     ino: InodeId,
@@ -55,6 +58,7 @@ struct OpenFile {
     recent_reads: Option<(Span, Option<u32>)>,
     /// When to drop pages that a mapping must not keep.
     check_at: Option<Time>,
+    skipped_checks: u32,
     /// When the last completed drain began; see [`super::drains`].
     drained: Token,
 }
@@ -338,6 +342,12 @@ impl Files {
             open.revalidations = open.revalidations.saturating_sub(1);
             open.revalidated_at = Some(now);
         }
+        if matches!(
+            request,
+            InFlight::Revalidate { .. } | InFlight::Lock { .. } | InFlight::Open { .. }
+        ) {
+            open.skipped_checks = 0;
+        }
         let refresh = self.refreshes.get(&ino);
         match (request, reply) {
             (InFlight::Revalidate { .. }, Reply::Attributes(found)) => {
@@ -434,6 +444,16 @@ impl Files {
             }
             None => {}
         }
+        if let (&InFlight::ModifyRange { size_min, .. }, Reply::Done | Reply::Written(1..)) =
+            (request, &*reply)
+        {
+            let end =
+                size_min + if let Reply::Written(length) = *reply { length.into() } else { 0 };
+            // See `KernelCache::clamp_copy`, which needs the size before the next attributes come.
+            if file.is_shrinking() && end > file.size() {
+                file.infer_size(self.clock, end);
+            }
+        }
         match (request, &*reply) {
             (&InFlight::Read { range, paged: true, .. }, Reply::Bytes(bytes)) => {
                 if (bytes.len() as u64) < range.length {
@@ -451,7 +471,7 @@ impl Files {
             (
                 &(InFlight::Write { offset, mapped: false, .. }
                 | InFlight::ModifyRange { size_min: offset, .. }),
-                &Reply::Written(length),
+                &Reply::Written(length @ 1..),
             ) => file.on_size_raised(thread, offset.saturating_add(length.into())),
             (&InFlight::ModifyRange { size_min, .. }, Reply::Done) => {
                 file.on_size_raised(thread, size_min)
@@ -569,6 +589,14 @@ impl Files {
         {
             self.cancel_check(ino);
             let Some(file) = self.files.get_mut(&ino) else { continue };
+            let open = self.open.get_mut(&ino).expect("only open files are checked");
+            if !file.is_shrinking() && open.revalidations == 0 {
+                open.skipped_checks = 0;
+            } else if open.skipped_checks < SKIPPED_CHECKS_MAX {
+                open.skipped_checks += 1;
+                self.schedule_check(now, ino);
+                continue;
+            }
             if !file.is_leased(now) {
                 file.mark_stale(Span::ALL);
             }

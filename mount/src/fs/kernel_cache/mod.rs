@@ -470,6 +470,17 @@ impl KernelCache {
         !self.can_map_uncached && self.files.pages(ino).overlaps(Span::of_bytes(start, end))
     }
 
+    /// Ends a copy within one file at its size, which the kernel may overestimate. The copy would
+    /// otherwise run on into the hole that it has just created.
+    pub(super) fn clamp_copy(&self, request: &mut Request) {
+        if let Request::Copy { from, from_offset, to, length, .. } = request
+            && let Some(file) =
+                self.files.get(from.0).filter(|file| from.0 == to.0 && file.is_shrinking())
+        {
+            *length = file.size().saturating_sub(*from_offset).min(*length);
+        }
+    }
+
     /// The write that a read must wait for. The kernel has dropped a page with that write's data,
     /// and the read would replace it with the old data.
     pub(super) fn preceding_write(&self, request: &Request) -> Option<u64> {

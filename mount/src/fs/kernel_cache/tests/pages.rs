@@ -324,6 +324,23 @@ fn copy_raises_the_size_on_old_kernels() {
     harness.expect_refresh(109);
 }
 
+#[test]
+fn oversized_file_defers_its_check_and_clamps_copies() {
+    let mut harness = Harness::with_page(false);
+    harness.finish_write(&write(0, WriteKind::At), 0, sized(3, 3));
+    harness.expect_reply();
+    let file = (INO, HANDLE);
+    let copy =
+        |length| Request::Copy { from: file, from_offset: 1, to: file, to_offset: 200, length };
+    let mut request = copy(99);
+    harness.kernel_cache.clamp_copy(&mut request);
+    assert_eq!(request, copy(2));
+    harness.run_for(Duration::from_secs(1));
+    harness.expect_nothing();
+    harness.wait_for_deadline();
+    harness.expect(FIRST_PAGE);
+}
+
 fn draining() -> Harness {
     let mut harness = Harness::with_page(true);
     harness.kernel_cache.enable_queue_markers();
