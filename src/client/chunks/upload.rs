@@ -1,6 +1,7 @@
 //! Uploads chunks. Each chunk is sent to all its placement targets in parallel, with other nodes
 //! standing in for full or unreachable ones. An upload completes when enough nodes have
-//! acknowledged it with a `Receipt`.
+//! acknowledged it with a `Receipt`. They must span two zones (by default, hosts), unless all nodes
+//! in the other zones are full or have been declared dead.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -71,8 +72,8 @@ struct Upload {
     pending: BTreeMap<Ticket, Attempt>,
     /// Whether requests contain only the hash, because the nodes should have the bytes.
     hash_only: bool,
-    /// Whether a node has reported in this round that it is full.
-    any_full: bool,
+    /// Nodes that have reported in this round that they are full.
+    full: BTreeSet<NodeId>,
     /// Whether a request of this round has failed for another reason.
     any_failed: bool,
     /// Number of completed rounds. Each round tries every node once.
@@ -139,7 +140,7 @@ impl Uploads {
             tried: BTreeSet::new(),
             pending: BTreeMap::new(),
             hash_only: self.recent.hashes.contains(&hash),
-            any_full: false,
+            full: BTreeSet::new(),
             any_failed: false,
             rounds: 0,
             retry_at: io.now,
@@ -207,7 +208,7 @@ impl Uploads {
                 upload.hash_only = false;
                 upload.tried.remove(&node);
             }
-            Err(Status::Full) => upload.any_full = true,
+            Err(Status::Full) => _ = upload.full.insert(node),
             Err(Status::Busy) => {
                 upload.any_failed = true;
                 self.refused.insert(id);
@@ -256,12 +257,11 @@ impl Uploads {
             }
             return self.end(io, loads, id, Err(Status::NoSpace));
         }
-        // The cluster ignores acknowledgments from dead and draining nodes.
-        let takes_chunks = |node: &&NodeId| map.member(**node).is_some_and(Member::takes_chunks);
-        let valid = upload.receipts.iter().filter(takes_chunks).count();
-        if valid >= needed && !upload.awaits_other_zone(io.now, map, loads) {
+        let valid = upload.count_replicas(map, needed);
+        if valid >= needed {
             return self.end(io, loads, id, Ok(()));
         }
+        let has_required = upload.count_replicas(map, required) >= required;
         // Requests to unresponsive nodes do not count, so they get hedged.
         let progressing = loads.count_progressing(io, upload.attempts());
         let mut missing = needed.saturating_sub(valid + progressing);
@@ -295,12 +295,13 @@ impl Uploads {
         // A file may ask for more replicas (`needed`) than the cluster's default, but space is
         // guaranteed only for the default. Settle for `required` replicas if the nodes are full or
         // time is up. Background repair adds the rest later.
-        let is_full = upload.pending.is_empty() && upload.any_full && !upload.any_failed;
-        if valid >= required && (is_full || io.now >= upload.deadline) {
+        let any_full = !upload.full.is_empty();
+        let is_full = upload.pending.is_empty() && any_full && !upload.any_failed;
+        if has_required && (is_full || io.now >= upload.deadline) {
             return self.end(io, loads, id, Ok(()));
         }
         if io.now >= upload.deadline {
-            let full = upload.any_full && upload.pending.is_empty();
+            let full = any_full && upload.pending.is_empty();
             let status = if full { Status::NoSpace } else { Status::Unavailable };
             return self.end(io, loads, id, Err(status));
         }
@@ -311,12 +312,12 @@ impl Uploads {
             let latest = upload.deadline.min(upload.started_at + io.config.op_timeout);
             let outage_until = self.outage_until.min(latest - io.config.timing.attempt);
             let full_until = outage_until.max(upload.started_at + limits::FULL_WAIT_MAX);
-            if upload.any_full && !upload.any_failed && io.now >= full_until {
+            if any_full && !upload.any_failed && io.now >= full_until {
                 return self.end(io, loads, id, Err(Status::NoSpace));
             }
             // Every node was tried. Start a new round after a backoff delay.
             upload.tried.clear();
-            upload.any_full = false;
+            upload.full.clear();
             upload.any_failed = false;
             upload.rounds += 1;
             upload.retry_at = io.now + io.backoff(upload.rounds);
@@ -459,17 +460,33 @@ impl Upload {
         self.pending.values().map(|attempt| (attempt.node, attempt.sent))
     }
 
-    /// Whether hedging has put all replicas in one zone while a request to another zone is still
-    /// making progress. That replica is worth waiting for.
-    fn awaits_other_zone(&self, now: Time, map: &ClusterMap, loads: &NodeLoads) -> bool {
-        let zone = |node: &NodeId| map.member(*node).map_or("", |member| member.zone.as_str());
-        let first = self.receipts.first().map_or("", zone);
-        self.receipts.len() > 1
-            && self
-                .attempts()
-                .any(|(node, _)| zone(&node) != first && !loads.is_unresponsive(now, node))
-            && !first.is_empty()
-            && self.receipts.iter().all(|node| zone(node) == first)
+    /// The nodes whose acknowledgments count. The cluster ignores dead and draining nodes.
+    fn holders(&self, map: &ClusterMap) -> impl Iterator<Item = NodeId> {
+        let takes_chunks = |node: &NodeId| map.member(*node).is_some_and(Member::takes_chunks);
+        self.receipts.iter().copied().filter(takes_chunks)
+    }
+
+    /// How many of the `needed` replicas exist. The last one counts only in a second zone.
+    fn count_replicas(&self, map: &ClusterMap, needed: usize) -> usize {
+        let count = self.holders(map).count();
+        let lacks_zone =
+            needed > 1 && count >= needed && self.zone_to_leave(map, self.holders(map)).is_some();
+        if lacks_zone { needed - 1 } else { count }
+    }
+
+    /// The zone of `holders`, if they are all in one although another zone may have space. An
+    /// unresponsive node may have space: this client's own link could be at fault.
+    fn zone_to_leave<'a>(
+        &self,
+        map: &'a ClusterMap,
+        holders: impl Iterator<Item = NodeId>,
+    ) -> Option<&'a str> {
+        let mut zones = holders.filter_map(|node| Some(map.member(node)?.zone.as_str()));
+        let zone = zones.next().filter(|zone| !zone.is_empty())?;
+        let is_alternative =
+            |member: &Member| member.zone != zone && !self.full.contains(&member.id);
+        (zones.all(|other| other == zone) && map.storage_nodes().any(is_alternative))
+            .then_some(zone)
     }
 
     /// Chooses the next `count` nodes from the chunk's placement order. In decreasing priority, it
@@ -479,6 +496,8 @@ impl Upload {
     /// 2. are in a zone without a replica;
     /// 3. do not share a zone with an unresponsive node, since the whole rack may be partitioned;
     /// 4. are not slow outliers.
+    ///
+    /// It returns fewer nodes if the last replica has to wait for another zone.
     fn choose(
         &self,
         now: Time,
@@ -504,12 +523,18 @@ impl Upload {
             .values()
             .map(|attempt| attempt.node)
             .filter(|node| !is_unresponsive(node) && !loads.is_slow(now, *node));
-        let mut holders: Vec<NodeId> = self.receipts.iter().copied().chain(progressing).collect();
+        let mut holders: Vec<NodeId> = self.holders(map).chain(progressing).collect();
         let before = holders.len();
-        for nodes in [responsive, unresponsive] {
-            let missing = count - (holders.len() - before);
-            let nodes = nodes.iter().copied();
-            holders.extend(placement::choose_holders(map, &holders, nodes, missing));
+        let needed = self.replicas.needed(map);
+        for _ in 0..count {
+            let is_last = needed > 1 && holders.len() + 1 >= needed;
+            let excluded = self.zone_to_leave(map, holders.iter().copied()).filter(|_| is_last);
+            let is_eligible = |node: &NodeId| !holders.contains(node) && zone(node) != excluded;
+            let next = [&responsive, &unresponsive].into_iter().find_map(|nodes| {
+                let nodes = nodes.iter().copied().filter(is_eligible);
+                placement::choose_holders(map, &holders, nodes, 1).pop()
+            });
+            holders.extend(next);
         }
         holders.split_off(before)
     }

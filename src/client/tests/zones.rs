@@ -77,7 +77,7 @@ fn dead_target_is_replaced_within_its_zone() {
     world.map.epoch = Epoch(3);
     let holders = write(&mut world, 12, 5);
     assert!(holders.iter().all(|holders| spans_both_zones(holders)), "{holders:?}");
-    // With the west nodes dead or unresponsive, both replicas must go to the east zone.
+    // Both replicas go to the east zone only once the west nodes have been declared dead.
     world.nodes[3].unresponsive = true;
     world.kill(2);
     world.map.members.push(Member {
@@ -88,6 +88,10 @@ fn dead_target_is_replaced_within_its_zone() {
     });
     world.nodes.push(Node::default());
     world.map.epoch = Epoch(4);
+    assert!(world.write(WriteAt::Offset(0), random_bytes(1 << 20, 7)).is_err());
+    world.map.members[2..4].iter_mut().for_each(|member| member.state = MemberState::Dead);
+    world.map.epoch = Epoch(5);
+    world.call(touch(INO)).unwrap();
     let holders = write(&mut world, 3, 6);
     assert!(
         holders.iter().all(|holders| holders.contains(&0) && holders.contains(&4)),
