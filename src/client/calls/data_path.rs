@@ -12,7 +12,7 @@ use bytes::Bytes;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
-use dfs_proto::types::{ByteRange, Delegation, FileKind, InodeId};
+use dfs_proto::types::{ByteRange, Delegation, FileKind, InodeId, UploadId};
 use dfs_proto::wire::message::{Request, Response};
 use dfs_proto::wire::namespace::{Op, OpReply, Query, QueryReply, WriteAt};
 
@@ -63,6 +63,8 @@ pub(crate) struct DataPath {
     /// The just-uploaded data of a file that is about to be renamed or linked. Set only while the
     /// rename or link call is being resumed.
     pub(super) staged: Option<StagedChunk>,
+    /// The uploads that [`Work::RestoreChunk`] calls are repeating.
+    pub(super) restoring: BTreeSet<UploadId>,
     /// The call that ends the session, and until when it waits for compactions.
     pub(super) session_end: Option<(CallId, Time)>,
     /// Time of the last application call. `table` does not show whether the client is busy, because
@@ -577,6 +579,11 @@ impl DataPath {
         }
         let id = uploaded.call;
         let running = self.table.get_mut(id)?;
+        if let Work::RestoreChunk(_) = running.work {
+            let restored =
+                uploaded.result.map(|claim| cluster.requests.journal.replace_claim(claim));
+            return Some((id, restored.map(|()| Reply::Done)));
+        }
         if let Work::StageChunk(staged) = &mut running.work {
             if let Err(Status::NoSpace) = uploaded.result {
                 self.planner.on_no_space(cluster.now());

@@ -103,7 +103,10 @@ impl DataPath {
             }
             Ok((_, None)) => {}
             Ok((_, Some(status))) | Err(status) => {
-                tracing::warn!(%status, "cannot flush the metadata journal; retrying")
+                tracing::warn!(%status, "cannot flush the metadata journal; retrying");
+                if status == Status::MissingReceipts {
+                    self.restore_chunks(cluster);
+                }
             }
         }
         for (ino, _) in data_outcomes.iter().filter(|(_, result)| result.is_ok()) {

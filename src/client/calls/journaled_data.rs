@@ -10,10 +10,11 @@
 //! In all other cases the call waits for a regular commit.
 
 use bytes::Bytes;
+use dfs_proto::cluster::map::Member;
 use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
-use dfs_proto::types::{ChunkHash, InodeId};
+use dfs_proto::types::{ByteRange, ChunkHash, InodeId, NodeId};
 use dfs_proto::wire::batch::{Change, NewContent, NewName, StoredName};
 use dfs_proto::wire::names::JOURNALED_LINKS_SINCE;
 use dfs_proto::wire::namespace::{ChunkClaim, Extent, Patch, Source, WriteAt};
@@ -61,10 +62,9 @@ impl DataPath {
 
     /// Whether the file's data may be uploaded as a chunk for the journal entry to reference.
     ///
-    /// The cluster refuses a reference to a chunk whose holders are gone. A regular commit would
-    /// then upload the data again, but a refused journal entry loses a rename or link that the
-    /// application has already seen succeed. The chunk therefore needs at least two replicas, in
-    /// case a node leaves before the entry is applied, and the nodes must not be full.
+    /// The cluster refuses a reference to a chunk whose holders are gone. Unless the chunk can be
+    /// uploaded again, that loses a rename or link that the application has already seen succeed.
+    /// The chunk therefore needs at least two replicas, and the nodes must not be full.
     fn may_stage_chunk(&self, cluster: &Cluster, ino: InodeId) -> bool {
         let replicas = cluster.cache.replicas(ino);
         let is_replicated = cluster.io.map.as_ref().is_some_and(|map| replicas.required(map) > 1);
@@ -104,6 +104,30 @@ impl DataPath {
         let chunk = NewChunk { hash, bytes, upload_id, receipts: Vec::new() };
         self.chunks.upload(&mut cluster.io, id, chunk, cluster.cache.replicas(ino));
         Some(id)
+    }
+
+    /// Uploads the chunks of journal entries again if all their holders have died or begun to
+    /// drain, as when several machines restart together. The data is still in the write buffer.
+    pub(super) fn restore_chunks(&mut self, cluster: &mut Cluster) {
+        let Some(map) = &cluster.io.map else { return };
+        let stays = |node: &NodeId| map.member(*node).is_some_and(Member::takes_chunks);
+        let mut chunks = Vec::new();
+        for (ino, claim) in cluster.requests.journal.claims() {
+            let ChunkClaim { hash, length, upload_id, .. } = *claim;
+            if claim.receipts.iter().any(stays) || self.restoring.contains(&upload_id) {
+                continue;
+            }
+            let range = ByteRange { offset: 0, length: length.into() };
+            if let Some((_, bytes)) = self.writeback.dirty.within(ino, range).into_iter().next() {
+                chunks.push((ino, NewChunk { hash, bytes, upload_id, receipts: Vec::new() }));
+            }
+        }
+        for (ino, chunk) in chunks {
+            let id = cluster.io.next_id();
+            self.restoring.insert(chunk.upload_id);
+            self.register_call(cluster, Caller::internal(id), Work::RestoreChunk(chunk.upload_id));
+            self.chunks.upload(&mut cluster.io, id, chunk, cluster.cache.replicas(ino));
+        }
     }
 
     /// Builds the journal entry for a rename or link. Any dirty data is attached to it, and counts

@@ -72,6 +72,7 @@ impl Calls {
             table: CallTable::default(),
             read_ahead: Default::default(),
             staged: None,
+            restoring: Default::default(),
             session_end: None,
             last_call: Time(0),
         };
@@ -398,7 +399,11 @@ impl Calls {
                 return true;
             }
             Work::Deferred(_, Resume::WithAttributes) => self.resume(cluster, id),
-            Work::Flush | Work::Deferred(..) | Work::Lock | Work::StageChunk(_) => {}
+            Work::Flush
+            | Work::Deferred(..)
+            | Work::Lock
+            | Work::StageChunk(_)
+            | Work::RestoreChunk(_) => {}
         }
         false
     }
@@ -544,6 +549,10 @@ impl Calls {
                 compaction = Some((job.read.map.ino, job.slot, job.waiting_call))
             }
             Work::Flush | Work::Deferred(..) => self.data.writeback.stop_waiting(id),
+            Work::RestoreChunk(upload_id) => {
+                self.data.chunks.cancel_uploads(&mut cluster.io, id);
+                self.data.restoring.remove(&upload_id);
+            }
             Work::StageChunk(staged) => return self.on_chunk_staged(cluster, id, *staged),
             _ => {}
         }

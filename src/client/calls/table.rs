@@ -39,6 +39,8 @@ pub(crate) enum Work {
     Write(Box<Write>),
     /// Uploads the data of a file that is about to be renamed or linked.
     StageChunk(Box<StagedChunk>),
+    /// Repeats the upload of a journal entry's chunk, whose holders have left.
+    RestoreChunk(UploadId),
     /// Allocates, copies or searches a range of a file, with as many requests as necessary.
     Range(Box<RangeWork>),
     /// Takes or releases a lock. `Locks` tracks the request under this call's ID.

@@ -23,7 +23,7 @@ use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, FileKind, InodeId, Timestamp};
 use dfs_proto::wire::batch::{Batch, Change, JournalEntry, NewContent, NewName, StoredName};
 use dfs_proto::wire::message::{Grant, Request};
-use dfs_proto::wire::namespace::{InodeBlock, Op, Query, SetAttributes, SetTime};
+use dfs_proto::wire::namespace::{ChunkClaim, InodeBlock, Op, Query, SetAttributes, SetTime};
 
 use self::coalesce::{Candidate, Disposition};
 use super::write_set::WriteSet;
@@ -684,6 +684,25 @@ impl Journal {
         self.entries.iter().filter(|entry| entry.is_change()).map(|entry| entry.inos.as_slice())
     }
 
+    /// The chunks that pending entries reference, each with its file.
+    pub(crate) fn claims(&self) -> impl Iterator<Item = (InodeId, &ChunkClaim)> {
+        self.entries
+            .iter()
+            .filter_map(|entry| entry.file_with_data().zip(entry.step.change.chunk()))
+    }
+
+    /// Records the new holders of a pending entry's chunk.
+    pub(crate) fn replace_claim(&mut self, claim: ChunkClaim) {
+        for entry in &mut self.entries {
+            if let Change::StoredName(Needs(StoredName { chunk, .. })) = &mut entry.step.change
+                && chunk.upload_id == claim.upload_id
+            {
+                *chunk = claim;
+                return;
+            }
+        }
+    }
+
     /// Handles the reply to a batch, and returns the newly applied entries. `result` holds the
     /// number of the last applied entry, and the error if the next one was refused.
     pub(crate) fn on_reply(
@@ -711,7 +730,7 @@ impl Journal {
     /// An entry that references a chunk is retried for up to `CHUNK_WAIT` after two errors that may
     /// be temporary:
     ///
-    /// - `MissingReceipts`: the chunk's holders may be briefly partitioned.
+    /// - `MissingReceipts`: the chunk's holders may return, or the chunk is uploaded again.
     /// - `Conflict`: another client may have reported a wrong length for the same chunk, which the
     ///   holders will correct.
     pub(crate) fn should_retry(&mut self, now: Time, status: Status) -> bool {
