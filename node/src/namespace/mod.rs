@@ -36,6 +36,7 @@ pub(crate) use quarantine::WorkItem;
 pub(crate) use waste::WasteScan;
 
 pub use command::{Command, Effect, LogEntry, Raise, SpaceLimits};
+pub(crate) use ops::holders::ANY_SECOND_ZONE_SINCE;
 pub use ops::holders::{PlacedChunk, count_replicas};
 pub use ops::inode_allocator::{LastInodes, SessionInodeNumbers};
 pub use snapshot::SnapshotLoader;

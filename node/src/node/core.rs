@@ -372,6 +372,7 @@ impl Node {
             self.metadata.clock.on_pause(paused);
             self.leaving.on_pause(paused);
             self.snapshots.on_pause(paused);
+            self.storage.repair.on_pause(paused);
             self.formation.on_pause(paused);
             self.rival.on_pause(paused);
             self.watch.last_contact = now;

@@ -3,11 +3,13 @@
 //!
 //! A chunk's *placement order* ranks the storage nodes for that chunk. The first few, one per
 //! required replica, are its *placement targets*. A replica on any live node is *readable*, but a
-//! replica on a draining node does not count toward the replication factor. Two kinds of chunks
+//! replica on a draining node does not count toward the replication factor. Three kinds of chunks
 //! need work, in this order:
 //! - An *under-replicated* chunk is fetched by the first nodes in its placement order that have
 //!   space, preferring zones without a replica. Chunks with the fewest readable replicas go first.
 //!   The leader takes over stuck repairs; see [`super::overdue`].
+//! - A chunk with all replicas *in one zone* is fetched by the first node of another zone that has
+//!   space. It counts as misplaced.
 //! - A *misplaced* chunk has enough replicas, but a placement target has no replica. That target
 //!   fetches the chunk, and the log entry that records the new replica releases a surplus one.
 //!
@@ -32,13 +34,15 @@ use dfs_proto::wire::message::{HeldReplica, ReplicationOrder};
 
 use super::overdue::Overdue;
 use super::risks::{Risks, SharedHosts, is_unavailable};
-use crate::namespace::{Namespace, PlacedChunk, count_replicas};
+use crate::namespace::{ANY_SECOND_ZONE_SINCE, Namespace, PlacedChunk, count_replicas};
 
 /// Pause after each scan step, to limit CPU use. The first scan after a cluster map change stops
 /// pausing once it finds an under-replicated chunk. Other work still runs between steps.
 const STEP_PAUSE: Duration = Duration::from_millis(1);
 /// Pause between scans while chunks are under-replicated or misplaced.
 const RESCAN_INTERVAL: Duration = Duration::from_millis(500);
+/// Pause between scans while chunks wait for space on a second host. This can last indefinitely.
+const COLOCATED_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause between scans while there is nothing to repair.
 const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(30);
 /// A data node would not notice a replica lost to a bug. Each scan therefore sends reminders for
@@ -80,9 +84,10 @@ pub struct Task {
     pub replicas: Replicas,
 }
 
-/// Task priority, lowest first: the number of readable replicas of an under-replicated chunk, or
-/// `MISPLACED`.
+/// Task priority, lowest first: the number of readable replicas of an under-replicated chunk,
+/// `ONE_ZONE` or `MISPLACED`.
 type Rank = u8;
+const ONE_ZONE: Rank = MISPLACED - 1;
 const MISPLACED: Rank = u8::MAX;
 /// Requeued tasks come first, like chunks without a readable replica.
 const REQUEUED: Rank = 0;
@@ -187,9 +192,16 @@ impl Planner {
         self.last_backlog
     }
 
-    /// The risks found by the last complete scan.
+    /// The risks found by the last complete scan. Colocated chunks stay reported during the first
+    /// scan of a new map, because a map change moves no data.
     pub(crate) fn risks(&self) -> Risks {
-        self.last_backlog.map(|_| self.last_risks).unwrap_or_default()
+        let colocated = self.last_risks.colocated.max(self.findings.risks.colocated);
+        Risks { colocated, ..self.last_backlog.map(|_| self.last_risks).unwrap_or_default() }
+    }
+
+    /// The under-replicated chunks that the current scan has found so far.
+    pub(crate) fn weak_so_far(&self) -> u64 {
+        self.findings.backlog.weak
     }
 
     /// Number of chunks that would be lost if this draining data node exited. `None` until a scan
@@ -270,6 +282,28 @@ impl Planner {
         self.schedule_rescan(now);
     }
 
+    /// Checks a chunk that a client has just committed, because the next scan may be half a minute
+    /// away. A holder may have left since the upload, or the client may have found only one zone.
+    pub(crate) fn on_committed(&mut self, now: Time, map: &ClusterMap, chunk: &PlacedChunk) {
+        // `Effect::WrongReplicas` covers chunks with their own replica count.
+        if chunk.replicas.chosen().is_none()
+            && count_replicas(map, chunk.holders) < map.replicas_needed()
+        {
+            return self.on_replicas_lost(now, 1);
+        }
+        let is_colocated = self.shared_hosts.is_colocated(map, chunk);
+        let has_other_zone = |zone| map.storage_nodes().any(|member| member.zone != zone);
+        // Scans are already frequent while chunks are colocated.
+        if self.last_risks.colocated == 0
+            && (is_colocated || chunk.sole_zone(map).is_some_and(has_other_zone))
+        {
+            self.schedule_rescan(now);
+        }
+        self.last_risks.colocated += u64::from(is_colocated);
+        // The current scan may already have passed this chunk.
+        self.findings.risks.colocated += u64::from(is_colocated && self.position.is_some());
+    }
+
     /// Schedules an early scan, after a task failed or a replica was lost.
     pub fn schedule_rescan(&mut self, now: Time) {
         self.retry = true;
@@ -341,13 +375,12 @@ impl Planner {
                 };
                 remind(&chunk, nodes, &mut self.findings.reminders);
             }
+            self.findings.risks.colocated += u64::from(self.shared_hosts.is_colocated(map, &chunk));
             if !self.rejoined.is_empty() && self.is_surplus_uncertain(now, map, &chunk) {
                 self.findings.backlog.misplaced += 1;
                 self.findings.backlog.misplaced_bytes += u64::from(chunk.length);
                 continue;
             }
-            self.findings.risks.colocated +=
-                u64::from(self.shared_hosts.are_colocated(chunk.holders));
             // Fast path: nearly all chunks are on their placement targets, and checking that does
             // not need the full placement order.
             let group = placement::group_in(map, &chunk.hash);
@@ -386,7 +419,13 @@ impl Planner {
             self.retry || self.overflowed || findings.weak > 0 || findings.misplaced > 0;
         // Limit back-to-back scans of a large namespace to a fifth of the time.
         let cooldown = now.since(self.scan_started) * 4;
-        let pause = if unsettled { RESCAN_INTERVAL.max(cooldown) } else { IDLE_SCAN_INTERVAL };
+        let pause = if unsettled {
+            RESCAN_INTERVAL.max(cooldown)
+        } else if self.last_risks.colocated > 0 {
+            (cooldown * 4).clamp(COLOCATED_SCAN_INTERVAL, IDLE_SCAN_INTERVAL)
+        } else {
+            IDLE_SCAN_INTERVAL
+        };
         self.cooldown_until =
             now + if std::mem::take(&mut self.is_early) { pause } else { cooldown };
         self.end_scan(now + pause);
@@ -450,12 +489,16 @@ fn remind(
 }
 
 /// Free space that a node needs to take a replica. Rebalancing must leave a margin of free space.
-/// Repairing an under-replicated chunk may use that margin.
+/// Repairing an under-replicated chunk, or giving a chunk its second zone, may use that margin.
 pub fn space_needed(map: &ClusterMap, node: NodeId, chunk: &PlacedChunk) -> u64 {
     let memory = map.member(node).map_or(0, |member| member.memory);
     let is_under_replicated = count_replicas(map, chunk.holders) < chunk.replicas.needed(map);
     chunk_charge(u64::from(chunk.length))
-        + if is_under_replicated { 0 } else { memory / REPAIR_MARGIN_SHARE }
+        + if is_under_replicated || chunk.gains_zone_on(map, node) {
+            0
+        } else {
+            memory / REPAIR_MARGIN_SHARE
+        }
 }
 
 /// Adds an under-replicated or misplaced chunk to the backlog, and queues orders for data nodes.
@@ -528,6 +571,17 @@ pub(super) fn plan_chunk(
     let mut targets = order.iter().take(needed);
     let surplus = chunk.holders.iter().filter(|&&holder| map.is_live(holder)).count() > needed;
     let fits = |target: NodeId| local.has_space(target, space_needed(map, target, chunk));
+    if chunk.sole_zone(map).is_some() {
+        let candidates = if map.level.0 >= ANY_SECOND_ZONE_SINCE { order.len() } else { needed };
+        let mut candidates = order.iter().take(candidates);
+        if let Some(node) = candidates.find(|&&node| chunk.gains_zone_on(map, node) && fits(node)) {
+            backlog.misplaced += 1;
+            backlog.misplaced_bytes += length;
+            risks.spreading += 1;
+            give_order(node, ONE_ZONE);
+            return (*node == local.id).then_some((ONE_ZONE, task));
+        }
+    }
     let target_needs_replica =
         targets.clone().any(|&target| !chunk.holders.contains(&target) && fits(target));
     if target_needs_replica || surplus {

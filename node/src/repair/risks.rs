@@ -1,18 +1,21 @@
-//! Identifies at-risk chunks that repair cannot fix without an operator, for `dfs status`.
+//! Identifies at-risk chunks, for `dfs status` and `/readyz`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_proto::cluster::map::{ClusterMap, MemberState};
+use dfs_proto::cluster::map::{ClusterMap, Member, MemberState};
 use dfs_proto::types::NodeId;
 
+use crate::namespace::PlacedChunk;
+
 /// Counts of at-risk chunks. A chunk is `unavailable` if all its holders are down but one may
-/// return, `blocked` if no node has space for its missing replica, and `colocated` if all its
-/// replicas are on one host.
+/// return, `blocked` if no node has space for its missing replica, `colocated` if all its
+/// replicas are on one host, and `spreading` if repair is about to give it a second zone.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Risks {
     pub unavailable: u64,
     pub blocked: u64,
     pub colocated: u64,
+    pub spreading: u64,
 }
 
 /// Maps each member that shares a host to the first member on that host. Empty for a single-host
@@ -30,10 +33,16 @@ impl SharedHosts {
         SharedHosts(shared.flat_map(|nodes| nodes.iter().map(|&node| (node, nodes[0]))).collect())
     }
 
-    /// Whether there are several holders, all on one host.
-    pub fn are_colocated(&self, holders: &[NodeId]) -> bool {
-        let host = holders.get(1).and_then(|holder| self.0.get(holder));
-        host.is_some() && holders.iter().all(|holder| self.0.get(holder) == host)
+    /// Whether the chunk has and needs several replicas, and all are on one host. Dead and draining
+    /// holders do not count.
+    pub fn is_colocated(&self, map: &ClusterMap, chunk: &PlacedChunk) -> bool {
+        if self.0.is_empty() || chunk.replicas.wanted(map) < 2 {
+            return false;
+        }
+        let stays = |holder: &&NodeId| map.member(**holder).is_some_and(Member::takes_chunks);
+        let mut hosts = chunk.holders.iter().filter(stays).map(|holder| self.0.get(holder));
+        let first = hosts.next().flatten();
+        first.is_some() && hosts.next() == Some(first) && hosts.all(|host| host == first)
     }
 }
 

@@ -15,6 +15,9 @@ use crate::wire::namespace::Space;
 
 /// Usage threshold for `NEARLY_FULL`.
 const NEARLY_FULL_PERCENT: u128 = 90;
+/// Silence after which `HOST_RISK` no longer counts on a member, although it has not been declared
+/// dead yet. This is more than two heartbeats of a data node.
+const SUSPECT_AFTER_MS: u64 = 900;
 
 /// Severity of a problem. The cluster's health is the severity of its worst problem.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -329,9 +332,18 @@ fn host_risk(report: &StatusReport) -> Option<String> {
         host.voters += usize::from(node.voter && node.member.state != MemberState::Dead);
         host.has_storage |= node.member.takes_chunks();
     }
-    // `TOO_FEW_NODES` takes precedence, and a cluster in mid-upgrade cannot spread across hosts
-    // yet.
-    if hosts.len() < 2 || report.why_degraded.is_some() || report.trees.0.level < HOST_ZONES_SINCE {
+    // `TOO_FEW_NODES` takes precedence.
+    if hosts.len() < 2 || report.why_degraded.is_some() {
+        return None;
+    }
+    if let Some(node) = report.members.iter().find(|node| report.from_leader && is_suspect(node)) {
+        return Some(format!(
+            "{} is not responding; stop no other host until it is back or has been replaced",
+            node.member.address
+        ));
+    }
+    // A cluster in mid-upgrade cannot spread across hosts yet.
+    if report.trees.0.level < HOST_ZONES_SINCE {
         return None;
     }
     let live_voters: usize = hosts.values().map(|host| host.voters).sum();
@@ -359,6 +371,16 @@ fn host_risk(report: &StatusReport) -> Option<String> {
             count(colocated, "chunk has", "chunks have")
         )
     })
+}
+
+/// Whether the cluster relies on a member that may have just failed, according to the leader.
+fn is_suspect(node: &MemberReport) -> bool {
+    // A voter that is merely behind in the log has no `silent_ms` either, but has reported to this
+    // leader.
+    let has_reported = node.tree.0.applied > 0 || node.resident > 0;
+    node.member.state != MemberState::Dead
+        && (node.voter || node.recorded_chunks > 0)
+        && node.silent_ms.map_or(!has_reported, |silence| silence >= SUSPECT_AFTER_MS)
 }
 
 /// Percentage of the capacity in use. Returns 100 as soon as new data no longer fits, even though
@@ -396,13 +418,14 @@ fn percent_of_inodes(space: &Space) -> u128 {
 fn under_replication(report: &StatusReport) -> Option<String> {
     let repair = &report.repair;
     if !repair.known {
-        // The repair scan has no counts yet, so look for dead nodes with recorded chunks. A dead
+        // The repair scan is incomplete, so also look for dead nodes with recorded chunks. A dead
         // node stays recorded as a holder until its chunks have been re-replicated.
         let has_replicas = |node: &MemberReport| {
             node.member.state == MemberState::Dead && node.recorded_chunks > 0
         };
         let uncounted = "replicas were lost with a node; scanning for chunks to repair";
-        return report.members.iter().any(has_replicas).then(|| uncounted.to_string());
+        let is_weak = repair.weak_chunks > 0 || report.members.iter().any(has_replicas);
+        return is_weak.then(|| uncounted.to_string());
     }
     // Lost chunks cannot be repaired, and are reported separately.
     let repairable = repair.weak_chunks.saturating_sub(repair.lost_chunks);
@@ -568,6 +591,24 @@ pub mod tests {
         assert_eq!(codes, ["COPIES_MISSING", "NODE_DOWN"]);
         let repair = "7 chunks are under-replicated; repair is running, about 3 s left";
         assert_eq!(sentence, format!("Degraded: {repair}."));
+    }
+
+    #[test]
+    fn silent_host_is_a_risk_before_it_is_declared_dead() {
+        let codes = |silent_ms, applied| {
+            let (_, codes) = evaluate(|report| {
+                for (node, host) in report.members.iter_mut().zip(["a", "b", "c"]) {
+                    node.member.address = Address::Tcp { host: host.into(), port: 1 };
+                }
+                report.members[2].silent_ms = silent_ms;
+                report.members[2].tree.0.applied = applied;
+            });
+            codes
+        };
+        assert!(codes(Some(SUSPECT_AFTER_MS - 1), 1).is_empty());
+        assert_eq!(codes(Some(SUSPECT_AFTER_MS), 1), ["HOST_RISK"]);
+        assert_eq!(codes(None, 0), ["HOST_RISK"], "it has never answered this leader");
+        assert!(codes(None, 1).is_empty(), "it is catching up");
     }
 
     #[test]

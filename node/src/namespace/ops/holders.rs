@@ -7,9 +7,9 @@
 //! the list in the same step, so no later decision can rely on that replica.
 
 use dfs_proto::cluster::map::{ClusterMap, DATA_NODES_SINCE, MemberState};
-use dfs_proto::cluster::placement;
+use dfs_proto::cluster::placement::{self, PlacementTable};
 use dfs_proto::cluster::replicas::Replicas;
-use dfs_proto::level::Needs;
+use dfs_proto::level::{Level, Needs};
 use dfs_proto::limits;
 use dfs_proto::types::{ChunkHash, NodeId, UploadId};
 use dfs_proto::wire::message::{HeldReplica, Verdict};
@@ -17,6 +17,10 @@ use dfs_proto::wire::message::{HeldReplica, Verdict};
 use crate::namespace::command::Effect;
 use crate::namespace::state::Namespace;
 use crate::namespace::tables::ChunkRecord;
+
+/// First protocol level at which any node, and not only a placement target, may give a chunk its
+/// second zone.
+pub(crate) const ANY_SECOND_ZONE_SINCE: Level = Level::new(25);
 
 /// The view of a chunk record that repair uses.
 #[derive(Clone, Copy, Debug)]
@@ -28,6 +32,35 @@ pub struct PlacedChunk<'a> {
     /// Recorded holders, including dead ones.
     pub holders: &'a [NodeId],
     pub replicas: Replicas,
+}
+
+impl PlacedChunk<'_> {
+    /// The zone that has all replicas, if the chunk should have several and they are in one zone.
+    pub(crate) fn sole_zone<'a>(&self, map: &'a ClusterMap) -> Option<&'a str> {
+        let members = self.holders.iter().filter_map(|&holder| map.member(holder));
+        let mut zones = members.filter(|member| member.takes_chunks()).map(|member| &member.zone);
+        let zone = zones.next().filter(|zone| !zone.is_empty() && self.replicas.wanted(map) > 1)?;
+        zones.all(|other| other == zone).then_some(zone)
+    }
+
+    /// Whether a replica on `node` would give the chunk its second zone.
+    pub(crate) fn gains_zone_on(&self, map: &ClusterMap, node: NodeId) -> bool {
+        self.sole_zone(map)
+            .is_some_and(|zone| map.member(node).is_some_and(|member| member.zone != zone))
+    }
+
+    /// Whether a new replica on `node` is worth recording.
+    fn wants_replica_on(
+        &self,
+        map: &ClusterMap,
+        placement: &mut PlacementTable,
+        node: NodeId,
+    ) -> bool {
+        let needed = self.replicas.needed(map);
+        count_replicas(map, self.holders) < needed
+            || placement.first(map, placement::group_in(map, &self.hash), needed).contains(&node)
+            || map.level.0 >= ANY_SECOND_ZONE_SINCE && self.gains_zone_on(map, node)
+    }
 }
 
 /// Counts the holders that are live and not draining.
@@ -121,9 +154,7 @@ impl Namespace {
         let is_recorded = holders.contains(&node);
         let needed = chunk.replicas.0.needed(map);
         if !is_recorded {
-            let wanted = count_replicas(map, &holders) < needed
-                || self.placement.first(map, group, needed).contains(&node);
-            if !wanted {
+            if !placed(*hash, chunk).wants_replica_on(map, &mut self.placement, node) {
                 return;
             }
             holders.push(node);
@@ -177,12 +208,10 @@ impl Namespace {
     pub(super) fn is_replica_wanted(&mut self, node: NodeId, hash: &ChunkHash) -> bool {
         let map = &self.header.map;
         let Some(chunk) = self.store.chunk(hash) else { return false };
-        let needed = chunk.replicas.0.needed(map);
         // A node that was declared dead may ask before it has rejoined, and its replicas may be
         // needed afterwards.
         !map.member(node).is_some_and(|member| member.takes_chunks())
-            || count_replicas(map, &chunk.holders) < needed
-            || self.placement.first(map, placement::group_in(map, hash), needed).contains(&node)
+            || placed(*hash, chunk).wants_replica_on(map, &mut self.placement, node)
     }
 }
 

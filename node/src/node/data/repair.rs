@@ -506,6 +506,18 @@ impl Repair {
         self.planner.on_replicas_lost(now, count);
     }
 
+    /// Called for each chunk in a client's commit.
+    pub fn on_committed(&mut self, now: Time, namespace: &Namespace, hash: &ChunkHash) {
+        if let Some(chunk) = namespace.placed_chunk(hash) {
+            self.planner.on_committed(now, namespace.map(), &chunk);
+        }
+    }
+
+    /// Extends the wait for dead members by the time for which this process was paused.
+    pub fn on_pause(&mut self, pause: Duration) {
+        self.needed_since.values_mut().for_each(|since| *since = *since + pause);
+    }
+
     /// Updates the repair rate. `copied` is the total of repaired bytes that the log has recorded.
     fn measure_rate(&mut self, now: Time, copied: u64) {
         let elapsed = now.since(self.progress.since);
@@ -526,10 +538,11 @@ impl Repair {
         self.planner.backlog().map(|backlog| backlog.only_here)
     }
 
-    /// Whether all chunks are fully replicated. Chunks with no live replica are ignored, because
-    /// repair cannot restore them.
+    /// Whether all chunks are fully replicated, in two zones where possible. Chunks with no live
+    /// replica are ignored, because repair cannot restore them.
     pub fn is_complete(&self) -> bool {
         self.planner.backlog().is_some_and(|backlog| backlog.weak <= backlog.lost)
+            && self.planner.risks().spreading == 0
     }
 
     /// Whether the dead member `node` may hold the only replica of a chunk.
@@ -567,7 +580,12 @@ impl Repair {
 
     /// The cluster's repair backlog, as of this node's last scan.
     pub fn report(&self) -> RepairReport {
-        let Some(backlog) = self.planner.backlog() else { return RepairReport::default() };
+        let Some(backlog) = self.planner.backlog() else {
+            return RepairReport {
+                weak_chunks: self.planner.weak_so_far(),
+                ..RepairReport::default()
+            };
+        };
         let rate = self.progress.rate;
         let left = backlog.weak_bytes + backlog.misplaced_bytes;
         RepairReport {

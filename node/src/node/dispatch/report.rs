@@ -9,6 +9,7 @@ use dfs_proto::wire::message::{
     ClusterActivity, ClusterMetadataReport, MemberReport, ScrubStats, StatusReport,
 };
 
+use crate::node::config::HEARTBEAT_LATE;
 use crate::node::core::Node;
 use crate::node::leader::{Load, has_space_without};
 use crate::node::membership::recovery::recovery_report;
@@ -134,7 +135,7 @@ impl Node {
     /// a partition. If another voter died, commits would stall until this voter has caught up.
     fn is_catching_up(&self, node: NodeId) -> bool {
         let Some(group) = &self.metadata.group else { return false };
-        let is_recent = |last_contact| self.io.now.since(last_contact) <= limits::ELECTION_TIMEOUT;
+        let is_recent = |last_contact| self.io.now.since(last_contact) <= HEARTBEAT_LATE;
         group.configuration().is_voter(node)
             && group.heard_at(node).is_some_and(is_recent)
             && !group.caught_up(node)
