@@ -285,6 +285,9 @@ impl Files {
             // The kernel updates and unlocks a page before it sends the write. In between, another
             // thread may have dropped the page and read the old data.
             file.mark_stale(span.intersection(read));
+            if span.overlaps(read) {
+                self.refresh(ino, None);
+            }
         }
     }
 

@@ -114,8 +114,8 @@ impl Invalidations {
     }
 
     /// Starts a recall of the attributes and pages of `inodes`. If `conditions.dentry_expiry` is in
-    /// the future, the recall also covers the dentries `names`, or all dentries if that is empty. With
-    /// `conditions.expires_only`, the fallback expires `names` instead of all dentries.
+    /// the future, the recall also covers the dentries `names`, or all dentries if that is empty.
+    /// With `conditions.expires_only`, the fallback expires `names` instead of all dentries.
     /// Returns `true` if pages may remain cached afterward.
     pub fn begin_recall(
         &mut self,

@@ -5,7 +5,7 @@
 //! invalidations. A *lease* is a delegation together with its expiry time; see [`Leases`]. Unless
 //! the `relaxed=` option is set, a TTL never outlasts the lease that covers it.
 //!
-//! The design relies on this behavior of Linux 5.10 to 7.3 (fs/fuse/dir.c, inode.c, file.c, readdir.c):
+//! The design relies on this behavior of Linux 5.10 to 7.3 (fs/fuse):
 //!
 //! - The kernel ignores the attributes in a reply if the inode was invalidated, written or given
 //!   other attributes after the request was sent. We call such a request *superseded*. Replies to
