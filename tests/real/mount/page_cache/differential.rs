@@ -30,8 +30,8 @@ enum Sharing {
     OneMount,
     /// The mounts take turns under `flock`, and do nothing else to stay coherent.
     Locked,
-    /// The mounts take turns without a lock, and use the manual's workarounds for mappings and
-    /// `sendfile`.
+    /// The mounts take turns without a lock, and use the manual's workarounds for mappings,
+    /// `sendfile` and truncation.
     Unlocked,
 }
 
@@ -48,6 +48,8 @@ struct Run {
     mount: usize,
     /// Whether that mount has neither opened nor locked the file in this turn.
     may_lag: bool,
+    /// Whether the file became shorter in this turn.
+    has_shrunk: bool,
 }
 
 impl Run {
@@ -69,13 +71,16 @@ impl Run {
             locks,
             mount: 0,
             may_lag: false,
+            has_shrunk: false,
         }
     }
 
     /// On failure, returns the step's index and a message.
     fn run(mut self, steps: &[Step]) -> Result<(), (usize, String)> {
         for (index, step) in steps.iter().enumerate() {
+            let size = self.size();
             self.step(step).map_err(|message| (index, message))?;
+            self.has_shrunk |= self.size() < size;
         }
         let expected = fs::read(&self.tmpfs[0].path).unwrap();
         let paths = self.dfs.map(|application| application.path);
@@ -89,12 +94,16 @@ impl Run {
         Ok(())
     }
 
+    fn size(&self) -> usize {
+        fs::metadata(&self.tmpfs[0].path).unwrap().len() as usize
+    }
+
     fn step(&mut self, step: &Step) -> Result<(), String> {
         if step.mount != self.mount {
             self.hand_over(step.mount).map_err(|error| format!("handover: {error}"))?;
         }
         // What a mapping holds beyond the end of the file is unspecified.
-        let size = MAPPED_BYTES.min(fs::metadata(&self.tmpfs[0].path).unwrap().len() as usize);
+        let size = MAPPED_BYTES.min(self.size());
         let mut call = step.call.clone();
         match &mut call {
             Call::Load(range) | Call::Store(range, _) => {
@@ -121,8 +130,14 @@ impl Run {
             flock(&self.locks[previous], libc::LOCK_UN)?;
             return flock(&self.locks[next], libc::LOCK_EX);
         }
-        self.may_lag = true;
-        self.dfs[previous].sync_mappings()
+        self.dfs[previous].sync_mappings()?;
+        // Only an open or a lock guarantees the size after another mount's truncation.
+        let must_open = std::mem::take(&mut self.has_shrunk) && !self.is_uncached;
+        if must_open {
+            File::open(&self.dfs[next].path)?;
+        }
+        self.may_lag = !must_open;
+        Ok(())
     }
 
     /// Refreshes the size, and waits until the slot's mapping shows the other mount's changes.
