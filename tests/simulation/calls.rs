@@ -4,7 +4,7 @@ use bytes::Bytes;
 use dfs_client::{Call, Reply};
 use dfs_proto::level::Needs;
 use dfs_proto::types::{ByteRange, InodeId, Name, ROOT};
-use dfs_proto::wire::namespace::{Fork, NewKind, Op, OpReply, RemoveTree, WriteAt};
+use dfs_proto::wire::namespace::{Fork, NewKind, Op, OpReply, RemoveTree, RenameMode, WriteAt};
 
 use crate::run::Run;
 use crate::world::network::Pid;
@@ -28,6 +28,20 @@ pub fn create(parent: InodeId, text: &str, kind: NewKind, uid: u32) -> Call {
     })
 }
 
+/// A create that also requests a write delegation.
+pub fn delegated_create(parent: InodeId, text: &str, kind: NewKind) -> Call {
+    let mut call = create(parent, text, kind, 0);
+    if let Call::Op(Op::Create { acquire_write, .. }) = &mut call {
+        *acquire_write = true;
+    }
+    call
+}
+
+pub fn rename(parent: InodeId, from_name: Name, to_name: Name) -> Call {
+    let mode = RenameMode::Replace;
+    Call::Op(Op::Rename { from_parent: parent, from_name, to_parent: parent, to_name, mode })
+}
+
 pub fn write(ino: InodeId, bytes: &Bytes) -> Call {
     Call::Write { ino, at: WriteAt::Offset(0), bytes: bytes.clone(), kill_privileges: false }
 }
@@ -49,11 +63,7 @@ pub fn create_delegated(
     text: &str,
     kind: NewKind,
 ) -> InodeId {
-    let mut call = create(parent, text, kind, 0);
-    if let Call::Op(Op::Create { acquire_write, .. }) = &mut call {
-        *acquire_write = true;
-    }
-    match run.call(client, call) {
+    match run.call(client, delegated_create(parent, text, kind)) {
         Ok(Reply::Op(OpReply::Entry { attributes, .. })) => attributes.ino,
         other => panic!("create returned {other:?}"),
     }

@@ -3,7 +3,7 @@
 //!
 //! `world` and `kernel` simulate the environment. A `plan` describes a cluster and its faults, and
 //! `run` executes it with the `workloads`. This file runs random plans; the other tests are in
-//! `scenarios`, `costs` and `injected_bugs`.
+//! `operator`, `scenarios`, `costs` and `injected_bugs`.
 //!
 //! - `DFS_SEED=n` replays one seed.
 //! - `DFS_SEEDS=n` runs n seeds in `soak` and in each scripted scenario.
@@ -14,6 +14,7 @@ mod calls;
 mod costs;
 mod injected_bugs;
 mod kernel;
+mod operator;
 mod plan;
 mod run;
 mod scenarios;

@@ -164,10 +164,7 @@ impl Plan {
     }
 
     fn add_older_nodes(&mut self, random: &mut Random) {
-        let released: Vec<u16> = (Level::FIRST.number()..Level::OWN.number())
-            .filter(|level| *level != UNRELEASED_LEVEL)
-            .collect();
-        self.older_level = Level::new(pick(random, &released));
+        self.older_level = released_level(random);
         self.older_nodes = 1 + random.below(self.nodes.len() as u64) as usize;
     }
 
@@ -201,6 +198,14 @@ impl Plan {
 fn outage(random: &mut Random, seconds_min: u64, seconds_max: u64) -> Outage {
     let length = seconds_min * SECOND + random.below((seconds_max - seconds_min) * SECOND);
     Outage { length, is_stopped: random.chance(1, 2) }
+}
+
+/// The level of a random earlier release.
+pub fn released_level(random: &mut Random) -> Level {
+    let released: Vec<u16> = (Level::FIRST.number()..Level::OWN.number())
+        .filter(|level| *level != UNRELEASED_LEVEL)
+        .collect();
+    Level::new(pick(random, &released))
 }
 
 fn pick<T: Copy>(random: &mut Random, choices: &[T]) -> T {

@@ -15,7 +15,8 @@ use dfs_proto::limits;
 use dfs_proto::link::{Frame, Hello, LinkAction, LinkEvent, LinkId, SessionToken};
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
-use dfs_proto::types::{Address, InodeId, NodeId, SessionId};
+use dfs_proto::time::Time;
+use dfs_proto::types::{Address, InodeId, NodeId, SessionId, Timestamp};
 use dfs_proto::wire::frame::HEADER_BYTES;
 use dfs_proto::wire::message::{Body, Notice, Request, Response};
 use dfs_proto::wire::{codec, handshake};
@@ -232,12 +233,27 @@ impl World {
     }
 
     pub fn start_node(&mut self, host: Host, address: Address, config: NodeConfig) -> Pid {
+        self.start_node_with(Node::new, host, address, config)
+    }
+
+    /// Starts a node as `dfs-node` does on a network address, where an old cluster may be running.
+    pub fn start_rejoining_node(&mut self, host: Host, config: NodeConfig) -> Pid {
+        self.start_node_with(Node::new_or_rejoining, host, config.address.clone(), config)
+    }
+
+    fn start_node_with(
+        &mut self,
+        create: fn(NodeConfig, Time, Timestamp, u64) -> Node,
+        host: Host,
+        address: Address,
+        config: NodeConfig,
+    ) -> Pid {
         let pid = self.take_pid();
         let clock = self.clock();
         let seed = self.random.next();
         self.hosts.insert(address, host);
-        let process = Process::node(pid, host, clock, self.now, config, seed);
-        self.start(process)
+        let node = create(config, clock.local(self.now), clock.wall(self.now), seed);
+        self.start(Process::new(pid, host, clock, Program::Node(Box::new(node))))
     }
 
     pub fn start_client(&mut self, host: Host, nodes: Vec<Address>) -> Pid {

@@ -1,7 +1,7 @@
 //! A simulated process: a node, a client, or a mount with its kernel model. Each has its own clock.
 
 use dfs_client::{Call, Config, Core, Event, Output, Reply};
-use dfs_node::node::{Node, NodeConfig, NodeOutput};
+use dfs_node::node::{Node, NodeOutput};
 use dfs_proto::link::{Hello, LinkAction, LinkEvent};
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
@@ -111,18 +111,6 @@ pub struct Process {
 }
 
 impl Process {
-    pub fn node(
-        pid: Pid,
-        host: Host,
-        clock: Clock,
-        now: u64,
-        config: NodeConfig,
-        seed: u64,
-    ) -> Self {
-        let node = Node::new(config, clock.local(now), clock.wall(now), seed);
-        Process::new(pid, host, clock, Program::Node(Box::new(node)))
-    }
-
     pub fn client(pid: Pid, host: Host, clock: Clock, now: u64, config: Config, seed: u64) -> Self {
         let session = config.session;
         let core = Core::new(config, clock.local(now), seed);
