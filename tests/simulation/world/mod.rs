@@ -12,7 +12,7 @@ use dfs_client::{Call, Config, Event as ClientEvent, InjectedBug, Reply};
 use dfs_node::node::{Node, NodeConfig};
 use dfs_proto::level::Level;
 use dfs_proto::limits;
-use dfs_proto::link::{Frame, Hello, LinkAction, LinkEvent, LinkId, SessionToken};
+use dfs_proto::link::{Frame, Hello, LinkAction, LinkEvent, LinkId, NO_LISTENER, SessionToken};
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
@@ -891,5 +891,5 @@ impl World {
 }
 
 fn refuse(id: ConnectionId) -> Event {
-    Event::Arrive(id, 0, Arrival::Down(Status::Disconnected, None))
+    Event::Arrive(id, 0, Arrival::Down(Status::Disconnected, Some(NO_LISTENER)))
 }
