@@ -1,5 +1,6 @@
 //! Scripted cases of replica placement on machines with several nodes.
 
+use bytes::Bytes;
 use dfs_client::{Call, Reply};
 use dfs_node::node::Start;
 use dfs_proto::health::{self, Code};
@@ -74,7 +75,7 @@ fn colocated_chunk_is_reported_at_once_and_moved_when_there_is_space() {
         let hashes = ["a", "b", "c", "d", "e"].map(|text| {
             assert!(!has_host_risk(&site));
             let ino = created(&mut site, create(ROOT, text, NewKind::File, 0));
-            let bytes = site.world.random.bytes(256 << 10).into();
+            let bytes = Bytes::from(site.world.random.bytes(256 << 10));
             site.call(write(ino, &bytes)).expect("the large machine has space");
             ChunkHash::of(&bytes)
         });
@@ -97,7 +98,7 @@ fn journaled_rename_survives_the_departure_of_all_holders() {
         let parent = created(&mut site, delegated_create(ROOT, "work", NewKind::Directory));
         site.run_for(SECOND);
         let ino = created(&mut site, delegated_create(parent, "old", NewKind::File));
-        let bytes = site.world.random.bytes(100_000).into();
+        let bytes = Bytes::from(site.world.random.bytes(100_000));
         let hash = ChunkHash::of(&bytes);
         site.call(write(ino, &bytes)).expect("a buffered write");
         site.world.dropped_kind = Some("Namespace");
