@@ -118,8 +118,8 @@ impl Machine {
         self.pending.push(Pending { index, at: world.now + 2 * SECOND, config });
     }
 
-    /// Starts the nodes that are due. If the service restarts with a late link, returns for how long
-    /// the link is down from now on.
+    /// Starts the nodes that are due. If the service restarts with a late link, returns for how
+    /// long the link is down from now on.
     pub fn supervise(&mut self, world: &mut World) -> Option<u64> {
         if self.is_down(world) {
             let delay = self.restart_after.take()?;

@@ -121,7 +121,8 @@ impl Site {
             for (index, node) in machine.nodes(&self.world) {
                 let map = node.map();
                 text += &format!(
-                    "\n  {} {} cluster {} epoch {} {:?} voter={} leader={} ready={} settled={} chunks={}",
+                    "\n  {} {} cluster {} epoch {} {:?} voter={} leader={} ready={} settled={} \
+                     chunks={}",
                     machine::address(machine.number, index),
                     node.id(),
                     map.cluster,
