@@ -491,9 +491,10 @@ impl RaftGroup {
     }
 
     /// On the leader: whether a quorum has responded recently. This is not proof of leadership, but
-    /// it also holds when round trips take longer than the lease.
+    /// it also holds when round trips take longer than the lease, and after a failed transfer.
     pub fn is_followed(&self, now: Time) -> bool {
-        self.is_confirmed(now, now, self.settings.election * 9 / 10)
+        let window = self.settings.election * 9 / 10;
+        self.is_confirmed(now, now - window, window)
     }
 
     fn is_confirmed(&self, now: Time, received: Time, lease: Duration) -> bool {

@@ -211,9 +211,22 @@ fn drained_node_stays_as_last_survivor() {
     let drained = world.node(others[1]).id();
     world.call(Request::Drain { node: drained }).unwrap();
     leave(&mut world, leader);
-    // No node can take over the leader's data and vote, so it exits at its deadline.
+    // No node can take over the leader's data and vote, so it exits as the last one.
     world.run(limits::LEAVE_TIME_MAX + Duration::from_secs(5));
     assert!(!world.nodes.contains_key(&leader) && world.nodes.contains_key(&others[1]));
+}
+
+#[test]
+fn leader_detects_failures_after_failed_transfer() {
+    let mut world = World::three_nodes(81);
+    let others = followers(&world);
+    let [successor, drained] = [0, 1].map(|index| world.node(others[index]).id());
+    world.kill(others[0]);
+    world.run(Duration::from_millis(500));
+    world.call(Request::Drain { node: drained }).unwrap();
+    leave(&mut world, 1);
+    world
+        .run_until("the death is noticed", |world| !world.node(others[1]).map().is_live(successor));
 }
 
 #[test]

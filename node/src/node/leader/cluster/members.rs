@@ -354,10 +354,13 @@ impl Members {
         storage: &Storage,
         node: NodeId,
     ) -> MembershipInfo {
+        // Recent proof suffices. After a failed leadership transfer, there is no lease to extend it
+        // to the present.
+        let recently = io.now - limits::HEARTBEAT_INTERVAL * 3 / 2;
         let keeps = match &metadata.group {
             // Assign no role without proof of leadership. A leader that is deposed, or has
             // unapplied entries, may have a stale Raft configuration.
-            Some(group) if !group.can_read(io.now, io.now) => NodeRole::Undecided,
+            Some(group) if !group.can_read(io.now, recently) => NodeRole::Undecided,
             Some(group) if group.configuration().contains(node) => NodeRole::Tree,
             Some(_) if self.data_nodes.contains(&node) => NodeRole::Nothing,
             _ => NodeRole::Undecided,
