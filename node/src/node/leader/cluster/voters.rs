@@ -309,7 +309,19 @@ fn plan_voters(
     }
     let is_ready =
         |&voter: &NodeId| stays(voter) && status(voter).is_some_and(|member| member.caught_up);
-    if voters == current.voters && voters_max == limits::VOTERS && voters.iter().all(is_ready) {
+    // If one of five voters is gone and two of the rest share a zone, losing that zone would stop
+    // the cluster. Three voters survive it.
+    let mut remaining = voters.clone();
+    remaining.retain(|voter| is_up(voter) || !unreplaced.contains(voter));
+    let zones = zones_of(members, &remaining);
+    let is_zone_shared = zones.iter().collect::<BTreeSet<_>>().len() < zones.len();
+    if voters == current.voters
+        && voters_max == limits::VOTERS
+        && remaining.len() > voters_max
+        && (remaining == voters || is_zone_shared)
+        && remaining.iter().all(is_ready)
+    {
+        voters = remaining;
         while voters.len() > voters_max
             && let Some(voter) = most_crowded(me, members, &voters)
         {

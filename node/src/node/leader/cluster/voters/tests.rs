@@ -511,3 +511,17 @@ fn random_plans_keep_quorum_and_converge() {
         );
     }
 }
+
+#[test]
+fn three_vote_once_a_lost_voter_leaves_quorum_in_one_zone() {
+    let five = current(&[1, 2, 3, 4, 5], &[]);
+    let voters = |zones: [&'static str; 4], last| {
+        let live = (1..).zip(zones).map(|(node, zone)| MemberStatus { zone, ..healthy(node) });
+        let members: Vec<MemberStatus> = live.chain([last]).collect();
+        plan_configuration(NodeId(1), &five, &members, TargetSize { voters: 3, ..EIGHT }).0
+    };
+    assert_eq!(voters(["a", "a", "b", "c"], dead(5)), ids(&[1, 3, 4]));
+    assert_eq!(voters(["a", "b", "c", "d"], dead(5)), five.voters);
+    let may_return = MemberStatus { replaceable: false, ..dead(5) };
+    assert_eq!(voters(["a", "a", "b", "c"], may_return), five.voters);
+}
