@@ -404,9 +404,12 @@ impl Io {
         self.peer(node).is_none_or(|peer| self.links.has_exited(self.now, &peer))
     }
 
-    /// Extends all link timeouts by the time for which this process was paused.
+    /// Extends all timeouts by the time for which this process was paused.
     pub fn on_pause(&mut self, pause: Duration) {
         self.links.on_pause(pause);
+        if let Stage::CatchingUp { since } = &mut self.stage {
+            *since = *since + pause;
+        }
         self.incoming
             .values_mut()
             .for_each(|incoming| incoming.last_contact = incoming.last_contact + pause);
