@@ -197,8 +197,8 @@ impl Node {
     }
 
     /// Starts draining. The node hands over its leadership, vote and data, as far as other nodes
-    /// can take them, and then stops. Draining times out after `limits::LEAVE_TIME_MAX`. The
-    /// timeout restarts whenever the node hands over a chunk of which it had the only replica.
+    /// can take them, and then stops. Draining times out after `limits::LEAVE_TIME_MAX` without
+    /// progress, unless the remaining nodes would lose data or their quorum.
     pub fn leave(&mut self, now: Time) {
         self.set_time(now, self.io.wall);
         self.leaving.begin(&self.io, self.io.now + limits::LEAVE_TIME_MAX);
@@ -422,7 +422,7 @@ impl Node {
     }
 
     /// Whether all surviving chunks are fully replicated, as far as this node knows.
-    fn is_fully_replicated(&self) -> bool {
+    pub(super) fn is_fully_replicated(&self) -> bool {
         let data_node = self.metadata.data_node;
         data_node
             .map_or(self.storage.repair.is_complete(), |data_node| data_node.membership.is_whole)

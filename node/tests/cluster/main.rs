@@ -17,6 +17,7 @@ mod levels;
 mod memory;
 mod quarantine;
 mod repair;
+mod shrinking;
 mod untrusted_peers;
 mod uploads;
 mod world;

@@ -120,7 +120,8 @@ impl Node {
         let since = self.leaving.since();
         let may_leave =
             leader.is_none_or(|leader| leader.may_leave(io, &self.metadata, io.id, since));
-        let conditions = DrainConditions { leaderless, only_here, may_leave };
+        let is_fully_replicated = self.is_fully_replicated();
+        let conditions = DrainConditions { leaderless, only_here, is_fully_replicated, may_leave };
         self.leaving.advance(&mut self.io, &mut self.metadata, conditions);
         if self.io.stage == Stage::Stopped || !self.joining.begin_round(self.io.now) {
             return;

@@ -408,7 +408,7 @@ impl Node {
                 let leader = self.leading.as_mut();
                 let may_leave =
                     leader.is_none_or(|leader| leader.may_leave(io, metadata, node, None));
-                leave::on_leave(io, metadata, reply_to, node, may_leave);
+                leave::on_leave(io, metadata, &self.leaving, reply_to, node, may_leave);
             }
             // Another node is pulling a chunk for repair. Reject the pull if it exceeds the repair
             // budget, because clients have priority.

@@ -37,7 +37,10 @@ impl Node {
         match membership.keeps {
             NodeRole::Undecided => {
                 if let Some(data_node) = self.metadata.data_node {
-                    self.follow_as_data_node(leader, term, data_node.membership);
+                    // A stopping node must not rely on a count from before it began to drain.
+                    let only_there = membership.only_there;
+                    let known = MembershipInfo { only_there, ..data_node.membership };
+                    self.follow_as_data_node(leader, term, known);
                 }
             }
             NodeRole::Tree if self.metadata.group.is_none() => self.return_to_group(),

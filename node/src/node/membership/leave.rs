@@ -1,16 +1,16 @@
 //! Leaving the cluster gracefully, on both the leaving node and the leader.
 //!
-//! After a stop signal or `dfs drain`, a node first hands over its leadership, vote and data. It
-//! stays as long as the other voters need it for a quorum. After a signal, draining times out in 30
-//! s. The timeout is extended while other nodes are copying chunks that only this node has, or
-//! while a new node is about to take over its vote. A node skips draining if it has not joined yet,
-//! or if the whole cluster is shutting down.
+//! After a stop signal or `dfs drain`, a node first hands over its leadership, vote and data. After
+//! a signal, draining times out in 30 s without progress. The timeout gives up only what repair can
+//! restore: while other nodes stay, a node does not exit with the only replica of a chunk, or with
+//! a vote that their quorum needs. A node skips draining if it has not joined yet, or if the whole
+//! cluster is shutting down.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use dfs_proto::cluster::capacity::{capacity, namespace_charge};
-use dfs_proto::cluster::map::{DATA_NODES_SINCE, Member, MemberState, RETIREMENT_SINCE};
+use dfs_proto::cluster::map::{Member, MemberState, RETIREMENT_SINCE};
 use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
@@ -18,6 +18,7 @@ use dfs_proto::time::Time;
 use dfs_proto::types::NodeId;
 use dfs_proto::wire::message::Request;
 
+use super::staying::{StayingPeers, reason_to_stay, remaining_peers};
 use crate::namespace::Command;
 use crate::node::config::InjectedBug;
 use crate::node::data::repair::Repair;
@@ -31,6 +32,9 @@ const STOP_GRACE: Duration = Duration::from_millis(200);
 /// A voter that has not answered the leader for this long may have died.
 const VOTER_SILENCE_MAX: Duration = limits::HEARTBEAT_INTERVAL.saturating_mul(2);
 
+/// How often a node that outstays its timeout checks whether it is still needed.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
+
 /// How often a draining node logs its progress.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 const FIRST_REPORT_AFTER: Duration = Duration::from_secs(2);
@@ -43,9 +47,15 @@ pub(crate) struct DrainTimeout {
     until: Time,
     /// Number of chunks whose only replica is on this node, if known.
     only_here: Option<u64>,
+    /// Why the node did not stop when the timeout last expired.
+    reason_to_stay: Option<&'static str>,
 }
 
 impl DrainTimeout {
+    fn new(until: Time) -> Self {
+        DrainTimeout { until, only_here: None, reason_to_stay: None }
+    }
+
     /// Extends the timeout if fewer chunks than before have their only replica on this node.
     fn on_counted(&mut self, now: Time, only_here: Option<u64>) {
         let Some(count) = only_here else { return };
@@ -56,6 +66,7 @@ impl DrainTimeout {
 
     fn renew(&mut self, now: Time) {
         self.until = self.until.max(now + limits::LEAVE_TIME_MAX);
+        self.reason_to_stay = None;
     }
 }
 
@@ -65,6 +76,8 @@ pub(crate) struct DrainConditions {
     pub leaderless: Duration,
     /// Number of chunks whose only replica is on this node, if known.
     pub only_here: Option<u64>,
+    /// Whether all surviving chunks are fully replicated, as far as this node knows.
+    pub is_fully_replicated: bool,
     /// On the leader, whether it may start draining. Other nodes ask the leader.
     pub may_leave: bool,
 }
@@ -78,6 +91,7 @@ pub(crate) enum Leaving {
     HandingOver {
         since: Time,
         timeout: DrainTimeout,
+        staying: StayingPeers,
         next_try: Time,
         /// When to log progress next.
         report_at: Time,
@@ -110,9 +124,19 @@ impl Leaving {
         matches!(self, Leaving::Stopping { .. })
     }
 
+    /// Whether any member stays, as far as this node knows.
+    fn does_cluster_go_on(&self) -> bool {
+        match self {
+            Leaving::No => true,
+            Leaving::HandingOver { staying, .. } => !staying.is_empty(),
+            Leaving::Stopping { .. } => false,
+        }
+    }
+
     /// Extends the drain timeout by the time for which this process was paused.
     pub fn on_pause(&mut self, pause: Duration) {
-        if let Leaving::HandingOver { since, timeout, .. } = self {
+        if let Leaving::HandingOver { since, timeout, staying, .. } = self {
+            staying.on_pause(pause);
             (*since, timeout.until) = (*since + pause, timeout.until + pause);
         }
     }
@@ -161,7 +185,8 @@ impl Leaving {
         }
         *self = Leaving::HandingOver {
             since: io.now,
-            timeout: DrainTimeout { until, only_here: None },
+            timeout: DrainTimeout::new(until),
+            staying: StayingPeers::default(),
             next_try: io.now,
             report_at: io.now + FIRST_REPORT_AFTER,
             is_requesting: false,
@@ -181,7 +206,7 @@ impl Leaving {
         metadata: &mut MetadataStore,
         conditions: DrainConditions,
     ) {
-        let DrainConditions { leaderless, only_here, may_leave } = conditions;
+        let DrainConditions { leaderless, only_here, may_leave, .. } = conditions;
         let now = io.now;
         // If the map shows this node as draining without a stop signal, `dfs drain` was used. Start
         // draining with no timeout.
@@ -190,27 +215,36 @@ impl Leaving {
         if is_operator_drain && !self.is_leaving() {
             self.begin(io, Time::NEVER);
         }
-        if let Leaving::HandingOver { timeout, report_at, .. } = self {
+        if let Leaving::HandingOver { since, timeout, staying, report_at, .. } = self {
+            staying.update(io, metadata, *since);
             timeout.on_counted(now, only_here);
-            let namespace_bytes = metadata.namespace.usage().namespace_bytes;
             // A node that is still `Live` is waiting for the leader's permission to drain. If other
             // nodes are leaving too, the leader may make it wait so that they can restart and
-            // rejoin first. Neither that wait nor the wait for a replacement voter counts toward
-            // the timeout, as long as there is a leader.
-            let is_waiting = state == Some(MemberState::Live);
-            if leaderless < limits::LEADERLESS_MIN
-                && (is_waiting || awaits_voter(io, namespace_bytes))
-            {
+            // rejoin first. That wait does not count toward the timeout.
+            let is_waiting =
+                state == Some(MemberState::Live) && leaderless < limits::LEADERLESS_MIN;
+            if is_waiting {
                 timeout.renew(now);
             }
-            if now >= *report_at && is_waiting {
-                *report_at = now + REPORT_INTERVAL;
-                tracing::info!("other nodes are leaving too; waiting briefly for them to return");
-            } else if now >= *report_at {
+            if now >= timeout.until {
+                timeout.reason_to_stay = reason_to_stay(io, metadata, staying, &conditions);
+                if timeout.reason_to_stay.is_some() {
+                    timeout.until = now + RECHECK_INTERVAL;
+                }
+            }
+            if now >= *report_at {
                 *report_at = now + REPORT_INTERVAL;
                 let chunks = metadata.chunks_here(io);
                 let only_here = timeout.only_here.unwrap_or(0);
-                tracing::info!(chunks, only_here, "still handing over");
+                if let Some(reason) = timeout.reason_to_stay {
+                    tracing::warn!(chunks, only_here, "cannot stop yet: {reason}");
+                } else if is_waiting {
+                    tracing::info!(
+                        "other nodes are leaving too; waiting briefly for them to return"
+                    );
+                } else {
+                    tracing::info!(chunks, only_here, "still handing over");
+                }
             }
         }
         match self {
@@ -241,10 +275,10 @@ impl Leaving {
             }
             // All nodes were stopped together, and too few remain to elect a leader. Nothing can be
             // handed over without a leader, and no node is staying.
-            Leaving::HandingOver { timeout, .. }
+            Leaving::HandingOver { timeout, staying, .. }
                 if timeout.until != Time::NEVER
                     && leaderless >= limits::LEADERLESS_MIN
-                    && remaining_peers(io).is_empty() =>
+                    && staying.is_empty() =>
             {
                 self.stop_soon(io, "left as one of the last nodes");
             }
@@ -297,7 +331,7 @@ impl Leaving {
             if has_siblings {
                 return;
             }
-        } else if others.is_empty() {
+        } else if !self.does_cluster_go_on() && !metadata.is_member_changing() {
             return self.stop_soon(io, "left as the last node");
         }
         if let Some(group) = &mut metadata.group {
@@ -320,30 +354,6 @@ impl Leaving {
             *is_requesting = false;
         }
     }
-}
-
-/// The other members that are neither dead nor draining.
-fn remaining_peers(io: &Io) -> Vec<NodeId> {
-    let others = io.map.members.iter().filter(|member| member.id != io.id);
-    others.filter(|member| member.state == MemberState::Live).map(|member| member.id).collect()
-}
-
-/// Whether the other voters need this node for a quorum, and a replacement is on its way. The
-/// replacement may still be fetching the namespace, and leaving before the replacement can vote
-/// would stop the cluster permanently. Only a metadata node with space for the namespace qualifies.
-fn awaits_voter(io: &Io, namespace_bytes: u64) -> bool {
-    let voters = &io.map.voters;
-    let staying = remaining_peers(io);
-    let has_space = |node: &NodeId| {
-        let member = io.map.member(*node);
-        io.map.level.0 < DATA_NODES_SINCE
-            || member.is_some_and(|member| member.can_hold_namespace(namespace_bytes))
-    };
-    voters.contains(&io.id)
-        && 2 * staying.iter().filter(|node| voters.contains(node)).count() <= voters.len()
-        && staying
-            .iter()
-            .any(|node| !voters.contains(node) && io.map.is_metadata_node(*node) && has_space(node))
 }
 
 /// Transfers leadership to another voter that has caught up. If there is no such voter, makes a
@@ -416,6 +426,7 @@ pub(crate) fn on_drain(
 pub(crate) fn on_leave(
     io: &mut Io,
     metadata: &mut MetadataStore,
+    leader: &Leaving,
     reply_to: ReplyTo,
     node: NodeId,
     may_leave: bool,
@@ -424,7 +435,10 @@ pub(crate) fn on_leave(
         return metadata.fail(io, reply_to, Status::NotLeader);
     }
     let Some(member) = io.map.member(node).cloned() else { return io.reply_done(reply_to) };
-    let is_needed = is_data_moving(io, metadata, node) || is_vote_needed(io, metadata, node);
+    let goes_on = leader.does_cluster_go_on()
+        || io.map.members.iter().any(|member| member.state == MemberState::Live);
+    let is_needed =
+        goes_on && (is_data_moving(io, metadata, node) || is_vote_needed(io, metadata, node));
     if member.state == MemberState::Dead && !is_needed {
         return io.reply_done(reply_to);
     }
@@ -449,10 +463,6 @@ pub(crate) fn on_leave(
 /// recently, because the map still lists a node that has just died.
 fn is_vote_needed(io: &Io, metadata: &MetadataStore, node: NodeId) -> bool {
     let Some(group) = &metadata.group else { return false };
-    if io.map.members.iter().all(|member| member.state != MemberState::Live) {
-        // All nodes are leaving, so the cluster is shutting down anyway.
-        return false;
-    }
     let has_answered = |voter: NodeId| {
         let last_contact = group.heard_at(voter).unwrap_or(io.now);
         group.caught_up(voter) && io.now.since(last_contact) <= VOTER_SILENCE_MAX
@@ -510,24 +520,20 @@ pub(crate) fn check_removable(
 /// cluster, because one node's worth of memory is reserved for repair. If they have no space,
 /// `node` stays until space is freed or its drain times out.
 fn is_data_moving(io: &Io, metadata: &MetadataStore, node: NodeId) -> bool {
-    !io.has_injected_bug(InjectedBug::DrainLeavesEarly)
-        && metadata.namespace.chunks_on(node) > 0
-        && metadata.namespace.map().storage_nodes().next().is_some()
+    !io.has_injected_bug(InjectedBug::DrainLeavesEarly) && metadata.namespace.chunks_on(node) > 0
 }
 
 #[cfg(test)]
 mod tests {
-    use dfs_proto::level::{Level, Since};
     use dfs_proto::types::{Address, ClusterId, Timestamp};
 
     use super::*;
     use crate::namespace::LogEntry;
-    use crate::node::config::{NodeConfig, Start};
 
     #[test]
     fn progress_extends_drain_timeout() {
         let second = |seconds| Time(0) + Duration::from_secs(seconds);
-        let mut timeout = DrainTimeout { until: second(30), only_here: None };
+        let mut timeout = DrainTimeout::new(second(30));
         let mut until = |now, only_here| {
             timeout.on_counted(second(now), only_here);
             timeout.until
@@ -538,32 +544,6 @@ mod tests {
         assert_eq!(until(40, Some(8)), second(50));
         assert_eq!(until(45, Some(9)), second(50), "a rising count is not progress");
         assert_eq!(until(49, Some(0)), second(79));
-    }
-
-    #[test]
-    fn voter_awaits_replacement_only_for_quorum() {
-        let config = NodeConfig {
-            id: Some(NodeId(1)),
-            ..NodeConfig::new(
-                Address::Tcp { host: "n".into(), port: 1 },
-                1 << 30,
-                Start::Join(Vec::new()),
-            )
-        };
-        let mut io = Io::new(config, Time(0), Timestamp::default(), 1);
-        let member = |id| Member { id: NodeId(id), ..io.member() };
-        let members: Vec<Member> = (1..=4).map(member).collect();
-        (io.map.members, io.map.voters) = (members, [1, 2, 3].map(NodeId).into());
-        io.map.level = Since(Level::OWN);
-        assert!(!awaits_voter(&io, 0), "the other two voters form a quorum");
-        io.map.members[2].state = MemberState::Dead;
-        assert!(awaits_voter(&io, 0));
-        assert!(!awaits_voter(&io, 1 << 30), "the namespace does not fit the fourth node");
-        io.map.trees = Since(io.map.voters.clone());
-        assert!(!awaits_voter(&io, 0), "the fourth node is a data node");
-        io.map.trees = Since(Vec::new());
-        io.map.members[3].state = MemberState::Leaving;
-        assert!(!awaits_voter(&io, 0), "there is no replacement");
     }
 
     #[test]

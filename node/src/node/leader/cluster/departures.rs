@@ -124,6 +124,16 @@ impl Departures {
             || !is_needed();
         if may_leave {
             self.admitted.insert(node);
+            // Unless all nodes are stopping, the others now wait for this one. Nodes that drain
+            // together may not find space for their data, and then none of them could restart.
+            let stays = |other: &NodeId| {
+                !is_leaving(*other)
+                    && !self.admitted.contains(other)
+                    && !self.requested_at.contains_key(other)
+            };
+            if self.live.iter().any(stays) {
+                self.changed_at = io.now;
+            }
         }
         may_leave
     }
