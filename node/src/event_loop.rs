@@ -172,7 +172,8 @@ pub fn serve_supervised(
     // A node waits briefly for its previous cluster before it forms a new one. A single local
     // bootstrap node starts at once, because it rarely has one and can still switch to it later.
     let is_local = config.address.is_local();
-    let has_ephemeral_port = options.advertise.is_none() && listen != options.listen;
+    let has_ephemeral_port =
+        options.advertise.is_none() && matches!(options.listen, Address::Tcp { port: 0, .. });
     let has_peers = observer.is_some() || matches!(options.start, Start::Peers { .. });
     let waits = !has_ephemeral_port && (!is_local || has_peers);
     let create = if waits { Node::new_or_rejoining } else { Node::new };
