@@ -74,6 +74,18 @@ fn stopping_nodes_outlast_an_outage_and_exit_with_the_last_node() {
 }
 
 #[test]
+fn stopping_nodes_wait_for_a_crashed_node_to_restart() {
+    let (mut world, mut hashes) = overfull(4, 8, 1);
+    world.kill(1);
+    hashes.retain(|hash| replica_count(&world, hash) > 0);
+    assert!(!hashes.is_empty());
+    world.run(Duration::from_secs(6));
+    world.join(1, &[2, 3, 4]);
+    world.run(LONG);
+    assert_nothing_lost(&mut world, &hashes);
+}
+
+#[test]
 fn last_storage_node_stays_with_vote_only_nodes() {
     let mut world = start(World::new(2), 1, 1);
     let hashes = store(&mut world, 3);

@@ -13,6 +13,9 @@ use crate::node::data::repair::ABSENCE_MAX;
 use crate::node::io::Io;
 use crate::node::replication::store::MetadataStore;
 
+/// How long a member that has crashed is awaited. Its supervisor may restart it.
+const RESTART_WAIT: Duration = Duration::from_secs(8);
+
 /// The members that are not stopping, each with the time until which it is awaited if it becomes
 /// unreachable. The map alone would make their outage look like a shutdown of the whole cluster.
 #[derive(Debug, Default)]
@@ -28,9 +31,10 @@ impl StayingPeers {
         self.0.retain(|&node, until| match io.map.member(node).map(|member| member.state) {
             Some(MemberState::Live) => true,
             Some(MemberState::Dead) => {
-                io.now < *until
-                    && !metadata.namespace.died_while_leaving(node)
-                    && !io.has_exited(node)
+                if io.has_exited(node) {
+                    *until = (*until).min(io.now + RESTART_WAIT);
+                }
+                io.now < *until && !metadata.namespace.died_while_leaving(node)
             }
             Some(MemberState::Leaving) | None => false,
         });
