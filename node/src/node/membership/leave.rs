@@ -18,7 +18,7 @@ use dfs_proto::time::Time;
 use dfs_proto::types::NodeId;
 use dfs_proto::wire::message::Request;
 
-use super::staying::{StayingPeers, reason_to_stay, remaining_peers};
+use super::staying::{DrainConditions, StayingPeers, reason_to_stay, remaining_peers};
 use crate::namespace::Command;
 use crate::node::config::InjectedBug;
 use crate::node::data::repair::Repair;
@@ -68,18 +68,6 @@ impl DrainTimeout {
         self.until = self.until.max(now + limits::LEAVE_TIME_MAX);
         self.reason_to_stay = None;
     }
-}
-
-/// The cluster conditions that draining depends on.
-pub(crate) struct DrainConditions {
-    /// Time since this node last was the leader or received a message from a leader.
-    pub leaderless: Duration,
-    /// Number of chunks whose only replica is on this node, if known.
-    pub only_here: Option<u64>,
-    /// Whether all surviving chunks are fully replicated, as far as this node knows.
-    pub is_fully_replicated: bool,
-    /// On the leader, whether it may start draining. Other nodes ask the leader.
-    pub may_leave: bool,
 }
 
 /// This node's progress in leaving the cluster.

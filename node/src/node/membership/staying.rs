@@ -8,13 +8,24 @@ use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::NodeId;
 
-use super::leave::DrainConditions;
 use crate::node::data::repair::ABSENCE_MAX;
 use crate::node::io::Io;
 use crate::node::replication::store::MetadataStore;
 
 /// How long a member that has crashed is awaited. Its supervisor may restart it.
 const RESTART_WAIT: Duration = Duration::from_secs(8);
+
+/// The cluster conditions that draining depends on.
+pub(crate) struct DrainConditions {
+    /// Time since this node last was the leader or received a message from a leader.
+    pub leaderless: Duration,
+    /// Number of chunks whose only replica is on this node, if known.
+    pub only_here: Option<u64>,
+    /// Whether all surviving chunks are fully replicated, as far as this node knows.
+    pub is_fully_replicated: bool,
+    /// On the leader, whether it may start draining. Other nodes ask the leader.
+    pub may_leave: bool,
+}
 
 /// The members that are not stopping, each with the time until which it is awaited if it becomes
 /// unreachable. The map alone would make their outage look like a shutdown of the whole cluster.
