@@ -105,6 +105,23 @@ fn empty_cluster_yields_when_network_comes_up() {
 }
 
 #[test]
+fn node_does_not_return_to_the_empty_cluster_it_left() {
+    let mut world = without_listed(World::new(13));
+    drain::leave(&mut world, 5);
+    world.run_until("the node exits", |world| world.nodes.len() == 1);
+    // Node 1 hears of the claim neither directly nor through a relay.
+    (world.partition, world.level) = (Some((1, 4)), BEFORE_CLAIMS);
+    world.start(1, Start::Bootstrap { replicas: 2 });
+    world.level = Level::OWN;
+    world.join(5, &[1]);
+    for expected in [world.node(1).map().cluster, ClusterId(0), world.node(4).map().cluster] {
+        let before = world.node(5).map().cluster;
+        world.run_until("a change", |world| world.node(5).map().cluster != before);
+        assert_eq!(world.node(5).map().cluster, expected);
+    }
+}
+
+#[test]
 fn cluster_without_quorum_is_kept_for_recovery() {
     let mut world = grown_cluster(World::new(7));
     LISTED.into_iter().for_each(|port| world.kill(port));

@@ -101,6 +101,7 @@ impl Node {
                 cluster for another one that claims its addresses");
             self.abandon_cluster();
             self.formation.forget();
+            self.joining.on_yield(self.io.now);
             self.join_claimant(claim.join_at);
         }
     }

@@ -12,6 +12,7 @@ use dfs_proto::time::Time;
 use dfs_proto::types::{Address, Epoch};
 use dfs_proto::wire::message::Request;
 
+use super::claims::CLAIM_VALID;
 use crate::node::config::{NodeConfig, Start};
 use crate::node::io::{Io, Purpose};
 
@@ -36,6 +37,8 @@ pub(crate) struct Joining {
     claimant: Option<Address>,
     /// When this node starts to follow claims.
     claims_from: Time,
+    /// Until when this node asks only the claimant and its leader.
+    claimant_only_until: Time,
     /// The presumed leader's address. With `--peers`, it starts as the lowest listed address,
     /// because that node forms the cluster and the others cannot redirect requests until they have
     /// joined.
@@ -68,6 +71,7 @@ impl Joining {
         Joining {
             claims_from: if candidates.is_empty() { now } else { now + SEEDS_FIRST },
             claimant: None,
+            claimant_only_until: now,
             candidates,
             leader: leader.cloned(),
             cursor: None,
@@ -136,12 +140,23 @@ impl Joining {
 
     /// Called when the cluster of the node at `member` claims this node's address.
     pub fn on_claim(&mut self, io: &Io, member: Address) {
-        self.claimant = Some(member).filter(|member| *member != io.config.address);
+        let is_decided = self.claimant.is_some() && io.now < self.claimant_only_until;
+        if !is_decided && member != io.config.address {
+            self.claimant = Some(member);
+        }
+    }
+
+    /// Called when this node leaves an empty cluster for a claimant. That cluster may keep running,
+    /// on older releases for example, and the other candidates would lead back to it.
+    pub fn on_yield(&mut self, now: Time) {
+        (self.leader, self.claimant) = (None, None);
+        self.claims_from = now;
+        self.claimant_only_until = now + CLAIM_VALID;
     }
 
     /// Adds a guessed address of a member of this node's previous cluster.
     pub fn on_stale_dial(&mut self, io: &Io, guess: Address) {
-        if io.now >= self.claims_from {
+        if io.now >= self.claims_from.max(self.claimant_only_until) {
             self.on_leader_hint(io.now, &io.config.address, guess);
         }
     }
@@ -185,6 +200,7 @@ impl Joining {
         let member = io.member();
         let pool = &self.candidates | &members(io);
         let mut addresses = match self.leader {
+            _ if io.now < self.claimant_only_until => BTreeSet::new(),
             Some(_) => self.choose_addresses(pool, io),
             None => self.next_addresses(pool),
         };
