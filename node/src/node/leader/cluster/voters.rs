@@ -127,8 +127,12 @@ fn plan_learners(
     // the leader still relies on their state.
     let (leaving, staying): (Vec<&MemberStatus>, Vec<_>) =
         others.partition(|member| member.live && member.leaving);
+    // A draining node takes no new ID, so a pending promotion is withdrawn. Otherwise neither that
+    // node nor the leader would count its sole replicas.
+    let awaits_new_id = |member: &MemberStatus| member.needs_new_id && !member.halted;
+    let keeps_log = |member: &&MemberStatus| has_log(member) && !awaits_new_id(member);
     let leaving: Vec<_> =
-        leaving.into_iter().filter(|member| has_log(member) || !is_limited).collect();
+        leaving.into_iter().filter(|member| keeps_log(member) || !is_limited).collect();
     let standbys = if is_limited {
         let count = wanted.metadata_nodes.saturating_sub(voting.len());
         // While a learner is draining, avoid promotions that require a new node ID. That learner
