@@ -157,6 +157,18 @@ fn simultaneous_restart_after_drain_loses_nothing() {
     }
 }
 
+/// The removed host does not return, which must not be taken as a shutdown of the cluster.
+#[test]
+fn simultaneous_restart_after_removing_a_host_loses_nothing() {
+    for (seed, shape) in (1..).zip([(3, 1), (3, 1), (3, 2), (4, 1)]) {
+        let mut cluster = Hosts::start(World::new(seed), shape, 10);
+        cluster.hosts -= 1;
+        cluster.signal(cluster.hosts);
+        cluster.world.run(Duration::from_secs(5));
+        cluster.restart(0..cluster.hosts);
+    }
+}
+
 #[test]
 fn simultaneous_restart_during_drains_loses_nothing() {
     for (seed, shape) in (1..).zip([(2, 3), (2, 4), (3, 3)]) {

@@ -118,7 +118,7 @@ impl Node {
         };
         let leader = self.leading.as_mut().filter(|_| is_leaving);
         let io = &self.io;
-        let since = self.leaving.since();
+        let since = self.leaving.waiting_since(io);
         let may_leave =
             leader.is_none_or(|leader| leader.may_leave(io, &self.metadata, io.id, since));
         let is_fully_replicated = self.is_fully_replicated();

@@ -43,6 +43,9 @@ pub struct Departures {
     chunks_to_move: u64,
     /// When a member last joined, left or handed over a chunk.
     changed_at: Time,
+    /// Whether a member has drained since the waiting members asked to leave. An earlier departure
+    /// may have been a removal, so it does not show that the cluster is being shut down.
+    has_seen_drain: bool,
     /// The members that were allowed to drain. The cluster map shows them as draining only once the
     /// change is committed.
     admitted: BTreeSet<NodeId>,
@@ -89,7 +92,8 @@ impl Departures {
         stopping.insert(host);
         // Wait for the pending membership change. Otherwise two nodes could each be allowed to
         // leave on the assumption that the other stays.
-        if metadata.is_member_changing() {
+        let has_applied_earlier_terms = metadata.leader_term() == Some(metadata.applied_term);
+        if metadata.is_member_changing() || !has_applied_earlier_terms {
             return false;
         }
         let members = io.map.members.iter();
@@ -102,10 +106,12 @@ impl Departures {
         }
         (self.live, self.chunks_to_move) = (live, chunks_to_move);
         self.requested_at.retain(|node, _| self.live.contains(node));
+        let is_any_draining =
+            !self.admitted.is_empty() || self.live.iter().any(|&other| is_leaving(other));
+        self.has_seen_drain =
+            is_any_draining || self.has_seen_drain && !self.requested_at.is_empty();
         let requested_at = *self.requested_at.entry(node).or_insert(since.unwrap_or(io.now));
-        let are_others_leaving = has_recent_departure
-            || !self.admitted.is_empty()
-            || self.live.iter().any(|&other| is_leaving(other));
+        let are_others_leaving = has_recent_departure || is_any_draining;
         let would_leave = |member: &Member| {
             member.id == node
                 || self.admitted.contains(&member.id)
@@ -124,14 +130,14 @@ impl Departures {
             || !is_needed();
         if may_leave {
             self.admitted.insert(node);
-            // Unless all nodes are stopping, the others now wait for this one. Nodes that drain
+            // Unless this is a shutdown, the others now wait for this one. Nodes that drain
             // together may not find space for their data, and then none of them could restart.
             let stays = |other: &NodeId| {
                 !is_leaving(*other)
                     && !self.admitted.contains(other)
                     && !self.requested_at.contains_key(other)
             };
-            if self.live.iter().any(stays) {
+            if !self.has_seen_drain || self.live.iter().any(stays) {
                 self.changed_at = io.now;
             }
         }
