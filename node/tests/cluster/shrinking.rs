@@ -86,6 +86,21 @@ fn stopping_nodes_wait_for_a_crashed_node_to_restart() {
 }
 
 #[test]
+fn small_host_restarts_first() {
+    let mut world = start(World::new(5), 1, 1);
+    let hashes = store(&mut world, 70);
+    let small = world::PORTS_PER_HOST;
+    world.memory = 4 << 20;
+    world.join(small, &[1]);
+    world.run_until("ready", World::all_ready);
+    [1, small].into_iter().for_each(|port| leave(&mut world, port));
+    world.run_until("the small node exits", |world| !world.nodes.contains_key(&small));
+    world.join(small, &[1]);
+    world.run(LONG);
+    assert_nothing_lost(&mut world, &hashes);
+}
+
+#[test]
 fn last_storage_node_stays_with_vote_only_nodes() {
     let mut world = start(World::new(2), 1, 1);
     let hashes = store(&mut world, 3);

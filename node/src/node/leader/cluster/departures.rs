@@ -33,6 +33,9 @@ use crate::node::replication::store::MetadataStore;
 
 /// How long to wait for a departed node to return, or for a draining node to make progress.
 const RETURN_TIME: Duration = Duration::from_secs(8);
+/// How long a host whose data fits nowhere lets other hosts go first. It cannot restart, so only
+/// their return can show that the cluster is not being shut down.
+const GIVE_WAY_TIME: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
 pub struct Departures {
@@ -89,6 +92,9 @@ impl Departures {
             return true;
         }
         let awaits_other_host = !is_first && stopping.union(&departed).any(|other| *other != host);
+        let gives_way = stopping.is_empty()
+            && io.map.storage_nodes().any(|member| member.host() != host)
+            && !fits_without(&BTreeSet::from([host.clone()]));
         stopping.insert(host);
         // Wait for the pending membership change. Otherwise two nodes could each be allowed to
         // leave on the assumption that the other stays.
@@ -125,9 +131,10 @@ impl Departures {
         // for that timeout too.
         let may_stall = awaits_other_host && chunks_to_move > 0;
         let wait = if may_stall { RETURN_TIME + limits::LEAVE_TIME_MAX } else { RETURN_TIME };
-        let may_leave = io.now.since(requested_at.max(self.changed_at)) >= wait
-            || !are_others_leaving
-            || !is_needed();
+        let waited = io.now.since(requested_at.max(self.changed_at));
+        let delay = if gives_way { GIVE_WAY_TIME } else { Duration::ZERO };
+        let may_leave =
+            waited >= wait + delay || waited >= delay && (!are_others_leaving || !is_needed());
         if may_leave {
             self.admitted.insert(node);
             // Unless this is a shutdown, the others now wait for this one. Nodes that drain
