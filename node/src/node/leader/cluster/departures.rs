@@ -46,12 +46,14 @@ pub struct Departures {
     chunks_to_move: u64,
     /// When a member last joined, left or handed over a chunk.
     changed_at: Time,
-    /// Whether a member has drained since the waiting members asked to leave. An earlier departure
-    /// may have been a removal, so it does not show that the cluster is being shut down.
+    /// Whether a member began to drain at about the time the waiting members asked to leave, or
+    /// since. An earlier departure may have been a removal, so it is no sign of a shutdown.
     has_seen_drain: bool,
     /// The members that were allowed to drain. The cluster map shows them as draining only once the
     /// change is committed.
     admitted: BTreeSet<NodeId>,
+    /// When this leader last allowed a member to drain.
+    admitted_at: Option<Time>,
 }
 
 impl Departures {
@@ -88,7 +90,7 @@ impl Departures {
         if has_turn && fits_without(&BTreeSet::from([host.clone()]))
             || stopping.contains(&host) && fits_without(&stopping)
         {
-            self.admitted.insert(node);
+            self.admit(io.now, node);
             return true;
         }
         let awaits_other_host = !is_first && stopping.union(&departed).any(|other| *other != host);
@@ -105,7 +107,8 @@ impl Departures {
         let members = io.map.members.iter();
         let live = members.filter(|member| member.state != MemberState::Dead);
         let live: BTreeSet<NodeId> = live.map(|member| member.id).collect();
-        let leaving = live.iter().filter(|&&other| is_leaving(other));
+        let leaving =
+            live.iter().filter(|&other| is_leaving(*other) || self.admitted.contains(other));
         let chunks_to_move = leaving.map(|&other| metadata.namespace.chunks_on(other)).sum();
         if !self.live.is_empty() && (live != self.live || chunks_to_move < self.chunks_to_move) {
             self.changed_at = io.now;
@@ -114,8 +117,9 @@ impl Departures {
         self.requested_at.retain(|node, _| self.live.contains(node));
         let is_any_draining =
             !self.admitted.is_empty() || self.live.iter().any(|&other| is_leaving(other));
+        let is_recent = self.admitted_at.is_none_or(|at| io.now.since(at) < RETURN_TIME);
         self.has_seen_drain =
-            is_any_draining || self.has_seen_drain && !self.requested_at.is_empty();
+            is_recent && is_any_draining || self.has_seen_drain && !self.requested_at.is_empty();
         let requested_at = *self.requested_at.entry(node).or_insert(since.unwrap_or(io.now));
         let are_others_leaving = has_recent_departure || is_any_draining;
         let would_leave = |member: &Member| {
@@ -136,7 +140,7 @@ impl Departures {
         let may_leave =
             waited >= wait + delay || waited >= delay && (!are_others_leaving || !is_needed());
         if may_leave {
-            self.admitted.insert(node);
+            self.admit(io.now, node);
             // Unless this is a shutdown, the others now wait for this one. Nodes that drain
             // together may not find space for their data, and then none of them could restart.
             let stays = |other: &NodeId| {
@@ -149,6 +153,11 @@ impl Departures {
             }
         }
         may_leave
+    }
+
+    fn admit(&mut self, now: Time, node: NodeId) {
+        self.admitted.insert(node);
+        self.admitted_at = Some(now);
     }
 
     /// The hosts on which a node is draining or has been allowed to.
