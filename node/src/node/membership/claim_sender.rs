@@ -183,9 +183,8 @@ impl ClaimSender {
         let is_retired = target.is_retired;
         match response {
             Response::Identity { cluster, node, .. } if cluster == io.cluster => {
-                if io.config.seeds().any(|seed| *seed == target.address) {
-                    self.seed_members.insert(target.address, node);
-                }
+                let is_seed = io.config.seeds().any(|seed| *seed == target.address);
+                self.seed_members.extend(is_seed.then_some((target.address, node)));
             }
             Response::Identity { .. } if self.levels.get(&link) >= Some(&CLAIMS_SINCE) => {
                 let claim = AddressClaim { is_retired, ..own };
