@@ -110,7 +110,8 @@ impl OpenFiles {
     /// Records that the session has closed the inode. Ignored if the session has opened it again
     /// since.
     pub fn close(&mut self, session: SessionId, ino: InodeId, sequence: u64) {
-        let Some(files) = self.sessions.get_mut(&session) else { return };
+        // After an election, a close can precede both the reclaim and the open that it cancels.
+        let files = self.sessions.entry(session).or_default();
         if files.open.get(&ino).is_some_and(|&opened| opened > sequence) {
             return;
         }
