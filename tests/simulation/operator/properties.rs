@@ -50,7 +50,7 @@ impl Properties {
             .max_by_key(|node| node.leader_term())
     }
 
-    /// No status can reflect a crash instantly, so the second of health begins anew.
+    /// No status can reflect a crash instantly, so a crash resets the health timer.
     pub fn on_crash(&mut self, now: u64) {
         self.healthy_since = None;
         self.crashed_at = now;
