@@ -218,8 +218,7 @@ impl Invalidations {
         self.send_or_resend(KernelInvalidation::Inode { ino }, Vec::new());
     }
 
-    /// Invalidates the inode's attributes. Emits [`InvalidationOutput::AttributesDropped`] on
-    /// completion.
+    /// Invalidates the inode's attributes. Emits [`InvalidationOutput::Settled`] on completion.
     pub fn invalidate_attributes(&mut self, ino: InodeId) {
         self.send_or_resend(KernelInvalidation::Attributes { ino }, Vec::new());
     }
