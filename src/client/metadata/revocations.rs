@@ -70,6 +70,8 @@ pub(crate) struct Revocations {
     /// under which the kernel cached the data. There is no revocation if the delegation was already
     /// void.
     invalidations: BTreeMap<InvalidationId, (Option<RevocationId>, (InodeId, Delegation))>,
+    /// Index of `invalidations`: those that drop the entries of a directory.
+    entry_invalidations: BTreeSet<(InodeId, InvalidationId)>,
 }
 
 impl Revocations {
@@ -110,6 +112,9 @@ impl Revocations {
         what: &Invalidation,
     ) {
         self.invalidations.insert(invalidation, (id, covering_delegation(what)));
+        if let Invalidation::Names { directory } = what {
+            self.entry_invalidations.insert((*directory, invalidation));
+        }
         if let Some(revocation) = self.get(id) {
             revocation.invalidations.insert(invalidation);
         }
@@ -136,7 +141,9 @@ impl Revocations {
 
     /// Handles an acknowledged invalidation. Returns the revocation that was waiting for it.
     pub(crate) fn on_invalidated(&mut self, invalidation: InvalidationId) -> Option<RevocationId> {
-        let id = self.invalidations.remove(&invalidation)?.0?;
+        let (id, (ino, _)) = self.invalidations.remove(&invalidation)?;
+        self.entry_invalidations.remove(&(ino, invalidation));
+        let id = id?;
         self.in_progress.get_mut(&id)?.invalidations.remove(&invalidation);
         Some(id)
     }
@@ -149,9 +156,10 @@ impl Revocations {
 
     /// Whether a revocation is waiting for the kernel to drop the directory's entries.
     pub(crate) fn is_invalidating_entries(&self, directory: InodeId) -> bool {
-        let awaited = self.in_progress.values().flat_map(|revocation| &revocation.invalidations);
-        let mut rights = awaited.filter_map(|id| self.invalidations.get(id));
-        rights.any(|(_, delegation)| *delegation == (directory, Delegation::NAMES))
+        let all = (directory, InvalidationId(0))..=(directory, InvalidationId(u64::MAX));
+        let mut owners =
+            self.entry_invalidations.range(all).map(|(_, id)| self.invalidations[id].0);
+        owners.any(|owner| owner.is_some_and(|id| self.in_progress.contains_key(&id)))
     }
 
     /// Handles a completed or abandoned open report. Returns the revocations that were waiting for
@@ -245,6 +253,7 @@ impl Revocations {
     pub(crate) fn check_invariants(&self) {
         assert!(self.recalls.len() <= limits::CLIENT_RECALLS_MAX);
         assert!(self.completed.len() <= limits::CLIENT_RECALLS_MAX);
+        assert!(self.entry_invalidations.iter().all(|(_, id)| self.invalidations.contains_key(id)));
         for (id, revocation) in &self.in_progress {
             let is_indexed = |invalidation| {
                 self.invalidations.get(invalidation).is_some_and(|(owner, _)| *owner == Some(*id))
