@@ -1,9 +1,8 @@
 //! Configures jemalloc for `dfs-node`, and returns freed memory to the system on request.
 //!
 //! Chunks vary in size, which fragments the C library's allocator, so nodes and mounts use
-//! jemalloc. Page faults are expensive in virtual machines, so a node retains freed pages until the
-//! process exceeds `--memory`, and then releases them all. As a result, a node that was once full
-//! stays large.
+//! jemalloc. Page faults are expensive in virtual machines, so the allocator retains freed pages
+//! until the node releases them all. `memory.rs` decides when.
 
 use std::ptr::null_mut;
 

@@ -33,8 +33,9 @@ use dfs_runtime::secret::SecretFile;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 use crate::args::{Options, Progress, Watchdog};
+use crate::memory::{MemoryPolicy, MemoryUsage};
 use crate::node::{HEARTBEAT_LATE_DATA_NODE, Node, NodeConfig, NodeOutput, Start};
-use crate::prefault::{MemoryUsage, Prefaulter, page_size};
+use crate::prefault::{Prefaulter, page_size};
 use crate::web_pages::Pages;
 
 /// The loop checks its stop flag at least this often. Heartbeats wake the loop more often anyway,
@@ -46,13 +47,6 @@ const FINISH_TIMEOUT: Duration = Duration::from_millis(500);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// Resident memory is read this often at most.
 const RESIDENT_INTERVAL: Duration = Duration::from_millis(10);
-/// While the process uses more than `--memory`, it returns freed memory to the system at this
-/// interval.
-const RETURN_MEMORY_INTERVAL: Duration = Duration::from_millis(100);
-/// Memory is returned sooner if the resident size has grown by more than both 1/32 of `--memory`
-/// and `RETURN_MEMORY_BYTES_MIN`.
-const RETURN_MEMORY_SHARE: u64 = 32;
-const RETURN_MEMORY_BYTES_MIN: u64 = 4 << 20;
 
 /// The `RLIMIT_NOFILE` that a node requests. It exceeds the node's connection limit.
 const DESCRIPTORS_WANTED: libc::rlim_t = 1 << 14;
@@ -186,12 +180,13 @@ pub fn serve_supervised(
     let usable = capacity::usable_memory(options.memory);
     tracing::info!(%listen, node = %node.id(), lends = usable, "listening");
     report_unknown_hosts(&options.start);
-    let freed = options.return_memory.filter(|_| options.memory > 0).map(|return_memory| {
-        FreedMemory { memory: options.memory, return_memory, resident_after: 0, next: Time(0) }
+    let freed = options.return_memory.map(|return_memory| FreedMemory {
+        policy: MemoryPolicy::new(options.memory),
+        return_memory,
     });
     // Local-only nodes do not prefault: they are mostly for tests, where many share one machine.
-    let prefaulter =
-        (freed.is_some() && !is_local).then(|| Prefaulter::new(clock::now(), options.memory));
+    let prefaults = freed.is_some() && options.memory > 0 && !is_local;
+    let prefaulter = prefaults.then(|| Prefaulter::new(clock::now(), options.memory));
     let http = options.http.as_ref().map(bind_http).transpose()?;
     let housekeeping = Housekeeping {
         freed,
@@ -285,6 +280,23 @@ impl Housekeeping<'_> {
         }
     }
 
+    /// Defragments, and returns freed memory to the system, as far as either is due. Returns the
+    /// resident size, and when to call this again.
+    fn return_memory(&mut self, now: Time, node: &mut Node) -> (u64, Time) {
+        let mut resident = resident_bytes();
+        let Some(FreedMemory { policy, return_memory }) = &mut self.freed else {
+            return (resident, now + RESIDENT_INTERVAL);
+        };
+        let memory = MemoryUsage { resident, used: node.used_bytes() };
+        if policy.is_purge_due(now, memory) | policy.defragment(now, node) {
+            return_memory();
+            resident = resident_bytes();
+            policy.on_purged(now, resident);
+            self.prefaulter.iter_mut().for_each(Prefaulter::on_purged);
+        }
+        (resident, if policy.is_defragmenting() { now } else { now + RESIDENT_INTERVAL })
+    }
+
     /// Prefaults a buffer if one is due, and returns when the next one is due.
     fn prefault(&mut self, now: Time, messages: usize, memory: MemoryUsage) -> Time {
         let Some(prefaulter) = &mut self.prefaulter else { return Time::NEVER };
@@ -303,27 +315,10 @@ impl Housekeeping<'_> {
     }
 }
 
-/// Returns freed memory to the system once the process exceeds `--memory`. Below that limit, the
-/// allocator retains freed memory for reuse.
+/// When and how to return freed memory to the system.
 struct FreedMemory {
-    /// Bytes that the process may use.
-    memory: u64,
+    policy: MemoryPolicy,
     return_memory: fn(),
-    /// Resident bytes after freed memory was last returned.
-    resident_after: u64,
-    /// When to return memory again.
-    next: Time,
-}
-
-impl FreedMemory {
-    fn return_excess(&mut self, now: Time, resident: u64) {
-        let growth = resident.saturating_sub(self.resident_after);
-        let has_grown = growth > (self.memory / RETURN_MEMORY_SHARE).max(RETURN_MEMORY_BYTES_MIN);
-        if resident > self.memory && (now >= self.next || has_grown) {
-            (self.return_memory)();
-            (self.resident_after, self.next) = (resident_bytes(), now + RETURN_MEMORY_INTERVAL);
-        }
-    }
 }
 
 fn run(
@@ -355,12 +350,6 @@ fn run(
             }
             _ => return Ok(()),
         }
-        if now >= resident_at {
-            resident_at = now + RESIDENT_INTERVAL;
-            resident = resident_bytes();
-            node.set_resident(resident);
-            housekeeping.freed.iter_mut().for_each(|freed| freed.return_excess(now, resident));
-        }
         housekeeping.notify_watchdog(now);
         if now >= node.next_deadline() {
             node.on_deadline(now, wall);
@@ -372,6 +361,9 @@ fn run(
                 // Free the value on another thread, to avoid stalling the event loop. If spawning
                 // fails, the value is freed here.
                 NodeOutput::Discard(tree) => {
+                    if let Some(freed) = &mut housekeeping.freed {
+                        freed.policy.on_namespace_freed(now);
+                    }
                     _ = thread::Builder::new().spawn(move || drop(tree));
                 }
                 NodeOutput::Ready { cluster, node } => {
@@ -397,9 +389,16 @@ fn run(
         node.end_iteration(ended);
         housekeeping.report_progress(ended, &node);
         let http_wait = housekeeping.serve_pages(ended, &mut node, &net);
+        if ended >= resident_at {
+            (resident, resident_at) = housekeeping.return_memory(ended, &mut node);
+            node.set_resident(resident);
+        }
+        // Wake up for the next measurement only to continue defragmenting.
+        let defragment_at = if resident_at <= ended { ended } else { Time::NEVER };
         let memory = MemoryUsage { resident, used: node.used_bytes() };
         let prefault_at = housekeeping.prefault(ended, messages, memory);
-        let wait = node.next_deadline().min(prefault_at).since(ended).min(WAIT_MAX).min(http_wait);
+        let deadline = node.next_deadline().min(prefault_at).min(defragment_at);
+        let wait = deadline.since(ended).min(WAIT_MAX).min(http_wait);
         net.poll(Some(wait), &mut events).map_err(|error| format!("network failed: {error}"))?;
     }
 }

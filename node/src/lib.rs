@@ -9,10 +9,13 @@ pub mod args;
 pub mod chunk;
 mod compat;
 pub mod config_file;
+mod dense_map;
 #[expect(unsafe_code, reason = "system calls")]
 pub mod event_loop;
 #[doc(hidden)]
 pub mod internal;
+#[expect(unsafe_code, reason = "controls the allocator")]
+mod memory;
 pub mod namespace;
 pub mod node;
 #[expect(unsafe_code, reason = "system calls")]

@@ -14,6 +14,8 @@ use std::time::Duration;
 use dfs_proto::time::Time;
 use nix::unistd::{SysconfVar, sysconf};
 
+use crate::memory::MemoryUsage;
+
 /// Target amount of prefaulted memory beyond the memory in use. Prefaulting starts only when more
 /// than an eighth of this amount is missing.
 const PREFAULT_BYTES: u64 = 2 << 30;
@@ -31,14 +33,6 @@ const SLOW_PAUSES: u32 = 20;
 /// received at most `MESSAGES_IDLE_MAX` messages.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const MESSAGES_IDLE_MAX: usize = 200;
-
-/// Memory use of the process, in bytes.
-#[derive(Clone, Copy, Debug)]
-pub struct MemoryUsage {
-    pub resident: u64,
-    /// Used by chunks and metadata.
-    pub used: u64,
-}
 
 /// Decides when to prefault, and owns the buffers filled so far.
 #[derive(Debug)]
@@ -108,6 +102,11 @@ impl Prefaulter {
             self.buffers = Vec::new();
         }
         self.is_active && messages == 0 && now >= self.next
+    }
+
+    /// Called after the node has returned its free memory, which is no sign of memory pressure.
+    pub fn on_purged(&mut self) {
+        self.resident_peak = 0;
     }
 
     /// Fills one buffer, and uses `clock` to measure how long that took.
@@ -215,6 +214,11 @@ mod tests {
         node.idle();
         node.memory.resident = 500 * MIB;
         assert_eq!(node.idle(), 500, "prefaulting must stop once the kernel has reclaimed pages");
+        let mut node = Loop::new(4096);
+        node.idle();
+        node.memory.resident = 0;
+        node.prefaulter.on_purged();
+        assert_eq!(node.idle(), 2040, "prefaulting must continue after the node's own purge");
         let mut node = Loop { resident_max: 100 * MIB, ..Loop::new(4096) };
         assert_eq!(node.idle(), 100, "the node gives up when memory is capped");
     }

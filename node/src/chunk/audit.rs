@@ -12,8 +12,7 @@
 //! This module holds only the schedule. The store keeps the schedule in sync with its uploads
 //! through `insert` and `remove`.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use dfs_proto::limits::{
@@ -23,6 +22,9 @@ use dfs_proto::limits::{
 use dfs_proto::time::Time;
 use dfs_proto::types::{ChunkHash, UploadId};
 
+use crate::dense_map::DenseMap;
+use crate::memory::Pass;
+
 pub(super) type Upload = (ChunkHash, UploadId);
 
 /// The schedule of one store.
@@ -30,7 +32,7 @@ pub(super) type Upload = (ChunkHash, UploadId);
 pub(super) struct Audit {
     /// The time of each upload's next audit. A confirmed upload has `NEVER` until the slow cycle
     /// reaches it.
-    due: BTreeMap<Upload, Time>,
+    due: DenseMap<Upload, Time>,
     /// The same uploads in the order of their due times, without the confirmed ones.
     queue: BTreeSet<(Time, Upload)>,
     cycle: Cycle,
@@ -59,7 +61,7 @@ impl Cycle {
 impl Audit {
     pub(super) fn new() -> Self {
         let cycle = Cycle::new(Time(0), false);
-        Audit { due: BTreeMap::new(), queue: BTreeSet::new(), cycle, nodes: 1 }
+        Audit { due: DenseMap::default(), queue: BTreeSet::new(), cycle, nodes: 1 }
     }
 
     /// Duration of a full cycle. It grows with the cluster, so that audits do not crowd out client
@@ -159,8 +161,7 @@ impl Audit {
         let elapsed = now.since(self.cycle.started).as_nanos();
         let target = (self.due.len() as u128 * elapsed).div_ceil(self.cycle_length().as_nanos());
         while batch.len() < max && (self.cycle.visited as u128) < target {
-            let from = self.cycle.position.map_or(Bound::Unbounded, Bound::Excluded);
-            let Some((&upload, &due)) = self.due.range((from, Bound::Unbounded)).next() else {
+            let Some((&upload, &due)) = self.due.after(self.cycle.position).next() else {
                 self.cycle.finished = true;
                 return;
             };
@@ -185,6 +186,10 @@ impl Audit {
         }
     }
 
+    pub(super) fn defragment(&mut self, pass: Pass) -> bool {
+        self.due.defragment(pass, |_, _| {})
+    }
+
     /// Panics unless `queue` matches `due`, and `due` lists exactly the store's `uploads`.
     pub(super) fn check_invariants(&self, uploads: impl Iterator<Item = Upload>) {
         let queued = self.due.iter().filter(|(_, due)| **due != Time::NEVER).count();
@@ -193,7 +198,7 @@ impl Audit {
             assert_eq!(self.due.get(upload), Some(due), "the audit queue agrees with the schedule");
         }
         assert!(
-            self.due.keys().copied().eq(uploads),
+            self.due.iter().map(|(upload, _)| *upload).eq(uploads),
             "the audit knows exactly the uploads of the store"
         );
     }

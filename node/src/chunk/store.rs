@@ -13,8 +13,8 @@
 //! that does not match its hash or exceeds the memory budget, and drops replicas that become
 //! corrupt.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::ops::{Bound, Range};
+use std::collections::BTreeSet;
+use std::ops::Range;
 
 use bytes::Bytes;
 use dfs_proto::chunk_tree::{GroupHashes, widen};
@@ -31,9 +31,13 @@ use super::audit::{Audit, Upload};
 use super::scrub::{self, Scrub};
 use super::uncommitted::Uncommitted;
 use super::upload_ids::UploadIds;
+use crate::dense_map::DenseMap;
+use crate::memory::Pass;
 
 /// Maximum number of lost replicas waiting for the leader's acknowledgment.
 const LOST_REPORTS_MAX: usize = 65_536;
+/// jemalloc gives an allocation of this size pages of its own. Smaller ones share slabs.
+const LARGE_ALLOCATION_BYTES: usize = 16 << 10;
 
 /// What happens to a chunk's other uploads when one upload is deleted. `Kept` is the correct
 /// behavior. `Ignored` is an injected bug that deletes the whole chunk, to verify that tests detect
@@ -74,7 +78,7 @@ pub struct Usage {
 /// All chunks of one node.
 #[derive(Debug)]
 pub struct ChunkStore {
-    chunks: BTreeMap<ChunkHash, Chunk>,
+    chunks: DenseMap<ChunkHash, Chunk>,
     audit: Audit,
     /// Uploads that are not committed, by session.
     uncommitted: Uncommitted,
@@ -120,7 +124,7 @@ impl ChunkStore {
     /// An empty store that charges at most `budget` bytes.
     pub fn new(budget: u64) -> Self {
         ChunkStore {
-            chunks: BTreeMap::new(),
+            chunks: DenseMap::default(),
             audit: Audit::new(),
             uncommitted: Uncommitted::new(budget),
             scrub: Scrub::new(),
@@ -314,11 +318,10 @@ impl ChunkStore {
         if now < self.next_scrub() {
             return None;
         }
-        let from = self.scrub.position.map_or(Bound::Unbounded, Bound::Excluded);
-        let mut next = self.chunks.range((from, Bound::Unbounded)).next();
+        let mut next = self.chunks.after(self.scrub.position).next();
         if next.is_none() {
             self.scrub.wrap();
-            next = self.chunks.first_key_value();
+            next = self.chunks.iter().next();
         }
         let (hash, length) = next.map(|(hash, chunk)| (*hash, chunk.bytes.len() as u64))?;
         self.scrub.visited(now, hash, length, scrub::cost(self.usage.chunks, self.usage.stored));
@@ -457,11 +460,26 @@ impl ChunkStore {
         &self,
         after: Option<(ChunkHash, UploadId)>,
     ) -> impl Iterator<Item = (ChunkHash, UploadId)> {
-        let from = after.map_or(Bound::Unbounded, |(hash, _)| Bound::Included(hash));
-        self.chunks.range((from, Bound::Unbounded)).flat_map(move |(hash, chunk)| {
-            let first = after.filter(|(of, _)| of == hash).map(|(_, upload_id)| upload_id);
-            chunk.uploads.after(first).map(|upload_id| (*hash, *upload_id))
-        })
+        let rest = after.and_then(|(hash, upload_id)| {
+            let uploads = self.chunks.get(&hash)?.uploads.after(Some(upload_id));
+            Some(uploads.map(move |upload_id| (hash, *upload_id)))
+        });
+        let later = self
+            .chunks
+            .after(after.map(|(hash, _)| hash))
+            .flat_map(|(hash, chunk)| chunk.uploads.iter().map(|upload_id| (*hash, *upload_id)));
+        rest.into_iter().flatten().chain(later)
+    }
+
+    /// Reallocates a few small chunks and their records. Returns false once the pass has covered all.
+    pub(crate) fn defragment(&mut self, pass: Pass) -> bool {
+        let relocate = |_: &mut ChunkHash, chunk: &mut Chunk| {
+            if chunk.bytes.len() < LARGE_ALLOCATION_BYTES {
+                chunk.bytes = Bytes::copy_from_slice(&chunk.bytes);
+            }
+            (chunk.groups, chunk.uploads) = (chunk.groups.clone(), chunk.uploads.clone());
+        };
+        self.chunks.defragment(pass, relocate) || self.audit.defragment(pass)
     }
 
     /// Every upload of every chunk, sorted by chunk.
@@ -488,7 +506,8 @@ impl ChunkStore {
 
     /// Panics if the accounting or the audit schedule disagrees with the stored chunks.
     pub fn check_invariants(&self) {
-        let sum = |of: fn(&Chunk) -> u64| self.chunks.values().map(of).sum::<u64>();
+        let sum =
+            |of: fn(&Chunk) -> u64| self.chunks.iter().map(|(_, chunk)| of(chunk)).sum::<u64>();
         assert_eq!(
             self.usage.stored,
             sum(|chunk| chunk.bytes.len() as u64),
@@ -507,7 +526,7 @@ impl ChunkStore {
         assert_eq!(self.usage.chunks, self.chunks.len() as u64, "chunks are counted");
         assert!(self.usage.charged <= self.usage.budget, "usage is within the budget");
         assert!(
-            self.chunks.values().all(|chunk| !chunk.uploads.is_empty()),
+            self.chunks.iter().all(|(_, chunk)| !chunk.uploads.is_empty()),
             "every chunk has at least one upload"
         );
         assert!(self.lost.len() <= LOST_REPORTS_MAX, "reports of losses are bounded");

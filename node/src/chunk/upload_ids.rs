@@ -6,7 +6,7 @@ use std::slice::Iter;
 use dfs_proto::types::UploadId;
 
 /// A set of at most [`dfs_proto::limits::UPLOADS_PER_CHUNK_MAX`] uploads.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct UploadIds(Vec<UploadId>);
 
 impl UploadIds {

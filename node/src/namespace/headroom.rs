@@ -14,8 +14,8 @@ use super::state::{HEADROOM_SINCE, Namespace};
 pub(super) enum Purpose {
     /// Modifying a fork. Stays within the metadata limit and the capacity.
     Change,
-    /// Deleting from a fork. May use twice the metadata limit, and half of the repair reserve (the
-    /// space kept free for re-replication after a node fails).
+    /// Deleting from a fork. May reach the limit for changes, and use half of the repair reserve
+    /// (the space kept free for re-replication after a node fails).
     Deletion,
     /// Caching subtree totals. Exempt from the metadata limit; the cost per directory is fixed.
     Totals,
@@ -35,7 +35,7 @@ impl Namespace {
         let reserve = || self.capacity.repair_reserve(bytes) / 2;
         let (bytes_max, overdraft) = match purpose {
             Purpose::Change => (limit, 0),
-            Purpose::Deletion => (limit.saturating_mul(2), reserve() + margin),
+            Purpose::Deletion => (self.change_limit(), reserve() + margin),
             Purpose::Totals => (u64::MAX, reserve() + 2 * margin),
         };
         let needed = self.content_charge(self.nominal_map())

@@ -33,6 +33,8 @@ pub(crate) mod tests;
 pub(crate) use ops::locks::owner_of;
 pub(crate) use ops::suspension::{SUSPENDED, SUSPENSION_SINCE};
 pub(crate) use quarantine::WorkItem;
+pub(crate) use state::Discarded;
+pub(crate) use tables::ALL_PACKED_SINCE;
 pub(crate) use waste::WasteScan;
 
 pub use command::{Command, Effect, LogEntry, Raise, SpaceLimits};

@@ -134,6 +134,11 @@ impl Namespace {
         Some((slice, last))
     }
 
+    /// The number of old records that are kept for the snapshot.
+    pub(crate) fn records_kept_for_snapshot(&self) -> usize {
+        self.store.captured_records()
+    }
+
     /// Ends the snapshot, and frees the old records that were kept for it.
     pub fn end_snapshot(&mut self) {
         self.store.end_capture();
@@ -157,6 +162,11 @@ impl SnapshotLoader {
     /// An empty loader for a snapshot that is encoded at this level.
     pub fn new(level: Level) -> Self {
         SnapshotLoader { level, ..SnapshotLoader::default() }
+    }
+
+    /// The memory of the records that have arrived.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.namespace.as_ref().map_or(0, |namespace| namespace.usage().namespace_bytes)
     }
 
     /// Adds the next slice. After an error (`Malformed`) the loader cannot be used any more.
@@ -207,7 +217,8 @@ impl SnapshotLoader {
             }
             Row::Chunk(hash, chunk) => store.put_chunk(hash, Some(chunk)),
             Row::Session(id, session) => {
-                let reserved = store.usage().reserved_bytes.saturating_add(session.reserved);
+                let reserved =
+                    store.undiscounted_usage().reserved_bytes.saturating_add(session.reserved);
                 if reserved > RESERVED_BYTES_MAX {
                     return Err(Status::Malformed);
                 }

@@ -21,14 +21,17 @@ use serde::{Deserialize, Serialize};
 use super::capacity::Capacity;
 use super::command::{Command, Effect, SpaceLimits};
 use super::quarantine::Quarantine;
-use super::tables::{Digest, DigestKind, File, Inode, NamedEntry, Store, Usage};
+use super::tables::{ALL_PACKED_SINCE, Digest, DigestKind, File, Inode, NamedEntry, Store, Usage};
+use crate::memory::Pass;
 
 /// Maximum number of changed chunks tracked during `dfs fsck`. On overflow, the list is dropped and
 /// fsck has to recount the references.
 const CHANGED_REFERENCES_MAX: usize = 1 << 16;
 
-/// Metadata bytes that one more inode typically needs. Used to estimate how many more inodes fit.
+/// Metadata bytes that one more inode typically needs, before and from `ALL_PACKED_SINCE`. Used to
+/// estimate how many more inodes fit.
 const INODE_BYTES_TYPICAL: u64 = 512;
+const PACKED_INODE_BYTES_TYPICAL: u64 = 384;
 
 /// Maximum lead of a client's timestamp over cluster time. A client that synchronized its clock in
 /// a recent lease renewal is never this far ahead.
@@ -145,6 +148,15 @@ pub(super) struct EntryParts {
     pub(super) forks_eagerly: bool,
 }
 
+/// What a node must remember of its namespace until a Raft snapshot has replaced it.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Discarded {
+    /// Its size, which stays set aside for the replacement.
+    pub bytes: u64,
+    /// The number of chunks that it recorded on this node.
+    pub chunks_here: u64,
+}
+
 /// All file system and cluster metadata, as a deterministic state machine.
 #[derive(Debug)]
 pub struct Namespace {
@@ -165,6 +177,9 @@ pub struct Namespace {
     pub(crate) quarantine: Quarantine,
     /// Time of the last fork. Not replicated.
     pub(super) last_fork_at: Timestamp,
+    /// On a node that has discarded its namespace to make room for a Raft snapshot: what is left of
+    /// the old one. Not replicated.
+    pub(crate) discarded: Discarded,
     /// Divides the work that one log entry may spend on a subtree. Always 1 in production, because
     /// all nodes must agree on it. Tests raise it, so that small subtrees take several entries.
     pub(super) budget_divisor: usize,
@@ -211,6 +226,7 @@ impl Namespace {
             parts: EntryParts::default(),
             quarantine: Quarantine::default(),
             last_fork_at: Timestamp::default(),
+            discarded: Discarded::default(),
             budget_divisor: 1,
         }
     }
@@ -248,7 +264,7 @@ impl Namespace {
     /// Used capacity. Includes metadata, which shares the nodes' memory with chunks.
     fn used(&self) -> u64 {
         self.content_charge(self.nominal_map())
-            + self.capacity.namespace_charge(self.store.usage().namespace_bytes)
+            + self.capacity.namespace_charge(self.usage().namespace_bytes)
     }
 
     /// Free capacity: neither used nor reserved by a session.
@@ -269,7 +285,7 @@ impl Namespace {
 
     /// The space that `df` would show at the given capacity.
     pub(crate) fn space_within(&self, capacity: u64) -> Space {
-        let usage = self.store.usage();
+        let usage = self.usage();
         let namespace_free =
             self.limits().namespace_bytes_max.saturating_sub(usage.namespace_bytes);
         // The space of deleted files counts as free immediately, because a write that needs it
@@ -280,12 +296,14 @@ impl Namespace {
         // At the metadata limit, no new data can be written.
         let is_full = namespace_free == 0 && self.level() >= HEADROOM_SINCE;
         let free = if is_full { 0 } else { capacity.saturating_sub(used + headroom) };
+        let is_packed = self.level() >= ALL_PACKED_SINCE;
+        let inode_bytes = if is_packed { PACKED_INODE_BYTES_TYPICAL } else { INODE_BYTES_TYPICAL };
         Space {
             capacity: capacity.max(used),
             used,
             available: dfs_proto::cluster::capacity::file_space(free),
             inodes: usage.inodes,
-            inodes_available: namespace_free / INODE_BYTES_TYPICAL,
+            inodes_available: namespace_free / inode_bytes,
         }
     }
 
@@ -307,7 +325,7 @@ impl Namespace {
     /// Whether an entry may set cluster time back, to correct a wrong clock on the first leader.
     /// Allowed only while the file system is empty.
     pub fn may_set_time_back(&self) -> bool {
-        self.level() >= Level::new(16) && self.store.usage().inodes <= 1
+        self.level() >= Level::new(16) && self.usage().inodes <= 1
     }
 
     /// Returns the client's timestamp, or cluster time if the timestamp is more than `AHEAD_MAX`
@@ -328,7 +346,16 @@ impl Namespace {
 
     /// How much memory the namespace and its chunks use.
     pub fn usage(&self) -> Usage {
-        self.store.usage()
+        let mut usage = self.store.undiscounted_usage();
+        if self.level() >= ALL_PACKED_SINCE {
+            usage.namespace_bytes -= self.store.discount();
+        }
+        usage
+    }
+
+    /// See `Store::defragment`.
+    pub(crate) fn defragment(&mut self, pass: Pass) -> bool {
+        self.store.defragment(pass)
     }
 
     /// Returns the effects of the entries applied since the last call. Must be called after every
@@ -465,15 +492,22 @@ impl Namespace {
 
     /// Checks the metadata limit. Errors: `NoSpace`.
     pub(super) fn check_namespace_limit(&self) -> Result<(), Status> {
-        let full = self.store.usage().namespace_bytes >= self.header.limits.namespace_bytes_max;
+        let full = self.usage().namespace_bytes >= self.header.limits.namespace_bytes_max;
         if full { Err(Status::NoSpace) } else { Ok(()) }
     }
 
-    /// Checks the limit for changes to existing files, which is twice the metadata limit. Such
-    /// changes need a bound too: a few hundred one-byte holes take more memory than a small file,
-    /// so one client could otherwise exhaust the memory of every metadata node. Errors: `NoSpace`.
+    /// The limit for changes to existing files. Such changes need a bound too: a few hundred
+    /// one-byte holes take more memory than a small file, so one client could otherwise exhaust the
+    /// memory of every metadata node. It is three quarters of a node where the metadata limit is
+    /// half of one, and half of a node where that is a quarter.
+    pub(super) fn change_limit(&self) -> u64 {
+        let limit = self.header.limits.namespace_bytes_max;
+        limit.saturating_add(if self.level() >= ALL_PACKED_SINCE { limit / 2 } else { limit })
+    }
+
+    /// Checks [`Self::change_limit`]. Errors: `NoSpace`.
     pub(super) fn check_change_limit(&self) -> Result<(), Status> {
-        let full = self.store.usage().namespace_bytes / 2 >= self.header.limits.namespace_bytes_max;
+        let full = self.usage().namespace_bytes >= self.change_limit();
         if full { Err(Status::NoSpace) } else { Ok(()) }
     }
 }

@@ -29,6 +29,7 @@ use super::overview::Overview;
 use super::replication::snapshots::SnapshotTransfers;
 use super::replication::store::MetadataStore;
 use crate::chunk::ChunkStore;
+use crate::memory::Pass;
 use crate::namespace::{Command, Namespace};
 use crate::raft::RaftGroup;
 
@@ -263,6 +264,16 @@ impl Node {
     /// Memory used by chunks and metadata on this node.
     pub fn used_bytes(&self) -> u64 {
         super::data::repair::used_bytes(&self.storage.chunks, &self.metadata.namespace)
+    }
+
+    /// Reallocates a few small chunks or records. Returns false once the pass has covered all.
+    pub(crate) fn defragment(&mut self, pass: Pass) -> bool {
+        self.storage.chunks.defragment(pass) || self.metadata.namespace.defragment(pass)
+    }
+
+    /// Fetches no replicas before `until`.
+    pub(crate) fn delay_repair(&mut self, until: Time) {
+        self.storage.repair.delay_pulls(until);
     }
 
     /// Permits debug requests that corrupt chunks on this node, for end-to-end tests.
@@ -503,8 +514,8 @@ mod tests {
         let mut node = single_voter();
         let session = SessionId(7);
         commit(&mut node, Command::OpenSession { session, is_caching: false });
-        // Each round frees 64 unlinked files.
-        let files = 64 * (ITERATION_ROUNDS_MAX + 1);
+        // Each round frees 256 unlinked files.
+        let files = 256 * (ITERATION_ROUNDS_MAX + 1);
         let parent = ROOT;
         let name = Name::new("file").unwrap();
         let create = Op::Create {

@@ -26,6 +26,16 @@ impl RaftGroup {
         self.node.ping();
     }
 
+    /// Halts and takes no more entries until a snapshot is installed, so that the caller can discard
+    /// its state. The log must lack an entry that is known to be committed. This member then cannot
+    /// win an election, while its log and term still decide its votes as before.
+    pub(crate) fn await_snapshot(&mut self) {
+        if !self.is_halted() {
+            self.halt(None);
+        }
+        self.awaits_snapshot = true;
+    }
+
     /// How long this member has been halted, not counting pauses of this process.
     pub(crate) fn halted_for(&self) -> Duration {
         if self.is_halted() { self.halted_for } else { Duration::ZERO }
@@ -83,6 +93,7 @@ impl RaftGroup {
     /// Resumes after installing a snapshot at `index`, when this member's log already contains that
     /// index. Drops the buffered entries that the snapshot covers.
     pub(super) fn resume_after(&mut self, index: u64) {
+        self.awaits_snapshot = false;
         self.resume();
         self.outputs.retain(|output| !output.is_entry_up_to(index));
         self.applied_to(index);
@@ -109,11 +120,11 @@ impl RaftGroup {
         None
     }
 
-    /// Whether this member has halted, and its log is too large to take more entries. The leader
-    /// will send it a snapshot, as to any member that is too far behind.
+    /// Whether this member has halted and takes no more entries, for example because its log is too
+    /// large. The leader will send it a snapshot, as to any member that is too far behind.
     pub(super) fn is_stuck(&self) -> bool {
         let bytes_max = self.settings.catch_up_factor * self.settings.log_bytes;
-        self.is_halted() && self.node.store().bytes() > bytes_max
+        self.awaits_snapshot || self.is_halted() && self.node.store().bytes() > bytes_max
     }
 }
 

@@ -116,6 +116,8 @@ pub struct RaftGroup {
     /// `Some` while this member has stopped applying entries (see `halt`). Holds the committed
     /// entries that were not delivered.
     halted: Option<VecDeque<Output>>,
+    /// Whether this member has halted until it installs a snapshot. See `await_snapshot`.
+    awaits_snapshot: bool,
     /// How long this member has been halted, not counting pauses of this process.
     halted_for: Duration,
     /// Entries at which a leader has announced a halt: the index, and the term of that leader.
@@ -176,6 +178,7 @@ impl RaftGroup {
             outputs: VecDeque::new(),
             batch: Batch::default(),
             halted: None,
+            awaits_snapshot: false,
             halted_for: Duration::ZERO,
             leader_halts: BTreeSet::new(),
             term_leaders: BTreeMap::new(),
@@ -623,7 +626,7 @@ impl RaftGroup {
         }
         self.drain_library();
         if installed {
-            self.halted = None;
+            (self.halted, self.awaits_snapshot) = (None, false);
             self.applied_to(index);
         } else if self.is_halted() && index >= self.applied_index() {
             self.resume_after(index);

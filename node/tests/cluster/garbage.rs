@@ -39,6 +39,33 @@ fn removed_directories_are_freed_whatever_their_size() {
     }
 }
 
+/// Most of these files are in their grace period when the leader first visits them.
+#[test]
+fn freeing_a_large_tree_does_not_wait_for_heartbeats() {
+    let mut world = World::three_nodes(1);
+    world.checks_invariants = false;
+    super::memory::wait_for_level(&mut world);
+    let mut add = |parent, text: &str, kind| match world.op(Op::create(
+        (parent, name(text)),
+        kind,
+        (0o755, 0),
+        (0, 0),
+    )) {
+        Ok(OpReply::Entry { attributes, .. }) => attributes.ino,
+        other => panic!("{other:?}"),
+    };
+    let tree = add(ROOT, "tree", NewKind::Directory);
+    for directory in 0..20 {
+        let parent = add(tree, &directory.to_string(), NewKind::Directory);
+        (0..1000).for_each(|file| _ = add(parent, &file.to_string(), NewKind::Fifo));
+    }
+    let removal = RemoveTree { parent: ROOT, name: name("tree"), required_owner: None };
+    world.op(Op::RemoveTree(Needs(removal))).unwrap();
+    let since = world.now;
+    world.run_until("the tree is freed", |world| world.node(1).namespace().usage().inodes == 1);
+    assert!(world.now.since(since) < Duration::from_secs(2), "{:?}", world.now.since(since));
+}
+
 #[test]
 fn removal_returns_after_outside_link_counts_are_updated() {
     let mut world = world_with_nodes(1, 1);

@@ -13,6 +13,7 @@ mod failover;
 mod garbage;
 mod hosts;
 mod isolation;
+mod lagging;
 mod levels;
 mod memory;
 mod quarantine;

@@ -96,9 +96,10 @@ impl Member {
         if self.zone.starts_with(HOST_ZONE_PREFIX) { "" } else { &self.zone }
     }
 
-    /// The node's memory budget for the namespace: a quarter of its contributed memory, with a
-    /// minimum that keeps small test clusters usable. A vote-only node contributes no memory, and
-    /// gets a fixed budget of eight times the minimum.
+    /// The node's memory budget for the namespace below protocol level 25, from which on it is
+    /// doubled: a quarter of its contributed memory, with a minimum that keeps small test clusters
+    /// usable. A vote-only node contributes no memory, and gets a fixed budget of eight times the
+    /// minimum.
     pub fn namespace_share(&self) -> u64 {
         match self.memory {
             0 => 8 * NAMESPACE_BYTES_MIN,

@@ -90,8 +90,8 @@ codes! {
     CopiesMissing = "COPIES_MISSING", Degraded,
         "Some chunks are under-replicated. Repair is automatic if the other nodes have space";
     NodeHalted = "NODE_HALTED", Degraded,
-        "A bug halted a node's metadata replica, which is being resynchronized. Report the bug \
-         with the node's log";
+        "A node's metadata replica is being resynchronized. Unless the node merely fell far behind, \
+         report the bug with its log";
     NearlyFull = "NEARLY_FULL", Degraded,
         "At least 90% of the space or of the metadata memory is used. Remove files, or add nodes \
          (for space) or memory (for metadata)";
@@ -493,6 +493,9 @@ fn check_member(code: Code, report: &MemberReport, findings: &Findings) -> Optio
                 _ => ", and the other nodes are full, so add a node or remove files",
             }
         )),
+        Code::NodeHalted if report.tree.0.is_halted && report.tree.0.applied == 0 => {
+            Some(format!("{address} fell far behind and is fetching the metadata again"))
+        }
         Code::NodeHalted if report.tree.0.is_halted => Some(format!(
             "{address} halted because of a bug and is resynchronizing its metadata; report the bug \
              with its log"

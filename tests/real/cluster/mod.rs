@@ -5,6 +5,7 @@ mod groups;
 mod http;
 mod listing;
 mod maintenance;
+mod memory;
 mod processes;
 mod quotas;
 mod repair;

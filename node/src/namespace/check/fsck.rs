@@ -125,7 +125,7 @@ impl Namespace {
         reply.inode_counts = inode_counts.into_values().collect();
         reply.references = references.into_iter().collect();
         // The store's running totals must equal the sum over all slices.
-        add_sums(&mut reply.expected_sums, self.store.usage(), self.store.hash());
+        add_sums(&mut reply.expected_sums, self.store.undiscounted_usage(), self.store.hash());
         reply.next = last.filter(|_| !ended).as_ref().map(position_of);
         reply
     }

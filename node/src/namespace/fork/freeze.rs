@@ -74,7 +74,7 @@ impl Namespace {
         // Checked in every log entry, so that a single large directory cannot exhaust memory.
         self.check_space(FROZEN_MAX as u64 * NAME_CHARGE)?;
         // Leave the last eighth of the metadata limit to other operations.
-        if self.store.usage().namespace_bytes / 7 >= self.header.limits.namespace_bytes_max / 8 {
+        if self.usage().namespace_bytes / 7 >= self.header.limits.namespace_bytes_max / 8 {
             return Err(Status::NoSpace);
         }
         let image = match partial {
@@ -175,7 +175,6 @@ impl Namespace {
             let mut names = self.next_entries(directory, &last);
             let Some((newest, _)) = names.last() else { return Ok(()) };
             last = newest.clone();
-            self.store.prefetch(names.iter().map(|(_, backing_ino)| *backing_ino));
             self.reuse_frozen_files(directory, image_inode, &mut names);
             let mut rest = &names[..];
             loop {

@@ -21,12 +21,13 @@ use dfs_proto::wire::quota::SetQuota;
 
 use crate::namespace::headroom::Purpose;
 use crate::namespace::state::{HEADROOM_SINCE, Namespace};
-use crate::namespace::tables::{Entry, Inode, is_frozen};
+use crate::namespace::tables::{ALL_PACKED_SINCE, Entry, Inode, is_frozen};
 
 /// Maximum number of directory entries unshared per log entry.
 const UNSHARED_MAX: usize = 512;
-/// A lower bound on the memory that unsharing one entry takes.
+/// A lower bound on the memory that unsharing one entry takes, before and from `ALL_PACKED_SINCE`.
 const ENTRY_BYTES_MIN: u64 = 344;
+const PACKED_ENTRY_BYTES_MIN: u64 = 192;
 /// Free memory is checked again after metadata has grown by this much.
 const CHECK_INTERVAL_BYTES: u64 = 16 << 10;
 
@@ -229,7 +230,9 @@ impl Namespace {
                 // memory.
                 let sharing = self.store.directory(fork).and_then(Inode::sharing);
                 let remaining = sharing.map_or(0, |sharing| sharing.shared_entries);
-                self.check_headroom(purpose, remaining * ENTRY_BYTES_MIN)?;
+                let is_packed = self.level() >= ALL_PACKED_SINCE;
+                let each = if is_packed { PACKED_ENTRY_BYTES_MIN } else { ENTRY_BYTES_MIN };
+                self.check_headroom(purpose, remaining * each)?;
                 next_check = bytes + CHECK_INTERVAL_BYTES;
             }
             let ino = InodeId(fork.0 + cookie.0);

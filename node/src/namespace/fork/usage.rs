@@ -30,9 +30,9 @@ const SIGNS: [i64; 2] = [-1, 1];
 impl Namespace {
     /// Freezes a directory, and records in the image how much metadata that added.
     pub(super) fn freeze_and_record_cost(&mut self, source: InodeId) -> Result<InodeId, Status> {
-        let before = self.store.usage().namespace_bytes;
+        let before = self.usage().namespace_bytes;
         let outcome = self.freeze(source);
-        let added = self.store.usage().namespace_bytes.saturating_sub(before);
+        let added = self.usage().namespace_bytes.saturating_sub(before);
         if self.level() >= COST_RECORDED_SINCE
             && let Some(image) = self.store.image(source)
         {

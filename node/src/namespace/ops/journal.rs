@@ -45,7 +45,7 @@ impl Namespace {
         };
         // The batch draws on the session's reservation, so count that space as free meanwhile.
         self.change_session(session, |session| session.reserved = 0);
-        let before = self.store.usage().namespace_bytes;
+        let before = self.usage().namespace_bytes;
         // Space consumed by chunks. Everything else that the batch adds is metadata.
         let mut chunk_charge: u64 = 0;
         let mut refused = None;
@@ -56,7 +56,7 @@ impl Namespace {
             if number <= last_applied {
                 continue;
             }
-            let used = self.store.usage().namespace_bytes.saturating_sub(before);
+            let used = self.usage().namespace_bytes.saturating_sub(before);
             let left = reserved.saturating_sub(used + chunk_charge);
             let begun = self.begin_part();
             match begun
@@ -76,7 +76,7 @@ impl Namespace {
         let carries_data = |journal_entry: &JournalEntry| {
             matches!(&journal_entry.change, Change::Name(Needs(NewName { content: Some(_), .. })))
         };
-        let usage = self.store.usage();
+        let usage = self.usage();
         if usage.inline_bytes > self.header.limits.inline_bytes_max
             && batch.steps.iter().any(carries_data)
         {
@@ -281,11 +281,11 @@ impl Namespace {
             is_journaled: true,
             now,
         };
-        let before = self.store.usage().namespace_bytes;
+        let before = self.usage().namespace_bytes;
         self.change_session(session, |session| session.reserved = reserved);
         let written = self.write(session, ino, &commit.patches, &commit.chunks, context);
         let used = reserved.saturating_sub(self.reserved(session));
-        let added = self.store.usage().namespace_bytes.saturating_sub(before);
+        let added = self.usage().namespace_bytes.saturating_sub(before);
         // Reset the reservation to 0 for the rest of the batch. The caller charges the session for
         // the metadata growth of the whole batch.
         self.change_session(session, |session| session.reserved = 0);

@@ -44,7 +44,7 @@ impl Namespace {
             None if condition.replace => return Err(Status::NoData),
             _ => {}
         }
-        let reserved = self.store.usage().reserved_bytes;
+        let reserved = self.usage().reserved_bytes;
         let more =
             replicas.charge(reserved, self.nominal_map()).saturating_sub(self.reserved_charge());
         if replicas.wanted(self.map()) > self.map().replicas.into() && more > self.spare() {
@@ -60,7 +60,7 @@ impl Namespace {
 
     /// The capacity that chunks and preallocated space consume in a cluster with this map.
     pub fn content_charge(&self, map: &ClusterMap) -> u64 {
-        let usage = self.store.usage();
+        let usage = self.usage();
         let nodes = || map.storage_nodes().count() as u64;
         // `chosen_bytes` counts the data whose replication factor was set by a directory. As in
         // `Replicas::charge`, its charge is scaled by that factor divided by the default factor.
@@ -75,7 +75,7 @@ impl Namespace {
 
     /// The capacity that all sessions have reserved.
     pub fn reserved_charge(&self) -> u64 {
-        self.replicas_reserved().charge(self.store.usage().reserved_bytes, self.nominal_map())
+        self.replicas_reserved().charge(self.usage().reserved_bytes, self.nominal_map())
     }
 
     /// Converts free capacity to the number of bytes that sessions may reserve.

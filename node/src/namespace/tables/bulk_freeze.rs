@@ -1,8 +1,8 @@
 //! Fast path for *freezing* small files: creating the immutable copies of their metadata that forks
 //! share, in the compact form of `packed.rs`.
 //!
-//! It has the same result as calling `put_slot`, `put_inode` and `put_entry` for each file, in a
-//! third of the time. The first fork of a subtree spends nearly all its time here.
+//! It has the same result as calling `put_slot`, `put_inode` and `put_entry` for each file, in
+//! less time. The first fork of a subtree spends nearly all its time here.
 
 use std::hint::black_box;
 
@@ -11,27 +11,11 @@ use dfs_proto::types::{ChunkHash, Cookie, InodeId};
 
 use super::inode::{Backref, Inode, is_frozen};
 use super::packed::{self, PackedFile, PackedSlot};
+use super::packed_map::Packed;
 use super::record::{Entry, Key, NameBytes, Record, digest_of_slot};
-use super::slot::Content;
 use super::store::Store;
 
 impl Store {
-    /// Loads the records of these files into the CPU cache. Freezing one file at a time would stall
-    /// on four cache misses per file; here the misses overlap.
-    pub fn prefetch(&self, inos: impl Iterator<Item = InodeId>) {
-        let records = |ino| Some((self.inodes.get(ino)?, self.slots.first.get(ino)?));
-        let records: Vec<_> = inos.filter_map(records).collect();
-        for (inode, slot) in &records {
-            black_box((inode.version, inode.is_directory(), inode.mode));
-            black_box((slot.version, slot.blocks()));
-        }
-        let extents = || records.iter().filter_map(|(_, slot)| slot.extents().first());
-        extents().for_each(|extent| _ = black_box((extent.start, extent.is_reserved())));
-        for extent in extents() {
-            black_box(matches!(&extent.content, Content::Inline(bytes) if bytes.is_unique()));
-        }
-    }
-
     /// Loads the records of these chunks into the CPU cache.
     pub fn prefetch_chunks(&self, hashes: &[ChunkHash]) {
         self.chunks.prefetch(hashes);
@@ -60,6 +44,7 @@ impl Store {
             let record = Record::Entry(entry(count));
             let digest = record.digest(&key);
             let charge = record.usage(&key).namespace_bytes;
+            self.discount += record.discount(&key);
             self.account_packed(key, digest, charge);
             on_added(&inode, chunk);
             count += 1;
@@ -78,23 +63,24 @@ impl Store {
         if source_inode.xattrs != XattrFlags::default() || !packed::is_packed(ino) {
             return None;
         }
-        let mut inode = Inode { links: 1, ..(**source_inode).clone() };
-        inode.backref.0 = Backref::frozen_from(source, source_inode.links > 1);
+        let has_links = source_inode.links > 1;
+        let mut inode = Inode { links: 1, ..source_inode.into_owned() };
+        inode.backref.0 = Backref::frozen_from(source, has_links);
         let file = PackedFile::of(ino, &inode)?;
         let mut chunk = None;
         if blocks > 0 {
             // If the first slot accounts for all blocks, it is the only slot.
             let slot = self.slots.first.get(source).filter(|slot| slot.blocks() == blocks)?;
-            let packed_slot = PackedSlot::of(ino, 0, slot)?;
-            let digest = digest_of_slot(ino, 0, slot);
+            let packed_slot = PackedSlot::of(ino, &slot)?;
+            let digest = digest_of_slot(ino, 0, &slot);
             let inline_bytes = slot.inline_bytes();
-            let charge = packed::slot_charge(slot);
+            let charge = packed::slot_charge(&slot);
             chunk = slot.chunks().next();
-            self.slots.packed.insert(ino, packed_slot);
+            self.slots.first.insert_packed(ino, packed_slot);
             self.usage.inline_bytes += inline_bytes;
             self.account_packed(Key::Slot(ino, 0), digest, charge);
         }
-        self.packed_files.insert(ino, file);
+        self.inodes.insert_packed(ino, file);
         self.usage.inodes += 1;
         self.account_packed(Key::Inode(ino), inode.digest(ino), packed::FILE_BYTES);
         Some((inode, chunk))

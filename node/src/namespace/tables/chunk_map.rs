@@ -12,6 +12,8 @@ use std::ops::Bound::{Excluded, Unbounded};
 use dfs_proto::types::ChunkHash;
 
 use super::inode_map::merged;
+use crate::dense_map::Cursor;
+use crate::memory::Pass;
 
 /// Bounds on the average number of items per bucket.
 const LOAD_MIN: usize = 2;
@@ -28,11 +30,17 @@ pub struct ChunkMap<T> {
     /// Items whose bucket was full.
     overflow: BTreeMap<ChunkHash, T>,
     count: usize,
+    cursor: Cursor<usize>,
 }
 
 impl<T> Default for ChunkMap<T> {
     fn default() -> Self {
-        ChunkMap { buckets: vec![Vec::new()], overflow: BTreeMap::new(), count: 0 }
+        ChunkMap {
+            buckets: vec![Vec::new()],
+            overflow: BTreeMap::new(),
+            count: 0,
+            cursor: Cursor::default(),
+        }
     }
 }
 
@@ -136,6 +144,18 @@ impl<T> ChunkMap<T> {
             unsplit if unsplit + half >= self.buckets.len() => (unsplit, bits),
             _ => (reversed & (2 * half - 1), bits + 1),
         }
+    }
+}
+
+impl<T: Clone> ChunkMap<T> {
+    /// Reallocates the next bucket and its items. Returns false once the pass has covered all.
+    pub fn defragment(&mut self, pass: Pass) -> bool {
+        self.cursor.step(pass, |after| {
+            let index = after.map_or(0, |after| after + 1);
+            let bucket = self.buckets.get_mut(index)?;
+            *bucket = bucket.to_vec();
+            Some(index)
+        })
     }
 }
 

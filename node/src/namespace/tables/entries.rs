@@ -2,24 +2,26 @@
 //!
 //! Frozen directories (the immutable directories that forks share) are stored separately. Their
 //! name order equals their cookie order, and entries are only appended while the directory is built
-//! and removed from the front while it is freed. One deque per directory is therefore enough, at a
-//! quarter of the memory.
+//! and removed from the front while it is freed. One deque per directory is therefore enough, at
+//! half the memory.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::ops::Bound::{Excluded, Included, Unbounded};
+use std::sync::Arc;
 
 use dfs_proto::types::{Cookie, InodeId};
 
 use super::inode::is_frozen;
 use super::record::{Entry, NameBytes};
+use crate::dense_map::DenseMap;
+use crate::memory::Pass;
 
 /// The entries of all directories.
 #[derive(Debug, Default)]
 pub struct EntryTable {
     /// Entries of ordinary directories.
-    entries: BTreeMap<NameKey, Entry>,
+    entries: DenseMap<NameKey, Entry>,
     /// Derived from `entries`.
-    cookies: BTreeMap<(InodeId, Cookie), NameBytes>,
+    cookies: DenseMap<(InodeId, Cookie), NameBytes>,
     /// Entries of frozen directories. No list is empty.
     frozen: BTreeMap<InodeId, List>,
 }
@@ -109,7 +111,7 @@ impl EntryTable {
         after: Option<(InodeId, NameBytes)>,
     ) -> impl Iterator<Item = (InodeId, &NameBytes, Entry)> {
         let start = after.clone().map(|(directory, name)| key(directory, name));
-        let ordinary = self.entries.range((start.map_or(Unbounded, Excluded), Unbounded));
+        let ordinary = self.entries.after(start);
         let first = after.as_ref().map_or(InodeId(0), |(directory, _)| *directory);
         let frozen = self.frozen.range(first..).flat_map(move |(&directory, list)| {
             let skipped = after.as_ref().filter(|_| directory == first);
@@ -127,9 +129,8 @@ impl EntryTable {
         after: Cookie,
         last: Cookie,
     ) -> impl DoubleEndedIterator<Item = (&NameBytes, Entry)> {
-        // `BTreeMap::range` allows an excluded start that equals the included end.
-        let cookies = (Excluded((directory, after)), Included((directory, last.max(after))));
-        let ordinary = (!is_frozen(directory)).then(|| self.cookies.range(cookies));
+        let ordinary = (!is_frozen(directory))
+            .then(|| self.cookies.between((directory, after), (directory, last)));
         let ordinary = ordinary.into_iter().flatten().filter_map(move |(_, name)| {
             Some((name, *self.entries.get(&key(directory, name.clone()))?))
         });
@@ -142,10 +143,26 @@ impl EntryTable {
         ordinary.chain(frozen)
     }
 
+    /// Reallocates a few entries of ordinary directories. Returns false once the pass has covered
+    /// all. A frozen directory's list is one allocation, which is freed as a whole.
+    pub fn defragment(&mut self, pass: Pass) -> bool {
+        let cookies = &mut self.cookies;
+        let relocate = |(directory, _, name): &mut NameKey, entry: &mut Entry| {
+            // Copying a name that another directory shares would only take more memory.
+            if Arc::strong_count(name) == 2
+                && let Some(indexed) = cookies.get_mut(&(*directory, entry.cookie))
+            {
+                *name = name[..].into();
+                *indexed = name.clone();
+            }
+        };
+        self.entries.defragment(pass, relocate) || self.cookies.defragment(pass, |_, _| {})
+    }
+
     /// Asserts that the name index and the cookie index agree.
     pub fn check_invariants(&self) {
         assert_eq!(self.entries.len(), self.cookies.len(), "each entry has exactly one cookie");
-        for ((directory, _, name), entry) in &self.entries {
+        for ((directory, _, name), entry) in self.entries.iter() {
             assert_eq!(self.cookies.get(&(*directory, entry.cookie)), Some(name), "cookie index");
         }
         for list in self.frozen.values() {
@@ -176,8 +193,6 @@ fn position(list: &List, name: &[u8]) -> Result<usize, usize> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use super::*;
 
     #[test]
@@ -187,8 +202,9 @@ mod tests {
             let entry = Entry { ino: InodeId(number), cookie: Cookie(number) };
             names.insert(InodeId(1), b"name"[..].into(), entry);
         }
-        let ((_, _, name), _) = names.entries.first_key_value().expect("it was just added");
-        let (_, indexed) = names.cookies.first_key_value().expect("every entry is indexed");
+        while names.defragment(Pass::default().next()) {}
+        let ((_, _, name), _) = names.entries.iter().next().expect("it was just added");
+        let (_, indexed) = names.cookies.iter().next().expect("every entry is indexed");
         assert!(Arc::ptr_eq(name, indexed));
         assert_eq!((names.entries.len(), names.cookies.len()), (1, 1));
     }

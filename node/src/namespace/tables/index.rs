@@ -6,7 +6,9 @@ use std::collections::BTreeMap;
 use dfs_proto::posix::locks::LockTable;
 use dfs_proto::types::{InodeId, NodeId, SessionId};
 
+use super::inode_map::InodeMap;
 use super::record::ChunkRecord;
+use crate::memory::Pass;
 
 /// The number of locks of each session, by inode and in total.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -122,17 +124,26 @@ impl XattrSums {
 }
 
 /// The sums of each inode that has extended attributes.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub struct XattrIndex(BTreeMap<InodeId, XattrSums>);
+#[derive(Debug, Default)]
+pub struct XattrIndex(InodeMap<XattrSums>);
+
+impl PartialEq for XattrIndex {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.after(None).eq(other.0.after(None))
+    }
+}
 
 impl XattrIndex {
     pub fn of(&self, ino: InodeId) -> XattrSums {
-        self.0.get(&ino).copied().unwrap_or_default()
+        self.0.get(ino).copied().unwrap_or_default()
     }
 
     pub fn add(&mut self, ino: InodeId, name: &[u8], value: &[u8]) {
-        let sums = self.0.entry(ino).or_default();
-        *sums = sums.with(name, value);
+        self.0.insert(ino, self.of(ino).with(name, value));
+    }
+
+    pub fn defragment(&mut self, pass: Pass) -> bool {
+        self.0.defragment(pass)
     }
 
     /// Subtracts an old value. `None`: the attribute did not exist.
@@ -140,7 +151,7 @@ impl XattrIndex {
         let Some(value) = value else { return };
         let left = self.of(ino).without(name, value);
         if left == XattrSums::default() {
-            self.0.remove(&ino);
+            self.0.remove(ino);
         } else {
             self.0.insert(ino, left);
         }

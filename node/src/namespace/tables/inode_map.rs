@@ -9,6 +9,9 @@ use std::collections::{BTreeSet, HashMap};
 use dfs_proto::types::InodeId;
 use foldhash::fast::FixedState;
 
+use crate::dense_map::{Cursor, trim};
+use crate::memory::Pass;
+
 /// Inode numbers per page.
 const PAGE: u64 = u64::BITS as u64;
 
@@ -18,6 +21,7 @@ pub struct InodeMap<T> {
     pages: HashMap<u64, Page<T>, FixedState>,
     /// The keys of `pages`.
     order: BTreeSet<u64>,
+    cursor: Cursor<u64>,
 }
 
 /// The items for 64 consecutive numbers. Never empty.
@@ -30,7 +34,7 @@ struct Page<T> {
 
 impl<T> Default for InodeMap<T> {
     fn default() -> Self {
-        InodeMap { pages: HashMap::default(), order: BTreeSet::new() }
+        InodeMap { pages: HashMap::default(), order: BTreeSet::new(), cursor: Cursor::default() }
     }
 }
 
@@ -87,8 +91,8 @@ impl<T> InodeMap<T> {
             if self.pages.len() < self.pages.capacity() / 4 {
                 self.pages.shrink_to(2 * self.pages.len());
             }
-        } else if page.items.len() <= page.items.capacity() / 2 {
-            page.items.shrink_to_fit();
+        } else {
+            trim(&mut page.items);
         }
         Some(item)
     }
@@ -102,6 +106,18 @@ impl<T> InodeMap<T> {
             bits.map(move |bit| InodeId(number * PAGE + bit)).zip(&page.items)
         });
         items.skip_while(move |(ino, _)| Some(*ino) <= after)
+    }
+}
+
+impl<T: Clone> InodeMap<T> {
+    /// Reallocates the next page and its items. Returns false once the pass has covered all pages.
+    pub fn defragment(&mut self, pass: Pass) -> bool {
+        self.cursor.step(pass, |after| {
+            let number = *self.order.range(after.map_or(0, |after| after + 1)..).next()?;
+            let page = self.pages.get_mut(&number)?;
+            page.items = page.items.to_vec();
+            Some(number)
+        })
     }
 }
 
@@ -159,7 +175,7 @@ mod tests {
                 let after = Some(ino).filter(|_| step % 8 > 0);
                 let expected = model.iter().filter(|(ino, _)| Some(**ino) > after);
                 assert!(table.after(after).eq(expected.map(|(ino, item)| (*ino, item))));
-                let is_tight = |page: &Page<_>| page.items.capacity() < 2 * page.items.len();
+                let is_tight = |page: &Page<_>| page.items.capacity() <= 2 * page.items.len() + 2;
                 assert!(table.order.iter().rev().skip(1).all(|key| is_tight(&table.pages[key])));
             }
         }

@@ -10,6 +10,7 @@ mod index;
 mod inode;
 mod inode_map;
 mod packed;
+mod packed_map;
 mod quotas;
 mod record;
 mod scan;
@@ -24,7 +25,7 @@ pub use inode::{
     Backref, Body, Directory, File, Frozen, HardLinks, Inode, OwnQuota, PendingTruncation, Sharing,
     Sums, check_set_attributes, frozen_inode, is_frozen,
 };
-pub use packed::{PACKED_AFTER, PACKED_SINCE};
+pub use packed::{ALL_PACKED_SINCE, PACKED_AFTER, PACKED_SINCE};
 pub use quotas::DIRECTORIES_MAX;
 pub use record::{
     ChunkRecord, Entry, Key, NameBytes, Outcome, Record, Revocation, Session, SessionState, Usage,

@@ -1,28 +1,35 @@
-//! A packed representation that stores frozen files (the immutable files behind forks) in less than
-//! half the usual memory.
+//! A packed representation that stores a file's inode and first slot in less than half the memory
+//! of the general records.
 //!
-//! Most files are small, rarely rewritten and have one extent. When frozen, they are stored with
-//! narrow integers and unpacked on each read. A file that does not fit keeps its ordinary records.
-//! Packing is invisible to readers, Raft snapshots and the state hash.
+//! Most files are small, rarely rewritten and have one extent. They are stored with narrow integers
+//! and unpacked on each read. A record that does not fit keeps its general form. Packing is
+//! invisible to readers, Raft snapshots and the state hash.
 //!
-//! There are two costs. Each read rehashes the inline data. A file freed while a Raft snapshot is
-//! being sent is kept unpacked for that snapshot, at up to three times its charged size.
+//! There are two costs. Each read copies and rehashes the inline data. A file freed while a Raft
+//! snapshot is being sent is kept unpacked for that snapshot, at up to three times its charged size.
 
+use bytes::Bytes;
+use dfs_proto::cluster::capacity::allocation;
 use dfs_proto::cluster::replicas::Replicas;
 use dfs_proto::level::{Level, Since};
+use dfs_proto::limits;
 use dfs_proto::posix::xattr::XattrFlags;
-use dfs_proto::types::{InodeId, Timestamp};
+use dfs_proto::types::{ChunkHash, InodeId, Timestamp};
 
 use super::inode::{Backref, Body, File, Inode, PackedTime, frozen_inode, is_frozen};
+use super::packed_map::Packed;
 use super::slot::{Content, Slot};
 
 /// From this protocol level on, frozen inodes are numbered above [`PACKED_AFTER`] and charged at
 /// their packed size. Older nodes do not pack, so inodes frozen earlier keep the full charge.
 pub const PACKED_SINCE: Level = Level::new(17);
 pub const PACKED_AFTER: u64 = 1 << 61;
+/// From this protocol level on, all other records are charged at their packed size too. See
+/// `Record::discount`.
+pub const ALL_PACKED_SINCE: Level = Level::new(25);
 
-/// Memory charged for a packed inode, a packed slot, the overhead of inline data, the overhead of a
-/// directory entry, and a directory's entry list.
+/// Memory charged for a packed inode and a packed slot. Then, for frozen inodes only: the overhead
+/// of inline data, the overhead of a directory entry, and a directory's entry list.
 pub const FILE_BYTES: u64 = 72;
 const SLOT_BYTES: u64 = 56;
 const INLINE_BYTES: u64 = 40;
@@ -31,9 +38,9 @@ pub const LIST_BYTES: u64 = 80;
 const _: () = assert!(size_of::<PackedFile>() + 8 <= FILE_BYTES as usize);
 const _: () = assert!(size_of::<PackedSlot>() + 8 <= SLOT_BYTES as usize);
 
-/// The inode of a frozen regular file. The field widths are part of the protocol: they decide which
-/// files are packed, and therefore how much is charged.
-#[derive(Debug)]
+/// The inode of a regular file. The field widths are part of the protocol: they decide which files
+/// are packed, and therefore how much is charged.
+#[derive(Clone, Debug)]
 pub struct PackedFile {
     /// atime, mtime and ctime, each as seconds and nanoseconds.
     times: [[u32; 2]; 3],
@@ -52,20 +59,32 @@ pub struct PackedFile {
     replicas: Replicas,
 }
 
-/// The first slot (1 MiB section) of a frozen file. It has a single extent, at offset 0.
-#[derive(Debug)]
+/// The first slot (1 MiB section) of a file. It has a single extent, at offset 0.
+#[derive(Clone, Debug)]
 pub struct PackedSlot {
     version: u16,
     created_layout: u16,
     length: u32,
-    content: Content,
+    content: PackedContent,
 }
 
-impl PackedFile {
-    pub fn of(ino: InodeId, inode: &Inode) -> Option<PackedFile> {
+#[derive(Clone, Debug)]
+enum PackedContent {
+    /// Not `Bytes`, whose first clone would allocate a reference count.
+    Inline(Box<[u8]>),
+    Chunk {
+        hash: ChunkHash,
+        offset: u32,
+    },
+}
+
+impl Packed for PackedFile {
+    type Record = Inode;
+
+    fn of(_: InodeId, inode: &Inode) -> Option<PackedFile> {
         let Inode { version, atime, mtime, ctime, uid, gid, links, mode, xattrs, .. } = *inode;
         let File { size, blocks, data_version, layout, ref truncations } = *inode.file()?;
-        if !is_frozen(ino) || !truncations.is_empty() || inode.metadata_blocks.0 > 0 {
+        if !truncations.is_empty() || inode.metadata_blocks.0 > 0 {
             return None;
         }
         let time = |time: PackedTime| {
@@ -90,7 +109,7 @@ impl PackedFile {
         })
     }
 
-    pub fn unpack(&self) -> Inode {
+    fn unpack(&self) -> Inode {
         let [atime, mtime, ctime] =
             self.times.map(|[seconds, nanos]| Timestamp { seconds: seconds.into(), nanos }.into());
         let [high, low] = self.backref.map(u64::from);
@@ -119,35 +138,54 @@ impl PackedFile {
 }
 
 impl PackedSlot {
+    /// An ordinary file with more inline data than it may keep is about to be compacted, and may be
+    /// growing. Packing it would copy the data on every write.
     pub fn fits(ino: InodeId, index: u64, slot: &Slot) -> bool {
-        is_frozen(ino)
-            && index == 0
+        index == 0
             && matches!(slot.extents(), [only] if only.start == 0 && !only.is_reserved())
             && slot.version.max(slot.created_layout) <= u16::MAX.into()
             && slot.replicas == Since::default()
+            && (is_frozen(ino) || slot.inline_bytes() <= limits::INLINE_KEPT_BYTES_MAX as u64)
     }
+}
 
-    pub fn of(ino: InodeId, index: u64, slot: &Slot) -> Option<PackedSlot> {
-        let only = slot.extents().first().filter(|_| PackedSlot::fits(ino, index, slot))?;
+impl Packed for PackedSlot {
+    type Record = Slot;
+
+    fn of(ino: InodeId, slot: &Slot) -> Option<PackedSlot> {
+        let only = slot.extents().first().filter(|_| PackedSlot::fits(ino, 0, slot))?;
         let version = slot.version as u16;
         let created_layout = slot.created_layout as u16;
-        let content = only.content.clone();
+        let content = match only.content {
+            Content::Inline(ref bytes) => PackedContent::Inline(bytes[..].into()),
+            Content::Chunk { hash, offset } => PackedContent::Chunk { hash, offset },
+            Content::Reserved => return None,
+        };
         Some(PackedSlot { version, created_layout, length: only.length, content })
     }
 
-    pub fn unpack(&self) -> Slot {
-        let mut slot = Slot::of_extent(self.length, self.content.clone());
+    fn unpack(&self) -> Slot {
+        let content = match self.content {
+            PackedContent::Inline(ref bytes) => Content::Inline(Bytes::copy_from_slice(bytes)),
+            PackedContent::Chunk { hash, offset } => Content::Chunk { hash, offset },
+        };
+        let mut slot = Slot::of_extent(self.length, content);
         (slot.version, slot.created_layout) = (self.version.into(), self.created_layout.into());
         slot
     }
 }
 
-/// Whether this inode's records are charged at their packed size when they can be packed.
+/// Whether this inode's records are charged at their packed size at every level.
 pub fn is_packed(ino: InodeId) -> bool {
     ino > frozen_inode(PACKED_AFTER)
 }
 
-/// Memory charged for a packed slot.
+/// Memory charged for a packed slot of an inode for which [`is_packed`] is false.
+pub fn discounted_slot_charge(slot: &Slot) -> u64 {
+    SLOT_BYTES + allocation(slot.inline_bytes())
+}
+
+/// Memory charged for a packed slot of an inode for which [`is_packed`] is true.
 pub fn slot_charge(slot: &Slot) -> u64 {
     let inline = slot.inline_bytes();
     SLOT_BYTES + inline + if inline > 0 { INLINE_BYTES } else { 0 }

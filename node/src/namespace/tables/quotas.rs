@@ -42,7 +42,7 @@ impl Store {
         };
         ancestor = directory;
         while let Err(above) = self.lookup_quota_step(ancestor) {
-            if let Some(inode) = self.inodes.get(ancestor) {
+            if let Some(inode) = self.own_directory(ancestor) {
                 inode.cache_quota(self.quota_epoch, quota);
             }
             ancestor = above;
@@ -75,7 +75,7 @@ impl Store {
     /// The quotas that apply to the inode. A hard-linked file may have several; only its first
     /// [`DIRECTORIES_MAX`] parents are checked.
     pub fn quotas_covering(&self, ino: InodeId) -> impl Iterator<Item = InodeId> {
-        let is_directory = self.inodes.get(ino).is_some_and(|inode| inode.is_directory());
+        let is_directory = self.own_directory(ino).is_some();
         let itself = (is_directory && !self.quotas.is_empty()).then_some(ino);
         let others = (!is_directory && !self.quotas.is_empty())
             .then(|| self.directories_of(ino).take(DIRECTORIES_MAX));

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::digest::{Digest, DigestKind};
 use super::inode::Inode;
 use super::packed::{self, PackedFile, PackedSlot, is_packed};
+use super::packed_map::Packed;
 use super::slot::Slot;
 
 /// Memory of an extended attribute in addition to its name and value.
@@ -24,6 +25,12 @@ pub const XATTR_RECORD_BYTES: usize = 128;
 /// Memory charged for a lock. A constant, because all builds must agree on whether an operation
 /// fits.
 const LOCK_BYTES: u64 = 48;
+
+/// Memory charged for a directory entry in addition to its name, before any discount.
+const ENTRY_BYTES: u64 = 168;
+/// The discounts on a directory entry and on a chunk record. See [`Record::discount`].
+const ENTRY_DISCOUNT: u64 = 48;
+const CHUNK_DISCOUNT: u64 = 64;
 
 const _: () = assert!(size_of::<Lock>() <= LOCK_BYTES as usize);
 
@@ -376,34 +383,45 @@ impl Record {
             (Key::Entry(directory, name), _) if is_packed(*directory) => {
                 packed::NAME_BYTES + name.len() as u64
             }
-            (Key::Inode(ino), Record::Inode(inode)) if is_packed(*ino) => {
-                let unpacked =
-                    inode.memory_bytes() + u64::from(inode.is_directory()) * packed::LIST_BYTES;
-                PackedFile::of(*ino, inode).map_or(unpacked, |_| packed::FILE_BYTES)
-            }
+            (Key::Inode(ino), Record::Inode(inode)) => inode_charge(*ino, inode),
             (Key::Slot(ino, index), Record::Slot(slot))
                 if is_packed(*ino) && PackedSlot::fits(*ino, *index, slot) =>
             {
                 packed::slot_charge(slot)
             }
-            (Key::Entry(_, name), _) => 168 + name.len() as u64,
+            (Key::Entry(_, name), _) => ENTRY_BYTES + name.len() as u64,
             (Key::Xattr(_, name), Record::Xattr(value)) => {
                 (XATTR_RECORD_BYTES + name.len() + value.len()) as u64
             }
-            (_, Record::Inode(inode)) => inode.memory_bytes(),
             (_, Record::Slot(slot)) => slot.memory_bytes(),
             (_, Record::Chunk(chunk)) => chunk.memory_bytes(),
             (_, Record::Session(session)) => session.memory_bytes(),
             (_, Record::Outcome(outcome)) => outcome.memory_bytes(),
             (_, Record::Writer(_) | Record::Credit(_) | Record::Revocation(_)) => 96,
             (_, Record::Locks(table)) => memory_of_locks(table),
-            (_, Record::Entry(_) | Record::Xattr(_)) => {
+            (_, Record::Inode(_) | Record::Entry(_) | Record::Xattr(_)) => {
                 unreachable!("record type does not match its key")
             }
         }
     }
 
-    /// The record's contribution to the usage totals.
+    /// How much less memory the record is charged from `ALL_PACKED_SINCE` on, when all nodes store
+    /// it compactly. The store sums the discounts at every level, so raising the level needs no scan.
+    pub(super) fn discount(&self, key: &Key) -> u64 {
+        match (key, self) {
+            (Key::Inode(ino), Record::Inode(inode)) => inode_discount(*ino, inode),
+            (Key::Entry(directory, _), _) if !is_packed(*directory) => ENTRY_DISCOUNT,
+            (Key::Slot(ino, index), Record::Slot(slot))
+                if !is_packed(*ino) && PackedSlot::fits(*ino, *index, slot) =>
+            {
+                slot.memory_bytes().saturating_sub(packed::discounted_slot_charge(slot))
+            }
+            (_, Record::Chunk(_)) => CHUNK_DISCOUNT,
+            _ => 0,
+        }
+    }
+
+    /// The record's contribution to the usage totals, before its discount.
     pub fn usage(&self, key: &Key) -> Usage {
         let mut usage = Usage { namespace_bytes: self.memory_bytes(key), ..Usage::default() };
         match self {
@@ -455,6 +473,21 @@ impl Usage {
         self.inline_bytes -= other.inline_bytes;
         self.reserved_bytes -= other.reserved_bytes;
     }
+}
+
+/// Memory charged for an inode, before its discount.
+pub(super) fn inode_charge(ino: InodeId, inode: &Inode) -> u64 {
+    if !is_packed(ino) {
+        return inode.memory_bytes();
+    }
+    let unpacked = inode.memory_bytes() + u64::from(inode.is_directory()) * packed::LIST_BYTES;
+    PackedFile::of(ino, inode).map_or(unpacked, |_| packed::FILE_BYTES)
+}
+
+/// See [`Record::discount`].
+pub(super) fn inode_discount(ino: InodeId, inode: &Inode) -> u64 {
+    let is_discounted = !is_packed(ino) && PackedFile::of(ino, inode).is_some();
+    if is_discounted { inode.memory_bytes() - packed::FILE_BYTES } else { 0 }
 }
 
 pub(super) fn digest_of_slot(ino: InodeId, index: u64, slot: &Slot) -> u64 {

@@ -29,6 +29,11 @@ impl Store {
         self.capture = None;
     }
 
+    /// The number of records whose old state is kept.
+    pub fn captured_records(&self) -> usize {
+        self.capture.as_ref().map_or(0, |capture| capture.before.len())
+    }
+
     /// The next record of the captured state in key order; `None` at the end.
     pub fn next_captured(&mut self) -> Option<(Key, Record)> {
         loop {
@@ -76,10 +81,8 @@ impl Store {
         for table in rank..11 {
             let after = if table == rank { key.cloned() } else { None };
             let found = match (table, after) {
-                (0, Some(Key::Inode(ino))) => {
-                    self.all_inodes_after(Some(ino)).next().map(inode_row)
-                }
-                (0, _) => self.all_inodes_after(None).next().map(inode_row),
+                (0, Some(Key::Inode(ino))) => self.inodes.after(Some(ino)).next().map(inode_row),
+                (0, _) => self.inodes.after(None).next().map(inode_row),
                 (1, Some(Key::Entry(directory, name))) => {
                     self.all_entries_after(Some((directory, name))).next().map(entry_row)
                 }
@@ -101,9 +104,9 @@ impl Store {
                 (7, Some(Key::Locks(ino))) => next(&self.locks, Some(ino)).map(locks_row),
                 (7, _) => next(&self.locks, None).map(locks_row),
                 (8, Some(Key::Xattr(ino, name))) => {
-                    next(&self.xattrs, Some((ino, name))).map(xattr_row)
+                    self.xattrs.after(Some((ino, name))).next().map(xattr_row)
                 }
-                (8, _) => next(&self.xattrs, None).map(xattr_row),
+                (8, _) => self.xattrs.iter().next().map(xattr_row),
                 (9, Some(Key::Credit(id, quota))) => {
                     next(&self.credits, Some((id, quota))).map(credit_row)
                 }
@@ -172,7 +175,8 @@ fn revocation_row(((id, ino), revocation): (&(SessionId, InodeId), &Revocation))
 impl Store {
     /// Every record, in key order.
     pub fn records(&self) -> impl Iterator<Item = (Key, Record)> {
-        self.all_inodes_after(None)
+        self.inodes
+            .after(None)
             .map(inode_row)
             .chain(self.all_entries_after(None).map(entry_row))
             .chain(self.all_slots_after(None).map(slot_row))
@@ -195,6 +199,7 @@ impl Store {
     /// Asserts that the usage, hash and indexes agree with the records.
     pub fn check_invariants(&self) {
         let mut usage = Usage::default();
+        let mut discount = 0;
         let mut hash = 0u64;
         let mut orphans = BTreeSet::new();
         let mut truncations = BTreeSet::new();
@@ -211,6 +216,7 @@ impl Store {
         let mut xattr_sums = XattrIndex::default();
         for (key, record) in self.records() {
             usage.add(record.usage(&key));
+            discount += record.discount(&key);
             hash = hash.wrapping_add(record.digest(&key));
             match (key, record) {
                 (Key::Inode(ino), Record::Inode(inode)) => {
@@ -255,6 +261,7 @@ impl Store {
         }
         assert_eq!(hidden_usage, self.hidden_usage, "quota usage of unlinked files and snapshots");
         assert_eq!(usage, self.usage, "usage agrees with the records");
+        assert_eq!(discount, self.discount, "the discount agrees with the records");
         assert_eq!(hash, self.hash, "the state hash agrees with the records");
         assert_eq!(orphans, self.orphans, "index of orphans");
         assert_eq!(truncations, self.truncations, "index of truncations");
@@ -265,8 +272,8 @@ impl Store {
         assert_eq!(snap_dirs, self.snap_dirs, "index of directories with snapshots");
         for ino in &self.invalidated {
             let mut directories = self.directories_of(*ino);
-            let is_cached = directories
-                .any(|dir| self.inodes.get(dir).is_some_and(|dir| has_subtree_cache(dir)));
+            let is_cached =
+                directories.any(|dir| self.own_directory(dir).is_some_and(has_subtree_cache));
             assert!(
                 !is_cached,
                 "a file is in `invalidated`, but its parent still has a subtree cache"

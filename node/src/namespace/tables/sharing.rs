@@ -100,7 +100,7 @@ impl Store {
     }
 
     pub fn has_record(&self, ino: InodeId) -> bool {
-        self.record(ino).is_some()
+        self.inodes.contains(ino)
     }
 
     /// Resolves a shared inode. Returns `None` if the inode has a record or does not exist.
@@ -111,7 +111,7 @@ impl Store {
     /// Resolves a shared inode, calling `visit` with each frozen directory on the way.
     fn search(&self, ino: InodeId, mut visit: impl FnMut(InodeId)) -> Option<Shared> {
         let fork = *self.forks.range(..ino).next_back()?;
-        let sharing = self.inodes.get(fork)?.sharing()?;
+        let sharing = self.own_directory(fork)?.sharing()?;
         if ino.0 - fork.0 > sharing.shared_up_to || self.has_record(ino) {
             return None;
         }
@@ -136,13 +136,13 @@ impl Store {
     /// count is authoritative.
     pub fn has_intact_hard_links(&self, ino: InodeId) -> bool {
         let has_intact_links = |frozen: InodeId| {
-            let frozen = self.inodes.get(frozen).and_then(|inode| inode.frozen());
+            let frozen = self.own_directory(frozen).and_then(Inode::frozen);
             frozen.is_some_and(|frozen| frozen.hard_links == HardLinks::Here)
         };
         let mut all_intact = true;
         match self.search(ino, |directory_ino| all_intact &= has_intact_links(directory_ino)) {
             Some(Shared { frozen, .. }) => {
-                let is_file = self.record(frozen).is_some_and(|inode| !inode.is_directory());
+                let is_file = self.inodes.get(frozen).is_some_and(|inode| !inode.is_directory());
                 all_intact && (is_file || has_intact_links(frozen))
             }
             None => self
@@ -164,7 +164,7 @@ impl Store {
         if self.shares_nothing() {
             return None;
         }
-        match self.inodes.get(directory) {
+        match self.own_directory(directory) {
             Some(inode) => {
                 let sharing = inode.sharing().filter(|sharing| sharing.shared_up_to > 0)?;
                 Some((sharing.base, Cookie(sharing.shared_up_to)))
@@ -214,11 +214,11 @@ impl Store {
 
     /// Returns the inode's backing record and, if the inode is shared, how it was resolved.
     pub fn find(&self, ino: InodeId) -> Option<(Cow<'_, Inode>, Option<Shared>)> {
-        match self.record(ino) {
+        match self.inodes.get(ino) {
             Some(inode) => Some((inode, None)),
             None => {
                 let shared = self.shared(ino)?;
-                Some((self.record(shared.frozen)?, Some(shared)))
+                Some((self.inodes.get(shared.frozen)?, Some(shared)))
             }
         }
     }
@@ -256,7 +256,7 @@ impl Store {
 
     /// The directory's frozen image, which may be unfinished.
     pub fn image(&self, directory: InodeId) -> Option<InodeId> {
-        let sharing = self.inodes.get(directory)?.sharing()?;
+        let sharing = self.own_directory(directory)?.sharing()?;
         Some(sharing.image).filter(|image| *image != NOWHERE)
     }
 
@@ -280,7 +280,7 @@ impl Store {
     /// Whether any of these inodes has a record.
     pub fn has_records_between(&self, first: InodeId, last: InodeId) -> bool {
         let before = first.0.checked_sub(1).map(InodeId);
-        self.all_inodes_after(before).next().is_some_and(|(ino, _)| ino <= last)
+        self.inodes.after(before).next().is_some_and(|(ino, _)| ino <= last)
     }
 
     /// The directory's private (unshared) entries in name order.
@@ -308,18 +308,19 @@ impl Store {
         if is_frozen(directory) {
             return;
         }
-        let Some(inode) = self.inodes.get_mut(ino) else { return };
-        inode.invalidate_quota();
-        let first = inode.linked_in();
-        inode.set_linked_in(SEVERAL);
-        match first {
-            NOWHERE => inode.set_linked_in(directory),
-            SEVERAL => *self.hard_links.entry((ino, directory)).or_default() += 1,
-            first => {
-                self.hard_links.insert((ino, first), 1);
-                *self.hard_links.entry((ino, directory)).or_default() += 1;
+        self.inodes.update(ino, |inode| {
+            inode.invalidate_quota();
+            let first = inode.linked_in();
+            inode.set_linked_in(SEVERAL);
+            match first {
+                NOWHERE => inode.set_linked_in(directory),
+                SEVERAL => *self.hard_links.entry((ino, directory)).or_default() += 1,
+                first => {
+                    self.hard_links.insert((ino, first), 1);
+                    *self.hard_links.entry((ino, directory)).or_default() += 1;
+                }
             }
-        }
+        });
     }
 
     /// Updates the inode's back pointer for a removed link.
@@ -327,23 +328,24 @@ impl Store {
         if is_frozen(directory) {
             return;
         }
-        let Some(inode) = self.inodes.get_mut(ino) else { return };
-        inode.invalidate_quota();
-        if inode.linked_in() != SEVERAL {
-            inode.set_linked_in(NOWHERE);
-            return;
-        }
-        if let Some(count) = self.hard_links.get_mut(&(ino, directory)) {
-            *count -= 1;
-            if *count == 0 {
-                self.hard_links.remove(&(ino, directory));
+        self.inodes.update(ino, |inode| {
+            inode.invalidate_quota();
+            if inode.linked_in() != SEVERAL {
+                inode.set_linked_in(NOWHERE);
+                return;
             }
-        }
-        let mut left = self.hard_links.range((ino, NOWHERE)..=(ino, SEVERAL));
-        if let (Some((&(_, last), 1)), None) = (left.next(), left.next()) {
-            inode.set_linked_in(last);
-            self.hard_links.remove(&(ino, last));
-        }
+            if let Some(count) = self.hard_links.get_mut(&(ino, directory)) {
+                *count -= 1;
+                if *count == 0 {
+                    self.hard_links.remove(&(ino, directory));
+                }
+            }
+            let mut left = self.hard_links.range((ino, NOWHERE)..=(ino, SEVERAL));
+            if let (Some((&(_, last), 1)), None) = (left.next(), left.next()) {
+                inode.set_linked_in(last);
+                self.hard_links.remove(&(ino, last));
+            }
+        });
     }
 
     /// Changes an inode in place, and invalidates the cached images and totals that cover it. Does
@@ -378,7 +380,8 @@ impl Store {
         // A directory's cache is built from the caches of its subdirectories. The loop can
         // therefore stop at the first directory without a cache: no ancestor's cache includes that
         // directory.
-        while let Some(inode) = self.inodes.get(directory).filter(|inode| has_subtree_cache(inode))
+        while let Some(inode) =
+            self.own_directory(directory).filter(|inode| has_subtree_cache(inode))
         {
             let parent = inode.linked_in();
             self.release_image(directory);

@@ -16,15 +16,18 @@ use dfs_proto::wire::quota::QuotaUsage;
 use super::chunk_map::ChunkMap;
 use super::entries::EntryTable;
 use super::index::{HolderCounts, HolderIndex, LockIndex, XattrIndex, XattrSums};
-use super::inode::{Backref, Inode, is_frozen};
-use super::inode_map::{InodeMap, merged};
+use super::inode::{Backref, Inode};
 use super::packed::PackedFile;
+use super::packed_map::PackedMap;
 use super::record::{
     ChunkRecord, Entry, Key, NameBytes, Outcome, Record, Revocation, Session, Usage, Writer,
+    inode_charge, inode_discount,
 };
 use super::slot::Slot;
 use super::slot_table::SlotTable;
 use super::undo::{self, Undo};
+use crate::dense_map::DenseMap;
+use crate::memory::Pass;
 
 /// A copy-on-write view of the tables as of the start of a Raft snapshot.
 #[derive(Debug, Default)]
@@ -65,11 +68,9 @@ type IndexedSlot<'a> = (u64, Cow<'a, Slot>);
 /// rebuilt from the records. `sharing.rs` explains forks, frozen inodes and images.
 #[derive(Debug, Default)]
 pub struct Store {
-    pub(super) inodes: InodeMap<Box<Inode>>,
+    pub(super) inodes: PackedMap<PackedFile>,
     pub(super) entries: EntryTable,
     pub(super) slots: SlotTable,
-    /// Packed frozen inodes. They are not in `inodes`.
-    pub(super) packed_files: InodeMap<PackedFile>,
     pub(super) chunks: ChunkMap<ChunkRecord>,
     /// Derived: the number of chunks on each node.
     pub(super) holders: HolderIndex,
@@ -78,7 +79,7 @@ pub struct Store {
     pub(super) writers: BTreeMap<InodeId, Writer>,
     pub(super) revocations: BTreeMap<(SessionId, InodeId), Revocation>,
     pub(super) locks: BTreeMap<InodeId, Box<LockTable>>,
-    pub(super) xattrs: BTreeMap<(InodeId, NameBytes), Box<[u8]>>,
+    pub(super) xattrs: DenseMap<(InodeId, NameBytes), Box<[u8]>>,
     /// Derived: the total sizes of the extended attributes of each inode.
     pub(super) xattr_sums: XattrIndex,
     /// Derived: unlinked inodes.
@@ -123,6 +124,8 @@ pub struct Store {
     /// Derived: the number of locks of each session, by inode and in total.
     pub(super) lock_index: LockIndex,
     pub(super) usage: Usage,
+    /// Sum of `Record::discount` over all records.
+    pub(super) discount: u64,
     /// Sum of the digests of all records.
     pub(super) hash: u64,
     pub(super) capture: Option<Capture>,
@@ -137,6 +140,7 @@ impl Store {
         if let Some(record) = &record {
             self.hash = self.hash.wrapping_add(record.digest(&key));
             self.usage.add(record.usage(&key));
+            self.discount += record.discount(&key);
         }
         self.undo.maybe_inject_panic();
         self.undo.is_changing = true;
@@ -145,6 +149,7 @@ impl Store {
         if let Some(old) = &old {
             self.hash = self.hash.wrapping_sub(old.digest(&key));
             self.usage.subtract(old.usage(&key));
+            self.discount -= old.discount(&key);
         }
         if let Some(capture) = &mut self.capture {
             capture.on_put(key.clone(), old.clone(), exists);
@@ -166,36 +171,49 @@ impl Store {
     /// Changes an inode in place, without invalidating cached images and totals. Returns whether it
     /// has a record.
     pub fn change_inode(&mut self, ino: InodeId, change: impl FnOnce(&mut Inode)) -> bool {
-        if is_frozen(ino) && !self.inodes.get(ino).is_some_and(|inode| inode.is_directory()) {
-            // The change may affect whether the inode is packed, and therefore its charge.
-            let Some(mut inode) = self.record(ino).map(Cow::into_owned) else { return false };
-            change(&mut inode);
-            self.put_inode(ino, inode);
-            return true;
-        }
-        self.save_inode_for_undo(ino);
         let key = Key::Inode(ino);
-        let Some(inode) = self.inodes.get_mut(ino) else { return false };
-        if let Some(capture) = self.capture.as_mut().filter(|capture| capture.needs_old(&key)) {
-            capture.before.insert(key, Some(Record::Inode(inode.clone())));
-        }
-        self.hash = self.hash.wrapping_sub(inode.digest(ino));
-        self.usage.namespace_bytes -= inode.memory_bytes();
-        let before = IndexState::of(inode);
-        let blocks = inode.counted_blocks();
-        change(inode);
-        if let Some((quota, false)) = inode.backref.0.removal()
-            && inode.counted_blocks() > blocks
-        {
-            inode.backref.0 = Backref::removed_in(quota, true);
-        }
-        self.undo.maybe_inject_panic();
-        self.hash = self.hash.wrapping_add(inode.digest(ino));
-        self.usage.namespace_bytes += inode.memory_bytes();
-        let after = IndexState::of(inode);
+        let changed = self.inodes.update(ino, |inode| {
+            let saved = || Some(Record::Inode(Box::new(inode.clone())));
+            if self.undo.needs_old(&key) {
+                self.undo.push(key.clone(), saved());
+            }
+            if let Some(capture) = self.capture.as_mut().filter(|capture| capture.needs_old(&key)) {
+                capture.before.insert(key, saved());
+            }
+            self.hash = self.hash.wrapping_sub(inode.digest(ino));
+            self.usage.namespace_bytes -= inode_charge(ino, inode);
+            self.discount -= inode_discount(ino, inode);
+            let before = IndexState::of(inode);
+            let blocks = inode.counted_blocks();
+            change(inode);
+            if let Some((quota, false)) = inode.backref.0.removal()
+                && inode.counted_blocks() > blocks
+            {
+                inode.backref.0 = Backref::removed_in(quota, true);
+            }
+            self.undo.maybe_inject_panic();
+            self.hash = self.hash.wrapping_add(inode.digest(ino));
+            self.usage.namespace_bytes += inode_charge(ino, inode);
+            self.discount += inode_discount(ino, inode);
+            (before, IndexState::of(inode), blocks)
+        });
+        let Some((before, after, blocks)) = changed else { return false };
         self.index_inode(ino, before, after);
         self.count_blocks(ino, blocks);
         true
+    }
+
+    /// Reallocates a few records, without changing them. Returns false once the pass has covered
+    /// the tables that grow with the number of small files.
+    pub fn defragment(&mut self, pass: Pass) -> bool {
+        self.inodes.defragment(pass)
+            || self.entries.defragment(pass)
+            || self.slots.first.defragment(pass)
+            || self.chunks.defragment(pass)
+            || self.xattr_sums.defragment(pass)
+            || self.xattrs.defragment(pass, |(_, name), value| {
+                (*name, *value) = (name[..].into(), value.clone())
+            })
     }
 
     /// Sets or removes one record and updates the indexes. Returns the old record.
@@ -301,16 +319,7 @@ impl Store {
 
     fn replace_inode(&mut self, ino: InodeId, inode: Option<Box<Inode>>) -> Option<Record> {
         let indexed = inode.as_deref().map(IndexState::of).unwrap_or_default();
-        let packed = is_frozen(ino).then(|| self.packed_files.remove(ino)).flatten();
-        let unpacked = match (inode.as_ref().and_then(|new| PackedFile::of(ino, new)), inode) {
-            (Some(new), _) => {
-                self.packed_files.insert(ino, new);
-                self.inodes.remove(ino)
-            }
-            (None, Some(inode)) => self.inodes.insert(ino, inode),
-            (None, None) => self.inodes.remove(ino),
-        };
-        let old = unpacked.or(packed.map(|packed| Box::new(packed.unpack())));
+        let old = self.inodes.replace(ino, inode);
         self.index_inode(ino, old.as_deref().map(IndexState::of).unwrap_or_default(), indexed);
         old.map(Record::Inode)
     }
@@ -419,6 +428,7 @@ impl Store {
     /// Starts the undo log for a log entry.
     pub fn begin_entry(&mut self) {
         (self.undo.is_active, self.undo.usage, self.undo.hash) = (true, self.usage, self.hash);
+        self.undo.discount = self.discount;
     }
 
     /// Keeps the log entry's changes and clears the undo log.
@@ -443,18 +453,9 @@ impl Store {
             }
         }
         (self.usage, self.hash) = (self.undo.usage, self.undo.hash);
+        self.discount = self.undo.discount;
         self.invalidate_quota_cache();
         true
-    }
-
-    /// Saves an inode to the undo log before it changes in place.
-    fn save_inode_for_undo(&mut self, ino: InodeId) {
-        let key = Key::Inode(ino);
-        if self.undo.needs_old(&key)
-            && let Some(inode) = self.inodes.get(ino)
-        {
-            self.undo.push(key, Some(Record::Inode(inode.clone())));
-        }
     }
 }
 
@@ -524,9 +525,9 @@ impl Store {
     /// The extended attributes of one inode, sorted by name.
     pub fn xattrs(&self, ino: InodeId) -> impl Iterator<Item = (&[u8], &[u8])> {
         let ino = self.backing_ino(ino);
-        let first = (ino, NameBytes::from(&b""[..]));
+        // No attribute has an empty name.
         self.xattrs
-            .range(first..)
+            .after(Some((ino, NameBytes::default())))
             .take_while(move |((owner, _), _)| *owner == ino)
             .map(|((_, name), value)| (&**name, &**value))
     }
@@ -550,8 +551,14 @@ impl Store {
 
 /// Reading.
 impl Store {
-    pub fn usage(&self) -> Usage {
+    /// The totals before [`Self::discount`]. `Namespace::usage` gives those that count.
+    pub fn undiscounted_usage(&self) -> Usage {
         self.usage
+    }
+
+    /// See `Record::discount`.
+    pub fn discount(&self) -> u64 {
+        self.discount
     }
 
     pub fn hash(&self) -> u64 {
@@ -566,30 +573,12 @@ impl Store {
 
     /// Like [`Store::inode`], for directories only. They are never packed, so they can be borrowed.
     pub fn directory(&self, ino: InodeId) -> Option<&Inode> {
-        let inode = self.inodes.get(ino).or_else(|| self.inodes.get(self.shared(ino)?.frozen))?;
-        Some(&**inode).filter(|inode| inode.is_directory())
+        self.own_directory(ino).or_else(|| self.own_directory(self.shared(ino)?.frozen))
     }
 
-    /// The inode's own record. Returns `None` for a fork's shared inode.
-    pub(super) fn record(&self, ino: InodeId) -> Option<Cow<'_, Inode>> {
-        match is_frozen(ino).then(|| self.packed_files.get(ino)).flatten() {
-            Some(packed) => Some(Cow::Owned(packed.unpack())),
-            None => self.inodes.get(ino).map(|inode| Cow::Borrowed(&**inode)),
-        }
-    }
-
-    /// Inodes with a record, after the given one.
-    pub(super) fn all_inodes_after(
-        &self,
-        after: Option<InodeId>,
-    ) -> impl Iterator<Item = (InodeId, Cow<'_, Inode>)> {
-        let unpacked = self.inodes.after(after);
-        let packed = self.packed_files.after(after);
-        merged(
-            unpacked.map(|(ino, inode)| (ino, Cow::Borrowed(&**inode))),
-            packed.map(|(ino, packed)| (ino, Cow::Owned(packed.unpack()))),
-            |(ino, _)| *ino,
-        )
+    /// Like [`Store::directory`], but returns `None` for a fork's shared inode.
+    pub(super) fn own_directory(&self, ino: InodeId) -> Option<&Inode> {
+        self.inodes.get_unpacked(ino).filter(|inode| inode.is_directory())
     }
 
     pub fn entry(&self, directory: InodeId, name: &[u8]) -> Option<Entry> {

@@ -14,6 +14,7 @@ pub struct Undo {
     /// The changed keys in order, each with its old record, or `None` if it did not exist.
     pub(super) changed: Vec<(Key, Option<Record>)>,
     pub(super) usage: Usage,
+    pub(super) discount: u64,
     pub(super) hash: u64,
     /// Whether a table update is in progress, so that tables and indexes may be inconsistent.
     pub(super) is_changing: bool,

@@ -1,5 +1,5 @@
-//! Tests the compact ("packed") representation of the immutable files that forks share. Nodes
-//! charge memory at the packed size from protocol level 17 on.
+//! Tests the compact ("packed") representation of files. Nodes charge memory at the packed size
+//! from protocol level 17 on for the immutable files that forks share, and from level 25 on for all.
 
 use dfs_proto::level::{Level, Needs};
 
@@ -51,6 +51,51 @@ fn packing_halves_charged_memory() {
     };
     assert!(percent(17) <= 55, "{}", percent(17));
     assert!(percent(16) >= 100, "older nodes do not pack");
+}
+
+#[test]
+fn existing_files_are_charged_less_once_the_level_is_raised() {
+    let mut world = World::new();
+    raise(&mut world, 24);
+    let empty = world.namespace.usage().namespace_bytes;
+    small_files(&mut world);
+    let per_file = |world: &World| (world.namespace.usage().namespace_bytes - empty) / FILES - 100;
+    assert!(per_file(&world) > 540, "{}", per_file(&world));
+    let hash = world.namespace.tables_hash();
+    raise(&mut world, 25);
+    assert!(per_file(&world) <= 300, "{}", per_file(&world));
+    assert_eq!(world.namespace.tables_hash(), hash);
+    world.namespace.check_invariants();
+}
+
+#[test]
+fn file_is_unpacked_and_packed_again_as_its_fields_change() {
+    let mut world = World::new();
+    world.raise_level();
+    let file = world.file("file");
+    world.op(Op::Link { ino: file, parent: ROOT, name: name("link") }).unwrap();
+    let mut discount_at = |seconds| {
+        let mtime = Timestamp { seconds, nanos: 7 };
+        let set = SetAttributes { mtime: Some(SetTime::At(mtime)), ..Default::default() };
+        world.set_attributes(file, set).unwrap();
+        assert_eq!(world.attributes(file).mtime, mtime);
+        world.namespace.check_invariants();
+        world.namespace.store.discount()
+    };
+    let [packed, before_1970, packed_again] = [1, -1, 2].map(&mut discount_at);
+    assert!(before_1970 < packed && packed_again == packed);
+}
+
+#[test]
+fn defragmenting_changes_nothing() {
+    let mut world = fork::world();
+    let source = small_files(&mut world);
+    let fork = world.fork(source, ROOT, "copy").unwrap();
+    let records = |world: &World| world.namespace.store.records().collect::<Vec<_>>();
+    let before = records(&world);
+    while world.namespace.defragment(crate::memory::Pass::default().next()) {}
+    assert_eq!(records(&world), before);
+    assert_same_files(&world, source, fork);
 }
 
 #[test]

@@ -105,7 +105,8 @@ struct Pull {
 
 /// Memory that this node uses for chunks and the namespace.
 pub(crate) fn used_bytes(chunks: &ChunkStore, namespace: &Namespace) -> u64 {
-    chunks.usage().charged.saturating_add(namespace.usage().namespace_bytes)
+    let metadata = namespace.usage().namespace_bytes + namespace.discarded.bytes;
+    chunks.usage().charged.saturating_add(metadata)
 }
 
 /// Free bytes for chunks, including their overhead. Space for pulls in flight counts as free;
@@ -145,6 +146,11 @@ impl Repair {
         let walk =
             if metadata.has_namespace(io) { self.planner.next_deadline() } else { Time::NEVER };
         walk.min(self.announcements.next_deadline()).min(pull)
+    }
+
+    /// Starts no pull before `until`.
+    pub fn delay_pulls(&mut self, until: Time) {
+        self.pull_after = self.pull_after.max(until);
     }
 
     fn may_pull(&self) -> bool {

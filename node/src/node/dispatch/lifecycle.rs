@@ -22,7 +22,6 @@ use crate::node::membership::leave::Leaving;
 use crate::node::membership::recovery::can_recover;
 use crate::node::membership::staying::DrainConditions;
 use crate::node::replication::snapshots::SnapshotTransfers;
-use crate::node::replication::store::MetadataStore;
 use crate::node::replication::tasks::LeaderTask;
 use crate::raft::{self, RaftGroup};
 
@@ -240,7 +239,7 @@ impl Node {
     pub(crate) fn restart_as_new_member(&mut self) {
         self.joining.keep_members_as_candidates(&self.io);
         self.take_new_id();
-        self.metadata = MetadataStore::new(self.io.now);
+        self.metadata.reset(&mut self.io);
         self.io.map = ClusterMap::default();
         self.io.stage = Stage::Joining;
     }

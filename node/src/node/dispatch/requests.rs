@@ -603,7 +603,10 @@ impl Node {
         if self.leading.is_some() || self.metadata.group.is_none() || !self.io.map.is_live(from) {
             return;
         }
-        match self.snapshots.receive(&self.io, &mut self.metadata, from, slice, payload) {
+        let Node { io, metadata, storage, snapshots, .. } = self;
+        let free = free_bytes(io, &storage.chunks, &metadata.namespace);
+        let received = snapshots.make_room(io, metadata, slice, free);
+        match received.and_then(|()| snapshots.receive(io, metadata, from, slice, payload)) {
             Ok(received) => {
                 if received.installed {
                     let map = self.metadata.namespace.map().clone();

@@ -12,17 +12,15 @@
 //! again, the node therefore rejoins the cluster under a new ID, like a restarted node. To Raft,
 //! the old ID is a member that crashed, and the new ID has acknowledged nothing yet.
 
-use std::sync::Arc;
-
 use dfs_proto::cluster::map::MemberState;
 use dfs_proto::limits;
 use dfs_proto::types::{NodeId, Term};
 use dfs_proto::wire::message::{MembershipInfo, NodeRole};
 
 use crate::node::core::Node;
-use crate::node::io::{NodeOutput, Stage};
+use crate::node::io::Stage;
 use crate::node::replication::snapshots::SnapshotTransfers;
-use crate::node::replication::store::{DataNodeView, MetadataStore};
+use crate::node::replication::store::DataNodeView;
 use crate::raft::RaftGroup;
 
 impl Node {
@@ -57,7 +55,7 @@ impl Node {
                     group.configuration().is_voter(self.io.id)
                         && group.silence(self.io.now) < limits::NODE_DEAD_AFTER
                 };
-                let is_stale = membership.index < self.metadata.namespace.applied();
+                let is_stale = membership.index < group.map_or(0, RaftGroup::applied_index);
                 if is_stale || self.leading.is_some() || group.is_some_and(is_active_voter) {
                     return;
                 }
@@ -96,10 +94,7 @@ impl Node {
     /// has acknowledged no entries, so it can still join the Raft group under its current ID.
     fn discard_namespace(&mut self) {
         tracing::info!("becoming a data node: discarding the local namespace");
-        let old = std::mem::replace(&mut self.metadata, MetadataStore::new(self.io.now));
-        // Let the driver free the namespace on another thread. That may take seconds, and blocking
-        // the event loop for so long would get this node declared dead.
-        self.io.push_output(NodeOutput::Discard(Arc::new(old.namespace)));
+        self.metadata.reset(&mut self.io);
         self.snapshots = SnapshotTransfers::default();
         self.storage.reset(self.io.config.rate);
     }

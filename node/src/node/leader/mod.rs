@@ -437,6 +437,7 @@ impl Leader {
         self.admission.caching.delegations.remove_discarded();
         self.admission.caching.send_over_new_links(io);
         self.admission.locks.notify_waiters(io, &metadata.namespace);
+        self.shortage.ask_at_metadata_limit(io, &metadata.namespace);
         self.answer_reads(io, metadata);
         self.admission.end_iteration(metadata);
         self.admission.advance(io, metadata);

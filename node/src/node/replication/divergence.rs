@@ -19,7 +19,7 @@ use crate::raft::Output;
 
 /// The first protocol level at which all members support halting. Below it, a panic terminates the
 /// node.
-const HALTING_SINCE: Level = Level::new(13);
+pub(super) const HALTING_SINCE: Level = Level::new(13);
 
 impl MetadataStore {
     /// Applies an entry. Returns `None` if it caused a panic and was rolled back.

@@ -3,6 +3,9 @@
 //!
 //! The leader sends one snapshot at a time, because the namespace can capture only one state at a
 //! time. The first slice is the Raft configuration, and the rest are the namespace.
+//!
+//! The receiver keeps its old namespace for as long as both fit into its memory. Raft has no use for
+//! that stale copy, but `dfs recover` does if all other voters are lost meanwhile.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,13 +20,16 @@ use dfs_proto::types::{NodeId, Term};
 use dfs_proto::wire::codec;
 use dfs_proto::wire::message::Notice;
 
+use super::divergence::HALTING_SINCE;
 use super::store::MetadataStore;
-use crate::namespace::SnapshotLoader;
+use crate::namespace::{Discarded, Namespace, SnapshotLoader, SpaceLimits};
 use crate::node::io::Io;
 use crate::raft::Configuration;
 
 /// If the receiver acknowledges nothing for this long, the transfer is abandoned.
 const STALL_MAX: Duration = Duration::from_secs(3);
+/// A second namespace of this size fits into the memory that a node sets aside for its overhead.
+const ALWAYS_FITS_BYTES: u64 = 1 << 20;
 
 /// The header of one slice.
 #[derive(Clone, Copy, Debug)]
@@ -240,11 +246,48 @@ impl SnapshotTransfers {
         self.incoming.take_if(|incoming| now >= incoming.last_contact + STALL_MAX);
     }
 
+    /// Called before each slice. Discards the old namespace if the snapshot has outgrown the node's
+    /// `free` memory. Fails with `Conflict`, and ends the transfer, if the node has caught up from
+    /// the log instead.
+    pub fn make_room(
+        &mut self,
+        io: &mut Io,
+        metadata: &mut MetadataStore,
+        slice: Slice,
+        free: u64,
+    ) -> Result<(), Status> {
+        let is_too_large = |incoming: &Incoming| {
+            incoming.id == slice.id && incoming.loader.bytes() > free.max(ALWAYS_FITS_BYTES)
+        };
+        // A vote-only node has no memory limit.
+        let has_limit = io.config.memory > 0 && slice.level >= HALTING_SINCE;
+        if !has_limit
+            || !metadata.has_namespace(io)
+            || !self.incoming.as_ref().is_some_and(is_too_large)
+        {
+            return Ok(());
+        }
+        let Some(group) = &mut metadata.group else { return Ok(()) };
+        if group.last_index() < slice.index {
+            tracing::info!("discarding the outdated namespace to make room for a snapshot");
+            group.await_snapshot();
+            let bytes = metadata.namespace.usage().namespace_bytes;
+            let mut blank = Namespace::new(SpaceLimits::default());
+            blank.discarded = Discarded { bytes, chunks_here: metadata.chunks_here(io) };
+            metadata.replace_namespace(io, blank);
+        } else if !group.is_halted() && group.commit_index() >= slice.index {
+            self.incoming = None;
+            return Err(Status::Conflict);
+        }
+        // A halted member with a complete log may have to lead, so it keeps both namespaces.
+        Ok(())
+    }
+
     /// Processes a slice. Slices of one transfer arrive in order. After a gap this returns an
     /// error, and the sender must begin a new transfer.
     pub fn receive(
         &mut self,
-        io: &Io,
+        io: &mut Io,
         metadata: &mut MetadataStore,
         from: NodeId,
         slice: Slice,
@@ -260,7 +303,7 @@ impl SnapshotTransfers {
 
     fn receive_in_order(
         &mut self,
-        io: &Io,
+        io: &mut Io,
         metadata: &mut MetadataStore,
         from: NodeId,
         slice: Slice,
@@ -297,7 +340,7 @@ impl SnapshotTransfers {
 /// Replaces this node's state with the snapshot. A node that has not halted keeps its state if its
 /// log already contains the snapshot's entries. Returns whether the state was replaced.
 fn install(
-    io: &Io,
+    io: &mut Io,
     metadata: &mut MetadataStore,
     slice: Slice,
     incoming: Incoming,
@@ -315,8 +358,7 @@ fn install(
         return Ok(false);
     }
     tracing::info!(index = slice.index, "snapshot installed");
-    metadata.namespace = namespace;
-    metadata.checkpoints.clear();
+    metadata.replace_namespace(io, namespace);
     metadata.applied_term = slice.term;
     let is_unused = metadata.namespace.may_set_time_back();
     metadata.clock.on_applied(io.now, metadata.namespace.time(), is_unused);
@@ -329,7 +371,6 @@ mod tests {
     use dfs_proto::types::{Address, Epoch, Timestamp};
 
     use super::*;
-    use crate::namespace::{Namespace, SpaceLimits};
     use crate::node::config::{NodeConfig, Start};
     use crate::raft::{self, RaftGroup, Settings};
 
@@ -424,24 +465,24 @@ mod tests {
 
     #[test]
     fn stale_slice_does_not_abort_transfer() {
-        let io = io();
+        let mut io = io();
         let mut metadata = MetadataStore::new(io.now);
         let incoming = Some(incoming(SnapshotLoader::new(Level::FIRST)));
         let mut transfers = SnapshotTransfers { incoming, ..SnapshotTransfers::default() };
         let late =
             Slice { id: 4, index: 1, term: Term(1), sequence: 7, last: false, level: Level::FIRST };
-        let received = transfers.receive(&io, &mut metadata, NodeId(2), late, &[]);
+        let received = transfers.receive(&mut io, &mut metadata, NodeId(2), late, &[]);
         assert_eq!(received.err(), Some(Status::Conflict));
         assert!(transfers.incoming.is_some());
         let after_gap = Slice { id: 5, ..late };
-        let received = transfers.receive(&io, &mut metadata, NodeId(1), after_gap, &[]);
+        let received = transfers.receive(&mut io, &mut metadata, NodeId(1), after_gap, &[]);
         assert_eq!(received.err(), Some(Status::Conflict));
         assert!(transfers.incoming.is_none(), "a gap in the slices must abort the transfer");
     }
 
     #[test]
     fn rejects_implausible_epoch() {
-        let io = io();
+        let mut io = io();
         let mut metadata = MetadataStore::new(io.now);
         // This node has no Raft group, so it only validates the snapshot.
         for (epoch, status) in [(1, Status::NotMember), (u64::MAX, Status::Malformed)] {
@@ -454,7 +495,7 @@ mod tests {
             let index = namespace.applied();
             let term = Term(1);
             let slice = Slice { id: 5, index, term, sequence: 1, last, level: Level::FIRST };
-            assert_eq!(install(&io, &mut metadata, slice, incoming(loader)), Err(status));
+            assert_eq!(install(&mut io, &mut metadata, slice, incoming(loader)), Err(status));
         }
     }
 }

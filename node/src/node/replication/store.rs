@@ -2,6 +2,7 @@
 //! the requests that wait for their command to be applied.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,7 +20,7 @@ use super::clock::ClusterClock;
 use super::tasks::{LeaderTask, LeaderTasks};
 use crate::namespace::{Command, LogEntry, Namespace, SpaceLimits};
 use crate::node::config::InjectedBug;
-use crate::node::io::{Io, ReplyTo};
+use crate::node::io::{Io, NodeOutput, ReplyTo};
 use crate::raft::RaftGroup;
 
 /// A data node redirects clients to the leader for this long after the last heartbeat.
@@ -135,7 +136,7 @@ impl MetadataStore {
     pub fn chunks_here(&self, io: &Io) -> u64 {
         match self.data_node {
             Some(data_node) => data_node.membership.copies,
-            None => self.namespace.chunks_on(io.id),
+            None => self.namespace.chunks_on(io.id) + self.namespace.discarded.chunks_here,
         }
     }
 
@@ -150,6 +151,22 @@ impl MetadataStore {
     /// Whether this node has a copy of its cluster's namespace.
     pub fn has_namespace(&self, io: &Io) -> bool {
         io.cluster.0 != 0 && self.namespace.map().cluster == io.cluster
+    }
+
+    /// Frees the old namespace on another thread. That may take seconds, and blocking the event
+    /// loop for so long would get this node declared dead.
+    pub fn replace_namespace(&mut self, io: &mut Io, namespace: Namespace) {
+        let old = std::mem::replace(&mut self.namespace, namespace);
+        if old.applied() > 0 {
+            io.push_output(NodeOutput::Discard(Arc::new(old)));
+        }
+        self.checkpoints.clear();
+    }
+
+    /// Frees the Raft log and the namespace.
+    pub fn reset(&mut self, io: &mut Io) {
+        self.replace_namespace(io, Namespace::new(SpaceLimits::default()));
+        *self = MetadataStore::new(io.now);
     }
 
     /// Index of the last entry in this node's log, whether it is committed or not.

@@ -106,7 +106,7 @@ impl Namespace {
     /// immediately instead of after filling the cluster.
     fn check_reservable(&self, ino: InodeId, missing: u64) -> Result<(), Status> {
         self.check_namespace_limit()?;
-        let usage = self.store.usage();
+        let usage = self.usage();
         let limits = self.header.limits;
         let records = missing / limits::SLOT_BYTES * RESERVED_SLOT_BYTES;
         let charge = self.capacity.namespace_charge(records);

@@ -107,7 +107,7 @@ impl Namespace {
         self.check_namespace_limit()?;
         let mut plan = Plan { shares_chunks: true, ..Plan::new(range.to, &target) };
         let inline_available =
-            self.header.limits.inline_bytes_max.saturating_sub(self.store.usage().inline_bytes);
+            self.header.limits.inline_bytes_max.saturating_sub(self.usage().inline_bytes);
         let mut progress = CopyProgress {
             plan: &mut plan,
             range,

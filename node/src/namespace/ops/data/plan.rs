@@ -184,7 +184,7 @@ impl Namespace {
             return Err(Status::Busy);
         }
         let inline: u64 = plan.slots.values().map(Slot::inline_bytes).sum();
-        let usage = self.store.usage();
+        let usage = self.usage();
         if inline > plan.old_inline
             && !plan.is_journaled
             && usage.inline_bytes + (inline - plan.old_inline) > self.header.limits.inline_bytes_max

@@ -130,6 +130,29 @@ impl Shortage {
         let waiter = if exempt.is_some() { Waiter::Reservations } else { Waiter::Session(session) };
         let should_wait = self.on_refusal(io.now, waiter, usage.reserved_bytes);
         let interval = if should_wait { SPACE_ASK_INTERVAL } else { SPACE_ASK_SLOW_INTERVAL };
+        self.ask(io, namespace, interval, exempt);
+        should_wait
+    }
+
+    /// Asks for unused reservations while metadata is at its limit. A change within a reservation is
+    /// never refused, so they could otherwise take metadata far beyond the limit.
+    pub fn ask_at_metadata_limit(&mut self, io: &mut Io, namespace: &Namespace) {
+        let usage = namespace.usage();
+        if usage.reserved_bytes > 0
+            && usage.namespace_bytes >= namespace.limits().namespace_bytes_max
+        {
+            self.ask(io, namespace, SPACE_ASK_INTERVAL, None);
+        }
+    }
+
+    /// Sends `SpaceShort` to the sessions with reservations, at most once per `interval`.
+    fn ask(
+        &mut self,
+        io: &mut Io,
+        namespace: &Namespace,
+        interval: Duration,
+        exempt: Option<SessionId>,
+    ) {
         if self.asked.is_none_or(|asked| io.now.since(asked) >= interval) {
             self.asked = Some(io.now);
             let reserving = namespace
@@ -139,7 +162,6 @@ impl Shortage {
                 io.notify_session(other, Notice::SpaceShort);
             }
         }
-        should_wait
     }
 }
 

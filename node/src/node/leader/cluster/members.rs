@@ -24,6 +24,7 @@ use dfs_proto::wire::message::{
     Checkpoint, MembershipInfo, MetadataDirective, MetadataReport, NodeRole, Request, ScrubStats,
 };
 
+use super::setup::share_of;
 use super::voters::{MemberStatus, TargetSize, plan_configuration};
 use crate::namespace::{Command, Namespace};
 use crate::node::data::repair::free_bytes;
@@ -118,6 +119,7 @@ struct NamespaceSize {
     bytes_max: u64,
     /// Whether there are fewer than three live, non-draining metadata nodes.
     is_scarce: bool,
+    level: Level,
 }
 
 impl NamespaceSize {
@@ -140,10 +142,10 @@ impl NamespaceSize {
     fn fits(&self, member: &Member, has_log: bool, free: Option<u64>) -> Option<bool> {
         // Tolerate the small memory differences between machines of the same model.
         let with_tolerance = |bytes: u64| bytes + bytes / 8;
-        let share = member.namespace_share();
+        let share = share_of(member, self.level);
         let usable = member.memory / 4 * 3;
         let fits_share = if has_log || self.is_scarce {
-            member.can_hold_namespace(self.bytes) && (self.is_scarce || usable >= self.bytes)
+            with_tolerance(share) >= self.bytes && (self.is_scarce || usable >= self.bytes)
         } else {
             share.min(usable) / 2 >= self.bytes
         };
@@ -487,6 +489,7 @@ impl Members {
             bytes_max: metadata.namespace.limits().namespace_bytes_max,
             is_scarce: in_group.filter(|peer| peer.state == MemberState::Live).count()
                 < limits::VOTERS,
+            level: metadata.namespace.level(),
         };
         let preferred_voter_share = io.map.preferred_voter_share();
         let mut members = Vec::new();
@@ -582,7 +585,12 @@ mod tests {
     fn namespace_fit_has_hysteresis() {
         let gib = |tenths: u64| (tenths << 30) / 10;
         let fits = |memory: u64, bytes: u64, has_log: bool, free: Option<u64>| {
-            let size = NamespaceSize { bytes: gib(bytes), bytes_max: 16 << 30, is_scarce: false };
+            let size = NamespaceSize {
+                bytes: gib(bytes),
+                bytes_max: 16 << 30,
+                is_scarce: false,
+                level: Level::FIRST,
+            };
             size.fits(&member(memory << 30), has_log, free.map(|free| free << 30))
         };
         let may_fetch = |bytes: u64, free: u64| fits(8, bytes, false, Some(free)).unwrap();
@@ -606,7 +614,12 @@ mod tests {
     #[test]
     fn tiny_node_is_limited_by_its_memory() {
         let fits = |mib: u64, has_log: bool| {
-            let size = NamespaceSize { bytes: mib << 20, bytes_max: 1 << 30, is_scarce: false };
+            let size = NamespaceSize {
+                bytes: mib << 20,
+                bytes_max: 1 << 30,
+                is_scarce: false,
+                level: Level::FIRST,
+            };
             size.fits(&member(40 << 20), has_log, Some(40 << 20)).unwrap()
         };
         assert!(fits(30, true) && !fits(31, true) && fits(15, false) && !fits(16, false));
@@ -616,7 +629,12 @@ mod tests {
     fn tolerates_small_memory_differences() {
         let memory = (64 << 30) - 4096;
         let free = Some(60 << 30);
-        let mut size = NamespaceSize { bytes: 9 << 30, bytes_max: 16 << 30, is_scarce: false };
+        let mut size = NamespaceSize {
+            bytes: 9 << 30,
+            bytes_max: 16 << 30,
+            is_scarce: false,
+            level: Level::FIRST,
+        };
         assert_eq!(size.fits(&member(memory), false, free), Some(true));
         // Writes to existing files can grow the namespace to twice its limit.
         size.bytes = 31 << 30;
@@ -625,7 +643,12 @@ mod tests {
 
     #[test]
     fn small_node_qualifies_if_metadata_nodes_are_scarce() {
-        let mut size = NamespaceSize { bytes: 2 << 30, bytes_max: 16 << 30, is_scarce: false };
+        let mut size = NamespaceSize {
+            bytes: 2 << 30,
+            bytes_max: 16 << 30,
+            is_scarce: false,
+            level: Level::FIRST,
+        };
         let fits =
             |size: &NamespaceSize, free: u64| size.fits(&member(8 << 30), false, Some(free << 30));
         assert_eq!(fits(&size, 8), Some(false));

@@ -2,8 +2,9 @@
 //! current.
 
 use dfs_proto::cluster::map::{ClusterMap, Member, NAMESPACE_BYTES_MIN};
+use dfs_proto::level::Level;
 
-use crate::namespace::{Command, SpaceLimits};
+use crate::namespace::{ALL_PACKED_SINCE, Command, SpaceLimits};
 use crate::node::config::{InjectedBug, Start};
 use crate::node::io::Io;
 use crate::node::membership::formation::Formation;
@@ -36,29 +37,40 @@ pub fn set_up_cluster(io: &Io, metadata: &mut MetadataStore, formation: &Formati
     }
 }
 
-/// Derives the namespace size limits from the members' *shares*, the memory that each budgets for
-/// the namespace.
+/// A member's *share*: the memory that it budgets for the namespace. Once all nodes store metadata
+/// compactly and can discard it to make room for a Raft snapshot, that is half of its memory.
+pub(super) fn share_of(member: &Member, level: Level) -> u64 {
+    member.namespace_share().max(if level >= ALL_PACKED_SINCE { member.memory / 2 } else { 0 })
+}
+
+/// Inline data may take an eighth of a node at every level. Beyond that, clients write chunks.
+fn choose_limits(map: &ClusterMap) -> SpaceLimits {
+    SpaceLimits {
+        namespace_bytes_max: limit_from(map, |member| share_of(member, map.level.0)),
+        inline_bytes_max: limit_from(map, Member::namespace_share) / 2,
+    }
+}
+
+/// Derives a limit from the members' shares.
 ///
 /// The limit is computed as if the largest members were the voters. It thus stays unchanged while a
 /// small node stands in for a restarting large voter; otherwise all writes could suddenly fail.
 ///
 /// The limit must also fit a majority of the actual voters. Otherwise the small voters would run
 /// out of memory at about the same time, and the cluster would lose its quorum.
-fn choose_limits(map: &ClusterMap) -> SpaceLimits {
+fn limit_from(map: &ClusterMap, share: impl Fn(&Member) -> u64) -> u64 {
     let voters = map.voters.iter().filter_map(|&voter| map.member(voter));
-    let all = sorted_shares(map.members.iter());
-    let voting = sorted_shares(voters);
+    let all = sorted(map.members.iter().map(&share));
+    let voting = sorted(voters.map(&share));
     // The smallest share among the N largest members, where N is the number of voters.
     let of_largest = all.get(all.len().saturating_sub(map.voters.len()));
     // The median share: at least half of the voters have this much or more.
     let of_most_voters = voting.get(voting.len() / 2);
-    let smaller = of_largest.min(of_most_voters);
-    let namespace_bytes_max = smaller.copied().unwrap_or(NAMESPACE_BYTES_MIN);
-    SpaceLimits { namespace_bytes_max, inline_bytes_max: namespace_bytes_max / 2 }
+    of_largest.min(of_most_voters).copied().unwrap_or(NAMESPACE_BYTES_MIN)
 }
 
-fn sorted_shares<'a>(members: impl Iterator<Item = &'a Member>) -> Vec<u64> {
-    let mut shares: Vec<u64> = members.map(Member::namespace_share).collect();
+fn sorted(shares: impl Iterator<Item = u64>) -> Vec<u64> {
+    let mut shares = Vec::from_iter(shares);
     shares.sort_unstable();
     shares
 }
@@ -102,5 +114,8 @@ mod tests {
             2 << 30,
             "the limit must fit the two small voters, which are a majority"
         );
+        map.level.0 = ALL_PACKED_SINCE;
+        let raised = SpaceLimits { namespace_bytes_max: 4 << 30, inline_bytes_max: 1 << 30 };
+        assert_eq!(choose_limits(&map), raised);
     }
 }

@@ -43,9 +43,17 @@ const PARTITION_GRACE: Duration = Duration::from_secs(60);
 /// How often the leader checks whether the files that keep removed forks allocated are still open.
 const OPEN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of unlinked or truncated files freed per command.
-const FREED_MAX: usize = 64;
+const FREED_MAX: usize = 256;
 /// Maximum number of orphans scanned per round. The next round continues after them.
 const VISITS_MAX: usize = limits::COMMAND_VISITS_MAX;
+/// Maximum number of directory entries per round whose delegations are checked and recalled.
+const RECALL_VISITS_MAX: usize = 8 * VISITS_MAX;
+/// Rounds follow each other immediately while there is garbage. If there are more grace periods
+/// than a round may visit, they are checked only at this interval.
+const GRACE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// Freeing pauses while this many old records are kept for a Raft snapshot that is being sent. They
+/// take more memory than freeing them returns.
+const KEPT_FOR_SNAPSHOT_MAX: usize = 16_384;
 
 /// A generous estimate of the space that freeing a small file returns.
 const SMALL_FILE_CHARGE: usize = 8 * limits::INLINE_KEPT_BYTES_MAX;
@@ -74,6 +82,7 @@ pub struct Orphans {
     losing_links: Vec<(InodeId, Vec<InodeId>)>,
     /// When [`Self::recall_open_shared_files`] runs next.
     next_open_check: Time,
+    next_grace_check: Time,
 }
 
 impl Orphans {
@@ -207,6 +216,19 @@ impl Orphans {
         }
     }
 
+    /// Ends the grace periods that are over, or whose space is needed.
+    fn expire_graces(&mut self, now: Time, namespace: &Namespace) {
+        let count = self.grace_until.len() + self.partition_grace_until.len();
+        if count > VISITS_MAX && now < self.next_grace_check {
+            return;
+        }
+        self.next_grace_check = now + GRACE_CHECK_INTERVAL;
+        let has_space = has_space(namespace);
+        self.grace_until
+            .retain(|&ino, until| now < *until && (has_space || is_small(namespace, ino)));
+        self.partition_grace_until.retain(|_, until| now < *until && has_space);
+    }
+
     /// Called periodically. Proposes to free a bounded batch of garbage.
     pub fn advance(
         &mut self,
@@ -216,10 +238,7 @@ impl Orphans {
         open_files: &mut OpenFiles,
     ) {
         let namespace = &metadata.namespace;
-        let has_space = has_space(namespace);
-        self.grace_until
-            .retain(|&ino, until| io.now < *until && (has_space || is_small(namespace, ino)));
-        self.partition_grace_until.retain(|_, until| io.now < *until && has_space);
+        self.expire_graces(io.now, namespace);
         if self.inodes_before_term.is_none()
             && metadata.leader_term().is_some_and(|term| metadata.applied_term >= term)
         {
@@ -237,7 +256,10 @@ impl Orphans {
         let uncharged: Vec<InodeId> =
             scanned.filter(|ino| needs_charge(namespace, open_files, *ino)).collect();
         // One command at a time: until it is applied, none of its inodes may be opened.
-        let mut unused = if open_files.is_freeing_any() {
+        let start = self.position;
+        let mut unused = if open_files.is_freeing_any()
+            || namespace.records_kept_for_snapshot() >= KEPT_FOR_SNAPSHOT_MAX
+        {
             Vec::new()
         } else {
             for (directory, files) in self.losing_links.drain(..) {
@@ -246,13 +268,21 @@ impl Orphans {
             caching.reaping.expire(io.now, namespace);
             self.find_unused(namespace, open_files)
         };
-        let last_of_full_batch = unused.get(FREED_MAX - 1).copied();
+        let mut last_of_full_batch = unused.get(FREED_MAX - 1).copied();
         // `Reap` removes at most `VISITS_MAX` directory entries, visiting the inodes in list order.
         // A directory that is still waiting for recalls is skipped, and uses none of the budget.
         let mut budget = VISITS_MAX;
+        let mut visited = 0;
         unused.retain(|&ino| {
+            if visited >= RECALL_VISITS_MAX {
+                return false;
+            }
             let children = namespace.first_children(ino, budget.max(1));
             let entries = children.len();
+            visited += entries;
+            if visited >= RECALL_VISITS_MAX {
+                last_of_full_batch = Some(ino);
+            }
             let mut linked = children.clone();
             linked.retain(|child| namespace.hard_link_count(*child).is_some());
             let is_empty = entries == 0 && !namespace.has_entries(ino);
@@ -269,11 +299,23 @@ impl Orphans {
             // block later inodes.
             self.position = last_of_full_batch;
         }
+        // Grace periods and recalls end soon, so skip past them without waiting for the next
+        // heartbeat. Files may stay open for hours, and scanning them constantly would be a waste.
+        let is_in_grace = |last: InodeId| {
+            let latest = self.grace_until.range(..=last).next_back();
+            latest.is_some_and(|(ino, _)| Some(*ino) > start)
+        };
+        let is_skipping = unused.is_empty()
+            && self.position > start
+            && (last_of_full_batch.is_some() || self.position.is_some_and(is_in_grace));
         let truncated: Vec<InodeId> = trimmable(namespace).take(FREED_MAX).collect();
         if !unused.is_empty()
             && metadata.propose(io, Command::Reap { inos: unused.clone() }).is_ok()
         {
             open_files.begin_freeing(unused);
+        }
+        if is_skipping {
+            metadata.tasks.run_round_at(io.now);
         }
         if !uncharged.is_empty() {
             let command = Command::ChargeOrphans(Needs(uncharged));
