@@ -169,9 +169,13 @@ impl StartingNode {
 
     /// Waits for the `ready` line.
     pub fn ready(self) -> Node {
-        let Ok(line) = self.lines.recv_timeout(READY_TIMEOUT) else {
+        self.ready_within(READY_TIMEOUT)
+    }
+
+    pub fn ready_within(self, timeout: Duration) -> Node {
+        let Ok(line) = self.lines.recv_timeout(timeout) else {
             panic!(
-                "dfs-node not ready within {READY_TIMEOUT:?}; its log:\n{}",
+                "dfs-node not ready within {timeout:?}; its log:\n{}",
                 fs::read_to_string(&self.log).unwrap_or_default()
             );
         };

@@ -45,7 +45,7 @@ pub fn run(options: &Options) -> Result<()> {
     let client = Client::connect(&[first.parse()?], dfs_client::Options::default())?;
     let before: Vec<f64> = nodes.iter().map(|node| resident_mib(node.pid())).collect();
     let mount = start_mount(&first, &cache, &temp.path().join("maker"));
-    create(&mount, &nodes, options)?;
+    create(&mount, mount.path(), &nodes, options.count, options.bytes)?;
     let report = client.status()?;
     println!(
         "{} inodes, {} accounted bytes each",
@@ -93,18 +93,17 @@ pub fn run(options: &Options) -> Result<()> {
 }
 
 /// Creates the files on several threads, each in its own directories.
-fn create(mount: &Mount, nodes: &[Node], options: &Options) -> Result<()> {
+pub fn create(mount: &Mount, root: &Path, nodes: &[Node], count: u64, bytes: usize) -> Result<()> {
     let created = Arc::new(AtomicU64::new(0));
     let counted = created.clone();
-    let count = move || vec![counted.load(Ordering::Relaxed) as f64];
-    let sampler = Sampler::start(nodes, mount, &["files"], count);
+    let progress = move || vec![counted.load(Ordering::Relaxed) as f64];
+    let sampler = Sampler::start(nodes, mount, &["files"], progress);
     let started = Instant::now();
     let threads: Vec<_> = (0..THREADS)
         .map(|thread| {
-            let root = mount.path().to_path_buf();
+            let root = root.to_path_buf();
             let created = created.clone();
-            let bytes = options.bytes;
-            let numbers = (thread..options.count).step_by(THREADS as usize);
+            let numbers = (thread..count).step_by(THREADS as usize);
             std::thread::spawn(move || create_some(&root, thread, numbers, bytes, &created))
         })
         .collect();
@@ -112,12 +111,7 @@ fn create(mount: &Mount, nodes: &[Node], options: &Options) -> Result<()> {
         thread.join().map_err(|_| "a thread panicked")??;
     }
     File::open(mount.path())?.sync_all()?;
-    println!(
-        "created {} files of {} bytes in {:.0} s",
-        options.count,
-        options.bytes,
-        started.elapsed().as_secs_f64()
-    );
+    println!("created {count} files of {bytes} bytes in {:.0} s", started.elapsed().as_secs_f64());
     sampler.stop().map(drop)
 }
 

@@ -5,6 +5,7 @@ mod checked_file;
 mod churn;
 mod files;
 mod latency;
+mod lifecycle;
 mod sampler;
 mod transfer;
 
@@ -18,6 +19,8 @@ pub enum Workload {
     Transfer(transfer::Options),
     /// Create and stat many small files, then add a node and kill another.
     Files(files::Options),
+    /// Create, snapshot and delete ten million files, and pause or kill a node between the steps.
+    Lifecycle(lifecycle::Options),
 }
 
 pub fn run(workload: Workload) -> Result<()> {
@@ -25,5 +28,6 @@ pub fn run(workload: Workload) -> Result<()> {
         Workload::Churn(options) => churn::run(&options),
         Workload::Transfer(options) => transfer::run(&options),
         Workload::Files(options) => files::run(&options),
+        Workload::Lifecycle(options) => lifecycle::run(&options),
     }
 }
