@@ -559,7 +559,12 @@ pub(super) fn plan_chunk(
         let chosen = placement::choose_holders(map, chunk.holders, nodes, needed - present);
         let is_chosen = chosen.contains(&local.id);
         let source = chunk.holders.iter().copied().find(|&holder| map.is_live(holder))?;
-        chosen.iter().for_each(|node| give_order(node, rank));
+        // Every chunk gets its first new replica before any gets a second, because the remaining
+        // nodes may have space for only one of each.
+        let first = chosen.first().copied();
+        let rank_on = |node| rank + Rank::from(present == 0 && first != Some(node));
+        chosen.iter().for_each(|node| give_order(node, rank_on(*node)));
+        let rank = if is_chosen { rank_on(local.id) } else { rank };
         let is_overdue = !is_chosen
             && may_copy
             && local.is_leader

@@ -162,6 +162,30 @@ fn repair_keeps_zones_distinct_when_target_is_full() {
 }
 
 #[test]
+fn second_new_replica_ranks_after_the_first() {
+    let member = |id: u64| Member {
+        id: NodeId(id),
+        address: Address::Tcp { host: id.to_string(), port: 1 },
+        memory: 1 << 30,
+        zone: String::new(),
+        state: if id == 3 { MemberState::Leaving } else { MemberState::Live },
+    };
+    let map =
+        ClusterMap { replicas: 2, members: (1..=3).map(member).collect(), ..ClusterMap::default() };
+    let (hash, upload_id) = item(1);
+    let holders = &[NodeId(3)];
+    let chunk =
+        PlacedChunk { hash, length: 1000, upload_id, holders, replicas: Default::default() };
+    let order = [2, 1].map(NodeId);
+    let rank_on = |id| {
+        let local = LocalNode { id, contains: &|_| false, ..LOCAL };
+        let (mut findings, mut overdue) = (Findings::default(), Overdue::default());
+        plan_chunk(Time(1), &map, &order, &chunk, &local, &mut findings, &mut overdue).unwrap().0
+    };
+    assert_eq!(order.map(rank_on), [1, 2]);
+}
+
+#[test]
 fn leader_plans_for_data_nodes() {
     let member = |id: u64| Member {
         id: NodeId(id),
