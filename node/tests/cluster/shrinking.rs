@@ -86,6 +86,31 @@ fn stopping_nodes_wait_for_a_crashed_node_to_restart() {
 }
 
 #[test]
+fn stopping_nodes_wait_for_a_node_that_was_already_unreachable() {
+    for outage_before in [200, 3500, 20_000].map(Duration::from_millis) {
+        let mut world = start(World::new(6), 3, 2);
+        let hashes = store(&mut world, 12);
+        world.cut_off(&[3]);
+        world.run(outage_before);
+        [1, 2].into_iter().for_each(|port| leave(&mut world, port));
+        world.run(LONG);
+        world.cut_off(&[]);
+        world.run_until("the nodes exit", |world| world.nodes.keys().eq(&[3]));
+        assert_nothing_lost(&mut world, &hashes);
+    }
+}
+
+#[test]
+fn stopping_nodes_do_not_wait_for_a_node_that_had_exited() {
+    let mut world = start(World::new(7), 3, 2);
+    store(&mut world, 12);
+    world.kill(3);
+    world.run(Duration::from_secs(5));
+    [1, 2].into_iter().for_each(|port| leave(&mut world, port));
+    world.run_until("all have left", |world| world.nodes.is_empty());
+}
+
+#[test]
 fn small_host_restarts_first() {
     let mut world = start(World::new(5), 1, 1);
     let hashes = store(&mut world, 70);

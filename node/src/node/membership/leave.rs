@@ -180,7 +180,7 @@ impl Leaving {
             since: io.now,
             saw_drain_at: None,
             timeout: DrainTimeout::new(until),
-            staying: StayingPeers::default(),
+            staying: StayingPeers::new(io),
             next_try: io.now,
             report_at: io.now + FIRST_REPORT_AFTER,
             is_requesting: false,
@@ -209,8 +209,8 @@ impl Leaving {
         if is_operator_drain && !self.is_leaving() {
             self.begin(io, Time::NEVER);
         }
-        if let Leaving::HandingOver { since, timeout, staying, report_at, .. } = self {
-            staying.update(io, metadata, *since);
+        if let Leaving::HandingOver { timeout, staying, report_at, .. } = self {
+            staying.update(io, metadata);
             timeout.on_counted(now, only_here);
             // A node that is still `Live` is waiting for the leader's permission to drain. If other
             // nodes are leaving too, the leader may make it wait so that they can restart and

@@ -27,25 +27,41 @@ pub(crate) struct DrainConditions {
     pub may_leave: bool,
 }
 
-/// The members that are not stopping, each with the time until which it is awaited if it becomes
-/// unreachable. The map alone would make their outage look like a shutdown of the whole cluster.
-#[derive(Debug, Default)]
-pub(crate) struct StayingPeers(BTreeMap<NodeId, Time>);
+/// The members that are not stopping. The map alone would make their outage look like a shutdown of
+/// the whole cluster.
+#[derive(Debug)]
+pub(crate) struct StayingPeers(BTreeMap<NodeId, Awaited>);
+
+#[derive(Debug)]
+struct Awaited {
+    /// When to give up on the member if it is dead.
+    until: Time,
+    /// How much longer to wait once it is known to have exited.
+    restart_wait: Duration,
+}
 
 impl StayingPeers {
-    /// `since` is when this node began to leave.
-    pub fn update(&mut self, io: &mut Io, metadata: &MetadataStore, since: Time) {
-        // Early on, a member that falls silent may have been switched off with the whole cluster.
-        let is_early = io.now.since(since) < limits::LEAVE_TIME_MAX;
-        let until = io.now + if is_early { limits::LEAVE_TIME_MAX } else { ABSENCE_MAX };
-        self.0.extend(remaining_peers(io).into_iter().map(|node| (node, until)));
-        self.0.retain(|&node, until| match io.map.member(node).map(|member| member.state) {
+    /// Called when this node begins to leave. A member that is already dead may be merely
+    /// partitioned. Only the namespace tells it from one that has left or is retired.
+    pub fn new(io: &Io) -> Self {
+        let dead = io.map.members.iter().filter(|member| member.state == MemberState::Dead);
+        let awaited = || Awaited { until: io.now + ABSENCE_MAX, restart_wait: Duration::ZERO };
+        let others = dead.filter(|member| member.id != io.id && io.map.is_metadata_node(io.id));
+        StayingPeers(others.map(|member| (member.id, awaited())).collect())
+    }
+
+    pub fn update(&mut self, io: &mut Io, metadata: &MetadataStore) {
+        let awaited = || Awaited { until: io.now + ABSENCE_MAX, restart_wait: RESTART_WAIT };
+        self.0.extend(remaining_peers(io).into_iter().map(|node| (node, awaited())));
+        let namespace = &metadata.namespace;
+        self.0.retain(|&node, awaited| match io.map.member(node).map(|member| member.state) {
             Some(MemberState::Live) => true,
             Some(MemberState::Dead) => {
                 if io.has_exited(node) {
-                    *until = (*until).min(io.now + RESTART_WAIT);
+                    awaited.until = awaited.until.min(io.now + awaited.restart_wait);
                 }
-                io.now < *until && !metadata.namespace.died_while_leaving(node)
+                let is_gone = namespace.died_while_leaving(node) || namespace.is_retired(node);
+                io.now < awaited.until && !is_gone
             }
             Some(MemberState::Leaving) | None => false,
         });
@@ -56,7 +72,7 @@ impl StayingPeers {
     }
 
     pub fn on_pause(&mut self, pause: Duration) {
-        self.0.values_mut().for_each(|until| *until = *until + pause);
+        self.0.values_mut().for_each(|awaited| awaited.until = awaited.until + pause);
     }
 }
 
@@ -85,17 +101,21 @@ pub(super) fn reason_to_stay(
     };
     let is_data_needed = may_have_sole_replicas && metadata.chunks_here(io) > 0;
     let is_needed = is_data_needed || is_draining && completes_quorum(io);
-    if !is_needed || staying.is_empty() {
+    let is_leaderless = conditions.leaderless >= limits::LEADERLESS_MIN;
+    // A data node does not know whom the leader awaits. The leader lets it go if it awaits nobody.
+    let goes_on = !staying.is_empty() || metadata.data_node.is_some() && !is_leaderless;
+    if !is_needed || !goes_on {
         None
-    } else if conditions.leaderless >= limits::LEADERLESS_MIN {
+    } else if is_leaderless {
         may_cluster_resume(io, staying).then_some(
             "no leader is reachable, and the cluster may need this node's data or vote; restore \
              the network, or send a second signal to discard them",
         )
     } else if is_data_needed {
         Some(
-            "no other node has taken the chunks whose only replica is here; add a node or remove \
-             files, or send a second signal to discard them",
+            "no other node has taken the chunks whose only replica is here; add a node, remove \
+             files or restore the network, or send a second signal to discard them; stopping or \
+             restarting all other nodes discards them too",
         )
     } else {
         Some(
