@@ -100,7 +100,8 @@ impl CommandResult {
 
     /// Asserts success and returns stdout.
     pub fn ok(self) -> Vec<u8> {
-        assert_eq!(self.code(), 0, "`{}` failed: {}", self.line, self.stderr());
+        let stdout = String::from_utf8_lossy(&self.output.stdout);
+        assert_eq!(self.code(), 0, "`{}` failed: {}{stdout:.2000}", self.line, self.stderr());
         self.output.stdout
     }
 

@@ -6,7 +6,9 @@
 //! The namespace may change during the scan, so a nonzero sum is an error only if its inode or
 //! chunk did not change. Otherwise the next scan recounts it. An inode is unchanged if it still has
 //! the stamp that the scan saw (see [`Check::Stamps`](crate::wire::fsck::Check::Stamps)). A chunk
-//! is unchanged if no reference was added or removed since the scan began.
+//! is unchanged if no reference was added or removed since the scan began. A quota's usage is
+//! an error only if nothing changed at all: a rename within the quota leaves its stamp as it is, but
+//! can move a file past the scan.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -103,8 +105,7 @@ impl Ledger {
     /// The inodes whose counts are not zero. [`Ledger::evaluate`] needs their current stamps.
     pub fn unbalanced_inodes(&self) -> Vec<InodeId> {
         let is_unbalanced = |sum: &&InodeCounts| {
-            (sum.names, sum.entries, sum.subdirectories, sum.blocks) != (0, 0, 0, 0)
-                || (sum.quota_names.0, sum.quota_blocks.0) != (0, 0)
+            has_wrong_own_counts(sum) || (sum.quota_names.0, sum.quota_blocks.0) != (0, 0)
         };
         self.inodes.values().filter(is_unbalanced).map(|sum| sum.ino).collect()
     }
@@ -140,7 +141,11 @@ impl Ledger {
                 // Either the counts balance or the inode was deleted. The per-slice checks report
                 // any entry or slot that still refers to a deleted inode.
                 None => {}
-                stamp if result.unchanged || stamp == counts.stamp => result.inodes.push(counts),
+                Some(_) if result.unchanged => result.inodes.push(counts),
+                stamp if stamp == counts.stamp && has_wrong_own_counts(&counts) => {
+                    let (quota_names, quota_blocks) = Default::default();
+                    result.inodes.push(InodeCounts { quota_names, quota_blocks, ..counts })
+                }
                 _ => _ = result.undecided.inodes.insert(ino),
             }
         }
@@ -153,6 +158,11 @@ impl Ledger {
         }
         result
     }
+}
+
+/// Whether any count is wrong whose change would also change the inode's stamp.
+fn has_wrong_own_counts(sum: &InodeCounts) -> bool {
+    (sum.names, sum.entries, sum.subdirectories, sum.blocks) != (0, 0, 0, 0)
 }
 
 #[cfg(test)]
@@ -229,6 +239,19 @@ mod tests {
         assert_eq!(ledger.unbalanced_inodes(), [InodeId(2)]);
         let result = ledger.evaluate(&stamps(&[(2, Some(9))]), &BTreeSet::new());
         assert_eq!(result.inodes, [counts(2, 1, Some(9))]);
+    }
+
+    #[test]
+    fn quota_usage_is_recounted_after_any_change() {
+        for (last, errors) in [(5, 1), (6, 0)] {
+            let mut quota = counts(2, 0, Some(9));
+            quota.quota_names.0 = -1;
+            let mut ledger = Ledger::new(None);
+            ledger.add(&slice(5, &[quota], &[]));
+            ledger.add(&slice(last, &[], &[]));
+            let result = ledger.evaluate(&stamps(&[(2, Some(9))]), &BTreeSet::new());
+            assert_eq!((result.inodes.len(), result.undecided.len()), (errors, 1 - errors));
+        }
     }
 
     #[test]
