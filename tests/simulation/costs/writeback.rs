@@ -174,7 +174,8 @@ fn a_file_that_lives_less_than_a_second_uploads_nothing() {
     });
     println!("{cost:?}");
     assert_eq!(cost.1, 0, "bulk requests");
-    assert!(cost.0 <= 5 && cost.2 <= 5, "create, unlink, close and cleanup: {cost:?}");
+    let watermarks = 2; // A lease renewal may also fall between the create and the unlink.
+    assert!(cost.0 <= 5 && cost.2 <= 4 + watermarks, "create, unlink, close and cleanup: {cost:?}");
     let left = cluster.leader().namespace().usage();
     assert_eq!((left.inodes, left.charged_bytes, cluster.stored()), (1, 0, 0));
 }
