@@ -178,7 +178,7 @@ fn second_new_replica_ranks_after_the_first() {
         PlacedChunk { hash, length: 1000, upload_id, holders, replicas: Default::default() };
     let order = [2, 1].map(NodeId);
     let rank_on = |id| {
-        let local = LocalNode { id, contains: &|_| false, ..LOCAL };
+        let local = LocalNode { id, room: 1 << 30, contains: &|_| false, ..LOCAL };
         let (mut findings, mut overdue) = (Findings::default(), Overdue::default());
         plan_chunk(Time(1), &map, &order, &chunk, &local, &mut findings, &mut overdue).unwrap().0
     };
