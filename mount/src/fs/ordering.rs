@@ -122,8 +122,12 @@ impl Fs {
         if !matches!(scope, DrainScope::Bytes { .. }) {
             self.shadow_pages.on_write_back(ino);
         }
+        let is_recall = matches!(blocked, Blocked::Recall { .. });
         let id = self.barriers.add(blocked);
         self.kernel_cache.drain(now, id, ino, scope);
+        if is_recall {
+            self.kernel_cache.on_recall_delayed(now, id, ino);
+        }
     }
 
     pub(super) fn resume(&mut self, now: Time, blocked: Blocked) {
@@ -162,6 +166,12 @@ impl Fs {
                 Some(Blocked::StaleWritebacks { ino }) => self.barriers.fence(barrier, ino),
                 Some(Blocked::Space { .. }) | None => {}
             },
+            // The remaining dirty pages are written back once the write is answered.
+            Timeout::QuotaDeadlock { id } => {
+                if let Some(recall) = self.barriers.take(id) {
+                    self.resume(now, recall);
+                }
+            }
             // The kernel will never release the handle or the lookup that it was to get.
             Timeout::Reply { thread, ino, reply } => {
                 if let Reply::Opened(handle) | Reply::Created(handle, _) = reply {

@@ -58,6 +58,26 @@ fn available(mount: &Mount, name: &str) -> u64 {
     text.lines().last().unwrap().trim().parse().unwrap()
 }
 
+/// Such a write keeps a page locked while the leader recalls the writer's own delegation.
+#[test]
+fn cached_unaligned_write_at_the_limit_gets_edquot() {
+    require!(Fuse);
+    let cluster = Cluster::start(1);
+    let mount = Mount::new(&cluster);
+    wait_for_quota_support(&cluster);
+    for round in 0..3 {
+        let directory = format!("/box{round}");
+        cluster.dfs_ok(&["mkdir", &directory]);
+        cluster.dfs_ok(&["quota", &directory, "200KiB"]);
+        let path = mount.path().join(&directory[1..]).join("file");
+        let mut file = File::options().read(true).write(true).create_new(true).open(path).unwrap();
+        let error = (0..100).find_map(|_| file.write_all(&[7; 9000]).err()).unwrap();
+        assert_eq!(error.kind(), ErrorKind::QuotaExceeded, "{error}");
+        file.sync_all().expect("acknowledged writes fit");
+    }
+    assert!(!mount.log_text().contains("stalled"), "{}", mount.log_text());
+}
+
 #[test]
 fn two_mounts_cannot_exceed_quota() {
     require!(Fuse, UtilLinux);

@@ -33,6 +33,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(1);
 /// waits, at the leader, for the recall that this drain delays. Such a request blocks no writeback,
 /// so a drain goes on if it finds the same one twice.
 const LOCK_CHECK_DELAY: Duration = Duration::from_millis(50);
+/// How long a write under a quota may be in flight before it is taken to wait for a recall.
+const QUOTA_WAIT: Duration = Duration::from_millis(200);
 /// Linux chains at most two writebacks of a page to the one in flight. Further rounds would only
 /// wait for stores that came after the drain began.
 const ROUNDS_MAX: u32 = 3;
@@ -79,6 +81,8 @@ pub(super) struct Drain {
     has_written: bool,
     /// `None` once the stall was reported.
     countdown: Option<Countdown>,
+    /// See [`Drains::watch_quota`]: when to check next, and the oldest write at the last check.
+    quota_check: Option<(Time, Option<Token>)>,
 }
 
 #[derive(Debug, Default)]
@@ -113,8 +117,28 @@ impl Drains {
             transfers_in_a_row: 0,
             has_written: false,
             countdown: Some(countdown),
+            quota_check: None,
         };
         self.drains.insert(id, drain);
+    }
+
+    /// Marks the drain as one that delays the recall of a file under a quota. Near the limit, the
+    /// leader holds a write until all delegations there are returned, this mount's too. That write
+    /// may have locked a page or the inode, or be a writeback, so the drain would wait for it.
+    pub fn watch_quota(&mut self, now: Time, id: u64) {
+        self.drains.entry(id).and_modify(|drain| drain.quota_check = Some((now, None)));
+    }
+
+    /// Returns the watched drains whose file has had the same write in flight for `QUOTA_WAIT`.
+    pub fn take_deadlocked(&mut self, now: Time, requests: &InFlightRequests) -> Vec<u64> {
+        let check = |(id, drain): (&u64, &mut Drain)| {
+            let (_, previous) = drain.quota_check.take_if(|(at, _)| *at <= now)?;
+            let write = requests.oldest_write(drain.ino);
+            let is_deadlocked = write.is_some() && write == previous;
+            drain.quota_check = (!is_deadlocked).then_some((now + QUOTA_WAIT, write));
+            is_deadlocked.then_some(*id)
+        };
+        self.drains.iter_mut().filter_map(check).collect()
     }
 
     pub fn is_draining(&self, ino: InodeId) -> bool {
@@ -194,7 +218,8 @@ impl Drains {
             Wait::Retry(at) | Wait::InodeLock { check_at: at, .. } => Some(at),
             _ => drain.countdown.map(|countdown| countdown.next_check()),
         };
-        self.drains.values().filter_map(deadline).min().unwrap_or(Time::NEVER)
+        let quota_checks = self.drains.values().filter_map(|drain| Some(drain.quota_check?.0));
+        self.drains.values().filter_map(deadline).chain(quota_checks).min().unwrap_or(Time::NEVER)
     }
 }
 

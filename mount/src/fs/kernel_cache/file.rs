@@ -74,6 +74,7 @@ pub(super) struct File {
     resizing_thread: Option<u32>,
     /// Whether such a reply has become outdated, and can undo a refresh.
     may_revert: bool,
+    pub is_under_quota: bool,
 }
 
 /// The work of one refresh.
@@ -117,6 +118,7 @@ impl File {
 
     pub fn observe(&mut self, now: Time, clock: Token, attributes: &Attributes, source: Source) {
         let Attributes { data_version: version, size, .. } = *attributes;
+        self.is_under_quota = attributes.quota().is_some();
         // Replies can overtake each other. The version alone cannot tell, because it goes back when
         // buffered changes are lost.
         if matches!(source, Source::Request(token) if token <= self.observed)
@@ -238,6 +240,12 @@ impl File {
     /// Whether the kernel's size may be too large.
     pub fn is_shrinking(&self) -> bool {
         self.shrink != Shrink::Done
+    }
+
+    /// Whether a `stat` with this size can be answered without a refresh. It exposes no stale page,
+    /// and the refresh could supersede the reply on which another thread relies for the size.
+    pub fn is_lowered_by(&self, size: u64) -> bool {
+        self.is_shrinking() && size == self.size && size <= self.kernel_size
     }
 
     /// Returns whether the reply to a revalidation lowers the size, and must be sent at once.

@@ -373,7 +373,10 @@ impl Files {
             }
             // Without another handle, the kernel may not know the inode yet.
             (_, Reply::Created(..)) => open.handles > 1 && self.refresh(ino, Some(token)),
-            (_, Reply::Attributes(_) | Reply::Entry(_)) => self.refresh(ino, Some(token)),
+            (_, Reply::Attributes(found) | Reply::Entry(found)) => {
+                let only_lowers = !request.always_sets_size() && file.is_lowered_by(found.size);
+                !only_lowers && self.refresh(ino, Some(token))
+            }
             (InFlight::Open { .. }, Reply::Opened(_)) | (InFlight::Lock { .. }, Reply::Done) => {
                 if file.take_may_revert() {
                     let id = notifications.send(Notification::wait_for_inode_lock(ino));

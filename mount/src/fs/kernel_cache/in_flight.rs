@@ -248,6 +248,15 @@ impl InFlightRequests {
         })
     }
 
+    /// The oldest request that writes to the file, including writebacks.
+    pub fn oldest_write(&self, file: InodeId) -> Option<Token> {
+        let writes = |request: &InFlight| {
+            matches!(*request, InFlight::Write { ino, .. } | InFlight::ModifyRange { ino, .. }
+                if ino == file)
+        };
+        self.requests.iter().find(|(_, (_, request))| writes(request)).map(|(token, _)| *token)
+    }
+
     /// The oldest link, unlink, rename or copy, which may hold the file's inode lock while it waits
     /// for other mounts. `None` if a truncation has that lock.
     pub fn possible_lock_holder(&self, file: InodeId) -> Option<Token> {

@@ -75,11 +75,13 @@ pub(crate) use drains::{BACKGROUND_MAX, DrainScope};
 pub use notifications::SizeExtension;
 pub use ttl::Leases;
 
-/// A wait for the kernel that has exceeded the operation timeout.
+/// A wait for the kernel that has taken too long.
 #[derive(Debug, PartialEq)]
 pub(super) enum Timeout {
     /// The drain continues nevertheless.
     Drain { id: u64 },
+    /// The drain waits for a write that waits for the recall. It continues nevertheless.
+    QuotaDeadlock { id: u64 },
     /// `thread` was sent an error instead of `reply`.
     Reply { thread: u32, ino: Option<InodeId>, reply: Reply },
 }
@@ -455,6 +457,13 @@ impl KernelCache {
         self.advance(now);
     }
 
+    /// Declares that the drain `id` delays a recall. See [`Drains::watch_quota`].
+    pub(super) fn on_recall_delayed(&mut self, now: Time, id: u64, ino: InodeId) {
+        if self.files.get(ino).is_some_and(|file| file.is_under_quota) {
+            self.drains.watch_quota(now, id);
+        }
+    }
+
     pub(super) fn is_draining(&self, ino: InodeId) -> bool {
         self.drains.is_draining(ino)
     }
@@ -557,6 +566,8 @@ impl KernelCache {
         self.invalidations.on_deadline(now);
         self.files.on_deadline(now);
         self.timeouts.extend(self.drains.take_stalled(now).map(|id| Timeout::Drain { id }));
+        let deadlocked = self.drains.take_deadlocked(now, &self.requests);
+        self.timeouts.extend(deadlocked.into_iter().map(|id| Timeout::QuotaDeadlock { id }));
         self.expire_held_replies(now);
         self.advance(now);
     }

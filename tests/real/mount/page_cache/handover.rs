@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::io::{Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
-use std::sync::Mutex;
+use std::sync::{Barrier, Mutex};
 
 use dfs_proto::random::Random;
 use dfs_test_support::mapping::{MapMode, Mapping, send_from};
@@ -120,6 +120,29 @@ fn lock_holder_sees_previous_size() {
         &Mounts::new(),
         &[Probe::Stat, Probe::SeekEnd, Probe::Sendfile, Probe::Load],
     );
+}
+
+/// The holder's write makes the file due again, so that another thread's `stat` could start a
+/// refresh, which would supersede the reply that lowers the size.
+#[test]
+fn lock_holder_sees_lowered_size_after_its_own_write() {
+    require!(Fuse);
+    let mounts = Mounts::new();
+    let paths = mounts.new_cached_file(&[1; 3000]);
+    let [first, second] = [0, 1].map(|mount| open(&paths[mount], OFlag::O_RDWR).unwrap());
+    for _ in 0..300 {
+        first.write_all_at(&[1; 11_000], 0).unwrap();
+        assert_eq!(second.metadata().unwrap().len(), 11_000);
+        first.set_len(100).unwrap();
+        let _held = Lock::Flock.hold(&second);
+        second.write_all_at(&[1; 10], 100).unwrap();
+        let start = Barrier::new(2);
+        std::thread::scope(|scope| {
+            scope.spawn(|| (start.wait(), fs::metadata(&paths[1]).unwrap()));
+            start.wait();
+            Probe::SeekEnd.check(&second, &[1; 110]);
+        });
+    }
 }
 
 #[test]

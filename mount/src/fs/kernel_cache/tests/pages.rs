@@ -204,7 +204,9 @@ fn reply_that_lowers_the_size_precedes_the_refresh() {
     let mut harness = Harness::with_page(false);
     harness.cache_policy(&REVALIDATE, Reply::Attributes(sized(2, 50)));
     harness.thread = 2;
-    harness.answer(&STAT, Reply::Attributes(sized(2, 50)));
+    let stat = harness.cache_policy(&STAT, Reply::Attributes(sized(2, 50)));
+    assert_eq!(stat.attributes, Duration::ZERO);
+    harness.answer(&REVALIDATE, Reply::Attributes(sized(2, 50)));
     harness.expect_nothing();
     harness.thread = 1;
     harness.read();
@@ -256,9 +258,9 @@ fn lock_waits_for_a_held_reply_that_would_restore_the_old_size() {
 #[test]
 fn next_refresh_waits_for_the_short_read_of_a_superseded_reader() {
     let mut harness = Harness::with_page(false);
-    harness.answer(&STAT, Reply::Attributes(sized(2, 50)));
+    harness.grant_lock(sized(2, 50));
     harness.answer(&REVALIDATE, Reply::Attributes(sized(2, 50)));
-    harness.answer(&STAT, Reply::Attributes(sized(3, 60)));
+    harness.grant_lock(sized(3, 60));
     harness.expect_refresh(50);
     harness.expect_reply();
     harness.expect_nothing();
