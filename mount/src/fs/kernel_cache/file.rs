@@ -242,10 +242,19 @@ impl File {
         self.shrink != Shrink::Done
     }
 
-    /// Whether a `stat` with this size can be answered without a refresh. It exposes no stale page,
-    /// and the refresh could supersede the reply on which another thread relies for the size.
-    pub fn is_lowered_by(&self, size: u64) -> bool {
-        self.is_shrinking() && size == self.size && size <= self.kernel_size
+    /// Whether a reply with this size needs no refresh, because it can only lower the size and there
+    /// are no pages. A refresh could supersede the reply on which another thread relies for the size.
+    pub fn is_only_lowered_by(&self, size: u64) -> bool {
+        self.is_shrinking()
+            && size == self.size
+            && size <= self.kernel_size
+            && self.pages.is_empty()
+    }
+
+    /// Like [`Self::try_shrink`] for a `stat`, whose mtime must be true. The kernel therefore drops
+    /// the pages only if its size changes.
+    pub fn try_shrink_by_stat(&mut self, token: Token, thread: u32, size: u64) -> bool {
+        size < self.kernel_size && self.try_shrink(token, thread, size)
     }
 
     /// Returns whether the reply to a revalidation lowers the size, and must be sent at once.

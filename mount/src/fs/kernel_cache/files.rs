@@ -374,8 +374,16 @@ impl Files {
             // Without another handle, the kernel may not know the inode yet.
             (_, Reply::Created(..)) => open.handles > 1 && self.refresh(ino, Some(token)),
             (_, Reply::Attributes(found) | Reply::Entry(found)) => {
-                let only_lowers = !request.always_sets_size() && file.is_lowered_by(found.size);
-                !only_lowers && self.refresh(ino, Some(token))
+                if request.always_sets_size() {
+                    self.refresh(ino, Some(token))
+                } else if file.is_only_lowered_by(found.size) {
+                    false
+                } else if file.try_shrink_by_stat(token, thread, found.size) {
+                    open.shrinking_readers.insert(thread, now + limits::REPLY_PROCESSING_MAX);
+                    false
+                } else {
+                    self.refresh(ino, Some(token))
+                }
             }
             (InFlight::Open { .. }, Reply::Opened(_)) | (InFlight::Lock { .. }, Reply::Done) => {
                 if file.take_may_revert() {
@@ -463,6 +471,13 @@ impl Files {
         match (request, &*reply) {
             (&InFlight::Read { range, paged: true, .. }, Reply::Bytes(bytes)) => {
                 if (bytes.len() as u64) < range.length {
+                    // A refresh that begins now could supersede this reply too.
+                    if file.is_shrinking()
+                        && !self.refreshes.contains_key(&ino)
+                        && let Some(open) = self.open.get_mut(&ino)
+                    {
+                        open.shrinking_readers.insert(thread, now + limits::REPLY_PROCESSING_MAX);
+                    }
                     file.on_short_read(self.clock, token, range.offset + bytes.len() as u64);
                     self.open.entry(ino).and_modify(|open| open.stragglers.on_last_page_read());
                     self.refreshes.entry(ino).and_modify(|refresh| refresh.limit(file.size()));

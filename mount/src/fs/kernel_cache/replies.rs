@@ -117,9 +117,7 @@ impl KernelCache {
                 let entry = &mut Arc::make_mut(&mut listing.entries)[index];
                 (entry.attributes.size, entry.attributes_valid) = (size, false);
             }
-            let only_lowers =
-                self.files.get(ino).is_some_and(|file| file.is_lowered_by(file.size()));
-            waits += usize::from(!only_lowers && self.files.refresh(ino, Some(token)));
+            waits += usize::from(self.files.refresh(ino, Some(token)));
         }
         waits
     }

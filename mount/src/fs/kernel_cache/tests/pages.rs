@@ -204,9 +204,7 @@ fn reply_that_lowers_the_size_precedes_the_refresh() {
     let mut harness = Harness::with_page(false);
     harness.cache_policy(&REVALIDATE, Reply::Attributes(sized(2, 50)));
     harness.thread = 2;
-    let stat = harness.cache_policy(&STAT, Reply::Attributes(sized(2, 50)));
-    assert_eq!(stat.attributes, Duration::ZERO);
-    harness.answer(&REVALIDATE, Reply::Attributes(sized(2, 50)));
+    harness.answer(&STAT, Reply::Attributes(sized(2, 50)));
     harness.expect_nothing();
     harness.thread = 1;
     harness.read();
@@ -299,6 +297,10 @@ fn file_grows_only_after_stragglers_have_run() {
             let mut harness = Harness::with_page(false);
             harness.kernel_cache.enable_thread_waits();
             harness.kernel_cache.set_old_kernel(true);
+            if request == STAT {
+                harness.grant_lock(sized(2, 50)); // Drops the pages.
+                harness.settle();
+            }
             harness.thread = 2;
             harness.answer(&request, reply.clone());
             assert_eq!(harness.settle().len(), 1);
