@@ -471,7 +471,8 @@ impl ChunkStore {
         rest.into_iter().flatten().chain(later)
     }
 
-    /// Reallocates a few small chunks and their records. Returns false once the pass has covered all.
+    /// Reallocates a few small chunks and their records. Returns false once the pass has covered
+    /// all.
     pub(crate) fn defragment(&mut self, pass: Pass) -> bool {
         let relocate = |_: &mut ChunkHash, chunk: &mut Chunk| {
             if chunk.bytes.len() < LARGE_ALLOCATION_BYTES {

@@ -26,9 +26,9 @@ impl RaftGroup {
         self.node.ping();
     }
 
-    /// Halts and takes no more entries until a snapshot is installed, so that the caller can discard
-    /// its state. The log must lack an entry that is known to be committed. This member then cannot
-    /// win an election, while its log and term still decide its votes as before.
+    /// Halts and takes no more entries until a snapshot is installed, so that the caller can
+    /// discard its state. The log must lack an entry that is known to be committed. This member
+    /// then cannot win an election, while its log and term still decide its votes as before.
     pub(crate) fn await_snapshot(&mut self) {
         if !self.is_halted() {
             self.halt(None);

@@ -56,8 +56,8 @@ impl Lag {
         self.world.node(self.lagging).namespace().applied() == 0
     }
 
-    /// Runs until `count` more slices have reached the lagging node. Returns false if the last slice
-    /// came before that.
+    /// Runs until `count` more slices have reached the lagging node. Returns false if the last
+    /// slice came before that.
     fn deliver_slices(&mut self, count: u32) -> bool {
         let mut delivered = 0;
         while delivered < count {

@@ -3,10 +3,11 @@
 //! A chunk stays allocated while any byte of it is in use, and a commit packs the pieces of many
 //! slots into one chunk. The space of overwritten data therefore returns only once *all* slots that
 //! were written at that time are compacted. As in a log-structured file system, slots are cleaned
-//! oldest first, and their age is measured in bytes written to the file since. The age of the oldest
-//! slot bounds the file's wasted space.
+//! oldest first, and their age is measured in bytes written to the file since. The age of the
+//! oldest slot bounds the file's wasted space.
 //!
-//! The leader knows how much a slot really wastes, and declines a compaction that would free little.
+//! The leader knows how much a slot really wastes, and declines a compaction that would free
+//! little.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;

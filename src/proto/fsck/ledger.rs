@@ -7,8 +7,8 @@
 //! chunk did not change. Otherwise the next scan recounts it. An inode is unchanged if it still has
 //! the stamp that the scan saw (see [`Check::Stamps`](crate::wire::fsck::Check::Stamps)). A chunk
 //! is unchanged if no reference was added or removed since the scan began. A quota's usage is
-//! an error only if nothing changed at all: a rename within the quota leaves its stamp as it is, but
-//! can move a file past the scan.
+//! an error only if nothing changed at all: a rename within the quota leaves its stamp as it is,
+//! but can move a file past the scan.
 
 use std::collections::{BTreeMap, BTreeSet};
 

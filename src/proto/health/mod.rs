@@ -90,8 +90,8 @@ codes! {
     CopiesMissing = "COPIES_MISSING", Degraded,
         "Some chunks are under-replicated. Repair is automatic if the other nodes have space";
     NodeHalted = "NODE_HALTED", Degraded,
-        "A node's metadata replica is being resynchronized. Unless the node merely fell far behind, \
-         report the bug with its log";
+        "A node's metadata replica is being resynchronized. Unless the node merely fell far \
+         behind, report the bug with its log";
     NearlyFull = "NEARLY_FULL", Degraded,
         "At least 90% of the space or of the metadata memory is used. Remove files, or add nodes \
          (for space) or memory (for metadata)";

@@ -242,8 +242,9 @@ impl File {
         self.shrink != Shrink::Done
     }
 
-    /// Whether a reply with this size needs no refresh, because it can only lower the size and there
-    /// are no pages. A refresh could supersede the reply on which another thread relies for the size.
+    /// Whether a reply with this size needs no refresh, because it can only lower the size and
+    /// there are no pages. A refresh could supersede the reply on which another thread relies for
+    /// the size.
     pub fn is_only_lowered_by(&self, size: u64) -> bool {
         self.is_shrinking()
             && size == self.size

@@ -6,7 +6,8 @@
 //! invisible to readers, Raft snapshots and the state hash.
 //!
 //! There are two costs. Each read copies and rehashes the inline data. A file freed while a Raft
-//! snapshot is being sent is kept unpacked for that snapshot, at up to three times its charged size.
+//! snapshot is being sent is kept unpacked for that snapshot, at up to three times its charged
+//! size.
 
 use bytes::Bytes;
 use dfs_proto::cluster::capacity::allocation;

@@ -406,7 +406,8 @@ impl Record {
     }
 
     /// How much less memory the record is charged from `ALL_PACKED_SINCE` on, when all nodes store
-    /// it compactly. The store sums the discounts at every level, so raising the level needs no scan.
+    /// it compactly. The store sums the discounts at every level, so raising the level needs no
+    /// scan.
     pub(super) fn discount(&self, key: &Key) -> u64 {
         match (key, self) {
             (Key::Inode(ino), Record::Inode(inode)) => inode_discount(*ino, inode),

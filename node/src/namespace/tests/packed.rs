@@ -1,5 +1,6 @@
 //! Tests the compact ("packed") representation of files. Nodes charge memory at the packed size
-//! from protocol level 17 on for the immutable files that forks share, and from level 25 on for all.
+//! from protocol level 17 on for the immutable files that forks share, and from level 25 on for
+//! all.
 
 use dfs_proto::level::{Level, Needs};
 

@@ -4,8 +4,8 @@
 //! The leader sends one snapshot at a time, because the namespace can capture only one state at a
 //! time. The first slice is the Raft configuration, and the rest are the namespace.
 //!
-//! The receiver keeps its old namespace for as long as both fit into its memory. Raft has no use for
-//! that stale copy, but `dfs recover` does if all other voters are lost meanwhile.
+//! The receiver keeps its old namespace for as long as both fit into its memory. Raft has no use
+//! for that stale copy, but `dfs recover` does if all other voters are lost meanwhile.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -134,8 +134,8 @@ impl Shortage {
         should_wait
     }
 
-    /// Asks for unused reservations while metadata is at its limit. A change within a reservation is
-    /// never refused, so they could otherwise take metadata far beyond the limit.
+    /// Asks for unused reservations while metadata is at its limit. A change within a reservation
+    /// is never refused, so they could otherwise take metadata far beyond the limit.
     pub fn ask_at_metadata_limit(&mut self, io: &mut Io, namespace: &Namespace) {
         let usage = namespace.usage();
         if usage.reserved_bytes > 0
