@@ -301,8 +301,15 @@ fn plan_voters(
         .find(|&(count, standbys)| count <= wanted && count <= voters.len() + standbys)
         .map(|(count, _)| count);
     if let Some(count) = target {
-        while voters.len() < count {
-            voters.extend(take_standby(members, &voters, &mut standbys));
+        let (mut grown, mut rest) = (voters.clone(), standbys.clone());
+        while grown.len() < count {
+            grown.extend(take_standby(members, &grown, &mut rest));
+        }
+        // Wait for the standbys of other zones rather than make the quorum depend on one zone. That
+        // zone may have just failed.
+        let survives_zone = voters.len() >= limits::VOTERS && !has_zone_majority(members, &voters);
+        if !(survives_zone && has_zone_majority(members, &grown)) {
+            (voters, standbys) = (grown, rest);
         }
     }
     // Rebalance across zones only while all voters are up. Otherwise the quorum would depend on the
@@ -339,6 +346,13 @@ fn plan_voters(
 fn zones_of<'a>(members: &[MemberStatus<'a>], voters: &BTreeSet<NodeId>) -> Vec<&'a str> {
     let voting = members.iter().filter(|status| voters.contains(&status.node));
     voting.map(|status| status.zone).filter(|zone| !zone.is_empty()).collect()
+}
+
+/// Whether most of the voters are in one zone.
+fn has_zone_majority(members: &[MemberStatus], voters: &BTreeSet<NodeId>) -> bool {
+    let zones = zones_of(members, voters);
+    let votes = |zone: &&str| zones.iter().filter(|other| *other == zone).count();
+    zones.iter().any(|zone| 2 * votes(zone) > voters.len())
 }
 
 /// Takes the best standby: preferably a large one, and then from the zone with the fewest voters.

@@ -62,6 +62,16 @@ fn grows_to_three_voters_at_three_nodes() {
 }
 
 #[test]
+fn growing_to_five_voters_gives_no_zone_a_majority() {
+    let in_zone = |(node, zone)| MemberStatus { zone, ..healthy(node) };
+    let mut members = [(1, "a"), (2, "b"), (3, "c"), (4, "c"), (5, "c"), (6, "d")].map(in_zone);
+    let three = current(&[1, 2, 3], &[4, 5, 6]);
+    assert_eq!(plan(&three, &members).0, ids(&[1, 2, 3, 4, 6]));
+    members[5].caught_up = false;
+    assert_eq!(plan(&three, &members).0, ids(&[1, 2, 3]));
+}
+
+#[test]
 fn replaces_dead_voter_only_with_standby() {
     let three = current(&[1, 2, 3], &[]);
     assert_eq!(plan(&three, &[healthy(1), dead(2), healthy(3)]), (ids(&[1, 2, 3]), ids(&[])));
