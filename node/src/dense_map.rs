@@ -8,7 +8,15 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 
 use dfs_proto::cluster::capacity::allocation;
 
-use crate::memory::Pass;
+/// Identifies a defragmentation pass (see `memory.rs`), so that each table can track its progress.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Pass(u64);
+
+impl Pass {
+    pub fn next(self) -> Pass {
+        Pass(self.0 + 1)
+    }
+}
 
 /// A leaf splits when it exceeds this many items.
 const LEAF_MAX: usize = 64;

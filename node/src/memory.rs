@@ -11,6 +11,7 @@ use std::time::Duration;
 use dfs_proto::time::Time;
 use dfs_runtime::clock;
 
+use crate::dense_map::Pass;
 use crate::node::Node;
 
 /// The interval between purges while the process exceeds `--memory`.
@@ -22,16 +23,6 @@ const SIGNIFICANT_BYTES_MIN: u64 = 2 << 20;
 const IDLE_AFTER: Duration = Duration::from_secs(45);
 /// How long one event loop iteration defragments.
 const SLICE: Duration = Duration::from_millis(2);
-
-/// Identifies a defragmentation pass, so that each table can track its own progress.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Pass(u64);
-
-impl Pass {
-    pub fn next(self) -> Pass {
-        Pass(self.0 + 1)
-    }
-}
 
 /// Memory use of the process, in bytes.
 #[derive(Clone, Copy, Debug)]

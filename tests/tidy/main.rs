@@ -27,6 +27,7 @@ const DRIVERS: &[&str] = &[
     "node/src/event_loop.rs",
     "node/src/group/",
     "node/src/main.rs",
+    "node/src/memory.rs",
     "mount/src/main.rs",
     "mount/src/fuse/",
     "mount/src/process/",

@@ -22,8 +22,7 @@ use dfs_proto::limits::{
 use dfs_proto::time::Time;
 use dfs_proto::types::{ChunkHash, UploadId};
 
-use crate::dense_map::DenseMap;
-use crate::memory::Pass;
+use crate::dense_map::{DenseMap, Pass};
 
 pub(super) type Upload = (ChunkHash, UploadId);
 

@@ -31,8 +31,7 @@ use super::audit::{Audit, Upload};
 use super::scrub::{self, Scrub};
 use super::uncommitted::Uncommitted;
 use super::upload_ids::UploadIds;
-use crate::dense_map::DenseMap;
-use crate::memory::Pass;
+use crate::dense_map::{DenseMap, Pass};
 
 /// Maximum number of lost replicas waiting for the leader's acknowledgment.
 const LOST_REPORTS_MAX: usize = 65_536;

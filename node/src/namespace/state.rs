@@ -22,7 +22,7 @@ use super::capacity::Capacity;
 use super::command::{Command, Effect, SpaceLimits};
 use super::quarantine::Quarantine;
 use super::tables::{ALL_PACKED_SINCE, Digest, DigestKind, File, Inode, NamedEntry, Store, Usage};
-use crate::memory::Pass;
+use crate::dense_map::Pass;
 
 /// Maximum number of changed chunks tracked during `dfs fsck`. On overflow, the list is dropped and
 /// fsck has to recount the references.

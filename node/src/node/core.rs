@@ -29,7 +29,7 @@ use super::overview::Overview;
 use super::replication::snapshots::SnapshotTransfers;
 use super::replication::store::MetadataStore;
 use crate::chunk::ChunkStore;
-use crate::memory::Pass;
+use crate::dense_map::Pass;
 use crate::namespace::{Command, Namespace};
 use crate::raft::RaftGroup;
 

@@ -39,12 +39,8 @@ fn removed_directories_are_freed_whatever_their_size() {
     }
 }
 
-/// Most of these files are in their grace period when the leader first visits them.
-#[test]
-fn freeing_a_large_tree_does_not_wait_for_heartbeats() {
-    let mut world = World::three_nodes(1);
-    world.checks_invariants = false;
-    super::memory::wait_for_level(&mut world);
+/// Creates the top-level directory `tree`, with this many directories of 1,000 files.
+pub fn create_tree(world: &mut World, directories: u32, file_kind: NewKind) {
     let mut add = |parent, text: &str, kind| match world.op(Op::create(
         (parent, name(text)),
         kind,
@@ -55,12 +51,25 @@ fn freeing_a_large_tree_does_not_wait_for_heartbeats() {
         other => panic!("{other:?}"),
     };
     let tree = add(ROOT, "tree", NewKind::Directory);
-    for directory in 0..20 {
+    for directory in 0..directories {
         let parent = add(tree, &directory.to_string(), NewKind::Directory);
-        (0..1000).for_each(|file| _ = add(parent, &file.to_string(), NewKind::Fifo));
+        (0..1000).for_each(|file| _ = add(parent, &file.to_string(), file_kind.clone()));
     }
+}
+
+pub fn remove_tree(world: &mut World) {
     let removal = RemoveTree { parent: ROOT, name: name("tree"), required_owner: None };
     world.op(Op::RemoveTree(Needs(removal))).unwrap();
+}
+
+/// Most of these files are in their grace period when the leader first visits them.
+#[test]
+fn freeing_a_large_tree_does_not_wait_for_heartbeats() {
+    let mut world = World::three_nodes(1);
+    world.checks_invariants = false;
+    super::memory::wait_for_level(&mut world);
+    create_tree(&mut world, 20, NewKind::Fifo);
+    remove_tree(&mut world);
     let since = world.now;
     world.run_until("the tree is freed", |world| world.node(1).namespace().usage().inodes == 1);
     assert!(world.now.since(since) < Duration::from_secs(2), "{:?}", world.now.since(since));

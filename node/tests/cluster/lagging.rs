@@ -1,5 +1,7 @@
 //! A voter that needs a Raft snapshot, with and without room for a second namespace.
 
+use dfs_proto::wire::namespace::NewKind;
+
 use super::*;
 
 const BLOCK: u64 = limits::INLINE_WRITE_BYTES_MAX as u64;
@@ -25,6 +27,10 @@ fn write_block(world: &mut World, ino: InodeId, number: u64) {
 
 /// Cuts off a follower until the others have dropped the log entries that it lacks.
 fn lag(memory: u64) -> Lag {
+    lag_after(memory, |_| {})
+}
+
+fn lag_after(memory: u64, prepare: impl FnOnce(&mut World)) -> Lag {
     let mut world = World::new(1);
     (world.memory, world.checks_invariants) = (memory, false);
     world.start(1, Start::Bootstrap { replicas: 3 });
@@ -33,6 +39,7 @@ fn lag(memory: u64) -> Lag {
     let ino = world.create("file", false);
     let chunk = store_chunk(&mut world);
     (0..BLOCKS).for_each(|number| write_block(&mut world, ino, number));
+    prepare(&mut world);
     let lagging = world.leader().unwrap() % 3 + 1;
     world.cut_off(&[lagging]);
     let blocks = limits::RAFT_LOG_BYTES_MIN as u64 / BLOCK * 5;
@@ -137,4 +144,25 @@ fn leader_may_die_at_any_slice_after_the_namespace_is_discarded() {
     }
     let kept = discarded.iter().take_while(|is_discarded| !**is_discarded).count();
     assert!((4..12).contains(&kept) && kept < discarded.len(), "{discarded:?}");
+}
+
+/// The tree has more than `orphans::KEPT_FOR_SNAPSHOT_MAX` records.
+#[test]
+fn freeing_pauses_while_a_snapshot_is_sent() {
+    // Long targets, so that most records are still unsent when the tree is removed.
+    let link = NewKind::Symlink { target: vec![b'x'; 300] };
+    let mut lag = lag_after(64 << 20, |world| super::garbage::create_tree(world, 30, link));
+    let (id, leader) = (lag.world.node(lag.lagging).id(), lag.world.leader().unwrap());
+    let inodes = |world: &World| world.node(leader).namespace().usage().inodes;
+    lag.world.rate = Some(1 << 20);
+    assert!(lag.deliver_slices(1));
+    super::garbage::remove_tree(&mut lag.world);
+    let until = lag.world.now + Duration::from_secs(3);
+    while lag.world.now < until {
+        assert!(lag.deliver_slices(1));
+    }
+    assert!((1000..30_000).contains(&inodes(&lag.world)), "{}", inodes(&lag.world));
+    lag.world.rate = None;
+    lag.world.run_until("the tree is freed", |world| inodes(world) == 3);
+    lag.assert_recovers(id);
 }

@@ -396,9 +396,10 @@ fn snapshots_through_snap_directory() {
 fn forks_that_fill_the_cluster_can_be_found_and_removed() {
     require!(Fuse);
     const FILES: usize = 500;
-    const FORKS: usize = 80;
+    const FORKS: usize = 100;
     // The smaller node runs out of space, and the larger one reaches the metadata limit first.
-    for (memory, advice) in [("64MiB", "start more nodes"), ("256MiB", "out of metadata memory")] {
+    let cases = [("64MiB", 64, "start more nodes"), ("256MiB", 112, "out of metadata memory")];
+    for (memory, limit_mib, advice) in cases {
         let cluster = Cluster::start_with(1, Options { memory, ..Options::default() });
         let mount = Mount::new(&cluster);
         wait_for_fork_support(&cluster);
@@ -417,14 +418,15 @@ fn forks_that_fill_the_cluster_can_be_found_and_removed() {
         let refused = cluster.dfs(&["rm", &format!("/{unlinked}/0")]).failed();
         assert!(refused.contains(advice) && refused.contains("dfs rm -r"), "{refused}");
         let refused = cluster.dfs(&["put", "/etc/passwd", "/new"]).failed();
-        assert!(refused.contains(advice) && refused.contains("of 64.0MiB"), "{refused}");
+        let limit = format!("of {limit_mib}.0MiB");
+        assert!(refused.contains(advice) && refused.contains(&limit), "{refused}");
         let refused = cluster.dfs(&["put", "-r", "/etc/passwd", "/new"]).stderr().to_string();
         assert!(refused.contains(advice), "{refused}");
 
         let space = cluster.dfs_json(&["df"]);
         assert_eq!(space["available"], 0);
         assert!(space["metadata_used"].as_u64().unwrap() > 30 << 20, "{space}");
-        assert_eq!(space["metadata_limit"], 64 << 20);
+        assert_eq!(space["metadata_limit"], limit_mib << 20);
         assert_eq!(cluster.dfs_json(&["du", "/"])[0]["files"], (FORKS + 1) * FILES - unlinked);
         assert_eq!(cluster.dfs_json(&["snapshot"])[0]["path"], "/source/.snap/base");
         assert_eq!(names(&root.join(unlinked.to_string())).len(), FILES);

@@ -1,4 +1,4 @@
-//! A node's resident memory after many small files were deleted.
+//! A node's memory after many small files were deleted.
 
 use std::fs;
 use std::time::Duration;
@@ -42,4 +42,20 @@ fn fragmented_memory_is_reused_and_returned() {
 
     cluster.dfs_ok(&["rm", "-r", "/tree"]);
     wait_until(TIMEOUT, "the memory is returned", || resident_bytes(pid) < MEMORY / 3);
+}
+
+/// The mount holds delegations for more than `orphans::RECALL_VISITS_MAX` entries.
+#[test]
+fn large_cached_tree_is_freed() {
+    require!(Fuse);
+    let cluster = Cluster::start_with(1, Options::default());
+    let mount = Mount::with(&["--nodes", &cluster.addresses()]);
+    for directory in 0..12 {
+        let directory = mount.path().join(format!("tree/{directory}"));
+        fs::create_dir_all(&directory).unwrap();
+        (0..1000).for_each(|file| fs::write(directory.join(file.to_string()), "").unwrap());
+    }
+    cluster.dfs_ok(&["sync"]);
+    cluster.dfs_ok(&["rm", "-r", "/tree"]);
+    wait_until(TIMEOUT, "the files are freed", || cluster.dfs_json(&["df"])["inodes"] == 1);
 }

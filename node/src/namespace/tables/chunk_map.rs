@@ -12,8 +12,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 use dfs_proto::types::ChunkHash;
 
 use super::inode_map::merged;
-use crate::dense_map::Cursor;
-use crate::memory::Pass;
+use crate::dense_map::{Cursor, Pass};
 
 /// Bounds on the average number of items per bucket.
 const LOAD_MIN: usize = 2;

@@ -12,8 +12,7 @@ use dfs_proto::types::{Cookie, InodeId};
 
 use super::inode::is_frozen;
 use super::record::{Entry, NameBytes};
-use crate::dense_map::DenseMap;
-use crate::memory::Pass;
+use crate::dense_map::{DenseMap, Pass};
 
 /// The entries of all directories.
 #[derive(Debug, Default)]

@@ -8,7 +8,7 @@ use dfs_proto::types::{InodeId, NodeId, SessionId};
 
 use super::inode_map::InodeMap;
 use super::record::ChunkRecord;
-use crate::memory::Pass;
+use crate::dense_map::Pass;
 
 /// The number of locks of each session, by inode and in total.
 #[derive(Debug, Default, PartialEq, Eq)]

@@ -9,8 +9,7 @@ use std::collections::{BTreeSet, HashMap};
 use dfs_proto::types::InodeId;
 use foldhash::fast::FixedState;
 
-use crate::dense_map::{Cursor, trim};
-use crate::memory::Pass;
+use crate::dense_map::{Cursor, Pass, trim};
 
 /// Inode numbers per page.
 const PAGE: u64 = u64::BITS as u64;

@@ -6,7 +6,7 @@ use std::borrow::Cow;
 use dfs_proto::types::InodeId;
 
 use super::inode_map::{InodeMap, merged};
-use crate::memory::Pass;
+use crate::dense_map::Pass;
 
 /// The compact form of a record. See `packed.rs`.
 pub trait Packed: Clone {

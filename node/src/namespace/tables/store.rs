@@ -26,8 +26,7 @@ use super::record::{
 use super::slot::Slot;
 use super::slot_table::SlotTable;
 use super::undo::{self, Undo};
-use crate::dense_map::DenseMap;
-use crate::memory::Pass;
+use crate::dense_map::{DenseMap, Pass};
 
 /// A copy-on-write view of the tables as of the start of a Raft snapshot.
 #[derive(Debug, Default)]

@@ -94,7 +94,7 @@ fn defragmenting_changes_nothing() {
     let fork = world.fork(source, ROOT, "copy").unwrap();
     let records = |world: &World| world.namespace.store.records().collect::<Vec<_>>();
     let before = records(&world);
-    while world.namespace.defragment(crate::memory::Pass::default().next()) {}
+    while world.namespace.defragment(crate::dense_map::Pass::default().next()) {}
     assert_eq!(records(&world), before);
     assert_same_files(&world, source, fork);
 }
