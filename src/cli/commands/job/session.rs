@@ -178,6 +178,19 @@ fn write_input(mut input: ChildStdin, messages: Receiver<Message>, bytes_sent: &
     }
 }
 
+/// Waits up to [`EXIT_TIMEOUT`] for `is_done`, and returns whether it holds.
+fn wait_briefly(mut is_done: impl FnMut() -> bool) -> bool {
+    let mut timeout = Timeout::new(EXIT_TIMEOUT);
+    while !is_done() {
+        if timeout.is_over() {
+            return false;
+        }
+        #[allow(clippy::disallowed_methods)] // Waits for a process.
+        thread::sleep(EXIT_INTERVAL);
+    }
+    true
+}
+
 impl Transport {
     fn start(ssh: &Ssh, host: Option<&Host>, script: &str) -> Result<Transport, String> {
         let mut command = ssh::command(ssh, host, script);
@@ -253,33 +266,22 @@ impl Transport {
 
     /// Replaces the empty error of a closed connection with a diagnosis based on the child's
     /// stderr.
-    fn explain(&mut self, host: Option<&Host>, line: String) -> String {
+    fn explain(&self, host: Option<&Host>, line: String) -> String {
         if !line.is_empty() {
             return line;
         }
-        self.wait_for_exit();
+        // The thread that reads stderr drops its reference at the end of the output, which may be
+        // well after the child has exited.
+        wait_briefly(|| Arc::strong_count(&self.errors) == 1);
         let stderr = self.errors.lock().unwrap_or_else(PoisonError::into_inner).clone();
         ssh::explain(host.unwrap_or(&Host::named("localhost")), &stderr)
-    }
-
-    /// Waits briefly for the child to exit, and returns whether it did.
-    fn wait_for_exit(&mut self) -> bool {
-        let mut timeout = Timeout::new(EXIT_TIMEOUT);
-        while matches!(self.process.try_wait(), Ok(None)) {
-            if timeout.is_over() {
-                return false;
-            }
-            #[allow(clippy::disallowed_methods)] // Waits for a process.
-            thread::sleep(EXIT_INTERVAL);
-        }
-        true
     }
 }
 
 impl Drop for Transport {
     fn drop(&mut self) {
         self.input = None;
-        if !self.wait_for_exit() {
+        if !wait_briefly(|| !matches!(self.process.try_wait(), Ok(None))) {
             let _ = self.process.kill();
             let _ = self.process.wait();
         }
