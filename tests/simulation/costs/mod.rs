@@ -7,7 +7,6 @@
 mod degraded;
 mod delegated;
 mod foreign_files;
-mod overwrites;
 mod prefetch;
 mod quotas;
 mod ranges;
