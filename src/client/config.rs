@@ -62,6 +62,12 @@ pub enum InjectedBug {
     AttributesOvertake,
     /// In the mount: a lock is released before the kernel has written back dirty mapped pages.
     StoresLeftBehind,
+    /// The session's own change to a file leaves the file's row in a cached page valid.
+    OwnRowKept,
+    /// The session changes a covered file's links without returning the directory's delegation.
+    CoverOutlivesLink,
+    /// The open of a file that is covered by its directory's delegation is never reported.
+    CoveredOpenUnreported,
 }
 
 /// Intervals, in a separate struct so that a simulation can vary them.

@@ -344,6 +344,8 @@ impl Core {
                 calls.on_lock_event(cluster, event);
             } else if let Some(ino) = cluster.write_returns.pop_front() {
                 calls.return_recalled(cluster, ino);
+            } else if let Some(call) = cluster.next_uncovered_call() {
+                calls.resume(cluster, call);
             } else if let Some(transfer) = calls.data.chunks.poll() {
                 calls.on_transfer(cluster, transfer);
             } else if let Some(output) = cluster.io.links.poll_output() {
@@ -358,6 +360,7 @@ impl Core {
                 break;
             }
         }
+        self.calls.data.chunks.cache.lend(self.cluster.file_pages.bytes());
     }
 
     fn on_message(&mut self, output: PeersOutput) {
@@ -538,7 +541,7 @@ impl Core {
             RequestPurpose::Barrier => cluster.barrier = false,
             RequestPurpose::Journal => calls.on_batch_reply(cluster, result),
             RequestPurpose::Commits(ids) => calls.on_group_commit_reply(cluster, ids, result),
-            RequestPurpose::Cancel | RequestPurpose::Ignored => {}
+            RequestPurpose::PrefetchFiles | RequestPurpose::Cancel | RequestPurpose::Ignored => {}
         }
     }
 

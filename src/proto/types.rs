@@ -103,11 +103,16 @@ impl Delegation {
     pub const WRITE: Delegation = Delegation(2);
     /// The session may cache a directory's entries, including negative lookups.
     pub const NAMES: Delegation = Delegation(4);
+    /// On a directory: the session may cache the files in the pages that it got with this
+    /// delegation, as if it had `READ` on each of them. See [`crate::wire::file_page`].
+    #[doc(hidden)]
+    pub const FILES: Delegation = Delegation(8);
+    /// The delegations that all protocol levels know.
     const ALL: u8 = 7;
 
     /// Whether only known bits are set.
     pub fn is_well_formed(self) -> bool {
-        self.0 & !Self::ALL == 0
+        self.0 & !(Self::ALL | Self::FILES.0) == 0
     }
 
     pub fn is_empty(self) -> bool {

@@ -13,6 +13,7 @@ use crate::scenarios::consistency::{
     increment_mapped_counters, replace_file_and_crash, tail_growing_file, unlink_open_logs,
     watch_changing_entry,
 };
+use crate::scenarios::covered_files::change_covered_files;
 use crate::scenarios::failover::read_from_deposed_leader;
 use crate::scenarios::forks::fork_busy_directory;
 use crate::scenarios::power_loss::partition_leader_and_client;
@@ -231,6 +232,36 @@ fn injected_attributes_overtake() {
 fn injected_readers_forgotten() {
     let run = |seed, bug| catch_panic(|| tail_growing_file(Plan::basic(seed), None, Some(bug)));
     assert_caught(run, InjectedBug::ReadersForgotten, 10, &["had been written"]);
+}
+
+#[test]
+fn injected_directory_holders_forgotten() {
+    let run = |seed, bug| catch_panic(|| change_covered_files(seed, Some(bug), None));
+    assert_caught(run, InjectedBug::DirectoryHoldersForgotten, 1, &["stale lookup"]);
+}
+
+#[test]
+fn injected_stale_page_served() {
+    let run = |seed, bug| catch_panic(|| change_covered_files(seed, Some(bug), None));
+    assert_caught(run, InjectedBug::StalePageServed, 1, &["stale lookup"]);
+}
+
+#[test]
+fn injected_own_row_kept() {
+    let run = |seed, bug| catch_panic(|| change_covered_files(seed, None, Some(bug)));
+    assert_caught(run, dfs_client::InjectedBug::OwnRowKept, 1, &["stale lookup"]);
+}
+
+#[test]
+fn injected_cover_outlives_link() {
+    let run = |seed, bug| catch_panic(|| change_covered_files(seed, None, Some(bug)));
+    assert_caught(run, dfs_client::InjectedBug::CoverOutlivesLink, 1, &["Err(Stale)"]);
+}
+
+#[test]
+fn injected_covered_open_unreported() {
+    let run = |seed, bug| catch_panic(|| change_covered_files(seed, None, Some(bug)));
+    assert_caught(run, dfs_client::InjectedBug::CoveredOpenUnreported, 1, &["Err(Stale)"]);
 }
 
 #[test]

@@ -210,7 +210,8 @@ fn soak() {
 /// Runs a scenario with `count` seeds, or `DFS_SEEDS` if set. The seed determines network speed and
 /// timing.
 fn with_seeds(count: u64, mut script: impl FnMut(u64)) {
-    for seed in 0..env_number("DFS_SEEDS").unwrap_or(count) {
+    let all = 0..env_number("DFS_SEEDS").unwrap_or(count);
+    for seed in env_number("DFS_SEED").map_or(all, |seed| seed..seed + 1) {
         catch_panic(|| script(seed)).unwrap_or_else(|why| panic!("seed {seed}: {why}"));
     }
 }

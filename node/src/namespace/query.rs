@@ -5,6 +5,7 @@ use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, ByteRange, Cookie, InodeId, Name, ROOT, SNAPSHOTS};
+use dfs_proto::wire::file_page::{FilePage, PageBuilder, Row, may_have_row};
 use dfs_proto::wire::namespace::{
     ChunkLocation, DirectoryEntry, Extent, FileLayout, LayoutVersion, Query, QueryReply, Source,
 };
@@ -129,6 +130,7 @@ impl Namespace {
             Query::Open { .. }
             | Query::Release { .. }
             | Query::Reclaim { .. }
+            | Query::Files(_)
             | Query::Space
             | Query::SpaceIn(_)
             | Query::Sync(_)
@@ -172,6 +174,47 @@ impl Namespace {
             entries.push(DirectoryEntry { name, cookie, attributes, attributes_valid: true });
         }
         Ok(QueryReply::Directory { entries, newest_cookie, end, attributes: self.attributes(ino)? })
+    }
+
+    /// Packs the files among the directory's entries after the cookie, except those that `admits`
+    /// rejects.
+    pub(crate) fn file_page(
+        &self,
+        directory: InodeId,
+        after: Cookie,
+        mut admits: impl FnMut(InodeId) -> bool,
+    ) -> FilePage {
+        let mut page = PageBuilder::default();
+        let mut extents = 0;
+        for dirent in self.store.entries_after_cookie(directory, after) {
+            if page.is_full() || extents > EXTENTS_SKIPPED_MAX {
+                return page.finish(false);
+            }
+            page.visit(dirent.entry.cookie);
+            let Ok(attributes) = self.attributes_of(directory, &dirent) else { continue };
+            let ino = attributes.ino;
+            if !may_have_row(&attributes) || !admits(ino) {
+                continue;
+            }
+            let Ok(file) = self.file(ino) else { continue };
+            let (layout, truncated) =
+                self.layout(ino, &file, ByteRange { offset: 0, length: file.size });
+            extents += layout.extents.len();
+            if !truncated && layout.inline_bytes <= limits::INLINE_KEPT_BYTES_MAX {
+                let Layout { extents, chunks, compactable, .. } = layout;
+                let (version, is_compactable) = (file.layout_version(), !compactable.is_empty());
+                let layout = FileLayout { ino, version, extents, chunks, is_compactable };
+                let name = Name::new(dirent.name.to_vec()).expect("stored names were checked");
+                page.push(Row { name, attributes, layout });
+            }
+        }
+        page.finish(true)
+    }
+
+    /// The number of entries that were ever added to the directory.
+    pub(crate) fn entries_added(&self, directory: InodeId) -> u64 {
+        let inode = self.store.inode(directory);
+        inode.and_then(|inode| Some(inode.directory()?.cookie)).unwrap_or(0)
     }
 
     fn extents(

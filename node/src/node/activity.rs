@@ -172,7 +172,9 @@ fn operation_of_query(query: &Query) -> Operation {
         | Query::Xattr { .. }
         | Query::Xattrs { .. }
         | Query::Quota(_) => Operation::Attributes,
-        Query::ReadDirectory { .. } | Query::Snapshots(_) | Query::Compare(_) => Operation::List,
+        Query::ReadDirectory { .. } | Query::Files(_) | Query::Snapshots(_) | Query::Compare(_) => {
+            Operation::List
+        }
         Query::Extents { .. } | Query::Layouts { .. } | Query::Seek { .. } => Operation::Layout,
         Query::Open { .. } | Query::Release { .. } => Operation::Open,
         Query::TestLock { .. } | Query::LeaveLockQueue { .. } => Operation::Lock,

@@ -80,6 +80,10 @@ pub enum InjectedBug {
     StoreLeavesAtOnce,
     /// A new leader drops the replica notices that its predecessor had not yet sent to data nodes.
     OldErrandsForgotten,
+    /// A change to a file does not recall the sessions that cache it through its directory.
+    DirectoryHoldersForgotten,
+    /// The leader keeps serving an encoded page of files after one of them has changed.
+    StalePageServed,
 }
 
 /// A node's startup configuration.

@@ -144,6 +144,9 @@ impl Calls {
             cluster.policy.directories.add_waiting(new.id, op);
             return self.postpone(cluster, new);
         }
+        if cluster.uncover_for(new.id, op) {
+            return self.postpone(cluster, new);
+        }
         let changed = cluster.predicted_change(op);
         let result = match self.data.run_locally(cluster, op) {
             Ok(replied) => Ok(Reply::Op(replied)),

@@ -98,6 +98,7 @@ pub(super) fn prefetch_listings(cluster: &mut Cluster, query: &Query, was_cached
         }
     } else if let Query::Lookup { parent, .. } = query
         && !was_cached
+        && !cluster.is_paged(*parent)
     {
         list_after_miss(cluster, *parent);
     }

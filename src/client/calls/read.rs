@@ -147,7 +147,7 @@ impl Read {
     /// Discards the known extents and queries the whole range again, because the data may have
     /// moved.
     pub(crate) fn reload_extents(&mut self, cluster: &mut Cluster, id: CallId) {
-        cluster.layouts.invalidate(self.map.ino);
+        cluster.on_stale_layout(self.map.ino);
         self.map.reset();
         self.query_extents(cluster, id, None);
     }

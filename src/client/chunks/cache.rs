@@ -28,13 +28,15 @@ fn cost(data: &Bytes) -> usize {
 /// The cache, bounded by memory use.
 pub(crate) struct ChunkCache {
     bytes_max: usize,
+    /// Memory that another cache is using, and that `bytes_max` excludes.
+    lent: usize,
     bytes: usize,
     entries: Lru<ChunkHash, Entry>,
 }
 
 impl ChunkCache {
     pub(crate) fn new(bytes_max: usize) -> Self {
-        ChunkCache { bytes_max, bytes: 0, entries: Lru::default() }
+        ChunkCache { bytes_max, lent: 0, bytes: 0, entries: Lru::default() }
     }
 
     /// Returns the data if a single cached range contains all of it.
@@ -62,6 +64,14 @@ impl ChunkCache {
         entry.bytes += cost(&bytes);
         entry.bytes -= entry.ranges.insert(offset, bytes).as_ref().map_or(0, cost);
         self.bytes = self.bytes + entry.bytes - before;
+        self.make_room(0);
+    }
+
+    /// Sets how much of this cache's memory another cache is using.
+    pub(crate) fn lend(&mut self, bytes: usize) {
+        let total = self.bytes_max + self.lent;
+        self.lent = bytes.min(total);
+        self.bytes_max = total - self.lent;
         self.make_room(0);
     }
 

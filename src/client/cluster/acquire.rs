@@ -46,6 +46,7 @@ impl Cluster {
             && self.io.is_ready()
             && (may_request_directory || !is_directory)
             && !self.cache.delegations.holds_write(ino)
+            && !self.covers(ino)
             && !self.write_state(ino).is_requested
             // A request in flight may be giving up an earlier delegation on this inode. If it were
             // applied late, it would give up the new delegation too.
@@ -304,10 +305,14 @@ impl Cluster {
     /// happening, requests a write delegation.
     pub(crate) fn on_written_through(&mut self, ino: InodeId, kind: FileKind) {
         let is_directory = kind == FileKind::Directory;
-        if self.io.config.writeback
-            && !self.cache.delegations.holds_write(ino)
-            && self.policy.backoff.on_written(self.now(), ino)
-            && self.may_request(ino, is_directory)
+        if !self.io.config.writeback
+            || self.cache.delegations.holds_write(ino)
+            || !self.policy.backoff.on_written(self.now(), ino)
+        {
+            return;
+        }
+        self.uncover(ino);
+        if self.may_request(ino, is_directory)
             // A pending create may concern the same file. If its reply is late,
             // `return_if_uncertain` would give up the delegation requested here.
             && (is_directory || !self.requests.is_creating())

@@ -3,6 +3,7 @@
 //! read, write and lock files.
 
 mod acquire;
+mod covered_files;
 mod losses;
 mod opens;
 mod prefetch;
@@ -25,7 +26,9 @@ use crate::interface::{Call, LossScope, Output, Reply};
 use crate::io::Io;
 use crate::metadata::allowance::Allowance;
 use crate::metadata::cache::{MetadataCache, attributes_in};
+use crate::metadata::covering::Covering;
 use crate::metadata::delegations::Retention;
+use crate::metadata::file_pages::FilePages;
 use crate::metadata::in_flight::unlinked_by;
 use crate::metadata::large_files::LargeFiles;
 use crate::metadata::layouts::Layouts;
@@ -36,12 +39,18 @@ use crate::metadata::scans::Scans;
 use crate::metadata::write_state::WriteState;
 use crate::requests::{Body, Completed, RequestPurpose, Requests, Target};
 
+/// Pages of files may take this many times the memory of the other metadata caches. They borrow it
+/// from the chunk cache.
+const FILE_PAGES_FACTOR: usize = 3;
+
 /// The interface through which higher layers send requests and access cached metadata.
 pub(crate) struct Cluster {
     pub(crate) io: Io,
     pub(crate) requests: Requests,
     pub(crate) cache: MetadataCache,
     pub(crate) layouts: Layouts,
+    pub(crate) file_pages: FilePages,
+    covering: Covering,
     /// Limits read-ahead and the prefetching of small files.
     pub(crate) data_allowance: Allowance,
     pub(crate) open_inodes: OpenInodes,
@@ -73,6 +82,8 @@ impl Cluster {
             io,
             cache: MetadataCache::new(bytes_max),
             layouts: Layouts::new(bytes_max),
+            file_pages: FilePages::new(FILE_PAGES_FACTOR * bytes_max),
+            covering: Covering::default(),
             data_allowance: Allowance::for_data(bytes_max),
             open_inodes: OpenInodes::default(),
             revocations: Revocations::default(),
@@ -167,7 +178,10 @@ impl Cluster {
         if !self.io.config.caches || !self.io.is_ready() {
             return None;
         }
-        self.cache.serve(self.io.now, query)
+        self.cache.serve(self.io.now, query).or_else(|| {
+            let Query::Lookup { parent, name } = query else { return None };
+            self.find_covered(*parent, name).map(|found| Ok(QueryReply::Attributes(found)))
+        })
     }
 
     /// Sends a namespace mutation.
@@ -204,6 +218,7 @@ impl Cluster {
             }
             _ => {}
         }
+        self.update_pages(completed);
         self.follow_scan(completed);
         self.layouts.store_commits(completed);
         let (Body::Op(op), Some(mut write_set)) = (&completed.body, completed.write_set.take())
@@ -279,6 +294,8 @@ impl Cluster {
     pub(crate) fn check_invariants(&self) {
         self.cache.check_invariants();
         self.layouts.check_invariants();
+        let delegations = &self.cache.delegations;
+        self.file_pages.check_invariants(|ino| delegations.held(ino).contains(Delegation::FILES));
         self.open_inodes.check_invariants();
         self.revocations.check_invariants();
         let is_requesting =

@@ -49,7 +49,9 @@ impl Cluster {
         }
         self.open_inodes.close_later(ino);
         let has_name = self.attributes(ino).is_some_and(|attrs| attrs.links > 0);
-        if !has_name || self.reclaim.is_in_progress() {
+        // The leader would not know whom to recall for the close of a file in a removed fork.
+        let is_covered = self.cache.delegations.covered_by(ino).is_some();
+        if !has_name || is_covered || self.reclaim.is_in_progress() {
             self.report_soon(ino);
         }
     }

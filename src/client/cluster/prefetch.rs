@@ -57,6 +57,7 @@ impl Cluster {
             *answer = match std::mem::replace(answer, QueryReply::Done) {
                 QueryReply::File(Needs((attributes, layout))) => {
                     self.layouts.store_file(layout);
+                    self.covering.on_read_miss(self.io.now);
                     QueryReply::Attributes(attributes)
                 }
                 other => other,

@@ -2,6 +2,8 @@
 //! delegation, invalidates the kernel cache, and reports open inodes to the leader. Files that must
 //! be committed first are queued in [`Cluster::write_returns`] for the layer above.
 
+use std::collections::BTreeSet;
+
 use dfs_proto::limits;
 use dfs_proto::types::{Attributes, Delegation, FileKind, InodeId, Term};
 use dfs_proto::wire::message::Recall;
@@ -10,6 +12,7 @@ use super::Cluster;
 use crate::config::InjectedBug;
 use crate::ids::{InvalidationId, RevocationId};
 use crate::interface::{Invalidation, Output};
+use crate::metadata::delegations::VOLATILE;
 use crate::metadata::revocations::{Cause, Next};
 use crate::requests::{RequestPurpose, Target};
 
@@ -30,7 +33,11 @@ impl Cluster {
                     self.cache.dentries.invalidate(directory, &name);
                     self.cache.dentries.invalidate_listing(directory);
                     self.cache.delegations.mark_entries_changing(directory);
-                    let keep = Delegation::NAMES.with(Delegation::WRITE);
+                    // The file's own recall may be late, and its row would restore the entry.
+                    if let Some(row) = self.file_pages.find(directory, &name) {
+                        self.file_pages.void(row.attributes.ino);
+                    }
+                    let keep = Delegation::NAMES.with(Delegation::WRITE).with(Delegation::FILES);
                     self.revoke(Some(id), directory, keep);
                     self.invalidate(Some(id), Invalidation::Name { directory, name });
                 }
@@ -63,6 +70,7 @@ impl Cluster {
             self.write_returns.extend(self.cache.delegated_dirs.parent(ino));
             self.large_files.insert(ino); // The change may grow the file.
             self.cache.charge_recall(ino);
+            self.file_pages.void(ino);
         }
         let lost = self.revoke(Some(id), ino, keep.with(Delegation::WRITE));
         // Cached data stays valid if the other client only reads and this one had no write
@@ -89,13 +97,23 @@ impl Cluster {
 
     /// Removes all delegations on the inode except `keep`, and returns the removed ones. If none
     /// remains and the inode is open, reports the open and makes the revocation wait for that.
-    fn revoke(
+    pub(super) fn revoke(
         &mut self,
         revocation: Option<RevocationId>,
         ino: InodeId,
         keep: Delegation,
     ) -> Delegation {
+        if !keep.contains(Delegation::FILES) {
+            self.drop_covered_files(revocation, ino);
+        }
+        let covered_by = self.cache.delegations.covered_by(ino);
         let lost = self.cache.delegations.revoke(ino, keep);
+        if let (Some(directory), Some(id)) = (covered_by, revocation) {
+            self.covering.on_revoking(directory, ino, id);
+            if self.io.has_injected_bug(InjectedBug::CoveredOpenUnreported) {
+                return lost;
+            }
+        }
         // The leader recalls all delegations, including `NAMES`, before it removes an inode's last
         // link. Any remaining one therefore protects the inode from deletion.
         if !self.cache.delegations.held(ino).is_empty() {
@@ -108,6 +126,16 @@ impl Cluster {
             self.report_soon(ino);
         }
         lost
+    }
+
+    /// Drops everything that is cached under the directory's `FILES` delegation. That includes the
+    /// files of earlier revocations, for which this one would not wait otherwise.
+    fn drop_covered_files(&mut self, revocation: Option<RevocationId>, directory: InodeId) {
+        self.file_pages.remove_directory(directory);
+        let files = self.cache.delegations.covered_in(directory);
+        for ino in BTreeSet::from_iter(files.chain(self.covering.revoking_in(directory))) {
+            self.drop_delegations(revocation, ino, Delegation::READ);
+        }
     }
 
     /// Requests a kernel cache invalidation, which the revocation (if any) waits for.
@@ -135,6 +163,7 @@ impl Cluster {
             Next::Report(request) => {
                 self.send_request(request, Target::Leader, RequestPurpose::Revocation(revocation))
             }
+            Next::End => self.on_revoked(revocation),
             Next::ProcessBatchReply => {
                 self.on_revoked(revocation);
                 self.batch_reply_due = true;
@@ -144,6 +173,7 @@ impl Cluster {
 
     /// Cleans up after a finished revocation.
     pub(crate) fn on_revoked(&mut self, revocation: RevocationId) {
+        self.covering.on_revoked(revocation);
         for (ino, _) in self.revocations.end(revocation) {
             self.cache.delegations.end_return(ino);
         }
@@ -200,7 +230,7 @@ impl Cluster {
 
     /// Drops the inode's write delegation from the local table.
     pub(crate) fn drop_write_delegation(&mut self, ino: InodeId) {
-        self.revoke(None, ino, Delegation::READ.with(Delegation::NAMES));
+        self.revoke(None, ino, VOLATILE);
     }
 
     /// Drops idle write delegations that the cluster has revoked, and everything cached under them.
@@ -227,7 +257,12 @@ impl Cluster {
             return false;
         }
         let id = self.io.next_id();
-        self.revocations.begin(id, Cause::Surplus(surplus.clone()));
+        let granted =
+            surplus.iter().map(|&(ino, rights)| match self.cache.delegations.covered_by(ino) {
+                Some(_) => (ino, Delegation::NONE),
+                None => (ino, rights),
+            });
+        self.revocations.begin(id, Cause::Surplus(granted.collect()));
         for (ino, delegations) in surplus {
             self.cache.delegations.begin_return(ino);
             self.drop_delegations(Some(id), ino, delegations);
@@ -240,6 +275,7 @@ impl Cluster {
     /// lease has expired, when the leader has canceled those delegations or may have done so.
     pub(super) fn void_delegations(&mut self) {
         self.cache.dentries.clear();
+        self.file_pages.clear();
         let lost = self.cache.delegations.void();
         tracing::info!(inodes = lost.len(), "dropped cached metadata: no contact with the leader");
         self.reclaim_again();

@@ -7,6 +7,7 @@
 //! what to prefetch.
 //!
 //! Metadata and file data have one allowance each, because they load different nodes.
+//! [Pages of files](super::file_pages) have a third, whose bucket fills their cache once.
 
 use dfs_proto::limits;
 
@@ -41,7 +42,7 @@ impl Allowance {
         Allowance::new((table_bytes as u64 / 2).clamp(limits::SLOT_BYTES, 32 << 20))
     }
 
-    fn new(bucket: u64) -> Self {
+    pub(super) fn new(bucket: u64) -> Self {
         Allowance { balance: bucket as i64, bucket }
     }
 

@@ -272,7 +272,7 @@ impl MetadataCache {
         true
     }
 
-    fn holds_names(&self, directory: InodeId) -> bool {
+    pub(crate) fn holds_names(&self, directory: InodeId) -> bool {
         self.delegations.held(directory).contains(Delegation::NAMES)
             && !self.delegations.is_returning(directory)
     }
@@ -441,7 +441,12 @@ impl MetadataCache {
         }
     }
 
-    fn is_granted(&self, grants: &[Grant], ino: InodeId, delegation: Delegation) -> bool {
+    pub(crate) fn is_granted(
+        &self,
+        grants: &[Grant],
+        ino: InodeId,
+        delegation: Delegation,
+    ) -> bool {
         !self.delegations.is_returning(ino)
             && grants.iter().any(|grant| grant.ino == ino && grant.rights.contains(delegation))
     }

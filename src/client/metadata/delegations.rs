@@ -6,6 +6,10 @@
 //! `WRITE` is exclusive, is part of the replicated state, and ends only through the Raft log.
 //! Cached data is dropped together with its delegation.
 //!
+//! `FILES` on a directory is volatile too. When one of the files that it *covers* is used, the
+//! table gets a `READ` delegation on the file, which the leader has no record of (see
+//! [`crate::cluster`]).
+//!
 //! The client and the leader share no clock. The client counts the lease from when it *sent* the
 //! renewal, and the leader counts from when the renewal arrived, so the lease always expires on the
 //! client first. Each client sends one small renewal message per second.
@@ -35,7 +39,8 @@ use crate::lru::Lru;
 const LEASE: Duration = limits::SESSION_LEASE.saturating_sub(limits::SESSION_MARGIN);
 /// Delegations that the leader holds only in memory, and that must be reclaimed after a leader
 /// change.
-pub(crate) const VOLATILE: Delegation = Delegation(Delegation::READ.0 | Delegation::NAMES.0);
+pub(crate) const VOLATILE: Delegation =
+    Delegation(Delegation::READ.0 | Delegation::NAMES.0 | Delegation::FILES.0);
 /// Delegations that allow caching attributes, layout and data.
 pub(crate) const CONTENT: Delegation = Delegation(Delegation::READ.0 | Delegation::WRITE.0);
 /// Maximum number of idle write delegations returned at a time.
@@ -79,6 +84,8 @@ struct InodeDelegations {
     is_new: bool,
     /// The write delegation was acquired on an existing inode, which other sessions may have open.
     is_acquired: bool,
+    /// The directory whose `FILES` delegation implies `READ`, unless that was granted directly.
+    covered_by: Option<InodeId>,
 }
 
 /// The lease that covers all delegations, with the term and generation of its last renewal.
@@ -113,6 +120,8 @@ pub(crate) struct DelegationTable {
     unused: BTreeSet<InodeId>,
     /// Whether the delegations on `unused` are being returned.
     returns_unused: bool,
+    /// Index of `covered_by`, as (directory, file).
+    covered: BTreeSet<(InodeId, InodeId)>,
 }
 
 impl DelegationTable {
@@ -155,14 +164,16 @@ impl DelegationTable {
 
     /// Removes all volatile delegations and returns the list.
     pub(crate) fn void(&mut self) -> Vec<(InodeId, Delegation)> {
-        let all = self.volatile();
+        let all = self.held.iter().map(|(ino, held)| (ino, held.rights.without(Delegation::WRITE)));
+        let all: Vec<_> = all.filter(|(_, rights)| !rights.is_empty()).collect();
         all.iter().for_each(|(ino, _)| _ = self.revoke(*ino, Delegation::WRITE));
         all
     }
 
-    /// All volatile delegations, for a reclaim.
+    /// All volatile delegations that the leader has granted, for a reclaim.
     pub(crate) fn volatile(&self) -> Vec<(InodeId, Delegation)> {
-        let all = self.held.iter().map(|(ino, held)| (ino, held.rights.without(Delegation::WRITE)));
+        let granted = self.held.iter().filter(|(_, held)| held.covered_by.is_none());
+        let all = granted.map(|(ino, held)| (ino, held.rights.without(Delegation::WRITE)));
         all.filter(|(_, rights)| !rights.is_empty()).collect()
     }
 
@@ -206,7 +217,32 @@ impl DelegationTable {
             held.rights = held.rights.with(rights);
             held.is_new = false;
             held.entries_changing &= !rights.contains(Delegation::NAMES);
+            if let Some(directory) = held.covered_by.take_if(|_| rights.contains(Delegation::READ))
+            {
+                self.covered.remove(&(directory, grant.ino));
+            }
         }
+    }
+
+    /// Caches the attributes of a file that the directory's `FILES` delegation covers.
+    pub(crate) fn cover(&mut self, directory: InodeId, attributes: &Attributes) {
+        let held = self.held.use_or_insert(attributes.ino, InodeDelegations::default);
+        if held.rights.is_empty() {
+            (held.rights, held.covered_by) = (Delegation::READ, Some(directory));
+            self.covered.insert((directory, attributes.ino));
+        }
+        self.store_attributes(attributes);
+    }
+
+    /// The directory that covers the file, if the file has no read delegation of its own.
+    pub(crate) fn covered_by(&self, ino: InodeId) -> Option<InodeId> {
+        self.held.get(&ino)?.covered_by
+    }
+
+    /// The files for which [`Self::covered_by`] returns the directory.
+    pub(crate) fn covered_in(&self, directory: InodeId) -> impl Iterator<Item = InodeId> {
+        let all = (directory, InodeId(0))..=(directory, InodeId(u64::MAX));
+        self.covered.range(all).map(|(_, file)| *file)
     }
 
     /// Records a write delegation granted through the log.
@@ -303,6 +339,9 @@ impl DelegationTable {
         held.rights = held.rights.without(lost);
         self.write_delegation_count -= usize::from(lost.contains(Delegation::WRITE));
         held.is_acquired &= held.rights.contains(Delegation::WRITE);
+        if let Some(directory) = held.covered_by.take_if(|_| lost.contains(Delegation::READ)) {
+            self.covered.remove(&(directory, ino));
+        }
         if !held.rights.intersects(CONTENT) {
             held.attributes = None;
             held.target = None;
@@ -332,6 +371,10 @@ impl DelegationTable {
         self.inodes_max = limits::CLIENT_DELEGATIONS_MAX.min(inodes_max as usize);
     }
 
+    pub(crate) fn inodes_max(&self) -> usize {
+        self.inodes_max
+    }
+
     /// Whether the delegation limit is high enough for prefetching.
     pub(crate) fn allows_prefetch(&self) -> bool {
         self.inodes_max >= PREFETCH_INODES_MIN
@@ -343,7 +386,8 @@ impl DelegationTable {
     /// with invalidations.
     ///
     /// The kernel uses open files without telling the client, so inodes that are `in_use` count as
-    /// recently used, as long as they take at most half of the table.
+    /// recently used, as long as they take at most half of the table. So do directories with
+    /// `FILES`.
     pub(crate) fn surplus(
         &mut self,
         count: usize,
@@ -365,8 +409,9 @@ impl DelegationTable {
         let old = self.held.oldest_first().map(|(ino, held)| (ino, held.rights));
         let surplus = old
             .filter(|(_, rights)| !rights.contains(Delegation::WRITE))
-            .filter(|(ino, _)| {
-                let is_kept = kept.len() < self.inodes_max / 2 && in_use(*ino);
+            .filter(|(ino, rights)| {
+                let is_kept = kept.len() < self.inodes_max / 2
+                    && (rights.contains(Delegation::FILES) || in_use(*ino));
                 kept.extend(is_kept.then_some(*ino));
                 !is_kept
             })
@@ -526,6 +571,9 @@ impl DelegationTable {
         assert!(
             self.unused.iter().all(|ino| !self.held(*ino).is_empty() && !self.holds_write(*ino))
         );
+        let covered = self.held.iter().filter_map(|(ino, held)| Some((held.covered_by?, ino)));
+        assert_eq!(self.covered, covered.collect());
+        assert!(self.covered.iter().all(|(by, _)| self.held(*by).contains(Delegation::FILES)));
         for (_, held) in self.held.iter() {
             assert!(!held.rights.is_empty());
             assert!(
@@ -630,7 +678,8 @@ mod tests {
     fn attributes_never_regress_and_end_with_delegation() {
         let mut table = DelegationTable::new();
         table.on_renewed(second(0), Term(1), 1);
-        table.grant(Grant { ino: A, rights: VOLATILE }, Retention::Normal);
+        let rights = Delegation::READ.with(Delegation::NAMES);
+        table.grant(Grant { ino: A, rights }, Retention::Normal);
         let attributes = |version| Attributes { version, ..blank_for_test(A) };
         table.store_attributes(&attributes(5));
         table.store_attributes(&attributes(4));

@@ -3,10 +3,12 @@
 
 pub(crate) mod allowance;
 pub(crate) mod cache;
+pub(crate) mod covering;
 pub(crate) mod delegated_directories;
 pub(crate) mod delegations;
 pub(crate) mod dentries;
 pub(crate) mod directory_contents;
+pub(crate) mod file_pages;
 mod hashed_names;
 pub(crate) mod in_flight;
 mod inode_set;

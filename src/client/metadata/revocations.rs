@@ -22,7 +22,8 @@ use crate::interface::Invalidation;
 pub(crate) enum Cause {
     /// A recall, identified by its term and number.
     Recall(Term, u64),
-    /// The client is over its limit and returns these delegations voluntarily.
+    /// The client is over its limit and returns these delegations voluntarily. They are empty for
+    /// a file that was only covered by its directory.
     Surplus(Vec<(InodeId, Delegation)>),
     /// The leader applied a journal batch without granting read delegations on some of the new
     /// inodes, so the kernel must drop them.
@@ -41,6 +42,8 @@ pub(crate) enum Next {
     Report(Request),
     /// The invalidations for [`Cause::NotGranted`] are complete. Process the deferred batch reply.
     ProcessBatchReply,
+    /// The revocation is complete, and the leader need not know.
+    End,
 }
 
 #[derive(Debug)]
@@ -208,7 +211,14 @@ impl Revocations {
         }
         Next::Report(match &revocation.cause {
             Cause::Recall(term, number) => Request::Recalled { term: *term, number: *number },
-            Cause::Surplus(rights) => Request::ReturnRights { rights: rights.clone() },
+            Cause::Surplus(rights) => {
+                let mut rights = rights.clone();
+                rights.retain(|(_, rights)| !rights.is_empty());
+                if rights.is_empty() {
+                    return Next::End;
+                }
+                Request::ReturnRights { rights }
+            }
             Cause::NotGranted => return Next::ProcessBatchReply,
         })
     }

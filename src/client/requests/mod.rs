@@ -86,6 +86,8 @@ pub(crate) enum RequestPurpose {
     PrefetchLayouts,
     /// Prefetches the layouts of files that are read in random order.
     PrefetchShuffled,
+    /// Prefetches a page of a directory's small files.
+    PrefetchFiles,
     /// Prefetches directory entries.
     PrefetchListing,
     /// Checks whether an unlinked file still exists.

@@ -248,6 +248,7 @@ pub fn query(query: &Query) -> Result<(), Status> {
         | Query::Sync(_)
         | Query::Seek { .. }
         | Query::Snapshots(_)
+        | Query::Files(_)
         | Query::Xattrs { .. }
         | Query::Quota(_)
         | Query::SpaceIn(_) => Ok(()),
@@ -419,6 +420,11 @@ fn query_reply(answer: &QueryReply) -> Result<(), Status> {
             require(files.len() <= limits::LAYOUTS_ANSWER_MAX)?;
             files.iter().try_for_each(file_layout)
         }
+        // Rows are validated when they are decoded.
+        QueryReply::Files(Needs(page)) => require(
+            page.entries as usize <= limits::READDIR_ENTRIES_MAX
+                && page.nodes.len() <= limits::NODES_MAX,
+        ),
         QueryReply::File(Needs((_, layout))) => file_layout(layout),
         QueryReply::Xattr(value) => require(value.len() <= limits::XATTR_VALUE_BYTES_MAX),
         QueryReply::Xattrs(names) => require(names.len() <= limits::XATTR_LIST_BYTES_MAX),
@@ -438,7 +444,7 @@ fn query_reply(answer: &QueryReply) -> Result<(), Status> {
     }
 }
 
-fn file_layout(file: &FileLayout) -> Result<(), Status> {
+pub(super) fn file_layout(file: &FileLayout) -> Result<(), Status> {
     let max = limits::EXTENTS_ANSWER_MAX;
     require(file.extents.len() <= max && file.chunks.len() <= max)?;
     file.extents.iter().try_for_each(extent)?;

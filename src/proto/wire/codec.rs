@@ -97,6 +97,18 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8], limit: usize) -> Result<T, Stat
     }
 }
 
+/// Appends a value with variable-length integers, for data that stays encoded in memory.
+pub(crate) fn pack<T: Serialize>(out: &mut Vec<u8>, value: &T) {
+    let configuration = CONFIGURATION.with_variable_int_encoding();
+    bincode::serde::encode_into_std_write(value, out, configuration).expect("plain data");
+}
+
+/// Decodes the first value that [`pack`] appended to these bytes. Also returns its length.
+pub(crate) fn unpack<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, usize)> {
+    let configuration = CONFIGURATION.with_variable_int_encoding();
+    bincode::serde::decode_from_slice(bytes, configuration).ok()
+}
+
 /// Whether an encoded [`Body`] is a request. Reads only the variant tag.
 pub fn is_request(bytes: &[u8]) -> bool {
     bytes.starts_with(&0_u32.to_le_bytes())

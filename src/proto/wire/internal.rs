@@ -1,14 +1,15 @@
 //! Parts of messages that only the dfs crates handle. They are not offered to users, and their Rust
 //! names may change in any release.
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::level::Level;
-use crate::types::{Address, ClusterId, Epoch, InodeId};
+use crate::types::{Address, ClusterId, Cookie, Epoch, InodeId, NodeId};
 
 /// First protocol level with [`AddressClaim`].
 pub const CLAIMS_SINCE: Level = Level::new(25);
-/// First protocol level with `Query::LookupFile`.
+/// First protocol level with `Query::LookupFile` and `Query::Files`.
 pub const FILE_QUERIES_SINCE: Level = Level::new(25);
 
 /// A member's description of its cluster, for a node that the cluster expects to be a member.
@@ -45,4 +46,19 @@ pub struct Suspension {
     pub revoked: Vec<InodeId>,
     /// Whether the log had any such locks.
     pub has_lost_locks: bool,
+}
+
+/// The files among some consecutive entries of a directory; see [`super::file_page`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FilePage {
+    /// The cookie of the last entry.
+    pub last: Cookie,
+    /// Whether that is the directory's last entry.
+    pub end: bool,
+    /// The number of entries, including those without a row.
+    pub entries: u32,
+    pub(super) base: [u64; 18],
+    /// The replica holders, to which rows refer by index.
+    pub(super) nodes: Vec<NodeId>,
+    pub(super) rows: Bytes,
 }

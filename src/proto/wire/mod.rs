@@ -5,6 +5,8 @@ pub mod activity;
 pub mod batch;
 pub mod check;
 pub mod codec;
+#[doc(hidden)]
+pub mod file_page;
 pub mod footprint;
 pub mod frame;
 pub mod fsck;

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::batch::Batch;
+use super::internal::FilePage;
 use super::quota::{AdjustCredit, Quota, QuotaPolicy, QuotaUsage, SetQuota};
 use super::snapshots::{Compared, Comparison};
 use crate::level::{Needs, Since};
@@ -590,6 +591,10 @@ pub enum Query {
     /// Like `Lookup`, but returns [`QueryReply::File`] for a file that `Layouts` would not skip.
     #[doc(hidden)]
     LookupFile(Needs<25, (InodeId, Name)>),
+    /// Returns the small files among a directory's entries after the cookie, and grants
+    /// `Delegation::FILES`. The reply is `Done` if that cannot be granted. Recalls nothing.
+    #[doc(hidden)]
+    Files(Needs<25, (InodeId, Cookie)>),
 }
 
 /// An identity that allows comparing forks with each other and with their source without reading
@@ -758,4 +763,6 @@ pub enum QueryReply {
     Compared(Needs<24, Compared>),
     #[doc(hidden)]
     File(Needs<25, (Attributes, FileLayout)>),
+    #[doc(hidden)]
+    Files(Needs<25, FilePage>),
 }

@@ -60,3 +60,87 @@ fn file_costs_one_request_if_the_metadata_does_not_fit() {
         assert!(10 * load.requests <= 11 * READS && load.metadata_bytes <= 600 * READS, "{load:?}");
     }
 }
+
+fn assert_warm(load: Load, reads: u64) {
+    assert!(100 * load.requests <= reads, "{load:?} for {reads} files");
+}
+
+#[test]
+fn hundred_clients_need_no_leader_from_the_second_epoch() {
+    const FILES: u64 = 10_000;
+    let mut set = DataSet::new(10, 1000, 4096);
+    set.cluster.run.world.delegations_max = 512;
+    let clients = set.cluster.readers(100);
+    set.epoch(&clients, FILES);
+    assert_warm(set.epoch(&clients, FILES), FILES);
+}
+
+/// Each client reads its hundredth of 1.3 million files, with the default delegation limit.
+#[test]
+#[ignore = "takes a minute"]
+fn full_size_data_set() {
+    const READS: u64 = 2 * 13_000;
+    let mut set = DataSet::new(1300, 1000, 4096);
+    set.cluster.run.world.cache_bytes = Some(1 << 30);
+    let clients = set.cluster.readers(2);
+    set.epoch(&clients, READS);
+    assert_warm(set.epoch(&clients, READS), READS);
+}
+
+#[test]
+fn failover_reclaims_directories_instead_of_files() {
+    const FILES: u64 = 8000;
+    let mut set = DataSet::new(8, 1000, 100);
+    set.cluster.run.world.delegations_max = 4096;
+    let clients = set.cluster.readers(1);
+    set.epoch(&clients, FILES);
+    set.epoch(&clients, FILES);
+    let cluster = &mut set.cluster;
+    let before = cluster.sent(clients[0], "Query").bytes;
+    cluster.run.world.kill(cluster.pid_of(cluster.leader().id()), Death::Killed);
+    cluster.run.run_for(10 * SECOND);
+    let reclaimed = cluster.sent(clients[0], "Query").bytes - before;
+    assert!(reclaimed < 4096, "{reclaimed} bytes; each cached file would take 9");
+    assert_warm(set.epoch(&clients, FILES), FILES);
+}
+
+#[test]
+fn flat_directory_stays_cached_under_a_slow_writer() {
+    const FILES: u64 = 4000;
+    let mut set = DataSet::new(1, FILES, 100);
+    set.cluster.run.world.delegations_max = 512;
+    let clients = set.cluster.readers(2);
+    set.epoch(&clients, FILES);
+    let (cluster, directory) = (&mut set.cluster, set.directories[0]);
+    let writer = cluster.client();
+    let load = cluster.load(&clients, |cluster| {
+        for number in 0..12 {
+            let ino = cluster.look_up(writer, directory, &sample(number));
+            (0..5).for_each(|_| cluster.write(writer, ino, 0, &content(number, 100)));
+            let create = create_op(directory, &format!("new{number}"), NewKind::File, false);
+            cluster.add_inode(writer, create);
+        }
+    });
+    assert!(load.recalls <= 2 * 12 * 2, "a file is recalled once: {load:?}");
+    assert_warm(set.epoch(&clients, FILES), FILES);
+}
+
+#[test]
+fn pages_are_refetched_after_the_chunks_have_moved() {
+    const FILES: u64 = 3000;
+    let mut set = DataSet::new(1, FILES, 4096);
+    set.cluster.run.world.delegations_max = 512;
+    set.cluster.run.world.cache_bytes = Some(8 << 20);
+    let clients = set.cluster.readers(1);
+    set.epoch(&clients, FILES);
+    // A restarted node has a new ID.
+    for host in 0..3 {
+        let run = &mut set.cluster.run;
+        let pid = run.world.nodes().min_by_key(|(pid, _)| *pid).expect("a node").0;
+        run.world.kill(pid, Death::Killed);
+        run.start_node(host, Start::Join((0..3).map(address).collect()));
+        run.run_for(25 * SECOND);
+    }
+    set.epoch(&clients, FILES);
+    assert_warm(set.epoch(&clients, FILES), FILES);
+}

@@ -27,7 +27,7 @@ impl Cluster {
     /// The load that `work` causes. Lease renewals do not count as requests.
     pub(super) fn load(&mut self, clients: &[Pid], work: impl FnOnce(&mut Cluster)) -> Load {
         let total = |cluster: &Cluster| {
-            let kinds = ["Query", "Namespace", "other request"];
+            let kinds = ["Query", "Files", "Namespace", "other request"];
             let sent = clients.iter().flat_map(|pid| kinds.map(|kind| cluster.sent(*pid, kind)));
             let leader = cluster.pid_of(cluster.leader().id());
             Load {

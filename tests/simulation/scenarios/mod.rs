@@ -2,6 +2,7 @@
 
 mod budgets;
 pub mod consistency;
+pub mod covered_files;
 pub mod failover;
 pub mod forks;
 mod formation;

@@ -19,6 +19,7 @@ use dfs_proto::time::Time;
 use dfs_proto::types::{Address, InodeId, NodeId, SessionId, Timestamp};
 use dfs_proto::wire::frame::HEADER_BYTES;
 use dfs_proto::wire::message::{Body, Notice, Request, Response};
+use dfs_proto::wire::namespace::Query;
 use dfs_proto::wire::{codec, handshake};
 
 use super::kernel::Mount;
@@ -151,6 +152,7 @@ fn kind(body: &Body) -> &'static str {
         Body::Request(Request::Map { .. }) => "Map",
         Body::Request(Request::Renew { .. }) => "Renew",
         Body::Request(Request::Namespace { .. }) => "Namespace",
+        Body::Request(Request::Query(Query::Files(_))) => "Files",
         Body::Request(Request::Query(_)) => "Query",
         Body::Request(Request::Put { .. }) => "Put",
         Body::Request(Request::PutExisting { .. }) => "PutExisting",

@@ -252,7 +252,7 @@ impl Admission {
         if queue.waits_for_acquire(id) || queue.waits_for_reclaims(id) {
             return Decision::Wait;
         }
-        let mut conflicts = self.caching.conflicts(namespace, id);
+        let mut conflicts = self.caching.conflicts(io, namespace, id);
         if io.has_injected_bug(InjectedBug::ReadersForgotten) && self.caching.queue.acquires(id) {
             conflicts.clear();
         }
@@ -408,7 +408,8 @@ impl Admission {
 
     /// Whether other sessions are changing or locking the file, or waiting to, which rules out a
     /// write delegation. Readers and open descriptors do not prevent the delegation: they only lose
-    /// their cache, and their next access recalls the delegation.
+    /// their cache, and their next access recalls the delegation. A directory whose files others
+    /// cache is the exception, because they would lose all of them.
     fn is_in_use(&self, io: &Io, namespace: &Namespace, session: SessionId, ino: InodeId) -> bool {
         let queue = &self.caching.queue;
         queue.is_changed_by_other(session, ino)
@@ -419,6 +420,7 @@ impl Admission {
             || self.is_quota_awaited(namespace, ino)
             || self.uncounted.denies_delegation(namespace, ino)
             || self.caching.reaping.denies_delegation(namespace, ino)
+            || !self.caching.delegations.others_covering(session, ino).is_empty()
             || self.locks.is_wanted_by_other(session, ino)
             || namespace.is_locked_by_other(session, ino)
             || namespace.writer(ino).is_some_and(|writer| writer != session)
@@ -484,12 +486,20 @@ impl Admission {
             self.caching.request_recalls(io, metadata, waiter, vec![recall]);
             return;
         }
-        match self.query(io, metadata, session, &query) {
-            Ok(mut answer) => {
-                let link = reply_to.link;
+        let link = reply_to.link;
+        let result = if let Query::Files(Needs(page)) = query {
+            let covered = self.caching.cover_files(io, &metadata.namespace, link, session, page);
+            Ok(covered.unwrap_or((QueryReply::Done, Vec::new())))
+        } else {
+            self.query(io, metadata, session, &query).map(|mut answer| {
                 let namespace = &metadata.namespace;
                 let grants =
                     self.caching.grant_for_query(io, namespace, link, session, &query, &mut answer);
+                (answer, grants)
+            })
+        };
+        match result {
+            Ok((answer, grants)) => {
                 let term = metadata.leader_term().unwrap_or_default();
                 let epoch = io.map.epoch;
                 let response = Response::QueryReply { answer, grants, term, epoch };

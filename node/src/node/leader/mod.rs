@@ -645,7 +645,7 @@ impl Leader {
     /// where to send the result.
     pub fn on_op_finished(&mut self, io: &Io, applied: &Applied) -> Option<ReplyTo> {
         let Command::Request { session, number, op, .. } = applied.command else { return None };
-        let queue = &mut self.admission.caching.queue;
+        let Caching { queue, delegations, .. } = &mut self.admission.caching;
         let committed: BTreeSet<InodeId> = match (op, applied.result) {
             _ if applied.is_duplicate => BTreeSet::new(),
             (Op::Commit(commits), Ok(OpReply::Committed { outcomes, .. })) => {
@@ -666,6 +666,9 @@ impl Leader {
         let done = finished.lock_set.iter().filter(|_| applied.result.is_ok());
         for (directory, _) in done.flat_map(|lock_set| &lock_set.names) {
             queue.recalls.on_entries_changed(io.now, *session, *directory);
+            for other in delegations.others_covering(*session, *directory) {
+                delegations.count_covered_change(other, *directory);
+            }
         }
         finished.command.is_some().then_some(finished.reply_to)
     }

@@ -29,6 +29,10 @@ pub const ITERATION_COST_MAX: u32 = 5_000;
 /// entries is reserved for a lease renewal.
 const LINK_SHARE: usize = limits::NODE_READS_MAX / 2 / limits::SESSIONS_MAX;
 
+/// Maximum number of queued `Files` queries. Other reads wait for about this many, even if hundreds
+/// of clients start to load a data set together.
+const FILE_PAGES_MAX: usize = 16;
+
 const _: () = assert!(LINK_SHARE > 1);
 
 /// A request that needs proof of leadership but no log entry.
@@ -56,6 +60,10 @@ pub enum Read {
 }
 
 impl Read {
+    fn is_file_page(&self) -> bool {
+        matches!(self, Read::Query { query: Query::Files(_), .. })
+    }
+
     /// Approximate CPU time of the read, in microseconds.
     fn cost(&self) -> u32 {
         match self {
@@ -69,7 +77,7 @@ impl Read {
                 ..
             } => 5 + inos.len() as u32 / 2,
             Read::Query { query: Query::Sync(_) | Query::Snapshots(_), .. } | Read::Fsck(_) => 500,
-            Read::Query { query: Query::Compare(_), .. } => 1000,
+            Read::Query { query: Query::Compare(_) | Query::Files(_), .. } => 1000,
             Read::Audit { items, .. } => 5 + items.len() as u32,
             // Charge reclaims by size, because all clients send them concurrently after an
             // election.
@@ -104,6 +112,8 @@ pub struct Reads {
     arrivals: u64,
     /// Number of queued reads per link.
     by_link: BTreeMap<LinkId, usize>,
+    /// Number of queued `Files` queries.
+    file_pages: usize,
 }
 
 impl Reads {
@@ -122,11 +132,14 @@ impl Reads {
         let link_reads = self.by_link.get(&link).copied().unwrap_or_default();
         let is_half_full = self.len() >= limits::NODE_READS_MAX / 2;
         let limit = LINK_SHARE - usize::from(!matches!(read, Read::Renew { .. }));
-        self.len() < limits::NODE_READS_MAX && (!is_half_full || link_reads < limit)
+        self.len() < limits::NODE_READS_MAX
+            && (!is_half_full || link_reads < limit)
+            && (!read.is_file_page() || self.file_pages < FILE_PAGES_MAX)
     }
 
     pub fn push(&mut self, now: Time, reply_to: ReplyTo, read: Read) {
         *self.by_link.entry(reply_to.link).or_default() += 1;
+        self.file_pages += usize::from(read.is_file_page());
         self.pending.push_back(PendingRead { reply_to, received: now, read });
     }
 
@@ -134,6 +147,7 @@ impl Reads {
     pub fn take_waiting(&mut self) -> Vec<ReplyTo> {
         self.rounds.clear();
         self.by_link.clear();
+        self.file_pages = 0;
         let proven = std::mem::take(&mut self.proven).into_values();
         proven.chain(self.pending.drain(..)).map(|pending| pending.reply_to).collect()
     }
@@ -161,6 +175,7 @@ impl Reads {
             && let Some((_, read)) = self.proven.pop_first()
         {
             cost += read.read.cost();
+            self.file_pages -= usize::from(read.read.is_file_page());
             if let Some(link_reads) = self.by_link.get_mut(&read.reply_to.link) {
                 *link_reads -= 1;
                 if *link_reads == 0 {
@@ -205,6 +220,21 @@ mod tests {
         assert!(
             ITERATION_COST_MAX / report.cost() < 10,
             "a full reclaim takes about 1 ms, so an iteration must serve only a few"
+        );
+    }
+
+    #[test]
+    fn file_pages_leave_room_for_other_reads() {
+        let read = |query| Read::Query { session: SessionId(1), query };
+        let page = || read(Query::Files(Needs(Default::default())));
+        let mut reads = Reads::default();
+        for link in (0..FILE_PAGES_MAX as u64).map(LinkId) {
+            assert!(reads.admits(link, &page()));
+            let to = ReplyTo { link, request: 1, operation: Operation::List, received: Time(0) };
+            reads.push(Time(0), to, page());
+        }
+        assert!(
+            !reads.admits(LinkId(99), &page()) && reads.admits(LinkId(99), &read(Query::Space))
         );
     }
 

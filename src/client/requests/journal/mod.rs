@@ -544,6 +544,7 @@ impl Journal {
             Request::Query(query) => match query {
                 Query::Lookup { parent: ino, .. }
                 | Query::LookupFile(Needs((ino, _)))
+                | Query::Files(Needs((ino, _)))
                 | Query::Attributes { ino }
                 | Query::ReadLink { ino }
                 | Query::ReadDirectory { ino, .. }

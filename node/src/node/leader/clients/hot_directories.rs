@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
@@ -51,7 +52,10 @@ impl HotDirectories {
     }
 
     pub fn on_query(&mut self, now: Time, query: &Query) {
-        if let Query::Lookup { parent: ino, .. } | Query::ReadDirectory { ino, .. } = query {
+        if let Query::Lookup { parent: ino, .. }
+        | Query::LookupFile(Needs((ino, _)))
+        | Query::ReadDirectory { ino, .. } = query
+        {
             self.count(now, *ino);
         }
     }

@@ -448,8 +448,13 @@ impl AdmissionQueue {
             if let Waiter::Op(id) = waiter
                 && let Some(op) = self.ops.get_mut(id)
             {
-                let names = recall.items.iter().filter(|item| matches!(item, Recall::Name { .. }));
-                op.invalidated.extend(names.map(|name| (recall.session, name.clone())));
+                // No page of files includes an inode while an operation that changes it is pending.
+                let changes = op.lock_set.as_ref().map_or(&[][..], |lock_set| &lock_set.changes);
+                let done = recall.items.iter().filter(|item| match item {
+                    Recall::Name { .. } => true,
+                    Recall::Inode { ino, .. } => changes.iter().any(|(changed, _)| changed == ino),
+                });
+                op.invalidated.extend(done.map(|item| (recall.session, item.clone())));
             }
             if matches!(waiter, Waiter::Read(_)) || !self.recalls.is_awaited_by(*waiter) {
                 self.ready.push_back(*waiter);

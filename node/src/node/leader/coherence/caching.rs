@@ -11,12 +11,13 @@ use dfs_proto::limits;
 use dfs_proto::link::LinkId;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
-use dfs_proto::types::{Delegation, InodeId, SessionId, Term};
+use dfs_proto::types::{Cookie, Delegation, InodeId, SessionId, Term};
 use dfs_proto::wire::batch::Change;
 use dfs_proto::wire::message::{Grant, Notice, Recall};
 use dfs_proto::wire::namespace::{NewKind, Op, OpReply, Query, QueryReply};
 
 use super::admission_queue::AdmissionQueue;
+use super::covered_files::CoveredFiles;
 use super::delegations::DelegationTable;
 use super::leases::Leases;
 use super::lock_set;
@@ -44,6 +45,7 @@ pub struct Caching {
     term: Term,
     pub leases: Leases,
     pub delegations: DelegationTable,
+    covered_files: CoveredFiles,
     pub queue: AdmissionQueue,
     pub(crate) reaping: Reaping,
     /// Whether all entries of earlier terms have been applied.
@@ -62,6 +64,7 @@ impl Caching {
             term,
             leases: Leases::new(io.now - too_early, others_led_until(io, metadata) - too_early),
             delegations: DelegationTable::new(table_max(&metadata.namespace)),
+            covered_files: CoveredFiles::default(),
             queue: AdmissionQueue::default(),
             reaping: Reaping::default(),
             is_log_applied: false,
@@ -96,10 +99,24 @@ impl Caching {
     }
 
     /// Returns the delegations that must be recalled before the operation is proposed.
-    pub fn conflicts(&mut self, namespace: &Namespace, id: OpId) -> Vec<(SessionId, Recall)> {
+    pub fn conflicts(
+        &mut self,
+        io: &Io,
+        namespace: &Namespace,
+        id: OpId,
+    ) -> Vec<(SessionId, Recall)> {
         let Some(op) = self.queue.op(id) else { return Vec::new() };
         let Some(lock_set) = &op.lock_set else { return Vec::new() };
-        lock_set.conflicts(id.session, &op.invalidated, &self.delegations, namespace)
+        let Caching { delegations, covered_files, .. } = self;
+        let mut recalls = lock_set.conflicts(id.session, &op.invalidated, delegations, namespace);
+        if !io.has_injected_bug(InjectedBug::StalePageServed) {
+            covered_files.discard_changed_pages(namespace, lock_set);
+        }
+        if !io.has_injected_bug(InjectedBug::DirectoryHoldersForgotten) {
+            let (by, done) = (id.session, &op.invalidated);
+            recalls.extend(covered_files.conflicts(by, lock_set, done, delegations, namespace));
+        }
+        recalls
     }
 
     /// Recalls `items` on behalf of `waiter`. Read delegations of sessions with expired leases are
@@ -116,6 +133,7 @@ impl Caching {
         let sessions = items.iter().map(|(session, _)| *session);
         let mut silent: Vec<SessionId> =
             sessions.filter(|session| self.leases.is_expired(now, *session)).collect();
+        silent.sort_unstable();
         silent.dedup();
         let is_any_silent = !silent.is_empty();
         for session in silent {
@@ -246,6 +264,7 @@ impl Caching {
         let now = io.now;
         self.delegations.update_shares(table_max(&metadata.namespace));
         self.queue.recalls.expire_contention(now);
+        self.covered_files.expire_pages(now);
         // Stop waiting for reclaims once the leases of earlier terms have expired. This is safe
         // because a renewal extends a session's delegations only after its reclaim.
         if self.leases.are_earlier_expired(now) {
@@ -312,7 +331,12 @@ impl Caching {
         for item in &recall.items {
             let (ino, rights) = match item {
                 Recall::Inode { ino, keep } => {
-                    (*ino, Delegation::READ.with(Delegation::NAMES).without(*keep))
+                    if !keep.contains(Delegation::READ) {
+                        let delegations = &mut self.delegations;
+                        self.covered_files.on_recalled(namespace, delegations, session, *ino);
+                    }
+                    let all = Delegation::READ.with(Delegation::NAMES).with(Delegation::FILES);
+                    (*ino, all.without(*keep))
                 }
                 Recall::Name { directory, .. } => (*directory, Delegation::READ),
             };
@@ -386,10 +410,15 @@ fn others_led_until(io: &Io, metadata: &MetadataStore) -> Time {
 /// The entry limit of the delegation table and of the open file table. It depends on the smallest
 /// voter, so that any new leader has space for its predecessor's entries.
 pub fn table_max(namespace: &Namespace) -> usize {
+    (table_bytes(namespace) / DELEGATION_BYTES as usize).max(limits::DELEGATIONS_MIN)
+}
+
+/// The memory for the delegation table. Encoded pages of files may take as much again.
+fn table_bytes(namespace: &Namespace) -> usize {
     let map = namespace.map();
     let voters = map.voters.iter().filter_map(|&voter| map.member(voter));
     let bytes = voters.map(Member::namespace_share).min().unwrap_or(0) / DELEGATION_MEMORY_SHARE;
-    usize::try_from(bytes / DELEGATION_BYTES).unwrap_or(usize::MAX).max(limits::DELEGATIONS_MIN)
+    usize::try_from(bytes).unwrap_or(usize::MAX)
 }
 
 /// Whether the item recalls the session's write delegation, which only a log entry can end.
@@ -435,6 +464,40 @@ impl Caching {
             };
         (accepts_grants && self.delegations.grant(session, ino, rights))
             .then_some(Grant { ino, rights })
+    }
+
+    /// Answers `Query::Files`. A session with a pending recall gets nothing, because its
+    /// acknowledgment would count for a row that it has received since. Nor is a removed directory
+    /// covered: [`Self::recall_removed`] would not find the holders when its files are unlinked.
+    pub fn cover_files(
+        &mut self,
+        io: &Io,
+        namespace: &Namespace,
+        link: LinkId,
+        session: SessionId,
+        (directory, after): (InodeId, Cookie),
+    ) -> Option<(QueryReply, Vec<Grant>)> {
+        let attributes = namespace.attributes(directory).ok()?;
+        if !namespace.is_directory(directory)
+            || namespace.writer(directory).is_some()
+            || namespace.is_in_removed_directory(directory)
+            || !self.may_cache(io, namespace, link, session)
+            || !self.queue.recalls.of_session(session).is_empty()
+        {
+            return None;
+        }
+        let grant = self.grant(io, namespace, session, directory, Delegation::FILES)?;
+        let queue = &self.queue;
+        let is_cacheable = |ino| {
+            !queue.is_changing(ino)
+                && namespace.writer(ino).is_none()
+                && !queue.recalls.is_cooling_down(io.now, ino)
+        };
+        let bytes_max = table_bytes(namespace);
+        let page =
+            self.covered_files.page(io.now, namespace, attributes, after, bytes_max, is_cacheable);
+        self.covered_files.on_page_sent(session, directory, &page);
+        Some((QueryReply::Files(Needs(page)), vec![grant]))
     }
 
     /// Returns the delegations to grant with a query's reply. In a listing, also marks which
@@ -528,7 +591,7 @@ impl Caching {
         // The session may keep caching the directory: it knows how its own operation changed the
         // entries, and the reply contains the attributes.
         for directory in lock_set::directories(op) {
-            let held = self.delegations.held(session, directory);
+            let held = self.delegations.held(session, directory).without(Delegation::FILES);
             grants.extend(self.grant(io, namespace, session, directory, held));
         }
         let replied_ino = match replied {

@@ -1,5 +1,6 @@
 //! The table of read delegations (`READ` for attributes and data, `NAMES` for a directory's
-//! entries), by inode and session. Write delegations are recorded in the namespace instead.
+//! entries, `FILES` for its [small files](super::covered_files)), by inode and session. Write
+//! delegations are recorded in the namespace instead.
 //!
 //! The table is not replicated, so after a leader change each session must *reclaim* its
 //! delegations by reporting them to the new leader. A session's *generation* is 0 until that
@@ -36,6 +37,8 @@ pub struct Held {
     /// Number of single-entry recalls since `NAMES` was last granted. After `NAME_RECALLS_MAX`, the
     /// whole directory is recalled.
     pub name_recalls: u8,
+    /// Number of changes to the directory's files and entries since `FILES` was last granted.
+    pub covered_changes: u16,
 }
 
 #[derive(Debug, Default)]
@@ -64,6 +67,8 @@ pub struct DelegationTable {
     /// means that the session may have any inode open, because there were too many inodes to list
     /// or its reclaim was incomplete.
     voided: BTreeMap<SessionId, Option<BTreeSet<InodeId>>>,
+    /// The sessions that may hold `FILES`.
+    covering: BTreeSet<SessionId>,
 }
 
 impl DelegationTable {
@@ -160,6 +165,10 @@ impl DelegationTable {
         if rights.contains(Delegation::NAMES) {
             held.name_recalls = 0;
         }
+        if rights.contains(Delegation::FILES) {
+            held.covered_changes = 0;
+            self.covering.insert(session);
+        }
         true
     }
 
@@ -194,6 +203,29 @@ impl DelegationTable {
         }
     }
 
+    /// Whether any session may hold `FILES`.
+    pub fn covers_any_files(&self) -> bool {
+        !self.covering.is_empty()
+    }
+
+    /// The sessions other than `session` that hold `FILES` on the directory.
+    pub fn others_covering(&self, session: SessionId, directory: InodeId) -> Vec<SessionId> {
+        if !self.covers_any_files() {
+            return Vec::new();
+        }
+        let holders = self.sessions_with(directory);
+        let others = holders
+            .filter(|(other, held)| *other != session && held.rights.contains(Delegation::FILES));
+        others.map(|(other, _)| other).collect()
+    }
+
+    /// Counts a change that the session's `FILES` delegation has made more expensive.
+    pub fn count_covered_change(&mut self, session: SessionId, directory: InodeId) {
+        if let Some(held) = self.held.get_mut(&(directory, session)) {
+            held.covered_changes = held.covered_changes.saturating_add(1);
+        }
+    }
+
     pub fn remove(&mut self, session: SessionId, ino: InodeId, rights: Delegation) {
         let Some(held) = self.held.get_mut(&(ino, session)) else { return };
         held.rights = held.rights.without(rights);
@@ -214,9 +246,14 @@ impl DelegationTable {
         state.generation = state.generation.max(1) + 1;
         let before: usize = self.voided.values().flatten().map(BTreeSet::len).sum();
         let has_space = before + inos.len() <= self.max / 2;
+        // The leader does not know which files a directory's delegation has covered.
+        let has_files = |ino: &InodeId| self.held(session, *ino).contains(Delegation::FILES);
+        let is_known =
+            has_reclaimed && !(self.covering.contains(&session) && inos.iter().any(has_files));
+        self.covering.remove(&session);
         let voided = self.voided.entry(session).or_insert_with(|| Some(BTreeSet::new()));
         match voided {
-            Some(voided) if has_reclaimed && has_space => voided.append(&mut inos.clone()),
+            Some(voided) if is_known && has_space => voided.append(&mut inos.clone()),
             _ => *voided = None,
         }
         self.discard(session, inos);
@@ -230,6 +267,7 @@ impl DelegationTable {
 
     /// Called when the session has ended.
     pub fn end(&mut self, session: SessionId) {
+        self.covering.remove(&session);
         self.voided.remove(&session);
         if let Some(state) = self.sessions.remove(&session) {
             self.discard(session, state.inos);

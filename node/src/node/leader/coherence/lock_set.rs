@@ -199,6 +199,11 @@ impl LockSet {
                 (other, Recall::Name { directory: *directory, name: name.clone() })
             })
             .collect();
+        // Files are recalled one by one, so `FILES` survives changes to the directory.
+        let files = match retained.contains(Delegation::NAMES) {
+            true => Delegation(held.rights.0 & Delegation::FILES.0),
+            false => Delegation::NONE,
+        };
         let keeps_entries =
             held.rights.contains(Delegation::NAMES) && retained.contains(Delegation::NAMES);
         if keeps_entries && !names.is_empty() {
@@ -209,12 +214,12 @@ impl LockSet {
             } else {
                 // The session has invalidated many entries in this directory since its last lookup
                 // there, so recall the whole directory.
-                recalls.push((other, Recall::Inode { ino, keep: Delegation::NONE }));
+                recalls.push((other, Recall::Inode { ino, keep: files }));
             }
         } else if keeps_entries && held.rights.contains(Delegation::READ) {
-            recalls.push((other, Recall::Inode { ino, keep: Delegation::NAMES }));
-        } else if !keeps_entries {
-            recalls.push((other, Recall::Inode { ino, keep: Delegation::NONE }));
+            recalls.push((other, Recall::Inode { ino, keep: Delegation::NAMES.with(files) }));
+        } else if !keeps_entries && held.rights != files {
+            recalls.push((other, Recall::Inode { ino, keep: files }));
         }
     }
 }

@@ -1,0 +1,53 @@
+//! Tracks which [pages of files](super::file_pages) to fetch, and which files from them are being
+//! revoked.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use dfs_proto::time::Time;
+use dfs_proto::types::InodeId;
+
+use crate::ids::{CallId, RevocationId};
+
+/// After this time without a lookup of a file that is then read, their count starts again.
+const IDLE_AFTER: Duration = Duration::from_secs(60);
+
+/// The fetching of pages, and the losses of covered files that are in progress.
+#[derive(Default)]
+pub(crate) struct Covering {
+    /// Recent lookups of files that were about to be read, and the time of the last.
+    pub(crate) read_misses: usize,
+    last_read_miss: Time,
+    pub(crate) paused_until: Time,
+    /// Directories with pages to fetch. One page is in flight at a time, to spare the leader.
+    pub(crate) wanted: BTreeSet<InodeId>,
+    pub(crate) is_fetching: bool,
+    /// (directory, file, revocation): the copy is gone, but the kernel may still have it, or its
+    /// open may be unreported. Until then, the file depends on the directory's delegation.
+    pub(crate) revoking: BTreeSet<(InodeId, InodeId, RevocationId)>,
+    /// Calls that wait for such revocations, and those that may check again.
+    pub(crate) waiting: Vec<CallId>,
+    pub(crate) ready: Vec<CallId>,
+}
+
+impl Covering {
+    pub(crate) fn on_read_miss(&mut self, now: Time) {
+        let is_recent = now.since(std::mem::replace(&mut self.last_read_miss, now)) <= IDLE_AFTER;
+        self.read_misses = if is_recent { self.read_misses + 1 } else { 1 };
+    }
+
+    pub(crate) fn on_revoking(&mut self, directory: InodeId, file: InodeId, id: RevocationId) {
+        self.revoking.insert((directory, file, id));
+    }
+
+    pub(crate) fn on_revoked(&mut self, id: RevocationId) {
+        self.revoking.retain(|(.., other)| *other != id);
+        self.ready.append(&mut self.waiting);
+    }
+
+    /// The directory's files that are being revoked.
+    pub(crate) fn revoking_in(&self, directory: InodeId) -> impl Iterator<Item = InodeId> {
+        let later = self.revoking.range((directory, InodeId(0), RevocationId(0))..);
+        later.take_while(move |(by, ..)| *by == directory).map(|(_, file, _)| *file)
+    }
+}
