@@ -593,9 +593,8 @@ impl Leader {
             Effect::Unlocked(ino) => locks.on_changed(ino),
             Effect::Orphaned(ino) => {
                 let is_recalled = caching.recall_removed(now, ino, by);
-                let may_be_open = is_recalled || caching.delegations.may_be_open(ino);
                 let namespace = &metadata.namespace;
-                let has_grace_period = self.orphans.on_orphaned(now, namespace, ino, may_be_open);
+                let has_grace_period = self.orphans.on_orphaned(now, namespace, ino);
                 // Of the directories in a removed subtree, only the root gets a grace period. With
                 // a period per level, freeing a deep subtree would take minutes. The root gets no
                 // grace period either if the reply to the removal waits for garbage collection.
@@ -722,9 +721,9 @@ impl Leader {
         match result {
             Err(Status::NoSpace) => Err(self.check_refusal(io, namespace, command)),
             Err(Status::QuotaExceeded) => {
-                let open_files = &self.admission.open_files;
+                let Admission { caching, open_files, .. } = &self.admission;
                 let is_coming = matches!(command, Command::Request { op, .. }
-                    if self.orphans.will_free_quota(namespace, open_files, op));
+                    if self.orphans.will_free_quota(namespace, caching, open_files, op));
                 Err(if is_coming { Status::FreeingSpace } else { Status::QuotaExceeded })
             }
             Ok(OpReply::Committed { mut outcomes, attributes }) if outcomes.contains(&refused) => {

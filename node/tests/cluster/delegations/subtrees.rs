@@ -323,3 +323,24 @@ fn open_files_of_removed_fork_are_recalled_until_closed() {
     }
     assert!(!leader.node.namespace().exists(copy));
 }
+
+/// `B` may have opened the file locally. It has no record of its own, and disappears with its fork.
+#[test]
+fn removed_fork_waits_a_minute_for_partitioned_session() {
+    let (mut leader, source) = with_directory(&[A, B]);
+    leader.op(A, create_in(source, "x", NewKind::File, false)).unwrap();
+    leader.op(A, fork(source, "fork")).unwrap();
+    let ino = ["fork", "x"].into_iter().fold(ROOT, |parent, text| {
+        match leader.query(A, Query::Lookup { parent, name: name(text) }) {
+            Ok((QueryReply::Attributes(found), _)) => found.ino,
+            other => panic!("{other:?}"),
+        }
+    });
+    leader.query(B, Query::Attributes { ino }).unwrap();
+    leader.send_op(A, remove_tree("fork"));
+    for (seconds, exists) in [(1, true), (50, true), (20, false)] {
+        leader.advance_renewing(Duration::from_secs(seconds), &[A]);
+        leader.acknowledge(A);
+        assert_eq!(leader.node.namespace().exists(ino), exists);
+    }
+}

@@ -178,6 +178,12 @@ impl Caching {
         true
     }
 
+    /// Whether a session has yet to acknowledge a recall of the inode, and to report its open.
+    pub fn is_being_recalled(&self, ino: InodeId) -> bool {
+        let mut holders = self.delegations.sessions_with(ino);
+        holders.any(|(session, held)| self.queue.recalls.is_recalled(session, ino, held.rights))
+    }
+
     /// Called before `children` are unlinked from a removed directory. Recalls a batch of the
     /// delegations on the children and on the directory, and suspends new ones. Returns whether any
     /// such delegation exists.

@@ -259,10 +259,16 @@ impl DelegationTable {
         self.discard(session, inos);
     }
 
-    /// Whether a session may have opened the inode locally under a delegation that was since
-    /// voided.
-    pub fn may_be_open(&self, ino: InodeId) -> bool {
-        self.voided.values().any(|inos| inos.as_ref().is_none_or(|inos| inos.contains(&ino)))
+    /// The sessions that have not reclaimed since their delegations were voided.
+    pub fn voided_sessions(&self) -> impl Iterator<Item = SessionId> {
+        self.voided.keys().copied()
+    }
+
+    /// Whether the session may have opened one of the inodes locally, under a delegation that was
+    /// since voided.
+    pub fn may_be_open(&self, session: SessionId, inos: RangeInclusive<InodeId>) -> bool {
+        let voided = self.voided.get(&session);
+        voided.is_some_and(|all| all.as_ref().is_none_or(|all| all.range(inos).next().is_some()))
     }
 
     /// Called when the session has ended.
@@ -490,7 +496,7 @@ mod tests {
         table.void(A);
         table.remove_discarded();
         assert!(
-            table.may_be_open(FILE),
+            table.may_be_open(A, FILE..=FILE),
             "after an incomplete reclaim, the session may have any file open"
         );
         assert_eq!(table.reclaim(A, &rights, true), Ok(()));
@@ -506,11 +512,13 @@ mod tests {
             assert!([1, 2].iter().all(|ino| table.grant(session, InodeId(*ino), Delegation::READ)));
         }
         table.void(A);
-        assert!(table.may_be_open(InodeId(1)) && !table.may_be_open(FILE));
+        assert!(
+            table.may_be_open(A, InodeId(0)..=InodeId(1)) && !table.may_be_open(A, FILE..=FILE)
+        );
         table.void(B);
-        assert!(table.may_be_open(FILE));
+        assert!(table.may_be_open(B, FILE..=FILE));
         table.end(B);
-        assert!(!table.may_be_open(FILE));
+        assert!(!table.may_be_open(B, FILE..=FILE));
     }
 
     #[test]

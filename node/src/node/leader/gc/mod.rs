@@ -3,4 +3,5 @@
 pub(crate) mod deletions;
 pub(crate) mod leak_check;
 pub(crate) mod orphans;
+mod partitioned;
 pub(crate) mod removals;

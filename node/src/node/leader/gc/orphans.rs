@@ -25,6 +25,7 @@ use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
 use dfs_proto::wire::namespace::{Op, Patch, Source, WriteAt};
 
+use super::partitioned::PartitionedSessions;
 use crate::namespace::{Command, LastInodes, Namespace, WorkItem};
 use crate::node::io::Io;
 use crate::node::leader::clients::open_files::OpenFiles;
@@ -37,9 +38,6 @@ use crate::node::replication::tasks::LeaderTask;
 /// Maximum number of inodes in a grace period. Inodes beyond the limit are freed as soon as they
 /// are closed.
 const GRACES_MAX: usize = 16_384;
-/// How long an orphan is kept if a partitioned session may have it open. The session reports its
-/// open files when it reconnects.
-const PARTITION_GRACE: Duration = Duration::from_secs(60);
 /// How often the leader checks whether the files that keep removed forks allocated are still open.
 const OPEN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of unlinked or truncated files freed per command.
@@ -64,9 +62,7 @@ pub struct Orphans {
     /// Grace periods of recently unlinked inodes: a client that already looked up such an inode may
     /// still open it.
     grace_until: BTreeMap<InodeId, Time>,
-    /// Grace periods of orphans that a partitioned session may have open. Dropped when space is
-    /// short.
-    partition_grace_until: BTreeMap<InodeId, Time>,
+    partitioned: PartitionedSessions,
     /// Scan cursor: the last inode visited, or `None` at the start.
     position: Option<InodeId>,
     /// The highest inode numbers that were in use when this term began. An inode with a higher
@@ -86,22 +82,12 @@ pub struct Orphans {
 }
 
 impl Orphans {
-    /// Called when the inode loses its last link. `may_be_open` means that a partitioned session
-    /// may have it open. Returns whether the inode qualifies for a grace period. If it does not,
-    /// the caller should start a task round to free the inode.
-    pub fn on_orphaned(
-        &mut self,
-        now: Time,
-        namespace: &Namespace,
-        ino: InodeId,
-        may_be_open: bool,
-    ) -> bool {
+    /// Called when the inode loses its last link. Returns whether the inode qualifies for a grace
+    /// period. If it does not, the caller should start a task round to free the inode.
+    pub fn on_orphaned(&mut self, now: Time, namespace: &Namespace, ino: InodeId) -> bool {
         let has_grace_period = has_space(namespace) || is_small(namespace, ino);
         if has_grace_period && self.grace_until.len() < GRACES_MAX {
             self.grace_until.insert(ino, now + limits::REAP_GRACE);
-        }
-        if may_be_open && self.partition_grace_until.len() < GRACES_MAX {
-            self.partition_grace_until.insert(ino, now + PARTITION_GRACE);
         }
         has_grace_period
     }
@@ -127,13 +113,18 @@ impl Orphans {
     /// leader has seen all their opens. Older inodes may have to wait until a killed session is
     /// evicted. New inodes cannot wait that long. A mount that creates and removes a file keeps the
     /// write delegation until the file is freed, and would soon reach its delegation limit.
-    fn find_unused(&mut self, namespace: &Namespace, open_files: &mut OpenFiles) -> Vec<InodeId> {
+    fn find_unused(
+        &mut self,
+        namespace: &Namespace,
+        caching: &Caching,
+        open_files: &mut OpenFiles,
+    ) -> Vec<InodeId> {
         let mut candidates = open_files.take_closed();
         candidates.retain(|&ino| namespace.is_orphan(ino));
         let next: Vec<InodeId> = namespace.orphans_after(self.position).take(VISITS_MAX).collect();
         let last = next.last().copied().filter(|_| next.len() == VISITS_MAX);
         candidates.extend(next);
-        let is_unused = self.unused(namespace, open_files);
+        let is_unused = self.unused(namespace, caching, open_files);
         let unused: Vec<InodeId> =
             candidates.into_iter().filter(is_unused).take(FREED_MAX).collect();
         if unused.len() < FREED_MAX {
@@ -146,6 +137,7 @@ impl Orphans {
     fn unused<'a>(
         &'a self,
         namespace: &'a Namespace,
+        caching: &'a Caching,
         open_files: &'a OpenFiles,
     ) -> impl Fn(&InodeId) -> bool {
         // Do not wait for a dead session that cannot be evicted because its eviction causes a panic
@@ -161,7 +153,8 @@ impl Orphans {
             (all_reclaimed || is_new)
                 && !is_any_open(namespace, open_files, ino)
                 && (!self.grace_until.contains_key(&ino) || fills_quota())
-                && !self.partition_grace_until.contains_key(&ino)
+                && !self.partitioned.may_have_open(namespace, &caching.delegations, ino)
+                && !caching.is_being_recalled(ino)
                 && !self.is_unanswered(namespace, ino)
                 && !namespace.quarantine.blocks(WorkItem::Reap(ino))
         }
@@ -170,12 +163,18 @@ impl Orphans {
     /// Whether an orphan is about to be freed from a quota that the operation is charged to. Small
     /// files count only if the operation may then fit. Otherwise, lock file churn would delay every
     /// `EDQUOT` until the deadline.
-    pub fn will_free_quota(&self, namespace: &Namespace, open_files: &OpenFiles, op: &Op) -> bool {
+    pub fn will_free_quota(
+        &self,
+        namespace: &Namespace,
+        caching: &Caching,
+        open_files: &OpenFiles,
+        op: &Op,
+    ) -> bool {
         let quotas = lock_set::charged_quotas(namespace, op);
         let is_charged = |ino: &InodeId| {
             namespace.quota_of_removed(*ino).is_some_and(|quota| quotas.contains(&quota))
         };
-        let is_unused = self.unused(namespace, open_files);
+        let is_unused = self.unused(namespace, caching, open_files);
         let closed = namespace.orphans().filter(|ino| !open_files.is_open(*ino));
         let blocks_left = quotas.iter().map(|quota| namespace.quota_blocks_left(*quota)).min();
         let mut missing = match namespace.orphans().nth(VISITS_MAX) {
@@ -218,15 +217,13 @@ impl Orphans {
 
     /// Ends the grace periods that are over, or whose space is needed.
     fn expire_graces(&mut self, now: Time, namespace: &Namespace) {
-        let count = self.grace_until.len() + self.partition_grace_until.len();
-        if count > VISITS_MAX && now < self.next_grace_check {
+        if self.grace_until.len() > VISITS_MAX && now < self.next_grace_check {
             return;
         }
         self.next_grace_check = now + GRACE_CHECK_INTERVAL;
         let has_space = has_space(namespace);
         self.grace_until
             .retain(|&ino, until| now < *until && (has_space || is_small(namespace, ino)));
-        self.partition_grace_until.retain(|_, until| now < *until && has_space);
     }
 
     /// Called periodically. Proposes to free a bounded batch of garbage.
@@ -239,6 +236,7 @@ impl Orphans {
     ) {
         let namespace = &metadata.namespace;
         self.expire_graces(io.now, namespace);
+        self.partitioned.update(io.now, namespace, &caching.delegations, has_space(namespace));
         if self.inodes_before_term.is_none()
             && metadata.leader_term().is_some_and(|term| metadata.applied_term >= term)
         {
@@ -266,7 +264,7 @@ impl Orphans {
                 caching.recall_all(io.now, namespace, directory, files);
             }
             caching.reaping.expire(io.now, namespace);
-            self.find_unused(namespace, open_files)
+            self.find_unused(namespace, caching, open_files)
         };
         let mut last_of_full_batch = unused.get(FREED_MAX - 1).copied();
         // `Reap` removes at most `VISITS_MAX` directory entries, visiting the inodes in list order.
@@ -329,13 +327,12 @@ impl Orphans {
     /// Extends the grace periods by the time for which this process was paused, because no client
     /// could report an open meanwhile.
     pub fn on_pause(&mut self, pause: Duration) {
-        for until in self.grace_until.values_mut().chain(self.partition_grace_until.values_mut()) {
-            *until = *until + pause;
-        }
+        self.grace_until.values_mut().for_each(|until| *until = *until + pause);
+        self.partitioned.on_pause(pause);
     }
 
     pub fn check_invariants(&self) {
-        assert!(self.grace_until.len().max(self.partition_grace_until.len()) <= GRACES_MAX);
+        assert!(self.grace_until.len() <= GRACES_MAX);
     }
 }
 
