@@ -5,7 +5,7 @@
 //! *refresh* uses notifications instead, which are complete when they return:
 //!
 //! 1. Drop the stale pages. This waits for the reads in flight, and later reads get newer data. It
-//!    also supersedes all replies with an older size.
+//!    also supersedes all replies, so those that lower the size must have been applied before.
 //! 2. Wait for [stragglers](super::stragglers), and raise the size.
 //! 3. Drop the empty page that step 2 leaves behind. A reader would hold a reference to it while
 //!    waiting for its data, and could then combine that data with a later size.
@@ -27,6 +27,8 @@ use crate::fs::requests::Token;
 enum Step {
     #[default]
     DropStale,
+    /// Precedes `DropStale` if a straggler is about to lower the size.
+    AwaitShrink,
     AwaitStragglers,
     Extend,
     DropLast,
@@ -41,6 +43,7 @@ pub(super) struct Refresh {
     sent: Option<u64>,
     /// When the step stops waiting for the file to become quiet.
     postponed_until: Option<Time>,
+    has_awaited_shrink: bool,
     changes: Changes,
     /// The requests that wait for this refresh.
     waiters: Vec<Token>,
@@ -57,7 +60,11 @@ pub(super) struct Refreshed {
 
 impl Refresh {
     pub fn has_started(&self) -> bool {
-        self.step != Step::DropStale || self.sent.is_some()
+        match self.step {
+            Step::DropStale => self.sent.is_some(),
+            Step::AwaitShrink => false,
+            _ => true,
+        }
     }
 
     pub fn is_extending(&self) -> bool {
@@ -89,6 +96,7 @@ impl Refresh {
             return;
         }
         self.step = match self.step {
+            Step::AwaitShrink => Step::DropStale,
             Step::DropStale if self.changes.is_resized => Step::AwaitStragglers,
             Step::AwaitStragglers => Step::Extend,
             Step::Extend => {
@@ -109,13 +117,16 @@ impl Refresh {
         now: Time,
         ino: InodeId,
         file: &mut File,
-        stragglers: Option<&mut Stragglers>,
+        mut stragglers: Option<&mut Stragglers>,
         is_busy: bool,
         notifications: &mut Notifications,
     ) -> Option<Refreshed> {
-        if self.step == Step::AwaitStragglers && self.sent.is_none() {
+        let mut await_stragglers = || {
             let start = |threads| notifications.send(Notification::AwaitThreads { ino, threads });
-            self.sent = stragglers.and_then(|stragglers| stragglers.wait(start));
+            stragglers.as_mut()?.wait(start)
+        };
+        if self.step == Step::AwaitStragglers && self.sent.is_none() {
+            self.sent = await_stragglers();
             if self.sent.is_none() {
                 self.step = Step::Extend;
             }
@@ -128,7 +139,7 @@ impl Refresh {
         }
         let size = self.changes.size;
         let is_done = match self.step {
-            Step::DropStale => !file.is_due(),
+            Step::AwaitShrink | Step::DropStale => !file.is_due(),
             Step::AwaitStragglers | Step::Extend | Step::DropLast => size == 0,
             Step::Done => true,
         };
@@ -140,6 +151,14 @@ impl Refresh {
             return None;
         }
         self.postponed_until = None;
+        if !self.has_started()
+            && file.is_shrinking()
+            && !std::mem::replace(&mut self.has_awaited_shrink, true)
+            && let Some(id) = await_stragglers()
+        {
+            (self.step, self.sent) = (Step::AwaitShrink, Some(id));
+            return None;
+        }
         self.sent = Some(notifications.send(match self.step {
             Step::DropStale => {
                 self.changes = file.take_changes();

@@ -3,7 +3,8 @@
 //! A *straggler* was woken by a reply, and may not have had a CPU since. Two kinds would combine
 //! the file's old size with its new one:
 //!
-//! - A thread that was sent a smaller size. It will zero or drop the pages beyond that size.
+//! - A thread that was sent a smaller size. It will zero or drop the pages beyond that size. No
+//!   notification may supersede its reply either, or `lseek` would use the old size.
 //! - Before Linux 5.12, a reader that was waiting for the last page. It keeps the page even if that
 //!   is dropped, and only then reads the size, so it would return the padding as data.
 //!

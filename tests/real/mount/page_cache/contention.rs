@@ -92,6 +92,13 @@ fn delay_wakeups() {
     assert_eq!(unsafe { libc::sched_setscheduler(0, libc::SCHED_BATCH, &std::mem::zeroed()) }, 0);
 }
 
+/// Makes this thread wait tens of milliseconds for the CPU after a reply.
+pub fn starve() {
+    delay_wakeups();
+    // SAFETY: the call has no pointer parameters. On Linux, it affects only this thread.
+    assert_ne!(unsafe { libc::nice(10) }, -1);
+}
+
 /// Varies the order of the threads.
 pub fn pause(random: &mut Random) {
     std::thread::sleep(Duration::from_micros(random.below(3000)));

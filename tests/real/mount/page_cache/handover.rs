@@ -11,7 +11,7 @@ use dfs_test_support::posix::flock;
 use dfs_test_support::require;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 
-use super::contention::{Actor, pause, race, rounds};
+use super::contention::{Actor, pause, race, rounds, starve};
 use super::{APPEND, Mounts, assert_same, open, read};
 
 const REWRITE_BYTES: usize = 6000;
@@ -128,21 +128,25 @@ fn lock_holder_sees_previous_size() {
 fn lock_holder_sees_lowered_size_after_its_own_write() {
     require!(Fuse);
     let mounts = Mounts::new();
-    let paths = mounts.new_cached_file(&[1; 3000]);
-    let [first, second] = [0, 1].map(|mount| open(&paths[mount], OFlag::O_RDWR).unwrap());
-    for _ in 0..300 {
-        first.write_all_at(&[1; 11_000], 0).unwrap();
-        assert_eq!(second.metadata().unwrap().len(), 11_000);
-        first.set_len(100).unwrap();
-        let _held = Lock::Flock.hold(&second);
-        second.write_all_at(&[1; 10], 100).unwrap();
-        let start = Barrier::new(2);
-        std::thread::scope(|scope| {
-            scope.spawn(|| (start.wait(), fs::metadata(&paths[1]).unwrap()));
-            start.wait();
-            Probe::SeekEnd.check(&second, &[1; 110]);
+    rounds(&[false, true], |&is_starved, random| {
+        let paths = mounts.new_cached_file(&[1; 3000]);
+        let [first, second] = [0, 1].map(|mount| open(&paths[mount], OFlag::O_RDWR).unwrap());
+        race(random, &[], Vec::new(), |_| {
+            for _ in 0..10 {
+                first.write_all_at(&[1; 11_000], 0).unwrap();
+                assert_eq!(second.metadata().unwrap().len(), 11_000);
+                first.set_len(100).unwrap();
+                let _held = Lock::Flock.hold(&second);
+                second.write_all_at(&[1; 10], 100).unwrap();
+                let start = Barrier::new(2);
+                let prepare = || (is_starved.then(starve), start.wait());
+                std::thread::scope(|scope| {
+                    scope.spawn(|| (prepare(), fs::metadata(&paths[1]).unwrap()));
+                    scope.spawn(|| (prepare(), Probe::SeekEnd.check(&second, &[1; 110])));
+                });
+            }
         });
-    }
+    });
 }
 
 #[test]

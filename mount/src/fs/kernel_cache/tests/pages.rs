@@ -212,6 +212,21 @@ fn reply_that_lowers_the_size_precedes_the_refresh() {
 }
 
 #[test]
+fn refresh_waits_for_a_starved_thread_that_lowers_the_size() {
+    let mut harness = Harness::with_page(false);
+    harness.kernel_cache.enable_thread_waits();
+    harness.cache_policy(&STAT, Reply::Attributes(sized(2, 50)));
+    harness.thread = 2;
+    harness.answer(&REVALIDATE, Reply::Attributes(sized(2, 50)));
+    harness.run_for(Duration::from_secs(1));
+    harness.expect_nothing();
+    let (id, threads) = harness.kernel_cache.poll_thread_wait().unwrap();
+    assert_eq!(threads, [1]);
+    harness.invalidated(id);
+    harness.expect_refresh(50);
+}
+
+#[test]
 fn nothing_supersedes_the_smaller_size_of_a_lock_holder() {
     let mut harness = Harness::with_page(false);
     harness.content = Some(seconds(104));
