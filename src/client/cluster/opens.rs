@@ -19,6 +19,10 @@ use crate::requests::{Body, Completed, RequestPurpose};
 /// Maximum number of background reports in flight. An exiting process may close thousands of files.
 const REPORTS_MAX: usize = 64;
 
+fn is_transient(failure: Status) -> bool {
+    matches!(failure, Status::TimedOut | Status::Unavailable | Status::Busy)
+}
+
 impl Cluster {
     /// Opens the inode locally and returns its attributes, provided that a delegation protects it
     /// from deletion.
@@ -103,7 +107,7 @@ impl Cluster {
         self.open_inodes.reporting -= 1;
         // Retry. Without the report, an open file would be freed on unlink, or a deleted one would
         // hold its space until the session ends.
-        if matches!(result, Err(Status::TimedOut | Status::Unavailable | Status::Busy)) {
+        if result.is_err_and(is_transient) {
             self.open_inodes.due.insert(ino);
         }
         self.send_reports();
@@ -173,9 +177,12 @@ impl Cluster {
         ino: InodeId,
         failure: Option<Status>,
     ) -> Vec<CallId> {
-        // Revocations continue even after a failure. A deleted inode needs no protection, and a
-        // timeout means that there is no leader, in which case the next reclaim lists all open
-        // inodes.
+        // Revocations continue even after a failure. A deleted inode needs no protection. After a
+        // timeout, the leader has changed or has voided the session's delegations, if it was
+        // waiting for them, and the next reclaim lists all open inodes.
+        if failure.is_some_and(is_transient) {
+            self.report_soon(ino);
+        }
         for id in self.revocations.on_open_reported(ino) {
             self.advance(id);
         }
