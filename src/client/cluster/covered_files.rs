@@ -200,7 +200,8 @@ impl Cluster {
     pub(crate) fn uncover_for(&mut self, call: CallId, op: &Op) -> bool {
         let footprint = op.footprint();
         let entries = footprint.names().filter(|entry| entry.changes_inode());
-        let mut directories: Vec<InodeId> = entries.map(|entry| entry.directory).collect();
+        let directories = entries.map(|entry| entry.directory);
+        let mut directories = Vec::from_iter(directories.filter(|ino| self.covers(*ino)));
         if let Op::Link { ino, .. } = op {
             let revoking = self.covering.revoking.iter().filter(|(_, file, _)| file == ino);
             directories.extend(revoking.map(|(directory, ..)| *directory));

@@ -61,6 +61,7 @@ pub(crate) struct FilePages {
     voided: BTreeMap<InodeId, PageId>,
     page_bytes: usize,
     bytes_max: usize,
+    has_evicted: bool,
     pub(crate) allowance: Allowance,
 }
 
@@ -185,6 +186,13 @@ impl FilePages {
         while self.bytes() > self.bytes_max {
             let Some((oldest, _)) = self.pages.oldest_first().next() else { break };
             self.remove(oldest);
+            if !std::mem::replace(&mut self.has_evicted, true) {
+                tracing::warn!(
+                    cached_files = self.index.len(),
+                    "the metadata of the files being read does not fit in the cache; a larger \
+                     cache would take load off the leader"
+                );
+            }
         }
     }
 

@@ -44,6 +44,8 @@ struct Costs {
     bytes: f64,
     /// This does include serving file data.
     cpu_seconds: f64,
+    /// The delegations that mounts hold now, and would have to reclaim after a failover.
+    delegations: f64,
 }
 
 pub fn run(options: &Options) -> Result<()> {
@@ -55,7 +57,9 @@ pub fn run(options: &Options) -> Result<()> {
     fill(writer.path(), options)?;
     unmount(writer)?;
 
-    println!("cache    epoch  files/s  requests/file  bytes/file  node µs/file  mount MiB");
+    println!(
+        "cache    epoch  files/s  requests/file  bytes/file  node µs/file  mount MiB  delegations"
+    );
     for cache in &options.cache {
         let start = |index| {
             let directory = temp.path().join(format!("{cache}-{index}"));
@@ -72,12 +76,13 @@ pub fn run(options: &Options) -> Result<()> {
             let (seconds, after) = (started.elapsed().as_secs_f64(), costs(&node, &http)?);
             let files = order.len() as f64;
             println!(
-                "{cache:<8} {epoch:>5} {:>8.0} {:>14.3} {:>11.0} {:>13.0} {:>10.0}",
+                "{cache:<8} {epoch:>5} {:>8.0} {:>14.3} {:>11.0} {:>13.0} {:>10.0} {:>12.0}",
                 files / seconds,
                 (after.requests - before.requests) / files,
                 (after.bytes - before.bytes) / files,
                 (after.cpu_seconds - before.cpu_seconds) / files * 1e6,
                 resident_mib(mounts[0].pid()),
+                after.delegations / options.mounts as f64,
             );
         }
         mounts.into_iter().try_for_each(unmount)?;
@@ -132,6 +137,7 @@ fn costs(node: &Node, http: &str) -> Result<Costs> {
     Ok(Costs {
         requests: sum(REQUESTS) - sum(&format!("{REQUESTS}{{operation=\"fetch\"")),
         bytes: sum("dfs_node_network_sent_bytes_total") - sum("dfs_node_read_bytes_total"),
+        delegations: sum("dfs_node_client_rights"),
         cpu_seconds: thread_cpu_time(Path::new(&format!("/proc/{}", node.pid())))?.as_secs_f64(),
     })
 }

@@ -2,6 +2,7 @@
 
 mod caches;
 mod daemon;
+mod data_sets;
 mod deadlock;
 mod handover;
 mod lifecycle;
