@@ -19,6 +19,8 @@ use crate::run::panics::catch_panic;
 use operations::{OPERATIONS, Operator};
 
 const DEFAULT_SEEDS: u64 = 48;
+/// These restart all machines right after a removal, during an outage.
+const REGRESSION_SEEDS: [u64; 2] = [9_701_638, 9_702_126];
 
 #[test]
 fn routine_operations_lose_no_data() {
@@ -32,7 +34,7 @@ fn routine_operations_lose_no_data() {
     let count = env_number("DFS_SEEDS").unwrap_or(DEFAULT_SEEDS);
     let mut coverage = Coverage::default();
     let mut failures = Vec::new();
-    for seed in from..from + count {
+    for seed in (from..from + count).chain(REGRESSION_SEEDS) {
         match catch_panic(|| Operator::new(seed, false).run()) {
             Ok(covered) => coverage.add(covered),
             Err(why) => {
@@ -45,7 +47,7 @@ fn routine_operations_lose_no_data() {
     }
     println!("{coverage}");
     assert!(failures.is_empty(), "seeds {failures:?} failed");
-    if count >= DEFAULT_SEEDS {
+    if count >= DEFAULT_SEEDS && std::env::var_os("DFS_OPERATIONS").is_none() {
         for (name, _) in OPERATIONS {
             assert!(coverage.percent("operations", name) > 0.0, "no seed has run \"{name}\"");
         }

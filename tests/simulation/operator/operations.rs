@@ -61,9 +61,13 @@ impl Operator {
 
     pub fn run(mut self) -> Coverage {
         self.install();
+        let mut operations = OPERATIONS.to_vec();
+        if let Ok(names) = std::env::var("DFS_OPERATIONS") {
+            operations.retain(|(name, _)| names.split(',').any(|chosen| chosen == *name));
+        }
         let mut done = 0;
         while done < OPERATIONS_PER_SEED {
-            let (name, operation) = self.pick(&OPERATIONS);
+            let (name, operation) = self.pick(&operations);
             self.site.log(format_args!("--- {name}"));
             self.site.files_left = FILES_PER_OPERATION;
             if operation(&mut self).is_some() {

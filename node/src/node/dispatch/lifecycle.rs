@@ -117,9 +117,7 @@ impl Node {
         };
         let leader = self.leading.as_mut().filter(|_| is_leaving);
         let io = &self.io;
-        let since = self.leaving.waiting_since(io);
-        let may_leave =
-            leader.is_none_or(|leader| leader.may_leave(io, &self.metadata, io.id, since));
+        let may_leave = leader.is_none_or(|leader| leader.may_leave(io, &self.metadata, io.id));
         let is_fully_replicated = self.is_fully_replicated();
         let conditions = DrainConditions { leaderless, only_here, is_fully_replicated, may_leave };
         self.leaving.advance(&mut self.io, &mut self.metadata, conditions);

@@ -406,8 +406,7 @@ impl Node {
                 let io = &mut self.io;
                 let metadata = &mut self.metadata;
                 let leader = self.leading.as_mut();
-                let may_leave =
-                    leader.is_none_or(|leader| leader.may_leave(io, metadata, node, None));
+                let may_leave = leader.is_none_or(|leader| leader.may_leave(io, metadata, node));
                 leave::on_leave(io, metadata, &self.leaving, reply_to, node, may_leave);
             }
             // Another node is pulling a chunk for repair. Reject the pull if it exceeds the repair

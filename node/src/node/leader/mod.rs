@@ -223,15 +223,9 @@ impl Leader {
     }
 
     /// Whether this member may start draining.
-    pub fn may_leave(
-        &mut self,
-        io: &Io,
-        metadata: &MetadataStore,
-        node: NodeId,
-        since: Option<Time>,
-    ) -> bool {
+    pub fn may_leave(&mut self, io: &Io, metadata: &MetadataStore, node: NodeId) -> bool {
         let has_recent_departure = self.members.may_return(io.now);
-        self.departures.may_leave(io, metadata, node, has_recent_departure, since)
+        self.departures.may_leave(io, metadata, node, has_recent_departure)
     }
 
     /// Called when a holder did not confirm that it has deleted these uploads. Retries the

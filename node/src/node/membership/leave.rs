@@ -79,9 +79,6 @@ pub(crate) enum Leaving {
     No,
     /// The node hands over leadership, its vote and its data.
     HandingOver {
-        since: Time,
-        /// When this node first saw another member draining.
-        saw_drain_at: Option<Time>,
         timeout: DrainTimeout,
         staying: StayingPeers,
         next_try: Time,
@@ -127,21 +124,10 @@ impl Leaving {
 
     /// Extends the drain timeout by the time for which this process was paused.
     pub fn on_pause(&mut self, pause: Duration) {
-        if let Leaving::HandingOver { since, saw_drain_at, timeout, staying, .. } = self {
-            *saw_drain_at = saw_drain_at.map(|at| at + pause);
+        if let Leaving::HandingOver { timeout, staying, .. } = self {
             staying.on_pause(pause);
-            (*since, timeout.until) = (*since + pause, timeout.until + pause);
+            timeout.until = timeout.until + pause;
         }
-    }
-
-    /// Since when this node has waited for departing members to return. The first member that it
-    /// sees draining gets the full wait, even if this node takes over as leader meanwhile.
-    pub fn waiting_since(&mut self, io: &Io) -> Option<Time> {
-        let Leaving::HandingOver { since, saw_drain_at, .. } = self else { return None };
-        if io.map.members.iter().any(|member| member.state == MemberState::Leaving) {
-            saw_drain_at.get_or_insert(io.now);
-        }
-        saw_drain_at.or(Some(*since))
     }
 
     /// Whether this node is leaving because of `dfs drain`, without a stop signal. It then has no
@@ -179,8 +165,6 @@ impl Leaving {
             tracing::info!("leaving the cluster: handing over; Ctrl-C again stops immediately");
         }
         *self = Leaving::HandingOver {
-            since: io.now,
-            saw_drain_at: None,
             timeout: DrainTimeout::new(until),
             staying: StayingPeers::new(io),
             next_try: io.now,

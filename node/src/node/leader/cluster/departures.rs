@@ -6,6 +6,11 @@
 //! are draining or have just left. This gives those nodes time to restart and rejoin. If no node
 //! returns, the cluster is evidently being shut down, and all nodes may leave.
 //!
+//! A host that does not return proves that only if it was still draining when the others asked to
+//! leave. Otherwise it may have been removed, and one of the others has to go first. The leader
+//! relies only on the requests that it has received itself: the cluster map also lists nodes as
+//! draining that have long exited.
+//!
 //! Hosts with several nodes drain one host at a time. `dfs-node --count` restarts its nodes only
 //! after all of them have exited, so if one node on each host had to wait, no host would restart.
 //! Once a node is draining, the other nodes on its host may therefore start draining immediately.
@@ -36,6 +41,8 @@ const RETURN_TIME: Duration = Duration::from_secs(8);
 /// How long a host whose data fits nowhere lets other hosts go first. It cannot restart, so only
 /// their return can show that the cluster is not being shut down.
 const GIVE_WAY_TIME: Duration = Duration::from_secs(2);
+/// How long the leader waits for the members that it has admitted to begin draining.
+const ADMISSION_TIME: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub struct Departures {
@@ -46,9 +53,8 @@ pub struct Departures {
     chunks_to_move: u64,
     /// When a member last joined, left or handed over a chunk.
     changed_at: Time,
-    /// Whether a member began to drain at about the time the waiting members asked to leave, or
-    /// since. An earlier departure may have been a removal, so it is no sign of a shutdown.
-    has_seen_drain: bool,
+    /// When a node on each host was last heard from shortly after it had begun to drain.
+    drained_at: BTreeMap<String, Time>,
     /// The members that were allowed to drain. The cluster map shows them as draining only once the
     /// change is committed.
     admitted: BTreeSet<NodeId>,
@@ -64,23 +70,33 @@ impl Departures {
     }
 
     /// Whether `node` may start draining. `has_recent_departure` means that another node left
-    /// recently. `since` is when `node` began waiting to leave, if known; it may predate this
-    /// leader's term.
+    /// recently.
     pub fn may_leave(
         &mut self,
         io: &Io,
         metadata: &MetadataStore,
         node: NodeId,
         has_recent_departure: bool,
-        since: Option<Time>,
     ) -> bool {
         let is_leaving =
             |node| io.map.member(node).is_some_and(|member| member.state == MemberState::Leaving);
         self.admitted.retain(|&other| io.map.is_live(other));
+        let host_of = |node| io.map.member(node).map(Member::host).unwrap_or_default();
+        let host = host_of(node);
         if is_leaving(node) || self.admitted.contains(&node) {
-            return true;
+            let is_within = |time| self.admitted_at.is_none_or(|at| io.now.since(at) < time);
+            if is_within(RETURN_TIME) {
+                self.drained_at.insert(host, io.now);
+            }
+            // The next leader would not know whom this one has admitted.
+            let is_pending = |other: &NodeId| *other != node && !is_leaving(*other);
+            return node != io.id
+                || !(is_within(ADMISSION_TIME) && self.admitted.iter().any(is_pending));
         }
-        let host = io.map.member(node).map(Member::host).unwrap_or_default();
+        self.requested_at.retain(|&other, _| io.map.is_live(other));
+        let requested_at = *self.requested_at.entry(node).or_insert(io.now);
+        let earliest = self.requested_at.values().copied().min().unwrap_or(requested_at);
+        self.drained_at.retain(|_, at| *at >= earliest);
         let mut stopping = self.draining_hosts(io);
         let departed = hosts_with_departures(io, &metadata.namespace);
         let is_first =
@@ -97,7 +113,7 @@ impl Departures {
         let gives_way = stopping.is_empty()
             && io.map.storage_nodes().any(|member| member.host() != host)
             && !fits_without(&BTreeSet::from([host.clone()]));
-        stopping.insert(host);
+        stopping.insert(host.clone());
         // Wait for the pending membership change. Otherwise two nodes could each be allowed to
         // leave on the assumption that the other stays.
         let has_applied_earlier_terms = metadata.leader_term() == Some(metadata.applied_term);
@@ -114,13 +130,8 @@ impl Departures {
             self.changed_at = io.now;
         }
         (self.live, self.chunks_to_move) = (live, chunks_to_move);
-        self.requested_at.retain(|node, _| self.live.contains(node));
         let is_any_draining =
             !self.admitted.is_empty() || self.live.iter().any(|&other| is_leaving(other));
-        let is_recent = self.admitted_at.is_none_or(|at| io.now.since(at) < RETURN_TIME);
-        self.has_seen_drain =
-            is_recent && is_any_draining || self.has_seen_drain && !self.requested_at.is_empty();
-        let requested_at = *self.requested_at.entry(node).or_insert(since.unwrap_or(io.now));
         let are_others_leaving = has_recent_departure || is_any_draining;
         let would_leave = |member: &Member| {
             member.id == node
@@ -137,22 +148,34 @@ impl Departures {
         let wait = if may_stall { RETURN_TIME + limits::LEAVE_TIME_MAX } else { RETURN_TIME };
         let waited = io.now.since(requested_at.max(self.changed_at));
         let delay = if gives_way { GIVE_WAY_TIME } else { Duration::ZERO };
-        let may_leave =
-            waited >= wait + delay || waited >= delay && (!are_others_leaving || !is_needed());
-        if may_leave {
-            self.admit(io.now, node);
-            // Unless this is a shutdown, the others now wait for this one. Nodes that drain
-            // together may not find space for their data, and then none of them could restart.
-            let stays = |other: &NodeId| {
-                !is_leaving(*other)
-                    && !self.admitted.contains(other)
-                    && !self.requested_at.contains_key(other)
-            };
-            if !self.has_seen_drain || self.live.iter().any(stays) {
-                self.changed_at = io.now;
-            }
+        let has_timed_out = waited >= wait + delay;
+        if !has_timed_out && (waited < delay || are_others_leaving && is_needed()) {
+            return false;
         }
-        may_leave
+        let stays = |other: &NodeId| {
+            !is_leaving(*other)
+                && !self.admitted.contains(other)
+                && !self.requested_at.contains_key(other)
+        };
+        let mut has_company = false;
+        if has_timed_out && !self.live.iter().any(stays) {
+            let drained = || self.drained_at.iter().filter(|(_, at)| **at >= requested_at);
+            let is_shutdown =
+                drained().any(|(other, _)| *other != host && self.staying_nodes(io, other) == 0);
+            // A host restarts only once all its nodes have exited.
+            let is_host_stopping = drained().any(|(other, _)| *other == host);
+            let goes_too =
+                |other: &NodeId| is_shutdown || is_host_stopping && host_of(*other) == host;
+            let others = self.requested_at.keys().copied().filter(|other| *other != node);
+            let others = Vec::from_iter(others.filter(goes_too));
+            has_company = !others.is_empty();
+            self.admitted.extend(others);
+        }
+        self.admit(io.now, node);
+        // Any others now wait for this one. Nodes that drain together may not find space for their
+        // data, and then none of them could restart.
+        self.changed_at = io.now;
+        node != io.id || !has_company
     }
 
     fn admit(&mut self, now: Time, node: NodeId) {
