@@ -66,7 +66,22 @@ impl Cluster {
         self.layouts.invalidate(ino);
         self.layouts.store_file(layout);
         self.file_pages.allowance.on_hit(QUERY_BYTES);
+        self.covering.on_hit(now);
         self.attributes(ino)
+    }
+
+    /// Called when the ordinary caches have served a lookup. A listing fills them without layouts,
+    /// so reading the file would still take a request.
+    pub(super) fn on_lookup_hit(&mut self, directory: InodeId, name: &Name, found: &Attributes) {
+        if self.is_reading_data_set()
+            && may_have_row(found)
+            && !self.layouts.contains(found.ino)
+            && self.find_covered(directory, name).is_none()
+            && self.cache.shuffle_prefetch.on_lookup_miss()
+            && self.may_want_pages(directory)
+        {
+            self.want_pages(directory);
+        }
     }
 
     /// Called when a read has failed with a cached layout.
@@ -125,16 +140,22 @@ impl Cluster {
     }
 
     fn on_file_looked_up(&mut self, directory: InodeId) {
-        let Cluster { io, cache, covering, .. } = &*self;
-        if covering.read_misses >= cache.delegations.inodes_max() / TABLE_FRACTION
-            && io.now >= covering.paused_until
-            && self.level() >= FILE_QUERIES_SINCE
-            // The leader does not grant this while other sessions keep changing the directory.
-            && cache.delegations.is_valid(io.now, directory, Delegation::NAMES)
-        {
+        if self.is_reading_data_set() && self.may_want_pages(directory) {
             self.file_pages.on_miss(directory);
             self.want_pages(directory);
         }
+    }
+
+    fn is_reading_data_set(&self) -> bool {
+        let misses_min = self.cache.delegations.inodes_max() / TABLE_FRACTION;
+        self.covering.read_misses(self.io.now) >= misses_min
+    }
+
+    fn may_want_pages(&self, directory: InodeId) -> bool {
+        self.io.now >= self.covering.paused_until
+            && self.level() >= FILE_QUERIES_SINCE
+            // The leader does not grant this while other sessions keep changing the directory.
+            && self.cache.delegations.is_valid(self.io.now, directory, Delegation::NAMES)
     }
 
     fn want_pages(&mut self, directory: InodeId) {

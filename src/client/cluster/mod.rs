@@ -178,10 +178,14 @@ impl Cluster {
         if !self.io.config.caches || !self.io.is_ready() {
             return None;
         }
-        self.cache.serve(self.io.now, query).or_else(|| {
-            let Query::Lookup { parent, name } = query else { return None };
-            self.find_covered(*parent, name).map(|found| Ok(QueryReply::Attributes(found)))
-        })
+        let served = self.cache.serve(self.io.now, query);
+        let Query::Lookup { parent, name } = query else { return served };
+        match &served {
+            None => return self.find_covered(*parent, name).map(QueryReply::Attributes).map(Ok),
+            Some(Ok(QueryReply::Attributes(found))) => self.on_lookup_hit(*parent, name, found),
+            Some(_) => {}
+        }
+        served
     }
 
     /// Sends a namespace mutation.

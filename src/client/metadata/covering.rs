@@ -9,15 +9,15 @@ use dfs_proto::types::InodeId;
 
 use crate::ids::{CallId, RevocationId};
 
-/// After this time without a lookup of a file that is then read, their count starts again.
+/// After this time without a miss or a hit, the count of misses starts again.
 const IDLE_AFTER: Duration = Duration::from_secs(60);
 
 /// The fetching of pages, and the losses of covered files that are in progress.
 #[derive(Default)]
 pub(crate) struct Covering {
-    /// Recent lookups of files that were about to be read, and the time of the last.
-    pub(crate) read_misses: usize,
-    last_read_miss: Time,
+    /// Lookup misses of files that were about to be read.
+    read_misses: usize,
+    last_used: Time,
     pub(crate) paused_until: Time,
     /// Directories with pages to fetch. One page is in flight at a time, to spare the leader.
     pub(crate) wanted: BTreeSet<InodeId>,
@@ -32,8 +32,16 @@ pub(crate) struct Covering {
 
 impl Covering {
     pub(crate) fn on_read_miss(&mut self, now: Time) {
-        let is_recent = now.since(std::mem::replace(&mut self.last_read_miss, now)) <= IDLE_AFTER;
-        self.read_misses = if is_recent { self.read_misses + 1 } else { 1 };
+        (self.read_misses, self.last_used) = (self.read_misses(now) + 1, now);
+    }
+
+    /// Called when a page has served a lookup.
+    pub(crate) fn on_hit(&mut self, now: Time) {
+        self.last_used = now;
+    }
+
+    pub(crate) fn read_misses(&self, now: Time) -> usize {
+        if now.since(self.last_used) <= IDLE_AFTER { self.read_misses } else { 0 }
     }
 
     pub(crate) fn on_revoking(&mut self, directory: InodeId, file: InodeId, id: RevocationId) {

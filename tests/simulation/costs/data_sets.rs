@@ -87,6 +87,20 @@ fn full_size_data_set() {
     assert_warm(set.epoch(&clients, READS), READS);
 }
 
+/// A loader lists the data set first, which fills the delegation table with files without layouts.
+#[test]
+fn listed_files_need_no_leader_either() {
+    const READS: u64 = 2000;
+    let mut set = DataSet::new(20, 1000, 4096);
+    set.cluster.run.world.delegations_max = 8192;
+    let clients = set.cluster.readers(1);
+    for &directory in &set.directories {
+        set.cluster.run.list(clients[0], directory).expect("a listing");
+    }
+    set.epoch(&clients, READS);
+    assert_warm(set.epoch(&clients, READS), READS);
+}
+
 #[test]
 fn failover_reclaims_directories_instead_of_files() {
     const FILES: u64 = 8000;
