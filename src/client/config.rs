@@ -9,7 +9,9 @@ use dfs_proto::types::{Address, ClusterId, SessionId};
 use dfs_proto::wire::namespace::Op;
 
 /// Default cache size, suitable for a mount. The blocking API's `Options` default to less.
-const CACHE_BYTES_DEFAULT: usize = 256 << 20;
+pub(crate) const CACHE_BYTES_DEFAULT: usize = 256 << 20;
+/// The layout cache and the directory entry cache each get 1/8 of the cache memory.
+pub(crate) const TABLE_SHARE: usize = 8;
 
 /// Configuration of the client state machine, fixed for its lifetime.
 #[derive(Clone, Debug)]

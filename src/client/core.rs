@@ -24,7 +24,7 @@ use crate::calls::prefetch::{on_layouts_prefetched, on_listing, on_shuffled_pref
 use crate::calls::suspension::Salvage;
 use crate::chunks::{Chunks, FetchReply};
 use crate::cluster::Cluster;
-use crate::config::Config;
+use crate::config::{Config, TABLE_SHARE};
 use crate::ids::{InvalidationId, Token};
 use crate::interface::{Call, Counters, Event, LossScope, Output, Reply};
 use crate::io::{Io, Phase, Timer, Waiter};
@@ -33,8 +33,6 @@ use crate::locks::{Locks, OwnerKey};
 use crate::requests::{Body, Completed, RequestPurpose, Terminated};
 use crate::writeback::Writeback;
 
-/// The layout cache and the directory entry cache each get 1/8 of the cache memory.
-const TABLE_SHARE: usize = 8;
 /// Dirty data may use 1/4 of the cache memory.
 const WRITEBACK_SHARE: usize = 4;
 /// A timer that is this late shows that the process was stopped, suspended or starved.

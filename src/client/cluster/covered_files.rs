@@ -78,7 +78,7 @@ impl Cluster {
             && !self.layouts.contains(found.ino)
             && self.find_covered(directory, name).is_none()
             && self.cache.shuffle_prefetch.on_lookup_miss()
-            && self.may_want_pages(directory)
+            && self.is_paged(directory)
         {
             self.want_pages(directory);
         }
@@ -95,8 +95,11 @@ impl Cluster {
 
     /// Whether the directory's files are fetched as pages, which makes listing it pointless.
     pub(crate) fn is_paged(&self, directory: InodeId) -> bool {
-        self.covering.wanted.contains(&directory)
-            || self.cache.delegations.held(directory).contains(Delegation::FILES)
+        self.is_reading_data_set()
+            && self.io.now >= self.covering.paused_until
+            && self.level() >= FILE_QUERIES_SINCE
+            // The leader does not grant this while other sessions keep changing the directory.
+            && self.cache.delegations.is_valid(self.io.now, directory, Delegation::NAMES)
     }
 
     /// Observes a completed request, after its grants were recorded.
@@ -116,7 +119,13 @@ impl Cluster {
             (
                 Body::Plain(Request::Query(Query::Lookup { parent, .. })),
                 Some((QueryReply::Attributes(found), _)),
-            ) if may_have_row(found) => self.on_file_looked_up(*parent),
+            ) if may_have_row(found) && self.is_paged(*parent) => {
+                self.file_pages.on_miss(*parent);
+                self.want_pages(*parent);
+            }
+            (Body::Plain(Request::Query(Query::Lookup { .. })), Some((QueryReply::Absent, _))) => {
+                self.covering.on_absent()
+            }
             (&Body::Plain(Request::Query(Query::Files(Needs((directory, after))))), _)
                 if *purpose == RequestPurpose::PrefetchFiles =>
             {
@@ -139,23 +148,9 @@ impl Cluster {
         }
     }
 
-    fn on_file_looked_up(&mut self, directory: InodeId) {
-        if self.is_reading_data_set() && self.may_want_pages(directory) {
-            self.file_pages.on_miss(directory);
-            self.want_pages(directory);
-        }
-    }
-
     fn is_reading_data_set(&self) -> bool {
         let misses_min = self.cache.delegations.inodes_max() / TABLE_FRACTION;
         self.covering.read_misses(self.io.now) >= misses_min
-    }
-
-    fn may_want_pages(&self, directory: InodeId) -> bool {
-        self.io.now >= self.covering.paused_until
-            && self.level() >= FILE_QUERIES_SINCE
-            // The leader does not grant this while other sessions keep changing the directory.
-            && self.cache.delegations.is_valid(self.io.now, directory, Delegation::NAMES)
     }
 
     fn want_pages(&mut self, directory: InodeId) {
@@ -167,8 +162,11 @@ impl Cluster {
     }
 
     fn fetch_page(&mut self) {
+        // What is earned later goes to the directories that are in use then.
+        if !self.file_pages.allowance.is_available() {
+            self.covering.wanted.clear();
+        }
         while !self.covering.is_fetching
-            && self.file_pages.allowance.is_available()
             && let Some(&directory) = self.covering.wanted.first()
         {
             match self.file_pages.next_page(directory).filter(|_| self.may_cover(directory)) {

@@ -28,7 +28,7 @@ use crate::metadata::allowance::Allowance;
 use crate::metadata::cache::{MetadataCache, attributes_in};
 use crate::metadata::covering::Covering;
 use crate::metadata::delegations::Retention;
-use crate::metadata::file_pages::FilePages;
+use crate::metadata::file_pages::{self, FilePages};
 use crate::metadata::in_flight::unlinked_by;
 use crate::metadata::large_files::LargeFiles;
 use crate::metadata::layouts::Layouts;
@@ -38,10 +38,6 @@ use crate::metadata::revocations::Revocations;
 use crate::metadata::scans::Scans;
 use crate::metadata::write_state::WriteState;
 use crate::requests::{Body, Completed, RequestPurpose, Requests, Target};
-
-/// Pages of files may take this many times the memory of the other metadata caches. They borrow it
-/// from the chunk cache.
-const FILE_PAGES_FACTOR: usize = 3;
 
 /// The interface through which higher layers send requests and access cached metadata.
 pub(crate) struct Cluster {
@@ -82,7 +78,7 @@ impl Cluster {
             io,
             cache: MetadataCache::new(bytes_max),
             layouts: Layouts::new(bytes_max),
-            file_pages: FilePages::new(FILE_PAGES_FACTOR * bytes_max),
+            file_pages: FilePages::new(file_pages::TABLES * bytes_max),
             covering: Covering::default(),
             data_allowance: Allowance::for_data(bytes_max),
             open_inodes: OpenInodes::default(),
@@ -287,6 +283,10 @@ impl Cluster {
     pub(crate) fn on_renewed(&mut self) -> bool {
         self.cache.allowance.refill();
         self.data_allowance.refill();
+        // This bucket is too large to refill while a data set that does not fit is being read.
+        if self.covering.read_misses(self.io.now) == 0 {
+            self.file_pages.allowance.refill();
+        }
         if self.cache.in_flight.has_uncertain() && !self.barrier {
             self.barrier = true;
             // This has no effect, because no session has `WRITE` on the root.

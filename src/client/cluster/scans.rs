@@ -29,7 +29,7 @@ impl Cluster {
                 // Skip directories that other sessions are changing. Each such change recalls this
                 // session's `READ` delegation on the directory.
                 if delegations.allows_prefetch()
-                    && !self.is_paged(parent)
+                    && !self.covering.wanted.contains(&parent)
                     && delegations.is_valid(self.io.now, parent, Delegation::READ)
                     && let Some(after) = self.scans.on_miss(parent, found.ino)
                 {

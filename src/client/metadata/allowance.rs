@@ -7,7 +7,7 @@
 //! what to prefetch.
 //!
 //! Metadata and file data have one allowance each, because they load different nodes.
-//! [Pages of files](super::file_pages) have a third, whose bucket fills their cache once.
+//! [Pages of files](super::file_pages) have a third.
 
 use dfs_proto::limits;
 
@@ -42,7 +42,15 @@ impl Allowance {
         Allowance::new((table_bytes as u64 / 2).clamp(limits::SLOT_BYTES, 32 << 20))
     }
 
-    pub(super) fn new(bucket: u64) -> Self {
+    /// The allowance for pages of files, given the size of their cache. A client that reads a small
+    /// share of a data set in each epoch would need many epochs to earn all pages. A cache that was
+    /// made larger than the default may therefore be filled in advance.
+    pub(crate) fn for_pages(cache_bytes: usize, default_bytes: usize) -> Self {
+        let extra = cache_bytes.saturating_sub(default_bytes) as u64;
+        Allowance::new(extra.max(limits::SLOT_BYTES))
+    }
+
+    fn new(bucket: u64) -> Self {
         Allowance { balance: bucket as i64, bucket }
     }
 

@@ -12,10 +12,12 @@ use crate::ids::{CallId, RevocationId};
 /// After this time without a miss or a hit, the count of misses starts again.
 const IDLE_AFTER: Duration = Duration::from_secs(60);
 
+const MISSES_MAX: usize = 4096;
+
 /// The fetching of pages, and the losses of covered files that are in progress.
 #[derive(Default)]
 pub(crate) struct Covering {
-    /// Lookup misses of files that were about to be read.
+    /// Lookup misses of files that were about to be read, less those of absent names.
     read_misses: usize,
     last_used: Time,
     pub(crate) paused_until: Time,
@@ -32,7 +34,13 @@ pub(crate) struct Covering {
 
 impl Covering {
     pub(crate) fn on_read_miss(&mut self, now: Time) {
-        (self.read_misses, self.last_used) = (self.read_misses(now) + 1, now);
+        (self.read_misses, self.last_used) = ((self.read_misses(now) + 1).min(MISSES_MAX), now);
+    }
+
+    /// Called when a lookup has found nothing. Pages cannot answer such lookups, so a build that
+    /// searches include paths is better served by listings.
+    pub(crate) fn on_absent(&mut self) {
+        self.read_misses = self.read_misses.saturating_sub(1);
     }
 
     /// Called when a page has served a lookup.

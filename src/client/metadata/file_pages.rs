@@ -13,7 +13,12 @@ use dfs_proto::types::{Cookie, InodeId, Name};
 use dfs_proto::wire::file_page::{FilePage, Row};
 
 use super::allowance::{Allowance, QUERY_BYTES};
+use crate::config::{CACHE_BYTES_DEFAULT, TABLE_SHARE};
 use crate::lru::Lru;
+
+/// Pages may take this many times the memory of the layout cache. They borrow it from the chunk
+/// cache.
+pub(crate) const TABLES: usize = 3;
 
 /// Memory per row in the index, per voided inode, and per page or directory in the maps.
 const INDEX_BYTES: usize = 24;
@@ -67,7 +72,8 @@ pub(crate) struct FilePages {
 
 impl FilePages {
     pub(crate) fn new(bytes_max: usize) -> Self {
-        FilePages { bytes_max, allowance: Allowance::new(bytes_max as u64), ..FilePages::default() }
+        let allowance = Allowance::for_pages(bytes_max, CACHE_BYTES_DEFAULT / TABLE_SHARE * TABLES);
+        FilePages { bytes_max, allowance, ..FilePages::default() }
     }
 
     /// Current memory use.

@@ -61,6 +61,17 @@ fn file_costs_one_request_if_the_metadata_does_not_fit() {
     }
 }
 
+/// The metadata would fit, but fetching all of it would cost far more than these reads.
+#[test]
+fn default_cache_fetches_only_the_pages_that_it_has_earned() {
+    const READS: u64 = 6000;
+    let mut set = DataSet::new(200, 1000, 100);
+    let clients = set.cluster.readers(1);
+    set.epoch(&clients, READS);
+    let load = set.epoch(&clients, READS);
+    assert!(load.metadata_bytes <= 800 * READS, "{load:?}");
+}
+
 fn assert_warm(load: Load, reads: u64) {
     assert!(100 * load.requests <= reads, "{load:?} for {reads} files");
 }
@@ -70,6 +81,7 @@ fn hundred_clients_need_no_leader_from_the_second_epoch() {
     const FILES: u64 = 10_000;
     let mut set = DataSet::new(10, 1000, 4096);
     set.cluster.run.world.delegations_max = 512;
+    set.cluster.run.world.cache_bytes = Some(1 << 30);
     let clients = set.cluster.readers(100);
     set.epoch(&clients, FILES);
     assert_warm(set.epoch(&clients, FILES), FILES);
@@ -93,6 +105,7 @@ fn listed_files_need_no_leader_either() {
     const READS: u64 = 2000;
     let mut set = DataSet::new(20, 1000, 4096);
     set.cluster.run.world.delegations_max = 8192;
+    set.cluster.run.world.cache_bytes = Some(1 << 30);
     let clients = set.cluster.readers(1);
     for &directory in &set.directories {
         set.cluster.run.list(clients[0], directory).expect("a listing");
