@@ -18,13 +18,17 @@ fn sample(number: u64) -> String {
 fn changes_reach_a_mount_that_caches_whole_directories() {
     require!(Fuse);
     let cluster = Cluster::start(1);
+    let creator = Mount::new(&cluster);
+    for directory in 0..DIRECTORIES {
+        fs::create_dir(creator.path().join(directory.to_string())).unwrap();
+        for number in (directory..FILES).step_by(DIRECTORIES as usize) {
+            fs::write(creator.path().join(sample(number)), sample(number)).unwrap();
+        }
+    }
+    // Pages omit the files on which it still has write delegations.
+    assert!(creator.unmount().success());
     let writer = Mount::new(&cluster);
     let old = |number| writer.path().join(sample(number));
-    (0..DIRECTORIES).for_each(|number| fs::create_dir(old(number).parent().unwrap()).unwrap());
-    for number in (0..DIRECTORIES).flat_map(|first| (first..FILES).step_by(DIRECTORIES as usize)) {
-        fs::write(old(number), sample(number)).unwrap();
-    }
-    File::open(writer.path()).unwrap().sync_all().unwrap();
 
     // With this little memory, listings cannot serve the lookups.
     let reader = Mount::with(&["--nodes", &cluster.addresses(), "--cache", "4MiB"]);
