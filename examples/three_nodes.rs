@@ -10,7 +10,6 @@ use std::time::Instant;
 
 use dfs::Client;
 use dfs::client::{Error, Options};
-use dfs::random::Random;
 use dfs::types::Address;
 
 const MEMORY: u64 = 256 << 20;
@@ -24,7 +23,7 @@ fn main() -> Result<(), Error> {
     println!("started three nodes: {}, {}, {}", addresses[0], addresses[1], addresses[2]);
 
     let client = Client::connect(&addresses, Options::default())?;
-    let bytes = Random::new(1).bytes(32 << 20);
+    let bytes = Vec::from_iter((0..8_u32 << 20).flat_map(u32::to_le_bytes));
     client.put(b"/file", &mut bytes.as_slice())?;
     println!("stored {} MiB, each chunk on two nodes", bytes.len() >> 20);
 

@@ -10,9 +10,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use dfs::Client;
-use dfs::client::{Error, Options};
-use dfs::cluster_map::MemberState;
-use dfs::random::Random;
+use dfs::client::{Error, MemberState, Options};
 use dfs::types::Address;
 
 const NODES: usize = 4;
@@ -27,9 +25,11 @@ fn main() -> Result<(), Error> {
     }
     let addresses: Vec<Address> = nodes.iter().map(|node| node.address.clone()).collect();
     let client = Client::connect(&addresses, Options::default())?;
-    let mut random = Random::new(1);
+    // Equal chunks would be stored only once.
+    let mut counter = (0_u64..).flat_map(u64::to_le_bytes);
     for file in 0..mib.div_ceil(FILE_MIB) {
-        client.put(format!("/{file}").as_bytes(), &mut random.bytes(FILE_MIB << 20).as_slice())?;
+        let bytes = Vec::from_iter(counter.by_ref().take(FILE_MIB << 20));
+        client.put(format!("/{file}").as_bytes(), &mut bytes.as_slice())?;
     }
     println!(
         "{NODES} nodes, {} MiB stored, each chunk on two of them",

@@ -1,6 +1,29 @@
 //! The client's sans-I/O state machine. [`Core`] only dispatches: it routes each call, link event
 //! and timer to the component that handles it, then runs the follow-up work that the components
 //! have queued.
+//!
+//! It runs one session with one cluster, and never switches to another. Its inputs are calls,
+//! link events and time; its outputs are link actions and results. As in NFSv4, its bounded caches
+//! are kept coherent by delegations, which the leader grants and recalls. Under a read delegation,
+//! calls are served without a message. Under a write delegation, changes are buffered and committed
+//! shortly afterwards. All other writes are replicated and committed before they complete.
+//!
+//! The state machine is layered. Each layer owns its state, calls only downward, and returns events
+//! to the layer above:
+//!
+//! | layer | responsibility |
+//! | --- | --- |
+//! | `core` | dispatches inputs |
+//! | `calls` | calls in progress and their dependencies; prefetching and compaction |
+//! | `locks`, `writeback` | file locks; dirty data and the space reserved for it |
+//! | `chunks` | chunk transfers and the chunk cache |
+//! | `cluster` | cache coherence: applies replies and recalls, and reports open files |
+//! | `metadata`, `delegation_policy` | cached metadata and delegations; when to request more |
+//! | `requests` | RPCs to the leader: routing, retries, deduplication and the journal |
+//! | `io`, `jobs` | links, timers, random numbers and the cluster map; work for other threads |
+//!
+//! Higher layers reach the bottom three through `cluster`. Deadlock avoidance is documented in
+//! `calls/waiting.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

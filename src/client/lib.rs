@@ -1,28 +1,5 @@
-//! The dfs client: a sans-I/O state machine ([`Core`]), a network [`driver`] for it, and a blocking
-//! API on top ([`Client`]).
-//!
-//! [`Core`] runs one session with one cluster, and never switches to another. Its inputs are calls,
-//! link events and time; its outputs are link actions and results. As in NFSv4, its bounded caches
-//! are kept coherent by delegations, which the leader grants and recalls. Under a read delegation,
-//! calls are served without a message. Under a write delegation, changes are buffered and committed
-//! shortly afterwards. All other writes are replicated and committed before they complete.
-//!
-//! The state machine is layered. Each layer owns its state, calls only downward, and returns events
-//! to the layer above:
-//!
-//! | layer | responsibility |
-//! | --- | --- |
-//! | `core` | dispatches inputs |
-//! | `calls` | calls in progress and their dependencies; prefetching and compaction |
-//! | `locks`, `writeback` | file locks; dirty data and the space reserved for it |
-//! | `chunks` | chunk transfers and the chunk cache |
-//! | `cluster` | cache coherence: applies replies and recalls, and reports open files |
-//! | `metadata`, `delegation_policy` | cached metadata and delegations; when to request more |
-//! | `requests` | RPCs to the leader: routing, retries, deduplication and the journal |
-//! | `io`, `jobs` | links, timers, random numbers and the cluster map; work for other threads |
-//!
-//! Higher layers reach the bottom three through `cluster`. Deadlock avoidance is documented in
-//! `calls/waiting.rs`.
+//! The dfs client. A [`Client`] is a session with a cluster. It transfers whole files, changes
+//! directories, and opens a [`File`] for random access. Errors convert to [`std::io::Error`].
 #![deny(unsafe_code)]
 
 pub mod blocking;
@@ -33,6 +10,7 @@ mod compat;
 mod config;
 mod core;
 mod delegation_policy;
+#[doc(hidden)]
 pub mod driver;
 mod environment;
 mod ids;
@@ -46,14 +24,24 @@ mod requests;
 mod unflushed;
 mod writeback;
 
+#[doc(inline)]
 pub use self::blocking::error::Error;
+#[doc(inline)]
+pub use self::blocking::file::{File, OpenOptions};
+#[doc(inline)]
 pub use self::blocking::{Client, Options, ReadDir, Walk, WalkEntry};
 #[doc(hidden)]
 pub use self::compat::*;
+#[doc(hidden)]
 pub use self::config::{Config, InjectedBug, Timing};
+#[doc(hidden)]
 pub use self::core::Core;
-pub use self::interface::{Call, Counters, Event, Invalidation, Located, LossScope, Output, Reply};
+pub use self::interface::Located;
+#[doc(hidden)]
+pub use self::interface::{Call, Counters, Event, Invalidation, LossScope, Output, Reply};
+#[doc(hidden)]
 pub use self::jobs::{Job, JobResult};
+pub use dfs_proto::cluster::map::MemberState;
 pub use dfs_proto::posix::xattr::XattrFlags;
 pub use dfs_proto::wire::message::StatusReport;
 pub use dfs_proto::wire::namespace::{DirectoryEntry, Space, Totals};

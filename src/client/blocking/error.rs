@@ -1,6 +1,6 @@
 //! Error types of the blocking client.
 
-use std::fmt;
+use std::{fmt, io};
 
 use dfs_proto::status::Status;
 
@@ -20,11 +20,22 @@ impl fmt::Display for Error {
 
 impl std::error::Error for Error {}
 
+/// The kind is that of the errno that a mount would return. The original error is the payload.
+impl From<Error> for io::Error {
+    fn from(error: Error) -> Self {
+        match io::Error::from_raw_os_error(error.status.errno()).kind() {
+            // `write_all` and the like would repeat a call that may have taken effect.
+            io::ErrorKind::Interrupted => io::Error::other(error),
+            kind => io::Error::new(kind, error),
+        }
+    }
+}
+
 /// Which side failed in a transfer between the cluster and a local stream.
 pub(super) enum StreamError {
     Cluster(Status),
     /// The caller's reader or writer failed.
-    Local(std::io::Error),
+    Local(io::Error),
 }
 
 impl StreamError {

@@ -1,10 +1,12 @@
 //! The blocking client: path-based file operations for applications and the command line.
 //!
-//! [`Client`] runs the client state machine ([`Core`]) on a network thread and submits calls to it
-//! over a channel.
+//! [`Client`] runs the client state machine on a network thread and submits calls to it over a
+//! channel.
 
 mod access;
+mod discovery;
 pub(crate) mod error;
+pub(crate) mod file;
 mod lookup;
 mod machine;
 mod permissions;
@@ -86,7 +88,7 @@ impl Default for Options {
 pub struct Client {
     handle: Handle<Input>,
     thread: Option<JoinHandle<()>>,
-    /// The number of readers of each open file.
+    /// The number of users of each open file.
     open_files: Mutex<BTreeMap<InodeId, u32>>,
     /// A counting semaphore for the `put` pieces in flight: the channel holds one item per
     /// [`Permit`].
@@ -100,6 +102,7 @@ pub struct Client {
 }
 
 /// A submitted call whose reply has not been read yet.
+#[doc(hidden)]
 pub struct Pending(Receiver<Result<Reply, Status>>);
 
 impl Pending {
@@ -170,11 +173,13 @@ impl Client {
     }
 
     /// Submits a call and waits for its reply.
+    #[doc(hidden)]
     pub fn call(&self, call: Call) -> Result<Reply, Status> {
         self.submit(call)?.wait()
     }
 
     /// Submits a call without waiting for its reply. Many calls may be in flight concurrently.
+    #[doc(hidden)]
     pub fn submit(&self, call: Call) -> Result<Pending, Status> {
         self.submit_with(None, call)
     }
@@ -223,6 +228,7 @@ impl Client {
 
     /// Like [`Client::put_with_mode`], but `fill` writes the contents with its own calls, for
     /// example to leave holes. It receives the empty file and returns its final size.
+    #[doc(hidden)]
     pub fn put_with(
         &self,
         path: &[u8],
@@ -297,15 +303,14 @@ impl Client {
     /// Writes the contents of the file to `target` and returns the number of bytes.
     pub fn get(&self, path: &[u8], target: &mut impl Write) -> Result<u64, Error> {
         let context = context("get", path);
-        let ino = retry_if_stale(|| self.open(path)).map_err(&context)?;
+        let ino = retry_if_stale(|| self.open_inode(&self.resolve(path)?)).map_err(&context)?;
         let read = self.read_stream(ino, target);
         self.close(ino);
         read.map_err(|error| error.into_error(&context))
     }
 
     /// Opens the file, so that it stays readable even if another client unlinks it.
-    fn open(&self, path: &[u8]) -> Result<InodeId, Status> {
-        let Attributes { ino, kind, .. } = self.resolve(path)?;
+    fn open_inode(&self, &Attributes { ino, kind, .. }: &Attributes) -> Result<InodeId, Status> {
         match kind {
             FileKind::File => {}
             FileKind::Directory => return Err(Status::IsDirectory),
@@ -329,7 +334,7 @@ impl Client {
     fn close(&self, ino: InodeId) {
         let mut files = self.open_files.lock().unwrap_or_else(PoisonError::into_inner);
         match files.remove(&ino) {
-            Some(readers @ 2..) => _ = files.insert(ino, readers - 1),
+            Some(users @ 2..) => _ = files.insert(ino, users - 1),
             _ => _ = self.submit(Call::Close { ino }),
         }
     }
@@ -339,7 +344,7 @@ impl Client {
         let context = context("mkdir", path);
         let (parent, name) = self.parent_of(path).map_err(&context)?;
         let op = Op::create((parent.ino, name), NewKind::Directory, (mode, 0), effective_ids());
-        self.create(op).map_err(&context)
+        self.create_inode(op).map_err(&context)
     }
 
     /// Removes a file or an empty directory.
@@ -404,6 +409,7 @@ impl Client {
 
     /// Runs one slice of a consistency check, on `node` or, if `None`, on the leader.
     /// [`dfs_proto::fsck::run`] runs all slices.
+    #[doc(hidden)]
     pub fn check(&self, node: Option<NodeId>, check: Check) -> Result<Checked, Status> {
         match self.call(Call::Fsck { node, check })? {
             Reply::Fsck(checked) => Ok(checked),
@@ -413,6 +419,7 @@ impl Client {
 
     /// Injects a fault: flips a bit of a chunk on `node`, or makes the node rehash all its chunks.
     /// Fails with `NotPermitted` unless the node was started with `--debug-faults`.
+    #[doc(hidden)]
     pub fn debug(&self, node: NodeId, action: DebugAction) -> Result<(), Status> {
         self.call(Call::Debug { node, action }).map(drop)
     }
@@ -471,6 +478,7 @@ impl Client {
     }
 
     /// Sends a query to the leader and waits for the reply.
+    #[doc(hidden)]
     pub fn query(&self, query: Query) -> Result<QueryReply, Status> {
         match self.call(Call::Query(query))? {
             Reply::Query(reply) => Ok(reply),
@@ -479,7 +487,7 @@ impl Client {
     }
 
     /// Submits a create operation and returns the attributes of the new inode.
-    fn create(&self, op: Op) -> Result<Attributes, Status> {
+    fn create_inode(&self, op: Op) -> Result<Attributes, Status> {
         match self.call(Call::Op(op))? {
             Reply::Op(OpReply::Entry { attributes, .. }) => Ok(attributes),
             _ => Err(Status::Malformed),
@@ -494,7 +502,7 @@ impl Client {
         access: &Access,
     ) -> Result<Attributes, Status> {
         let op = Op::create((parent, name), NewKind::File, access.initial_mode(), access.owner);
-        let mut created = self.create(op)?;
+        let mut created = self.create_inode(op)?;
         for change in access.remaining_ops(&created) {
             let Reply::Op(OpReply::Attributes(changed)) = self.call(Call::Op(change))? else {
                 return Err(Status::Malformed);

@@ -1,6 +1,7 @@
 //! Cluster behavior: formation, failures, repair, limits and monitoring.
 
 mod faults;
+mod files;
 mod groups;
 mod http;
 mod listing;

@@ -1,0 +1,314 @@
+//! Open files, with the interface of [`std::fs::File`].
+
+use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::os::unix::fs::FileExt;
+use std::sync::{Mutex, PoisonError};
+
+use bytes::Bytes;
+use dfs_proto::status::Status;
+use dfs_proto::types::{Attributes, ByteRange, FileKind, InodeId};
+use dfs_proto::wire::namespace::{NewKind, Op, OpReply, Query, QueryReply, SetAttributes, WriteAt};
+
+use super::error::{Error, context};
+use super::lookup::retry_if_stale;
+use super::{Client, NEW_FILE_MODE, STREAM_PIECE_BYTES, effective_ids, umask};
+use crate::interface::{Call, Reply};
+
+/// How to open a file, like [`std::fs::OpenOptions`].
+///
+/// ```no_run
+/// # fn log(client: &dfs_client::Client) -> std::io::Result<()> {
+/// use std::io::Write;
+///
+/// let mut log = dfs_client::OpenOptions::new().append(true).create(true).open(client, b"/log")?;
+/// log.write_all(b"started\n")
+/// # }
+/// ```
+#[derive(Clone, Debug, Default)]
+pub struct OpenOptions {
+    read: bool,
+    write: bool,
+    append: bool,
+    truncate: bool,
+    create: bool,
+    create_new: bool,
+    mode: Option<u16>,
+}
+
+impl OpenOptions {
+    /// All options are initially off.
+    pub fn new() -> Self {
+        OpenOptions::default()
+    }
+
+    /// Allows reading.
+    pub fn read(&mut self, read: bool) -> &mut Self {
+        self.read = read;
+        self
+    }
+
+    /// Allows writing.
+    pub fn write(&mut self, write: bool) -> &mut Self {
+        self.write = write;
+        self
+    }
+
+    /// Makes all writes go to the end of the file. A write of up to 1 MiB is atomic, even if other
+    /// machines append too.
+    pub fn append(&mut self, append: bool) -> &mut Self {
+        self.append = append;
+        self
+    }
+
+    /// Empties an existing file.
+    pub fn truncate(&mut self, truncate: bool) -> &mut Self {
+        self.truncate = truncate;
+        self
+    }
+
+    /// Creates the file if it does not exist.
+    pub fn create(&mut self, create: bool) -> &mut Self {
+        self.create = create;
+        self
+    }
+
+    /// Creates the file, and fails if it exists.
+    pub fn create_new(&mut self, create_new: bool) -> &mut Self {
+        self.create_new = create_new;
+        self
+    }
+
+    /// Sets the permission bits of a new file, before the umask. The default is `0o644`.
+    pub fn mode(&mut self, mode: u16) -> &mut Self {
+        self.mode = Some(mode);
+        self
+    }
+
+    /// Opens a regular file. Symbolic links are not followed.
+    pub fn open<'a>(&self, client: &'a Client, path: &[u8]) -> Result<File<'a>, Error> {
+        let context = context("open", path);
+        let can_write = self.write || self.append;
+        let changes = self.truncate || self.create || self.create_new;
+        if !can_write && (changes || !self.read) || self.append && self.truncate && !self.create_new
+        {
+            return Err(context(Status::InvalidArgument));
+        }
+        let open = || {
+            let found = self.find(client, path)?;
+            if found.kind == FileKind::Symlink {
+                return Err(Status::Loop);
+            }
+            client.open_inode(&found)
+        };
+        let file = File {
+            client,
+            ino: retry_if_stale(open).map_err(&context)?,
+            path: path.to_vec(),
+            can_read: self.read,
+            can_write,
+            appends: self.append,
+            position: Mutex::new(0),
+        };
+        if self.truncate && !self.create_new {
+            file.set_len(0)?;
+        }
+        Ok(file)
+    }
+
+    /// Looks up or creates the file.
+    fn find(&self, client: &Client, path: &[u8]) -> Result<Attributes, Status> {
+        if !self.create_new {
+            match client.resolve(path) {
+                Err(Status::NotFound) if self.create => {}
+                found => return found,
+            }
+        }
+        let (parent, name) = client.parent_of(path)?;
+        let mode = (self.mode.unwrap_or(NEW_FILE_MODE) & 0o7777, umask());
+        let mut op = Op::create((parent.ino, name), NewKind::File, mode, effective_ids());
+        if let Op::Create { exclusive, .. } = &mut op {
+            *exclusive = self.create_new;
+        }
+        client.create_inode(op)
+    }
+}
+
+/// An open file. It stays usable if it is unlinked, and is closed when it is dropped.
+///
+/// Nothing is buffered: a read sees all writes that have completed on any machine, and a write is
+/// replicated when it returns. Each call therefore takes a round trip, and transfers up to 1 MiB.
+/// Use [`BufReader`](io::BufReader) or [`BufWriter`](io::BufWriter) for small transfers, and
+/// [`Client::get`] or [`Client::put`] for whole files. Permission bits are not checked.
+///
+/// ```no_run
+/// # fn patch(client: &dfs_client::Client) -> std::io::Result<()> {
+/// use std::io::{Read, Write};
+/// use std::os::unix::fs::FileExt;
+///
+/// let mut file = client.create(b"/greeting")?;
+/// file.write_all(b"hello, world")?;
+/// file.write_all_at(b"H", 0)?;
+///
+/// let mut text = String::new();
+/// client.open(b"/greeting")?.read_to_string(&mut text)?;
+/// assert_eq!(text, "Hello, world");
+/// # Ok(())
+/// # }
+/// ```
+pub struct File<'a> {
+    client: &'a Client,
+    ino: InodeId,
+    /// For error messages.
+    path: Vec<u8>,
+    can_read: bool,
+    can_write: bool,
+    appends: bool,
+    position: Mutex<u64>,
+}
+
+impl Client {
+    /// Opens a file for reading. See [`OpenOptions`] for other modes.
+    pub fn open(&self, path: &[u8]) -> Result<File<'_>, Error> {
+        OpenOptions::new().read(true).open(self, path)
+    }
+
+    /// Opens a file for writing. Creates it if it does not exist, and empties it if it does.
+    pub fn create(&self, path: &[u8]) -> Result<File<'_>, Error> {
+        OpenOptions::new().write(true).create(true).truncate(true).open(self, path)
+    }
+}
+
+impl File<'_> {
+    /// Returns the file's current attributes.
+    pub fn metadata(&self) -> Result<Attributes, Error> {
+        match self.call("stat", true, Call::Query(Query::Attributes { ino: self.ino }))? {
+            Reply::Query(QueryReply::Attributes(attributes)) => Ok(attributes),
+            _ => Err(self.error("stat", Status::Malformed)),
+        }
+    }
+
+    /// Truncates the file, or extends it with a hole. The position does not change.
+    pub fn set_len(&self, size: u64) -> Result<(), Error> {
+        let set = SetAttributes { size: Some(size), ..SetAttributes::default() };
+        let op = Op::SetAttributes { ino: self.ino, set, required_owner: None };
+        self.call("truncate", self.can_write, Call::Op(op)).map(drop)
+    }
+
+    /// Waits until all changes through this client are replicated. Writes that have returned
+    /// already are.
+    pub fn sync_all(&self) -> Result<(), Error> {
+        self.call("sync", true, Call::Sync { ino: self.ino }).map(drop)
+    }
+
+    /// Returns the range that was written.
+    fn write_piece(&self, bytes: &[u8], offset: u64) -> Result<ByteRange, Error> {
+        let bytes = Bytes::copy_from_slice(&bytes[..bytes.len().min(STREAM_PIECE_BYTES)]);
+        let length = bytes.len() as u64;
+        if length == 0 && self.can_write {
+            return Ok(ByteRange { offset, length });
+        }
+        let at = if self.appends { WriteAt::End } else { WriteAt::Offset(offset) };
+        let write = Call::Write { ino: self.ino, at, bytes, kill_privileges: false };
+        match self.call("write", self.can_write, write)? {
+            Reply::Op(OpReply::Written { offset, .. }) => Ok(ByteRange { offset, length }),
+            _ => Err(self.error("write", Status::Malformed)),
+        }
+    }
+
+    fn call(&self, verb: &str, is_allowed: bool, call: Call) -> Result<Reply, Error> {
+        let result = if is_allowed { self.client.call(call) } else { Err(Status::BadHandle) };
+        result.map_err(|status| self.error(verb, status))
+    }
+
+    fn error(&self, verb: &str, status: Status) -> Error {
+        context(verb, &self.path)(status)
+    }
+
+    fn position(&self) -> std::sync::MutexGuard<'_, u64> {
+        self.position.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// As on Linux, a file that was opened for appending ignores the offset of a write.
+impl FileExt for File<'_> {
+    fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
+        let range = ByteRange { offset, length: buffer.len().min(STREAM_PIECE_BYTES) as u64 };
+        match self.call("read", self.can_read, Call::Read { ino: self.ino, range })? {
+            Reply::Bytes(bytes) => (&bytes[..]).read(buffer),
+            _ => Err(self.error("read", Status::Malformed).into()),
+        }
+    }
+
+    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<usize> {
+        Ok(self.write_piece(bytes, offset)?.length as usize)
+    }
+}
+
+impl Read for &File<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let mut position = self.position();
+        self.read_at(buffer, *position).inspect(|length| *position += *length as u64)
+    }
+}
+
+impl Write for &File<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let mut position = self.position();
+        let written = self.write_piece(bytes, *position)?;
+        *position = written.end();
+        Ok(written.length as usize)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl Seek for &File<'_> {
+    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
+        let mut position = self.position();
+        let target = match to {
+            SeekFrom::Start(offset) => Some(offset),
+            SeekFrom::Current(delta) => position.checked_add_signed(delta),
+            SeekFrom::End(delta) => self.metadata()?.size.checked_add_signed(delta),
+        };
+        let target = target.filter(|offset| i64::try_from(*offset).is_ok());
+        *position = target.ok_or_else(|| self.error("seek", Status::InvalidArgument))?;
+        Ok(*position)
+    }
+}
+
+impl Read for File<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        (&*self).read(buffer)
+    }
+}
+
+impl Write for File<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        (&*self).write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl Seek for File<'_> {
+    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
+        (&*self).seek(to)
+    }
+}
+
+impl std::fmt::Debug for File<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let path = String::from_utf8_lossy(&self.path);
+        f.debug_struct("File").field("path", &path).field("ino", &self.ino).finish_non_exhaustive()
+    }
+}
+
+impl Drop for File<'_> {
+    fn drop(&mut self) {
+        self.client.close(self.ino);
+    }
+}

@@ -1,0 +1,111 @@
+//! The library's open files, and how it finds a cluster.
+
+use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
+use std::os::unix::fs::FileExt;
+use std::process::Command;
+
+use dfs::client::{Client, Error, OpenOptions, Options};
+use dfs::status::Status;
+use dfs_proto::random::Random;
+use dfs_test_support::{Cluster, TempDir};
+
+fn connect(cluster: &Cluster) -> Client {
+    Client::connect(&[cluster.addresses().parse().unwrap()], Options::default()).unwrap()
+}
+
+/// Makes a random call, and returns what an application could observe.
+fn step(
+    file: &mut (impl Read + Write + Seek + FileExt),
+    random: &mut Random,
+) -> Result<(Vec<u8>, u64), ErrorKind> {
+    let scale = [1, 100, 40_000, 3 << 20][random.below(4) as usize];
+    let (length, offset) = (random.below(scale), random.below(scale));
+    let mut bytes = random.bytes(length as usize);
+    let delta = offset as i64 - length as i64;
+    let result = match random.below(7) {
+        0 => file.write_all(&bytes),
+        1 => file.write_all_at(&bytes, offset),
+        2 => file.take(length).read_to_end(&mut bytes).map(drop),
+        3 => file.read_exact_at(&mut bytes, offset),
+        4 => file.seek(SeekFrom::Start(offset)).map(drop),
+        5 => file.seek(SeekFrom::Current(delta)).map(drop),
+        _ => file.seek(SeekFrom::End(delta)).map(drop),
+    };
+    result.map(|()| (bytes, file.stream_position().unwrap())).map_err(|error| error.kind())
+}
+
+#[test]
+fn files_behave_like_those_of_the_standard_library() {
+    let (cluster, temp) = (Cluster::start(1), TempDir::new());
+    let client = connect(&cluster);
+    let local = temp.path().join("file");
+    let mut random = Random::new(1);
+    for round in 0..128 {
+        let [read, write, append, truncate, create, create_new] =
+            std::array::from_fn(|bit| round >> bit & 1 == 1);
+        if round < 64 && std::fs::remove_file(&local).is_ok() {
+            client.remove(b"/file").unwrap();
+        }
+        let (mut ours, mut theirs) = (OpenOptions::new(), std::fs::OpenOptions::new());
+        ours.read(read).write(write).append(append).truncate(truncate);
+        theirs.read(read).write(write).append(append).truncate(truncate);
+        let ours = ours.create(create).create_new(create_new).open(&client, b"/file");
+        let theirs = theirs.create(create).create_new(create_new).open(&local);
+        let (mut ours, mut theirs) = match (ours.map_err(io::Error::from), theirs) {
+            (Ok(ours), Ok(theirs)) => (ours, theirs),
+            (ours, theirs) => {
+                let kind = |error: io::Error| error.kind();
+                assert_eq!(ours.err().map(kind), theirs.err().map(kind), "round {round}");
+                continue;
+            }
+        };
+        for _ in 0..8 {
+            let seed = random.next();
+            let found = step(&mut ours, &mut Random::new(seed));
+            assert!(found == step(&mut theirs, &mut Random::new(seed)), "round {round}, {seed}");
+        }
+        let size = random.below(100_000);
+        assert_eq!(ours.set_len(size).is_ok(), theirs.set_len(size).is_ok());
+        ours.sync_all().unwrap();
+        let mut content = Vec::new();
+        client.get(b"/file", &mut content).unwrap();
+        assert!(content == std::fs::read(&local).unwrap(), "round {round}");
+    }
+}
+
+#[test]
+fn open_file_outlives_its_name_and_other_handles() {
+    let cluster = Cluster::start(1);
+    let (client, other) = (connect(&cluster), connect(&cluster));
+    client.put(b"/file", &mut &b"content"[..]).unwrap();
+    let file = client.open(b"/file").unwrap();
+    drop(client.open(b"/file").unwrap());
+    other.remove(b"/file").unwrap();
+    // Orphans are freed in order, so this one would be gone by the end of the wait.
+    other.put(b"/later", &mut io::empty()).unwrap();
+    let inodes = other.status().unwrap().inodes;
+    other.remove(b"/later").unwrap();
+    let is_freed = || other.status().unwrap().inodes < inodes;
+    dfs_test_support::wait_until(std::time::Duration::from_secs(30), "freeing", is_freed);
+    assert_eq!(io::read_to_string(&file).unwrap(), "content");
+
+    let error = io::Error::from(client.open(b"/file").unwrap_err());
+    assert_eq!(error.kind(), ErrorKind::NotFound);
+    assert_eq!(error.to_string(), "open /file: no such file or directory");
+    assert_eq!(error.downcast::<Error>().unwrap().status, Status::NotFound);
+    assert_eq!(client.create(b"/").unwrap_err().status, Status::IsDirectory);
+}
+
+#[test]
+fn discovery_uses_the_environment() {
+    const NAME: &str = "cluster::files::discovery_uses_the_environment";
+    if std::env::var_os("DFS_IS_CHILD").is_some() {
+        return drop(Client::discover(Options::default()).unwrap().create(b"/found").unwrap());
+    }
+    let cluster = Cluster::start(1);
+    let mut child = Command::new(std::env::current_exe().unwrap());
+    child.args([NAME, "--exact"]).env("DFS_IS_CHILD", "1").env("DFS_NODES", cluster.addresses());
+    let output = child.output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    connect(&cluster).metadata(b"/found").unwrap();
+}
