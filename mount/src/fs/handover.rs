@@ -6,7 +6,7 @@
 //! without a request.
 //!
 //! A planned replacement differs from a crash in that the predecessor first empties the ledger of
-//! everything that could be lost.
+//! everything that could be lost, except for the locks that it was told to break.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -75,12 +75,16 @@ impl Fs {
         if predecessor == Predecessor::Dead {
             self.failed_writes.on_crash(now, handles.iter().map(|open| open.handle).max());
         }
+        let locked =
+            BTreeSet::from_iter(handles.iter().filter(|it| it.holds_lock).map(|it| it.ino));
+        for ino in &locked {
+            tracing::warn!(%ino, "lost the locks on a file; locate it with `find -inum`");
+        }
         for ino in self.files_with_stores() {
-            match predecessor {
-                Predecessor::Retired => self.write_back_stores(now, ino),
-                Predecessor::Dead => {
-                    self.drain_first(now, ino, DrainScope::File, Blocked::StaleWritebacks { ino })
-                }
+            if predecessor == Predecessor::Dead || locked.contains(&ino) {
+                self.drain_first(now, ino, DrainScope::File, Blocked::StaleWritebacks { ino });
+            } else {
+                self.write_back_stores(now, ino);
             }
         }
         self.recorder.insert(Recorder::new(ledger)).on_new_session();
@@ -94,6 +98,12 @@ impl Fs {
         let found =
             handles.find(|open| open.holds_lock || self.translator.awaits_lock(open.handle));
         found.map(|open| open.ino)
+    }
+
+    /// Fails the requests that are waiting for a lock, since a successor could not answer them.
+    pub(crate) fn fail_lock_waits(&mut self, now: Time) {
+        self.translator.fail_lock_waits();
+        self.drain(now);
     }
 
     /// Writes back all mapped pages, and makes later unlocks do the same. Otherwise, stores made

@@ -80,6 +80,10 @@ struct RawArgs {
     /// successors and a --guard through this Unix socket, and stay idle after being replaced
     #[arg(long, value_name = "SOCKET", conflicts_with = "embedded", requires = "foreground")]
     supervised: Option<PathBuf>,
+    /// When taking over, wait only this long for applications to release their file locks.
+    /// Descriptors that still hold locks then return EIO, as after a crash
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    break_locks_after: Option<Duration>,
     /// Do not mount, but keep the --supervised mount at MOUNTPOINT open while it has no process.
     /// Calls wait for a successor for --op-timeout, and then fail until one arrives
     #[arg(long, value_name = "SOCKET", conflicts_with_all = ["embedded", "replace", "supervised"])]
@@ -165,7 +169,8 @@ const IGNORED_OPTIONS: [&str; 20] = [
 ];
 
 /// Long options that are also accepted in `-o` (spelled with `_` or `-`), for use in fstab.
-const LONG_OPTIONS: [&str; 9] = [
+const LONG_OPTIONS: [&str; 10] = [
+    "break-locks-after",
     "cache",
     "http",
     "log",
@@ -211,17 +216,19 @@ impl MountOptions {
         self.allow_other.unwrap_or(self.flags & NOSUID_NODEV == NOSUID_NODEV)
     }
 
-    /// The options that a new process cannot change, because the kernel has applied them.
+    /// The flags that a mount by this user gets.
+    pub(super) fn applied_flags(&self) -> libc::c_ulong {
+        if nix::unistd::geteuid().is_root() { self.flags } else { self.flags | NOSUID_NODEV }
+    }
+
+    /// The options that last for the life of a mount.
     pub(super) fn fixed(&self) -> String {
-        let flags = KERNEL_FLAGS.iter().filter(|(.., flag)| self.flags & flag != 0);
-        // The atime options have no effect.
-        let flags = flags.map(|(name, ..)| *name).filter(|name| !name.ends_with("time"));
         let is_shared = match nix::unistd::geteuid().is_root() {
             true => self.allows_other_users(),
             false => self.allow_other == Some(true),
         };
-        let options =
-            flags.chain(is_shared.then_some("allow_other")).chain(self.idmap.then_some("idmap"));
+        let options = is_shared.then_some("allow_other").into_iter();
+        let options = options.chain(self.idmap.then_some("idmap"));
         Vec::from_iter(options.chain(self.selinux_contexts.iter().map(String::as_str))).join(",")
     }
 }
@@ -340,6 +347,7 @@ pub(crate) struct ExtraArgs {
     /// Also set by `--supervised`.
     pub replace: bool,
     pub supervised: Option<PathBuf>,
+    pub break_locks_after: Option<Duration>,
     pub guard: Option<PathBuf>,
 }
 
@@ -348,13 +356,18 @@ pub(crate) fn parse_extra(
     words: &[OsString],
     environment: impl Fn(&str) -> Option<String>,
 ) -> Result<ExtraArgs, clap::Error> {
-    let RawArgs {
-        max_replicas, keep_submounts, nocache, threads, replace, supervised, guard, ..
-    } = with_long_options(words.to_vec())?;
+    let raw = with_long_options(words.to_vec())?;
     let default = || driver::default_threads(environment(driver::THREADS_VARIABLE));
-    let threads = threads.map_or_else(default, Ok).or_else(usage_error)?;
-    let replace = replace || supervised.is_some();
-    Ok(ExtraArgs { max_replicas, keep_submounts, nocache, threads, replace, supervised, guard })
+    Ok(ExtraArgs {
+        max_replicas: raw.max_replicas,
+        keep_submounts: raw.keep_submounts,
+        nocache: raw.nocache,
+        threads: raw.threads.map_or_else(default, Ok).or_else(usage_error)?,
+        replace: raw.replace || raw.supervised.is_some(),
+        supervised: raw.supervised,
+        break_locks_after: raw.break_locks_after,
+        guard: raw.guard,
+    })
 }
 
 /// Parses the command line, treating long options inside `-o` as regular arguments.

@@ -8,10 +8,11 @@ use crossbeam_channel::Receiver;
 use dfs_proto::types::ClusterId;
 use dfs_runtime::mountinfo::MountEntry;
 use dfs_runtime::timeout::Timeout;
+use nix::unistd::geteuid;
 
 use super::abort_on_exit::AbortOnExit;
-use super::args::{Args, Cluster, ExtraArgs};
-use super::connection::Header;
+use super::args::{Args, Cluster, ExtraArgs, KERNEL_FLAGS};
+use super::connection::{self, Connection, Header, Locks};
 use super::dead_mount::{self, MountState};
 use super::handover::{self, Failure, Shared};
 use super::mounting::{self, Mount, print_notice};
@@ -54,6 +55,10 @@ impl Attachment<'_> {
     }
 
     fn mount(&self) -> Result<ActiveMount, String> {
+        if let Some(socket) = &self.extra.supervised {
+            connection::vacate(socket)
+                .map_err(|reason| format!("--supervised {}: {reason}", socket.display()))?;
+        }
         let (device, mount) = mounting::mount(&self.args.point, &self.args.options)?;
         let (session, shared) = self.start_on(&device.into(), &mount).inspect_err(|_| {
             let _ = mount.unmount();
@@ -77,7 +82,7 @@ impl Attachment<'_> {
     ) -> Result<(Session, Option<Shared>), String> {
         let failed = |error| format!("the kernel's FUSE handshake failed: {error}");
         let init = read_message(device).map_err(failed)?;
-        let session = self.start_session(&init).map_err(failed)?;
+        let session = self.start_session(&init, self.args.options.idmap).map_err(failed)?;
         device.write_all(&session.init_reply).map_err(failed)?;
         session.attach(device).map_err(failed)?;
         self.start_notifier(device, &session)
@@ -91,11 +96,13 @@ impl Attachment<'_> {
         let socket = self.extra.supervised.as_deref();
         match (Shared::create(device, header, socket, &session, self.remote), socket) {
             (Ok(shared), _) => Ok((session, Some(shared))),
-            (Err(error), Some(socket)) => {
-                Err(format!("--supervised {}: {error}", socket.display()))
-            }
+            (Err(error), Some(_)) => Err(format!("--supervised: {error}")),
             (Err(error), None) => {
-                tracing::info!(%error, "no other process will be able to take over this mount");
+                print_notice(&format!(
+                    "{}: this mount has no guard, so it cannot be replaced or recovered after a \
+                    crash: {error}",
+                    self.args.point.display()
+                ));
                 Ok((session, None))
             }
         }
@@ -107,12 +114,20 @@ impl Attachment<'_> {
         let shown = point.display();
         // An attempt may take a minute.
         let timeout = |length| Timeout::new(length).with_step(Duration::from_secs(120));
-        let (mut patience, mut long_patience) = (timeout(*wait), timeout(*wait.max(op_timeout)));
+        let break_after = self.extra.break_locks_after;
+        let mut lock_patience = break_after.map(timeout);
+        let mut patience = timeout(*wait);
+        let mut long_patience =
+            timeout(*wait.max(&(*op_timeout + break_after.unwrap_or_default())));
         let mut delay = RETRY_DELAY_MIN;
         let mut prepared = None;
         let mut last_reason = String::new();
         while let Some(entry) = mounting::topmost(point)? {
-            let (reason, is_over) = match self.try_adopt(&entry, &mut prepared) {
+            // The first attempt waits briefly, which is enough for short-lived locks.
+            let breaks_locks =
+                !last_reason.is_empty() && lock_patience.as_mut().is_some_and(Timeout::is_over);
+            let locks = if breaks_locks { Locks::Break } else { Locks::Respect };
+            let (reason, is_over) = match self.try_adopt(&entry, locks, &mut prepared) {
                 Ok(mounted) => {
                     // A user's signal was meant to cancel the replacement, not to unmount.
                     if self.extra.supervised.is_none() && self.signals.try_iter().count() > 0 {
@@ -128,12 +143,13 @@ impl Attachment<'_> {
                     }
                     (reason, patience.is_over())
                 }
+                Err(Failure::Mismatch(reason)) => (reason, patience.is_over()),
                 Err(Failure::Temporary(reason)) => (reason, long_patience.is_over()),
             };
             if is_over {
                 return Err(format!("{shown}: cannot take over the mount: {reason}"));
             }
-            if reason != last_reason {
+            if reason != last_reason && self.signals.is_empty() {
                 print_notice(&format!("{shown}: waiting to take over the mount: {reason}"));
                 last_reason = reason;
             }
@@ -149,17 +165,23 @@ impl Attachment<'_> {
     fn try_adopt(
         &self,
         entry: &MountEntry,
+        locks: Locks,
         prepared: &mut Option<ActiveMount>,
     ) -> Result<ActiveMount, Failure> {
         let socket = self.extra.supervised.as_deref();
+        if let Some(user) = entry.user().filter(|user| *user != geteuid().as_raw()) {
+            return Err(Failure::Mismatch(format!("it belongs to user {user}")));
+        }
         let connection = handover::find(socket, &self.header(&entry.device()))?;
+        let kept_options = self.compare_options(entry, &connection)?;
         let is_current = |ActiveMount { mount, .. }: &ActiveMount| {
             mount.device_number() == entry.device() && mount.top_path().is_some()
         };
         if !prepared.as_ref().is_some_and(is_current) {
-            let session = self.start_session(&connection.header.init)?;
+            let idmap = connection.header.options.split(',').any(|option| option == "idmap");
+            let session = self.start_session(&connection.header.init, idmap)?;
             if session.init_reply != connection.header.init_reply {
-                return Err(Failure::Incompatible("it uses other FUSE features".into()));
+                return Err(Failure::foreign(socket, "it uses other FUSE features".into()));
             }
             session.attach(&clone_device(&connection.device)?)?;
             self.start_notifier(&connection.device, &session)?;
@@ -169,11 +191,42 @@ impl Attachment<'_> {
                 Some(ActiveMount { mount, session, shared, watchdog: None, is_adopted: true });
         }
         let shared = prepared.as_mut().and_then(|it| it.shared.as_mut()).expect("just prepared");
-        let predecessor = shared.take_over()?;
+        let offer = shared.request_token(locks)?;
+        if !self.signals.is_empty() {
+            return Err(Failure::Temporary("interrupted".into()));
+        }
+        let predecessor = shared.take_over(&offer)?;
         let mounted = prepared.take().expect("just prepared");
         mounted.session.resume();
+        offer.report_serving();
         tracing::info!(?predecessor, "took over the mount");
+        kept_options.inspect(|notice| print_notice(notice));
         Ok(mounted)
+    }
+
+    /// Fails if the kernel applies other options than the requested ones. A crashed mount is
+    /// recovered nevertheless, with the notice that this returns.
+    fn compare_options(
+        &self,
+        entry: &MountEntry,
+        connection: &Connection,
+    ) -> Result<Option<String>, Failure> {
+        let options = &self.args.options;
+        let found = list_options(&connection.header.options, |name, _| {
+            entry.has_option(name) || entry.has_mount_flag(name)
+        });
+        let wanted = list_options(&options.fixed(), |_, flag| options.applied_flags() & flag != 0);
+        if found == wanted {
+            return Ok(None);
+        }
+        let reason =
+            format!("its options {found} cannot change to {wanted}; remount or unmount it");
+        match connection.is_orphaned {
+            true => {
+                Ok(Some(format!("{}: recovered the mount, but {reason}", entry.point.display())))
+            }
+            false => Err(Failure::Mismatch(reason)),
+        }
     }
 
     fn header(&self, device_number: &str) -> Header {
@@ -185,8 +238,8 @@ impl Attachment<'_> {
         }
     }
 
-    fn start_session(&self, init: &[u8]) -> io::Result<Session> {
-        let handler = FuseHandler::new(self.remote.server.clone(), self.args.options.idmap);
+    fn start_session(&self, init: &[u8], idmap: bool) -> io::Result<Session> {
+        let handler = FuseHandler::new(self.remote.server.clone(), idmap);
         Session::start(handler, init, if self.extra.threads > 0 { read_turns::THREADS } else { 1 })
     }
 
@@ -201,4 +254,15 @@ impl Attachment<'_> {
         let _ = self.remote.server.send_blocking(Input::Notifier(notifier));
         Ok(())
     }
+}
+
+/// Lists the kernel flags that are set, followed by the `fixed` options.
+fn list_options(fixed: &str, is_set: impl Fn(&str, libc::c_ulong) -> bool) -> String {
+    let flags = KERNEL_FLAGS.iter().filter_map(|&(on, off, flag)| match is_set(on, flag) {
+        // The atime options have no effect.
+        _ if on.ends_with("time") => None,
+        true => Some(on),
+        false => (on == "ro").then_some(off),
+    });
+    Vec::from_iter(flags.chain(fixed.split_terminator(','))).join(",")
 }

@@ -5,12 +5,16 @@
 //! the [`Token`] reads requests, accepts callers and writes the ledger. That is the mount process
 //! or, after its death, a guard.
 //!
-//! A caller sends one byte, and gets one message:
+//! A caller sends one byte:
 //!
 //! | request | answer |
 //! | --- | --- |
-//! | `FETCH` | the three descriptors |
-//! | `TAKE` | the token, with `RETIRED` or `DEAD`; or the reason for a refusal, as text |
+//! | `FETCH` | the three descriptors, with `LIVE` from a mount process or `DEAD` from a guard |
+//! | `TAKE` | `OFFER`, or the reason for a refusal as text |
+//! | `BREAK_LOCKS` | likewise, but file locks are no reason to refuse |
+//!
+//! The caller may have stalled while it waited, so it must `ACCEPT` an offer promptly. It then gets
+//! the token, with `LIVE` or `DEAD`, and reports when it is `SERVING`.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, IoSlice, Read, Write};
@@ -20,13 +24,16 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use dfs_proto::limits;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::memfd::{MFdFlags, memfd_create};
+use nix::sys::signal::{SIGKILL, kill};
 use nix::sys::socket::{ControlMessage, MsgFlags, getsockopt, sendmsg, sockopt};
-use nix::unistd::geteuid;
+use nix::unistd::{Pid, geteuid};
 
-use super::mounting::{flock, receive_descriptors};
+use super::abort_on_exit::open_control;
+use super::mounting::{error_message, flock, mounts, receive_descriptors};
 use crate::fs::handover::Predecessor;
 use crate::fuse::ledger_file::{HEADER_BYTES, LedgerFile};
 
@@ -36,13 +43,19 @@ const VERSION: &[u8] = b"dfs-mount 1";
 
 const FETCH: u8 = b'F';
 const TAKE: u8 = b'T';
-const RETIRED: u8 = b'R';
+const BREAK_LOCKS: u8 = b'B';
+const OFFER: u8 = b'O';
+const ACCEPT: u8 = b'A';
+const SERVING: u8 = b'S';
+const LIVE: u8 = b'L';
 const DEAD: u8 = b'D';
 
 /// How long to wait for a message that needs no work.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait for the answer to `TAKE`, which follows a flush.
 const TAKE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long to wait for `ACCEPT`. Calls are paused meanwhile.
+const ACCEPT_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) struct Connection {
     /// Keeps the FUSE connection open. Requests are read through clones of it.
@@ -50,15 +63,19 @@ pub(super) struct Connection {
     pub listener: UnixListener,
     state: File,
     pub header: Header,
+    /// Where this process finds the listener.
+    pub socket: PathBuf,
+    /// Whether it came from a guard, so that no process was serving the mount.
+    pub is_orphaned: bool,
 }
 
 /// What stays the same for the life of a mount.
-#[derive(Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Header {
     pub cluster: String,
     /// The superblock's `major:minor`.
     pub device_number: String,
-    /// The mount options that the kernel has applied.
+    /// The mount options that not even a remount can change.
     pub options: String,
     /// The FUSE handshake.
     pub init: Vec<u8>,
@@ -71,49 +88,113 @@ pub(super) struct Header {
 /// holder dies.
 pub(super) struct Token(File);
 
-/// A process that has asked for the token.
-pub(super) struct Successor(UnixStream);
+/// What a handover does about the file locks of applications, which cannot be carried over.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Locks {
+    Respect,
+    Break,
+}
 
-/// Where a mount listens without `--supervised`. An abstract socket would be open to containers
+/// A process that has asked for the token.
+pub(super) struct Successor {
+    stream: UnixStream,
+    pub locks: Locks,
+}
+
+/// The successor's end of a handover.
+pub(super) struct Offer(UnixStream);
+
+/// Where a mount listens without `--supervised`, best first. Other users can occupy a name in /tmp,
+/// but only login sessions have a runtime directory. An abstract socket would be open to containers
 /// that share the host's network.
-pub(super) fn default_socket(device_number: &str) -> PathBuf {
+pub(super) fn default_sockets(device_number: &str) -> Vec<PathBuf> {
+    let name = format!("dfs-mount-{device_number}.sock");
     match geteuid() {
-        user if user.is_root() => format!("/run/dfs-mount-{device_number}.sock").into(),
-        user => format!("/tmp/dfs-mount-{user}-{device_number}.sock").into(),
+        user if user.is_root() => vec![format!("/run/{name}").into()],
+        user => vec![
+            format!("/run/user/{user}/{name}").into(),
+            format!("/tmp/dfs-mount-{user}-{device_number}.sock").into(),
+        ],
+    }
+}
+
+/// Makes room for a new mount at `socket`, unless another mount still needs it.
+pub(super) fn vacate(socket: &Path) -> Result<(), String> {
+    use io::ErrorKind::{ConnectionRefused, NotFound};
+    match Connection::fetch(socket) {
+        Ok(found) if found.is_closed_within(Duration::ZERO) => {}
+        Ok(Connection { header, is_orphaned, .. }) => {
+            match mounts()?.iter().find(|mount| mount.device() == header.device_number) {
+                Some(mount) => return Err(format!("in use for {}", mount.point.display())),
+                None if is_orphaned => {}
+                None => return Err("in use for a mount that is not visible here".into()),
+            }
+        }
+        Err(error) if matches!(error.kind(), NotFound | ConnectionRefused) => {}
+        Err(error) => return Err(format!("may be in use: {}", error_message(&error))),
+    }
+    unlink_socket(socket);
+    Ok(())
+}
+
+pub(super) fn unlink_socket(path: &Path) {
+    if fs::symlink_metadata(path).is_ok_and(|found| found.file_type().is_socket()) {
+        let _ = fs::remove_file(path);
     }
 }
 
 impl Connection {
-    /// Shares a new mount at `socket`, in place of any earlier one.
-    pub fn create(device: File, mut header: Header, socket: &Path) -> io::Result<Connection> {
-        if fs::symlink_metadata(socket).is_ok_and(|found| found.file_type().is_socket()) {
-            fs::remove_file(socket)?;
-        }
+    /// Shares a new mount at `socket`, which must not exist.
+    pub fn create(device: &File, mut header: Header, socket: &Path) -> io::Result<Connection> {
+        let device = device.try_clone()?;
         let state = File::from(memfd_create(c"dfs-ledger", MFdFlags::MFD_CLOEXEC)?);
-        let listener = UnixListener::bind(socket)?;
+        let listener = UnixListener::bind(socket).map_err(|error| {
+            io::Error::other(format!("cannot create {}: {error}", socket.display()))
+        })?;
         fs::set_permissions(socket, Permissions::from_mode(0o600))?;
         listener.set_nonblocking(true)?;
         header.socket = fs::symlink_metadata(socket)?.ino().to_string();
         state.write_all_at(&header.encode()?, 0)?;
-        Ok(Connection { device, listener, state, header })
+        Ok(Connection {
+            device,
+            listener,
+            state,
+            header,
+            socket: socket.into(),
+            is_orphaned: false,
+        })
     }
 
     pub fn fetch(socket: &Path) -> io::Result<Connection> {
-        Connection::receive(&call(socket, FETCH, MESSAGE_TIMEOUT)?)
+        Connection::receive(&call(socket, FETCH, MESSAGE_TIMEOUT)?, socket)
     }
 
-    pub fn send(&self, stream: &UnixStream) -> io::Result<()> {
-        send(stream, FETCH, &[&self.device, &self.listener, &self.state])
+    pub fn send(&self, stream: &UnixStream, sender: Predecessor) -> io::Result<()> {
+        send(stream, sender, &[&self.device, &self.listener, &self.state])
     }
 
-    pub fn receive(stream: &UnixStream) -> io::Result<Connection> {
-        let descriptors = receive_descriptors(stream)?.1.try_into();
-        let [device, listener, state]: [OwnedFd; 3] = descriptors.map_err(|_| unsupported())?;
+    pub fn receive(stream: &UnixStream, socket: &Path) -> io::Result<Connection> {
+        let (sender, descriptors) = receive_descriptors(stream)?;
+        let [device, listener, state]: [OwnedFd; 3] =
+            descriptors.try_into().map_err(|_| unsupported())?;
         let state = File::from(state);
         let mut bytes = [0; HEADER_BYTES];
         state.read_exact_at(&mut bytes, 0).map_err(|_| unsupported())?;
-        let header = Header::decode(&bytes).ok_or_else(unsupported)?;
-        Ok(Connection { device: device.into(), listener: listener.into(), state, header })
+        Ok(Connection {
+            device: device.into(),
+            listener: listener.into(),
+            state,
+            header: Header::decode(&bytes).ok_or_else(unsupported)?,
+            socket: socket.into(),
+            is_orphaned: sender == DEAD,
+        })
+    }
+
+    /// Opens the fusectl `abort` file.
+    pub fn control(&self) -> Option<File> {
+        let control = open_control(self.header.device_number.split_once(':')?.1.parse().ok()?);
+        // The number of a closed connection may belong to another one.
+        control.ok().filter(|_| !self.is_closed_within(Duration::ZERO))
     }
 
     pub fn ledger_file(&self) -> io::Result<LedgerFile> {
@@ -152,53 +233,93 @@ impl Connection {
         poll(&mut device, PollTimeout::try_from(timeout).unwrap_or(PollTimeout::MAX)) == Ok(1)
     }
 
-    pub fn listens_at(&self, socket: &Path) -> bool {
-        fs::symlink_metadata(socket).is_ok_and(|it| it.ino().to_string() == self.header.socket)
+    /// Whether a successor could find this connection.
+    pub fn has_socket(&self) -> bool {
+        let found = fs::symlink_metadata(&self.socket);
+        found.is_ok_and(|found| found.ino().to_string() == self.header.socket)
     }
 
-    pub fn remove_socket(&self, socket: &Path) {
-        if self.listens_at(socket) {
-            let _ = fs::remove_file(socket);
+    pub fn remove_socket(&self) {
+        if self.has_socket() {
+            unlink_socket(&self.socket);
         }
     }
 
     /// Answers one waiting caller, unless it asks for the token.
-    pub fn accept(&self, _: &Token) -> Option<Successor> {
-        let (mut stream, _) = self.listener.accept().ok()?;
+    pub fn accept(&self, _: &Token, holder: Predecessor) -> Option<Successor> {
+        let (stream, _) = self.listener.accept().ok()?;
         check_user(&stream).ok()?;
-        stream.set_read_timeout(Some(MESSAGE_TIMEOUT)).ok()?;
-        let mut request = [0];
-        stream.read_exact(&mut request).ok()?;
-        if request == [FETCH] {
-            self.send(&stream).ok()?;
+        match receive_byte(&stream, MESSAGE_TIMEOUT).ok()? {
+            TAKE => return Some(Successor { stream, locks: Locks::Respect }),
+            BREAK_LOCKS => return Some(Successor { stream, locks: Locks::Break }),
+            FETCH => _ = self.send(&stream, holder),
+            _ => {}
         }
-        (request == [TAKE]).then_some(Successor(stream))
+        None
+    }
+
+    /// Asks the holder for the token. It may refuse for now.
+    pub fn request_token(&self, locks: Locks) -> io::Result<Offer> {
+        let request = if locks == Locks::Break { BREAK_LOCKS } else { TAKE };
+        let stream = call(&self.socket, request, TAKE_TIMEOUT)?;
+        match receive_byte(&stream, TAKE_TIMEOUT)? {
+            OFFER => Ok(Offer(stream)),
+            first => Err(refusal(first, &stream)),
+        }
     }
 }
 
-impl Token {
-    /// Asks the holder for the token. It may refuse for now.
-    pub fn take(socket: &Path) -> io::Result<(Token, Predecessor)> {
-        let mut stream = call(socket, TAKE, TAKE_TIMEOUT)?;
-        let (kind, mut descriptors) = receive_descriptors(&stream)?;
-        let Some(token) = descriptors.pop() else {
-            let mut reason = char::from(kind).to_string();
-            stream.read_to_string(&mut reason)?;
-            return Err(io::Error::other(reason));
-        };
-        let predecessor = if kind == RETIRED { Predecessor::Retired } else { Predecessor::Dead };
+impl Offer {
+    /// The holder may still refuse, or serve some more calls and repeat its offer.
+    pub fn accept(&self) -> io::Result<(Token, Predecessor)> {
+        let (mut kind, mut descriptors) = (OFFER, Vec::new());
+        while kind == OFFER {
+            (&self.0).write_all(&[ACCEPT])?;
+            (kind, descriptors) = receive_descriptors(&self.0)?;
+        }
+        let token = descriptors.pop().ok_or_else(|| refusal(kind, &self.0))?;
+        let predecessor = if kind == LIVE { Predecessor::Retired } else { Predecessor::Dead };
         Ok((Token(token.into()), predecessor))
+    }
+
+    pub fn report_serving(self) {
+        let _ = (&self.0).write_all(&[SERVING]);
     }
 }
 
 impl Successor {
-    /// Does not block. If it succeeds, the caller must drop the token without using it again.
-    pub fn give(&self, token: &Token, predecessor: Predecessor) -> io::Result<()> {
-        send(&self.0, if predecessor == Predecessor::Retired { RETIRED } else { DEAD }, &[&token.0])
+    /// Returns whether the process is still waiting for the token, and responsive.
+    pub fn accepts_offer(&self) -> bool {
+        (&self.stream).write_all(&[OFFER]).is_ok()
+            && receive_byte(&self.stream, ACCEPT_TIMEOUT).is_ok_and(|answer| answer == ACCEPT)
     }
 
+    /// Does not block. If it succeeds, the caller must drop the token without using it again, and
+    /// call [`Successor::await_serving`].
+    pub fn give(&self, token: &Token, predecessor: Predecessor) -> io::Result<()> {
+        send(&self.stream, predecessor, &[&token.0])
+    }
+
+    /// Kills a process that stalls with the token, since nothing else can revoke it. A guard then
+    /// takes over, as after any crash.
+    pub fn await_serving(&self, connection: &Connection) {
+        let answer = receive_byte(&self.stream, limits::OP_TIMEOUT);
+        if !answer.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
+            return;
+        }
+        // The PID is 0 if the process is outside our PID namespace.
+        let pid = getsockopt(&self.stream, sockopt::PeerCredentials).map_or(0, |peer| peer.pid());
+        if pid > 0 && kill(Pid::from_raw(pid), SIGKILL).is_ok() {
+            tracing::error!(pid, "killed the new process, which stalled while taking over");
+        } else {
+            tracing::error!("the new process has stalled and cannot be killed; aborting the mount");
+            let _ = connection.control().map(|mut control| control.write(b"1"));
+        }
+    }
+
+    /// `reason` must start with a lowercase letter, unlike the other messages.
     pub fn refuse(&self, reason: &str) {
-        let _ = (&self.0).write_all(reason.as_bytes());
+        let _ = (&self.stream).write_all(reason.as_bytes());
     }
 }
 
@@ -243,6 +364,18 @@ fn unsupported() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "its state is incomplete or in an unknown format")
 }
 
+fn refusal(first: u8, mut stream: &UnixStream) -> io::Error {
+    let mut reason = char::from(first).to_string();
+    let _ = stream.read_to_string(&mut reason);
+    io::Error::other(reason)
+}
+
+fn receive_byte(mut stream: &UnixStream, timeout: Duration) -> io::Result<u8> {
+    let mut byte = [0];
+    stream.set_read_timeout(Some(timeout))?;
+    stream.read_exact(&mut byte).map(|()| byte[0])
+}
+
 fn whole_file(mode: libc::c_int) -> libc::flock {
     libc::flock { l_type: mode as libc::c_short, l_whence: 0, l_start: 0, l_len: 0, l_pid: 0 }
 }
@@ -264,7 +397,8 @@ fn check_user(stream: &UnixStream) -> io::Result<()> {
     Err(io::Error::new(io::ErrorKind::PermissionDenied, "it belongs to another user"))
 }
 
-fn send(stream: &UnixStream, kind: u8, files: &[&dyn AsRawFd]) -> io::Result<()> {
+fn send(stream: &UnixStream, sender: Predecessor, files: &[&dyn AsRawFd]) -> io::Result<()> {
+    let kind = if sender == Predecessor::Retired { LIVE } else { DEAD };
     let descriptors = Vec::from_iter(files.iter().map(|file| file.as_raw_fd()));
     let rights = [ControlMessage::ScmRights(&descriptors)];
     let flags = MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL;
@@ -278,7 +412,8 @@ mod tests {
 
     fn create(socket: &Path) -> Connection {
         let header = Header { cluster: "c".into(), init: vec![0, 255], ..Header::default() };
-        Connection::create(File::open("/dev/null").unwrap(), header, socket).unwrap()
+        unlink_socket(socket);
+        Connection::create(&File::open("/dev/null").unwrap(), header, socket).unwrap()
     }
 
     #[test]
@@ -302,12 +437,16 @@ mod tests {
         std::thread::scope(|scope| {
             let taker = scope.spawn(|| {
                 assert_eq!(Connection::fetch(&socket).unwrap().header, connection.header);
-                assert_eq!(Token::take(&socket).err().unwrap().to_string(), "not now");
-                Token::take(&socket).unwrap()
+                let request = || connection.request_token(Locks::Respect);
+                assert_eq!(request().err().unwrap().to_string(), "not now");
+                request().unwrap().accept().unwrap()
             });
-            let next = || std::iter::repeat_with(|| connection.accept(&token)).flatten().next();
-            next().unwrap().refuse("not now");
-            next().unwrap().give(&token, Predecessor::Retired).unwrap();
+            let accept = || connection.accept(&token, Predecessor::Retired);
+            let next = || std::iter::repeat_with(accept).flatten().next().unwrap();
+            next().refuse("not now");
+            let successor = next();
+            assert!(successor.accepts_offer());
+            successor.give(&token, Predecessor::Retired).unwrap();
             drop(token);
             assert!(connection.try_lock().is_err());
             assert_eq!(taker.join().unwrap().1, Predecessor::Retired);
@@ -319,9 +458,9 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let socket = directory.path().join("socket");
         let [first, second] = [create(&socket), create(&socket)];
-        first.remove_socket(&socket);
-        assert!(second.listens_at(&socket));
-        second.remove_socket(&socket);
+        first.remove_socket();
+        assert!(second.has_socket());
+        second.remove_socket();
         assert!(!socket.exists());
     }
 }

@@ -21,7 +21,7 @@ use dfs_runtime::timeout::Timeout;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
-use super::connection::{Connection, Token, default_socket};
+use super::connection::{Connection, Token};
 use super::mounting;
 use super::signals::{self, Signal};
 use crate::fs::handover::Predecessor;
@@ -47,9 +47,10 @@ pub(super) struct OwnGuard {
 impl OwnGuard {
     pub fn start(connection: &Connection) -> io::Result<OwnGuard> {
         let (ours, theirs) = UnixStream::pair()?;
-        connection.send(&ours)?;
+        connection.send(&ours, Predecessor::Retired)?;
         let child = Command::new("/proc/self/exe")
             .arg0(&*NAME.to_string_lossy())
+            .arg(&connection.socket)
             .current_dir("/")
             .stdin(OwnedFd::from(theirs))
             .stdout(Stdio::null())
@@ -74,8 +75,8 @@ pub(super) fn run_for_parent() -> io::Result<()> {
     let _ = nix::unistd::setsid();
     let signals = listen()?;
     let parent = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
-    let connection = Connection::receive(&parent)?;
-    let socket = default_socket(&connection.header.device_number);
+    let socket = std::env::args_os().nth(1).unwrap_or_default();
+    let connection = Connection::receive(&parent, socket.as_ref())?;
     let mut events = [
         PollFd::new(parent.as_fd(), PollFlags::POLLIN),
         PollFd::new(connection.device.as_fd(), PollFlags::empty()),
@@ -83,9 +84,9 @@ pub(super) fn run_for_parent() -> io::Result<()> {
     while poll(&mut events, PollTimeout::NONE).is_err() {}
     // A signal from before the crash, such as that of `killall dfs-guard`, is obsolete.
     signals.try_iter().for_each(drop);
-    let guard = Guard { connection, socket: &socket, signals: &signals, wait: Duration::ZERO };
+    let guard = Guard { connection, signals: &signals, wait: Duration::ZERO };
     if guard.run(EXIT_POLL_INTERVAL)? == Outcome::Abandoned {
-        guard.connection.remove_socket(&socket);
+        guard.connection.remove_socket();
     }
     Ok(())
 }
@@ -102,13 +103,13 @@ pub(super) fn run_service(socket: &Path, point: &Path, wait: Duration) -> io::Re
         };
         let _announcement = connection.announce_guard()?;
         tracing::info!(device = connection.header.device_number, "guarding the mount");
-        let guard = Guard { connection, socket, signals: &signals, wait };
+        let guard = Guard { connection, signals: &signals, wait };
         let mut outcome = Outcome::Succeeded;
         while outcome == Outcome::Succeeded {
             outcome = guard.run(POLL_INTERVAL)?;
         }
         if outcome == Outcome::Abandoned {
-            guard.connection.remove_socket(socket);
+            guard.connection.remove_socket();
             let device_number = guard.connection.header.device_number.clone();
             drop(guard);
             return mounting::detach_if_on_top(point, &device_number).map_err(io::Error::other);
@@ -126,7 +127,6 @@ fn listen() -> io::Result<Receiver<Signal>> {
 
 struct Guard<'a> {
     connection: Connection,
-    socket: &'a Path,
     signals: &'a Receiver<Signal>,
     /// How long requests wait for a successor.
     wait: Duration,
@@ -149,7 +149,7 @@ impl Guard<'_> {
     fn run(&self, mut interval: Duration) -> io::Result<Outcome> {
         loop {
             if let Ok(token) = self.connection.try_lock() {
-                return self.stand_in(&token);
+                return self.stand_in(token);
             }
             if !self.signals.is_empty() {
                 return Ok(Outcome::Stopped);
@@ -161,7 +161,7 @@ impl Guard<'_> {
         }
     }
 
-    fn stand_in(&self, token: &Token) -> io::Result<Outcome> {
+    fn stand_in(&self, token: Token) -> io::Result<Outcome> {
         tracing::warn!("the mount process is gone; keeping its connection for a successor");
         let Connection { device, listener, .. } = &self.connection;
         let device: File = clone_device(device).or_else(|_| device.try_clone())?;
@@ -180,9 +180,12 @@ impl Guard<'_> {
                 PollFd::new(device.as_fd(), requests),
             ];
             let _ = poll(&mut events, POLL_INTERVAL.as_millis() as u16);
-            if let Some(successor) = self.connection.accept(token)
-                && successor.give(token, Predecessor::Dead).is_ok()
+            if let Some(successor) = self.connection.accept(&token, Predecessor::Dead)
+                && successor.accepts_offer()
+                && successor.give(&token, Predecessor::Dead).is_ok()
             {
+                drop(token);
+                successor.await_serving(&self.connection);
                 return Ok(Outcome::Succeeded);
             }
             if events[1].any() == Some(true)
@@ -199,8 +202,8 @@ impl Guard<'_> {
 
     fn is_gone_within(&self, timeout: Duration) -> bool {
         if self.connection.is_closed_within(timeout) {
-            self.connection.remove_socket(self.socket);
+            self.connection.remove_socket();
         }
-        !self.connection.listens_at(self.socket)
+        !self.connection.has_socket()
     }
 }

@@ -5,7 +5,7 @@
 //!
 //! 1. writes back mapped pages and flushes, while it still serves requests;
 //! 2. stops reading requests, completes those in flight, and flushes again;
-//! 3. sends the token, and retires;
+//! 3. checks that the successor still responds, sends the token, and retires;
 //! 4. answers recalls until the kernel's caches have expired, and then ends its session.
 //!
 //! If anything fails before step 3, it resumes and tells the successor why.
@@ -14,7 +14,7 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
@@ -27,8 +27,9 @@ use dfs_proto::time::Time;
 use dfs_runtime::timeout::Timeout;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
-use super::abort_on_exit::open_control;
-use super::connection::{Connection, Header, Successor, Token, default_socket};
+use super::connection::{
+    Connection, Header, Locks, Offer, Successor, Token, default_sockets, unlink_socket,
+};
 use super::guard::OwnGuard;
 use super::mounting::{Mount, error_message};
 use crate::fs::handover::Predecessor;
@@ -50,7 +51,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// A mount that another process can take over.
 pub(super) struct Shared {
     connection: Connection,
-    socket: PathBuf,
     /// `None` once it was given away.
     token: Option<Arc<Token>>,
     /// `None` with `--supervised`.
@@ -64,9 +64,18 @@ pub(super) struct Shared {
 
 /// Why a process could not take over.
 pub(super) enum Failure {
-    /// The mount does not suit this process. If it is dead, a new one can take its place.
+    /// The mount cannot be taken over. If it is dead, a new one can take its place.
     Incompatible(String),
+    /// Another command could take it over, so it must stay.
+    Mismatch(String),
     Temporary(String),
+}
+
+impl Failure {
+    /// For a mount of another cluster or release. A supervisor can only repeat its command.
+    pub fn foreign(supervised: Option<&Path>, reason: String) -> Failure {
+        if supervised.is_some() { Failure::Incompatible(reason) } else { Failure::Mismatch(reason) }
+    }
 }
 
 impl From<io::Error> for Failure {
@@ -74,10 +83,11 @@ impl From<io::Error> for Failure {
         use io::ErrorKind::*;
         match error.kind() {
             NotFound | ConnectionRefused => Failure::Incompatible(
-                "it does not support that; it may be an older release, another user's, or embedded"
+                "it does not support that; it may be an older release, supervised, or embedded"
                     .into(),
             ),
             InvalidData | PermissionDenied => Failure::Incompatible(error_message(&error)),
+            BrokenPipe => Failure::Temporary("this process responded too late".into()),
             WouldBlock | UnexpectedEof | ConnectionReset => {
                 Failure::Temporary("its process does not respond".into())
             }
@@ -86,23 +96,39 @@ impl From<io::Error> for Failure {
     }
 }
 
-/// Finds the connection of the mount that `expected` describes, apart from its handshake.
+/// Finds the connection of the mount with the device number and the cluster of `expected`.
 pub(super) fn find(supervised: Option<&Path>, expected: &Header) -> Result<Connection, Failure> {
-    let connection = Connection::fetch(&socket_of(supervised, expected))?;
+    let connection = match supervised {
+        Some(socket) => Connection::fetch(socket),
+        None => at_default_socket(expected, Connection::fetch),
+    }?;
     let found = &connection.header;
-    Err(Failure::Incompatible(if found.device_number != expected.device_number {
-        "the socket belongs to another mount".into()
-    } else if found.cluster != expected.cluster {
-        format!("it serves cluster {}, not {}", found.cluster, expected.cluster)
-    } else if found.options != expected.options {
-        format!("its options {} cannot change to {}", found.options, expected.options)
-    } else {
-        return Ok(connection);
-    }))
+    if found.device_number != expected.device_number {
+        return Err(Failure::Incompatible("the socket belongs to another mount".into()));
+    }
+    if found.cluster != expected.cluster {
+        let reason = format!("it serves cluster {}, not {}", found.cluster, expected.cluster);
+        return Err(Failure::foreign(supervised, reason));
+    }
+    Ok(connection)
 }
 
-fn socket_of(supervised: Option<&Path>, header: &Header) -> PathBuf {
-    supervised.map_or_else(|| default_socket(&header.device_number), Path::to_path_buf)
+/// Tries each default socket, until one works or turns out to have a process.
+fn at_default_socket(
+    header: &Header,
+    attempt: impl Fn(&Path) -> io::Result<Connection>,
+) -> io::Result<Connection> {
+    use io::ErrorKind::*;
+    let mut result = Err(NotFound.into());
+    for socket in default_sockets(&header.device_number) {
+        result = attempt(&socket);
+        if let Ok(_) | Err(WouldBlock | UnexpectedEof | ConnectionReset | InvalidData) =
+            result.as_ref().map_err(io::Error::kind)
+        {
+            break;
+        }
+    }
+    result
 }
 
 impl Shared {
@@ -118,8 +144,14 @@ impl Shared {
         let probe = thread::Builder::new().spawn(|| descriptors::unshare_all_but(None))?;
         probe.join().expect("the probe does not panic")?;
         session.attach(&clone_device(device)?)?;
-        let socket = socket_of(supervised, &header);
-        let connection = Connection::create(device.try_clone()?, header, &socket)?;
+        let connection = match supervised {
+            Some(socket) => Connection::create(device, header, socket),
+            None => at_default_socket(&header, |socket| {
+                // The device number is ours, so the mount that has left this socket is gone.
+                unlink_socket(socket);
+                Connection::create(device, header.clone(), socket)
+            }),
+        }?;
         let token = connection.try_lock()?;
         let file = connection.ledger_file()?;
         let mut shared = Shared::new(connection, supervised, remote)?;
@@ -137,10 +169,8 @@ impl Shared {
         supervised: Option<&Path>,
         remote: &Remote,
     ) -> io::Result<Shared> {
-        let socket = socket_of(supervised, &connection.header);
         let guard = supervised.is_none().then(|| OwnGuard::start(&connection)).transpose()?;
-        let number = connection.header.device_number.split_once(':');
-        let control = number.and_then(|(_, minor)| open_control(minor.parse().ok()?).ok());
+        let control = connection.control();
         let listener = connection.listener.try_clone()?;
         let (sender, callers) = bounded(0);
         thread::Builder::new().name("handover".into()).spawn(move || {
@@ -148,13 +178,17 @@ impl Shared {
             while poll(&mut events, PollTimeout::NONE).is_err() || sender.send(()).is_ok() {}
         })?;
         let remote = remote.clone();
-        Ok(Shared { connection, socket, token: None, guard, control, remote, callers })
+        Ok(Shared { connection, token: None, guard, control, remote, callers })
     }
 
-    /// Asks for the token, and resumes from the ledger.
-    pub fn take_over(&mut self) -> io::Result<Predecessor> {
+    pub fn request_token(&self, locks: Locks) -> io::Result<Offer> {
+        self.connection.request_token(locks)
+    }
+
+    /// Takes the token, and resumes from the ledger.
+    pub fn take_over(&mut self, offer: &Offer) -> io::Result<Predecessor> {
         let file = self.connection.ledger_file()?;
-        let (token, predecessor) = Token::take(&self.socket)?;
+        let (token, predecessor) = offer.accept()?;
         let ledger = file.load()?;
         self.token = Some(Arc::new(token));
         self.remote.run(move |server, now| {
@@ -167,9 +201,13 @@ impl Shared {
     /// Answers a caller. Returns whether it has taken over.
     pub fn on_caller(&mut self, mount: &Mount, session: &Session) -> bool {
         let Some(token) = self.token.clone() else { return false };
-        let Some(successor) = self.connection.accept(&token).map(Arc::new) else { return false };
+        let successor = self.connection.accept(&token, Predecessor::Retired);
+        let Some(successor) = successor.map(Arc::new) else { return false };
         match self.hand_over(mount, session, &successor, &token) {
-            Ok(()) => (self.token, self.guard) = (None, None),
+            Ok(()) => {
+                drop((token, self.token.take(), self.guard.take()));
+                successor.await_serving(&self.connection);
+            }
             Err(reason) => {
                 self.remote.run(|server, _| server.fs.cancel_handover());
                 session.resume();
@@ -186,16 +224,22 @@ impl Shared {
         successor: &Arc<Successor>,
         token: &Arc<Token>,
     ) -> Result<(), String> {
-        self.await_no_locks()?;
+        let locks = successor.locks;
+        let await_locks = || if locks == Locks::Respect { self.await_no_locks() } else { Ok(()) };
+        await_locks()?;
         self.flush_while_serving()?;
         for pause in PAUSES_MS.map(Duration::from_millis) {
-            self.await_no_locks()?;
-            if self.pause(mount, session, pause) {
+            await_locks()?;
+            if self.pause(mount, session, pause, locks) {
                 self.flush(PAUSED_FLUSH_TIMEOUT)?;
+                if !successor.accepts_offer() {
+                    return Err("this process responded too late".into());
+                }
                 let (successor, token) = (successor.clone(), token.clone());
                 // Under the server's lock, so that no recall can start work in between.
                 let retire = move |server: &mut Server, now| {
-                    let is_ready = server.is_quiescent(now) && server.fs.locked_file().is_none();
+                    let is_ready = server.is_quiescent(now)
+                        && (locks == Locks::Break || server.fs.locked_file().is_none());
                     let given = is_ready.then(|| successor.give(&token, Predecessor::Retired));
                     given.inspect(|given| given.iter().for_each(|()| server.fs.retire()))
                 };
@@ -218,7 +262,7 @@ impl Shared {
     /// the rest, as after a crash.
     pub fn prepare_exit(&self, mount: &Mount, session: &Session) -> Result<(), String> {
         let _ = self.flush_while_serving();
-        self.pause(mount, session, LOCK_WAIT);
+        self.pause(mount, session, LOCK_WAIT, Locks::Respect);
         let flushed = self.flush(FLUSH_TIMEOUT);
         self.poll(LOCK_WAIT, |server, now| server.is_quiescent(now).then_some(()));
         flushed
@@ -232,7 +276,7 @@ impl Shared {
     /// Aborts the FUSE connection after an unmount, and dismisses the guards.
     pub fn close(&mut self) {
         self.guard = None;
-        self.connection.remove_socket(&self.socket);
+        self.connection.remove_socket();
         self.control.iter().for_each(|mut control| _ = io::Write::write(&mut control, b"1"));
     }
 
@@ -253,9 +297,15 @@ impl Shared {
     }
 
     /// Stops reading requests. Returns whether those in flight completed within `timeout`.
-    fn pause(&self, mount: &Mount, session: &Session, timeout: Duration) -> bool {
+    fn pause(&self, mount: &Mount, session: &Session, timeout: Duration, locks: Locks) -> bool {
         mount.top_path().into_iter().for_each(|path| session.pause(path));
-        let is_answered = || self.remote.run(|server, _| !server.has_requests()) == Some(true);
+        let is_answered = move |server: &mut Server, now| {
+            if locks == Locks::Break {
+                server.fs.fail_lock_waits(now);
+            }
+            !server.has_requests()
+        };
+        let is_answered = || self.remote.run(is_answered) == Some(true);
         retry(timeout, || (session.is_paused() && is_answered()).then_some(())).is_some()
     }
 

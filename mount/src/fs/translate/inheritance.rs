@@ -58,6 +58,10 @@ impl Translator {
         self.locks.is_waiting(&self.calls, handle)
     }
 
+    pub(crate) fn fail_lock_waits(&mut self) {
+        self.locks.fail_waits(&mut self.calls);
+    }
+
     /// Whether the inode's next fsync will report lost changes.
     pub(crate) fn has_lost(&self, ino: InodeId) -> bool {
         self.lost.contains(&ino)

@@ -27,6 +27,8 @@ pub(super) struct HandleLocks {
     fenced: BTreeSet<Handle>,
     /// The call ID of each blocking lock request, by token.
     waiting: BTreeMap<Token, CallId>,
+    /// The blocking lock requests that were interrupted without a signal.
+    failing: BTreeSet<Token>,
 }
 
 impl HandleLocks {
@@ -57,6 +59,15 @@ impl HandleLocks {
     pub fn on_interrupt(&self, calls: &mut Calls, token: Token) {
         if let Some(&CallId(id)) = self.waiting.get(&token) {
             calls.effect(Effect::Interrupt { id });
+        }
+    }
+
+    /// Makes all waiting requests fail, unless they have just been granted.
+    pub fn fail_waits(&mut self, calls: &mut Calls) {
+        for (&token, &CallId(id)) in &self.waiting {
+            if self.failing.insert(token) {
+                calls.effect(Effect::Interrupt { id });
+            }
         }
     }
 
@@ -129,6 +140,9 @@ impl HandleLocks {
         result: Result<dfs_client::Reply, Status>,
     ) {
         self.waiting.remove(&token);
+        // Without a pending signal, the kernel would turn EINTR into its internal ERESTARTSYS.
+        let is_failing = self.failing.remove(&token);
+        let result = result.map_err(|status| if is_failing { Status::SessionGone } else { status });
         // Another thread may have closed the descriptor in the meantime, which removed the owner.
         // No further FLUSH will come, so record the owner again for RELEASE.
         self.add_owner(acquirer.filter(|_| result.is_ok()));

@@ -4,6 +4,7 @@
 //! close their copies of our files, and block on a paused mount.
 
 mod load;
+mod obstacles;
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -84,8 +85,12 @@ impl Supervised {
         Supervised { guard: KillOnDrop(guard.spawn().unwrap()), point, cluster }
     }
 
+    fn socket(&self) -> PathBuf {
+        self.cluster.temp.path().join("socket")
+    }
+
     fn start_mount(&self) -> Mount {
-        let socket = format!("--supervised={}/socket", self.cluster.temp.path().display());
+        let socket = format!("--supervised={}", self.socket().display());
         let mount = Mount::at(self.point.path(), &[&socket, "--nodes", &self.cluster.addresses()]);
         let log = || fs::read_to_string(self.cluster.temp.path().join("guard.log"));
         wait_until(TIMEOUT, "the guard has the connection", || {
@@ -277,19 +282,39 @@ fn supervised_mount_outlives_its_processes() {
         kill(&mut third);
         send_signal(setup.guard.0.id(), libc::SIGTERM);
         assert!(wait_child(&mut setup.guard.0, TIMEOUT, "the guard exits").success());
-        assert!(!third.is_mounted() && !setup.cluster.temp.path().join("socket").exists());
+        assert!(!third.is_mounted() && !setup.socket().exists());
     });
 }
 
 #[test]
-fn dead_mount_of_another_cluster_is_not_adopted() {
+fn dead_mount_of_another_cluster_is_kept() {
     require!(Fuse);
-    let [cluster, foreign] = [1, 1].map(Cluster::start);
-    let mut old = Mount::new(&cluster);
-    let root = File::open(old.path()).unwrap();
-    kill(&mut old);
-    let new = replace(&foreign, &old);
-    assert!(new.log_text().contains("detaching a dead mount"), "{}", new.log_text());
-    fs::write(new.path().join("f"), b"alive").unwrap();
-    assert_eq!(errno(root.sync_all()), libc::ENOTCONN);
+    with_private_descriptors(|| {
+        let [cluster, foreign] = [1, 1].map(Cluster::start);
+        let mut old = Mount::new(&cluster);
+        let file = create_synced(old.path().join("f"), b"data");
+        kill(&mut old);
+        let arguments = ["--replace", &foreign.addresses(), old.path().to_str().unwrap()];
+        assert!(run("dfs-mount", &arguments, None).failed().contains("it serves cluster"));
+        let _new = replace(&cluster, &old);
+        assert_eq!(read(&file, 4).unwrap(), b"data");
+    });
+}
+
+#[test]
+fn supervisor_replaces_dead_mount_of_another_cluster() {
+    require!(Fuse);
+    with_private_descriptors(|| {
+        let setup = Supervised::new();
+        let foreign = Cluster::start(1);
+        let mut old = setup.start_mount();
+        let root = File::open(old.path()).unwrap();
+        kill(&mut old);
+        assert_eq!(errno(statvfs(old.path()).map(drop)), libc::ENOTCONN);
+        let socket = format!("--supervised={}", setup.socket().display());
+        let new = Mount::at(old.path(), &[&socket, &foreign.addresses()]);
+        assert!(new.log_text().contains("detaching a dead mount"), "{}", new.log_text());
+        fs::write(new.path().join("f"), b"alive").unwrap();
+        assert!(root.sync_all().is_err());
+    });
 }
