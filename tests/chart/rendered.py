@@ -144,6 +144,14 @@ class Objects(unittest.TestCase):
             spec = find(render(f"--set={value}"), "DaemonSet", "mount")["spec"]
             self.assertEqual(spec["updateStrategy"], {"type": "OnDelete"})
 
+    def test_locks_delay_a_rollout_for_a_limited_time(self) -> None:
+        def mount(value: str) -> str:
+            return str(find(render(f"--set=mount.breakLocksAfter={value}"), "DaemonSet", "mount"))
+
+        self.assertIn("--break-locks-after=5m", str(find(DEFAULT, "DaemonSet", "mount")))
+        self.assertIn("--break-locks-after=0s", mount("0s"))
+        self.assertNotIn("--break-locks-after", mount("never"))
+
     def test_only_nodes_get_the_cluster_secret(self) -> None:
         for item in DEFAULT + MANIFEST:
             self.assertEqual("dfs-root" in str(item), item["kind"] == "StatefulSet")

@@ -71,6 +71,9 @@ mount:
     type: RollingUpdate
     rollingUpdate:
       maxSurge: 1
+  # How long a new mount waits for the pods on its machine to release their file locks, which it
+  # cannot take over. They then lose them, as in a crash. With `never`, the rollout waits instead.
+  breakLocksAfter: 5m
   podLabels: {}
   podAnnotations: {}
   # The tolerations and the affinity also apply to the driver's DaemonSet.

@@ -6,6 +6,10 @@
 {{- if contains ",snapdir" $options }}
 {{- fail "mount.options: snapdir would let pods keep data outside their volume's quota" }}
 {{- end }}
+{{- if regexMatch ",break.locks.after" $options }}
+{{- fail "mount.options: use mount.breakLocksAfter instead of break_locks_after" }}
+{{- end }}
+{{- $breakLocksAfter := .Values.mount.breakLocksAfter | default "5m" }}
 {{- $http := regexFind ",http=[^,]+" $options | trimPrefix ",http=" }}
 {{- $port := regexFind "^(0\\.0\\.0\\.0|\\[::\\]):[0-9]+$" ($http | default "0.0.0.0:7480")
   | regexFind "[0-9]+$" }}
@@ -60,6 +64,9 @@ spec:
             - --foreground
             - --supervised=/var/lib/dfs/mount.sock
             - --wait=1h
+            {{- if ne $breakLocksAfter "never" }}
+            - --break-locks-after={{ $breakLocksAfter }}
+            {{- end }}
             - --secret-file=/etc/dfs/secret
             {{- if not $http }}
             - --http=0.0.0.0:{{ $port }}
