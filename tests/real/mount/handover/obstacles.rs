@@ -40,9 +40,11 @@ fn terminate(pid: u32) {
     });
 }
 
-/// Whether the thread or process at this path in /proc is blocked in the system call.
+/// Whether the thread or process at this path in /proc is blocked in the system call. User-Mode Linux
+/// does not tell, so there the tests may take an easier path.
 fn is_in(task: &Path, call: libc::c_long) -> bool {
-    fs::read_to_string(task.join("syscall")).unwrap().starts_with(&format!("{call} "))
+    let current = fs::read_to_string(task.join("syscall")).ok();
+    current.is_none_or(|current| current.starts_with(&format!("{call} ")))
 }
 
 #[test]
