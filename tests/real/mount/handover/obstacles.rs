@@ -40,8 +40,8 @@ fn terminate(pid: u32) {
     });
 }
 
-/// Whether the thread or process at this path in /proc is blocked in the system call. User-Mode Linux
-/// does not tell, so there the tests may take an easier path.
+/// Whether the thread or process at this path in /proc is blocked in the system call. User-Mode
+/// Linux does not tell, so there the tests may take an easier path.
 fn is_in(task: &Path, call: libc::c_long) -> bool {
     let current = fs::read_to_string(task.join("syscall")).ok();
     current.is_none_or(|current| current.starts_with(&format!("{call} ")))
