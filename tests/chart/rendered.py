@@ -144,11 +144,11 @@ class Objects(unittest.TestCase):
             spec = find(render(f"--set={value}"), "DaemonSet", "mount")["spec"]
             self.assertEqual(spec["updateStrategy"], {"type": "OnDelete"})
 
-    def test_locks_delay_a_rollout_for_a_limited_time(self) -> None:
+    def test_rollout_breaks_locks_only_on_request(self) -> None:
         def mount(value: str) -> str:
             return str(find(render(f"--set=mount.breakLocksAfter={value}"), "DaemonSet", "mount"))
 
-        self.assertIn("--break-locks-after=5m", str(find(DEFAULT, "DaemonSet", "mount")))
+        self.assertNotIn("--break-locks-after", str(find(DEFAULT, "DaemonSet", "mount")))
         self.assertIn("--break-locks-after=0s", mount("0s"))
         self.assertNotIn("--break-locks-after", mount("never"))
 

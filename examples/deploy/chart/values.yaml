@@ -72,8 +72,8 @@ mount:
     rollingUpdate:
       maxSurge: 1
   # How long a new mount waits for the pods on its machine to release their file locks, which it
-  # cannot take over. They then lose them, as in a crash. With `never`, the rollout waits instead.
-  breakLocksAfter: 5m
+  # cannot take over. With a time such as `5m`, they then lose them, as in a crash.
+  breakLocksAfter: never
   podLabels: {}
   podAnnotations: {}
   # The tolerations and the affinity also apply to the driver's DaemonSet.

@@ -9,7 +9,7 @@
 {{- if regexMatch ",break.locks.after" $options }}
 {{- fail "mount.options: use mount.breakLocksAfter instead of break_locks_after" }}
 {{- end }}
-{{- $breakLocksAfter := .Values.mount.breakLocksAfter | default "5m" }}
+{{- $breakLocksAfter := .Values.mount.breakLocksAfter | default "never" }}
 {{- $http := regexFind ",http=[^,]+" $options | trimPrefix ",http=" }}
 {{- $port := regexFind "^(0\\.0\\.0\\.0|\\[::\\]):[0-9]+$" ($http | default "0.0.0.0:7480")
   | regexFind "[0-9]+$" }}
