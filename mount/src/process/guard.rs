@@ -5,6 +5,10 @@
 //!
 //! Each mount process starts its own guard. With `--supervised`, the guard is a separate service
 //! instead (`--guard`), which lets requests wait for a successor before it fails them.
+//!
+//! While a mount process serves, the guard must not wait on the FUSE device, not even for errors:
+//! the kernel would wake it for every request.
+#![allow(clippy::disallowed_methods)] // This module is not simulated, so it may sleep.
 
 use std::ffi::CStr;
 use std::fs::File;
@@ -19,7 +23,7 @@ use std::time::Duration;
 use crossbeam_channel::Receiver;
 use dfs_runtime::timeout::Timeout;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::poll::{PollFd, PollFlags, poll};
 
 use super::connection::{Connection, Token};
 use super::mounting;
@@ -36,6 +40,7 @@ pub(super) const NAME: &CStr = c"dfs-guard";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The kernel releases the token of a dead process just after it has closed its sockets.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
+const UNMOUNT_CHECK_MILLIS: u16 = 1000;
 
 /// The guard of this process, which is killed on drop.
 pub(super) struct OwnGuard {
@@ -77,11 +82,10 @@ pub(super) fn run_for_parent() -> io::Result<()> {
     let parent = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     let socket = std::env::args_os().nth(1).unwrap_or_default();
     let connection = Connection::receive(&parent, socket.as_ref())?;
-    let mut events = [
-        PollFd::new(parent.as_fd(), PollFlags::POLLIN),
-        PollFd::new(connection.device.as_fd(), PollFlags::empty()),
-    ];
-    while poll(&mut events, PollTimeout::NONE).is_err() {}
+    let mut exit = [PollFd::new(parent.as_fd(), PollFlags::POLLIN)];
+    while poll(&mut exit, UNMOUNT_CHECK_MILLIS) != Ok(1)
+        && !connection.is_closed_within(Duration::ZERO)
+    {}
     // A signal from before the crash, such as that of `killall dfs-guard`, is obsolete.
     signals.try_iter().for_each(drop);
     let guard = Guard { connection, signals: &signals, wait: Duration::ZERO };
@@ -201,7 +205,8 @@ impl Guard<'_> {
     }
 
     fn is_gone_within(&self, timeout: Duration) -> bool {
-        if self.connection.is_closed_within(timeout) {
+        std::thread::sleep(timeout);
+        if self.connection.is_closed_within(Duration::ZERO) {
             self.connection.remove_socket();
         }
         !self.connection.has_socket()

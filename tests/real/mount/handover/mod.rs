@@ -101,6 +101,23 @@ impl Supervised {
 }
 
 #[test]
+fn requests_do_not_wake_the_guard() {
+    require!(Fuse);
+    const REQUESTS: u64 = 5000;
+    let cluster = Cluster::start(1);
+    let mount = Mount::new(&cluster);
+    let wakeups = || -> u64 {
+        let status = status(guard_of(&mount));
+        let count = status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
+        count.unwrap().trim().parse().unwrap()
+    };
+    drop(create_synced(mount.path().join("file"), b""));
+    let before = wakeups();
+    (0..REQUESTS).for_each(|_| drop(File::open(mount.path().join("file")).unwrap()));
+    assert!(wakeups() - before < REQUESTS / 50);
+}
+
+#[test]
 fn replacement_keeps_files_mappings_and_bind_mounts() {
     require!(Fuse);
     with_private_descriptors(|| {
