@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use dfs_client::Call;
 use dfs_node::node::Start;
+use dfs_proto::health::{self, Code};
 use dfs_proto::level::Level;
 use dfs_proto::random::Random;
 use dfs_proto::types::NodeId;
@@ -323,6 +324,13 @@ impl Operator {
 
     fn restart_any(&mut self, count: usize) -> Option<()> {
         let numbers = self.some_machines(count);
+        // The manual warns that no machine may be able to go first.
+        let problems = self.site.leader().map(|leader| health::problems(&leader.report(), None));
+        let has = |code| problems.iter().flatten().any(|problem| problem.code == code);
+        if numbers.len() == self.site.machines.len() && has(Code::Full) && has(Code::CopiesMissing)
+        {
+            return None;
+        }
         self.restart(&numbers);
         Some(())
     }
