@@ -128,6 +128,9 @@ impl DataPath {
             self.register_call(cluster, Caller::internal(id), Work::RestoreChunk(chunk.upload_id));
             self.chunks.upload(&mut cluster.io, id, chunk, cluster.cache.replicas(ino));
         }
+        if !self.restoring.is_empty() {
+            cluster.requests.journal.restart_chunk_wait();
+        }
     }
 
     /// Builds the journal entry for a rename or link. Any dirty data is attached to it, and counts

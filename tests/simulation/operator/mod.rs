@@ -19,8 +19,9 @@ use crate::run::panics::catch_panic;
 use operations::{OPERATIONS, Operator};
 
 const DEFAULT_SEEDS: u64 = 48;
-/// These restart all machines right after a removal, during an outage.
-const REGRESSION_SEEDS: [u64; 2] = [9_701_638, 9_702_126];
+/// The first two restart all machines right after a removal, during an outage. In the third, the
+/// holders of a journaled chunk drain while the other nodes are full.
+const REGRESSION_SEEDS: [u64; 3] = [9_701_638, 9_702_126, 9_802_947];
 
 #[test]
 fn routine_operations_lose_no_data() {

@@ -755,6 +755,12 @@ impl Journal {
         }
     }
 
+    /// Called while a chunk is being uploaded again. That may have to wait for space, for which no
+    /// entry is ever given up.
+    pub(crate) fn restart_chunk_wait(&mut self) {
+        self.refused = None;
+    }
+
     /// Excludes a pause of this process from `CHUNK_WAIT`. No retry was possible meanwhile.
     pub(super) fn on_pause(&mut self, pause: Duration) {
         self.refused = self.refused.map(|(entry, since)| (entry, since + pause));
