@@ -48,8 +48,8 @@ const READER_STEP: Duration = Duration::from_millis(400);
 /// Maximum number of slots scheduled for idle compaction. Further slots are compacted only when a
 /// client reads them.
 const SCHEDULED_MAX: usize = 1 << 16;
-/// Backpressure: with this many slots scheduled, a rename uploads a small file as a chunk instead
-/// of inlining it.
+/// Backpressure: with this many slots scheduled, new small files are uploaded as chunks instead of
+/// being inlined.
 const INLINE_BACKLOG_MAX: usize = 1024;
 /// Minimum interval between idle compactions, without and with application activity.
 const PACE_IDLE: Duration = Duration::from_millis(1);
@@ -285,10 +285,9 @@ impl CompactionPlanner {
         }
     }
 
-    /// Maximum size of a file that is sent inline with its rename or link. Anything above
-    /// `INLINE_KEPT_BYTES_MAX` must be compacted later, so the limit drops when the backlog is
-    /// long.
-    pub(crate) fn journal_inline_max(&self, now: Time) -> usize {
+    /// Maximum size of a new file that is sent inline. Anything above `INLINE_KEPT_BYTES_MAX` must
+    /// be compacted later, so the limit drops when the backlog is long.
+    pub(crate) fn new_file_inline_max(&self, now: Time) -> usize {
         let has_capacity = self.scheduled.len() < INLINE_BACKLOG_MAX;
         if has_capacity { self.inline_max(now) } else { limits::INLINE_KEPT_BYTES_MAX }
     }

@@ -346,7 +346,10 @@ impl DataPath {
         let caller = Caller::application(id, token);
         let chunk_max = self.planner.chunk_max(now, length);
         let purpose = WritePurpose::WriteThrough { kill_privileges, chunk_max };
-        let inline_max = self.planner.inline_max(now);
+        let inline_max = match at {
+            WriteAt::Offset(0) => self.planner.new_file_inline_max(now),
+            _ => self.planner.inline_max(now),
+        };
         let (pieces, original) = match at {
             WriteAt::Offset(offset)
                 if length > inline_max && chunk_max < limits::CHUNK_BYTES_MAX =>
@@ -409,7 +412,7 @@ impl DataPath {
         // `INLINE_KEPT_BYTES_MAX` it must be moved into chunks later. Accept that cost only if
         // something is waiting for this commit.
         let inline_max = if self.writeback.waits.blocks_writes(ino) {
-            self.planner.journal_inline_max(cluster.now())
+            self.planner.new_file_inline_max(cluster.now())
         } else if commit.awaited {
             self.planner.inline_max(cluster.now())
         } else {

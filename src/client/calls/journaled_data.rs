@@ -47,7 +47,7 @@ impl DataPath {
         let staged = self.staged.as_ref().filter(|staged| staged.ino == ino);
         match staged.map(|staged| staged.result.as_ref().err()) {
             _ if dirty
-                .single_segment(ino, self.planner.journal_inline_max(cluster.now()))
+                .single_segment(ino, self.planner.new_file_inline_max(cluster.now()))
                 .is_some() =>
             {
                 Ok(())

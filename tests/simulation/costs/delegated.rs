@@ -421,6 +421,20 @@ fn a_session_leaves_few_bytes_inline() {
     assert_eq!(cluster.inline_bytes(), 0);
 }
 
+/// The same for a client without caches, such as `dfs put -r`.
+#[test]
+fn a_bulk_copy_leaves_few_bytes_inline() {
+    let mut cluster = Cluster::new(57, 3);
+    let client = cluster.client();
+    for n in 0..1200 {
+        let create = create_op(ROOT, &format!("f{n}"), NewKind::File, false);
+        let ino = cluster.add_inode(client, create);
+        cluster.write(client, ino, 0, &content(n, 2048));
+    }
+    let inline = cluster.inline_bytes();
+    assert!((1 << 20..=1024 * 2048).contains(&inline), "{inline} bytes");
+}
+
 /// Models an application that rewrites its output file.
 #[test]
 fn truncate_to_zero_is_batched() {
