@@ -328,15 +328,18 @@ fn plan_voters(
     let mut remaining = voters.clone();
     remaining.retain(|voter| is_up(voter) || !unreplaced.contains(voter));
     let zones = zones_of(members, &remaining);
-    let is_zone_shared = zones.iter().collect::<BTreeSet<_>>().len() < zones.len();
-    if voters == current.voters
-        && voters_max == limits::VOTERS
-        && remaining.len() > voters_max
-        && (remaining == voters || is_zone_shared)
+    let distinct_zones = zones.iter().collect::<BTreeSet<_>>().len();
+    // They also survive it if a replacement would give one zone the majority.
+    let gains_majority = distinct_zones >= limits::VOTERS
+        && has_zone_majority(members, &voters)
+        && !has_zone_majority(members, &current.voters);
+    if (voters == current.voters && voters_max == limits::VOTERS || gains_majority)
+        && remaining.len() > limits::VOTERS
+        && (remaining == voters || distinct_zones < zones.len())
         && remaining.iter().all(is_ready)
     {
         voters = remaining;
-        while voters.len() > voters_max
+        while voters.len() > limits::VOTERS
             && let Some(voter) = most_crowded(me, members, &voters)
         {
             voters.remove(&voter.node);

@@ -546,3 +546,13 @@ fn three_vote_once_a_lost_voter_leaves_quorum_in_one_zone() {
     let may_return = MemberStatus { replaceable: false, ..dead(5) };
     assert_eq!(voters(["a", "a", "b", "c"], may_return), five.voters);
 }
+
+#[test]
+fn replacement_does_not_give_one_zone_the_majority() {
+    let zones = (1..).zip(["a", "a", "b", "c", "d", "a"]);
+    let mut members =
+        Vec::from_iter(zones.map(|(node, zone)| MemberStatus { zone, ..healthy(node) }));
+    members[4].leaving = true;
+    let five = current(&[1, 2, 3, 4, 5], &[6]);
+    assert_eq!(plan_eight(&five, &members).0, ids(&[1, 3, 4]));
+}
