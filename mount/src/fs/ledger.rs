@@ -13,7 +13,7 @@ use dfs_proto::types::InodeId;
 
 use super::requests::{Handle, OpenMode};
 
-/// Divides the page size, so that a kill cannot tear a record.
+/// Divides the page size, so that a kill cannot tear a record that extends the file.
 const RECORD_BYTES: usize = 32;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -153,7 +153,7 @@ impl Server {
     fn write_ledger(&mut self) {
         while let Some((offset, bytes)) = self.fs.poll_ledger_write() {
             if let Some(Err(error)) =
-                self.ledger_file.as_ref().map(|it| it.write(offset, bytes.as_ref()))
+                self.ledger_file.as_mut().map(|it| it.write(offset, bytes.as_ref()))
             {
                 tracing::error!(%error, "cannot write the ledger; this mount cannot be replaced");
                 self.ledger_file = None;

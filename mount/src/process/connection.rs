@@ -198,7 +198,7 @@ impl Connection {
     }
 
     pub fn ledger_file(&self) -> io::Result<LedgerFile> {
-        self.state.try_clone().map(LedgerFile)
+        LedgerFile::new(self.state.try_clone()?)
     }
 
     /// Returns the token if nobody holds it.

@@ -171,7 +171,7 @@ impl Guard<'_> {
         let device: File = clone_device(device).or_else(|_| device.try_clone())?;
         // A request can leave the queue after poll(2), if its thread is killed.
         fcntl(&device, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
-        let file = self.connection.ledger_file()?;
+        let mut file = self.connection.ledger_file()?;
         let mut ledger = file.load().unwrap_or_default();
         let mut wait = Timeout::new(self.wait);
         while !self.is_gone_within(Duration::ZERO) {
