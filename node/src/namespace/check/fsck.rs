@@ -209,7 +209,9 @@ impl Namespace {
         slice.require(flags == inode.xattrs, key, Rule::AttributesAreFlagged);
         let mut visits = 1 + attributes;
         let counts = slice.counts_of(ino);
-        counts.stamp = Some(inode.digest(ino));
+        // A frozen inode gets no stamp, so its counts are judged only if nothing changed. The forks
+        // that refer to it are scanned first, and may be gone by the time its stamp is taken.
+        counts.stamp = Some(inode.digest(ino)).filter(|_| !is_frozen(ino));
         match &inode.body {
             Body::Directory(directory) => {
                 let sharing = inode.sharing().cloned().unwrap_or_default();
