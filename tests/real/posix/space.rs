@@ -287,7 +287,7 @@ fn seek_finds_holes() {
     let path = a.path().join("sparse");
     let file = open(&path);
     file.set_len(1 << 40).unwrap();
-    file.write_all_at(b"far out", 700 << 30).unwrap();
+    file.write_all_at(b"far out", (700 << 30) + 38).unwrap();
     let other = File::open(b.path().join("sparse")).unwrap();
     assert_eq!(sizes(&b.path().join("sparse")), (1 << 40, 4096));
     let data = libc::SEEK_DATA;
@@ -295,7 +295,7 @@ fn seek_finds_holes() {
     assert_eq!((seek(&other, 0, data), seek(&other, 5, hole)), (Ok(700 << 30), Ok(5)));
     assert_eq!(
         (seek(&other, 700 << 30, hole), seek(&other, (700 << 30) + 3, data)),
-        (Ok((700 << 30) + 7), Ok((700 << 30) + 3))
+        (Ok((700 << 30) + 4096), Ok((700 << 30) + 3))
     );
     assert_eq!(seek(&other, 800 << 30, data), Err(libc::ENXIO));
     for whence in [data, hole] {

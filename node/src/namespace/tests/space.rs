@@ -463,7 +463,7 @@ fn writing_zeros_keeps_preallocation() {
     world.write(ino, WriteAt::Offset(4000), b"x").unwrap();
     assert_eq!(
         (world.seek(ino, 0, SeekTarget::Data), world.seek(ino, 4000, SeekTarget::Hole)),
-        (Ok(4000), Ok(4001))
+        (Ok(0), Ok(4096))
     );
     world.allocate(ino, 3900, 200, AllocateMode::Zero { keep_size: true }).unwrap();
     assert_eq!((world.namespace.usage().charged_bytes, world.attributes(ino).blocks), (before, 16));
@@ -775,8 +775,12 @@ fn seek_finds_data_and_holes_in_large_sparse_files() {
     world.write(ino, WriteAt::Offset(1 << 39), b"x").unwrap();
     assert_eq!(world.seek(ino, 5, SeekTarget::Data), Ok(1 << 39));
     assert_eq!(world.seek(ino, 5, SeekTarget::Hole), Ok(5));
-    assert_eq!(world.seek(ino, 1 << 39, SeekTarget::Hole), Ok((1 << 39) + 1));
-    assert_eq!(world.seek(ino, (1 << 39) + 1, SeekTarget::Data), Err(Status::NoSuchDeviceAddress));
+    assert_eq!(world.seek(ino, 1 << 39, SeekTarget::Hole), Ok((1 << 39) + 4096));
+    assert_eq!(world.seek(ino, (1 << 39) + 4095, SeekTarget::Data), Ok((1 << 39) + 4095));
+    assert_eq!(
+        world.seek(ino, (1 << 39) + 4096, SeekTarget::Data),
+        Err(Status::NoSuchDeviceAddress)
+    );
     for what in [SeekTarget::Data, SeekTarget::Hole] {
         assert_eq!(world.seek(ino, 1 << 40, what), Err(Status::NoSuchDeviceAddress));
     }

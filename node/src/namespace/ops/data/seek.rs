@@ -1,6 +1,7 @@
 //! `lseek` with `SEEK_DATA` and `SEEK_HOLE`: finds the next data or hole in a sparse file.
 
 use dfs_proto::limits;
+use dfs_proto::posix::pages;
 use dfs_proto::status::Status;
 use dfs_proto::types::InodeId;
 use dfs_proto::wire::namespace::{QueryReply, SeekTarget};
@@ -11,8 +12,8 @@ use crate::namespace::state::Namespace;
 const VISITS_MAX: usize = 4 * limits::COMMAND_VISITS_MAX;
 
 impl Namespace {
-    /// Finds the next data or hole at or after `offset`. Preallocated space counts as a hole, like
-    /// unwritten extents on other file systems.
+    /// Finds the next data or hole at or after `offset`. As on local file systems, a page with any
+    /// data is all data, and preallocated space counts as a hole.
     ///
     /// The reply is `Sought`. With `found: false`, the search reached `VISITS_MAX`, and the client
     /// repeats the query from the returned offset.
@@ -49,8 +50,8 @@ impl Namespace {
             }
             visits += slot.extents().len();
             for extent in slot.extents().iter().filter(|extent| !extent.is_reserved()) {
-                let start = base + u64::from(extent.start);
-                let end = base + u64::from(extent.end());
+                let (first, end) = pages::touched(extent.start.into(), extent.end().into());
+                let [start, end] = [first, end].map(|page| base + page * pages::PAGE_BYTES);
                 match what {
                     _ if end <= data_end => {}
                     SeekTarget::Data => return found(start.max(offset)),

@@ -202,7 +202,7 @@ impl ModelTest {
         };
         let mut holes = Ranges(BTreeMap::from([(0, *size)]));
         for (start, end) in self.data(ino) {
-            holes.remove(start, end);
+            holes.remove(start / 4096 * 4096, end.next_multiple_of(4096));
         }
         let mut data = Ranges(BTreeMap::from([(0, *size)]));
         holes.0.iter().for_each(|(start, end)| data.remove(*start, *end));
