@@ -4,7 +4,7 @@
 # builds. Half way, the new nodes are taken back once. In the end the old mount is replaced, too.
 # Nothing may fail, and every file is read under each leader. So are forks, once there are any.
 # Needs /dev/fuse, a C compiler, make, and python3 with sqlite3.
-# DFS_COUNT=12 takes so many nodes, not three. All but eight of them then give up the tree.
+# DFS_UPGRADE_NODES=12 takes so many nodes, not three. All but eight then give up the tree.
 # Usage: tests/rolling_upgrade.sh [OLD_PROGRAMS [NEW_PROGRAMS]]
 set -euo pipefail
 oldest=c51964e
@@ -30,7 +30,7 @@ old=$(realpath "$old") new=$(realpath "$new")
 work=$(mktemp -d) jobs=() forks=0
 declare -A node=()
 address() { echo "unix:$work/$1.sock"; }
-read -ra names < <(echo {a..z} | cut -d' ' -f"1-${DFS_COUNT:-3}")
+read -ra names < <(echo {a..z} | cut -d' ' -f"1-${DFS_UPGRADE_NODES:-3}")
 others() { for name in "${names[@]}"; do [[ $name = "$1" ]] || address "$name"; done | paste -sd,; }
 nodes=$(others none)
 

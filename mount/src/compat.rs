@@ -83,7 +83,7 @@ impl mapped_space::MappedSpace {
         reply: &Reply,
         may_have_holes: impl Fn(InodeId) -> bool,
     ) -> Option<u64> {
-        self.hold_reply(token, state, reply, may_have_holes)
+        self.hold_reply_at_once(token, state, reply, may_have_holes)
     }
 
     pub fn on_space(

@@ -1,5 +1,6 @@
 //! Items that the simulator needs. They are not offered to users, and may change in any release.
 
+use dfs_client::internal::Environment;
 use dfs_proto::time::Time;
 
 use crate::fs::Fs;
@@ -16,6 +17,11 @@ pub fn enable_queue_markers(fs: &mut Fs) {
 /// requests that are now in the kernel's queue.
 pub fn poll_queue_marker(fs: &mut Fs) -> Option<u64> {
     fs.kernel_cache.poll_queue_marker()
+}
+
+/// Tells the mount's client where it runs, and whether to compress.
+pub fn set_environment(fs: &mut Fs, environment: Environment) {
+    fs.set_environment(environment);
 }
 
 /// Applies the `nocache` option.

@@ -19,7 +19,8 @@ use crate::node::Start;
 /// cluster. With --peers, it forms or joins one as needed, so it can be restarted with the same
 /// command line.
 #[derive(Debug, Parser)]
-#[command(name = "dfs-node", version, about, max_term_width = 100)]
+#[command(name = "dfs-node", about, max_term_width = 100)]
+#[command(version = dfs_runtime::internal::version_text())]
 #[command(override_usage = "dfs-node [OPTIONS]")]
 pub struct Args {
     /// Read additional options from this file: one `name = value` per line, using the option names

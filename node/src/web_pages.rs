@@ -36,8 +36,7 @@ impl PageSource for Pages<'_> {
         let report = self.node.report();
         let activity = self.node.activity();
         let mut exposition = Exposition::default();
-        let version = [("version", env!("CARGO_PKG_VERSION"))];
-        exposition.gauge("dfs_build_info", "The version of the program.").value(&version, 1);
+        dfs_runtime::internal::expose_version(&mut exposition);
         let is_ready = self.node.is_ready();
         exposition
             .gauge("dfs_node_ready", "Whether the node is a member that has caught up.")
@@ -172,6 +171,9 @@ fn cluster(exposition: &mut Exposition, report: &StatusReport) {
     exposition
         .gauge("dfs_cluster_used_bytes", "Used space, counting one replica.")
         .value(&[], space.used);
+    exposition
+        .gauge("dfs_cluster_compression_saved_bytes", "Space that compression saves.")
+        .value(&[], report.findings.0.compression_saving.0);
     exposition
         .gauge("dfs_cluster_metadata_bytes", "Memory used by metadata on each metadata node.")
         .value(&[], report.namespace_bytes);

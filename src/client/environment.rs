@@ -6,13 +6,15 @@ use std::net::IpAddr;
 use dfs_proto::cluster::map::Member;
 use dfs_proto::types::NodeId;
 
-/// Settings that only affect performance. The default is right for any client.
+/// Settings that only affect speed and space. The default is right for any client.
 #[derive(Clone, Debug, Default)]
 pub struct Environment {
     /// The IP addresses and the name of this machine, spelled as by [`Member::host`].
     pub hosts: Vec<String>,
     /// Whether the client leaves the compaction of files that it reads to others.
     pub is_read_only: bool,
+    /// Whether the client compresses the chunks that it uploads.
+    pub compresses: bool,
 }
 
 /// How far a node is from this client, nearest first.

@@ -239,6 +239,7 @@ impl Io {
             Request::Identify if waiter == Waiter::Ignored => {} // Keepalives are not counted.
             Request::Put { .. }
             | Request::PutExisting { .. }
+            | Request::PutCompressed(_)
             | Request::Get { .. }
             | Request::Suspect { .. } => {
                 self.counters.bulk_requests += 1;

@@ -1,5 +1,5 @@
-//! Jobs: hashing, verification and copies that the state machine hands to its driver, so that they
-//! can run on other threads.
+//! Jobs: hashing, compression, verification and copies that the state machine hands to its driver,
+//! so that they can run on other threads.
 //!
 //! A job is a pure function of immutable data. The state machine emits the job as an output and
 //! receives the result as an input, so it stays deterministic. Results are opaque, so a driver
@@ -9,8 +9,8 @@
 use std::collections::VecDeque;
 
 use bytes::{Bytes, BytesMut};
-use dfs_proto::chunk_tree;
 use dfs_proto::types::{ByteRange, ChunkHash, NodeId, SessionId};
+use dfs_proto::{chunk_tree, compression};
 
 use crate::ids::{CallId, TransferId};
 
@@ -36,6 +36,10 @@ pub(crate) enum JobKind {
         piece: usize,
         bytes: Bytes,
     },
+    Compress {
+        upload: TransferId,
+        bytes: Bytes,
+    },
     Verify(Unverified),
     /// Concatenates the parts of a read; see [`join`].
     Join {
@@ -47,6 +51,7 @@ pub(crate) enum JobKind {
 #[derive(Debug)]
 pub(crate) enum JobOutcome {
     Hashed { call: CallId, piece: usize, hash: ChunkHash },
+    Compressed { upload: TransferId, bytes: Option<Bytes> },
     Verified(Verdict),
     Joined { call: CallId, bytes: Bytes },
 }
@@ -60,6 +65,7 @@ pub(crate) struct Unverified {
     pub(crate) total: u64,
     pub(crate) range: ByteRange,
     pub(crate) payload: Bytes,
+    pub(crate) is_compressed: bool,
     pub(crate) proof: Vec<[u8; 32]>,
 }
 
@@ -70,13 +76,20 @@ pub(crate) struct Verdict {
     pub(crate) node: NodeId,
     /// The offset in the chunk and the data, or `None` if the reply is corrupt.
     pub(crate) data: Option<(u64, Bytes)>,
+    pub(crate) was_compressed: bool,
 }
 
 impl Unverified {
     pub(crate) fn verify(self) -> Verdict {
-        let Unverified { fetch, node, hash, total, range, payload, proof } = self;
-        let is_intact = chunk_tree::verify(&hash, total, range, &payload, &proof).is_ok();
-        Verdict { fetch, node, data: is_intact.then_some((range.offset, payload)) }
+        let Unverified { fetch, node, hash, total, range, payload, is_compressed, proof } = self;
+        let bytes = match is_compressed {
+            true => compression::decompress(&payload, range.length as usize).ok(),
+            false => Some(payload),
+        };
+        let is_intact =
+            |bytes: &Bytes| chunk_tree::verify(&hash, total, range, bytes, &proof).is_ok();
+        let data = bytes.filter(is_intact).map(|bytes| (range.offset, bytes));
+        Verdict { fetch, node, data, was_compressed: is_compressed }
     }
 }
 
@@ -88,6 +101,9 @@ impl Job {
         let outcome = match self.kind {
             JobKind::Hash { call, piece, bytes } => {
                 JobOutcome::Hashed { call, piece, hash: ChunkHash::of(&bytes) }
+            }
+            JobKind::Compress { upload, bytes } => {
+                JobOutcome::Compressed { upload, bytes: compression::compress(&bytes) }
             }
             JobKind::Verify(reply) => JobOutcome::Verified(reply.verify()),
             JobKind::Join { call, parts } => JobOutcome::Joined { call, bytes: join(&parts) },

@@ -94,7 +94,8 @@ impl Level {
     /// - 25: an unresponsive session loses single delegations and locks instead of being evicted.
     ///   Clusters exchange claims to addresses, and status reports name a conflicting cluster.
     ///   Any node, and not only a placement target, may give a chunk its second zone. A lookup
-    ///   may return the file's layout, and a directory's delegation may cover its files.
+    ///   may return the file's layout, and a directory's delegation may cover its files. Chunks may
+    ///   be stored compressed, and slots record whether they were preallocated.
     pub const OWN: Level = Level(25);
 
     /// Returns the level with this number, or [`Level::FIRST`] if the number is lower.

@@ -8,6 +8,8 @@ pub mod address;
 pub mod chunk_tree;
 pub mod cluster;
 mod compat;
+#[doc(hidden)]
+pub mod compression;
 pub mod countdown;
 pub mod fsck;
 pub mod health;

@@ -17,6 +17,7 @@ mod own_hosts;
 pub mod secret;
 pub mod text;
 pub mod timeout;
+mod version;
 
 /// Shared between the dfs programs. Not offered to users: it may change in any release.
 #[doc(hidden)]
@@ -24,4 +25,5 @@ pub mod internal {
     #[cfg(feature = "programs")]
     pub use crate::options::logging::init_syslog;
     pub use crate::own_hosts::own_hosts;
+    pub use crate::version::{expose_version, version_text};
 }

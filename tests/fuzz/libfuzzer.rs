@@ -4,6 +4,7 @@
 
 mod apply;
 mod archive;
+mod compression;
 mod decoders;
 mod frames;
 mod hosts;

@@ -3,6 +3,7 @@
 
 mod apply;
 mod archive;
+mod compression;
 mod decoders;
 mod frames;
 mod hosts;
@@ -53,6 +54,11 @@ fn the_frame_reader_withstands_any_bytes() {
 #[test]
 fn the_archive_reader_withstands_any_bytes() {
     replay("archive");
+}
+
+#[test]
+fn compressed_chunks_withstand_any_bytes() {
+    replay("compression");
 }
 
 #[test]

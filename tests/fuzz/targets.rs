@@ -1,6 +1,6 @@
 //! The table of fuzz targets. Each takes arbitrary bytes and panics if it finds a bug.
 
-use crate::{apply, archive, decoders, frames, hosts, node, snapshots};
+use crate::{apply, archive, compression, decoders, frames, hosts, node, snapshots};
 
 pub type Target = (&'static str, fn(&[u8]));
 
@@ -9,6 +9,7 @@ pub const TARGETS: &[Target] = &[
     ("decoders", decoders::run),
     ("snapshots", snapshots::run),
     ("archive", archive::run),
+    ("compression", compression::run),
     ("hosts", hosts::run),
     ("apply", apply::run),
     ("node", node::run),

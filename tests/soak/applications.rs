@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use dfs_test_support::random_bytes;
+use dfs_test_support::mixed_bytes;
 
 use crate::monitor::Run;
 
@@ -183,7 +183,7 @@ fn commit(run: &Run, root: &Path, shared: &Git) -> Result<(), String> {
                 let directory = path.join(format!("d{}", (commit + file) % 5));
                 fs::create_dir_all(&directory).map_err(wrong)?;
                 let bytes =
-                    random_bytes(number << 32 | commit << 8 | file, 200 + 3000 * file as usize);
+                    mixed_bytes(number << 32 | commit << 8 | file, 200 + 3000 * file as usize);
                 fs::write(directory.join(format!("f{file}")), bytes).map_err(wrong)?;
             }
             git(run, &path, &["add", "--all"])?;

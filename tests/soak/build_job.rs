@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use dfs_proto::random::Random;
+use dfs_test_support::mixed_bytes;
 use dfs_test_support::{TempDir, dfs_with};
 
 use crate::monitor::Run;
@@ -82,7 +83,12 @@ impl Job {
         self.dfs(&["fork", &tree, &fork]);
         let mut changed = built.clone();
         for name in ["src/lib.rs", "out/0.o", "out/program"] {
-            write(&self.mount.join(&fork), name, &random.bytes(300_000), &mut changed);
+            write(
+                &self.mount.join(&fork),
+                name,
+                &mixed_bytes(random.next(), 300_000),
+                &mut changed,
+            );
         }
         self.sync();
         self.verify(&tree, &built);
@@ -104,7 +110,12 @@ impl Job {
         expected.insert("out".into(), blake3::hash(b""));
         for object in 0..OBJECTS {
             let length = random.below(6000) as usize;
-            write(&directory, &format!("out/{object}.o"), &random.bytes(length), expected);
+            write(
+                &directory,
+                &format!("out/{object}.o"),
+                &mixed_bytes(random.next(), length),
+                expected,
+            );
         }
         let main = format!(
             r#"mod random; fn main() {{ print!("{{}}", random::Random::new({seed}).next()) }}"#

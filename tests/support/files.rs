@@ -52,6 +52,24 @@ pub fn random_bytes(seed: u64, length: usize) -> Vec<u8> {
     dfs_proto::random::Random::new(seed).bytes(length)
 }
 
+/// Like [`random_bytes`], but each run of 64 bytes occurs `repeats` times in a row. LZ4 shrinks it
+/// by nearly that factor.
+pub fn compressible_bytes(seed: u64, length: usize, repeats: usize) -> Vec<u8> {
+    let runs = random_bytes(seed, length.div_ceil(64 * repeats) * 64);
+    let mut bytes = Vec::with_capacity(runs.len() * repeats);
+    for run in runs.chunks(64) {
+        (0..repeats).for_each(|_| bytes.extend_from_slice(run));
+    }
+    bytes.truncate(length);
+    bytes
+}
+
+/// Bytes that compress well, a little or not at all, depending on the seed.
+pub fn mixed_bytes(seed: u64, length: usize) -> Vec<u8> {
+    let repeats = [1, 2, 4, 32][dfs_proto::random::Random::new(!seed).below(4) as usize];
+    compressible_bytes(seed, length, repeats)
+}
+
 /// The names in a directory, sorted.
 pub fn names(directory: &Path) -> Vec<String> {
     let entries = fs::read_dir(directory)

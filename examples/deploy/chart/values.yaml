@@ -57,6 +57,8 @@ nodes:
 
 # One dfs-mount per machine serves all of its volumes.
 mount:
+  # Store the data of all volumes compressed. Quotas still count it in full.
+  compress: false
   # Additional mount options, such as cache=1GiB, or idmap for pods with `hostUsers: false`.
   options: []
   # A limit would throttle or break every volume on the machine. The pod's priority class already

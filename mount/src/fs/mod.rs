@@ -36,7 +36,7 @@ use dfs_proto::types::{ClusterId, FileKind, InodeId, Name, ROOT, SessionId};
 use dfs_proto::wire::namespace::{AllocateMode, LockWait, OpReply, Query, QueryReply, WriteAt};
 
 use crate::fs::kernel_cache::{CacheOutput, DrainScope, KernelCache, Leases, SizeExtension};
-use crate::fs::mmap::reservations::{MappedSpace, SpaceOutcome};
+use crate::fs::mmap::reservations::{Hold, MappedSpace, SpaceOutcome};
 use crate::fs::mmap::shadow_pages::ShadowPages;
 use crate::fs::request_state::{RequestState, RequestStates};
 use crate::fs::requests::{
@@ -162,10 +162,9 @@ impl Fs {
     }
 
     /// Tells this session's client, and those of later sessions, where they run.
-    pub(crate) fn with_environment(mut self, environment: Environment) -> Self {
+    pub(crate) fn set_environment(&mut self, environment: Environment) {
         set_environment(&mut self.core, environment.clone());
         self.environment = environment;
-        self
     }
 
     /// Limits the replica count that applications may set.
@@ -390,6 +389,12 @@ impl Fs {
             self.core.on_deadline(now);
         }
         self.mapped_space.on_deadline(now);
+        while let Some((token, probed)) = self.mapped_space.poll_probe(now) {
+            match probed {
+                Ok(hold) => self.on_hold(now, token, hold),
+                Err(reply) => self.send_reply(now, token, reply),
+            }
+        }
         let translator = &self.translator;
         self.kernel_cache.on_deadline(now, |ino| translator.lookups(ino));
         while let Some(timeout) = self.kernel_cache.poll_timeout() {
@@ -409,7 +414,8 @@ impl Fs {
 
     /// When to call [`Fs::on_deadline`].
     pub fn next_deadline(&self) -> Time {
-        self.core.next_deadline().min(self.kernel_cache.next_deadline())
+        let probe = self.mapped_space.next_probe();
+        self.core.next_deadline().min(self.kernel_cache.next_deadline()).min(probe)
     }
 
     pub fn session(&self) -> SessionId {
@@ -655,9 +661,9 @@ impl Fs {
             return self.send_reply(now, token, reply);
         };
         let may_have_holes = |ino| self.core.may_have_holes(ino);
-        if let Some(bytes) = self.mapped_space.hold_reply(token, state, &reply, may_have_holes) {
-            self.count_safeguard("mapped_space");
-            return self.core.submit(now, RESERVATION_BIT | token, Call::ReserveMapped { bytes });
+        if let Some(hold) = self.mapped_space.hold_reply(now, token, state, &reply, may_have_holes)
+        {
+            return self.on_hold(now, token, hold);
         }
         if let Some(ino) = state.locked
             && reply == Reply::Done
@@ -665,6 +671,13 @@ impl Fs {
             return self.grant_in_order(now, token, ino);
         }
         self.send_reply(now, token, reply);
+    }
+
+    fn on_hold(&mut self, now: Time, token: u64, hold: Hold) {
+        if let Hold::Reserve(bytes) = hold {
+            self.count_safeguard("mapped_space");
+            self.core.submit(now, RESERVATION_BIT | token, Call::ReserveMapped { bytes });
+        }
     }
 
     /// Handles the result of a space reservation for the read `token`.

@@ -29,7 +29,9 @@ use dfs_client::{Job, driver};
 use dfs_proto::limits;
 use dfs_proto::posix::xattr::XattrCondition;
 use dfs_proto::types::ByteRange;
-use dfs_proto::wire::namespace::{NewKind, RenameMode, SeekTarget, SetAttributes, SetLock};
+use dfs_proto::wire::namespace::{
+    LockWait, NewKind, RenameMode, SeekTarget, SetAttributes, SetLock,
+};
 use fuser::*;
 
 use crate::fs::kernel_cache::BACKGROUND_MAX;
@@ -44,6 +46,7 @@ use crate::fuse::read_turns::ReadTurns;
 use crate::fuse::replies::PendingReply;
 use crate::fuse::request_limit::{Permit, RequestLimit};
 use crate::fuse::server::Input;
+use crate::fuse::syscall_probe::Prober;
 
 /// The first FUSE protocol version with FUSE_NOTIFY_INC_EPOCH, which invalidates all dentries.
 const INC_EPOCH_MIN_VERSION: Version = Version(7, 44);
@@ -60,6 +63,8 @@ pub struct FuseHandler {
     /// Set by `Session`.
     pub(crate) turns: Option<Arc<ReadTurns>>,
     queue: Arc<QueueWatch>,
+    /// Started by the first lock request that needs it. `None` if that failed.
+    prober: OnceLock<Option<Prober>>,
     /// Set by the handshake.
     pub(crate) features: Arc<OnceLock<Features>>,
 }
@@ -73,6 +78,7 @@ impl FuseHandler {
             idmap,
             turns: None,
             queue: Arc::default(),
+            prober: OnceLock::new(),
             features: Arc::default(),
         }
     }
@@ -512,10 +518,26 @@ impl Filesystem for FuseHandler {
             return reply.error(Errno::ENOLCK);
         };
         let mode = lock_request::mode_of(typ);
-        let wait = lock_request::wait_of(kind, sleep && mode.is_some(), req.pid());
-        let lock = SetLock { kind, key: lock_owner.0, range, mode, wait, pid };
-        let request = FsRequest::SetLock { ino: inode(ino), handle: Handle(fh.0), lock };
-        self.submit(req, request, PendingReply::Empty(reply));
+        let request = move |wait| {
+            let lock = SetLock { kind, key: lock_owner.0, range, mode, wait, pid };
+            FsRequest::SetLock { ino: inode(ino), handle: Handle(fh.0), lock }
+        };
+        let thread = req.pid();
+        if let Some(wait) = lock_request::try_wait_of(kind, sleep && mode.is_some(), thread) {
+            return self.submit(req, request(wait), PendingReply::Empty(reply));
+        }
+        let Some(prober) = self.prober.get_or_init(|| Prober::start().ok()) else {
+            return self.submit(req, request(LockWait::Always), PendingReply::Empty(reply));
+        };
+        let (server, context) = (self.server.clone(), context(req));
+        let permit = Permit::unlimited(&self.limit);
+        prober.run(move || {
+            let request = request(lock_request::wait_of(kind, true, thread));
+            let reply_object = PendingReply::Empty(reply);
+            let _ = server.send_blocking(Input::Request { context, request, reply_object, permit });
+        });
+        self.queue.on_received();
+        self.turns.iter().for_each(ReadTurns::keep);
     }
 
     fn fsync(

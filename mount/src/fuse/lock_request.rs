@@ -104,10 +104,19 @@ pub fn range_of(start: u64, end: u64) -> Option<LockRange> {
 /// How the request waits if the lock is taken. flock(2) and OFD locks are exempt from deadlock
 /// detection.
 pub fn wait_of(kind: LockKind, sleep: bool, thread: u32) -> LockWait {
+    try_wait_of(kind, sleep, thread)
+        .unwrap_or_else(|| fcntl_wait(syscall_probe::waits_for_ofd_lock(thread)))
+}
+
+/// Like [`wait_of`], but returns `None` instead of sleeping until the thread has blocked.
+pub(crate) fn try_wait_of(kind: LockKind, sleep: bool, thread: u32) -> Option<LockWait> {
     match kind {
-        _ if !sleep => LockWait::Never,
-        LockKind::Flock => LockWait::Always,
-        LockKind::Fcntl if syscall_probe::waits_for_ofd_lock(thread) => LockWait::Always,
-        LockKind::Fcntl => LockWait::UnlessDeadlock,
+        _ if !sleep => Some(LockWait::Never),
+        LockKind::Flock => Some(LockWait::Always),
+        LockKind::Fcntl => syscall_probe::try_waits_for_ofd_lock(thread).map(fcntl_wait),
     }
+}
+
+fn fcntl_wait(is_ofd_lock: bool) -> LockWait {
+    if is_ofd_lock { LockWait::Always } else { LockWait::UnlessDeadlock }
 }

@@ -14,8 +14,7 @@ use crate::fs::Fs;
 pub fn text(fs: &Fs, tallies: &BTreeMap<&'static str, Tally>, running: usize) -> String {
     let client = fs.counters();
     let mut exposition = Exposition::default();
-    let version = [("version", env!("CARGO_PKG_VERSION"))];
-    exposition.gauge("dfs_build_info", "Build version.").value(&version, 1);
+    dfs_runtime::internal::expose_version(&mut exposition);
     let mut durations =
         exposition.histogram("dfs_mount_request_duration_seconds", "Latency of FUSE requests.");
     for (kind, tally) in tallies {

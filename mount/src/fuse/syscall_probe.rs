@@ -7,21 +7,49 @@
 //! to wait for its reply, the file shows only `running`, so it may have to be polled.
 #![allow(clippy::disallowed_methods)] // This module is not simulated, so it may sleep.
 
+use std::io;
 use std::time::Duration;
+
+use crossbeam_channel::{Sender, unbounded};
 
 /// Maximum number of polls while waiting for the sender of a lock request to block. Together they
 /// take about 20 ms, which is enough on a busy machine.
 const LOCK_POLLS_MAX: usize = 200;
 const POLL_INTERVAL: Duration = Duration::from_micros(50);
-/// Maximum number of polls while waiting for the sender of a READ to block. The limit is small
-/// because the READ may be asynchronous read-ahead, for which the thread never blocks.
-const READ_POLLS_MAX: usize = 4;
 
 /// Whether the requesting thread is in fcntl(F_OFD_SETLKW). OFD locks are exempt from deadlock
 /// detection, because they belong to an open file that other threads can still unlock. Returns
-/// `false` if /proc does not show the system call.
+/// `false` if /proc does not show the system call. Sleeps until the thread has blocked.
 pub fn waits_for_ofd_lock(thread: u32) -> bool {
-    poll_for_ofd_lock(|| std::fs::read_to_string(format!("/proc/{thread}/syscall")).ok())
+    poll_for_ofd_lock(|| read(thread))
+}
+
+/// Like [`waits_for_ofd_lock`], but returns `None` instead of sleeping.
+pub(crate) fn try_waits_for_ofd_lock(thread: u32) -> Option<bool> {
+    let line = read(thread).unwrap_or_default();
+    (!line.starts_with("running")).then(|| is_ofd_lock(&line))
+}
+
+fn read(thread: u32) -> Option<String> {
+    std::fs::read_to_string(format!("/proc/{thread}/syscall")).ok()
+}
+
+/// A thread that runs the probes which have to sleep, so that they delay no other request. Each
+/// queued probe belongs to a blocked application thread. Dropping this value ends the thread.
+pub(crate) struct Prober(Sender<Box<dyn FnOnce() + Send>>);
+
+impl Prober {
+    pub(crate) fn start() -> io::Result<Prober> {
+        let (sender, probes) = unbounded::<Box<dyn FnOnce() + Send>>();
+        let run = move || probes.iter().for_each(|probe| probe());
+        std::thread::Builder::new().name("dfs-probe".into()).spawn(run)?;
+        Ok(Prober(sender))
+    }
+
+    pub(crate) fn run(&self, probe: impl FnOnce() + Send + 'static) {
+        // The thread outlives the sender.
+        let _ = self.0.send(Box::new(probe));
+    }
 }
 
 /// Implements [`waits_for_ofd_lock`]. `read` returns the current contents of /proc/TID/syscall.
@@ -35,7 +63,10 @@ fn poll_for_ofd_lock(mut read: impl FnMut() -> Option<String>) -> bool {
         }
         line => Some(line),
     });
-    let Some(line) = line_when_blocked.flatten() else { return false };
+    line_when_blocked.flatten().is_some_and(|line| is_ofd_lock(&line))
+}
+
+fn is_ofd_lock(line: &str) -> bool {
     let mut words = line.split_whitespace();
     let call = words.next().and_then(|word| word.parse::<i64>().ok());
     let command =
@@ -47,21 +78,14 @@ fn poll_for_ofd_lock(mut read: impl FnMut() -> Option<String>) -> bool {
 /// any system call.
 ///
 /// A thread that is still running cannot be classified: it may be about to block, or the READ may
-/// be read-ahead. If `assume_fault_if_running` is set, the result is then `true`. Otherwise the
-/// thread is polled briefly, and the result is `false` if it does not block.
+/// be read-ahead. The result is then `assume_fault_if_running`.
 ///
 /// Also returns `false` if the /proc file is unreadable. Reading it requires root or permission to
 /// trace the thread.
 pub fn uses_mapping(thread: u32, assume_fault_if_running: bool) -> bool {
-    for _ in 0..READ_POLLS_MAX {
-        match std::fs::read_to_string(format!("/proc/{thread}/syscall")) {
-            Ok(text) if !text.starts_with("running") => return text.starts_with("-1"),
-            Ok(_) if assume_fault_if_running => return true,
-            Ok(_) => std::thread::sleep(POLL_INTERVAL),
-            Err(_) => return false,
-        }
-    }
-    false
+    read(thread).is_some_and(|line| {
+        line.starts_with("-1") || assume_fault_if_running && line.starts_with("running")
+    })
 }
 
 #[cfg(test)]

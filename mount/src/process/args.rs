@@ -20,9 +20,9 @@ use dfs_runtime::secret::without_keys;
 #[derive(Clone, Debug, Parser)]
 #[command(
     name = "dfs-mount",
-    version,
+    version = dfs_runtime::internal::version_text(),
     about = "Mounts a dfs cluster as a directory",
-    max_term_width = 120,
+    max_term_width = 100,
     override_usage = "dfs-mount [OPTIONS] [SOURCE] MOUNTPOINT"
 )]
 struct RawArgs {
@@ -68,6 +68,9 @@ struct RawArgs {
     /// Changes in directories that several machines use may then take up to a second
     #[arg(long, overrides_with = "keep_submounts")]
     keep_submounts: bool,
+    /// Store the data that this mount writes compressed (LZ4). Any mount can read it
+    #[arg(long, overrides_with = "compress")]
+    compress: bool,
     /// Bypass the kernel's caches, so that reads are exact even while another machine resizes the
     /// file. Small reads and stat are slower, and shared mappings need Linux 6.6
     #[arg(long, overrides_with = "nocache")]
@@ -342,6 +345,7 @@ pub fn parse(
 pub(crate) struct ExtraArgs {
     pub max_replicas: Option<u8>,
     pub keep_submounts: bool,
+    pub compress: bool,
     pub nocache: bool,
     pub threads: usize,
     /// Also set by `--supervised`.
@@ -361,6 +365,7 @@ pub(crate) fn parse_extra(
     Ok(ExtraArgs {
         max_replicas: raw.max_replicas,
         keep_submounts: raw.keep_submounts,
+        compress: raw.compress,
         nocache: raw.nocache,
         threads: raw.threads.map_or_else(default, Ok).or_else(usage_error)?,
         replace: raw.replace || raw.supervised.is_some(),
@@ -388,6 +393,10 @@ fn with_long_options(mut words: Vec<OsString>) -> Result<RawArgs, clap::Error> {
 
 /// Converts `op_timeout=20s` to `--op-timeout=20s`.
 fn long_option(word: &str) -> Option<OsString> {
+    // The spelling of Btrfs and F2FS.
+    if matches!(word, "compress" | "compress=lz4") {
+        return Some("--compress".into());
+    }
     if matches!(word, "insecure" | "nocache" | "replace" | "keep_submounts" | "keep-submounts") {
         return Some(format!("--{}", word.replace('_', "-")).into());
     }
@@ -448,6 +457,9 @@ fn mount_options(list: &str, fsname: String) -> Result<MountOptions, clap::Error
                 options.allow_other = Some(false)
             }
             ("remount", "") => {}
+            ("compress", _) => {
+                return usage_error(format!("-o {option}: only LZ4 is supported; use -o compress"));
+            }
             ("idmap", "") => options.idmap = true,
             // Synonyms for `suid` and `dev`, which mount(8) before util-linux 2.39 does not pass
             // on.

@@ -114,6 +114,7 @@ fn start(mut args: Args, extra: ExtraArgs) -> Result<(), String> {
         let fixed = [
             ("max_replicas=", extra.max_replicas.is_some()),
             ("keep_submounts", extra.keep_submounts),
+            ("compress", extra.compress),
             ("nocache", extra.nocache),
         ];
         for (option, _) in fixed.iter().filter(|(_, is_set)| *is_set) {
@@ -357,14 +358,18 @@ fn start_server(
     config.caches = true;
     config.writeback = true;
     let hosts = dfs_runtime::internal::own_hosts();
-    let environment = dfs_client::internal::Environment { hosts, is_read_only: options.read_only };
+    let environment = dfs_client::internal::Environment {
+        hosts,
+        is_read_only: options.read_only,
+        compresses: extra.compress,
+    };
     let mut fs = Fs::new(config, options, clock::now(), random.next())
-        .with_environment(environment)
         .with_max_replicas(extra.max_replicas)
         .with_read_only_probe(ReadOnlyProbe {
             point: args.point.clone(),
             is_read_only: remount::is_read_only,
         });
+    fs.set_environment(environment);
     if extra.nocache {
         crate::internal::disable_kernel_caches(&mut fs);
     }

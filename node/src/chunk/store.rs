@@ -12,16 +12,18 @@
 //! *audit* (a garbage collection query to the leader) finds it unreferenced. The store rejects data
 //! that does not match its hash or exceeds the memory budget, and drops replicas that become
 //! corrupt.
+//!
+//! A chunk is kept as it was uploaded, plain or compressed ([`dfs_proto::compression`]). Of two
+//! forms, the smaller one stays.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
 
 use bytes::Bytes;
 use dfs_proto::chunk_tree::{GroupHashes, widen};
-use dfs_proto::cluster::capacity::{allocation, chunk_charge};
-use dfs_proto::limits::{
-    CHUNK_BYTES_MAX, CHUNK_OVERHEAD_BYTES, UPLOAD_OVERHEAD_BYTES, UPLOADS_PER_CHUNK_MAX,
-};
+use dfs_proto::cluster::capacity::allocation;
+use dfs_proto::compression::{StoredChunk, decompress};
+use dfs_proto::limits::{CHUNK_OVERHEAD_BYTES, UPLOAD_OVERHEAD_BYTES, UPLOADS_PER_CHUNK_MAX};
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{ByteRange, ChunkHash, SessionId, UploadId};
@@ -35,8 +37,10 @@ use crate::dense_map::{DenseMap, Pass};
 
 /// Maximum number of lost replicas waiting for the leader's acknowledgment.
 const LOST_REPORTS_MAX: usize = 65_536;
-/// jemalloc gives an allocation of this size pages of its own. Smaller ones share slabs.
-const LARGE_ALLOCATION_BYTES: usize = 16 << 10;
+/// jemalloc gives an allocation of four pages or more pages of its own. Smaller ones share slabs.
+/// On arm64, its pages have 64 KiB, so that one build runs on all kernels.
+const LARGE_ALLOCATION_BYTES: usize =
+    if cfg!(target_arch = "aarch64") { 256 << 10 } else { 16 << 10 };
 
 /// What happens to a chunk's other uploads when one upload is deleted. `Kept` is the correct
 /// behavior. `Ignored` is an injected bug that deletes the whole chunk, to verify that tests detect
@@ -64,7 +68,7 @@ pub struct Part {
 /// Memory usage of a chunk store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Bytes of chunks.
+    /// Bytes of chunks, after compression.
     pub stored: u64,
     /// Memory that the chunks take, with their hashes and table entries. At most `budget`.
     pub charged: u64,
@@ -90,7 +94,7 @@ pub struct ChunkStore {
 #[derive(Debug)]
 struct Chunk {
     /// The chunk's data, in an allocation of its own; see [`owned`].
-    bytes: Bytes,
+    stored: StoredChunk,
     /// Hashes for range proofs. `None` for a single-group chunk, which is only verified as a whole.
     groups: Option<GroupHashes>,
     /// The uploads that pin this chunk. Never empty.
@@ -98,10 +102,14 @@ struct Chunk {
 }
 
 impl Chunk {
+    fn size(&self) -> u64 {
+        self.stored.bytes.len() as u64
+    }
+
     /// Memory that the chunk takes, with its hashes and table entries.
     fn charge(&self) -> u64 {
         let groups = self.groups.as_ref().map_or(0, GroupHashes::heap_bytes) as u64;
-        allocation(self.bytes.len() as u64)
+        allocation(self.size())
             + groups
             + CHUNK_OVERHEAD_BYTES
             + self.uploads.len() as u64 * UPLOAD_OVERHEAD_BYTES
@@ -110,12 +118,7 @@ impl Chunk {
     /// Returns whether the data still matches its hash. If so, also refreshes the group hashes,
     /// because a bit flip there would make readers reject good data forever.
     fn verify(&mut self, hash: &ChunkHash) -> bool {
-        let (actual_hash, groups) = hash_chunk(&self.bytes);
-        let is_intact = actual_hash == *hash;
-        if is_intact {
-            self.groups = groups;
-        }
-        is_intact
+        verify(hash, &self.stored).map(|groups| self.groups = groups).is_ok()
     }
 }
 
@@ -143,18 +146,26 @@ impl ChunkStore {
         upload_id: UploadId,
         bytes: Option<Bytes>,
     ) -> Result<(), Status> {
-        let stored_length = self.chunks.get(&hash).map(|chunk| chunk.bytes.len());
+        self.upload_stored(now, hash, upload_id, bytes.map(StoredChunk::uncompressed))
+    }
+
+    /// Like [`Self::upload`], for a chunk that may be compressed.
+    pub(crate) fn upload_stored(
+        &mut self,
+        now: Time,
+        hash: ChunkHash,
+        upload_id: UploadId,
+        stored: Option<StoredChunk>,
+    ) -> Result<(), Status> {
         // Charge a duplicate upload in full, because it pins the chunk even after the other uploads
         // are deleted.
-        let charge = chunk_charge(
-            bytes.as_ref().map(Bytes::len).or(stored_length).ok_or(Status::UnknownChunk)? as u64,
-        );
+        let charge = stored.as_ref().or(self.stored(&hash)).ok_or(Status::UnknownChunk)?.charge();
         let is_duplicate = self.holds(&hash, upload_id);
         if !is_duplicate {
             self.uncommitted.check(upload_id.session, charge)?;
         }
-        match bytes {
-            Some(bytes) => self.put(now, hash, upload_id, bytes)?,
+        match stored {
+            Some(stored) => self.put_stored(now, hash, upload_id, stored)?,
             None => self.put_existing(now, hash, upload_id)?,
         }
         if !is_duplicate {
@@ -187,29 +198,46 @@ impl ChunkStore {
         upload_id: UploadId,
         bytes: Bytes,
     ) -> Result<(), Status> {
-        if bytes.is_empty() || bytes.len() > CHUNK_BYTES_MAX {
+        self.put_stored(now, hash, upload_id, StoredChunk::uncompressed(bytes))
+    }
+
+    /// Like [`Self::put`], for a chunk that may be compressed.
+    pub(crate) fn put_stored(
+        &mut self,
+        now: Time,
+        hash: ChunkHash,
+        upload_id: UploadId,
+        stored: StoredChunk,
+    ) -> Result<(), Status> {
+        if !stored.is_well_formed() {
             return Err(Status::InvalidArgument);
         }
         // Comparing with the stored replica is cheaper than hashing. If they differ, the hash shows
         // which one is corrupt.
-        if self.chunks.get(&hash).is_some_and(|chunk| chunk.bytes == bytes) {
+        if self.stored(&hash) == Some(&stored) {
             return self.put_existing(now, hash, upload_id);
         }
-        let (actual_hash, groups) = hash_chunk(&bytes);
-        if actual_hash != hash {
-            return Err(Status::Corrupt);
-        }
+        let groups = verify(&hash, &stored)?;
         if let Some(chunk) = self.chunks.get_mut(&hash) {
-            chunk.bytes = owned(bytes);
+            let (size, old_size) = (stored.bytes.len() as u64, chunk.size());
+            if size < old_size || !chunk.verify(&hash) {
+                let charged = self.usage.charged + allocation(size) - allocation(old_size);
+                if charged > self.usage.budget {
+                    return Err(Status::Full);
+                }
+                self.usage.charged = charged;
+                self.usage.stored = self.usage.stored + size - old_size;
+                chunk.stored = StoredChunk { bytes: owned(stored.bytes), ..stored };
+            }
             return self.put_existing(now, hash, upload_id);
         }
-        let mut chunk = Chunk { bytes, groups, uploads: UploadIds::of(upload_id) };
+        let mut chunk = Chunk { stored, groups, uploads: UploadIds::of(upload_id) };
         if self.usage.charged + chunk.charge() > self.usage.budget {
             return Err(Status::Full);
         }
-        chunk.bytes = owned(std::mem::take(&mut chunk.bytes));
+        chunk.stored.bytes = owned(std::mem::take(&mut chunk.stored.bytes));
         self.usage.charged += chunk.charge();
-        self.usage.stored += chunk.bytes.len() as u64;
+        self.usage.stored += chunk.size();
         self.usage.chunks += 1;
         self.usage.uploads += 1;
         self.chunks.insert(hash, chunk);
@@ -246,16 +274,29 @@ impl ChunkStore {
     }
 
     /// Returns a part of a chunk, widened to whole groups. Errors: `UnknownChunk`,
-    /// `InvalidArgument` if no byte of the chunk is in the range.
+    /// `InvalidArgument` if no byte of the chunk is in the range, `Corrupt` if decoding fails.
     pub fn get(&self, hash: &ChunkHash, range: ByteRange) -> Result<Part, Status> {
+        let (mut part, is_compressed) = self.get_stored(hash, range)?;
+        if is_compressed {
+            part.bytes = decompress(&part.bytes, part.range.length as usize)?;
+        }
+        Ok(part)
+    }
+
+    /// Like [`Self::get`], but does not decode the bytes. Also returns whether they are compressed.
+    pub(crate) fn get_stored(
+        &self,
+        hash: &ChunkHash,
+        range: ByteRange,
+    ) -> Result<(Part, bool), Status> {
         let chunk = self.chunks.get(hash).ok_or(Status::UnknownChunk)?;
-        let range = widen(range, chunk.bytes.len() as u64);
+        let range = widen(range, chunk.stored.length.into());
         if range.length == 0 {
             return Err(Status::InvalidArgument);
         }
         let proof = chunk.groups.as_ref().map(|groups| groups.proof(range)).unwrap_or_default();
-        let bytes = chunk.bytes.slice(range.offset as usize..range.end() as usize);
-        Ok(Part { range, total: chunk.bytes.len() as u32, proof, bytes })
+        let bytes = chunk.stored.slice(range)?;
+        Ok((Part { range, total: chunk.stored.length, proof, bytes }, chunk.stored.is_compressed()))
     }
 
     /// Deletes an upload. Also deletes the chunk if no other upload of it remains. Idempotent.
@@ -322,7 +363,7 @@ impl ChunkStore {
             self.scrub.wrap();
             next = self.chunks.iter().next();
         }
-        let (hash, length) = next.map(|(hash, chunk)| (*hash, chunk.bytes.len() as u64))?;
+        let (hash, length) = next.map(|(hash, chunk)| (*hash, chunk.stored.length.into()))?;
         self.scrub.visited(now, hash, length, scrub::cost(self.usage.chunks, self.usage.stored));
         self.drop_if_corrupt(&hash).then_some(hash)
     }
@@ -429,7 +470,15 @@ impl ChunkStore {
 
     /// The length of a stored chunk.
     pub fn length(&self, hash: &ChunkHash) -> Option<u32> {
-        self.chunks.get(hash).map(|chunk| chunk.bytes.len() as u32)
+        self.stored(hash).map(|stored| stored.length)
+    }
+
+    pub(crate) fn stored(&self, hash: &ChunkHash) -> Option<&StoredChunk> {
+        self.chunks.get(hash).map(|chunk| &chunk.stored)
+    }
+
+    pub(crate) fn is_compressed(&self, hash: &ChunkHash) -> bool {
+        self.stored(hash).is_some_and(StoredChunk::is_compressed)
     }
 
     /// Whether the chunk is stored, under any upload ID.
@@ -474,8 +523,8 @@ impl ChunkStore {
     /// all.
     pub(crate) fn defragment(&mut self, pass: Pass) -> bool {
         let relocate = |_: &mut ChunkHash, chunk: &mut Chunk| {
-            if chunk.bytes.len() < LARGE_ALLOCATION_BYTES {
-                chunk.bytes = Bytes::copy_from_slice(&chunk.bytes);
+            if chunk.stored.bytes.len() < LARGE_ALLOCATION_BYTES {
+                chunk.stored.bytes = Bytes::copy_from_slice(&chunk.stored.bytes);
             }
             (chunk.groups, chunk.uploads) = (chunk.groups.clone(), chunk.uploads.clone());
         };
@@ -491,10 +540,10 @@ impl ChunkStore {
     /// chunk exists.
     pub fn flip_bit(&mut self, hash: &ChunkHash, bit: u64) -> bool {
         let Some(chunk) = self.chunks.get_mut(hash) else { return false };
-        let mut bytes = chunk.bytes.to_vec();
+        let mut bytes = chunk.stored.bytes.to_vec();
         let at = (bit / 8 % bytes.len() as u64) as usize;
         bytes[at] ^= 1 << (bit % 8);
-        chunk.bytes = Bytes::from(bytes);
+        chunk.stored.bytes = Bytes::from(bytes);
         true
     }
 
@@ -508,11 +557,7 @@ impl ChunkStore {
     pub fn check_invariants(&self) {
         let sum =
             |of: fn(&Chunk) -> u64| self.chunks.iter().map(|(_, chunk)| of(chunk)).sum::<u64>();
-        assert_eq!(
-            self.usage.stored,
-            sum(|chunk| chunk.bytes.len() as u64),
-            "stored bytes equal the sum of chunks"
-        );
+        assert_eq!(self.usage.stored, sum(Chunk::size), "stored bytes equal the sum of chunks");
         assert_eq!(
             self.usage.charged,
             sum(Chunk::charge),
@@ -538,7 +583,7 @@ impl ChunkStore {
     fn drop_chunk(&mut self, hash: &ChunkHash) -> Option<Chunk> {
         let chunk = self.chunks.remove(hash)?;
         self.usage.charged -= chunk.charge();
-        self.usage.stored -= chunk.bytes.len() as u64;
+        self.usage.stored -= chunk.size();
         self.usage.chunks -= 1;
         self.usage.uploads -= chunk.uploads.len() as u64;
         chunk.uploads.iter().for_each(|upload_id| self.forget_upload((*hash, *upload_id)));
@@ -568,11 +613,12 @@ impl ChunkStore {
     }
 }
 
-/// Returns the hash of a chunk, and the hashes of its groups if it has more than one.
-fn hash_chunk(bytes: &[u8]) -> (ChunkHash, Option<GroupHashes>) {
-    let groups = GroupHashes::of(bytes);
-    let hash = groups.as_ref().map_or_else(|| ChunkHash::of(bytes), GroupHashes::root);
-    (hash, groups)
+/// Returns the hashes of a chunk's groups if it has more than one. Errors: `Corrupt`.
+fn verify(hash: &ChunkHash, stored: &StoredChunk) -> Result<Option<GroupHashes>, Status> {
+    let bytes = stored.plain()?;
+    let groups = GroupHashes::of(&bytes);
+    let actual = groups.as_ref().map_or_else(|| ChunkHash::of(&bytes), GroupHashes::root);
+    if actual == *hash { Ok(groups) } else { Err(Status::Corrupt) }
 }
 
 /// Returns the bytes in an allocation of their own, which takes no more memory than is charged for

@@ -76,7 +76,11 @@ impl Namespace {
                 Ok(OpReply::Done)
             }
             Command::Copied { node, copies } => {
-                self.record_replicas(*node, copies);
+                self.record_replicas(*node, copies.iter().map(|&copy| copy.into()));
+                Ok(OpReply::Done)
+            }
+            Command::Stored(Needs((node, copies))) => {
+                self.record_replicas(*node, copies.iter().copied());
                 Ok(OpReply::Done)
             }
             Command::Noop => Ok(OpReply::Done),

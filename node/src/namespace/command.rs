@@ -10,6 +10,7 @@ use dfs_proto::types::{
     UploadId,
 };
 use dfs_proto::wire::codec;
+use dfs_proto::wire::internal::SizedReplica;
 use dfs_proto::wire::message::HeldReplica;
 use dfs_proto::wire::namespace::Op;
 use serde::{Deserialize, Serialize};
@@ -164,6 +165,22 @@ pub enum Command {
     /// Resumes a suspended session whose client knows of the revocations up to this log index.
     #[doc(hidden)]
     Resume(Needs<25, (SessionId, u64)>),
+    /// Like `Copied`, with the size of each replica.
+    #[doc(hidden)]
+    Stored(Needs<25, (NodeId, Vec<SizedReplica>)>),
+}
+
+impl Command {
+    /// The node and its replicas, if this is an announcement.
+    pub(crate) fn announced(&self) -> Option<(NodeId, Vec<HeldReplica>)> {
+        match self {
+            Command::Copied { node, copies } => Some((*node, copies.clone())),
+            Command::Stored(Needs((node, copies))) => {
+                Some((*node, copies.iter().map(|&copy| copy.into()).collect()))
+            }
+            _ => None,
+        }
+    }
 }
 
 /// Arguments of [`Command::Raise`].

@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
+use dfs_proto::level::Needs;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{ChunkHash, InodeId, NodeId, SessionId};
@@ -61,6 +62,9 @@ fn items_of(command: &Command) -> Vec<WorkItem> {
         Command::Copied { node, copies } => {
             copies.iter().map(|copy| Replica("recording", *node, copy.hash)).collect()
         }
+        Command::Stored(Needs((node, copies))) => {
+            copies.iter().map(|copy| Replica("recording", *node, copy.hash)).collect()
+        }
         Command::LostCopies { node, items } => {
             items.iter().map(|(hash, _)| Replica("recording the loss of", *node, *hash)).collect()
         }
@@ -97,6 +101,9 @@ fn select(entry: &LogEntry, positions: &[usize]) -> LogEntry {
         }
         Command::LostCopies { node, items } => {
             Command::LostCopies { node: *node, items: pick(items, positions) }
+        }
+        Command::Stored(Needs((node, copies))) => {
+            Command::Stored(Needs((*node, pick(copies, positions))))
         }
         single => single.clone(),
     };

@@ -53,6 +53,7 @@ impl OldHeader {
             | Command::Revoke(_)
             | Command::LostCopies { .. }
             | Command::Copied { .. }
+            | Command::Stored(_)
             | Command::DropLocks { .. }
             | Command::Noop => OldHeader::Counters {
                 applied: header.applied,

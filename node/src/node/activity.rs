@@ -118,7 +118,9 @@ pub fn operation_of(request: &Request) -> Operation {
     match request {
         Request::Namespace { op, .. } => operation_of_change(op),
         Request::Query(query) => operation_of_query(query),
-        Request::Put { .. } | Request::PutExisting { .. } => Operation::Store,
+        Request::Put { .. } | Request::PutExisting { .. } | Request::PutCompressed(_) => {
+            Operation::Store
+        }
         Request::Get { .. } => Operation::Fetch,
         Request::OpenSession { .. }
         | Request::Renew { .. }

@@ -478,7 +478,7 @@ impl Node {
                 io.request(leader, request, Purpose::Ignored, limits::ATTEMPT_TIMEOUT);
             }
         }
-        self.storage.finish_iteration(io.now);
+        self.storage.finish_iteration(io, metadata);
         self.storage.report_to_leader(io, metadata);
         let Storage { repair, chunks, .. } = &mut self.storage;
         repair.advance(io, metadata, chunks);

@@ -67,7 +67,7 @@ impl Announcements {
         REPAIR_ANNOUNCE_AFTER.max(REPAIR_ANNOUNCE_PER_MEMBER * self.nodes)
     }
 
-    fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.waiting.len() + self.in_flight.len() + self.recorded.len()
     }
 

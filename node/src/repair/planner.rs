@@ -104,6 +104,7 @@ pub(super) struct Findings {
     /// Leader only: for each draining data node, the number of its chunks that have no replica on a
     /// live, non-draining node.
     pub only_on: BTreeMap<NodeId, u64>,
+    overdue: Overdue,
 }
 
 /// The state of the repair scan, and this node's task queue.
@@ -147,7 +148,6 @@ pub struct Planner {
     is_early: bool,
     /// `Namespace::copied_bytes` at the start of the last scan.
     copied_before: u64,
-    overdue: Overdue,
     tasks: BTreeMap<(Rank, ChunkHash), Task>,
     /// A task failed or a replica was lost, so rescan soon.
     retry: bool,
@@ -358,7 +358,7 @@ impl Planner {
             self.was_leader_throughout = true;
             let rejoined = self.rejoined.iter().filter(|(_, at)| **at > self.last_leader_scan);
             self.to_remind = rejoined.map(|(node, _)| *node).collect();
-            self.overdue.begin_scan(now);
+            self.findings.overdue.begin_scan(now);
         }
         self.was_leader_throughout &= local.is_leader;
         let step: Vec<PlacedChunk> =
@@ -394,10 +394,9 @@ impl Planner {
             self.findings.risks.unavailable +=
                 u64::from(is_unavailable(map, &self.gone, chunk.holders));
             let order = self.placement.order(map, group);
-            let findings = &mut self.findings;
-            let overdue = &mut self.overdue;
+            let saving = namespace.saving_of(&chunk.hash);
             if let Some((rank, task)) =
-                plan_chunk(now, map, order, &chunk, local, findings, overdue)
+                plan_chunk(now, map, order, &chunk, saving, local, &mut self.findings)
             {
                 self.add_task(rank, task);
             }
@@ -502,17 +501,18 @@ pub fn space_needed(map: &ClusterMap, node: NodeId, chunk: &PlacedChunk) -> u64 
 }
 
 /// Adds an under-replicated or misplaced chunk to the backlog, and queues orders for data nodes.
-/// Returns a task if this node must act.
+/// Returns a task if this node must act. `saving` is the memory that compression saves per replica.
 pub(super) fn plan_chunk(
     now: Time,
     map: &ClusterMap,
     order: &[NodeId],
     chunk: &PlacedChunk,
+    saving: u64,
     local: &LocalNode,
     findings: &mut Findings,
-    overdue: &mut Overdue,
 ) -> Option<(Rank, Task)> {
-    let Findings { backlog, risks, orders, only_on, .. } = findings;
+    let Findings { backlog, risks, orders, only_on, overdue, .. } = findings;
+    let fits = |node: NodeId| local.has_space(node, space_needed(map, node, chunk) - saving);
     let needed = chunk.replicas.needed(map);
     let present = count_replicas(map, chunk.holders);
     let is_holder = chunk.holders.contains(&local.id);
@@ -543,9 +543,7 @@ pub(super) fn plan_chunk(
                 chunk.holders.iter().filter(|&holder| local.without_tree.contains(holder));
             draining.for_each(|&holder| *only_on.entry(holder).or_default() += 1);
         }
-        let can_store = |node: &NodeId| {
-            !chunk.holders.contains(node) && local.has_space(*node, space_needed(map, *node, chunk))
-        };
+        let can_store = |node: &NodeId| !chunk.holders.contains(node) && fits(*node);
         risks.blocked += u64::from(readable > 0 && !order.iter().any(can_store));
         let may_copy = !is_holder && order.contains(&local.id);
         if !may_copy && local.without_tree.is_empty() {
@@ -575,7 +573,6 @@ pub(super) fn plan_chunk(
     }
     let mut targets = order.iter().take(needed);
     let surplus = chunk.holders.iter().filter(|&&holder| map.is_live(holder)).count() > needed;
-    let fits = |target: NodeId| local.has_space(target, space_needed(map, target, chunk));
     if chunk.sole_zone(map).is_some() {
         let candidates = if map.level.0 >= ANY_SECOND_ZONE_SINCE { order.len() } else { needed };
         let mut candidates = order.iter().take(candidates);

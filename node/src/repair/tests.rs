@@ -14,7 +14,6 @@ use dfs_proto::types::{
 };
 use dfs_proto::wire::message::{HeldReplica, ReplicationOrder};
 
-use super::overdue::Overdue;
 use super::planner::{Findings, TASKS_MAX, plan_chunk};
 use super::*;
 use crate::namespace::{Command, LogEntry, Namespace, PlacedChunk, SpaceLimits};
@@ -154,8 +153,7 @@ fn repair_keeps_zones_distinct_when_target_is_full() {
             without_tree: &BTreeSet::new(),
         };
         let mut findings = Findings::default();
-        let mut overdue = Overdue::default();
-        plan_chunk(Time(1), &map, &order, &chunk, &local, &mut findings, &mut overdue).is_some()
+        plan_chunk(Time(1), &map, &order, &chunk, 0, &local, &mut findings).is_some()
     };
     let chosen: Vec<NodeId> = order.into_iter().filter(has_task).collect();
     assert_eq!(chosen, [NodeId(4)]);
@@ -179,8 +177,8 @@ fn second_new_replica_ranks_after_the_first() {
     let order = [2, 1].map(NodeId);
     let rank_on = |id| {
         let local = LocalNode { id, room: 1 << 30, contains: &|_| false, ..LOCAL };
-        let (mut findings, mut overdue) = (Findings::default(), Overdue::default());
-        plan_chunk(Time(1), &map, &order, &chunk, &local, &mut findings, &mut overdue).unwrap().0
+        let mut findings = Findings::default();
+        plan_chunk(Time(1), &map, &order, &chunk, 0, &local, &mut findings).unwrap().0
     };
     assert_eq!(order.map(rank_on), [1, 2]);
 }
@@ -210,8 +208,7 @@ fn leader_plans_for_data_nodes() {
             replicas: Default::default(),
         };
         let mut findings = Findings::default();
-        let mut overdue = Overdue::default();
-        plan_chunk(Time(1), &map, &order, &chunk, &local, &mut findings, &mut overdue);
+        plan_chunk(Time(1), &map, &order, &chunk, 0, &local, &mut findings);
         let ordered = findings.orders.into_keys().map(|node| node.0).collect::<Vec<u64>>();
         (ordered, findings.only_on.get(&NodeId(2)).copied())
     };

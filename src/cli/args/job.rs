@@ -40,6 +40,9 @@ pub struct Start {
     #[arg(long, value_name = "K", default_value_t = 1)]
     #[arg(value_parser = value_parser!(u16).range(1..=64))]
     pub count: u16,
+    /// Store the data compressed (LZ4), as with `dfs-mount -o compress`
+    #[arg(long)]
+    pub compress: bool,
     /// Start even if up to N hosts are unreachable or fail to join
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub allow_missing: usize,

@@ -78,7 +78,8 @@ command's exit code, like `sh -e`.";
 
 /// Store, fetch and inspect files in a dfs cluster, and manage the cluster.
 #[derive(Debug, Parser)]
-#[command(name = "dfs", version, about, max_term_width = 100, subcommand_required = true)]
+#[command(name = "dfs", about, max_term_width = 100, subcommand_required = true)]
+#[command(version = dfs_runtime::internal::version_text())]
 pub struct Cli {
     #[command(flatten)]
     pub global: Global,
@@ -88,6 +89,7 @@ pub struct Cli {
 
 /// Options that are accepted before or after the subcommand.
 #[derive(Args, Clone, Debug)]
+#[command(next_help_heading = "Global options")]
 pub struct Global {
     /// Seed nodes; the other nodes are discovered from them [default: the node your account runs,
     /// the node in /etc/dfs/node.conf, or 127.0.0.1:7400. If none of these is running: another
@@ -153,6 +155,9 @@ pub enum ClusterCommand {
         src: Vec<PathBuf>,
         /// Destination file or directory in the cluster
         path: OsString,
+        /// Store the data compressed (LZ4). It reads back unchanged, with any client
+        #[arg(long)]
+        compress: bool,
         #[command(flatten)]
         options: copy::Options,
     },
@@ -288,12 +293,18 @@ pub enum ClusterCommand {
         /// Verify the save by reading all its data, without restoring anything
         #[arg(long, conflicts_with = "partial")]
         check: bool,
+        /// Store the data compressed (LZ4)
+        #[arg(long, conflicts_with = "check")]
+        compress: bool,
         /// Local directory that contains the saves
         target: PathBuf,
         /// File or directory to restore [default: the entire save]
         path: Option<OsString>,
     },
-    /// Stop the cluster and its mounts, discarding all data; asks for confirmation on a terminal
+    /// Stop the cluster and its mounts, discarding all data
+    ///
+    /// Asks for confirmation only if both standard input and standard error are terminals. If
+    /// either is redirected, as in `dfs shutdown 2>log`, it stops the cluster without asking.
     Shutdown {
         /// Do not ask for confirmation
         #[arg(long)]

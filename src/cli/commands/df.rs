@@ -17,7 +17,8 @@ pub fn run(store: &Store, json: bool) -> Result<(), Failure> {
     print_either(json, || space_json(&space, &report), || space_text(&space, &report))
 }
 
-/// Sizes are logical: each chunk counts once, regardless of replication.
+/// Sizes are logical: each chunk counts once, regardless of replication. `SAVED` appears only if
+/// some data is compressed.
 fn space_text(space: &Space, report: &StatusReport) -> String {
     let columns = [
         ("SIZE", size_text(space.capacity)),
@@ -30,7 +31,9 @@ fn space_text(space: &Space, report: &StatusReport) -> String {
         ("MLIMIT", metadata_limit(report).map_or("-".to_string(), size_text)),
         ("MUSE%", format!("{}%", percent_of_metadata(report))),
     ];
-    let (head, row) = columns.into_iter().map(|(head, cell)| (head.to_string(), cell)).unzip();
+    let saving = report.findings.0.compression_saving.0;
+    let columns = columns.into_iter().chain((saving > 0).then(|| ("SAVED", size_text(saving))));
+    let (head, row) = columns.map(|(head, cell)| (head.to_string(), cell)).unzip();
     table(&[head, row])
 }
 
@@ -44,6 +47,7 @@ fn space_json(space: &Space, report: &StatusReport) -> Value {
         "inodes_available": space.inodes_available,
         "metadata_used": report.namespace_bytes,
         "metadata_limit": metadata_limit(report),
+        "compression_saving": report.findings.0.compression_saving.0,
     })
 }
 

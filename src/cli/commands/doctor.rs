@@ -1,7 +1,7 @@
 //! `dfs doctor`: checks this machine for setup problems that affect nodes or mounts, and suggests a
 //! shell command to fix each one.
 //!
-//! It changes nothing and needs no cluster. If nodes respond, it also checks their protocol version
+//! It changes nothing and needs no cluster. If nodes respond, it also checks their protocol levels
 //! and the skew between the local clock and cluster time.
 
 use std::io::{self, Read, Write};
@@ -10,16 +10,20 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
 
+use dfs_proto::cluster::map::MemberState;
+use dfs_proto::level::Level;
 use dfs_proto::limits::PROTOCOL_VERSION;
 use dfs_proto::types::{Address, ClusterId};
 use dfs_proto::wire::frame::{Endpoints, FrameKind, Header};
+use dfs_proto::wire::message::{MemberReport, StatusReport};
+use dfs_runtime::internal::version_text;
 use dfs_runtime::options;
 use dfs_runtime::text::read_lossy;
 use nix::sys::resource::{Resource, getrlimit};
 
 use crate::args::Global;
 use crate::commands::clock_skew;
-use crate::failure::{Failure, error_text};
+use crate::failure::{Failure, error_text, short_list};
 use crate::host::kernel;
 use crate::host::mount_requirements::{
     Finding, check_fuse_device, check_fusermount, note, problem,
@@ -49,9 +53,14 @@ pub fn run(global: &Global) -> (String, usize) {
         global.nodes.iter().map(|address| (address, query_version(address))).collect();
     let any_compatible = responses.iter().any(|(_, response)| is_same_version(response));
     findings.extend(responses.into_iter().map(|(address, response)| check_node(address, response)));
-    findings.extend(any_compatible.then(|| check_clock(global)).flatten());
+    let open = || Store::open(&Global { op_timeout: RESPONSE_TIMEOUT, ..global.clone() }).ok();
+    if let Some(store) = any_compatible.then(open).flatten() {
+        findings.extend(store.report().ok().as_ref().map(check_levels));
+        findings.extend(check_clock(&store));
+    }
     let problems = findings.iter().filter(|found| found.is_problem()).count();
-    let mut report = kernel_text(read_lossy(KERNEL_RELEASE).unwrap_or_default().trim());
+    let mut report = format!("dfs {}\n", version_text());
+    report += &kernel_text(read_lossy(KERNEL_RELEASE).unwrap_or_default().trim());
     report.extend(findings.iter().map(text));
     (report, problems)
 }
@@ -144,9 +153,34 @@ fn check_updatedb(settings: &str) -> Option<Finding> {
     })
 }
 
+/// Compares this program's protocol level with the cluster's. Different levels work together, but
+/// without the features of the newer one.
+fn check_levels(report: &StatusReport) -> Finding {
+    let (own, cluster) = (Level::OWN.number(), report.trees.0.level.number());
+    // Only the leader knows the members' levels.
+    let is_older = |member: &&MemberReport| {
+        report.from_leader
+            && member.member.state != MemberState::Dead
+            && member.silent_ms.is_some()
+            && member.tree.0.level < Level::OWN
+    };
+    let older = report.members.iter().filter(is_older);
+    let older: Vec<String> = older.map(|member| member.member.address.to_string()).collect();
+    let levels = format!("the cluster uses protocol level {cluster}");
+    if cluster > own {
+        note(format!("{levels}, but this program only {own}; upgrade it"), "dfs --version")
+    } else if !older.is_empty() {
+        let message = format!("{levels}, not {own}; upgrade {}", short_list(&older));
+        note(message, "dfs-node --version # on that host")
+    } else if cluster < own {
+        note(format!("{levels}, not {own}; it rises once all nodes are upgraded"), "dfs status")
+    } else {
+        Finding::Passed(format!("{levels}, like this program"))
+    }
+}
+
 /// Warns if the local clock differs from cluster time.
-fn check_clock(global: &Global) -> Option<Finding> {
-    let store = Store::open(&Global { op_timeout: RESPONSE_TIMEOUT, ..global.clone() }).ok()?;
+fn check_clock(store: &Store) -> Option<Finding> {
     Some(note(clock_skew::warning(store.cluster_time().ok()?)?, "sudo timedatectl set-ntp true"))
 }
 
@@ -157,9 +191,7 @@ fn is_same_version(response: &io::Result<Option<u16>>) -> bool {
 /// Interprets the result of [`query_version`] for one node address.
 fn check_node(address: &Address, response: io::Result<Option<u16>>) -> Finding {
     match response {
-        Ok(Some(PROTOCOL_VERSION)) => {
-            Finding::Passed(format!("the node at {address} uses the same protocol version"))
-        }
+        Ok(Some(PROTOCOL_VERSION)) => Finding::Passed(format!("the node at {address} responds")),
         Ok(Some(other)) => problem(
             format!(
                 "the node at {address} uses protocol version {other}, but this program uses \
@@ -327,6 +359,19 @@ mod tests {
         let old = kernel_text("6.1.0-18-amd64");
         assert!(old.starts_with("note ") && old.contains("before 6.6, shared mappings"), "{old}");
         assert!(kernel_text("6.16.0").starts_with("ok "));
+    }
+
+    #[test]
+    fn compares_protocol_levels() {
+        let at = |level: u16| {
+            let mut report = StatusReport::default();
+            report.trees.0.level = Level::new(level);
+            text(&check_levels(&report))
+        };
+        let own = Level::OWN.number();
+        assert!(at(own).starts_with("ok "), "{}", at(own));
+        assert!(at(own + 1).contains("upgrade it"), "{}", at(own + 1));
+        assert!(at(12).contains(&format!("level 12, not {own}")), "{}", at(12));
     }
 
     #[test]

@@ -108,13 +108,18 @@ fn dispatch(
     let each = |paths: &[OsString], action: &dyn Fn(&TreePath) -> Result<(), Failure>| {
         paths.iter().try_for_each(|path| action(&cwd.resolve(path)?))
     };
+    // Set for every command, because those of a shell share the session.
+    store.client().set_compression(matches!(
+        command,
+        ClusterCommand::Put { compress: true, .. } | ClusterCommand::Restore { compress: true, .. }
+    ));
     match command {
-        ClusterCommand::Put { src, path, options } if options.recursive => {
+        ClusterCommand::Put { src, path, options, .. } if options.recursive => {
             let report = copy::put::run(store, src, &cwd.resolve(path)?, options)?;
             print_either(json, || report.json(), || report.text())?;
             report.verdict()
         }
-        ClusterCommand::Put { src, path, options } if options.tar => {
+        ClusterCommand::Put { src, path, options, .. } if options.tar => {
             let [archive] = &src[..] else {
                 return Err(Failure::Usage("--tar takes one archive and one PATH".to_string()));
             };
@@ -202,13 +207,14 @@ fn dispatch(
             let saved = save::create::run(store, &path, &options)?;
             print_either(json, || saved.json(), || saved.text())
         }
-        ClusterCommand::Restore { save, partial, check, target, path } => {
+        ClusterCommand::Restore { save, partial, check, compress, target, path } => {
             let path = path.as_ref().map(|path| cwd.resolve(path)).transpose()?;
             let options = save::restore::Options {
                 target,
                 save: save.as_deref(),
                 partial: *partial,
                 check: *check,
+                compress: *compress,
             };
             let restored = save::restore::run(store, path.as_ref(), &options)?;
             print_either(json, || restored.json(), || restored.text())

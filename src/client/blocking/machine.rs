@@ -35,6 +35,7 @@ pub(super) enum Input {
     },
     /// Fails all waiting calls with `Interrupted`.
     Interrupt,
+    SetCompression(bool),
 }
 
 /// The state of the network thread: the client state machine and the callers waiting for it.
@@ -132,6 +133,10 @@ impl Machine for ClientMachine {
         let (call, reply, permit) = match input {
             Input::Call { call, reply, permit } => (call, reply, permit),
             Input::Interrupt => return self.fail_waiting(Status::Interrupted),
+            Input::SetCompression(is_on) => {
+                self.core.cluster.io.environment.compresses = is_on;
+                return;
+            }
         };
         let token = self.next_token;
         self.next_token += 1;

@@ -190,6 +190,16 @@ impl Client {
         Ok(Pending(receiver))
     }
 
+    /// Sets whether the data that this client writes from now on is stored compressed (LZ4). It is
+    /// off by default. Every client reads such data, and sizes and quotas count it in full.
+    ///
+    /// Data that does not shrink is stored as it is. So is all data until every node runs release
+    /// 0.2 or later.
+    pub fn set_compression(&self, is_on: bool) {
+        // If the network thread has exited, every write fails anyway.
+        let _ = self.handle.send_blocking(Input::SetCompression(is_on));
+    }
+
     /// Fails all waiting calls with `Interrupted`, typically from a thread that handles Ctrl-C. The
     /// interrupted operations may still take effect.
     pub fn interrupt(&self) {

@@ -101,7 +101,7 @@ impl DataPath {
         self.register_call(cluster, Caller::internal(id), Work::StageChunk(Box::new(staged)));
         let hash = ChunkHash::of(&bytes);
         self.chunks.cache.insert(hash, 0, bytes.clone());
-        let chunk = NewChunk { hash, bytes, upload_id, receipts: Vec::new() };
+        let chunk = NewChunk::new(hash, bytes, upload_id);
         self.chunks.upload(&mut cluster.io, id, chunk, cluster.cache.replicas(ino));
         Some(id)
     }
@@ -119,7 +119,7 @@ impl DataPath {
             }
             let range = ByteRange { offset: 0, length: length.into() };
             if let Some((_, bytes)) = self.writeback.dirty.within(ino, range).into_iter().next() {
-                chunks.push((ino, NewChunk { hash, bytes, upload_id, receipts: Vec::new() }));
+                chunks.push((ino, NewChunk::new(hash, bytes, upload_id)));
             }
         }
         for (ino, chunk) in chunks {

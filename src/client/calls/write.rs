@@ -31,8 +31,8 @@ pub(crate) enum WritePurpose {
     /// Commits buffered writes.
     Writeback(CommitOptions),
     /// Rewrites a slot (a 1 MiB section of the file) with fewer extents, possibly to unblock
-    /// `waiting_call`.
-    Compaction { slot: u64, version: u64, waiting_call: Option<CallId> },
+    /// `waiting_call`. `was_compressed`: some of the old chunks are.
+    Compaction { slot: u64, version: u64, waiting_call: Option<CallId>, was_compressed: bool },
 }
 
 /// The next step of a write.
@@ -136,12 +136,8 @@ impl Write {
         let known = self.uploads().count();
         extend_parts(&mut self.parts, pieces, chunk_max, patches_max, session);
         let chunks = self.parts.iter().flat_map(|part| &part.chunks).skip(known);
-        let chunks = chunks.map(|chunk| NewChunk {
-            hash: chunk.hash,
-            bytes: chunk.bytes.clone(),
-            upload_id: chunk.upload_id,
-            receipts: Vec::new(),
-        });
+        let chunks =
+            chunks.map(|chunk| NewChunk::new(chunk.hash, chunk.bytes.clone(), chunk.upload_id));
         chunks.collect()
     }
 
@@ -405,7 +401,7 @@ impl Write {
             let hash = chunk.hash;
             let bytes = chunk.bytes.clone();
             let upload_id = chunk.upload_id;
-            chunks.push(NewChunk { hash, bytes, upload_id, receipts });
+            chunks.push(NewChunk { receipts, ..NewChunk::new(hash, bytes, upload_id) });
         }
         chunks
     }
@@ -426,7 +422,7 @@ fn inline_to_chunks(part: &mut WritePart, session: &mut Session) -> Vec<NewChunk
         let hash: ChunkHash = part.add_chunk(bytes.clone(), session);
         part.patches[index].source = Source::Chunk { hash, offset: 0 };
         if let Some(new) = part.chunks.get(count) {
-            chunks.push(NewChunk { hash, bytes, upload_id: new.upload_id, receipts: Vec::new() });
+            chunks.push(NewChunk::new(hash, bytes, new.upload_id));
         }
     }
     chunks

@@ -9,10 +9,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_proto::chunk_tree;
+use dfs_proto::level::Needs;
 use dfs_proto::peers::Ticket;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{ByteRange, ChunkHash, NodeId};
+use dfs_proto::wire::internal::CompressedPart;
 use dfs_proto::wire::message::{Request, Response};
 use dfs_proto::wire::namespace::ChunkLocation;
 
@@ -136,22 +138,26 @@ impl Fetches {
     ) {
         let Some((node, fetch)) = self.take_pending(io.now, loads, id, ticket) else { return };
         fetch.verifying += 1;
-        let verdict = if let Response::Bytes { range, total, proof } = response
+        let is_compressed = matches!(response, Response::Compressed(_));
+        let verdict = if let Response::Bytes { range, total, proof }
+        | Response::Compressed(Needs(CompressedPart { range, total, proof })) =
+            response
             && total as u64 == fetch.total
             && range.offset <= fetch.range.offset
             && range.end() >= fetch.range.end()
         {
             // Record the transfer before verifying it. Otherwise a backlog of verification jobs on
             // this client would make the node look slow.
-            loads.outliers.on_transferred(io.now, node, payload.len() as u64);
+            loads.outliers.on_transferred(io.now, node, range.length);
             let Fetch { hash, total, .. } = *fetch;
-            let reply = Unverified { fetch: id, node, hash, total, range, payload, proof };
-            if io.jobs.accepts(reply.payload.len()) {
+            let reply =
+                Unverified { fetch: id, node, hash, total, range, payload, is_compressed, proof };
+            if io.jobs.accepts(range.length as usize) {
                 return io.jobs.push(JobKind::Verify(reply));
             }
             reply.verify()
         } else {
-            Verdict { fetch: id, node, data: None }
+            Verdict { fetch: id, node, data: None, was_compressed: false }
         };
         self.on_verdict(io, loads, cache, verdict);
     }
@@ -161,13 +167,16 @@ impl Fetches {
         io: &mut Io,
         loads: &mut NodeLoads,
         cache: &mut ChunkCache,
-        Verdict { fetch: id, node, data }: Verdict,
+        Verdict { fetch: id, node, data, was_compressed }: Verdict,
     ) {
         let Some(fetch) = self.in_progress.get_mut(&id) else { return };
         fetch.verifying -= 1;
         let hash = fetch.hash;
         if let Some((offset, bytes)) = data {
             cache.insert(hash, offset, bytes.clone());
+            if was_compressed {
+                cache.mark_compressed(&hash);
+            }
             return self.end(io, loads, id, Ok((offset, bytes)));
         }
         // The replica is corrupt. Ask its holder to check it, and try another.

@@ -5,6 +5,7 @@
 //! or unresponsive.
 
 pub(crate) mod cache;
+mod compressor;
 mod fetch;
 mod loads;
 mod outliers;
@@ -96,6 +97,11 @@ impl Chunks {
         replicas: Replicas,
     ) {
         self.uploads.begin(io, &mut self.loads, call, chunk, replicas);
+    }
+
+    /// Takes the result of a compression job.
+    pub(crate) fn on_compressed(&mut self, io: &mut Io, id: TransferId, bytes: Option<Bytes>) {
+        self.uploads.on_compressed(io, &mut self.loads, id, bytes);
     }
 
     /// Cancels the uploads of a call that has finished.
@@ -243,7 +249,7 @@ mod tests {
     }
 
     fn new_chunk(bytes: Bytes) -> NewChunk {
-        NewChunk { hash: ChunkHash::of(&bytes), bytes, upload_id: UPLOAD, receipts: Vec::new() }
+        NewChunk::new(ChunkHash::of(&bytes), bytes, UPLOAD)
     }
 
     /// The nodes that the client has newly connected to since the last call.

@@ -10,14 +10,17 @@ use bytes::Bytes;
 use dfs_proto::cluster::map::{ClusterMap, Member};
 use dfs_proto::cluster::placement::{self, PlacementTable};
 use dfs_proto::cluster::replicas::Replicas;
+use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::peers::Ticket;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{ChunkHash, Epoch, NodeId, UploadId};
+use dfs_proto::wire::internal::CompressedUpload;
 use dfs_proto::wire::message::{Request, Response};
 use dfs_proto::wire::namespace::ChunkClaim;
 
+use super::compressor::{Compressor, Form};
 use super::loads::NodeLoads;
 use crate::ids::{CallId, TransferId};
 use crate::io::{Io, Timer, Waiter};
@@ -38,6 +41,14 @@ pub(crate) struct NewChunk {
     pub(crate) upload_id: UploadId,
     /// Nodes that have already acknowledged this upload.
     pub(crate) receipts: Vec<NodeId>,
+    /// Whether the chunk replaces compressed data, and so is compressed by any client.
+    pub(crate) was_compressed: bool,
+}
+
+impl NewChunk {
+    pub(crate) fn new(hash: ChunkHash, bytes: Bytes, upload_id: UploadId) -> Self {
+        NewChunk { hash, bytes, upload_id, receipts: Vec::new(), was_compressed: false }
+    }
 }
 
 /// The result of an upload.
@@ -64,6 +75,7 @@ struct Upload {
     call: CallId,
     hash: ChunkHash,
     bytes: Bytes,
+    form: Form,
     upload_id: UploadId,
     replicas: Replicas,
     receipts: BTreeSet<NodeId>,
@@ -109,6 +121,7 @@ pub(super) struct Uploads {
     outage_until: Time,
     placement: PlacementTable,
     recent: RecentHashes,
+    compressor: Compressor,
     pub(super) finished: VecDeque<Uploaded>,
 }
 
@@ -128,12 +141,14 @@ impl Uploads {
         chunk: NewChunk,
         replicas: Replicas,
     ) {
-        let NewChunk { hash, bytes, upload_id, receipts } = chunk;
+        let NewChunk { hash, bytes, upload_id, receipts, was_compressed } = chunk;
+        let compresses = was_compressed || io.environment.compresses;
         let id = io.next_id();
         let upload = Upload {
             call,
             hash,
             bytes,
+            form: if compresses { Form::Undecided } else { Form::Plain },
             upload_id,
             replicas,
             receipts: receipts.into_iter().collect(),
@@ -234,12 +249,28 @@ impl Uploads {
         self.advance(io, loads, id);
     }
 
+    pub(super) fn on_compressed(
+        &mut self,
+        io: &mut Io,
+        loads: &mut NodeLoads,
+        id: TransferId,
+        bytes: Option<Bytes>,
+    ) {
+        let Some(upload) = self.in_progress.get_mut(&id) else { return };
+        upload.form = bytes.into();
+        self.advance(io, loads, id);
+    }
+
     /// Advances an upload. It succeeds with enough acknowledgments, tries more nodes if some are
     /// missing, and fails if the nodes stay full or the deadline passes.
     pub(super) fn advance(&mut self, io: &mut Io, loads: &mut NodeLoads, id: TransferId) {
         let Some(upload) = self.in_progress.get_mut(&id).filter(|upload| upload.started) else {
             return;
         };
+        let sends_data = io.map.is_some() && !upload.hash_only;
+        if sends_data && !self.compressor.settle(io, id, &upload.bytes, &mut upload.form) {
+            return;
+        }
         let Some(map) = &io.map else {
             // The client has not found its cluster yet. `on_map` continues the upload.
             if io.now >= upload.deadline {
@@ -546,10 +577,14 @@ impl Upload {
         let upload_id = self.upload_id;
         let hash_only = self.hash_only;
         self.tried.insert(node);
-        let (request, payload) = if hash_only {
-            (Request::PutExisting { epoch, hash, upload_id }, Bytes::new())
-        } else {
-            (Request::Put { epoch, hash, upload_id }, self.bytes.clone())
+        let (request, payload) = match &self.form {
+            _ if hash_only => (Request::PutExisting { epoch, hash, upload_id }, Bytes::new()),
+            Form::Compressed(bytes) => {
+                let length = self.bytes.len() as u32;
+                let upload = CompressedUpload { epoch, hash, upload_id, length };
+                (Request::PutCompressed(Needs(upload)), bytes.clone())
+            }
+            _ => (Request::Put { epoch, hash, upload_id }, self.bytes.clone()),
         };
         let timeout = io.config.op_timeout;
         let ticket = io.send(&peer, request, payload, timeout, Waiter::Upload(id));

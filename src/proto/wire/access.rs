@@ -62,7 +62,9 @@ pub fn needed(request: &Request) -> Access {
         | Request::SlowNode(_)
         | Request::Suspect { .. } => Access::Reader,
         Request::Namespace { op, .. } => required_for_op(op),
-        Request::Put { .. } | Request::PutExisting { .. } => Access::Client,
+        Request::Put { .. } | Request::PutExisting { .. } | Request::PutCompressed(_) => {
+            Access::Client
+        }
         Request::Shutdown
         | Request::Drain { .. }
         | Request::Debug(_)
@@ -75,6 +77,7 @@ pub fn needed(request: &Request) -> Access {
         | Request::Audit { .. }
         | Request::LostCopies { .. }
         | Request::Copied { .. }
+        | Request::Stored(_)
         | Request::Leave
         | Request::Keep(_)
         | Request::Copy(_)

@@ -13,6 +13,7 @@ use crate::types::{Address, ByteRange, Delegation, InodeId, Name, Timestamp};
 use crate::wire::activity::{NodeActivity, Operation};
 use crate::wire::batch::{Change, JournalEntry, NewContent, NewName, StoredName};
 use crate::wire::fsck::{Check, Checked, Position};
+use crate::wire::internal::CompressedPart;
 use crate::wire::message::{
     Body, ClusterState, Failure, Grant, Notice, RaftMessage, Recall, Relay, Request, Response,
     StatusReport,
@@ -185,6 +186,10 @@ fn request(request: &Request) -> Result<(), Status> {
         Request::Copied { copies } | Request::Keep(Needs(copies)) => {
             require(copies.len() <= limits::CHUNK_ITEMS_MAX)
         }
+        Request::Stored(Needs(copies)) => require(copies.len() <= limits::CHUNK_ITEMS_MAX),
+        Request::PutCompressed(Needs(upload)) => {
+            require(upload.length as usize <= limits::CHUNK_BYTES_MAX)
+        }
         Request::Copy(Needs(orders)) => require(
             orders.len() <= limits::CHUNK_ITEMS_MAX
                 && orders.iter().all(|order| order.holders.len() <= limits::HOLDERS_MAX),
@@ -298,7 +303,8 @@ fn response(response: &Response) -> Result<(), Status> {
         Response::Suspended(Needs(suspension)) => {
             require(suspension.revoked.len() <= limits::SESSION_WRITERS_MAX)
         }
-        Response::Bytes { range, total, proof } => {
+        Response::Bytes { range, total, proof }
+        | Response::Compressed(Needs(CompressedPart { range, total, proof })) => {
             chunk_range(range)?;
             require(
                 *total as usize <= limits::CHUNK_BYTES_MAX

@@ -5,7 +5,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::level::Level;
-use crate::types::{Address, ClusterId, Cookie, Epoch, InodeId, NodeId};
+use crate::types::{
+    Address, ByteRange, ChunkHash, ClusterId, Cookie, Epoch, InodeId, NodeId, UploadId,
+};
 
 /// First protocol level with [`AddressClaim`].
 pub const CLAIMS_SINCE: Level = Level::new(25);
@@ -46,6 +48,32 @@ pub struct Suspension {
     pub revoked: Vec<InodeId>,
     /// Whether the log had any such locks.
     pub has_lost_locks: bool,
+}
+
+/// Like the fields of `Request::Put`. The payload decodes to `length` bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CompressedUpload {
+    pub epoch: Epoch,
+    pub hash: ChunkHash,
+    pub upload_id: UploadId,
+    pub length: u32,
+}
+
+/// Like the fields of `Response::Bytes`. The payload decodes to the bytes of `range`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CompressedPart {
+    pub range: ByteRange,
+    pub total: u32,
+    pub proof: Vec<[u8; 32]>,
+}
+
+/// A `HeldReplica` that takes `size` bytes, which is `length` unless it is compressed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SizedReplica {
+    pub hash: ChunkHash,
+    pub upload_id: UploadId,
+    pub length: u32,
+    pub size: u32,
 }
 
 /// The files among some consecutive entries of a directory; see [`super::file_page`].

@@ -20,7 +20,9 @@ use crate::types::{
 };
 use crate::wire::activity::NodeActivity;
 use crate::wire::fsck::{Check, Checked};
-use crate::wire::internal::{AddressClaim, Suspension};
+use crate::wire::internal::{
+    AddressClaim, CompressedPart, CompressedUpload, SizedReplica, Suspension,
+};
 use crate::wire::namespace::{Op, OpReply, Query, QueryReply, Space};
 
 /// First protocol level with [`Notice::Leader`].
@@ -43,7 +45,8 @@ impl Body {
     pub fn payload_is_hashed(&self) -> bool {
         matches!(
             self,
-            Body::Request(Request::Put { .. }) | Body::Response(Ok(Response::Bytes { .. }))
+            Body::Request(Request::Put { .. } | Request::PutCompressed(_))
+                | Body::Response(Ok(Response::Bytes { .. } | Response::Compressed(_)))
         )
     }
 
@@ -216,6 +219,15 @@ pub enum Request {
     /// index. Fails with `Conflict` if more have been revoked since. Idempotent.
     #[doc(hidden)]
     Resume(Needs<25, u64>),
+
+    // --- compressed chunks
+    /// Like `Put`, with a compressed payload.
+    #[doc(hidden)]
+    PutCompressed(Needs<25, CompressedUpload>),
+    /// Like `Copied`, if a replica is compressed. Recorded holders also send this, to report the
+    /// size of their replica.
+    #[doc(hidden)]
+    Stored(Needs<25, Vec<SizedReplica>>),
 }
 
 /// An instruction to a data node to create a replica.
@@ -253,12 +265,25 @@ pub enum DebugAction {
     Drop { hash: ChunkHash },
 }
 
+impl From<HeldReplica> for SizedReplica {
+    fn from(HeldReplica { hash, upload_id, length }: HeldReplica) -> Self {
+        SizedReplica { hash, upload_id, length, size: length }
+    }
+}
+
+impl From<SizedReplica> for HeldReplica {
+    fn from(SizedReplica { hash, upload_id, length, .. }: SizedReplica) -> Self {
+        HeldReplica { hash, upload_id, length }
+    }
+}
+
 impl Request {
     /// The lane on which this request is sent.
     pub fn lane(&self) -> Lane {
         match self {
             Request::Put { .. }
             | Request::PutExisting { .. }
+            | Request::PutCompressed(_)
             | Request::Get { .. }
             | Request::Probe(_)
             | Request::Suspect { .. } => Lane::Bulk,
@@ -379,6 +404,9 @@ pub enum Response {
     /// The reply to `Renew` for a suspended session. It does not extend the lease.
     #[doc(hidden)]
     Suspended(Needs<25, Suspension>),
+    /// The reply to `Get` for a compressed chunk, if the connection's level allows it.
+    #[doc(hidden)]
+    Compressed(Needs<25, CompressedPart>),
 }
 
 /// The state of a member's namespace replica, as reported to the leader.
@@ -668,7 +696,7 @@ pub struct StatusReport {
 }
 
 /// Problems found by background monitoring. Nodes other than the leader fill in only the chunk
-/// counts, the metadata limit and the conflicting cluster.
+/// counts and the fields from the metadata limit on.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Findings {
@@ -691,6 +719,8 @@ pub struct Findings {
     pub namespace_bytes_max: Since<24, u64>,
     /// Another cluster that claims some of this cluster's addresses, and one of its members.
     pub conflicting_cluster: Since<25, Option<(ClusterId, Address)>>,
+    /// By how many bytes compression reduces `Space::used`.
+    pub compression_saving: Since<25, u64>,
 }
 
 /// The cluster-wide state of namespace replication.

@@ -42,6 +42,8 @@ pub fn json(cluster: &ClusterActivity) -> Value {
             "misplaced_bytes": repair.misplaced_bytes,
             "seconds_left": repair.seconds_left,
         },
+        "used": status.space.used,
+        "compression_saving": status.findings.0.compression_saving.0,
         "sample_seconds": limits::ACTIVITY_SAMPLE_TIME.as_secs(),
         "nodes": status
             .members

@@ -1,9 +1,11 @@
 //! I/O scheduling for [`Net`]: serves ready connections round-robin, applies backpressure, and
 //! rate-limits the bulk lane (the connections that carry chunks and Raft snapshots).
 
+use dfs_proto::level::Needs;
 use dfs_proto::limits;
-use dfs_proto::link::Lane;
+use dfs_proto::link::{Frame, Lane, LinkEvent};
 use dfs_proto::status::Status;
+use dfs_proto::wire::message::{Body, Request};
 use mio::Token;
 
 use super::Net;
@@ -69,7 +71,9 @@ impl Net {
                 continue;
             }
             let limit = left.min(connection.read_bytes_max());
+            let reported = self.reports.len();
             left -= self.read(token, limit);
+            left = left.saturating_sub(self.reports[reported..].iter().map(decoded_bytes).sum());
         }
     }
 
@@ -195,6 +199,17 @@ impl Net {
             connection.throttled = true;
             self.throttled.push_back(token);
         }
+    }
+}
+
+/// The bytes that the node has to decode and hash for a compressed upload.
+fn decoded_bytes(event: &LinkEvent) -> usize {
+    match event {
+        LinkEvent::Received {
+            frame: Frame { body: Body::Request(Request::PutCompressed(Needs(upload))), .. },
+            ..
+        } => upload.length as usize,
+        _ => 0,
     }
 }
 

@@ -8,6 +8,7 @@
 
 mod cold_reads;
 mod compare;
+mod compression;
 mod dataset;
 mod fork;
 mod harness;
@@ -34,6 +35,9 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 enum Benchmark {
     /// File system workloads, compared with a FUSE passthrough, added latency or encryption.
     Compare(compare::Options),
+    /// Capacity and speed with `-o compress`, compared with a plain mount.
+    #[command(subcommand)]
+    Compression(compression::Workload),
     /// The leader's cost per file while mounts read a data set in shuffled order.
     Dataset(dataset::Options),
     /// Time and memory per directory fork, without a network.
@@ -62,6 +66,7 @@ enum Benchmark {
 fn main() -> harness::Result<()> {
     match Benchmark::parse() {
         Benchmark::Compare(options) => compare::run(&options)?,
+        Benchmark::Compression(workload) => compression::run(workload)?,
         Benchmark::Dataset(options) => dataset::run(&options)?,
         Benchmark::Fork(options) => fork::run(&options)?,
         Benchmark::LeaderCpu(options) => leader_cpu::run(&options)?,

@@ -1,5 +1,6 @@
 //! Cluster behavior: formation, failures, repair, limits and monitoring.
 
+mod compression;
 mod faults;
 mod files;
 mod groups;

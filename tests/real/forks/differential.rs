@@ -16,7 +16,9 @@ use dfs::Client;
 use dfs_proto::random::Random;
 use dfs_proto::wire::quota::{QuotaLimits, QuotaUsage};
 use dfs_test_support::posix::*;
-use dfs_test_support::{Cluster, Mount, TempDir, env_number, names, require, wait_until};
+use dfs_test_support::{
+    Cluster, Mount, TempDir, env_number, mixed_bytes, names, require, wait_until,
+};
 
 use super::observe::{EXPLICIT_TIMES, observe, observe_all};
 use super::{start_cluster, text};
@@ -36,7 +38,7 @@ fn change(seed: u64, path: &Path, other: &Path) -> (&'static str, io::Result<()>
     let scale = [100, 5000, 100_000, 1_200_000][random.below(4) as usize];
     let offset = random.below(scale);
     let length = 1 + random.below(scale.min(100_000));
-    let data = random.bytes(length as usize);
+    let data = mixed_bytes(random.next(), length as usize);
     let open = || File::options().read(true).write(true).open(path);
     let mode = [0o775, 0o777, 0o750, 0o1777, 0o2775][random.below(5) as usize];
     let punch = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;

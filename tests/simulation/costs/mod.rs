@@ -4,6 +4,7 @@
 //! Bulk requests transfer chunks; all others are control requests. Small writes are stored inline
 //! in the metadata, until a client compacts them into a chunk.
 
+mod compression;
 mod data_sets;
 mod degraded;
 mod delegated;
@@ -41,7 +42,7 @@ use crate::plan::Plan;
 use crate::run::{Run, address};
 use crate::world::network::{Pid, Speed};
 use crate::world::process::Program;
-use crate::world::{Death, MILLISECOND, SECOND, Sent};
+use crate::world::{Compression, Death, MILLISECOND, SECOND, Sent};
 
 const MIB: usize = 1 << 20;
 

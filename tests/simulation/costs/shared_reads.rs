@@ -67,14 +67,22 @@ fn reads_prefer_the_own_host_and_then_its_zone() {
     let sent = |cluster: &Cluster| {
         Vec::from_iter(nodes.iter().map(|node| cluster.sent(*node, "Bytes").frames))
     };
-    let reader = cluster.client_in(Environment { hosts: vec!["node0".into()], is_read_only: true });
+    let reader = cluster.client_in(Environment {
+        hosts: vec!["node0".into()],
+        is_read_only: true,
+        compresses: false,
+    });
     assert!(cluster.read(reader, ino, 0, bytes.len()) == bytes);
     let own = cluster.run.world.node_on(0).unwrap().id();
     let chunks = cluster.locate(reader, ino).chunks;
     let here = chunks.iter().filter(|chunk| chunk.holders.contains(&own)).count() as u64;
     assert_eq!(sent(&cluster), [here, 16 - here, 0, 0]);
 
-    let reader = cluster.client_in(Environment { hosts: vec!["node0".into()], is_read_only: true });
+    let reader = cluster.client_in(Environment {
+        hosts: vec!["node0".into()],
+        is_read_only: true,
+        compresses: false,
+    });
     cluster.run.world.pause(nodes[0]);
     assert!(cluster.read(reader, ino, 0, bytes.len()) == bytes, "a stalled node is bypassed");
 }

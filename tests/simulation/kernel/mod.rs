@@ -190,6 +190,10 @@ impl Mount {
         }));
     }
 
+    pub fn set_environment(&mut self, environment: dfs_client::internal::Environment) {
+        dfs_mount::internal::set_environment(&mut self.fs, environment);
+    }
+
     pub fn start_workers(&mut self, options: WorkerOptions, seed: u64) {
         self.fs.enable_jobs(options.bytes_min);
         self.workers = Workers::new(Some(options), seed);

@@ -56,6 +56,7 @@ impl Operator {
             World::new(seed, Speed { latency_ns, jitter_ns: latency_ns, ns_per_byte: 8 });
         world.caches = random.chance(2, 3);
         world.writeback = world.caches;
+        world.compression = crate::world::Compression::Half;
         let layout = Layout::draw(&mut random);
         Operator { site: Site::new(world, is_verbose), layout, random, next_machine: 0 }
     }

@@ -6,6 +6,7 @@ use dfs_proto::limits::INLINE_WRITE_BYTES_MAX;
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, Name, ROOT};
 use dfs_proto::wire::namespace::{NewKind, OpReply};
+use dfs_test_support::mixed_bytes;
 
 use crate::calls::{create, delegated_create, name, rename, write};
 use crate::world::World;
@@ -42,8 +43,7 @@ impl Writer {
         let text = format!("{}-{}", self.pid, world.now);
         self.file = self.directory.map(|parent| {
             let length = if world.random.chance(1, 8) { 100 } else { INLINE_WRITE_BYTES_MAX + 1 };
-            let bytes = vec![1; length - 8];
-            let bytes = [world.random.bytes(8), bytes].concat().into();
+            let bytes = mixed_bytes(world.random.next(), length).into();
             File { parent, name: name(&text), bytes, begun: world.now }
         });
         let kind = if self.file.is_some() { NewKind::File } else { NewKind::Directory };

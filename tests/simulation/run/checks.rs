@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use dfs_node::internal::{compression_saving, exceeds_charge};
 use dfs_node::node::Node;
 use dfs_proto::cluster::map::{ClusterMap, MemberState};
 use dfs_proto::level::Level;
@@ -323,8 +324,8 @@ pub fn corrupt_replica(world: &World) -> Option<String> {
         let mut hashes: Vec<ChunkHash> = node.chunks().uploads().map(|(hash, _)| hash).collect();
         hashes.dedup();
         hashes.into_iter().find_map(|hash| {
-            let part = node.chunks().get(&hash, ByteRange { offset: 0, length: u64::MAX }).ok()?;
-            (ChunkHash::of(&part.bytes) != hash)
+            let part = node.chunks().get(&hash, ByteRange { offset: 0, length: u64::MAX });
+            (!part.is_ok_and(|part| ChunkHash::of(&part.bytes) == hash))
                 .then(|| format!("{} holds a corrupt replica of {hash:?}", node.id()))
         })
     })
@@ -333,12 +334,14 @@ pub fn corrupt_replica(world: &World) -> Option<String> {
 /// Whether no node has space for another replica. Chunks are stored whole, so this can happen when
 /// nodes are barely larger than a chunk.
 fn fits_nowhere(record: &ChunkLocation, live: &[NodeId], nodes: &BTreeMap<NodeId, &Node>) -> bool {
+    let leader = nodes.values().find(|node| node.leader_term().is_some());
+    let saving = leader.map_or(0, |leader| compression_saving(leader.namespace(), &record.hash));
     let fits = |id: &NodeId, node: &Node| {
         let usage = node.chunks().usage();
         let taken = usage.charged + node.namespace().usage().namespace_bytes;
         !live.contains(id)
             && taken + dfs_proto::cluster::capacity::chunk_charge(u64::from(record.length))
-                <= usage.budget
+                <= usage.budget + saving
     };
     !nodes.iter().any(|(id, node)| fits(id, node))
 }
@@ -386,6 +389,15 @@ fn why_chunks_not_converged(leader: &Node, nodes: &[&Node], expected: &Expected)
             return Some(format!(
                 "{:?} ({}) has live holders {live:?} of {:?}; {usages:?}",
                 record.hash, record.length, record.holders
+            ));
+        }
+        let is_oversized = |holder: &&NodeId| {
+            exceeds_charge(by_id[*holder].chunks(), leader.namespace(), &record.hash)
+        };
+        if let Some(holder) = live.iter().find(is_oversized) {
+            return Some(format!(
+                "{:?} takes more memory on {holder} than is charged",
+                record.hash
             ));
         }
         live.iter().for_each(|holder| {

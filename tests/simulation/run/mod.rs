@@ -145,6 +145,9 @@ impl Run {
         world.caches = plan.seed % 2 == 1;
         world.writeback = !plan.seed.is_multiple_of(3);
         world.batches = plan.batches;
+        if plan.scenario.is_some() {
+            world.compression = crate::world::Compression::Half;
+        }
         world.workers = plan.workers;
         world.drift_ppm = plan.drift_ppm;
         if plan.older_nodes > 0 {

@@ -6,6 +6,7 @@ use dfs_proto::link::{Frame, Hello, Lane, LinkAction, LinkId, ProcessKind, Sessi
 use dfs_proto::types::{ByteRange, FileKind};
 use dfs_proto::wire::message::{Body, Request};
 use dfs_proto::wire::namespace::{Op, Query};
+use dfs_test_support::compressible_bytes;
 
 use super::*;
 use crate::calls::remove_tree;
@@ -28,7 +29,8 @@ pub(super) struct Ballast {
 }
 
 fn ballast_chunk(index: u64) -> Bytes {
-    (index + 1).to_le_bytes().repeat(BALLAST_CHUNK_BYTES as usize / 8).into()
+    // If it compressed better, filling the cluster would take too long.
+    compressible_bytes(index, BALLAST_CHUNK_BYTES as usize, 1 + index as usize % 2).into()
 }
 
 impl Run {

@@ -183,7 +183,7 @@ impl Subtrees {
             self.call_for_inode(run, Call::Query(Query::Lookup { parent, name: name.clone() }))?
         };
         let length = [100, 3_000, 20_000][self.random.below(3) as usize];
-        let bytes = Bytes::from(self.random.bytes(length));
+        let bytes = Bytes::from(dfs_test_support::mixed_bytes(self.random.next(), length));
         run.call(self.client, write(ino, &bytes))?;
         run.call(self.client, Call::Sync { ino })?;
         let rest = old.as_ref().and_then(|old| old.get(length..)).unwrap_or_default();

@@ -73,6 +73,14 @@ pub enum Death {
     PowerLoss,
 }
 
+/// Which clients compress.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Compression {
+    None,
+    Half,
+    All,
+}
+
 pub struct World {
     pub now: u64,
     sequence: u64,
@@ -106,6 +114,8 @@ pub struct World {
     pub caches: bool,
     /// Whether clients that cache, and mounts, use writeback.
     pub writeback: bool,
+    /// Which of the new clients and mounts compress.
+    pub compression: Compression,
     /// The cache size of new clients, instead of the default.
     pub cache_bytes: Option<usize>,
     /// Lowers the delegation limit that lease renewals announce, so that few files exceed it.
@@ -154,14 +164,14 @@ fn kind(body: &Body) -> &'static str {
         Body::Request(Request::Namespace { .. }) => "Namespace",
         Body::Request(Request::Query(Query::Files(_))) => "Files",
         Body::Request(Request::Query(_)) => "Query",
-        Body::Request(Request::Put { .. }) => "Put",
+        Body::Request(Request::Put { .. } | Request::PutCompressed(_)) => "Put",
         Body::Request(Request::PutExisting { .. }) => "PutExisting",
         Body::Request(Request::Get { .. }) => "Get",
         Body::Request(Request::Suspect { .. }) => "Suspect",
         Body::Request(Request::DeleteUploads { .. }) => "DeleteUploads",
         Body::Request(Request::Ping { .. }) => "Ping",
         Body::Request(_) => "other request",
-        Body::Response(Ok(Response::Bytes { .. })) => "Bytes",
+        Body::Response(Ok(Response::Bytes { .. } | Response::Compressed(_))) => "Bytes",
         Body::Response(_) => "other response",
         Body::Notice(Notice::Map(_)) => "map notice",
         Body::Notice(Notice::Recall { .. }) => "recall notice",
@@ -195,6 +205,7 @@ impl World {
             duplicate_rate: 1,
             caches: false,
             writeback: false,
+            compression: Compression::None,
             cache_bytes: None,
             delegations_max: u32::MAX,
             workers: None,
@@ -290,6 +301,12 @@ impl World {
             ..defaults
         };
         let mut process = process(pid, host, clock, self.now, config, seed);
+        // The low bits of the seed select the kernel.
+        if self.compression == Compression::All
+            || self.compression == Compression::Half && seed >> 63 == 1
+        {
+            process.enable_compression();
+        }
         if let Some(options) = self.workers {
             process.start_workers(options, seed);
         }

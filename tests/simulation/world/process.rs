@@ -1,5 +1,6 @@
 //! A simulated process: a node, a client, or a mount with its kernel model. Each has its own clock.
 
+use dfs_client::internal::{Environment, set_environment};
 use dfs_client::{Call, Config, Core, Event, Output, Reply};
 use dfs_node::node::{Node, NodeOutput};
 use dfs_proto::link::{Hello, LinkAction, LinkEvent};
@@ -146,6 +147,15 @@ impl Process {
             ready: false,
             wake_at: u64::MAX,
             iterations: (0, 0),
+        }
+    }
+
+    pub fn enable_compression(&mut self) {
+        let environment = Environment { compresses: true, ..Environment::default() };
+        match &mut self.program {
+            Program::Client(core) => set_environment(core, environment),
+            Program::Mount(mount) => mount.set_environment(environment),
+            Program::Node(_) | Program::RawClient => panic!("only clients compress"),
         }
     }
 

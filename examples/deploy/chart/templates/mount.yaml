@@ -2,6 +2,9 @@
 {{- $metadata := include "dfs.metadata" (dict "root" . "component" "mount") }}
 {{- $maxReplicas := print "max_replicas=" .Values.nodes.replicas }}
 {{- $required := list "allow_other" "keep_submounts" $maxReplicas }}
+{{- if .Values.mount.compress }}
+{{- $required = append $required "compress" }}
+{{- end }}
 {{- $options := join "," (append $required (join "," .Values.mount.options) | compact) }}
 {{- if contains ",snapdir" $options }}
 {{- fail "mount.options: snapdir would let pods keep data outside their volume's quota" }}

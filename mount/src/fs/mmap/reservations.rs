@@ -16,7 +16,8 @@
 //! file is known to be mapped, and again when a reservation fails. This slows down reading holes in
 //! files opened read-write.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_proto::countdown::Countdown;
@@ -31,6 +32,11 @@ use crate::fs::requests::{KernelInvalidation, Reply, Request, WriteKind};
 
 /// Number of pages per bitmap word.
 const GROUP_PAGES: u64 = u64::BITS as u64;
+
+/// A thread that has not blocked yet is probed again, this many times. After that, its read counts
+/// as read-ahead, for which a thread never blocks.
+const PROBES_MAX: u32 = 4;
+const PROBE_INTERVAL: Duration = Duration::from_micros(100);
 
 /// A sparse page bitmap, keyed by inode and word index.
 type Pages = BTreeMap<(InodeId, u64), u64>;
@@ -72,6 +78,15 @@ enum Attempt {
     AfterWriteback,
 }
 
+/// Why the reply to a read is held.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Hold {
+    /// The caller must reserve this many bytes.
+    Reserve(u64),
+    /// [`MappedSpace::poll_probe`] will decide.
+    Probe,
+}
+
 /// The next action after a reservation attempt.
 #[derive(Debug)]
 pub enum SpaceOutcome {
@@ -108,6 +123,11 @@ pub struct MappedSpace {
     /// Number of pages in `pages`.
     count: u64,
     delayed: BTreeMap<u64, Delayed>,
+    /// The delayed reads whose thread has not blocked yet: when to probe again, the token, and the
+    /// number of probes so far.
+    probes: VecDeque<(Time, u64, u32)>,
+    /// For each file, the thread and the end of the last read of holes that was not a page fault.
+    plain_reads: BTreeMap<InodeId, (u32, u64)>,
     /// Until this time, skip [`Attempt::AfterWriteback`], because a reservation just failed. Linux
     /// retries a failed read several times before it raises SIGBUS, and each retry would wait for
     /// another writeback.
@@ -140,7 +160,8 @@ impl MappedSpace {
                 state.read = Some((*ino, *range));
             }
             Request::Write { ino, kind: WriteKind::Mapped, .. } => state.written_back = Some(*ino),
-            Request::Release { .. } if !self.mapped.is_empty() => {
+            Request::Release { .. } if !self.mapped.is_empty() || !self.plain_reads.is_empty() => {
+                self.plain_reads.retain(|ino, _| is_mappable(*ino));
                 let closed: BTreeSet<InodeId> =
                     self.mapped.keys().copied().filter(|ino| !is_mappable(*ino)).collect();
                 self.mapped.retain(|ino, _| !closed.contains(ino));
@@ -201,15 +222,39 @@ impl MappedSpace {
         (before - self.count) * PAGE_BYTES
     }
 
-    /// Observes a reply. If it would return holes to a writable mapping, holds the reply and
-    /// returns the number of bytes to reserve.
+    /// Observes a reply. If it would return holes to a writable mapping, holds the reply.
     pub(crate) fn hold_reply(
+        &mut self,
+        now: Time,
+        token: u64,
+        state: &mut RequestState,
+        reply: &Reply,
+        may_have_holes: impl Fn(InodeId) -> bool,
+    ) -> Option<Hold> {
+        self.delay_holes(token, state, reply, may_have_holes)?;
+        self.probe(now, token, 0).ok()
+    }
+
+    /// Like [`Self::hold_reply`], for a caller without timers. Returns the bytes to reserve.
+    pub(crate) fn hold_reply_at_once(
         &mut self,
         token: u64,
         state: &mut RequestState,
         reply: &Reply,
         may_have_holes: impl Fn(InodeId) -> bool,
     ) -> Option<u64> {
+        self.delay_holes(token, state, reply, may_have_holes)?;
+        self.probe(Time(0), token, PROBES_MAX).ok().and(self.needed(token))
+    }
+
+    /// Adds the reply to `delayed` if it may have holes.
+    fn delay_holes(
+        &mut self,
+        token: u64,
+        state: &mut RequestState,
+        reply: &Reply,
+        may_have_holes: impl Fn(InodeId) -> bool,
+    ) -> Option<()> {
         if let (Some(ino), Reply::Error(status)) = (state.written_back.take(), reply) {
             self.on_lost(ino, *status);
         }
@@ -220,13 +265,43 @@ impl MappedSpace {
         if pages.is_empty() || !may_have_holes(ino) {
             return None;
         }
-        if !self.mapped.contains_key(&ino) && !(self.uses_mapping.0)(thread, false) {
-            return None;
-        }
         let reply = reply.clone();
         self.delayed
             .insert(token, Delayed { thread, ino, pages, range, reply, attempt: Attempt::Session });
-        self.needed(token)
+        Some(())
+    }
+
+    /// Finds out whether a delayed read is for a mapping. If not, returns its reply.
+    fn probe(&mut self, now: Time, token: u64, count: u32) -> Result<Hold, Reply> {
+        let Delayed { thread, ino, range, ref pages, .. } = self.delayed[&token];
+        let uses_mapping = self.uses_mapping.0;
+        let reserve = Hold::Reserve(pages.len() as u64 * PAGE_BYTES);
+        if self.mapped.contains_key(&ino) {
+            return Ok(reserve);
+        }
+        if uses_mapping(thread, true) {
+            if uses_mapping(thread, false) {
+                return Ok(reserve);
+            }
+            let is_read_ahead = self.plain_reads.get(&ino) == Some(&(thread, range.offset));
+            if count < PROBES_MAX && !is_read_ahead {
+                self.probes.push_back((now + PROBE_INTERVAL, token, count + 1));
+                return Ok(Hold::Probe);
+            }
+        }
+        self.plain_reads.insert(ino, (thread, range.end()));
+        Err(self.delayed.remove(&token).expect("the read is delayed").reply)
+    }
+
+    /// Repeats a probe that is due. Returns the read's token, and its reply if it needs no space.
+    pub(crate) fn poll_probe(&mut self, now: Time) -> Option<(u64, Result<Hold, Reply>)> {
+        let (_, token, count) = self.probes.front().copied().filter(|(due, ..)| *due <= now)?;
+        self.probes.pop_front();
+        Some((token, self.probe(now, token, count)))
+    }
+
+    pub(crate) fn next_probe(&self) -> Time {
+        self.probes.front().map_or(Time::NEVER, |(due, ..)| *due)
     }
 
     fn on_lost(&mut self, ino: InodeId, status: Status) {
@@ -445,6 +520,31 @@ mod tests {
             "a writeback releases the whole page, even if the file ends inside it"
         );
     }
+
+    #[test]
+    fn a_running_thread_is_probed_again_later() {
+        let mut now = Time(1);
+        let mut space = MappedSpace::new(UsesMapping(|_, if_running| if_running));
+        let read = |space: &mut MappedSpace, now, page: u64| {
+            let range = ByteRange { offset: page * PAGE_BYTES, length: PAGE_BYTES };
+            let mut state = RequestState { read: Some((InodeId(5), range)), ..Default::default() };
+            let reply = Reply::Bytes(Bytes::from(vec![0; PAGE_BYTES as usize]));
+            space.hold_reply(now, page, &mut state, &reply, |_| true)
+        };
+        assert_eq!(read(&mut space, now, 1), Some(Hold::Probe));
+        for count in 1..=PROBES_MAX {
+            assert_eq!(space.poll_probe(now), None);
+            now = space.next_probe();
+            let (_, probed) = space.poll_probe(now).unwrap();
+            assert_eq!(probed.is_err(), count == PROBES_MAX, "the last probe releases the reply");
+        }
+        assert_eq!(read(&mut space, now, 2), None, "read-ahead continues without a delay");
+        assert_eq!(read(&mut space, now, 9), Some(Hold::Probe));
+        space.uses_mapping = UsesMapping(|_, _| true);
+        let probed = space.poll_probe(space.next_probe());
+        assert_eq!(probed, Some((9, Ok(Hold::Reserve(PAGE_BYTES)))));
+    }
+
     #[test]
     fn reclaiming_space_skips_locked_pages() {
         const INO: InodeId = InodeId(5);
@@ -458,7 +558,8 @@ mod tests {
             let mut state = RequestState::default();
             space.on_request(&mut state, &request, |_| true);
             let reply = Reply::Bytes(Bytes::from(vec![0; 2 * page as usize]));
-            assert_eq!(space.hold_reply(token, &mut state, &reply, |_| true), Some(2 * page));
+            let hold = space.hold_reply(now, token, &mut state, &reply, |_| true);
+            assert_eq!(hold, Some(Hold::Reserve(2 * page)));
         };
         let granted = || Ok(dfs_client::Reply::Done);
         for (token, first) in [(1, 10), (2, 20), (3, 30)] {

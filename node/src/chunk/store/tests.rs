@@ -11,6 +11,8 @@ use dfs_proto::limits::{
 use dfs_proto::random::Random;
 use dfs_proto::types::SessionId;
 
+use dfs_proto::limits::CHUNK_BYTES_MAX;
+
 use super::*;
 
 const OTHERS_KEPT: OtherUploads = OtherUploads::Kept;

@@ -11,7 +11,7 @@
 
 use std::collections::BTreeMap;
 
-use dfs_proto::cluster::capacity::chunk_charge;
+use dfs_proto::cluster::capacity::{chunk_charge, overwrite_headroom};
 use dfs_proto::cluster::map::{ClusterMap, Member};
 use dfs_proto::cluster::replicas::Replicas;
 use dfs_proto::level::Since;
@@ -57,6 +57,8 @@ pub(super) struct ChargeChange {
     pub adds_bytes: bool,
     /// Whether the operation adds reserved bytes.
     pub adds_reservation: bool,
+    /// Whether the chunks that keep or gain references are in preallocated slots.
+    pub is_preallocated: bool,
 }
 
 /// Merges the live recorded holders with the nodes that acknowledged an upload. The result is
@@ -188,24 +190,33 @@ impl Namespace {
         let mut freed = charge_change.freed;
         let mut claimed_bytes = 0;
         let mut record_growth = charge_change.record_growth;
-        let charge = |length: u32, replicas: Replicas| {
-            replicas.charge(chunk_charge(u64::from(length)), self.nominal_map())
-        };
+        let mut has_compressed = false;
+        let charge = |bytes: u64, replicas: Replicas| replicas.charge(bytes, self.nominal_map());
         for (hash, &change) in references {
             match (self.store.chunk(hash), claims.get(hash)) {
                 (None, Some(claim)) if change > 0 => {
                     let record = ChunkRecord::memory_bytes_with(claim.receipts.len());
-                    added += charge(claim.length, replicas) + record;
+                    added += charge(chunk_charge(claim.length.into()), replicas) + record;
                     record_growth += record as i64;
                     claimed_bytes += u64::from(claim.length);
                 }
                 (Some(chunk), _) if chunk.references as i64 + change == 0 => {
-                    freed += charge(chunk.length, chunk.replicas.0) + chunk.memory_bytes();
+                    has_compressed |= chunk.saving() > 0;
+                    freed += charge(chunk.charge(), chunk.replicas.0) + chunk.memory_bytes();
                     record_growth -= chunk.memory_bytes() as i64;
                 }
-                (Some(chunk), Some(_)) if change > 0 => {
-                    let before = charge(chunk.length, chunk.replicas.0);
-                    let more = charge(chunk.length, replicas).saturating_sub(before);
+                (Some(chunk), claim) => {
+                    has_compressed |= chunk.saving() > 0;
+                    // A new holder's replica may not be compressed.
+                    let receipts = claim.map_or(&[][..], |claim| &claim.receipts);
+                    let loses_saving = charge_change.is_preallocated && change >= 0
+                        || receipts.iter().any(|node| !chunk.holders.contains(node));
+                    let bytes = chunk.charge() + if loses_saving { chunk.saving() } else { 0 };
+                    let mut after = charge(bytes, chunk.replicas.0);
+                    if claim.is_some() && change > 0 {
+                        after = after.max(charge(bytes, replicas));
+                    }
+                    let more = after - charge(chunk.charge(), chunk.replicas.0);
                     added += more;
                     claimed_bytes += if more > 0 { u64::from(chunk.length) } else { 0 };
                 }
@@ -229,6 +240,11 @@ impl Namespace {
             // to succeed, even if a compaction has since merged the range into a chunk.
             SpaceReason::Change if claimed_bytes == 0 && !charge_change.adds_reservation => {
                 u64::MAX
+            }
+            // Data that replaces compressed data may keep the space for good. Half of the headroom
+            // stays for the overwrites that only borrow it, such as those of preallocated files.
+            SpaceReason::Change if has_compressed => {
+                self.spare().saturating_sub(overwrite_headroom(self.capacity()) / 2)
             }
             SpaceReason::Change => self.spare(),
             SpaceReason::New => self.spare_for_new(),
@@ -266,9 +282,9 @@ impl Namespace {
                 Some(claim) => live_holders(&self.header.map, recorded, &claim.receipts),
                 None => recorded.to_vec(),
             };
-            let (upload_id, length) = match (old, claim) {
-                (Some(chunk), _) => (chunk.upload_id, chunk.length),
-                (None, Some(claim)) => (claim.upload_id, claim.length),
+            let mut record = match (old, claim) {
+                (Some(chunk), _) => chunk.clone(),
+                (None, Some(claim)) => ChunkRecord::new(claim.upload_id, claim.length, wanted),
                 (None, None) => {
                     unreachable!("a reference to a chunk that has neither record nor claim")
                 }
@@ -290,20 +306,31 @@ impl Namespace {
                         self.effects.push(Effect::WrongReplicas { is_weak: present < needed });
                     }
                 }
-                let record = ChunkRecord {
-                    upload_id,
-                    length,
-                    references: count as u64,
-                    holders: holders.into(),
-                    replicas: Since(replicas),
-                };
+                (record.references, record.replicas) = (count as u64, Since(replicas));
+                record.set_holders(holders);
                 self.store.put_chunk(hash, Some(record));
             } else {
+                let upload_id = record.upload_id;
                 self.store.put_chunk(hash, None);
                 self.record_deleted_upload(upload_id);
                 let holders = live_holders(&self.header.map, &holders, &[]);
                 self.effects.push(Effect::Deleted { hash, upload_id, holders });
             }
+        }
+    }
+
+    /// Gives up the saving of a chunk that a preallocated slot refers to.
+    pub(super) fn charge_in_full(&mut self, hash: ChunkHash) {
+        self.change_chunk(&hash, ChunkRecord::charge_in_full);
+    }
+
+    /// Changes a chunk's record, if there is one.
+    pub(super) fn change_chunk(&mut self, hash: &ChunkHash, change: impl FnOnce(&mut ChunkRecord)) {
+        let Some(old) = self.store.chunk(hash) else { return };
+        let mut record = old.clone();
+        change(&mut record);
+        if record != *old {
+            self.store.put_chunk(*hash, Some(record));
         }
     }
 
@@ -319,8 +346,8 @@ impl Namespace {
             // hold the current one.
             if chunk.upload_id == *upload_id && chunk.holders.contains(&node) {
                 let mut chunk = chunk.clone();
-                chunk.holders =
-                    chunk.holders.iter().copied().filter(|&holder| holder != node).collect();
+                let others = chunk.holders.iter().copied().filter(|&holder| holder != node);
+                chunk.set_holders(others.collect());
                 self.store.put_chunk(*hash, Some(chunk));
             }
         }

@@ -12,7 +12,8 @@ use dfs_proto::cluster::replicas::Replicas;
 use dfs_proto::level::{Level, Needs};
 use dfs_proto::limits;
 use dfs_proto::types::{ChunkHash, NodeId, UploadId};
-use dfs_proto::wire::message::{HeldReplica, Verdict};
+use dfs_proto::wire::internal::SizedReplica;
+use dfs_proto::wire::message::Verdict;
 
 use crate::namespace::command::Effect;
 use crate::namespace::state::Namespace;
@@ -120,26 +121,50 @@ impl Namespace {
     }
 
     /// Handles a node's replica announcement: records the replicas that are needed, and releases
-    /// any that become surplus. Also corrects chunk lengths, which clients may have misreported;
-    /// the node has verified the data against its hash.
-    pub(in crate::namespace) fn record_replicas(&mut self, node: NodeId, copies: &[HeldReplica]) {
-        if !self.header.map.member(node).is_some_and(|member| member.takes_chunks()) {
-            return;
-        }
-        for HeldReplica { hash, upload_id, length } in
-            copies.iter().take(limits::COMMAND_VISITS_MAX)
-        {
-            self.record_length(hash, *length);
-            self.record_replica(node, hash, *upload_id);
+    /// any that become surplus. Also records their sizes, and corrects chunk lengths, which clients
+    /// may have misreported; the node has verified the data against its hash.
+    pub(in crate::namespace) fn record_replicas(
+        &mut self,
+        node: NodeId,
+        copies: impl Iterator<Item = SizedReplica>,
+    ) {
+        let takes_chunks = self.header.map.member(node).is_some_and(|member| member.takes_chunks());
+        for copy in copies.take(limits::COMMAND_VISITS_MAX) {
+            let SizedReplica { hash, upload_id, length, size } = copy;
+            if takes_chunks {
+                if (1..=limits::CHUNK_BYTES_MAX).contains(&(length as usize)) {
+                    self.change_chunk(&hash, |chunk| chunk.length = length);
+                }
+                self.record_replica(node, &hash, upload_id);
+            }
+            self.change_chunk(&hash, |chunk| chunk.set_replica_size(node, size));
         }
     }
 
-    fn record_length(&mut self, hash: &ChunkHash, length: u32) {
-        let is_possible = (1..=limits::CHUNK_BYTES_MAX).contains(&(length as usize));
-        let wrong = self.store.chunk(hash).filter(|chunk| chunk.length != length && is_possible);
-        if let Some(chunk) = wrong.cloned() {
-            self.store.put_chunk(*hash, Some(ChunkRecord { length, ..chunk }));
-        }
+    /// Whether the record of a chunk already reflects that this node's replica is compressed.
+    pub(crate) fn knows_size_on(&self, node: NodeId, hash: &ChunkHash) -> bool {
+        self.store.chunk(hash).is_some_and(|chunk| chunk.knows_size_on(node))
+    }
+
+    /// Whether the announcement only repeats the size of a compressed replica.
+    pub(crate) fn is_repeated_size(&self, node: NodeId, copy: &SizedReplica) -> bool {
+        self.store.chunk(&copy.hash).is_some_and(|chunk| {
+            let may_have_surplus = chunk.holders.len() > chunk.replicas.0.needed(self.map());
+            copy.size < copy.length
+                && copy.length == chunk.length
+                && chunk.knows_size_on(node)
+                && !may_have_surplus
+        })
+    }
+
+    /// By how much compression reduces the memory of one replica of the chunk.
+    pub(crate) fn saving_of(&self, hash: &ChunkHash) -> u64 {
+        self.store.chunk(hash).map_or(0, ChunkRecord::saving)
+    }
+
+    /// The sum of [`Self::saving_of`] over all chunks.
+    pub(crate) fn compression_saving(&self) -> u64 {
+        self.store.compression_saving()
     }
 
     fn record_replica(&mut self, node: NodeId, hash: &ChunkHash, upload_id: UploadId) {
@@ -175,7 +200,7 @@ impl Namespace {
         if !is_recorded {
             self.copied_bytes += u64::from(chunk.length);
         }
-        chunk.holders = holders.into();
+        chunk.set_holders(holders);
         self.store.put_chunk(*hash, Some(chunk));
         if !surplus.is_empty() {
             self.effects.push(Effect::Deleted { hash: *hash, upload_id, holders: surplus });

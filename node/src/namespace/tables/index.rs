@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use dfs_proto::posix::locks::LockTable;
 use dfs_proto::types::{InodeId, NodeId, SessionId};
 
+use super::chunk_record::ChunkRecord;
 use super::inode_map::InodeMap;
-use super::record::ChunkRecord;
 use crate::dense_map::Pass;
 
 /// The number of locks of each session, by inode and in total.

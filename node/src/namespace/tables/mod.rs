@@ -5,6 +5,7 @@
 mod bulk_freeze;
 mod capture;
 mod chunk_map;
+mod chunk_record;
 mod digest;
 mod entries;
 mod index;
@@ -21,6 +22,7 @@ mod slot_table;
 mod store;
 mod undo;
 
+pub use chunk_record::ChunkRecord;
 pub use digest::{Digest, DigestKind};
 pub use inode::{
     Backref, Body, Directory, File, Frozen, HardLinks, Inode, OwnQuota, PendingTruncation, Sharing,
@@ -29,8 +31,8 @@ pub use inode::{
 pub use packed::{ALL_PACKED_SINCE, PACKED_AFTER, PACKED_SINCE};
 pub use quotas::DIRECTORIES_MAX;
 pub use record::{
-    ChunkRecord, Entry, Key, NameBytes, Outcome, Record, Revocation, Session, SessionState, Usage,
-    Writer, XATTR_RECORD_BYTES,
+    Entry, Key, NameBytes, Outcome, Record, Revocation, Session, SessionState, Usage, Writer,
+    XATTR_RECORD_BYTES,
 };
 pub use sharing::NamedEntry;
 pub use slot::{Content, References, Reservations, Slot, SlotExtent};

@@ -146,6 +146,7 @@ impl PackedSlot {
             && matches!(slot.extents(), [only] if only.start == 0 && !only.is_reserved())
             && slot.version.max(slot.created_layout) <= u16::MAX.into()
             && slot.replicas == Since::default()
+            && !slot.is_preallocated.0
             && (is_frozen(ino) || slot.inline_bytes() <= limits::INLINE_KEPT_BYTES_MAX as u64)
     }
 }

@@ -3,16 +3,16 @@
 
 use std::sync::Arc;
 
-use dfs_proto::cluster::capacity::chunk_charge;
 use dfs_proto::cluster::replicas::Replicas;
 use dfs_proto::level::{Needs, Since};
 use dfs_proto::posix::locks::{Lock, LockTable};
 use dfs_proto::status::Status;
-use dfs_proto::types::{Attributes, ChunkHash, Cookie, InodeId, NodeId, SessionId, UploadId};
+use dfs_proto::types::{Attributes, ChunkHash, Cookie, InodeId, SessionId};
 use dfs_proto::wire::namespace::{InodeBlock, OpReply, Totals};
 use dfs_proto::wire::quota::QuotaUsage;
 use serde::{Deserialize, Serialize};
 
+use super::chunk_record::ChunkRecord;
 use super::digest::{Digest, DigestKind};
 use super::inode::Inode;
 use super::packed::{self, PackedFile, PackedSlot, is_packed};
@@ -117,43 +117,6 @@ pub struct Usage {
     pub inline_bytes: u64,
     /// Bytes that sessions have reserved for writeback.
     pub reserved_bytes: u64,
-}
-
-/// A chunk that at least one extent refers to.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ChunkRecord {
-    /// The upload ID under which the holders store the chunk. Deletions carry it, so that a delayed
-    /// deletion cannot remove a newer upload of the same data.
-    pub upload_id: UploadId,
-    pub length: u32,
-    /// Number of extents that refer to the chunk; never 0.
-    pub references: u64,
-    /// Nodes that store a replica, sorted. Dead nodes stay listed until the record changes.
-    pub holders: Box<[NodeId]>,
-    /// The highest replication factor of any file that has referred to the chunk. It never
-    /// decreases.
-    pub replicas: Since<16, Replicas>,
-}
-
-impl ChunkRecord {
-    pub fn digest(&self, hash: &ChunkHash) -> u64 {
-        let digest = Digest::new(DigestKind::Chunk)
-            .bytes(&hash.0)
-            .word(self.upload_id.session.0)
-            .word(self.upload_id.counter);
-        let digest = digest.word(u64::from(self.length)).word(self.references);
-        let digest = digest.replicas(self.replicas.0);
-        self.holders.iter().fold(digest, |digest, node| digest.word(node.0)).end()
-    }
-
-    pub fn memory_bytes(&self) -> u64 {
-        Self::memory_bytes_with(self.holders.len())
-    }
-
-    /// Approximate memory of a record with that many holders.
-    pub fn memory_bytes_with(holders: usize) -> u64 {
-        176 + 8 * holders as u64
-    }
 }
 
 /// Whether the lease of the session is valid.
@@ -432,9 +395,8 @@ impl Record {
                 usage.charge(slot.reserved().charge, slot.replicas.0);
             }
             Record::Chunk(chunk) => {
-                let length = u64::from(chunk.length);
-                (usage.referenced_chunks, usage.referenced_bytes) = (1, length);
-                usage.charge(chunk_charge(length), chunk.replicas.0);
+                (usage.referenced_chunks, usage.referenced_bytes) = (1, chunk.length.into());
+                usage.charge(chunk.charge(), chunk.replicas.0);
             }
             Record::Session(session) => usage.reserved_bytes = session.reserved,
             _ => {}
@@ -493,7 +455,8 @@ pub(super) fn inode_discount(ino: InodeId, inode: &Inode) -> u64 {
 
 pub(super) fn digest_of_slot(ino: InodeId, index: u64, slot: &Slot) -> u64 {
     let digest = Digest::new(DigestKind::Slot).word(ino.0).word(index).word(slot.version);
-    digest.word(slot.created_layout).word(slot.digest()).replicas(slot.replicas.0).end()
+    let digest = digest.word(slot.created_layout).word(slot.digest()).replicas(slot.replicas.0);
+    if slot.is_preallocated.0 { digest.word(u64::MAX).end() } else { digest.end() }
 }
 
 fn digest_of_locks(ino: InodeId, table: &LockTable) -> u64 {

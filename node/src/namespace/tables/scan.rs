@@ -9,11 +9,10 @@ use dfs_proto::types::{ChunkHash, InodeId, SessionId};
 use dfs_proto::wire::quota::QuotaUsage;
 
 use super::capture::Capture;
+use super::chunk_record::ChunkRecord;
 use super::index::{HolderIndex, LockIndex, XattrIndex};
 use super::inode::{Inode, is_frozen};
-use super::record::{
-    ChunkRecord, Entry, Key, NameBytes, Outcome, Record, Revocation, Session, Usage, Writer,
-};
+use super::record::{Entry, Key, NameBytes, Outcome, Record, Revocation, Session, Usage, Writer};
 use super::sharing::has_subtree_cache;
 use super::slot::Slot;
 use super::store::{IndexState, Store};

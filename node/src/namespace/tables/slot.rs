@@ -77,6 +77,9 @@ pub struct Slot {
     digest: u64,
     /// The replication factor at which reserved extents are charged; the default if there are none.
     pub replicas: Since<16, Replicas>,
+    /// Whether fallocate has covered a part of the slot. Its chunks are then charged in full even
+    /// if they are compressed, so that overwriting them needs no more space.
+    pub is_preallocated: Since<25, bool>,
 }
 
 /// Totals of the reserved extents of a slot.
@@ -308,7 +311,8 @@ impl Slot {
     /// A copy without the reserved extents; `None` if it would be empty.
     pub fn without_reservations(&self) -> Option<Slot> {
         if self.reserved.extents == 0 {
-            return Some(self.clone()); // The totals stay valid.
+            // The totals stay valid.
+            return Some(Slot { is_preallocated: Since(false), ..self.clone() });
         }
         let kept = self.extents.iter().filter(|extent| !extent.is_reserved());
         let extents: Vec<SlotExtent> = kept.cloned().collect();

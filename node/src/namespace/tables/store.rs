@@ -15,14 +15,15 @@ use dfs_proto::wire::quota::QuotaUsage;
 
 use super::capture::Capture;
 use super::chunk_map::ChunkMap;
+use super::chunk_record::ChunkRecord;
 use super::entries::EntryTable;
 use super::index::{HolderCounts, HolderIndex, LockIndex, XattrIndex, XattrSums};
 use super::inode::{Backref, Inode};
 use super::packed::PackedFile;
 use super::packed_map::PackedMap;
 use super::record::{
-    ChunkRecord, Entry, Key, NameBytes, Outcome, Record, Revocation, Session, Usage, Writer,
-    inode_charge, inode_discount,
+    Entry, Key, NameBytes, Outcome, Record, Revocation, Session, Usage, Writer, inode_charge,
+    inode_discount,
 };
 use super::slot::Slot;
 use super::slot_table::SlotTable;
@@ -42,6 +43,8 @@ pub struct Store {
     pub(super) chunks: ChunkMap<ChunkRecord>,
     /// Derived: the number of chunks on each node.
     pub(super) holders: HolderIndex,
+    /// Derived: the sum of `ChunkRecord::saving`.
+    pub(super) compression_saving: u64,
     pub(super) sessions: BTreeMap<SessionId, Session>,
     pub(super) outcomes: BTreeMap<(SessionId, u64), Box<Outcome>>,
     pub(super) writers: BTreeMap<InodeId, Writer>,
@@ -213,12 +216,14 @@ impl Store {
                     }
                 });
                 chunk.iter().for_each(|chunk| self.holders.add(chunk));
+                self.compression_saving += chunk.as_ref().map_or(0, ChunkRecord::saving);
                 let old = if let Some(chunk) = chunk {
                     self.chunks.insert(hash, chunk)
                 } else {
                     self.chunks.remove(&hash)
                 };
                 old.iter().for_each(|old| self.holders.subtract(old));
+                self.compression_saving -= old.as_ref().map_or(0, ChunkRecord::saving);
                 old.map(Record::Chunk)
             }
             (Key::Session(id), Some(Record::Session(session))) => {
@@ -527,6 +532,10 @@ impl Store {
     /// See `Record::discount`.
     pub fn discount(&self) -> u64 {
         self.discount
+    }
+
+    pub fn compression_saving(&self) -> u64 {
+        self.compression_saving
     }
 
     pub fn hash(&self) -> u64 {

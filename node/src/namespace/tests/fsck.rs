@@ -38,6 +38,33 @@ pub(super) fn check(world: &mut World) -> Report {
     fsck::run(&mut IdleProbe(&mut world.namespace), Duration::ZERO).unwrap()
 }
 
+/// Scans one record at a time, and frees the fork `/copy` after `slices` of them.
+struct RemovingProbe<'a> {
+    world: &'a mut World,
+    slices: i32,
+}
+
+impl Probe for RemovingProbe<'_> {
+    fn map(&mut self) -> Result<ClusterMap, Status> {
+        Ok(self.world.namespace.map().clone())
+    }
+
+    fn check(&mut self, node: Option<NodeId>, check: Check) -> Result<Checked, Status> {
+        let Check::Tables { after } = check else {
+            return IdleProbe(&mut self.world.namespace).check(node, check);
+        };
+        self.slices -= 1;
+        if self.slices == 0 {
+            self.world.remove_tree(ROOT, "copy").unwrap();
+            self.world.reap_all();
+        }
+        self.world.namespace.record_touched_chunks();
+        Ok(Checked::Tables(Box::new(self.world.namespace.check_tables(after.as_ref(), 1))))
+    }
+
+    fn pause(&mut self, _: Duration) {}
+}
+
 /// Creates `/file` with one chunk, its hard link `/link`, `/dir/inner`, and `/small` with a few
 /// bytes. Also returns the inodes of `/file` and `/dir`.
 fn world() -> (World, InodeId, InodeId) {
@@ -50,6 +77,11 @@ fn world() -> (World, InodeId, InodeId) {
     let small = world.file("small");
     world.write(small, WriteAt::Offset(0), b"bytes").unwrap();
     (world, file, directory)
+}
+
+fn changed(mut chunk: ChunkRecord, change: fn(&mut ChunkRecord)) -> ChunkRecord {
+    change(&mut chunk);
+    chunk
 }
 
 #[test]
@@ -130,10 +162,9 @@ fn detects_every_kind_of_corruption() {
             "-1 references",
             Box::new(move |namespace, _, _| {
                 let chunk = namespace.store.chunk(&hash).unwrap().clone();
-                namespace.store.put_chunk(
-                    hash,
-                    Some(ChunkRecord { references: chunk.references + 1, ..chunk }),
-                );
+                namespace
+                    .store
+                    .put_chunk(hash, Some(changed(chunk, |chunk| chunk.references += 1)));
             }),
         ),
         (
@@ -173,7 +204,7 @@ fn detects_every_kind_of_corruption() {
                 let chunk = namespace.store.chunk(&hash).unwrap().clone();
                 namespace.store.put_chunk(
                     hash,
-                    Some(ChunkRecord { holders: [NodeId(2), NodeId(1)].into(), ..chunk }),
+                    Some(changed(chunk, |chunk| chunk.set_holders(vec![NodeId(2), NodeId(1)]))),
                 );
             }),
         ),
@@ -275,6 +306,21 @@ fn slices_are_bounded_and_resumable() {
             world.namespace.check(&Check::Tables { after: Some(position) }),
             Ok(Checked::Tables(_))
         ));
+    }
+}
+
+#[test]
+fn freeing_a_fork_during_the_scan_is_no_error() {
+    for slices in 1..12 {
+        let mut world = super::fork::world();
+        let source = world.directory(ROOT, "source");
+        world.create(source, "file", NewKind::File).unwrap();
+        for text in ["copy", "other"] {
+            world.fork(source, ROOT, text).unwrap();
+        }
+        let probe = &mut RemovingProbe { world: &mut world, slices };
+        let report = fsck::run(probe, Duration::ZERO).unwrap();
+        assert!(report.is_clean() && report.uncounted == 0, "after {slices}: {report:?}");
     }
 }
 

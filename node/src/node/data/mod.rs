@@ -1,5 +1,6 @@
 //! The data plane: serves chunks, reconciles them with the log and repairs missing replicas.
 
+mod decoding;
 pub(crate) mod repair;
 pub(crate) mod replica_notices;
 pub(crate) mod storage;

@@ -13,18 +13,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use bytes::Bytes;
 use dfs_proto::cluster::capacity::chunk_charge;
 use dfs_proto::cluster::map::{ClusterMap, MemberState};
 use dfs_proto::cluster::placement;
+use dfs_proto::compression::{COMPRESSION_SINCE, RATIO_MAX, StoredChunk};
 use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{ByteRange, ChunkHash, NodeId, UploadId};
-use dfs_proto::wire::message::{
-    Failure, Findings, HeldReplica, RepairReport, ReplicationOrder, Request,
-};
+use dfs_proto::wire::internal::SizedReplica;
+use dfs_proto::wire::message::{Failure, Findings, RepairReport, ReplicationOrder, Request};
 
 use crate::chunk::ChunkStore;
 use crate::namespace::{Command, Namespace, PlacedChunk};
@@ -324,8 +323,16 @@ impl Repair {
             return;
         }
         // If the replica does not fit alongside the pulls in flight, the next scan plans it again
-        // or assigns it to another node.
-        if space_needed(&io.map, io.id, &placed)
+        // or assigns it to another node. A data node does not know how well a chunk is compressed,
+        // so with no other pull in flight it relies on the leader's order.
+        let saving = match has_namespace {
+            true => namespace.saving_of(&hash),
+            false if self.pulls.is_empty() && io.map.level.0 >= COMPRESSION_SINCE => {
+                u64::from(length - length / RATIO_MAX as u32)
+            }
+            false => 0,
+        };
+        if space_needed(&io.map, io.id, &placed) - saving
             > free_bytes(io, chunks, namespace).saturating_sub(self.bytes_in_flight)
         {
             return;
@@ -353,7 +360,7 @@ impl Repair {
         namespace: &Namespace,
         chunks: &mut ChunkStore,
         hash: ChunkHash,
-        bytes: Bytes,
+        pulled: StoredChunk,
     ) {
         let in_flight = self.bytes_in_flight;
         let Some(Pull { upload_id, length, source, requested_at }) = self.end_pull(&hash) else {
@@ -376,8 +383,8 @@ impl Repair {
         {
             return;
         }
-        let stored = if chunk_charge(bytes.len() as u64) <= free_bytes(io, chunks, namespace) {
-            chunks.put(io.now, hash, upload_id, bytes)
+        let stored = if pulled.charge() <= free_bytes(io, chunks, namespace) {
+            chunks.put_stored(io.now, hash, upload_id, pulled)
         } else {
             Err(Status::Full)
         };
@@ -445,6 +452,14 @@ impl Repair {
         self.planner.put_back(Task { hash, upload_id, length, holders, replicas });
     }
 
+    /// Announces a recorded replica again, to report its size. Half of the queue is left to repair;
+    /// the next audit makes up for a report that does not fit.
+    pub fn announce_size(&mut self, now: Time, hash: ChunkHash, upload_id: UploadId) {
+        if self.announcements.len() < limits::REPAIR_ANNOUNCED_MAX / 2 {
+            self.announcements.add(now, (hash, upload_id));
+        }
+    }
+
     /// Called on a data node after an audit reply that reflects the log up to `index`. An announced
     /// replica is protected from deletion until the leader knows of it. This call ends the
     /// protection for the announcements logged up to `index`.
@@ -470,21 +485,30 @@ impl Repair {
         }
         let has_injected_bug = io.has_injected_bug(InjectedBug::CopyAnnouncedEarly);
         let namespace = &metadata.namespace;
-        let to_held_replica = |&(hash, upload_id): &(ChunkHash, UploadId)| {
+        let to_replica = |&(hash, upload_id): &(ChunkHash, UploadId)| {
             let claimed = || namespace.placed_chunk(&hash).filter(|_| has_injected_bug);
             let length = chunks.length(&hash).or_else(|| Some(claimed()?.length))?;
-            Some(HeldReplica { hash, upload_id, length })
+            let size = chunks.stored(&hash).map_or(length, |stored| stored.bytes.len() as u32);
+            Some(SizedReplica { hash, upload_id, length, size })
         };
-        let copies = items.iter().filter_map(to_held_replica).collect();
+        let sized: Vec<SizedReplica> = items.iter().filter_map(to_replica).collect();
+        let has_sizes =
+            io.map.level.0 >= COMPRESSION_SINCE && sized.iter().any(|copy| copy.size < copy.length);
+        let copies = sized.iter().map(|&copy| copy.into()).collect();
         if leader == io.id {
+            let command = match has_sizes {
+                true => Command::Stored(Needs((io.id, sized))),
+                false => Command::Copied { node: io.id, copies },
+            };
             // The proposed entry is in this node's log, at the last index or before.
-            match metadata.propose(io, Command::Copied { node: io.id, copies }) {
+            match metadata.propose(io, command) {
                 Ok(()) => self.on_announced(metadata.last_index()),
                 Err(_) => self.on_announcing_failed(io.now),
             }
             return;
         }
-        let request = Request::Copied { copies };
+        let request =
+            if has_sizes { Request::Stored(Needs(sized)) } else { Request::Copied { copies } };
         let timeout = limits::ATTEMPT_TIMEOUT;
         if !io.request(leader, request, Purpose::AnnounceReplicas, timeout) {
             self.on_announcing_failed(io.now);
@@ -721,7 +745,13 @@ mod tests {
             let took = Duration::from_secs_f64(count as f64 / mib_per_second);
             io.now = io.now.max(pull.requested_at + took.min(PULL_TIMEOUT));
             match took < PULL_TIMEOUT {
-                true => repair.on_pulled(&mut io, &namespace, &mut chunks, hash, Bytes::new()),
+                true => repair.on_pulled(
+                    &mut io,
+                    &namespace,
+                    &mut chunks,
+                    hash,
+                    StoredChunk::uncompressed(Default::default()),
+                ),
                 false => repair.on_pull_failed(io.now, hash, &Status::TimedOut.into()),
             }
             repair.check_invariants();
@@ -737,7 +767,13 @@ mod tests {
         let small = Pull { upload_id, length: 5000, source: NodeId(3), requested_at: io.now };
         repair.pulls.insert(hash, small);
         repair.bytes_in_flight += chunk_charge(5000);
-        repair.on_pulled(&mut io, &namespace, &mut chunks, hash, Bytes::new());
+        repair.on_pulled(
+            &mut io,
+            &namespace,
+            &mut chunks,
+            hash,
+            StoredChunk::uncompressed(Default::default()),
+        );
         assert!(repair.window < 1 << 20, "a small chunk barely grows the window");
     }
 }

@@ -12,6 +12,9 @@
 //! After a Raft snapshot, it checks all replicas that the namespace records on this node. Only a
 //! false claim costs an extra log entry.
 //!
+//! **Compressed replicas** are charged in full until their holders have announced their size. A
+//! holder does so whenever it learns that a replica is recorded, unless its namespace has the size.
+//!
 //! **Data nodes** have no log. The leader sends them `Request::Keep` for the replicas that the log
 //! records on them, and `Request::Copy` for the replicas that they should create. Stale requests of
 //! both kinds are harmless: the node checks its store before it reports a replica as lost, and an
@@ -29,19 +32,21 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use dfs_proto::cluster::capacity::chunk_charge;
 use dfs_proto::cluster::placement::{self, PlacementTable};
+use dfs_proto::compression::{COMPRESSION_SINCE, StoredChunk};
 use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{ChunkHash, Epoch, NodeId, SessionId, UploadId};
+use dfs_proto::wire::internal::{CompressedPart, CompressedUpload};
 use dfs_proto::wire::message::{DebugAction, HeldReplica, Request, Response, Verdict};
 use dfs_proto::wire::namespace::{ChunkClaim, Op};
 
+use super::decoding::{DecodeQueue, Read};
 use super::repair::{Repair, used_bytes};
 use super::replica_notices::ReplicaNotices;
-use crate::chunk::{ChunkStore, OtherUploads};
+use crate::chunk::{ChunkStore, OtherUploads, Part};
 use crate::namespace::{Command, Namespace};
 use crate::node::config::{InjectedBug, NodeConfig};
 use crate::node::io::{Io, Purpose, ReplyTo, Stage};
@@ -78,6 +83,7 @@ pub(crate) struct Storage {
     pub notices: ReplicaNotices,
     placement: PlacementTable,
     reports: Reports,
+    decoding: DecodeQueue,
     /// Whether clients may corrupt chunks on this node, for end-to-end tests.
     pub faults_permitted: bool,
     /// Number of costly requests in this event loop iteration.
@@ -109,6 +115,7 @@ impl Storage {
             notices: ReplicaNotices::default(),
             placement: PlacementTable::new(),
             reports: Reports::default(),
+            decoding: DecodeQueue::default(),
             faults_permitted: false,
             costly_requests: 0,
         }
@@ -132,33 +139,32 @@ impl Storage {
     ) {
         let uploaded = match request {
             Request::Put { epoch, hash, upload_id } => {
-                self.put(io, &metadata.namespace, epoch, hash, upload_id, payload).map(|()| hash)
+                let stored = StoredChunk::uncompressed(payload);
+                self.put(io, &metadata.namespace, epoch, hash, upload_id, stored).map(|()| hash)
+            }
+            Request::PutCompressed(Needs(CompressedUpload { epoch, hash, upload_id, length })) => {
+                let stored = StoredChunk { bytes: payload, length };
+                self.put(io, &metadata.namespace, epoch, hash, upload_id, stored).map(|()| hash)
             }
             Request::PutExisting { epoch, hash, upload_id } => self
                 .check_placement(io, epoch, &hash)
                 .and_then(|()| self.chunks.upload(io.now, hash, upload_id, None))
                 .map(|()| hash),
-            Request::Get { hash, range } => match self.chunks.get(&hash, range) {
-                Ok(part) => {
-                    let response =
-                        Response::Bytes { range: part.range, total: part.total, proof: part.proof };
-                    return io.reply(reply_to, Ok(response), part.bytes);
+            Request::Get { hash, range } => {
+                let read = Read { reply_to, hash, range };
+                let is_old = io.level_of(reply_to.link) < COMPRESSION_SINCE;
+                if !(is_old && self.chunks.is_compressed(&hash)) {
+                    let part = self.chunks.get_stored(&hash, range);
+                    return self.answer_read(io, metadata, read, part);
                 }
-                Err(status) => {
-                    // If the log records the missing replica on this node, report the loss so that
-                    // it is repaired.
-                    self.check_claim(io, &metadata.namespace, &hash);
-                    if !metadata.has_namespace(io) && self.reports.missing.len() < READ_MISSES_MAX {
-                        self.reports.missing.insert((hash, NO_UPLOAD));
-                    }
-                    Err(status)
+                if self.decoding.push(read) {
+                    return;
                 }
-            },
+                Err(Status::Busy)
+            }
             Request::Suspect { .. } if !self.admit_costly() => Err(Status::Busy),
             Request::Suspect { hash } => {
-                if self.chunks.drop_if_corrupt(&hash) {
-                    tracing::warn!(%hash, "dropped a replica that did not match its hash");
-                }
+                self.drop_if_corrupt(&hash);
                 return io.reply_done(reply_to);
             }
             _ => Err(Status::NotPermitted),
@@ -172,14 +178,68 @@ impl Storage {
         }
     }
 
+    /// `part` comes with whether it is compressed.
+    fn answer_read(
+        &mut self,
+        io: &mut Io,
+        metadata: &MetadataStore,
+        Read { reply_to, hash, .. }: Read,
+        part: Result<(Part, bool), Status>,
+    ) {
+        match part {
+            Ok((Part { range, total, proof, bytes }, is_compressed)) => {
+                let response = match is_compressed {
+                    true => Response::Compressed(Needs(CompressedPart { range, total, proof })),
+                    false => Response::Bytes { range, total, proof },
+                };
+                io.reply(reply_to, Ok(response), bytes);
+            }
+            Err(status) => {
+                if status == Status::Corrupt {
+                    self.drop_if_corrupt(&hash);
+                }
+                // If the log records the missing replica on this node, report the loss so that it
+                // is repaired.
+                self.check_claim(io, &metadata.namespace, &hash);
+                if !metadata.has_namespace(io) && self.reports.missing.len() < READ_MISSES_MAX {
+                    self.reports.missing.insert((hash, NO_UPLOAD));
+                }
+                metadata.fail(io, reply_to, status);
+            }
+        }
+    }
+
+    fn drop_if_corrupt(&mut self, hash: &ChunkHash) {
+        if self.chunks.drop_if_corrupt(hash) {
+            tracing::warn!(%hash, "dropped a replica that did not match its hash");
+        }
+    }
+
+    /// Announces the size of a recorded replica, if it is compressed.
+    fn announce_size(&mut self, io: &Io, hash: ChunkHash, upload_id: UploadId) {
+        if io.map.level.0 >= COMPRESSION_SINCE && self.chunks.is_compressed(&hash) {
+            self.repair.announce_size(io.now, hash, upload_id);
+        }
+    }
+
     /// Checks the namespace's record of a chunk, which may stem from a false claim, against the
     /// store. Reports a missing replica as lost, and corrects a false length.
     fn check_claim(&mut self, io: &Io, namespace: &Namespace, hash: &ChunkHash) {
         let is_trusted = io.has_injected_bug(InjectedBug::ClaimsBelieved);
         let Some(placed) = namespace.placed_chunk(hash).filter(|_| !is_trusted) else { return };
-        match self.chunks.length(hash) {
-            Some(length) if length == placed.length => {}
-            Some(length) => {
+        match self.chunks.stored(hash) {
+            Some(stored) if stored.length == placed.length => {
+                let is_news = match stored.is_compressed() {
+                    true => !namespace.knows_size_on(io.id, hash),
+                    // A plain upload may have replaced a corrupt replica.
+                    false => namespace.saving_of(hash) > 0,
+                };
+                let is_recorded = placed.holders.contains(&io.id);
+                if is_news && is_recorded && io.map.level.0 >= COMPRESSION_SINCE {
+                    self.repair.announce_size(io.now, *hash, placed.upload_id);
+                }
+            }
+            Some(&StoredChunk { length, .. }) => {
                 tracing::warn!(%hash, length, claimed = placed.length, "wrong length in claim");
                 self.repair.correct_length(&placed);
             }
@@ -198,18 +258,17 @@ impl Storage {
         epoch: Epoch,
         hash: ChunkHash,
         upload_id: UploadId,
-        bytes: Bytes,
+        stored: StoredChunk,
     ) -> Result<(), Status> {
         self.check_placement(io, epoch, &hash)?;
         // The namespace shares this memory. Allow some overcommit, because the client may have
         // reserved space for the chunk.
         let memory = io.config.memory;
-        let length = bytes.len() as u64;
-        let needed = used_bytes(&self.chunks, namespace).saturating_add(chunk_charge(length));
+        let needed = used_bytes(&self.chunks, namespace).saturating_add(stored.charge());
         if needed > memory + memory / OVERCOMMIT_SHARE && !self.chunks.contains(&hash) {
             return Err(Status::Full);
         }
-        self.chunks.upload(io.now, hash, upload_id, Some(bytes))
+        self.chunks.upload_stored(io.now, hash, upload_id, Some(stored))
     }
 
     /// Rejects an upload if the client's cluster map is stale and this node is not among the
@@ -269,6 +328,7 @@ impl Storage {
             .min(self.repair.next_deadline(io, metadata))
             .min(self.notices.next_deadline(metadata))
             .min(self.chunks.next_scrub())
+            .min(if self.decoding.is_empty() { Time::NEVER } else { Time(0) })
     }
 
     /// When the next report is due. `Time::NEVER` without a leader: `on_new_leader` plans the
@@ -357,6 +417,11 @@ impl Storage {
             if *verdict == Verdict::Garbage && self.must_keep(io.id, namespace, hash, *upload_id) {
                 *verdict = Verdict::Pending;
             }
+            if let Verdict::Live(live) = *verdict
+                && !namespace.knows_size_on(io.id, hash)
+            {
+                self.announce_size(io, *hash, live);
+            }
         }
         self.chunks.on_verdicts(io.now, items, &verdicts, other_uploads(io));
     }
@@ -434,7 +499,10 @@ impl Storage {
             match self.chunks.length(&hash) {
                 _ if io.has_injected_bug(InjectedBug::ClaimsBelieved) => {}
                 None => _ = self.chunks.report_if_missing(&hash, upload_id),
-                Some(held) if held == length => self.chunks.keep(io.now, &hash, upload_id),
+                Some(held) if held == length => {
+                    self.chunks.keep(io.now, &hash, upload_id);
+                    self.announce_size(io, hash, upload_id);
+                }
                 Some(held) => {
                     tracing::warn!(%hash, held, claimed = length, "wrong length in claim");
                     self.repair.announce_held(hash, upload_id, length);
@@ -481,7 +549,8 @@ impl Storage {
                         self.repair.announce_held(hash, live, length);
                     }
                 }
-                Verdict::Live(_) | Verdict::Pending => {}
+                Verdict::Live(live) => self.announce_size(io, hash, live),
+                Verdict::Pending => {}
             }
         }
         self.chunks.on_verdicts(io.now, items, &verdicts, other_uploads(io));
@@ -561,7 +630,8 @@ impl Storage {
                 self.chunks.end_charge(&claim.hash, claim.upload_id);
             }
         }
-        if let Command::Copied { node, copies } = command
+        let announced = command.announced();
+        if let Some((node, copies)) = &announced
             && *node == io.id
             && !io.has_injected_bug(InjectedBug::CopyAnnouncedEarly)
         {
@@ -573,7 +643,7 @@ impl Storage {
                 }
             }
         }
-        if let Command::Copied { node, copies } = command
+        if let Some((node, copies)) = &announced
             && !namespace.map().is_metadata_node(*node)
         {
             self.notices.add_replicas(io.now, *node, copies);
@@ -589,9 +659,14 @@ impl Storage {
 
     /// Called once per event loop iteration. Scrubs at most one chunk, because hashing blocks the
     /// event loop.
-    pub fn finish_iteration(&mut self, now: Time) {
+    pub fn finish_iteration(&mut self, io: &mut Io, metadata: &MetadataStore) {
         self.costly_requests = 0;
-        if let Some(hash) = self.chunks.scrub(now) {
+        while let Some(read) = self.decoding.pop() {
+            let part = self.chunks.get(&read.hash, read.range).map(|part| (part, false));
+            self.answer_read(io, metadata, read, part);
+        }
+        self.decoding.end_iteration();
+        if let Some(hash) = self.chunks.scrub(io.now) {
             tracing::warn!(%hash, "the scrubber dropped a replica that did not match its hash");
         }
     }
@@ -604,7 +679,7 @@ impl Storage {
 }
 
 /// The client's chunk claims in the command.
-fn claims_of(command: &Command) -> Vec<&ChunkClaim> {
+pub(crate) fn claims_of(command: &Command) -> Vec<&ChunkClaim> {
     let Command::Request { op, .. } = command else { return Vec::new() };
     match op {
         Op::Write { chunks, .. } | Op::Compact { chunks, .. } => chunks.iter().collect(),

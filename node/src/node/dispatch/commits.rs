@@ -189,7 +189,9 @@ impl Node {
             // `Copied` records a node's new replicas, and the reply promises that they are logged
             // at or before `index`. Use the last log index, not this entry's: the request being
             // answered may be a retry that lists more replicas and is in a later entry.
-            Command::Copied { .. } => Response::Copied { index: self.metadata.last_index() },
+            Command::Copied { .. } | Command::Stored(_) => {
+                Response::Copied { index: self.metadata.last_index() }
+            }
             Command::SetMember(member) if member.state == MemberState::Live => {
                 Response::Joined { map: self.io.map.clone() }
             }

@@ -28,6 +28,7 @@ impl Node {
             self.leading.as_ref().map(|leader| leader.findings(io, &self.metadata, &self.storage));
         let mut findings = findings.unwrap_or_else(|| self.storage.repair.findings());
         findings.namespace_bytes_max = Since(namespace.limits().namespace_bytes_max);
+        findings.compression_saving = Since(namespace.compression_saving());
         let conflict = self.rival.conflict(io.now);
         findings.conflicting_cluster =
             Since(conflict.map(|claim| (claim.cluster, claim.join_at.clone())));

@@ -25,6 +25,7 @@ use dfs_proto::time::Time;
 use dfs_proto::types::{Address, Epoch, NodeId, SessionId};
 use dfs_proto::wire::activity::Operation;
 use dfs_proto::wire::fsck::Check;
+use dfs_proto::wire::internal::CompressedUpload;
 use dfs_proto::wire::message::{Body, Notice, RaftKind, Relay, Request, Response};
 use dfs_proto::wire::namespace::Query;
 
@@ -176,7 +177,9 @@ impl Node {
             request if request.lane() == Lane::Control => {
                 self.on_session_request(reply_to, session, request)
             }
-            Request::Put { upload_id, .. } | Request::PutExisting { upload_id, .. }
+            Request::Put { upload_id, .. }
+            | Request::PutExisting { upload_id, .. }
+            | Request::PutCompressed(Needs(CompressedUpload { upload_id, .. }))
                 if upload_id.session != session =>
             {
                 self.fail(reply_to, Status::InvalidArgument);
@@ -401,6 +404,15 @@ impl Node {
             }
             Request::Copied { copies } => {
                 self.propose_for(reply_to, Command::Copied { node, copies })
+            }
+            Request::Stored(Needs(mut copies)) => {
+                // Data nodes repeat their sizes after every audit. Keep those out of the log.
+                copies.retain(|copy| !self.metadata.namespace.is_repeated_size(node, copy));
+                if copies.is_empty() && self.leading.is_some() {
+                    let response = Response::Copied { index: self.metadata.last_index() };
+                    return self.io.reply(reply_to, Ok(response), Bytes::new());
+                }
+                self.propose_for(reply_to, Command::Stored(Needs((node, copies))))
             }
             Request::Leave => {
                 let io = &mut self.io;

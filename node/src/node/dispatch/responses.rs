@@ -2,10 +2,12 @@
 //! component that sent the request.
 
 use bytes::Bytes;
-use dfs_proto::level::Since;
+use dfs_proto::compression::StoredChunk;
+use dfs_proto::level::{Needs, Since};
 use dfs_proto::peers::PeersOutput;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Address, NodeId, Timestamp};
+use dfs_proto::wire::internal::CompressedPart;
 use dfs_proto::wire::message::{Failure, Notice, Response};
 
 use crate::node::core::Node;
@@ -114,11 +116,16 @@ impl Node {
             (Purpose::Check { reply_to, query }, response) => {
                 self.on_check_response(reply_to, query, response)
             }
-            (Purpose::PullReplica { hash }, Response::Bytes { .. }) => {
+            (
+                Purpose::PullReplica { hash },
+                Response::Bytes { total, .. }
+                | Response::Compressed(Needs(CompressedPart { total, .. })),
+            ) => {
                 let namespace = &self.metadata.namespace;
                 let storage = &mut self.storage;
                 let chunks = &mut storage.chunks;
-                storage.repair.on_pulled(&mut self.io, namespace, chunks, hash, payload);
+                let pulled = StoredChunk { bytes: payload, length: total };
+                storage.repair.on_pulled(&mut self.io, namespace, chunks, hash, pulled);
             }
             (Purpose::PullReplica { hash }, _) => {
                 let failure = Status::Malformed.into();

@@ -734,7 +734,11 @@ impl Leader {
                 }
                 result
             }
-            result => result,
+            Ok(OpReply::Batch { refused: Some(_), .. }) | Err(_) => result,
+            Ok(_) => {
+                self.shortage.on_success(io, namespace, command);
+                result
+            }
         }
     }
 
@@ -748,6 +752,7 @@ impl Leader {
             expects_space = self.shortage.ask_for_reserved_space(io, namespace, *session, op);
         }
         expects_space |= gc::orphans::expects_space(namespace, &self.admission.open_files, command);
+        expects_space |= self.shortage.expects_savings(io.now);
         if expects_space { Status::FreeingSpace } else { Status::NoSpace }
     }
 }

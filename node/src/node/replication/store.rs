@@ -59,6 +59,7 @@ impl ProposalKey {
             Command::Retire(node) => Some(Self::Retire(node.0)),
             Command::LostCopies { node, .. } => Some(Self::Lost(*node)),
             Command::Copied { node, .. } => Some(Self::Copied(*node)),
+            Command::Stored(stored) => Some(Self::Copied(stored.0.0)),
             _ => None,
         }
     }

@@ -157,7 +157,7 @@ impl Helper {
                 let address = network::listen_address(network.as_deref(), peer)?;
                 return self.start_node(join, memory, count, address, port).map(Reply::Lends);
             }
-            Request::Mount { nodes } => self.mount(&nodes)?,
+            Request::Mount { nodes, compress } => self.mount(&nodes, compress)?,
             Request::Attach { pbs_job } => {
                 for pid in self.state_dir.all_processes() {
                     scheduler::attach_to_pbs_job(&pbs_job, pid)?;
@@ -289,13 +289,14 @@ impl Helper {
         }
     }
 
-    fn mount(&self, nodes: &[Address]) -> Result<(), String> {
+    fn mount(&self, nodes: &[Address], compress: bool) -> Result<(), String> {
         network::check_reachable(nodes)?;
         let record = self.state_dir.record().ok_or("the job's state directory is missing")?;
         let list = nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
         let mut command = Command::new(program("dfs-mount"));
         command.arg("--secret-file").arg(self.state_dir.secret());
         command.arg("--log-file").arg(self.state_dir.mount_log());
+        command.args(compress.then_some("--compress"));
         command.args(["--nodes", &list]).arg("--").arg(&record.point).stdin(Stdio::null());
         let output = command
             .output()

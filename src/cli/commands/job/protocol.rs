@@ -51,7 +51,11 @@ pub enum Request {
         peer: Option<IpAddr>,
     },
     /// Mount the cluster of these nodes.
-    Mount { nodes: Vec<Address> },
+    Mount {
+        nodes: Vec<Address>,
+        #[serde(default)]
+        compress: bool,
+    },
     /// Attach the node and the mount to this PBS job.
     Attach { pbs_job: String },
     /// Commit: all hosts are ready, so leave the node and the mount running after EOF.

@@ -151,7 +151,7 @@ impl Startup<'_> {
             // A mount contacts the first node in its list, so put the local node first.
             let mut nodes = nodes.clone();
             nodes.sort_by_key(|node| Some(node) != member.node.as_ref());
-            member.session.request(&Request::Mount { nodes })?;
+            member.session.request(&Request::Mount { nodes, compress: self.options.compress })?;
             let node = member.node.as_ref();
             let node_text = node.map_or("no node".into(), |node| format!("{role} at {node}"));
             print_status(&member.name, &format!("{node_text}, mounted {display_path}"));

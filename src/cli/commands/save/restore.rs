@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use dfs_client::Client;
 use dfs_proto::cluster::replicas::Replicas;
+use dfs_proto::compression;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId, Name, ROOT};
 use dfs_proto::wire::namespace::{Query, QueryReply};
@@ -46,6 +47,8 @@ pub struct Options<'a> {
     pub partial: bool,
     /// Verify the save without restoring it.
     pub check: bool,
+    /// Whether the client compresses the data.
+    pub compress: bool,
 }
 
 /// Maximum number of alternative saves to suggest.
@@ -122,7 +125,7 @@ fn restore(
         wait_for_policy_support(store)?;
     }
     let (nearest, replicas) = inherited_policy(store, &path, save)?;
-    check_space(store, &summary, replicas)?;
+    check_space(store, &summary, replicas, options.compress)?;
     interrupt::defer_exit().map_err(|error| Failure::local("cannot handle signals", &error))?;
     let client = store.client();
     let ino = create_staging_dir(client)?;
@@ -388,22 +391,34 @@ fn damaged_error(save: &str, damaged: &[String], packs: &[String]) -> Failure {
     ))
 }
 
-fn check_space(store: &Store, summary: &Summary, replicas: Replicas) -> Result<(), Failure> {
+fn check_space(
+    store: &Store,
+    summary: &Summary,
+    replicas: Replicas,
+    compresses: bool,
+) -> Result<(), Failure> {
     let space = store.space()?;
     let map = store.map()?;
     let parts = summary.stored_by_replicas.iter();
     let stored: u64 =
         parts.map(|(count, bytes)| count.unwrap_or(replicas).charge(*bytes, &map)).sum();
     let inodes = summary.inodes;
-    if stored <= space.available && inodes <= space.inodes_available {
+    let smallest = if compresses { stored / compression::RATIO_MAX as u64 } else { stored };
+    if smallest <= space.available && inodes <= space.inodes_available {
+        if stored > space.available {
+            let (stored, free) = (size_text(stored), size_text(space.available));
+            let warning = format!("the save fits only if its {stored} compress to {free}");
+            let _ = writeln!(std::io::stderr(), "dfs: warning: {warning}");
+        }
         return Ok(());
     }
     Err(Failure::new(format!(
         "the save needs {} and {inodes} inodes, but only {} and {} inodes are free; start more \
-         nodes, or restore only part of it",
+         nodes, {}or restore only part of it",
         size_text(stored),
         size_text(space.available),
-        space.inodes_available
+        space.inodes_available,
+        if compresses { "" } else { "try --compress, " },
     )))
 }
 
@@ -580,7 +595,8 @@ mod tests {
             repository.publish(&disk, &work, &save).unwrap()
         };
         let chosen = |cluster: &str, path: Option<&str>, save: Option<&str>| {
-            let options = Options { target: &root, save, partial: false, check: false };
+            let options =
+                Options { target: &root, save, partial: false, check: false, compress: false };
             let (name, _, notes) =
                 choose_save(&repository, cluster, path.map(parse).as_ref(), &options).unwrap();
             (name, notes.join("\n"))

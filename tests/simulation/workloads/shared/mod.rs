@@ -350,7 +350,7 @@ impl Workload {
         } else {
             (length, random.fork())
         };
-        let bytes = source.bytes(length);
+        let bytes = dfs_test_support::mixed_bytes(source.next(), length);
         let end = offset + length;
         if content.len() < end {
             content.resize(end, 0);

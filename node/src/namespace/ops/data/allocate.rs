@@ -189,6 +189,7 @@ impl Namespace {
                 plan.slots.insert(index, before);
                 return if is_first { Err(Status::Busy) } else { Ok(index * limits::SLOT_BYTES) };
             }
+            self.plan_preallocated(plan, index);
         }
         Ok(end)
     }

@@ -197,6 +197,11 @@ impl Namespace {
             let is_lost = old.extents().iter().any(|extent| self.is_unreadable(&extent.content));
             return Err(if is_lost { Status::Damaged } else { Status::Busy });
         }
+        // Buffered writes may be waiting for this compaction, and their reservation does not cover
+        // the expansion of compressed data. Use the repair reserve rather than lose them.
+        plan.reserved_by_session = old.extents().len() > limits::COMPACTED_EXTENTS_MAX
+            && self.reserved(session) > 0
+            && old.chunks().any(|hash| self.saving_of(&hash) > 0);
         self.check_plan(&plan, &claims)?;
         let file = self.store_plan(plan, &claims);
         self.store.update_inode(at.ino, |inode| {

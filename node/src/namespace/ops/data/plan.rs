@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use dfs_proto::cluster::replicas::Replicas;
+use dfs_proto::compression::COMPRESSION_SINCE;
 use dfs_proto::level::Since;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
@@ -82,7 +83,12 @@ impl Plan {
             unreserved: self.old_reserved.bytes.saturating_sub(reserved.bytes),
             adds_bytes: inline > self.old_inline || adds_reservation || self.shares_chunks,
             adds_reservation,
+            is_preallocated: self.is_preallocated(),
         }
+    }
+
+    fn is_preallocated(&self) -> bool {
+        self.slots.values().any(|slot| slot.is_preallocated.0)
     }
 }
 
@@ -113,8 +119,21 @@ impl Namespace {
             }
             let mut slot = stored.into_owned();
             slot.version = plan.file.layout;
+            // The slot may have been preallocated before the cluster's level was raised.
+            slot.is_preallocated.0 |=
+                slot.reserved().extents > 0 && self.level() >= COMPRESSION_SINCE;
             slot
         })
+    }
+
+    /// Marks a planned slot as preallocated, so that its chunks are charged in full.
+    pub(super) fn plan_preallocated(&self, plan: &mut Plan, index: u64) {
+        if self.level() >= COMPRESSION_SINCE {
+            plan.change_slot(index, |slot, references| {
+                slot.is_preallocated = Since(true);
+                slot.chunks().for_each(|hash| _ = references.entry(hash).or_default());
+            });
+        }
     }
 
     /// Adds a write to the plan. Returns the offset at which it starts: for an append, the previous
@@ -219,6 +238,9 @@ impl Namespace {
 
     /// Stores the slots and references of a plan. The caller stores the inode.
     pub(super) fn store_plan(&mut self, plan: Plan, claims: &Claims) -> File {
+        let kept = plan.references.iter().filter(|(_, change)| **change >= 0);
+        let preallocated = plan.is_preallocated().then(|| kept.map(|(hash, _)| *hash).collect());
+        let preallocated: Vec<_> = preallocated.unwrap_or_default();
         let mut file = plan.file;
         file.blocks -= plan.old_blocks;
         let replicas = self.replicas_of(plan.ino);
@@ -233,6 +255,7 @@ impl Namespace {
             );
         }
         self.apply_references(plan.references, claims, replicas);
+        preallocated.into_iter().for_each(|hash| self.charge_in_full(hash));
         file
     }
 }

@@ -1,6 +1,6 @@
 //! Reclaims reserved space when the cluster is nearly full. Sessions reserve more than their
 //! buffered writes need, so a request fails with `NoSpace` only after they have had time to return
-//! the surplus.
+//! the surplus. Likewise, holders get time to report that the latest chunks are compressed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,7 +12,8 @@ use dfs_proto::types::SessionId;
 use dfs_proto::wire::message::Notice;
 use dfs_proto::wire::namespace::Op;
 
-use crate::namespace::Namespace;
+use crate::namespace::{Command, Namespace};
+use crate::node::data::storage::claims_of;
 use crate::node::io::Io;
 use crate::node::leader::coherence::caching::Caching;
 
@@ -22,6 +23,8 @@ use crate::node::leader::coherence::caching::Caching;
 const SPACE_ASK_INTERVAL: Duration = Duration::from_millis(300);
 /// The interval between `SpaceShort` notices if the shortage outlasts `limits::SPACE_ASK_TIME`.
 const SPACE_ASK_SLOW_INTERVAL: Duration = Duration::from_secs(5);
+/// How long holders take to report the size of a committed chunk, besides their batching delay.
+const SIZE_REPORT_TIME: Duration = Duration::from_millis(500);
 
 /// Tracks requests that were refused for lack of space while sessions still hold reservations.
 #[derive(Debug, Default)]
@@ -29,6 +32,8 @@ pub struct Shortage {
     waits: BTreeMap<Waiter, Wait>,
     /// When the clients were last asked to return reserved space.
     asked: Option<Time>,
+    /// Until then, the charge for recent commits may still drop.
+    savings_until: Time,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -81,6 +86,18 @@ impl Shortage {
         if reserving.any(|(session, _)| caching.leases.silence(now, session) > late) {
             self.waits.values_mut().for_each(|wait| wait.began = now);
         }
+    }
+
+    /// Called for a command that succeeded.
+    pub fn on_success(&mut self, io: &Io, namespace: &Namespace, command: &Command) {
+        if namespace.compression_saving() > 0 && !claims_of(command).is_empty() {
+            let batching = limits::REPAIR_ANNOUNCE_PER_MEMBER * io.map.members.len() as u32;
+            self.savings_until = io.now + SIZE_REPORT_TIME + batching;
+        }
+    }
+
+    pub fn expects_savings(&self, now: Time) -> bool {
+        now < self.savings_until
     }
 
     pub fn is_recent(&self, now: Time) -> bool {

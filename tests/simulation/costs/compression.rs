@@ -1,0 +1,216 @@
+//! What compression saves, and that the guarantees about space survive it.
+
+use dfs_test_support::compressible_bytes;
+
+use super::*;
+
+fn text(seed: u64, length: usize) -> Bytes {
+    compressible_bytes(seed, length, 4).into()
+}
+
+impl Cluster {
+    fn compressing_client(&mut self) -> Pid {
+        self.run.world.compression = Compression::All;
+        let client = self.client();
+        self.run.world.compression = Compression::None;
+        client
+    }
+
+    fn try_write(&mut self, client: Pid, ino: InodeId, offset: usize, bytes: Bytes) -> bool {
+        let at = WriteAt::Offset(offset as u64);
+        let result = self.run.call(client, Call::Write { ino, at, bytes, kill_privileges: false });
+        result.inspect_err(|status| assert_eq!(*status, Status::NoSpace)).is_ok()
+    }
+
+    /// Appends pieces of `text` to a new file until the cluster is full. Returns the file and the
+    /// number of pieces.
+    fn fill_with_text(&mut self, client: Pid, length: usize) -> (InodeId, usize) {
+        let (ino, _) = self.create(client);
+        let mut count = 0;
+        while self.try_write(client, ino, count * length, text(count as u64, length)) {
+            count += 1;
+            // These tiny clusters could otherwise fill up before the first size is reported.
+            self.run.run_for(if count == 1 { SECOND } else { 0 });
+        }
+        (ino, count)
+    }
+
+    fn saving(&self) -> u64 {
+        self.leader().report().findings.0.compression_saving.0
+    }
+
+    fn preallocate(&mut self, client: Pid, ino: InodeId, length: usize) -> Result<Reply, Status> {
+        let range = ByteRange { offset: 0, length: length as u64 };
+        let mode = AllocateMode::Reserve { keep_size: false };
+        self.run.call(client, Call::Allocate { ino, range, mode, kill_privileges: false })
+    }
+
+    fn await_repair(&mut self, dead: NodeId) {
+        self.run.run_until(60 * SECOND, "repair", |run| {
+            let (_, leader) = run.world.nodes().find(|(_, node)| node.leader_term().is_some())?;
+            let mut places = leader.namespace().chunk_locations();
+            let is_weak = |place: &ChunkLocation| {
+                place.holders.iter().filter(|holder| **holder != dead).count() < 2
+            };
+            let used: Vec<_> = run.world.nodes().map(|(_, node)| node.used_bytes()).collect();
+            places.find(is_weak).map(|place| format!("{place:?}; the nodes use {used:?}"))
+        });
+    }
+
+    /// Kills a follower that stores chunks.
+    fn kill_follower(&mut self) -> NodeId {
+        let is_victim =
+            |node: &Node| node.leader_term().is_none() && node.chunks().usage().chunks > 0;
+        let (pid, node) = self.run.world.nodes().find(|(_, node)| is_victim(node)).unwrap();
+        let id = node.id();
+        self.run.world.kill(pid, Death::Killed);
+        id
+    }
+}
+
+/// With ten nodes, some are data nodes, which learn from the leader what to report and to copy.
+#[test]
+fn a_full_cluster_holds_more_and_repairs() {
+    for (nodes, memory) in [(3, 12 << 20), (10, 3 << 20)] {
+        let mut cluster = Cluster::with_memory(1, vec![""; nodes], memory);
+        let writer = cluster.compressing_client();
+        let (ino, mut count) = cluster.fill_with_text(writer, MIB / 4);
+        let capacity = cluster.leader().namespace().capacity() as usize;
+        assert!(count * MIB / 4 > capacity * 5 / 2, "{count} pieces in {capacity}");
+        if nodes > 3 {
+            // As with plain data, the last free space may be on a chunk's remaining holder.
+            count -= count / 20;
+            let set = SetAttributes { size: Some((count * MIB / 4) as u64), ..Default::default() };
+            cluster.call(writer, Call::Op(Op::SetAttributes { ino, set, required_owner: None }));
+            cluster.run.run_for(5 * SECOND);
+        }
+        let saving = cluster.saving();
+        let dead = cluster.kill_follower();
+        cluster.await_repair(dead);
+        assert_eq!(cluster.saving(), saving);
+        let host = cluster.run.plan.client_host(cluster.clients + 1);
+        cluster.run.world.older_clients.insert(host, Level::new(24));
+        for (reader, is_old) in [(cluster.client(), true), (cluster.client(), false)] {
+            let before = cluster.sent_by_all("Bytes").bytes;
+            for index in 0..count {
+                let read = cluster.read(reader, ino, (index * MIB / 4) as u64, MIB / 4);
+                assert!(read == text(index as u64, MIB / 4), "piece {index}");
+            }
+            let sent = (cluster.sent_by_all("Bytes").bytes - before) as usize;
+            assert_eq!(sent >= count * MIB / 4, is_old, "{sent} bytes for {count} pieces");
+        }
+    }
+}
+
+#[test]
+fn preallocated_space_takes_random_data_in_a_full_cluster() {
+    const LENGTH: usize = 4 * MIB;
+    for is_written_first in [false, true] {
+        let mut cluster = Cluster::with_memory(2, vec![""; 3], 12 << 20);
+        let writer = cluster.compressing_client();
+        let (ino, _) = cluster.create(writer);
+        if is_written_first {
+            cluster.write(writer, ino, 0, &text(u64::MAX, LENGTH));
+            cluster.run.run_for(SECOND);
+            assert!(cluster.saving() > LENGTH as u64 / 2);
+        }
+        cluster.preallocate(writer, ino, LENGTH).unwrap();
+        for seed in 1..3 {
+            cluster.write(writer, ino, 0, &text(u64::MAX - seed, LENGTH));
+        }
+        cluster.run.run_for(SECOND);
+        assert_eq!(cluster.saving(), 0);
+        let (other, count) = cluster.fill_with_text(writer, MIB / 4);
+        // Other files cannot take the space by becoming incompressible, or by being preallocated.
+        let mut expand = |index: &usize| {
+            cluster.try_write(writer, other, index * MIB / 4, content(*index as u64, MIB / 4))
+        };
+        assert!((0..count).filter(&mut expand).count() < count);
+        let refused = cluster.preallocate(writer, other, count * MIB / 4);
+        assert_eq!(refused.err(), Some(Status::NoSpace));
+        let random = content(1000, LENGTH);
+        cluster.write(writer, ino, 0, &random);
+        assert!(cluster.read(writer, ino, 0, LENGTH) == random);
+    }
+}
+
+#[test]
+fn a_plain_duplicate_is_charged_only_if_it_adds_a_replica() {
+    let mut cluster = Cluster::new(3, 4);
+    let data = text(1, MIB);
+    let writer = cluster.compressing_client();
+    let (ino, _) = cluster.create(writer);
+    cluster.write(writer, ino, 0, &data);
+    cluster.run.run_for(SECOND);
+    let (saving, stored) = (cluster.saving(), cluster.stored());
+    assert!(saving > MIB as u64 / 2);
+    let plain = cluster.client();
+    let (copy, _) = cluster.create(plain);
+    cluster.write(plain, copy, 0, &data);
+    assert_eq!((cluster.saving(), cluster.stored()), (saving, stored));
+    // Another node stands in for a holder that this client cannot reach.
+    let other = cluster.client();
+    let holders = cluster.place(ChunkHash::of(&data)).unwrap().holders;
+    let holder = holders.iter().find(|holder| **holder != cluster.leader().id()).unwrap();
+    let [from, to] =
+        [other, cluster.pid_of(*holder)].map(|pid| cluster.run.world.processes[&pid].host);
+    cluster.run.world.block(from, to);
+    let (third, _) = cluster.create(other);
+    cluster.write(other, third, 0, &data);
+    assert_eq!(cluster.saving(), 0);
+    cluster.run.run_for(40 * SECOND);
+    assert_eq!((cluster.saving(), cluster.stored()), (saving, stored), "the surplus is released");
+}
+
+#[test]
+fn compaction_by_a_plain_client_keeps_data_compressed() {
+    let mut cluster = Cluster::new(4, 3);
+    let writer = cluster.compressing_client();
+    let (ino, _) = cluster.create(writer);
+    cluster.write(writer, ino, 0, &text(1, MIB));
+    let plain = cluster.client();
+    for index in 0..100 {
+        cluster.write(plain, ino, index * 10_000, &content(index, 10));
+    }
+    cluster.run.run_for(10 * SECOND);
+    assert_eq!(cluster.locate(plain, ino).extents.len(), 1);
+    assert!(cluster.saving() > MIB as u64 / 2);
+}
+
+#[test]
+fn damaged_blocks_are_replaced() {
+    let mut cluster = Cluster::new(5, 3);
+    let data = text(1, 100_000);
+    let hash = ChunkHash::of(&data);
+    let writer = cluster.compressing_client();
+    let (ino, _) = cluster.create(writer);
+    cluster.write(writer, ino, 0, &data);
+    // The first block's size, its first token, and a literal.
+    for bit in [14, 20, 40] {
+        let holder = cluster.pid_of(cluster.place(hash).unwrap().holders[0]);
+        let node = cluster.run.world.processes.get_mut(&holder).unwrap().as_node_mut().unwrap();
+        assert!(node.chunks_mut().flip_bit(&hash, bit));
+        let reader = cluster.client();
+        assert!(cluster.read(reader, ino, 50_000, 100) == data[50_000..50_100]);
+        assert!(cluster.read(reader, ino, 0, 100) == data[..100]);
+        cluster.run.scrub_until_clean();
+        cluster.run.run_for(5 * SECOND);
+        assert_eq!(cluster.place(hash).unwrap().holders.len(), 2);
+        assert!(cluster.saving() > 50_000);
+    }
+}
+
+#[test]
+fn sizes_are_reported_again_after_a_lost_leader() {
+    let mut cluster = Cluster::new(6, 10);
+    let writer = cluster.compressing_client();
+    let (ino, _) = cluster.create(writer);
+    cluster.write(writer, ino, 0, &text(1, 16 * MIB));
+    cluster.run.world.kill(cluster.pid_of(cluster.leader().id()), Death::Killed);
+    cluster.run.run_for(15 * SECOND);
+    let used = cluster.leader().namespace().space().used;
+    assert!(used < 6 * MIB as u64, "{used}");
+    let entries = cluster.entries();
+    cluster.run.run_for(130 * SECOND);
+    assert!(cluster.entries() <= entries + 2, "audits must not log sizes that are known");
+}
