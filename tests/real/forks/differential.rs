@@ -119,7 +119,7 @@ impl Run<'_> {
                     fs::create_dir_all(root.join(directory)).unwrap();
                     for number in 0..count {
                         let length = if number % 50 < 2 { 10 + number % 2 * 20_000 } else { 0 };
-                        let data = Random::new(number).bytes(length as usize);
+                        let data = mixed_bytes(number, length as usize);
                         fs::write(root.join(format!("{directory}/{number}")), data).unwrap();
                     }
                 }
@@ -255,7 +255,7 @@ impl Run<'_> {
         };
         println!("limit {} to {room} more files: {limits:?}", tree.path);
         set(limits);
-        let data = self.random.bytes(FILE_BYTES as usize);
+        let data = mixed_bytes(self.random.next(), FILE_BYTES as usize);
         let files: Vec<PathBuf> = (0..=room)
             .map(|number| self.mounted(&format!("{}/{name}-{number}", tree.path)))
             .collect();

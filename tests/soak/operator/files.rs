@@ -6,7 +6,7 @@ use std::io::Write;
 use std::path::Path;
 
 use dfs_proto::random::Random;
-use dfs_test_support::{names, random_bytes};
+use dfs_test_support::{mixed_bytes, names};
 
 /// Half of the files are written only once, so that they go through every operation.
 const FILES: u64 = 48;
@@ -19,7 +19,7 @@ pub struct Files(BTreeMap<u64, u64>);
 fn contents(seed: u64) -> Vec<u8> {
     let mut random = Random::new(seed);
     let length_max = 1 << (12 + random.below(10));
-    random_bytes(seed, 1 + random.below(length_max) as usize)
+    mixed_bytes(seed, 1 + random.below(length_max) as usize)
 }
 
 impl Files {

@@ -186,7 +186,7 @@ pub struct Step {
 
 /// Deterministic pseudorandom data.
 pub fn pattern(seed: u64, length: usize) -> Vec<u8> {
-    Random::new(seed).bytes(length)
+    crate::mixed_bytes(seed, length)
 }
 
 fn pick<T: Clone>(random: &mut Random, from: &[T]) -> T {
