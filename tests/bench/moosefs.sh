@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Compares dfs with MooseFS, using the fio jobs and `dfs bench`. Each has three storage servers and
 # keeps two replicas in RAM. Needs root, fio and the packages moosefs-{master,chunkserver,client}.
+# Draws the results of `dfs bench` in tests/bench/moosefs.svg.
 # Usage: tests/bench/moosefs.sh [OPTIONS OF dfs bench]
 # shellcheck disable=SC1091,SC2154 # cluster.sh sets $bin, $root and $scratch.
 set -euo pipefail
@@ -83,4 +84,6 @@ for round in 1 2 3; do
     done
 done
 rm "$scratch"/{dfs,moosefs}/stream.*
-"$bin/dfs" bench "$scratch"/{dfs,moosefs} "$@"
+"$bin/dfs" bench "$scratch"/{dfs,moosefs} --svg "$scratch/chart.svg" "$@"
+sed "s|$scratch/dfs|dfs|; s|$scratch/moosefs|MooseFS|" "$scratch/chart.svg" \
+    >"$root/tests/bench/moosefs.svg"
