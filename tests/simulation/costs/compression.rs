@@ -134,6 +134,42 @@ fn preallocated_space_takes_random_data_in_a_full_cluster() {
     }
 }
 
+/// Small overwrites are stored inline, and compacting them into compressed data frees no space.
+#[test]
+fn small_overwrites_leave_the_repair_reserve_alone() {
+    let mut cluster = Cluster::with_memory(7, vec![""; 3], 12 << 20);
+    let writer = cluster.compressing_client();
+    let (ino, count) = cluster.fill_with_text(writer, MIB / 4);
+    let mut accepted = 0;
+    for index in 0..count * 16 {
+        let offset = index % count * MIB / 4 + index / count * 16384;
+        if !cluster.try_write(writer, ino, offset, content(index as u64, 8192)) {
+            break;
+        }
+        accepted += 1;
+    }
+    assert!((1..count * 16).contains(&accepted), "{accepted} writes");
+    cluster.run.run_for(10 * SECOND);
+    let namespace = cluster.leader().namespace();
+    assert!(namespace.spare() > 0, "{:?}", namespace.space());
+    let dead = cluster.kill_follower();
+    cluster.await_repair(dead);
+}
+
+#[test]
+fn preallocation_costs_only_the_saving_of_its_slots() {
+    let mut cluster = Cluster::new(8, 3);
+    let writer = cluster.compressing_client();
+    let (ino, _) = cluster.create(writer);
+    cluster.write(writer, ino, 0, &text(1, 2 * MIB));
+    cluster.preallocate(writer, ino, 4096).unwrap();
+    cluster.run.run_for(SECOND);
+    let saving = cluster.saving();
+    assert!(saving > MIB as u64 / 2);
+    cluster.write(writer, ino, MIB as u64 - 100, &content(1, 200));
+    assert_eq!(cluster.saving(), saving);
+}
+
 #[test]
 fn a_plain_duplicate_is_charged_only_if_it_adds_a_replica() {
     let mut cluster = Cluster::new(3, 4);

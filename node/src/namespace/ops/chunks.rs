@@ -9,7 +9,7 @@
 //! record therefore never gets the verdict `Live`, so that it keeps asking whether its replica is
 //! still needed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::cluster::capacity::{chunk_charge, overwrite_headroom};
 use dfs_proto::cluster::map::{ClusterMap, Member};
@@ -36,6 +36,8 @@ pub(super) enum SpaceReason {
     Writeback,
     /// The file's block count does not grow: data is overwritten, moved or freed.
     Change,
+    /// Like `Change`, but of compressed data. A compaction may not give back what this takes.
+    Expansion,
     /// The file's block count grows.
     New,
 }
@@ -57,8 +59,6 @@ pub(super) struct ChargeChange {
     pub adds_bytes: bool,
     /// Whether the operation adds reserved bytes.
     pub adds_reservation: bool,
-    /// Whether the chunks that keep or gain references are in preallocated slots.
-    pub is_preallocated: bool,
 }
 
 /// Merges the live recorded holders with the nodes that acknowledged an upload. The result is
@@ -177,11 +177,12 @@ impl Namespace {
     /// Writeback within a reservation is never rejected. Such writeback can consume more than was
     /// reserved if nearly full nodes forced the client to use smaller chunks. An operation that
     /// adds no data is rejected only if there is no memory for its records: punching a hole adds a
-    /// record, but its purpose is to free space.
+    /// record, but its purpose is to free space. The `preallocated` chunks are charged in full.
     pub(super) fn check_capacity(
         &self,
         claims: &Claims,
         references: &References,
+        preallocated: &BTreeSet<ChunkHash>,
         replicas: Replicas,
         charge_change: ChargeChange,
         reason: SpaceReason,
@@ -190,7 +191,6 @@ impl Namespace {
         let mut freed = charge_change.freed;
         let mut claimed_bytes = 0;
         let mut record_growth = charge_change.record_growth;
-        let mut has_compressed = false;
         let charge = |bytes: u64, replicas: Replicas| replicas.charge(bytes, self.nominal_map());
         for (hash, &change) in references {
             match (self.store.chunk(hash), claims.get(hash)) {
@@ -201,15 +201,13 @@ impl Namespace {
                     claimed_bytes += u64::from(claim.length);
                 }
                 (Some(chunk), _) if chunk.references as i64 + change == 0 => {
-                    has_compressed |= chunk.saving() > 0;
                     freed += charge(chunk.charge(), chunk.replicas.0) + chunk.memory_bytes();
                     record_growth -= chunk.memory_bytes() as i64;
                 }
                 (Some(chunk), claim) => {
-                    has_compressed |= chunk.saving() > 0;
                     // A new holder's replica may not be compressed.
                     let receipts = claim.map_or(&[][..], |claim| &claim.receipts);
-                    let loses_saving = charge_change.is_preallocated && change >= 0
+                    let loses_saving = preallocated.contains(hash)
                         || receipts.iter().any(|node| !chunk.holders.contains(node));
                     let bytes = chunk.charge() + if loses_saving { chunk.saving() } else { 0 };
                     let mut after = charge(bytes, chunk.replicas.0);
@@ -241,9 +239,9 @@ impl Namespace {
             SpaceReason::Change if claimed_bytes == 0 && !charge_change.adds_reservation => {
                 u64::MAX
             }
-            // Data that replaces compressed data may keep the space for good. Half of the headroom
-            // stays for the overwrites that only borrow it, such as those of preallocated files.
-            SpaceReason::Change if has_compressed => {
+            // Half of the headroom stays for the overwrites that only borrow it, such as those of
+            // preallocated files.
+            SpaceReason::Expansion => {
                 self.spare().saturating_sub(overwrite_headroom(self.capacity()) / 2)
             }
             SpaceReason::Change => self.spare(),

@@ -1,14 +1,14 @@
 //! Stages a change to a file's data. A [`Plan`] holds modified copies of the slots (1 MiB file
 //! ranges) that a command touches, so that the change can be validated before any of it is stored.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::cluster::replicas::Replicas;
 use dfs_proto::compression::COMPRESSION_SINCE;
 use dfs_proto::level::Since;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
-use dfs_proto::types::InodeId;
+use dfs_proto::types::{ChunkHash, InodeId};
 use dfs_proto::wire::namespace::{Patch, Source, WriteAt};
 
 use crate::namespace::ops::chunks::{ChargeChange, Claims, SpaceReason};
@@ -83,12 +83,13 @@ impl Plan {
             unreserved: self.old_reserved.bytes.saturating_sub(reserved.bytes),
             adds_bytes: inline > self.old_inline || adds_reservation || self.shares_chunks,
             adds_reservation,
-            is_preallocated: self.is_preallocated(),
         }
     }
 
-    fn is_preallocated(&self) -> bool {
-        self.slots.values().any(|slot| slot.is_preallocated.0)
+    /// The chunks among `references` that preallocated slots refer to.
+    fn preallocated_chunks(&self) -> BTreeSet<ChunkHash> {
+        let slots = self.slots.values().filter(|slot| slot.is_preallocated.0);
+        slots.flat_map(Slot::chunks).filter(|hash| self.references.contains_key(hash)).collect()
     }
 }
 
@@ -230,17 +231,24 @@ impl Namespace {
         let reason = match plan.reserved_by_session {
             true => SpaceReason::Writeback,
             false if plan.adds_blocks() => SpaceReason::New,
+            false if self.changes_compressed_data(plan) => SpaceReason::Expansion,
             false => SpaceReason::Change,
         };
         let change = plan.charge_change(|bytes| replicas.charge(bytes, self.map()));
-        self.check_capacity(claims, &plan.references, replicas, change, reason)
+        let preallocated = plan.preallocated_chunks();
+        self.check_capacity(claims, &plan.references, &preallocated, replicas, change, reason)
+    }
+
+    /// Whether the plan's slots have or had a chunk that is charged less than its length.
+    fn changes_compressed_data(&self, plan: &Plan) -> bool {
+        let kept = plan.slots.values().flat_map(Slot::chunks);
+        let mut chunks = plan.references.keys().copied().chain(kept);
+        self.compression_saving() > 0 && chunks.any(|hash| self.saving_of(&hash) > 0)
     }
 
     /// Stores the slots and references of a plan. The caller stores the inode.
     pub(super) fn store_plan(&mut self, plan: Plan, claims: &Claims) -> File {
-        let kept = plan.references.iter().filter(|(_, change)| **change >= 0);
-        let preallocated = plan.is_preallocated().then(|| kept.map(|(hash, _)| *hash).collect());
-        let preallocated: Vec<_> = preallocated.unwrap_or_default();
+        let preallocated = plan.preallocated_chunks();
         let mut file = plan.file;
         file.blocks -= plan.old_blocks;
         let replicas = self.replicas_of(plan.ino);
