@@ -76,7 +76,6 @@ pub(crate) struct Verdict {
     pub(crate) node: NodeId,
     /// The offset in the chunk and the data, or `None` if the reply is corrupt.
     pub(crate) data: Option<(u64, Bytes)>,
-    pub(crate) was_compressed: bool,
 }
 
 impl Unverified {
@@ -89,7 +88,7 @@ impl Unverified {
         let is_intact =
             |bytes: &Bytes| chunk_tree::verify(&hash, total, range, bytes, &proof).is_ok();
         let data = bytes.filter(is_intact).map(|bytes| (range.offset, bytes));
-        Verdict { fetch, node, data, was_compressed: is_compressed }
+        Verdict { fetch, node, data }
     }
 }
 

@@ -392,7 +392,7 @@ impl Fs {
         while let Some((token, probed)) = self.mapped_space.poll_probe(now) {
             match probed {
                 Ok(hold) => self.on_hold(now, token, hold),
-                Err(reply) => self.send_reply(now, token, reply),
+                Err(reply) => self.send_reply(now, token, *reply),
             }
         }
         let translator = &self.translator;

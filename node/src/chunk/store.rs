@@ -22,7 +22,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use dfs_proto::chunk_tree::{GroupHashes, widen};
 use dfs_proto::cluster::capacity::allocation;
-use dfs_proto::compression::{StoredChunk, decompress};
+use dfs_proto::compression::{StoredChunk, compress, decompress};
 use dfs_proto::limits::{CHUNK_OVERHEAD_BYTES, UPLOAD_OVERHEAD_BYTES, UPLOADS_PER_CHUNK_MAX};
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
@@ -271,6 +271,16 @@ impl ChunkStore {
         self.usage.uploads += 1;
         self.audit.insert(now, (hash, upload_id));
         Ok(())
+    }
+
+    /// Replaces a plain replica with its compressed form, if that saves memory.
+    pub(crate) fn compress(&mut self, hash: &ChunkHash) {
+        let plain = self.chunks.get_mut(hash).filter(|chunk| !chunk.stored.is_compressed());
+        let Some(chunk) = plain else { return };
+        let Some(bytes) = compress(&chunk.stored.bytes) else { return };
+        self.usage.charged -= allocation(chunk.size()) - allocation(bytes.len() as u64);
+        self.usage.stored -= chunk.size() - bytes.len() as u64;
+        chunk.stored.bytes = owned(bytes);
     }
 
     /// Returns a part of a chunk, widened to whole groups. Errors: `UnknownChunk`,

@@ -14,7 +14,7 @@ use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{ByteRange, Delegation, FileKind, InodeId, UploadId};
 use dfs_proto::wire::message::{Request, Response};
-use dfs_proto::wire::namespace::{Op, OpReply, Query, QueryReply, Source, WriteAt};
+use dfs_proto::wire::namespace::{Op, OpReply, Query, QueryReply, WriteAt};
 
 use super::compaction::{CompactionPlanner, small_chunk_max};
 use super::extents::ExtentMap;
@@ -317,12 +317,7 @@ impl DataPath {
                 let pieces = plan_compaction(start, &bytes, &read.map.extents, &missing);
                 // `on_extents_reply` has checked that there is a version.
                 let version = read.map.compactable_version(slot).unwrap_or(0);
-                let was_compressed = read.map.extents.iter().any(|extent| match &extent.source {
-                    Source::Chunk { hash, .. } => self.chunks.cache.was_compressed(hash),
-                    _ => false,
-                });
-                let purpose =
-                    WritePurpose::Compaction { slot, version, waiting_call, was_compressed };
+                let purpose = WritePurpose::Compaction { slot, version, waiting_call };
                 self.write(cluster, Caller::internal(id), ino, purpose, pieces, 0)
             }
             _ => None,
@@ -508,11 +503,9 @@ impl DataPath {
         chunks: Vec<NewChunk>,
     ) -> Finished {
         let write = self.table.write_mut(id)?;
-        let was_compressed =
-            matches!(write.purpose, WritePurpose::Compaction { was_compressed: true, .. });
         for chunk in chunks {
             let replicas = cluster.cache.replicas(write.ino);
-            self.chunks.upload(&mut cluster.io, id, NewChunk { was_compressed, ..chunk }, replicas);
+            self.chunks.upload(&mut cluster.io, id, chunk, replicas);
         }
         let now = cluster.now();
         if write.is_throttled(now, &self.planner) {

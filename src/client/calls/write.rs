@@ -31,8 +31,8 @@ pub(crate) enum WritePurpose {
     /// Commits buffered writes.
     Writeback(CommitOptions),
     /// Rewrites a slot (a 1 MiB section of the file) with fewer extents, possibly to unblock
-    /// `waiting_call`. `was_compressed`: some of the old chunks are.
-    Compaction { slot: u64, version: u64, waiting_call: Option<CallId>, was_compressed: bool },
+    /// `waiting_call`.
+    Compaction { slot: u64, version: u64, waiting_call: Option<CallId> },
 }
 
 /// The next step of a write.

@@ -17,8 +17,6 @@ struct Entry {
     ranges: BTreeMap<u64, Bytes>,
     /// Memory used by the ranges.
     bytes: usize,
-    /// Whether a holder sent the data compressed.
-    was_compressed: bool,
 }
 
 /// Memory charged for a range. The overhead includes the chunk's table entry, because most chunks
@@ -67,15 +65,6 @@ impl ChunkCache {
         entry.bytes -= entry.ranges.insert(offset, bytes).as_ref().map_or(0, cost);
         self.bytes = self.bytes + entry.bytes - before;
         self.make_room(0);
-    }
-
-    pub(super) fn mark_compressed(&mut self, hash: &ChunkHash) {
-        self.entries.get_mut(hash).into_iter().for_each(|entry| entry.was_compressed = true);
-    }
-
-    /// Whether the chunk is cached, and is stored compressed in the cluster.
-    pub(crate) fn was_compressed(&self, hash: &ChunkHash) -> bool {
-        self.entries.get(hash).is_some_and(|entry| entry.was_compressed)
     }
 
     /// Sets how much of this cache's memory another cache is using.

@@ -157,7 +157,7 @@ impl Fetches {
             }
             reply.verify()
         } else {
-            Verdict { fetch: id, node, data: None, was_compressed: false }
+            Verdict { fetch: id, node, data: None }
         };
         self.on_verdict(io, loads, cache, verdict);
     }
@@ -167,16 +167,13 @@ impl Fetches {
         io: &mut Io,
         loads: &mut NodeLoads,
         cache: &mut ChunkCache,
-        Verdict { fetch: id, node, data, was_compressed }: Verdict,
+        Verdict { fetch: id, node, data }: Verdict,
     ) {
         let Some(fetch) = self.in_progress.get_mut(&id) else { return };
         fetch.verifying -= 1;
         let hash = fetch.hash;
         if let Some((offset, bytes)) = data {
             cache.insert(hash, offset, bytes.clone());
-            if was_compressed {
-                cache.mark_compressed(&hash);
-            }
             return self.end(io, loads, id, Ok((offset, bytes)));
         }
         // The replica is corrupt. Ask its holder to check it, and try another.

@@ -41,13 +41,11 @@ pub(crate) struct NewChunk {
     pub(crate) upload_id: UploadId,
     /// Nodes that have already acknowledged this upload.
     pub(crate) receipts: Vec<NodeId>,
-    /// Whether the chunk replaces compressed data, and so is compressed by any client.
-    pub(crate) was_compressed: bool,
 }
 
 impl NewChunk {
     pub(crate) fn new(hash: ChunkHash, bytes: Bytes, upload_id: UploadId) -> Self {
-        NewChunk { hash, bytes, upload_id, receipts: Vec::new(), was_compressed: false }
+        NewChunk { hash, bytes, upload_id, receipts: Vec::new() }
     }
 }
 
@@ -141,14 +139,13 @@ impl Uploads {
         chunk: NewChunk,
         replicas: Replicas,
     ) {
-        let NewChunk { hash, bytes, upload_id, receipts, was_compressed } = chunk;
-        let compresses = was_compressed || io.environment.compresses;
+        let NewChunk { hash, bytes, upload_id, receipts } = chunk;
         let id = io.next_id();
         let upload = Upload {
             call,
             hash,
             bytes,
-            form: if compresses { Form::Undecided } else { Form::Plain },
+            form: if io.environment.compresses { Form::Undecided } else { Form::Plain },
             upload_id,
             replicas,
             receipts: receipts.into_iter().collect(),

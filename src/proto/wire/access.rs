@@ -78,6 +78,7 @@ pub fn needed(request: &Request) -> Access {
         | Request::LostCopies { .. }
         | Request::Copied { .. }
         | Request::Stored(_)
+        | Request::Compress(_)
         | Request::Leave
         | Request::Keep(_)
         | Request::Copy(_)

@@ -183,9 +183,9 @@ fn request(request: &Request) -> Result<(), Status> {
         Request::DeleteUploads { items }
         | Request::Audit { items }
         | Request::LostCopies { items } => require(items.len() <= limits::CHUNK_ITEMS_MAX),
-        Request::Copied { copies } | Request::Keep(Needs(copies)) => {
-            require(copies.len() <= limits::CHUNK_ITEMS_MAX)
-        }
+        Request::Copied { copies }
+        | Request::Keep(Needs(copies))
+        | Request::Compress(Needs(copies)) => require(copies.len() <= limits::CHUNK_ITEMS_MAX),
         Request::Stored(Needs(copies)) => require(copies.len() <= limits::CHUNK_ITEMS_MAX),
         Request::PutCompressed(Needs(upload)) => {
             require(upload.length as usize <= limits::CHUNK_BYTES_MAX)

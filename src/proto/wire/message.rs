@@ -228,6 +228,9 @@ pub enum Request {
     /// size of their replica.
     #[doc(hidden)]
     Stored(Needs<25, Vec<SizedReplica>>),
+    /// Leader to data node: these replicas replace compressed data, so compress them too.
+    #[doc(hidden)]
+    Compress(Needs<25, Vec<HeldReplica>>),
 }
 
 /// An instruction to a data node to create a replica.

@@ -198,19 +198,36 @@ fn a_plain_duplicate_is_charged_only_if_it_adds_a_replica() {
     assert_eq!((cluster.saving(), cluster.stored()), (saving, stored), "the surplus is released");
 }
 
+/// Otherwise a few buffered bytes per slot could expand a file beyond the cluster's memory.
 #[test]
-fn compaction_by_a_plain_client_keeps_data_compressed() {
-    let mut cluster = Cluster::new(4, 3);
-    let writer = cluster.compressing_client();
-    let (ino, _) = cluster.create(writer);
-    cluster.write(writer, ino, 0, &text(1, MIB));
-    let plain = cluster.client();
-    for index in 0..100 {
-        cluster.write(plain, ino, index * 10_000, &content(index, 10));
+fn compaction_by_any_client_keeps_data_compressed() {
+    const SLOTS: usize = 8;
+    for (nodes, level) in [(3, Level::new(24)), (3, Level::new(25)), (12, Level::new(24))] {
+        let mut cluster = Cluster::new(4, nodes);
+        let writer = cluster.compressing_client();
+        let (ino, _) = cluster.create(writer);
+        let mut data = text(1, SLOTS * MIB).to_vec();
+        cluster.write(writer, ino, 0, &data.clone().into());
+        cluster.run.run_for(SECOND);
+        let host = cluster.run.plan.client_host(cluster.clients + 1);
+        cluster.run.world.older_clients.insert(host, level);
+        let plain = cluster.client();
+        // The first slot is compacted several times in quick succession.
+        let rest = (MIB..SLOTS * MIB - 10).step_by(10_000);
+        for offset in (0..MIB - 10).step_by(1000).chain(rest) {
+            let bytes = content(offset as u64, 10);
+            cluster.write(plain, ino, offset as u64, &bytes);
+            data[offset..offset + 10].copy_from_slice(&bytes);
+        }
+        cluster.run.run_for(10 * SECOND);
+        let layout = cluster.locate(plain, ino);
+        assert_eq!(layout.extents.len(), SLOTS);
+        let namespace = cluster.leader().namespace();
+        let used = namespace.space().used as usize;
+        assert!(used < SLOTS * MIB * 2 / 5, "{used} bytes on {nodes} nodes, {level:?}");
+        let reader = cluster.client();
+        assert!(cluster.read(reader, ino, 0, SLOTS * MIB) == data);
     }
-    cluster.run.run_for(10 * SECOND);
-    assert_eq!(cluster.locate(plain, ino).extents.len(), 1);
-    assert!(cluster.saving() > MIB as u64 / 2);
 }
 
 #[test]

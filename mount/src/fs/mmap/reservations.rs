@@ -272,7 +272,7 @@ impl MappedSpace {
     }
 
     /// Finds out whether a delayed read is for a mapping. If not, returns its reply.
-    fn probe(&mut self, now: Time, token: u64, count: u32) -> Result<Hold, Reply> {
+    fn probe(&mut self, now: Time, token: u64, count: u32) -> Result<Hold, Box<Reply>> {
         let Delayed { thread, ino, range, ref pages, .. } = self.delayed[&token];
         let uses_mapping = self.uses_mapping.0;
         let reserve = Hold::Reserve(pages.len() as u64 * PAGE_BYTES);
@@ -290,11 +290,11 @@ impl MappedSpace {
             }
         }
         self.plain_reads.insert(ino, (thread, range.end()));
-        Err(self.delayed.remove(&token).expect("the read is delayed").reply)
+        Err(Box::new(self.delayed.remove(&token).expect("the read is delayed").reply))
     }
 
     /// Repeats a probe that is due. Returns the read's token, and its reply if it needs no space.
-    pub(crate) fn poll_probe(&mut self, now: Time) -> Option<(u64, Result<Hold, Reply>)> {
+    pub(crate) fn poll_probe(&mut self, now: Time) -> Option<(u64, Result<Hold, Box<Reply>>)> {
         let (_, token, count) = self.probes.front().copied().filter(|(due, ..)| *due <= now)?;
         self.probes.pop_front();
         Some((token, self.probe(now, token, count)))

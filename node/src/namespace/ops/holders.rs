@@ -157,6 +157,11 @@ impl Namespace {
         })
     }
 
+    /// Whether holders should compress a plain replica of the chunk.
+    pub(crate) fn should_be_compressed(&self, hash: &ChunkHash) -> bool {
+        self.store.chunk(hash).is_some_and(ChunkRecord::should_be_compressed)
+    }
+
     /// By how much compression reduces the memory of one replica of the chunk.
     pub(crate) fn saving_of(&self, hash: &ChunkHash) -> u64 {
         self.store.chunk(hash).map_or(0, ChunkRecord::saving)

@@ -36,7 +36,8 @@ pub struct ChunkRecord {
     /// The highest replication factor of any file that has referred to the chunk. It never
     /// decreases.
     pub replicas: Since<16, Replicas>,
-    /// The largest compressed replica that a holder has reported, or 0.
+    /// The largest compressed replica that a holder has reported. Until one has, this is 0, or 1 if
+    /// the holders should compress the chunk.
     compressed_size: Since<25, u16>,
     /// One bit for each of `holders`, set if it has reported a compressed replica.
     compressed_on: Since<25, u8>,
@@ -81,6 +82,15 @@ impl ChunkRecord {
         self.compressed_on.0 & bit != 0 || bit != 0 && self.compressed_size.0 == NEVER_DISCOUNTED
     }
 
+    pub fn request_compression(&mut self) {
+        self.compressed_size.0 = self.compressed_size.0.max(1);
+    }
+
+    /// Whether a holder has compressed the chunk, or all were asked to.
+    pub fn should_be_compressed(&self) -> bool {
+        !matches!(self.compressed_size.0, 0 | NEVER_DISCOUNTED)
+    }
+
     /// Charges the full length from now on, so that any data can replace the chunk.
     pub fn charge_in_full(&mut self) {
         self.compressed_size.0 = NEVER_DISCOUNTED;
@@ -88,12 +98,11 @@ impl ChunkRecord {
 
     /// By how much compression reduces the charge for one replica.
     pub fn saving(&self) -> u64 {
-        let Since(units) = self.compressed_size;
         let is_known = self.compressed_on.0.count_ones() as usize >= self.holders.len();
-        if units == 0 || units == NEVER_DISCOUNTED || !is_known {
+        if !self.should_be_compressed() || !is_known {
             return 0;
         }
-        saving(u64::from(units) * u64::from(SIZE_UNIT), self.length.into())
+        saving(u64::from(self.compressed_size.0) * u64::from(SIZE_UNIT), self.length.into())
     }
 
     /// The memory charged for one replica.

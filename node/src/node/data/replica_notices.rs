@@ -97,6 +97,7 @@ impl ReplicaNotices {
         }
         self.is_urgent = false;
         let mut keeps: BTreeMap<NodeId, Vec<HeldReplica>> = BTreeMap::new();
+        let mut to_compress: BTreeMap<NodeId, Vec<HeldReplica>> = BTreeMap::new();
         let mut orders: BTreeMap<NodeId, Vec<ReplicationOrder>> = BTreeMap::new();
         for (_, ReplicaNotice { hash, nodes, is_claim }) in self.queue.drain(..) {
             let Some(placed) = metadata.namespace.placed_chunk(&hash) else { continue };
@@ -104,6 +105,9 @@ impl ReplicaNotices {
             for node in nodes.into_iter().filter(|&node| io.map.is_live(node)) {
                 if placed.holders.contains(&node) {
                     keeps.entry(node).or_default().push(copy);
+                    if is_claim && metadata.namespace.should_be_compressed(&hash) {
+                        to_compress.entry(node).or_default().push(copy);
+                    }
                 } else if is_claim {
                     // The claim names this node, but the log does not record it as a holder. The
                     // claim may have been rejected because an earlier claim recorded a false
@@ -125,6 +129,12 @@ impl ReplicaNotices {
                 let purpose = Purpose::Keep { node, copies: copies.to_vec() };
                 let request = Request::Keep(Needs(copies.to_vec()));
                 io.request(node, request, purpose, limits::ATTEMPT_TIMEOUT);
+            }
+        }
+        for (node, copies) in to_compress {
+            for copies in copies.chunks(limits::CHUNK_ITEMS_MAX) {
+                let request = Request::Compress(Needs(copies.to_vec()));
+                io.request(node, request, Purpose::Ignored, limits::ATTEMPT_TIMEOUT);
             }
         }
         for (node, orders) in orders {

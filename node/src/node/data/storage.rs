@@ -14,6 +14,7 @@
 //!
 //! **Compressed replicas** are charged in full until their holders have announced their size. A
 //! holder does so whenever it learns that a replica is recorded, unless its namespace has the size.
+//! If a client commits a plain chunk in place of compressed data, the holders compress it.
 //!
 //! **Data nodes** have no log. The leader sends them `Request::Keep` for the replicas that the log
 //! records on them, and `Request::Copy` for the replicas that they should create. Stale requests of
@@ -28,7 +29,7 @@
 //! The node remembers both events and keeps such replicas. The cost is one extra round trip per
 //! batch of deletions.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -76,6 +77,9 @@ const NO_UPLOAD: UploadId = UploadId { session: SessionId(0), counter: 0 };
 /// chunk, a batch of `dfs fsck`, or a report on all nodes.
 const COSTLY_PER_ITERATION: u32 = 16;
 
+/// Maximum number of replicas that wait to be compressed. Further ones stay plain.
+const TO_COMPRESS_MAX: usize = 1 << 14;
+
 /// This node's chunk store, with its repair and audit state.
 pub(crate) struct Storage {
     pub chunks: ChunkStore,
@@ -84,6 +88,7 @@ pub(crate) struct Storage {
     placement: PlacementTable,
     reports: Reports,
     decoding: DecodeQueue,
+    to_compress: VecDeque<(ChunkHash, UploadId)>,
     /// Whether clients may corrupt chunks on this node, for end-to-end tests.
     pub faults_permitted: bool,
     /// Number of costly requests in this event loop iteration.
@@ -116,6 +121,7 @@ impl Storage {
             placement: PlacementTable::new(),
             reports: Reports::default(),
             decoding: DecodeQueue::default(),
+            to_compress: VecDeque::new(),
             faults_permitted: false,
             costly_requests: 0,
         }
@@ -212,6 +218,13 @@ impl Storage {
     fn drop_if_corrupt(&mut self, hash: &ChunkHash) {
         if self.chunks.drop_if_corrupt(hash) {
             tracing::warn!(%hash, "dropped a replica that did not match its hash");
+        }
+    }
+
+    /// Queues a recorded replica for compression, unless it is compressed.
+    pub fn compress(&mut self, hash: ChunkHash, upload_id: UploadId) {
+        if !self.chunks.is_compressed(&hash) && self.to_compress.len() < TO_COMPRESS_MAX {
+            self.to_compress.push_back((hash, upload_id));
         }
     }
 
@@ -329,6 +342,7 @@ impl Storage {
             .min(self.notices.next_deadline(metadata))
             .min(self.chunks.next_scrub())
             .min(if self.decoding.is_empty() { Time::NEVER } else { Time(0) })
+            .min(if self.to_compress.is_empty() { Time::NEVER } else { Time(0) })
     }
 
     /// When the next report is due. `Time::NEVER` without a leader: `on_new_leader` plans the
@@ -626,8 +640,12 @@ impl Storage {
             self.notices.add_claim(io.now, namespace, claim);
             self.check_claim(io, namespace, &claim.hash);
             self.repair.on_committed(io.now, namespace, &claim.hash);
-            if held_here(&claim.hash).is_some_and(|placed| placed.upload_id == claim.upload_id) {
+            let Some(placed) = held_here(&claim.hash) else { continue };
+            if placed.upload_id == claim.upload_id {
                 self.chunks.end_charge(&claim.hash, claim.upload_id);
+            }
+            if namespace.should_be_compressed(&claim.hash) {
+                self.compress(claim.hash, placed.upload_id);
             }
         }
         let announced = command.announced();
@@ -657,8 +675,8 @@ impl Storage {
         }
     }
 
-    /// Called once per event loop iteration. Scrubs at most one chunk, because hashing blocks the
-    /// event loop.
+    /// Called once per event loop iteration. Compresses and scrubs at most one chunk each, because
+    /// that blocks the event loop.
     pub fn finish_iteration(&mut self, io: &mut Io, metadata: &MetadataStore) {
         self.costly_requests = 0;
         while let Some(read) = self.decoding.pop() {
@@ -666,6 +684,10 @@ impl Storage {
             self.answer_read(io, metadata, read, part);
         }
         self.decoding.end_iteration();
+        if let Some((hash, upload_id)) = self.to_compress.pop_front() {
+            self.chunks.compress(&hash);
+            self.announce_size(io, hash, upload_id);
+        }
         if let Some(hash) = self.chunks.scrub(io.now) {
             tracing::warn!(%hash, "the scrubber dropped a replica that did not match its hash");
         }

@@ -391,6 +391,10 @@ impl Node {
                 self.storage.on_recorded(&self.io, &copies);
                 self.io.reply_done(reply_to);
             }
+            Request::Compress(Needs(copies)) => {
+                copies.iter().for_each(|copy| self.storage.compress(copy.hash, copy.upload_id));
+                self.io.reply_done(reply_to);
+            }
             Request::Copy(Needs(orders)) => {
                 self.storage.repair.on_orders(&self.io, &self.metadata, orders);
                 self.io.reply_done(reply_to);

@@ -23,7 +23,7 @@ use dfs_proto::wire::namespace::{
 use super::chunks::collect_claims;
 use crate::namespace::SUSPENDED;
 use crate::namespace::state::Namespace;
-use crate::namespace::tables::{Slot, check_set_attributes};
+use crate::namespace::tables::{ChunkRecord, Slot, check_set_attributes};
 use plan::Plan;
 
 /// The slot that a compaction rewrites, and the version that it must still have.
@@ -198,12 +198,17 @@ impl Namespace {
             return Err(if is_lost { Status::Damaged } else { Status::Busy });
         }
         // Buffered writes may be waiting for this compaction, and their reservation does not cover
-        // the expansion of compressed data. Use the repair reserve rather than lose them.
+        // the full charge for compressed data. Borrow from the repair reserve until the holders
+        // have reported the new size.
         plan.reserved_by_session = old.extents().len() > limits::COMPACTED_EXTENTS_MAX
             && self.reserved(session) > 0
             && old.chunks().any(|hash| self.saving_of(&hash) > 0);
+        let was_compressed = old.chunks().any(|hash| self.should_be_compressed(&hash));
         self.check_plan(&plan, &claims)?;
         let file = self.store_plan(plan, &claims);
+        for hash in claims.keys().filter(|_| was_compressed) {
+            self.change_chunk(hash, ChunkRecord::request_compression);
+        }
         self.store.update_inode(at.ino, |inode| {
             inode.set_file(file);
         });
