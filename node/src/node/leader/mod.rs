@@ -169,7 +169,13 @@ impl Leader {
         cluster::setup::set_up_cluster(io, metadata, formation);
         self.members.advance(io, metadata, storage, self.term);
         self.admission.absences.advance(io, metadata, &storage.repair);
-        self.members.propose_voters(io, metadata, storage, formation.formed_index);
+        self.members.propose_voters(
+            io,
+            metadata,
+            storage,
+            &self.departures,
+            formation.formed_index,
+        );
         cluster::divergence::advance(io, metadata, &mut self.members);
         cluster::level::raise_when_stable(io, metadata, &mut self.members, storage);
         self.first_clients.advance(io, metadata, &self.members, is_clock_changing);

@@ -178,6 +178,11 @@ impl Departures {
         node != io.id || !has_company
     }
 
+    /// Whether the node has asked this leader for permission to drain.
+    pub fn has_asked(&self, node: NodeId) -> bool {
+        self.requested_at.contains_key(&node)
+    }
+
     fn admit(&mut self, now: Time, node: NodeId) {
         self.admitted.insert(node);
         self.admitted_at = Some(now);

@@ -24,6 +24,7 @@ use dfs_proto::wire::message::{
     Checkpoint, MembershipInfo, MetadataDirective, MetadataReport, NodeRole, Request, ScrubStats,
 };
 
+use super::departures::Departures;
 use super::setup::share_of;
 use super::voters::{MemberStatus, TargetSize, plan_configuration};
 use crate::namespace::{Command, Namespace};
@@ -467,6 +468,7 @@ impl Members {
         io: &Io,
         metadata: &mut MetadataStore,
         storage: &Storage,
+        departures: &Departures,
         formed_index: u64,
     ) {
         // Wait for pending membership changes. Otherwise the plan could rely on the vote of a
@@ -522,6 +524,7 @@ impl Members {
                 zone: &member.zone,
                 live,
                 leaving,
+                waits_to_leave: live && !leaving && departures.has_asked(member.id),
                 handed_over: live && leaving && !has_chunks,
                 caught_up,
                 is_blank: !caught_up

@@ -38,6 +38,8 @@ pub struct MemberStatus<'a> {
     pub live: bool,
     /// It is draining or has left.
     pub leaving: bool,
+    /// It has asked to leave, and waits for its turn to drain.
+    pub waits_to_leave: bool,
     /// It is alive and draining, and holds no more chunks.
     pub handed_over: bool,
     /// Its copy of the log is almost up to date.
@@ -211,15 +213,18 @@ fn choose_standbys<'a, 'b>(
     standbys
 }
 
-/// Whether this node will soon be the only one: all others have finished draining or are gone, and
-/// at least one is waiting to leave. If the departing nodes kept their votes, this node would never
-/// have a quorum again.
+/// Whether this node will soon be the only one that can vote, and at least one other has finished
+/// draining. If the departing nodes kept their votes, this node would never have a quorum again.
 fn is_last(me: NodeId, members: &[MemberStatus]) -> bool {
     // Do not wait for nodes that have left to return. `--count` restarts them only after their
     // siblings have exited, and this node may be waiting for that restart before it stops too.
     let is_gone = |status: &MemberStatus| status.replaceable || !status.live && status.leaving;
-    let fits = |status: &MemberStatus| {
-        if status.node == me { !status.leaving } else { status.handed_over || is_gone(status) }
+    // A data node that is stopping takes no new ID, and so cannot take over a vote. It may itself
+    // be waiting for the draining voter to restart.
+    let cannot_vote = |status: &MemberStatus| status.waits_to_leave && !status.caught_up;
+    let fits = |status: &MemberStatus| match status.node == me {
+        true => !status.leaving,
+        false => status.handed_over || is_gone(status) || cannot_vote(status),
     };
     members.iter().any(|status| status.handed_over) && members.iter().all(fits)
 }
