@@ -19,6 +19,7 @@ fn healthy(node: u64) -> MemberStatus<'static> {
         zone: "",
         live: true,
         leaving: false,
+        waits_to_leave: false,
         handed_over: false,
         caught_up: true,
         is_blank: false,
@@ -127,6 +128,18 @@ fn last_draining_voter_does_not_wait_for_nodes_that_have_left() {
     };
     assert_eq!(voters(true), ids(&[1]));
     assert_eq!(voters(false), ids(&[1, 2, 3]), "a silent voter may come back with its log");
+}
+
+#[test]
+fn last_draining_voter_does_not_wait_for_stopping_data_nodes() {
+    let last = MemberStatus { leaving: true, handed_over: true, ..healthy(2) };
+    let voters = |waits_to_leave, caught_up| {
+        let fourth = MemberStatus { waits_to_leave, caught_up, ..healthy(4) };
+        plan(&current(&[1, 2, 3], &[4]), &[healthy(1), last, dead(3), fourth]).0
+    };
+    assert_eq!(voters(true, false), ids(&[1]));
+    assert_eq!(voters(true, true), ids(&[1, 2, 4]));
+    assert_eq!(voters(false, false), ids(&[1, 2, 3]), "the learner will catch up");
 }
 
 #[test]
