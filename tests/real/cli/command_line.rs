@@ -355,7 +355,7 @@ fn doctor_causes_no_node_warnings() {
     let cluster = Cluster::start(1);
     // Ignore the exit code: this machine may be unable to mount.
     let shown = cluster.dfs(&["doctor"]).stdout();
-    assert!(shown.contains("uses the same protocol version"), "{shown}");
+    assert!(shown.contains(", like this program"), "{shown}");
     let log = cluster.nodes[0].log_text();
     assert!(!log.contains("closed a connection"), "{log}");
 }
