@@ -53,7 +53,7 @@ dfs-node >"$HOME/ready" 2>"$HOME/one.log" &
 dfs-mount "$HOME/x"
 echo hello >"$HOME/x/f"
 umount "$HOME/x"
-dfs doctor | grep -q 'uses the same protocol version'
+dfs doctor | grep -q ', like this program'
 dfs shutdown
 wait
 [[ ! -e /tmp/dfs-$UID ]] || fail "left behind: $(ls -A /tmp/dfs-$UID)"

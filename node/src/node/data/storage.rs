@@ -735,3 +735,19 @@ fn other_uploads(io: &Io) -> OtherUploads {
         OtherUploads::Kept
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::config::Start;
+
+    #[test]
+    fn the_queue_of_replicas_to_compress_is_bounded() {
+        let address = "127.0.0.1:7400".parse().unwrap();
+        let mut storage = Storage::new(&NodeConfig::new(address, 1 << 30, Start::Join(Vec::new())));
+        for number in 0..=TO_COMPRESS_MAX {
+            storage.compress(ChunkHash::of(&number.to_le_bytes()), NO_UPLOAD);
+        }
+        assert_eq!(storage.to_compress.len(), TO_COMPRESS_MAX);
+    }
+}
