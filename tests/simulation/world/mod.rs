@@ -169,6 +169,7 @@ fn kind(body: &Body) -> &'static str {
         Body::Request(Request::Get { .. }) => "Get",
         Body::Request(Request::Suspect { .. }) => "Suspect",
         Body::Request(Request::DeleteUploads { .. }) => "DeleteUploads",
+        Body::Request(Request::Compress(_)) => "Compress",
         Body::Request(Request::Ping { .. }) => "Ping",
         Body::Request(_) => "other request",
         Body::Response(Ok(Response::Bytes { .. } | Response::Compressed(_))) => "Bytes",

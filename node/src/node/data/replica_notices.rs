@@ -105,7 +105,10 @@ impl ReplicaNotices {
             for node in nodes.into_iter().filter(|&node| io.map.is_live(node)) {
                 if placed.holders.contains(&node) {
                     keeps.entry(node).or_default().push(copy);
-                    if is_claim && metadata.namespace.should_be_compressed(&hash) {
+                    let namespace = &metadata.namespace;
+                    if namespace.should_be_compressed(&hash)
+                        && !namespace.knows_size_on(node, &hash)
+                    {
                         to_compress.entry(node).or_default().push(copy);
                     }
                 } else if is_claim {
@@ -133,8 +136,9 @@ impl ReplicaNotices {
         }
         for (node, copies) in to_compress {
             for copies in copies.chunks(limits::CHUNK_ITEMS_MAX) {
+                let purpose = Purpose::Keep { node, copies: copies.to_vec() };
                 let request = Request::Compress(Needs(copies.to_vec()));
-                io.request(node, request, Purpose::Ignored, limits::ATTEMPT_TIMEOUT);
+                io.request(node, request, purpose, limits::ATTEMPT_TIMEOUT);
             }
         }
         for (node, orders) in orders {
