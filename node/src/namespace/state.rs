@@ -272,6 +272,13 @@ impl Namespace {
         self.capacity().saturating_sub(self.used() + self.reserved_charge())
     }
 
+    /// Like [`Self::spare`], plus half of the repair reserve and a session's own `reserved` bytes.
+    pub(super) fn spare_with_overdraft(&self, reserved: u64) -> u64 {
+        let overdraft = self.capacity.repair_reserve(self.usage().namespace_bytes) / 2;
+        (self.capacity() + overdraft + reserved)
+            .saturating_sub(self.used() + self.reserved_charge())
+    }
+
     /// Free capacity available to new data. The rest is held back for overwrites.
     pub fn spare_for_new(&self) -> u64 {
         self.spare()

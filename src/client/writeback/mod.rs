@@ -37,6 +37,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use dfs_proto::limits;
+use dfs_proto::posix::pages::PAGE_BYTES;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, InodeId, Timestamp};
@@ -203,7 +204,10 @@ impl Writeback {
         let Some(written) = cluster.requests.cluster_now(now) else {
             return Admission::WriteThrough;
         };
-        let outcome = match self.reserve_write(cluster, dirty::charge(at, length)) {
+        // Only writes shorter than a page can fill a slot with extents.
+        let compactions =
+            if (length as u64) < PAGE_BYTES { self.dirty.compaction_charge() } else { 0 };
+        let outcome = match self.reserve_write(cluster, dirty::charge(at, length), compactions) {
             ReserveOutcome::Reserved => {
                 self.credits.spend_on_write(cluster, &self.dirty, &attributes, offset, length)
             }
@@ -245,15 +249,15 @@ impl Writeback {
         length: usize,
     ) -> ReserveOutcome {
         match self.reservation.is_mapped {
-            true => self.reserve_write(cluster, dirty::charge(at, length)),
+            true => self.reserve_write(cluster, dirty::charge(at, length), 0),
             false => ReserveOutcome::Refused,
         }
     }
 
     /// Like [`Self::reserve`], but always succeeds if enough space was handed to this write by
-    /// [`Self::free_mapped`].
-    fn reserve_write(&mut self, cluster: &mut Cluster, charge: u64) -> ReserveOutcome {
-        let outcome = self.reserve(cluster, charge);
+    /// [`Self::free_mapped`]. Otherwise `extra` bytes must be reserved too.
+    fn reserve_write(&mut self, cluster: &mut Cluster, charge: u64, extra: u64) -> ReserveOutcome {
+        let outcome = self.reserve(cluster, charge + extra);
         if charge <= self.reservation.inherited { ReserveOutcome::Reserved } else { outcome }
     }
 

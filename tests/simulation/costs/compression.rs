@@ -1,5 +1,7 @@
 //! What compression saves, and that the guarantees about space survive it.
 
+use std::ops::Range;
+
 use dfs_test_support::compressible_bytes;
 
 use super::*;
@@ -156,6 +158,107 @@ fn small_overwrites_leave_the_repair_reserve_alone() {
     cluster.await_repair(dead);
 }
 
+/// A file whose data another file shares, so that compacting it frees nothing.
+struct SharedFile {
+    cluster: Cluster,
+    /// A client that writes through, and one that buffers.
+    clients: [Pid; 2],
+    ino: InodeId,
+    /// The file that it was copied from.
+    original: InodeId,
+    model: Vec<u8>,
+    /// The file that fills the rest of the cluster, and its size.
+    filler: (InodeId, usize),
+}
+
+impl SharedFile {
+    fn in_full_cluster(slots: usize, is_compressed: bool) -> Self {
+        let mut cluster = Cluster::with_memory(9, vec![""; 3], 32 << 20);
+        let writer = if is_compressed { cluster.compressing_client() } else { cluster.client() };
+        let (from, _) = cluster.create(writer);
+        let model = compressible_bytes(1, slots * MIB, 2);
+        cluster.write(writer, from, 0, &model.clone().into());
+        let clients = [writer, cluster.writeback_client()];
+        let (to, _) = cluster.create(writer);
+        let (from_offset, to_offset, length) = (0, 0, model.len() as u64);
+        let copy = Call::Copy { from, from_offset, to, to_offset, length, kill_privileges: false };
+        cluster.call(writer, copy);
+        cluster.run.run_for(10 * SECOND);
+        let (filler, _) = cluster.create(writer);
+        let mut size = 0;
+        while cluster.try_write(writer, filler, size, content(size as u64, MIB / 4)) {
+            size += MIB / 4;
+        }
+        SharedFile { cluster, clients, ino: to, original: from, model, filler: (filler, size) }
+    }
+
+    fn free(&mut self, bytes: usize) {
+        let (ino, size) = self.filler;
+        self.truncate(ino, size - bytes);
+    }
+
+    fn truncate(&mut self, ino: InodeId, size: usize) {
+        let set = SetAttributes { size: Some(size as u64), ..Default::default() };
+        let truncate = Op::SetAttributes { ino, set, required_owner: None };
+        self.cluster.call(self.clients[0], Call::Op(truncate));
+        self.cluster.run.run_for(SECOND);
+    }
+
+    /// Writes one byte to each slot per round, until a write is refused.
+    fn scatter(&mut self, client: Pid, rounds: Range<usize>) {
+        let slots = self.model.len() / MIB;
+        for offset in rounds.flat_map(|n| (0..slots).map(move |slot| slot * MIB + n * 3000 + 1)) {
+            if !self.cluster.try_write(client, self.ino, offset, Bytes::from_static(b"x")) {
+                return;
+            }
+            self.model[offset] = b'x';
+        }
+    }
+
+    fn assert_synced(&mut self) {
+        self.cluster.call(self.clients[1], Call::Sync { ino: self.ino });
+        self.cluster.run.run_for(5 * SECOND);
+        assert!(self.cluster.read(self.clients[0], self.ino, 0, self.model.len()) == self.model);
+    }
+
+    fn overdraft(&self) -> u64 {
+        let namespace = self.cluster.leader().namespace();
+        namespace.usage().charged_bytes.saturating_sub(namespace.capacity())
+    }
+}
+
+/// The free space would hold the writes themselves, but not the compactions that they need.
+#[test]
+fn scattered_writes_to_shared_data_reserve_space_for_compaction() {
+    for (slots, is_compressed, free) in [(20, false, 8), (28, true, 11)] {
+        let mut file = SharedFile::in_full_cluster(slots, is_compressed);
+        file.free(free * MIB);
+        file.scatter(file.clients[1], 0..270);
+        file.assert_synced();
+        assert_eq!(file.overdraft(), 0);
+    }
+}
+
+/// The writer cannot know that earlier writes have left the slots at their extent limit.
+#[test]
+fn buffered_writes_to_full_slots_may_use_half_of_the_repair_reserve() {
+    for (slots, fits) in [(8, true), (20, false)] {
+        let mut file = SharedFile::in_full_cluster(slots, false);
+        file.scatter(file.clients[0], 0..250);
+        file.cluster.run.run_for(5 * SECOND);
+        file.free(3 * MIB);
+        file.scatter(file.clients[1], 250..260);
+        if !fits {
+            let synced = file.cluster.run.call(file.clients[1], Call::Sync { ino: file.ino });
+            assert_eq!(synced.err(), Some(Status::NoSpace));
+            assert!(file.overdraft() <= 8 * MIB as u64, "{}", file.overdraft());
+            file.truncate(file.original, 0);
+        }
+        file.assert_synced();
+        assert_eq!(file.overdraft() > 0, fits);
+    }
+}
+
 #[test]
 fn preallocation_costs_only_the_saving_of_its_slots() {
     let mut cluster = Cluster::new(8, 3);
@@ -204,6 +307,8 @@ fn compaction_by_any_client_keeps_data_compressed() {
     const SLOTS: usize = 8;
     for (nodes, level) in [(3, Level::new(24)), (3, Level::new(25)), (12, Level::new(24))] {
         let mut cluster = Cluster::new(4, nodes);
+        // Data nodes depend on this request, so the leader must repeat it.
+        cluster.run.world.dropped_kind = Some("Compress");
         let writer = cluster.compressing_client();
         let (ino, _) = cluster.create(writer);
         let mut data = text(1, SLOTS * MIB).to_vec();
@@ -219,6 +324,8 @@ fn compaction_by_any_client_keeps_data_compressed() {
             cluster.write(plain, ino, offset as u64, &bytes);
             data[offset..offset + 10].copy_from_slice(&bytes);
         }
+        cluster.run.run_for(10 * SECOND);
+        cluster.run.world.dropped_kind = None;
         cluster.run.run_for(10 * SECOND);
         let layout = cluster.locate(plain, ino);
         assert_eq!(layout.extents.len(), SLOTS);

@@ -34,6 +34,8 @@ pub(super) type Claims<'a> = BTreeMap<ChunkHash, &'a ChunkClaim>;
 pub(super) enum SpaceReason {
     /// The session reserved the space when it buffered the write.
     Writeback,
+    /// Buffered writes wait for this compaction, and their session has `reserved` bytes.
+    AwaitedCompaction { reserved: u64 },
     /// The file's block count does not grow: data is overwritten, moved or freed.
     Change,
     /// Like `Change`, but of compressed data. A compaction may not give back what this takes.
@@ -189,6 +191,7 @@ impl Namespace {
     ) -> Result<u64, Status> {
         let mut added = charge_change.added;
         let mut freed = charge_change.freed;
+        let mut freed_saving = 0;
         let mut claimed_bytes = 0;
         let mut record_growth = charge_change.record_growth;
         let charge = |bytes: u64, replicas: Replicas| replicas.charge(bytes, self.nominal_map());
@@ -202,6 +205,7 @@ impl Namespace {
                 }
                 (Some(chunk), _) if chunk.references as i64 + change == 0 => {
                     freed += charge(chunk.charge(), chunk.replicas.0) + chunk.memory_bytes();
+                    freed_saving += charge(chunk.saving(), chunk.replicas.0);
                     record_growth -= chunk.memory_bytes() as i64;
                 }
                 (Some(chunk), claim) => {
@@ -221,7 +225,9 @@ impl Namespace {
                 _ => {}
             }
         }
-        if record_growth > 0 && reason != SpaceReason::Writeback {
+        let is_reserved =
+            matches!(reason, SpaceReason::Writeback | SpaceReason::AwaitedCompaction { .. });
+        if record_growth > 0 && !is_reserved {
             self.check_change_limit()?;
         }
         // A write into preallocated space always fits, and only its records count as growth. Many
@@ -233,6 +239,11 @@ impl Namespace {
         let growth = added.saturating_sub(freed);
         let available = match reason {
             SpaceReason::Writeback => u64::MAX,
+            // The saving returns once the holders have compressed the new chunk. Growth beyond it
+            // is permanent: another file or a snapshot still uses the old chunk.
+            SpaceReason::AwaitedCompaction { reserved } => {
+                freed_saving + self.spare_with_overdraft(reserved)
+            }
             // An overwrite with inline data skips the capacity check, because inline data has its
             // own limit. The application may have preallocated this range and so expects the write
             // to succeed, even if a compaction has since merged the range into a chunk.

@@ -25,6 +25,10 @@ use self::dirty_pages::DirtyPages;
 /// A buffer taken for a commit may have up to 1/8 of spare capacity.
 const SPARE_SHARE: usize = 8;
 
+/// This many segments can fill a slot to its extent limit, even if it is compacted regularly. Each
+/// adds up to two extents.
+const SEGMENTS_PER_COMPACTION: usize = limits::COMPACTED_EXTENTS_MAX / 2;
+
 /// A contiguous byte range of a file: its offset and data.
 pub(crate) type Segment = (u64, Bytes);
 
@@ -108,11 +112,13 @@ struct DirtyFile {
     is_abandoned: bool,
 }
 
-/// The total length and number of a file's segments.
+/// The total length and number of a file's segments, and how many compactions their commits may
+/// need.
 #[derive(Clone, Copy, Debug, Default)]
 struct DirtySize {
     bytes: usize,
     segments: usize,
+    compactions: usize,
 }
 
 /// The dirty bytes of all files.
@@ -126,6 +132,8 @@ pub(crate) struct DirtyFiles {
     /// Total size and number of all segments.
     bytes: usize,
     segments: usize,
+    /// The sum of [`DirtySize::compactions`].
+    compactions: usize,
     bytes_max: usize,
 }
 
@@ -171,6 +179,12 @@ impl DirtyFiles {
     /// Upper bound on the cluster space that all dirty data needs.
     pub(crate) fn charge(&self) -> u64 {
         writeback_charge(self.bytes as u64, self.segments as u64)
+    }
+
+    /// The space for the compactions that commits may have to wait for. A compaction frees nothing
+    /// if the old data is shared, for example with a snapshot.
+    pub(crate) fn compaction_charge(&self) -> u64 {
+        self.compactions as u64 * limits::SLOT_BYTES
     }
 
     /// The 512-byte blocks of each file's dirty pages.
@@ -271,8 +285,8 @@ impl DirtyFiles {
         dirty.last_write = now;
         dirty.written_at = dirty.written_at.max(Some(written_at));
         dirty.kill_privileges |= kill_privileges;
-        dirty.end = dirty.end.max(offset + bytes.len() as u64);
         let before = dirty.size();
+        dirty.end = dirty.end.max(offset + bytes.len() as u64);
         dirty.pages.add(offset, bytes.len());
         dirty.insert(offset, bytes);
         let after = dirty.size();
@@ -599,17 +613,20 @@ impl DirtyFiles {
     fn update_totals(&mut self, before: DirtySize, after: DirtySize) {
         self.bytes = self.bytes + after.bytes - before.bytes;
         self.segments = self.segments + after.segments - before.segments;
+        self.compactions = self.compactions + after.compactions - before.compactions;
     }
 
     /// Asserts that totals and indexes are correct, and that segments do not overlap.
     pub(crate) fn check_invariants(&self) {
         let mut bytes = 0;
         let mut segments = 0;
+        let mut compactions = 0;
         let mut due = 0;
         for (ino, dirty) in &self.files {
             let size = dirty.size();
             bytes += size.bytes;
             segments += size.segments;
+            compactions += size.compactions;
             assert!(
                 !dirty.segments.is_empty() || dirty.committing,
                 "a clean file is still in the table"
@@ -643,14 +660,18 @@ impl DirtyFiles {
             assert_eq!(pages, dirty.pages);
         }
         assert_eq!((bytes, segments, due), (self.bytes, self.segments, self.due.len()));
+        assert_eq!(compactions, self.compactions);
     }
 }
 
 impl DirtyFile {
     fn size(&self) -> DirtySize {
+        let segments = self.in_flight.len() + self.segments.len();
+        let slots = self.end.div_ceil(limits::SLOT_BYTES) as usize;
         DirtySize {
             bytes: self.in_flight_bytes + self.segment_bytes,
-            segments: self.in_flight.len() + self.segments.len(),
+            segments,
+            compactions: slots.min(segments / SEGMENTS_PER_COMPACTION),
         }
     }
 

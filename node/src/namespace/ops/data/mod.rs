@@ -13,6 +13,7 @@ mod truncate;
 pub(in crate::namespace) use copy::CopyRange;
 
 use dfs_proto::cluster::capacity::writeback_charge;
+use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, InodeId, SessionId, Timestamp};
@@ -25,6 +26,9 @@ use crate::namespace::SUSPENDED;
 use crate::namespace::state::Namespace;
 use crate::namespace::tables::{ChunkRecord, Slot, check_set_attributes};
 use plan::Plan;
+
+/// From this level on, a compaction that buffered writes wait for may exceed the capacity.
+const AWAITED_COMPACTION_SINCE: Level = Level::new(25);
 
 /// The slot that a compaction rewrites, and the version that it must still have.
 #[derive(Clone, Copy)]
@@ -197,12 +201,12 @@ impl Namespace {
             let is_lost = old.extents().iter().any(|extent| self.is_unreadable(&extent.content));
             return Err(if is_lost { Status::Damaged } else { Status::Busy });
         }
-        // Buffered writes may be waiting for this compaction, and their reservation does not cover
-        // the full charge for compressed data. Borrow from the repair reserve until the holders
-        // have reported the new size.
-        plan.reserved_by_session = old.extents().len() > limits::COMPACTED_EXTENTS_MAX
-            && self.reserved(session) > 0
-            && old.chunks().any(|hash| self.saving_of(&hash) > 0);
+        // A full slot takes no more writes, so a session with a reservation may have buffered
+        // writes that wait for this compaction.
+        let is_full = old.extents().len() > limits::COMPACTED_EXTENTS_MAX;
+        if is_full && self.level() >= AWAITED_COMPACTION_SINCE {
+            plan.waiting_reservation = self.reserved(session);
+        }
         let was_compressed = old.chunks().any(|hash| self.should_be_compressed(&hash));
         self.check_plan(&plan, &claims)?;
         let file = self.store_plan(plan, &claims);

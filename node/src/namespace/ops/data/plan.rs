@@ -34,6 +34,8 @@ pub(super) struct Plan {
     pub shares_chunks: bool,
     /// Whether the session's writeback reservation covers the plan.
     pub reserved_by_session: bool,
+    /// For a compaction, the space reserved for buffered writes that may be waiting for it.
+    pub waiting_reservation: u64,
     /// Whether the data comes from the client's journal of operations that it performed locally.
     /// The application has already seen the operation succeed, so the inline data limit does not
     /// apply and one live replica per chunk is enough.
@@ -230,6 +232,9 @@ impl Namespace {
         self.check_claims(claims, &plan.references, replicas, plan.is_journaled)?;
         let reason = match plan.reserved_by_session {
             true => SpaceReason::Writeback,
+            false if plan.waiting_reservation > 0 => {
+                SpaceReason::AwaitedCompaction { reserved: plan.waiting_reservation }
+            }
             false if plan.adds_blocks() => SpaceReason::New,
             false if self.changes_compressed_data(plan) => SpaceReason::Expansion,
             false => SpaceReason::Change,
