@@ -2,7 +2,8 @@
 
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::FileExt;
-use std::sync::{Mutex, PoisonError};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use dfs_proto::status::Status;
@@ -10,8 +11,8 @@ use dfs_proto::types::{Attributes, ByteRange, FileKind, InodeId};
 use dfs_proto::wire::namespace::{NewKind, Op, OpReply, Query, QueryReply, SetAttributes, WriteAt};
 
 use super::error::{Error, context};
-use super::lookup::retry_if_stale;
-use super::{Client, NEW_FILE_MODE, STREAM_PIECE_BYTES, effective_ids, umask};
+use super::lookup::{requires_directory, retry_if_stale};
+use super::{Client, NEW_FILE_MODE, Pending, STREAM_PIECE_BYTES, effective_ids, umask};
 use crate::interface::{Call, Reply};
 
 /// How to open a file, like [`std::fs::OpenOptions`].
@@ -84,7 +85,8 @@ impl OpenOptions {
         self
     }
 
-    /// Opens a regular file. Symbolic links are not followed.
+    /// Opens a regular file. Symbolic links are not followed anywhere in the path, and `..` is
+    /// refused.
     pub fn open<'a>(&self, client: &'a Client, path: &[u8]) -> Result<File<'a>, Error> {
         let context = context("open", path);
         let can_write = self.write || self.append;
@@ -108,6 +110,7 @@ impl OpenOptions {
             can_write,
             appends: self.append,
             position: Mutex::new(0),
+            timeouts: AtomicU32::new(0),
         };
         if self.truncate && !self.create_new {
             file.set_len(0)?;
@@ -117,8 +120,11 @@ impl OpenOptions {
 
     /// Looks up or creates the file.
     fn find(&self, client: &Client, path: &[u8]) -> Result<Attributes, Status> {
+        if (self.create || self.create_new) && requires_directory(path) {
+            return Err(Status::IsDirectory);
+        }
         if !self.create_new {
-            match client.resolve(path) {
+            match client.resolve_strictly(path) {
                 Err(Status::NotFound) if self.create => {}
                 found => return found,
             }
@@ -164,6 +170,8 @@ pub struct File<'a> {
     can_write: bool,
     appends: bool,
     position: Mutex<u64>,
+    /// How many calls on this file have timed out; see [`File::wait_for_turn`].
+    timeouts: AtomicU32,
 }
 
 impl Client {
@@ -202,14 +210,19 @@ impl File<'_> {
 
     /// Returns the range that was written.
     fn write_piece(&self, bytes: &[u8], offset: u64) -> Result<ByteRange, Error> {
-        let bytes = Bytes::copy_from_slice(&bytes[..bytes.len().min(STREAM_PIECE_BYTES)]);
+        let bytes = &bytes[..bytes.len().min(STREAM_PIECE_BYTES)];
         let length = bytes.len() as u64;
-        if length == 0 && self.can_write {
+        if !self.can_write {
+            return Err(self.error("write", Status::BadHandle));
+        } else if length == 0 {
             return Ok(ByteRange { offset, length });
         }
+        let permit = self.wait_for_turn("write", || self.client.write_permit())?;
+        let bytes = Bytes::copy_from_slice(bytes);
         let at = if self.appends { WriteAt::End } else { WriteAt::Offset(offset) };
         let write = Call::Write { ino: self.ino, at, bytes, kill_privileges: false };
-        match self.call("write", self.can_write, write)? {
+        let written = self.client.submit_with(permit, write).and_then(Pending::wait);
+        match written.map_err(|status| self.error("write", status))? {
             Reply::Op(OpReply::Written { offset, .. }) => Ok(ByteRange { offset, length }),
             _ => Err(self.error("write", Status::Malformed)),
         }
@@ -221,11 +234,25 @@ impl File<'_> {
     }
 
     fn error(&self, verb: &str, status: Status) -> Error {
+        if matches!(status, Status::TimedOut | Status::Unavailable) {
+            self.timeouts.fetch_add(1, Ordering::Relaxed);
+        }
         context(verb, &self.path)(status)
     }
 
-    fn position(&self) -> std::sync::MutexGuard<'_, u64> {
-        self.position.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Runs `wait`, which blocks behind other calls. If one of them times out, so does this call.
+    /// Otherwise the timeouts would add up.
+    fn wait_for_turn<T>(&self, verb: &str, wait: impl FnOnce() -> T) -> Result<T, Error> {
+        let before = self.timeouts.load(Ordering::Relaxed);
+        let turn = wait();
+        match self.timeouts.load(Ordering::Relaxed) == before {
+            true => Ok(turn),
+            false => Err(context(verb, &self.path)(Status::TimedOut)),
+        }
+    }
+
+    fn position(&self, verb: &str) -> Result<MutexGuard<'_, u64>, Error> {
+        self.wait_for_turn(verb, || self.position.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
@@ -246,14 +273,14 @@ impl FileExt for File<'_> {
 
 impl Read for &File<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let mut position = self.position();
+        let mut position = self.position("read")?;
         self.read_at(buffer, *position).inspect(|length| *position += *length as u64)
     }
 }
 
 impl Write for &File<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let mut position = self.position();
+        let mut position = self.position("write")?;
         let written = self.write_piece(bytes, *position)?;
         *position = written.end();
         Ok(written.length as usize)
@@ -266,7 +293,7 @@ impl Write for &File<'_> {
 
 impl Seek for &File<'_> {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
-        let mut position = self.position();
+        let mut position = self.position("seek")?;
         let target = match to {
             SeekFrom::Start(offset) => Some(offset),
             SeekFrom::Current(delta) => position.checked_add_signed(delta),

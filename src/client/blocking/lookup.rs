@@ -14,6 +14,11 @@ pub(super) fn path_components(path: &[u8]) -> Result<Vec<Name>, Status> {
         .collect()
 }
 
+/// Whether the path ends in `/` or `/.`, and so can only name a directory.
+pub(super) fn requires_directory(path: &[u8]) -> bool {
+    path.ends_with(b"/") || path.ends_with(b"/.")
+}
+
 /// Retries `lookup` on `Stale`, which means that the file vanished between resolving and using it.
 /// If another client replaced the file, the retry finds the new one.
 pub(super) fn retry_if_stale<T>(

@@ -18,7 +18,7 @@ use crate::jobs::Job;
 /// Delivers the result of a call to its caller.
 type ReplySender = Sender<Result<Reply, Status>>;
 
-/// A semaphore permit for one in-flight write of a `put`, released on drop.
+/// A semaphore permit for one in-flight write, released on drop.
 pub(super) struct Permit(pub(super) Receiver<()>);
 
 impl Drop for Permit {

@@ -41,7 +41,7 @@ use dfs_runtime::timeout::Timeout;
 
 use self::access::Access;
 use self::error::{Error, StreamError, context, failure};
-use self::lookup::{path_components, retry_if_stale};
+use self::lookup::{path_components, requires_directory, retry_if_stale};
 use self::machine::{ClientMachine, Input, Permit};
 pub use self::read_dir::{ReadDir, Walk, WalkEntry};
 use crate::config::Config;
@@ -59,9 +59,9 @@ const GET_WINDOW_PIECES: usize = 8;
 /// to commit, so only half of the window is uploading at a time. The window is therefore twice the
 /// client's upload limit.
 const PUT_WINDOW_PIECES: usize = 2 * limits::CLIENT_UPLOAD_BYTES_MAX / STREAM_PIECE_BYTES;
-/// Maximum number of pieces in flight across all concurrent `put`s. [`Core`] rejects writes beyond
-/// `CLIENT_WRITE_BYTES_MAX`; half of that budget is left for other writes.
-const PUT_PIECES_IN_FLIGHT: usize = limits::CLIENT_WRITE_BYTES_MAX / STREAM_PIECE_BYTES / 2;
+/// Maximum number of pieces in flight across all `put`s and open files. [`Core`] rejects writes
+/// beyond `CLIENT_WRITE_BYTES_MAX`; half of that budget is left for raw calls.
+const PIECES_IN_FLIGHT: usize = limits::CLIENT_WRITE_BYTES_MAX / STREAM_PIECE_BYTES / 2;
 
 /// Settings for [`Client::connect`].
 #[derive(Clone, Debug)]
@@ -90,7 +90,7 @@ pub struct Client {
     thread: Option<JoinHandle<()>>,
     /// The number of users of each open file.
     open_files: Mutex<BTreeMap<InodeId, u32>>,
-    /// A counting semaphore for the `put` pieces in flight: the channel holds one item per
+    /// A counting semaphore for the written pieces in flight: the channel holds one item per
     /// [`Permit`].
     permits: (Sender<()>, Receiver<()>),
     /// Counter for temporary file names.
@@ -164,7 +164,7 @@ impl Client {
             handle,
             thread: Some(thread),
             open_files: Mutex::default(),
-            permits: bounded(PUT_PIECES_IN_FLIGHT),
+            permits: bounded(PIECES_IN_FLIGHT),
             sequence: AtomicU64::new(1),
             salt: random.next(),
             session_ended,
@@ -182,6 +182,11 @@ impl Client {
     #[doc(hidden)]
     pub fn submit(&self, call: Call) -> Result<Pending, Status> {
         self.submit_with(None, call)
+    }
+
+    /// Blocks until another piece may be written.
+    fn write_permit(&self) -> Option<Permit> {
+        self.permits.0.send(()).is_ok().then(|| Permit(self.permits.1.clone()))
     }
 
     fn submit_with(&self, permit: Option<Permit>, call: Call) -> Result<Pending, Status> {
@@ -255,6 +260,9 @@ impl Client {
         fill: impl FnOnce(InodeId) -> Result<u64, StreamError>,
     ) -> Result<Attributes, Error> {
         let context = context("put", path);
+        if requires_directory(path) && !path_components(path).map_err(&context)?.is_empty() {
+            return Err(context(Status::IsDirectory));
+        }
         let (parent, name) = self.parent_of(path).map_err(&context)?;
         let temporary = self.temporary_name(&name).map_err(&context)?;
         let old = retry_if_stale(|| {
@@ -311,6 +319,9 @@ impl Client {
     }
 
     /// Writes the contents of the file to `target` and returns the number of bytes.
+    ///
+    /// An error of `target`, or of the source of a [`Client::put`], has the status `Internal`. To
+    /// get the original error, use [`std::io::copy`] with an [open file](Client::open).
     pub fn get(&self, path: &[u8], target: &mut impl Write) -> Result<u64, Error> {
         let context = context("get", path);
         let ino = retry_if_stale(|| self.open_inode(&self.resolve(path)?)).map_err(&context)?;
@@ -360,7 +371,7 @@ impl Client {
     /// Removes a file or an empty directory.
     pub fn remove(&self, path: &[u8]) -> Result<(), Error> {
         let context = context("remove", path);
-        let kind = self.resolve(path).map_err(&context)?.kind;
+        let kind = self.resolve_strictly(path).map_err(&context)?.kind;
         let (parent, name) = self.parent_of(path).map_err(&context)?;
         let parent = parent.ino;
         let op = if kind == FileKind::Directory {
@@ -374,6 +385,11 @@ impl Client {
     /// Renames a file or directory. Replaces an existing target if POSIX allows it.
     pub fn rename(&self, from: &[u8], to: &[u8]) -> Result<(), Error> {
         let context = context("rename", from);
+        if (requires_directory(from) || requires_directory(to))
+            && self.resolve(from).map_err(&context)?.kind != FileKind::Directory
+        {
+            return Err(context(Status::NotDirectory));
+        }
         let (from_parent, from_name) = self.parent_of(from).map_err(&context)?;
         let (to_parent, to_name) = self.parent_of(to).map_err(&context)?;
         let from_parent = from_parent.ino;
@@ -473,6 +489,13 @@ impl Client {
         }
     }
 
+    /// Like [`Client::resolve`], which ignores a trailing slash.
+    fn resolve_strictly(&self, path: &[u8]) -> Result<Attributes, Status> {
+        let found = self.resolve(path)?;
+        let is_wrong = requires_directory(path) && found.kind != FileKind::Directory;
+        if is_wrong { Err(Status::NotDirectory) } else { Ok(found) }
+    }
+
     /// Returns the attributes of the parent directory, and the last path component.
     pub fn parent_of(&self, path: &[u8]) -> Result<(Attributes, Name), Status> {
         let mut path = path_components(path)?;
@@ -564,9 +587,7 @@ impl Client {
                 let at = WriteAt::Offset(offset);
                 let call =
                     Call::Write { ino, at, bytes: Bytes::from(piece), kill_privileges: false };
-                // Backpressure: blocks until a permit is available.
-                let permit =
-                    self.permits.0.send(()).is_ok().then(|| Permit(self.permits.1.clone()));
+                let permit = self.write_permit();
                 in_flight.push_back(self.submit_with(permit, call).map_err(StreamError::Cluster)?);
                 offset += length as u64;
             }

@@ -3,6 +3,8 @@
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::FileExt;
 use std::process::Command;
+use std::sync::Barrier;
+use std::time::Duration;
 
 use dfs::client::{Client, Error, OpenOptions, Options};
 use dfs::status::Status;
@@ -86,7 +88,7 @@ fn open_file_outlives_its_name_and_other_handles() {
     let inodes = other.status().unwrap().inodes;
     other.remove(b"/later").unwrap();
     let is_freed = || other.status().unwrap().inodes < inodes;
-    dfs_test_support::wait_until(std::time::Duration::from_secs(30), "freeing", is_freed);
+    dfs_test_support::wait_until(Duration::from_secs(30), "freeing", is_freed);
     assert_eq!(io::read_to_string(&file).unwrap(), "content");
 
     let error = io::Error::from(client.open(b"/file").unwrap_err());
@@ -94,6 +96,54 @@ fn open_file_outlives_its_name_and_other_handles() {
     assert_eq!(error.to_string(), "open /file: no such file or directory");
     assert_eq!(error.downcast::<Error>().unwrap().status, Status::NotFound);
     assert_eq!(client.create(b"/").unwrap_err().status, Status::IsDirectory);
+}
+
+#[test]
+fn a_trailing_slash_never_names_a_file() {
+    let cluster = Cluster::start(1);
+    let client = connect(&cluster);
+    client.put(b"/file", &mut &b"content"[..]).unwrap();
+    client.put(b"/other", &mut io::empty()).unwrap();
+    for path in [&b"/file/"[..], b"/file/.", b"/new//"] {
+        assert_eq!(client.create(path).unwrap_err().status, Status::IsDirectory);
+        assert_eq!(client.put(path, &mut io::empty()).unwrap_err().status, Status::IsDirectory);
+        assert_eq!(client.rename(b"/other", path).unwrap_err().status, Status::NotDirectory);
+    }
+    assert_eq!(client.open(b"/file/").unwrap_err().status, Status::NotDirectory);
+    assert_eq!(client.remove(b"/file/").unwrap_err().status, Status::NotDirectory);
+    assert_eq!(client.rename(b"/file/", b"/new").unwrap_err().status, Status::NotDirectory);
+    assert_eq!(io::read_to_string(client.open(b"/file").unwrap()).unwrap(), "content");
+    client.mkdir(b"/a/", 0o755).unwrap();
+    client.rename(b"/a/", b"/b/").unwrap();
+    client.remove(b"/b/").unwrap();
+}
+
+/// More than the client's write buffer holds, and then through the one position of the file.
+#[test]
+fn concurrent_writers_wait_their_turn_and_time_out_together() {
+    const WRITERS: u64 = 300;
+    let cluster = Cluster::start(1);
+    let options = Options { op_timeout: Duration::from_secs(2), ..Options::default() };
+    let client = Client::connect(&[cluster.addresses().parse().unwrap()], options).unwrap();
+    let (file, piece) = (client.create(b"/file").unwrap(), vec![1; 1 << 20]);
+    cluster.nodes[0].pause();
+    let start = Barrier::new(2 * WRITERS as usize);
+    let write = |index: u64| {
+        start.wait();
+        match index < WRITERS {
+            true => file.write_at(&piece, index << 20),
+            false => (&file).write(b"x"),
+        }
+    };
+    // One timeout after another would take ten minutes.
+    std::thread::scope(|scope| {
+        let writers: Vec<_> = (0..2 * WRITERS).map(|n| scope.spawn(move || write(n))).collect();
+        for writer in writers {
+            let error = writer.join().unwrap().unwrap_err().downcast::<Error>().unwrap();
+            assert!(matches!(error.status, Status::TimedOut | Status::Unavailable), "{error}");
+        }
+    });
+    cluster.nodes[0].resume();
 }
 
 #[test]
