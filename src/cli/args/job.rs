@@ -63,7 +63,7 @@ pub struct Up {
     #[command(flatten)]
     pub start: Start,
     /// Mount point; must be empty, and is created if missing
-    #[arg(value_name = "DIR")]
+    #[arg(value_name = "DIR", help_heading = None)]
     pub directory: PathBuf,
 }
 
@@ -74,6 +74,7 @@ pub struct Run {
     pub up: Up,
     /// Command to run on this machine
     #[arg(last = true, required = true, value_hint = ValueHint::CommandWithArguments)]
+    #[arg(help_heading = None)]
     pub command: Vec<OsString>,
 }
 
@@ -83,7 +84,7 @@ pub struct Down {
     #[command(flatten)]
     pub hosts: HostOptions,
     /// The directory given to `dfs up` [default: the only job on this machine]
-    #[arg(value_name = "DIR")]
+    #[arg(value_name = "DIR", help_heading = None)]
     pub directory: Option<PathBuf>,
 }
 

@@ -552,6 +552,16 @@ mod tests {
         Cli::command().debug_assert();
     }
 
+    /// A flattened group's heading also applies to the fields that follow it.
+    #[test]
+    fn positional_arguments_are_under_no_group_heading() {
+        for command in Cli::command().get_subcommands() {
+            for argument in command.get_positionals() {
+                assert_eq!(argument.get_help_heading(), None, "{command} {}", argument.get_id());
+            }
+        }
+    }
+
     #[test]
     fn every_command_parses() {
         let lines = "put a /b|put a b /c|put - /b|get /a -|get /a|put -r a /b|\

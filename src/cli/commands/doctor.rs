@@ -173,7 +173,10 @@ fn check_levels(report: &StatusReport) -> Finding {
         let message = format!("{levels}, not {own}; upgrade {}", short_list(&older));
         note(message, "dfs-node --version # on that host")
     } else if cluster < own {
-        note(format!("{levels}, not {own}; it rises once all nodes are upgraded"), "dfs status")
+        note(
+            format!("{levels}, not {own}; it rises shortly after the last node is upgraded"),
+            "dfs status",
+        )
     } else {
         Finding::Passed(format!("{levels}, like this program"))
     }

@@ -40,6 +40,8 @@ pub fn unreachable(global: &Global, error: Error) -> Failure {
             )),
             None => Failure::status(format!("cannot use the cluster at {list}"), error.status),
         },
+        // The client could not start, for example because of a bad environment variable.
+        Status::InvalidArgument | Status::Internal => Failure::status(error.context, error.status),
         status => Failure::status(format!("cannot use the cluster at {list}"), status),
     }
 }
