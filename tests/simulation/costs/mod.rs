@@ -83,11 +83,16 @@ impl Cluster {
 
     /// Like `in_zones`, with `memory` bytes per node.
     fn with_memory(seed: u64, zones: Vec<&'static str>, memory: u64) -> Cluster {
+        Cluster::form(seed, zones, memory, false)
+    }
+
+    /// Like `with_memory`. With `uses_peer_list`, every node lists all others, as with `--peers`.
+    fn form(seed: u64, zones: Vec<&'static str>, memory: u64, uses_peer_list: bool) -> Cluster {
         let speed = Speed { latency_ns: 20_000, jitter_ns: 30_000, ns_per_byte: 1 };
         let plan = Plan {
             seed,
             nodes: vec![memory; zones.len()],
-            uses_peer_list: false,
+            uses_peer_list,
             replicas: 2,
             zones,
             clients: 1,

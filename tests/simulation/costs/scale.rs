@@ -140,6 +140,29 @@ fn startup_and_failover_open_few_connections() {
     assert!(at_start < 7.0 && more < 0.5, "{at_start:.1} links, then {more:.1} more");
 }
 
+/// Each claim of an address costs a connection and a handshake. If every node made them, the load
+/// would grow with the square of the cluster size, just when an election needs the CPUs.
+#[test]
+fn data_nodes_send_few_claims() {
+    const NODES: usize = 64;
+    let mut cluster = Cluster::form(25, vec![""; NODES], 256 << 20, true);
+    let map = cluster.leader().map().clone();
+    let claims_per_data_node = |cluster: &Cluster| {
+        let world = &cluster.run.world;
+        let data_nodes = world.nodes().filter(|(_, node)| !map.is_metadata_node(node.id()));
+        let sent = data_nodes.filter_map(|(pid, _)| world.traffic.get(&(pid, "Identify")));
+        sent.map(|sent| sent.frames).sum::<u64>() / (NODES - limits::METADATA_NODES_MAX) as u64
+    };
+    let at_start = claims_per_data_node(&cluster);
+    let metadata_nodes = map.members.iter().filter(|member| map.is_metadata_node(member.id));
+    for pid in metadata_nodes.map(|member| cluster.pid_of(member.id)).collect::<Vec<_>>() {
+        cluster.run.world.pause(pid);
+    }
+    cluster.run.run_for(limits::LEADERLESS_MIN.as_nanos() as u64 + 2 * SECOND);
+    let without_leader = claims_per_data_node(&cluster) - at_start;
+    assert!((1..30).contains(&without_leader), "{without_leader}");
+}
+
 /// Kills the leader, and times a create that must recall an idle client's delegation.
 fn failover(seed: u64, nodes: usize) -> u64 {
     let mut cluster = Cluster::new(seed, nodes);

@@ -170,6 +170,7 @@ fn kind(body: &Body) -> &'static str {
         Body::Request(Request::Suspect { .. }) => "Suspect",
         Body::Request(Request::DeleteUploads { .. }) => "DeleteUploads",
         Body::Request(Request::Compress(_)) => "Compress",
+        Body::Request(Request::Identify) => "Identify",
         Body::Request(Request::Ping { .. }) => "Ping",
         Body::Request(_) => "other request",
         Body::Response(Ok(Response::Bytes { .. } | Response::Compressed(_))) => "Bytes",

@@ -30,6 +30,9 @@ use crate::node::replication::store::MetadataStore;
 const LEADER_SILENCE: Duration = limits::HEARTBEAT_INTERVAL.saturating_mul(2);
 /// How often a follower claims its seeds. The leader claims most of them in every round.
 const SEED_INTERVAL: Duration = Duration::from_secs(2);
+/// Up to this many members, each node claims addresses at the full rate. Beyond it, the nodes that
+/// grow in number with the cluster share that load.
+const SMALL_CLUSTER: usize = 16;
 /// The bit in a link ID that distinguishes these links from the links of [`Io`].
 const CLAIM_LINK: u64 = LinkId::INCOMING >> 1;
 
@@ -69,12 +72,24 @@ impl ClaimSender {
 
     /// Called in every round. Contacts a batch of addresses, round-robin.
     pub fn advance(&mut self, io: &Io, metadata: &MetadataStore, watch: &LeaderWatch) {
-        let missing = missing_members(io, metadata, watch);
+        let has_small_share = has_small_share(io, metadata);
+        let missing = missing_members(io, metadata, watch, has_small_share);
         if missing.is_empty() && io.now < self.seeds_due {
             return;
         }
         self.seeds_due = io.now + SEED_INTERVAL;
-        let seeds = self.vacant_seeds(io);
+        let mut seeds = self.vacant_seeds(io);
+        let (mut width, mut offset) = (limits::SEARCH_ADDRESSES_MAX, 0);
+        if has_small_share {
+            // The leader claims the addresses in the map, and `missing` has them if there is none.
+            for address in
+                io.map.members.iter().map(|member| &member.address).chain(&io.map.awaited)
+            {
+                seeds.remove(address);
+            }
+            width = (width * SMALL_CLUSTER / io.map.members.len()).max(1);
+            offset = io.id.0 as u16 as usize;
+        }
         let mut all = seeds.clone();
         let mut retired = BTreeSet::new();
         // Only the first node of a `--count` group forms clusters, so it gets its turn sooner.
@@ -92,10 +107,8 @@ impl ClaimSender {
         self.rounds += 1;
         let mut batch = BTreeSet::new();
         for pool in [seeds, first_on_host.into_values().collect(), all] {
-            let start = self.rounds * limits::SEARCH_ADDRESSES_MAX % pool.len().max(1);
-            batch.extend(
-                pool.iter().copied().cycle().skip(start).take(limits::SEARCH_ADDRESSES_MAX),
-            );
+            let start = (offset + self.rounds * width) % pool.len().max(1);
+            batch.extend(pool.iter().copied().cycle().skip(start).take(width));
         }
         for address in batch {
             let target = Target { address: address.clone(), is_retired: retired.contains(address) };
@@ -114,12 +127,23 @@ impl ClaimSender {
     }
 }
 
+/// Whether this node leaves most claims to the few that hold the metadata. Otherwise the number of
+/// connections would grow with the square of the cluster size. Until a new cluster has chosen its
+/// metadata nodes, the voters stand for them.
+fn has_small_share(io: &Io, metadata: &MetadataStore) -> bool {
+    let is_voter =
+        || metadata.group.as_ref().is_some_and(|group| group.configuration().is_voter(io.id));
+    io.map.members.len() > SMALL_CLUSTER
+        && (metadata.data_node.is_some() || io.map.trees.0.is_empty() && !is_voter())
+}
+
 /// The members that may have restarted, as far as it is this node's job to find out. Followers
 /// leave that to the leader while they can, because each connection costs a handshake.
 fn missing_members<'a>(
     io: &'a Io,
     metadata: &MetadataStore,
     watch: &LeaderWatch,
+    has_small_share: bool,
 ) -> Vec<&'a Member> {
     let others = io.map.members.iter().filter(|member| member.id != io.id);
     if metadata.leader_term().is_some() {
@@ -140,7 +164,8 @@ fn missing_members<'a>(
     let leader = metadata.leader().or(watch.last);
     let seeds = || io.config.seeds().take(limits::SEARCH_ADDRESSES_MAX);
     let is_seed = |member: &Member| seeds().any(|seed| *seed == member.address);
-    others.filter(|member| Some(member.id) == leader || !is_data_node && is_seed(member)).collect()
+    let claims_seeds = !is_data_node && !has_small_share;
+    others.filter(|member| Some(member.id) == leader || claims_seeds && is_seed(member)).collect()
 }
 
 /// Exchanging claims.
