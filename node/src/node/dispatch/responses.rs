@@ -141,8 +141,8 @@ impl Node {
             (Purpose::Overview, response) => self.overview.on_reply(self.io.now, response),
             // These responses only confirm the request or report that there is no newer map, so
             // they need no action.
-            (Purpose::Delete { .. } | Purpose::Keep { .. }, Response::Done)
-            | (Purpose::FetchMap, Response::Map(None)) => {}
+            (Purpose::FetchMap, Response::Map(None)) => self.joining.on_reply(),
+            (Purpose::Delete { .. } | Purpose::Keep { .. }, Response::Done) => {}
             (Purpose::Ignored, _) => {}
             (purpose, response) => {
                 tracing::debug!(%from, ?purpose, ?response, "ignored an unexpected response")
@@ -153,7 +153,12 @@ impl Node {
     fn on_failure(&mut self, purpose: Purpose, failure: Failure) {
         let now = self.io.now;
         match purpose {
-            Purpose::Join { candidate } => self.on_join_failed(candidate, failure),
+            Purpose::Join { candidate } => {
+                if matches!(failure.status, Status::NotLeader | Status::NotMember | Status::Busy) {
+                    self.joining.on_reply();
+                }
+                self.on_join_failed(candidate, failure)
+            }
             Purpose::Survey { round, address } => {
                 self.on_survey_reply(round, &address, failure.status.into())
             }

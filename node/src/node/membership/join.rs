@@ -20,7 +20,8 @@ use crate::node::io::{Io, Purpose};
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
 /// Initial period in which failures are not logged, because the other nodes may still be starting.
 const STARTUP_GRACE: Duration = Duration::from_secs(2);
-/// In a large cluster, a node contacts one member per round for this long, and several after that.
+/// In a large cluster, a node contacts one member per round, or several if none has replied for
+/// this long.
 const SINGLE_TARGET_PERIOD: Duration = Duration::from_secs(3);
 /// A new node tries only the addresses on its command line for this long. The operator may be
 /// moving it to another cluster, while the previous one still claims its address.
@@ -45,7 +46,7 @@ pub(crate) struct Joining {
     leader: Option<Address>,
     /// The last address of the previous round. The next round continues after this address.
     cursor: Option<Address>,
-    /// The start of the current series of rounds, and the time of the latest one.
+    /// The start of the current series of rounds without a reply, and the time of the latest one.
     series: Option<(Time, Time)>,
     next_round: Time,
     /// If a heartbeat triggered the next round: the time within which another heartbeat is
@@ -170,6 +171,11 @@ impl Joining {
         }
     }
 
+    /// Called when a node replies to a search, even if it cannot help.
+    pub fn on_reply(&mut self) {
+        self.series = None;
+    }
+
     /// Called when a candidate rejects the join request or is unreachable.
     pub fn on_failure(&mut self, candidate: Address, status: Status) {
         self.failures.insert(candidate, status);
@@ -225,7 +231,7 @@ impl Joining {
 
     /// Chooses targets for a request that almost any member can serve. In a large cluster, it picks
     /// one member at random, because all nodes may be asking at the same time and each new
-    /// connection costs a handshake. If that keeps failing, most members may be gone, so it picks
+    /// connection costs a handshake. If nobody replies, most members may be gone, so it picks
     /// several.
     fn choose_addresses(&mut self, pool: BTreeSet<Address>, io: &mut Io) -> BTreeSet<Address> {
         let is_continuing =
@@ -331,6 +337,22 @@ mod tests {
             1,
             "after a long gap, the search starts over with one target"
         );
+    }
+
+    /// Otherwise a slow start or election would make all nodes connect to each other.
+    #[test]
+    fn keeps_to_one_target_while_nodes_reply() {
+        let pool: BTreeSet<Address> = (2..=100).map(address).collect();
+        let config = NodeConfig::new(address(1), 1 << 30, Start::Join(Vec::new()));
+        let mut joining = Joining::new(&config, Time(0));
+        let mut io = Io::new(config, Time(0), Timestamp::default(), 1);
+        for round in 0..100 {
+            io.now = io.now + limits::LEADER_RETRY;
+            assert_eq!(joining.choose_addresses(pool.clone(), &mut io).len(), 1);
+            if round % 10 == 0 {
+                joining.on_reply();
+            }
+        }
     }
 
     #[test]
