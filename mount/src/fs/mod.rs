@@ -38,7 +38,7 @@ use dfs_proto::wire::namespace::{AllocateMode, LockWait, OpReply, Query, QueryRe
 use crate::fs::kernel_cache::{CacheOutput, DrainScope, KernelCache, Leases, SizeExtension};
 use crate::fs::mmap::reservations::{Hold, MappedSpace, SpaceOutcome};
 use crate::fs::mmap::shadow_pages::ShadowPages;
-use crate::fs::request_state::{RequestState, RequestStates};
+use crate::fs::request_state::{PageChange, RequestState, RequestStates};
 use crate::fs::requests::{
     CachePolicy, Context, KernelInvalidation, Listing, Reply, Request, Token, WriteKind,
 };
@@ -737,7 +737,16 @@ impl Fs {
         self.shadow_pages.locks.on_reply(token, &reply);
         if let Some(state) = self.request_states.remove(&token) {
             self.failed_writes.on_reply(&state, &reply);
+            let read = match state.pages {
+                Some(PageChange::Read(ino, _)) => Some(ino),
+                _ => None,
+            };
             self.shadow_pages.on_reply(state.pages, &reply);
+            if let Some(ino) = read
+                && let Some(size) = self.kernel_cache.size_before_refresh(ino)
+            {
+                self.shadow_pages.on_kernel_size(ino, size);
+            }
         }
         let translator = &self.translator;
         let lookups = |ino| translator.lookups(ino);

@@ -103,6 +103,10 @@ impl File {
         self.size
     }
 
+    pub fn kernel_size(&self) -> u64 {
+        self.kernel_size
+    }
+
     pub fn pages(&self) -> Span {
         self.pages
     }

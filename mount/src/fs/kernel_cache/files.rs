@@ -35,6 +35,8 @@ struct FileHandle {
     ino: InodeId,
     is_cached: bool,
     is_direct_writer: bool,
+    /// Whether the handle can back a writable shared mapping.
+    is_mappable: bool,
 }
 
 /// The additional state of an open file.
@@ -43,6 +45,7 @@ struct OpenFile {
     handles: u32,
     cached_handles: u32,
     direct_writers: u32,
+    mappable_handles: u32,
     /// Number of revalidations whose reply is not ready.
     revalidations: u32,
     revalidated_at: Option<Time>,
@@ -139,6 +142,10 @@ impl Files {
         self.get(ino).is_some_and(File::has_stale_pages) || self.refreshes.contains_key(&ino)
     }
 
+    pub fn size_before_refresh(&self, ino: InodeId) -> Option<u64> {
+        self.get(ino).filter(|_| self.refreshes.contains_key(&ino)).map(File::kernel_size)
+    }
+
     /// The cached write in flight to any of these pages.
     pub fn cached_write(&self, ino: InodeId, span: Span) -> Option<Token> {
         let (token, written) = self.open.get(&ino)?.cached_write?;
@@ -192,11 +199,13 @@ impl Files {
         self.files.entry(ino).or_default();
         let is_cached = how != ContentCache::Bypass;
         let is_direct_writer = mode.write && !is_cached;
+        let is_mappable = mode.read && mode.write;
         let open = self.open.entry(ino).or_default();
         open.handles += 1;
+        open.mappable_handles += u32::from(is_mappable && is_cached);
         open.cached_handles += u32::from(is_cached);
         open.direct_writers += u32::from(is_direct_writer);
-        self.handles.insert(handle, FileHandle { ino, is_cached, is_direct_writer });
+        self.handles.insert(handle, FileHandle { ino, is_cached, is_direct_writer, is_mappable });
         if is_direct_writer {
             // The kernel drops the pages on this open anyway. Once the mount knows that they are
             // gone, the writes need not wait.
@@ -219,6 +228,7 @@ impl Files {
         let Some(handle) = self.handles.remove(&handle) else { return };
         let open = self.open.get_mut(&handle.ino).expect("the file of a handle is open");
         open.handles -= 1;
+        open.mappable_handles -= u32::from(handle.is_mappable && handle.is_cached);
         open.cached_handles -= u32::from(handle.is_cached);
         open.direct_writers -= u32::from(handle.is_direct_writer);
         if open.handles == 0 {
@@ -416,10 +426,16 @@ impl Files {
             (&InFlight::Write { end, paged: false, .. }, Reply::Written(_)) => {
                 // Keep another thread's reply from raising the size before the writer does: that
                 // thread would later zero the rest of the last page, which may hold newer data.
-                if open.cached_handles > 0 && end >= file.size() {
+                let extends = open.cached_handles > 0 && end >= file.size();
+                if extends {
                     file.mark_resized();
                 }
-                if !file.has_stale_pages() && (refresh.is_none() || file.pages().is_empty()) {
+                // A mapping can fault the new data in before the writer has raised the size, and
+                // the kernel may then zero it. Within a refresh, the mount knows when that is.
+                let may_be_zeroed = extends && open.mappable_handles > 0;
+                let is_current =
+                    !file.has_stale_pages() && (refresh.is_none() || file.pages().is_empty());
+                if is_current && !may_be_zeroed {
                     return false;
                 }
                 // Concurrent writes are asynchronous. Holding them all could fill the kernel's

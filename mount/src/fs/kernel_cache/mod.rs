@@ -514,6 +514,11 @@ impl KernelCache {
             if *kind != WriteKind::Mapped && !self.files.is_cached(*handle))
     }
 
+    /// The kernel's size of a file whose refresh is running, and may raise that size.
+    pub(super) fn size_before_refresh(&self, ino: InodeId) -> Option<u64> {
+        self.files.size_before_refresh(ino)
+    }
+
     /// Whether the kernel may have cached pages of the file.
     pub fn has_pages(&self, ino: InodeId) -> bool {
         !self.files.pages(ino).is_empty()

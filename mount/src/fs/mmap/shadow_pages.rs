@@ -47,6 +47,8 @@ struct ShadowPage {
     /// Newer copies have higher values.
     sequence: u64,
     bytes: Vec<u8>,
+    /// The kernel may have zeroed its copy of these bytes; see [`ShadowPages::on_kernel_size`].
+    maybe_zeroed: Range<usize>,
 }
 
 /// The file and open flags of a handle that is open for writing.
@@ -196,6 +198,8 @@ impl ShadowPages {
                 }
                 if *kind == WriteKind::Mapped {
                     self.modified.entry(*ino).or_insert(KernelPages::Cached);
+                    // Only the size can end a writeback inside a page.
+                    self.on_kernel_size(*ino, offset + bytes.len() as u64);
                 }
                 PageChange::Written { ino: *ino, offset: *offset, bytes: bytes.clone(), cached }
             }
@@ -212,6 +216,19 @@ impl ShadowPages {
             }
             _ => return None,
         })
+    }
+
+    /// Called when the kernel's file size is `end`. A page can be read with data beyond it, from a
+    /// write that has yet to raise the size. Linux may zero that data in its copy, for example when
+    /// it writes the page back. Those zeros must not be taken for stores.
+    pub(crate) fn on_kernel_size(&mut self, ino: InodeId, end: u64) {
+        let in_page = end as usize % PAGE_BYTES;
+        if let Some(shadow) = self.shadows.get_mut(&(ino, end / PAGE_BYTES as u64))
+            && (1..shadow.bytes.len()).contains(&in_page)
+        {
+            let earlier = shadow.maybe_zeroed.clone().next();
+            shadow.maybe_zeroed = in_page.min(earlier.unwrap_or(in_page))..shadow.bytes.len();
+        }
     }
 
     /// Applies `change` if the request succeeded.
@@ -241,9 +258,10 @@ impl ShadowPages {
             {
                 for (key, offset_in_page, part) in split_into_pages(ino, offset, &bytes) {
                     if let Some(shadow) = self.shadows.get_mut(&key) {
-                        shadow.bytes.resize(shadow.bytes.len().max(offset_in_page + part.len()), 0);
-                        shadow.bytes[offset_in_page..offset_in_page + part.len()]
-                            .copy_from_slice(&bytes[part]);
+                        let end = offset_in_page + part.len();
+                        shadow.bytes.resize(shadow.bytes.len().max(end), 0);
+                        shadow.bytes[offset_in_page..end].copy_from_slice(&bytes[part]);
+                        shadow.maybe_zeroed.start = shadow.maybe_zeroed.start.max(end);
                     } else if cached && part.len() == PAGE_BYTES {
                         self.insert(key, bytes[part].to_vec());
                     }
@@ -279,8 +297,11 @@ impl ShadowPages {
                 continue;
             }
             let old = old.iter().chain(std::iter::repeat(&0));
-            for (index, _) in part.zip(old).filter(|(index, old)| bytes[*index] != **old) {
-                push(index..index + 1);
+            for ((index, old), in_page) in part.zip(old).zip(offset_in_page..) {
+                let is_padding = bytes[index] == 0 && shadow.maybe_zeroed.contains(&in_page);
+                if bytes[index] != *old && !is_padding {
+                    push(index..index + 1);
+                }
             }
         }
         parts.into_iter().map(|part| (offset + part.start as u64, bytes.slice(part))).collect()
@@ -342,7 +363,8 @@ impl ShadowPages {
     fn insert(&mut self, key: (InodeId, u64), bytes: Vec<u8>) {
         self.last_sequence += 1;
         let sequence = self.last_sequence;
-        if let Some(old) = self.shadows.insert(key, ShadowPage { sequence, bytes }) {
+        let shadow = ShadowPage { sequence, bytes, maybe_zeroed: 0..0 };
+        if let Some(old) = self.shadows.insert(key, shadow) {
             self.by_sequence.remove(&old.sequence);
             self.pinned.remove(&old.sequence);
         }
@@ -474,6 +496,21 @@ mod tests {
         );
         pages[4095..4097].fill(9);
         assert_eq!(changed(&mut shadows, 4096, pages), [(8191, vec![9, 9])]);
+    }
+
+    #[test]
+    fn zeros_beyond_the_size_of_an_earlier_writeback_are_not_stores() {
+        let mut shadows = opened();
+        // The page is read with an appended record, while the kernel's size is still 10.
+        read(&mut shadows, 0, 4096, vec![7; 20], false);
+        let mut page = vec![7; 10];
+        page[0] = 1;
+        assert_eq!(changed(&mut shadows, 0, page.clone()), [(0, vec![1])]);
+        page.resize(20, 0);
+        (page[0], page[19]) = (0, 2);
+        assert_eq!(changed(&mut shadows, 0, page.clone()), [(0, vec![0]), (19, vec![2])]);
+        page[19] = 0;
+        assert_eq!(changed(&mut shadows, 0, page), [(19, vec![0])]);
     }
 
     #[test]

@@ -141,6 +141,19 @@ fn direct_write_waits_only_for_its_own_pages() {
 }
 
 #[test]
+fn direct_write_to_a_mappable_file_returns_after_the_size_is_raised() {
+    let mut harness = Harness::new();
+    harness.kernel_cache.set_can_map_uncached(false);
+    harness.cache_policy(&STAT, Reply::Attributes(sized(1, 100)));
+    let mode = OpenMode { read: true, write: true, ..OpenMode::default() };
+    harness.cache_policy(&Request::Open { ino: INO, mode }, Reply::Opened(HANDLE));
+    let (handle, bytes, kind) = (Handle(2), bytes::Bytes::from_static(b"abc"), WriteKind::Append);
+    let write = Request::Write { ino: INO, handle, offset: 100, bytes, kind, sync: false };
+    harness.finish_write(&write, 100, sized(1, 103));
+    assert_eq!(harness.kernel_cache.size_before_refresh(INO), Some(100));
+}
+
+#[test]
 fn cached_write_keeps_its_page_unless_it_raced_or_moved() {
     for (writer, offset, is_stale) in [(1, 100, false), (2, 100, true), (1, 108, true)] {
         let mut harness = Harness::with_page(true);
