@@ -46,6 +46,8 @@ struct OpenFile {
     cached_handles: u32,
     direct_writers: u32,
     mappable_handles: u32,
+    /// Whether the kernel has read pages. That is the only sign of a mapping of an uncached handle.
+    has_read_pages: bool,
     /// Number of revalidations whose reply is not ready.
     revalidations: u32,
     revalidated_at: Option<Time>,
@@ -201,8 +203,12 @@ impl Files {
         let is_direct_writer = mode.write && !is_cached;
         let is_mappable = mode.read && mode.write;
         let open = self.open.entry(ino).or_default();
+        if open.direct_writers > 0 && (is_cached || is_mappable) {
+            // A write that did not wait for a refresh may have yet to raise the size.
+            self.files.entry(ino).and_modify(File::mark_resized);
+        }
         open.handles += 1;
-        open.mappable_handles += u32::from(is_mappable && is_cached);
+        open.mappable_handles += u32::from(is_mappable);
         open.cached_handles += u32::from(is_cached);
         open.direct_writers += u32::from(is_direct_writer);
         self.handles.insert(handle, FileHandle { ino, is_cached, is_direct_writer, is_mappable });
@@ -228,7 +234,7 @@ impl Files {
         let Some(handle) = self.handles.remove(&handle) else { return };
         let open = self.open.get_mut(&handle.ino).expect("the file of a handle is open");
         open.handles -= 1;
-        open.mappable_handles -= u32::from(handle.is_mappable && handle.is_cached);
+        open.mappable_handles -= u32::from(handle.is_mappable);
         open.cached_handles -= u32::from(handle.is_cached);
         open.direct_writers -= u32::from(handle.is_direct_writer);
         if open.handles == 0 {
@@ -273,6 +279,7 @@ impl Files {
             InFlight::Read { range, paged: true, .. } => {
                 let span = Span::of_bytes(range.offset, range.end());
                 file.on_fill(token, span);
+                open.has_read_pages = true;
                 let (pages, reader) = open.recent_reads.get_or_insert((span, Some(thread)));
                 pages.add(span);
                 reader.take_if(|reader| *reader != thread || thread == 0);
@@ -426,12 +433,14 @@ impl Files {
             (&InFlight::Write { end, paged: false, .. }, Reply::Written(_)) => {
                 // Keep another thread's reply from raising the size before the writer does: that
                 // thread would later zero the rest of the last page, which may hold newer data.
-                let extends = open.cached_handles > 0 && end >= file.size();
+                let uses_pages =
+                    open.cached_handles > 0 || open.has_read_pages && open.mappable_handles > 0;
+                let extends = uses_pages && end >= file.size();
                 if extends {
                     file.mark_resized();
                 }
                 // A mapping can fault the new data in before the writer has raised the size, and
-                // the kernel may then zero it. Within a refresh, the mount knows when that is.
+                // a writeback then zeroes it. Within a refresh, the mount knows when that can be.
                 let may_be_zeroed = extends && open.mappable_handles > 0;
                 let is_current =
                     !file.has_stale_pages() && (refresh.is_none() || file.pages().is_empty());

@@ -3,12 +3,15 @@
 use std::fs::{self, File};
 use std::io::{Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Barrier, Mutex};
+use std::thread::sleep;
+use std::time::Duration;
 
 use dfs_proto::random::Random;
 use dfs_test_support::mapping::{MapMode, Mapping, send_from};
 use dfs_test_support::posix::flock;
-use dfs_test_support::require;
+use dfs_test_support::{SetOnDrop, require};
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 
 use super::contention::{Actor, pause, race, rounds, starve};
@@ -248,5 +251,59 @@ fn mapped_stores_keep_concurrent_writes() {
         for (mount, path) in paths.iter().enumerate() {
             assert_same(&fs::read(path).unwrap(), &content, &format!("mount {mount}"));
         }
+    });
+}
+
+/// A page can be read with a record whose writer has yet to raise the size, and writing that page
+/// back zeroes the record. Opening the file for each store leaves times without a mappable handle.
+#[test]
+fn mapped_stores_keep_appends_of_a_starved_writer() {
+    require!(Fuse);
+    let mounts = Mounts::new();
+    let (cached, direct) = (OFlag::O_RDWR, OFlag::O_RDWR | OFlag::O_DIRECT);
+    rounds(&[(cached, false), (direct, false), (cached, true)], |&(flags, reopens), random| {
+        let mut content = vec![1; 8];
+        let paths = mounts.new_file(&content);
+        let writer = open(&paths[0], APPEND).unwrap();
+        let kept = (!reopens).then(|| open(&paths[0], flags).unwrap());
+        // Before Linux 6.6, a direct handle cannot back a shared mapping.
+        let probe =
+            kept.as_ref().and_then(|file| Mapping::new(file, 8, MapMode::SharedWrite).err());
+        if flags == direct && probe.is_some_and(|error| error.raw_os_error() == Some(libc::ENODEV))
+        {
+            return;
+        }
+        let is_done = AtomicBool::new(false);
+        let brief_pause = |random: &mut Random| sleep(Duration::from_micros(random.below(500)));
+        let mut stores = random.fork();
+        std::thread::scope(|scope| {
+            // This thread does not share the writer's CPU, so that it can overtake the writer.
+            scope.spawn(|| {
+                while !is_done.load(Ordering::Relaxed) {
+                    let opened = reopens.then(|| open(&paths[0], flags).unwrap());
+                    let file = kept.as_ref().or(opened.as_ref()).unwrap();
+                    let header = Mapping::new(file, 8, MapMode::SharedWrite).unwrap();
+                    for _ in 0..=stores.below(6) {
+                        header.store(0, &[1 + stores.below(255) as u8]).unwrap();
+                        if !reopens && stores.chance(1, 4) {
+                            header.sync().unwrap();
+                        }
+                        brief_pause(&mut stores);
+                    }
+                    drop((header, opened));
+                    pause(&mut stores);
+                }
+            });
+            let _done = SetOnDrop(&is_done);
+            race(random, &[&paths[..1]; 3].concat(), Vec::new(), |random| {
+                starve();
+                for _ in 0..150 {
+                    writer.write_all_at(&[2; 21], content.len() as u64).unwrap();
+                    content.extend([2; 21]);
+                    brief_pause(random);
+                }
+            });
+        });
+        assert_same(&fs::read(&paths[1]).unwrap()[1..], &content[1..], "the records");
     });
 }

@@ -51,6 +51,14 @@ impl Harness {
         self.complete(token, Reply::Written(3));
     }
 
+    /// Appends three bytes through another, direct handle.
+    fn append(&mut self, offset: u64) {
+        let (handle, bytes) = (Handle(2), bytes::Bytes::from_static(b"abc"));
+        let kind = WriteKind::Append;
+        let write = Request::Write { ino: INO, handle, offset, bytes, kind, sync: false };
+        self.finish_write(&write, offset, sized(1, offset + 3));
+    }
+
     /// Expects the steps of a refresh, and only then a reply.
     fn expect_refresh(&mut self, size: u64) -> Reply {
         let id = self.expect(FIRST_PAGE);
@@ -142,15 +150,33 @@ fn direct_write_waits_only_for_its_own_pages() {
 
 #[test]
 fn direct_write_to_a_mappable_file_returns_after_the_size_is_raised() {
+    for (direct, is_faulted) in [(false, false), (true, false), (true, true)] {
+        let mut harness = Harness::new();
+        harness.cache_policy(&STAT, Reply::Attributes(sized(1, 100)));
+        let mode = OpenMode { read: true, write: true, direct, ..OpenMode::default() };
+        harness.cache_policy(&Request::Open { ino: INO, mode }, Reply::Opened(HANDLE));
+        if is_faulted {
+            let range = ByteRange { offset: 8192, length: 4096 };
+            let fault = Request::Read { ino: INO, handle: HANDLE, range, paged: true };
+            harness.cache_policy(&fault, page());
+        }
+        harness.append(100);
+        let waits = !direct || is_faulted;
+        assert_eq!(harness.kernel_cache.size_before_refresh(INO).is_some(), waits);
+    }
+}
+
+#[test]
+fn open_returns_after_the_size_of_an_earlier_direct_write_is_raised() {
     let mut harness = Harness::new();
-    harness.kernel_cache.set_can_map_uncached(false);
     harness.cache_policy(&STAT, Reply::Attributes(sized(1, 100)));
+    let mode = OpenMode { write: true, direct: true, ..OpenMode::default() };
+    harness.cache_policy(&Request::Open { ino: INO, mode }, Reply::Opened(Handle(2)));
+    harness.append(100);
+    harness.expect_reply();
     let mode = OpenMode { read: true, write: true, ..OpenMode::default() };
-    harness.cache_policy(&Request::Open { ino: INO, mode }, Reply::Opened(HANDLE));
-    let (handle, bytes, kind) = (Handle(2), bytes::Bytes::from_static(b"abc"), WriteKind::Append);
-    let write = Request::Write { ino: INO, handle, offset: 100, bytes, kind, sync: false };
-    harness.finish_write(&write, 100, sized(1, 103));
-    assert_eq!(harness.kernel_cache.size_before_refresh(INO), Some(100));
+    harness.answer(&Request::Open { ino: INO, mode }, Reply::Opened(HANDLE));
+    assert_eq!(harness.kernel_cache.size_before_refresh(INO), Some(103));
 }
 
 #[test]
