@@ -227,12 +227,17 @@ impl Worker {
         for _ in 0..50 {
             self.verify_some()?;
         }
+        let full = self.shared.stored.load(Ordering::Relaxed);
         self.shared.filling.store(false, Ordering::Relaxed);
         for _ in 0..self.files.len() / 2 {
             self.delete()?;
         }
         let deleted = Instant::now();
         while self.create(1 << 20)? == Outcome::NoSpace {
+            // This worker may have had little to delete, or another may have used the space.
+            if self.shared.stored.load(Ordering::Relaxed) > full - full / 10 {
+                break;
+            }
             if deleted.elapsed() > FREED_WITHIN {
                 return Err("still out of space after deleting half of the files".into());
             }
