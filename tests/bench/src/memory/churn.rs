@@ -333,8 +333,10 @@ fn verify_and_delete_all(root: &Path, files: &[CheckedFile]) -> Result<()> {
     println!("{} files with {} MiB intact on a fresh mount", files.len(), bytes >> 20);
     let deleted = Instant::now();
     loop {
-        let (total, free) = checked_file::space(root)?;
-        if total - free < 8 << 20 {
+        // Not all free space counts as available, even in an empty cluster.
+        let space = dfs_test_support::posix::statvfs(root)?;
+        let used = (space.f_blocks - space.f_bfree) * space.f_frsize;
+        if used < 1 << 20 {
             println!(
                 "all space is free {:.1} s after the last deletion",
                 deleted.elapsed().as_secs_f64()
@@ -342,7 +344,7 @@ fn verify_and_delete_all(root: &Path, files: &[CheckedFile]) -> Result<()> {
             return Ok(());
         }
         if deleted.elapsed() > FREED_WITHIN {
-            return Err(format!("{} MiB are still used", (total - free) >> 20).into());
+            return Err(format!("{} MiB are still used", used >> 20).into());
         }
         std::thread::sleep(Duration::from_millis(100));
     }
