@@ -12,3 +12,4 @@ fn any<T>() -> T {
 include!("api/c51964e.rs.in");
 include!("api/1487c1fd.rs.in");
 include!("api/3915a0a6.rs.in");
+include!("api/3112e3b5.rs.in");

@@ -7,6 +7,8 @@ In a checkout of the release, with Rust 1.95 (the JSON format is unstable):
         cargo doc --no-deps --lib --workspace
     record_api.py target/doc/dfs*.json
 
+The `internal` modules are not offered to users, and are left out.
+
 cargo-semver-checks is no substitute: it ignores hidden items and re-exports across crates.
 """
 
@@ -53,6 +55,8 @@ class Crate:
         for number in module["inner"]["module"]["items"]:
             target = self.item(number)["inner"].get("use", self.item(number))
             path = prefix if target.get("is_glob") else f"{prefix}::{target['name']}"
+            if path.endswith("::internal"):
+                continue
             if "module" in self.item(target["id"])["inner"]:
                 yield from self.walk(self.item(target["id"]), path)
             else:
