@@ -2,15 +2,15 @@
 //! release supports all levels from the first up to its own. Peers exchange their levels in the
 //! handshake, and the connection uses the lower one.
 //!
-//! All format changes between two releases share one level. To add level 26, raise [`Level::OWN`]
+//! All format changes between two releases share one level. To add level 27, raise [`Level::OWN`]
 //! and describe the level there. Released encodings never change. Types are only extended at the
 //! end, in one of these ways:
 //!
-//! - `field: Since<26, T>`, if an older peer can do without the field.
-//! - `Variant(Needs<26, T>)` for anything else. On a connection with a lower level, such a request
+//! - `field: Since<27, T>`, if an older peer can do without the field.
+//! - `Variant(Needs<27, T>)` for anything else. On a connection with a lower level, such a request
 //!   fails with `NotSupported`, so keep a fallback.
 //! - A new [`Status`](crate::status::Status) or operation kind, paired with an older one that is
-//!   sent to peers below level 26. The enum's `newer()` lists these pairs.
+//!   sent to peers below level 27. The enum's `newer()` lists these pairs.
 //!
 //! At lower levels, an extended type encodes exactly as it did before.
 //!
@@ -96,7 +96,8 @@ impl Level {
     ///   Any node, and not only a placement target, may give a chunk its second zone. A lookup
     ///   may return the file's layout, and a directory's delegation may cover its files. Chunks may
     ///   be stored compressed, and slots record whether they were preallocated.
-    pub const OWN: Level = Level(25);
+    /// - 26: not released yet.
+    pub const OWN: Level = Level(26);
 
     /// Returns the level with this number, or [`Level::FIRST`] if the number is lower.
     pub const fn new(number: u16) -> Level {
