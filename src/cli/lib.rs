@@ -11,6 +11,7 @@ mod host;
 mod interrupt;
 mod output;
 mod pipelined;
+mod prompt;
 mod shell;
 mod shortage;
 mod store;

@@ -212,6 +212,9 @@ pub enum ClusterCommand {
         /// Ignore paths that do not exist
         #[arg(short, long)]
         force: bool,
+        /// Do not ask before emptying the root. The command asks only on a terminal, even with -f
+        #[arg(long)]
+        yes: bool,
         #[arg(required = true, value_name = "PATH")]
         paths: Vec<OsString>,
     },

@@ -20,6 +20,7 @@ pub(crate) mod locate;
 pub(crate) mod ls;
 pub(crate) mod mkdir;
 pub(crate) mod mv;
+mod operands;
 pub(crate) mod put;
 pub(crate) mod quota;
 pub(crate) mod recover;
@@ -41,6 +42,7 @@ use self::copy::archive::pack::Holes;
 use crate::args::{ClusterCommand, Global, LocalCommand};
 use crate::bench;
 use crate::failure::Failure;
+use crate::host::mounts;
 use crate::output::{print, print_either, print_text};
 use crate::shortage;
 use crate::store::{self, Store, TreePath};
@@ -58,6 +60,9 @@ pub fn run(global: &Global, command: &ClusterCommand) -> Result<(), Failure> {
         }
         Store::open_in_background(global)?
     };
+    if let Some(here) = mounts::working_directory_in_cluster() {
+        operands::refuse_ambiguous(&store, &TreePath::root().resolve(here.as_os_str())?, command)?;
+    }
     run_in_session(global, &store, &TreePath::root(), command)
 }
 
@@ -69,6 +74,7 @@ pub fn run_in_session(
     command: &ClusterCommand,
 ) -> Result<(), Failure> {
     check_json(global, command.supports_json())?;
+    operands::refuse_implied_root(cwd, command)?;
     dispatch(global, store, cwd, command)
         .map_err(|failure| name_shortage(store, cwd, command, failure))
 }
@@ -155,7 +161,12 @@ fn dispatch(
             };
             created.map_err(|failure| shortage::name_limit(store, failure, path, || 1))
         }),
-        ClusterCommand::Rm { recursive, force, paths } => {
+        ClusterCommand::Rm { recursive, force, yes, paths } => {
+            let is_root =
+                |path: &OsString| cwd.resolve(path).is_ok_and(|path| path.name().is_none());
+            if *recursive && !yes && paths.iter().any(is_root) {
+                rm::confirm_emptying_root(store)?;
+            }
             each(paths, &|path| remove(store, path, *recursive, *force))
         }
         ClusterCommand::Fork { src, dst } => {

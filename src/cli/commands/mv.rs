@@ -8,13 +8,14 @@ use crate::failure::Failure;
 use crate::store::{Store, TreePath};
 
 pub fn run(store: &Store, from: &TreePath, to: &TreePath) -> Result<(), Failure> {
+    let source = store.find(from)?;
     let is_directory = match store.lookup(to) {
         Ok(found) => found.kind == FileKind::Directory,
         Err(Status::NotFound) => false,
         Err(status) => return Err(Failure::status(to.display(), status)),
     };
     // Only a directory may get a new name that ends with a slash.
-    if !is_directory && to.means_directory() && store.find(from)?.kind != FileKind::Directory {
+    if !is_directory && to.means_directory() && source.kind != FileKind::Directory {
         return Err(missing_directory(to));
     }
     match from.name() {

@@ -2,8 +2,7 @@
 //!
 //! It asks for confirmation only on a terminal, and never writes to stdout.
 
-use std::io::{self, BufRead, BufReader, IsTerminal, Write};
-use std::path::Path;
+use std::io::{self, Write};
 use std::time::Duration;
 
 use dfs_proto::cluster::map::MemberState;
@@ -14,8 +13,9 @@ use dfs_runtime::discovery::probe;
 use dfs_runtime::timeout::Timeout;
 
 use crate::failure::Failure;
-use crate::interrupt::{self, Input};
+use crate::interrupt;
 use crate::output::format::size_text;
+use crate::prompt::confirm;
 use crate::store::Store;
 
 /// How long to wait for the nodes to exit. They do so shortly after acknowledging the request.
@@ -29,7 +29,7 @@ pub fn run(store: &Store, yes: bool) -> Result<(), Failure> {
         Ok(report) => (describe(&report), live_addresses(&report).cloned().collect()),
         Err(_) => ("the cluster".to_string(), Vec::new()),
     };
-    if !yes && io::stdin().is_terminal() && io::stderr().is_terminal() && !confirm(&summary)? {
+    if !yes && !confirm(&format!("This shuts down {summary}. All its data will be lost."))? {
         return Err(Failure::new("nothing was shut down"));
     }
     store.shutdown()?;
@@ -46,20 +46,6 @@ fn await_exit(nodes: &[Address]) {
         && !timeout.is_over()
         && interrupt::pause(POLL_INTERVAL).is_ok()
     {}
-}
-
-/// Prompts for confirmation. EOF means no.
-fn confirm(summary: &str) -> Result<bool, Failure> {
-    let failed = |error| Failure::local("cannot prompt for confirmation", &error);
-    write!(io::stderr(), "This shuts down {summary}. All its data will be lost. Continue? [y/N] ")
-        .map_err(failed)?;
-    let mut answer = String::new();
-    // Unlike `io::stdin`, this can be interrupted by Ctrl-C in `dfs shell`.
-    let input = Input::open(Path::new("-")).map_err(failed)?;
-    if BufReader::new(input).read_line(&mut answer).map_err(failed)? == 0 {
-        let _ = writeln!(io::stderr());
-    }
-    Ok(["y", "yes"].contains(&answer.trim().to_lowercase().as_str()))
 }
 
 /// Returns the addresses of all live and draining nodes.

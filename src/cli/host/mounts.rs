@@ -1,5 +1,6 @@
 //! Translates a local path inside a dfs mount to the corresponding path in the cluster.
 
+use std::fs;
 use std::path::{Path, PathBuf};
 
 use dfs_runtime::mountinfo::{self, MountEntry};
@@ -9,7 +10,14 @@ use dfs_runtime::mountinfo::{self, MountEntry};
 pub fn path_in_cluster(path: &str) -> Option<(PathBuf, String)> {
     let path = std::path::absolute(path).ok()?;
     let inside = inside(&mountinfo::read().ok()?, &path)?;
-    Some((path, inside))
+    Some((path, inside.to_string_lossy().into_owned()))
+}
+
+/// If the working directory is inside a dfs mount, returns its path in the cluster.
+pub fn working_directory_in_cluster() -> Option<PathBuf> {
+    // Unlike getcwd(3), this also works in a directory that has been removed.
+    let directory = fs::read_link("/proc/self/cwd").ok()?;
+    inside(&mountinfo::read().ok()?, &directory)
 }
 
 /// Whether dfs is mounted at `point`, even if another mount hides it.
@@ -17,9 +25,10 @@ pub fn is_mounted(point: &Path) -> bool {
     mountinfo::read().unwrap_or_default().iter().any(|mount| mount.is_dfs() && mount.point == point)
 }
 
-fn inside(mounts: &[MountEntry], path: &Path) -> Option<String> {
+fn inside(mounts: &[MountEntry], path: &Path) -> Option<PathBuf> {
     let mount = mountinfo::containing(mounts, path).filter(|mount| mount.is_dfs())?;
-    Some(format!("/{}", path.strip_prefix(&mount.point).ok()?.display()))
+    let below = path.strip_prefix(&mount.point).ok()?;
+    Some(mount.root.components().chain(below.components()).collect())
 }
 
 #[cfg(test)]
@@ -29,9 +38,12 @@ mod tests {
     #[test]
     fn strips_the_mount_point() {
         let mounts = mountinfo::parse(
-            b"1 0 8:1 / / rw - ext4 a rw\n2 1 0:5 / /m rw - fuse.dfs-mount dfs rw\n",
+            b"1 0 8:1 / / rw - ext4 a rw\n2 1 0:5 / /m rw - fuse.dfs-mount dfs rw\n\
+              3 1 0:5 /volumes/v /bind rw - fuse.dfs-mount dfs rw\n",
         );
-        let inside = |path| inside(&mounts, Path::new(path));
+        let inside = |path| Some(inside(&mounts, Path::new(path))?.display().to_string());
+        assert_eq!(inside("/bind").as_deref(), Some("/volumes/v"));
+        assert_eq!(inside("/bind/a").as_deref(), Some("/volumes/v/a"));
         assert_eq!(inside("/m/a/b").as_deref(), Some("/a/b"));
         assert_eq!(inside("/m").as_deref(), Some("/"));
         assert_eq!(inside("/a"), None);

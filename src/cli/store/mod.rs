@@ -85,9 +85,14 @@ impl Store {
         self.client.call(Call::Op(op)).map(drop)
     }
 
-    /// Returns the attributes of the file or directory at the path.
+    /// Returns the attributes of the file or directory at the path. With a trailing slash, it must
+    /// be a directory.
     pub fn find(&self, path: &TreePath) -> Result<Attributes, Failure> {
-        self.lookup(path).map_err(|status| lookup_error(path, status))
+        let found = self.lookup(path).map_err(|status| lookup_error(path, status))?;
+        if path.means_directory() && found.kind != FileKind::Directory {
+            return Err(Failure::status(path.display(), Status::NotDirectory));
+        }
+        Ok(found)
     }
 
     /// Like [`Store::find`], for the source of a fork, snapshot or other subtree operation. If an

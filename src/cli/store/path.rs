@@ -81,7 +81,7 @@ impl TreePath {
         }
     }
 
-    pub(super) fn parent(&self) -> Self {
+    pub fn parent(&self) -> Self {
         self.prefix(self.names.len().saturating_sub(1))
     }
 

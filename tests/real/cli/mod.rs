@@ -7,6 +7,7 @@ mod fixtures;
 mod fsck;
 mod job;
 mod options;
+mod paths;
 mod policy;
 mod recursive_copy;
 mod save;
