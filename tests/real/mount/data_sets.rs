@@ -44,8 +44,7 @@ fn changes_reach_a_mount_that_caches_whole_directories() {
     let before = reader.report();
     late.iter().for_each(read);
     let after = reader.report();
-    let requests = |key: &str| after[key] - before[key];
-    assert!(requests("control") - requests("renewals") < 50, "{before:?} {after:?}");
+    assert!(after["control"] - before["control"] < 50, "{before:?} {after:?}");
 
     for &[rewritten, changed, renamed, unlinked] in late[..32].as_chunks().0 {
         let mut open = File::open(path(unlinked)).unwrap();
