@@ -84,9 +84,9 @@ spec:
     spec:
       automountServiceAccountToken: false
       priorityClassName: dfs-node
-      # On SIGTERM, a node spends up to 30 seconds handing over its data, and longer while others
-      # are still fetching data that only it holds. Allow enough time to transfer everything over a
-      # slow network. No preStop hook is needed. A machine shutdown does not wait: drain it first.
+      # On SIGTERM, a node hands over its data and waits until the cluster releases it. Allow enough
+      # time to transfer everything over a slow network. No preStop hook is needed. A machine
+      # shutdown does not wait: drain it first.
       terminationGracePeriodSeconds: 3600
       affinity:
         podAntiAffinity:

@@ -105,8 +105,8 @@ pub struct Args {
 /// Maximum of `--count`.
 const COUNT_MAX: i64 = 64;
 
-/// The clap definition of [`Args`] plus `--count`. That option is not a field of [`Args`], because
-/// a new field would break applications that construct the struct.
+/// The clap definition of [`Args`] plus later options. Those are not fields of [`Args`], because a
+/// new field would break applications that construct the struct.
 #[doc(hidden)]
 pub fn command() -> Command {
     let command = Args::command();
@@ -124,7 +124,17 @@ pub fn command() -> Command {
              consecutive ports from --listen, --advertise and --http. --peers needs only each \
              machine's first address"
         ));
-    command.arg(count)
+    let linger = Arg::new("linger")
+        .long("linger")
+        .value_name("TIME")
+        .value_parser(options::parse_duration)
+        .display_order(count.get_display_order())
+        .help(
+            "Once all nodes have been told to stop, wait this long for a new or restarted node \
+             before discarding the files. On spot machines, set it to the warning time [default: \
+             8s, or 0 if this process runs the whole cluster]",
+        );
+    command.arg(count).arg(linger)
 }
 
 /// `--memory-limit` prints 1.25 times `--memory`, plus this many bytes per node. The fixed part is

@@ -17,6 +17,7 @@ use dfs_runtime::secret::without_keys;
 use dfs_runtime::text;
 
 use crate::args::{self, Args};
+use crate::extras::Extras;
 
 /// Options that make sense on the command line only.
 const NOT_IN_FILES: [&str; 4] = ["config", "memory-limit", "help", "version"];
@@ -29,11 +30,17 @@ pub fn parse(words: Vec<OsString>) -> Result<Args, clap::Error> {
 /// Like [`parse`], but also returns `--count`.
 #[doc(hidden)]
 pub fn parse_with_count(words: Vec<OsString>) -> Result<(Args, u16), clap::Error> {
+    parse_with_extras(words).map(|(args, extras)| (args, extras.count))
+}
+
+/// Like [`parse`], but also returns the options that are not fields of [`Args`].
+pub(crate) fn parse_with_extras(words: Vec<OsString>) -> Result<(Args, Extras), clap::Error> {
     let matches = matches(words)?;
-    Ok((
-        Args::from_arg_matches(&matches)?,
-        *matches.get_one("count").expect("--count has a default"),
-    ))
+    let extras = Extras {
+        count: *matches.get_one("count").expect("--count has a default"),
+        linger: matches.get_one("linger").copied(),
+    };
+    Ok((Args::from_arg_matches(&matches)?, extras))
 }
 
 fn matches(mut words: Vec<OsString>) -> Result<ArgMatches, clap::Error> {

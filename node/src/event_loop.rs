@@ -33,6 +33,7 @@ use dfs_runtime::secret::SecretFile;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 use crate::args::{Options, Progress, Watchdog};
+use crate::extras::Extras;
 use crate::memory::{MemoryPolicy, MemoryUsage};
 use crate::node::{HEARTBEAT_LATE_DATA_NODE, Node, NodeConfig, NodeOutput, Start};
 use crate::prefault::{Prefaulter, page_size};
@@ -125,13 +126,23 @@ pub fn serve(
 }
 
 /// Called after each iteration of the event loop.
-type Observer<'a> = &'a mut dyn FnMut(Time, &Node);
+pub(crate) type Observer<'a> = &'a mut dyn FnMut(Time, &Node);
 
 /// Like [`serve`], but calls `observer` after each iteration of the event loop. Nodes started by
 /// `dfs-node --count` use it to report to their supervisor process.
 #[doc(hidden)]
 pub fn serve_supervised(
     options: &Options,
+    stop: &Stop,
+    ready: impl FnOnce(&Address, ClusterId, NodeId),
+    observer: Option<Observer<'_>>,
+) -> Result<(), String> {
+    serve_with_extras(options, &Extras::default(), stop, ready, observer)
+}
+
+pub(crate) fn serve_with_extras(
+    options: &Options,
+    extras: &Extras,
     stop: &Stop,
     ready: impl FnOnce(&Address, ClusterId, NodeId),
     observer: Option<Observer<'_>>,
@@ -173,6 +184,7 @@ pub fn serve_supervised(
     let create = if waits { Node::new_or_rejoining } else { Node::new };
     let mut node = create(config, clock::now(), clock::wall(), seed);
     node.has_ephemeral_port = has_ephemeral_port;
+    extras.configure(&mut node);
     if options.debug_faults {
         tracing::warn!("--debug-faults is set: clients may corrupt chunks on this node");
         node.permit_faults();

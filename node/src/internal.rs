@@ -1,10 +1,32 @@
 //! For this project's other crates and tests. Not offered to users: it may change in any release.
 
-use dfs_proto::compression::saving;
-use dfs_proto::types::{ChunkHash, SessionId};
+use std::ffi::OsString;
 
+use dfs_proto::compression::saving;
+use dfs_proto::types::{Address, ChunkHash, ClusterId, NodeId, SessionId};
+
+use crate::args::{Args, Options};
 use crate::chunk::ChunkStore;
+use crate::event_loop::{self, Observer, Stop};
 use crate::namespace::Namespace;
+
+pub use crate::extras::Extras;
+
+/// Parses the command line and the `--config` file, if any.
+pub fn parse(words: Vec<OsString>) -> Result<(Args, Extras), clap::Error> {
+    crate::config_file::parse_with_extras(words)
+}
+
+/// Like [`event_loop::serve_supervised`].
+pub fn serve(
+    options: &Options,
+    extras: &Extras,
+    stop: &Stop,
+    ready: impl FnOnce(&Address, ClusterId, NodeId),
+    observer: Option<Observer<'_>>,
+) -> Result<(), String> {
+    event_loop::serve_with_extras(options, extras, stop, ready, observer)
+}
 
 /// Whether the session has lost delegations or locks, and its client has yet to confirm that.
 pub fn is_suspended(namespace: &Namespace, session: SessionId) -> bool {

@@ -12,6 +12,7 @@ pub mod config_file;
 mod dense_map;
 #[expect(unsafe_code, reason = "system calls")]
 pub mod event_loop;
+mod extras;
 #[doc(hidden)]
 pub mod internal;
 #[expect(unsafe_code, reason = "controls the allocator")]

@@ -4,8 +4,8 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 
 use dfs_node::args::{self, Args, Options};
-use dfs_node::config_file;
 use dfs_node::event_loop::{self, Stop};
+use dfs_node::internal::{self, Extras};
 use sd_notify::NotifyState;
 
 mod allocator;
@@ -15,10 +15,11 @@ mod notify;
 fn main() -> ExitCode {
     dfs_runtime::net::name_service::use_built_in_sources();
     dfs_runtime::man_pages::write_if_asked(args::command);
-    let (args, count) = match config_file::parse_with_count(std::env::args_os().collect()) {
+    let (args, extras) = match internal::parse(std::env::args_os().collect()) {
         Ok(parsed) => parsed,
         Err(error) => error.exit(),
     };
+    let count = extras.count;
     if let Err(line) = args.check_usage().and_then(|()| group::check_usage(&args, count)) {
         return fail(&line, 2);
     }
@@ -28,7 +29,7 @@ fn main() -> ExitCode {
         println!("{limit}");
         return ExitCode::SUCCESS;
     }
-    match run(&args, count) {
+    match run(&args, &extras) {
         Ok(()) => ExitCode::SUCCESS,
         Err(line) => fail(&line, 1),
     }
@@ -41,7 +42,7 @@ fn fail(line: &str, code: u8) -> ExitCode {
     ExitCode::from(code)
 }
 
-fn run(args: &Args, count: u16) -> Result<(), String> {
+fn run(args: &Args, extras: &Extras) -> Result<(), String> {
     // Set up logging first, because validating the options may log warnings.
     dfs_runtime::options::init_logging(&args.log, args.log_format, args.log_file.as_deref())?;
     let options = Options {
@@ -51,10 +52,10 @@ fn run(args: &Args, count: u16) -> Result<(), String> {
         ..args.options()?
     };
     notify::systemd(NotifyState::Status("waiting to become a member of a cluster"));
-    if count > 1 {
-        return group::run(&options, count);
+    if extras.count > 1 {
+        return group::run(&options, extras);
     }
     let stop = Stop::default();
     event_loop::stop_on_signals(&stop);
-    event_loop::serve(&options, &stop, notify::ready)
+    internal::serve(&options, extras, &stop, notify::ready, None)
 }

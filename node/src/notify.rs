@@ -1,6 +1,7 @@
 //! Reports readiness and progress to whoever started `dfs-node`: a script or systemd.
 
 use std::io::{self, Write};
+use std::time::Duration;
 
 use dfs_node::args::{Progress, Watchdog};
 use dfs_proto::types::{Address, ClusterId, NodeId};
@@ -8,6 +9,9 @@ use sd_notify::NotifyState;
 
 /// Number of notifications sent per systemd watchdog timeout.
 pub const PER_WATCHDOG_TIMEOUT: u32 = 4;
+
+/// A stopping node asks for more time than this only because of `--linger`.
+const ROUTINE_EXTENSION_MAX: Duration = Duration::from_secs(20);
 
 /// systemd's watchdog, if it is enabled for this process.
 pub fn watchdog() -> Option<Watchdog> {
@@ -36,7 +40,12 @@ pub fn progress(progress: Progress) {
         }
         Progress::Settled => systemd(NotifyState::Ready),
         Progress::HandingOver { within, chunks } => {
-            systemd(NotifyState::Status(&format!("handing over: {chunks} chunks left")));
+            // At power-off, the unit waits only for as long as this text keeps changing.
+            let mut status = format!("handing over: {chunks} chunks left");
+            if within > ROUTINE_EXTENSION_MAX {
+                status += &format!("; may linger for {} s", within.as_secs());
+            }
+            systemd(NotifyState::Status(&status));
             let microseconds = u32::try_from(within.as_micros()).unwrap_or(u32::MAX);
             systemd(NotifyState::ExtendTimeoutUsec(microseconds));
         }

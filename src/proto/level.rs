@@ -96,7 +96,8 @@ impl Level {
     ///   Any node, and not only a placement target, may give a chunk its second zone. A lookup
     ///   may return the file's layout, and a directory's delegation may cover its files. Chunks may
     ///   be stored compressed, and slots record whether they were preallocated.
-    /// - 26: not released yet.
+    /// - 26: a shutdown is a log entry, the leader can pause a drain, and status reports list the
+    ///   members that have left.
     pub const OWN: Level = Level(26);
 
     /// Returns the level with this number, or [`Level::FIRST`] if the number is lower.

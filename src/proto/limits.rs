@@ -298,7 +298,7 @@ pub const DELETE_RETRY: Duration = Duration::from_millis(500);
 /// Size of one slice of a Raft snapshot, and the number of slices in flight.
 pub const SNAPSHOT_SLICE_BYTES: usize = 256 << 10;
 pub const SNAPSHOT_WINDOW: u32 = 8;
-/// Time allowed for a draining node to hand over its duties.
+/// How long a draining node of a release below level 26 waits for progress.
 pub const LEAVE_TIME_MAX: Duration = Duration::from_secs(30);
 /// Maximum bytes of outstanding FUSE writes per mount, in addition to its cache. A write that waits
 /// for this budget blocks all later requests.

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use dfs_node::args::{Options, Progress};
 use dfs_node::event_loop::SAME_SIGNAL_WITHIN;
+use dfs_node::internal::Extras;
 use dfs_node::node::Start;
 use dfs_proto::countdown::Countdown;
 use dfs_proto::time::Time;
@@ -26,7 +27,7 @@ use crate::notify;
 
 /// How long a crashed node stays down, like `RestartSec` in the systemd unit.
 const RESTART_DELAY: Duration = Duration::from_secs(2);
-/// How much longer than the nodes' own drain timeout systemd is asked to wait.
+/// How much longer than the nodes expect systemd is asked to wait.
 const STOP_MARGIN: Duration = Duration::from_secs(10);
 /// Size of the receive buffer. The longest report is an error message with a few addresses.
 const REPORT_BYTES_MAX: usize = 16 << 10;
@@ -59,6 +60,7 @@ impl Slot {
 
 struct Supervisor {
     slots: Vec<Slot>,
+    extras: Extras,
     /// systemd's watchdog timeout, or `Duration::MAX` without one.
     watchdog_timeout: Duration,
     signals: SignalFd,
@@ -76,9 +78,9 @@ struct Supervisor {
     failure: Option<String>,
 }
 
-/// Runs `count` nodes until all have stopped. The process must have only one thread.
-pub fn run(group: &Options, count: u16) -> Result<(), String> {
-    let mut supervisor = Supervisor::new(group, count)
+/// Runs the nodes until all have stopped. The process must have only one thread.
+pub fn run(group: &Options, extras: &Extras) -> Result<(), String> {
+    let mut supervisor = Supervisor::new(group, extras)
         .map_err(|error| format!("cannot supervise the nodes: {error}"))?;
     let interval = group.watchdog.map_or(Duration::MAX, |watchdog| watchdog.interval);
     let interval = interval.min(REPORT_INTERVAL);
@@ -93,8 +95,6 @@ pub fn run(group: &Options, count: u16) -> Result<(), String> {
         supervisor.kill_unresponsive(now);
         if supervisor.stopping_since.is_none() {
             supervisor.announce_readiness();
-        } else if supervisor.is_whole_cluster_stopping() {
-            supervisor.stop(now, STOP_NOW);
         }
         if now >= notify_at {
             notify_at = now + interval;
@@ -112,7 +112,8 @@ fn start_watchdog(now: Time, timeout: Duration) -> Countdown {
 }
 
 impl Supervisor {
-    fn new(group: &Options, count: u16) -> io::Result<Self> {
+    fn new(group: &Options, extras: &Extras) -> io::Result<Self> {
+        let count = extras.count;
         // An inherited `SIG_IGN` would discard the nodes' exit statuses.
         // SAFETY: no handler is installed.
         unsafe { signal(Signal::SIGCHLD, SigHandler::SigDfl) }?;
@@ -134,6 +135,7 @@ impl Supervisor {
         };
         Ok(Supervisor {
             slots: (0..count).map(slot).collect(),
+            extras: extras.clone(),
             watchdog_timeout,
             signals: SignalFd::with_flags(&signals, SfdFlags::SFD_NONBLOCK)?,
             reports,
@@ -159,7 +161,7 @@ impl Supervisor {
                     continue; // The first node is still bootstrapping.
                 }
             }
-            match child::spawn(slot.number, options, &self.report_sender) {
+            match child::spawn(slot.number, options, &self.extras, &self.report_sender) {
                 Ok(pid) => {
                     tracing::info!(number = slot.number, %pid, "started a node");
                     self.slots[index].pid = Some(pid);
@@ -246,15 +248,6 @@ impl Supervisor {
         for pid in self.slots.iter().filter_map(|slot| slot.pid) {
             let _ = kill(pid, signal).and_then(|()| kill(pid, Signal::SIGCONT));
         }
-    }
-
-    /// Whether all nodes are stopping and the cluster has no members outside this group, not even
-    /// dead ones that could return. Draining is then pointless.
-    fn is_whole_cluster_stopping(&self) -> bool {
-        self.slots.iter().all(|slot| {
-            let Report { leaves_by, members, .. } = slot.report;
-            slot.is_ready() && leaves_by.is_some() && members == self.slots.len()
-        })
     }
 
     /// Applies systemd's watchdog to each node, so that one hung node does not take down the rest.

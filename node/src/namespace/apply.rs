@@ -90,6 +90,8 @@ impl Namespace {
             }
             Command::Raise(Needs(raise)) => self.raise_level(raise),
             Command::Retire(Needs(node)) => self.retire(*node),
+            Command::Shutdown(Needs(shutdown)) => self.advance_shutdown(*shutdown),
+            Command::PauseDrain(Needs(node)) => self.pause_drain(*node),
             Command::ChargeOrphans(Needs(inos)) => {
                 inos.iter().for_each(|ino| self.charge_orphan(*ino));
                 Ok(OpReply::Done)
@@ -128,6 +130,9 @@ impl Namespace {
         }
         if self.suspension_blocks_op(id, op) {
             return Err(SUSPENDED);
+        }
+        if self.shutdown_blocks_op(op) {
+            return Err(Status::ReadOnly);
         }
         let outcome = self.execute(id, op, now);
         if !outcome.as_ref().is_err_and(|status| is_transient(*status)) {

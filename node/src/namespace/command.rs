@@ -168,6 +168,12 @@ pub enum Command {
     /// Like `Copied`, with the size of each replica.
     #[doc(hidden)]
     Stored(Needs<25, (NodeId, Vec<SizedReplica>)>),
+    /// Takes the next step in shutting the cluster down.
+    #[doc(hidden)]
+    Shutdown(Needs<26, Shutdown>),
+    /// Lets a draining member take chunks and votes again, because no other member can.
+    #[doc(hidden)]
+    PauseDrain(Needs<26, NodeId>),
 }
 
 impl Command {
@@ -190,6 +196,24 @@ pub struct Raise {
     /// Epoch of the cluster map whose members all support this level. The command has no effect if
     /// the map has changed, because a new member may run an older release.
     pub epoch: Epoch,
+}
+
+/// How far a shutdown has got. It never goes back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum ShutdownStep {
+    /// Clients can no longer start changes.
+    Closed,
+    /// All nodes may exit.
+    Released,
+}
+
+/// A shutdown in progress.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Shutdown {
+    pub step: ShutdownStep,
+    /// Whether `dfs shutdown` asked for it, which also ends the clients. Otherwise all nodes were
+    /// signalled.
+    pub is_requested: bool,
 }
 
 /// A side effect of applying an entry. Most effects matter only to the leader. Followers also act

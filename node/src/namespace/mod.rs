@@ -30,6 +30,7 @@ mod waste;
 #[cfg(test)]
 pub(crate) mod tests;
 
+pub(crate) use command::{Shutdown, ShutdownStep};
 pub(crate) use ops::locks::owner_of;
 pub(crate) use ops::suspension::{SUSPENDED, SUSPENSION_SINCE};
 pub(crate) use quarantine::WorkItem;

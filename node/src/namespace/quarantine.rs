@@ -79,6 +79,8 @@ fn items_of(command: &Command) -> Vec<WorkItem> {
         Command::SetMember(member) => vec![Member("updating", member.id)],
         Command::MarkDead { node } => vec![Member("recording the death of", *node)],
         Command::Retire(node) => vec![Member("retiring", node.0)],
+        Command::PauseDrain(node) => vec![Member("pausing the drain of", node.0)],
+        Command::Shutdown(_) => vec![Cluster("shutting down")],
         Command::CreateCluster { .. } => vec![Cluster("creating the cluster")],
         Command::SetLimits(_) => vec![Cluster("setting the metadata limits")],
         Command::Raise(_) => vec![Cluster("raising the protocol level")],

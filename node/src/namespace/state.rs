@@ -19,7 +19,7 @@ use dfs_proto::wire::namespace::{NewKind, Space};
 use serde::{Deserialize, Serialize};
 
 use super::capacity::Capacity;
-use super::command::{Command, Effect, SpaceLimits};
+use super::command::{Command, Effect, Shutdown, SpaceLimits};
 use super::quarantine::Quarantine;
 use super::tables::{ALL_PACKED_SINCE, Digest, DigestKind, File, Inode, NamedEntry, Store, Usage};
 use crate::dense_map::Pass;
@@ -72,6 +72,7 @@ pub(super) struct Header {
     pub(super) retired: Since<23, VecDeque<NodeId>>,
     /// See [`Namespace::nominal_capacity`].
     pub(super) nominal_capacity: Since<23, u64>,
+    pub(super) shutdown: Since<26, Option<Shutdown>>,
 }
 
 impl Header {
@@ -204,6 +205,7 @@ impl Namespace {
             replicas_max: Since::default(),
             retired: Since::default(),
             nominal_capacity: Since(0),
+            shutdown: Since(None),
         };
         let mut namespace = Namespace::from_header(header);
         // As on /dev/shm: everybody may create files, and only their owner may remove them.

@@ -21,6 +21,18 @@ const _: () = assert!(
         && HEARTBEAT_LATE_DATA_NODE.as_millis() < limits::NODE_PAUSE_MIN.as_millis()
 );
 
+/// First protocol level with `Command::Shutdown` and `Command::PauseDrain`.
+pub(crate) const LOGGED_SHUTDOWN_SINCE: Level = Level::new(26);
+
+/// How long a cluster whose members have all been signalled waits for a new or restarted node.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Linger {
+    /// `--linger`, if it was given.
+    pub time: Option<Duration>,
+    /// `--count`: how many nodes stop and restart together with this one, including itself.
+    pub group_size: usize,
+}
+
 /// How a node enters a cluster.
 #[derive(Clone, Debug)]
 pub enum Start {

@@ -13,10 +13,10 @@ use dfs_proto::time::Time;
 use dfs_proto::types::{Address, NodeId, Term, Timestamp};
 use dfs_proto::wire::message::{ClusterActivity, Request};
 
-use super::config::{NodeConfig, Start};
+use super::config::{Linger, NodeConfig, Start};
 use super::data::repair::{free_bytes, used_bytes};
 use super::data::storage::Storage;
-use super::io::{Io, NodeOutput, Purpose, Stage};
+use super::io::{Io, NodeOutput, Purpose, ReplyTo, Stage};
 use super::leader::Leader;
 use super::membership::claim_sender::ClaimSender;
 use super::membership::claims::Rival;
@@ -49,6 +49,8 @@ pub struct Node {
     pub(super) joining: Joining,
     pub(super) formation: Formation,
     pub(super) leaving: Leaving,
+    /// The latest `dfs shutdown` that waits for a reply.
+    pub(super) shutdown_reply: Option<ReplyTo>,
     pub(super) claim_sender: ClaimSender,
     pub(super) rival: Rival,
     /// Whether the OS chose this node's port. A claim to its address is then a coincidence.
@@ -97,6 +99,7 @@ impl Node {
             joining: Joining::new(config, now),
             formation: Formation::new(&config.start, &config.address, now),
             leaving: Leaving::No,
+            shutdown_reply: None,
             claim_sender: ClaimSender::new(&io),
             rival: Rival::default(),
             has_ephemeral_port: false,
@@ -198,12 +201,16 @@ impl Node {
         self.io.pop_output()
     }
 
-    /// Starts draining. The node hands over its leadership, vote and data, as far as other nodes
-    /// can take them, and then stops. Draining times out after `limits::LEAVE_TIME_MAX` without
-    /// progress, unless the remaining nodes would lose data or their quorum.
+    /// Handles a stop signal. The node hands over its leadership, vote and data, and stops once the
+    /// cluster has released it.
     pub fn leave(&mut self, now: Time) {
         self.set_time(now, self.io.wall);
-        self.leaving.begin(&self.io, self.io.now + limits::LEAVE_TIME_MAX);
+        self.leaving.on_signal(&mut self.io);
+        self.metadata.tasks.run_round_at(self.io.now);
+    }
+
+    pub(crate) fn set_linger(&mut self, linger: Linger) {
+        self.io.linger = linger;
     }
 
     /// Explains why joining through the `--join` addresses fails, if a log message is due.
@@ -222,9 +229,10 @@ impl Node {
         Some(join_failures::explain(&self.io.config.address, &failures, system_error))
     }
 
-    /// If this node is draining, the time at which it will stop unless it makes progress.
+    /// If this node is stopping, the time until which its supervisor should wait before it asks
+    /// again.
     pub fn leaves_by(&self) -> Option<Time> {
-        self.leaving.ends()
+        self.leaving.ends(&self.io)
     }
 
     /// How many chunks this node holds, according to the namespace.
@@ -390,7 +398,6 @@ impl Node {
             }
             self.io.on_pause(paused);
             self.metadata.clock.on_pause(paused);
-            self.leaving.on_pause(paused);
             self.snapshots.on_pause(paused);
             self.storage.repair.on_pause(paused);
             self.formation.on_pause(paused);
@@ -503,7 +510,6 @@ mod tests {
     use dfs_proto::wire::namespace::{NewKind, Op};
 
     use super::*;
-    use crate::node::io::ReplyTo;
 
     fn single_voter() -> Node {
         let address = Address::Tcp { host: "n".into(), port: 1 };

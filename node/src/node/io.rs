@@ -31,7 +31,7 @@ use dfs_proto::wire::message::{
 };
 
 use super::activity::{Activity, failure_of, inline_bytes_of_response};
-use super::config::{InjectedBug, NodeConfig};
+use super::config::{InjectedBug, Linger, NodeConfig};
 
 /// A node that has more incoming links than this closes all idle ones.
 const IDLE_LINKS_CLOSED_ABOVE: usize = 512;
@@ -192,6 +192,9 @@ pub(crate) struct Io {
     /// The newest map seen, from the log or from the leader.
     pub map: ClusterMap,
     pub stage: Stage,
+    /// Whether the process has received a stop signal.
+    pub is_signalled: bool,
+    pub linger: Linger,
     pub activity: Activity,
     links: Peers,
     /// Why each unanswered request was sent.
@@ -226,6 +229,8 @@ impl Io {
             cluster: ClusterId(0),
             map: ClusterMap::default(),
             stage: Stage::Joining,
+            is_signalled: false,
+            linger: Linger::default(),
             activity: Activity::new(now),
             links,
             purposes: BTreeMap::new(),

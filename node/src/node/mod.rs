@@ -26,6 +26,7 @@ mod overview;
 mod replication;
 
 pub use self::core::Node;
+pub(crate) use config::Linger;
 pub use config::{HEARTBEAT_LATE, HEARTBEAT_LATE_DATA_NODE, InjectedBug, NodeConfig, Start};
 pub use io::NodeOutput;
 

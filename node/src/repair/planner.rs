@@ -7,7 +7,9 @@
 //! need work, in this order:
 //! - An *under-replicated* chunk is fetched by the first nodes in its placement order that have
 //!   space, preferring zones without a replica. Chunks with the fewest readable replicas go first.
-//!   The leader takes over stuck repairs; see [`super::overdue`].
+//!   The leader takes over stuck repairs; see [`super::overdue`]. While any chunk in the cluster is
+//!   *endangered*, because only draining nodes have it, all less urgent work waits. That work would
+//!   compete for the bandwidth of those nodes, and for the free space of the others.
 //! - A chunk with all replicas *in one zone* is fetched by the first node of another zone that has
 //!   space. It counts as misplaced.
 //! - A *misplaced* chunk has enough replicas, but a placement target has no replica. That target
@@ -89,6 +91,8 @@ pub struct Task {
 type Rank = u8;
 const ONE_ZONE: Rank = MISPLACED - 1;
 const MISPLACED: Rank = u8::MAX;
+/// An endangered chunk, or one with a single readable replica.
+const URGENT: Rank = 1;
 /// Requeued tasks come first, like chunks without a readable replica.
 const REQUEUED: Rank = 0;
 
@@ -101,8 +105,7 @@ pub(super) struct Findings {
     pub orders: BTreeMap<NodeId, Vec<ReplicationOrder>>,
     /// Leader only: recorded replicas whose presence each data node should verify.
     pub reminders: BTreeMap<NodeId, Vec<HeldReplica>>,
-    /// Leader only: for each draining data node, the number of its chunks that have no replica on a
-    /// live, non-draining node.
+    /// Leader only: for each draining node, the number of its endangered chunks.
     pub only_on: BTreeMap<NodeId, u64>,
     overdue: Overdue,
 }
@@ -204,8 +207,8 @@ impl Planner {
         self.findings.backlog.weak
     }
 
-    /// Number of chunks that would be lost if this draining data node exited. `None` until a scan
-    /// has counted them.
+    /// Number of this node's chunks that only draining nodes have. `None` until a scan has counted
+    /// them.
     pub fn only_on(&self, node: NodeId) -> Option<u64> {
         let counted = self.last_only_on.as_ref().filter(|_| self.last_backlog.is_some())?;
         Some(counted.get(&node).copied().unwrap_or(0))
@@ -214,7 +217,17 @@ impl Planner {
     /// Removes and returns the replication orders to send, by node. During a scan, a node's orders
     /// are held back until there are at least `count`.
     pub fn take_orders(&mut self, count: usize) -> BTreeMap<NodeId, Vec<ReplicationOrder>> {
-        take_batches(&mut self.findings.orders, if self.position.is_some() { count } else { 0 })
+        let rank_max = self.rank_max();
+        let count = if self.position.is_some() { count } else { 0 };
+        let mut batches = take_batches(&mut self.findings.orders, count);
+        batches.values_mut().for_each(|orders| orders.retain(|order| order.rank <= rank_max));
+        batches
+    }
+
+    /// The least urgent work that may run now.
+    fn rank_max(&self) -> Rank {
+        let can_rescue = |risks: Risks| risks.endangered > risks.stranded;
+        if can_rescue(self.risks()) || can_rescue(self.findings.risks) { URGENT } else { MISPLACED }
     }
 
     /// Like [`Self::take_orders`], for reminders.
@@ -250,9 +263,9 @@ impl Planner {
         self.tasks.retain(|(rank, _), _| *rank == REQUEUED);
     }
 
-    /// Whether this node has replicas to create.
+    /// Whether this node has replicas to create now.
     pub fn has_tasks(&self) -> bool {
-        !self.tasks.is_empty()
+        self.tasks.first_key_value().is_some_and(|((rank, _), _)| *rank <= self.rank_max())
     }
 
     /// Removes and returns the most urgent task.
@@ -260,7 +273,7 @@ impl Planner {
         if self.overflowed && self.tasks.len() < TASKS_MAX / 4 && self.position.is_none() {
             self.next = self.next.min(now);
         }
-        self.tasks.pop_first().map(|(_, task)| task)
+        self.has_tasks().then(|| self.tasks.pop_first()).flatten().map(|(_, task)| task)
     }
 
     /// Requeues a task that must wait, at the highest priority.
@@ -274,6 +287,9 @@ impl Planner {
     pub fn on_replicas_lost(&mut self, now: Time, count: u64) {
         if let Some(last_backlog) = &mut self.last_backlog {
             last_backlog.weak += count;
+        }
+        if count > 0 {
+            (self.last_only_on, self.was_leader_throughout) = (None, false);
         }
         if self.position.is_some() {
             // The current scan may already have passed these chunks.
@@ -536,15 +552,16 @@ pub(super) fn plan_chunk(
         backlog.only_here += u64::from(present == 0 && is_holder);
         // If all holders are draining, they may exit together. Rank the chunk as if it had at most
         // one replica.
-        let rank_max = if present == 0 { 1 } else { MISPLACED - 1 };
+        let rank_max = if present == 0 { URGENT } else { MISPLACED - 1 };
         let rank = readable.min(rank_max.into()) as Rank;
-        if present == 0 {
-            let draining =
-                chunk.holders.iter().filter(|&holder| local.without_tree.contains(holder));
-            draining.for_each(|&holder| *only_on.entry(holder).or_default() += 1);
-        }
         let can_store = |node: &NodeId| !chunk.holders.contains(node) && fits(*node);
-        risks.blocked += u64::from(readable > 0 && !order.iter().any(can_store));
+        let is_blocked = readable > 0 && !order.iter().any(can_store);
+        risks.blocked += u64::from(is_blocked);
+        if present == 0 && readable > 0 {
+            chunk.holders.iter().for_each(|&holder| *only_on.entry(holder).or_default() += 1);
+            risks.endangered += 1;
+            risks.stranded += u64::from(is_blocked);
+        }
         let may_copy = !is_holder && order.contains(&local.id);
         if !may_copy && local.without_tree.is_empty() {
             return None;

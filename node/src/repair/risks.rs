@@ -9,13 +9,16 @@ use crate::namespace::PlacedChunk;
 
 /// Counts of at-risk chunks. A chunk is `unavailable` if all its holders are down but one may
 /// return, `blocked` if no node has space for its missing replica, `colocated` if all its
-/// replicas are on one host, and `spreading` if repair is about to give it a second zone.
+/// replicas are on one host, and `spreading` if repair is about to give it a second zone. It is
+/// `endangered` if only draining nodes have it, and `stranded` if it is also blocked.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Risks {
     pub unavailable: u64,
     pub blocked: u64,
     pub colocated: u64,
     pub spreading: u64,
+    pub endangered: u64,
+    pub stranded: u64,
 }
 
 /// Maps each member that shares a host to the first member on that host. Empty for a single-host

@@ -124,8 +124,6 @@ fn draining_nodes_do_not_trade_leadership() {
 #[test]
 fn two_of_three_voters_leave_concurrently() {
     for seed in 73..77 {
-        // Put both followers on a second host, so that the leader lets them drain concurrently. If
-        // they were on different hosts, it might make one wait for the other to restart.
         let mut world = world_with_nodes(seed, 1);
         [0, 1].into_iter().for_each(|index| world.join(world::PORTS_PER_HOST + index, &[1]));
         world.run_until("three voters", |world| world.all_ready() && has_voters(world, 3));
@@ -199,11 +197,11 @@ fn drained_node_stays_if_peer_dies() {
     assert_eq!(world.lookup("kept"), Ok(ino));
 }
 
-/// A drained node must keep running if no other node can take its data, even though it is no longer
-/// needed for a quorum.
+/// The signalled leader is the last holder, and the drained node does not count as staying.
 #[test]
-fn drained_node_stays_as_last_survivor() {
+fn drained_node_does_not_keep_the_cluster_running() {
     let mut world = World::three_nodes(81);
+    store_and_throttle(&mut world, &[1, 2, 3], 2);
     let leader = world.leader().unwrap();
     let others = followers(&world);
     world.kill(others[0]);
@@ -211,9 +209,9 @@ fn drained_node_stays_as_last_survivor() {
     let drained = world.node(others[1]).id();
     world.call(Request::Drain { node: drained }).unwrap();
     leave(&mut world, leader);
-    // No node can take over the leader's data and vote, so it exits as the last one.
-    world.run(limits::LEAVE_TIME_MAX + Duration::from_secs(5));
-    assert!(!world.nodes.contains_key(&leader) && world.nodes.contains_key(&others[1]));
+    world.run(Duration::from_secs(7));
+    assert!(world.lookup("file1").is_ok());
+    world.run_until("all have left", |world| world.nodes.is_empty());
 }
 
 #[test]
@@ -405,10 +403,7 @@ fn stays_until_sole_replicas_are_moved() {
         assert!(world.now.since(started) < Duration::from_secs(300), "node 3 did not exit");
         world.step();
     }
-    assert!(
-        world.now.since(started) > limits::LEAVE_TIME_MAX,
-        "the test needs a handoff that outlasts the drain timeout"
-    );
+    assert!(world.now.since(started) > limits::LEAVE_TIME_MAX, "the test needs a long handoff");
     assert!(hashes.iter().all(|hash| replica_count(&world, hash) > 0), "chunks are lost");
 }
 

@@ -19,6 +19,7 @@ mod memory;
 mod quarantine;
 mod repair;
 mod shrinking;
+mod stopping;
 mod untrusted_peers;
 mod uploads;
 mod world;

@@ -3,10 +3,10 @@
 use super::drain::{leave, replica_count};
 use super::*;
 
-/// Longer than all nodes take to time out, one after another.
-const LONG: Duration = Duration::from_secs(150);
+/// Much longer than the default `--linger`.
+pub(super) const LONG: Duration = Duration::from_secs(150);
 
-fn start(mut world: World, nodes: u16, replicas: u8) -> World {
+pub(super) fn start(mut world: World, nodes: u16, replicas: u8) -> World {
     world.checks_invariants = false;
     world.start(1, Start::Bootstrap { replicas });
     (2..=nodes).for_each(|port| world.join(port, &[1]));
@@ -16,7 +16,7 @@ fn start(mut world: World, nodes: u16, replicas: u8) -> World {
 }
 
 /// Stores chunks of 64 KiB, spread evenly over the nodes.
-fn store(world: &mut World, count: u16) -> Vec<ChunkHash> {
+pub(super) fn store(world: &mut World, count: u16) -> Vec<ChunkHash> {
     let nodes = world.nodes.len() as u16;
     let replicas = u16::from(world.node(1).map().replicas);
     let store = |number: u16| {
@@ -30,7 +30,7 @@ fn store(world: &mut World, count: u16) -> Vec<ChunkHash> {
     (1..=count).map(store).collect()
 }
 
-fn assert_nothing_lost(world: &mut World, hashes: &[ChunkHash]) {
+pub(super) fn assert_nothing_lost(world: &mut World, hashes: &[ChunkHash]) {
     assert!(hashes.iter().all(|hash| replica_count(world, hash) > 0), "chunks are lost");
     assert!(world.lookup("file1").is_ok());
 }
@@ -53,7 +53,7 @@ fn stopping_nodes_serve_until_a_node_is_added() {
         assert!(world.nodes.keys().filter(|&&port| port != stays).all(extends_timeout));
         world.memory = world::MEMORY;
         world.join(9, &[stays]);
-        world.run(2 * limits::LEAVE_TIME_MAX);
+        world.run(Duration::from_secs(60));
         assert!(world.nodes.keys().eq(&[stays, 9]), "{:?}", world.nodes.keys());
         assert_nothing_lost(&mut world, &hashes);
     }
@@ -142,14 +142,14 @@ fn last_storage_node_stays_with_vote_only_nodes() {
 }
 
 #[test]
-fn partitioned_node_stays_only_with_sole_replicas() {
+fn partitioned_node_stays_until_it_is_released() {
     for replicas in [1, 2] {
         let mut world = start(World::new(3), 3, replicas);
         let hashes = store(&mut world, 12);
         world.cut_off(&[3]);
         leave(&mut world, 3);
         world.run(LONG);
-        assert_eq!(world.nodes.contains_key(&3), replicas == 1);
+        assert!(world.nodes.contains_key(&3));
         world.cut_off(&[]);
         world.run_until("the node exits", |world| !world.nodes.contains_key(&3));
         assert_nothing_lost(&mut world, &hashes);
@@ -162,6 +162,5 @@ fn survivors_of_a_lost_quorum_can_stop() {
     store(&mut world, 20);
     (1..=3).for_each(|port| world.kill(port));
     (4..=5).for_each(|port| leave(&mut world, port));
-    world.run(limits::LEAVE_TIME_MAX);
     world.run_until("all have left", |world| world.nodes.is_empty());
 }

@@ -231,7 +231,7 @@ fn dispatch(
             print_either(json, || restored.json(), || restored.text())
         }
         ClusterCommand::Debug { action } => print(debug::run(store, action)?.as_bytes()),
-        ClusterCommand::Shutdown { yes } => shutdown::run(store, *yes),
+        ClusterCommand::Shutdown { yes } => shutdown::run(store, global, *yes),
         ClusterCommand::Drain { node } => print_text(drain::run(store, node)?.as_bytes()),
         ClusterCommand::CanStop { node, graceful } => {
             let stop = if *graceful { can_stop::Stop::Graceful } else { can_stop::Stop::Immediate };

@@ -3,6 +3,7 @@
 //! It asks for confirmation only on a terminal, and never writes to stdout.
 
 use std::io::{self, Write};
+use std::path::Path;
 use std::time::Duration;
 
 use dfs_proto::cluster::map::MemberState;
@@ -12,46 +13,56 @@ use dfs_proto::wire::message::StatusReport;
 use dfs_runtime::discovery::probe;
 use dfs_runtime::timeout::Timeout;
 
+use crate::args::Global;
 use crate::failure::Failure;
 use crate::interrupt;
 use crate::output::format::size_text;
 use crate::prompt::confirm;
-use crate::store::Store;
+use crate::store::{self, Store};
 
-/// How long to wait for the nodes to exit. They do so shortly after acknowledging the request.
-const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long to wait for the nodes to exit. The leader keeps telling them for three seconds.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Stops the cluster. `yes` skips the confirmation prompt.
-pub fn run(store: &Store, yes: bool) -> Result<(), Failure> {
+/// Stops the cluster, and fails unless all its nodes have exited. `yes` skips the confirmation
+/// prompt.
+pub fn run(store: &Store, global: &Global, yes: bool) -> Result<(), Failure> {
     // A failed status request must not prevent the shutdown.
-    let (summary, nodes) = match store.report() {
-        Ok(report) => (describe(&report), live_addresses(&report).cloned().collect()),
-        Err(_) => ("the cluster".to_string(), Vec::new()),
-    };
+    let report = store.report().ok();
+    let summary = report.as_ref().map_or("the cluster".to_string(), describe);
     if !yes && !confirm(&format!("This shuts down {summary}. All its data will be lost."))? {
         return Err(Failure::new("nothing was shut down"));
     }
     store.shutdown()?;
-    await_exit(&nodes);
+    report.map_or(Ok(()), |report| await_exit(&report, global))?;
     // The shutdown succeeded even if stderr is closed.
     let _ = writeln!(io::stderr(), "dfs: shut down {summary}");
     Ok(())
 }
 
-/// Waits until the nodes have stopped listening, so that new nodes can reuse their addresses.
-fn await_exit(nodes: &[Address]) {
-    let mut timeout = Timeout::new(EXIT_TIMEOUT);
-    while !probe::all_refuse(nodes, Duration::ZERO)
-        && !timeout.is_over()
-        && interrupt::pause(POLL_INTERVAL).is_ok()
-    {}
-}
-
-/// Returns the addresses of all live and draining nodes.
-fn live_addresses(report: &StatusReport) -> impl Iterator<Item = &Address> {
+/// Waits until the nodes have exited, so that new nodes can reuse their addresses. This includes
+/// the members that were declared dead, because they may only be cut off.
+fn await_exit(report: &StatusReport, global: &Global) -> Result<(), Failure> {
     let members = report.members.iter().map(|report| &report.member);
-    members.filter(|member| member.state != MemberState::Dead).map(|member| &member.address)
+    let members = members.filter(|member| !report.findings.0.departed.0.contains(&member.id));
+    let mut nodes: Vec<Address> = members.map(|member| member.address.clone()).collect();
+    // A pipe cannot be read again. Without the secret, only silent nodes are noticed.
+    let can_reread = global.secret_file.as_deref().is_some_and(Path::is_file);
+    let secret = can_reread.then(|| store::secret(global).ok()).flatten().flatten();
+    let mut timeout = Timeout::new(EXIT_TIMEOUT).with_step(EXIT_TIMEOUT);
+    loop {
+        nodes = probe::may_be_running(&nodes, report.cluster, secret.clone());
+        if nodes.is_empty() {
+            return Ok(());
+        }
+        if timeout.is_over() || interrupt::pause(POLL_INTERVAL).is_err() {
+            let nodes = nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+            return Err(Failure::new(format!(
+                "the cluster was shut down, but {nodes} may still be running; stop dfs-node there, \
+                 or it will keep a new cluster from forming"
+            )));
+        }
+    }
 }
 
 /// Summarizes the nodes, files and clients that the shutdown affects.
@@ -59,10 +70,11 @@ fn describe(report: &StatusReport) -> String {
     // The root directory and the session of this command do not count.
     let inodes = report.inodes.saturating_sub(1);
     let others = report.sessions.saturating_sub(1);
+    let nodes = report.members.iter().filter(|report| report.member.state != MemberState::Dead);
     format!(
         "cluster {}: {}, {} ({}), {}",
         report.cluster,
-        count(live_addresses(report).count() as u64, "node", "nodes"),
+        count(nodes.count() as u64, "node", "nodes"),
         count(inodes, "file or directory", "files and directories"),
         size_text(report.space.used),
         count(others, "mount or other client", "mounts and other clients"),

@@ -323,9 +323,14 @@ impl Store {
         self.client.drain(node).map_err(|error| error.status)
     }
 
-    /// Stops the whole cluster.
+    /// Stops the whole cluster. Keeps waiting while the leader reports that this is under way.
     pub fn shutdown(&self) -> Result<(), Failure> {
-        self.client.shutdown().map_err(|error| Failure::status("shutdown", error.status))
+        loop {
+            match self.client.shutdown().map_err(|error| error.status) {
+                Err(Status::Busy) if interrupt::check().is_ok() => {}
+                result => return result.map_err(|status| Failure::status("shutdown", status)),
+            }
+        }
     }
 }
 

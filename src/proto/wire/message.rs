@@ -724,6 +724,9 @@ pub struct Findings {
     pub conflicting_cluster: Since<25, Option<(ClusterId, Address)>>,
     /// By how many bytes compression reduces `Space::used`.
     pub compression_saving: Since<25, u64>,
+    /// The dead members that were draining, and so have stopped or will stop by themselves.
+    #[doc(hidden)]
+    pub departed: Since<26, Vec<NodeId>>,
 }
 
 /// The cluster-wide state of namespace replication.

@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use crossbeam_channel::unbounded;
 use dfs_proto::level::Level;
-use dfs_proto::link::{Hello, Lane, LinkAction, LinkEvent, LinkId, ProcessKind, SessionToken};
+use dfs_proto::link::{
+    Hello, Lane, LinkAction, LinkEvent, LinkId, NO_LISTENER, ProcessKind, SessionToken,
+};
 use dfs_proto::types::{Address, ClusterId};
 use mio::net::UnixStream;
 
@@ -190,6 +192,24 @@ pub(super) fn clusters(
     nodes: &[Address],
     secret: Option<SecretFile>,
 ) -> BTreeMap<Address, ClusterId> {
+    let answers = greet(nodes, secret).into_iter();
+    answers.filter_map(|(address, cluster)| Some((address, cluster?))).collect()
+}
+
+/// Returns the addresses at which a node of `cluster` answers, or nothing does.
+#[doc(hidden)]
+pub fn may_be_running(
+    nodes: &[Address],
+    cluster: ClusterId,
+    secret: Option<SecretFile>,
+) -> Vec<Address> {
+    let answers = greet(nodes, secret);
+    let may_run = |node: &&Address| answers.get(node).is_none_or(|found| *found == Some(cluster));
+    nodes.iter().filter(may_run).cloned().collect()
+}
+
+/// Like [`clusters`], but with `None` for the addresses that refuse connections.
+fn greet(nodes: &[Address], secret: Option<SecretFile>) -> BTreeMap<Address, Option<ClusterId>> {
     let mut found = BTreeMap::new();
     let (Ok(mut net), Ok(random)) = (Net::new(), entropy::draw()) else { return found };
     net.set_secret(secret);
@@ -215,9 +235,10 @@ pub(super) fn clusters(
     {
         for event in events.drain(..) {
             let (link, cluster) = match event {
-                LinkEvent::Up { link, peer } => (link, Some(peer.cluster)),
+                LinkEvent::Up { link, peer } => (link, Some(Some(peer.cluster))),
+                LinkEvent::Down { link, wrong_node: Some(NO_LISTENER), .. } => (link, Some(None)),
                 LinkEvent::Down { link, reason, .. } => {
-                    (link, reason.is_about_secret().then_some(ClusterId(0)))
+                    (link, reason.is_about_secret().then_some(Some(ClusterId(0))))
                 }
                 LinkEvent::Received { .. } => continue,
             };

@@ -95,7 +95,24 @@ fn group_hands_over_sole_replicas_and_rejoins() {
         last.signal(libc::SIGTERM);
         !last.is_running()
     });
-    assert!(last.wait(TIMEOUT).success() && !last.log_text().contains("last node"));
+    assert!(last.wait(TIMEOUT).success() && !last.log_text().contains("discarding 1 file"));
+}
+
+#[test]
+fn group_lingers_and_warns_of_the_files_that_it_discards() {
+    let mut cluster = Cluster::start(0);
+    let config = cluster.temp.file("node.conf", b"count = 2\nlinger = 2s\n");
+    let options = ["--config", config.to_str().unwrap()];
+    cluster.nodes.push(spawn(&cluster, "127.0.55.1:0", &options).ready());
+    ["/a", "/b", "/c"]
+        .iter()
+        .for_each(|path| _ = cluster.dfs_input(&["put", "-", path], b"x").ok());
+    let group = &mut cluster.nodes[0];
+    let signalled = std::time::Instant::now();
+    assert_eq!(stop_with(group, |group, _| group.signal(libc::SIGTERM)), Some(0));
+    assert!(signalled.elapsed() >= Duration::from_secs(2));
+    let log = group.log_text();
+    assert!(log.lines().any(|line| line.contains("WARN") && line.contains("discarding 3 files")));
 }
 
 #[test]

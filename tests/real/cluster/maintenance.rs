@@ -130,6 +130,21 @@ fn status_and_can_stop_report_insufficient_space() {
 }
 
 #[test]
+fn shutdown_names_the_node_that_it_missed() {
+    let mut cluster = on_hosts(&[1, 2, 3, 4]);
+    let crashed = cluster.nodes[2].address.clone();
+    wait_for_status(&cluster, "three voters", |status| problem(status, "TOO_FEW_NODES").is_none());
+    cluster.nodes[2].kill();
+    wait_for_status(&cluster, "a new voter", |status| {
+        problem(status, "NODE_DOWN").is_some_and(|text| text.contains("taken over"))
+    });
+    cluster.nodes[3].pause();
+    let error = cluster.dfs(&["shutdown", "--yes"]).failed();
+    assert!(error.contains(&cluster.nodes[3].address) && !error.contains(&crashed), "{error}");
+    assert!(cluster.nodes[..2].iter_mut().all(|node| node.wait(TIMEOUT).success()));
+}
+
+#[test]
 fn conflicting_clusters_halt_a_rolling_restart() {
     let mut cluster = Cluster::start(0);
     let port = free_port();

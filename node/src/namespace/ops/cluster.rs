@@ -67,6 +67,7 @@ impl Namespace {
         }
         self.header.lineage.push_back(self.header.map.cluster);
         self.header.applied += 1;
+        self.header.shutdown = Since(None);
         let survivor = survivor.with_default_zone(self.level());
         let map = &mut self.header.map;
         (map.cluster, map.epoch, map.voters, map.members) =
@@ -232,6 +233,15 @@ impl Namespace {
             self.await_again(address);
             self.advance_epoch();
         }
+        Ok(OpReply::Done)
+    }
+
+    /// Makes a draining member live again. Errors: `Conflict` if it is not draining.
+    pub(in crate::namespace) fn pause_drain(&mut self, node: NodeId) -> Result<OpReply, Status> {
+        let mut members = self.header.map.members.iter_mut();
+        let member = members.find(|one| one.id == node && one.state == MemberState::Leaving);
+        member.ok_or(Status::Conflict)?.state = MemberState::Live;
+        self.advance_epoch();
         Ok(OpReply::Done)
     }
 

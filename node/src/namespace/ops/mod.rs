@@ -17,6 +17,7 @@ mod quota_credit;
 mod quotas;
 mod replication_factor;
 mod session;
+mod shutdown;
 pub(super) mod suspension;
 pub(super) mod usage;
 pub(super) mod xattr;

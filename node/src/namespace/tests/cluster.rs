@@ -33,6 +33,34 @@ fn new_incarnation_replaces_old_permanently() {
 }
 
 #[test]
+fn shutdown_refuses_changes_and_never_goes_back() {
+    use crate::namespace::{Shutdown, ShutdownStep};
+
+    let mut world = World::new();
+    world.raise_level();
+    let ino = world.file("a");
+    let step = |step, is_requested| Shutdown { step, is_requested };
+    world.apply(Command::Shutdown(Needs(step(ShutdownStep::Closed, true)))).unwrap();
+    assert_eq!(world.write(ino, WriteAt::Offset(0), b"late"), Err(Status::ReadOnly));
+    for next in [ShutdownStep::Released, ShutdownStep::Closed] {
+        world.apply(Command::Shutdown(Needs(step(next, false)))).unwrap();
+        assert_eq!(world.namespace.shutdown(), Some(step(ShutdownStep::Released, true)));
+    }
+}
+
+#[test]
+fn only_a_draining_member_can_be_paused() {
+    let mut world = World::new();
+    world.raise_level();
+    let pause = Command::PauseDrain(Needs(NodeId(1)));
+    world.leave(1);
+    world.apply(pause.clone()).unwrap();
+    assert!(world.namespace.map().member(NodeId(1)).unwrap().takes_chunks());
+    world.apply(Command::MarkDead { node: NodeId(1) }).unwrap();
+    assert_eq!(world.apply(pause), Err(Status::Conflict));
+}
+
+#[test]
 fn member_with_implausible_memory_is_rejected() {
     let vast = Member { memory: u64::MAX, ..member(3, 3) };
     assert_eq!(World::new().apply(Command::SetMember(vast)), Err(Status::InvalidArgument));

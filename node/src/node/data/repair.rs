@@ -26,11 +26,11 @@ use dfs_proto::wire::internal::SizedReplica;
 use dfs_proto::wire::message::{Failure, Findings, RepairReport, ReplicationOrder, Request};
 
 use crate::chunk::ChunkStore;
-use crate::namespace::{Command, Namespace, PlacedChunk};
-use crate::node::config::InjectedBug;
+use crate::namespace::{Command, Namespace, PlacedChunk, count_replicas};
+use crate::node::config::{InjectedBug, LOGGED_SHUTDOWN_SINCE};
 use crate::node::io::{Io, Purpose, Stage};
 use crate::node::replication::store::MetadataStore;
-use crate::repair::{Announcements, Budget, LocalNode, Planner, Task, space_needed};
+use crate::repair::{Announcements, Backlog, Budget, LocalNode, Planner, Task, space_needed};
 
 /// Limits on the number and total size of concurrent pulls. The last pull may exceed the size
 /// limit.
@@ -322,6 +322,12 @@ impl Repair {
         if sources.is_empty() || placed.holders.contains(&io.id) {
             return;
         }
+        // A signalled node would have to pass the replica on, so it takes only what would otherwise
+        // be lost. Leaders of older releases wait for full replication.
+        let is_endangered = count_replicas(&io.map, placed.holders) == 0;
+        if io.is_signalled && !is_endangered && io.map.level.0 >= LOGGED_SHUTDOWN_SINCE {
+            return;
+        }
         // If the replica does not fit alongside the pulls in flight, the next scan plans it again
         // or assigns it to another node. A data node does not know how well a chunk is compressed,
         // so with no other pull in flight it relies on the leader's order.
@@ -337,7 +343,7 @@ impl Repair {
         {
             return;
         }
-        if !self.budget.admit(io.now, u64::from(length)) {
+        if !is_endangered && !self.budget.admit(io.now, u64::from(length)) {
             self.pull_after = io.now + self.budget.wait_after_refusal();
             return self.planner.put_back(task);
         }
@@ -467,7 +473,7 @@ impl Repair {
         self.announcements.on_applied(index);
     }
 
-    /// On the leader: the number of chunks whose only replica is on this data node.
+    /// On the leader: the number of this node's chunks that only draining nodes have.
     pub fn only_on(&self, node: NodeId) -> Option<u64> {
         self.planner.only_on(node)
     }
@@ -562,10 +568,16 @@ impl Repair {
         self.progress = RepairRate { since: now, copied, rate };
     }
 
-    /// The number of chunks whose only replica is on this draining node. `None` until a scan has
-    /// counted them.
-    pub fn only_here(&self) -> Option<u64> {
-        self.planner.backlog().map(|backlog| backlog.only_here)
+    /// Whether some chunks that only draining nodes have fit on no other node.
+    pub fn has_stranded_chunks(&self) -> bool {
+        self.planner.risks().stranded > 0
+    }
+
+    /// Whether replicas are missing, and no node has space for any of them.
+    pub fn is_out_of_space(&self) -> bool {
+        let blocked = self.planner.risks().blocked;
+        let is_stuck = |backlog: Backlog| backlog.weak <= backlog.lost + blocked;
+        blocked > 0 && self.planner.backlog().is_some_and(is_stuck)
     }
 
     /// Whether all chunks are fully replicated, in two zones where possible. Chunks with no live

@@ -12,7 +12,8 @@ use dfs_proto::status::Status;
 use dfs_proto::types::{Address, ClusterId, Epoch, NodeId};
 use dfs_proto::wire::message::Failure;
 
-use crate::namespace::Command;
+use crate::namespace::{Command, ShutdownStep};
+use crate::node::config::LOGGED_SHUTDOWN_SINCE;
 use crate::node::core::Node;
 use crate::node::io::{NodeOutput, ReplyTo, Stage};
 use crate::node::membership::claims::Rival;
@@ -20,7 +21,6 @@ use crate::node::membership::formation::FormationStep;
 use crate::node::membership::join::{self, OwnStatus};
 use crate::node::membership::leave::Leaving;
 use crate::node::membership::recovery::can_recover;
-use crate::node::membership::staying::DrainConditions;
 use crate::node::replication::snapshots::SnapshotTransfers;
 use crate::node::replication::tasks::LeaderTask;
 use crate::raft::{self, RaftGroup};
@@ -109,18 +109,9 @@ impl Node {
             self.metadata.propose_task(&self.io, LeaderTask::AddSelf, command);
         }
         self.check_ready();
+        self.check_shutdown();
         let leaderless = self.leaderless();
-        let data_node = self.metadata.data_node;
-        let only_here = match data_node {
-            Some(data_node) => data_node.membership.only_there,
-            None => self.storage.repair.only_here(),
-        };
-        let leader = self.leading.as_mut().filter(|_| is_leaving);
-        let io = &self.io;
-        let may_leave = leader.is_none_or(|leader| leader.may_leave(io, &self.metadata, io.id));
-        let is_fully_replicated = self.is_fully_replicated();
-        let conditions = DrainConditions { leaderless, only_here, is_fully_replicated, may_leave };
-        self.leaving.advance(&mut self.io, &mut self.metadata, conditions);
+        self.leaving.advance(&mut self.io, &self.metadata, leaderless);
         if self.io.stage == Stage::Stopped || !self.joining.begin_round(self.io.now) {
             return;
         }
@@ -129,6 +120,18 @@ impl Node {
         // A draining node sends claims too: it may be waiting for the others to restart.
         if self.io.cluster.0 != 0 && !self.leaving.is_stopping() {
             self.claim_sender.advance(&self.io, &self.metadata, &self.watch);
+        }
+    }
+
+    /// Stops this node if the whole cluster has been released.
+    fn check_shutdown(&mut self) {
+        let namespace = &self.metadata.namespace;
+        let leader = self.leading.as_ref().filter(|_| namespace.level() < LOGGED_SHUTDOWN_SINCE);
+        let shutdown =
+            leader.map_or(namespace.shutdown(), |leader| leader.departures.shutdown(namespace));
+        if let Some(shutdown) = shutdown.filter(|one| one.step == ShutdownStep::Released) {
+            self.shutdown_reply.take().into_iter().for_each(|to| self.io.reply_done(to));
+            self.leaving.on_shutdown(&mut self.io, &self.metadata, shutdown);
         }
     }
 
@@ -166,11 +169,8 @@ impl Node {
             // through its leave request instead, so it sends join requests only to find a new
             // leader when the old one is silent.
             Stage::CatchingUp { .. } | Stage::Serving if status == OwnStatus::Dead => {
-                match self.leaving {
-                    Leaving::No => true,
-                    Leaving::HandingOver { .. } => silence > limits::NODE_DEAD_AFTER,
-                    Leaving::Stopping { .. } => false,
-                }
+                let asks_to_leave = self.leaving.asks_to_leave(&self.io, &self.metadata);
+                !self.leaving.is_stopping() && (!asks_to_leave || silence > limits::NODE_DEAD_AFTER)
             }
             _ => false,
         };
@@ -278,7 +278,7 @@ impl Node {
     /// be stopping. A node under `dfs drain` does not count as stopping: without a leader it cannot
     /// hand off its data, so it keeps running.
     fn may_abandon_cluster(&self) -> bool {
-        let is_stopping = self.leaving.is_leaving() && !self.leaving.is_operator_drain();
+        let is_stopping = self.io.is_signalled || self.leaving.is_stopping();
         self.leaderless() >= limits::LEADERLESS_MIN
             && !is_stopping
             && self.io.stage != Stage::Stopped

@@ -29,6 +29,8 @@ impl Node {
         let mut findings = findings.unwrap_or_else(|| self.storage.repair.findings());
         findings.namespace_bytes_max = Since(namespace.limits().namespace_bytes_max);
         findings.compression_saving = Since(namespace.compression_saving());
+        let members = io.map.members.iter().map(|member| member.id);
+        findings.departed = Since(members.filter(|&id| namespace.died_while_leaving(id)).collect());
         let conflict = self.rival.conflict(io.now);
         findings.conflicting_cluster =
             Since(conflict.map(|claim| (claim.cluster, claim.join_at.clone())));

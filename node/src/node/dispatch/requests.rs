@@ -30,14 +30,13 @@ use dfs_proto::wire::message::{Body, Notice, RaftKind, Relay, Request, Response}
 use dfs_proto::wire::namespace::Query;
 
 use super::fsck::check_chunks;
-use crate::namespace::Command;
+use crate::namespace::{Command, Shutdown, ShutdownStep};
 use crate::node::activity::{inline_bytes_of_request, operation_of};
 use crate::node::config::{HEARTBEAT_LATE, HEARTBEAT_LATE_DATA_NODE};
 use crate::node::core::Node;
 use crate::node::data::repair::free_bytes;
 use crate::node::io::{Purpose, ReplyTo, Stage};
-use crate::node::leader::Read;
-use crate::node::membership::leave;
+use crate::node::leader::{self, Read};
 use crate::node::replication::snapshots::Slice;
 
 impl Node {
@@ -267,7 +266,7 @@ impl Node {
                 self.io.reply_done(reply_to);
             }
             Request::Shutdown => self.on_shutdown(reply_to),
-            Request::Drain { node } => leave::on_drain(
+            Request::Drain { node } => leader::on_drain(
                 &mut self.io,
                 &mut self.metadata,
                 &self.storage.repair,
@@ -295,18 +294,19 @@ impl Node {
         }
     }
 
-    /// Shuts down the whole cluster at the request of a client.
+    /// Shuts down the whole cluster at the request of a client, which gets its reply once all nodes
+    /// have been released. If that takes long, its retries get `Busy`.
     fn on_shutdown(&mut self, reply_to: ReplyTo) {
-        if self.leader_term().is_none() {
-            return self.fail(reply_to, Status::NotLeader);
+        if self.leaving.is_shut_down() {
+            return self.io.reply_done(reply_to);
         }
-        tracing::info!("shutting the cluster down");
-        for node in self.io.live_peers() {
-            self.io.notify(node, Notice::Stop, Bytes::new());
+        let Some(leader) = &mut self.leading else { return self.fail(reply_to, Status::NotLeader) };
+        leader.departures.request_shutdown(&self.io, &mut self.metadata);
+        if self.metadata.namespace.shutdown().is_some() {
+            self.fail(reply_to, Status::Busy);
+        } else if let Some(earlier) = self.shutdown_reply.replace(reply_to) {
+            self.fail(earlier, Status::Busy);
         }
-        self.io.reply_done(reply_to);
-        self.io.notify_all_clients(&Notice::Stop);
-        self.leaving.stop_soon(&self.io, "the cluster was shut down");
     }
 }
 
@@ -418,16 +418,19 @@ impl Node {
                 }
                 self.propose_for(reply_to, Command::Stored(Needs((node, copies))))
             }
+            Request::Leave if self.leaving.is_shut_down() => self.io.reply_done(reply_to),
             Request::Leave => {
-                let io = &mut self.io;
-                let metadata = &mut self.metadata;
-                let leader = self.leading.as_mut();
-                let may_leave = leader.is_none_or(|leader| leader.may_leave(io, metadata, node));
-                leave::on_leave(io, metadata, &self.leaving, reply_to, node, may_leave);
+                let Node { io, metadata, storage, leaving, leading, .. } = self;
+                leaving.on_peer_stopping(io, node);
+                let Some(leader) = leading else { return self.fail(reply_to, Status::NotLeader) };
+                leader.departures.on_leave(io, metadata, &storage.repair, reply_to, node);
             }
             // Another node is pulling a chunk for repair. Reject the pull if it exceeds the repair
-            // budget, because clients have priority.
-            Request::Get { range, .. } if !self.storage.repair.budget.admit(now, range.length) => {
+            // budget, because clients have priority unless this node is about to go.
+            Request::Get { range, .. }
+                if !self.leaving.is_leaving()
+                    && !self.storage.repair.budget.admit(now, range.length) =>
+            {
                 self.fail(reply_to, Status::Busy)
             }
             request => self.on_bulk_request(reply_to, request, payload),
@@ -502,16 +505,19 @@ impl Node {
     /// in `--peers` may, because they jointly determine whether formation completed. No node may
     /// join while:
     ///
-    /// - this node is about to exit, and the cluster may end with it;
+    /// - the cluster is shutting down, because the node would exit with it;
     /// - it may belong to a conflicting cluster;
     /// - a new cluster's first clients are waiting for its protocol level to be raised.
     fn may_join(&self, address: &Address) -> bool {
         let map = self.metadata.namespace.map();
         let is_raising =
             self.leading.as_ref().is_some_and(|leader| leader.first_clients.are_held());
+        let namespace = &self.metadata.namespace;
+        let shutdown =
+            self.leading.as_ref().and_then(|leader| leader.departures.shutdown(namespace));
         map.cluster.0 != 0
             && map.admits(address)
-            && !self.leaving.is_stopping()
+            && shutdown.is_none()
             && !self.may_belong_to_rival(address)
             && !is_raising
     }
@@ -604,9 +610,8 @@ impl Node {
             }
             Notice::Map(map) => self.on_map_received(&map),
             Notice::Stop if self.io.map.is_live(from) => {
-                // Reach the clients that currently have no link to the leader.
-                self.io.notify_all_clients(&Notice::Stop);
-                self.leaving.stop_soon(&self.io, "the cluster was shut down")
+                let shutdown = Shutdown { step: ShutdownStep::Released, is_requested: true };
+                self.leaving.on_shutdown(&mut self.io, &self.metadata, shutdown)
             }
             Notice::Stop
             | Notice::Recall { .. }

@@ -53,6 +53,7 @@ use gc::removals::Removals;
 use reads::{PendingRead, Reads};
 
 pub use cluster::absences::has_space_without;
+pub(crate) use cluster::drain::on_drain;
 pub use cluster::members::Load;
 pub use gc::deletions::DeletionRequest;
 pub use reads::Read;
@@ -66,7 +67,7 @@ pub struct Leader {
     term: Term,
     pub members: Members,
     pub first_clients: FirstClients,
-    departures: Departures,
+    pub departures: Departures,
     admission: Admission,
     orphans: Orphans,
     pub removals: Removals,
@@ -101,7 +102,7 @@ impl Leader {
             term,
             members: Members::new(predecessor),
             first_clients: FirstClients::default(),
-            departures: Departures::default(),
+            departures: Departures::new(io.now),
             admission: Admission::new(io, metadata, term),
             orphans: Orphans::default(),
             removals: Removals::default(),
@@ -169,6 +170,7 @@ impl Leader {
         cluster::setup::set_up_cluster(io, metadata, formation);
         self.members.advance(io, metadata, storage, self.term);
         self.admission.absences.advance(io, metadata, &storage.repair);
+        self.departures.advance(io, metadata, &storage.repair);
         self.members.propose_voters(
             io,
             metadata,
@@ -205,7 +207,6 @@ impl Leader {
         self.first_clients.on_pause(pause);
         self.orphans.on_pause(pause);
         self.leak_check.on_pause(pause);
-        self.departures.restart_timeout(now);
         self.members.restart_timeouts(now);
         self.admission.caching.leases.restart(now);
         self.admission.caching.queue.recalls.restart(now);
@@ -226,12 +227,6 @@ impl Leader {
     /// The space as `df` shows it.
     pub fn space(&self, now: Time, namespace: &Namespace) -> Space {
         self.admission.absences.space(now, namespace)
-    }
-
-    /// Whether this member may start draining.
-    pub fn may_leave(&mut self, io: &Io, metadata: &MetadataStore, node: NodeId) -> bool {
-        let has_recent_departure = self.members.may_return(io.now);
-        self.departures.may_leave(io, metadata, node, has_recent_departure)
     }
 
     /// Called when a holder did not confirm that it has deleted these uploads. Retries the
@@ -538,7 +533,7 @@ impl Leader {
                 open_files.end_freeing(|ino| metadata.namespace.exists(ino));
                 metadata.tasks.run_round_at(io.now);
             }
-            Command::Trim { .. } => metadata.tasks.run_round_at(io.now),
+            Command::Trim { .. } | Command::Shutdown(_) => metadata.tasks.run_round_at(io.now),
             // This completes the recalls that waited for the revoked delegations.
             Command::Revoke(Needs((session, _))) if term == self.term && result.is_ok() => {
                 caching.void_delegations(io, &metadata.namespace, *session)

@@ -10,4 +10,3 @@ pub(crate) mod leader_watch;
 pub(crate) mod leave;
 pub(crate) mod probes;
 pub(crate) mod recovery;
-pub(crate) mod staying;

@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 
 use dfs_client::{Call, Reply};
 use dfs_node::node::Node;
-use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::NodeId;
 
@@ -16,11 +15,9 @@ use crate::run::{Run, Timer};
 use crate::world::network::{Host, Pid};
 use crate::world::{Death, MILLISECOND, SECOND};
 
-/// Maximum time from SIGTERM to exit, allowing for a brief pause. A node extends its shutdown
-/// timeout while other nodes copy chunks of which it has the only replica. The simulation stores so
-/// little data that the copying finishes, or runs out of space, within the first timeout period.
-/// Two periods therefore suffice.
-const LEAVE_MAX: u64 = 2 * limits::LEAVE_TIME_MAX.as_nanos() as u64 + 5 * SECOND;
+/// Maximum time from SIGTERM to exit, allowing for pauses and partitions. The simulation stores so
+/// little data that the copying itself finishes, or runs out of space, within seconds.
+const LEAVE_MAX: u64 = 65 * SECOND;
 
 /// A node that was sent SIGTERM or a drain request.
 #[derive(Clone, Copy, Debug)]

@@ -41,7 +41,9 @@ impl Absences {
         let retirable = overdue
             .map(|(node, _)| *node)
             .find(|&node| !repair.may_need(namespace, node) && has_space_without(namespace, node));
-        if let Some(node) = retirable.filter(|_| namespace.level() >= RETIREMENT_SINCE) {
+        // A signalled leader may be waiting for this member, or it would shut the cluster down.
+        let may_retire = namespace.level() >= RETIREMENT_SINCE && !io.is_signalled;
+        if let Some(node) = retirable.filter(|_| may_retire) {
             metadata.propose_task(io, LeaderTask::Retire, Command::Retire(Needs(node)));
         }
     }

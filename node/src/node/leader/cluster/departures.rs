@@ -1,228 +1,349 @@
-//! Decides which members may start draining, that is, moving their data to other nodes before they
-//! stop.
+//! Stopping, as the leader sees it: which members drain, and when they are released.
 //!
-//! If all nodes were restarted simultaneously, each would expect the others to take its data, and
-//! all data would be lost. A node that the cluster cannot spare must therefore wait if other nodes
-//! are draining or have just left. This gives those nodes time to restart and rejoin. If no node
-//! returns, the cluster is evidently being shut down, and all nodes may leave.
+//! Every signalled member drains at once. It is released, by a log entry that marks it dead, once
+//! the others have its data and a quorum without it.
 //!
-//! A host that does not return proves that only if it was still draining when the others asked to
-//! leave. Otherwise it may have been removed, and one of the others has to go first. The leader
-//! relies only on the requests that it has received itself: the cluster map also lists nodes as
-//! draining that have long exited.
-//!
-//! Hosts with several nodes drain one host at a time. `dfs-node --count` restarts its nodes only
-//! after all of them have exited, so if one node on each host had to wait, no host would restart.
-//! Once a node is draining, the other nodes on its host may therefore start draining immediately.
-//! This also keeps the first node's data and vote from moving to nodes that are about to stop.
-//! Nodes on other hosts wait, unless the cluster can spare both hosts. If several hosts have
-//! draining nodes, for example after `dfs drain`, the one with the fewest other nodes goes first.
-//!
-//! A node that has already left does not prove that the rest of its host is stopping: it may have
-//! been removed by `dfs drain` or a lower `--count`. The other nodes on its host therefore count as
-//! staying, and may skip the wait only if no other host is draining.
+//! If the members that stay cannot take the data, the signalled ones take [turns](super::turns):
+//! some go first, so that they can restart. The drain of the others is paused, and these *last
+//! holders* keep serving. If no member stays and none arrives within `--linger`, the leader shuts
+//! the cluster down.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use dfs_proto::cluster::capacity::NodeCapacities;
 use dfs_proto::cluster::map::{Member, MemberState};
+use dfs_proto::countdown::Countdown;
+use dfs_proto::level::Needs;
 use dfs_proto::limits;
+use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::NodeId;
 
-use crate::namespace::Namespace;
-use crate::node::io::Io;
-use crate::node::membership::leave::check_removable;
+use super::turns::{choose_turn, may_drain_for_good};
+use crate::namespace::{Command, Namespace, Shutdown, ShutdownStep};
+use crate::node::config::{InjectedBug, LOGGED_SHUTDOWN_SINCE, Linger};
+use crate::node::data::repair::Repair;
+use crate::node::io::{Io, ReplyTo};
+use crate::node::membership::leave::{addresses, running_peers};
 use crate::node::replication::store::MetadataStore;
+use crate::raft::RaftGroup;
 
-/// How long to wait for a departed node to return, or for a draining node to make progress.
-const RETURN_TIME: Duration = Duration::from_secs(8);
-/// How long a host whose data fits nowhere lets other hosts go first. It cannot restart, so only
-/// their return can show that the cluster is not being shut down.
-const GIVE_WAY_TIME: Duration = Duration::from_secs(2);
-/// How long the leader waits for the members that it has admitted to begin draining.
-const ADMISSION_TIME: Duration = Duration::from_secs(1);
+/// A voter that has not answered the leader for this long may have died.
+const VOTER_SILENCE_MAX: Duration = limits::HEARTBEAT_INTERVAL.saturating_mul(2);
+/// How long the signalled members take to repeat their requests to a new leader.
+const REQUESTS_ARRIVE_WITHIN: Duration = limits::LEADER_RETRY.saturating_mul(3);
+/// Members that were signalled this long ago go first only if no others can.
+const OVERDUE_AFTER: Duration = Duration::from_secs(3);
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub struct Departures {
-    /// When each member first asked to leave.
-    requested_at: BTreeMap<NodeId, Time>,
-    live: BTreeSet<NodeId>,
-    /// Number of chunks on draining members.
-    chunks_to_move: u64,
-    /// When a member last joined, left or handed over a chunk.
-    changed_at: Time,
-    /// When a node on each host was last heard from shortly after it had begun to drain.
-    drained_at: BTreeMap<String, Time>,
-    /// The members that were allowed to drain. The cluster map shows them as draining only once the
-    /// change is committed.
-    admitted: BTreeSet<NodeId>,
-    /// When this leader last allowed a member to drain.
-    admitted_at: Option<Time>,
+    /// The live members that have asked to leave, and when they first did.
+    signalled: BTreeMap<NodeId, Time>,
+    /// The members that are neither signalled nor draining.
+    staying: BTreeSet<NodeId>,
+    /// The members that go first, which may be gone already. Cleared when `staying` changes.
+    turn: Option<BTreeSet<NodeId>>,
+    /// The draining members that wait for space, possibly for a long time.
+    stalled: BTreeSet<NodeId>,
+    /// Runs while no member stays. It restarts when `progress` changes.
+    linger: Option<Countdown>,
+    /// The number of live members, and the bytes that repair has copied during drains.
+    progress: (usize, u64),
+    /// Whether `dfs shutdown` has been run.
+    is_shutdown_requested: bool,
+    /// The latest shutdown step that this leader has decided on.
+    shutdown: Option<Shutdown>,
+    /// Each decision waits until the previous one, at this log index, has been applied.
+    proposed: u64,
+    /// Decisions also wait for this time.
+    decide_after: Time,
+    report_at: Time,
 }
 
 impl Departures {
-    /// Restarts the wait for departed nodes after this process was paused, because no node could
-    /// rejoin meanwhile.
-    pub fn restart_timeout(&mut self, now: Time) {
-        self.changed_at = now;
+    pub fn new(now: Time) -> Self {
+        Departures { decide_after: now + REQUESTS_ARRIVE_WITHIN, ..Departures::default() }
     }
 
-    /// Whether `node` may start draining. `has_recent_departure` means that another node left
-    /// recently.
-    pub fn may_leave(
+    pub fn is_signalled(&self, node: NodeId) -> bool {
+        self.signalled.contains_key(&node)
+    }
+
+    /// Whether this draining member may vote. Otherwise the few members that stay would have to do
+    /// without its vote for as long as it waits.
+    pub fn is_stalled(&self, node: NodeId) -> bool {
+        self.stalled.contains(&node)
+    }
+
+    pub fn request_shutdown(&mut self, io: &Io, metadata: &mut MetadataStore) {
+        self.is_shutdown_requested = true;
+        metadata.tasks.run_round_at(io.now);
+    }
+
+    /// The shutdown, if one has begun. Below `LOGGED_SHUTDOWN_SINCE`, only the leader knows of it.
+    pub fn shutdown(&self, namespace: &Namespace) -> Option<Shutdown> {
+        namespace.shutdown().or(self.shutdown)
+    }
+
+    /// Handles a member's leave request. The reply is `Busy` until the member has been released.
+    pub fn on_leave(
         &mut self,
+        io: &mut Io,
+        metadata: &mut MetadataStore,
+        repair: &Repair,
+        reply_to: ReplyTo,
+        node: NodeId,
+    ) {
+        if io.map.is_live(node) && !self.is_signalled(node) {
+            self.signalled.insert(node, io.now);
+            metadata.tasks.run_round_at(io.now);
+        }
+        if metadata.namespace.was_removed(node) {
+            return io.reply_done(reply_to);
+        }
+        let may_decide = self.is_current(metadata) && self.shutdown(&metadata.namespace).is_none();
+        if let Some(member) = io.map.member(node).cloned().filter(|_| may_decide) {
+            if self.may_release(io, metadata, repair, &member) {
+                metadata.propose_for(io, reply_to, Command::MarkDead { node });
+                return;
+            }
+            // Nobody copies chunks from a member that was declared dead, so readmit it.
+            if member.state == MemberState::Dead {
+                let member = Member { state: MemberState::Live, ..member };
+                self.propose(io, metadata, Command::SetMember(member));
+            }
+        }
+        metadata.fail(io, reply_to, Status::Busy);
+    }
+
+    /// Called once per round.
+    pub fn advance(&mut self, io: &mut Io, metadata: &mut MetadataStore, repair: &Repair) {
+        if io.is_signalled {
+            self.signalled.entry(io.id).or_insert(io.now);
+        }
+        self.signalled.retain(|&node, _| io.map.is_live(node));
+        let live = io.map.members.iter().filter(|member| member.state == MemberState::Live);
+        let staying = live.map(|member| member.id).filter(|&node| !self.is_signalled(node));
+        let staying = BTreeSet::from_iter(staying);
+        if staying != self.staying {
+            (self.staying, self.turn, self.linger) = (staying, None, None);
+        }
+        if !self.is_current(metadata) {
+            return;
+        }
+        self.advance_shutdown(io, metadata, repair);
+        if io.now >= self.decide_after && self.shutdown(&metadata.namespace).is_none() {
+            self.advance_drains(io, metadata, repair);
+            self.hand_over_leadership(io, metadata);
+        }
+    }
+
+    /// Whether the namespace reflects all membership changes in the log. Otherwise two nodes could
+    /// each be released on the assumption that the other stays.
+    fn is_current(&self, metadata: &MetadataStore) -> bool {
+        metadata.leader_term() == Some(metadata.applied_term)
+            && metadata.namespace.applied() >= self.proposed
+            && !metadata.is_member_changing()
+    }
+
+    fn propose(&mut self, io: &Io, metadata: &mut MetadataStore, command: Command) {
+        if metadata.propose(io, command).is_ok() {
+            self.proposed = metadata.last_index();
+        }
+    }
+
+    /// Starts and pauses the drains of the signalled members.
+    fn advance_drains(&mut self, io: &Io, metadata: &mut MetadataStore, repair: &Repair) {
+        let signalled = self.signalled.keys().filter_map(|&node| io.map.member(node));
+        let signalled = Vec::from_iter(signalled);
+        let drain = |member: &Member| {
+            Command::SetMember(Member { state: MemberState::Leaving, ..member.clone() })
+        };
+        let namespace = &metadata.namespace;
+        if namespace.level() < LOGGED_SHUTDOWN_SINCE {
+            let mut waiting = signalled.iter().filter(|member| member.state == MemberState::Live);
+            if let Some(next) = waiting.find(|one| may_drain_for_good(metadata, &signalled, one)) {
+                self.propose(io, metadata, drain(next));
+            }
+            return;
+        }
+        let usage = namespace.usage();
+        let staying = || self.staying.iter().filter_map(|&node| io.map.member(node));
+        let has_successors = (usage.referenced_chunks == 0 || staying().any(Member::takes_chunks))
+            && staying().any(|member| {
+                io.map.is_metadata_node(member.id)
+                    || member.can_hold_namespace(usage.namespace_bytes)
+            });
+        if self.turn.is_none() && (!has_successors || repair.has_stranded_chunks()) {
+            let overdue = |node| io.now.since(self.signalled[&node]) > OVERDUE_AFTER;
+            self.turn = choose_turn(namespace, &signalled, overdue);
+        }
+        let turn = self.running_turn(io).cloned();
+        let is_stalled = |node: &NodeId| match repair.only_on(*node) {
+            Some(endangered) => endangered > 0 && repair.has_stranded_chunks(),
+            None => self.is_stalled(*node),
+        };
+        self.stalled = self.signalled.keys().copied().filter(is_stalled).collect();
+        for member in signalled {
+            let drains = turn.as_ref().map_or(has_successors, |turn| turn.contains(&member.id));
+            match (drains, member.state) {
+                (true, MemberState::Live) => self.propose(io, metadata, drain(member)),
+                (false, MemberState::Leaving) => {
+                    self.propose(io, metadata, Command::PauseDrain(Needs(member.id)))
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn running_turn(&self, io: &Io) -> Option<&BTreeSet<NodeId>> {
+        self.turn.as_ref().filter(|turn| turn.iter().any(|&node| io.map.is_live(node)))
+    }
+
+    /// Whether the member may exit. It normally waits until its chunks are fully replicated
+    /// elsewhere. If there is no space for that, or others wait for it to restart, one replica on a
+    /// node that is not draining suffices.
+    fn may_release(
+        &self,
         io: &Io,
         metadata: &MetadataStore,
-        node: NodeId,
-        has_recent_departure: bool,
+        repair: &Repair,
+        member: &Member,
     ) -> bool {
-        let is_leaving =
-            |node| io.map.member(node).is_some_and(|member| member.state == MemberState::Leaving);
-        self.admitted.retain(|&other| io.map.is_live(other));
-        let host_of = |node| io.map.member(node).map(Member::host).unwrap_or_default();
-        let host = host_of(node);
-        if is_leaving(node) || self.admitted.contains(&node) {
-            let is_within = |time| self.admitted_at.is_none_or(|at| io.now.since(at) < time);
-            if is_within(RETURN_TIME) {
-                self.drained_at.insert(host, io.now);
+        let node = member.id;
+        let has_turn = self.turn.as_ref().is_some_and(|turn| turn.contains(&node));
+        let has_handed_over = metadata.namespace.chunks_on(node) == 0
+            || member.state == MemberState::Leaving
+                && (has_turn || repair.is_out_of_space())
+                && io.map.replicas_needed() > 0
+                && repair.only_on(node) == Some(0)
+            || io.has_injected_bug(InjectedBug::DrainLeavesEarly);
+        member.state != MemberState::Live
+            && has_handed_over
+            && !is_vote_needed(io, metadata, node)
+            && !is_vote_moving(io, metadata, node)
+    }
+
+    /// Begins the shutdown after `dfs shutdown` or at the end of the linger, and completes it.
+    fn advance_shutdown(&mut self, io: &mut Io, metadata: &mut MetadataStore, repair: &Repair) {
+        let is_logged = metadata.namespace.level() >= LOGGED_SHUTDOWN_SINCE;
+        let step = match self.shutdown(&metadata.namespace).map(|shutdown| shutdown.step) {
+            None if !self.is_shutdown_requested && !self.has_lingered(io, metadata, repair) => {
+                return;
             }
-            // The next leader would not know whom this one has admitted.
-            let is_pending = |other: &NodeId| *other != node && !is_leaving(*other);
-            return node != io.id
-                || !(is_within(ADMISSION_TIME) && self.admitted.iter().any(is_pending));
+            None if is_logged => ShutdownStep::Closed,
+            None | Some(ShutdownStep::Closed) => ShutdownStep::Released,
+            Some(ShutdownStep::Released) => return,
+        };
+        let shutdown = Shutdown { step, is_requested: self.is_shutdown_requested };
+        tracing::info!(?step, "shutting the cluster down");
+        self.shutdown = Some(shutdown);
+        if is_logged {
+            self.propose(io, metadata, Command::Shutdown(Needs(shutdown)));
         }
-        self.requested_at.retain(|&other, _| io.map.is_live(other));
-        let requested_at = *self.requested_at.entry(node).or_insert(io.now);
-        let earliest = self.requested_at.values().copied().min().unwrap_or(requested_at);
-        self.drained_at.retain(|_, at| *at >= earliest);
-        let mut stopping = self.draining_hosts(io);
-        let departed = hosts_with_departures(io, &metadata.namespace);
-        let is_first =
-            stopping.iter().min_by_key(|host| self.staying_nodes(io, host)) == Some(&host);
-        let has_turn = is_first || stopping.is_empty() && departed.contains(&host);
-        let fits_without = |hosts: &_| self.fits_on_other_hosts(&metadata.namespace, hosts);
-        if has_turn && fits_without(&BTreeSet::from([host.clone()]))
-            || stopping.contains(&host) && fits_without(&stopping)
-        {
-            self.admit(io.now, node);
-            return true;
-        }
-        let awaits_other_host = !is_first && stopping.union(&departed).any(|other| *other != host);
-        let gives_way = stopping.is_empty()
-            && io.map.storage_nodes().any(|member| member.host() != host)
-            && !fits_without(&BTreeSet::from([host.clone()]));
-        stopping.insert(host.clone());
-        // Wait for the pending membership change. Otherwise two nodes could each be allowed to
-        // leave on the assumption that the other stays.
-        let has_applied_earlier_terms = metadata.leader_term() == Some(metadata.applied_term);
-        if metadata.is_member_changing() || !has_applied_earlier_terms {
+    }
+
+    /// Whether all members have been signalled, and none has arrived within `--linger`.
+    fn has_lingered(&mut self, io: &mut Io, metadata: &MetadataStore, repair: &Repair) -> bool {
+        if !io.is_signalled || !self.staying.is_empty() {
             return false;
         }
-        let members = io.map.members.iter();
-        let live = members.filter(|member| member.state != MemberState::Dead);
-        let live: BTreeSet<NodeId> = live.map(|member| member.id).collect();
-        let leaving =
-            live.iter().filter(|&other| is_leaving(*other) || self.admitted.contains(other));
-        let chunks_to_move = leaving.map(|&other| metadata.namespace.chunks_on(other)).sum();
-        if !self.live.is_empty() && (live != self.live || chunks_to_move < self.chunks_to_move) {
-            self.changed_at = io.now;
+        // A member that was declared dead may only be cut off.
+        let mut absent = running_peers(io, &metadata.namespace);
+        absent.retain(|member| member.state == MemberState::Dead);
+        if !absent.is_empty() && io.now >= self.report_at {
+            self.report_at = io.now + REPORT_INTERVAL;
+            tracing::warn!(
+                "cannot stop yet: {} may come back; if not, run `dfs shutdown`",
+                addresses(&absent)
+            );
         }
-        (self.live, self.chunks_to_move) = (live, chunks_to_move);
-        let is_any_draining =
-            !self.admitted.is_empty() || self.live.iter().any(|&other| is_leaving(other));
-        let are_others_leaving = has_recent_departure || is_any_draining;
-        let would_leave = |member: &Member| {
-            member.id == node
-                || self.admitted.contains(&member.id)
-                || awaits_other_host && stopping.contains(&member.host())
-        };
-        let is_needed = || {
-            metadata.namespace.usage().inodes > 1 && check_removable(metadata, would_leave).is_err()
-        };
-        // The cluster reserves enough space to re-replicate only one node, so draining a whole host
-        // may stall for lack of space. That host restarts only after its drain times out, so wait
-        // for that timeout too.
-        let may_stall = awaits_other_host && chunks_to_move > 0;
-        let wait = if may_stall { RETURN_TIME + limits::LEAVE_TIME_MAX } else { RETURN_TIME };
-        let waited = io.now.since(requested_at.max(self.changed_at));
-        let delay = if gives_way { GIVE_WAY_TIME } else { Duration::ZERO };
-        let has_timed_out = waited >= wait + delay;
-        if !has_timed_out && (waited < delay || are_others_leaving && is_needed()) {
-            return false;
+        // Nodes that are still handing over cannot have restarted yet.
+        let is_draining = io.map.members.iter().any(|one| one.state == MemberState::Leaving);
+        let copied = if is_draining { metadata.namespace.copied_bytes() } else { self.progress.1 };
+        let progress = (io.live_peers().len(), copied);
+        let has_progressed = std::mem::replace(&mut self.progress, progress) != progress;
+        if has_progressed || is_draining && repair.only_on(io.id).is_none() || !absent.is_empty() {
+            self.linger = None;
         }
-        let stays = |other: &NodeId| {
-            !is_leaving(*other)
-                && !self.admitted.contains(other)
-                && !self.requested_at.contains_key(other)
+        absent.is_empty()
+            && self.linger.get_or_insert_with(|| Linger::start(io, metadata)).is_over(io.now)
+    }
+
+    /// Passes on the leadership if this node is draining. Waits briefly after its signal, because
+    /// an election would delay the requests of other nodes that were signalled with it.
+    fn hand_over_leadership(&self, io: &Io, metadata: &mut MetadataStore) {
+        let Some(own) = io.map.member(io.id).filter(|own| own.state == MemberState::Leaving) else {
+            return;
         };
-        let mut has_company = false;
-        if has_timed_out && !self.live.iter().any(stays) {
-            let drained = || self.drained_at.iter().filter(|(_, at)| **at >= requested_at);
-            let is_shutdown =
-                drained().any(|(other, _)| *other != host && self.staying_nodes(io, other) == 0);
-            // A host restarts only once all its nodes have exited.
-            let is_host_stopping = drained().any(|(other, _)| *other == host);
-            let goes_too =
-                |other: &NodeId| is_shutdown || is_host_stopping && host_of(*other) == host;
-            let others = self.requested_at.keys().copied().filter(|other| *other != node);
-            let others = Vec::from_iter(others.filter(goes_too));
-            has_company = !others.is_empty();
-            self.admitted.extend(others);
+        let is_recent = |at: &Time| io.now.since(*at) < limits::LEADER_RETRY;
+        if self.signalled.get(&io.id).is_some_and(is_recent) || !self.is_current(metadata) {
+            return;
         }
-        self.admit(io.now, node);
-        // Any others now wait for this one. Nodes that drain together may not find space for their
-        // data, and then none of them could restart.
-        self.changed_at = io.now;
-        node != io.id || !has_company
-    }
-
-    /// Whether the node has asked this leader for permission to drain.
-    pub fn has_asked(&self, node: NodeId) -> bool {
-        self.requested_at.contains_key(&node)
-    }
-
-    fn admit(&mut self, now: Time, node: NodeId) {
-        self.admitted.insert(node);
-        self.admitted_at = Some(now);
-    }
-
-    /// The hosts on which a node is draining or has been allowed to.
-    fn draining_hosts(&self, io: &Io) -> BTreeSet<String> {
-        let is_draining = |member: &&Member| {
-            member.state == MemberState::Leaving || self.admitted.contains(&member.id)
-        };
-        io.map.members.iter().filter(is_draining).map(Member::host).collect()
-    }
-
-    /// The number of live nodes on `host` that have not been allowed to drain.
-    fn staying_nodes(&self, io: &Io, host: &str) -> usize {
-        let is_staying = |member: &&Member| {
-            member.state == MemberState::Live && !self.admitted.contains(&member.id)
-        };
-        io.map.members.iter().filter(is_staying).filter(|member| member.host() == host).count()
-    }
-
-    /// Whether the nodes outside `hosts` can hold the namespace and one replica of every chunk.
-    fn fits_on_other_hosts(&self, namespace: &Namespace, hosts: &BTreeSet<String>) -> bool {
-        let mut map = namespace.map().clone();
-        map.members.retain(|member| {
-            member.takes_chunks()
-                && !self.admitted.contains(&member.id)
-                && !hosts.contains(&member.host())
-        });
-        let usage = namespace.usage();
-        let space = NodeCapacities::of(&map).physical_capacity(1, usage.namespace_bytes);
-        usage.charged_bytes <= space
-            && map.members.iter().any(|member| map.is_metadata_node(member.id))
+        let others = io.map.members.iter().filter(|member| member.state == MemberState::Live);
+        let mut others = Vec::from_iter(others);
+        others.sort_by_key(|other| (self.is_signalled(other.id), other.zone == own.zone));
+        let others = Vec::from_iter(others.iter().map(|other| other.id));
+        if let Some(group) = &mut metadata.group {
+            transfer_leadership(io.now, group, &others);
+        }
     }
 }
 
-/// The hosts on which a node has left and may be restarted.
-fn hosts_with_departures(io: &Io, namespace: &Namespace) -> BTreeSet<String> {
-    let has_left = |member: &&Member| {
-        namespace.died_while_leaving(member.id) && !namespace.is_retired(member.id)
+/// Transfers leadership to another voter that has caught up. If there is no such voter, makes a
+/// learner a voter first.
+fn transfer_leadership(now: Time, group: &mut RaftGroup, others: &[NodeId]) {
+    let caught_up: Vec<NodeId> =
+        others.iter().copied().filter(|&node| group.caught_up(node)).collect();
+    let configuration = group.configuration();
+    if let Some(&voter) = caught_up.iter().find(|node| configuration.voters.contains(node)) {
+        _ = group.transfer_leadership(now, voter);
+        return;
+    }
+    let Some(learner) = caught_up.iter().find(|node| configuration.learners.contains(node)) else {
+        return;
     };
-    io.map.members.iter().filter(has_left).map(Member::host).collect()
+    let mut voters = configuration.voters.clone();
+    let mut learners = configuration.learners.clone();
+    learners.remove(learner);
+    voters.insert(*learner);
+    let _ = group.propose_voters(now, &voters, &learners);
+}
+
+/// Whether the other voters need `node` for a quorum. If so, `node` must stay until the
+/// configuration changes, or the cluster would stop permanently. Counts only voters that responded
+/// recently, because the map still lists a node that has just died.
+fn is_vote_needed(io: &Io, metadata: &MetadataStore, node: NodeId) -> bool {
+    let Some(group) = &metadata.group else { return false };
+    let has_answered = |voter: NodeId| {
+        let last_contact = group.heard_at(voter).unwrap_or(io.now);
+        group.caught_up(voter) && io.now.since(last_contact) <= VOTER_SILENCE_MAX
+    };
+    let has_quorum = |voters: &BTreeSet<NodeId>| {
+        let stays =
+            |voter: &&NodeId| **voter != node && io.map.is_live(**voter) && has_answered(**voter);
+        voters.is_empty() || 2 * voters.iter().filter(stays).count() > voters.len()
+    };
+    let configuration = group.configuration();
+    configuration.is_voter(node)
+        && !(has_quorum(&configuration.voters) && has_quorum(&configuration.outgoing))
+}
+
+/// Whether to wait for a standby to take over the node's vote. Without a standby, the node keeps
+/// its vote (see `plan_configuration`). Also waits for pending membership and configuration
+/// changes, because two voters leaving concurrently could each rely on the other's vote.
+fn is_vote_moving(io: &Io, metadata: &MetadataStore, node: NodeId) -> bool {
+    let Some(group) = &metadata.group else { return false };
+    let configuration = group.configuration();
+    let is_standby = |other: &Member| {
+        other.state == MemberState::Live
+            && group.caught_up(other.id)
+            && !configuration.is_voter(other.id)
+            && other.id != node
+    };
+    configuration.is_voter(node)
+        && (group.is_changing()
+            || metadata.is_member_changing()
+            || io.map.members.iter().any(is_standby))
 }

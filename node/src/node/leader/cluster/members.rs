@@ -511,7 +511,7 @@ impl Members {
             // Members that have already left also count as leaving, so that they lose their votes.
             // If two of five voters kept their votes after leaving, one more failure would lose the
             // quorum.
-            let leaving = member.state == MemberState::Leaving
+            let leaving = member.state == MemberState::Leaving && !departures.is_stalled(member.id)
                 || metadata.namespace.died_while_leaving(member.id);
             let answered =
                 self.contacts.get(&member.id).filter(|contact| contact.alive_at.is_some());
@@ -524,8 +524,7 @@ impl Members {
                 zone: &member.zone,
                 live,
                 leaving,
-                waits_to_leave: live && !leaving && departures.has_asked(member.id),
-                handed_over: live && leaving && !has_chunks,
+                waits_to_leave: live && !leaving && departures.is_signalled(member.id),
                 caught_up,
                 is_blank: !caught_up
                     && answered.is_some_and(|contact| contact.load.metadata_report.applied == 0),

@@ -4,7 +4,9 @@
 pub(crate) mod absences;
 pub(crate) mod departures;
 pub(crate) mod divergence;
+pub(crate) mod drain;
 pub(crate) mod level;
 pub(crate) mod members;
 pub(crate) mod setup;
+pub(crate) mod turns;
 pub(crate) mod voters;

@@ -40,8 +40,6 @@ pub struct MemberStatus<'a> {
     pub leaving: bool,
     /// It has asked to leave, and waits for its turn to drain.
     pub waits_to_leave: bool,
-    /// It is alive and draining, and holds no more chunks.
-    pub handed_over: bool,
     /// Its copy of the log is almost up to date.
     pub caught_up: bool,
     /// It reports no applied entries, so it is still waiting for its first Raft snapshot.
@@ -213,20 +211,21 @@ fn choose_standbys<'a, 'b>(
     standbys
 }
 
-/// Whether this node will soon be the only one that can vote, and at least one other has finished
-/// draining. If the departing nodes kept their votes, this node would never have a quorum again.
+/// Whether this node will soon be the only one that can vote, and at least one other is draining.
+/// If the departing nodes kept their votes, this node would never have a quorum again. They lose
+/// them at once, because a preempted machine may lose power before it has handed over its chunks.
 fn is_last(me: NodeId, members: &[MemberStatus]) -> bool {
     // Do not wait for nodes that have left to return. `--count` restarts them only after their
     // siblings have exited, and this node may be waiting for that restart before it stops too.
-    let is_gone = |status: &MemberStatus| status.replaceable || !status.live && status.leaving;
+    let is_gone = |status: &MemberStatus| status.replaceable || status.leaving;
     // A data node that is stopping takes no new ID, and so cannot take over a vote. It may itself
     // be waiting for the draining voter to restart.
     let cannot_vote = |status: &MemberStatus| status.waits_to_leave && !status.caught_up;
     let fits = |status: &MemberStatus| match status.node == me {
         true => !status.leaving,
-        false => status.handed_over || is_gone(status) || cannot_vote(status),
+        false => is_gone(status) || cannot_vote(status),
     };
-    members.iter().any(|status| status.handed_over) && members.iter().all(fits)
+    members.iter().any(|status| status.live && status.leaving) && members.iter().all(fits)
 }
 
 /// Chooses the voters. The caller handles the case in which this node is the last one left.

@@ -20,7 +20,6 @@ fn healthy(node: u64) -> MemberStatus<'static> {
         live: true,
         leaving: false,
         waits_to_leave: false,
-        handed_over: false,
         caught_up: true,
         is_blank: false,
         replaceable: false,
@@ -110,18 +109,16 @@ fn replaces_draining_voter() {
         plan(&current(&[1, 2, 3], &[]), &[healthy(1), leaving, healthy(3)]).0,
         ids(&[1, 2, 3])
     );
-    // Voter 3 is dead. Voter 2 is draining, and keeps its vote until it has handed over its chunks.
-    assert_eq!(plan(&current(&[1, 2, 3], &[]), &[healthy(1), leaving, dead(3)]).0, ids(&[1, 2, 3]));
-    let last = MemberStatus { handed_over: true, ..leaving };
+    // Voter 2 may be preempted at any time, and voter 3 is dead.
     assert_eq!(
-        plan(&current(&[1, 2, 3], &[]), &[healthy(1), last, dead(3)]),
+        plan(&current(&[1, 2, 3], &[]), &[healthy(1), leaving, dead(3)]),
         (ids(&[1]), ids(&[2]))
     );
 }
 
 #[test]
 fn last_draining_voter_does_not_wait_for_nodes_that_have_left() {
-    let last = MemberStatus { leaving: true, handed_over: true, ..healthy(2) };
+    let last = MemberStatus { leaving: true, ..healthy(2) };
     let voters = |leaving| {
         let third = MemberStatus { leaving, replaceable: false, ..dead(3) };
         plan(&current(&[1, 2, 3], &[]), &[healthy(1), last, third]).0
@@ -132,7 +129,7 @@ fn last_draining_voter_does_not_wait_for_nodes_that_have_left() {
 
 #[test]
 fn last_draining_voter_does_not_wait_for_stopping_data_nodes() {
-    let last = MemberStatus { leaving: true, handed_over: true, ..healthy(2) };
+    let last = MemberStatus { leaving: true, ..healthy(2) };
     let voters = |waits_to_leave, caught_up| {
         let fourth = MemberStatus { waits_to_leave, caught_up, ..healthy(4) };
         plan(&current(&[1, 2, 3], &[4]), &[healthy(1), last, dead(3), fourth]).0
@@ -452,7 +449,6 @@ fn draw(random: &mut Random) -> (Configuration, Vec<MemberStatus<'static>>) {
             status.replaceable &= random.chance(2, 3);
             status.caught_up &= random.chance(3, 4);
             status.leaving = status.live && random.chance(1, 6);
-            status.handed_over = status.leaving && random.chance(1, 2);
             members.push(status);
         }
         let mut voters = ids(&[1]);

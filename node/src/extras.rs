@@ -1,0 +1,20 @@
+//! Options that are not in `Args` and `Options`, because released structs cannot take new fields.
+
+use std::time::Duration;
+
+use crate::node::{Linger, Node};
+
+/// The further options of `dfs-node`.
+#[derive(Clone, Debug, Default)]
+pub struct Extras {
+    /// `--count`: the number of nodes in this one's group.
+    pub count: u16,
+    pub linger: Option<Duration>,
+}
+
+impl Extras {
+    /// Passes the options that concern it to a node.
+    pub fn configure(&self, node: &mut Node) {
+        node.set_linger(Linger { time: self.linger, group_size: self.count.into() });
+    }
+}

@@ -1,0 +1,78 @@
+//! Chooses which signalled nodes go first if the nodes that stay cannot take all their data.
+//!
+//! Some have to exit, or no machine could restart. A machine restarts only once all its nodes have
+//! exited, so a whole zone or host goes first where possible.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dfs_proto::cluster::map::{Member, MemberState};
+use dfs_proto::types::NodeId;
+
+use super::drain::check_removable;
+use crate::namespace::Namespace;
+use crate::node::replication::store::MetadataStore;
+
+/// Returns some but not all of the `signalled` nodes, or `None` if the others could not stand in
+/// for any. Nodes that are `overdue` have been stopping for so long that they may not come back.
+pub(super) fn choose_turn(
+    namespace: &Namespace,
+    signalled: &[&Member],
+    overdue: impl Fn(NodeId) -> bool,
+) -> Option<BTreeSet<NodeId>> {
+    let units: [fn(&Member) -> String; 3] =
+        [|member| member.zone.clone(), Member::host, |member| member.address.to_string()];
+    let mut candidates = Vec::new();
+    for unit_of in units {
+        let mut groups = BTreeMap::<String, Vec<&Member>>::new();
+        signalled.iter().for_each(|member| groups.entry(unit_of(member)).or_default().push(member));
+        let mut groups = Vec::from_iter(groups.into_values());
+        // Prefer nodes that are draining already, so that a new leader makes the same choice.
+        groups.sort_by_cached_key(|group| {
+            (
+                group.iter().any(|member| overdue(member.id)),
+                group.iter().any(|member| member.state == MemberState::Live),
+                group.iter().map(|member| namespace.chunks_on(member.id)).sum::<u64>(),
+            )
+        });
+        let groups = groups.into_iter().filter(|group| group.len() < signalled.len());
+        candidates.extend(groups.map(|group| BTreeSet::from_iter(group.iter().map(|one| one.id))));
+    }
+    let stays = |member: &Member| member.state == MemberState::Live || signalled.contains(&member);
+    let others = Vec::from_iter(namespace.map().members.iter().filter(|member| stays(member)));
+    candidates.into_iter().find(|first| {
+        has_room(namespace, others.iter().copied().filter(|other| !first.contains(&other.id)))
+    })
+}
+
+/// Whether a signalled node may start draining in a cluster whose protocol level cannot pause a
+/// drain. Hosts then drain one at a time, unless the cluster can spare them all.
+pub(super) fn may_drain_for_good(
+    metadata: &MetadataStore,
+    signalled: &[&Member],
+    member: &Member,
+) -> bool {
+    let namespace = &metadata.namespace;
+    let members = || namespace.map().members.iter();
+    let draining = members().filter(|other| other.state == MemberState::Leaving);
+    let hosts: BTreeSet<String> = draining.chain([member]).map(Member::host).collect();
+    let is_only_host = members().all(|other| other.host() == member.host());
+    let goes_too = |other: &Member| {
+        other == member
+            || !is_only_host && other.host() == member.host() && signalled.contains(&other)
+    };
+    let others = members().filter(|other| other.state == MemberState::Live && !goes_too(other));
+    hosts.len() == 1 && has_room(namespace, others)
+        || check_removable(metadata, |other| hosts.contains(&other.host())).is_ok()
+}
+
+/// Whether these nodes can hold the namespace and one replica of every chunk.
+fn has_room<'a>(namespace: &Namespace, nodes: impl Iterator<Item = &'a Member>) -> bool {
+    let usage = namespace.usage();
+    let (mut has_namespace, mut space) = (false, 0);
+    for member in nodes {
+        let is_metadata_node = namespace.map().is_metadata_node(member.id);
+        has_namespace |= is_metadata_node;
+        space += member.memory.saturating_sub(usage.namespace_bytes * u64::from(is_metadata_node));
+    }
+    has_namespace && space >= usage.charged_bytes
+}
