@@ -1,5 +1,7 @@
 //! Draws the kind of cluster that a seed operates, and the settings of its machines.
 
+use std::time::Duration;
+
 use dfs_node::node::Start;
 use dfs_proto::cluster::map::HOST_ZONES_SINCE;
 use dfs_proto::level::Level;
@@ -12,6 +14,9 @@ use crate::plan::realistic::released_level;
 /// Space for about a dozen of the writers' chunks.
 const SCARCE_MEMORY: u64 = 300 << 10;
 
+/// Longer than a slow reboot, or the start of a replacement.
+const LINGER: Duration = Duration::from_secs(40);
+
 #[derive(Debug)]
 pub struct Layout {
     pub machines: usize,
@@ -20,6 +25,7 @@ pub struct Layout {
     pub level: Level,
     /// The machines in `--peers`. A single one uses `--bootstrap`. All others use `--join`.
     pub listed: Vec<usize>,
+    pub linger: Option<Duration>,
     count_max: usize,
     /// Whether the machines are in four racks, which are given as `--zone`.
     has_zones: bool,
@@ -38,6 +44,7 @@ impl Layout {
             count_max: [1, 2, 2, COUNT_MAX][random.below(4) as usize],
             has_zones: random.chance(1, 8),
             has_small_machines: random.chance(1, 6),
+            linger: random.chance(1, 2).then_some(LINGER),
         }
     }
 
@@ -51,6 +58,7 @@ impl Layout {
             memory: if is_small { SCARCE_MEMORY } else { AMPLE_MEMORY << random.below(2) },
             zone: if self.has_zones { format!("rack{}", machine % 4) } else { String::new() },
             level: self.level,
+            linger: self.linger,
         }
     }
 

@@ -4,6 +4,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use dfs_node::internal::Extras;
 use dfs_node::node::{Node, NodeConfig, Start};
 use dfs_proto::level::Level;
 use dfs_proto::types::Address;
@@ -26,6 +27,7 @@ pub struct Settings {
     pub memory: u64,
     pub zone: String,
     pub level: Level,
+    pub linger: Option<Duration>,
 }
 
 /// A node that the supervisor has yet to start.
@@ -134,7 +136,9 @@ impl Machine {
                 is_due = !seeds.is_empty();
             }
             if is_due {
-                world.start_rejoining_node(hosts(self.number).start + index, config);
+                let Settings { count, linger, .. } = self.running;
+                let extras = Extras { count: count as u16, linger };
+                world.start_rejoining_node(hosts(self.number).start + index, config, &extras);
             } else {
                 self.pending.push(Pending { index, at, config });
             }

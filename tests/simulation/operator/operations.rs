@@ -24,7 +24,7 @@ const FILES_PER_OPERATION: u64 = 12;
 /// Returns `None` if the operation does not apply to the cluster as it is.
 type Operation = fn(&mut Operator) -> Option<()>;
 
-pub const OPERATIONS: [(&str, Operation); 13] = [
+pub const OPERATIONS: [(&str, Operation); 16] = [
     ("grow", Operator::grow),
     ("shrink", Operator::shrink),
     ("drain", Operator::drain),
@@ -33,6 +33,9 @@ pub const OPERATIONS: [(&str, Operation); 13] = [
     ("restart one", Operator::restart_one),
     ("restart some", Operator::restart_some),
     ("restart all", Operator::restart_all),
+    ("reboot slowly", Operator::reboot_slowly),
+    ("preempt", Operator::preempt),
+    ("stop during an outage", Operator::stop_during_outage),
     ("resize", Operator::resize),
     ("change the peer list", Operator::change_peer_list),
     ("crash a machine", Operator::reboot),
@@ -200,6 +203,80 @@ impl Operator {
         self.restart_any(MACHINES_MAX)
     }
 
+    /// Machines reboot up to five seconds apart, and are unreachable while they are down.
+    fn reboot_slowly(&mut self) -> Option<()> {
+        let spared = usize::from(self.layout.linger.is_none());
+        let most = self.site.machines.len() - spared;
+        let count = self.pick(&[1, 2, most, most]).min(most);
+        let numbers = self.machines_to_restart(count)?;
+        let gap_max = self.pick(&[150 * MILLISECOND, 5 * SECOND]);
+        for number in numbers {
+            self.stop(number);
+            self.machine(number).restart_after = Some(10 * SECOND + self.random.below(10 * SECOND));
+            self.machine(number).link_delay = 1 + self.random.below(2 * SECOND);
+            self.site.run_for(self.random.below(gap_max));
+        }
+        Some(())
+    }
+
+    /// Machines get a warning, and lose power at a deadline. If all do, a replacement arrives in
+    /// time. Otherwise one with ample memory stays.
+    fn preempt(&mut self) -> Option<()> {
+        self.site.expect("the links", |site| !site.has_outages());
+        // Older releases drain one host at a time.
+        if self.site.leader()?.map().level.0 < Level::OWN || self.next_machine > MACHINES_MAX / 2 {
+            return None;
+        }
+        let are_all = self.layout.linger.is_some() && self.random.chance(1, 2);
+        let mut numbers = self.some_machines(MACHINES_MAX);
+        if !are_all {
+            let staying = numbers.pop()?;
+            (self.machine(staying).running.memory >= AMPLE_MEMORY).then_some(())?;
+            numbers.truncate(2 + self.random.below(3) as usize);
+        }
+        for &number in &numbers {
+            self.stop(number);
+            self.site.run_for(self.random.below(150 * MILLISECOND));
+        }
+        if are_all {
+            self.site.run_for(10 * SECOND + self.random.below(10 * SECOND));
+            self.add_large_machine();
+            self.site.run_for(10 * SECOND);
+        }
+        self.site.run_for(6 * SECOND);
+        numbers.iter().for_each(|&number| self.crash(number));
+        numbers.into_iter().for_each(|number| self.remove_machine(number));
+        if self.site.machines.len() < 2 {
+            self.add_machine();
+        }
+        Some(())
+    }
+
+    /// Machines stop while one is cut off, sometimes for longer than a dead member is expected
+    /// back. If that one stays, the others may remain down until the outage is over.
+    fn stop_during_outage(&mut self) -> Option<()> {
+        let count = 1 + self.random.below(self.site.machines.len() as u64) as usize;
+        let numbers = self.machines_to_restart(count)?;
+        let seconds = if self.random.chance(1, 12) { 700 } else { 10 + self.random.below(50) };
+        let from = self.site.world.now;
+        let outage = Outage { machine: self.any_machine(), from, until: from + seconds * SECOND };
+        self.site.planned_outages.push(outage);
+        self.site.run_for(100 * MILLISECOND + self.random.below(8 * SECOND));
+        let stay_down = !numbers.contains(&outage.machine) && self.random.chance(1, 2);
+        for &number in &numbers {
+            self.stop(number);
+            if !stay_down {
+                self.schedule_start(number, SECOND, 2 * SECOND);
+            }
+            self.site.run_for(self.random.below(150 * MILLISECOND));
+        }
+        self.site.run_for(outage.until.saturating_sub(self.site.world.now));
+        for number in numbers.into_iter().filter(|_| stay_down) {
+            self.schedule_start(number, SECOND, 2 * SECOND);
+        }
+        Some(())
+    }
+
     /// Restarts a machine with another `--count` and `--memory`.
     fn resize(&mut self) -> Option<()> {
         let number = self.any_machine();
@@ -324,21 +401,23 @@ impl Operator {
     }
 
     fn restart_any(&mut self, count: usize) -> Option<()> {
-        let numbers = self.some_machines(count);
-        // The manual warns that no machine may be able to go first.
-        let problems = self.site.leader().map(|leader| health::problems(&leader.report(), None));
-        let has = |code| problems.iter().flatten().any(|problem| problem.code == code);
-        if numbers.len() == self.site.machines.len() && has(Code::Full) && has(Code::CopiesMissing)
-        {
-            return None;
-        }
+        let numbers = self.machines_to_restart(count)?;
         self.restart(&numbers);
         Some(())
     }
 
+    fn machines_to_restart(&mut self, count: usize) -> Option<Vec<usize>> {
+        let numbers = self.some_machines(count);
+        // The manual warns that no machine may be able to go first.
+        let problems = self.site.leader().map(|leader| health::problems(&leader.report(), None));
+        let has = |code| problems.iter().flatten().any(|problem| problem.code == code);
+        let are_all = numbers.len() == self.site.machines.len();
+        (!(are_all && has(Code::Full) && has(Code::CopiesMissing))).then_some(numbers)
+    }
+
     /// `systemctl restart` on these machines, at nearly the same time.
     fn restart(&mut self, numbers: &[usize]) {
-        // If all machines stop, the data survives only if one is back within eight seconds.
+        // If all machines stop, the data survives only if one is back within `--linger`.
         let are_all = numbers.len() == self.site.machines.len();
         let link_delay_max = if are_all { 2 * SECOND } else { 8 * SECOND };
         for &number in numbers {
@@ -377,14 +456,18 @@ impl Operator {
             if self.site.wait(75, &is_done) || self.has_ample_memory() {
                 break;
             }
-            let start = Start::Join(self.site.addresses());
-            let number = self.add_machine();
-            let settings = &mut self.machine(number).settings;
-            settings.start = start;
-            settings.count = 1;
-            settings.memory = AMPLE_MEMORY;
+            self.add_large_machine();
         }
         self.site.expect(what, is_done);
+    }
+
+    fn add_large_machine(&mut self) {
+        let start = Start::Join(self.site.addresses());
+        let number = self.add_machine();
+        let settings = &mut self.machine(number).settings;
+        settings.start = start;
+        settings.count = 1;
+        settings.memory = AMPLE_MEMORY;
     }
 
     /// Whether the manuals promise that this layout tolerates the failure of a machine.

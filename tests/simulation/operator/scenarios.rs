@@ -25,7 +25,8 @@ fn cluster(seed: u64, memories: &[u64]) -> Site {
     for (number, &memory) in memories.iter().enumerate() {
         let peers = (0..memories.len()).map(|listed| address(listed, 0)).collect();
         let start = Start::Peers { peers, replicas: 2 };
-        let settings = Settings { start, count: 2, memory, zone: String::new(), level: Level::OWN };
+        let zone = String::new();
+        let settings = Settings { start, count: 2, memory, zone, level: Level::OWN, linger: None };
         let mut machine = Machine::new(number, settings);
         machine.restart_after = Some(0);
         site.machines.insert(number, machine);

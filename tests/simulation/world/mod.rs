@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{DefaultHasher, Hasher};
 
 use dfs_client::{Call, Config, Event as ClientEvent, InjectedBug, Reply};
+use dfs_node::internal::Extras;
 use dfs_node::node::{Node, NodeConfig};
 use dfs_proto::level::Level;
 use dfs_proto::limits;
@@ -255,13 +256,18 @@ impl World {
     }
 
     /// Starts a node as `dfs-node` does on a network address, where an old cluster may be running.
-    pub fn start_rejoining_node(&mut self, host: Host, config: NodeConfig) -> Pid {
-        self.start_node_with(Node::new_or_rejoining, host, config.address.clone(), config)
+    pub fn start_rejoining_node(&mut self, host: Host, config: NodeConfig, extras: &Extras) -> Pid {
+        let create = |config, now, wall, seed| {
+            let mut node = Node::new_or_rejoining(config, now, wall, seed);
+            extras.configure(&mut node);
+            node
+        };
+        self.start_node_with(create, host, config.address.clone(), config)
     }
 
     fn start_node_with(
         &mut self,
-        create: fn(NodeConfig, Time, Timestamp, u64) -> Node,
+        create: impl FnOnce(NodeConfig, Time, Timestamp, u64) -> Node,
         host: Host,
         address: Address,
         config: NodeConfig,
