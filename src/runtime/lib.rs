@@ -22,6 +22,7 @@ mod version;
 /// Shared between the dfs programs. Not offered to users: it may change in any release.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::discovery::published::published_by;
     #[cfg(feature = "programs")]
     pub use crate::options::logging::init_syslog;
     pub use crate::own_hosts::own_hosts;

@@ -177,7 +177,7 @@ fn name(process: &Path) -> Option<String> {
 
 /// Reads a `/proc/PID/fd` entry if it is a record owned by the current user. Also returns whether
 /// it was written within `NODE_START_TIMEOUT`.
-fn read(file: &Path) -> Option<(String, bool)> {
+pub(super) fn read(file: &Path) -> Option<(String, bool)> {
     if fs::read_link(file).ok()?.as_os_str() != LINK {
         return None;
     }

@@ -211,6 +211,8 @@ fn up_starts_several_nodes_per_host() {
     hosts.ok(0, &format!("{UP} a,b,c --count 2 --port 7500 /tmp/job"));
     let status = hosts.ok(1, "dfs status");
     assert!(status.contains("6 nodes") && status.contains("10.0.0.3:7501"), "{status}");
+    // This process has the job's secret from discovery, not from its command line.
+    hosts.ok(2, "dfs-mount --replace /tmp/job");
     hosts.ok(2, "dfs down");
     hosts.assert_nothing_left();
 }

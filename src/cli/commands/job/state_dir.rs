@@ -17,6 +17,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use dfs_runtime::internal::published_by;
 use dfs_runtime::mountinfo;
 use dfs_runtime::timeout::Timeout;
 use nix::sys::signal::Signal;
@@ -131,7 +132,7 @@ pub fn running_job_ids() -> impl Iterator<Item = String> {
         .filter_map(|path| Some(parse_name(&path)?.1))
 }
 
-/// If `pid` runs `program`, returns the directory of the secret file on its command line. Other
+/// If `pid` runs `program`, returns the directory of the secret file that it uses. Other
 /// users' processes never match, because they could spoof the name and command line.
 fn state_dir_of(pid: u32, program: &str) -> Option<PathBuf> {
     if program_name(pid)? != program || user_of(pid)? != geteuid().as_raw() {
@@ -139,7 +140,11 @@ fn state_dir_of(pid: u32, program: &str) -> Option<PathBuf> {
     }
     let words = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
     let mut paths = words.split(|&byte| byte == 0).map(|word| Path::new(OsStr::from_bytes(word)));
-    Some(paths.find(|path| path.ends_with(SECRET))?.parent()?.into())
+    // After `dfs-mount --replace`, the mount may have found the secret by discovery.
+    let published =
+        || published_by(pid).map(|(_, path)| path).filter(|path| path.ends_with(SECRET));
+    let secret = paths.find(|path| path.ends_with(SECRET)).map(PathBuf::from).or_else(published)?;
+    Some(secret.parent()?.into())
 }
 
 fn read_record(state_dir: &Path) -> Option<Record> {
