@@ -30,6 +30,7 @@ pub(crate) mod shutdown;
 pub(crate) mod snapshots;
 pub(crate) mod stat;
 pub(crate) mod status;
+pub(crate) mod sync;
 pub(crate) mod top;
 pub(crate) mod unmount;
 
@@ -210,7 +211,7 @@ fn dispatch(
             print_either(json, || fsck::json(&report), || fsck::text(&report))?;
             fsck::verdict(&report)
         }
-        ClusterCommand::Sync => store.sync(),
+        ClusterCommand::Sync => sync::run(store, global.op_timeout),
         ClusterCommand::Save { keep, partial, every, target, path } => {
             let path = path.as_ref().map_or(Ok(TreePath::root()), |path| cwd.resolve(path))?;
             let keep = keep.map(|count| count as usize);

@@ -135,7 +135,8 @@ fn may_serve(user: Option<u32>, mounted: &MountEntry) -> bool {
     mounted.user().is_none_or(|owner| user.is_some_and(|user| user == owner || user == 0))
 }
 
-fn serves(pid: u32, mounted: &MountEntry) -> bool {
+/// Whether the process has the mount's FUSE connection open.
+pub(super) fn serves(pid: u32, mounted: &MountEntry) -> bool {
     let Ok(descriptors) = fs::read_dir(format!("/proc/{pid}/fd")) else { return false };
     let open = descriptors.flatten().filter_map(|entry| {
         Some((entry.file_name().into_string().ok()?, fs::read_link(entry.path()).ok()?))
