@@ -45,5 +45,5 @@ pub fn write_ledger(fs: &mut Fs, file: &mut Vec<u8>) {
 
 /// Takes over from the crashed mount that wrote `file`.
 pub fn recover(fs: &mut Fs, now: Time, file: &[u8]) {
-    fs.inherit(now, Ledger::load(file), Predecessor::Dead);
+    _ = fs.inherit(now, Ledger::load(file), Predecessor::Dead);
 }

@@ -341,7 +341,7 @@ impl Core {
 
     /// Advances the clock. Timeouts are extended by the time for which this process was paused.
     /// Leases are not, because the leader relies on their expiry.
-    fn set_time(&mut self, now: Time) {
+    pub(super) fn set_time(&mut self, now: Time) {
         let io = &mut self.cluster.io;
         let pause = now.since(io.now);
         io.now = now;
@@ -356,7 +356,7 @@ impl Core {
     }
 
     /// Runs queued work until no progress is possible without new input.
-    fn pump(&mut self) {
+    pub(super) fn pump(&mut self) {
         loop {
             self.refresh_map_if_needed();
             let calls = &mut self.calls;

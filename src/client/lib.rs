@@ -21,6 +21,7 @@ mod locks;
 mod lru;
 mod metadata;
 mod requests;
+mod succession;
 mod unflushed;
 mod writeback;
 
@@ -51,7 +52,10 @@ pub use dfs_proto::wire::quota::{Quota, QuotaLimits};
 #[doc(hidden)]
 pub mod internal {
     pub use crate::environment::Environment;
-    pub use crate::unflushed::{has_lost_data, is_unflushed, loss_scope, new_changes};
+    pub use crate::succession::{are_open_files_reported, end_session, report_open_files};
+    pub use crate::unflushed::{
+        files_with_lost_data, has_lost_data, is_unflushed, loss_scope, new_changes,
+    };
 
     /// Call this before the client's first input.
     pub fn set_environment(core: &mut crate::Core, environment: Environment) {

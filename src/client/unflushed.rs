@@ -17,6 +17,11 @@ pub fn has_lost_data(core: &Core, ino: InodeId) -> bool {
     core.calls.data.writeback.has_lost(ino)
 }
 
+/// All files for which [`has_lost_data`] holds.
+pub fn files_with_lost_data(core: &Core) -> impl Iterator<Item = InodeId> {
+    core.calls.data.writeback.lost_files()
+}
+
 /// The inodes of each buffered metadata change since the last call. `seen` starts at 0 in each
 /// session.
 pub fn new_changes<'a>(

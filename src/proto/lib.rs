@@ -13,6 +13,8 @@ pub mod compression;
 pub mod countdown;
 pub mod fsck;
 pub mod health;
+#[doc(hidden)]
+pub mod internal;
 pub mod level;
 pub mod limits;
 pub mod link;

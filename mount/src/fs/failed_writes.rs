@@ -39,23 +39,23 @@ pub(super) struct FailedWrites {
 /// The time after a crash.
 #[derive(Debug)]
 struct Recovery {
-    until: Time,
+    /// Set by the first request.
+    until: Option<Time>,
     last_inherited: Handle,
     /// The threads that have sent a GETXATTR.
     threads: BTreeSet<u32>,
 }
 
 impl FailedWrites {
-    pub fn on_crash(&mut self, now: Time, last_inherited: Option<Handle>) {
-        let until = now + limits::OP_TIMEOUT;
+    pub fn on_crash(&mut self, last_inherited: Option<Handle>) {
         let threads = BTreeSet::new();
         self.recovery =
-            last_inherited.map(|last_inherited| Recovery { until, last_inherited, threads });
+            last_inherited.map(|last_inherited| Recovery { until: None, last_inherited, threads });
     }
 
     /// Observes a request, and returns whether it may be the kernel's reaction to a crash.
     pub fn is_in_doubt(&mut self, now: Time, thread: u32, request: &Request) -> bool {
-        self.recovery.take_if(|recovery| recovery.until <= now);
+        self.recovery.take_if(|it| *it.until.get_or_insert(now + limits::OP_TIMEOUT) <= now);
         let Some(Recovery { last_inherited, threads, .. }) = &mut self.recovery else {
             return false;
         };

@@ -1,9 +1,9 @@
 //! Passes a mount from one process to the next: keeps the [`Ledger`] current, and resumes from it.
 //!
-//! The successor starts its own session, and treats the old one like another machine's. The old
-//! delegations cover the dentries and attributes that the kernel still has, until the predecessor
-//! has answered their recall or its lease has expired. Pages are dropped, because mappings use them
-//! without a request.
+//! The successor starts its own session, and treats the old one like another machine's until it has
+//! ended it; see `process/earlier_sessions.rs`. The old delegations cover the dentries and
+//! attributes that the kernel still has. Pages are dropped, because mappings use them without a
+//! request.
 //!
 //! A planned replacement differs from a crash in that the predecessor first empties the ledger of
 //! everything that could be lost, except for the locks that it was told to break.
@@ -11,9 +11,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use dfs_client::internal::{has_lost_data, is_unflushed, loss_scope, new_changes};
+use dfs_client::internal::{
+    are_open_files_reported, has_lost_data, is_unflushed, loss_scope, new_changes,
+    report_open_files,
+};
 use dfs_proto::time::Time;
-use dfs_proto::types::InodeId;
+use dfs_proto::types::{InodeId, SessionId};
 
 use super::Fs;
 use super::kernel_cache::DrainScope;
@@ -38,7 +41,7 @@ pub(crate) enum Predecessor {
 impl Fs {
     /// Declares that the driver uses [`Fs::poll_ledger_write`].
     pub(crate) fn start_ledger(&mut self) {
-        self.recorder = Some(Recorder::default());
+        self.recorder.insert(Recorder::default()).on_new_session(self.config.token);
     }
 
     /// See [`Ledger::poll_write`]. The driver must write all changes before it sends a reply.
@@ -47,12 +50,14 @@ impl Fs {
     }
 
     /// Takes over the handles and errors of the previous process. Must precede all requests.
-    pub(crate) fn inherit(&mut self, now: Time, ledger: Ledger, predecessor: Predecessor) {
+    /// Returns the number of inodes whose buffered changes were lost with that process.
+    pub(crate) fn inherit(&mut self, now: Time, ledger: Ledger, predecessor: Predecessor) -> usize {
         let mut handles = Vec::new();
         let mut unflushed = BTreeSet::new();
         let mut lost = BTreeSet::new();
         for record in ledger.records() {
             match record {
+                Record::Session { .. } => {}
                 Record::Handle(open) => handles.push(open),
                 Record::Loss { scope, is_reported_outside } => {
                     self.translator.inherit_loss(scope, is_reported_outside)
@@ -64,6 +69,7 @@ impl Fs {
                 Record::Lost(ino) => _ = lost.insert(ino),
             }
         }
+        Self::log_losses(&unflushed);
         self.translator.inherit_handles(&handles);
         for open in &handles {
             open.mode.inspect(|mode| self.shadow_pages.open(open.handle, Some(open.ino), *mode));
@@ -73,7 +79,7 @@ impl Fs {
         });
         self.kernel_cache.inherit(now, &handles);
         if predecessor == Predecessor::Dead {
-            self.failed_writes.on_crash(now, handles.iter().map(|open| open.handle).max());
+            self.failed_writes.on_crash(handles.iter().map(|open| open.handle).max());
         }
         let locked =
             BTreeSet::from_iter(handles.iter().filter(|it| it.holds_lock).map(|it| it.ino));
@@ -82,13 +88,49 @@ impl Fs {
         }
         for ino in self.files_with_stores() {
             if predecessor == Predecessor::Dead || locked.contains(&ino) {
+                tracing::warn!(%ino, "discarding a file's dirty mapped pages, if it has any");
                 self.drain_first(now, ino, DrainScope::File, Blocked::StaleWritebacks { ino });
             } else {
                 self.write_back_stores(now, ino);
             }
         }
-        self.recorder.insert(Recorder::new(ledger)).on_new_session();
+        self.recorder.insert(Recorder::new(ledger)).on_new_session(self.config.token);
         self.drain(now);
+        report_open_files(&mut self.core, now);
+        self.drain(now);
+        unflushed.len()
+    }
+
+    /// The sessions of earlier processes that may still exist: the configuration with which to join
+    /// each, and until when the kernel relies on its delegations.
+    pub(crate) fn earlier_sessions(&self) -> Vec<(dfs_client::Config, Time)> {
+        let Some(Recorder { ledger, session, .. }) = &self.recorder else { return Vec::new() };
+        let describe = |record| match record {
+            Record::Session { token, cached_until } if Some(token) != *session => {
+                let own = self.config_with_members();
+                let mut config = dfs_client::Config::with_token(own.nodes, token.into());
+                (config.cluster, config.op_timeout) = (own.cluster, own.op_timeout);
+                Some((config, cached_until))
+            }
+            _ => None,
+        };
+        ledger.records().filter_map(describe).collect()
+    }
+
+    /// Whether unlinked files stay allocated for the inherited handles without an earlier session.
+    pub(crate) fn holds_inherited_files(&self) -> bool {
+        are_open_files_reported(&self.core)
+    }
+
+    pub(crate) fn on_earlier_session_ended(&mut self, session: SessionId) {
+        self.recorder.iter_mut().for_each(|it| it.ledger.remove(Key::Session(session)));
+    }
+
+    /// Logs the inodes whose buffered changes did not outlive their session.
+    pub(super) fn log_losses(inos: &BTreeSet<InodeId>) {
+        for ino in inos {
+            tracing::error!(%ino, "changes to an inode may be lost; locate it with `find -inum`");
+        }
     }
 
     /// A file on which an application holds or awaits a lock. Locks belong to the session, so they
@@ -206,6 +248,7 @@ impl Fs {
 
     fn current_record(&self, key: Key, old: Option<Record>) -> Option<Record> {
         match (key, old) {
+            (Key::Session(_), _) => old,
             (Key::Handle(handle), _) => self.describe(handle).map(Record::Handle),
             (Key::Loss(scope), _) => self.translator.describe_loss(scope),
             (Key::Inode(ino), Some(Record::Unflushed(..))) if is_unflushed(&self.core, ino) => old,

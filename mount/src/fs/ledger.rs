@@ -9,7 +9,10 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use dfs_client::LossScope;
-use dfs_proto::types::InodeId;
+use dfs_proto::internal::token_bits;
+use dfs_proto::link::SessionToken;
+use dfs_proto::time::Time;
+use dfs_proto::types::{InodeId, SessionId};
 
 use super::requests::{Handle, OpenMode};
 
@@ -18,6 +21,7 @@ const RECORD_BYTES: usize = 32;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Key {
+    Session(SessionId),
     Handle(Handle),
     Loss(LossScope),
     Inode(InodeId),
@@ -25,6 +29,12 @@ pub(crate) enum Key {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Record {
+    /// A session that may still exist. Its token entitles a successor to end it.
+    Session {
+        token: StoredToken,
+        /// When everything has expired that the kernel cached under the session's delegations.
+        cached_until: Time,
+    },
     Handle(OpenHandle),
     /// The inode may have buffered changes.
     Unflushed(InodeId, LossScope),
@@ -35,6 +45,22 @@ pub(crate) enum Record {
         scope: LossScope,
         is_reported_outside: bool,
     },
+}
+
+/// A session token without the alignment of 128 bits, which would enlarge every record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct StoredToken([u64; 2]);
+
+impl From<SessionToken> for StoredToken {
+    fn from(token: SessionToken) -> Self {
+        StoredToken([token_bits(token) as u64, (token_bits(token) >> 64) as u64])
+    }
+}
+
+impl From<StoredToken> for SessionToken {
+    fn from(StoredToken([low, high]): StoredToken) -> Self {
+        SessionToken::new(u128::from(high) << 64 | u128::from(low))
+    }
 }
 
 /// An open file or directory.
@@ -113,13 +139,15 @@ impl Ledger {
 impl Record {
     pub fn key(&self) -> Key {
         match *self {
+            Record::Session { token, .. } => Key::Session(SessionToken::from(token).session()),
             Record::Handle(open) => Key::Handle(open.handle),
             Record::Unflushed(ino, _) | Record::Lost(ino) => Key::Inode(ino),
             Record::Loss { scope, .. } => Key::Loss(scope),
         }
     }
 
-    /// Four little-endian words: the kind, an inode, a handle or scope, and flags.
+    /// Four little-endian words: the kind, an inode, a handle or scope, and flags. A session has
+    /// its token and time in the last three. Readers skip kinds that they do not know.
     fn encode(&self) -> [u8; RECORD_BYTES] {
         let number = |scope| match scope {
             LossScope::Quota(InodeId(directory)) => directory,
@@ -138,6 +166,9 @@ impl Record {
             Record::Lost(ino) => [3, ino.0, 0, 0],
             Record::Loss { scope, is_reported_outside } => {
                 [4, 0, number(scope), is_reported_outside.into()]
+            }
+            Record::Session { token: StoredToken([low, high]), cached_until } => {
+                [5, low, high, cached_until.0]
             }
         };
         std::array::from_fn(|index| words[index / 8].to_le_bytes()[index % 8])
@@ -169,6 +200,7 @@ impl Record {
             2 => Record::Unflushed(ino, scope),
             3 => Record::Lost(ino),
             4 => Record::Loss { scope, is_reported_outside: flag(0) },
+            5 => Record::Session { token: StoredToken([ino.0, number]), cached_until: Time(flags) },
             _ => return None,
         })
     }
@@ -204,6 +236,13 @@ mod tests {
             ([2, 7, 0, 0], Record::Unflushed(ino, LossScope::NoQuota)),
             ([3, 7, 0, 0], Record::Lost(ino)),
             ([4, 0, u64::MAX, 1], loss),
+            (
+                [5, 2, 1, 9],
+                Record::Session {
+                    token: SessionToken::new((1 << 64) + 2).into(),
+                    cached_until: Time(9),
+                },
+            ),
         ] {
             assert_eq!(record(words), expected);
             assert_eq!(expected.encode()[..], words.map(u64::to_le_bytes).concat());

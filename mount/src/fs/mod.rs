@@ -18,14 +18,14 @@ pub(crate) mod ledger;
 mod max_replicas;
 pub mod mmap;
 mod ordering;
-mod recorder;
+pub(crate) mod recorder;
 pub(crate) mod request_state;
 pub mod requests;
 pub mod translate;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use dfs_client::internal::{Environment, set_environment};
+use dfs_client::internal::{Environment, files_with_lost_data, set_environment};
 use dfs_client::{Call, Invalidation, Job, JobResult};
 use dfs_proto::limits;
 use dfs_proto::link::{LinkAction, LinkEvent, LinkId};
@@ -522,7 +522,7 @@ impl Fs {
             while let Some(output) = self.kernel_cache.poll() {
                 match output {
                     CacheOutput::Reply { token, reply, policy } => {
-                        self.recorder.iter_mut().for_each(|it| it.on_reply(token, &reply));
+                        self.recorder.iter_mut().for_each(|it| it.on_reply(now, token, &reply));
                         self.outputs.push_back(FsOutput::Reply { token, reply, policy });
                         for read in self.reads_after_write.remove(&token).unwrap_or_default() {
                             self.resume(now, read);
@@ -780,7 +780,7 @@ impl Fs {
             |handle| self.shadow_pages.is_open_for_writing(handle),
         );
         let files: BTreeSet<InodeId> = self.core.dirty_files().into_iter().collect();
-        let others = self.core.unflushed_inodes();
+        let mut others = self.core.unflushed_inodes();
         if !files.is_empty() || !others.is_empty() {
             tracing::error!(
                 files = files.len(),
@@ -792,6 +792,8 @@ impl Fs {
         for scope in self.core.unflushed_scopes() {
             self.translator.on_loss_in(scope, Status::SessionGone);
         }
+        Self::log_losses(&(&files | &others));
+        others.extend(files_with_lost_data(&self.core));
         self.translator.on_inodes_lost(&files, &others, |handle| {
             self.shadow_pages.is_open_for_writing(handle)
         });
@@ -806,7 +808,7 @@ impl Fs {
         self.kernel_cache.on_session_lost(now);
         self.mapped_space.on_session_lost();
         self.translator.on_new_session();
-        self.recorder.iter_mut().for_each(Recorder::on_new_session);
+        self.recorder.iter_mut().for_each(|it| it.on_new_session(self.config.token));
         for id in self.barriers.on_session_lost() {
             self.barriers.take(id).into_iter().for_each(|blocked| self.resume(now, blocked));
         }

@@ -2,17 +2,27 @@
 //! check them all.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
+use dfs_proto::limits;
+use dfs_proto::link::SessionToken;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
 
-use super::ledger::{Key, Ledger, Record};
+use super::ledger::{Key, Ledger, Record, StoredToken};
 use super::requests::{Reply, Request};
+
+/// How long after a reply the kernel may use it without asking again.
+pub(crate) const CACHE_TIME_MAX: Duration =
+    limits::SESSION_LEASE.saturating_add(limits::REPLY_PROCESSING_MAX);
 
 /// The ledger, and the parts of it that may be out of date.
 #[derive(Debug, Default)]
 pub(super) struct Recorder {
     pub ledger: Ledger,
+    /// The token of this process's session.
+    pub session: Option<StoredToken>,
+    cached_until: Time,
     pub outdated: Vec<Key>,
     /// The record that the reply to each request may change.
     by_token: BTreeMap<u64, Key>,
@@ -49,7 +59,12 @@ impl Recorder {
         }
     }
 
-    pub fn on_reply(&mut self, token: u64, reply: &Reply) {
+    pub fn on_reply(&mut self, now: Time, token: u64, reply: &Reply) {
+        if self.cached_until < now + CACHE_TIME_MAX {
+            // Round up, so that few replies cost a write.
+            self.cached_until = now + CACHE_TIME_MAX + limits::REPLY_PROCESSING_MAX;
+            self.record_session();
+        }
         if let Reply::Opened(handle) | Reply::Created(handle, _) = reply {
             self.outdated.push(Key::Handle(*handle));
         }
@@ -65,10 +80,21 @@ impl Recorder {
     }
 
     /// Called when a new session has inherited the handles, and may have fenced some.
-    pub fn on_new_session(&mut self) {
+    pub fn on_new_session(&mut self, token: SessionToken) {
+        // A process begins another session only after the cluster has ended the last one.
+        if let Some(ended) = self.session.replace(token.into()) {
+            self.ledger.remove(Key::Session(SessionToken::from(ended).session()));
+        }
+        self.record_session();
         self.journal_seen = 0;
         let handles = self.ledger.records().filter(|record| matches!(record, Record::Handle(_)));
         self.outdated.extend(handles.map(|record| record.key()));
         self.sweep_now();
+    }
+
+    fn record_session(&mut self) {
+        if let Some(token) = self.session {
+            self.ledger.insert(Record::Session { token, cached_until: self.cached_until });
+        }
     }
 }

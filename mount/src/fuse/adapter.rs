@@ -39,6 +39,7 @@ use crate::fs::requests::{Context, Handle, NewXattr, OpenMode, Request as FsRequ
 use crate::fuse::convert::{
     allocate_mode, inode, new_kind, permissions, set_time, timestamp_of_request,
 };
+use crate::fuse::handshake::Negotiated;
 use crate::fuse::lock_request;
 use crate::fuse::notifier::Features;
 use crate::fuse::queue_watch::QueueWatch;
@@ -60,6 +61,8 @@ pub struct FuseHandler {
     limit: Arc<RequestLimit>,
     /// The `idmap` mount option, which allows ID-mapped bind mounts.
     idmap: bool,
+    /// Set if another process has made the handshake, which this one only replays.
+    pub(crate) negotiated: Option<Negotiated>,
     /// Set by `Session`.
     pub(crate) turns: Option<Arc<ReadTurns>>,
     queue: Arc<QueueWatch>,
@@ -76,6 +79,7 @@ impl FuseHandler {
             server,
             limit: Arc::default(),
             idmap,
+            negotiated: None,
             turns: None,
             queue: Arc::default(),
             prober: OnceLock::new(),
@@ -152,13 +156,18 @@ impl Filesystem for FuseHandler {
         let _ = self
             .server
             .send_blocking(Input::CanForgetAllNames(config.kernel_abi() >= INC_EPOCH_MIN_VERSION));
+        // What this process requests has no effect in a replayed handshake.
+        let Negotiated { flags, background_max } = self
+            .negotiated
+            .unwrap_or(Negotiated { flags: config.capabilities(), background_max: BACKGROUND_MAX });
         let needs_markers = config.kernel_abi() < AWAITED_WRITEBACK_MIN_VERSION;
         let _ = self.features.set(Features {
             queue: needs_markers.then(|| self.queue.clone()),
+            background_max,
             is_old: config.kernel_abi() < LINUX_5_17_VERSION,
             can_expire: config.capabilities().contains(InitFlags::FUSE_HAS_EXPIRE_ONLY),
         });
-        let can_map = config.capabilities().contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP);
+        let can_map = flags.contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP);
         let _ = self.server.send_blocking(Input::CanMapUncached(can_map));
         let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
         let _ = self

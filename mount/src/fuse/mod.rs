@@ -9,6 +9,7 @@ pub mod caller;
 pub mod convert;
 #[expect(unsafe_code, reason = "system calls")]
 pub(crate) mod descriptors;
+pub(crate) mod handshake;
 pub(crate) mod ledger_file;
 #[expect(unsafe_code, reason = "reads fuser's raw request buffer")]
 pub mod lock_request;

@@ -67,6 +67,8 @@ pub(crate) struct Features {
     /// Set if the kernel needs queue markers.
     pub queue: Option<Arc<QueueWatch>>,
     pub can_expire: bool,
+    /// The connection's limit on background requests.
+    pub background_max: u16,
     /// Whether it precedes Linux 5.17.
     pub is_old: bool,
 }

@@ -324,6 +324,7 @@ impl Machine for Server {
                 }
                 if notifier.features.queue.is_some() {
                     internal::enable_queue_markers(&mut self.fs);
+                    self.fs.kernel_cache.set_background_max(notifier.features.background_max);
                 }
                 self.notifier = Some(notifier);
                 self.fs.enable_size_extensions();

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use crossbeam_channel::{Receiver, bounded};
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use dfs_proto::limits;
 use dfs_proto::types::ROOT;
 use dfs_runtime::timeout::Timeout;
@@ -22,14 +22,16 @@ use nix::sys::socket::{AddressFamily, SockFlag, SockType, socketpair};
 
 use super::FuseHandler;
 use super::descriptors;
+use super::handshake::REPLY_HEADER_BYTES;
 use super::notifier::Features;
 use super::read_turns::ReadTurns;
 
-/// Sizes of `struct fuse_in_header` and `struct fuse_out_header`.
+/// The size of `struct fuse_in_header`.
 const REQUEST_HEADER_BYTES: usize = 40;
-const REPLY_HEADER_BYTES: usize = 16;
 /// The kernel refuses to fill a buffer that could not hold the largest write.
 const REQUEST_BYTES_MAX: usize = limits::CHUNK_BYTES_MAX + 4096;
+
+const WAKE_INTERVAL: Duration = Duration::from_millis(20);
 
 // `enum fuse_opcode`.
 const FORGET: u32 = 2;
@@ -74,7 +76,7 @@ impl Session {
             if let Err(error) = session.run() {
                 tracing::error!(%error, "the FUSE session ended");
             }
-            drop::<crossbeam_channel::Sender<()>>(sender);
+            drop::<Sender<()>>(sender);
         })?;
         // A thread pauses after a request, so send each a FORGET that releases nothing.
         let mut forget = [0; REQUEST_HEADER_BYTES + 8];
@@ -102,13 +104,9 @@ impl Session {
     }
 
     /// Begins to stop reading requests. `point` is a path of the mount.
-    pub fn pause(&self, point: PathBuf) {
+    pub fn pause(&self, point: Option<PathBuf>) {
         self.turns.set_paused(true);
-        // The reading thread notices only after a request.
-        let _ = thread::Builder::new().name("wake-reader".into()).spawn(move || {
-            let _ = descriptors::unshare_all_but(None);
-            let _ = nix::sys::statfs::statfs(&point);
-        });
+        drop(point.map(wake_reader));
     }
 
     /// Whether all requests that were read have been passed to the server.
@@ -119,6 +117,22 @@ impl Session {
     pub fn resume(&self) {
         self.turns.set_paused(false);
     }
+}
+
+/// A reading thread notices a pause only after a request. This sends one to the mount at `point`,
+/// and more until the result is dropped.
+pub(crate) fn wake_reader(point: PathBuf) -> Sender<()> {
+    let (sender, dropped) = bounded(0);
+    let _ = thread::Builder::new().name("wake-reader".into()).spawn(move || {
+        let _ = descriptors::unshare_all_but(None);
+        loop {
+            let _ = nix::sys::statfs::statfs(&point);
+            if dropped.recv_timeout(WAKE_INTERVAL) != Err(RecvTimeoutError::Timeout) {
+                return;
+            }
+        }
+    });
+    sender
 }
 
 /// Opens another descriptor for the connection of `device`. Requests must be answered through the

@@ -7,6 +7,7 @@ use std::time::Duration;
 use crossbeam_channel::Receiver;
 use dfs_proto::types::ClusterId;
 use dfs_runtime::mountinfo::MountEntry;
+use dfs_runtime::secret::SecretFile;
 use dfs_runtime::timeout::Timeout;
 use nix::unistd::geteuid;
 
@@ -14,13 +15,17 @@ use super::abort_on_exit::AbortOnExit;
 use super::args::{Args, Cluster, ExtraArgs, KERNEL_FLAGS};
 use super::connection::{self, Connection, Header, Locks};
 use super::dead_mount::{self, MountState};
+use super::guard::GuardLog;
 use super::handover::{self, Failure, Shared};
 use super::mounting::{self, Mount, print_notice};
 use super::signals::Signal;
+use super::{dependencies, earlier_sessions};
+use crate::fs::handover::Predecessor;
+use crate::fuse::handshake::Negotiated;
 use crate::fuse::notifier::Notifier;
 use crate::fuse::remote::Remote;
 use crate::fuse::server::Input;
-use crate::fuse::session::{Session, clone_device, read_message};
+use crate::fuse::session::{Session, clone_device, read_message, wake_reader};
 use crate::fuse::{FuseHandler, read_turns};
 
 /// The first and the longest delay between attempts to take over. An attempt can pause the mount.
@@ -36,7 +41,24 @@ pub(super) struct ActiveMount {
     /// Without `shared`: aborts the FUSE connection if this process is killed. `None` if fusectl is
     /// not accessible.
     pub watchdog: Option<AbortOnExit>,
-    pub is_adopted: bool,
+    /// `None` for a new mount.
+    pub predecessor: Option<Predecessor>,
+}
+
+impl ActiveMount {
+    /// Starts serving a mount that was taken over. After an error, it must be left to its guard.
+    pub fn resume(&self, remote: &Remote, secret: Option<SecretFile>) -> Result<(), String> {
+        match self.predecessor {
+            Some(Predecessor::Dead) => earlier_sessions::end(remote, secret.as_ref())
+                .map_err(|status| format!("cannot end the dead process's session: {status}"))?,
+            Some(Predecessor::Retired) => {
+                earlier_sessions::end_after_retirement(remote.clone(), secret)
+            }
+            None => {}
+        }
+        self.session.resume();
+        Ok(())
+    }
 }
 
 pub(super) struct Attachment<'a> {
@@ -45,10 +67,11 @@ pub(super) struct Attachment<'a> {
     pub remote: &'a Remote,
     pub cluster: ClusterId,
     pub signals: &'a Receiver<Signal>,
+    pub guard_log: GuardLog,
 }
 
 impl Attachment<'_> {
-    /// Starts serving FUSE requests.
+    /// Mounts or takes over. [`ActiveMount::resume`] must follow.
     pub fn run(&self) -> Result<ActiveMount, String> {
         let adopted = if self.extra.replace { self.adopt()? } else { None };
         adopted.map_or_else(|| self.mount(), Ok)
@@ -72,7 +95,7 @@ impl Attachment<'_> {
         mount.set_read_ahead();
         mounting::await_root_permissions(&self.args.point);
         let watchdog = watchdog.ok().flatten();
-        Ok(ActiveMount { mount, session, shared, watchdog, is_adopted: false })
+        Ok(ActiveMount { mount, session, shared, watchdog, predecessor: None })
     }
 
     fn start_on(
@@ -82,7 +105,7 @@ impl Attachment<'_> {
     ) -> Result<(Session, Option<Shared>), String> {
         let failed = |error| format!("the kernel's FUSE handshake failed: {error}");
         let init = read_message(device).map_err(failed)?;
-        let session = self.start_session(&init, self.args.options.idmap).map_err(failed)?;
+        let session = self.start_session(&init, self.args.options.idmap, None).map_err(failed)?;
         device.write_all(&session.init_reply).map_err(failed)?;
         session.attach(device).map_err(failed)?;
         self.start_notifier(device, &session)
@@ -94,7 +117,8 @@ impl Attachment<'_> {
         let init_reply = session.init_reply.clone();
         let header = Header { init, init_reply, ..self.header(mount.device_number()) };
         let socket = self.extra.supervised.as_deref();
-        match (Shared::create(device, header, socket, &session, self.remote), socket) {
+        let shared = Shared::create(device, header, socket, &session, self.remote, &self.guard_log);
+        match (shared, socket) {
             (Ok(shared), _) => Ok((session, Some(shared))),
             (Err(error), Some(_)) => Err(format!("--supervised: {error}")),
             (Err(error), None) => {
@@ -122,19 +146,16 @@ impl Attachment<'_> {
         let mut delay = RETRY_DELAY_MIN;
         let mut prepared = None;
         let mut last_reason = String::new();
+        let paths = [&self.args.secret_file, &self.extra.supervised].map(Option::as_deref);
         while let Some(entry) = mounting::topmost(point)? {
+            dependencies::check(&entry, &paths)
+                .map_err(|reason| format!("{shown}: cannot take over the mount: {reason}"))?;
             // The first attempt waits briefly, which is enough for short-lived locks.
             let breaks_locks =
                 !last_reason.is_empty() && lock_patience.as_mut().is_some_and(Timeout::is_over);
             let locks = if breaks_locks { Locks::Break } else { Locks::Respect };
             let (reason, is_over) = match self.try_adopt(&entry, locks, &mut prepared) {
-                Ok(mounted) => {
-                    // A user's signal was meant to cancel the replacement, not to unmount.
-                    if self.extra.supervised.is_none() && self.signals.try_iter().count() > 0 {
-                        print_notice(&format!("{shown}: already taken over; ignoring the signal"));
-                    }
-                    return Ok(Some(mounted));
-                }
+                Ok(mounted) => return Ok(Some(mounted)),
                 Err(Failure::Incompatible(reason)) => {
                     prepared = None;
                     if dead_mount::probe(point) == MountState::Dead {
@@ -174,21 +195,22 @@ impl Attachment<'_> {
         }
         let connection = handover::find(socket, &self.header(&entry.device()))?;
         let kept_options = self.compare_options(entry, &connection)?;
+        // The other process may have no path to the mount, with which to notice its own pause.
+        let _waker = (!connection.is_orphaned).then(|| wake_reader(entry.point.clone()));
         let is_current = |ActiveMount { mount, .. }: &ActiveMount| {
             mount.device_number() == entry.device() && mount.top_path().is_some()
         };
         if !prepared.as_ref().is_some_and(is_current) {
             let idmap = connection.header.options.split(',').any(|option| option == "idmap");
-            let session = self.start_session(&connection.header.init, idmap)?;
-            if session.init_reply != connection.header.init_reply {
-                return Err(Failure::foreign(socket, "it uses other FUSE features".into()));
-            }
+            let negotiated = Negotiated::parse(&connection.header.init_reply)
+                .map_err(|reason| Failure::foreign(socket, reason))?;
+            let session = self.start_session(&connection.header.init, idmap, Some(negotiated))?;
             session.attach(&clone_device(&connection.device)?)?;
             self.start_notifier(&connection.device, &session)?;
             let mount = Mount::adopt(entry, connection.device.try_clone()?);
-            let shared = Some(Shared::new(connection, socket, self.remote)?);
+            let shared = Some(Shared::new(connection, socket, self.remote, &self.guard_log)?);
             *prepared =
-                Some(ActiveMount { mount, session, shared, watchdog: None, is_adopted: true });
+                Some(ActiveMount { mount, session, shared, watchdog: None, predecessor: None });
         }
         let shared = prepared.as_mut().and_then(|it| it.shared.as_mut()).expect("just prepared");
         let offer = shared.request_token(locks)?;
@@ -196,8 +218,8 @@ impl Attachment<'_> {
             return Err(Failure::Temporary("interrupted".into()));
         }
         let predecessor = shared.take_over(&offer)?;
-        let mounted = prepared.take().expect("just prepared");
-        mounted.session.resume();
+        let mut mounted = prepared.take().expect("just prepared");
+        mounted.predecessor = Some(predecessor);
         offer.report_serving();
         tracing::info!(?predecessor, "took over the mount");
         kept_options.inspect(|notice| print_notice(notice));
@@ -238,8 +260,14 @@ impl Attachment<'_> {
         }
     }
 
-    fn start_session(&self, init: &[u8], idmap: bool) -> io::Result<Session> {
-        let handler = FuseHandler::new(self.remote.server.clone(), idmap);
+    fn start_session(
+        &self,
+        init: &[u8],
+        idmap: bool,
+        negotiated: Option<Negotiated>,
+    ) -> io::Result<Session> {
+        let mut handler = FuseHandler::new(self.remote.server.clone(), idmap);
+        handler.negotiated = negotiated;
         Session::start(handler, init, if self.extra.threads > 0 { read_turns::THREADS } else { 1 })
     }
 

@@ -3,8 +3,9 @@
 //! It then takes the token, and fails all requests with ENOTCONN until a successor asks for it.
 //! Applications thus see a dead mount instead of hanging, but can use it again at any later time.
 //!
-//! Each mount process starts its own guard. With `--supervised`, the guard is a separate service
-//! instead (`--guard`), which lets requests wait for a successor before it fails them.
+//! Each mount process starts its own guard, and another if that dies. With `--supervised`, the
+//! guard is a separate service instead (`--guard`), which lets requests wait for a successor before
+//! it fails them.
 //!
 //! While a mount process serves, the guard must not wait on the FUSE device, not even for errors:
 //! the kernel would wake it for every request.
@@ -16,20 +17,23 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd, RawFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::Receiver;
+use dfs_runtime::options::LogFormat;
 use dfs_runtime::timeout::Timeout;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::poll::{PollFd, PollFlags, poll};
 
+use super::args::Args;
 use super::connection::{Connection, Token};
 use super::mounting;
 use super::signals::{self, Signal};
 use crate::fs::handover::Predecessor;
-use crate::fs::ledger::Key;
+use crate::fs::ledger::{Key, Record};
 use crate::fs::requests::Handle;
 use crate::fuse::descriptors::close_range;
 use crate::fuse::session::{clone_device, refuse_request};
@@ -42,26 +46,61 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const UNMOUNT_CHECK_MILLIS: u16 = 1000;
 
+/// Where an [`OwnGuard`] reports the death of its mount process: to syslog, and to the log file.
+#[derive(Clone)]
+pub(super) struct GuardLog {
+    point: PathBuf,
+    format: LogFormat,
+    file: Option<Arc<File>>,
+}
+
+impl GuardLog {
+    /// Must precede mounting, which may hide the file.
+    pub fn open(args: &Args) -> GuardLog {
+        let open = |path| File::options().append(true).open(path).ok().map(Arc::new);
+        let file = args.log_file.as_ref().and_then(open);
+        GuardLog { point: args.point.clone(), format: args.log_format, file }
+    }
+}
+
 /// The guard of this process, which is killed on drop.
 pub(super) struct OwnGuard {
     child: Child,
     /// The guard waits for this to close.
     _alive: UnixStream,
+    log: GuardLog,
 }
 
 impl OwnGuard {
-    pub fn start(connection: &Connection) -> io::Result<OwnGuard> {
+    pub fn start(connection: &Connection, log: &GuardLog) -> io::Result<OwnGuard> {
         let (ours, theirs) = UnixStream::pair()?;
         connection.send(&ours, Predecessor::Retired)?;
+        let file = log.file.as_deref().map(File::try_clone).transpose()?;
         let child = Command::new("/proc/self/exe")
             .arg0(&*NAME.to_string_lossy())
-            .arg(&connection.socket)
+            .args([&connection.socket, &log.point])
+            .arg(if log.format == LogFormat::Json { "json" } else { "text" })
             .current_dir("/")
             .stdin(OwnedFd::from(theirs))
             .stdout(Stdio::null())
-            .stderr(Stdio::null())
+            .stderr(file.map_or_else(Stdio::null, Stdio::from))
             .spawn()?;
-        Ok(OwnGuard { child, _alive: ours })
+        Ok(OwnGuard { child, _alive: ours, log: log.clone() })
+    }
+
+    pub fn restart_if_dead(&mut self, connection: &Connection) {
+        // A guard exits by itself after an unmount.
+        if matches!(self.child.try_wait(), Ok(None)) || connection.is_closed_within(Duration::ZERO)
+        {
+            return;
+        }
+        match OwnGuard::start(connection, &self.log) {
+            Ok(guard) => {
+                *self = guard;
+                tracing::warn!("the guard has died; started another");
+            }
+            Err(error) => tracing::warn!(%error, "the guard has died; cannot start another"),
+        }
     }
 }
 
@@ -80,7 +119,11 @@ pub(super) fn run_for_parent() -> io::Result<()> {
     let _ = nix::unistd::setsid();
     let signals = listen()?;
     let parent = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
-    let socket = std::env::args_os().nth(1).unwrap_or_default();
+    let [socket, point, format] =
+        [1, 2, 3].map(|at| std::env::args_os().nth(at).unwrap_or_default());
+    let format = format.to_string_lossy().parse().unwrap_or(LogFormat::Text);
+    let _ =
+        dfs_runtime::internal::init_syslog("warn", format, "dfs-mount", &point.to_string_lossy());
     let connection = Connection::receive(&parent, socket.as_ref())?;
     let mut exit = [PollFd::new(parent.as_fd(), PollFlags::POLLIN)];
     while poll(&mut exit, UNMOUNT_CHECK_MILLIS) != Ok(1)
@@ -166,13 +209,17 @@ impl Guard<'_> {
     }
 
     fn stand_in(&self, token: Token) -> io::Result<Outcome> {
-        tracing::warn!("the mount process is gone; keeping its connection for a successor");
         let Connection { device, listener, .. } = &self.connection;
         let device: File = clone_device(device).or_else(|_| device.try_clone())?;
         // A request can leave the queue after poll(2), if its thread is killed.
         fcntl(&device, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
         let mut file = self.connection.ledger_file()?;
         let mut ledger = file.load().unwrap_or_default();
+        let is_unflushed = |record: &Record| matches!(record, Record::Unflushed(..));
+        tracing::warn!(
+            unflushed_inodes = ledger.changes().filter(is_unflushed).count(),
+            "the mount process is gone; keeping its connection for `dfs-mount --replace`"
+        );
         let mut wait = Timeout::new(self.wait);
         while !self.is_gone_within(Duration::ZERO) {
             if !self.signals.is_empty() {

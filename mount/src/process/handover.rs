@@ -3,7 +3,8 @@
 //! The successor does everything that can fail before it asks for the token: it joins the cluster,
 //! checks the [`Header`], replays the FUSE handshake and starts its threads. The predecessor then:
 //!
-//! 1. writes back mapped pages and flushes, while it still serves requests;
+//! 1. lets the dentries with long TTLs expire, writes back mapped pages and flushes, while it still
+//!    serves requests;
 //! 2. stops reading requests, completes those in flight, and flushes again;
 //! 3. checks that the successor still responds, sends the token, and retires;
 //! 4. answers recalls until the kernel's caches have expired, and then ends its session.
@@ -21,6 +22,7 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, bounded};
 use dfs_client::Call;
+use dfs_proto::health::count;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
@@ -30,9 +32,10 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use super::connection::{
     Connection, Header, Locks, Offer, Successor, Token, default_sockets, unlink_socket,
 };
-use super::guard::OwnGuard;
-use super::mounting::{Mount, error_message};
+use super::guard::{GuardLog, OwnGuard};
+use super::mounting::{Mount, error_message, print_notice};
 use crate::fs::handover::Predecessor;
+use crate::fs::recorder::CACHE_TIME_MAX;
 use crate::fuse::descriptors;
 use crate::fuse::remote::Remote;
 use crate::fuse::server::{Input, Server};
@@ -139,6 +142,7 @@ impl Shared {
         supervised: Option<&Path>,
         session: &Session,
         remote: &Remote,
+        log: &GuardLog,
     ) -> io::Result<Shared> {
         // Without this, a crash could deadlock; see `fuse/descriptors.rs`.
         let probe = thread::Builder::new().spawn(|| descriptors::unshare_all_but(None))?;
@@ -154,7 +158,7 @@ impl Shared {
         }?;
         let token = connection.try_lock()?;
         let file = connection.ledger_file()?;
-        let mut shared = Shared::new(connection, supervised, remote)?;
+        let mut shared = Shared::new(connection, supervised, remote, log)?;
         shared.token = Some(Arc::new(token));
         remote.run(|server, _| {
             server.ledger_file = Some(file);
@@ -168,8 +172,9 @@ impl Shared {
         connection: Connection,
         supervised: Option<&Path>,
         remote: &Remote,
+        log: &GuardLog,
     ) -> io::Result<Shared> {
-        let guard = supervised.is_none().then(|| OwnGuard::start(&connection)).transpose()?;
+        let guard = supervised.is_none().then(|| OwnGuard::start(&connection, log)).transpose()?;
         let control = connection.control();
         let listener = connection.listener.try_clone()?;
         let (sender, callers) = bounded(0);
@@ -191,11 +196,20 @@ impl Shared {
         let (token, predecessor) = offer.accept()?;
         let ledger = file.load()?;
         self.token = Some(Arc::new(token));
-        self.remote.run(move |server, now| {
+        let lost = self.remote.run(move |server, now| {
             server.ledger_file = Some(file);
-            server.fs.inherit(now, ledger, predecessor);
+            server.fs.inherit(now, ledger, predecessor)
         });
+        if let Some(lost @ 1..) = lost {
+            let lost = count(lost as u64, "file or directory", "files or directories");
+            print_notice(&format!("the latest changes to {lost} may be lost; see the log"));
+        }
         Ok(predecessor)
+    }
+
+    /// Replaces this process's guard if it has died.
+    pub fn check_guard(&mut self) {
+        self.guard.iter_mut().for_each(|guard| guard.restart_if_dead(&self.connection));
     }
 
     /// Answers a caller. Returns whether it has taken over.
@@ -227,6 +241,8 @@ impl Shared {
         let locks = successor.locks;
         let await_locks = || if locks == Locks::Respect { self.await_no_locks() } else { Ok(()) };
         await_locks()?;
+        let wait = self.remote.run(|server, now| server.fs.kernel_cache.prepare_retirement(now));
+        thread::sleep(wait.unwrap_or_default());
         self.flush_while_serving()?;
         for pause in PAUSES_MS.map(Duration::from_millis) {
             await_locks()?;
@@ -270,7 +286,7 @@ impl Shared {
 
     /// After a handover, waits until no TTL that this process has given is valid.
     pub fn await_cache_expiry(&self) {
-        self.connection.is_closed_within(limits::SESSION_LEASE + limits::REPLY_PROCESSING_MAX);
+        self.connection.is_closed_within(CACHE_TIME_MAX);
     }
 
     /// Aborts the FUSE connection after an unmount, and dismisses the guards.
@@ -298,7 +314,7 @@ impl Shared {
 
     /// Stops reading requests. Returns whether those in flight completed within `timeout`.
     fn pause(&self, mount: &Mount, session: &Session, timeout: Duration, locks: Locks) -> bool {
-        mount.top_path().into_iter().for_each(|path| session.pause(path));
+        session.pause(mount.top_path());
         let is_answered = move |server: &mut Server, now| {
             if locks == Locks::Break {
                 server.fs.fail_lock_waits(now);
@@ -326,7 +342,7 @@ impl Shared {
     }
 }
 
-fn retry<T>(timeout: Duration, mut attempt: impl FnMut() -> Option<T>) -> Option<T> {
+pub(super) fn retry<T>(timeout: Duration, mut attempt: impl FnMut() -> Option<T>) -> Option<T> {
     let mut timeout = Timeout::new(timeout);
     loop {
         match attempt() {

@@ -10,6 +10,8 @@ mod connection;
 pub mod daemonize;
 #[expect(unsafe_code, reason = "system calls")]
 pub mod dead_mount;
+mod dependencies;
+mod earlier_sessions;
 pub mod embedded;
 pub mod flush_record;
 #[expect(unsafe_code, reason = "system calls")]

@@ -10,7 +10,6 @@
 //! serves the mount.
 #![allow(clippy::disallowed_methods)] // Driver code may use the system clock.
 
-use std::collections::BTreeSet;
 use std::ffi::{CString, OsString};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, IoSliceMut, Write};
@@ -300,14 +299,15 @@ impl Mount {
         self.device.split_once(':')?.1.parse().ok()
     }
 
-    /// The newest path of this mount that no other mount covers. The path can differ from the
-    /// original mount point, because the mount may have been moved or bind-mounted.
+    /// The newest path of this mount that no other mount covers or hides. The path can differ from
+    /// the original mount point, because the mount may have been moved or bind-mounted.
     pub(super) fn top_path(&self) -> Option<PathBuf> {
-        let mut covered = BTreeSet::new();
-        let mounts = mounts().unwrap_or_default().into_iter().rev();
-        let mut on_top = mounts.filter(|mount| covered.insert(mount.point.clone()));
-        let entry = on_top.find(|mount| mount.device() == self.device)?;
-        self.is_at(&entry.point).then_some(entry.point)
+        let mounts = mounts().unwrap_or_default();
+        let is_visible =
+            |mount: &&MountEntry| mountinfo::containing(&mounts, &mount.point) == Some(*mount);
+        let mut ours = mounts.iter().rev().filter(|mount| mount.device() == self.device);
+        let point = ours.find(is_visible)?.point.clone();
+        self.is_at(&point).then_some(point)
     }
 
     /// Confirms that the mount at `path`, which has our device number, really is this mount. If our
@@ -417,7 +417,7 @@ fn mount_id(path: &Path) -> Option<u64> {
     cached_status(path, libc::STATX_MNT_ID_UNIQUE).map(|stat| stat.stx_mnt_id)
 }
 
-fn cached_status(path: &Path, wanted: libc::c_uint) -> Option<libc::statx> {
+pub(super) fn cached_status(path: &Path, wanted: libc::c_uint) -> Option<libc::statx> {
     let path = CString::new(path.as_os_str().as_bytes()).ok()?;
     // SAFETY: an all-zero statx is valid; the path and the buffer outlive the call.
     let (status, stat) = unsafe {

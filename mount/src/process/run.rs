@@ -49,7 +49,7 @@ use crate::process::attach::{ActiveMount, Attachment};
 use crate::process::daemonize::{self, Side};
 use crate::process::embedded::Embedded;
 use crate::process::flush_record::FlushRecord;
-use crate::process::guard;
+use crate::process::guard::{self, GuardLog};
 use crate::process::handover::Shared;
 use crate::process::http;
 use crate::process::mount_helper;
@@ -72,6 +72,8 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 const DISCONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often to try a `--http` address that the previous process still uses.
 const HTTP_RETRY: Duration = Duration::from_millis(100);
+/// How often to check that the guard is alive.
+const GUARD_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The name under which a `--supervised` process waits for a signal after it was replaced.
 const REPLACED: &CStr = c"dfs-replaced";
 
@@ -260,7 +262,7 @@ fn run(
     }
     let announce = |line: &str| {
         if let Some(http) = late_http {
-            let server = remote.server.clone();
+            let (server, secret) = (remote.server.clone(), secret.clone());
             let serve = move || http::start(listen_when_free(&http), secret, server);
             std::thread::Builder::new().name("dfs-http".into()).spawn(serve).map_err(no_thread)?;
         }
@@ -282,7 +284,7 @@ fn run(
         op_timeout: args.op_timeout,
         wait: args.wait,
     };
-    let done = match process.serve(args, extra, &nodes, &remote, announce) {
+    let done = match process.serve(args, extra, &nodes, &remote, secret.clone(), announce) {
         Ok(Ending::Replaced) => return process.retire(extra.supervised.is_some()),
         Ok(Ending::LeftToGuard(result)) => {
             // Keep the guard running, and the token locked until all threads have ended.
@@ -440,6 +442,7 @@ impl MountProcess {
         extra: &ExtraArgs,
         nodes: &[Address],
         remote: &Remote,
+        secret: Option<SecretFile>,
         announce: impl FnOnce(&str) -> Result<(), String>,
     ) -> Result<Ending, String> {
         let map = self.join_cluster(nodes)?;
@@ -447,9 +450,20 @@ impl MountProcess {
         let live = map.members.iter().filter(|member| map.is_live(member.id));
         let addresses = nodes.iter().chain(live.map(|member| &member.address));
         let _record = ClusterRecord::create(map.cluster, addresses, args.secret_file.as_deref());
+        let (signals, guard_log) = (&self.signals, GuardLog::open(args));
         let attachment =
-            Attachment { args, extra, remote, cluster: map.cluster, signals: &self.signals };
+            Attachment { args, extra, remote, cluster: map.cluster, signals, guard_log };
         let mounted = self.mounted.insert(attachment.run()?);
+        let point = args.point.display();
+        if let Err(reason) = mounted.resume(remote, secret) {
+            return Ok(Ending::LeftToGuard(Err(format!("{point}: {reason}; try again"))));
+        }
+        let is_adopted = mounted.predecessor.is_some();
+        // A user's signal was meant to cancel the replacement, not to unmount.
+        if is_adopted && extra.supervised.is_none() && signals.try_iter().count() > 0 {
+            mounting::print_notice(&format!("{point}: already taken over; ignoring the signal"));
+        }
+        let guard_check = tick(GUARD_CHECK_INTERVAL);
         let ended = mounted.session.ended.clone();
         let callers = mounted.shared.as_ref().map_or_else(never, |shared| shared.callers.clone());
         if let Some(reason) = map.why_degraded() {
@@ -457,7 +471,7 @@ impl MountProcess {
         }
         match announce(&ready_line(&args.point, &map)) {
             // Applications already depend on an adopted mount.
-            Err(message) if mounted.is_adopted => tracing::warn!("{message}"),
+            Err(message) if is_adopted => tracing::warn!("{message}"),
             announced => announced?,
         }
         loop {
@@ -470,6 +484,10 @@ impl MountProcess {
                         true => return Ok(Ending::Replaced),
                         false => continue,
                     }
+                }
+                recv(guard_check) -> _ => {
+                    shared.iter_mut().for_each(Shared::check_guard);
+                    continue;
                 }
                 recv(self.cluster_lost) -> reason => {
                     if reason.is_err() && shared.is_some() {

@@ -129,3 +129,38 @@ fn forget_of_inherited_lookups_does_not_end_invalidations() {
     world.call_as(1, USER, Request::SetAttributes { ino, set });
     assert!(world.invalidations.contains(&KernelInvalidation::Inode { ino }));
 }
+
+#[test]
+fn loss_stays_until_an_fsync_has_returned_it() {
+    for (crashes, syncs_before_close) in [(0, false), (0, true), (1, false), (1, true), (2, false)]
+    {
+        let world = &mut caching_world(1);
+        let (handle, Attributes { ino, .. }) = world.create("f");
+        assert!(world.sync(ino, handle));
+        world.write(ino, handle, 0, b"lost", WriteKind::At);
+        match crashes {
+            0 => world.lose_session(),
+            _ => (0..crashes).for_each(|_| world.crash()),
+        }
+        assert!(!syncs_before_close || !world.sync(ino, handle));
+        let closed = world.call(Request::Flush { ino, handle, key: 1 });
+        assert_eq!(closed, Reply::Error(Status::SessionGone));
+        world.call(Request::Release { handle });
+        world.crash();
+        let handle = world.open(ino, true);
+        assert_eq!([world.sync(ino, handle), world.sync(ino, handle)], [syncs_before_close, true]);
+        assert_eq!(world.call(Request::Flush { ino, handle, key: 1 }), Reply::Done);
+    }
+}
+
+#[test]
+fn rejected_write_is_still_reported_in_the_next_session() {
+    let world = &mut caching_world(1);
+    let (handle, Attributes { ino, .. }) = world.create("f");
+    world.write(ino, handle, 0, b"lost", WriteKind::At);
+    world.commit_error = Some(Status::RightLost);
+    world.run_until("the loss", |world| world.mounts[0].lost_changes().is_some());
+    world.commit_error = None;
+    world.lose_session();
+    assert_eq!([world.sync(ino, handle), world.sync(ino, handle)], [false, true]);
+}

@@ -87,9 +87,9 @@ impl ClientMachine {
                     }
                 }
                 Output::Event(event) => self.on_event(event),
-                Output::Invalidate { .. } => {
-                    unreachable!("no delegations are granted while `Config::caches` is off")
-                }
+                // No delegations are granted while `Config::caches` is off. This is a recall for a
+                // dead mount, whose session the client has joined in order to end it.
+                Output::Invalidate { .. } => {}
             }
         }
     }

@@ -138,15 +138,18 @@ impl Client {
         nodes: &[Address],
         options: Options,
     ) -> Result<(Client, Receiver<Result<(), Status>>), Error> {
-        let random_values = driver::draw_token().and_then(|token| Ok((token, entropy::draw()?)));
-        let (session_token, seed) = random_values.map_err(|error| Error {
-            status: Status::Internal,
-            context: format!("get random numbers: {error}"),
-        })?;
-        let mut random = Random::new(u64::from_ne_bytes(seed));
+        let session_token = driver::draw_token().map_err(no_entropy)?;
         let mut config = Config::with_token(nodes.to_vec(), session_token);
         config.op_timeout = options.op_timeout;
         config.cache_bytes = options.cache_bytes;
+        Client::start_session(config, options.secret)
+    }
+
+    pub(crate) fn start_session(
+        config: Config,
+        secret: Option<SecretFile>,
+    ) -> Result<(Client, Receiver<Result<(), Status>>), Error> {
+        let mut random = Random::new(u64::from_ne_bytes(entropy::draw().map_err(no_entropy)?));
         let (sender, ready) = bounded(1);
         let session_ended = Arc::new(AtomicBool::new(false));
         let mut core = Core::new(config, clock::now(), random.next());
@@ -155,7 +158,7 @@ impl Client {
         let threads = driver::default_threads(std::env::var(driver::THREADS_VARIABLE).ok())
             .map_err(|context| Error { status: Status::InvalidArgument, context })?;
         let driver_options = driver::Options { threads, ..driver::Options::default() };
-        let spawned = driver::spawn_with("dfs-client", machine, options.secret, driver_options);
+        let spawned = driver::spawn_with("dfs-client", machine, secret, driver_options);
         let (handle, thread) = spawned.map_err(|error| Error {
             status: Status::Internal,
             context: format!("start the client: {error}"),
@@ -648,6 +651,10 @@ impl Drop for Client {
             }
         }
     }
+}
+
+fn no_entropy(error: std::io::Error) -> Error {
+    Error { status: Status::Internal, context: format!("get random numbers: {error}") }
 }
 
 /// Returns the effective user and group of this process.

@@ -229,9 +229,14 @@ impl Cluster {
         self.send_next_slice();
     }
 
-    pub(super) fn reclaim_again(&mut self) {
+    pub(crate) fn reclaim_again(&mut self) {
         self.reclaim.restart();
         self.reclaim();
+    }
+
+    /// Whether a leader has acknowledged a whole reclaim since [`Self::reclaim_again`].
+    pub(crate) fn has_reclaimed(&self) -> bool {
+        self.reclaim.is_complete()
     }
 
     fn send_next_slice(&mut self) {

@@ -38,6 +38,10 @@ impl Reclaim {
         self.remaining.is_some()
     }
 
+    pub(crate) fn is_complete(&self) -> bool {
+        self.done > Term(0)
+    }
+
     /// Whether a reclaim for `term` needs to be started.
     pub(crate) fn is_due(&self, term: Term) -> bool {
         self.remaining.is_none() && self.done < term

@@ -728,6 +728,10 @@ impl Writeback {
         self.lost.contains_key(&ino)
     }
 
+    pub(crate) fn lost_files(&self) -> impl Iterator<Item = InodeId> {
+        self.lost.keys().copied()
+    }
+
     /// Returns and clears the file's data loss error.
     pub(crate) fn take_lost(&mut self, ino: InodeId) -> Option<Status> {
         self.lost.remove(&ino)

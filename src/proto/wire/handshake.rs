@@ -26,7 +26,7 @@ pub enum ProcessKind {
 /// A client's secret proof that it owns a session. The session ID is a hash of the token, so any
 /// node can verify it without knowing the session.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SessionToken(u128);
+pub struct SessionToken(pub(crate) u128);
 
 impl SessionToken {
     /// Creates a token from 128 unpredictable bits.

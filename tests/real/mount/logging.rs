@@ -9,9 +9,9 @@ use dfs_test_support::{Cluster, Mount, TempDir, program, random_bytes, require, 
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-#[test]
-fn background_mount_logs_to_syslog() {
-    require!(Fuse);
+/// Starts a background mount, runs the shell command `then`, and waits until a line with `text`
+/// reaches syslog.
+fn await_syslog(then: &str, text: &str) {
     let cluster = Cluster::start(1);
     let temp = TempDir::new();
     fs::create_dir(temp.path().join("dev")).unwrap();
@@ -25,21 +25,37 @@ fn background_mount_logs_to_syslog() {
         for name in fuse null urandom; do touch dev/$name; mount --bind /dev/$name dev/$name; done
         mount --rbind dev /dev
         mkdir mnt
-        exec "$@" mnt
+        then=$1; shift
+        "$@" mnt
+        eval "$then"
     "#;
     let mut mount = Command::new("unshare");
-    mount.args(["--mount", "sh", "-c", script, "sh"]).arg(program("dfs-mount"));
+    mount.args(["--mount", "sh", "-c", script, "sh", then]).arg(program("dfs-mount"));
     mount.args(["--insecure", "--nodes", &cluster.addresses()]).env_remove("RUST_LOG");
+    mount.env("DFS", program("dfs")).env("DFS_NODES", cluster.addresses());
     assert!(mount.current_dir(temp.path()).status().unwrap().success());
-    cluster.dfs_ok(&["shutdown", "--yes"]);
     let mut line = String::new();
-    wait_until(TIMEOUT, "the mount logs the shutdown", || {
+    wait_until(TIMEOUT, text, || {
         let mut buffer = [0; 1000];
         let length = syslog.recv(&mut buffer).expect("a log line");
         line = String::from_utf8_lossy(&buffer[..length]).into();
-        line.ends_with("the cluster was shut down; unmounting")
+        line.contains(text)
     });
     assert!(line.starts_with("<28>dfs-mount[") && line.contains("/mnt: "), "{line}");
+}
+
+#[test]
+fn background_mount_logs_to_syslog() {
+    require!(Fuse);
+    await_syslog("$DFS shutdown --yes", "the cluster was shut down; unmounting");
+}
+
+#[test]
+fn killed_mount_leaves_a_line_in_syslog() {
+    require!(Fuse, Procps);
+    let kill =
+        "kill -KILL $(pgrep --ns $$ --nslist mnt -x dfs-mount); ! stat -f mnt; umount -l mnt";
+    await_syslog(kill, "the mount process is gone");
 }
 
 #[test]

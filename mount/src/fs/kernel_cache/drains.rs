@@ -89,6 +89,8 @@ pub(super) struct Drain {
 pub(super) struct Drains {
     /// Whether the kernel queues copies of pages.
     pub uses_markers: bool,
+    /// Set if it may differ from [`BACKGROUND_MAX`].
+    pub background_max: Option<u16>,
     drains: BTreeMap<u64, Drain>,
     finished: VecDeque<(u64, Drain)>,
 }
@@ -197,7 +199,9 @@ impl Drains {
             if is_ready {
                 let is_simple =
                     !self.uses_markers || matches!(drain.scope, DrainScope::Bytes { .. });
-                match (!is_simple).then(|| drain.next(now, requests, notifications)).flatten() {
+                let max = self.background_max.unwrap_or(BACKGROUND_MAX);
+                match (!is_simple).then(|| drain.next(now, requests, notifications, max)).flatten()
+                {
                     Some(wait) => drain.wait = wait,
                     None => done.push(*id),
                 }
@@ -234,6 +238,7 @@ impl Drain {
         now: Time,
         requests: &InFlightRequests,
         notifications: &mut Notifications,
+        background_max: u16,
     ) -> Option<Wait> {
         match self.wait {
             Wait::Pages(_) if self.scope == DrainScope::File => {
@@ -242,7 +247,7 @@ impl Drain {
                 return Some(Wait::InodeLock { sent, check_at, holder: None });
             }
             Wait::Marker(_) => {
-                if self.background >= BACKGROUND_MAX.into()
+                if self.background >= background_max.into()
                     && self.transfers_in_a_row < TRANSFERS_IN_A_ROW
                 {
                     return Some(Wait::Retry(now + RETRY_DELAY));

@@ -5,7 +5,10 @@
 //! that has overtaken it.
 //!
 //! A retired process does not see the requests in flight. It answers recalls only by expiring
-//! attributes and dentries, which needs no kernel lock, and leaves the pages to its successor.
+//! attributes and waiting for dentries to expire, which needs no kernel lock, and leaves the pages
+//! to its successor. Invalidating all dentries would detach the mounts inside dfs.
+
+use std::time::Duration;
 
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
@@ -61,7 +64,19 @@ impl KernelCache {
         !self.has_drains() && self.unsent_replies.is_empty() && !self.files.is_refreshing()
     }
 
+    /// Sets the connection's limit, which another release may have chosen.
+    pub(crate) fn set_background_max(&mut self, requests: u16) {
+        self.drains.background_max = Some(requests);
+    }
+
+    /// Shortens the TTL of dentries for a while. Returns how much longer to serve requests, so that
+    /// no recall has to wait long after [`KernelCache::retire`].
+    pub(crate) fn prepare_retirement(&mut self, now: Time) -> Duration {
+        self.ttls.shorten(now)
+    }
+
     pub(crate) fn retire(&mut self) {
+        self.invalidations.set_can_forget_all_names(false);
         self.is_retired = true;
         self.files = Files::default();
         self.listings = Listings::default();

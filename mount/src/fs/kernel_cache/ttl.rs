@@ -33,6 +33,8 @@ const _: () =
 
 /// How long a directory's dentries stay uncached after [`Ttls::on_contention`].
 const CONTENTION_PERIOD: Duration = Duration::from_secs(10);
+/// How long [`Ttls::shorten`] lasts.
+const SHORT_TTL_PERIOD: Duration = Duration::from_secs(60);
 
 /// The session's leases. Each function returns the time until which an item may be cached, or
 /// `None` if no delegation covers it.
@@ -69,6 +71,10 @@ pub(super) struct Ttls {
     relaxed: Duration,
     /// Maximum dentry TTL.
     max_dentry_ttl: Duration,
+    /// See [`Ttls::shorten`].
+    short_until: Time,
+    /// When the last dentry expires.
+    last_expiry: Time,
     pub dentries: Dentries,
     /// When each directory's last reply was sent that a recall's fallback could miss. An epoch
     /// misses READDIRPLUS. Expiring a dentry misses a LOOKUP that renews it, which takes no lock.
@@ -100,6 +106,14 @@ impl Ttls {
         self.can_invalidate_all_dentries = supported;
         self.max_dentry_ttl =
             if supported { limits::KERNEL_ATTRIBUTES_TTL } else { limits::KERNEL_NAMES_TTL };
+    }
+
+    /// Temporarily uses the shorter TTL on any kernel. Returns how long it takes until no dentry
+    /// has more than that left.
+    pub fn shorten(&mut self, now: Time) -> Duration {
+        self.short_until = now + SHORT_TTL_PERIOD;
+        let left = self.last_expiry.since(now).min(limits::SESSION_LEASE);
+        left.saturating_sub(limits::KERNEL_NAMES_TTL + limits::REPLY_PROCESSING_MAX)
     }
 
     /// Temporarily disables dentry caching in a directory after a recall that cannot be handled by
@@ -238,7 +252,9 @@ impl Ttls {
             return Duration::ZERO;
         }
         let age = self.slow_starts.get(&directory).map_or(Duration::MAX, |&at| now.since(at));
-        age.saturating_sub(limits::REPLY_PROCESSING_MAX).min(self.max_dentry_ttl)
+        let max =
+            if now < self.short_until { limits::KERNEL_NAMES_TTL } else { self.max_dentry_ttl };
+        age.saturating_sub(limits::REPLY_PROCESSING_MAX).min(max)
     }
 
     fn record(
@@ -249,6 +265,7 @@ impl Ttls {
         is_negative: bool,
         until: Time,
     ) {
+        self.last_expiry = self.last_expiry.max(until);
         match name.filter(|_| !self.can_invalidate_all_dentries) {
             Some(name) => self.dentries.add(now, directory, name, is_negative, until),
             None => self.dentries.add_unnamed(directory, until),

@@ -12,7 +12,7 @@ use dfs_proto::types::{Attributes, InodeId, Name};
 use dfs_proto::wire::namespace::{Op, Query};
 
 use super::replies::ReplyKind;
-use crate::fs::requests::{Context, Handle, OpenMode, Privilege, Reply, Token};
+use crate::fs::requests::{Context, Handle, OpenMode, Privilege, Reply, Request, Token};
 
 /// An action or event for the owner of the translator.
 #[derive(Debug)]
@@ -115,6 +115,15 @@ pub(super) struct Promotion {
     pub rename: Op,
 }
 
+/// A request that waits for the attributes of `ino`; see `inheritance`.
+#[derive(Debug)]
+pub(super) struct Deferred {
+    pub token: Token,
+    pub context: Context,
+    pub request: Request,
+    pub ino: InodeId,
+}
+
 /// How to handle the result of a call.
 #[derive(Debug)]
 pub(super) enum Continuation {
@@ -203,6 +212,7 @@ pub(super) enum Continuation {
         token: Token,
         whiteout: Whiteout,
     },
+    Inspect(Box<Deferred>),
     LookUpSnapdir(SnapdirLookup),
     /// Continue the ownership check for a snapshot promotion: look up the snapshot, then fetch its
     /// subtree totals, which show whether one user owns all of it.

@@ -1,15 +1,19 @@
-//! Converts the translator's handles and errors to and from the records of the ledger.
+//! Converts the translator's handles and errors to and from the records of the ledger, and catches
+//! up on the inodes that the kernel knows only from an earlier process.
 
 use std::collections::BTreeSet;
 
-use dfs_client::LossScope;
+use dfs_client::{Call, LossScope};
 use dfs_proto::posix::locks::LockKind;
 use dfs_proto::status::Status;
-use dfs_proto::types::InodeId;
+use dfs_proto::types::{InodeId, ROOT};
+use dfs_proto::wire::namespace::Query;
 
 use super::Translator;
+use super::calls::{Continuation, Deferred};
+use super::replies::attributes_of;
 use crate::fs::ledger::{OpenHandle, Record};
-use crate::fs::requests::Handle;
+use crate::fs::requests::{Context, Handle, Reply, Request, Token};
 
 impl Translator {
     /// Omits the cache and open modes, which the translator does not know.
@@ -40,13 +44,58 @@ impl Translator {
         );
         for open in handles {
             self.opens.handles.inherit(open.handle, open.ino, open.is_directory);
+            self.opens.unseen.insert(open.ino);
             let may_rely_on_lock =
                 locked.contains(&open.ino) && open.mode.is_some() && !open.has_locked;
             if open.is_fenced || open.holds_lock || may_rely_on_lock {
-                self.locks.on_writes_lost(open.handle);
+                self.locks.fence(open.handle, open.mode.is_some());
             }
         }
         self.on_new_session();
+    }
+
+    /// Starts a request. If its meaning depends on whether an inode is a `.snap` or in a snapshot,
+    /// and this process has not seen that inode yet, fetches its attributes first.
+    pub(super) fn start_when_seen(&mut self, token: Token, context: Context, request: Request) {
+        let inos = match request {
+            _ if !self.opens.is_inherited => [ROOT; 2],
+            Request::Open { ino, mode } if mode.write => [ino; 2],
+            Request::MakeNode { parent, .. } | Request::RemoveDirectory { parent, .. } => {
+                [parent; 2]
+            }
+            Request::Rename { from_parent, to_parent, .. } => [from_parent, to_parent],
+            Request::Link { ino, parent, .. } => [ino, parent],
+            _ => [ROOT; 2],
+        };
+        let is_unseen = |ino: &InodeId| {
+            *ino != ROOT && (self.lookups(*ino) == 0 || self.opens.unseen.contains(ino))
+        };
+        if let Some(ino) = inos.into_iter().find(is_unseen) {
+            let deferred = Box::new(Deferred { token, context, request, ino });
+            self.calls
+                .call(Continuation::Inspect(deferred), Call::Query(Query::Attributes { ino }));
+        } else if let Err(status) = self.start(token, context, request) {
+            self.calls.reply(token, Reply::Error(status));
+        }
+    }
+
+    pub(super) fn on_inspected(
+        &mut self,
+        Deferred { token, context, request, ino }: Deferred,
+        result: Result<dfs_client::Reply, Status>,
+    ) {
+        match result.and_then(attributes_of) {
+            Ok(attributes) => self.record_snapshot_flags(&attributes),
+            // The request itself knows which error the kernel expects.
+            Err(Status::Stale | Status::NotFound) => {}
+            Err(status) => return self.calls.reply(token, Reply::Error(status)),
+        }
+        self.opens.unseen.remove(&ino);
+        if self.lookups(ino) == 0 {
+            // The kernel holds the inode, so a FORGET will follow.
+            self.count_lookup(ino);
+        }
+        self.start_when_seen(token, context, request);
     }
 
     /// The handles that have been used for locking.

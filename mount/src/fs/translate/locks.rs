@@ -23,8 +23,8 @@ pub(super) struct HandleLocks {
     owners: BTreeMap<Handle, BTreeSet<(LockKind, u64)>>,
     /// Fenced handles, whose locks or buffered writes were lost when a session expired. Another
     /// client may have modified the file since, so I/O on these handles fails until they are
-    /// closed.
-    fenced: BTreeSet<Handle>,
+    /// closed. The value is whether the handle is writable, in which case close(2) fails too.
+    fenced: BTreeMap<Handle, bool>,
     /// The call ID of each blocking lock request, by token.
     waiting: BTreeMap<Token, CallId>,
     /// The blocking lock requests that were interrupted without a signal.
@@ -34,7 +34,7 @@ pub(super) struct HandleLocks {
 impl HandleLocks {
     /// Fails if the handle has lost locks or data.
     pub fn check(&self, handle: Handle) -> Result<(), Status> {
-        if self.fenced.contains(&handle) { Err(Status::SessionGone) } else { Ok(()) }
+        if self.fenced.contains_key(&handle) { Err(Status::SessionGone) } else { Ok(()) }
     }
 
     /// The handles that have been used for locking.
@@ -84,7 +84,7 @@ impl HandleLocks {
         for &(handle, ino) in files {
             let mut owners = self.owners.get(&handle).into_iter().flatten();
             if owners.any(|&(kind, key)| held_lock(ino, kind, key)) {
-                self.fenced.insert(handle);
+                self.fence(handle, is_writable(handle));
                 files_with_lost_locks.insert(ino);
             }
         }
@@ -96,15 +96,15 @@ impl HandleLocks {
         for &(handle, ino) in files {
             let has_owner = self.owners.get(&handle).is_some_and(|owners| !owners.is_empty());
             if files_with_lost_locks.contains(&ino) && !has_owner && is_writable(handle) {
-                self.fenced.insert(handle);
+                self.fence(handle, true);
             }
         }
         files_with_lost_locks
     }
 
-    /// Fences a handle whose uncommitted data was lost.
-    pub fn on_writes_lost(&mut self, handle: Handle) {
-        self.fenced.insert(handle);
+    /// Fences a handle that has lost locks or uncommitted data.
+    pub fn fence(&mut self, handle: Handle, is_writable: bool) {
+        self.fenced.insert(handle, is_writable);
     }
 
     /// Acquires or releases a lock.
@@ -149,7 +149,8 @@ impl HandleLocks {
         calls.reply(token, result.map_or_else(Reply::Error, |_| Reply::Done));
     }
 
-    /// Handles FLUSH: releases the fcntl locks of the lock owner `key`.
+    /// Handles FLUSH: releases the fcntl locks of the lock owner `key`, and reports a loss to a
+    /// writer that may never call fsync.
     pub fn flush(
         &mut self,
         calls: &mut Calls,
@@ -158,12 +159,16 @@ impl HandleLocks {
         handle: Handle,
         key: u64,
     ) {
+        if let Some(owners) = self.owners.get_mut(&handle) {
+            owners.remove(&(LockKind::Fcntl, key));
+        }
+        if self.fenced.get(&handle) == Some(&true) {
+            calls.call(Continuation::Unlock, unlock(ino, LockKind::Fcntl, key));
+            return calls.reply(token, Reply::Error(Status::SessionGone));
+        }
         // Fast path: most applications never lock.
         if self.owners.is_empty() {
             return calls.reply(token, Reply::Done);
-        }
-        if let Some(owners) = self.owners.get_mut(&handle) {
-            owners.remove(&(LockKind::Fcntl, key));
         }
         // This sends no message if the owner holds no lock on the file.
         calls.call(Continuation::Lock { token, acquirer: None }, unlock(ino, LockKind::Fcntl, key));

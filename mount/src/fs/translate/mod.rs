@@ -33,7 +33,7 @@ use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::posix::locks::LockKind;
 use dfs_proto::status::Status;
-use dfs_proto::types::{ByteRange, Cookie, FileKind, InodeId, Name};
+use dfs_proto::types::{Attributes, ByteRange, Cookie, FileKind, InodeId, Name};
 use dfs_proto::wire::namespace::{NewKind, Op, OpReply, Query, QueryReply, WriteAt};
 
 use crate::fs::mmap::reservations::UsesMapping;
@@ -125,9 +125,7 @@ impl Translator {
     pub fn on_request(&mut self, token: u64, context: Context, request: Request) {
         let token = Token(token);
         self.opens.on_request(context.pid, &request);
-        if let Err(status) = self.start(token, context, request) {
-            self.calls.reply(token, Reply::Error(status));
-        }
+        self.start_when_seen(token, context, request);
     }
 
     /// Processes the result of a call.
@@ -203,6 +201,7 @@ impl Translator {
             Continuation::Whiteout { token, whiteout } => {
                 whiteout::on_step(calls, token, whiteout, result)
             }
+            Continuation::Inspect(deferred) => self.on_inspected(*deferred, result),
             Continuation::LookUpSnapdir(lookup) => {
                 if let Some(found) = snapshots::on_step(&self.snapshots, calls, lookup, result) {
                     self.send_result(lookup.token, ReplyKind::Lookup, Ok(found));
@@ -265,9 +264,10 @@ impl Translator {
     /// Records the changes lost with a session: the data of `files`, and the directory entries or
     /// attributes of `others`. Applications see the loss in two ways:
     ///
-    /// - I/O on open handles of `files` fails until they are closed.
-    /// - The next fsync of each inode fails. A file with an open writable handle is exempt, because
-    ///   that handle already reports the loss.
+    /// - I/O on open handles of `files` fails until they are closed, and so does closing a writable
+    ///   one.
+    /// - The next fsync of each inode fails. Other errors do not count as a report, because shells
+    ///   and exiting processes ignore the result of close(2).
     pub(crate) fn on_inodes_lost(
         &mut self,
         files: &BTreeSet<InodeId>,
@@ -275,11 +275,8 @@ impl Translator {
         is_writable: impl Fn(Handle) -> bool,
     ) {
         self.lost.extend(files | others);
-        for (handle, ino) in self.opens.handles.files().filter(|(_, ino)| files.contains(ino)) {
-            self.locks.on_writes_lost(handle);
-            if is_writable(handle) {
-                self.lost.remove(&ino);
-            }
+        for (handle, _) in self.opens.handles.files().filter(|(_, ino)| files.contains(ino)) {
+            self.locks.fence(handle, is_writable(handle));
         }
     }
 
@@ -527,7 +524,8 @@ impl Translator {
             }
             Request::Sync { ino, handle, directory: false } => {
                 // fsync must fail if this handle's data was lost with a session.
-                handle.map_or(Ok(()), |handle| self.check_handle(handle, ino))?;
+                let checked = handle.map_or(Ok(()), |handle| self.check_handle(handle, ino));
+                checked.inspect_err(|_| _ = self.lost.remove(&ino))?;
                 let continuation = Continuation::Sync { token, ino, directory: false };
                 self.calls.call(continuation, Call::Sync { ino });
             }
@@ -809,10 +807,14 @@ impl Translator {
         }
         // The kernel may know the inode from an earlier process, and never look it up again.
         if let Reply::Entry(attributes) | Reply::Attributes(attributes) = &reply {
-            self.snapshots.record(attributes);
-            self.opens.snapshot_inodes.record(attributes);
+            self.record_snapshot_flags(attributes);
         }
         self.calls.reply(token, reply);
+    }
+
+    fn record_snapshot_flags(&mut self, attributes: &Attributes) {
+        self.snapshots.record(attributes);
+        self.opens.snapshot_inodes.record(attributes);
     }
 }
 

@@ -3,6 +3,8 @@
 //! The leader keeps an unlinked file while any session holds an open reference to it. This module
 //! acquires that reference on an inode's first open and releases it on the last close.
 
+use std::collections::BTreeSet;
+
 use dfs_client::Call;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, InodeId, Name};
@@ -26,6 +28,8 @@ pub(super) struct Opens {
     pub snapshot_inodes: SnapshotInodes,
     /// Whether an earlier process served this mount. The lookup counts are then lower bounds.
     pub is_inherited: bool,
+    /// The inodes of inherited handles whose attributes this process has not fetched yet.
+    pub unseen: BTreeSet<InodeId>,
     /// For create races; see `create_race`.
     stale_retries: StaleRetries,
     may_open: MayOpen,
@@ -37,6 +41,7 @@ impl Opens {
             handles: Handles::default(),
             snapshot_inodes: SnapshotInodes::default(),
             is_inherited: false,
+            unseen: BTreeSet::new(),
             stale_retries: StaleRetries::default(),
             may_open,
         }
@@ -59,8 +64,7 @@ impl Opens {
         let thread = context.pid;
         let truncate = mode.truncate.then_some(context);
         let open = PendingOpen { token, thread, truncate, create_reply: None, creation: None };
-        let is_unknown = || self.is_inherited && self.handles.lookups(ino) == 0;
-        if mode.write && (self.snapshot_inodes.may_contain(ino) || is_unknown()) {
+        if mode.write && self.snapshot_inodes.may_contain(ino) {
             // Check whether the file is still in a snapshot. An empty `SetAttributes` fails there,
             // and has no effect anywhere else.
             let op = Op::SetAttributes { ino, set: SetAttributes::default(), required_owner: None };

@@ -5,6 +5,8 @@
 
 mod load;
 mod obstacles;
+mod recovery;
+mod surroundings;
 
 use std::fs::{self, File};
 use std::io::Write;

@@ -12,9 +12,9 @@
 //! **Non-evicting waiters** never cause a revocation, or the eviction that replaces it at older
 //! protocol levels. `dfs sync` fails instead if a writing mount is partitioned or killed, because
 //! it cannot know that everything is replicated. After a mount is killed, `dfs sync` may fail with
-//! `SilentWriter` for ten minutes, or until someone uses that mount's files. Forks (copy-on-write
-//! copies of a directory) do not evict either, and a recall that only forks wait for has no
-//! deadline.
+//! `SilentWriter` for ten minutes, or until someone replaces that mount or uses its files. Forks
+//! (copy-on-write copies of a directory) do not evict either, and a recall that only forks wait for
+//! has no deadline.
 //!
 //! **Contention.** Frequently recalled delegations cost more than they save, so the inode enters a
 //! cooldown in which no delegation on it is granted. For a directory, the cooldown lasts as long as

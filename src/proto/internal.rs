@@ -1,0 +1,8 @@
+//! For this project's other crates and tests. Not offered to users: it may change in any release.
+
+use crate::wire::handshake::SessionToken;
+
+/// The inverse of [`SessionToken::new`].
+pub fn token_bits(token: SessionToken) -> u128 {
+    token.0
+}
