@@ -1,0 +1,94 @@
+#!/usr/bin/env bash
+# Replaces a mount of the first release that supports `--replace` with this one and back, as planned
+# and after crashes, on a node of the old release. The shell keeps files open throughout.
+# Needs /dev/fuse and fusermount3.
+# Usage: tests/replace_old_mount.sh [OLD_PROGRAMS [NEW_PROGRAMS]]
+set -euo pipefail
+release=3112e3b5
+root=$(realpath "$(dirname "$0")/..")
+fail() { echo "FAILED: $*" >&2; exit 1; }
+
+old=${1:-$root/target/$release/debug}
+if [[ -z ${1:-} && ! -x $old/dfs-mount ]]; then
+    source=$(mktemp -d)
+    git -C "$root" archive "$release" | tar -x -C "$source"
+    cargo build --locked --bins --manifest-path "$source/Cargo.toml" --target-dir "${old%/*}"
+    rm -r "$source"
+fi
+new=${2:-$root/target/debug}
+[[ -n ${2:-} ]] || cargo build --bins --manifest-path "$root/Cargo.toml"
+old=$(realpath "$old") new=$(realpath "$new")
+
+work=$(mktemp -d) point=$work/mount
+export DFS_NODES=unix:$work/node.sock
+end() {
+    (($? == 0)) || tail -n 20 "$work"/*.log >&2
+    exec 3<&- 4<&-
+    fusermount3 -u -z "$point" || true
+    mapfile -t children < <(jobs -p)
+    kill "${children[@]}" 2>/dev/null || true
+    wait
+    rm -rf --one-file-system "$work"
+}
+trap end EXIT
+
+# start NAME COMMAND...: runs it in the background until it is ready, and sets `pid`.
+start() {
+    local log=$work/$1.log deadline=$((SECONDS + 60))
+    shift
+    : >"$log"
+    "$@" >>"$log" 2>&1 3<&- 4<&- &
+    pid=$!
+    until grep -q '^ready' "$log"; do
+        kill -0 "$pid" 2>/dev/null || fail "$* has exited"
+        ((SECONDS < deadline)) || fail "$* is not ready"
+        sleep 0.1
+    done
+}
+
+# take_over PROGRAMS: starts a mount process, and checks the open files through it.
+step=0
+take_over() {
+    start "mount-$((++step))" "$1/dfs-mount" --foreground --replace "$point"
+    echo "$step" >&3
+    sync "$point/lines" "$point"
+    [[ $("$new/dfs" get /lines -) == "$(seq "$step")" ]] || fail "lines are missing"
+    cmp "$work/data" /dev/fd/4 || fail "the unlinked file has changed"
+}
+
+# replace PROGRAMS: a planned replacement.
+replace() {
+    local previous=$pid
+    take_over "$1"
+    wait "$previous" || fail "the replaced process has failed"
+}
+
+# recover PROGRAMS: a replacement after a crash.
+recover() {
+    kill -KILL "$pid"
+    wait "$pid" 2>/dev/null || true
+    take_over "$1"
+}
+
+mkdir "$point"
+start node "$old/dfs-node" --bootstrap --listen "$DFS_NODES" --memory 128MiB
+start mount-0 "$old/dfs-mount" --foreground "$point"
+head -c 3M /dev/urandom | tee "$work/data" >"$point/unlinked"
+exec 3>>"$point/lines" 4<"$point/unlinked"
+rm "$point/unlinked"
+
+echo "== old to new"
+replace "$new"
+echo "== new to new after a crash, which ends the dead session on the old node"
+mkdir "$point/delegated"
+echo data >"$point/delegated/file"
+sync "$point"
+recover "$new"
+"$new/dfs" sync
+echo "== new to old, and an old process that crashes"
+replace "$old"
+recover "$new"
+echo "== new to old after a crash, and back"
+recover "$old"
+replace "$new"
+echo "passed"
