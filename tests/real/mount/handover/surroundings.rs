@@ -11,10 +11,7 @@ use dfs_test_support::posix::errno;
 use dfs_test_support::{
     Cluster, Mount, TempDir, command, program, require, run, with_private_descriptors,
 };
-use nix::fcntl::renameat;
 use nix::mount::{MsFlags, mount, umount};
-use nix::sys::stat::{Mode, mkdirat};
-use nix::unistd::{UnlinkatFlags, unlinkat};
 
 use super::{TIMEOUT, bind, create_synced, open, read, replace};
 
@@ -99,17 +96,17 @@ fn snapshots_work_through_inodes_that_the_successor_has_not_looked_up() {
             fs::create_dir(path(name)).unwrap();
             drop(create_synced(path(name).join("f"), b"data"));
             cluster.dfs_ok(&["snapshot", &format!("/{name}"), "s"]);
+        }
+        for name in ["a", "b", "c", "d"] {
             fs::metadata(path(name).join(".snap/s/f")).unwrap();
         }
-        let [a, b, c] = ["a/.snap", "b/.snap", "c/.snap/s"].map(|it| File::open(path(it)).unwrap());
         let reader = File::open(path("d/.snap/s/f")).unwrap();
-        let root = File::open(old.path()).unwrap();
 
         let _new = replace(&cluster, &old);
-        mkdirat(&a, "t", Mode::S_IRWXU).unwrap();
+        fs::create_dir(path("a/.snap/t")).unwrap();
         assert_eq!(cluster.dfs_ok(&["get", "/a/.snap/t/f", "-"]), b"data");
-        unlinkat(&b, "s", UnlinkatFlags::RemoveDir).unwrap();
-        assert_eq!(renameat(&c, "f", &root, "moved"), Err(nix::errno::Errno::EXDEV));
+        fs::remove_dir(path("b/.snap/s")).unwrap();
+        assert_eq!(errno(fs::rename(path("c/.snap/s/f"), path("moved"))), libc::EXDEV);
         assert_eq!(errno(File::options().write(true).open(path("d/.snap/s/f"))), libc::EROFS);
         assert_eq!(read(&reader, 4).unwrap(), b"data");
     });
