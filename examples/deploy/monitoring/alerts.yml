@@ -54,9 +54,9 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: The loss of one host would stop the cluster or lose data
+          summary: The loss of one host or zone could stop the cluster or lose data
           description: >-
-            Run nodes on three or more hosts, with a similar amount of memory on each.
+            Run nodes on three or more hosts or zones, with a similar amount of memory in each.
 
       - alert: DfsNodeSlow
         expr: max(dfs_cluster_problems{code="NODE_SLOW"}) > 0

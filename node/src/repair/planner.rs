@@ -35,7 +35,7 @@ use dfs_proto::types::{ChunkHash, Epoch, NodeId, UploadId};
 use dfs_proto::wire::message::{HeldReplica, ReplicationOrder};
 
 use super::overdue::Overdue;
-use super::risks::{Risks, SharedHosts, is_unavailable};
+use super::risks::{Risks, is_colocated, is_unavailable, may_colocate};
 use crate::namespace::{ANY_SECOND_ZONE_SINCE, Namespace, PlacedChunk, count_replicas};
 
 /// Pause after each scan step, to limit CPU use. The first scan after a cluster map change stops
@@ -43,7 +43,7 @@ use crate::namespace::{ANY_SECOND_ZONE_SINCE, Namespace, PlacedChunk, count_repl
 const STEP_PAUSE: Duration = Duration::from_millis(1);
 /// Pause between scans while chunks are under-replicated or misplaced.
 const RESCAN_INTERVAL: Duration = Duration::from_millis(500);
-/// Pause between scans while chunks wait for space on a second host. This can last indefinitely.
+/// Pause between scans while chunks wait for space in a second zone. This can last indefinitely.
 const COLOCATED_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause between scans while there is nothing to repair.
 const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(30);
@@ -123,7 +123,7 @@ pub struct Planner {
     /// Result of the last complete scan. `None` if the map has changed since.
     last_backlog: Option<Backlog>,
     last_risks: Risks,
-    shared_hosts: SharedHosts,
+    may_colocate: bool,
     /// Dead members whose data is known to be gone.
     pub(crate) gone: BTreeSet<NodeId>,
     /// `Findings::only_on` of the last complete scan. `None` unless this node was leader
@@ -307,7 +307,7 @@ impl Planner {
         {
             return self.on_replicas_lost(now, 1);
         }
-        let is_colocated = self.shared_hosts.is_colocated(map, chunk);
+        let is_colocated = self.may_colocate && is_colocated(map, chunk);
         let has_other_zone = |zone| map.storage_nodes().any(|member| member.zone != zone);
         // Scans are already frequent while chunks are colocated.
         if self.last_risks.colocated == 0
@@ -357,7 +357,7 @@ impl Planner {
         if map.epoch != self.epoch {
             self.epoch = map.epoch;
             self.last_backlog = None;
-            self.shared_hosts = SharedHosts::of(map);
+            self.may_colocate = may_colocate(map);
             self.drop_planned_tasks();
             self.record_rejoins(now, map);
             self.end_scan(now);
@@ -391,7 +391,8 @@ impl Planner {
                 };
                 remind(&chunk, nodes, &mut self.findings.reminders);
             }
-            self.findings.risks.colocated += u64::from(self.shared_hosts.is_colocated(map, &chunk));
+            self.findings.risks.colocated +=
+                u64::from(self.may_colocate && is_colocated(map, &chunk));
             if !self.rejoined.is_empty() && self.is_surplus_uncertain(now, map, &chunk) {
                 self.findings.backlog.misplaced += 1;
                 self.findings.backlog.misplaced_bytes += u64::from(chunk.length);

@@ -1,15 +1,15 @@
 //! Identifies at-risk chunks, for `dfs status` and `/readyz`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use dfs_proto::cluster::map::{ClusterMap, Member, MemberState};
+use dfs_proto::cluster::map::{ClusterMap, MemberState};
 use dfs_proto::types::NodeId;
 
-use crate::namespace::PlacedChunk;
+use crate::namespace::{PlacedChunk, count_replicas};
 
 /// Counts of at-risk chunks. A chunk is `unavailable` if all its holders are down but one may
 /// return, `blocked` if no node has space for its missing replica, `colocated` if all its
-/// replicas are on one host, and `spreading` if repair is about to give it a second zone. It is
+/// replicas are in one zone, and `spreading` if repair is about to give it a second zone. It is
 /// `endangered` if only draining nodes have it, and `stranded` if it is also blocked.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Risks {
@@ -21,32 +21,17 @@ pub(crate) struct Risks {
     pub stranded: u64,
 }
 
-/// Maps each member that shares a host to the first member on that host. Empty for a single-host
-/// cluster, where replicas cannot be separated.
-#[derive(Debug, Default)]
-pub(super) struct SharedHosts(BTreeMap<NodeId, NodeId>);
+/// Whether a chunk could have all its replicas in one failure domain although there are others.
+pub(super) fn may_colocate(map: &ClusterMap) -> bool {
+    let live = || map.members.iter().filter(|member| member.state != MemberState::Dead);
+    let zones: BTreeSet<&str> = live().map(|member| member.zone.as_str()).collect();
+    (2..live().count()).contains(&zones.len())
+}
 
-impl SharedHosts {
-    pub fn of(map: &ClusterMap) -> Self {
-        let mut hosts = BTreeMap::<String, Vec<NodeId>>::new();
-        for member in map.members.iter().filter(|member| member.state != MemberState::Dead) {
-            hosts.entry(member.host()).or_default().push(member.id);
-        }
-        let shared = hosts.values().filter(|nodes| nodes.len() > 1 && hosts.len() > 1);
-        SharedHosts(shared.flat_map(|nodes| nodes.iter().map(|&node| (node, nodes[0]))).collect())
-    }
-
-    /// Whether the chunk has and needs several replicas, and all are on one host. Dead and draining
-    /// holders do not count.
-    pub fn is_colocated(&self, map: &ClusterMap, chunk: &PlacedChunk) -> bool {
-        if self.0.is_empty() || chunk.replicas.wanted(map) < 2 {
-            return false;
-        }
-        let stays = |holder: &&NodeId| map.member(**holder).is_some_and(Member::takes_chunks);
-        let mut hosts = chunk.holders.iter().filter(stays).map(|holder| self.0.get(holder));
-        let first = hosts.next().flatten();
-        first.is_some() && hosts.next() == Some(first) && hosts.all(|host| host == first)
-    }
+/// Whether the chunk has and needs several replicas, and all are in one failure domain. Dead and
+/// draining holders do not count.
+pub(super) fn is_colocated(map: &ClusterMap, chunk: &PlacedChunk) -> bool {
+    chunk.sole_zone(map).is_some() && count_replicas(map, chunk.holders) > 1
 }
 
 /// Whether all holders are declared dead, but at least one may rejoin with its data. `gone` lists

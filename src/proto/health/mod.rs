@@ -3,21 +3,18 @@
 //! The CLI and the nodes share these pure functions, so both show the same warnings. Each kind of
 //! problem has a stable code, listed in the man page of `dfs status`.
 
+mod host_risk;
 pub mod recovery;
 
-use std::collections::BTreeMap;
 use std::fmt;
 
 use crate::cluster::capacity::capacity;
-use crate::cluster::map::{ClusterMap, HOST_ZONES_SINCE, MemberState};
+use crate::cluster::map::{ClusterMap, MemberState};
 use crate::wire::message::{Findings, MemberReport, StatusReport};
 use crate::wire::namespace::Space;
 
 /// Usage threshold for `NEARLY_FULL`.
 const NEARLY_FULL_PERCENT: u128 = 90;
-/// Silence after which `HOST_RISK` no longer counts on a member, although it has not been declared
-/// dead yet. This is more than two heartbeats of a data node.
-const SUSPECT_AFTER_MS: u64 = 900;
 
 /// Severity of a problem. The cluster's health is the severity of its worst problem.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -119,8 +116,8 @@ codes! {
         "All replicas of some data are on stalled or unreachable nodes, so reads of it block. \
          Bring those nodes back without restarting them, which would erase their data";
     HostRisk = "HOST_RISK", Degraded,
-        "The loss of one host would stop the cluster or lose data. Run nodes on three or more \
-        hosts, with a similar amount of memory on each";
+        "The loss of one host or zone could stop the cluster or lose data. Run nodes in three \
+        or more zones (by default, each host is one), with a similar amount of memory in each";
     NodeSlow = "NODE_SLOW", Degraded,
         "A node answers heartbeats but transfers data slowly or not at all, so it is avoided. \
         Check its load, its network link and the MTU, or drain it";
@@ -238,7 +235,7 @@ fn check_cluster(code: Code, report: &StatusReport, leaderless: Option<&str>) ->
                  restart any node, copy the files you need from one cluster and shut it down"
             )
         }),
-        Code::HostRisk => host_risk(report),
+        Code::HostRisk => host_risk::host_risk(report),
         Code::GarbageStuck => (findings.leaked_inodes > 0).then(|| {
             format!(
                 "{} or more deleted files or directories are not being freed; look for stopped \
@@ -317,70 +314,6 @@ pub fn lost_chunks(report: &StatusReport) -> u64 {
 pub fn map_of(report: &StatusReport) -> ClusterMap {
     let members = report.members.iter().map(|node| node.member.clone()).collect();
     ClusterMap { members, replicas: report.replicas, ..ClusterMap::default() }
-}
-
-/// Returns an explanation if a multi-host cluster would not survive the loss of one host.
-fn host_risk(report: &StatusReport) -> Option<String> {
-    #[derive(Default)]
-    struct Host {
-        voters: usize,
-        has_storage: bool,
-    }
-    let mut hosts = BTreeMap::<String, Host>::new();
-    for node in &report.members {
-        let host = hosts.entry(node.member.host()).or_default();
-        host.voters += usize::from(node.voter && node.member.state != MemberState::Dead);
-        host.has_storage |= node.member.takes_chunks();
-    }
-    // `TOO_FEW_NODES` takes precedence.
-    if hosts.len() < 2 || report.why_degraded.is_some() {
-        return None;
-    }
-    if let Some(node) = report.members.iter().find(|node| report.from_leader && is_suspect(node)) {
-        return Some(format!(
-            "{} is not responding; stop no other host until it is back or has been replaced",
-            node.member.address
-        ));
-    }
-    // A cluster in mid-upgrade cannot spread across hosts yet.
-    if report.trees.0.level < HOST_ZONES_SINCE {
-        return None;
-    }
-    let live_voters: usize = hosts.values().map(|host| host.voters).sum();
-    let storage_hosts = hosts.values().filter(|host| host.has_storage).count();
-    for (name, host) in &hosts {
-        if 2 * (live_voters - host.voters) <= report.voters {
-            return Some(format!(
-                "losing host {name}, with {} of {} voters, would leave no quorum; start a node on \
-                another host",
-                host.voters, report.voters
-            ));
-        }
-        if host.has_storage && storage_hosts == 1 && report.replicas > 1 {
-            return Some(format!("all replicas are on host {name}; add storage on another host"));
-        }
-    }
-    let colocated = report.findings.0.colocated_chunks;
-    let advice = match report.repair.misplaced_chunks {
-        0 => "add memory on the other hosts, or check --zone",
-        _ => "rebalancing is running",
-    };
-    (colocated > 0).then(|| {
-        format!(
-            "{} all replicas on one host; {advice}",
-            count(colocated, "chunk has", "chunks have")
-        )
-    })
-}
-
-/// Whether the cluster relies on a member that may have just failed, according to the leader.
-fn is_suspect(node: &MemberReport) -> bool {
-    // A voter that is merely behind in the log has no `silent_ms` either, but has reported to this
-    // leader.
-    let has_reported = node.tree.0.applied > 0 || node.resident > 0;
-    node.member.state != MemberState::Dead
-        && (node.voter || node.recorded_chunks > 0)
-        && node.silent_ms.map_or(!has_reported, |silence| silence >= SUSPECT_AFTER_MS)
 }
 
 /// Percentage of the capacity in use. Returns 100 as soon as new data no longer fits, even though
@@ -594,24 +527,6 @@ pub mod tests {
         assert_eq!(codes, ["COPIES_MISSING", "NODE_DOWN"]);
         let repair = "7 chunks are under-replicated; repair is running, about 3 s left";
         assert_eq!(sentence, format!("Degraded: {repair}."));
-    }
-
-    #[test]
-    fn silent_host_is_a_risk_before_it_is_declared_dead() {
-        let codes = |silent_ms, applied| {
-            let (_, codes) = evaluate(|report| {
-                for (node, host) in report.members.iter_mut().zip(["a", "b", "c"]) {
-                    node.member.address = Address::Tcp { host: host.into(), port: 1 };
-                }
-                report.members[2].silent_ms = silent_ms;
-                report.members[2].tree.0.applied = applied;
-            });
-            codes
-        };
-        assert!(codes(Some(SUSPECT_AFTER_MS - 1), 1).is_empty());
-        assert_eq!(codes(Some(SUSPECT_AFTER_MS), 1), ["HOST_RISK"]);
-        assert_eq!(codes(None, 0), ["HOST_RISK"], "it has never answered this leader");
-        assert!(codes(None, 1).is_empty(), "it is catching up");
     }
 
     #[test]

@@ -710,7 +710,7 @@ pub struct Findings {
     pub unavailable_chunks: u64,
     /// Under-replicated chunks for which no node has space.
     pub blocked_chunks: u64,
-    /// Chunks with all their replicas on one host, in a cluster of several hosts.
+    /// Chunks with all their replicas in one failure domain, in a cluster that has several.
     pub colocated_chunks: u64,
     /// A lower bound on the number of unlinked inodes that should have been freed long ago.
     pub leaked_inodes: u64,

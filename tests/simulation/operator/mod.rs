@@ -2,7 +2,8 @@
 //! write and links fail. Two properties must hold:
 //!
 //! - Synced data survives.
-//! - Once the status has been "Healthy" for a second on three or more hosts, any host may fail.
+//! - Once the status has been "Healthy" for a second on three or more hosts, any host may fail, and
+//!   so may any of several zones.
 
 mod layout;
 mod machine;

@@ -117,6 +117,9 @@ impl Properties {
         let since = self.healthy_since.unwrap_or(world.now);
         self.healthy_since = leader.is_some_and(is_healthy_on_three_hosts).then_some(since);
         let may_lose_host = self.may_lose_host(world.now);
+        if let Some(leader) = leader.filter(|_| may_lose_host) {
+            check_zones(world, machines, leader, &self.chunks)?;
+        }
         for hash in &self.chunks {
             match machines_with(world, machines, hash) {
                 0 => return Err(format!("synced data is lost: chunk {hash}")),
@@ -137,6 +140,28 @@ fn is_healthy_on_three_hosts(leader: &Node) -> bool {
     let live = map.members.iter().filter(|member| map.is_live(member.id));
     live.map(Member::host).collect::<BTreeSet<_>>().len() >= 3
         && health::severity(&health::problems(&leader.report(), None)) == Severity::Note
+}
+
+/// Checks that a quorum and every chunk exist outside each zone, unless it is the only one.
+fn check_zones(
+    world: &World,
+    machines: &Machines,
+    leader: &Node,
+    chunks: &[ChunkHash],
+) -> Result<(), String> {
+    let voters = &leader.group().expect("a leader has a Raft group").configuration().voters;
+    let zones = machines.values().map(|machine| &machine.running.zone);
+    for zone in zones.filter(|zone| !zone.is_empty()) {
+        let others = machines.values().filter(|machine| machine.running.zone != *zone);
+        let others: Vec<&Node> = others.flat_map(|it| it.nodes(world)).map(|it| it.1).collect();
+        let votes = others.iter().filter(|node| voters.contains(&node.id())).count();
+        let survives = |hash| others.iter().any(|node| node.chunks().contains(hash));
+        let has_members = others.iter().any(|node| leader.map().is_live(node.id()));
+        if has_members && (2 * votes <= voters.len() || !chunks.iter().all(survives)) {
+            return Err(format!("healthy, but the quorum or a chunk depends on zone {zone}"));
+        }
+    }
+    Ok(())
 }
 
 /// Checks that a quorum is running outside each machine.

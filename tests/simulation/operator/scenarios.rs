@@ -19,13 +19,18 @@ use crate::world::{MILLISECOND, SECOND, World};
 
 /// A healthy cluster with two nodes of the given memory on each machine.
 fn cluster(seed: u64, memories: &[u64]) -> Site {
+    cluster_in_zones(seed, memories, &[])
+}
+
+/// Like [`cluster`], with a `--zone` for the first machines.
+fn cluster_in_zones(seed: u64, memories: &[u64], zones: &[&str]) -> Site {
     let speed = Speed { latency_ns: 200_000, jitter_ns: 200_000, ns_per_byte: 8 };
     let mut site = Site::new(World::new(seed, speed), false);
     (site.world.caches, site.world.writeback) = (true, true);
     for (number, &memory) in memories.iter().enumerate() {
         let peers = (0..memories.len()).map(|listed| address(listed, 0)).collect();
         let start = Start::Peers { peers, replicas: 2 };
-        let zone = String::new();
+        let zone = zones.get(number).copied().unwrap_or_default().into();
         let settings = Settings { start, count: 2, memory, zone, level: Level::OWN, linger: None };
         let mut machine = Machine::new(number, settings);
         machine.restart_after = Some(0);
@@ -89,6 +94,28 @@ fn colocated_chunk_is_reported_at_once_and_moved_when_there_is_space() {
         assert!(site.wait(3, |site| !has_host_risk(site)), "no repair{}", site.describe());
         assert_eq!(machines(&site), [0, 2, 2, 2, 2]);
     });
+}
+
+/// Two addresses share a zone, like two containers on one machine.
+#[test]
+fn chunk_on_two_hosts_of_one_zone_is_reported() {
+    let memories = [AMPLE_MEMORY, AMPLE_MEMORY, 400 << 10, 400 << 10];
+    for zones in [&["a", "a"][..], &["a", "a", "b", "c"]] {
+        with_seeds(3, |seed| {
+            let mut site = cluster_in_zones(seed, &memories, zones);
+            site.open_console();
+            // Each of the four small nodes has space for one chunk.
+            for text in ["a", "b", "c", "d", "e"] {
+                assert!(!has_host_risk(&site));
+                let ino = created(&mut site, create(ROOT, text, NewKind::File, 0));
+                let bytes = Bytes::from(site.world.random.bytes(256 << 10));
+                site.call(write(ino, &bytes)).expect("the large zone has space");
+            }
+            assert!(has_host_risk(&site));
+            site.call(unlink("a")).expect("the file exists");
+            site.expect("a replica in another zone", |site| !has_host_risk(site));
+        });
+    }
 }
 
 #[test]

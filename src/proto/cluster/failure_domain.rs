@@ -1,0 +1,35 @@
+//! Failure domains: the sets of nodes that may fail together.
+//!
+//! This is the only definition. The cluster map stores each member's domain as its `zone` (see
+//! [`Member::with_default_zone`]), so placement, repair, voter selection and the client's `fsync`
+//! compare that field. Use [`FailureDomain::of`] where the field may be empty: in status reports,
+//! and in clusters below [`HOST_ZONES_SINCE`](super::map::HOST_ZONES_SINCE).
+
+use std::fmt;
+
+use super::map::Member;
+
+/// A node's `--zone`, or by default its host.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum FailureDomain {
+    Zone(String),
+    Host(String),
+}
+
+impl FailureDomain {
+    pub fn of(member: &Member) -> FailureDomain {
+        match member.given_zone() {
+            "" => FailureDomain::Host(member.host()),
+            zone => FailureDomain::Zone(zone.into()),
+        }
+    }
+}
+
+impl fmt::Display for FailureDomain {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            FailureDomain::Zone(name) => write!(f, "zone {name}"),
+            FailureDomain::Host(name) => write!(f, "host {name}"),
+        }
+    }
+}
