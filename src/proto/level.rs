@@ -98,6 +98,7 @@ impl Level {
     ///   be stored compressed, and slots record whether they were preallocated.
     /// - 26: a shutdown is a log entry, the leader can pause a drain, and status reports list the
     ///   members that have left.
+    ///   Metadata nodes report memory pressure, and move chunks away to relieve it.
     pub const OWN: Level = Level(26);
 
     /// Returns the level with this number, or [`Level::FIRST`] if the number is lower.

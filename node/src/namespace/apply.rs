@@ -89,6 +89,7 @@ impl Namespace {
                 Ok(OpReply::Done)
             }
             Command::Raise(Needs(raise)) => self.raise_level(raise),
+            Command::SetPressure(Needs((node, pressure))) => self.set_pressure(*node, *pressure),
             Command::Retire(Needs(node)) => self.retire(*node),
             Command::Shutdown(Needs(shutdown)) => self.advance_shutdown(*shutdown),
             Command::PauseDrain(Needs(node)) => self.pause_drain(*node),

@@ -10,7 +10,7 @@ use dfs_proto::types::{
     UploadId,
 };
 use dfs_proto::wire::codec;
-use dfs_proto::wire::internal::SizedReplica;
+use dfs_proto::wire::internal::{MemoryPressure, SizedReplica};
 use dfs_proto::wire::message::HeldReplica;
 use dfs_proto::wire::namespace::Op;
 use serde::{Deserialize, Serialize};
@@ -174,6 +174,9 @@ pub enum Command {
     /// Lets a draining member take chunks and votes again, because no other member can.
     #[doc(hidden)]
     PauseDrain(Needs<26, NodeId>),
+    /// Records how far a metadata node is over its memory budget.
+    #[doc(hidden)]
+    SetPressure(Needs<26, (NodeId, MemoryPressure)>),
 }
 
 impl Command {

@@ -28,7 +28,7 @@ impl Namespace {
             return self.check_change_limit();
         }
         let bytes = self.usage().namespace_bytes + growth;
-        let limit = self.limits().namespace_bytes_max;
+        let limit = self.metadata_limit();
         // Allow a margin even if the cluster has no repair reserve. It is at most 1/256 of the
         // capacity, and comes out of the memory that nodes set aside for their own overhead.
         let margin = overwrite_headroom(self.capacity()) / 4;

@@ -78,6 +78,7 @@ fn items_of(command: &Command) -> Vec<WorkItem> {
         Command::Resume(resume) => vec![Session("resuming", resume.0.0)],
         Command::SetMember(member) => vec![Member("updating", member.id)],
         Command::MarkDead { node } => vec![Member("recording the death of", *node)],
+        Command::SetPressure(set) => vec![Member("recording the memory pressure on", set.0.0)],
         Command::Retire(node) => vec![Member("retiring", node.0)],
         Command::PauseDrain(node) => vec![Member("pausing the drain of", node.0)],
         Command::Shutdown(_) => vec![Cluster("shutting down")],

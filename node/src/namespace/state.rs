@@ -15,6 +15,7 @@ use dfs_proto::types::{
     Attributes, ChunkHash, ClusterId, FileKind, InodeId, Name, NodeId, ROOT, SessionId, Timestamp,
 };
 use dfs_proto::wire::codec;
+use dfs_proto::wire::internal::MemoryPressure;
 use dfs_proto::wire::namespace::{NewKind, Space};
 use serde::{Deserialize, Serialize};
 
@@ -73,6 +74,8 @@ pub(super) struct Header {
     /// See [`Namespace::nominal_capacity`].
     pub(super) nominal_capacity: Since<23, u64>,
     pub(super) shutdown: Since<26, Option<Shutdown>>,
+    /// The nodes that have reported being over their memory budget.
+    pub(super) pressure: Since<26, BTreeMap<NodeId, MemoryPressure>>,
 }
 
 impl Header {
@@ -206,6 +209,7 @@ impl Namespace {
             retired: Since::default(),
             nominal_capacity: Since(0),
             shutdown: Since(None),
+            pressure: Since::default(),
         };
         let mut namespace = Namespace::from_header(header);
         // As on /dev/shm: everybody may create files, and only their owner may remove them.
@@ -295,8 +299,7 @@ impl Namespace {
     /// The space that `df` would show at the given capacity.
     pub(crate) fn space_within(&self, capacity: u64) -> Space {
         let usage = self.usage();
-        let namespace_free =
-            self.limits().namespace_bytes_max.saturating_sub(usage.namespace_bytes);
+        let namespace_free = self.reported_metadata_limit().saturating_sub(usage.namespace_bytes);
         // The space of deleted files counts as free immediately, because a write that needs it
         // waits until the nodes have freed it. Unused reservations also count as free, because
         // sessions return them before any client gets `ENOSPC`.
@@ -501,7 +504,7 @@ impl Namespace {
 
     /// Checks the metadata limit. Errors: `NoSpace`.
     pub(super) fn check_namespace_limit(&self) -> Result<(), Status> {
-        let full = self.usage().namespace_bytes >= self.header.limits.namespace_bytes_max;
+        let full = self.usage().namespace_bytes >= self.metadata_limit();
         if full { Err(Status::NoSpace) } else { Ok(()) }
     }
 

@@ -6,7 +6,7 @@
 //! The leader also derives the work of the data nodes. Messages may be lost, delayed or duplicated,
 //! because the next scan finds whatever is still missing. Draining uses the same scan, since
 //! replicas on a draining node do not count. Nodes advertise their free space, and full nodes are
-//! skipped.
+//! skipped. A node that is over its budget hands chunks to others; see [`shedding`].
 //!
 //! This module does no I/O; the node sends the messages.
 
@@ -15,6 +15,7 @@ mod budget;
 mod overdue;
 mod planner;
 mod risks;
+mod shedding;
 
 #[cfg(test)]
 mod tests;
@@ -22,3 +23,4 @@ mod tests;
 pub use announcements::Announcements;
 pub use budget::Budget;
 pub use planner::{Backlog, LocalNode, Planner, Task, space_needed};
+pub(crate) use shedding::upload_limit;

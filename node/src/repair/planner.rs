@@ -36,6 +36,7 @@ use dfs_proto::wire::message::{HeldReplica, ReplicationOrder};
 
 use super::overdue::Overdue;
 use super::risks::{Risks, is_colocated, is_unavailable, may_colocate};
+use super::shedding::Shedding;
 use crate::namespace::{ANY_SECOND_ZONE_SINCE, Namespace, PlacedChunk, count_replicas};
 
 /// Pause after each scan step, to limit CPU use. The first scan after a cluster map change stops
@@ -43,7 +44,7 @@ use crate::namespace::{ANY_SECOND_ZONE_SINCE, Namespace, PlacedChunk, count_repl
 const STEP_PAUSE: Duration = Duration::from_millis(1);
 /// Pause between scans while chunks are under-replicated or misplaced.
 const RESCAN_INTERVAL: Duration = Duration::from_millis(500);
-/// Pause between scans while chunks wait for space in a second zone. This can last indefinitely.
+/// Pause between scans while chunks wait for space on other nodes. This can last indefinitely.
 const COLOCATED_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause between scans while there is nothing to repair.
 const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(30);
@@ -101,7 +102,7 @@ const REQUEUED: Rank = 0;
 pub(super) struct Findings {
     pub backlog: Backlog,
     pub risks: Risks,
-    /// Leader only: tasks for data nodes.
+    /// The leader's tasks for data nodes, and the copies that let this node shed chunks.
     pub orders: BTreeMap<NodeId, Vec<ReplicationOrder>>,
     /// Leader only: recorded replicas whose presence each data node should verify.
     pub reminders: BTreeMap<NodeId, Vec<HeldReplica>>,
@@ -124,6 +125,7 @@ pub struct Planner {
     last_backlog: Option<Backlog>,
     last_risks: Risks,
     may_colocate: bool,
+    pub(crate) shedding: Shedding,
     /// Dead members whose data is known to be gone.
     pub(crate) gone: BTreeSet<NodeId>,
     /// `Findings::only_on` of the last complete scan. `None` unless this node was leader
@@ -375,6 +377,7 @@ impl Planner {
             let rejoined = self.rejoined.iter().filter(|(_, at)| **at > self.last_leader_scan);
             self.to_remind = rejoined.map(|(node, _)| *node).collect();
             self.findings.overdue.begin_scan(now);
+            self.shedding.begin_scan();
         }
         self.was_leader_throughout &= local.is_leader;
         let step: Vec<PlacedChunk> =
@@ -397,6 +400,9 @@ impl Planner {
                 self.findings.backlog.misplaced += 1;
                 self.findings.backlog.misplaced_bytes += u64::from(chunk.length);
                 continue;
+            }
+            if self.shedding.wants(namespace, &chunk, local.id) {
+                self.shed(namespace, &chunk, local);
             }
             // Fast path: nearly all chunks are on their placement targets, and checking that does
             // not need the full placement order.
@@ -431,13 +437,14 @@ impl Planner {
         if self.was_leader_throughout {
             self.last_leader_scan = self.scan_started;
         }
+        self.retry |= self.shedding.end_scan();
         let unsettled =
             self.retry || self.overflowed || findings.weak > 0 || findings.misplaced > 0;
         // Limit back-to-back scans of a large namespace to a fifth of the time.
         let cooldown = now.since(self.scan_started) * 4;
         let pause = if unsettled {
             RESCAN_INTERVAL.max(cooldown)
-        } else if self.last_risks.colocated > 0 {
+        } else if self.last_risks.colocated > 0 || self.shedding.is_active() {
             (cooldown * 4).clamp(COLOCATED_SCAN_INTERVAL, IDLE_SCAN_INTERVAL)
         } else {
             IDLE_SCAN_INTERVAL
@@ -445,6 +452,25 @@ impl Planner {
         self.cooldown_until =
             now + if std::mem::take(&mut self.is_early) { pause } else { cooldown };
         self.end_scan(now + pause);
+    }
+
+    /// Orders a copy of the chunk on the best node that can take over this node's replica.
+    fn shed(&mut self, namespace: &Namespace, chunk: &PlacedChunk, local: &LocalNode) {
+        let map = namespace.map();
+        let saving = namespace.saving_of(&chunk.hash);
+        let can_take = |node: &&NodeId| {
+            chunk.can_move(map, local.id, **node)
+                && local.has_space(**node, space_needed(map, **node, chunk) - saving)
+        };
+        let group = placement::group_in(map, &chunk.hash);
+        if let Some(node) = self.placement.order(map, group).iter().find(can_take) {
+            let PlacedChunk { hash, upload_id, length, replicas, holders } = *chunk;
+            let copy = HeldReplica { hash, upload_id, length };
+            let order =
+                ReplicationOrder { copy, holders: holders.into(), rank: ONE_ZONE, replicas };
+            self.findings.orders.entry(*node).or_default().push(order);
+            self.shedding.on_ordered(chunk, saving);
+        }
     }
 
     /// Records which members rejoined after being declared dead.

@@ -79,6 +79,7 @@ pub fn needed(request: &Request) -> Access {
         | Request::Copied { .. }
         | Request::Stored(_)
         | Request::Compress(_)
+        | Request::Pressure(_)
         | Request::Leave
         | Request::Keep(_)
         | Request::Copy(_)

@@ -214,6 +214,7 @@ fn request(request: &Request) -> Result<(), Status> {
         | Request::Suspect { .. }
         | Request::Probe(_)
         | Request::SlowNode(_)
+        | Request::Pressure(_)
         | Request::Identify
         | Request::Leave
         | Request::Recover { .. }

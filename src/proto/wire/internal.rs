@@ -13,6 +13,8 @@ use crate::types::{
 pub const CLAIMS_SINCE: Level = Level::new(25);
 /// First protocol level with `Query::LookupFile` and `Query::Files`.
 pub const FILE_QUERIES_SINCE: Level = Level::new(25);
+/// First protocol level with [`MemoryPressure`].
+pub const PRESSURE_SINCE: Level = Level::new(26);
 
 /// A member's description of its cluster, for a node that the cluster expects to be a member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,6 +38,19 @@ pub enum ClusterContents {
     Nothing,
     Sessions,
     Files,
+}
+
+/// How far the metadata has pushed a node over its memory budget.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum MemoryPressure {
+    #[default]
+    None,
+    /// The node moves chunks to other nodes.
+    Shedding,
+    /// It has fallen behind with that, so operations that add metadata wait.
+    Critical,
+    /// It has no chunk that fits elsewhere, so those operations fail.
+    Stuck,
 }
 
 /// What a session lost to other sessions while it was unresponsive. Until the client resumes or

@@ -231,6 +231,9 @@ pub enum Request {
     /// Leader to data node: these replicas replace compressed data, so compress them too.
     #[doc(hidden)]
     Compress(Needs<25, Vec<HeldReplica>>),
+    /// Metadata node to leader: record this as the sender's memory pressure.
+    #[doc(hidden)]
+    Pressure(Needs<26, super::internal::MemoryPressure>),
 }
 
 /// An instruction to a data node to create a replica.

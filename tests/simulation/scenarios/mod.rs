@@ -12,4 +12,5 @@ mod quotas;
 mod recovery;
 mod replicas;
 mod revocation;
+mod shedding;
 pub mod workers;

@@ -12,7 +12,7 @@ use dfs_proto::cluster::replicas::Replicas;
 use dfs_proto::level::{Level, Needs};
 use dfs_proto::limits;
 use dfs_proto::types::{ChunkHash, NodeId, UploadId};
-use dfs_proto::wire::internal::SizedReplica;
+use dfs_proto::wire::internal::{MemoryPressure, SizedReplica};
 use dfs_proto::wire::message::Verdict;
 
 use crate::namespace::command::Effect;
@@ -48,6 +48,15 @@ impl PlacedChunk<'_> {
     pub(crate) fn gains_zone_on(&self, map: &ClusterMap, node: NodeId) -> bool {
         self.sole_zone(map)
             .is_some_and(|zone| map.member(node).is_some_and(|member| member.zone != zone))
+    }
+
+    /// Whether a replica on `to` can replace the one on `from` without the loss of a zone.
+    pub(crate) fn can_move(&self, map: &ClusterMap, from: NodeId, to: NodeId) -> bool {
+        let zone =
+            |node: NodeId| map.member(node).filter(|it| it.takes_chunks()).map(|it| &it.zone);
+        let others = || self.holders.iter().filter(|holder| **holder != from);
+        let is_covered = |node| others().any(|other| zone(*other) == zone(node));
+        !self.holders.contains(&to) && (is_covered(from) || !is_covered(to))
     }
 
     /// Whether a new replica on `node` is worth recording.
@@ -183,19 +192,29 @@ impl Namespace {
             chunk.holders.iter().copied().filter(|&holder| map.is_live(holder)).collect();
         let is_recorded = holders.contains(&node);
         let needed = chunk.replicas.0.needed(map);
+        let mut shed = None;
         if !is_recorded {
-            if !placed(*hash, chunk).wants_replica_on(map, &mut self.placement, node) {
-                return;
+            let placed = placed(*hash, chunk);
+            if !placed.wants_replica_on(map, &mut self.placement, node) {
+                // The replica is of use only in place of one on a node that is over its budget.
+                let movable = holders.iter().filter(|&&from| placed.can_move(map, from, node));
+                let pressed = movable.map(|&from| (self.pressure_on(from), from)).max();
+                let Some((_, from)) = pressed.filter(|it| it.0 != MemoryPressure::None) else {
+                    return;
+                };
+                holders.retain(|holder| *holder != from);
+                shed = Some(from);
             }
             holders.push(node);
         }
         // Compute the full placement order only if there are too many holders. It is expensive in a
         // large cluster, and replacing a lost replica does not need it.
-        let surplus = if holders.len() > needed.min(limits::HOLDERS_MAX) {
+        let mut surplus = if holders.len() > needed.min(limits::HOLDERS_MAX) {
             surplus(map, self.placement.order(map, group), &holders, needed)
         } else {
             Vec::new()
         };
+        surplus.extend(shed);
         holders.retain(|holder| !surplus.contains(holder));
         holders.sort_unstable();
         if holders[..] == chunk.holders[..] {

@@ -22,14 +22,15 @@ use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{ByteRange, ChunkHash, NodeId, UploadId};
-use dfs_proto::wire::internal::SizedReplica;
+use dfs_proto::wire::internal::{MemoryPressure, PRESSURE_SINCE, SizedReplica};
 use dfs_proto::wire::message::{Failure, Findings, RepairReport, ReplicationOrder, Request};
 
 use crate::chunk::ChunkStore;
-use crate::namespace::{Command, Namespace, PlacedChunk, count_replicas};
+use crate::namespace::{Command, Namespace, PlacedChunk, can_be_under_pressure, count_replicas};
 use crate::node::config::{InjectedBug, LOGGED_SHUTDOWN_SINCE};
 use crate::node::io::{Io, Purpose, Stage};
 use crate::node::replication::store::MetadataStore;
+use crate::node::replication::tasks::LeaderTask;
 use crate::repair::{Announcements, Backlog, Budget, LocalNode, Planner, Task, space_needed};
 
 /// Limits on the number and total size of concurrent pulls. The last pull may exceed the size
@@ -76,6 +77,8 @@ pub(crate) struct Repair {
     /// [`Self::on_snapshot`].
     snapshot_check_cursor: Option<Option<ChunkHash>>,
     progress: RepairRate,
+    /// When this node may next report its memory pressure.
+    pressure_report_after: Time,
     /// Dead members that may hold the only replica of a chunk, each with the time when this node
     /// first noticed that.
     needed_since: BTreeMap<NodeId, Time>,
@@ -127,6 +130,7 @@ impl Repair {
             low_on_space: BTreeMap::new(),
             snapshot_check_cursor: None,
             progress: RepairRate::default(),
+            pressure_report_after: Time(0),
             needed_since: BTreeMap::new(),
             ordered: BTreeSet::new(),
         }
@@ -175,6 +179,7 @@ impl Repair {
         if !may_repair(io, metadata) {
             return;
         }
+        self.report_pressure(io, metadata, chunks);
         let now = io.now;
         let namespace = &metadata.namespace;
         let has_namespace = metadata.has_namespace(io);
@@ -215,6 +220,31 @@ impl Repair {
         self.measure_rate(now, metadata.namespace.copied_bytes());
     }
 
+    /// Has the log record this node's memory pressure, and starts shedding chunks once it does.
+    fn report_pressure(&mut self, io: &mut Io, metadata: &mut MetadataStore, chunks: &ChunkStore) {
+        let namespace = &metadata.namespace;
+        if namespace.level() < PRESSURE_SINCE || !metadata.has_namespace(io) {
+            return;
+        }
+        let recorded = namespace.pressure_on(io.id);
+        let shedding = &mut self.planner.shedding;
+        let was_active = shedding.is_active();
+        let pressure = shedding.measure(used_bytes(chunks, namespace), io.config.memory, recorded);
+        if shedding.is_active() && !was_active {
+            self.planner.schedule_rescan(io.now);
+        }
+        let is_news = pressure != recorded && can_be_under_pressure(namespace.map(), io.id);
+        if !is_news || io.now < self.pressure_report_after {
+            return;
+        }
+        self.pressure_report_after = io.now + limits::LEADER_RETRY;
+        propose_pressure(io, metadata, io.id, pressure);
+        if let Some(leader) = metadata.leader().filter(|&leader| leader != io.id) {
+            let request = Request::Pressure(Needs(pressure));
+            io.request(leader, request, Purpose::Ignored, limits::ATTEMPT_TIMEOUT);
+        }
+    }
+
     /// Called when a Raft snapshot has replaced the namespace. This node never applied the log
     /// entries that the snapshot covers. Those entries may have recorded replicas that this node
     /// does not have, so it checks its store. They may also have reported lost replicas, so it
@@ -240,8 +270,8 @@ impl Repair {
         self.snapshot_check_cursor = next.map(Some);
     }
 
-    /// On the leader, sends data nodes the tasks that the scan found for them. The next scan makes
-    /// up for lost messages.
+    /// Sends other nodes the tasks that the scan found for them. The next scan makes up for lost
+    /// messages.
     fn send_orders(&mut self, io: &mut Io) {
         for (node, orders) in self.planner.take_orders(ORDERS_MIN) {
             if io.has_injected_bug(InjectedBug::OrdersSentOnce) && !self.ordered.insert(node) {
@@ -261,7 +291,7 @@ impl Repair {
         }
     }
 
-    /// Queues the leader's replication orders on a data node.
+    /// Queues replication orders: the leader's for a data node, or those of a shedding node.
     pub fn on_orders(&mut self, io: &Io, metadata: &MetadataStore, orders: Vec<ReplicationOrder>) {
         if !metadata.has_namespace(io) {
             // If the cluster map has just changed, drop the old orders now. Otherwise `advance`
@@ -650,6 +680,19 @@ impl Repair {
             self.pulls.values().map(|pull| chunk_charge(u64::from(pull.length))).sum::<u64>()
         );
         assert!(self.pulls.len() <= PULLS_MAX);
+    }
+}
+
+/// Logs a node's memory pressure, if this node leads. The node repeats it until it is recorded.
+pub(crate) fn propose_pressure(
+    io: &Io,
+    metadata: &mut MetadataStore,
+    node: NodeId,
+    pressure: MemoryPressure,
+) {
+    if metadata.leader_term().is_some() {
+        let command = Command::SetPressure(Needs((node, pressure)));
+        metadata.propose_task(io, LeaderTask::SetPressure(node), command);
     }
 }
 

@@ -52,16 +52,13 @@ use crate::namespace::{Command, Namespace};
 use crate::node::config::{InjectedBug, NodeConfig};
 use crate::node::io::{Io, Purpose, ReplyTo, Stage};
 use crate::node::replication::store::MetadataStore;
+use crate::repair::upload_limit;
 
 /// Interval between audit requests. Each wakes this node and the leader, so uploads are audited in
 /// batches.
 const AUDIT_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between audit requests while more uploads are due than fit into one request.
 const AUDIT_INTERVAL_MIN: Duration = Duration::from_millis(100);
-/// A node accepts uploads until it exceeds its memory by 1/128. It must honor space reservations
-/// even if the namespace has grown meanwhile: locks, leases and cached request results use memory
-/// that no client reserves.
-const OVERCOMMIT_SHARE: u64 = 128;
 
 /// When a read asks a data node for a chunk that it lacks, the node audits the chunk to learn
 /// whether it should have a replica. This limits the number of such chunks per audit.
@@ -278,7 +275,7 @@ impl Storage {
         // reserved space for the chunk.
         let memory = io.config.memory;
         let needed = used_bytes(&self.chunks, namespace).saturating_add(stored.charge());
-        if needed > memory + memory / OVERCOMMIT_SHARE && !self.chunks.contains(&hash) {
+        if needed > upload_limit(memory) && !self.chunks.contains(&hash) {
             return Err(Status::Full);
         }
         self.chunks.upload_stored(io.now, hash, upload_id, Some(stored))

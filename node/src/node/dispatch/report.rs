@@ -27,7 +27,7 @@ impl Node {
         let findings =
             self.leading.as_ref().map(|leader| leader.findings(io, &self.metadata, &self.storage));
         let mut findings = findings.unwrap_or_else(|| self.storage.repair.findings());
-        findings.namespace_bytes_max = Since(namespace.limits().namespace_bytes_max);
+        findings.namespace_bytes_max = Since(namespace.reported_metadata_limit());
         findings.compression_saving = Since(namespace.compression_saving());
         let members = io.map.members.iter().map(|member| member.id);
         findings.departed = Since(members.filter(|&id| namespace.died_while_leaving(id)).collect());

@@ -35,6 +35,7 @@ use crate::node::activity::{inline_bytes_of_request, operation_of};
 use crate::node::config::{HEARTBEAT_LATE, HEARTBEAT_LATE_DATA_NODE};
 use crate::node::core::Node;
 use crate::node::data::repair::free_bytes;
+use crate::node::data::repair::propose_pressure;
 use crate::node::io::{Purpose, ReplyTo, Stage};
 use crate::node::leader::{self, Read};
 use crate::node::replication::snapshots::Slice;
@@ -368,6 +369,10 @@ impl Node {
                 if let Some(leader) = &mut self.leading {
                     leader.members.on_slow(&self.io, slow);
                 }
+                self.io.reply_done(reply_to);
+            }
+            Request::Pressure(Needs(pressure)) => {
+                propose_pressure(&self.io, &mut self.metadata, node, pressure);
                 self.io.reply_done(reply_to);
             }
             Request::Rival(Needs(claim)) => {

@@ -26,6 +26,7 @@ use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, Delegation, Epoch, InodeId, NodeId, SessionId, Term};
 use dfs_proto::wire::activity::Waiting;
+use dfs_proto::wire::internal::MemoryPressure;
 use dfs_proto::wire::message::{Findings, Grant, Notice, Request, Response};
 use dfs_proto::wire::namespace::{Op, OpReply, Query, Space};
 
@@ -754,6 +755,7 @@ impl Leader {
         }
         expects_space |= gc::orphans::expects_space(namespace, &self.admission.open_files, command);
         expects_space |= self.shortage.expects_savings(io.now);
+        expects_space |= namespace.pressure() == MemoryPressure::Critical;
         if expects_space { Status::FreeingSpace } else { Status::NoSpace }
     }
 }

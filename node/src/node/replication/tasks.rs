@@ -28,6 +28,8 @@ pub(crate) enum LeaderTask {
     /// Change the Raft configuration. Raft reports the completion.
     ChangeVoters,
     MarkDead(NodeId),
+    /// Record a node's memory pressure.
+    SetPressure(NodeId),
     /// Retire a dead member, so that it no longer counts toward the capacity. Members are retired
     /// one at a time, because each retirement changes the capacity.
     Retire,
@@ -60,6 +62,7 @@ impl LeaderTask {
             Command::Raise(_) => Some(Self::RaiseLevel),
             Command::SetMember(_) => Some(Self::AddSelf),
             Command::MarkDead { node } => Some(Self::MarkDead(*node)),
+            Command::SetPressure(Needs((node, _))) => Some(Self::SetPressure(*node)),
             Command::Retire(_) => Some(Self::Retire),
             Command::ExpireSession { session } => Some(Self::Expire(*session)),
             Command::EvictSession { session } => Some(Self::Evict(*session)),

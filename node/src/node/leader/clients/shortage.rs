@@ -138,7 +138,7 @@ impl Shortage {
         if namespace.reservable(namespace.spare_for_new()) >= needed {
             return false;
         }
-        let is_metadata_full = usage.namespace_bytes >= limit.namespace_bytes_max
+        let is_metadata_full = usage.namespace_bytes >= namespace.metadata_limit()
             || usage.inline_bytes + limits::INLINE_WRITE_BYTES_MAX as u64 > limit.inline_bytes_max;
         let exempt_bytes = exempt.map_or(0, |session| namespace.reserved(session));
         if is_metadata_full || usage.reserved_bytes == exempt_bytes {
@@ -155,9 +155,7 @@ impl Shortage {
     /// is never refused, so they could otherwise take metadata far beyond the limit.
     pub fn ask_at_metadata_limit(&mut self, io: &mut Io, namespace: &Namespace) {
         let usage = namespace.usage();
-        if usage.reserved_bytes > 0
-            && usage.namespace_bytes >= namespace.limits().namespace_bytes_max
-        {
+        if usage.reserved_bytes > 0 && usage.namespace_bytes >= namespace.metadata_limit() {
             self.ask(io, namespace, SPACE_ASK_INTERVAL, None);
         }
     }
