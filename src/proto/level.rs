@@ -99,6 +99,7 @@ impl Level {
     /// - 26: a shutdown is a log entry, the leader can pause a drain, and status reports list the
     ///   members that have left.
     ///   Metadata nodes report memory pressure, and move chunks away to relieve it.
+    ///   A claim to a retired address names the addresses that the cluster knows.
     pub const OWN: Level = Level(26);
 
     /// Returns the level with this number, or [`Level::FIRST`] if the number is lower.

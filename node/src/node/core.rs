@@ -245,7 +245,7 @@ impl Node {
     pub fn on_stale_dial(&mut self, now: Time, host: String) {
         self.set_time(now, self.io.wall);
         if let Some(member) = self.formation.on_stale_dial(&self.io, host) {
-            self.joining.on_stale_dial(&self.io, member);
+            self.claim_sender.ask_older_node(now, member);
         }
     }
 

@@ -240,3 +240,117 @@ fn retiring_a_member_releases_its_address() {
     assert!(world.nodes.values().all(|(node, _)| node.is_settled()));
     assert_eq!(world.node(5).map().cluster, world.node(6).map().cluster);
 }
+
+/// Removes the nodes one after another, as `dfs drain` does.
+fn retire(world: &mut World, ports: &[u16]) {
+    for &port in ports {
+        let node = world.node(port).id();
+        drain::leave(world, port);
+        world.run_until("the node exits", |world| !world.nodes.contains_key(&port));
+        world.run(A_WHILE);
+        world.call(Request::Drain { node }).unwrap();
+    }
+    world.run(Duration::from_secs(1));
+}
+
+#[test]
+fn reused_address_does_not_pull_in_another_cluster() {
+    // The drained nodes, and the other cluster's `--peers`. Members still list node 3.
+    let cases: [(&[u16], &[u16]); 5] = [
+        (&[5], &[5, 6, 7]),
+        (&[5], &[5]),
+        (&[4, 5], &[4, 5]),
+        (&[3], &[3, 6, 7]),
+        (&[3, 5], &[3, 5, 6]),
+    ];
+    for (seed, (drained, list)) in (20..).zip(cases) {
+        for metadata_nodes in [5, 8] {
+            let mut world = grown_cluster(World { metadata_nodes, ..World::new(seed) });
+            // With five metadata nodes, these two are data nodes at first.
+            [8, 9].into_iter().for_each(|port| world.join(port, &LISTED));
+            world.run_until("two more nodes", World::all_ready);
+            retire(&mut world, drained);
+            let old = world.node(1).map().cluster;
+            start_listed(&mut world, list);
+            world.run(A_WHILE);
+            let are_apart = |world: &World| {
+                world.nodes.iter().all(|(port, (node, _))| {
+                    node.is_ready() && (node.map().cluster == old) != list.contains(port)
+                })
+            };
+            assert!(are_apart(&world), "{list:?}");
+            assert!(world.nodes.keys().all(|&port| !reports_conflict(&world, port)));
+            world.current_client = OTHER;
+            let leads = |port: &&u16| world.node(**port).leader_term().is_some();
+            let leader = *list.iter().find(leads).unwrap();
+            let create = world.request(create("new", false));
+            for request in [Request::OpenSession { is_caching: false }, create] {
+                world.call_node(leader, request, Bytes::new()).unwrap();
+            }
+            world.run(A_WHILE);
+            assert!(are_apart(&world) && !reports_conflict(&world, leader), "{list:?}");
+            assert_eq!(reports_conflict(&world, 1), list.contains(&3), "{list:?}");
+        }
+    }
+}
+
+#[test]
+fn empty_cluster_stays_when_its_seed_is_reused() {
+    let mut world = World::new(26);
+    start_listed(&mut world, &LISTED);
+    world.join(4, &LISTED);
+    world.run_until("four nodes", World::all_ready);
+    retire(&mut world, &[3]);
+    let old = world.node(1).map().cluster;
+    world.start(6, Start::Bootstrap { replicas: 2 });
+    world.run_until("another cluster", World::all_ready);
+    world.current_client = OTHER;
+    for request in [Request::OpenSession { is_caching: false }, world.request(create("new", false))]
+    {
+        world.call_node(6, request, Bytes::new()).unwrap();
+    }
+    world.join(3, &[6]);
+    world.run(A_WHILE);
+    assert_eq!(world.node(3).map().cluster, world.node(6).map().cluster);
+    assert!([1, 2, 4].iter().all(|&port| world.node(port).map().cluster == old));
+}
+
+#[test]
+fn retired_nodes_rejoin_with_their_old_lists() {
+    // The drained nodes, and the `--peers` with which they return. A list of one is `--bootstrap`.
+    let cases: [(&[u16], &[u16]); 3] = [(&[1], &LISTED), (&LISTED, &LISTED), (&[1], &[1])];
+    for (seed, (drained, list)) in (30..).zip(cases) {
+        let mut world = World::new(seed);
+        start_listed(&mut world, list);
+        (2..=6).filter(|port| !list.contains(port)).for_each(|port| world.join(port, &[1]));
+        world.run_until("six nodes", World::all_ready);
+        world.call(Request::OpenSession { is_caching: false }).unwrap();
+        world.create("kept", false);
+        retire(&mut world, drained);
+        for &port in drained {
+            let peers = list.iter().copied().map(address).collect();
+            let start = Start::Peers { peers, replicas: 2 };
+            world.start_with(port, address(port), start, Node::new_or_rejoining);
+        }
+        until_reunited(&mut world);
+    }
+}
+
+/// Raft keeps dialing a dead voter, even a retired one. The oldest releases do nothing else.
+#[test]
+fn only_a_dial_from_an_older_release_counts_as_a_claim() {
+    for level in [Level::new(22), Level::OWN] {
+        let mut world = grown_cluster(World { level, ..World::new(33) });
+        world.level = Level::OWN;
+        // The node looks for the dialer at its own port, which here leads to node 1.
+        let advertised = dfs_proto::types::Address::Tcp { host: "reused".into(), port: 1 };
+        world.start_with(6, advertised, Start::Bootstrap { replicas: 2 }, Node::new_or_rejoining);
+        for _ in 0..30 {
+            let now = world.now;
+            world.node_mut(6).on_stale_dial(now, "n".into());
+            world.drain(6);
+            world.run(Duration::from_millis(500));
+        }
+        assert_eq!(world.node(6).is_ready(), level == Level::OWN);
+    }
+}

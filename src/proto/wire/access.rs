@@ -85,6 +85,7 @@ pub fn needed(request: &Request) -> Access {
         | Request::Copy(_)
         | Request::Probe(_)
         | Request::Claim(_)
+        | Request::ClaimFormer(_)
         | Request::Rival(_)
         | Request::Survey => Access::Node,
     }

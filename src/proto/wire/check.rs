@@ -180,6 +180,9 @@ fn request(request: &Request) -> Result<(), Status> {
         Request::Join { member } => self::member(member),
         Request::Rejoin { join_at, .. } => address(join_at),
         Request::Claim(Needs(claim)) | Request::Rival(Needs(claim)) => address(&claim.join_at),
+        Request::ClaimFormer(Needs((claim, known))) => {
+            require(known.len() <= limits::NODES_MAX).and_then(|()| address(&claim.join_at))
+        }
         Request::DeleteUploads { items }
         | Request::Audit { items }
         | Request::LostCopies { items } => require(items.len() <= limits::CHUNK_ITEMS_MAX),

@@ -11,6 +11,8 @@ use crate::types::{
 
 /// First protocol level with [`AddressClaim`].
 pub const CLAIMS_SINCE: Level = Level::new(25);
+/// First protocol level with `Request::ClaimFormer`.
+pub const FORMER_CLAIMS_SINCE: Level = Level::new(26);
 /// First protocol level with `Query::LookupFile` and `Query::Files`.
 pub const FILE_QUERIES_SINCE: Level = Level::new(25);
 /// First protocol level with [`MemoryPressure`].
@@ -28,7 +30,8 @@ pub struct AddressClaim {
     pub is_serving: bool,
     /// False if the member runs an older release, or cannot tell whether `contents` is complete.
     pub can_yield: bool,
-    /// The claimed address is only that of a retired member, so another cluster may keep it.
+    /// Set only at level 25, if the address is merely that of a retired member. Such a claim is
+    /// ignored.
     pub is_retired: bool,
 }
 

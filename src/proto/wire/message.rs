@@ -234,6 +234,10 @@ pub enum Request {
     /// Metadata node to leader: record this as the sender's memory pressure.
     #[doc(hidden)]
     Pressure(Needs<26, super::internal::MemoryPressure>),
+    /// Like `Claim`, for the address of a retired member, which another cluster may have reused.
+    /// It applies only if the receiver lists no addresses other than these.
+    #[doc(hidden)]
+    ClaimFormer(Needs<26, (AddressClaim, Vec<Address>)>),
 }
 
 /// An instruction to a data node to create a replica.

@@ -77,7 +77,7 @@ impl Cluster {
     fn grow_metadata_to(&mut self, bytes: u64) -> Result<(), Status> {
         while self.run.namespace().usage().namespace_bytes < bytes {
             let link = |number| {
-                let target = format!("{number:04000}").into_bytes().into();
+                let target = format!("{number:04000}").into_bytes();
                 create(ROOT, &format!("link{number}"), NewKind::Symlink { target }, 0)
             };
             let calls = (self.links..self.links + LINKS).map(link);

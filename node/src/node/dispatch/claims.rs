@@ -31,6 +31,27 @@ impl Node {
         self.on_rival(claim);
     }
 
+    /// Handles a claim by a cluster that has retired its member at this address, but still lists
+    /// it. If this node lists an address that is not `known` there, it is not that member.
+    pub(crate) fn on_former_claim(
+        &mut self,
+        reply_to: ReplyTo,
+        claim: AddressClaim,
+        known: &[Address],
+    ) {
+        if self.io.config.seeds().all(|seed| known.contains(seed)) {
+            return self.on_claim(reply_to, claim);
+        }
+        // Neither cluster may yield. But a node of the claimant could end up here after a restart,
+        // so the claimant should report a conflict.
+        let own = self.own_claim();
+        let response = match (own.contents, claim.contents) {
+            (ClusterContents::Files, ClusterContents::Files) => Response::Counterclaim(Needs(own)),
+            _ => Response::Done,
+        };
+        self.io.reply(reply_to, Ok(response), Bytes::new());
+    }
+
     /// Handles a `Rejoin` request from a node, which is how older releases claim an address.
     pub(crate) fn on_older_claim(&mut self, reply_to: ReplyTo, cluster: ClusterId, at: Address) {
         if self.has_ephemeral_port || [ClusterId(0), self.io.cluster].contains(&cluster) {
@@ -80,7 +101,10 @@ impl Node {
     }
 
     fn record_rival(&mut self, claim: AddressClaim) {
-        let is_new = self.rival.conflict(self.io.now).is_none() && !claim.is_retired;
+        if claim.is_retired {
+            return;
+        }
+        let is_new = self.rival.conflict(self.io.now).is_none();
         if is_new && !yields(&self.own_claim(), &claim) {
             tracing::error!(own = %self.io.cluster, other = %claim.cluster, at = %claim.join_at,
                 "another cluster claims the same addresses; see `dfs status` before you restart \
@@ -91,7 +115,7 @@ impl Node {
 
     /// Yields to the other cluster if this node must. The leader also informs its members.
     pub(crate) fn advance_rival(&mut self) {
-        let Some(claim) = self.rival.claim(self.io.now).cloned() else { return };
+        let Some(claim) = self.rival.conflict(self.io.now).cloned() else { return };
         let must_yield = !self.leaving.is_leaving() && yields(&self.own_claim(), &claim);
         if self.leading.is_some() && (must_yield || self.rival.begin_relay(&self.io)) {
             self.io.live_peers().into_iter().for_each(|member| self.relay(member, &claim));

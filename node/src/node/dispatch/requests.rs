@@ -66,6 +66,9 @@ impl Node {
                     if let Request::Claim(Needs(claim)) = request {
                         return self.on_claim(reply_to, claim);
                     }
+                    if let Request::ClaimFormer(Needs((claim, known))) = request {
+                        return self.on_former_claim(reply_to, claim, &known);
+                    }
                     let is_public = matches!(
                         request,
                         Request::Identify

@@ -18,7 +18,7 @@ use dfs_proto::peers::{Peer, Peers, PeersOutput, Ticket};
 use dfs_proto::random::Random;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Address, NodeId};
-use dfs_proto::wire::internal::{AddressClaim, CLAIMS_SINCE};
+use dfs_proto::wire::internal::{AddressClaim, CLAIMS_SINCE, FORMER_CLAIMS_SINCE};
 use dfs_proto::wire::message::{Request, Response};
 
 use super::claims::{claim_from_report, is_binding};
@@ -30,6 +30,8 @@ use crate::node::replication::store::MetadataStore;
 const LEADER_SILENCE: Duration = limits::HEARTBEAT_INTERVAL.saturating_mul(2);
 /// How often a follower claims its seeds. The leader claims most of them in every round.
 const SEED_INTERVAL: Duration = Duration::from_secs(2);
+/// The leader may not list a retired seed, and a node that starts there waits only a second.
+const RETIRED_SEED_INTERVAL: Duration = Duration::from_millis(300);
 /// Up to this many members, each node claims addresses at the full rate. Beyond it, the nodes that
 /// grow in number with the cluster share that load.
 const SMALL_CLUSTER: usize = 16;
@@ -39,7 +41,7 @@ const CLAIM_LINK: u64 = LinkId::INCOMING >> 1;
 #[derive(Clone)]
 struct Target {
     address: Address,
-    /// See [`AddressClaim::is_retired`].
+    /// Whether the address is a seed whose member has been retired.
     is_retired: bool,
 }
 
@@ -73,11 +75,11 @@ impl ClaimSender {
     /// Called in every round. Contacts a batch of addresses, round-robin.
     pub fn advance(&mut self, io: &Io, metadata: &MetadataStore, watch: &LeaderWatch) {
         let has_small_share = has_small_share(io, metadata);
-        let missing = missing_members(io, metadata, watch, has_small_share);
+        let mut missing = missing_members(io, metadata, watch, has_small_share);
+        missing.retain(|member| !is_retired(metadata, member));
         if missing.is_empty() && io.now < self.seeds_due {
             return;
         }
-        self.seeds_due = io.now + SEED_INTERVAL;
         let mut seeds = self.vacant_seeds(io);
         let (mut width, mut offset) = (limits::SEARCH_ADDRESSES_MAX, 0);
         if has_small_share {
@@ -91,13 +93,20 @@ impl ClaimSender {
             offset = io.id.0 as u16 as usize;
         }
         let mut all = seeds.clone();
-        let mut retired = BTreeSet::new();
+        // A seed may be another name for a member's address.
+        let is_released = |seed: &Address| {
+            let by_address = io.map.members.iter().find(|member| member.address == *seed);
+            let by_response = || io.map.member(*self.seed_members.get(seed)?);
+            by_address.or_else(by_response).is_some_and(|member| is_retired(metadata, member))
+        };
+        let retired: BTreeSet<&Address> =
+            seeds.iter().copied().filter(|seed| is_released(seed)).collect();
+        self.seeds_due =
+            io.now + if retired.is_empty() { SEED_INTERVAL } else { RETIRED_SEED_INTERVAL };
         // Only the first node of a `--count` group forms clusters, so it gets its turn sooner.
         let mut first_on_host = BTreeMap::<String, &Address>::new();
         for member in missing {
-            if all.insert(&member.address) && metadata.namespace.is_retired(member.id) {
-                retired.insert(&member.address);
-            }
+            all.insert(&member.address);
             let first = first_on_host.entry(member.host()).or_insert(&member.address);
             *first = (*first).min(&member.address);
         }
@@ -125,6 +134,20 @@ impl ClaimSender {
         }
         seeds
     }
+}
+
+/// Whether the member is no longer expected back. A data node cannot tell, and leaves the firm
+/// claims to dead members' addresses to the metadata nodes.
+fn is_retired(metadata: &MetadataStore, member: &Member) -> bool {
+    member.state == MemberState::Dead
+        && (metadata.data_node.is_some() || metadata.namespace.is_retired(member.id))
+}
+
+/// The addresses that a returning node may list without finding the cluster there.
+fn known_addresses(io: &Io) -> Vec<Address> {
+    let dead = io.map.members.iter().filter(|member| member.state == MemberState::Dead);
+    let known = dead.map(|member| &member.address).chain(io.config.seeds());
+    known.take(limits::NODES_MAX).cloned().collect()
 }
 
 /// Whether this node leaves most claims to the few that hold the metadata. Otherwise the number of
@@ -205,15 +228,18 @@ impl ClaimSender {
         }
         self.links.on_event(io.now, event);
         let (target, response) = self.poll_response()?;
-        let is_retired = target.is_retired;
+        let level = self.levels.get(&link).copied().unwrap_or_default();
         match response {
             Response::Identity { cluster, node, .. } if cluster == io.cluster => {
                 let is_seed = io.config.seeds().any(|seed| *seed == target.address);
                 self.seed_members.extend(is_seed.then_some((target.address, node)));
             }
-            Response::Identity { .. } if self.levels.get(&link) >= Some(&CLAIMS_SINCE) => {
-                let claim = AddressClaim { is_retired, ..own };
-                self.request(io.now, target, Request::Claim(Needs(claim)));
+            Response::Identity { .. } if target.is_retired && level >= FORMER_CLAIMS_SINCE => {
+                let request = Request::ClaimFormer(Needs((own, known_addresses(io))));
+                self.request(io.now, target, request);
+            }
+            Response::Identity { .. } if level >= CLAIMS_SINCE => {
+                self.request(io.now, target, Request::Claim(Needs(own)));
             }
             Response::Identity { .. } => {
                 if is_binding(&own) {
@@ -222,12 +248,11 @@ impl ClaimSender {
                 }
                 self.request(io.now, target, Request::Status);
             }
-            Response::Counterclaim(Needs(claim)) => {
-                return Some(AddressClaim { is_retired, ..claim });
-            }
-            Response::Status(report) => {
-                let claim = claim_from_report(target.address, &report);
-                return Some(AddressClaim { is_retired, ..claim });
+            Response::Counterclaim(Needs(claim)) => return Some(claim),
+            // A newer node sends claims itself. It may dial an address that it does not claim, for
+            // example that of a retired voter.
+            Response::Status(report) if level < CLAIMS_SINCE => {
+                return Some(claim_from_report(target.address, &report));
             }
             _ => {}
         }

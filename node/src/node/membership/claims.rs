@@ -6,6 +6,11 @@
 //! files yields to a cluster with files.** It forms no cluster, leaves an empty one, and joins the
 //! claimant. A node with files never yields. If neither side does, both report a conflict.
 //!
+//! A retired member is not missed, and its address may now belong to another job. The cluster
+//! claims it only while members still list it in `--peers` or `--join`, and only from a node whose
+//! own list names no address that the cluster does not know. A returning node that lists a live
+//! member needs no claim, because it finds the cluster there.
+//!
 //! Each node decides from its own log and chunks, with no agreement protocol. This is safe while
 //! the first file is being created: an acknowledged change is in the logs of a quorum, and those
 //! nodes stay. Members relay claims through their leader, so that all of them yield or report the
@@ -82,7 +87,8 @@ fn has_unapplied_requests(io: &Io, metadata: &MetadataStore) -> bool {
 
 /// Whether the claim counts. An empty cluster that has lost its quorum is not worth waiting for.
 pub(crate) fn is_binding(claim: &AddressClaim) -> bool {
-    claim.cluster.0 != 0 && (claim.is_serving || claim.contents == ClusterContents::Files)
+    let is_worth_it = claim.is_serving || claim.contents == ClusterContents::Files;
+    claim.cluster.0 != 0 && is_worth_it && !claim.is_retired
 }
 
 /// Whether the node that made the claim `own` leaves its cluster for `other`.
@@ -105,18 +111,13 @@ pub(crate) struct Rival {
 }
 
 impl Rival {
-    pub fn claim(&self, now: Time) -> Option<&AddressClaim> {
+    /// The claim. Unless this node yields to it, it is a conflict for the operator to resolve.
+    pub fn conflict(&self, now: Time) -> Option<&AddressClaim> {
         self.claim.as_ref().filter(|_| now < self.expires_at)
     }
 
-    /// The claim, if it is a conflict for the operator to resolve.
-    pub fn conflict(&self, now: Time) -> Option<&AddressClaim> {
-        self.claim(now).filter(|claim| !claim.is_retired)
-    }
-
     pub fn record(&mut self, now: Time, claim: AddressClaim) {
-        let importance = |claim: &AddressClaim| (!claim.is_retired, claim.contents);
-        if self.claim(now).is_none_or(|known| importance(known) <= importance(&claim)) {
+        if self.conflict(now).is_none_or(|known| known.contents <= claim.contents) {
             self.claim = Some(claim);
             self.expires_at = now + CLAIM_VALID;
         }

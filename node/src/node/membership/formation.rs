@@ -183,7 +183,7 @@ impl Formation {
     }
 
     /// Called when a node on `host` dialed an earlier incarnation of this one, which is all that
-    /// some older releases do. Returns an address to join at, assuming that the port is the same.
+    /// some older releases do. Returns an address to ask at, assuming that the port is the same.
     pub fn on_stale_dial(&mut self, io: &Io, host: String) -> Option<Address> {
         let Address::Tcp { port, .. } = self.own_address else { return None };
         if io.cluster.0 != 0 || !self.forms_clusters() {

@@ -155,13 +155,6 @@ impl Joining {
         self.claimant_only_until = now + CLAIM_VALID;
     }
 
-    /// Adds a guessed address of a member of this node's previous cluster.
-    pub fn on_stale_dial(&mut self, io: &Io, guess: Address) {
-        if io.now >= self.claims_from.max(self.claimant_only_until) {
-            self.on_leader_hint(io.now, &io.config.address, guess);
-        }
-    }
-
     /// Called when the leader has found another node at the address of this one.
     pub fn on_address_taken(&mut self, now: Time, own: &Address) {
         if self.warned.is_none_or(|warned| now.since(warned) >= WARN_INTERVAL) {
