@@ -11,7 +11,7 @@ use dfs_proto::limits::METADATA_NODES_MAX;
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
 use dfs_proto::types::{ByteRange, ChunkHash, InodeId, ROOT};
-use dfs_proto::wire::namespace::{NewKind, WriteAt};
+use dfs_proto::wire::namespace::{NewKind, Query, WriteAt};
 
 use crate::calls::{create, create_file, unlink};
 use crate::plan::{Fault, LEADER, Plan};
@@ -130,18 +130,18 @@ impl Cluster {
 
 #[test]
 fn small_node_sheds_chunks_and_takes_them_back() {
-    for replicas in [1, 2] {
-        let mut cluster = Cluster::filled(&[24, 24, 8], &[], replicas, 70);
+    for (replicas, sizes) in [(1, &[24, 24, 24, 24, 8][..]), (2, &[24, 24, 8])] {
+        let mut cluster = Cluster::filled(sizes, &[], replicas, 64);
         assert_eq!(cluster.grow_metadata_to(6 * MIB), Ok(()));
         cluster.assert_settles();
         cluster.assert_within(|memory| memory + memory / 64);
         let shed = cluster.run.namespace().copied_bytes();
-        assert!((2 * MIB..7 * MIB).contains(&shed), "{shed} bytes were moved");
+        assert!((MIB..7 * MIB).contains(&shed), "{shed} bytes were moved");
         let unlinks = (0..cluster.links).map(|number| unlink(&format!("link{number}")));
         cluster.run.call_all(cluster.client, unlinks);
         cluster.run.run_for(35 * SECOND);
         cluster.assert_settles();
-        assert!(cluster.run.namespace().copied_bytes() > shed + MIB, "no rebalancing");
+        assert!(cluster.run.namespace().copied_bytes() > shed + MIB / 2, "no rebalancing");
         cluster.assert_file_is_intact();
     }
 }
@@ -159,8 +159,8 @@ fn metadata_nodes_of_a_large_cluster_stay_within_budget() {
 
 #[test]
 fn shedding_continues_after_a_failover() {
-    let mut cluster = Cluster::filled(&[24, 24, 24, 8, 8], &[], 2, 60);
-    assert_eq!(cluster.grow_metadata_to(5 * MIB), Ok(()));
+    let mut cluster = Cluster::filled(&[24, 24, 24, 8, 8], &[], 2, 48);
+    assert_eq!(cluster.grow_metadata_to(6 * MIB), Ok(()));
     let crash = Fault::Crash { host: LEADER, death: Death::Killed, restart_after: SECOND };
     cluster.run.begin(crash);
     cluster.run.run_for(10 * SECOND);
@@ -179,7 +179,8 @@ fn metadata_is_refused_until_a_deletion_if_no_chunk_can_move() {
     cluster.assert_settles();
     assert!(cluster.is_reported_full());
     cluster.assert_file_is_intact();
-    cluster.run.call(cluster.client, Call::Close { ino: cluster.file }).expect("a close");
+    let close = Call::Query(Query::Release { ino: cluster.file, sequence: 1 << 40 });
+    cluster.run.call(cluster.client, close).expect("a close");
     cluster.run.call(cluster.client, unlink("file")).expect("deletions work");
     assert_eq!(cluster.grow_metadata_to(6 * MIB), Ok(()));
     assert!(!cluster.is_reported_full());

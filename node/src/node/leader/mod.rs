@@ -572,6 +572,7 @@ impl Leader {
         let Admission { caching, open_files, locks, .. } = &mut self.admission;
         match effect {
             Effect::Deleted { hash, upload_id, holders } => {
+                self.shortage.on_chunk_freed(now, &metadata.namespace);
                 for holder in holders {
                     self.deletions.add(now, holder, (hash, upload_id));
                 }

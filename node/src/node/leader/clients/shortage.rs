@@ -9,6 +9,7 @@ use dfs_proto::cluster::capacity;
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::SessionId;
+use dfs_proto::wire::internal::MemoryPressure;
 use dfs_proto::wire::message::Notice;
 use dfs_proto::wire::namespace::Op;
 
@@ -25,6 +26,8 @@ const SPACE_ASK_INTERVAL: Duration = Duration::from_millis(300);
 const SPACE_ASK_SLOW_INTERVAL: Duration = Duration::from_secs(5);
 /// How long holders take to report the size of a committed chunk, besides their batching delay.
 const SIZE_REPORT_TIME: Duration = Duration::from_millis(500);
+/// How long a stuck node takes to notice freed space, and to report that.
+const RELIEF_TIME: Duration = Duration::from_secs(2);
 
 /// Tracks requests that were refused for lack of space while sessions still hold reservations.
 #[derive(Debug, Default)]
@@ -32,7 +35,7 @@ pub struct Shortage {
     waits: BTreeMap<Waiter, Wait>,
     /// When the clients were last asked to return reserved space.
     asked: Option<Time>,
-    /// Until then, the charge for recent commits may still drop.
+    /// Until then, the charge for recent commits, or the pressure on a node, may still drop.
     savings_until: Time,
 }
 
@@ -93,6 +96,13 @@ impl Shortage {
         if namespace.compression_saving() > 0 && !claims_of(command).is_empty() {
             let batching = limits::REPAIR_ANNOUNCE_PER_MEMBER * io.map.members.len() as u32;
             self.savings_until = io.now + SIZE_REPORT_TIME + batching;
+        }
+    }
+
+    /// Called when the log releases a chunk. That may relieve a node that is stuck over its budget.
+    pub fn on_chunk_freed(&mut self, now: Time, namespace: &Namespace) {
+        if namespace.pressure() == MemoryPressure::Stuck {
+            self.savings_until = now + RELIEF_TIME;
         }
     }
 
