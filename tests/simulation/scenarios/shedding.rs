@@ -13,7 +13,7 @@ use dfs_proto::status::Status;
 use dfs_proto::types::{ByteRange, ChunkHash, InodeId, ROOT};
 use dfs_proto::wire::namespace::{NewKind, Query, WriteAt};
 
-use crate::calls::{create, create_file, unlink};
+use crate::calls::{create, create_delegated, create_file, unlink};
 use crate::plan::{Fault, LEADER, Plan};
 use crate::run::Run;
 use crate::world::network::{Pid, Speed};
@@ -155,6 +155,24 @@ fn metadata_nodes_of_a_large_cluster_stay_within_budget() {
     cluster.assert_within(|memory| memory + memory / 64);
     assert!(!cluster.is_reported_full());
     cluster.assert_file_is_intact();
+}
+
+/// Changes that a mount has acknowledged must not be refused later.
+#[test]
+fn journaled_creates_wait_for_shedding() {
+    let mut cluster = Cluster::filled(&[24, 24, 8], &[], 2, 60);
+    let run = &mut cluster.run;
+    (run.world.caches, run.world.writeback) = (true, true);
+    let mount = run.start_client(1);
+    let directory = create_delegated(run, mount, ROOT, "work", NewKind::Directory);
+    for number in 0..1500 {
+        let link = NewKind::Symlink { target: vec![b'x'; 4000] };
+        create_delegated(run, mount, directory, &number.to_string(), link);
+    }
+    run.call(mount, Call::Flush).expect("no change is lost");
+    assert_eq!(run.list(cluster.client, directory).map(|entries| entries.len()), Ok(1500));
+    cluster.assert_settles();
+    cluster.assert_within(|memory| memory + memory / 64);
 }
 
 #[test]

@@ -59,7 +59,9 @@ impl Namespace {
             // The metadata limit must not block an unlock, which may split a lock in two, or a lock
             // that the delegation holder has already granted locally.
             let needs_space = lock.mode.is_some() && self.store.writer(ino) != Some(session);
-            if full || (needs_space && self.check_namespace_limit().is_err()) {
+            // Clients do not retry `NoLocks`, so ignore pressure that is about to pass.
+            let is_at_limit = self.usage().namespace_bytes >= self.reported_metadata_limit();
+            if full || (needs_space && is_at_limit) {
                 return Err(Status::NoLocks);
             }
         }

@@ -29,6 +29,7 @@ mod journal;
 mod locks;
 mod model;
 mod packed;
+mod pressure;
 mod quota_charges;
 mod quotas;
 mod replay;
