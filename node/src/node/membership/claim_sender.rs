@@ -76,7 +76,7 @@ impl ClaimSender {
     pub fn advance(&mut self, io: &Io, metadata: &MetadataStore, watch: &LeaderWatch) {
         let has_small_share = has_small_share(io, metadata);
         let mut missing = missing_members(io, metadata, watch, has_small_share);
-        missing.retain(|member| !is_retired(metadata, member));
+        missing.retain(|member| !is_retired(io, metadata, member));
         if missing.is_empty() && io.now < self.seeds_due {
             return;
         }
@@ -97,7 +97,7 @@ impl ClaimSender {
         let is_released = |seed: &Address| {
             let by_address = io.map.members.iter().find(|member| member.address == *seed);
             let by_response = || io.map.member(*self.seed_members.get(seed)?);
-            by_address.or_else(by_response).is_some_and(|member| is_retired(metadata, member))
+            by_address.or_else(by_response).is_some_and(|member| is_retired(io, metadata, member))
         };
         let retired: BTreeSet<&Address> =
             seeds.iter().copied().filter(|seed| is_released(seed)).collect();
@@ -136,11 +136,11 @@ impl ClaimSender {
     }
 }
 
-/// Whether the member is no longer expected back. A data node cannot tell, and leaves the firm
-/// claims to dead members' addresses to the metadata nodes.
-fn is_retired(metadata: &MetadataStore, member: &Member) -> bool {
+/// Whether the member is no longer expected back. A node without the namespace cannot tell, and
+/// leaves unconditional claims to the addresses of dead members to the others.
+fn is_retired(io: &Io, metadata: &MetadataStore, member: &Member) -> bool {
     member.state == MemberState::Dead
-        && (metadata.data_node.is_some() || metadata.namespace.is_retired(member.id))
+        && (!metadata.has_namespace(io) || metadata.namespace.is_retired(member.id))
 }
 
 /// The addresses that a returning node may list without finding the cluster there.
