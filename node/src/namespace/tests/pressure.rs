@@ -1,7 +1,6 @@
 //! Tests what the log accepts and refuses while a node is over its memory budget.
 
 use dfs_proto::cluster::placement;
-use dfs_proto::level::Needs;
 use dfs_proto::posix::locks::{LockKind, LockMode, LockRange};
 use dfs_proto::wire::internal::MemoryPressure;
 
