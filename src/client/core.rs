@@ -37,7 +37,7 @@ use dfs_proto::posix::locks::LockKind;
 use dfs_proto::posix::pages::blocks_of;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
-use dfs_proto::types::{Address, ClusterId, Delegation, InodeId, Name};
+use dfs_proto::types::{Address, ClusterId, Delegation, FileKind, InodeId, Name};
 use dfs_proto::wire::check;
 use dfs_proto::wire::message::{Failure, Notice, Response};
 use dfs_proto::wire::namespace::QueryReply;
@@ -718,6 +718,19 @@ impl Core {
             self.cluster.io.output(Output::Event(event));
         }
     }
+}
+
+/// Whether the session's lease is valid. If not, delegations may have ended without a recall.
+pub fn has_lease(core: &Core, now: Time) -> bool {
+    core.cluster.io.is_ready() && core.cluster.cache.delegations.has_lease(now)
+}
+
+/// Records that a mount had to flush the file's pages for lack of a write delegation. As with
+/// writes, the client requests one if that keeps happening.
+pub fn on_pages_flushed(core: &mut Core, now: Time, ino: InodeId) {
+    core.set_time(now);
+    core.cluster.on_written_through(ino, FileKind::File);
+    core.pump();
 }
 
 /// Whether a node would accept the call's request. A node closes the connection on a malformed

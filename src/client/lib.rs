@@ -51,6 +51,7 @@ pub use dfs_proto::wire::quota::{Quota, QuotaLimits};
 /// For this project's other crates and tests. Not offered to users: it may change in any release.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::core::{has_lease, on_pages_flushed};
     pub use crate::environment::Environment;
     pub use crate::succession::{are_open_files_reported, end_session, report_open_files};
     pub use crate::unflushed::{

@@ -166,7 +166,7 @@ impl Fs {
 
     /// Whether nothing is in progress that a successor would have to finish.
     pub(crate) fn is_idle(&self) -> bool {
-        self.translator.in_flight() == 0 && self.kernel_cache.is_idle()
+        self.translator.in_flight() == 0 && self.kernel_cache.is_idle() && self.grants.is_empty()
     }
 
     /// Brings the ledger up to date, and returns whether all changes are committed.

@@ -12,6 +12,7 @@
 //! - The `ledger` lets another process take over the mount; see `handover`.
 
 mod failed_writes;
+mod grants;
 pub(crate) mod handover;
 pub mod kernel_cache;
 pub(crate) mod ledger;
@@ -44,7 +45,9 @@ use crate::fs::requests::{
 };
 use crate::fs::translate::{Effect, Options, ReadOnlyProbe, Translator, Writeback};
 use failed_writes::FailedWrites;
-use mmap::barriers::{Barriers, Blocked};
+use grants::Grants;
+use mmap::barriers::{Barriers, Blocked, Pending};
+use mmap::block_counts::cover_stores;
 use recorder::Recorder;
 
 /// An action for the driver.
@@ -73,7 +76,7 @@ const PROBE_TOKEN: u64 = 1 << 62;
 /// whose reply is waiting.
 const RESERVATION_BIT: u64 = 1 << 61;
 
-/// Token bits for the query that precedes a lock grant. The remaining bits identify the request.
+/// Token bits for the queries that precede a lock grant. The remaining bits identify the request.
 const GRANT_BITS: u64 = PROBE_TOKEN | RESERVATION_BIT;
 
 /// Size of each session's range of link (connection) IDs. The driver sees the client's link IDs
@@ -91,10 +94,11 @@ pub struct Fs {
     shadow_pages: ShadowPages,
     mapped_space: MappedSpace,
     barriers: Barriers,
-    /// Reads that wait for a cached write, by the write's token.
-    reads_after_write: BTreeMap<u64, Vec<Blocked>>,
-    /// The request that most recently began to wait for a barrier.
-    newly_blocked: Option<u64>,
+    grants: Grants,
+    /// The barriers of requests that wait for another's reply, by its token.
+    after_reply: BTreeMap<u64, Vec<u64>>,
+    /// The requests that have begun to wait for a barrier during the latest request or since.
+    newly_blocked: Vec<u64>,
     failed_writes: FailedWrites,
     /// Whether this kernel may keep a dentry after it was invalidated.
     has_dentry_invalidation_bug: bool,
@@ -141,8 +145,9 @@ impl Fs {
             mapped_space: MappedSpace::new(options.uses_mapping),
             translator: Translator::new(options),
             barriers: Barriers::default(),
-            reads_after_write: BTreeMap::new(),
-            newly_blocked: None,
+            grants: Grants::default(),
+            after_reply: BTreeMap::new(),
+            newly_blocked: Vec::new(),
             failed_writes: FailedWrites::default(),
             has_dentry_invalidation_bug: false,
             outputs: VecDeque::new(),
@@ -179,6 +184,7 @@ impl Fs {
 
     /// Starts a kernel request. Exactly one reply with `token` follows.
     pub fn on_request(&mut self, now: Time, token: u64, context: Context, mut request: Request) {
+        self.newly_blocked.clear();
         self.kernel_cache.clamp_copy(&mut request);
         if let Some(ino) = with_leases(&self.core, now, |leases| {
             self.kernel_cache.inode_to_probe(now, &request, leases)
@@ -209,14 +215,19 @@ impl Fs {
             }
             request => request,
         };
-        let core = &self.core;
         if let Request::Write { handle, .. } = request
             && self.kernel_cache.bypasses_pages(&request)
         {
             self.shadow_pages.on_direct_write(handle);
         } else {
-            state.pages =
-                self.shadow_pages.on_request(&request, |ino| core.has_exclusive_write(now, ino));
+            if let Request::Write { ino, kind: WriteKind::At, .. } = request {
+                self.mark_beyond_size(now, ino, u64::MAX);
+            }
+            // The page at an outdated size needs a shadow copy even under a write delegation.
+            state.pages = self.shadow_pages.on_request(&request, |ino| {
+                self.core.has_exclusive_write(now, ino)
+                    && self.kernel_cache.sizes(now, ino).is_none_or(|(kernel, size)| kernel >= size)
+            });
             // A page without a shadow copy is written back in full. Keep the write delegation, so
             // that a recall flushes such pages before another client can write.
             if let Request::Read { ino, .. } | Request::Write { ino, .. } = &request
@@ -228,9 +239,7 @@ impl Fs {
         }
         let is_mappable = |ino| self.shadow_pages.is_mappable(ino);
         self.core.free_mapped(self.mapped_space.on_request(&mut state, &request, is_mappable));
-        if let Request::SetLock { ino, lock, .. } = &request {
-            state.locked = lock.mode.map(|_| *ino);
-        }
+        state.locked = grants::locked_inode(&request);
         self.request_states.extend((state != blank()).then_some((token, state)));
         self.recorder.iter_mut().for_each(|recorder| recorder.on_request(token, &request));
         if self.failed_writes.is_in_doubt(now, context.pid, &request) {
@@ -304,7 +313,7 @@ impl Fs {
     /// Returns a request that has begun to wait for the kernel, and thus for later requests. The
     /// driver must not count it against a limit that could keep those out.
     pub(crate) fn poll_waiting(&mut self) -> Option<u64> {
-        self.newly_blocked.take().or_else(|| self.kernel_cache.poll_held())
+        self.newly_blocked.pop().or_else(|| self.kernel_cache.poll_held())
     }
 
     /// Submits a call on behalf of the mount process. `Call::Flush` is treated as the session's
@@ -519,15 +528,25 @@ impl Fs {
                 self.kernel_cache.write_back(now, id, ino, self.config.op_timeout);
                 idle = false;
             }
+            while let Some((ino, page)) = self.shadow_pages.take_zeroed() {
+                self.kernel_cache.mark_stale(now, ino, page);
+            }
             while let Some(output) = self.kernel_cache.poll() {
                 match output {
-                    CacheOutput::Reply { token, reply, policy } => {
+                    CacheOutput::Reply { token: id, reply, .. } if Barriers::is_barrier(id) => {
+                        if let Some(Blocked::Grant { token }) = self.barriers.take(id) {
+                            let error = (reply != Reply::Done).then_some(Status::TimedOut);
+                            self.end_grant(now, token, error);
+                        }
+                    }
+                    CacheOutput::Reply { token, mut reply, mut policy } => {
+                        cover_stores(&mut reply, &mut policy, |ino| {
+                            self.shadow_pages.is_mappable(ino) && self.kernel_cache.had_pages(ino)
+                        });
                         self.recorder.iter_mut().for_each(|it| it.on_reply(now, token, &reply));
                         self.outputs.push_back(FsOutput::Reply { token, reply, policy });
-                        for read in self.reads_after_write.remove(&token).unwrap_or_default() {
-                            self.resume(now, read);
-                            idle = false;
-                        }
+                        idle &= !self.after_reply.contains_key(&token);
+                        self.start_followers(now, token);
                     }
                     CacheOutput::Invalidate { id, invalidation } => {
                         self.outputs.push_back(FsOutput::Invalidate { id, invalidation })
@@ -561,6 +580,7 @@ impl Fs {
                         | Invalidation::Name { directory: ino, .. }
                         | Invalidation::Names { directory: ino }) = &what;
                         self.translator.on_foreign_change(*ino);
+                        self.grants.on_recall(*ino);
                         if self.may_be_dirty(*ino) && self.core.is_write_recalled(*ino) {
                             let blocked = Blocked::Recall { id, ino: *ino };
                             self.drain_first(now, *ino, DrainScope::File, blocked);
@@ -653,7 +673,11 @@ impl Fs {
         {
             return self.finish_request(now, token, Reply::Error(Status::NotPermitted));
         }
-        self.start_in_order(now, token, context, request);
+        let undrained = Vec::new();
+        self.start_in_order(
+            now,
+            Pending { token, context, request, interrupted: false, undrained },
+        );
     }
 
     fn finish_request(&mut self, now: Time, token: u64, reply: Reply) {
@@ -666,9 +690,9 @@ impl Fs {
             return self.on_hold(now, token, hold);
         }
         if let Some(ino) = state.locked
-            && reply == Reply::Done
+            && !matches!(reply, Reply::Error(_))
         {
-            return self.grant_in_order(now, token, ino);
+            return self.grant(now, token, ino, reply);
         }
         self.send_reply(now, token, reply);
     }
@@ -737,22 +761,28 @@ impl Fs {
         self.shadow_pages.locks.on_reply(token, &reply);
         if let Some(state) = self.request_states.remove(&token) {
             self.failed_writes.on_reply(&state, &reply);
-            let read = match state.pages {
-                Some(PageChange::Read(ino, _)) => Some(ino),
-                _ => None,
+            let (read, opened) = match state.pages {
+                Some(PageChange::Read(ino, range)) => (Some((ino, range.end())), None),
+                Some(PageChange::Opened(ino, _)) => (None, ino),
+                _ => (None, None),
             };
             self.shadow_pages.on_reply(state.pages, &reply);
-            if let Some(ino) = read
-                && let Some(size) = self.kernel_cache.size_before_refresh(ino)
-            {
-                self.shadow_pages.on_kernel_size(ino, size);
-            }
+            read.into_iter().for_each(|(ino, end)| self.mark_beyond_size(now, ino, end));
+            // Unless there are pages now, all will have shadow copies.
+            opened.into_iter().for_each(|ino| _ = self.has_unshadowed(ino));
         }
         let translator = &self.translator;
         let lookups = |ino| translator.lookups(ino);
         with_leases(&self.core, now, |leases| {
             self.kernel_cache.on_reply(now, token, reply, lookups, leases)
         });
+    }
+
+    /// Tells the shadow pages up to `end` where the kernel's size is.
+    fn mark_beyond_size(&mut self, now: Time, ino: InodeId, end: u64) {
+        if let Some((kernel_size, _)) = self.kernel_cache.sizes(now, ino) {
+            self.shadow_pages.mark_beyond_size(ino, kernel_size..end);
+        }
     }
 
     fn on_link_action(&mut self, mut action: LinkAction) {
@@ -806,6 +836,7 @@ impl Fs {
             self.core.enable_jobs(bytes_min);
         }
         self.kernel_cache.on_session_lost(now);
+        self.grants.on_session_lost();
         self.mapped_space.on_session_lost();
         self.translator.on_new_session();
         self.recorder.iter_mut().for_each(|it| it.on_new_session(self.config.token));

@@ -1,38 +1,78 @@
-//! Orders requests and lock grants after the changes in the kernel's page cache that precede them.
+//! Orders requests after the changes in the kernel's page cache that precede them.
 //! `mmap/barriers.rs` explains the cases.
 
+use dfs_client::internal::on_pages_flushed;
 use dfs_client::{Call, InjectedBug, Invalidation};
 use dfs_proto::posix::locks::LockMode;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
-use dfs_proto::wire::namespace::{Query, QueryReply};
 
 use super::kernel_cache::{DrainScope, Timeout};
-use super::mmap::barriers::Blocked;
+use super::mmap::barriers::{Blocked, Pending};
 use super::request_state::RequestState;
-use super::requests::{Context, Reply, Request};
-use super::{Fs, GRANT_BITS, RESERVATION_BIT, with_leases};
+use super::requests::{Reply, Request};
+use super::{Fs, RESERVATION_BIT};
 
 impl Fs {
-    pub(super) fn start_in_order(
-        &mut self,
-        now: Time,
-        token: u64,
-        context: Context,
-        request: Request,
-    ) {
-        let blocked = |request| Blocked::Request { token, context, request, interrupted: false };
-        if let Some(write) = self.kernel_cache.preceding_write(&request) {
-            self.reads_after_write.entry(write).or_default().push(blocked(request));
-        } else if let Some((ino, scope)) = self.preceding_stores(now, &request)
-            && self.config.sabotage != Some(InjectedBug::StoresLeftBehind)
-        {
-            self.newly_blocked = Some(token);
-            self.drain_first(now, ino, scope, blocked(request));
-        } else {
-            self.translate_request(token, context, request);
+    pub(super) fn start_in_order(&mut self, now: Time, mut pending: Pending) {
+        if let Some(earlier) = self.preceding_request(&pending) {
+            self.newly_blocked.push(pending.token);
+            let id = self.barriers.add(Blocked::Request(pending));
+            return self.after_reply.entry(earlier).or_default().push(id);
         }
+        if self.config.sabotage == Some(InjectedBug::StoresLeftBehind) {
+            return self.resume(now, Blocked::Request(pending));
+        }
+        if let Some(locked) = self.shadow_pages.locks.released_by(&pending.request) {
+            pending.undrained = self.other_files_with_stores(now, locked);
+        }
+        let first = self.preceding_stores(now, &pending.request);
+        if first.is_some() || !pending.undrained.is_empty() {
+            self.newly_blocked.push(pending.token);
+        }
+        match first {
+            Some((ino, scope)) => self.drain_first(now, ino, scope, Blocked::Request(pending)),
+            None => self.resume(now, Blocked::Request(pending)),
+        }
+    }
+
+    /// The request whose reply this one must wait for.
+    fn preceding_request(&self, pending: &Pending) -> Option<u64> {
+        let closed_file = |request: &Request| match request {
+            Request::Release { .. } => self.shadow_pages.locks.released_by(request),
+            _ => None,
+        };
+        let ino = match pending.request {
+            Request::SetLock { ino, .. } | Request::TestLock { ino, .. } => ino,
+            Request::Release { .. } => closed_file(&pending.request)?,
+            _ => return self.kernel_cache.preceding_write(&pending.request),
+        };
+        // close(2) does not wait for RELEASE, so the application takes the lock for released.
+        let closes = self.barriers.requests().filter(|it| closed_file(&it.request) == Some(ino));
+        closes.map(|close| close.token).filter(|close| *close < pending.token).max()
+    }
+
+    /// The files to drain before an exclusive lock on `locked` is released.
+    fn other_files_with_stores(&mut self, now: Time, locked: InodeId) -> Vec<InodeId> {
+        let mut files = Vec::new();
+        for ino in self.shadow_pages.used_files().into_iter().filter(|ino| *ino != locked) {
+            if !self.shadow_pages.is_mappable(ino) || !self.needs_drain_to_unlock(now, ino) {
+                self.shadow_pages.on_clean(ino);
+                continue;
+            }
+            // No other mount uses the lock, so the file is probably not shared either.
+            if self.core.has_exclusive_write(now, locked) {
+                on_pages_flushed(&mut self.core, now, ino);
+            }
+            files.push(ino);
+        }
+        files
+    }
+
+    fn needs_drain_to_unlock(&mut self, now: Time, ino: InodeId) -> bool {
+        self.may_be_dirty(ino)
+            && (self.is_handing_over || !self.core.keep_exclusive_write(now, ino))
     }
 
     /// The mapped pages that must be written back before this request.
@@ -40,9 +80,7 @@ impl Fs {
         let (ino, start, length) = match *request {
             // A shared lock counts as an unlock, because it may downgrade an exclusive one.
             Request::SetLock { ino, ref lock, .. } if lock.mode != Some(LockMode::Exclusive) => {
-                let waits = self.may_be_dirty(ino)
-                    && (self.is_handing_over || !self.core.keep_exclusive_write(now, ino));
-                return waits.then_some((ino, DrainScope::File));
+                return self.needs_drain_to_unlock(now, ino).then_some((ino, DrainScope::File));
             }
             Request::Seek { ino, .. } => {
                 return self.may_be_dirty(ino).then_some((ino, DrainScope::LockedFile));
@@ -64,48 +102,12 @@ impl Fs {
         .then_some((ino, DrainScope::Bytes { start, end }))
     }
 
-    /// Completes a lock request that the cluster has granted.
-    pub(super) fn grant_in_order(&mut self, now: Time, token: u64, ino: InodeId) {
-        // A running drain may not have reached the pages without a shadow copy yet.
-        if (self.has_unshadowed(ino) || self.kernel_cache.is_draining(ino))
-            && !self.core.has_exclusive_write(now, ino)
-        {
-            self.drain_first(now, ino, DrainScope::File, Blocked::Grant { token, ino });
-        } else {
-            self.grant(now, token, ino);
-        }
-    }
-
-    /// Finds out whether the lock's previous holder changed the file. If so, the reply will wait
-    /// for a refresh.
-    fn grant(&mut self, now: Time, token: u64, ino: InodeId) {
-        if self.kernel_cache.is_version_known(now, ino) {
-            self.send_reply(now, token, Reply::Done);
-        } else {
-            self.core.submit(now, GRANT_BITS | token, Call::Query(Query::Attributes { ino }));
-        }
-    }
-
-    pub(super) fn on_grant_attributes(
-        &mut self,
-        now: Time,
-        token: u64,
-        result: Result<dfs_client::Reply, Status>,
-    ) {
-        if let Ok(dfs_client::Reply::Query(QueryReply::Attributes(found))) = &result {
-            with_leases(&self.core, now, |leases| {
-                self.kernel_cache.observe(now, token, found, leases)
-            });
-        }
-        self.send_reply(now, token, result.map_or_else(Reply::Error, |_| Reply::Done));
-    }
-
     /// Whether stores through a mapping of the file may have yet to reach the mount.
     pub(super) fn may_be_dirty(&self, ino: InodeId) -> bool {
         self.shadow_pages.is_writable(ino) && self.kernel_cache.may_be_dirty(ino)
     }
 
-    fn has_unshadowed(&mut self, ino: InodeId) -> bool {
+    pub(super) fn has_unshadowed(&mut self, ino: InodeId) -> bool {
         if !self.kernel_cache.may_be_dirty(ino) {
             self.shadow_pages.on_write_back(ino);
         }
@@ -133,13 +135,17 @@ impl Fs {
 
     pub(super) fn resume(&mut self, now: Time, blocked: Blocked) {
         match blocked {
-            Blocked::Request { token, context, request, interrupted } => {
+            Blocked::Request(mut pending) => {
+                if let Some(ino) = pending.undrained.pop() {
+                    return self.drain_first(now, ino, DrainScope::File, Blocked::Request(pending));
+                }
+                let Pending { token, context, request, interrupted, .. } = pending;
                 self.translate_request(token, context, request);
                 if interrupted {
                     self.translator.on_interrupt(token);
                 }
             }
-            Blocked::Grant { token, ino } => self.grant(now, token, ino),
+            Blocked::Grant { token } => self.drain_for_grant(now, token),
             Blocked::Recall { id, ino } => self.recall(now, id, Invalidation::Inode { ino }),
             Blocked::Space { token } => {
                 let freed = self.mapped_space.on_dropped(now, token);
@@ -152,12 +158,29 @@ impl Fs {
         }
     }
 
+    /// Called when the reply to `token` is sent.
+    pub(super) fn start_followers(&mut self, now: Time, token: u64) {
+        for id in self.after_reply.remove(&token).unwrap_or_default() {
+            if let Some(Blocked::Request(pending)) = self.barriers.take(id) {
+                self.start_in_order(now, pending);
+            }
+        }
+    }
+
     pub(super) fn on_timeout(&mut self, now: Time, timeout: Timeout) {
         let error = Reply::Error(Status::TimedOut);
         match timeout {
             Timeout::Drain { id: barrier } => match self.barriers.take(barrier) {
-                Some(Blocked::Request { token, .. } | Blocked::Grant { token, .. }) => {
-                    self.send_reply(now, token, error)
+                // A close releases its locks in any case.
+                Some(
+                    close @ Blocked::Request(Pending {
+                        request: Request::Flush { .. } | Request::Release { .. },
+                        ..
+                    }),
+                ) => self.resume(now, close),
+                Some(Blocked::Request(Pending { token, .. })) => self.send_reply(now, token, error),
+                Some(Blocked::Grant { token }) => {
+                    self.end_grant(now, token, Some(Status::TimedOut))
                 }
                 Some(Blocked::Recall { id, ino }) => {
                     tracing::error!(%ino, "writeback has stalled; discarding dirty mapped pages");

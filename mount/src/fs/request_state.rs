@@ -21,7 +21,7 @@ pub struct RequestState {
     /// The file being written. The kernel may truncate it if the write fails; see
     /// `failed_writes.rs`.
     pub written: Option<InodeId>,
-    /// The file being locked; see `mmap/barriers.rs`.
+    /// The file being locked, or the directory of a new name; see `grants.rs`.
     pub locked: Option<InodeId>,
     /// How the reply affects the shadow pages. These are copies of the pages that the kernel has
     /// read, kept to detect which bytes a mapping modified; see [`crate::fs::mmap::shadow_pages`].

@@ -186,6 +186,10 @@ impl DelegationTable {
         held.rights.intersects(wanted).then_some(self.lease.until)
     }
 
+    pub(crate) fn has_lease(&self, now: Time) -> bool {
+        now < self.lease.until
+    }
+
     /// Whether any of the `wanted` delegations is valid now.
     pub(crate) fn is_valid(&self, now: Time, ino: InodeId, wanted: Delegation) -> bool {
         self.valid_until(ino, wanted).is_some_and(|until| now < until)

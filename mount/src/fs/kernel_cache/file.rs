@@ -60,6 +60,8 @@ pub(super) struct File {
     /// The size that the kernel probably has. It does not say which replies it ignored, so this is
     /// relied on only if `is_resized` is not set.
     kernel_size: u64,
+    /// Whether this process has given the kernel a size.
+    has_set_size: bool,
     is_resized: bool,
     shrink: Shrink,
     /// The last request whose reply gave the attributes a TTL.
@@ -91,7 +93,8 @@ impl File {
     /// A file that is new to the kernel, which will take its size from these attributes.
     pub fn new(attributes: &Attributes, clock: Token) -> Self {
         let Attributes { data_version: version, size, .. } = *attributes;
-        File { version, size, kernel_size: size, observed: clock, ..File::default() }
+        let (kernel_size, has_set_size) = (size, true);
+        File { version, size, kernel_size, has_set_size, observed: clock, ..File::default() }
     }
 
     /// A file of which the kernel may have any pages and any size.
@@ -105,6 +108,17 @@ impl File {
 
     pub fn kernel_size(&self) -> u64 {
         self.kernel_size
+    }
+
+    /// The kernel's size, with what is known about the replies that it has ignored: it follows this
+    /// mount's own changes.
+    pub fn known_kernel_size(&self, now: Time, is_refreshing: bool) -> Option<u64> {
+        let is_current = self.is_leased(now) && !self.is_resized && !is_refreshing;
+        self.has_set_size.then_some(self.kernel_size.max(if is_current { self.size } else { 0 }))
+    }
+
+    pub fn stale(&self) -> Span {
+        self.stale
     }
 
     pub fn pages(&self) -> Span {
@@ -218,7 +232,7 @@ impl File {
 
     /// Called when `thread` is sent a reply whose size the kernel always applies.
     pub fn on_size_set(&mut self, thread: u32, size: u64) {
-        self.kernel_size = size;
+        (self.kernel_size, self.has_set_size) = (size, true);
         self.shrink = Shrink::Done;
         self.resizing_thread = Some(thread);
         if size != self.size {
@@ -332,7 +346,7 @@ impl File {
     }
 
     pub fn on_extended(&mut self, size: u64) {
-        self.kernel_size = self.kernel_size.max(size);
+        (self.kernel_size, self.has_set_size) = (self.kernel_size.max(size), true);
         if size > self.size {
             self.shrink = Shrink::Needed;
         }

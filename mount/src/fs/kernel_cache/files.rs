@@ -92,6 +92,8 @@ pub(super) struct Files {
     clock: Token,
     files: BTreeMap<InodeId, File>,
     open: BTreeMap<InodeId, OpenFile>,
+    /// The open files that a lock grant must check. A recall ends the lease of any other.
+    pub unverified: BTreeSet<InodeId>,
     handles: BTreeMap<Handle, FileHandle>,
     refreshes: BTreeMap<InodeId, Refresh>,
     /// Files whose refresh may be able to advance.
@@ -144,8 +146,24 @@ impl Files {
         self.get(ino).is_some_and(File::has_stale_pages) || self.refreshes.contains_key(&ino)
     }
 
-    pub fn size_before_refresh(&self, ino: InodeId) -> Option<u64> {
-        self.get(ino).filter(|_| self.refreshes.contains_key(&ino)).map(File::kernel_size)
+    pub fn sizes(&self, now: Time, ino: InodeId) -> Option<(u64, u64)> {
+        let file = self.get(ino)?;
+        Some((file.known_kernel_size(now, self.refreshes.contains_key(&ino))?, file.size()))
+    }
+
+    pub fn mark_stale(&mut self, now: Time, ino: InodeId, span: Span) {
+        self.files.entry(ino).and_modify(|file| file.mark_stale(span));
+        self.schedule_check(now, ino);
+    }
+
+    pub fn unverified_files(&mut self, has_lease: bool) -> Vec<InodeId> {
+        if !has_lease {
+            self.unverified.extend(self.open.keys());
+        }
+        let is_readable =
+            |open: &OpenFile| open.handles + open.mappable_handles > open.direct_writers;
+        self.unverified.retain(|ino| is_readable(&self.open[ino]));
+        self.unverified.iter().copied().collect()
     }
 
     /// The cached write in flight to any of these pages.
@@ -207,6 +225,7 @@ impl Files {
             // A write that did not wait for a refresh may have yet to raise the size.
             self.files.entry(ino).and_modify(File::mark_resized);
         }
+        self.unverified.insert(ino);
         open.handles += 1;
         open.mappable_handles += u32::from(is_mappable);
         open.cached_handles += u32::from(is_cached);
@@ -240,6 +259,7 @@ impl Files {
         if open.handles == 0 {
             self.cancel_check(handle.ino);
             self.open.remove(&handle.ino);
+            self.unverified.remove(&handle.ino);
         }
     }
 
@@ -429,6 +449,15 @@ impl Files {
             {
                 file.infer_size(self.clock, file.size().max(size_min + u64::from(length)));
                 (open.cached_handles > 0 || open.handles > 1) && self.refresh(ino, Some(token))
+            }
+            // The kernel would zero the range that it adds, where another mount may have written.
+            (&InFlight::ModifyRange { size_min, .. }, Reply::Done)
+                if open.mappable_handles > 0
+                    && size_min > file.kernel_size()
+                    && (file.is_due() || refresh.is_some() || !file.is_leased(now)) =>
+            {
+                file.infer_size(self.clock, file.size().max(size_min));
+                self.refresh(ino, Some(token))
             }
             (&InFlight::Write { end, paged: false, .. }, Reply::Written(_)) => {
                 // Keep another thread's reply from raising the size before the writer does: that
@@ -686,6 +715,9 @@ impl Files {
     }
 
     fn schedule_check(&mut self, now: Time, ino: InodeId) {
+        if self.is_open(ino) && (self.has_stale_pages(ino) || !self.is_leased(now, ino)) {
+            self.unverified.insert(ino);
+        }
         if let Some(open) = self.open.get_mut(&ino).filter(|open| open.check_at.is_none())
             && let Some(file) = self.files.get(&ino)
             && (file.has_stale_pages() || !file.pages().is_empty() && !file.is_leased(now))

@@ -34,6 +34,7 @@ mod dentries;
 mod drains;
 mod file;
 mod files;
+mod grants;
 mod held;
 mod in_flight;
 mod inheritance;
@@ -48,6 +49,7 @@ mod stragglers;
 mod ttl;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
 use std::time::Duration;
 
 use dfs_client::Invalidation;
@@ -514,9 +516,19 @@ impl KernelCache {
             if *kind != WriteKind::Mapped && !self.files.is_cached(*handle))
     }
 
-    /// The kernel's size of a file whose refresh is running, and may raise that size.
-    pub(super) fn size_before_refresh(&self, ino: InodeId) -> Option<u64> {
-        self.files.size_before_refresh(ino)
+    /// The kernel's size of a file, if it is known, and the file's latest known size.
+    pub(super) fn sizes(&self, now: Time, ino: InodeId) -> Option<(u64, u64)> {
+        self.files.sizes(now, ino)
+    }
+
+    /// Has these bytes dropped soon, and before the next lock grant or reply with attributes.
+    pub(super) fn mark_stale(&mut self, now: Time, ino: InodeId, bytes: Range<u64>) {
+        self.files.mark_stale(now, ino, Span::of_bytes(bytes.start, bytes.end));
+    }
+
+    /// Whether the kernel has had pages of the file at any time.
+    pub(super) fn had_pages(&self, ino: InodeId) -> bool {
+        self.has_pages(ino) || self.files.get(ino).is_some_and(|file| file.last_fill() > Token::MIN)
     }
 
     /// Whether the kernel may have cached pages of the file.

@@ -8,7 +8,8 @@
 //!    also supersedes all replies, so those that lower the size must have been applied before.
 //! 2. Wait for [stragglers](super::stragglers), and raise the size.
 //! 3. Drop the empty page that step 2 leaves behind. A reader would hold a reference to it while
-//!    waiting for its data, and could then combine that data with a later size.
+//!    waiting for its data, and could then combine that data with a later size. Also drop the old
+//!    last page if it was read in between, because the kernel may have zeroed its end.
 //!
 //! These steps need only page locks, so a request that holds an inode or directory lock can wait
 //! for them. One refresh runs per file at a time.
@@ -165,7 +166,11 @@ impl Refresh {
                 Notification::drop_pages(ino, self.changes.stale)
             }
             Step::Extend => Notification::Extend { ino, size },
-            _ => Notification::drop_pages(ino, Span::of_bytes(size - 1, size)),
+            _ => {
+                let mut span = Span::of_bytes(size - 1, size);
+                span.add(file.stale());
+                Notification::drop_pages(ino, span)
+            }
         }));
         None
     }

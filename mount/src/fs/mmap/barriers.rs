@@ -1,7 +1,8 @@
 //! Writeback barriers, which hold a request or reply until the kernel has written back and dropped
 //! a file's pages. They serve these purposes:
 //!
-//! - **File locks cover shared mappings.** Dirty pages are written back before an unlock. Pages
+//! - **File locks cover shared mappings.** Dirty pages are written back before an unlock: those of
+//!   the locked file, and for an exclusive lock those of all files, which it may protect too. Pages
 //!   that have no shadow copy (see [`crate::fs::mmap::shadow_pages`]) are dropped before a lock is
 //!   granted. As a result, the kernel rereads a file whenever a lock on it moves between mounts.
 //! - **Write delegations cover them too.** Dirty pages are written back before one is returned.
@@ -12,9 +13,9 @@
 //!   delegations, possibly hours ago. Old dirty pages must not overwrite those mounts' data, so
 //!   writebacks are rejected until the kernel has dropped the pages.
 //!
-//! Locks need no barrier while the session holds a write delegation. Any access by another client,
-//! even a lock request, recalls the delegation, and the recall writes the pages back. The session
-//! therefore must not return that delegation voluntarily.
+//! Locks need no barrier for a file on which the session holds a write delegation. Any access by
+//! another client, even a lock request, recalls the delegation, and the recall writes the pages
+//! back. The session therefore must not return that delegation voluntarily.
 //!
 //! If the writeback stalls, a request fails. A recall cannot fail, so the file is fenced instead.
 
@@ -28,14 +29,25 @@ use crate::fs::requests::{Context, Request};
 /// recalls.
 const BARRIER_ID_BIT: u64 = 1 << 63;
 
+/// A request that has yet to reach the translator.
+#[derive(Debug)]
+pub struct Pending {
+    pub token: u64,
+    pub context: Context,
+    pub request: Request,
+    /// Records a signal, which is forwarded to the translator when the request resumes.
+    pub interrupted: bool,
+    /// The files that must still be drained.
+    pub undrained: Vec<InodeId>,
+}
+
 /// The work that a barrier holds back.
 #[derive(Debug)]
 pub enum Blocked {
-    /// An unlock, lock downgrade, seek or direct I/O. `interrupted` records a signal, which is
-    /// forwarded to the translator when the request resumes.
-    Request { token: u64, context: Context, request: Request, interrupted: bool },
+    /// An unlock, lock downgrade, close, seek or direct I/O, or a request that follows another.
+    Request(Pending),
     /// The reply that grants a lock.
-    Grant { token: u64, ino: InodeId },
+    Grant { token: u64 },
     /// The recall of a write delegation.
     Recall { id: u64, ino: InodeId },
     /// The reply to a page fault for which no space could be reserved yet.
@@ -70,6 +82,19 @@ impl Barriers {
         id
     }
 
+    /// Adds a barrier with an ID from [`Barriers::next_id`].
+    pub fn insert(&mut self, id: u64, blocked: Blocked) {
+        self.blocked.insert(id, blocked);
+    }
+
+    /// The requests that are held back.
+    pub fn requests(&self) -> impl Iterator<Item = &Pending> {
+        self.blocked.values().filter_map(|blocked| match blocked {
+            Blocked::Request(pending) => Some(pending),
+            _ => None,
+        })
+    }
+
     /// Rejects the file's writebacks until the barrier `id` completes.
     pub fn fence(&mut self, id: u64, ino: InodeId) {
         self.blocked.insert(id, Blocked::StaleWritebacks { ino });
@@ -84,7 +109,7 @@ impl Barriers {
     /// Marks a blocked request as interrupted. Returns `false` if no barrier is holding it.
     pub fn interrupt(&mut self, token: u64) -> bool {
         for blocked in self.blocked.values_mut() {
-            if let Blocked::Request { token: delayed, interrupted, .. } = blocked
+            if let Blocked::Request(Pending { token: delayed, interrupted, .. }) = blocked
                 && *delayed == token
             {
                 *interrupted = true;

@@ -1,4 +1,4 @@
-//! Tracks the pages in which this mount's record locks begin or end.
+//! Tracks this mount's exclusive locks, and the pages in which they begin or end.
 //!
 //! Another mount may lock and change the rest of such a page, so exactly the modified bytes must be
 //! written back. Any other page is either wholly locked, or not protected by a lock at all.
@@ -22,31 +22,53 @@ pub(crate) struct LockEdges {
     requests: BTreeMap<u64, (InodeId, Handle, SetLock)>,
     /// The exclusive locks, by the handle through which they were taken.
     tables: BTreeMap<(InodeId, Handle), LockTable>,
+    /// The files of those handles.
+    files: BTreeMap<Handle, InodeId>,
 }
 
 impl LockEdges {
     pub fn on_request(&mut self, token: u64, request: &Request) {
         match *request {
-            Request::SetLock { ino, handle, lock } if lock.kind == LockKind::Fcntl => {
+            Request::SetLock { ino, handle, lock } => {
                 self.requests.insert(token, (ino, handle, lock));
             }
-            Request::Flush { ino, key, .. } => self.unlock(ino, key, LockRange::WHOLE),
+            Request::Flush { ino, key, .. } => {
+                self.unlock(ino, owner(LockKind::Fcntl, key), LockRange::WHOLE)
+            }
+            Request::Release { handle } => {
+                self.files.remove(&handle).inspect(|ino| _ = self.tables.remove(&(*ino, handle)));
+            }
             _ => {}
         }
     }
 
     pub fn on_reply(&mut self, token: u64, reply: &Reply) {
         if let (Some((ino, handle, lock)), Reply::Done) = (self.requests.remove(&token), reply) {
-            self.unlock(ino, lock.key, lock.range);
+            let owner = owner(lock.kind, lock.key);
+            self.unlock(ino, owner, lock.range);
             if lock.mode == Some(LockMode::Exclusive) {
                 let table = self.tables.entry((ino, handle)).or_default();
-                table.set(owner(lock.key), lock.range, lock.mode, lock.pid);
+                table.set(owner, lock.range, lock.mode, lock.pid);
+                self.files.insert(handle, ino);
             }
         }
     }
 
-    pub fn on_closed(&mut self, ino: InodeId, handle: Handle) {
-        self.tables.remove(&(ino, handle));
+    /// The file in which the request releases or downgrades an exclusive lock.
+    pub fn released_by(&self, request: &Request) -> Option<InodeId> {
+        let (ino, owner, range) = match *request {
+            Request::SetLock { ino, lock, .. } if lock.mode != Some(LockMode::Exclusive) => {
+                (ino, owner(lock.kind, lock.key), lock.range)
+            }
+            Request::Flush { ino, key, .. } => (ino, owner(LockKind::Fcntl, key), LockRange::WHOLE),
+            Request::Release { handle } => {
+                let ino = *self.files.get(&handle)?;
+                return (!self.tables[&(ino, handle)].is_empty()).then_some(ino);
+            }
+            _ => return None,
+        };
+        let mut tables = self.tables.range(handles_of(ino));
+        tables.any(|(_, table)| table.holds_in(owner, range)).then_some(ino)
     }
 
     /// Whether the kernel may write this page back together with the edge of a lock.
@@ -61,9 +83,9 @@ impl LockEdges {
         locks.flat_map(|lock| [lock.range.first, lock.range.last + 1])
     }
 
-    fn unlock(&mut self, ino: InodeId, key: u64, range: LockRange) {
+    fn unlock(&mut self, ino: InodeId, owner: LockOwner, range: LockRange) {
         for (_, table) in self.tables.range_mut(handles_of(ino)) {
-            table.set(owner(key), range, None, 0);
+            table.set(owner, range, None, 0);
         }
     }
 }
@@ -72,6 +94,6 @@ fn handles_of(ino: InodeId) -> RangeInclusive<(InodeId, Handle)> {
     (ino, Handle(0))..=(ino, Handle(u64::MAX))
 }
 
-fn owner(key: u64) -> LockOwner {
-    LockOwner { kind: LockKind::Fcntl, session: SessionId(0), key }
+fn owner(kind: LockKind, key: u64) -> LockOwner {
+    LockOwner { kind, session: SessionId(0), key }
 }

@@ -21,6 +21,15 @@
 //! which turns one page into hundreds of small writes. Once neither case above applies, the mount
 //! therefore invalidates the file's pages and does not shadow them when the kernel rereads them;
 //! see [`ShadowPages::take_obsolete`].
+//!
+//! # Bytes beyond the kernel's size
+//!
+//! A page fault reads a whole page, even if the file has outgrown the kernel's size. Linux takes
+//! the excess for padding, and may zero it without telling the mount: when it writes the page back,
+//! and when a write, truncation or `fallocate` raises the size. Applications cannot store there
+//! until the size has risen. So there is one rule: a byte that has been beyond the kernel's size is
+//! not written back as zero. A page that has data in such bytes is stale, so it is dropped before a
+//! lock or the new size lets an application use them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -47,8 +56,15 @@ struct ShadowPage {
     /// Newer copies have higher values.
     sequence: u64,
     bytes: Vec<u8>,
-    /// The kernel may have zeroed its copy of these bytes; see [`ShadowPages::on_kernel_size`].
-    maybe_zeroed: Range<usize>,
+    /// Which bytes have been beyond the kernel's size since they last changed. Empty if none has.
+    beyond_size: Vec<bool>,
+}
+
+impl ShadowPage {
+    /// Whether the kernel may have replaced data with zeros.
+    fn may_be_zeroed(&self) -> bool {
+        self.bytes.iter().zip(&self.beyond_size).any(|(byte, is_beyond)| *is_beyond && *byte != 0)
+    }
 }
 
 /// The file and open flags of a handle that is open for writing.
@@ -80,6 +96,10 @@ pub struct ShadowPages {
     /// Files with shadow copies whose mapped pages have been written back. A file is removed from
     /// this map when a read creates new shadow copies for it.
     modified: BTreeMap<InodeId, KernelPages>,
+    /// Files open for writing whose pages have been used since [`Self::on_clean`].
+    used: BTreeSet<InodeId>,
+    /// The pages for [`Self::take_zeroed`].
+    zeroed: BTreeSet<(InodeId, u64)>,
     /// By inode and page index.
     shadows: BTreeMap<(InodeId, u64), ShadowPage>,
     /// Eviction order: the same pages by [`ShadowPage::sequence`], oldest first.
@@ -135,6 +155,22 @@ impl ShadowPages {
         self.unshadowed.remove(&ino);
     }
 
+    /// The files open for writing that may have dirty pages.
+    pub(crate) fn used_files(&self) -> Vec<InodeId> {
+        self.used.iter().copied().collect()
+    }
+
+    /// Omits the file from [`Self::used_files`] until the kernel reads or writes its pages again.
+    pub(crate) fn on_clean(&mut self, ino: InodeId) {
+        self.used.remove(&ino);
+    }
+
+    /// Returns a page whose data the kernel may have replaced with zeros. It must be dropped.
+    pub(crate) fn take_zeroed(&mut self) -> Option<(InodeId, Range<u64>)> {
+        let (ino, page) = self.zeroed.pop_first()?;
+        Some((ino, page * PAGE_BYTES as u64..(page + 1) * PAGE_BYTES as u64))
+    }
+
     /// Returns a file whose writebacks are still being diffed although it no longer needs
     /// shadowing, typically because the mount has gained a write delegation. The caller must
     /// invalidate the file's pages. The shadow copies stay in use until the kernel rereads those
@@ -170,6 +206,7 @@ impl ShadowPages {
                 return None;
             }
             Request::Read { ino, range, paged: true, .. } if self.is_writable(*ino) => {
+                self.used.insert(*ino);
                 // The kernel is rereading these pages, so the pages' existing shadow copies are
                 // obsolete.
                 self.discard_shadows(*ino, range.offset..range.end());
@@ -186,6 +223,7 @@ impl ShadowPages {
                 kind: kind @ (WriteKind::At | WriteKind::Mapped),
                 ..
             } if self.is_writable(*ino) => {
+                self.used.extend((*kind == WriteKind::At).then_some(*ino));
                 // If write(2) covers a whole page, the kernel caches that page without sending a
                 // READ, so the shadow copy has to come from the written data.
                 let mut cached = *kind == WriteKind::At && bytes.len() >= PAGE_BYTES;
@@ -199,7 +237,17 @@ impl ShadowPages {
                 if *kind == WriteKind::Mapped {
                     self.modified.entry(*ino).or_insert(KernelPages::Cached);
                     // Only the size can end a writeback inside a page.
-                    self.on_kernel_size(*ino, offset + bytes.len() as u64);
+                    let end = offset + bytes.len() as u64;
+                    self.mark_beyond_size(*ino, end..end.next_multiple_of(PAGE_BYTES as u64));
+                }
+                // Not at the reply: until then, a writeback can zero the bytes of a write again.
+                for (key, start, part) in split_into_pages(*ino, *offset, bytes) {
+                    let Some(shadow) = self.shadows.get_mut(&key) else { continue };
+                    let marks = shadow.beyond_size.iter_mut().enumerate().skip(start);
+                    for ((index, is_beyond), new) in marks.zip(&bytes[part]) {
+                        let is_same = shadow.bytes.get(index).unwrap_or(&0) == new;
+                        *is_beyond &= *kind == WriteKind::Mapped && (is_same || *new == 0);
+                    }
                 }
                 PageChange::Written { ino: *ino, offset: *offset, bytes: bytes.clone(), cached }
             }
@@ -218,16 +266,18 @@ impl ShadowPages {
         })
     }
 
-    /// Called when the kernel's file size is `end`. A page can be read with data beyond it, from a
-    /// write that has yet to raise the size. Linux may zero that data in its copy, for example when
-    /// it writes the page back. Those zeros must not be taken for stores.
-    pub(crate) fn on_kernel_size(&mut self, ino: InodeId, end: u64) {
-        let in_page = end as usize % PAGE_BYTES;
-        if let Some(shadow) = self.shadows.get_mut(&(ino, end / PAGE_BYTES as u64))
-            && (1..shadow.bytes.len()).contains(&in_page)
-        {
-            let earlier = shadow.maybe_zeroed.clone().next();
-            shadow.maybe_zeroed = in_page.min(earlier.unwrap_or(in_page))..shadow.bytes.len();
+    /// Records that the kernel's size is `bytes.start`, for the pages up to `bytes.end`.
+    pub(crate) fn mark_beyond_size(&mut self, ino: InodeId, bytes: Range<u64>) {
+        if bytes.is_empty() {
+            return;
+        }
+        let pages =
+            (ino, bytes.start / PAGE_BYTES as u64)..(ino, bytes.end.div_ceil(PAGE_BYTES as u64));
+        for (key, shadow) in self.shadows.range_mut(pages) {
+            let start = bytes.start.saturating_sub(key.1 * PAGE_BYTES as u64) as usize;
+            shadow.beyond_size.resize(PAGE_BYTES, false);
+            shadow.beyond_size[start..].fill(true);
+            self.zeroed.extend(shadow.may_be_zeroed().then_some(*key));
         }
     }
 
@@ -261,7 +311,7 @@ impl ShadowPages {
                         let end = offset_in_page + part.len();
                         shadow.bytes.resize(shadow.bytes.len().max(end), 0);
                         shadow.bytes[offset_in_page..end].copy_from_slice(&bytes[part]);
-                        shadow.maybe_zeroed.start = shadow.maybe_zeroed.start.max(end);
+                        self.zeroed.extend(shadow.may_be_zeroed().then_some(key));
                     } else if cached && part.len() == PAGE_BYTES {
                         self.insert(key, bytes[part].to_vec());
                     }
@@ -298,7 +348,8 @@ impl ShadowPages {
             }
             let old = old.iter().chain(std::iter::repeat(&0));
             for ((index, old), in_page) in part.zip(old).zip(offset_in_page..) {
-                let is_padding = bytes[index] == 0 && shadow.maybe_zeroed.contains(&in_page);
+                let is_padding =
+                    bytes[index] == 0 && shadow.beyond_size.get(in_page) == Some(&true);
                 if bytes[index] != *old && !is_padding {
                     push(index..index + 1);
                 }
@@ -341,6 +392,7 @@ impl ShadowPages {
         if handles.is_empty() {
             self.unshadowed.insert(ino);
         }
+        self.used.insert(ino);
         handles.insert(handle);
     }
 
@@ -349,13 +401,13 @@ impl ShadowPages {
     /// a handle only after all its mappings are gone.
     fn close(&mut self, handle: Handle) {
         let Some(WritableFile { ino, .. }) = self.writable.remove(&handle) else { return };
-        self.locks.on_closed(ino, handle);
         let Some(handles) = self.files.get_mut(&ino) else { return };
         handles.remove(&handle);
         if handles.is_empty() {
             self.files.remove(&ino);
             self.unshadowed.remove(&ino);
             self.modified.remove(&ino);
+            self.used.remove(&ino);
             self.discard_shadows(ino, 0..u64::MAX);
         }
     }
@@ -363,7 +415,7 @@ impl ShadowPages {
     fn insert(&mut self, key: (InodeId, u64), bytes: Vec<u8>) {
         self.last_sequence += 1;
         let sequence = self.last_sequence;
-        let shadow = ShadowPage { sequence, bytes, maybe_zeroed: 0..0 };
+        let shadow = ShadowPage { sequence, bytes, beyond_size: Vec::new() };
         if let Some(old) = self.shadows.insert(key, shadow) {
             self.by_sequence.remove(&old.sequence);
             self.pinned.remove(&old.sequence);
@@ -376,7 +428,7 @@ impl ShadowPages {
         while self.by_sequence.len() > SHADOW_PAGES_MAX
             && let Some((sequence, (ino, page))) = self.by_sequence.pop_first()
         {
-            if self.locks.is_near_edge(ino, page) {
+            if self.locks.is_near_edge(ino, page) || self.shadows[&(ino, page)].may_be_zeroed() {
                 self.pinned.insert(sequence, (ino, page));
             } else {
                 self.shadows.remove(&(ino, page));

@@ -162,7 +162,7 @@ fn direct_write_to_a_mappable_file_returns_after_the_size_is_raised() {
         }
         harness.append(100);
         let waits = !direct || is_faulted;
-        assert_eq!(harness.kernel_cache.size_before_refresh(INO).is_some(), waits);
+        assert_eq!(harness.kernel_cache.files.is_refreshing(), waits);
     }
 }
 
@@ -176,7 +176,7 @@ fn open_returns_after_the_size_of_an_earlier_direct_write_is_raised() {
     harness.expect_reply();
     let mode = OpenMode { read: true, write: true, ..OpenMode::default() };
     harness.answer(&Request::Open { ino: INO, mode }, Reply::Opened(HANDLE));
-    assert_eq!(harness.kernel_cache.size_before_refresh(INO), Some(103));
+    assert!(harness.kernel_cache.files.is_refreshing());
 }
 
 #[test]

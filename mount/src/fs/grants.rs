@@ -1,0 +1,175 @@
+//! Delays the reply that grants a lock until the kernel shows all completed writes, in every open
+//! file. Applications often lock one file to protect another, and a mapping sends no request that
+//! could be delayed instead.
+//!
+//! Creating a name exclusively counts as a grant too, because `mkdir`, `link`, `symlink` and
+//! `O_EXCL` serve as locks.
+//!
+//! A grant has three steps, and skips the files that have had a lease since an earlier grant:
+//!
+//! 1. Drop the pages that have no shadow copy, because they would be written back in full.
+//! 2. Fetch the attributes, which shows whether the file has changed.
+//! 3. Refresh the files that have.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dfs_client::Call;
+use dfs_client::internal::has_lease;
+use dfs_proto::status::Status;
+use dfs_proto::time::Time;
+use dfs_proto::types::InodeId;
+use dfs_proto::wire::namespace::{Query, QueryReply};
+
+use super::kernel_cache::DrainScope;
+use super::mmap::barriers::Blocked;
+use super::requests::{Reply, Request};
+use super::{Fs, GRANT_BITS, with_leases};
+
+#[derive(Debug)]
+struct Grant {
+    reply: Reply,
+    /// The locked file, or the directory of the new name.
+    locked: InodeId,
+    /// The files to bring up to date.
+    files: Vec<InodeId>,
+    /// How many of them have passed step 1.
+    drained: usize,
+    /// Those whose attributes have not arrived, and the number of queries in flight.
+    unknown: BTreeSet<InodeId>,
+    queries: usize,
+    error: Option<Status>,
+}
+
+/// The grants in progress.
+#[derive(Debug, Default)]
+pub(super) struct Grants {
+    by_token: BTreeMap<u64, Grant>,
+    /// A directory that has been delegated to this mount since the last grant in it. No other mount
+    /// can have released a lock there.
+    exclusive_directory: Option<InodeId>,
+}
+
+impl Grants {
+    pub fn is_empty(&self) -> bool {
+        self.by_token.is_empty()
+    }
+
+    pub fn on_session_lost(&mut self) {
+        self.exclusive_directory = None;
+    }
+
+    pub fn on_recall(&mut self, ino: InodeId) {
+        self.exclusive_directory.take_if(|directory| *directory == ino);
+    }
+}
+
+/// The file or directory in which the request may acquire a lock.
+pub(super) fn locked_inode(request: &Request) -> Option<InodeId> {
+    match *request {
+        Request::SetLock { ino, lock, .. } => lock.mode.map(|_| ino),
+        Request::MakeNode { parent, .. } | Request::Link { parent, .. } => Some(parent),
+        Request::Create { parent, mode, .. } if mode.exclusive => Some(parent),
+        _ => None,
+    }
+}
+
+impl Fs {
+    /// Completes a request that has acquired a lock in `locked`.
+    pub(super) fn grant(&mut self, now: Time, token: u64, locked: InodeId, mut reply: Reply) {
+        let created = reply.attributes().map(|found| found.ino);
+        let is_exclusive = self.core.has_exclusive_write(now, locked);
+        if created.is_some() && is_exclusive && self.grants.exclusive_directory == Some(locked) {
+            return self.send_reply(now, token, reply);
+        }
+        let mut files = self.kernel_cache.unverified_files(has_lease(&self.core, now));
+        if let Some(created) = created {
+            self.grants.exclusive_directory = is_exclusive.then_some(locked);
+            // Most new names are not locks, so they do not wait for files that seem to be unmapped.
+            // The reply to a link refreshes its own file.
+            files.retain(|&ino| {
+                ino != created
+                    && (self.kernel_cache.had_pages(ino) || self.shadow_pages.is_mappable(ino))
+            });
+        } else if !files.contains(&locked) {
+            files.push(locked);
+        }
+        let unknown = BTreeSet::new();
+        let grant = Grant { reply, locked, files, drained: 0, unknown, queries: 0, error: None };
+        self.grants.by_token.insert(token, grant);
+        self.drain_for_grant(now, token);
+        self.newly_blocked.extend(self.grants.by_token.contains_key(&token).then_some(token));
+    }
+
+    /// Continues step 1, and starts step 2.
+    pub(super) fn drain_for_grant(&mut self, now: Time, token: u64) {
+        while let grant = self.pending_grant(token)
+            && let Some(&ino) = grant.files.get(grant.drained)
+        {
+            grant.drained += 1;
+            // A running drain may not have reached the pages without a shadow copy yet.
+            if (self.has_unshadowed(ino) || self.kernel_cache.is_draining(ino))
+                && !self.core.has_exclusive_write(now, ino)
+            {
+                return self.drain_first(now, ino, DrainScope::File, Blocked::Grant { token });
+            }
+        }
+        let grant = self.grants.by_token.get_mut(&token).expect("the grant is in progress");
+        for &ino in grant.files.iter().filter(|ino| !self.kernel_cache.is_version_known(now, **ino))
+        {
+            grant.unknown.insert(ino);
+            grant.queries += 1;
+            self.core.submit(now, GRANT_BITS | token, Call::Query(Query::Attributes { ino }));
+        }
+        self.refresh_for_grant(now, token);
+    }
+
+    pub(super) fn on_grant_attributes(
+        &mut self,
+        now: Time,
+        token: u64,
+        result: Result<dfs_client::Reply, Status>,
+    ) {
+        if let Ok(dfs_client::Reply::Query(QueryReply::Attributes(found))) = &result {
+            with_leases(&self.core, now, |leases| {
+                self.kernel_cache.observe(now, token, found, leases)
+            });
+            self.pending_grant(token).unknown.remove(&found.ino);
+        }
+        let grant = self.pending_grant(token);
+        grant.queries -= 1;
+        grant.error = result.err().or(grant.error);
+        self.refresh_for_grant(now, token);
+    }
+
+    /// Starts step 3 once all queries are answered.
+    fn refresh_for_grant(&mut self, now: Time, token: u64) {
+        let grant = self.grants.by_token.get_mut(&token).expect("the grant is in progress");
+        if grant.queries > 0 {
+            return;
+        }
+        if grant.unknown.contains(&grant.locked) {
+            let error = grant.error;
+            return self.end_grant(now, token, error);
+        }
+        // A problem with another file does not fail the lock. Without its pages, using it does.
+        grant.unknown.iter().for_each(|ino| self.kernel_cache.mark_stale(now, *ino, 0..u64::MAX));
+        // The reply itself waits for the refresh of the locked file.
+        grant.files.retain(|ino| *ino != grant.locked);
+        let id = self.barriers.next_id();
+        match self.kernel_cache.refresh_files(now, id, &grant.files) {
+            true => self.barriers.insert(id, Blocked::Grant { token }),
+            false => self.end_grant(now, token, None),
+        }
+    }
+
+    /// Sends the reply. An `error` does not replace that of a new name, which exists regardless.
+    pub(super) fn end_grant(&mut self, now: Time, token: u64, error: Option<Status>) {
+        let Grant { reply, .. } = self.grants.by_token.remove(&token).expect("it is in progress");
+        let error = error.filter(|_| reply == Reply::Done);
+        self.send_reply(now, token, error.map_or(reply, Reply::Error));
+    }
+
+    fn pending_grant(&mut self, token: u64) -> &mut Grant {
+        self.grants.by_token.get_mut(&token).expect("the grant is in progress")
+    }
+}

@@ -1,0 +1,38 @@
+//! Refreshes the open files that a lock may protect; see [`crate::fs::grants`].
+
+use dfs_proto::time::Time;
+use dfs_proto::types::InodeId;
+
+use super::KernelCache;
+use super::held::HeldReply;
+use super::in_flight::InFlight;
+use crate::fs::requests::{ContentCache, Reply, Token};
+
+impl KernelCache {
+    /// The readable open files that may be out of date. Without the session's lease, recalls may
+    /// have been missed, so that is all of them.
+    pub(in crate::fs) fn unverified_files(&mut self, has_lease: bool) -> Vec<InodeId> {
+        self.files.unverified_files(has_lease)
+    }
+
+    /// Refreshes each file as for a lock on it. If that takes time, returns `true`, and later emits
+    /// a reply with the token `id`.
+    pub(in crate::fs) fn refresh_files(&mut self, now: Time, id: u64, files: &[InodeId]) -> bool {
+        let (id, mut reply, mut waits) = (Token(id), Reply::Done, 0);
+        for &ino in files {
+            let request = InFlight::Lock { ino };
+            if self.files.hold(now, id, 0, &request, &mut reply, &mut self.notifications) {
+                waits += 1;
+            } else if self.files.is_leased(now, ino) {
+                self.files.unverified.remove(&ino);
+            }
+        }
+        if waits > 0 {
+            let (content, countdown) = (ContentCache::Bypass, self.countdown(now));
+            self.requests.begin(id, 0, InFlight::Attributes);
+            self.held.add(id, HeldReply { reply, content, waits, countdown });
+            self.advance(now);
+        }
+        waits > 0
+    }
+}
