@@ -156,6 +156,7 @@ impl Kernel {
             if set.size.is_none() && new.size < old.size {
                 self.state(|state| state.races.push(Race::RevertedSize));
             }
+            self.zero_gap(ino, old.size..new.size).await;
             self.truncate_pages(ino, old.size, new.size).await;
             self.drop_pages(ino, ALL_PAGES).await;
         }

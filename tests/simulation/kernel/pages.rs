@@ -81,6 +81,29 @@ impl Kernel {
         }
     }
 
+    /// `truncate_pagecache_range` of the gap between the old size and the new end. It discards
+    /// whole pages, even dirty ones, and zeroes the others in place.
+    pub(super) async fn zero_gap(&self, ino: InodeId, gap: Range<u64>) {
+        if gap.is_empty() || !self.linux().zeroes_beyond_size() {
+            return;
+        }
+        self.preempt().await;
+        for page in self.state(|state| state.pages(ino, pages_of(&gap))) {
+            if !self.lock_page(&page).await {
+                continue;
+            }
+            self.wait_for_writeback_flag(ino, page.indexes()).await;
+            let part = page.clamp(&gap);
+            self.trace(format_args!("zeroes {part:?} of {ino}"));
+            if part.end - part.start == PAGE {
+                self.state(|state| state.remove_page(&page));
+            } else {
+                page.copy_from(part.start, &vec![0; part.count()]);
+                page.unlock();
+            }
+        }
+    }
+
     /// `truncate_pagecache`. It discards dirty data and zeroes the end of the last page in place,
     /// even if the file has grown since its caller set the size.
     pub(super) async fn truncate_pages(&self, ino: InodeId, old_size: u64, size: u64) {

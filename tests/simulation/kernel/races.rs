@@ -9,6 +9,9 @@ pub enum Race {
     /// A page was dropped and requested again after a writer had updated it, but before the write
     /// was queued.
     RereadPage,
+    /// A write's data was zeroed in its page before the write was sent, as a writeback does with
+    /// the bytes beyond the size.
+    ZeroedWrite,
     /// A reply that cannot be superseded, other than to a truncation, lowered the size.
     RevertedSize,
     /// A reply with a smaller size was superseded.

@@ -47,6 +47,12 @@ impl Linux {
         self < Linux::V6_18
     }
 
+    /// Whether the cached bytes beyond the size are zeroed by writeback (from Linux 6.17), and when
+    /// the file is extended (from 7.3, and in late stable releases).
+    pub(super) fn zeroes_beyond_size(self) -> bool {
+        self >= Linux::V6_18
+    }
+
     /// FUSE_NOTIFY_INC_EPOCH.
     pub(super) fn has_epochs(self) -> bool {
         self >= Linux::V6_18

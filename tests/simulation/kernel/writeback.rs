@@ -18,6 +18,11 @@ impl State {
     fn queue_writeback(&mut self, page: &Page) {
         if page.is_dirty.replace(false) {
             self.trace(format_args!("queues page {} of {} for writeback", page.index, page.ino));
+            // `iomap_writeback_handle_eof`.
+            let size = self.size(page.ino);
+            if self.linux.zeroes_beyond_size() && size / PAGE == page.index {
+                page.bytes.borrow_mut()[(size % PAGE) as usize..].fill(0);
+            }
             let writeback = &mut self.inode(page.ino).writeback;
             assert!(writeback.pages.insert(page.index), "stores wait for the previous writeback");
             writeback.queued.insert(page.index, page.bytes.borrow().clone());

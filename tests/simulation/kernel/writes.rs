@@ -5,7 +5,8 @@ use std::rc::Rc;
 use bytes::Bytes;
 use dfs_mount::fs::requests::{Reply, Request, WriteKind};
 use dfs_proto::status::Status;
-use dfs_proto::wire::namespace::WriteAt;
+use dfs_proto::types::ByteRange;
+use dfs_proto::wire::namespace::{AllocateMode, WriteAt};
 
 use super::Kernel;
 use super::pages::{ALL_PAGES, pages_of};
@@ -36,6 +37,21 @@ impl Kernel {
         };
         let write = Write { file, kind, offset, bytes };
         if file.direct { self.write_direct(write).await } else { self.write_cached(write).await }
+    }
+
+    /// fallocate(2) without flags.
+    pub async fn allocate(&self, file: OpenFile, range: ByteRange) -> Result<(), Status> {
+        let OpenFile { ino, handle, .. } = file;
+        let _lock = self.lock(ino, Mode::Exclusive).await;
+        self.state(|state| state.inode(ino).is_size_unstable = true);
+        let mode = AllocateMode::Reserve { keep_size: false };
+        let result = self.reply_to(Request::Allocate { ino, handle, range, mode }).await;
+        if result.is_ok() {
+            self.zero_gap(ino, self.state(|state| state.size(ino))..range.end()).await;
+            self.state(|state| state.on_written(ino, range.end()));
+        }
+        self.state(|state| state.inode(ino).is_size_unstable = false);
+        result.map(drop)
     }
 
     /// copy_file_range(2) between the beginnings of two files.
@@ -79,6 +95,7 @@ impl Kernel {
     /// `fuse_perform_write`.
     async fn write_cached(&self, write: Write) -> Result<(), Status> {
         let (ino, mut rest) = (write.file.ino, write.range());
+        self.zero_gap(ino, self.state(|state| state.size(ino))..rest.start).await;
         self.state(|state| {
             let inode = state.inode(ino);
             inode.is_size_unstable = inode.attributes.size < rest.end;
@@ -130,6 +147,8 @@ impl Kernel {
         // The daemon gets what the pages contain by now.
         let mut bytes = Vec::new();
         pages.iter().for_each(|page| page.copy_to(&range, &mut bytes));
+        let is_intact = write.bytes[(offset - write.offset) as usize..].starts_with(&bytes);
+        self.state(|state| state.races.extend((!is_intact).then_some(Race::ZeroedWrite)));
         let end = offset + bytes.len() as u64;
         let result = self.send_write(Write { offset, bytes: bytes.into(), ..*write }).await;
         for page in pages.iter().filter(|page| result.is_err() || is_covered(page)) {

@@ -3,6 +3,7 @@
 
 mod history;
 mod processes;
+mod records;
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -91,17 +92,21 @@ fn can_damage(race: Race, workload: &Workload) -> bool {
     match race {
         Race::LateTruncation => workload.uses_caches,
         // A read asks the mount first, which then drops the page.
-        Race::RereadPage => workload.steps.contains(&Store),
+        Race::RereadPage | Race::ZeroedWrite => workload.steps.contains(&Store),
         Race::RevertedSize | Race::IgnoredShrink => false,
     }
 }
 
-/// Runs `count` seeds. Any 16 consecutive seeds cover all kernels and loads.
 fn check(count: u64, workload: Workload) {
+    for_seeds(count, |seed, linux, load| share_file(seed, linux, load, workload));
+}
+
+/// Runs `count` seeds. Any 16 consecutive seeds cover all kernels and loads.
+fn for_seeds(count: u64, test: impl Fn(u64, Linux, Load)) {
     let all = 0..env_number("DFS_SEEDS").unwrap_or(count);
     let fails = |&seed: &u64| {
         let (linux, load) = (Linux::ALL[seed as usize % 4], LOADS[seed as usize / 4 % 4]);
-        catch_panic(|| share_file(seed, linux, load, workload))
+        catch_panic(|| test(seed, linux, load))
             .inspect_err(|why| println!("DFS_SEED={seed} ({linux:?}, {load:?}): {why}"))
             .is_err()
     };
