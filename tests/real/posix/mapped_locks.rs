@@ -1,15 +1,17 @@
 //! Shared mappings combined with file locks: stores made under a lock must be visible to the next
 //! holder, on any mount.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use dfs_proto::random::Random;
-use dfs_test_support::{Cluster, Mount, require, two_mounts, wait_until};
+use dfs_test_support::posix::flock;
+use dfs_test_support::{Cluster, Mount, require, two_mounts, wait_until, with_private_descriptors};
 
 const FILE_BYTES: usize = 16 << 10;
 
@@ -201,6 +203,101 @@ fn separately_locked_ranges_can_share_a_page() {
     let (_cluster, a, b) = two_mounts();
     check_increments([&a, &b], LockKind::Process, &[5, 6, 7, 600], 1000);
     check_increments([&a, &b], LockKind::OpenFile, &[0, 1], 1000);
+}
+
+fn open_for_mapping(mount: &Mount, name: &str) -> File {
+    let mut options = OpenOptions::new();
+    options.read(true).write(true).create(true).truncate(false);
+    options.open(mount.path().join(name)).unwrap()
+}
+
+#[test]
+fn lock_on_another_file_protects_increments() {
+    require!(Fuse);
+    const ROUNDS: u64 = 200;
+    let (_cluster, a, b) = two_mounts();
+    for kind in [LockKind::Process, LockKind::OpenFile, LockKind::Flock, LockKind::Closed] {
+        let name = format!("{kind:?}");
+        fs::write(a.path().join(&name), vec![0; FILE_BYTES]).unwrap();
+        let increment = |mount| {
+            let [file, lock_file] = [&name, "lock"].map(|name| open_for_mapping(mount, name));
+            let counters = Counters::new(&file);
+            for _ in 0..ROUNDS {
+                lock(&lock_file, kind, 0, true);
+                counters.increment(0);
+                lock(&lock_file, kind, 0, false);
+            }
+        };
+        std::thread::scope(|scope| _ = [&a, &b].map(|mount| scope.spawn(|| increment(mount))));
+        let content = fs::read(b.path().join(&name)).unwrap();
+        assert_eq!(content[..8], (2 * ROUNDS).to_le_bytes(), "{kind:?}");
+    }
+}
+
+/// The kernel does not wait while the mount flushes the stores, and then releases the lock.
+#[test]
+fn closed_lock_file_can_be_locked_at_once() {
+    require!(Fuse);
+    with_private_descriptors(|| {
+        let (_cluster, a, b) = two_mounts();
+        fs::write(b.path().join("data"), vec![0; FILE_BYTES]).unwrap();
+        let file = open_for_mapping(&a, "data");
+        let counters = Counters::new(&file);
+        for _ in 0..50 {
+            let lock_file = open_for_mapping(&a, "lock");
+            flock(&lock_file, libc::LOCK_EX | libc::LOCK_NB).unwrap();
+            // This takes away the write delegation, under which there would be nothing to flush.
+            fs::read(b.path().join("data")).unwrap();
+            counters.increment(0);
+        }
+    });
+}
+
+#[test]
+fn locks_cost_nothing_for_unshared_files() {
+    require!(Fuse);
+    let (_cluster, a, b) = two_mounts();
+    let names = Vec::from_iter((0..20).map(|number| format!("data{number}")));
+    names.iter().for_each(|name| fs::write(b.path().join(name), vec![1; FILE_BYTES]).unwrap());
+    let files = Vec::from_iter(names.iter().map(|name| open_for_mapping(&a, name)));
+    let mappings = Vec::from_iter(files.iter().map(Counters::new));
+    let lock_file = open_for_mapping(&a, "lock");
+    wait_until(Duration::from_secs(30), "locks need no messages and keep the pages", || {
+        let cost = |report: BTreeMap<String, u64>| (report["control"], report.get("read").copied());
+        let before = cost(a.report());
+        for _ in 0..20 {
+            lock(&lock_file, LockKind::Flock, 0, true);
+            mappings.iter().for_each(|counters| _ = counters.at(0).load(Ordering::Relaxed));
+            lock(&lock_file, LockKind::Flock, 0, false);
+        }
+        cost(a.report()) == before
+    });
+}
+
+/// `tar --sparse` does not read a file that has no blocks.
+#[test]
+fn stat_shows_blocks_for_dirty_mapped_page() {
+    require!(Fuse);
+    let cluster = Cluster::start(1);
+    let mount = Mount::new(&cluster);
+    for is_cached in [false, true] {
+        let directory = mount.path().join(is_cached.to_string());
+        fs::create_dir(&directory).unwrap();
+        let path = directory.join("f");
+        File::create(&path).unwrap().set_len(FILE_BYTES as u64).unwrap();
+        if is_cached {
+            // The store will then cause no request at all.
+            fs::read(&path).unwrap();
+        }
+        let listed = || fs::read_dir(&directory).unwrap().next().unwrap().unwrap().metadata();
+        assert_eq!([listed(), fs::metadata(&path)].map(|found| found.unwrap().blocks()), [0, 0]);
+        let file = OpenOptions::new().read(true).write(true).open(&path).unwrap();
+        let counters = Counters::new(&file);
+        counters.at(FILE_BYTES / 16).store(7, Ordering::Relaxed);
+        for found in [fs::metadata(&path), file.metadata(), listed()] {
+            assert_ne!(found.unwrap().blocks(), 0, "cached: {is_cached}");
+        }
+    }
 }
 
 /// `cp` copies only the ranges that `SEEK_DATA` reports.

@@ -6,20 +6,24 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
-use std::path::Path;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use dfs_test_support::fsx::shrink;
 use dfs_test_support::mapping::MapMode;
-use dfs_test_support::posix::{flock, tmpfs};
+use dfs_test_support::posix::tmpfs;
 use dfs_test_support::{env_number, kernel_is_at_least, require};
 use nix::fcntl::OFlag;
 
 use super::calls::{Application, Call, MAPPED_BYTES, Output, Step, draw};
+use super::locks::{Held, Locking};
 use super::{Mounts, compare, open};
 
 const SEEDS: u64 = 30;
 const STEPS: u64 = 150;
+/// Beyond the data, like SQLite's locks.
+const LOCKED_BYTES: Range<usize> = 1 << 30..(1 << 30) + 1;
 const FAILURES_SHOWN: usize = 3;
 const SHRINK_BUDGET: Duration = Duration::from_secs(15);
 /// How long an unlocked mapping may lag behind another mount's change.
@@ -28,14 +32,14 @@ const MAPPING_LAG: Duration = Duration::from_secs(10);
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Sharing {
     OneMount,
-    /// The mounts take turns under `flock`, and do nothing else to stay coherent.
-    Locked,
+    /// The mounts take turns under a lock, and do nothing else to stay coherent.
+    Locked(Locking),
     /// The mounts take turns without a lock, and use the manual's workarounds for mappings,
     /// `sendfile` and truncation.
     Unlocked,
 }
 
-struct Run {
+struct Run<'a> {
     sharing: Sharing,
     is_uncached: bool,
     dfs: [Application; 2],
@@ -43,7 +47,8 @@ struct Run {
     /// The flags with which each mount and slot was opened.
     flags: BTreeMap<(usize, usize), OFlag>,
     /// One descriptor per mount, for [`Sharing::Locked`].
-    locks: Vec<File>,
+    lockable: &'a [File],
+    held: Option<Held<'a>>,
     /// The mount whose turn it is.
     mount: usize,
     /// Whether that mount has neither opened nor locked the file in this turn.
@@ -52,23 +57,28 @@ struct Run {
     has_shrunk: bool,
 }
 
-impl Run {
-    fn new(mounts: &Mounts, reference: &Path, sharing: Sharing) -> Self {
-        let paths = mounts.new_file(b"");
+impl<'a> Run<'a> {
+    fn new(
+        mounts: &Mounts,
+        paths: [PathBuf; 2],
+        lockable: &'a [File],
+        reference: &Path,
+        sharing: Sharing,
+    ) -> Self {
         fs::write(reference, b"").unwrap();
         fs::set_permissions(reference, fs::metadata(&paths[0]).unwrap().permissions()).unwrap();
-        let mut locks = Vec::new();
-        if sharing == Sharing::Locked {
-            locks.extend(paths.iter().map(|path| open(path, OFlag::O_RDWR).unwrap()));
-            flock(&locks[0], libc::LOCK_EX).unwrap();
-        }
+        let held = match sharing {
+            Sharing::Locked(locking) => Some(locking.hold(&paths[0], &lockable[0], LOCKED_BYTES)),
+            _ => None,
+        };
         Run {
             sharing,
             is_uncached: mounts.is_uncached,
             dfs: paths.map(Application::new),
             tmpfs: [0, 1].map(|_| Application::new(reference.into())),
             flags: BTreeMap::new(),
-            locks,
+            lockable,
+            held,
             mount: 0,
             may_lag: false,
             has_shrunk: false,
@@ -126,9 +136,14 @@ impl Run {
 
     fn hand_over(&mut self, next: usize) -> io::Result<()> {
         let previous = std::mem::replace(&mut self.mount, next);
-        if self.sharing == Sharing::Locked {
-            flock(&self.locks[previous], libc::LOCK_UN)?;
-            return flock(&self.locks[next], libc::LOCK_EX);
+        if let Sharing::Locked(locking) = self.sharing {
+            if locking.needs_msync() {
+                self.dfs[previous].sync_mappings()?;
+            }
+            self.held = None;
+            self.held =
+                Some(locking.hold(&self.dfs[next].path, &self.lockable[next], LOCKED_BYTES));
+            return Ok(());
         }
         self.dfs[previous].sync_mappings()?;
         // Only an open or a lock guarantees the size after another mount's truncation.
@@ -184,51 +199,65 @@ impl Run {
     }
 }
 
-fn check(mounts: &Mounts, sharing: Sharing) {
+/// The seeds use the `sharings` in turn.
+fn check(mounts: &Mounts, sharings: &[Sharing]) {
     let reference = tmpfs();
-    let run = |steps: &[Step]| Run::new(mounts, &reference.path().join("file"), sharing).run(steps);
+    let run = |sharing, steps: &[Step]| {
+        let paths = mounts.new_file(b"");
+        let lockable = paths.iter().filter(|_| matches!(sharing, Sharing::Locked(_)));
+        let lockable = Vec::from_iter(lockable.map(|path| open(path, OFlag::O_RDWR).unwrap()));
+        Run::new(mounts, paths, &lockable, &reference.path().join("file"), sharing).run(steps)
+    };
     let length = env_number("DFS_STEPS").unwrap_or(STEPS) as usize;
     let failure = |seed| {
+        let sharing = sharings[seed as usize % sharings.len()];
         let mut steps = draw(seed, if sharing == Sharing::OneMount { 1 } else { 2 }, length);
-        let (index, mut message) = run(&steps).err()?;
+        let (index, mut message) = run(sharing, &steps).err()?;
         steps.truncate(index + 1);
         let steps = shrink(steps, SHRINK_BUDGET, |steps| {
-            let (index, latest) = run(steps).err()?;
+            let (index, latest) = run(sharing, steps).err()?;
             message = latest;
             Some(index)
         });
-        let lines: Vec<String> = steps.iter().map(|step| format!("  {step:?}\n")).collect();
-        Some(format!("DFS_SEEDS_FROM={seed} DFS_SEEDS=1\n{}  {message}\n", lines.concat()))
+        let lines: String = steps.iter().map(|step| format!("  {step:?}\n")).collect();
+        Some(format!("DFS_SEEDS_FROM={seed} DFS_SEEDS=1 ({sharing:?})\n{lines}  {message}\n"))
     };
     let first = env_number("DFS_SEEDS_FROM").unwrap_or(0);
     let seeds = first..first + env_number("DFS_SEEDS").unwrap_or(SEEDS);
     let failures: Vec<String> = seeds.filter_map(failure).take(FAILURES_SHOWN).collect();
-    assert!(failures.is_empty(), "dfs differs from tmpfs ({sharing:?}):\n{}", failures.concat());
+    assert!(failures.is_empty(), "dfs differs from tmpfs:\n{}", failures.concat());
 }
 
 #[test]
 fn descriptors_on_one_mount_match_tmpfs() {
     require!(Fuse);
-    check(&Mounts::new(), Sharing::OneMount);
+    check(&Mounts::new(), &[Sharing::OneMount]);
 }
 
 #[test]
 fn descriptors_on_two_mounts_match_tmpfs() {
     require!(Fuse);
-    check(&Mounts::new(), Sharing::Unlocked);
+    check(&Mounts::new(), &[Sharing::Unlocked]);
 }
 
 #[test]
 fn descriptors_under_locks_match_tmpfs() {
     require!(Fuse);
-    check(&Mounts::new(), Sharing::Locked);
+    check(&Mounts::new(), &[Locking::Flock, Locking::OpenFileRange].map(Sharing::Locked));
+}
+
+#[test]
+fn descriptors_under_separate_locks_match_tmpfs() {
+    require!(Fuse);
+    let lockings = [Locking::LockFile, Locking::ClosedLockFile, Locking::Directory];
+    check(&Mounts::new(), &lockings.map(Sharing::Locked));
 }
 
 #[test]
 fn nocache_descriptors_match_tmpfs() {
     require!(Fuse);
     let mounts = Mounts::uncached();
-    for sharing in [Sharing::OneMount, Sharing::Unlocked, Sharing::Locked] {
-        check(&mounts, sharing);
+    for sharing in [Sharing::OneMount, Sharing::Unlocked, Sharing::Locked(Locking::Flock)] {
+        check(&mounts, &[sharing]);
     }
 }

@@ -6,6 +6,8 @@ mod contention;
 mod differential;
 mod followers;
 mod handover;
+mod locks;
+mod records;
 
 use std::fs::{self, File};
 use std::io;
