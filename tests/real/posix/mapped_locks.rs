@@ -6,6 +6,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt};
+use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -297,6 +298,34 @@ fn stat_shows_blocks_for_dirty_mapped_page() {
         for found in [fs::metadata(&path), file.metadata(), listed()] {
             assert_ne!(found.unwrap().blocks(), 0, "cached: {is_cached}");
         }
+    }
+}
+
+/// tar also fails if the file's times change while it is read.
+#[test]
+fn tar_archives_dirty_mapped_pages() {
+    require!(Fuse);
+    let cluster = Cluster::start(1);
+    let mount = Mount::new(&cluster);
+    for written in [0, 100, FILE_BYTES] {
+        let name = format!("written{written}");
+        let file = open_for_mapping(&mount, &name);
+        let mut expected = vec![1; written];
+        file.write_all_at(&expected, 0).unwrap();
+        file.set_len(FILE_BYTES as u64).unwrap();
+        file.sync_all().unwrap();
+        let counters = Counters::new(&file);
+        // Starting a process closes its copy of the descriptor, which flushes the file.
+        drop(file);
+        counters.at(FILE_BYTES / 8 - 1).store(7, Ordering::Relaxed);
+        expected.resize(FILE_BYTES, 0);
+        expected[FILE_BYTES - 8..].copy_from_slice(&7u64.to_ne_bytes());
+        let script = "tar --sparse -c \"$0\" | tar -xO";
+        let mut tar = Command::new("bash");
+        tar.args(["-o", "pipefail", "-c", script, &name]).current_dir(mount.path());
+        let output = tar.output().unwrap();
+        assert!(output.status.success(), "{name}: {}", String::from_utf8_lossy(&output.stderr));
+        assert!(output.stdout == expected, "{name}");
     }
 }
 

@@ -16,6 +16,7 @@
 //! A lock holder always gets the new size: its grant waits for the refresh, and all later replies
 //! carry that size, so it does not matter which one the kernel applies.
 
+use dfs_proto::posix::pages::blocks_of;
 use dfs_proto::time::Time;
 use dfs_proto::types::Attributes;
 
@@ -79,6 +80,7 @@ pub(super) struct File {
     /// Set until the first attributes arrive if an earlier process gave the kernel its size.
     is_inherited: bool,
     pub is_under_quota: bool,
+    pub is_sparse: bool,
 }
 
 /// The work of one refresh.
@@ -144,6 +146,7 @@ impl File {
     pub fn observe(&mut self, now: Time, clock: Token, attributes: &Attributes, source: Source) {
         let Attributes { data_version: version, size, .. } = *attributes;
         self.is_under_quota = attributes.quota().is_some();
+        self.is_sparse = attributes.blocks < blocks_of(size);
         // Replies can overtake each other. The version alone cannot tell, because it goes back when
         // buffered changes are lost.
         if matches!(source, Source::Request(token) if token <= self.observed)

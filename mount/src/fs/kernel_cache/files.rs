@@ -134,6 +134,11 @@ impl Files {
         self.open.get(&ino).is_some_and(|open| open.direct_writers > 0)
     }
 
+    pub fn may_have_stores_in_holes(&self, ino: InodeId) -> bool {
+        self.get(ino).is_some_and(|file| file.is_sparse)
+            && self.open.get(&ino).is_some_and(|open| open.mappable_handles > 0)
+    }
+
     pub fn pages(&self, ino: InodeId) -> Span {
         self.get(ino).map(File::pages).unwrap_or_default()
     }
