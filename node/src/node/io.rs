@@ -194,6 +194,8 @@ pub(crate) struct Io {
     pub stage: Stage,
     /// Whether the process has received a stop signal.
     pub is_signalled: bool,
+    /// Whether the node has taken a new ID, and has yet to announce its replicas under that ID.
+    pub has_unrecorded_replicas: bool,
     pub linger: Linger,
     pub activity: Activity,
     links: Peers,
@@ -230,6 +232,7 @@ impl Io {
             map: ClusterMap::default(),
             stage: Stage::Joining,
             is_signalled: false,
+            has_unrecorded_replicas: false,
             linger: Linger::default(),
             activity: Activity::new(now),
             links,

@@ -187,6 +187,11 @@ impl Planner {
         self.next
     }
 
+    /// The epoch of the map that the latest scan uses.
+    pub(crate) fn epoch(&self) -> Epoch {
+        self.epoch
+    }
+
     /// Whether [`Self::walk`] has work to do, which is always true after a map change.
     pub fn is_due(&self, now: Time, epoch: Epoch) -> bool {
         now >= self.next || epoch != self.epoch
@@ -602,9 +607,10 @@ pub(super) fn plan_chunk(
         let is_chosen = chosen.contains(&local.id);
         let source = chunk.holders.iter().copied().find(|&holder| map.is_live(holder))?;
         // Every chunk gets its first new replica before any gets a second, because the remaining
-        // nodes may have space for only one of each.
-        let first = chosen.first().copied();
-        let rank_on = |node| rank + Rank::from(present == 0 && first != Some(node));
+        // nodes may have space for only one of each, unless the first is stuck.
+        let first = chosen.first().copied().filter(|_| present == 0);
+        let first = first.filter(|&first| !overdue.record(now, (first, source), chunk.hash));
+        let rank_on = |node| rank + Rank::from(first.is_some_and(|first| first != node));
         chosen.iter().for_each(|node| give_order(node, rank_on(*node)));
         let rank = if is_chosen { rank_on(local.id) } else { rank };
         let is_overdue = !is_chosen

@@ -97,6 +97,31 @@ fn preempted_nodes_hand_over_votes_and_endangered_chunks_first() {
     }
 }
 
+/// A data node takes a new ID to replace a draining voter, and is signalled at that moment.
+#[test]
+fn rejoining_node_records_its_replicas_before_it_drains() {
+    let mut world = start(World { metadata_nodes: 3, ..World::new(9) }, 4, 1);
+    world.run(Duration::from_secs(15));
+    let hashes = store(&mut world, 18);
+    let ids = Vec::from_iter((1..=4).map(|port| (port, world.node(port).id())));
+    let voter = followers(&world).into_iter().find(|&port| {
+        let node = world.node(port);
+        node.map().voters.contains(&node.id())
+    });
+    leave(&mut world, voter.unwrap());
+    let rejoining = |world: &World| {
+        let has_new_id = |(port, id): &&(u16, NodeId)| {
+            world.nodes.get(port).is_some_and(|(node, _)| node.id() != *id)
+        };
+        ids.iter().find(has_new_id).map(|(port, _)| *port)
+    };
+    world.run_until("a promotion", |world| rejoining(world).is_some());
+    let port = rejoining(&world).unwrap();
+    leave(&mut world, port);
+    world.run_until("both have left", |world| world.nodes.len() == 2);
+    assert_nothing_lost(&mut world, &hashes);
+}
+
 #[test]
 fn no_timer_gives_up_on_an_unreachable_member() {
     // With three nodes the others keep a leader. With two, there is none without node 1.

@@ -20,12 +20,8 @@ use crate::run::panics::catch_panic;
 use operations::{OPERATIONS, Operator};
 
 const DEFAULT_SEEDS: u64 = 48;
-/// The first two restart all machines right after a removal, during an outage. In the third, the
-/// holders of a journaled chunk drain while the other nodes are full. In the fourth, the only
-/// standbys for a draining voter are on a machine that has two votes already. In the last two, they
-/// are data nodes that are stopping too.
-const REGRESSION_SEEDS: [u64; 6] =
-    [9_701_638, 9_702_126, 9_802_947, 9_901_362, 13_000_539, 13_001_189];
+/// All machines restart, and an outage delays the request of one to a new leader.
+const REGRESSION_SEEDS: [u64; 1] = [365];
 
 #[test]
 fn routine_operations_lose_no_data() {

@@ -21,7 +21,7 @@ use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
-use dfs_proto::types::{ByteRange, ChunkHash, NodeId, UploadId};
+use dfs_proto::types::{ByteRange, ChunkHash, Epoch, NodeId, UploadId};
 use dfs_proto::wire::internal::{MemoryPressure, PRESSURE_SINCE, SizedReplica};
 use dfs_proto::wire::message::{Failure, Findings, RepairReport, ReplicationOrder, Request};
 
@@ -598,9 +598,17 @@ impl Repair {
         self.progress = RepairRate { since: now, copied, rate };
     }
 
-    /// Whether some chunks that only draining nodes have fit on no other node.
-    pub fn has_stranded_chunks(&self) -> bool {
-        self.planner.risks().stranded > 0
+    /// Whether some chunks that only draining nodes have fit on no other node, under the map
+    /// of this epoch.
+    pub fn has_stranded_chunks(&self, epoch: Epoch) -> bool {
+        self.planner.epoch() == epoch && self.planner.risks().stranded > 0
+    }
+
+    /// Whether a scan has looked for needed replicas in the store, and the log records them all.
+    pub fn has_announced_all(&self) -> bool {
+        self.planner.backlog().is_some()
+            && !self.planner.has_tasks()
+            && self.announcements.len() == 0
     }
 
     /// Whether replicas are missing, and no node has space for any of them.

@@ -110,6 +110,11 @@ impl Node {
         }
         self.check_ready();
         self.check_shutdown();
+        if self.is_ready()
+            && (self.metadata.data_node.is_some() || self.storage.repair.has_announced_all())
+        {
+            self.io.has_unrecorded_replicas = false;
+        }
         let leaderless = self.leaderless();
         self.leaving.advance(&mut self.io, &self.metadata, leaderless);
         if self.io.stage == Stage::Stopped || !self.joining.begin_round(self.io.now) {
@@ -240,6 +245,8 @@ impl Node {
         self.metadata.reset(&mut self.io);
         self.io.map = ClusterMap::default();
         self.io.stage = Stage::Joining;
+        self.io.has_unrecorded_replicas =
+            self.io.cluster.0 != 0 && self.storage.chunks.usage().chunks > 0;
     }
 
     /// Abandons the cluster without notifying it, in order to join another one.

@@ -45,7 +45,7 @@ impl Linger {
             return Duration::ZERO;
         }
         let host = io.member().host();
-        let is_alone = io.map.members.len() <= group_size.max(1)
+        let is_alone = (1..=group_size.max(1)).contains(&io.map.members.len())
             && io.map.members.iter().all(|member| member.host() == host);
         time.unwrap_or(if is_alone { Duration::ZERO } else { LINGER_DEFAULT })
     }
@@ -128,7 +128,7 @@ impl Leaving {
             return;
         }
         // A cluster that is being formed has no data to hand over.
-        if io.stage == Stage::Joining || io.map.is_forming() {
+        if io.stage == Stage::Joining && !io.has_unrecorded_replicas || io.map.is_forming() {
             return self.stop_soon(io, "stopped before it joined");
         }
         tracing::info!("leaving the cluster: handing over; Ctrl-C again stops immediately");
@@ -189,7 +189,10 @@ impl Leaving {
     /// Whether this node asks the leader to release it. Without a signal, it does so only once it
     /// is empty, because the leader lets a node go before repair is complete if space runs out.
     pub fn asks_to_leave(&self, io: &Io, metadata: &MetadataStore) -> bool {
-        self.is_leaving() && (io.is_signalled || metadata.chunks_here(io) == 0)
+        let is_empty =
+            metadata.chunks_here(io) == 0 || io.has_injected_bug(InjectedBug::DrainLeavesEarly);
+        // The log does not record the replicas that a draining node announces.
+        self.is_leaving() && (io.is_signalled || is_empty) && !io.has_unrecorded_replicas
     }
 
     /// `leaderless`: the time since this node last was the leader or heard from one.

@@ -42,8 +42,10 @@ pub struct Departures {
     signalled: BTreeMap<NodeId, Time>,
     /// The members that are neither signalled nor draining.
     staying: BTreeSet<NodeId>,
-    /// The members that go first, which may be gone already. Cleared when `staying` changes.
+    /// The members that go first, which may be gone already. Empty if none can.
     turn: Option<BTreeSet<NodeId>>,
+    /// Earlier choices for `turn`, whose data did not fit elsewhere after all.
+    failed_turns: Vec<BTreeSet<NodeId>>,
     /// The draining members that wait for space, possibly for a long time.
     stalled: BTreeSet<NodeId>,
     /// Runs while no member stays. It restarts when `progress` changes.
@@ -96,7 +98,7 @@ impl Departures {
         node: NodeId,
     ) {
         if io.map.is_live(node) && !self.is_signalled(node) {
-            self.signalled.insert(node, io.now);
+            self.on_signalled(io.now, node);
             metadata.tasks.run_round_at(io.now);
         }
         if metadata.namespace.was_removed(node) {
@@ -105,6 +107,7 @@ impl Departures {
         let may_decide = self.is_current(metadata) && self.shutdown(&metadata.namespace).is_none();
         if let Some(member) = io.map.member(node).cloned().filter(|_| may_decide) {
             if self.may_release(io, metadata, repair, &member) {
+                self.signalled.remove(&node);
                 metadata.propose_for(io, reply_to, Command::MarkDead { node });
                 return;
             }
@@ -119,15 +122,18 @@ impl Departures {
 
     /// Called once per round.
     pub fn advance(&mut self, io: &mut Io, metadata: &mut MetadataStore, repair: &Repair) {
-        if io.is_signalled {
-            self.signalled.entry(io.id).or_insert(io.now);
+        let asks_to_leave = io.is_signalled && !io.has_unrecorded_replicas;
+        if asks_to_leave && io.map.is_live(io.id) && !self.is_signalled(io.id) {
+            self.on_signalled(io.now, io.id);
         }
-        self.signalled.retain(|&node, _| io.map.is_live(node));
+        let has_failed =
+            self.signalled.extract_if(.., |&node, _| !io.map.is_live(node)).count() > 0;
         let live = io.map.members.iter().filter(|member| member.state == MemberState::Live);
         let staying = live.map(|member| member.id).filter(|&node| !self.is_signalled(node));
         let staying = BTreeSet::from_iter(staying);
-        if staying != self.staying {
-            (self.staying, self.turn, self.linger) = (staying, None, None);
+        if staying != self.staying || has_failed {
+            self.staying = staying;
+            self.start_over();
         }
         if !self.is_current(metadata) {
             return;
@@ -137,6 +143,17 @@ impl Departures {
             self.advance_drains(io, metadata, repair);
             self.hand_over_leadership(io, metadata);
         }
+    }
+
+    fn on_signalled(&mut self, now: Time, node: NodeId) {
+        self.signalled.insert(node, now);
+        self.start_over();
+    }
+
+    /// Called when a member has arrived, failed or been signalled.
+    fn start_over(&mut self) {
+        (self.turn, self.linger) = (None, None);
+        self.failed_turns.clear();
     }
 
     /// Whether the namespace reflects all membership changes in the log. Otherwise two nodes could
@@ -175,13 +192,17 @@ impl Departures {
                 io.map.is_metadata_node(member.id)
                     || member.can_hold_namespace(usage.namespace_bytes)
             });
-        if self.turn.is_none() && (!has_successors || repair.has_stranded_chunks()) {
+        let is_stranded = repair.has_stranded_chunks(io.map.epoch);
+        if is_stranded && self.running_turn(io).is_some() {
+            self.failed_turns.extend(self.turn.take());
+        }
+        if self.turn.is_none() && (!has_successors || is_stranded) {
             let overdue = |node| io.now.since(self.signalled[&node]) > OVERDUE_AFTER;
-            self.turn = choose_turn(namespace, &signalled, overdue);
+            self.turn = Some(choose_turn(namespace, &signalled, &self.failed_turns, overdue));
         }
         let turn = self.running_turn(io).cloned();
         let is_stalled = |node: &NodeId| match repair.only_on(*node) {
-            Some(endangered) => endangered > 0 && repair.has_stranded_chunks(),
+            Some(endangered) => endangered > 0 && is_stranded,
             None => self.is_stalled(*node),
         };
         self.stalled = self.signalled.keys().copied().filter(is_stalled).collect();

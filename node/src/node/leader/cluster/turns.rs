@@ -12,13 +12,14 @@ use super::drain::check_removable;
 use crate::namespace::Namespace;
 use crate::node::replication::store::MetadataStore;
 
-/// Returns some but not all of the `signalled` nodes, or `None` if the others could not stand in
+/// Returns some but not all of the `signalled` nodes, or none if the others could not stand in
 /// for any. Nodes that are `overdue` have been stopping for so long that they may not come back.
 pub(super) fn choose_turn(
     namespace: &Namespace,
     signalled: &[&Member],
+    failed: &[BTreeSet<NodeId>],
     overdue: impl Fn(NodeId) -> bool,
-) -> Option<BTreeSet<NodeId>> {
+) -> BTreeSet<NodeId> {
     let units: [fn(&Member) -> String; 3] =
         [|member| member.zone.clone(), Member::host, |member| member.address.to_string()];
     let mut candidates = Vec::new();
@@ -39,9 +40,10 @@ pub(super) fn choose_turn(
     }
     let stays = |member: &Member| member.state == MemberState::Live || signalled.contains(&member);
     let others = Vec::from_iter(namespace.map().members.iter().filter(|member| stays(member)));
-    candidates.into_iter().find(|first| {
+    let can_go = |first: &BTreeSet<NodeId>| {
         has_room(namespace, others.iter().copied().filter(|other| !first.contains(&other.id)))
-    })
+    };
+    candidates.into_iter().filter(|first| !failed.contains(first)).find(can_go).unwrap_or_default()
 }
 
 /// Whether a signalled node may start draining in a cluster whose protocol level cannot pause a
