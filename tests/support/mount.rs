@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
+use nix::sched::{CloneFlags, unshare};
+
 use crate::binaries::command;
 use crate::cluster::{Cluster, READY_TIMEOUT};
 use crate::files::{TempDir, detach};
@@ -31,18 +33,27 @@ impl Mount {
 
     /// Mounts with these arguments (`--embedded`, `-o`, ...).
     pub fn with(arguments: &[&str]) -> Self {
+        Self::in_namespaces(CloneFlags::empty(), arguments)
+    }
+
+    /// Like [`Mount::with`], in a PID namespace from which the daemon cannot see its users.
+    pub fn blind(arguments: &[&str]) -> Self {
+        Self::in_namespaces(CloneFlags::CLONE_NEWPID, arguments)
+    }
+
+    fn in_namespaces(namespaces: CloneFlags, arguments: &[&str]) -> Self {
         let temp = TempDir::new();
         let directory = temp.path().join("mnt");
         fs::create_dir(&directory).expect("mount point");
         // Non-root users must be able to reach the mount point, regardless of the umask.
         fs::set_permissions(temp.path(), fs::Permissions::from_mode(0o755))
             .expect("chmod of the temporary directory");
-        Self::start(temp, directory, arguments)
+        Self::start(temp, directory, namespaces, arguments)
     }
 
     /// Mounts on an existing directory.
     pub fn at(directory: &Path, arguments: &[&str]) -> Self {
-        Self::start(TempDir::new(), directory.to_path_buf(), arguments)
+        Self::start(TempDir::new(), directory.to_path_buf(), CloneFlags::empty(), arguments)
     }
 
     /// Runs any foreground FUSE daemon and waits until it has mounted `directory`, which is created
@@ -63,7 +74,12 @@ impl Mount {
         mount
     }
 
-    fn start(temp: TempDir, directory: PathBuf, arguments: &[&str]) -> Self {
+    fn start(
+        temp: TempDir,
+        directory: PathBuf,
+        namespaces: CloneFlags,
+        arguments: &[&str],
+    ) -> Self {
         let log = temp.path().join("mount.log");
         let mut command = command("dfs-mount");
         if let Some(options) = extra_mount_options() {
@@ -74,7 +90,14 @@ impl Mount {
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(File::create(&log).expect("log file"));
-        let mut child = KillOnDrop(command.spawn().expect("dfs-mount starts"));
+        let mut spawn = || KillOnDrop(command.spawn().expect("dfs-mount starts"));
+        let mut child = if namespaces.is_empty() {
+            spawn()
+        } else {
+            // A thread that has left its PID namespace cannot start other threads.
+            let isolated = || unshare(namespaces).map(|()| spawn()).expect("new namespaces");
+            std::thread::scope(|scope| scope.spawn(isolated).join().expect("dfs-mount starts"))
+        };
         let lines = stdout_lines(&mut child);
         let mut mount = Mount { child, directory, device: String::new(), _temp: temp, log };
         let line = lines.recv_timeout(READY_TIMEOUT);

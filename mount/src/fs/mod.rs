@@ -20,6 +20,7 @@ mod max_replicas;
 pub mod mmap;
 mod ordering;
 pub(crate) mod recorder;
+mod rename_race;
 pub(crate) mod request_state;
 pub mod requests;
 pub mod translate;
@@ -33,7 +34,7 @@ use dfs_proto::link::{LinkAction, LinkEvent, LinkId};
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
-use dfs_proto::types::{ClusterId, FileKind, InodeId, Name, ROOT, SessionId};
+use dfs_proto::types::{Attributes, ClusterId, FileKind, InodeId, Name, ROOT, SessionId};
 use dfs_proto::wire::namespace::{AllocateMode, LockWait, OpReply, Query, QueryReply, WriteAt};
 
 use crate::fs::kernel_cache::{CacheOutput, DrainScope, KernelCache, Leases, SizeExtension};
@@ -49,6 +50,7 @@ use grants::Grants;
 use mmap::barriers::{Barriers, Blocked, Pending};
 use mmap::block_counts::cover_stores;
 use recorder::Recorder;
+use rename_race::{Remedy, RenameRaces};
 
 /// An action for the driver.
 #[derive(Debug)]
@@ -100,6 +102,8 @@ pub struct Fs {
     /// The requests that have begun to wait for a barrier during the latest request or since.
     newly_blocked: Vec<u64>,
     failed_writes: FailedWrites,
+    /// `None` unless the driver is a real kernel, which checks permissions before each lookup.
+    rename_races: Option<RenameRaces>,
     /// Whether this kernel may keep a dentry after it was invalidated.
     has_dentry_invalidation_bug: bool,
     outputs: VecDeque<FsOutput>,
@@ -149,6 +153,7 @@ impl Fs {
             after_reply: BTreeMap::new(),
             newly_blocked: Vec::new(),
             failed_writes: FailedWrites::default(),
+            rename_races: None,
             has_dentry_invalidation_bug: false,
             outputs: VecDeque::new(),
             config,
@@ -186,6 +191,10 @@ impl Fs {
     pub fn on_request(&mut self, now: Time, token: u64, context: Context, mut request: Request) {
         self.newly_blocked.clear();
         self.kernel_cache.clamp_copy(&mut request);
+        if let Some(races) = &mut self.rename_races {
+            let is_leased = |ino| self.core.lifetime(ino).is_some_and(|until| now < until);
+            races.on_request(now, token, context.pid, &request, is_leased);
+        }
         if let Some(ino) = with_leases(&self.core, now, |leases| {
             self.kernel_cache.inode_to_probe(now, &request, leases)
         }) {
@@ -267,6 +276,7 @@ impl Fs {
     pub fn on_forget(&mut self, ino: InodeId, count: u64) {
         if self.translator.on_forget(ino, count) {
             self.kernel_cache.on_forget(ino);
+            self.rename_races.iter_mut().for_each(|races| races.forget(ino));
         }
     }
 
@@ -295,6 +305,9 @@ impl Fs {
             if listing.plus && entry.attributes.kind == FileKind::File {
                 self.kernel_cache.on_listed(&entry.attributes);
             }
+            if let Some(races) = self.rename_races.as_mut().filter(|_| listing.plus && !entry.dot) {
+                races.on_listed(listing.directory.ino, entry.name, &entry.attributes);
+            }
         }
     }
 
@@ -302,6 +315,10 @@ impl Fs {
     /// data that another mount has appended.
     pub fn enable_size_extensions(&mut self) {
         self.kernel_cache.enable_size_extensions();
+    }
+
+    pub(crate) fn detect_rename_races(&mut self) {
+        self.rename_races.get_or_insert_default();
     }
 
     /// Returns the next extension. The driver sends it like an [`FsOutput::Invalidate`], and then
@@ -543,6 +560,9 @@ impl Fs {
                         cover_stores(&mut reply, &mut policy, |ino| {
                             self.shadow_pages.is_mappable(ino) && self.kernel_cache.had_pages(ino)
                         });
+                        if let Some(races) = &mut self.rename_races {
+                            races.on_sent(now, token, &reply, &mut policy);
+                        }
                         self.recorder.iter_mut().for_each(|it| it.on_reply(now, token, &reply));
                         self.outputs.push_back(FsOutput::Reply { token, reply, policy });
                         idle &= !self.after_reply.contains_key(&token);
@@ -553,6 +573,7 @@ impl Fs {
                     }
                     CacheOutput::RecallDone { id } => {
                         idle = false;
+                        self.rename_races.iter_mut().for_each(|races| races.on_recall_done(id));
                         match self.barriers.take(id) {
                             Some(blocked) => self.resume(now, blocked),
                             // Nothing waits for this writeback: either `take_obsolete` triggered
@@ -581,6 +602,7 @@ impl Fs {
                         | Invalidation::Names { directory: ino }) = &what;
                         self.translator.on_foreign_change(*ino);
                         self.grants.on_recall(*ino);
+                        self.rename_races.iter_mut().for_each(|races| races.on_recall(id, *ino));
                         if self.may_be_dirty(*ino) && self.core.is_write_recalled(*ino) {
                             let blocked = Blocked::Recall { id, ino: *ino };
                             self.drain_first(now, *ino, DrainScope::File, blocked);
@@ -758,6 +780,7 @@ impl Fs {
     }
 
     fn send_reply(&mut self, now: Time, token: u64, reply: Reply) {
+        let reply = self.check_rename_race(token, reply);
         self.shadow_pages.locks.on_reply(token, &reply);
         if let Some(state) = self.request_states.remove(&token) {
             self.failed_writes.on_reply(&state, &reply);
@@ -782,6 +805,23 @@ impl Fs {
     fn mark_beyond_size(&mut self, now: Time, ino: InodeId, end: u64) {
         if let Some((kernel_size, _)) = self.kernel_cache.sizes(now, ino) {
             self.shadow_pages.mark_beyond_size(ino, kernel_size..end);
+        }
+    }
+
+    fn check_rename_race(&mut self, token: u64, reply: Reply) -> Reply {
+        let remedy = self.rename_races.as_mut().and_then(|it| it.on_reply(token, &reply));
+        let Some(remedy) = remedy else { return reply };
+        self.count_safeguard("rename_race");
+        match (remedy, reply) {
+            (Remedy::DropOld { parent, name }, reply) => {
+                self.kernel_cache.drop_dentry_first(Token(token), parent, name);
+                reply
+            }
+            (Remedy::Decoy(ino), Reply::Entry(found)) => {
+                self.on_forget(found.ino, 1);
+                Reply::Entry(Attributes { ino, ..found })
+            }
+            _ => Reply::Error(Status::Stale),
         }
     }
 
@@ -838,6 +878,7 @@ impl Fs {
         self.kernel_cache.on_session_lost(now);
         self.grants.on_session_lost();
         self.mapped_space.on_session_lost();
+        self.rename_races.iter_mut().for_each(RenameRaces::on_session_lost);
         self.translator.on_new_session();
         self.recorder.iter_mut().for_each(|it| it.on_new_session(self.config.token));
         for id in self.barriers.on_session_lost() {

@@ -328,6 +328,7 @@ impl Machine for Server {
                 }
                 self.notifier = Some(notifier);
                 self.fs.enable_size_extensions();
+                self.fs.detect_rename_races();
             }
             Input::Invalidated(id) => self.fs.on_invalidated(now, id),
             Input::UnknownInode(id) => self.fs.on_unknown_inode(now, id),

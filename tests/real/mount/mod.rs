@@ -10,5 +10,6 @@ mod logging;
 mod model;
 mod options;
 mod page_cache;
+mod renames;
 mod workers;
 mod writeback;

@@ -62,7 +62,7 @@ use dfs_proto::wire::namespace::RenameMode;
 use crate::fs::requests::{CachePolicy, KernelInvalidation, Reply, Request, Token, WriteKind};
 use drains::Drains;
 use file::Source;
-use files::Files;
+use files::{Files, Released};
 use held::HeldReplies;
 use in_flight::{InFlight, InFlightRequests};
 use invalidations::{
@@ -123,6 +123,8 @@ pub struct KernelCache {
     /// changes without the kernel's knowledge when a write clears setuid or setgid, and when a
     /// `.snap` directory inherits a change to its parent (see `snap_dirs`).
     awaiting_mode_invalidation: BTreeMap<InodeId, Vec<(Token, Reply)>>,
+    /// Replies that are held until a dentry is dropped, by notification ID.
+    dentry_waits: BTreeMap<u64, Token>,
     /// Upcoming recalls that must wait for the writeback of dirty mapped pages.
     write_back_recalls: BTreeSet<u64>,
     /// Whether the kernel allows shared mappings of files opened with `FOPEN_DIRECT_IO`.
@@ -544,7 +546,9 @@ impl KernelCache {
 
     /// Called when an invalidation or a [`SizeExtension`] completes.
     pub fn on_invalidated(&mut self, now: Time, id: u64) {
-        if Notifications::owns(id) {
+        if let Some(token) = self.dentry_waits.remove(&id) {
+            self.release(now, Released { token, size: None });
+        } else if Notifications::owns(id) {
             self.files.on_notified(id);
             self.drains.advance(now, Some(id), &self.requests, &mut self.notifications);
         } else {

@@ -14,8 +14,9 @@ use super::file::{File, Source};
 use super::files::Released;
 use super::held::HeldReply;
 use super::in_flight::InFlight;
+use super::notifications::Notification;
 use super::{CacheOutput, KernelCache, Leases, Timeout};
-use crate::fs::requests::{CachePolicy, ContentCache, Listing, Reply, Token};
+use crate::fs::requests::{CachePolicy, ContentCache, KernelInvalidation, Listing, Reply, Token};
 
 impl KernelCache {
     /// Sends or queues the reply to a request. `lookups` returns the kernel's lookup count for an
@@ -40,6 +41,10 @@ impl KernelCache {
         let content = self.open_handle(now, token, &reply, leases).unwrap_or_default();
         let mut countdown = self.countdown(now);
         let waits = match (self.requests.get(token), &mut reply) {
+            _ if self.dentry_waits.values().any(|other| *other == token) => {
+                countdown = Countdown::new(now, limits::RECALL_WAIT_MAX);
+                1
+            }
             (_, Reply::Listing(listing)) if listing.plus => self.hold_listing(now, token, listing),
             (Some((thread, request)), reply) => {
                 if let InFlight::SetAttributes { truncates: true, .. } = request {
@@ -63,6 +68,13 @@ impl KernelCache {
             _ => self.held.add(token, HeldReply { reply, content, waits, countdown }),
         }
         self.advance(now);
+    }
+
+    /// Drops a dentry before the reply to `token`, which waits only briefly: the request may hold
+    /// the lock of `parent`.
+    pub(crate) fn drop_dentry_first(&mut self, token: Token, parent: InodeId, name: Vec<u8>) {
+        let dentry = Notification::Invalidate(KernelInvalidation::Entry { parent, name });
+        self.dentry_waits.insert(self.notifications.send(dentry), token);
     }
 
     /// Records the handle that a reply opens, and chooses its cache mode.
@@ -143,6 +155,7 @@ impl KernelCache {
             // on a page whose writeback waits for this reply.
             if let Some(&(thread, ref request)) = self.requests.get(token)
                 && !matches!(request, InFlight::SetAttributes { truncates: true, .. })
+                && !self.dentry_waits.values().any(|other| *other == token)
             {
                 let ino = request.inode();
                 tracing::warn!(?ino, "failing a call: the kernel has not dropped its stale pages");
