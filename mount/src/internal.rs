@@ -2,9 +2,11 @@
 
 use dfs_client::internal::Environment;
 use dfs_proto::time::Time;
+use dfs_proto::types::InodeId;
 
 use crate::fs::Fs;
 use crate::fs::handover::Predecessor;
+pub use crate::fs::kernel_cache::notifications::Visit;
 use crate::fs::ledger::Ledger;
 
 /// Declares that the kernel queues writebacks without waiting for them, and that the driver uses
@@ -17,6 +19,21 @@ pub fn enable_queue_markers(fs: &mut Fs) {
 /// requests that are now in the kernel's queue.
 pub fn poll_queue_marker(fs: &mut Fs) -> Option<u64> {
     fs.kernel_cache.poll_queue_marker()
+}
+
+/// Declares that the driver uses [`poll_visit`].
+pub fn enable_visits(fs: &mut Fs) {
+    fs.kernel_cache.enable_visits();
+}
+
+/// Returns the next visit, with an ID that the driver passes to [`Fs::on_invalidated`] afterward.
+pub fn poll_visit(fs: &mut Fs) -> Option<(u64, InodeId, Visit)> {
+    fs.kernel_cache.poll_visit()
+}
+
+/// Reports the result of a successful [`Visit::Size`], before its completion.
+pub fn on_visited(fs: &mut Fs, id: u64, size: u64) {
+    fs.kernel_cache.on_visited(id, size);
 }
 
 /// Tells the mount's client where it runs, and whether to compress.

@@ -156,7 +156,8 @@ impl Fs {
         // The reply itself waits for the refresh of the locked file.
         grant.files.retain(|ino| *ino != grant.locked);
         let id = self.barriers.next_id();
-        match self.kernel_cache.refresh_files(now, id, &grant.files) {
+        let directory = (grant.reply != Reply::Done).then_some(grant.locked);
+        match self.kernel_cache.refresh_files(now, id, &grant.files, directory) {
             true => self.barriers.insert(id, Blocked::Grant { token }),
             false => self.end_grant(now, token, None),
         }

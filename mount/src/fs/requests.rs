@@ -105,7 +105,7 @@ pub enum Request {
         parent: InodeId,
         name: Vec<u8>,
     },
-    /// Looks up an inode by number, to resolve an NFS file handle.
+    /// Looks up an inode by number, to resolve an NFS file handle, or for a thread of the mount.
     LookupNumber {
         ino: InodeId,
     },
@@ -351,7 +351,7 @@ pub enum ContentCache {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum KernelInvalidation {
     /// One dentry, positive or negative. May block on the directory lock. If `parent` is a file,
-    /// this only waits for its inode lock.
+    /// this only waits for its inode lock, and not on every kernel.
     Entry { parent: InodeId, name: Vec<u8> },
     /// An inode's attributes and pages. Dirty pages are written back first. May block on page
     /// locks.

@@ -15,6 +15,8 @@ pub(crate) mod ledger_file;
 pub mod lock_request;
 pub mod metrics;
 pub mod notifier;
+#[expect(unsafe_code, reason = "system calls")]
+pub(crate) mod own_mount;
 pub(crate) mod queue_watch;
 pub(crate) mod read_turns;
 pub(crate) mod remote;
@@ -25,6 +27,5 @@ pub mod server;
 pub(crate) mod session;
 pub mod signal_watch;
 pub mod syscall_probe;
-mod thread_wait;
 
 pub use adapter::FuseHandler;

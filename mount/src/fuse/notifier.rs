@@ -11,16 +11,17 @@
 use std::io::{self, Write};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Once};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use dfs_proto::posix::pages::PAGE_BYTES;
 use dfs_proto::types::{InodeId, ROOT};
 use nix::errno::Errno;
 
-use crate::fs::kernel_cache::SizeExtension;
+use crate::fs::kernel_cache::{SizeExtension, Visit};
 use crate::fs::requests::KernelInvalidation;
 use crate::fuse::descriptors;
+use crate::fuse::own_mount::OwnMount;
 use crate::fuse::queue_watch::QueueWatch;
 
 /// Maximum size of each pool. A pool grows whenever all its threads are in the kernel, so that
@@ -40,15 +41,22 @@ enum Notification {
     Invalidate(KernelInvalidation),
     Extend { ino: InodeId, size: u64 },
     Expire { parent: InodeId, name: Vec<u8> },
-    AwaitThreads(Vec<u32>),
+    ApplySize { mount: Arc<OwnMount>, ino: InodeId, sizes: Sender<KernelSize> },
+    AwaitLock { mount: Arc<OwnMount>, ino: InodeId },
     Marker(Arc<QueueWatch>),
+}
+
+/// The size that the visit `id` has found.
+pub(super) struct KernelSize {
+    pub id: u64,
+    pub size: u64,
 }
 
 /// The queues of the notifier threads. Dropping it stops the threads.
 pub struct Notifier {
     // The queues are bounded in practice, because `kernel_cache::invalidations` limits the number
     // of invalidations in flight.
-    /// Dentry invalidations, which may block on a directory lock.
+    /// Dentry invalidations and visits, which may block on a directory lock.
     dentries: Sender<(u64, Notification)>,
     /// Page invalidations, which may block on page locks. Queuing them behind dentry invalidations
     /// could deadlock: `unlink` holds a directory lock and waits for a file lock, while `lseek` to
@@ -56,9 +64,11 @@ pub struct Notifier {
     pages: Sender<(u64, Notification)>,
     /// Invalidations that never block.
     nonblocking: Sender<(u64, Notification)>,
-    /// Waits for application threads and for the request queue.
+    /// Waits for the request queue.
     waits: Sender<(u64, Notification)>,
+    sizes: (Sender<KernelSize>, Receiver<KernelSize>),
     pub(crate) features: Features,
+    pub(crate) own_mount: Option<Arc<OwnMount>>,
 }
 
 /// What the FUSE handshake has shown about the kernel.
@@ -104,7 +114,7 @@ impl Pool {
                 let busy = pool.busy.fetch_add(1, SeqCst) + 1;
                 let is_full = (pool.threads.load(SeqCst)..pool.threads_max).contains(&busy);
                 let spawn_error = is_full.then(|| pool.grow(|_| {}).err()).flatten();
-                let result = notify(&pool.device, &notification);
+                let result = notify(&pool.device, id, &notification);
                 pool.busy.fetch_sub(1, SeqCst);
                 if !(pool.complete)(Completion { id, notification, result, spawn_error }) {
                     return;
@@ -122,14 +132,22 @@ impl Pool {
     }
 }
 
-fn notify(device: &std::fs::File, notification: &Notification) -> io::Result<()> {
+fn notify(device: &std::fs::File, id: u64, notification: &Notification) -> io::Result<()> {
     match notification {
         Notification::Invalidate(what) => return write(device, what),
         Notification::Extend { ino, size } => return extend_size(device, *ino, *size),
         Notification::Expire { parent, name } => {
             return write_message(device, INVAL_ENTRY, &entry(*parent, name, EXPIRE_ONLY));
         }
-        Notification::AwaitThreads(threads) => super::thread_wait::until_run(threads.clone()),
+        Notification::ApplySize { mount, ino, sizes } => {
+            _ = sizes.send(KernelSize { id, size: mount.apply_size(*ino)? })
+        }
+        Notification::AwaitLock { mount, ino } => {
+            return mount.await_inode_lock(*ino).inspect_err(|_| {
+                // Most kernels lock the parent before they find that it is not a directory.
+                let _ = write_message(device, INVAL_ENTRY, &entry(*ino, b"-", 0));
+            });
+        }
         Notification::Marker(queue) => queue.wait(device),
     }
     Ok(())
@@ -151,6 +169,15 @@ impl Completion {
                 if result.is_err() && has_file_system(device) == Some(true) =>
             {
                 tracing::error!(?result, %ino, size, "cannot update the kernel's file size")
+            }
+            Notification::ApplySize { ino, .. } | Notification::AwaitLock { ino, .. } => {
+                static WARNING: Once = Once::new();
+                if let Err(error) = result {
+                    WARNING.call_once(|| {
+                        tracing::warn!(%error, %ino, "cannot reach a file through the mount point; \
+                            reads may return zeros after another machine's truncation")
+                    });
+                }
             }
             _ => {}
         }
@@ -195,7 +222,9 @@ impl Notifier {
             pages: start("notify-pages", THREADS_MAX, true)?,
             nonblocking: start("notify-attrs", 1, false)?,
             waits: start("notify-waits", THREADS_MAX, false)?,
+            sizes: unbounded(),
             features: Features::default(),
+            own_mount: None,
         })
     }
 
@@ -204,9 +233,19 @@ impl Notifier {
         let _ = self.dentries.send((id, Notification::Expire { parent, name }));
     }
 
-    /// Reports `id` once these threads have run.
-    pub(super) fn await_threads(&self, id: u64, threads: Vec<u32>) {
-        let _ = self.waits.send((id, Notification::AwaitThreads(threads)));
+    /// Reports `id` after a visit. Requires `own_mount`.
+    pub(super) fn visit(&self, id: u64, ino: InodeId, visit: Visit) {
+        let Some(mount) = self.own_mount.clone() else { return };
+        let notification = match visit {
+            Visit::Size => Notification::ApplySize { mount, ino, sizes: self.sizes.0.clone() },
+            Visit::Lock => Notification::AwaitLock { mount, ino },
+        };
+        let _ = self.dentries.send((id, notification));
+    }
+
+    /// Returns the result of a visit, which is available before its ID is reported.
+    pub(super) fn poll_size(&self) -> Option<KernelSize> {
+        self.sizes.1.try_recv().ok()
     }
 
     /// Reports `id` after the requests that are now in the kernel's queue.
@@ -354,9 +393,9 @@ mod tests {
         let (dentries, dentries_queue) = unbounded();
         let (pages, pages_queue) = unbounded();
         let (nonblocking, _nonblocking_queue) = unbounded();
-        let waits = nonblocking.clone();
+        let (waits, sizes, features) = (nonblocking.clone(), unbounded(), Features::default());
         let notifier =
-            Notifier { dentries, pages, nonblocking, waits, features: Features::default() };
+            Notifier { dentries, pages, nonblocking, waits, sizes, features, own_mount: None };
         for id in 0..=THREADS_MAX as u64 {
             let name = id.to_string().into_bytes();
             notifier.send(id, KernelInvalidation::Entry { parent: ROOT, name });

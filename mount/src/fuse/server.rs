@@ -199,6 +199,13 @@ impl Server {
         }
     }
 
+    /// Turns the lookup of a secret name into a lookup by number, while a visit needs it.
+    fn resolve_visit(&self, request: &Request) -> Option<Request> {
+        let Request::Lookup { name, .. } = request else { return None };
+        let ino = self.notifier.as_ref()?.own_mount.as_ref()?.resolve(name)?;
+        self.fs.kernel_cache.expects_visit(ino).then_some(Request::LookupNumber { ino })
+    }
+
     fn exempt_waiting(&mut self) {
         while let Some(token) = self.fs.poll_waiting() {
             self.requests.entry(token).and_modify(|request| request.permit.exempt());
@@ -295,6 +302,7 @@ impl Machine for Server {
     fn on_input(&mut self, now: Time, input: Input) {
         match input {
             Input::Request { context, request, reply_object, permit } => {
+                let request = self.resolve_visit(&request).unwrap_or(request);
                 let token = self.token();
                 let kind = operation_name(&request);
                 let is_watched = match &request {
@@ -317,7 +325,9 @@ impl Machine for Server {
             Input::CanMapUncached(supported) => self.fs.set_can_map_uncached(supported),
             Input::KeepsInvalidNames(keeps) => self.fs.set_keeps_invalid_names(keeps),
             Input::Notifier(notifier) => {
-                self.fs.kernel_cache.enable_thread_waits();
+                if notifier.own_mount.is_some() {
+                    internal::enable_visits(&mut self.fs);
+                }
                 self.fs.kernel_cache.set_old_kernel(notifier.features.is_old);
                 if notifier.features.can_expire {
                     self.fs.kernel_cache.enable_dentry_expiry();
@@ -330,7 +340,12 @@ impl Machine for Server {
                 self.fs.enable_size_extensions();
                 self.fs.detect_rename_races();
             }
-            Input::Invalidated(id) => self.fs.on_invalidated(now, id),
+            Input::Invalidated(id) => {
+                while let Some(found) = self.notifier.as_ref().and_then(Notifier::poll_size) {
+                    internal::on_visited(&mut self.fs, found.id, found.size);
+                }
+                self.fs.on_invalidated(now, id)
+            }
             Input::UnknownInode(id) => self.fs.on_unknown_inode(now, id),
             Input::Report => self.report(),
             Input::Metrics(answer) => _ = answer.try_send(self.metrics()),
@@ -408,8 +423,8 @@ impl Machine for Server {
             while let Some(id) = internal::poll_queue_marker(&mut self.fs) {
                 notifier.mark_queue(id);
             }
-            while let Some((id, threads)) = self.fs.kernel_cache.poll_thread_wait() {
-                notifier.await_threads(id, threads);
+            while let Some((id, ino, visit)) = internal::poll_visit(&mut self.fs) {
+                notifier.visit(id, ino, visit);
             }
         }
         self.exempt_waiting();

@@ -23,6 +23,7 @@ use super::{dependencies, earlier_sessions};
 use crate::fs::handover::Predecessor;
 use crate::fuse::handshake::Negotiated;
 use crate::fuse::notifier::Notifier;
+use crate::fuse::own_mount::OwnMount;
 use crate::fuse::remote::Remote;
 use crate::fuse::server::Input;
 use crate::fuse::session::{Session, clone_device, read_message, wake_reader};
@@ -108,7 +109,7 @@ impl Attachment<'_> {
         let session = self.start_session(&init, self.args.options.idmap, None).map_err(failed)?;
         device.write_all(&session.init_reply).map_err(failed)?;
         session.attach(device).map_err(failed)?;
-        self.start_notifier(device, &session)
+        self.start_notifier(device, &session, mount.device_number())
             .map_err(|error| format!("cannot start the notifier's threads: {error}"))?;
         // The data of embedded nodes ends with this process.
         if let Cluster::Embedded { .. } = self.args.cluster {
@@ -206,7 +207,7 @@ impl Attachment<'_> {
                 .map_err(|reason| Failure::foreign(socket, reason))?;
             let session = self.start_session(&connection.header.init, idmap, Some(negotiated))?;
             session.attach(&clone_device(&connection.device)?)?;
-            self.start_notifier(&connection.device, &session)?;
+            self.start_notifier(&connection.device, &session, &entry.device())?;
             let mount = Mount::adopt(entry, connection.device.try_clone()?);
             let shared = Some(Shared::new(connection, socket, self.remote, &self.guard_log)?);
             *prepared =
@@ -271,7 +272,7 @@ impl Attachment<'_> {
         Session::start(handler, init, if self.extra.threads > 0 { read_turns::THREADS } else { 1 })
     }
 
-    fn start_notifier(&self, device: &File, session: &Session) -> io::Result<()> {
+    fn start_notifier(&self, device: &File, session: &Session, number: &str) -> io::Result<()> {
         let server = self.remote.server.clone();
         let on_invalidated = move |id, has_inode| {
             let input = if has_inode { Input::Invalidated(id) } else { Input::UnknownInode(id) };
@@ -279,6 +280,7 @@ impl Attachment<'_> {
         };
         let mut notifier = Notifier::start(device.try_clone()?.into(), on_invalidated)?;
         notifier.features = session.features.clone();
+        notifier.own_mount = Some(OwnMount::new(self.args.point.clone(), number.into())?.into());
         let _ = self.remote.server.send_blocking(Input::Notifier(notifier));
         Ok(())
     }

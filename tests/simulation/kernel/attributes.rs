@@ -83,8 +83,6 @@ impl Kernel {
             let inode = state.inodes.entry(new.ino).or_insert_with(|| Inode::new(new));
             if inode.ignores_reply(version) {
                 state.trace(format_args!("ignores the size {} of {}", new.size, new.ino));
-                let is_smaller = new.size < state.size(new.ino);
-                state.races.extend(is_smaller.then_some(Race::IgnoredShrink));
                 return None;
             }
             Some(state.install(new, ttl))

@@ -101,6 +101,11 @@ enum Outcome {
     Invalidated {
         id: u64,
     },
+    /// The visit is complete, and has found this size unless it failed.
+    Visited {
+        id: u64,
+        size: Option<u64>,
+    },
     /// The inode to invalidate is not in the kernel's cache.
     UnknownInode {
         id: u64,
@@ -134,7 +139,8 @@ impl Mount {
     pub fn new(config: Config, now: Time, seed: u64) -> Self {
         let mut fs = Fs::new(config, Options::default(), now, seed);
         fs.enable_size_extensions();
-        // Half of the mounts get the newest kernel.
+        internal::enable_visits(&mut fs);
+        // Half of the mounts get one of the newest kernels.
         let linux = Linux::ALL.get(seed as usize % 6).copied().unwrap_or(Linux::V6_18);
         let kernel = Kernel(Rc::new(RefCell::new(State::new(now, linux, !seed))));
         Mount {
@@ -332,6 +338,10 @@ impl Mount {
                 Outcome::Invalidated { id } => {
                     self.deliver(now, move |fs, now| fs.on_invalidated(now, id))
                 }
+                Outcome::Visited { id, size } => self.deliver(now, move |fs, now| {
+                    size.into_iter().for_each(|size| internal::on_visited(fs, id, size));
+                    fs.on_invalidated(now, id)
+                }),
                 Outcome::UnknownInode { id } => {
                     self.deliver(now, move |fs, now| fs.on_unknown_inode(now, id))
                 }
@@ -397,6 +407,14 @@ impl Mount {
                 kernel.wait_for_pending_requests().await;
                 true
             });
+        }
+        while let Some((id, ino, visit)) = internal::poll_visit(&mut self.fs) {
+            moved = true;
+            self.kernel.trace(format_args!("visit {id} of {ino}: {visit:?}"));
+            let kernel = self.kernel.clone();
+            let visit =
+                async move { Outcome::Visited { id, size: kernel.visit(ino, visit).await } };
+            self.spawn(Box::pin(visit));
         }
         while let Some(job) = self.fs.poll_job() {
             self.workers.start(now, Work::Job(job));

@@ -2,11 +2,16 @@
 
 use std::ops::Range;
 
-use dfs_mount::fs::requests::KernelInvalidation;
-use dfs_proto::types::InodeId;
+use dfs_mount::fs::requests::{KernelInvalidation, Request};
+use dfs_mount::internal::Visit;
+use dfs_proto::limits;
+use dfs_proto::types::{FileKind, InodeId, ROOT};
 
 use super::Kernel;
+use super::connection::user;
 use super::pages::ALL_PAGES;
+use super::races::Race;
+use super::replies::entry;
 use super::state::{Mode, PAGE};
 
 impl Kernel {
@@ -14,8 +19,11 @@ impl Kernel {
     pub(super) async fn invalidate(&self, invalidation: KernelInvalidation) -> bool {
         match invalidation {
             KernelInvalidation::Entry { parent, name } => {
-                // `fuse_reverse_inval_entry` takes the lock even if the parent is a file. Lookups
-                // and directory changes hold it until they have applied their reply.
+                let kind = self.state(|state| Some(state.inodes.get(&parent)?.attributes.kind));
+                if kind == Some(FileKind::File) && !self.linux().locks_any_parent() {
+                    return true;
+                }
+                // Lookups and directory changes hold the lock until they have applied their reply.
                 let _lock = self.lock(parent, Mode::Exclusive).await;
                 self.state(|state| {
                     if state.dentries.remove(&(parent, name)).is_some() {
@@ -34,6 +42,29 @@ impl Kernel {
                 true
             }
         }
+    }
+
+    /// A thread of the daemon looks a file up in the root directory. Returns the kernel's size.
+    pub(super) async fn visit(&self, ino: InodeId, visit: Visit) -> Option<u64> {
+        let began = self.state(|state| state.now);
+        self.preempt().await;
+        self.state(|state| state.adopt(ROOT));
+        let root_lock = self.lock(ROOT, Mode::Shared).await;
+        let version = self.request_version().await;
+        self.state(|state| {
+            let is_late = visit == Visit::Size && state.now.since(began) >= limits::OP_TIMEOUT / 5;
+            state.races.extend(is_late.then_some(Race::LateVisit));
+        });
+        let found =
+            entry(self.send_request(user(0), Request::LookupNumber { ino }).await.0).ok()?;
+        self.count_lookup(&found.attributes);
+        self.update_attributes(found.attributes?, found.attributes_lifetime, version).await;
+        drop(root_lock);
+        if visit == Visit::Lock {
+            drop(self.lock(ino, Mode::Exclusive).await);
+        }
+        self.preempt().await;
+        self.state(|state| Some(state.inodes.get(&ino)?.attributes.size))
     }
 
     /// `fuse_reverse_inval_inode`.

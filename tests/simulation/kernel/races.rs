@@ -14,6 +14,6 @@ pub enum Race {
     ZeroedWrite,
     /// A reply that cannot be superseded, other than to a truncation, lowered the size.
     RevertedSize,
-    /// A reply with a smaller size was superseded.
-    IgnoredShrink,
+    /// The mount's own thread took so long to look a file up that the mount may have given up.
+    LateVisit,
 }

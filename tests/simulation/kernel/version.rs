@@ -9,11 +9,15 @@ pub enum Linux {
     V6_1,
     /// Before the backports in its late stable releases.
     V6_12,
+    /// Also stands for 7.2 and later.
     V6_18,
+    /// Up to 7.1.
+    V6_19,
 }
 
 impl Linux {
-    pub const ALL: [Linux; 4] = [Linux::V4_18, Linux::V6_1, Linux::V6_12, Linux::V6_18];
+    pub const ALL: [Linux; 5] =
+        [Linux::V4_18, Linux::V6_1, Linux::V6_12, Linux::V6_18, Linux::V6_19];
 
     /// Whether a cached write keeps all of its pages locked until the reply. Later kernels unlock
     /// those that are up to date before they send the request.
@@ -34,6 +38,11 @@ impl Linux {
 
     pub(super) fn drops_pages_after_direct_write(self) -> bool {
         self >= Linux::V6_18
+    }
+
+    /// Whether invalidating a dentry locks the parent even if that is a file.
+    pub(super) fn locks_any_parent(self) -> bool {
+        self != Linux::V6_19
     }
 
     /// Whether sendfile(2) uses `filemap_splice_read` instead of the path of read(2).

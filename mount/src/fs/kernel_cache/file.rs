@@ -5,16 +5,6 @@
 //! refresh; see [`super::refresh`].
 //!
 //! Request tokens increase, so they serve as a logical clock.
-//!
-//! # Shrinking
-//!
-//! No notification can lower the kernel's size. Only a reply can, and every notification supersedes
-//! the replies in flight. The first revalidation after another mount's truncation is therefore
-//! answered before the refresh, and the mount avoids notifications until the kernel has applied it.
-//! If it was superseded already, the reader's short read gets the same chance.
-//!
-//! A lock holder always gets the new size: its grant waits for the refresh, and all later replies
-//! carry that size, so it does not matter which one the kernel applies.
 
 use dfs_proto::posix::pages::blocks_of;
 use dfs_proto::time::Time;
@@ -22,18 +12,6 @@ use dfs_proto::types::Attributes;
 
 use super::span::Span;
 use crate::fs::requests::Token;
-
-/// Progress in lowering the kernel's size.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
-enum Shrink {
-    #[default]
-    Done,
-    Needed,
-    /// `thread` was sent the size. Its next request proves that it has applied the reply.
-    Sent {
-        thread: u32,
-    },
-}
 
 /// How far observed attributes can be trusted to be the latest.
 #[derive(Clone, Copy, Debug)]
@@ -64,19 +42,16 @@ pub(super) struct File {
     /// Whether this process has given the kernel a size.
     has_set_size: bool,
     is_resized: bool,
-    shrink: Shrink,
-    /// The last request whose reply gave the attributes a TTL.
-    cached: Token,
+    /// Whether the kernel's size may be too large.
+    is_oversized: bool,
     /// Requests up to this one are certainly superseded.
     superseded: Token,
-    /// Requests up to this one may be superseded. So may all others while `notifications` is not 0.
-    maybe_superseded: Token,
-    notifications: u32,
     /// A thread that may have yet to apply a reply that cannot be superseded, and that sets the
     /// size. It holds the inode lock until then.
     resizing_thread: Option<u32>,
-    /// Whether such a reply has become outdated, and can undo a refresh.
+    /// Whether such a reply has become outdated, and can undo a refresh, or even a truncation.
     may_revert: bool,
+    may_regrow: bool,
     /// Set until the first attributes arrive if an earlier process gave the kernel its size.
     is_inherited: bool,
     pub is_under_quota: bool,
@@ -140,7 +115,11 @@ impl File {
     }
 
     pub fn is_due(&self) -> bool {
-        self.has_stale_pages() || self.is_resized || self.size > self.kernel_size
+        self.has_stale_pages() || self.has_other_size()
+    }
+
+    fn has_other_size(&self) -> bool {
+        self.is_resized || self.is_oversized || self.size > self.kernel_size
     }
 
     pub fn observe(&mut self, now: Time, clock: Token, attributes: &Attributes, source: Source) {
@@ -154,9 +133,7 @@ impl File {
         {
             return;
         }
-        if std::mem::take(&mut self.is_inherited) {
-            self.shrink = Shrink::Needed;
-        }
+        self.is_oversized |= std::mem::take(&mut self.is_inherited);
         if (version, size) != (self.version, self.size) {
             if !self.is_leased(now) {
                 self.mark_stale(Span::ALL);
@@ -175,7 +152,8 @@ impl File {
         self.is_resized = true;
         self.may_revert |= self.resizing_thread.is_some();
         if size < self.size.max(self.kernel_size) {
-            self.shrink = Shrink::Needed;
+            self.is_oversized = true;
+            self.may_regrow |= self.resizing_thread.is_some();
         }
     }
 
@@ -209,9 +187,6 @@ impl File {
     pub fn on_thread_seen(&mut self, thread: u32) {
         // All threads outside the mount's PID namespace have ID 0.
         self.resizing_thread.take_if(|other| *other == thread && thread != 0);
-        if self.shrink == (Shrink::Sent { thread }) {
-            self.shrink = Shrink::Done;
-        }
     }
 
     /// Called when a reply with `size` is ready, which the kernel applies unless it is superseded.
@@ -234,9 +209,9 @@ impl File {
     }
 
     /// Called when `thread` is sent a reply whose size the kernel always applies.
-    pub fn on_size_set(&mut self, thread: u32, size: u64) {
+    pub fn on_size_set(&mut self, thread: u32, size: u64, truncates: bool) {
         (self.kernel_size, self.has_set_size) = (size, true);
-        self.shrink = Shrink::Done;
+        self.is_oversized &= !truncates;
         self.resizing_thread = Some(thread);
         if size != self.size {
             self.on_foreign_size(self.size);
@@ -251,10 +226,6 @@ impl File {
 
     /// Records a short read, which the kernel takes as the end of the file.
     pub fn on_short_read(&mut self, clock: Token, token: Token, end: u64) {
-        // Lowering the size supersedes the other requests.
-        if end < self.kernel_size {
-            self.maybe_superseded = clock;
-        }
         self.on_size_sent(token, end.min(self.kernel_size));
         if token > self.observed && end < self.size {
             self.infer_size(clock, end);
@@ -268,68 +239,41 @@ impl File {
         (self.version, self.size, self.observed) = (self.version + 1, size, clock);
     }
 
-    /// Whether the kernel's size may be too large.
-    pub fn is_shrinking(&self) -> bool {
-        self.shrink != Shrink::Done
+    pub fn is_oversized(&self) -> bool {
+        self.is_oversized
     }
 
-    /// Whether a reply with this size needs no refresh, because it can only lower the size and
-    /// there are no pages. A refresh could supersede the reply on which another thread relies for
-    /// the size.
-    pub fn is_only_lowered_by(&self, size: u64) -> bool {
-        self.is_shrinking()
-            && size == self.size
-            && size <= self.kernel_size
-            && self.pages.is_empty()
+    /// Returns the size for the reply to a visit. Growth is left to the next refresh, which drops
+    /// the last page first.
+    pub fn lower(&mut self) -> u64 {
+        self.is_oversized = false;
+        self.kernel_size = self.size.min(self.kernel_size);
+        self.kernel_size
     }
 
-    /// Like [`Self::try_shrink`] for a `stat`, whose mtime must be true. The kernel therefore drops
-    /// the pages only if its size changes.
-    pub fn try_shrink_by_stat(&mut self, token: Token, thread: u32, size: u64) -> bool {
-        size < self.kernel_size && self.try_shrink(token, thread, size)
+    /// Records that the kernel has had at least this size.
+    pub fn on_size_reached(&mut self, size: u64) {
+        (self.kernel_size, self.has_set_size) = (self.kernel_size.max(size), true);
+        self.is_oversized |= size > self.size;
     }
 
-    /// Returns whether the reply to a revalidation lowers the size, and must be sent at once.
-    pub fn try_shrink(&mut self, token: Token, thread: u32, size: u64) -> bool {
-        let is_smaller = self.is_shrinking() && size < self.kernel_size
-            || self.shrink == Shrink::Needed && size == self.kernel_size;
-        let lowers = is_smaller && size == self.size && !self.may_be_superseded(token);
-        if lowers {
-            self.shrink = Shrink::Sent { thread };
-        }
-        lowers
-    }
-
-    pub fn may_be_superseded(&self, token: Token) -> bool {
-        self.notifications > 0 || token <= self.maybe_superseded
-    }
-
-    pub fn on_ttl_given(&mut self, token: Token) {
-        self.cached = self.cached.max(token);
-    }
-
-    /// Whether the kernel may have pages or unexpired attributes.
-    pub fn is_cached(&self) -> bool {
-        !self.pages.is_empty() || self.cached > self.superseded
+    /// Leaves it to the next reply or short read to lower the size.
+    pub fn on_visit_failed(&mut self) {
+        self.is_oversized = false;
     }
 
     pub fn take_may_revert(&mut self) -> bool {
         std::mem::take(&mut self.may_revert)
     }
 
-    pub fn on_notification_sent(&mut self) {
-        self.notifications += 1;
-        if self.is_shrinking() {
-            self.shrink = Shrink::Needed;
-        }
+    /// Called once outdated replies have been applied.
+    pub fn on_reverted(&mut self) {
+        self.is_resized = true;
+        self.is_oversized |= std::mem::take(&mut self.may_regrow);
     }
 
-    /// Completes a notification that was sent at `sent`. An invalidation has a `dropped` span.
-    pub fn on_notified(&mut self, clock: Token, sent: Token, dropped: Option<Span>) {
-        // The kernel may have evicted the inode and looked it up again.
-        self.notifications = self.notifications.saturating_sub(1);
-        self.maybe_superseded = clock;
-        let Some(dropped) = dropped else { return };
+    /// Completes an invalidation that was sent at `sent`.
+    pub fn on_invalidated(&mut self, sent: Token, dropped: Span) {
         self.superseded = self.superseded.max(sent);
         // An invalidation waits for the pages that earlier requests have locked.
         if self.filled <= sent {
@@ -340,18 +284,12 @@ impl File {
 
     /// Starts a refresh. Later changes make the file due again.
     pub fn take_changes(&mut self) -> Changes {
-        let is_resized = std::mem::take(&mut self.is_resized) || self.size > self.kernel_size;
+        let is_resized = self.has_other_size();
+        self.is_resized = false;
         if is_resized {
             // The old last page is padded with zeros, which the new size would expose as data.
             self.mark_stale(Span::from_byte(self.size.min(self.kernel_size)));
         }
         Changes { stale: std::mem::take(&mut self.stale), size: self.size, is_resized }
-    }
-
-    pub fn on_extended(&mut self, size: u64) {
-        (self.kernel_size, self.has_set_size) = (self.kernel_size.max(size), true);
-        if size > self.size {
-            self.shrink = Shrink::Needed;
-        }
     }
 }

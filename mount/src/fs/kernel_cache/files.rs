@@ -18,17 +18,13 @@ use dfs_proto::types::{Attributes, FileKind, InodeId};
 
 use super::file::{File, Source};
 use super::in_flight::{InFlight, InFlightRequests};
-use super::notifications::{Notification, Notifications};
+use super::notifications::{Notification, Notifications, Visit};
 use super::refresh::{Refresh, Refreshed};
 use super::span::Span;
-use super::stragglers::Stragglers;
 use crate::fs::requests::{ContentCache, Handle, OpenMode, Reply, Token};
 
 /// A paged read this soon after a revalidation is attributed to read(2), not to a page fault.
 const REVALIDATION_AGE_MAX: Duration = Duration::from_secs(1);
-
-/// How many checks in a row are skipped, because they could supersede a reply that lowers the size.
-const SKIPPED_CHECKS_MAX: u32 = 20;
 
 #[derive(Debug)]
 struct FileHandle {
@@ -48,13 +44,7 @@ struct OpenFile {
     mappable_handles: u32,
     /// Whether the kernel has read pages. That is the only sign of a mapping of an uncached handle.
     has_read_pages: bool,
-    /// Number of revalidations whose reply is not ready.
-    revalidations: u32,
     revalidated_at: Option<Time>,
-    /// The threads that revalidated while the kernel's size may be too large, and until when
-    /// refreshes wait for their next request. Either that reply or their read lowers the size.
-    shrinking_readers: BTreeMap<u32, Time>,
-    stragglers: Stragglers,
     /// The cached write in flight. The kernel sends one at a time.
     cached_write: Option<(Token, Span)>,
     /// The direct write that waits for a refresh.
@@ -63,7 +53,6 @@ struct OpenFile {
     recent_reads: Option<(Span, Option<u32>)>,
     /// When to drop pages that a mapping must not keep.
     check_at: Option<Time>,
-    skipped_checks: u32,
     /// When the last completed drain began; see [`super::drains`].
     drained: Token,
 }
@@ -85,8 +74,7 @@ pub(super) struct Released {
 /// The regular files that the kernel knows.
 #[derive(Debug, Default)]
 pub(super) struct Files {
-    /// Set for kernels before Linux 5.17, whose readers can be stragglers, and whose
-    /// copy_file_range(2) may not raise the size.
+    /// Set for kernels before Linux 5.17, whose copy_file_range(2) may not raise the size.
     pub is_old_kernel: bool,
     /// The newest request.
     clock: Token,
@@ -101,9 +89,7 @@ pub(super) struct Files {
     sent: BTreeMap<u64, SentNotification>,
     /// The opens and lock grants that wait for an inode lock, by notification ID.
     lock_waits: BTreeMap<u64, (InodeId, Vec<Token>)>,
-    /// The file of each wait for stragglers, and the request that it delays, by notification ID.
-    thread_waits: BTreeMap<u64, (InodeId, Option<Token>)>,
-    /// Truncations that wait for a size extension, which would otherwise undo them.
+    /// Truncations that wait for a refresh to set the size, which would otherwise undo them.
     truncations: BTreeMap<InodeId, Token>,
     checks: BTreeSet<(Time, InodeId)>,
     released: VecDeque<Released>,
@@ -205,18 +191,12 @@ impl Files {
         let file = self.files.entry(attributes.ino).or_insert_with(new);
         if !self.open.contains_key(&attributes.ino) {
             file.on_size_found(Token::MAX, attributes.size);
-            file.on_ttl_given(self.clock);
         }
     }
 
-    /// Returns whether the reply to `token` may give the attributes a TTL, and records that it did.
-    pub fn try_cache(&mut self, ino: InodeId, token: Token) -> bool {
-        let Some(file) = self.files.get_mut(&ino) else { return true };
-        if (file.is_due() || file.is_shrinking()) && self.open.contains_key(&ino) {
-            return false;
-        }
-        file.on_ttl_given(token);
-        true
+    /// Whether a reply may give the attributes a TTL.
+    pub fn may_cache(&self, ino: InodeId) -> bool {
+        !(self.get(ino).is_some_and(File::is_due) && self.is_open(ino))
     }
 
     pub fn on_opened(&mut self, ino: InodeId, handle: Handle, mode: OpenMode, how: ContentCache) {
@@ -285,22 +265,11 @@ impl Files {
             file.on_thread_seen(thread);
         }
         self.ready.extend(self.refreshes.contains_key(&ino).then_some(ino));
+        if let InFlight::Visit { .. } = request {
+            self.refreshes.entry(ino).and_modify(Refresh::on_visit_arrived);
+        }
         let Some(open) = self.open.get_mut(&ino) else { return };
-        open.shrinking_readers.retain(|reader, until| *reader != thread && now < *until);
-        // A thread can start these while it holds a page or applies a reply.
-        if !matches!(
-            request,
-            InFlight::Read { paged: true, .. } | InFlight::Write { mapped: true, .. }
-        ) {
-            open.stragglers.remove(thread);
-        }
-        if self.is_old_kernel
-            && matches!(request, InFlight::Revalidate { .. } | InFlight::Read { paged: true, .. })
-        {
-            open.stragglers.on_reader(thread);
-        }
         match *request {
-            InFlight::Revalidate { .. } => return open.revalidations += 1,
             InFlight::Read { range, paged: true, .. } => {
                 let span = Span::of_bytes(range.offset, range.end());
                 file.on_fill(token, span);
@@ -344,33 +313,10 @@ impl Files {
         }
     }
 
-    /// Called when `thread` is sent the file's size.
-    pub fn on_size_offered(&mut self, ino: InodeId, thread: u32) {
-        if let Some(open) = self.open.get_mut(&ino).filter(|open| open.cached_handles > 0)
-            && self.files.get(&ino).is_some_and(File::is_shrinking)
-        {
-            open.stragglers.add(thread);
-        }
-    }
-
-    /// Returns whether the reply to a change must wait for stragglers. They need no lock to run, so
-    /// any request can wait for them.
-    pub fn hold_for_stragglers(
-        &mut self,
-        token: Token,
-        request: &InFlight,
-        notifications: &mut Notifications,
-    ) -> bool {
-        let (InFlight::Write { ino, mapped: false, .. }
-        | InFlight::ModifyRange { ino, .. }
-        | InFlight::SetAttributes { ino, truncates: true }) = *request
-        else {
-            return false;
-        };
-        let start = |threads| notifications.send(Notification::AwaitThreads { ino, threads });
-        let id = self.open.get_mut(&ino).and_then(|open| open.stragglers.wait(start));
-        self.thread_waits.extend(id.map(|id| (id, (ino, Some(token)))));
-        id.is_some()
+    /// Returns whether the reply to a write must wait for a visit; see [`Refresh::hold_write`].
+    pub fn hold_for_visit(&mut self, token: Token, request: &InFlight) -> bool {
+        let InFlight::Write { ino, mapped: false, .. } = request else { return false };
+        self.refreshes.get_mut(ino).is_some_and(|refresh| refresh.hold_write(token))
     }
 
     /// Returns whether a reply must wait for a refresh. Its attributes must have been observed.
@@ -388,59 +334,39 @@ impl Files {
         };
         let Some(file) = self.files.get_mut(&ino) else { return false };
         if let Some(found) = reply.attributes() {
+            if let InFlight::Visit { .. } = request
+                && let Some(size) =
+                    self.refreshes.get_mut(&ino).and_then(|it| it.answer_visit(file))
+            {
+                found.size = size;
+                return false;
+            }
             match request.always_sets_size() {
                 true => found.size = file.size_to_set(thread),
                 false => file.on_size_found(token, found.size),
             }
         }
         let Some(open) = self.open.get_mut(&ino) else { return false };
-        if let InFlight::Revalidate { .. } = request {
-            open.revalidations = open.revalidations.saturating_sub(1);
-            open.revalidated_at = Some(now);
-        }
-        if matches!(
-            request,
-            InFlight::Revalidate { .. } | InFlight::Lock { .. } | InFlight::Open { .. }
-        ) {
-            open.skipped_checks = 0;
-        }
         let refresh = self.refreshes.get(&ino);
         match (request, reply) {
-            (InFlight::Revalidate { .. }, Reply::Attributes(found)) => {
-                if file.try_shrink(token, thread, found.size) {
-                    // If the kernel already has this size, only a new mtime makes it drop the stale
-                    // pages. Applications never see this reply.
-                    let nanos = found.mtime.nanos + 1 + (token.0 % 999_999) as u32;
-                    found.mtime.nanos = nanos % 1_000_000_000;
-                    return false;
-                }
+            (InFlight::Revalidate { .. }, Reply::Attributes(_)) => {
+                open.revalidated_at = Some(now);
                 // The refresh, if any, does the work of the check.
                 self.cancel_check(ino);
                 self.schedule_check(now, ino);
                 self.refresh(ino, Some(token))
             }
             (InFlight::SetAttributes { truncates: true, .. }, _) => {
-                let waits = refresh.is_some_and(Refresh::is_extending);
+                let waits = refresh.is_some_and(Refresh::is_resizing);
                 self.truncations.extend(waits.then_some((ino, token)));
                 waits
             }
             // Without another handle, the kernel may not know the inode yet.
             (_, Reply::Created(..)) => open.handles > 1 && self.refresh(ino, Some(token)),
-            (_, Reply::Attributes(found) | Reply::Entry(found)) => {
-                if request.always_sets_size() {
-                    self.refresh(ino, Some(token))
-                } else if file.is_only_lowered_by(found.size) {
-                    false
-                } else if file.try_shrink_by_stat(token, thread, found.size) {
-                    open.shrinking_readers.insert(thread, now + limits::REPLY_PROCESSING_MAX);
-                    false
-                } else {
-                    self.refresh(ino, Some(token))
-                }
-            }
+            (_, Reply::Attributes(_) | Reply::Entry(_)) => self.refresh(ino, Some(token)),
             (InFlight::Open { .. }, Reply::Opened(_)) | (InFlight::Lock { .. }, Reply::Done) => {
                 if file.take_may_revert() {
-                    let id = notifications.send(Notification::wait_for_inode_lock(ino));
+                    let id = notifications.send(Notification::Visit(ino, Visit::Lock));
                     self.lock_waits.insert(id, (ino, Vec::new()));
                 }
                 match self.lock_waits.values_mut().rfind(|(other, _)| *other == ino) {
@@ -514,18 +440,12 @@ impl Files {
         let found = reply.attributes().map(|found| (found.ino, found.size));
         let Some(ino) = request.inode().or(found.map(|(ino, _)| ino)) else { return };
         let Some(file) = self.files.get_mut(&ino) else { return };
-        if matches!(request, InFlight::Revalidate { .. })
-            && file.is_shrinking()
-            && let Some(open) = self.open.get_mut(&ino)
-        {
-            open.shrinking_readers.insert(thread, now + limits::REPLY_PROCESSING_MAX);
-        }
+        let truncates = matches!(request, InFlight::SetAttributes { truncates: true, .. });
         match found {
-            Some((_, size)) if request.always_sets_size() => return file.on_size_set(thread, size),
-            Some((_, size)) => {
-                file.on_size_sent(token, size);
-                return self.on_size_offered(ino, thread);
+            Some((_, size)) if request.always_sets_size() => {
+                return file.on_size_set(thread, size, truncates);
             }
+            Some((_, size)) => return file.on_size_sent(token, size),
             None => {}
         }
         if let (&InFlight::ModifyRange { size_min, .. }, Reply::Done | Reply::Written(1..)) =
@@ -534,27 +454,19 @@ impl Files {
             let end =
                 size_min + if let Reply::Written(length) = *reply { length.into() } else { 0 };
             // See `KernelCache::clamp_copy`, which needs the size before the next attributes come.
-            if file.is_shrinking() && end > file.size() {
+            if file.is_oversized() && end > file.size() {
                 file.infer_size(self.clock, end);
             }
         }
         match (request, &*reply) {
             (&InFlight::Read { range, paged: true, .. }, Reply::Bytes(bytes)) => {
                 if (bytes.len() as u64) < range.length {
-                    // A refresh that begins now could supersede this reply too.
-                    if file.is_shrinking()
-                        && !self.refreshes.contains_key(&ino)
-                        && let Some(open) = self.open.get_mut(&ino)
-                    {
-                        open.shrinking_readers.insert(thread, now + limits::REPLY_PROCESSING_MAX);
-                    }
                     file.on_short_read(self.clock, token, range.offset + bytes.len() as u64);
-                    self.open.entry(ino).and_modify(|open| open.stragglers.on_last_page_read());
                     self.refreshes.entry(ino).and_modify(|refresh| refresh.limit(file.size()));
                 }
                 let revalidated_at = self.open.get(&ino).and_then(|open| open.revalidated_at);
                 let is_fault = revalidated_at.is_none_or(|at| at + REVALIDATION_AGE_MAX <= now);
-                if is_fault && !file.is_leased(now) && !file.is_shrinking() {
+                if is_fault && !file.is_leased(now) {
                     file.mark_stale(Span::ALL);
                     self.refresh(ino, None);
                 }
@@ -601,40 +513,44 @@ impl Files {
 
     /// Observes a notification that is being sent, for any reason.
     pub fn on_notification(&mut self, id: u64, notification: &Notification) {
-        if let Notification::AwaitThreads { ino, .. } = notification {
-            self.thread_waits.entry(id).or_insert((*ino, None));
-        }
         if let Some((ino, dropped)) = notification.target()
-            && let Some(file) = self.files.get_mut(&ino)
-            && self.sent.insert(id, SentNotification { ino, at: self.clock, dropped }).is_none()
+            && self.files.contains_key(&ino)
         {
-            file.on_notification_sent();
+            self.sent.insert(id, SentNotification { ino, at: self.clock, dropped });
+        }
+    }
+
+    /// Whether a visit of the file may be running.
+    pub fn expects_visit(&self, ino: InodeId) -> bool {
+        self.sent.values().any(|sent| sent.ino == ino && sent.dropped.is_none())
+    }
+
+    pub fn on_visited(&mut self, id: u64, size: u64) {
+        if let Some(SentNotification { ino, .. }) = self.sent.get(&id)
+            && let Some((file, refresh)) = self.files.get_mut(ino).zip(self.refreshes.get_mut(ino))
+        {
+            refresh.on_visited(id, file, size);
         }
     }
 
     pub fn on_notified(&mut self, id: u64) {
         if let Some((ino, waiters)) = self.lock_waits.remove(&id) {
-            self.files.entry(ino).and_modify(File::mark_resized);
+            self.files.entry(ino).and_modify(File::on_reverted);
             for token in waiters {
                 if !self.refresh(ino, Some(token)) {
                     self.released.push_back(Released { token, size: None });
                 }
             }
         }
-        let ino = if let Some((ino, waiter)) = self.thread_waits.remove(&id) {
-            self.open.entry(ino).and_modify(|open| open.stragglers.on_waited(id));
-            self.released.extend(waiter.map(|token| Released { token, size: None }));
-            ino
-        } else {
-            let Some(SentNotification { ino, at, dropped }) = self.sent.remove(&id) else { return };
-            self.files.entry(ino).and_modify(|file| file.on_notified(self.clock, at, dropped));
-            ino
-        };
+        let Some(SentNotification { ino, at, dropped }) = self.sent.remove(&id) else { return };
+        if let Some((file, dropped)) = self.files.get_mut(&ino).zip(dropped) {
+            file.on_invalidated(at, dropped);
+        }
         if let Some((file, refresh)) = self.files.get_mut(&ino).zip(self.refreshes.get_mut(&ino)) {
             refresh.on_notified(id, file);
             refresh.limit(file.size());
             self.ready.push(ino);
-            if !refresh.is_extending() {
+            if !refresh.is_resizing() {
                 let truncation = self.truncations.remove(&ino);
                 self.released.extend(truncation.map(|token| Released { token, size: None }));
             }
@@ -653,14 +569,11 @@ impl Files {
         {
             let Some(refresh) = self.refreshes.get_mut(&ino) else { continue };
             let file = self.files.get_mut(&ino).expect("only known files are refreshed");
-            let has_readers = |open: &OpenFile| {
-                open.shrinking_readers.values().any(|until| now < *until)
-                    || open.revalidations > 0 && !refresh.has_started()
-            };
-            let is_busy = requests.locks_pages(ino) || self.open.get(&ino).is_some_and(has_readers);
-            let stragglers = self.open.get_mut(&ino).map(|open| &mut open.stragglers);
+            let unblocked = refresh.unblock(now, file, |token| requests.locks_a_directory(token));
+            self.released.extend(unblocked.into_iter().map(|token| Released { token, size: None }));
+            let (is_open, is_busy) = (self.open.contains_key(&ino), requests.locks_pages(ino));
             let Some(Refreshed { waiters, size, next }) =
-                refresh.advance(now, ino, file, stragglers, is_busy, notifications)
+                refresh.advance(now, ino, file, is_open, is_busy, notifications)
             else {
                 continue;
             };
@@ -680,14 +593,6 @@ impl Files {
         {
             self.cancel_check(ino);
             let Some(file) = self.files.get_mut(&ino) else { continue };
-            let open = self.open.get_mut(&ino).expect("only open files are checked");
-            if !file.is_shrinking() && open.revalidations == 0 {
-                open.skipped_checks = 0;
-            } else if open.skipped_checks < SKIPPED_CHECKS_MAX {
-                open.skipped_checks += 1;
-                self.schedule_check(now, ino);
-                continue;
-            }
             if !file.is_leased(now) {
                 file.mark_stale(Span::ALL);
             }

@@ -16,12 +16,23 @@ impl KernelCache {
     }
 
     /// Refreshes each file as for a lock on it. If that takes time, returns `true`, and later emits
-    /// a reply with the token `id`.
-    pub(in crate::fs) fn refresh_files(&mut self, now: Time, id: u64, files: &[InodeId]) -> bool {
+    /// a reply with the token `id`. The grant may hold the lock of a `directory`.
+    pub(in crate::fs) fn refresh_files(
+        &mut self,
+        now: Time,
+        id: u64,
+        files: &[InodeId],
+        directory: Option<InodeId>,
+    ) -> bool {
         let (id, mut reply, mut waits) = (Token(id), Reply::Done, 0);
         for &ino in files {
             let request = InFlight::Lock { ino };
-            if self.files.hold(now, id, 0, &request, &mut reply, &mut self.notifications) {
+            // Awaiting an inode lock takes a visit, which that directory lock could block.
+            let is_held = match directory {
+                Some(_) => self.files.refresh(ino, Some(id)),
+                None => self.files.hold(now, id, 0, &request, &mut reply, &mut self.notifications),
+            };
+            if is_held {
                 waits += 1;
             } else if self.files.is_leased(now, ino) {
                 self.files.unverified.remove(&ino);
@@ -29,7 +40,8 @@ impl KernelCache {
         }
         if waits > 0 {
             let (content, countdown) = (ContentCache::Bypass, self.countdown(now));
-            self.requests.begin(id, 0, InFlight::Attributes);
+            let locks = |ino| InFlight::Name { parents: [ino; 2], name: None, cacheable: true };
+            self.requests.begin(id, 0, directory.map_or(InFlight::Attributes, locks));
             self.held.add(id, HeldReply { reply, content, waits, countdown });
             self.advance(now);
         }

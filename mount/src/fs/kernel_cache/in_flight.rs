@@ -12,6 +12,10 @@ use crate::fs::requests::{Handle, OpenMode, Request, Token, WriteKind};
 #[derive(Clone, Debug)]
 pub(super) enum InFlight {
     Attributes,
+    /// A lookup by number. For an inode that the kernel knows, it comes from a visit.
+    Visit {
+        ino: InodeId,
+    },
     Revalidate {
         ino: InodeId,
     },
@@ -100,9 +104,8 @@ impl InFlight {
             }
             // The kernel holds no lock for these requests, and ignores outdated attributes in their
             // replies.
-            Request::GetAttributes { .. }
-            | Request::LookupNumber { .. }
-            | Request::LookupParent { .. } => InFlight::Attributes,
+            Request::GetAttributes { .. } | Request::LookupParent { .. } => InFlight::Attributes,
+            Request::LookupNumber { ino } => InFlight::Visit { ino: *ino },
             Request::Revalidate { ino } => InFlight::Revalidate { ino: *ino },
             Request::SetAttributes { ino, set } | Request::Truncate { ino, set, .. } => {
                 InFlight::SetAttributes { ino: *ino, truncates: set.size.is_some() }
@@ -154,6 +157,7 @@ impl InFlight {
     pub fn inode(&self) -> Option<InodeId> {
         match *self {
             InFlight::Revalidate { ino }
+            | InFlight::Visit { ino }
             | InFlight::SetAttributes { ino, .. }
             | InFlight::ModifyRange { ino, .. }
             | InFlight::Open { ino, .. }
@@ -228,6 +232,13 @@ impl InFlightRequests {
     /// Whether any request holds the directory's lock.
     pub fn locks_directory(&self, directory: InodeId) -> bool {
         self.locked_directories.contains_key(&directory)
+    }
+
+    /// Whether this request may hold any directory's lock.
+    pub fn locks_a_directory(&self, token: Token) -> bool {
+        self.get(token).is_some_and(|(_, request)| {
+            matches!(request, InFlight::Visit { .. }) || directories_locked_by(request).count() > 0
+        })
     }
 
     /// Whether any request holds page locks on the inode.

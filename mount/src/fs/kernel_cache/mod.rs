@@ -40,12 +40,11 @@ mod in_flight;
 mod inheritance;
 mod invalidations;
 mod listings;
-mod notifications;
+pub(crate) mod notifications;
 mod refresh;
 mod replies;
 mod snap_dirs;
 mod span;
-mod stragglers;
 mod ttl;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -76,6 +75,7 @@ use ttl::Ttls;
 
 pub(crate) use drains::{BACKGROUND_MAX, DrainScope};
 pub use notifications::SizeExtension;
+pub(crate) use notifications::Visit;
 pub use ttl::Leases;
 
 /// A wait for the kernel that has taken too long.
@@ -146,8 +146,8 @@ pub struct KernelCache {
     /// `None` if the driver does not send size extensions.
     extensions: Option<VecDeque<SizeExtension>>,
     markers: VecDeque<u64>,
-    /// `None` if the driver cannot wait for threads.
-    thread_waits: Option<VecDeque<(u64, Vec<u32>)>>,
+    /// `None` if the driver makes no visits.
+    visits: Option<VecDeque<(u64, InodeId, Visit)>>,
     timeouts: VecDeque<Timeout>,
     outputs: VecDeque<CacheOutput>,
 }
@@ -317,13 +317,22 @@ impl KernelCache {
         self.ttls.dentries.can_expire && self.invalidations.expires_only(invalidation)
     }
 
-    pub(crate) fn enable_thread_waits(&mut self) {
-        self.thread_waits.get_or_insert_default();
+    pub(crate) fn enable_visits(&mut self) {
+        self.visits.get_or_insert_default();
     }
 
-    /// Returns an ID for [`KernelCache::on_invalidated`], and the threads that must run before.
-    pub(crate) fn poll_thread_wait(&mut self) -> Option<(u64, Vec<u32>)> {
-        self.thread_waits.as_mut()?.pop_front()
+    /// Returns the next visit, with an ID for [`KernelCache::on_invalidated`].
+    pub(crate) fn poll_visit(&mut self) -> Option<(u64, InodeId, Visit)> {
+        self.visits.as_mut()?.pop_front()
+    }
+
+    pub(crate) fn expects_visit(&self, ino: InodeId) -> bool {
+        self.files.expects_visit(ino)
+    }
+
+    /// Reports the result of a successful [`Visit::Size`], before its completion.
+    pub(crate) fn on_visited(&mut self, id: u64, size: u64) {
+        self.files.on_visited(id, size);
     }
 
     /// See [`Files::is_old_kernel`].
@@ -384,11 +393,8 @@ impl KernelCache {
         | Invalidation::Names { directory: ino }) = what;
         self.files.on_lease_lost(now, ino);
         let had_listing = self.listings.invalidate(ino);
-        // A needless invalidation could supersede the reply that lowers the size.
-        let is_spared =
-            self.files.get(ino).is_some_and(|file| file.is_shrinking() && !file.is_cached());
         let may_be_known = self.is_inherited || lookups(ino) > 0;
-        let inodes = Vec::from_iter((ino == ROOT || may_be_known && !is_spared).then_some(ino));
+        let inodes = Vec::from_iter((ino == ROOT || may_be_known).then_some(ino));
         let mut conditions = RecallConditions {
             pages_locked: self.is_retired || self.requests.locks_pages(ino),
             writeback_timeout: self
@@ -499,7 +505,7 @@ impl KernelCache {
     pub(super) fn clamp_copy(&self, request: &mut Request) {
         if let Request::Copy { from, from_offset, to, length, .. } = request
             && let Some(file) =
-                self.files.get(from.0).filter(|file| from.0 == to.0 && file.is_shrinking())
+                self.files.get(from.0).filter(|file| from.0 == to.0 && file.is_oversized())
         {
             *length = file.size().saturating_sub(*from_offset).min(*length);
         }
@@ -695,9 +701,10 @@ impl KernelCache {
                 Some(extensions) => extensions.push_back(SizeExtension { id, ino, size }),
                 None => self.files.on_notified(id),
             },
-            Notification::AwaitThreads { threads, .. } => match &mut self.thread_waits {
-                Some(waits) => waits.push_back((id, threads)),
-                None => self.files.on_notified(id),
+            Notification::Visit(ino, visit) => match (&mut self.visits, visit) {
+                (Some(visits), _) => visits.push_back((id, ino, visit)),
+                (None, Visit::Lock) => self.notify(id, Notification::wait_for_inode_lock(ino)),
+                (None, Visit::Size) => self.files.on_notified(id),
             },
             Notification::QueueMarker => self.markers.push_back(id),
         }

@@ -19,6 +19,16 @@ pub struct SizeExtension {
     pub size: u64,
 }
 
+/// A system call on a file by a thread of the mount, which finds it with a
+/// [`Request::LookupNumber`](crate::fs::requests::Request::LookupNumber).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Visit {
+    /// Applies the reply to that lookup, and reports the kernel's size.
+    Size,
+    /// Waits for the current holder of the inode lock.
+    Lock,
+}
+
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Notification {
     Invalidate(KernelInvalidation),
@@ -28,11 +38,7 @@ pub(super) enum Notification {
     },
     /// Completes once the mount has received all requests that are now in the kernel's queue.
     QueueMarker,
-    /// Completes once these threads have run; see [`super::stragglers`].
-    AwaitThreads {
-        ino: InodeId,
-        threads: Vec<u32>,
-    },
+    Visit(InodeId, Visit),
 }
 
 impl Notification {
@@ -45,20 +51,20 @@ impl Notification {
         })
     }
 
-    /// Waits for the current holder of a file's inode lock. To invalidate a dentry, Linux locks the
-    /// parent before it checks that this is a directory (`fuse_reverse_inval_entry`).
+    /// Like [`Visit::Lock`], before Linux 6.19. To invalidate a dentry, those versions lock the
+    /// parent before they check that it is a directory (`fuse_reverse_inval_entry`).
     pub fn wait_for_inode_lock(ino: InodeId) -> Self {
         Notification::Invalidate(KernelInvalidation::Entry { parent: ino, name: b"-".to_vec() })
     }
 
-    /// The inode whose requests this may supersede, and the pages that an invalidation drops.
+    /// The inode that this concerns, and the pages that an invalidation drops.
     pub fn target(&self) -> Option<(InodeId, Option<Span>)> {
         use KernelInvalidation::{Attributes, Inode, Pages};
         match *self {
             Self::Invalidate(Inode { ino }) => Some((ino, Some(Span::ALL))),
             Self::Invalidate(Pages { ino, first, end }) => Some((ino, Some(Span { first, end }))),
             Self::Invalidate(Attributes { ino }) => Some((ino, Some(Span::default()))),
-            Self::Extend { ino, .. } => Some((ino, None)),
+            Self::Extend { ino, .. } | Self::Visit(ino, _) => Some((ino, None)),
             _ => None,
         }
     }

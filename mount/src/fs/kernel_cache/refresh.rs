@@ -5,35 +5,51 @@
 //! *refresh* uses notifications instead, which are complete when they return:
 //!
 //! 1. Drop the stale pages. This waits for the reads in flight, and later reads get newer data. It
-//!    also supersedes all replies, so those that lower the size must have been applied before.
-//! 2. Wait for [stragglers](super::stragglers), and raise the size.
+//!    also supersedes all replies.
+//! 2. Raise the size.
 //! 3. Drop the empty page that step 2 leaves behind. A reader would hold a reference to it while
 //!    waiting for its data, and could then combine that data with a later size. Also drop the old
 //!    last page if it was read in between, because the kernel may have zeroed its end.
+//! 4. Lower the size, which no notification can do. A thread of the mount [visits](Visit) the file,
+//!    and applies the reply to its own lookup. It then reads the kernel's size, so an attempt that
+//!    was superseded can be repeated.
 //!
 //! These steps need only page locks, so a request that holds an inode or directory lock can wait
-//! for them. One refresh runs per file at a time.
+//! for them. A visit may also need the root directory's lock; see [`Refresh::unblock`]. One refresh
+//! runs per file at a time.
 
+use std::time::Duration;
+
+use dfs_proto::countdown::Countdown;
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
 
 use super::file::{Changes, File};
-use super::notifications::{Notification, Notifications};
+use super::notifications::{Notification, Notifications, Visit};
 use super::span::Span;
-use super::stragglers::Stragglers;
 use crate::fs::requests::Token;
+
+/// How long a visit may take to reach the mount.
+const VISIT_DELAY_MAX: Duration = limits::OP_TIMEOUT.checked_div(4).unwrap();
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 enum Step {
     #[default]
     DropStale,
-    /// Precedes `DropStale` if a straggler is about to lower the size.
-    AwaitShrink,
-    AwaitStragglers,
     Extend,
     DropLast,
-    Done,
+    Lower,
+}
+
+/// How far a visit has come.
+#[derive(Clone, Copy, Debug, Default)]
+enum Progress {
+    Sent(Countdown),
+    Arrived,
+    Answered,
+    #[default]
+    Complete,
 }
 
 /// The running refresh of a file, and the next one.
@@ -44,7 +60,11 @@ pub(super) struct Refresh {
     sent: Option<u64>,
     /// When the step stops waiting for the file to become quiet.
     postponed_until: Option<Time>,
-    has_awaited_shrink: bool,
+    visit: Progress,
+    /// When to release the requests that may block a visit.
+    unblock_at: Option<Time>,
+    /// The writes whose replies would supersede a visit.
+    writes: Vec<Token>,
     changes: Changes,
     /// The requests that wait for this refresh.
     waiters: Vec<Token>,
@@ -61,19 +81,20 @@ pub(super) struct Refreshed {
 
 impl Refresh {
     pub fn has_started(&self) -> bool {
-        match self.step {
-            Step::DropStale => self.sent.is_some(),
-            Step::AwaitShrink => false,
-            _ => true,
-        }
+        self.step != Step::DropStale || self.sent.is_some()
     }
 
-    pub fn is_extending(&self) -> bool {
+    fn is_extending(&self) -> bool {
         self.step == Step::Extend && self.sent.is_some()
     }
 
+    /// Whether a thread of the mount may be about to set the size.
+    pub fn is_resizing(&self) -> bool {
+        self.is_extending() || matches!(self.visit, Progress::Answered)
+    }
+
     pub fn deadline(&self) -> Option<Time> {
-        self.postponed_until
+        self.postponed_until.or(self.unblock_at)
     }
 
     /// Makes sure that all changes to `file` so far are covered, and lets a request wait for that.
@@ -92,46 +113,89 @@ impl Refresh {
         }
     }
 
+    /// Returns whether the reply to a write must wait, so that a busy writer cannot starve a visit.
+    pub fn hold_write(&mut self, token: Token) -> bool {
+        self.writes.extend((self.step == Step::Lower).then_some(token));
+        self.step == Step::Lower
+    }
+
+    pub fn on_visit_arrived(&mut self) {
+        if let Progress::Sent(_) = self.visit {
+            self.visit = Progress::Arrived;
+        }
+    }
+
+    /// Returns the size with which to answer a visit at once, if the refresh waits for that.
+    pub fn answer_visit(&mut self, file: &mut File) -> Option<u64> {
+        self.sent.filter(|_| self.step == Step::Lower)?;
+        self.visit = Progress::Answered;
+        Some(file.lower())
+    }
+
+    /// Records the kernel's size at the end of the visit `id`.
+    pub fn on_visited(&mut self, id: u64, file: &mut File, size: u64) {
+        if self.sent == Some(id) {
+            self.visit = Progress::Complete;
+            file.on_size_reached(size);
+        }
+    }
+
+    /// Returns the requests that must stop waiting, because a visit may be waiting for them: a
+    /// write can have a page locked, and others a directory. The kernel does not reveal all such
+    /// cycles, so a visit that still does not arrive is given up.
+    pub fn unblock(
+        &mut self,
+        now: Time,
+        file: &mut File,
+        locks_directory: impl Fn(Token) -> bool,
+    ) -> Vec<Token> {
+        if self.unblock_at.is_none_or(|at| now < at) {
+            return Vec::new();
+        }
+        self.unblock_at = Some(now + limits::RECALL_WAIT_MAX);
+        let mut released = std::mem::take(&mut self.writes);
+        if let (Progress::Sent(countdown), Some(id)) = (&mut self.visit, self.sent) {
+            for waiters in self.next.iter_mut().chain([&mut self.waiters]) {
+                released.extend(waiters.extract_if(.., |token| locks_directory(*token)));
+            }
+            if countdown.is_over(now) {
+                self.on_notified(id, file);
+            }
+        }
+        released
+    }
+
     pub fn on_notified(&mut self, id: u64, file: &mut File) {
         if self.sent.take_if(|sent| *sent == id).is_none() {
             return;
         }
         self.step = match self.step {
-            Step::AwaitShrink => Step::DropStale,
-            Step::DropStale if self.changes.is_resized => Step::AwaitStragglers,
-            Step::AwaitStragglers => Step::Extend,
+            Step::DropStale if self.changes.is_resized => Step::Extend,
             Step::Extend => {
-                file.on_extended(self.changes.size);
+                file.on_size_reached(self.changes.size);
                 Step::DropLast
             }
-            _ => Step::Done,
+            Step::Lower if !matches!(std::mem::take(&mut self.visit), Progress::Complete) => {
+                file.on_visit_failed();
+                Step::Lower
+            }
+            _ => Step::Lower,
         };
     }
 
     /// Sends the next notification, or completes the refresh.
     ///
     /// While the file `is_busy`, each step is postponed briefly. That is not needed for
-    /// correctness. It keeps notifier threads from blocking in the kernel, and lets short reads and
-    /// revalidations lower the size before they are superseded.
+    /// correctness. It keeps notifier threads from blocking in the kernel.
     pub fn advance(
         &mut self,
         now: Time,
         ino: InodeId,
         file: &mut File,
-        mut stragglers: Option<&mut Stragglers>,
+        is_open: bool,
         is_busy: bool,
         notifications: &mut Notifications,
     ) -> Option<Refreshed> {
-        let mut await_stragglers = || {
-            let start = |threads| notifications.send(Notification::AwaitThreads { ino, threads });
-            stragglers.as_mut()?.wait(start)
-        };
-        if self.step == Step::AwaitStragglers && self.sent.is_none() {
-            self.sent = await_stragglers();
-            if self.sent.is_none() {
-                self.step = Step::Extend;
-            }
-        }
         if self.sent.is_some() {
             return None;
         }
@@ -139,27 +203,30 @@ impl Refresh {
             self.changes.size = file.size();
         }
         let size = self.changes.size;
+        if size == 0 && self.has_started() {
+            (self.step, self.postponed_until) = (Step::Lower, None);
+        }
         let is_done = match self.step {
-            Step::AwaitShrink | Step::DropStale => !file.is_due(),
-            Step::AwaitStragglers | Step::Extend | Step::DropLast => size == 0,
-            Step::Done => true,
+            Step::DropStale => !file.is_due(),
+            Step::Extend | Step::DropLast => false,
+            // Visiting a closed file could make an unmount fail.
+            Step::Lower => !(file.is_oversized() && is_open),
         };
         if is_done {
             let next = self.next.take().map(|waiters| Refresh { waiters, ..Refresh::default() });
+            self.waiters.append(&mut self.writes);
             return Some(Refreshed { waiters: std::mem::take(&mut self.waiters), size, next });
+        }
+        if self.step == Step::Lower {
+            self.sent = Some(notifications.send(Notification::Visit(ino, Visit::Size)));
+            self.visit = Progress::Sent(Countdown::new(now, VISIT_DELAY_MAX));
+            self.unblock_at.get_or_insert(now + limits::RECALL_WAIT_MAX);
+            return None;
         }
         if is_busy && now < *self.postponed_until.get_or_insert(now + limits::RECALL_WAIT_MAX) {
             return None;
         }
         self.postponed_until = None;
-        if !self.has_started()
-            && file.is_shrinking()
-            && !std::mem::replace(&mut self.has_awaited_shrink, true)
-            && let Some(id) = await_stragglers()
-        {
-            (self.step, self.sent) = (Step::AwaitShrink, Some(id));
-            return None;
-        }
         self.sent = Some(notifications.send(match self.step {
             Step::DropStale => {
                 self.changes = file.take_changes();
@@ -177,6 +244,6 @@ impl Refresh {
 
     /// The requests that waited for an inode that the kernel has evicted.
     pub fn into_waiters(self) -> impl Iterator<Item = Token> {
-        self.waiters.into_iter().chain(self.next.into_iter().flatten())
+        self.waiters.into_iter().chain(self.writes).chain(self.next.into_iter().flatten())
     }
 }

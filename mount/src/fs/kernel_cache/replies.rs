@@ -8,7 +8,7 @@ use dfs_proto::countdown::Countdown;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
-use dfs_proto::types::{Attributes, InodeId};
+use dfs_proto::types::InodeId;
 
 use super::file::{File, Source};
 use super::files::Released;
@@ -51,7 +51,7 @@ impl KernelCache {
                     countdown = Countdown::new(now, limits::MAPPED_RECALL_WAIT_MAX);
                 }
                 let notifications = &mut self.notifications;
-                usize::from(self.files.hold_for_stragglers(token, request, notifications))
+                usize::from(self.files.hold_for_visit(token, request))
                     + usize::from(self.files.hold(
                         now,
                         token,
@@ -203,13 +203,8 @@ impl KernelCache {
         let mut policy = CachePolicy::default();
         if let Some((thread, request)) = self.requests.end(token) {
             self.files.on_reply(now, token, thread, &request, &mut reply);
-            if let Reply::Listing(listing @ Listing { plus: true, .. }) = &reply {
-                for entry in &listing.entries[listing.start..] {
-                    self.files.on_size_offered(entry.attributes.ino, thread);
-                }
-            }
             if !self.is_disabled {
-                policy = self.policy(now, token, &request, &reply, lookups, leases);
+                policy = self.policy(now, &request, &reply, lookups, leases);
                 policy.content = content;
             }
             let is_async = matches!(&reply, Reply::Bytes(bytes)
@@ -242,7 +237,6 @@ impl KernelCache {
     fn policy(
         &mut self,
         now: Time,
-        token: Token,
         request: &InFlight,
         reply: &Reply,
         lookups: impl Fn(InodeId) -> u64,
@@ -253,8 +247,11 @@ impl KernelCache {
             self.snap_dirs.on_attributes(found);
             // The count includes this reply, so 1 means that the inode is new to the kernel.
             let is_new = matches!(reply, Reply::Created(..)) && lookups(found.ino) <= 1;
-            if is_new || !request.always_sets_size() {
-                policy.attributes = self.attributes_ttl(now, token, found, leases);
+            // The reply to a visit may have an older size.
+            let is_exact = !request.always_sets_size()
+                && !matches!(*request, InFlight::Visit { ino } if self.files.is_open(ino));
+            if (is_new || is_exact) && self.files.may_cache(found.ino) {
+                policy.attributes = self.ttls.attributes(now, found, leases);
             }
         }
         match (request, reply) {
@@ -284,7 +281,7 @@ impl KernelCache {
                     self.invalidations.drop_pages(ino);
                 }
                 if listing.plus {
-                    let may_cache = |file| self.files.try_cache(file, token);
+                    let may_cache = |file| self.files.may_cache(file);
                     policy.entries = self.ttls.entries(now, ino, listing, leases, may_cache);
                     let count =
                         self.requests.entries_before_wait(&listing.entries[listing.start..]);
@@ -294,16 +291,5 @@ impl KernelCache {
             _ => {}
         }
         policy
-    }
-
-    fn attributes_ttl(
-        &mut self,
-        now: Time,
-        token: Token,
-        found: &Attributes,
-        leases: &Leases,
-    ) -> Duration {
-        let ttl = self.ttls.attributes(now, found, leases);
-        if !ttl.is_zero() && self.files.try_cache(found.ino, token) { ttl } else { Duration::ZERO }
     }
 }

@@ -402,7 +402,10 @@ impl Translator {
                 );
             }
             Request::LookupNumber { ino } => {
-                self.calls.query(token, ReplyKind::LookupByNumber, Query::Attributes { ino })
+                // The mount's own threads must find an open file even if it is unlinked.
+                let is_open = self.opens.handles.is_inode_open(ino);
+                let kind = if is_open { ReplyKind::Entry } else { ReplyKind::LookupByNumber };
+                self.calls.query(token, kind, Query::Attributes { ino })
             }
             Request::LookupParent { ino } => {
                 self.calls.call(

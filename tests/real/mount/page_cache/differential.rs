@@ -34,8 +34,8 @@ enum Sharing {
     OneMount,
     /// The mounts take turns under a lock, and do nothing else to stay coherent.
     Locked(Locking),
-    /// The mounts take turns without a lock, and use the manual's workarounds for mappings,
-    /// `sendfile` and truncation.
+    /// The mounts take turns without a lock, and use the manual's workarounds for mappings and
+    /// `sendfile`.
     Unlocked,
 }
 
@@ -53,8 +53,6 @@ struct Run<'a> {
     mount: usize,
     /// Whether that mount has neither opened nor locked the file in this turn.
     may_lag: bool,
-    /// Whether the file became shorter in this turn.
-    has_shrunk: bool,
 }
 
 impl<'a> Run<'a> {
@@ -81,16 +79,13 @@ impl<'a> Run<'a> {
             held,
             mount: 0,
             may_lag: false,
-            has_shrunk: false,
         }
     }
 
     /// On failure, returns the step's index and a message.
     fn run(mut self, steps: &[Step]) -> Result<(), (usize, String)> {
         for (index, step) in steps.iter().enumerate() {
-            let size = self.size();
             self.step(step).map_err(|message| (index, message))?;
-            self.has_shrunk |= self.size() < size;
         }
         let expected = fs::read(&self.tmpfs[0].path).unwrap();
         let paths = self.dfs.map(|application| application.path);
@@ -146,12 +141,7 @@ impl<'a> Run<'a> {
             return Ok(());
         }
         self.dfs[previous].sync_mappings()?;
-        // Only an open or a lock guarantees the size after another mount's truncation.
-        let must_open = std::mem::take(&mut self.has_shrunk) && !self.is_uncached;
-        if must_open {
-            File::open(&self.dfs[next].path)?;
-        }
-        self.may_lag = !must_open;
+        self.may_lag = true;
         Ok(())
     }
 
@@ -251,6 +241,12 @@ fn descriptors_under_separate_locks_match_tmpfs() {
     require!(Fuse);
     let lockings = [Locking::LockFile, Locking::ClosedLockFile, Locking::Directory];
     check(&Mounts::new(), &lockings.map(Sharing::Locked));
+}
+
+#[test]
+fn descriptors_of_hidden_threads_match_tmpfs() {
+    require!(Fuse);
+    check(&Mounts::blind(), &[Sharing::Unlocked, Sharing::Locked(Locking::Flock)]);
 }
 
 #[test]

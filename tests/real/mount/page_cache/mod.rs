@@ -8,6 +8,7 @@ mod followers;
 mod handover;
 mod locks;
 mod records;
+mod truncations;
 
 use std::fs::{self, File};
 use std::io;
@@ -32,16 +33,21 @@ struct Mounts {
 
 impl Mounts {
     fn new() -> Self {
-        Self::with(&[])
+        Self::with(Mount::with, &[])
+    }
+
+    /// Mounts that cannot tell the test's threads apart, or see them in /proc.
+    fn blind() -> Self {
+        Self::with(Mount::blind, &[])
     }
 
     fn uncached() -> Self {
-        Self::with(&["-o", "nocache"])
+        Self::with(Mount::with, &["-o", "nocache"])
     }
 
-    fn with(arguments: &[&str]) -> Self {
+    fn with(mount: fn(&[&str]) -> Mount, arguments: &[&str]) -> Self {
         let cluster = Cluster::start(1);
-        let mount = || Mount::with(&[&["--nodes", &cluster.addresses()], arguments].concat());
+        let mount = || mount(&[&["--nodes", &cluster.addresses()], arguments].concat());
         let is_uncached = arguments.contains(&"nocache")
             || extra_mount_options().is_some_and(|options| options.contains("nocache"));
         Mounts { mounts: [mount(), mount()], _cluster: cluster, is_uncached, files: 0.into() }

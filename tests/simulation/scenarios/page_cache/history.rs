@@ -32,7 +32,6 @@ pub struct History {
     changes: Vec<Change>,
     /// The content after all changes, including those in progress.
     latest: Vec<u8>,
-    was_truncated_on: [bool; 2],
     clock: u64,
 }
 
@@ -53,8 +52,7 @@ impl History {
     }
 
     /// Records the start of a truncation that does not extend the file. Returns its number.
-    pub fn begin_truncation(&mut self, mount: usize, size: u64) -> usize {
-        self.was_truncated_on[mount] = true;
+    pub fn begin_truncation(&mut self, size: u64) -> usize {
         self.latest.truncate(size as usize);
         let (range, size) = (size..u64::MAX, Some(size));
         self.changes.push(Change { range, value: None, size, visible_from: [u64::MAX; 2] });
@@ -88,10 +86,6 @@ impl History {
             }
         }
         values
-    }
-
-    pub fn was_truncated_on(&self, mount: usize) -> bool {
-        self.was_truncated_on[mount]
     }
 
     pub fn races_with_truncation(&self, by: Observer) -> bool {

@@ -33,7 +33,7 @@ fn start(seed: u64, linux: Linux) -> (Run, [Pid; 2]) {
     let (nodes, zones) = (vec![256 << 20; 3], vec![""; 3]);
     let plan = Plan::basic(seed).without_faults();
     let plan = Plan { nodes, zones, clients: 2, mounts: true, older_nodes: 0, speed, ..plan };
-    let mut run = Run::new(if seed % 5 == 4 { plan.with_workers() } else { plan }, None);
+    let mut run = Run::new(if seed % 7 == 4 { plan.with_workers() } else { plan }, None);
     run.form();
     let mounts = [run.start_client(0), run.start_client(1)];
     mounts.iter().for_each(|mount| run.world.mount(*mount).set_linux(linux));
@@ -93,7 +93,8 @@ fn can_damage(race: Race, workload: &Workload) -> bool {
         Race::LateTruncation => workload.uses_caches,
         // A read asks the mount first, which then drops the page.
         Race::RereadPage | Race::ZeroedWrite => workload.steps.contains(&Store),
-        Race::RevertedSize | Race::IgnoredShrink => false,
+        Race::RevertedSize => false,
+        Race::LateVisit => workload.uses_caches,
     }
 }
 
@@ -101,11 +102,11 @@ fn check(count: u64, workload: Workload) {
     for_seeds(count, |seed, linux, load| share_file(seed, linux, load, workload));
 }
 
-/// Runs `count` seeds. Any 16 consecutive seeds cover all kernels and loads.
+/// Runs `count` seeds. Any 20 consecutive seeds cover all kernels and loads.
 fn for_seeds(count: u64, test: impl Fn(u64, Linux, Load)) {
     let all = 0..env_number("DFS_SEEDS").unwrap_or(count);
     let fails = |&seed: &u64| {
-        let (linux, load) = (Linux::ALL[seed as usize % 4], LOADS[seed as usize / 4 % 4]);
+        let (linux, load) = (Linux::ALL[seed as usize % 5], LOADS[seed as usize % 4]);
         catch_panic(|| test(seed, linux, load))
             .inspect_err(|why| println!("DFS_SEED={seed} ({linux:?}, {load:?}): {why}"))
             .is_err()
@@ -124,50 +125,50 @@ const ALL_STEPS: &[Step] =
 
 #[test]
 fn process_sees_its_own_writes() {
-    check(16, small_file([&[Writer], &[]], Handover::Message, ALL_STEPS));
+    check(20, small_file([&[Writer], &[]], Handover::Message, ALL_STEPS));
 }
 
 #[test]
 fn readers_do_not_disturb_a_local_writer() {
     let roles = &[Writer, Follower, Follower, Watcher];
-    check(16, small_file([roles, &[]], Handover::Message, ALL_STEPS));
+    check(20, small_file([roles, &[]], Handover::Message, ALL_STEPS));
 }
 
 #[test]
 fn followers_see_local_appends() {
     let roles = &[Writer, Follower, Follower, Watcher];
-    check(16, small_file([roles, &[]], Handover::Message, &[Append]));
+    check(20, small_file([roles, &[]], Handover::Message, &[Append]));
 }
 
 #[test]
 fn followers_see_remote_appends() {
     let readers = &[Follower, Follower, Follower, Watcher, Watcher];
-    check(16, small_file([&[Writer], readers], Handover::Message, &[Append]));
+    check(20, small_file([&[Writer], readers], Handover::Message, &[Append]));
 }
 
 #[test]
 fn open_descriptors_see_completed_writes() {
     let roles: &[Role] = &[Writer, SlotWriter, Follower, Watcher];
-    check(16, small_file([roles; 2], Handover::Message, &[Read, SeekEnd, Append, Write]));
+    check(20, small_file([roles; 2], Handover::Message, &[Read, SeekEnd, Append, Write]));
 }
 
 #[test]
 fn followers_survive_rotation() {
     let readers = &[Follower, Follower, Watcher];
-    check(16, small_file([&[Writer], readers], Handover::Message, &[Append, Append, Rewrite]));
+    check(20, small_file([&[Writer], readers], Handover::Message, &[Append, Append, Rewrite]));
 }
 
 #[test]
 fn lock_holders_see_rewrites() {
     let roles: &[Role] = &[Writer, Writer, Watcher, Watcher];
-    check(16, small_file([roles; 2], Handover::Lock, &[Read, Read, SeekEnd, Rewrite, Sync]));
+    check(20, small_file([roles; 2], Handover::Lock, &[Read, Read, SeekEnd, Rewrite, Sync]));
 }
 
 #[test]
 fn stores_preserve_other_bytes_of_their_page() {
     let roles: &[Role] = &[Writer, SlotWriter, Follower, Watcher];
     let steps = &[Read, Append, Write, Step::Load, Store, Store, Unmap];
-    check(16, small_file([roles; 2], Handover::Lock, steps));
+    check(20, small_file([roles; 2], Handover::Lock, steps));
 }
 
 /// The writebacks exceed the kernel's limit on background requests.
@@ -180,20 +181,20 @@ fn unlock_waits_for_queued_writeback() {
 #[test]
 fn lock_shows_all_changes() {
     let roles: &[Role] = &[Writer, Writer, Follower, Watcher, Toucher];
-    check(16, small_file([roles; 2], Handover::Lock, ALL_STEPS));
+    check(20, small_file([roles; 2], Handover::Lock, ALL_STEPS));
 }
 
 #[test]
 fn open_shows_all_changes() {
     let roles: &[Role] = &[Writer, Follower, Watcher, Toucher];
-    check(16, small_file([roles; 2], Handover::Reopen, ALL_STEPS));
+    check(20, small_file([roles; 2], Handover::Reopen, ALL_STEPS));
 }
 
 #[test]
 fn nocache_has_no_exceptions() {
     let roles: &[Role] = &[Writer, SlotWriter, Follower, Watcher, Toucher];
     let steps = &[Read, SendFile, Append, Write, Rewrite];
-    check(16, Workload { uses_caches: false, ..small_file([roles; 2], Handover::Message, steps) });
+    check(20, Workload { uses_caches: false, ..small_file([roles; 2], Handover::Message, steps) });
 }
 
 /// Each mount copies the other's file into its own. It holds the inode lock of its own file while

@@ -180,9 +180,7 @@ impl Process {
         let races_before = self.kernel.races().len();
         let data = self.kernel.read(file, range.clone()).await?;
         let races = &self.kernel.races()[races_before..];
-        let has_old_size = races.contains(&Race::RevertedSize)
-            || races.contains(&Race::IgnoredShrink)
-                && self.shared.history.borrow().was_truncated_on(1 - self.mount);
+        let has_old_size = races.contains(&Race::RevertedSize);
         if file.direct || self.role != Role::Follower || !has_old_size {
             self.check_read("read", by, file, range.clone(), &data);
         }
@@ -397,7 +395,7 @@ impl Process {
                 self.write(file, WriteAt::Offset(offset), length).await?;
             }
             Step::Rewrite => {
-                let change = self.shared.history.borrow_mut().begin_truncation(self.mount, offset);
+                let change = self.shared.history.borrow_mut().begin_truncation(offset);
                 let set = SetAttributes { size: Some(offset), ..SetAttributes::default() };
                 self.kernel.setattr(self.ino, set).await?;
                 self.shared.history.borrow_mut().complete(change);

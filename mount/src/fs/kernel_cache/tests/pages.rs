@@ -23,6 +23,7 @@ impl Harness {
     fn with_page(is_leased: bool) -> Self {
         let mut harness = Harness::new();
         harness.kernel_cache.set_can_map_uncached(false);
+        harness.kernel_cache.enable_visits();
         harness.content.take_if(|_| !is_leased);
         harness.cache_policy(&STAT, Reply::Attributes(sized(1, 100)));
         harness.open();
@@ -68,6 +69,24 @@ impl Harness {
         assert_eq!(self.extension(), Some(size));
         self.complete_invalidation(FIRST_PAGE);
         self.expect_reply().1
+    }
+
+    fn expect_visit(&mut self, expected: Visit) -> u64 {
+        self.expect_nothing();
+        let (id, ino, visit) = self.kernel_cache.poll_visit().expect("a visit");
+        assert_eq!((ino, visit), (INO, expected));
+        id
+    }
+
+    /// Returns the size that the visit's lookup gets.
+    fn answer_visit(&mut self, found: Attributes) -> u64 {
+        self.answer(&Request::LookupNumber { ino: INO }, Reply::Entry(found));
+        self.expect_reply().1.attributes().expect("an entry").size
+    }
+
+    fn visited(&mut self, id: u64, size: u64) {
+        self.kernel_cache.on_visited(id, size);
+        self.invalidated(id);
     }
 
     fn run_for(&mut self, duration: Duration) {
@@ -238,51 +257,73 @@ fn session_loss_discards_recalls_and_drops_pages() {
     assert!(harness.kernel_cache.is_empty());
 }
 
-#[test]
-fn reply_that_lowers_the_size_precedes_the_refresh() {
+/// Starts with a reply that waits for the first visit after a truncation to 50 bytes.
+fn lowering(request: &Request, reply: Reply) -> (Harness, u64) {
     let mut harness = Harness::with_page(false);
-    harness.cache_policy(&REVALIDATE, Reply::Attributes(sized(2, 50)));
-    harness.thread = 2;
-    harness.answer(&STAT, Reply::Attributes(sized(2, 50)));
-    harness.expect_nothing();
-    harness.thread = 1;
-    harness.read();
-    harness.expect_refresh(50);
+    harness.answer(request, reply);
+    harness.complete_invalidation(FIRST_PAGE);
+    assert_eq!(harness.extension(), Some(50));
+    harness.complete_invalidation(FIRST_PAGE);
+    let id = harness.expect_visit(Visit::Size);
+    (harness, id)
 }
 
 #[test]
-fn refresh_waits_for_a_starved_thread_that_lowers_the_size() {
-    let mut harness = Harness::with_page(false);
-    harness.kernel_cache.enable_thread_waits();
-    harness.cache_policy(&STAT, Reply::Attributes(sized(2, 50)));
-    harness.thread = 2;
-    harness.answer(&REVALIDATE, Reply::Attributes(sized(2, 50)));
-    harness.run_for(Duration::from_secs(1));
+fn reply_with_a_smaller_size_waits_until_a_visit_has_applied_it() {
+    let (mut harness, id) = lowering(&REVALIDATE, Reply::Attributes(sized(2, 50)));
+    assert_eq!(harness.answer_visit(sized(2, 50)), 50);
+    harness.visited(id, 100); // It was superseded.
+    let id = harness.expect_visit(Visit::Size);
+    assert_eq!(harness.answer_visit(sized(3, 500)), 100, "a visit must not expose the padding");
     harness.expect_nothing();
-    let (id, threads) = harness.kernel_cache.poll_thread_wait().unwrap();
-    assert_eq!(threads, [1]);
+    harness.visited(id, 100);
+    assert_eq!(harness.expect_reply().1, Reply::Attributes(sized(2, 50)));
+}
+
+#[test]
+fn visit_delays_writes_briefly_and_truncations_until_it_is_complete() {
+    let (mut harness, id) = lowering(&STAT, Reply::Attributes(sized(2, 50)));
+    harness.answer_visit(sized(2, 50));
+    harness.finish_write(&write(0, WriteKind::At), 0, sized(3, 50));
+    harness.expect_nothing();
+    harness.wait(limits::RECALL_WAIT_MAX);
+    assert_eq!(harness.expect_reply().1, Reply::Written(3));
+    let truncation = harness.answer(&set_attributes(Some(80)), Reply::Attributes(sized(4, 80)));
+    harness.run_for(limits::MAPPED_RECALL_WAIT_MAX / 2);
+    harness.expect_nothing();
+    harness.visited(id, 50);
+    assert_eq!(harness.expect_reply().0, truncation);
+}
+
+#[test]
+fn blocked_visit_releases_directory_locks_and_is_then_given_up() {
+    let (mut harness, _) = lowering(&STAT, Reply::Attributes(sized(2, 50)));
+    let lookup = harness.answer(&lookup(), Reply::Entry(sized(2, 50)));
+    harness.expect_nothing();
+    harness.wait(limits::RECALL_WAIT_MAX);
+    assert_eq!(harness.expect_reply().0, lookup);
+    harness.run_for(limits::OP_TIMEOUT / 5);
+    harness.expect_nothing();
+    harness.run_for(limits::OP_TIMEOUT / 5);
+    assert_eq!(harness.expect_reply().1, Reply::Attributes(sized(2, 50)));
+}
+
+#[test]
+fn lock_lowers_the_size_again_after_a_late_reply() {
+    let mut harness = Harness::with_page(false);
+    harness.cache_policy(&set_attributes(None), Reply::Attributes(sized(1, 100)));
+    harness.thread = 2;
+    harness.answer(&STAT, Reply::Attributes(sized(2, 0)));
+    harness.complete_invalidation(FIRST_PAGE);
+    let id = harness.expect_visit(Visit::Size);
+    harness.answer_visit(sized(2, 0));
+    harness.visited(id, 0);
+    harness.expect_reply();
+    harness.grant_lock(sized(2, 0));
+    let id = harness.expect_visit(Visit::Lock);
     harness.invalidated(id);
-    harness.expect_refresh(50);
-}
-
-#[test]
-fn nothing_supersedes_the_smaller_size_of_a_lock_holder() {
-    let mut harness = Harness::with_page(false);
-    harness.content = Some(seconds(104));
-    harness.grant_lock(sized(2, 50));
-    harness.expect_refresh(50);
-    for request in [STAT, REVALIDATE] {
-        let policy = harness.cache_policy(&request, Reply::Attributes(sized(2, 50)));
-        assert_eq!(policy.attributes, Duration::ZERO);
-        harness.recall(7, Invalidation::Inode { ino: INO });
-        assert_eq!(harness.poll(), Some(CacheOutput::RecallDone { id: 7 }));
-        harness.run_for(Duration::from_secs(1));
-        harness.expect_nothing();
-    }
-    harness.read();
-    harness.settle();
-    let policy = harness.cache_policy(&STAT, Reply::Attributes(sized(2, 50)));
-    assert_ne!(policy.attributes, Duration::ZERO, "the read proves that the size was applied");
+    harness.complete_invalidation(KernelInvalidation::Attributes { ino: INO });
+    harness.expect_visit(Visit::Size);
 }
 
 #[test]
@@ -291,8 +332,7 @@ fn lock_waits_for_a_late_reply_that_would_restore_the_old_size() {
     harness.cache_policy(&set_attributes(None), Reply::Attributes(sized(1, 100)));
     harness.thread = 2;
     harness.grant_lock(sized(2, 200));
-    let inode_lock = harness.expect(entry_invalidation(INO, "-"));
-    harness.expect_nothing();
+    let inode_lock = harness.expect_visit(Visit::Lock);
     harness.invalidated(inode_lock);
     harness.expect_refresh(200);
 }
@@ -304,20 +344,7 @@ fn lock_waits_for_a_held_reply_that_would_restore_the_old_size() {
     harness.expect(FIRST_PAGE);
     harness.thread = 2;
     harness.grant_lock(sized(3, 300));
-    harness.expect(entry_invalidation(INO, "-"));
-}
-
-#[test]
-fn next_refresh_waits_for_the_short_read_of_a_superseded_reader() {
-    let mut harness = Harness::with_page(false);
-    harness.grant_lock(sized(2, 50));
-    harness.answer(&REVALIDATE, Reply::Attributes(sized(2, 50)));
-    harness.grant_lock(sized(3, 60));
-    harness.expect_refresh(50);
-    harness.expect_reply();
-    harness.expect_nothing();
-    harness.cache_policy(&read(), Reply::Bytes(vec![1; 60].into()));
-    harness.expect_refresh(60);
+    harness.expect_visit(Visit::Lock);
 }
 
 #[test]
@@ -343,36 +370,6 @@ fn extension_does_not_undo_a_truncation() {
 }
 
 #[test]
-fn file_grows_only_after_stragglers_have_run() {
-    let shrink = (STAT, Reply::Attributes(sized(2, 50)));
-    let last_page = (read(), Reply::Bytes(vec![1; 100].into()));
-    for (request, reply) in [shrink, last_page] {
-        for is_local in [true, false] {
-            let mut harness = Harness::with_page(false);
-            harness.kernel_cache.enable_thread_waits();
-            harness.kernel_cache.set_old_kernel(true);
-            if request == STAT {
-                harness.grant_lock(sized(2, 50)); // Drops the pages.
-                harness.settle();
-            }
-            harness.thread = 2;
-            harness.answer(&request, reply.clone());
-            assert_eq!(harness.settle().len(), 1);
-            harness.thread = 1;
-            match is_local {
-                true => harness.finish_write(&write(100, WriteKind::At), 100, sized(3, 103)),
-                false => harness.grant_lock(sized(3, 103)),
-            }
-            assert_eq!(harness.settle(), []);
-            let (id, threads) = harness.kernel_cache.poll_thread_wait().unwrap();
-            assert_eq!(threads, [2]);
-            harness.invalidated(id);
-            assert_eq!(harness.settle().len(), 1);
-        }
-    }
-}
-
-#[test]
 fn copy_raises_the_size_on_old_kernels() {
     let mut harness = Harness::with_page(true);
     harness.kernel_cache.set_old_kernel(true);
@@ -383,7 +380,7 @@ fn copy_raises_the_size_on_old_kernels() {
 }
 
 #[test]
-fn oversized_file_defers_its_check_and_clamps_copies() {
+fn oversized_file_clamps_copies() {
     let mut harness = Harness::with_page(false);
     harness.finish_write(&write(0, WriteKind::At), 0, sized(3, 3));
     harness.expect_reply();
@@ -393,10 +390,6 @@ fn oversized_file_defers_its_check_and_clamps_copies() {
     let mut request = copy(99);
     harness.kernel_cache.clamp_copy(&mut request);
     assert_eq!(request, copy(2));
-    harness.run_for(Duration::from_secs(1));
-    harness.expect_nothing();
-    harness.wait_for_deadline();
-    harness.expect(FIRST_PAGE);
 }
 
 fn draining() -> Harness {
