@@ -23,17 +23,17 @@ pub fn poll_queue_marker(fs: &mut Fs) -> Option<u64> {
 
 /// Declares that the driver uses [`poll_visit`].
 pub fn enable_visits(fs: &mut Fs) {
-    fs.kernel_cache.enable_visits();
+    fs.kernel_cache.visits.get_or_insert_default();
 }
 
 /// Returns the next visit, with an ID that the driver passes to [`Fs::on_invalidated`] afterward.
 pub fn poll_visit(fs: &mut Fs) -> Option<(u64, InodeId, Visit)> {
-    fs.kernel_cache.poll_visit()
+    fs.kernel_cache.visits.as_mut()?.pop_front()
 }
 
 /// Reports the result of a successful [`Visit::Size`], before its completion.
-pub fn on_visited(fs: &mut Fs, id: u64, size: u64) {
-    fs.kernel_cache.on_visited(id, size);
+pub fn on_visited(fs: &mut Fs, id: u64, ino: InodeId, size: u64) {
+    fs.kernel_cache.on_visited(id, ino, size);
 }
 
 /// Tells the mount's client where it runs, and whether to compress.

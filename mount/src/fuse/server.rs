@@ -92,6 +92,8 @@ pub struct Server {
     /// Linux revalidate the dentry.
     pub(crate) keeps_submounts: bool,
     notifier: Option<Notifier>,
+    /// The file of each visit in progress, by ID.
+    visits: BTreeMap<u64, InodeId>,
     /// Statistics of completed kernel requests, by operation.
     tallies: BTreeMap<&'static str, Tally>,
     /// Requests and calls share one token sequence.
@@ -130,6 +132,7 @@ impl Server {
             driver_options: driver::Options::default(),
             keeps_submounts: false,
             notifier: None,
+            visits: BTreeMap::new(),
             tallies: BTreeMap::new(),
             next_token: 1,
             suspended: clock::suspended(clock::now()),
@@ -203,7 +206,7 @@ impl Server {
     fn resolve_visit(&self, request: &Request) -> Option<Request> {
         let Request::Lookup { name, .. } = request else { return None };
         let ino = self.notifier.as_ref()?.own_mount.as_ref()?.resolve(name)?;
-        self.fs.kernel_cache.expects_visit(ino).then_some(Request::LookupNumber { ino })
+        self.visits.values().any(|other| *other == ino).then_some(Request::LookupNumber { ino })
     }
 
     fn exempt_waiting(&mut self) {
@@ -342,8 +345,14 @@ impl Machine for Server {
             }
             Input::Invalidated(id) => {
                 while let Some(found) = self.notifier.as_ref().and_then(Notifier::poll_size) {
-                    internal::on_visited(&mut self.fs, found.id, found.size);
+                    internal::on_visited(
+                        &mut self.fs,
+                        found.id,
+                        self.visits[&found.id],
+                        found.size,
+                    );
                 }
+                self.visits.remove(&id);
                 self.fs.on_invalidated(now, id)
             }
             Input::UnknownInode(id) => self.fs.on_unknown_inode(now, id),
@@ -424,6 +433,7 @@ impl Machine for Server {
                 notifier.mark_queue(id);
             }
             while let Some((id, ino, visit)) = internal::poll_visit(&mut self.fs) {
+                self.visits.insert(id, ino);
                 notifier.visit(id, ino, visit);
             }
         }

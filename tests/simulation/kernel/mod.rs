@@ -104,6 +104,7 @@ enum Outcome {
     /// The visit is complete, and has found this size unless it failed.
     Visited {
         id: u64,
+        ino: InodeId,
         size: Option<u64>,
     },
     /// The inode to invalidate is not in the kernel's cache.
@@ -338,8 +339,8 @@ impl Mount {
                 Outcome::Invalidated { id } => {
                     self.deliver(now, move |fs, now| fs.on_invalidated(now, id))
                 }
-                Outcome::Visited { id, size } => self.deliver(now, move |fs, now| {
-                    size.into_iter().for_each(|size| internal::on_visited(fs, id, size));
+                Outcome::Visited { id, ino, size } => self.deliver(now, move |fs, now| {
+                    size.into_iter().for_each(|size| internal::on_visited(fs, id, ino, size));
                     fs.on_invalidated(now, id)
                 }),
                 Outcome::UnknownInode { id } => {
@@ -413,7 +414,7 @@ impl Mount {
             self.kernel.trace(format_args!("visit {id} of {ino}: {visit:?}"));
             let kernel = self.kernel.clone();
             let visit =
-                async move { Outcome::Visited { id, size: kernel.visit(ino, visit).await } };
+                async move { Outcome::Visited { id, ino, size: kernel.visit(ino, visit).await } };
             self.spawn(Box::pin(visit));
         }
         while let Some(job) = self.fs.poll_job() {

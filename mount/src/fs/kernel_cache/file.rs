@@ -58,14 +58,6 @@ pub(super) struct File {
     pub is_sparse: bool,
 }
 
-/// The work of one refresh.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Changes {
-    pub stale: Span,
-    pub size: u64,
-    pub is_resized: bool,
-}
-
 impl File {
     /// A file that is new to the kernel, which will take its size from these attributes.
     pub fn new(attributes: &Attributes, clock: Token) -> Self {
@@ -118,7 +110,7 @@ impl File {
         self.has_stale_pages() || self.has_other_size()
     }
 
-    fn has_other_size(&self) -> bool {
+    pub fn has_other_size(&self) -> bool {
         self.is_resized || self.is_oversized || self.size > self.kernel_size
     }
 
@@ -282,14 +274,13 @@ impl File {
         }
     }
 
-    /// Starts a refresh. Later changes make the file due again.
-    pub fn take_changes(&mut self) -> Changes {
-        let is_resized = self.has_other_size();
-        self.is_resized = false;
-        if is_resized {
+    /// Starts a refresh, and returns the pages to drop. Later changes make the file due again.
+    pub fn take_stale(&mut self) -> Span {
+        if self.has_other_size() {
             // The old last page is padded with zeros, which the new size would expose as data.
             self.mark_stale(Span::from_byte(self.size.min(self.kernel_size)));
         }
-        Changes { stale: std::mem::take(&mut self.stale), size: self.size, is_resized }
+        self.is_resized = false;
+        std::mem::take(&mut self.stale)
     }
 }

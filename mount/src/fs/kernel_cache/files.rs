@@ -89,8 +89,6 @@ pub(super) struct Files {
     sent: BTreeMap<u64, SentNotification>,
     /// The opens and lock grants that wait for an inode lock, by notification ID.
     lock_waits: BTreeMap<u64, (InodeId, Vec<Token>)>,
-    /// Truncations that wait for a refresh to set the size, which would otherwise undo them.
-    truncations: BTreeMap<InodeId, Token>,
     checks: BTreeSet<(Time, InodeId)>,
     released: VecDeque<Released>,
 }
@@ -264,8 +262,7 @@ impl Files {
         if !matches!(request, InFlight::Write { mapped: true, .. }) {
             file.on_thread_seen(thread);
         }
-        self.ready.extend(self.refreshes.contains_key(&ino).then_some(ino));
-        if let InFlight::Visit { .. } = request {
+        if let InFlight::Visit(_) = request {
             self.refreshes.entry(ino).and_modify(Refresh::on_visit_arrived);
         }
         let Some(open) = self.open.get_mut(&ino) else { return };
@@ -313,12 +310,6 @@ impl Files {
         }
     }
 
-    /// Returns whether the reply to a write must wait for a visit; see [`Refresh::hold_write`].
-    pub fn hold_for_visit(&mut self, token: Token, request: &InFlight) -> bool {
-        let InFlight::Write { ino, mapped: false, .. } = request else { return false };
-        self.refreshes.get_mut(ino).is_some_and(|refresh| refresh.hold_write(token))
-    }
-
     /// Returns whether a reply must wait for a refresh. Its attributes must have been observed.
     pub fn hold(
         &mut self,
@@ -334,7 +325,7 @@ impl Files {
         };
         let Some(file) = self.files.get_mut(&ino) else { return false };
         if let Some(found) = reply.attributes() {
-            if let InFlight::Visit { .. } = request
+            if let InFlight::Visit(_) = request
                 && let Some(size) =
                     self.refreshes.get_mut(&ino).and_then(|it| it.answer_visit(file))
             {
@@ -357,9 +348,8 @@ impl Files {
                 self.refresh(ino, Some(token))
             }
             (InFlight::SetAttributes { truncates: true, .. }, _) => {
-                let waits = refresh.is_some_and(Refresh::is_resizing);
-                self.truncations.extend(waits.then_some((ino, token)));
-                waits
+                let resizing = self.refreshes.get_mut(&ino).filter(|it| it.is_resizing());
+                resizing.map(|refresh| refresh.truncation = Some(token)).is_some()
             }
             // Without another handle, the kernel may not know the inode yet.
             (_, Reply::Created(..)) => open.handles > 1 && self.refresh(ino, Some(token)),
@@ -405,12 +395,15 @@ impl Files {
                 let is_current =
                     !file.has_stale_pages() && (refresh.is_none() || file.pages().is_empty());
                 if is_current && !may_be_zeroed {
-                    return false;
+                    return self.refreshes.get_mut(&ino).is_some_and(|it| it.hold_write(token));
                 }
                 // Concurrent writes are asynchronous. Holding them all could fill the kernel's
                 // background queue, and block the read-ahead that the refresh waits for.
                 let waits = *open.held_write.get_or_insert(token) == token;
                 self.refresh(ino, waits.then_some(token)) && waits
+            }
+            (InFlight::Write { mapped: false, .. }, _) => {
+                self.refreshes.get_mut(&ino).is_some_and(|it| it.hold_write(token))
             }
             _ => false,
         }
@@ -520,15 +513,8 @@ impl Files {
         }
     }
 
-    /// Whether a visit of the file may be running.
-    pub fn expects_visit(&self, ino: InodeId) -> bool {
-        self.sent.values().any(|sent| sent.ino == ino && sent.dropped.is_none())
-    }
-
-    pub fn on_visited(&mut self, id: u64, size: u64) {
-        if let Some(SentNotification { ino, .. }) = self.sent.get(&id)
-            && let Some((file, refresh)) = self.files.get_mut(ino).zip(self.refreshes.get_mut(ino))
-        {
+    pub fn on_visited(&mut self, id: u64, ino: InodeId, size: u64) {
+        if let Some((file, refresh)) = self.files.get_mut(&ino).zip(self.refreshes.get_mut(&ino)) {
             refresh.on_visited(id, file, size);
         }
     }
@@ -551,7 +537,7 @@ impl Files {
             refresh.limit(file.size());
             self.ready.push(ino);
             if !refresh.is_resizing() {
-                let truncation = self.truncations.remove(&ino);
+                let truncation = refresh.truncation.take();
                 self.released.extend(truncation.map(|token| Released { token, size: None }));
             }
         }
@@ -611,7 +597,6 @@ impl Files {
     /// Called when the kernel evicts the inode.
     pub fn forget(&mut self, ino: InodeId) {
         self.files.remove(&ino);
-        self.truncations.remove(&ino);
         let waiters = self.refreshes.remove(&ino).into_iter().flat_map(Refresh::into_waiters);
         self.released.extend(waiters.map(|token| Released { token, size: None }));
     }

@@ -13,9 +13,7 @@ use crate::fs::requests::{Handle, OpenMode, Request, Token, WriteKind};
 pub(super) enum InFlight {
     Attributes,
     /// A lookup by number. For an inode that the kernel knows, it comes from a visit.
-    Visit {
-        ino: InodeId,
-    },
+    Visit(InodeId),
     Revalidate {
         ino: InodeId,
     },
@@ -105,7 +103,7 @@ impl InFlight {
             // The kernel holds no lock for these requests, and ignores outdated attributes in their
             // replies.
             Request::GetAttributes { .. } | Request::LookupParent { .. } => InFlight::Attributes,
-            Request::LookupNumber { ino } => InFlight::Visit { ino: *ino },
+            Request::LookupNumber { ino } => InFlight::Visit(*ino),
             Request::Revalidate { ino } => InFlight::Revalidate { ino: *ino },
             Request::SetAttributes { ino, set } | Request::Truncate { ino, set, .. } => {
                 InFlight::SetAttributes { ino: *ino, truncates: set.size.is_some() }
@@ -157,7 +155,7 @@ impl InFlight {
     pub fn inode(&self) -> Option<InodeId> {
         match *self {
             InFlight::Revalidate { ino }
-            | InFlight::Visit { ino }
+            | InFlight::Visit(ino)
             | InFlight::SetAttributes { ino, .. }
             | InFlight::ModifyRange { ino, .. }
             | InFlight::Open { ino, .. }
@@ -237,7 +235,7 @@ impl InFlightRequests {
     /// Whether this request may hold any directory's lock.
     pub fn locks_a_directory(&self, token: Token) -> bool {
         self.get(token).is_some_and(|(_, request)| {
-            matches!(request, InFlight::Visit { .. }) || directories_locked_by(request).count() > 0
+            matches!(request, InFlight::Visit(_)) || directories_locked_by(request).count() > 0
         })
     }
 

@@ -146,8 +146,8 @@ pub struct KernelCache {
     /// `None` if the driver does not send size extensions.
     extensions: Option<VecDeque<SizeExtension>>,
     markers: VecDeque<u64>,
-    /// `None` if the driver makes no visits.
-    visits: Option<VecDeque<(u64, InodeId, Visit)>>,
+    /// The visits for the driver to make, with their IDs. `None` if it makes none.
+    pub(crate) visits: Option<VecDeque<(u64, InodeId, Visit)>>,
     timeouts: VecDeque<Timeout>,
     outputs: VecDeque<CacheOutput>,
 }
@@ -317,22 +317,9 @@ impl KernelCache {
         self.ttls.dentries.can_expire && self.invalidations.expires_only(invalidation)
     }
 
-    pub(crate) fn enable_visits(&mut self) {
-        self.visits.get_or_insert_default();
-    }
-
-    /// Returns the next visit, with an ID for [`KernelCache::on_invalidated`].
-    pub(crate) fn poll_visit(&mut self) -> Option<(u64, InodeId, Visit)> {
-        self.visits.as_mut()?.pop_front()
-    }
-
-    pub(crate) fn expects_visit(&self, ino: InodeId) -> bool {
-        self.files.expects_visit(ino)
-    }
-
     /// Reports the result of a successful [`Visit::Size`], before its completion.
-    pub(crate) fn on_visited(&mut self, id: u64, size: u64) {
-        self.files.on_visited(id, size);
+    pub(crate) fn on_visited(&mut self, id: u64, ino: InodeId, size: u64) {
+        self.files.on_visited(id, ino, size);
     }
 
     /// See [`Files::is_old_kernel`].

@@ -25,7 +25,7 @@ use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
 
-use super::file::{Changes, File};
+use super::file::File;
 use super::notifications::{Notification, Notifications, Visit};
 use super::span::Span;
 use crate::fs::requests::Token;
@@ -65,7 +65,11 @@ pub(super) struct Refresh {
     unblock_at: Option<Time>,
     /// The writes whose replies would supersede a visit.
     writes: Vec<Token>,
-    changes: Changes,
+    /// The truncation that waits until the size is set, which would otherwise undo it.
+    pub truncation: Option<Token>,
+    /// The size to give the kernel, and whether it may have another.
+    size: u64,
+    is_resized: bool,
     /// The requests that wait for this refresh.
     waiters: Vec<Token>,
     /// Set if another refresh follows, to the requests that wait for it.
@@ -109,7 +113,7 @@ impl Refresh {
     /// Keeps the refresh from undoing a truncation to `size`.
     pub fn limit(&mut self, size: u64) {
         if !self.is_extending() {
-            self.changes.size = self.changes.size.min(size);
+            self.size = self.size.min(size);
         }
     }
 
@@ -170,9 +174,9 @@ impl Refresh {
             return;
         }
         self.step = match self.step {
-            Step::DropStale if self.changes.is_resized => Step::Extend,
+            Step::DropStale if self.is_resized => Step::Extend,
             Step::Extend => {
-                file.on_size_reached(self.changes.size);
+                file.on_size_reached(self.size);
                 Step::DropLast
             }
             Step::Lower if !matches!(std::mem::take(&mut self.visit), Progress::Complete) => {
@@ -200,9 +204,9 @@ impl Refresh {
             return None;
         }
         if !self.has_started() {
-            self.changes.size = file.size();
+            self.size = file.size();
         }
-        let size = self.changes.size;
+        let size = self.size;
         if size == 0 && self.has_started() {
             (self.step, self.postponed_until) = (Step::Lower, None);
         }
@@ -229,8 +233,8 @@ impl Refresh {
         self.postponed_until = None;
         self.sent = Some(notifications.send(match self.step {
             Step::DropStale => {
-                self.changes = file.take_changes();
-                Notification::drop_pages(ino, self.changes.stale)
+                self.is_resized = file.has_other_size();
+                Notification::drop_pages(ino, file.take_stale())
             }
             Step::Extend => Notification::Extend { ino, size },
             _ => {
@@ -244,6 +248,7 @@ impl Refresh {
 
     /// The requests that waited for an inode that the kernel has evicted.
     pub fn into_waiters(self) -> impl Iterator<Item = Token> {
-        self.waiters.into_iter().chain(self.writes).chain(self.next.into_iter().flatten())
+        let others = self.writes.into_iter().chain(self.truncation);
+        self.waiters.into_iter().chain(self.next.into_iter().flatten()).chain(others)
     }
 }

@@ -51,15 +51,7 @@ impl KernelCache {
                     countdown = Countdown::new(now, limits::MAPPED_RECALL_WAIT_MAX);
                 }
                 let notifications = &mut self.notifications;
-                usize::from(self.files.hold_for_visit(token, request))
-                    + usize::from(self.files.hold(
-                        now,
-                        token,
-                        *thread,
-                        request,
-                        reply,
-                        notifications,
-                    ))
+                self.files.hold(now, token, *thread, request, reply, notifications).into()
             }
             _ => 0,
         };
@@ -249,7 +241,7 @@ impl KernelCache {
             let is_new = matches!(reply, Reply::Created(..)) && lookups(found.ino) <= 1;
             // The reply to a visit may have an older size.
             let is_exact = !request.always_sets_size()
-                && !matches!(*request, InFlight::Visit { ino } if self.files.is_open(ino));
+                && !matches!(*request, InFlight::Visit(ino) if self.files.is_open(ino));
             if (is_new || is_exact) && self.files.may_cache(found.ino) {
                 policy.attributes = self.ttls.attributes(now, found, leases);
             }

@@ -23,7 +23,7 @@ impl Harness {
     fn with_page(is_leased: bool) -> Self {
         let mut harness = Harness::new();
         harness.kernel_cache.set_can_map_uncached(false);
-        harness.kernel_cache.enable_visits();
+        harness.kernel_cache.visits = Some(VecDeque::new());
         harness.content.take_if(|_| !is_leased);
         harness.cache_policy(&STAT, Reply::Attributes(sized(1, 100)));
         harness.open();
@@ -73,7 +73,7 @@ impl Harness {
 
     fn expect_visit(&mut self, expected: Visit) -> u64 {
         self.expect_nothing();
-        let (id, ino, visit) = self.kernel_cache.poll_visit().expect("a visit");
+        let (id, ino, visit) = self.kernel_cache.visits.as_mut().unwrap().pop_front().unwrap();
         assert_eq!((ino, visit), (INO, expected));
         id
     }
@@ -85,7 +85,7 @@ impl Harness {
     }
 
     fn visited(&mut self, id: u64, size: u64) {
-        self.kernel_cache.on_visited(id, size);
+        self.kernel_cache.on_visited(id, INO, size);
         self.invalidated(id);
     }
 
