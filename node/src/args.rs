@@ -134,7 +134,23 @@ pub fn command() -> Command {
              before discarding the files. On spot machines, set it to the warning time [default: \
              8s, or 0 if this process runs the whole cluster]",
         );
-    command.arg(count).arg(linger)
+    let saves = Arg::new("saves")
+        .long("saves")
+        .value_name("DIR")
+        .value_parser(clap::value_parser!(PathBuf))
+        .display_order(count.get_display_order())
+        .help(
+            "Save the cluster's files to this existing directory, periodically and when it stops. \
+             A new cluster restores them before it serves. Set it on at least one of the --peers",
+        );
+    let save_every = Arg::new("save-every")
+        .long("save-every")
+        .value_name("TIME")
+        .default_value("10m")
+        .value_parser(parse_interval)
+        .display_order(count.get_display_order())
+        .help("Time between two periodic saves with --saves");
+    command.args([count, linger, saves, save_every])
 }
 
 /// `--memory-limit` prints 1.25 times `--memory`, plus this many bytes per node. The fixed part is
@@ -331,6 +347,15 @@ pub fn open_secret(path: &Path) -> Result<SecretFile, String> {
         ));
     }
     Ok(file)
+}
+
+fn parse_interval(text: &str) -> Result<Duration, String> {
+    let interval = options::parse_duration(text)?;
+    if interval.is_zero() {
+        Err("expected a positive time, such as 10m".into())
+    } else {
+        Ok(interval)
+    }
 }
 
 /// A zone is one printable word, so that it fits into the columns of `dfs status`.

@@ -18,6 +18,7 @@ use dfs_runtime::text;
 
 use crate::args::{self, Args};
 use crate::extras::Extras;
+use crate::save_tasks::SaveOptions;
 
 /// Options that make sense on the command line only.
 const NOT_IN_FILES: [&str; 4] = ["config", "memory-limit", "help", "version"];
@@ -39,6 +40,10 @@ pub(crate) fn parse_with_extras(words: Vec<OsString>) -> Result<(Args, Extras), 
     let extras = Extras {
         count: *matches.get_one("count").expect("--count has a default"),
         linger: matches.get_one("linger").copied(),
+        saves: matches.get_one::<PathBuf>("saves").map(|directory| SaveOptions {
+            directory: directory.clone(),
+            every: *matches.get_one("save-every").expect("--save-every has a default"),
+        }),
     };
     Ok((Args::from_arg_matches(&matches)?, extras))
 }

@@ -37,6 +37,7 @@ use crate::extras::Extras;
 use crate::memory::{MemoryPolicy, MemoryUsage};
 use crate::node::{HEARTBEAT_LATE_DATA_NODE, Node, NodeConfig, NodeOutput, Start};
 use crate::prefault::{Prefaulter, page_size};
+use crate::save_tasks::SaveTasks;
 use crate::web_pages::Pages;
 
 /// The loop checks its stop flag at least this often. Heartbeats wake the loop more often anyway,
@@ -181,10 +182,12 @@ pub(crate) fn serve_with_extras(
         options.advertise.is_none() && matches!(options.listen, Address::Tcp { port: 0, .. });
     let has_peers = observer.is_some() || matches!(options.start, Start::Peers { .. });
     let waits = !has_ephemeral_port && (!is_local || has_peers);
+    let address = config.address.clone();
     let create = if waits { Node::new_or_rejoining } else { Node::new };
     let mut node = create(config, clock::now(), clock::wall(), seed);
     node.has_ephemeral_port = has_ephemeral_port;
     extras.configure(&mut node);
+    let saves = extras.saves.as_ref().map(|saves| SaveTasks::new(saves, &mut node, address));
     if options.debug_faults {
         tracing::warn!("--debug-faults is set: clients may corrupt chunks on this node");
         node.permit_faults();
@@ -209,6 +212,7 @@ pub(crate) fn serve_with_extras(
         observer,
         is_settled: false,
         progress_at: Time(0),
+        saves: saves.transpose()?,
         http,
         record,
     };
@@ -253,6 +257,7 @@ struct Housekeeping<'a> {
     is_settled: bool,
     /// When to report drain progress again.
     progress_at: Time,
+    saves: Option<SaveTasks>,
     http: Option<HttpServer>,
     /// Lets other processes of this account discover the cluster.
     record: io::Result<ClusterRecord>,
@@ -409,7 +414,11 @@ fn run(
         let defragment_at = if resident_at <= ended { ended } else { Time::NEVER };
         let memory = MemoryUsage { resident, used: node.used_bytes() };
         let prefault_at = housekeeping.prefault(ended, messages, memory);
-        let deadline = node.next_deadline().min(prefault_at).min(defragment_at);
+        let saves_at = match (&mut housekeeping.saves, &mut node.saver) {
+            (Some(tasks), Some(saver)) => tasks.advance(ended, saver, net.secret()),
+            _ => Time::NEVER,
+        };
+        let deadline = node.next_deadline().min(prefault_at).min(defragment_at).min(saves_at);
         let wait = deadline.since(ended).min(WAIT_MAX).min(http_wait);
         net.poll(Some(wait), &mut events).map_err(|error| format!("network failed: {error}"))?;
     }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::node::{Linger, Node};
+use crate::save_tasks::SaveOptions;
 
 /// The further options of `dfs-node`.
 #[derive(Clone, Debug, Default)]
@@ -10,6 +11,7 @@ pub struct Extras {
     /// `--count`: the number of nodes in this one's group.
     pub count: u16,
     pub linger: Option<Duration>,
+    pub saves: Option<SaveOptions>,
 }
 
 impl Extras {

@@ -23,6 +23,7 @@ pub mod node;
 mod prefault;
 pub mod raft;
 pub mod repair;
+mod save_tasks;
 mod web_pages;
 
 #[cfg(test)]

@@ -12,6 +12,9 @@ mod allocator;
 mod group;
 mod notify;
 
+/// What `--memory-limit` adds for the child process that saves or restores.
+const SAVES_HEADROOM: u64 = 512 << 20;
+
 fn main() -> ExitCode {
     dfs_runtime::net::name_service::use_built_in_sources();
     dfs_runtime::man_pages::write_if_asked(args::command);
@@ -24,8 +27,9 @@ fn main() -> ExitCode {
         return fail(&line, 2);
     }
     if args.print_memory_limit {
+        let headroom = if extras.saves.is_some() { SAVES_HEADROOM } else { 0 };
         let limit = group::memory_limit(&args, count)
-            .map_or("infinity".to_string(), |limit| limit.to_string());
+            .map_or("infinity".to_string(), |limit| (limit + headroom).to_string());
         println!("{limit}");
         return ExitCode::SUCCESS;
     }

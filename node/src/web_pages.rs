@@ -25,6 +25,8 @@ impl PageSource for Pages<'_> {
             Ok(())
         } else if self.node.has_conflict() {
             Err("another cluster claims the same addresses, so no node may stop; see `dfs status`")
+        } else if self.node.is_restoring() {
+            Err("the cluster has not restored its files yet; `dfs status` shows the progress")
         } else if self.node.is_ready() {
             Err("some chunks are under-replicated, so no other node may stop yet")
         } else {

@@ -615,6 +615,7 @@ impl Core {
                 self.calls.data.chunks.on_session(io);
             }
             Err(Status::SessionGone) => self.end(Status::SessionGone, Some(Event::SessionLost)),
+            Err(Status::Restoring) if requests.may_open_early => requests.open_early_session(io),
             Err(status) => {
                 tracing::debug!(%status, "cannot open the session yet");
                 let at = io.now + io.backoff(u32::MAX); // maximum backoff

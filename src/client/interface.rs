@@ -92,6 +92,8 @@ pub enum Call {
     EndSession,
     /// Stops the whole cluster.
     Shutdown,
+    /// Like `Shutdown`, even if the cluster cannot save its files.
+    ShutdownUnsaved,
     /// Moves a node's data to other nodes. Completes when draining has started.
     Drain(NodeId),
     /// Bootstraps a new cluster on the node at `address`, from the namespace of an old cluster that

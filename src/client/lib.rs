@@ -51,12 +51,34 @@ pub use dfs_proto::wire::quota::{Quota, QuotaLimits};
 /// For this project's other crates and tests. Not offered to users: it may change in any release.
 #[doc(hidden)]
 pub mod internal {
+    use dfs_proto::types::Address;
+
+    use crate::blocking::Opening;
     pub use crate::core::{has_lease, on_pages_flushed};
     pub use crate::environment::Environment;
     pub use crate::succession::{are_open_files_reported, end_session, report_open_files};
     pub use crate::unflushed::{
         files_with_lost_data, has_lost_data, is_unflushed, loss_scope, new_changes,
     };
+    use crate::{Client, Error, Options};
+
+    /// Like `Client::connect`, but does not wait until a new cluster has restored its files.
+    pub fn connect_early(nodes: &[Address], options: Options) -> Result<Client, Error> {
+        Client::connect_as(nodes, options, Opening::Early)
+    }
+
+    /// Combines [`connect_early`] and `Client::connect_in_background`.
+    pub fn connect_early_in_background(
+        nodes: &[Address],
+        options: Options,
+    ) -> Result<Client, Error> {
+        Client::start(nodes, options, Opening::Early).map(|(client, _)| client)
+    }
+
+    /// Makes this process's clients act for root, whichever user it runs as.
+    pub fn act_as_root() {
+        crate::blocking::ACTS_AS_ROOT.store(true, std::sync::atomic::Ordering::Relaxed);
+    }
 
     /// Call this before the client's first input.
     pub fn set_environment(core: &mut crate::Core, environment: Environment) {

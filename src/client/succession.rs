@@ -5,7 +5,7 @@ use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_runtime::secret::SecretFile;
 
-use crate::blocking::Client;
+use crate::blocking::{Client, Opening};
 use crate::config::Config;
 use crate::core::Core;
 use crate::interface::Call;
@@ -27,7 +27,8 @@ pub fn are_open_files_reported(core: &Core) -> bool {
 /// session's own client, so it works at every protocol level, and only for the token's holder.
 /// Blocks for up to the operation timeout.
 pub fn end_session(config: Config, secret: Option<SecretFile>) -> Result<(), Status> {
-    let (client, _) = Client::start_session(config, secret).map_err(|error| error.status)?;
+    let (client, _) =
+        Client::start_session(config, secret, Opening::Ordinary).map_err(|error| error.status)?;
     match client.call(Call::EndSession) {
         Ok(_) | Err(Status::SessionGone) => Ok(()),
         Err(status) => Err(status),

@@ -100,6 +100,7 @@ impl Level {
     ///   members that have left.
     ///   Metadata nodes report memory pressure, and move chunks away to relieve it.
     ///   A claim to a retired address names the addresses that the cluster knows.
+    ///   The cluster remembers its saver, and restores before it serves.
     pub const OWN: Level = Level(26);
 
     /// Returns the level with this number, or [`Level::FIRST`] if the number is lower.

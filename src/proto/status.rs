@@ -97,6 +97,8 @@ statuses! {
     OtherQuota = 71, EXDEV, "source and destination are under different quotas";
     QuotaExceeded = 72, EDQUOT, "directory quota exceeded";
     QuotaInUse = 73, EBUSY, "mounts may have unflushed changes under this quota";
+    Restoring = 76, EAGAIN, "the cluster serves no clients until its files are restored";
+    Unsaved = 77, EIO, "the files cannot be saved";
     Internal = 60, EIO, "internal error";
     // Authentication and authorization errors. Both sides log them.
     SecretMissing = 63, EACCES, "the cluster requires a secret; pass it with --secret-file";
@@ -143,6 +145,16 @@ impl Status {
                 since_16(Status::OtherQuota, Status::NotPermitted),
                 since_16(Status::QuotaExceeded, Status::NoSpace),
                 since_16(Status::QuotaInUse, Status::Busy),
+                VariantFallback {
+                    word: Status::Unsaved,
+                    since: Level::new(26),
+                    older: Status::Conflict,
+                },
+                VariantFallback {
+                    word: Status::Restoring,
+                    since: Level::new(26),
+                    older: Status::NotMember,
+                },
             ]
         }
     }

@@ -228,6 +228,15 @@ class Objects(unittest.TestCase):
             self.assertIn(default, str(DEFAULT))
             self.assertNotIn(default, str(CUSTOM))
 
+    def test_saves_go_to_the_claim(self) -> None:
+        self.assertNotIn("saves", str(find(DEFAULT, "StatefulSet")))
+        pod = find(CUSTOM, "StatefulSet")["spec"]["template"]["spec"]
+        [node] = pod["containers"]
+        self.assertLessEqual({"--saves=/saves/", "--save-every=5m"}, set(node["args"]))
+        self.assertIn({"name": "saves", "mountPath": "/saves"}, node["volumeMounts"])
+        claim = {"name": "saves", "persistentVolumeClaim": {"claimName": "backups"}}
+        self.assertIn(claim, pod["volumes"])
+
     def test_snapshots_are_opt_in(self) -> None:
         for word in "VolumeSnapshotClass", "csi-snapshotter", "volumesnapshotcontents":
             self.assertNotIn(word, str(DEFAULT))
@@ -245,6 +254,7 @@ class Objects(unittest.TestCase):
             ("nodes.memory", "Gi"),
             ("nodes.cpu", "one"),
             ("nodes.replica", "3"),
+            ("nodes.saves.every", "0s"),
             ("storageclass", "fast"),
             ("image.pullPolicy", "always"),
             ("csi.fsGroupPolicy", "true"),

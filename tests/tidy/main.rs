@@ -28,6 +28,7 @@ const DRIVERS: &[&str] = &[
     "node/src/group/",
     "node/src/main.rs",
     "node/src/memory.rs",
+    "node/src/save_tasks.rs",
     "mount/src/main.rs",
     "mount/src/fuse/",
     "mount/src/process/",

@@ -54,6 +54,12 @@ nodes:
   podLabels: {}
   podAnnotations: {}
   extraArgs: []
+  # Save the files, and restore them after all nodes have stopped.
+  saves:
+    # An existing ReadWriteMany PersistentVolumeClaim, which all nodes mount. It must not be a dfs
+    # volume, and root must be able to write to it without capabilities.
+    claimName: ""
+    every: 10m
 
 # One dfs-mount per machine serves all of its volumes.
 mount:

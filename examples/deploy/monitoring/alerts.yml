@@ -31,6 +31,15 @@ groups:
           description: >-
             Do not restart nodes until one of the clusters is shut down. `dfs status` names them.
 
+      - alert: DfsSavesFail
+        expr: max(dfs_cluster_problems{code=~"RESTORE_FAILED|SAVE_FAILED"}) > 0
+        for: 10m
+        labels: { severity: critical }
+        annotations:
+          summary: The cluster cannot restore or save its files
+          description: >-
+            `dfs status` names the cause. Do not reboot all machines until it is fixed.
+
       - alert: DfsDataLost
         expr: max(dfs_cluster_problems{code="DATA_LOST"}) > 0
         for: 30s

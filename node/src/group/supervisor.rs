@@ -161,7 +161,10 @@ impl Supervisor {
                     continue; // The first node is still bootstrapping.
                 }
             }
-            match child::spawn(slot.number, options, &self.extras, &self.report_sender) {
+            // Only the first node saves, which is the one that `--peers` lists.
+            let saves = self.extras.saves.clone().filter(|_| slot.number == 1);
+            let extras = Extras { saves, ..self.extras.clone() };
+            match child::spawn(slot.number, options, &extras, &self.report_sender) {
                 Ok(pid) => {
                     tracing::info!(number = slot.number, %pid, "started a node");
                     self.slots[index].pid = Some(pid);

@@ -93,6 +93,7 @@ impl Namespace {
             Command::Retire(Needs(node)) => self.retire(*node),
             Command::Shutdown(Needs(shutdown)) => self.advance_shutdown(*shutdown),
             Command::PauseDrain(Needs(node)) => self.pause_drain(*node),
+            Command::SetSaves(Needs(state)) => self.set_saves(state),
             Command::ChargeOrphans(Needs(inos)) => {
                 inos.iter().for_each(|ino| self.charge_orphan(*ino));
                 Ok(OpReply::Done)
@@ -135,10 +136,15 @@ impl Namespace {
         if self.shutdown_blocks_op(op) {
             return Err(Status::ReadOnly);
         }
+        let outdates_save = self.outdates_save(op);
         let outcome = self.execute(id, op, now);
         if !outcome.as_ref().is_err_and(|status| is_transient(*status)) {
             self.store.put_outcome(id, number, Some(Outcome::of(&outcome)));
             self.change_session(id, |session| session.outcomes += 1);
+        }
+        // Only batches and the removal of a tree can fail after they have changed something.
+        if outdates_save && (outcome.is_ok() || matches!(op, Op::Batch(_) | Op::RemoveTree(_))) {
+            self.header.last_change = Since(self.header.applied);
         }
         outcome
     }

@@ -10,6 +10,7 @@ use dfs_proto::types::{
     UploadId,
 };
 use dfs_proto::wire::codec;
+use dfs_proto::wire::internal::saves::SavesState;
 use dfs_proto::wire::internal::{MemoryPressure, SizedReplica};
 use dfs_proto::wire::message::HeldReplica;
 use dfs_proto::wire::namespace::Op;
@@ -177,6 +178,9 @@ pub enum Command {
     /// Records how far a metadata node is over its memory budget.
     #[doc(hidden)]
     SetPressure(Needs<26, (NodeId, MemoryPressure)>),
+    /// Replaces the state of automatic saves with its next version.
+    #[doc(hidden)]
+    SetSaves(Needs<26, SavesState>),
 }
 
 impl Command {

@@ -86,6 +86,7 @@ fn items_of(command: &Command) -> Vec<WorkItem> {
         Command::SetLimits(_) => vec![Cluster("setting the metadata limits")],
         Command::Raise(_) => vec![Cluster("raising the protocol level")],
         Command::ChargeOrphans(_) => vec![Cluster("charging unlinked files to quotas")],
+        Command::SetSaves(_) => vec![Cluster("recording the state of saves")],
         Command::Noop => vec![Cluster("setting the cluster time")],
     }
 }

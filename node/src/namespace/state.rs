@@ -16,6 +16,7 @@ use dfs_proto::types::{
 };
 use dfs_proto::wire::codec;
 use dfs_proto::wire::internal::MemoryPressure;
+use dfs_proto::wire::internal::saves::SavesState;
 use dfs_proto::wire::namespace::{NewKind, Space};
 use serde::{Deserialize, Serialize};
 
@@ -76,6 +77,9 @@ pub(super) struct Header {
     pub(super) shutdown: Since<26, Option<Shutdown>>,
     /// The nodes that have reported being over their memory budget.
     pub(super) pressure: Since<26, BTreeMap<NodeId, MemoryPressure>>,
+    pub(super) saves: Since<26, SavesState>,
+    /// See [`Namespace::last_change`].
+    pub(super) last_change: Since<26, u64>,
 }
 
 impl Header {
@@ -210,6 +214,8 @@ impl Namespace {
             nominal_capacity: Since(0),
             shutdown: Since(None),
             pressure: Since::default(),
+            saves: Since::default(),
+            last_change: Since(0),
         };
         let mut namespace = Namespace::from_header(header);
         // As on /dev/shm: everybody may create files, and only their owner may remove them.

@@ -123,6 +123,7 @@ pub fn operation_of(request: &Request) -> Operation {
         }
         Request::Get { .. } => Operation::Fetch,
         Request::OpenSession { .. }
+        | Request::OpenEarlySession(_)
         | Request::Renew { .. }
         | Request::EndSession
         | Request::Resume(_)

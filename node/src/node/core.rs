@@ -5,6 +5,8 @@
 //! as a batch and does all other due work. The `dispatch` module holds the remaining methods of
 //! [`Node`], which route messages and committed entries to the components.
 
+use std::collections::BTreeSet;
+
 use dfs_proto::cluster::map::ClusterMap;
 use dfs_proto::level::Needs;
 use dfs_proto::limits;
@@ -29,6 +31,7 @@ use super::membership::probes::Probes;
 use super::overview::Overview;
 use super::replication::snapshots::SnapshotTransfers;
 use super::replication::store::MetadataStore;
+use super::saver::Saver;
 use crate::chunk::ChunkStore;
 use crate::dense_map::Pass;
 use crate::namespace::{Command, Namespace};
@@ -58,6 +61,10 @@ pub struct Node {
     pub(super) snapshots: SnapshotTransfers,
     pub(super) overview: Overview,
     pub(super) probes: Probes,
+    /// `Some` on a node with `--saves`.
+    pub(crate) saver: Option<Saver>,
+    /// The savers among the nodes that this one waits for before it forms a cluster.
+    pub(super) founding_savers: BTreeSet<Address>,
     /// See [`Node::is_settled`].
     is_settled: bool,
     /// Resident memory of the process, in bytes.
@@ -106,6 +113,8 @@ impl Node {
             snapshots: SnapshotTransfers::default(),
             overview: Overview::default(),
             probes: Probes::default(),
+            saver: None,
+            founding_savers: BTreeSet::new(),
             is_settled: false,
             resident: 0,
             iteration_needed: true,
@@ -191,6 +200,7 @@ impl Node {
             .min(self.storage.next_deadline(&self.io, &self.metadata))
             .min(self.snapshots.next_deadline())
             .min(self.overview.next_deadline())
+            .min(self.saver.as_ref().map_or(Time::NEVER, Saver::next_deadline))
     }
 
     /// Returns the next action for the driver.
@@ -204,6 +214,7 @@ impl Node {
     /// Handles a stop signal. The node hands over its leadership, vote and data, and stops once the
     /// cluster has released it.
     pub fn leave(&mut self, now: Time) {
+        self.saver.iter_mut().for_each(Saver::hurry);
         self.set_time(now, self.io.wall);
         self.leaving.on_signal(&mut self.io);
         self.metadata.tasks.run_round_at(self.io.now);
@@ -440,10 +451,11 @@ impl Node {
 
     /// Starts due background tasks. Returns whether that produced Raft output.
     fn run_tasks(&mut self) -> bool {
-        let Node { io, metadata, storage, formation, leading, .. } = self;
+        let Node { io, metadata, storage, formation, leading, founding_savers, .. } = self;
         if let Some(leader) = leading {
-            leader.advance_tasks(io, metadata, storage, formation);
+            leader.advance_tasks(io, metadata, storage, formation, founding_savers);
         }
+        self.advance_saver();
         self.advance_stage();
         self.drain_group()
     }
@@ -490,7 +502,7 @@ impl Node {
         let Storage { repair, chunks, .. } = &mut self.storage;
         repair.advance(io, metadata, chunks);
         self.storage.notices.advance(io, metadata);
-        if !self.is_ready() {
+        if !self.is_ready() || self.is_restoring() {
             self.is_settled = false;
         } else if !self.is_settled && self.is_fully_replicated() {
             self.is_settled = true;

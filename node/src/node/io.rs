@@ -123,6 +123,9 @@ pub(crate) enum Purpose {
         to: NodeId,
         watched: NodeId,
     },
+    SaverReport,
+    /// Asks whether a member still has `--saves`.
+    IsSaver,
     /// Collects reports for the status page.
     Overview,
     /// The response is ignored.

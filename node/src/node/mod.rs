@@ -8,6 +8,7 @@
 //! | `leader` | the leader role: metadata requests, cluster management, garbage collection |
 //! | `membership` | forming, joining and leaving a cluster |
 //! | `data` | chunk storage and repair |
+//! | `saver` | automatic saves on a node with `--saves` |
 //! | `replication` | the Raft log and the namespace |
 //! | `io` | the shared context: identity, time and links |
 //!
@@ -24,11 +25,13 @@ pub(crate) mod leader;
 mod membership;
 mod overview;
 mod replication;
+mod saver;
 
 pub use self::core::Node;
 pub(crate) use config::Linger;
 pub use config::{HEARTBEAT_LATE, HEARTBEAT_LATE_DATA_NODE, InjectedBug, NodeConfig, Start};
 pub use io::NodeOutput;
+pub(crate) use saver::Saver;
 
 #[doc(hidden)]
 pub use crate::compat::node::*;

@@ -72,6 +72,9 @@ pub struct Up {
 pub struct Run {
     #[command(flatten)]
     pub up: Up,
+    /// Save the files to this local directory after the command has ended, as with `dfs save`
+    #[arg(long, value_name = "TARGET", help_heading = None)]
+    pub save: Option<PathBuf>,
     /// Command to run on this machine
     #[arg(last = true, required = true, value_hint = ValueHint::CommandWithArguments)]
     #[arg(help_heading = None)]
@@ -83,6 +86,9 @@ pub struct Run {
 pub struct Down {
     #[command(flatten)]
     pub hosts: HostOptions,
+    /// First save the files to this local directory, as with `dfs save`
+    #[arg(long, value_name = "TARGET", help_heading = None)]
+    pub save: Option<PathBuf>,
     /// The directory given to `dfs up` [default: the only job on this machine]
     #[arg(value_name = "DIR", help_heading = None)]
     pub directory: Option<PathBuf>,

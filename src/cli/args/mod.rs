@@ -68,7 +68,8 @@ interrupted, it cleans up on all hosts. To stop the cluster, run `dfs down DIR` 
 
 const RUN_HELP: &str = "\
 The command runs on this machine, where DIR is also mounted, and `dfs run` exits with its exit \
-code. Everything in DIR is discarded afterwards, so the command must copy its results elsewhere.";
+code. Everything in DIR is discarded afterwards, so the command must copy its results elsewhere, \
+unless you give --save. If that save fails, the cluster keeps running and the exit code is 1.";
 
 const SHELL_HELP: &str = "\
 Type commands without the leading `dfs`; `cd` and `pwd` are also available. Quoting works as in \
@@ -279,6 +280,9 @@ pub enum ClusterCommand {
         /// turns the warning off)
         #[arg(long, value_name = "TIME", value_parser = options::parse_duration)]
         every: Option<Duration>,
+        /// Save an empty directory even if the last save, of another cluster, has files
+        #[arg(long)]
+        allow_empty: bool,
         /// Local directory for saves
         target: PathBuf,
         /// Directory to save [default: the root]
@@ -304,7 +308,7 @@ pub enum ClusterCommand {
         /// File or directory to restore [default: the entire save]
         path: Option<OsString>,
     },
-    /// Stop the cluster and its mounts, discarding all data
+    /// Stop the cluster and its mounts, discarding all data unless a node has --saves
     ///
     /// Asks for confirmation only if both standard input and standard error are terminals. If
     /// either is redirected, as in `dfs shutdown 2>log`, it stops the cluster without asking.
@@ -312,6 +316,9 @@ pub enum ClusterCommand {
         /// Do not ask for confirmation
         #[arg(long)]
         yes: bool,
+        /// Skip the final save of a cluster with --saves, discarding the changes since the last one
+        #[arg(long)]
+        no_save: bool,
     },
     /// Monitor nodes and clients: operations, latency, busiest directories (`?` shows keys)
     Top,
@@ -354,6 +361,9 @@ pub enum LocalCommand {
     /// Helper process that `dfs up` and `dfs down` start on each host
     #[command(hide = true)]
     JobHelper { place: PathBuf },
+    /// Child process in which a node with --saves restores or saves
+    #[command(hide = true)]
+    SaveTask { directory: PathBuf, order: String },
     /// Unmount a directory, and wait until its data is flushed and the mount process has exited
     Umount {
         /// Mount point
@@ -520,6 +530,12 @@ impl ClusterCommand {
     pub fn is_recursive_copy(&self) -> bool {
         matches!(self, ClusterCommand::Put { options, .. } | ClusterCommand::Get { options, .. }
             if options.recursive)
+    }
+
+    /// Whether the command works before a new cluster has restored its files.
+    pub fn works_before_restore(&self) -> bool {
+        use ClusterCommand::{CanStop, Df, Drain, Restore, Shutdown, Top};
+        matches!(self, Restore { .. } | Shutdown { .. } | Drain { .. } | CanStop { .. } | Top | Df)
     }
 
     /// Whether the command requires the cluster to have a leader.

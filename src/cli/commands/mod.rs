@@ -52,7 +52,9 @@ use crate::store::{self, Store, TreePath};
 pub fn run(global: &Global, command: &ClusterCommand) -> Result<(), Failure> {
     check_json(global, command.supports_json())?;
     // `dfs status` must work without a leader, so it cannot wait for a session.
-    let store = if command.needs_leader() {
+    let store = if command.works_before_restore() {
+        Store::open_early(global)?
+    } else if command.needs_leader() {
         Store::open(global)?
     } else {
         // With `--watch`, keep waiting for a cluster that is not up yet.
@@ -212,10 +214,17 @@ fn dispatch(
             fsck::verdict(&report)
         }
         ClusterCommand::Sync => sync::run(store, global.op_timeout),
-        ClusterCommand::Save { keep, partial, every, target, path } => {
+        ClusterCommand::Save { keep, partial, every, allow_empty, target, path } => {
             let path = path.as_ref().map_or(Ok(TreePath::root()), |path| cwd.resolve(path))?;
             let keep = keep.map(|count| count as usize);
-            let options = save::create::Options { target, keep, partial: *partial, every: *every };
+            let options = save::create::Options {
+                target,
+                keep,
+                partial: *partial,
+                every: *every,
+                allows_empty: *allow_empty,
+                previous: None,
+            };
             let saved = save::create::run(store, &path, &options)?;
             print_either(json, || saved.json(), || saved.text())
         }
@@ -227,12 +236,13 @@ fn dispatch(
                 partial: *partial,
                 check: *check,
                 compress: *compress,
+                ignores_inodes: false,
             };
             let restored = save::restore::run(store, path.as_ref(), &options)?;
             print_either(json, || restored.json(), || restored.text())
         }
         ClusterCommand::Debug { action } => print(debug::run(store, action)?.as_bytes()),
-        ClusterCommand::Shutdown { yes } => shutdown::run(store, global, *yes),
+        ClusterCommand::Shutdown { yes, no_save } => shutdown::run(store, global, *yes, *no_save),
         ClusterCommand::Drain { node } => print_text(drain::run(store, node)?.as_bytes()),
         ClusterCommand::CanStop { node, graceful } => {
             let stop = if *graceful { can_stop::Stop::Graceful } else { can_stop::Stop::Immediate };
@@ -250,6 +260,7 @@ pub fn run_local(global: &Global, command: &LocalCommand) -> Result<(), Failure>
         LocalCommand::Run(options) => job::run::run(options),
         LocalCommand::Down(options) => job::down::run(options),
         LocalCommand::JobHelper { place } => job::helper::run(place),
+        LocalCommand::SaveTask { directory, order } => save::task::run(global, directory, order),
         LocalCommand::Umount { dir } => unmount::run(dir, global.op_timeout),
         LocalCommand::Recover { yes } => print_text(recover::run(global, *yes)?.as_bytes()),
         LocalCommand::Bench(options) => print(bench::run(options, global.json)?.as_bytes()),

@@ -6,8 +6,10 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::time::Duration;
 
+use dfs_client::Call;
 use dfs_proto::cluster::map::MemberState;
-use dfs_proto::health::count;
+use dfs_proto::health::{self, Code, count};
+use dfs_proto::status::Status;
 use dfs_proto::types::Address;
 use dfs_proto::wire::message::StatusReport;
 use dfs_runtime::discovery::probe;
@@ -26,18 +28,38 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Stops the cluster, and fails unless all its nodes have exited. `yes` skips the confirmation
 /// prompt.
-pub fn run(store: &Store, global: &Global, yes: bool) -> Result<(), Failure> {
+pub fn run(store: &Store, global: &Global, yes: bool, no_save: bool) -> Result<(), Failure> {
     // A failed status request must not prevent the shutdown.
     let report = store.report().ok();
     let summary = report.as_ref().map_or("the cluster".to_string(), describe);
-    if !yes && !confirm(&format!("This shuts down {summary}. All its data will be lost."))? {
+    let has_saver = report.as_ref().is_some_and(|report| report.findings.0.saves.0.is_some());
+    let (call, effect) = match (has_saver, no_save) {
+        (false, _) => (Call::Shutdown, "All its data will be lost"),
+        (true, false) => (Call::Shutdown, "Its files will be saved, but not its snapshots"),
+        (true, true) => (Call::ShutdownUnsaved, "All changes since its last save will be lost"),
+    };
+    if !yes && !confirm(&format!("This shuts down {summary}. {effect}."))? {
         return Err(Failure::new("nothing was shut down"));
     }
-    store.shutdown()?;
+    store.shutdown(call).map_err(|status| explain(store, status))?;
     report.map_or(Ok(()), |report| await_exit(&report, global))?;
     // The shutdown succeeded even if stderr is closed.
     let _ = writeln!(io::stderr(), "dfs: shut down {summary}");
     Ok(())
+}
+
+fn explain(store: &Store, status: Status) -> Failure {
+    if status != Status::Unsaved {
+        return Failure::status("shutdown", status);
+    }
+    let problems = store.report().map_or(Vec::new(), |report| health::problems(&report, None));
+    let cause =
+        problems.iter().find(|it| matches!(it.code, Code::SaveFailed | Code::RestoreFailed));
+    Failure::new(format!(
+        "the cluster keeps running, because {}. Fix that and try again, or add --no-save to \
+         discard the changes since the last save",
+        cause.map_or(status.text(), |problem| &problem.text)
+    ))
 }
 
 /// Waits until the nodes have exited, so that new nodes can reuse their addresses. This includes

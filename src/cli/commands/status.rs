@@ -7,6 +7,7 @@ use std::time::Duration;
 use dfs_proto::cluster::map::MemberState;
 use dfs_proto::health::{self, Code, Problem, Severity};
 use dfs_proto::types::Timestamp;
+use dfs_proto::wire::internal::saves::SavesReport;
 use dfs_proto::wire::message::{MemberReport, RepairReport, StatusReport};
 use serde_json::{Value, json};
 
@@ -64,6 +65,7 @@ fn text(global: &Global, store: &Store) -> Result<String, Failure> {
     Ok(if global.json {
         let mut status = status_json(&report, why_no_leader.as_deref(), &problems);
         status["saves"] = saves_json(&saves, now);
+        status["saver"] = report.findings.0.saves.0.as_deref().map(saver_json).into();
         format!("{status}\n")
     } else {
         status_text(&report, &problems, &saves, now)
@@ -294,6 +296,20 @@ fn status_json(report: &StatusReport, why_no_leader: Option<&str>, problems: &[P
         "applied": report.applied,
         "sessions": report.sessions,
         "nodes": report.members.iter().map(node).collect::<Value>(),
+    })
+}
+
+fn saver_json(saves: &SavesReport) -> Value {
+    let report = saves.report.as_ref();
+    json!({
+        "address": saves.saver.as_ref().map(ToString::to_string),
+        "directory": report.map(|report| &report.directory),
+        "restoring": saves.state.base.is_none(),
+        "restored_from": saves.state.base.as_ref().filter(|name| !name.is_empty()),
+        "last_save": Some(&saves.state.newest.name).filter(|name| !name.is_empty()),
+        "unsaved_changes": saves.has_unsaved_changes,
+        "progress": report.and_then(|report| report.progress),
+        "error": report.and_then(|report| report.error.as_ref()),
     })
 }
 

@@ -2,10 +2,12 @@
 //! lines otherwise.
 
 use std::io::{self, Write};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
 use dfs_proto::time::Time;
+use dfs_proto::wire::internal::saves::{TaskOutput, TaskProgress};
 use dfs_runtime::clock;
 use indicatif::{ProgressBar, ProgressStyle};
 
@@ -16,11 +18,23 @@ use crate::output::format::{files_text, size_text};
 const LINE_INTERVAL: Duration = Duration::from_secs(10);
 const DRAW_INTERVAL: Duration = Duration::from_millis(200);
 
+static REPORTS_TO_NODE: AtomicBool = AtomicBool::new(false);
+
+/// Makes this process print its progress for the node that started it.
+pub fn report_to_node() {
+    REPORTS_TO_NODE.store(true, Ordering::Relaxed);
+}
+
+pub fn print_for_node(output: &TaskOutput) {
+    let _ = writeln!(io::stdout(), "{}", serde_json::to_string(output).unwrap_or_default());
+}
+
 pub struct Progress {
     /// Hidden if stderr is not a terminal.
     bar: ProgressBar,
     files: u64,
     bytes: u64,
+    total: Option<u64>,
     started: Time,
     last_logged: Time,
 }
@@ -33,14 +47,15 @@ impl Progress {
             draw(&bar, total);
         }
         let now = clock::now();
-        Progress { bar, files: 0, bytes: 0, started: now, last_logged: now }
+        Progress { bar, files: 0, bytes: 0, total, started: now, last_logged: now }
     }
 
     /// Reports progress only on a terminal. For commands that run from cron, which mails any output
     /// to the user.
     pub fn on_terminal(total: Option<u64>) -> Self {
         let mut progress = Self::new(total);
-        progress.last_logged = Time::NEVER;
+        let is_reported = REPORTS_TO_NODE.load(Ordering::Relaxed);
+        progress.last_logged = if is_reported { Time(0) } else { Time::NEVER };
         progress
     }
 
@@ -50,6 +65,7 @@ impl Progress {
             bar: ProgressBar::hidden(),
             files: 0,
             bytes: 0,
+            total: None,
             started: clock::now(),
             last_logged: Time::NEVER,
         }
@@ -65,7 +81,11 @@ impl Progress {
             return;
         }
         let now = clock::now();
-        if now.since(self.last_logged) >= LINE_INTERVAL {
+        if REPORTS_TO_NODE.load(Ordering::Relaxed) && now.since(self.last_logged) >= DRAW_INTERVAL {
+            self.last_logged = now;
+            let (files, bytes, total_bytes) = (self.files, self.bytes, self.total);
+            print_for_node(&TaskOutput::Progress(TaskProgress { files, bytes, total_bytes }));
+        } else if now.since(self.last_logged) >= LINE_INTERVAL {
             self.last_logged = now;
             let rate = self.bytes as f64 / now.since(self.started).as_secs_f64();
             let done = files_text(self.files, self.bytes);

@@ -1,7 +1,10 @@
 //! Connection setup: builds the client options from the command line, and explains to the user why
 //! a cluster cannot be reached.
 
-use dfs_client::{Error, Options};
+use std::time::Duration;
+
+use dfs_client::{Client, Error, Options};
+use dfs_proto::health::{self, Code};
 use dfs_proto::status::Status;
 use dfs_proto::types::Address;
 use dfs_runtime::discovery::{local_node, probe};
@@ -9,6 +12,9 @@ use dfs_runtime::secret::SecretFile;
 
 use crate::args::Global;
 use crate::failure::Failure;
+
+/// How long a command that could not connect tries to find out why.
+const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) fn options(global: &Global) -> Result<Options, Failure> {
     let secret = secret(global)?;
@@ -18,6 +24,18 @@ pub(super) fn options(global: &Global) -> Result<Options, Failure> {
 /// Reads the file given with `--secret-file`.
 pub fn secret(global: &Global) -> Result<Option<SecretFile>, Failure> {
     global.secret_file.as_deref().map(SecretFile::open).transpose().map_err(Failure::new)
+}
+
+/// Explains a connection error, if the cluster refuses clients until it has restored its files.
+pub(super) fn restoring(global: &Global, error: &Error) -> Option<Failure> {
+    if error.status != Status::Unavailable {
+        return None;
+    }
+    let options = Options { op_timeout: DIAGNOSIS_TIMEOUT, ..options(global).ok()? };
+    let report = Client::connect_in_background(&global.nodes, options).ok()?.status().ok()?;
+    let mut problems = health::problems(&report, None).into_iter();
+    let found = problems.find(|it| matches!(it.code, Code::Restoring | Code::RestoreFailed))?;
+    Some(Failure::new(found.text))
 }
 
 /// Turns a connection error into a message with advice.

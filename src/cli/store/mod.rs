@@ -46,7 +46,15 @@ impl Store {
     /// any address.
     pub fn open(global: &Global) -> Result<Self, Failure> {
         check_listeners(global)?;
-        Client::connect(&global.nodes, connect::options(global)?)
+        Client::connect(&global.nodes, connect::options(global)?).map(Store::new).map_err(|error| {
+            connect::restoring(global, &error).unwrap_or(unreachable(global, error))
+        })
+    }
+
+    /// Like [`Store::open`], but does not wait until a new cluster has restored its files.
+    pub fn open_early(global: &Global) -> Result<Self, Failure> {
+        check_listeners(global)?;
+        dfs_client::internal::connect_early(&global.nodes, connect::options(global)?)
             .map(Store::new)
             .map_err(|error| unreachable(global, error))
     }
@@ -54,7 +62,7 @@ impl Store {
     /// Starts connecting and returns immediately. Useful for inspecting a cluster that may have no
     /// leader.
     pub fn open_in_background(global: &Global) -> Result<Self, Failure> {
-        Client::connect_in_background(&global.nodes, connect::options(global)?)
+        dfs_client::internal::connect_early_in_background(&global.nodes, connect::options(global)?)
             .map(Store::new)
             .map_err(|error| unreachable(global, error))
     }
@@ -324,11 +332,11 @@ impl Store {
     }
 
     /// Stops the whole cluster. Keeps waiting while the leader reports that this is under way.
-    pub fn shutdown(&self) -> Result<(), Failure> {
+    pub fn shutdown(&self, call: Call) -> Result<(), Status> {
         loop {
-            match self.client.shutdown().map_err(|error| error.status) {
+            match self.client.call(call.clone()) {
                 Err(Status::Busy) if interrupt::check().is_ok() => {}
-                result => return result.map_err(|status| Failure::status("shutdown", status)),
+                result => return result.map(drop),
             }
         }
     }

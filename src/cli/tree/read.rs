@@ -17,7 +17,7 @@ use crate::pipelined::{CtrlC, pipelined};
 
 /// The root's extended attribute that holds the save history for `dfs status`. It is never copied
 /// or saved.
-pub const SAVES_ATTRIBUTE: &[u8] = b"trusted.dfs.saves";
+pub const SAVES_ATTRIBUTE: &[u8] = dfs_proto::wire::internal::saves::HISTORY_ATTRIBUTE;
 
 /// All metadata of an inode.
 #[derive(Clone, Debug)]

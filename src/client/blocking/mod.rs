@@ -112,12 +112,27 @@ impl Pending {
     }
 }
 
+/// Whether a client waits until a new cluster has restored its files.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Opening {
+    Ordinary,
+    Early,
+}
+
 impl Client {
     /// Opens a session with the cluster that `nodes` belong to. Tries all addresses until the
     /// operation timeout expires.
     pub fn connect(nodes: &[Address], options: Options) -> Result<Client, Error> {
+        Client::connect_as(nodes, options, Opening::Ordinary)
+    }
+
+    pub(crate) fn connect_as(
+        nodes: &[Address],
+        options: Options,
+        opening: Opening,
+    ) -> Result<Client, Error> {
         let op_timeout = options.op_timeout;
-        let (client, ready) = Client::start(nodes, options)?;
+        let (client, ready) = Client::start(nodes, options, opening)?;
         let list = nodes.iter().map(Address::to_string).collect::<Vec<_>>().join(",");
         let context = || format!("connect to {list}");
         // This also times out if nodes respond but have no leader.
@@ -131,29 +146,32 @@ impl Client {
     /// Starts connecting and returns immediately; each call then waits for the session. Useful for
     /// inspecting a cluster that has no leader.
     pub fn connect_in_background(nodes: &[Address], options: Options) -> Result<Client, Error> {
-        Client::start(nodes, options).map(|(client, _)| client)
+        Client::start(nodes, options, Opening::Ordinary).map(|(client, _)| client)
     }
 
-    fn start(
+    pub(crate) fn start(
         nodes: &[Address],
         options: Options,
+        opening: Opening,
     ) -> Result<(Client, Receiver<Result<(), Status>>), Error> {
         let session_token = driver::draw_token().map_err(no_entropy)?;
         let mut config = Config::with_token(nodes.to_vec(), session_token);
         config.op_timeout = options.op_timeout;
         config.cache_bytes = options.cache_bytes;
-        Client::start_session(config, options.secret)
+        Client::start_session(config, options.secret, opening)
     }
 
     pub(crate) fn start_session(
         config: Config,
         secret: Option<SecretFile>,
+        opening: Opening,
     ) -> Result<(Client, Receiver<Result<(), Status>>), Error> {
         let mut random = Random::new(u64::from_ne_bytes(entropy::draw().map_err(no_entropy)?));
         let (sender, ready) = bounded(1);
         let session_ended = Arc::new(AtomicBool::new(false));
         let mut core = Core::new(config, clock::now(), random.next());
         core.cluster.io.environment.hosts = dfs_runtime::internal::own_hosts();
+        core.cluster.requests.may_open_early = opening == Opening::Early;
         let machine = ClientMachine::new(core, sender, session_ended.clone());
         let threads = driver::default_threads(std::env::var(driver::THREADS_VARIABLE).ok())
             .map_err(|context| Error { status: Status::InvalidArgument, context })?;
@@ -657,8 +675,14 @@ fn no_entropy(error: std::io::Error) -> Error {
     Error { status: Status::Internal, context: format!("get random numbers: {error}") }
 }
 
+/// See [`crate::internal::act_as_root`].
+pub(crate) static ACTS_AS_ROOT: AtomicBool = AtomicBool::new(false);
+
 /// Returns the effective user and group of this process.
 pub(super) fn effective_ids() -> (u32, u32) {
+    if ACTS_AS_ROOT.load(Ordering::Relaxed) {
+        return (0, 0);
+    }
     (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw())
 }
 

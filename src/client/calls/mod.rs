@@ -25,6 +25,7 @@ mod table;
 mod waiting;
 pub(crate) mod write;
 
+use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::peers::Peer;
 use dfs_proto::posix::locks::LockMode;
@@ -284,6 +285,7 @@ impl Calls {
             Call::Activity => (Request::Activity, Some(Target::Leader)),
             Call::Drain(node) => (Request::Drain { node }, Some(Target::Leader)),
             Call::Shutdown => (Request::Shutdown, Some(Target::Leader)),
+            Call::ShutdownUnsaved => (Request::ShutdownUnsaved(Needs(())), Some(Target::Leader)),
             Call::Recover { address, old_cluster } => {
                 (Request::Recover { old_cluster }, Some(node_at(address)))
             }

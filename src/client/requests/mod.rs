@@ -23,6 +23,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_proto::cluster::map::ClusterMap;
+use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::peers::{Peer, Ticket};
 use dfs_proto::status::Status;
@@ -193,6 +194,8 @@ pub(crate) struct Requests {
     probes_failed: BTreeSet<Address>,
     /// The reason, if one of those nodes refused this client's secret or protocol version.
     refusal: Option<Status>,
+    /// Whether the session may be opened in a cluster that has not been restored yet.
+    pub(crate) may_open_early: bool,
     /// The newest epoch that any node has mentioned.
     latest_epoch: Epoch,
     is_map_requested: bool,
@@ -606,7 +609,9 @@ impl Requests {
 
     /// Completes pending shutdown requests when the cluster announces that it is stopping.
     pub(crate) fn on_stop(&mut self, io: &mut Io) -> Vec<Completed> {
-        let stops = |pending: &Pending| matches!(pending.body, Body::Plain(Request::Shutdown));
+        let stops = |pending: &Pending| {
+            matches!(pending.body, Body::Plain(Request::Shutdown | Request::ShutdownUnsaved(_)))
+        };
         let ids = self.pending.iter().filter(|(_, pending)| stops(pending)).map(|(id, _)| *id);
         let ids: Vec<RequestId> = ids.collect();
         ids.into_iter().filter_map(|id| self.complete(io, id, Ok(Response::Done))).collect()
@@ -665,6 +670,11 @@ impl Requests {
             let request = Request::OpenSession { is_caching: io.config.caches };
             self.send_request(io, request, Target::Leader, RequestPurpose::OpenSession);
         }
+    }
+
+    pub(crate) fn open_early_session(&mut self, io: &mut Io) {
+        let request = Request::OpenEarlySession(Needs(()));
+        self.send_request(io, request, Target::Leader, RequestPurpose::OpenSession);
     }
 
     /// Sends the requests that were waiting for the session to open.
@@ -831,7 +841,9 @@ impl Pending {
                 Request::Map { .. }
                     | Request::Status
                     | Request::OpenSession { .. }
+                    | Request::OpenEarlySession(_)
                     | Request::Shutdown
+                    | Request::ShutdownUnsaved(_)
                     | Request::Recover { .. }
                     | Request::Rejoin { .. }
             )

@@ -5,6 +5,7 @@
 
 mod host_risk;
 pub mod recovery;
+mod saves;
 
 use std::fmt;
 
@@ -133,6 +134,14 @@ codes! {
     ClusterConflict = "CLUSTER_CONFLICT", Critical,
         "Two clusters claim the same addresses, so a restarted node may join the wrong one. Copy \
          the files you need from one cluster, shut it down, and start its nodes again";
+    Restoring = "RESTORING", Critical,
+        "A node with `--saves` is restoring the newest save. Clients wait until it has finished";
+    RestoreFailed = "RESTORE_FAILED", Critical,
+        "The newest save is unreachable, damaged or too large. Clients wait, and nothing is \
+         saved. Fix the cause that the status names; the restore is retried";
+    SaveFailed = "SAVE_FAILED", Degraded,
+        "The node with `--saves` is down or cannot save. Fix the cause that the status names. \
+         Until then, the last nodes do not stop while they have unsaved files";
 }
 
 impl fmt::Display for Code {
@@ -236,6 +245,9 @@ fn check_cluster(code: Code, report: &StatusReport, leaderless: Option<&str>) ->
             )
         }),
         Code::HostRisk => host_risk::host_risk(report),
+        Code::Restoring => saves::restoring(findings.saves.0.as_ref()?),
+        Code::RestoreFailed => saves::restore_failure(findings.saves.0.as_ref()?),
+        Code::SaveFailed => saves::save_failure(findings.saves.0.as_ref()?),
         Code::GarbageStuck => (findings.leaked_inodes > 0).then(|| {
             format!(
                 "{} or more deleted files or directories are not being freed; look for stopped \

@@ -52,6 +52,7 @@ pub fn needed(request: &Request) -> Access {
         | Request::Activity
         | Request::Identify
         | Request::OpenSession { .. }
+        | Request::OpenEarlySession(_)
         | Request::Renew { .. }
         | Request::EndSession
         | Request::Resume(_)
@@ -66,6 +67,7 @@ pub fn needed(request: &Request) -> Access {
             Access::Client
         }
         Request::Shutdown
+        | Request::ShutdownUnsaved(_)
         | Request::Drain { .. }
         | Request::Debug(_)
         | Request::Fsck(_)
@@ -87,6 +89,7 @@ pub fn needed(request: &Request) -> Access {
         | Request::Claim(_)
         | Request::ClaimFormer(_)
         | Request::Rival(_)
+        | Request::Saver(_)
         | Request::Survey => Access::Node,
     }
 }

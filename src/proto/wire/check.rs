@@ -207,10 +207,13 @@ fn request(request: &Request) -> Result<(), Status> {
         | Request::Status
         | Request::Activity
         | Request::OpenSession { .. }
+        | Request::OpenEarlySession(_)
+        | Request::Saver(_)
         | Request::Recalled { .. }
         | Request::EndSession
         | Request::Resume(_)
         | Request::Shutdown
+        | Request::ShutdownUnsaved(_)
         | Request::Drain { .. }
         | Request::Put { .. }
         | Request::PutExisting { .. }
@@ -319,11 +322,12 @@ fn response(response: &Response) -> Result<(), Status> {
         Response::Identity { address, .. } => self::address(address),
         Response::Counterclaim(Needs(claim)) => address(&claim.join_at),
         Response::Fsck(checked) => self::fsck_reply(checked),
-        Response::Surveyed { state: ClusterState::None { peers }, .. } => {
+        Response::Surveyed { state: ClusterState::None { peers }, .. }
+        | Response::SurveyedSaver(Needs((_, ClusterState::None { peers }))) => {
             require(peers.len() <= limits::NODES_MAX)?;
             peers.iter().try_for_each(self::address)
         }
-        Response::Surveyed { .. } => Ok(()),
+        Response::Surveyed { .. } | Response::SurveyedSaver(_) | Response::SaverOrder(_) => Ok(()),
         Response::Pong { stored, memory, resident, free_bytes, wall, .. } => {
             timestamp(&wall.0)?;
             let sizes = [stored, memory, resident, free_bytes];

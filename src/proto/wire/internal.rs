@@ -1,6 +1,8 @@
 //! Parts of messages that only the dfs crates handle. They are not offered to users, and their Rust
 //! names may change in any release.
 
+pub mod saves;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 

@@ -20,6 +20,7 @@ use crate::types::{
 };
 use crate::wire::activity::NodeActivity;
 use crate::wire::fsck::{Check, Checked};
+use crate::wire::internal::saves::{Order, SaverReport, SavesReport};
 use crate::wire::internal::{
     AddressClaim, CompressedPart, CompressedUpload, SizedReplica, Suspension,
 };
@@ -238,6 +239,17 @@ pub enum Request {
     /// It applies only if the receiver lists no addresses other than these.
     #[doc(hidden)]
     ClaimFormer(Needs<26, (AddressClaim, Vec<Address>)>),
+
+    // --- automatic saves
+    /// Saver to leader: reports its state, and asks for an order.
+    #[doc(hidden)]
+    Saver(Needs<26, Box<SaverReport>>),
+    /// Like `OpenSession` without caching, even if the cluster has not been restored yet.
+    #[doc(hidden)]
+    OpenEarlySession(Needs<26, ()>),
+    /// Like `Shutdown`, without a final save. If that save fails, `Shutdown` fails with `Unsaved`.
+    #[doc(hidden)]
+    ShutdownUnsaved(Needs<26, ()>),
 }
 
 /// An instruction to a data node to create a replica.
@@ -417,6 +429,12 @@ pub enum Response {
     /// The reply to `Get` for a compressed chunk, if the connection's level allows it.
     #[doc(hidden)]
     Compressed(Needs<25, CompressedPart>),
+    /// Like `Surveyed`, from a node with `--saves`.
+    #[doc(hidden)]
+    SurveyedSaver(Needs<26, (ClusterId, ClusterState)>),
+    /// The reply to `Saver`.
+    #[doc(hidden)]
+    SaverOrder(Needs<26, Option<Order>>),
 }
 
 /// The state of a member's namespace replica, as reported to the leader.
@@ -734,6 +752,9 @@ pub struct Findings {
     /// The dead members that were draining, and so have stopped or will stop by themselves.
     #[doc(hidden)]
     pub departed: Since<26, Vec<NodeId>>,
+    /// The state of automatic saves, if the cluster has a saver. Data nodes do not know.
+    #[doc(hidden)]
+    pub saves: Since<26, Option<Box<SavesReport>>>,
 }
 
 /// The cluster-wide state of namespace replication.

@@ -4,6 +4,9 @@ imagePullSecrets: [{name: registry}, mirror]
 commonLabels: {team: storage, cost-center: 1000000, app.kubernetes.io/name: ignored}
 commonAnnotations: {example.com/audited: true}
 nodes:
+  saves:
+    claimName: backups
+    every: 5m
   count: 5
   memory: 701Mi
   replicas: 3

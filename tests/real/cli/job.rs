@@ -289,6 +289,25 @@ fn run_mounts_locally_and_forwards_exit_code() {
 }
 
 #[test]
+fn run_and_down_save_before_the_end() {
+    require!(Fuse, NetworkNamespaces, Fusermount, Ip, Procps, Sshd, UtilLinux);
+    let hosts = Hosts::start(2);
+    let check = "dfs run --memory 64MiB --hosts b --save /tmp/ann";
+    let script = "sh -c 'echo 1 >/tmp/job/result; exit 7'";
+    hosts.fails(0, &format!("{check}/first /tmp/job -- {script}"), 7);
+    // The cluster outlives a failed save.
+    let stderr = hosts.fails(0, &format!("{check}/no/disk /tmp/job -- {script}"), 1);
+    assert!(stderr.contains("dfs down --save DIR /tmp/job"), "{stderr}");
+    hosts.fails(0, "dfs down --save /tmp/ann/no/disk", 1);
+    hosts.ok(0, "dfs down --save /tmp/ann/second");
+    for name in ["first", "second"] {
+        let manifest = hosts.ok(0, &format!("sh -c 'cat /tmp/ann/{name}/saves/*'"));
+        assert!(manifest.contains(r#""files":1,"#), "{manifest}");
+    }
+    hosts.assert_nothing_left();
+}
+
+#[test]
 fn failed_hosts_are_reported() {
     require!(Fuse, NetworkNamespaces, Fusermount, Ip, Procps, Sshd, UtilLinux);
     let hosts = Hosts::start(4);

@@ -12,3 +12,4 @@ mod processes;
 mod quotas;
 mod repair;
 mod replicas;
+mod saves;

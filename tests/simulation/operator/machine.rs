@@ -137,7 +137,7 @@ impl Machine {
             }
             if is_due {
                 let Settings { count, linger, .. } = self.running;
-                let extras = Extras { count: count as u16, linger };
+                let extras = Extras { count: count as u16, linger, saves: None };
                 world.start_rejoining_node(hosts(self.number).start + index, config, &extras);
             } else {
                 self.pending.push(Pending { index, at, config });

@@ -1,8 +1,10 @@
 {{- $name := .Release.Name }}
 {{- $nodes := .Values.nodes }}
+{{- $saves := $nodes.saves | default dict }}
 {{- $selector := include "dfs.selector" (list . "node") }}
 {{- $metadata := include "dfs.metadata" (dict "root" . "component" "node") }}
 {{- $mebibytes := include "dfs.mebibytes" . }}
+{{- $headroom := ternary 128 640 (empty $saves.claimName) }}
 {{- /* Cluster Autoscaler would remove the machine after ten minutes, even during a handover. */}}
 {{- $notEvictable := dict "cluster-autoscaler.kubernetes.io/safe-to-evict" "false" }}
 {{- $affinity := deepCopy ($nodes.affinity | default dict) }}
@@ -79,6 +81,10 @@ spec:
             {{- if $nodes.zoneLabel }}
             - --zone=$(ZONE)
             {{- end }}
+            {{- if $saves.claimName }}
+            - --saves=/saves/
+            - --save-every={{ $saves.every | default "10m" }}
+            {{- end }}
             {{- range $nodes.extraArgs }}
             - {{ include "dfs.text" . | quote }}
             {{- end }}
@@ -113,14 +119,23 @@ spec:
             {{- range list "requests" "limits" }}
             {{ . }}:
               cpu: {{ quote $nodes.cpu }}
-              memory: {{ add $mebibytes (div (add $mebibytes 3) 4) 128 }}Mi
+              memory: {{ add $mebibytes (div (add $mebibytes 3) 4) $headroom }}Mi
             {{- end }}
           {{- include "dfs.unprivileged" . | nindent 10 }}
           volumeMounts:
             - name: secret
               mountPath: /etc/dfs
               readOnly: true
+            {{- if $saves.claimName }}
+            - name: saves
+              mountPath: /saves
+            {{- end }}
       volumes:
+        {{- with $saves.claimName }}
+        - name: saves
+          persistentVolumeClaim:
+            claimName: {{ quote . }}
+        {{- end }}
         - name: secret
           secret:
             secretName: {{ .Values.secrets.root }}

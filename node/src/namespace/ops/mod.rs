@@ -16,6 +16,7 @@ mod quota_charges;
 mod quota_credit;
 mod quotas;
 mod replication_factor;
+mod saves;
 mod session;
 mod shutdown;
 pub(super) mod suspension;

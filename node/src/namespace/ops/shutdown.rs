@@ -4,7 +4,7 @@ use dfs_proto::level::Since;
 use dfs_proto::status::Status;
 use dfs_proto::wire::namespace::{Op, OpReply};
 
-use crate::namespace::command::Shutdown;
+use crate::namespace::command::{Shutdown, ShutdownStep};
 use crate::namespace::state::Namespace;
 
 impl Namespace {
@@ -25,13 +25,15 @@ impl Namespace {
     }
 
     /// Whether the operation comes too late. Sessions may still flush their buffered changes,
-    /// because readers have to recall their delegations.
+    /// because readers have to recall their delegations, and the final save needs its snapshot.
     pub(in crate::namespace) fn shutdown_blocks_op(&self, op: &Op) -> bool {
         let is_flush = match op {
             Op::Commit(commits) => commits.iter().all(|commit| self.writer(commit.ino).is_some()),
             Op::Batch(_) | Op::Compact { .. } | Op::ReturnWrite { .. } => true,
             _ => false,
         };
-        self.shutdown().is_some() && !is_flush
+        self.shutdown().is_some_and(|shutdown| {
+            shutdown.step == ShutdownStep::Released || !is_flush && !self.is_part_of_saving(op)
+        })
     }
 }

@@ -135,6 +135,11 @@ impl Node {
         let shutdown =
             leader.map_or(namespace.shutdown(), |leader| leader.departures.shutdown(namespace));
         if let Some(shutdown) = shutdown.filter(|one| one.step == ShutdownStep::Released) {
+            // This node has restarted and joined at the last moment. The next cluster needs it.
+            if !shutdown.is_requested && !self.leaving.is_leaving() && self.leading.is_none() {
+                self.abandon_cluster();
+                return self.formation.forget();
+            }
             self.shutdown_reply.take().into_iter().for_each(|to| self.io.reply_done(to));
             self.leaving.on_shutdown(&mut self.io, &self.metadata, shutdown);
         }

@@ -10,3 +10,4 @@ mod report;
 mod requests;
 mod responses;
 mod role;
+mod saves;

@@ -31,6 +31,7 @@ impl Node {
         findings.compression_saving = Since(namespace.compression_saving());
         let members = io.map.members.iter().map(|member| member.id);
         findings.departed = Since(members.filter(|&id| namespace.died_while_leaving(id)).collect());
+        findings.saves = Since(self.saves_status().map(Box::new));
         let conflict = self.rival.conflict(io.now);
         findings.conflicting_cluster =
             Since(conflict.map(|claim| (claim.cluster, claim.join_at.clone())));

@@ -26,6 +26,7 @@ use dfs_proto::types::{Address, Epoch, NodeId, SessionId};
 use dfs_proto::wire::activity::Operation;
 use dfs_proto::wire::fsck::Check;
 use dfs_proto::wire::internal::CompressedUpload;
+use dfs_proto::wire::internal::saves::SAVES_SINCE;
 use dfs_proto::wire::message::{Body, Notice, RaftKind, Relay, Request, Response};
 use dfs_proto::wire::namespace::Query;
 
@@ -114,10 +115,14 @@ impl Node {
                 Response::Map((self.io.map.epoch > known).then(|| self.io.map.clone()))
             }
             Request::Status => Response::Status(Box::new(self.report())),
-            Request::Survey => Response::Surveyed {
-                cluster: self.io.cluster,
-                state: self.formation.cluster_state(self.io.cluster),
-            },
+            Request::Survey => {
+                let cluster = self.io.cluster;
+                let state = self.formation.cluster_state(cluster);
+                match self.saver.is_some() && self.io.level_of(reply_to.link) >= SAVES_SINCE {
+                    true => Response::SurveyedSaver(Needs((cluster, state))),
+                    false => Response::Surveyed { cluster, state },
+                }
+            }
             _ => Response::Identity {
                 cluster: self.io.cluster,
                 node: self.io.id,
@@ -217,7 +222,15 @@ impl Node {
         }
         self.on_session_link(session, reply_to.link, reply_to.request);
         match request {
-            Request::OpenSession { is_caching } => {
+            Request::OpenSession { .. } if self.refuses_session(session) => {
+                self.fail(reply_to, Status::Restoring)
+            }
+            Request::OpenSession { .. } | Request::OpenEarlySession(_) => {
+                let is_caching = request == Request::OpenSession { is_caching: true };
+                // A session would keep the new cluster from being closed.
+                if self.is_recording_savers() {
+                    return self.fail(reply_to, Status::Busy);
+                }
                 let Some(leader) = &mut self.leading else {
                     return self.fail(reply_to, Status::NotLeader);
                 };
@@ -270,6 +283,10 @@ impl Node {
                 self.io.reply_done(reply_to);
             }
             Request::Shutdown => self.on_shutdown(reply_to),
+            Request::ShutdownUnsaved(_) => {
+                self.leading.iter_mut().for_each(|leader| leader.saves.final_save.is_waived = true);
+                self.on_shutdown(reply_to)
+            }
             Request::Drain { node } => leader::on_drain(
                 &mut self.io,
                 &mut self.metadata,
@@ -305,6 +322,9 @@ impl Node {
             return self.io.reply_done(reply_to);
         }
         let Some(leader) = &mut self.leading else { return self.fail(reply_to, Status::NotLeader) };
+        if leader.saves.blocks_shutdown(&self.metadata.namespace) {
+            return self.fail(reply_to, Status::Unsaved);
+        }
         leader.departures.request_shutdown(&self.io, &mut self.metadata);
         if self.metadata.namespace.shutdown().is_some() {
             self.fail(reply_to, Status::Busy);
@@ -378,6 +398,7 @@ impl Node {
                 propose_pressure(&self.io, &mut self.metadata, node, pressure);
                 self.io.reply_done(reply_to);
             }
+            Request::Saver(Needs(report)) => self.on_saver_report(reply_to, node, *report),
             Request::Rival(Needs(claim)) => {
                 self.io.reply_done(reply_to);
                 self.on_relayed_claim(node, claim);
@@ -431,7 +452,14 @@ impl Node {
                 let Node { io, metadata, storage, leaving, leading, .. } = self;
                 leaving.on_peer_stopping(io, node);
                 let Some(leader) = leading else { return self.fail(reply_to, Status::NotLeader) };
-                leader.departures.on_leave(io, metadata, &storage.repair, reply_to, node);
+                leader.departures.on_leave(
+                    io,
+                    metadata,
+                    &storage.repair,
+                    &mut leader.saves,
+                    reply_to,
+                    node,
+                );
             }
             // Another node is pulling a chunk for repair. Reject the pull if it exceeds the repair
             // budget, because clients have priority unless this node is about to go.
@@ -513,8 +541,10 @@ impl Node {
     /// in `--peers` may, because they jointly determine whether formation completed. No node may
     /// join while:
     ///
-    /// - the cluster is shutting down, because the node would exit with it;
+    /// - the cluster is shutting down, because the node would exit with it, unless the final save
+    ///   needs that node;
     /// - it may belong to a conflicting cluster;
+    /// - a new cluster has yet to record its savers;
     /// - a new cluster's first clients are waiting for its protocol level to be raised.
     fn may_join(&self, address: &Address) -> bool {
         let map = self.metadata.namespace.map();
@@ -525,9 +555,12 @@ impl Node {
             self.leading.as_ref().and_then(|leader| leader.departures.shutdown(namespace));
         map.cluster.0 != 0
             && map.admits(address)
-            && shutdown.is_none()
+            && shutdown.is_none_or(|shutdown| {
+                shutdown.step == ShutdownStep::Closed && namespace.saves().savers.contains(address)
+            })
             && !self.may_belong_to_rival(address)
             && !is_raising
+            && !self.is_recording_savers()
     }
 
     /// Completes a join request after the address check. `responder` is the node that responded.

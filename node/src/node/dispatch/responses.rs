@@ -40,8 +40,27 @@ impl Node {
         match (purpose, response) {
             (Purpose::Join { .. }, Response::Joined { map }) => self.on_joined(&map),
             (Purpose::Survey { round, address }, Response::Surveyed { cluster, state }) => {
+                self.on_peer_surveyed(&address, false);
                 let reply = SurveyReply::State { node: from, cluster, state };
                 self.on_survey_reply(round, &address, reply);
+            }
+            (
+                Purpose::Survey { round, address },
+                Response::SurveyedSaver(Needs((cluster, state))),
+            ) => {
+                self.on_peer_surveyed(&address, true);
+                let reply = SurveyReply::State { node: from, cluster, state };
+                self.on_survey_reply(round, &address, reply);
+            }
+            (Purpose::IsSaver, response) => {
+                if let (Some(leader), Response::Surveyed { .. }) = (&mut self.leading, response) {
+                    leader.saves.on_no_saver(from);
+                }
+            }
+            (Purpose::SaverReport, Response::SaverOrder(Needs(order))) => {
+                if let Some(saver) = &mut self.saver {
+                    saver.on_order(order);
+                }
             }
             (
                 Purpose::Ping(node),
@@ -168,6 +187,7 @@ impl Node {
                 }
             }
             Purpose::FetchMap | Purpose::Overview | Purpose::Ignored => {}
+            Purpose::SaverReport | Purpose::IsSaver => {}
             Purpose::CheckAddress { reply_to, member } => {
                 self.on_address_checked(reply_to, *member, Err(failure.status))
             }
@@ -176,7 +196,12 @@ impl Node {
             }
             Purpose::AnnounceReplicas => self.storage.repair.on_announcing_failed(now),
             Purpose::Probe { to, watched } => self.probes.on_end(to, watched, None),
-            Purpose::Leave => self.leaving.on_refused(),
+            Purpose::Leave => {
+                if failure.status == Status::Unfinished {
+                    self.leaving.on_save_progress(now);
+                }
+                self.leaving.on_refused()
+            }
             Purpose::Delete { holder, items, attempts } => {
                 if let Some(leader) = &mut self.leading {
                     leader.on_deletion_failed(now, DeletionRequest { holder, attempts, items });

@@ -24,7 +24,7 @@ use dfs_proto::link::LinkId;
 use dfs_proto::posix::locks::LockOwner;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
-use dfs_proto::types::{Attributes, Delegation, Epoch, InodeId, NodeId, SessionId, Term};
+use dfs_proto::types::{Address, Attributes, Delegation, Epoch, InodeId, NodeId, SessionId, Term};
 use dfs_proto::wire::activity::Waiting;
 use dfs_proto::wire::internal::MemoryPressure;
 use dfs_proto::wire::message::{Findings, Grant, Notice, Request, Response};
@@ -56,6 +56,7 @@ use reads::{PendingRead, Reads};
 pub use cluster::absences::has_space_without;
 pub(crate) use cluster::drain::on_drain;
 pub use cluster::members::Load;
+pub use cluster::saves::{Saves, is_founding};
 pub use gc::deletions::DeletionRequest;
 pub use reads::Read;
 
@@ -69,6 +70,7 @@ pub struct Leader {
     pub members: Members,
     pub first_clients: FirstClients,
     pub departures: Departures,
+    pub saves: Saves,
     admission: Admission,
     orphans: Orphans,
     pub removals: Removals,
@@ -104,6 +106,7 @@ impl Leader {
             members: Members::new(predecessor),
             first_clients: FirstClients::default(),
             departures: Departures::new(io.now),
+            saves: Saves::default(),
             admission: Admission::new(io, metadata, term),
             orphans: Orphans::default(),
             removals: Removals::default(),
@@ -145,6 +148,7 @@ impl Leader {
         metadata: &mut MetadataStore,
         storage: &mut Storage,
         formation: &Formation,
+        founding_savers: &BTreeSet<Address>,
     ) {
         let Some(group) = &metadata.group else { return };
         let next_heartbeat = group.next_heartbeat();
@@ -169,9 +173,10 @@ impl Leader {
             metadata.propose_task(io, LeaderTask::PublishTime, Command::Noop);
         }
         cluster::setup::set_up_cluster(io, metadata, formation);
+        self.saves.advance(io, metadata, founding_savers);
         self.members.advance(io, metadata, storage, self.term);
         self.admission.absences.advance(io, metadata, &storage.repair);
-        self.departures.advance(io, metadata, &storage.repair);
+        self.departures.advance(io, metadata, &storage.repair, &mut self.saves);
         self.members.propose_voters(
             io,
             metadata,
@@ -534,7 +539,9 @@ impl Leader {
                 open_files.end_freeing(|ino| metadata.namespace.exists(ino));
                 metadata.tasks.run_round_at(io.now);
             }
-            Command::Trim { .. } | Command::Shutdown(_) => metadata.tasks.run_round_at(io.now),
+            Command::Trim { .. } | Command::Shutdown(_) | Command::SetSaves(_) => {
+                metadata.tasks.run_round_at(io.now)
+            }
             // This completes the recalls that waited for the revoked delegations.
             Command::Revoke(Needs((session, _))) if term == self.term && result.is_ok() => {
                 caching.void_delegations(io, &metadata.namespace, *session)

@@ -46,6 +46,8 @@ pub(crate) fn own_claim(
         // The operator has chosen to keep a recovered cluster, even an empty one.
         || namespace.lineage().next().is_some()
         || has_unapplied_requests(io, metadata);
+    // The files of an unfinished restore are still in the save.
+    let has_files = has_files && !namespace.saves().is_closed;
     AddressClaim {
         cluster: io.cluster,
         join_at: io.config.address.clone(),

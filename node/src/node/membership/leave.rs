@@ -78,6 +78,8 @@ pub(crate) struct Draining {
     next_try: Time,
     report_at: Time,
     broadcast_at: Time,
+    /// Until then, a running save is worth waiting for.
+    saving_until: Time,
     /// Whether a leave request to the leader is in flight.
     is_requesting: bool,
     /// When other members last said that they are stopping too.
@@ -115,7 +117,7 @@ impl Leaving {
         match self {
             Leaving::Draining(draining) if io.is_signalled => {
                 let lingers_until = draining.since + io.linger.time.unwrap_or_default();
-                Some(lingers_until.max(io.now + FIRST_REPORT_AFTER))
+                Some(lingers_until.max(draining.saving_until).max(io.now + FIRST_REPORT_AFTER))
             }
             Leaving::Stopping { at, .. } => Some(*at),
             Leaving::Draining(_) | Leaving::No => None,
@@ -145,6 +147,13 @@ impl Leaving {
         if let Leaving::Draining(draining) = self {
             draining.stopping_peers.retain(|peer, _| io.map.member(*peer).is_some());
             draining.stopping_peers.insert(node, io.now);
+        }
+    }
+
+    /// Called while a save makes progress. The longer it has run, the longer it may pause.
+    pub fn on_save_progress(&mut self, now: Time) {
+        if let Leaving::Draining(draining) = self {
+            draining.saving_until = now + now.since(draining.since) + REPORT_INTERVAL;
         }
     }
 
@@ -337,7 +346,12 @@ fn announce_shutdown(io: &mut Io, metadata: &MetadataStore, is_requested: bool) 
 fn warn_of_discarded_files(namespace: &Namespace) {
     // The root directory does not count.
     let files = namespace.usage().inodes.saturating_sub(1);
-    if files > 0 {
+    let saves = namespace.saves();
+    if namespace.has_unsaved_changes() {
+        tracing::error!(save = saves.newest.name, "discarding the changes since the last save");
+    } else if !saves.savers.is_empty() {
+        tracing::info!("all nodes were stopped; the next cluster will restore the files");
+    } else if files > 0 {
         tracing::warn!(
             "all nodes were stopped and none came back within --linger: shutting the cluster \
              down, and discarding {}",

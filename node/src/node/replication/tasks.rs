@@ -49,6 +49,8 @@ pub(crate) enum LeaderTask {
     ChargeOrphans,
     /// Release the locks of an ended session.
     DropLocks(SessionId),
+    /// Update the state of automatic saves.
+    SetSaves,
     /// Publish the cluster time, at most once a second.
     PublishTime,
 }
@@ -63,6 +65,7 @@ impl LeaderTask {
             Command::SetMember(_) => Some(Self::AddSelf),
             Command::MarkDead { node } => Some(Self::MarkDead(*node)),
             Command::SetPressure(Needs((node, _))) => Some(Self::SetPressure(*node)),
+            Command::SetSaves(_) => Some(Self::SetSaves),
             Command::Retire(_) => Some(Self::Retire),
             Command::ExpireSession { session } => Some(Self::Expire(*session)),
             Command::EvictSession { session } => Some(Self::Evict(*session)),

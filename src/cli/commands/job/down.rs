@@ -14,6 +14,7 @@ use super::hosts::Host;
 use super::network;
 use super::parallel::{CONNECTIONS_MAX, UNLIMITED, parallel, print_status};
 use super::protocol::{Job, Request};
+use super::save;
 use super::session::{Session, Setup};
 use super::ssh::Ssh;
 use super::state_dir::{self, Record};
@@ -33,6 +34,9 @@ pub fn run(options: &Down) -> Result<(), Failure> {
         None => sole_job_directory(&records)?,
     };
     let Some(directory) = directory else {
+        if options.save.is_some() {
+            return Err(Failure::new("nothing was saved, because no job is running here"));
+        }
         if state_dir::running_job_ids().next().is_some() {
             let message = "a job is running, but its record is missing; specify --hosts and DIR";
             return Err(Failure::new(message));
@@ -49,6 +53,9 @@ pub fn run(options: &Down) -> Result<(), Failure> {
         records.iter().find(|record| record.point == resolved)
     });
     let directory = record.map_or(directory, |record| record.job.directory.clone());
+    if let Some(target) = &options.save {
+        save::run(&directory, target)?;
+    }
     let has_explicit_hosts = !options.hosts.hosts.is_empty() || options.hosts.hosts_file.is_some();
     let hosts = match record.filter(|_| !has_explicit_hosts) {
         Some(record) => remote_hosts(record),

@@ -163,7 +163,10 @@ impl Helper {
                     scheduler::attach_to_pbs_job(&pbs_job, pid)?;
                 }
             }
-            Request::Keep => self.on_exit = OnExit::KeepRunning,
+            Request::Keep { nodes } => {
+                self.state_dir.record_nodes(nodes).map_err(|error| error_text(&error))?;
+                self.on_exit = OnExit::KeepRunning;
+            }
             Request::Unmount { directory } => {
                 self.stopped_mount = self.mount_point().or(Some(directory));
                 // Set this before locking, so that the teardown at EOF happens even if locking
@@ -202,7 +205,15 @@ impl Helper {
             }
             false => (Vec::new(), job.directory.clone()),
         };
-        let record = Record { job, own, point, made, host_id: state_dir::host_id() };
+        let record = Record {
+            job,
+            own,
+            point,
+            made,
+            host_id: state_dir::host_id(),
+            nodes: Vec::new(),
+            secret_file: self.state_dir.secret(),
+        };
         let written = self.state_dir.write(&record, secret);
         written.map_err(|error| {
             remove_directories(&record.made);

@@ -15,6 +15,7 @@ mod network;
 mod parallel;
 mod protocol;
 pub mod run;
+mod save;
 mod scheduler;
 mod session;
 mod ssh;

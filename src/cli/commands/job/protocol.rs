@@ -59,7 +59,7 @@ pub enum Request {
     /// Attach the node and the mount to this PBS job.
     Attach { pbs_job: String },
     /// Commit: all hosts are ready, so leave the node and the mount running after EOF.
-    Keep,
+    Keep { nodes: Vec<Address> },
     /// Flush and unmount. The rest of the teardown follows at EOF.
     Unmount { directory: PathBuf },
 }

@@ -5,7 +5,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, ExitStatus};
 
 use super::parallel::print_status;
-use super::{down, up};
+use super::{down, save, up};
 use crate::args::job::Run;
 use crate::failure::{Failure, error_text};
 use crate::interrupt;
@@ -26,6 +26,9 @@ pub fn run(options: &Run) -> Result<(), Failure> {
             if is_missing { EXIT_NOT_FOUND } else { EXIT_NOT_EXECUTABLE }
         }
     };
+    if let Some(target) = &options.save {
+        save::run(&job.directory, target)?;
+    }
     // A cleanup failure does not change the exit code.
     if let Err(failure) = down::stop_started_job(&job) {
         print_status("dfs", &failure.to_string());

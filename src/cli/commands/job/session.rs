@@ -128,7 +128,8 @@ impl Session {
         self.transport.send(Message::Line(line));
         // `Purpose::Down` makes the wait ignore Ctrl-C. Use it for `Keep`, which commits the
         // startup: interrupting that could leave the cluster running on only some hosts.
-        let purpose = if matches!(request, Request::Keep) { Purpose::Down } else { self.purpose };
+        let purpose =
+            if matches!(request, Request::Keep { .. }) { Purpose::Down } else { self.purpose };
         match self.reply(purpose)? {
             Reply::Failed(line) => Err(line),
             reply => Ok(reply),

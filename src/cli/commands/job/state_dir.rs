@@ -17,6 +17,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use dfs_proto::types::Address;
 use dfs_runtime::internal::published_by;
 use dfs_runtime::mountinfo;
 use dfs_runtime::timeout::Timeout;
@@ -61,6 +62,11 @@ pub struct Record {
     /// See [`host_id`]. Empty in records of older releases.
     #[serde(default)]
     pub host_id: String,
+    /// How to reach the cluster, once it is up. Empty in records of older releases.
+    #[serde(default)]
+    pub nodes: Vec<Address>,
+    #[serde(default)]
+    pub secret_file: PathBuf,
 }
 
 /// An open state directory, locked with flock(2).
@@ -232,6 +238,12 @@ impl StateDir {
         };
         write(self.secret(), secret.as_bytes())?;
         write(self.path.join(RECORD), &serde_json::to_vec(record)?)
+    }
+
+    /// Adds the cluster's nodes to the record.
+    pub fn record_nodes(&self, nodes: Vec<Address>) -> io::Result<()> {
+        let record = self.record().ok_or(io::ErrorKind::NotFound)?;
+        fs::write(self.path.join(RECORD), serde_json::to_vec(&Record { nodes, ..record })?)
     }
 
     pub fn display(&self) -> impl fmt::Display {

@@ -158,8 +158,8 @@ impl Startup<'_> {
             Ok(())
         })?;
         self.attach_to_pbs_job()?;
-        let commit_result =
-            self.on_all_members(&|member| member.session.request(&Request::Keep).map(drop));
+        let keep = Request::Keep { nodes };
+        let commit_result = self.on_all_members(&|member| member.session.request(&keep).map(drop));
         if commit_result.is_err() {
             // Roll back on the hosts that did receive `Keep`.
             parallel(&mut self.members, UNLIMITED, |member| {

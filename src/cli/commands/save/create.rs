@@ -19,6 +19,7 @@ use std::time::Duration;
 use dfs_client::{Call, Client, ReadDir, Reply};
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, ByteRange, Cookie, FileKind, InodeId, Name, ROOT};
+use dfs_proto::wire::internal::saves::SaveId;
 use dfs_proto::wire::namespace::{DirectoryEntry, Query, QueryReply};
 
 use super::disk::Disk;
@@ -66,11 +67,15 @@ pub struct Options<'a> {
     pub partial: bool,
     /// The expected interval between saves.
     pub every: Option<Duration>,
+    /// Save an empty directory even over the files of another cluster.
+    pub allows_empty: bool,
+    /// For an automatic save, the one before it.
+    pub previous: Option<&'a SaveId>,
 }
 
 /// Saves the directory at `path`.
 pub fn run(store: &Store, path: &TreePath, options: &Options) -> Result<Saved, Failure> {
-    let time = repository::now();
+    let time = repository::now_after(options.previous.map_or("", |save| &save.name));
     let top = store.find_source(path)?;
     if top.kind != FileKind::Directory {
         let reason = "not a directory; use `dfs get` for a single file";
@@ -141,10 +146,16 @@ pub fn run(store: &Store, path: &TreePath, options: &Options) -> Result<Saved, F
     safeguards::check_unreadable(path, options.partial, &unreadable)?;
     let files = entry.files.unwrap_or(0);
     let bytes = entry.bytes.unwrap_or(0);
-    if let Some(last) = last.filter(|last| files == 0 && last.cluster != cluster) {
-        safeguards::check_empty_save(path, options.target, last.top.files.unwrap_or(0))?;
+    if let Some(last) = last.filter(|last| last.cluster != cluster && !options.allows_empty) {
+        if files == 0 {
+            safeguards::check_empty_save(path, options.target, last.top.files.unwrap_or(0))?;
+        } else if options.every.is_some_and(|every| !every.is_zero()) {
+            safeguards::check_scheduled_save(store, options.target, &last, files)?;
+        }
     }
     let mut save = Manifest::new(time, cluster, &path.bytes(), entry);
+    save.series = options.previous.map(|save| save.series.to_string());
+    save.compressed = store.report().is_ok_and(|it| it.findings.0.compression_saving.0 > 0);
     if options.keep.is_some() {
         writer.repack().map_err(failed)?;
     }

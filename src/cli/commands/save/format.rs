@@ -367,6 +367,13 @@ pub struct Manifest {
     /// Whether the entries record replica counts and quotas. Older releases saved neither.
     #[serde(default, skip_serializing_if = "is_default")]
     pub policy: bool,
+    /// In an automatic save, the first in a line of clusters that were each restored from the one
+    /// before. See [`Manifest::series`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub series: Option<String>,
+    /// Whether the cluster stored data compressed, and an automatic restore should do so too.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub compressed: bool,
 }
 
 impl Manifest {
@@ -382,7 +389,14 @@ impl Manifest {
             path64,
             top,
             packs: Vec::new(),
+            series: None,
+            compressed: false,
         }
+    }
+
+    /// Names the saves that `--keep` counts together.
+    pub fn series(&self) -> &str {
+        self.series.as_ref().unwrap_or(&self.cluster)
     }
 
     /// Returns the path of the saved directory, which is empty for the root.

@@ -35,6 +35,9 @@ pub struct LastSave {
     /// The expected interval between saves, in seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub every: Option<u64>,
+    /// Whether this records a completed restore instead.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_restore: bool,
 }
 
 impl LastSave {
@@ -58,22 +61,47 @@ pub fn record(
     every: Option<Duration>,
 ) -> Result<(), Status> {
     let seconds = store.cluster_time()?.seconds;
-    let mut history = read(store)?;
-    let last = history.iter().position(|save| save.path == path && save.target == target);
-    let last = last.map(|index| history.remove(index));
+    let last = read(store)?.into_iter().find(|save| save.path == path && save.target == target);
     let every = match every {
         Some(every) => Some(every.as_secs()).filter(|&seconds| seconds > 0),
         None => last.and_then(|last| last.every),
     };
-    history.insert(0, LastSave { path: path.into(), target: target.into(), seconds, every });
+    add(
+        store,
+        LastSave { path: path.into(), target: target.into(), seconds, every, is_restore: false },
+    )
+}
+
+/// Records that a restore from the repository `target` has put all its files in place.
+pub fn record_restore(store: &Store, target: String) -> Result<(), Status> {
+    let seconds = store.cluster_time()?.seconds;
+    add(store, LastSave { path: "/".into(), target, seconds, every: None, is_restore: true })
+}
+
+fn add(store: &Store, new: LastSave) -> Result<(), Status> {
+    let mut history = read_all(store)?;
+    history.retain(|old| {
+        (&old.path, &old.target, old.is_restore) != (&new.path, &new.target, new.is_restore)
+    });
+    history.insert(0, new);
     history.truncate(SAVES_MAX);
     let value = serde_json::to_vec(&history).map_err(|_| Status::Internal)?;
     store.client().call(write::set_xattr(ROOT, name(), value.into())).map(drop)
 }
 
-/// Returns the history, newest first. An unparsable value counts as empty, because any client could
-/// have written it.
+/// Returns the saves, newest first.
 pub fn read(store: &Store) -> Result<Vec<LastSave>, Status> {
+    Ok(read_all(store)?.into_iter().filter(|record| !record.is_restore).collect())
+}
+
+/// Returns the repositories that the cluster has restored from.
+pub fn restores(store: &Store) -> Result<Vec<String>, Status> {
+    let restores = read_all(store)?.into_iter().filter(|record| record.is_restore);
+    Ok(restores.map(|record| record.target).collect())
+}
+
+/// An unparsable value counts as empty, because any client could have written it.
+fn read_all(store: &Store) -> Result<Vec<LastSave>, Status> {
     match store.client().call(Call::Query(Query::Xattr { ino: ROOT, name: name() })) {
         Ok(Reply::Query(QueryReply::Xattr(value))) => {
             Ok(serde_json::from_slice(&value).unwrap_or_default())
@@ -116,8 +144,13 @@ mod tests {
         let at = |seconds| Timestamp { seconds, nanos: 0 };
         let path = "/a".to_string();
         let target = "host:/disk".to_string();
-        let save =
-            |every| LastSave { path: path.clone(), target: target.clone(), seconds: 1000, every };
+        let save = |every| LastSave {
+            path: path.clone(),
+            target: target.clone(),
+            seconds: 1000,
+            every,
+            is_restore: false,
+        };
         assert!(!save(Some(600)).is_late(at(2200)) && save(Some(600)).is_late(at(2201)));
         assert!(!save(None).is_late(at(1_000_000)), "a save without an interval is never late");
         assert_eq!(save(None).age(at(0)), Duration::ZERO);

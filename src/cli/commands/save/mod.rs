@@ -22,3 +22,4 @@ mod repository;
 pub mod restore;
 mod safeguards;
 mod snapshot;
+pub mod task;

@@ -83,6 +83,18 @@ impl Repository {
         }
     }
 
+    /// Whether the directory has neither saves nor anything that suggests a mistake.
+    pub fn is_unused(root: &Path) -> Result<bool, Failure> {
+        let failed = |error| Failure::local(root.display(), &error);
+        for entry in fs::read_dir(root).map_err(failed)? {
+            let name = entry.map_err(failed)?.file_name();
+            if name == README_NAME || is_user_file(&name.to_string_lossy()) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     /// Opens a repository for writing, creating it if necessary.
     pub fn prepare(root: &Path, disk: &Disk) -> Result<Self, Failure> {
         let repository = Repository { root: root.to_path_buf() };
@@ -248,7 +260,7 @@ impl Repository {
         for name in self.saves()?.iter().rev() {
             let Ok(save) = self.read(name) else { continue };
             if save.path() == newest.path() {
-                let kept = saves_of.entry(save.cluster).or_default();
+                let kept = saves_of.entry(save.series().into()).or_default();
                 *kept += 1;
                 if *kept > count {
                     disk.remove(&self.saves_path().join(name))?;
@@ -329,6 +341,12 @@ fn rename_no_replace(disk: &Disk, from: &Path, to: &Path) -> io::Result<()> {
 /// Returns the current time in the manifest's format.
 pub fn now() -> String {
     Timestamp::now().strftime(TIME_FORMAT).to_string()
+}
+
+/// Like [`now`], but later than the save `name`, which another machine's clock may have dated.
+pub fn now_after(name: &str) -> String {
+    let after = DateTime::strptime(NAME_FORMAT, name).and_then(|time| time.checked_add(SECOND));
+    after.map_or_else(|_| now(), |after| now().max(after.strftime(TIME_FORMAT).to_string()))
 }
 
 /// One command's directory for incomplete files and its heartbeat. Removed on drop.

@@ -22,6 +22,7 @@ use dfs_proto::wire::namespace::{Query, QueryReply};
 use super::check::{self, Depth, Summary};
 use super::extract::{self, Extracted, Extractor};
 use super::format::{Entry, Kind, Manifest};
+use super::history;
 use super::packs::Packs;
 use super::quotas::PendingQuota;
 use super::report::Restored;
@@ -49,6 +50,9 @@ pub struct Options<'a> {
     pub check: bool,
     /// Whether the client compresses the data.
     pub compress: bool,
+    /// Try even if there seem to be too few inodes. Their number is only estimated, and a cluster
+    /// of the same size may well have held them.
+    pub ignores_inodes: bool,
 }
 
 /// Maximum number of alternative saves to suggest.
@@ -125,7 +129,7 @@ fn restore(
         wait_for_policy_support(store)?;
     }
     let (nearest, replicas) = inherited_policy(store, &path, save)?;
-    check_space(store, &summary, replicas, options.compress)?;
+    check_space(store, &summary, replicas, options)?;
     interrupt::defer_exit().map_err(|error| Failure::local("cannot handle signals", &error))?;
     let client = store.client();
     let ino = create_staging_dir(client)?;
@@ -148,7 +152,7 @@ fn restore(
             notes.extend(quota.restore(client, nearest)?);
         }
         let path = parents.first().map_or(&path, |(path, _)| path);
-        publish(store, ino, path, &saved_entry, &destination)?;
+        publish(store, ino, path, &saved_entry, &destination, options.target)?;
         Ok(damaged)
     });
     match restored {
@@ -395,8 +399,9 @@ fn check_space(
     store: &Store,
     summary: &Summary,
     replicas: Replicas,
-    compresses: bool,
+    options: &Options,
 ) -> Result<(), Failure> {
+    let compresses = options.compress;
     let space = store.space()?;
     let map = store.map()?;
     let parts = summary.stored_by_replicas.iter();
@@ -404,7 +409,7 @@ fn check_space(
         parts.map(|(count, bytes)| count.unwrap_or(replicas).charge(*bytes, &map)).sum();
     let inodes = summary.inodes;
     let smallest = if compresses { stored / compression::RATIO_MAX as u64 } else { stored };
-    if smallest <= space.available && inodes <= space.inodes_available {
+    if smallest <= space.available && (options.ignores_inodes || inodes <= space.inodes_available) {
         if stored > space.available {
             let (stored, free) = (size_text(stored), size_text(space.available));
             let warning = format!("the save fits only if its {stored} compress to {free}");
@@ -425,7 +430,7 @@ fn check_space(
 /// Cleans up after a killed restore, whose leftovers would be mistaken for user files. Fails if a
 /// restore is still running. Also fails if the cleanup finished the killed restore's renames, so
 /// that the user can check the result first.
-fn recover_killed_restore(store: &Store) -> Result<(), Failure> {
+pub fn recover_killed_restore(store: &Store) -> Result<(), Failure> {
     let failed = |status| Failure::status(STAGING_PATH, status);
     let has_moved = staging::remove_abandoned(store.client(), staging::RESTORE.as_bytes());
     if has_moved.map_err(failed)? {
@@ -509,6 +514,7 @@ fn publish(
     path: &TreePath,
     saved_entry: &Entry,
     destination: &Destination,
+    repository: &Path,
 ) -> Result<(), Failure> {
     let client = store.client();
     let into = match destination {
@@ -528,6 +534,10 @@ fn publish(
         }
         Failure::status(format!("cannot create {name}"), status)
     })?;
+    // Do this while the staging directory still keeps an automatic restore from starting over.
+    if let Err(status) = history::record_restore(store, history::location(repository)) {
+        tracing::warn!(%status, "cannot record this restore in the cluster");
+    }
     remove_staging_dir(client, staging_dir)?;
     // Set the metadata again, because the steps above changed the directory's mtime.
     empty_directory.map_or(Ok(()), |_| extract::set_metadata(client, into, saved_entry))
@@ -595,8 +605,14 @@ mod tests {
             repository.publish(&disk, &work, &save).unwrap()
         };
         let chosen = |cluster: &str, path: Option<&str>, save: Option<&str>| {
-            let options =
-                Options { target: &root, save, partial: false, check: false, compress: false };
+            let options = Options {
+                target: &root,
+                save,
+                partial: false,
+                check: false,
+                compress: false,
+                ignores_inodes: false,
+            };
             let (name, _, notes) =
                 choose_save(&repository, cluster, path.map(parse).as_ref(), &options).unwrap();
             (name, notes.join("\n"))

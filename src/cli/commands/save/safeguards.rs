@@ -9,6 +9,7 @@ use std::path::Path;
 
 use dfs_proto::status::Status;
 
+use super::format::Manifest;
 use super::history::{self, LastSave};
 use super::repository::SAVES;
 use super::restore::{self, STAGING_PATH};
@@ -100,5 +101,27 @@ pub fn check_empty_save(
         "{} is empty in this new cluster, but its last save has {previous_file_count} files; \
          run `dfs restore {target}` to recover them, or save into another directory",
         path.display()
+    )))
+}
+
+/// Like [`check_empty_save`], for a scheduled save of a cluster that has some `files` already:
+/// applications may have created them since the power failure. Fails if the cluster has fewer files
+/// than the `last` save, and was neither restored nor recovered.
+pub fn check_scheduled_save(
+    store: &Store,
+    target: &Path,
+    last: &Manifest,
+    files: u64,
+) -> Result<(), Failure> {
+    let saved_files = last.top.files.unwrap_or(0);
+    let was_restored = || history::restores(store).is_ok_and(|sources| !sources.is_empty());
+    let was_recovered = || store.report().is_ok_and(|it| !it.recovery.lineage.is_empty());
+    if files >= saved_files || was_restored() || was_recovered() {
+        return Ok(());
+    }
+    let target = target.display();
+    Err(Failure::new(format!(
+        "this new cluster has only {files} of the {saved_files} files of the last save; run `dfs \
+         restore {target}` to recover them, or save once without --every to do without them"
     )))
 }

@@ -19,6 +19,7 @@ use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::NodeId;
 
+use super::saves::Saves;
 use super::turns::{choose_turn, may_drain_for_good};
 use crate::namespace::{Command, Namespace, Shutdown, ShutdownStep};
 use crate::node::config::{InjectedBug, LOGGED_SHUTDOWN_SINCE, Linger};
@@ -88,12 +89,14 @@ impl Departures {
         namespace.shutdown().or(self.shutdown)
     }
 
-    /// Handles a member's leave request. The reply is `Busy` until the member has been released.
+    /// Handles a member's leave request. The reply is `Busy` until the member has been released, or
+    /// `Unfinished` while a save makes progress.
     pub fn on_leave(
         &mut self,
         io: &mut Io,
         metadata: &mut MetadataStore,
         repair: &Repair,
+        saves: &mut Saves,
         reply_to: ReplyTo,
         node: NodeId,
     ) {
@@ -106,7 +109,9 @@ impl Departures {
         }
         let may_decide = self.is_current(metadata) && self.shutdown(&metadata.namespace).is_none();
         if let Some(member) = io.map.member(node).cloned().filter(|_| may_decide) {
-            if self.may_release(io, metadata, repair, &member) {
+            if self.may_release(io, metadata, repair, &member)
+                && saves.may_release(&metadata.namespace, node)
+            {
                 self.signalled.remove(&node);
                 metadata.propose_for(io, reply_to, Command::MarkDead { node });
                 return;
@@ -117,11 +122,18 @@ impl Departures {
                 self.propose(io, metadata, Command::SetMember(member));
             }
         }
-        metadata.fail(io, reply_to, Status::Busy);
+        let is_saving = saves.is_advancing(&metadata.namespace);
+        metadata.fail(io, reply_to, if is_saving { Status::Unfinished } else { Status::Busy });
     }
 
     /// Called once per round.
-    pub fn advance(&mut self, io: &mut Io, metadata: &mut MetadataStore, repair: &Repair) {
+    pub fn advance(
+        &mut self,
+        io: &mut Io,
+        metadata: &mut MetadataStore,
+        repair: &Repair,
+        saves: &mut Saves,
+    ) {
         let asks_to_leave = io.is_signalled && !io.has_unrecorded_replicas;
         if asks_to_leave && io.map.is_live(io.id) && !self.is_signalled(io.id) {
             self.on_signalled(io.now, io.id);
@@ -138,9 +150,9 @@ impl Departures {
         if !self.is_current(metadata) {
             return;
         }
-        self.advance_shutdown(io, metadata, repair);
+        self.advance_shutdown(io, metadata, repair, saves);
         if io.now >= self.decide_after && self.shutdown(&metadata.namespace).is_none() {
-            self.advance_drains(io, metadata, repair);
+            self.advance_drains(io, metadata, repair, saves);
             self.hand_over_leadership(io, metadata);
         }
     }
@@ -171,7 +183,13 @@ impl Departures {
     }
 
     /// Starts and pauses the drains of the signalled members.
-    fn advance_drains(&mut self, io: &Io, metadata: &mut MetadataStore, repair: &Repair) {
+    fn advance_drains(
+        &mut self,
+        io: &Io,
+        metadata: &mut MetadataStore,
+        repair: &Repair,
+        saves: &Saves,
+    ) {
         let signalled = self.signalled.keys().filter_map(|&node| io.map.member(node));
         let signalled = Vec::from_iter(signalled);
         let drain = |member: &Member| {
@@ -198,7 +216,10 @@ impl Departures {
         }
         if self.turn.is_none() && (!has_successors || is_stranded) {
             let overdue = |node| io.now.since(self.signalled[&node]) > OVERDUE_AFTER;
-            self.turn = Some(choose_turn(namespace, &signalled, &self.failed_turns, overdue));
+            // If the cluster may end, its saver has to be there.
+            let saver = saves.saver(namespace).filter(|_| self.staying.is_empty());
+            self.turn =
+                Some(choose_turn(namespace, &signalled, &self.failed_turns, overdue, saver));
         }
         let turn = self.running_turn(io).cloned();
         let is_stalled = |node: &NodeId| match repair.only_on(*node) {
@@ -247,7 +268,13 @@ impl Departures {
     }
 
     /// Begins the shutdown after `dfs shutdown` or at the end of the linger, and completes it.
-    fn advance_shutdown(&mut self, io: &mut Io, metadata: &mut MetadataStore, repair: &Repair) {
+    fn advance_shutdown(
+        &mut self,
+        io: &mut Io,
+        metadata: &mut MetadataStore,
+        repair: &Repair,
+        saves: &mut Saves,
+    ) {
         let is_logged = metadata.namespace.level() >= LOGGED_SHUTDOWN_SINCE;
         let step = match self.shutdown(&metadata.namespace).map(|shutdown| shutdown.step) {
             None if !self.is_shutdown_requested && !self.has_lingered(io, metadata, repair) => {
@@ -257,6 +284,16 @@ impl Departures {
             None | Some(ShutdownStep::Closed) => ShutdownStep::Released,
             Some(ShutdownStep::Released) => return,
         };
+        let namespace = &metadata.namespace;
+        // A flush that is in the log but not applied would be missing from the final save.
+        let may_miss_flush = step == ShutdownStep::Released
+            && !namespace.saves().savers.is_empty()
+            && metadata.waiting() > 0;
+        if !saves.may_take(io, namespace, step) || may_miss_flush {
+            // The command fails in that case, and must not take effect later.
+            self.is_shutdown_requested &= !saves.blocks_shutdown(namespace);
+            return;
+        }
         let shutdown = Shutdown { step, is_requested: self.is_shutdown_requested };
         tracing::info!(?step, "shutting the cluster down");
         self.shutdown = Some(shutdown);

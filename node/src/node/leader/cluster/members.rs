@@ -373,7 +373,7 @@ impl Members {
             index: metadata.namespace.applied(),
             copies: metadata.namespace.chunks_on(node),
             only_there: storage.repair.only_on(node),
-            is_whole: storage.repair.is_complete(),
+            is_whole: storage.repair.is_complete() && !metadata.namespace.saves().is_closed,
         }
     }
 

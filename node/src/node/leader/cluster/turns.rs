@@ -14,15 +14,17 @@ use crate::node::replication::store::MetadataStore;
 
 /// Returns some but not all of the `signalled` nodes, or none if the others could not stand in
 /// for any. Nodes that are `overdue` have been stopping for so long that they may not come back.
+/// The `saver` is never chosen.
 pub(super) fn choose_turn(
     namespace: &Namespace,
     signalled: &[&Member],
     failed: &[BTreeSet<NodeId>],
     overdue: impl Fn(NodeId) -> bool,
+    saver: Option<NodeId>,
 ) -> BTreeSet<NodeId> {
     let units: [fn(&Member) -> String; 3] =
         [|member| member.zone.clone(), Member::host, |member| member.address.to_string()];
-    let mut candidates = Vec::new();
+    let mut candidates: Vec<BTreeSet<NodeId>> = Vec::new();
     for unit_of in units {
         let mut groups = BTreeMap::<String, Vec<&Member>>::new();
         signalled.iter().for_each(|member| groups.entry(unit_of(member)).or_default().push(member));
@@ -38,6 +40,7 @@ pub(super) fn choose_turn(
         let groups = groups.into_iter().filter(|group| group.len() < signalled.len());
         candidates.extend(groups.map(|group| BTreeSet::from_iter(group.iter().map(|one| one.id))));
     }
+    candidates.retain(|first| saver.is_none_or(|saver| !first.contains(&saver)));
     let stays = |member: &Member| member.state == MemberState::Live || signalled.contains(&member);
     let others = Vec::from_iter(namespace.map().members.iter().filter(|member| stays(member)));
     let can_go = |first: &BTreeSet<NodeId>| {

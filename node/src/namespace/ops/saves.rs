@@ -1,0 +1,78 @@
+//! The replicated state of automatic saves, and which operations make a save out of date.
+
+use dfs_proto::level::{Needs, Since};
+use dfs_proto::limits;
+use dfs_proto::status::Status;
+use dfs_proto::types::{Address, Name, ROOT};
+use dfs_proto::wire::batch::Change;
+use dfs_proto::wire::internal::saves::{HISTORY_ATTRIBUTE, SavesState};
+use dfs_proto::wire::namespace::{Op, OpReply};
+
+use crate::namespace::state::Namespace;
+
+impl Namespace {
+    pub(crate) fn saves(&self) -> &SavesState {
+        &self.header.saves.0
+    }
+
+    /// The log index of the last change to the files. Tracked only while there is a saver.
+    pub(crate) fn last_change(&self) -> u64 {
+        self.header.last_change.0
+    }
+
+    /// Whether the cluster has a saver, and files that a restore would not bring back.
+    pub(crate) fn has_unsaved_changes(&self) -> bool {
+        let saves = self.saves();
+        !saves.savers.is_empty() && !saves.is_closed && saves.saved < Some(self.last_change())
+    }
+
+    /// Errors: `Conflict` if `next` was derived from an older state.
+    pub(in crate::namespace) fn set_saves(&mut self, next: &SavesState) -> Result<OpReply, Status> {
+        let mut names = next.base.iter().chain([&next.newest.name]);
+        if next.savers.len() > limits::NODES_MAX
+            || !next.savers.iter().all(Address::is_well_formed)
+            || names.any(|name| name.len() > limits::NAME_BYTES_MAX)
+        {
+            return Err(Status::InvalidArgument);
+        }
+        if next.version != self.saves().version + 1 {
+            return Err(Status::Conflict);
+        }
+        // A cluster that is in use stays open, because a closed one has nothing worth keeping.
+        let is_unused = self.sessions().len() == 0 && self.usage().inodes == 1;
+        let is_closed = next.is_closed && (self.saves().is_closed || is_unused);
+        self.header.saves = Since(SavesState { is_closed, ..next.clone() });
+        Ok(OpReply::Done)
+    }
+
+    /// Whether `dfs save` sends such operations: they manage or measure snapshots, which are not
+    /// saved, or record the history.
+    pub(in crate::namespace) fn is_part_of_saving(&self, op: &Op) -> bool {
+        match op {
+            Op::OpenSnapshots(_) | Op::Measure(_) => true,
+            Op::Fork(Needs(fork)) => self.is_snap_dir(fork.parent),
+            Op::RemoveTree(Needs(removed)) => self.is_snap_dir(removed.parent),
+            Op::Rmdir { name, .. } => *name == Name::snapshots(),
+            Op::SetXattr { ino, name, .. } => *ino == ROOT && name.as_bytes() == HISTORY_ATTRIBUTE,
+            _ => false,
+        }
+    }
+
+    /// Whether the operation may change something that a save contains.
+    pub(in crate::namespace) fn outdates_save(&self, op: &Op) -> bool {
+        match op {
+            _ if self.saves().savers.is_empty() => false,
+            Op::AcquireWrite { .. }
+            | Op::AcquireWrites(_)
+            | Op::ReturnWrite { .. }
+            | Op::SetReservation { .. }
+            | Op::AdjustCredit(_)
+            | Op::SetLock { .. }
+            | Op::Compact { .. } => false,
+            Op::Batch(batch) => {
+                batch.steps.iter().any(|step| !matches!(step.change, Change::ReturnWrite { .. }))
+            }
+            _ => !op.is_nothing() && !self.is_part_of_saving(op),
+        }
+    }
+}

@@ -1,0 +1,173 @@
+//! The child process in which a node with `--saves` inspects its directory, restores or saves.
+//! Every task is safe to repeat, also after it was killed.
+
+use std::fs;
+use std::path::Path;
+
+use dfs_proto::types::{ClusterId, FileKind, ROOT};
+use dfs_proto::wire::internal::saves::{Order, SaveId, Task, TaskOutput};
+use nix::sys::prctl;
+use nix::sys::signal::Signal;
+
+use super::format::Manifest;
+use super::repository::{Repository, SAVES};
+use super::{create, history, restore};
+use crate::args::Global;
+use crate::failure::{Failure, error_text};
+use crate::output::progress;
+use crate::store::{Store, TreePath};
+use crate::tree::write;
+
+/// The number of saves that a series keeps.
+const KEEP: usize = 6;
+
+/// Runs the task in `order`, which is JSON.
+pub fn run(global: &Global, directory: &Path, order: &str) -> Result<(), Failure> {
+    let _ = prctl::set_pdeathsig(Signal::SIGKILL);
+    let order: Order = serde_json::from_str(order)
+        .map_err(|_| Failure::new("dfs and dfs-node are of different releases"))?;
+    progress::report_to_node();
+    // Nodes run as an ordinary user, who could not take a snapshot of other users' files.
+    dfs_client::internal::act_as_root();
+    // A missing directory is never created, because its disk may just not be mounted.
+    if let Err(error) = fs::read_dir(directory) {
+        return Err(Failure::new(format!(
+            "{}: {}; mount its disk, or create it for the node's user if there are no saves yet",
+            directory.display(),
+            error_text(&error)
+        )));
+    }
+    let newest = match &order.task {
+        Task::Inspect => id_of(newest_save(directory)?.as_ref()),
+        Task::Restore => restore(&Store::open_early(global)?, directory, order.cluster)?,
+        Task::Save(previous) => save(&Store::open(global)?, directory, order.cluster, previous)?,
+    };
+    progress::print_for_node(&TaskOutput::Done(newest));
+    Ok(())
+}
+
+/// The name and manifest of the newest save of the whole tree. Fails rather than pass over a save
+/// that it cannot read.
+fn newest_save(directory: &Path) -> Result<Option<(String, Manifest)>, Failure> {
+    if Repository::is_unused(directory)? {
+        return Ok(None);
+    }
+    let repository = Repository::open(directory)?;
+    let failed = |error| Failure::local(directory.join(SAVES).display(), &error);
+    for name in repository.saves().map_err(failed)?.into_iter().rev() {
+        let save = repository.read(&name).map_err(|failure| advise(failure, directory, &name))?;
+        if save.path().map_err(Failure::new)?.is_empty() {
+            return Ok(Some((name, save)));
+        }
+    }
+    Ok(None)
+}
+
+fn id_of(save: Option<&(String, Manifest)>) -> SaveId {
+    let id = |text| ClusterId(u128::from_str_radix(text, 16).unwrap_or(0));
+    save.map_or(SaveId::default(), |(name, save)| SaveId {
+        name: name.clone(),
+        cluster: id(&save.cluster),
+        series: id(save.series()),
+    })
+}
+
+fn advise(failure: Failure, directory: &Path, name: &str) -> Failure {
+    let directory = directory.display();
+    Failure::new(format!(
+        "{failure}. To do without this save, move {directory}/{SAVES}/{name} elsewhere, and the \
+         one before is used; or run `dfs restore {directory}` with options of your choice"
+    ))
+}
+
+/// The IDs that the cluster has had, and whether it is closed to clients. Fails if another cluster
+/// has replaced the `expected` one.
+fn identify(store: &Store, expected: ClusterId) -> Result<(Vec<ClusterId>, bool), Failure> {
+    let report = store.report().map_err(|error| Failure::status("status", error.status))?;
+    if report.cluster != expected || !report.from_leader {
+        return Err(Failure::new("the cluster or its leader has changed"));
+    }
+    let is_closed = report.findings.0.saves.0.is_some_and(|saves| saves.state.is_closed);
+    Ok(([report.recovery.lineage, vec![expected]].concat(), is_closed))
+}
+
+fn restore(store: &Store, directory: &Path, cluster: ClusterId) -> Result<SaveId, Failure> {
+    let (own, is_closed) = identify(store, cluster)?;
+    restore::recover_killed_restore(store)?;
+    let newest = newest_save(directory);
+    let location = history::location(directory);
+    let sources = history::restores(store).map_err(|status| Failure::status("/", status))?;
+    if sources.iter().any(|source| is_closed || *source == location) {
+        // A restore by hand may have left files out. Start a new series, which keeps the old saves.
+        return Ok(SaveId { series: cluster, ..id_of(newest.ok().flatten().as_ref()) });
+    }
+    let newest = newest?;
+    let id = id_of(newest.as_ref());
+    let Some((name, save)) = newest.filter(|_| !own.contains(&id.cluster)) else { return Ok(id) };
+    if is_closed {
+        remove_leftovers(store)?;
+    }
+    store.client().set_compression(save.compressed);
+    let options = restore::Options {
+        target: directory,
+        save: Some(&name),
+        partial: false,
+        check: false,
+        compress: save.compressed,
+        ignores_inodes: true,
+    };
+    match restore::run(store, None, &options) {
+        Ok(_) => Ok(id),
+        Err(failure) if is_closed => Err(advise(failure, directory, &name)),
+        Err(failure) => Err(Failure::new(format!("{failure}. {}", adoption_advice(directory)))),
+    }
+}
+
+/// Empties a closed cluster, in which only an unfinished restore can have left files.
+fn remove_leftovers(store: &Store) -> Result<(), Failure> {
+    let failed = |status| Failure::status("cannot undo an interrupted restore", status);
+    for entry in store.entries(ROOT).map_err(failed)? {
+        let attributes = entry.attributes;
+        match attributes.kind {
+            FileKind::Directory => {
+                write::remove_all(store.client(), ROOT, entry.name, attributes.ino)
+            }
+            kind => store.remove_entry(ROOT, &entry.name, kind),
+        }
+        .map_err(failed)?;
+    }
+    Ok(())
+}
+
+fn adoption_advice(directory: &Path) -> String {
+    format!("To keep this cluster's files instead, run `dfs save {}` once", directory.display())
+}
+
+fn save(
+    store: &Store,
+    directory: &Path,
+    cluster: ClusterId,
+    previous: &SaveId,
+) -> Result<SaveId, Failure> {
+    let (own, _) = identify(store, cluster)?;
+    // A damaged save is a reason to write another.
+    let newest = id_of(newest_save(directory).ok().flatten().as_ref());
+    if newest.name > previous.name && !own.contains(&newest.cluster) {
+        return Err(Failure::new(format!(
+            "another cluster has written save {}; give each cluster its own directory. {}",
+            newest.name,
+            adoption_advice(directory)
+        )));
+    }
+    let series = if previous.series.0 == 0 { cluster } else { previous.series };
+    let options = create::Options {
+        target: directory,
+        keep: Some(KEEP),
+        partial: false,
+        every: None,
+        allows_empty: true,
+        previous: Some(&SaveId { series, ..previous.clone() }),
+    };
+    let saved = create::run(store, &TreePath::root(), &options)?;
+    Ok(SaveId { name: saved.name, cluster, series })
+}

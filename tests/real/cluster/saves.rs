@@ -1,0 +1,390 @@
+//! Tests of `dfs-node --saves`: reboots and power failures of three machines, for which loopback
+//! addresses stand.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use dfs_test_support::{
+    CommandResult, Node, StartingNode, TempDir, compressible_bytes, dfs_with, free_port, http,
+    names, random_bytes, wait_until,
+};
+use serde_json::Value;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+const ALL: [usize; 3] = [0, 1, 2];
+
+struct Fleet {
+    nodes: [Option<Node>; 3],
+    addresses: [String; 3],
+    /// Each machine's options. `$` stands for the temporary directory.
+    options: [String; 3],
+    temp: TempDir,
+}
+
+impl Fleet {
+    /// Creates the directories `$/a`, `$/b` and `$/c`, and starts the machines. They have `--peers`
+    /// unless their options say otherwise.
+    fn start(options: [&str; 3]) -> Fleet {
+        let mut fleet = Fleet::new(options);
+        fleet.boot(&ALL);
+        fleet.await_healthy();
+        fleet
+    }
+
+    fn new(options: [&str; 3]) -> Fleet {
+        // A group also takes the following port.
+        let [port, _] = [free_port(), free_port()];
+        let fleet = Fleet {
+            nodes: [None, None, None],
+            addresses: [1, 2, 3].map(|host| format!("127.0.72.{host}:{port}")),
+            options: options.map(String::from),
+            temp: TempDir::new(),
+        };
+        ["a", "b", "c"].iter().for_each(|name| fs::create_dir(fleet.path(name)).unwrap());
+        dfs_with("a", &["keygen", fleet.path("secret").to_str().unwrap()], None).ok();
+        fleet
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.temp.path().join(name)
+    }
+
+    fn words(&self, line: &str) -> Vec<String> {
+        let word = |word: &str| word.replace('$', self.temp.path().to_str().unwrap());
+        line.split_whitespace().map(word).collect()
+    }
+
+    fn boot(&mut self, machines: &[usize]) {
+        let spawn = |&machine: &usize| {
+            let mut line = self.options[machine].replace("ALL", &self.addresses.join(","));
+            line += &format!(" --listen {} --secret-file $/secret", self.addresses[machine]);
+            if !line.contains("--join") && !line.contains("--bootstrap") {
+                line += &format!(" --peers {}", self.addresses.join(","));
+            }
+            if !line.contains("--memory") {
+                line += " --memory 192MiB";
+            }
+            let words = self.words(&(line + " --linger 100ms --http 127.0.0.1:0"));
+            let words: Vec<&str> = words.iter().map(String::as_str).collect();
+            StartingNode::spawn(&words, &self.path(&format!("{machine}.log")))
+        };
+        let starting: Vec<StartingNode> = machines.iter().map(spawn).collect();
+        for (machine, node) in machines.iter().zip(starting) {
+            self.nodes[*machine] = Some(node.ready());
+        }
+    }
+
+    fn node(&mut self, machine: usize) -> &mut Node {
+        self.nodes[machine].as_mut().unwrap()
+    }
+
+    fn signal(&mut self, machines: &[usize]) {
+        machines.iter().for_each(|&machine| self.node(machine).signal(libc::SIGTERM));
+    }
+
+    fn await_exit(&mut self, machines: &[usize]) {
+        machines.iter().for_each(|&machine| assert!(self.node(machine).wait(TIMEOUT).success()));
+    }
+
+    fn stop(&mut self, machines: &[usize]) {
+        self.signal(machines);
+        self.await_exit(machines);
+    }
+
+    fn cut_power(&mut self) {
+        self.nodes.iter_mut().flatten().for_each(Node::kill);
+    }
+
+    fn dfs(&self, line: &str) -> CommandResult {
+        let words = self.words(&format!("--secret-file $/secret {line}"));
+        let words: Vec<&str> = words.iter().map(String::as_str).collect();
+        dfs_with(&self.addresses.join(","), &words, None)
+    }
+
+    fn await_status(&self, what: &str, condition: impl Fn(&Value) -> bool) -> Value {
+        let mut status = Value::Null;
+        wait_until(TIMEOUT, what, || {
+            status = serde_json::from_str(&self.dfs("--json status").stdout()).unwrap_or_default();
+            condition(&status)
+        });
+        status
+    }
+
+    fn await_healthy(&self) {
+        self.await_status("a healthy cluster", |status| status["health"] == "healthy");
+    }
+
+    fn await_saved(&self) {
+        self.await_status("a save", |status| status["saver"]["unsaved_changes"] == false);
+    }
+
+    fn await_problem(&self, code: &str, text: &str) {
+        self.await_status(&format!("{code}: {text}"), |status| {
+            let mut problems = status["problems"].as_array().into_iter().flatten();
+            problems.any(|it| it["code"] == code && it["text"].as_str().unwrap().contains(text))
+        });
+    }
+
+    fn await_log(&mut self, machines: &[usize], text: &str) {
+        wait_until(TIMEOUT, text, || {
+            machines.iter().any(|&machine| self.node(machine).log_text().contains(text))
+        });
+    }
+
+    fn put(&self, name: &str, length: usize) {
+        self.temp.file(name, &random_bytes(name.len() as u64, length));
+        self.dfs(&format!("put $/{name} /{name}")).ok();
+    }
+
+    /// Asserts that the root has exactly these files, which were [`Fleet::put`].
+    fn assert_files(&self, names: &[&str]) {
+        assert_eq!(Vec::from_iter(self.dfs("ls").text().split_whitespace()), names);
+        for name in names {
+            assert!(self.dfs(&format!("cat /{name}")).ok() == fs::read(self.path(name)).unwrap());
+        }
+    }
+
+    fn assert_closed(&mut self, reason: &str) {
+        let refused = self.dfs("--op-timeout 300ms ls");
+        assert!(refused.code() == 1 && refused.stderr().contains(reason), "{}", refused.stderr());
+        for machine in ALL {
+            let (code, _, body) =
+                http::get(&http::http_address(self.node(machine)), "/readyz", &[]);
+            assert!(code == 503 && body.contains("restored"), "{code} {body}");
+        }
+    }
+}
+
+fn largest_pack(directory: &Path) -> PathBuf {
+    let entries = |path: PathBuf| fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path());
+    let packs = entries(directory.join("packs")).flat_map(entries);
+    packs.max_by_key(|path| path.metadata().unwrap().len()).unwrap()
+}
+
+#[test]
+fn reboots_keep_every_synced_file() {
+    let mut fleet = Fleet::start(["", "--saves $/a --count 2", ""]);
+    fleet.put("large", 3 << 20);
+    fleet.put("small", 10);
+    fleet.stop(&ALL);
+    fleet.boot(&ALL);
+    fleet.assert_files(&["large", "small"]);
+    // A cluster that was emptied on purpose stays empty.
+    fleet.dfs("rm /large /small").ok();
+    fleet.dfs("shutdown").ok();
+    fleet.await_exit(&ALL);
+    fleet.boot(&ALL);
+    fleet.assert_files(&[]);
+}
+
+#[test]
+fn a_single_machine_keeps_its_files_and_six_saves() {
+    let mut fleet = Fleet::new(["--bootstrap --count 2 --saves $/a", "", ""]);
+    let files = ["1", "22", "333", "4444"];
+    for (count, name) in files.iter().enumerate() {
+        fleet.boot(&[0]);
+        fleet.assert_files(&files[..count]);
+        fleet.put(name, 100_000);
+        fleet.stop(&[0]);
+    }
+    assert_eq!(names(&fleet.path("a/saves")).len(), 6);
+}
+
+#[test]
+fn a_second_power_failure_during_the_restore_loses_nothing() {
+    let mut fleet = Fleet::start(["", "", "--saves $/a --save-every 200ms"]);
+    fleet.put("large", 20 << 20);
+    fleet.put("small", 10);
+    fleet.await_saved();
+    fleet.cut_power();
+    let saves = names(&fleet.path("a/saves"));
+    let options = fleet.options.clone();
+    fleet.options.iter_mut().for_each(|options| *options += " --rate 1MiB");
+    fleet.boot(&ALL);
+    let status = fleet.await_status("progress", |status| {
+        status["saver"]["progress"]["total_bytes"] == (20 << 20) + 10
+    });
+    assert_eq!(status["problems"][0]["code"], "RESTORING");
+    fleet.assert_closed("% of the data");
+    fleet.cut_power();
+    assert_eq!(names(&fleet.path("a/saves")), saves);
+    fleet.options = options;
+    fleet.boot(&ALL);
+    fleet.assert_files(&["large", "small"]);
+}
+
+#[test]
+fn an_unusable_save_stops_the_cluster_until_it_is_fixed() {
+    let mut fleet = Fleet::start(["--saves $/a", "", ""]);
+    fleet.put("file", 1 << 20);
+    fleet.stop(&ALL);
+    let saves = names(&fleet.path("a/saves"));
+    let manifest = fleet.path("a/saves").join(saves.iter().max().unwrap());
+    let pack = largest_pack(&fleet.path("a"));
+    let [good_manifest, good_pack] = [&manifest, &pack].map(|path| fs::read(path).unwrap());
+    fs::write(&manifest, "{").unwrap();
+    fs::write(&pack, vec![7; good_pack.len()]).unwrap();
+    fs::rename(fleet.path("a"), fleet.path("away")).unwrap();
+    fleet.boot(&ALL);
+    fleet.await_problem("RESTORE_FAILED", "mount its disk");
+    fleet.assert_closed("mount its disk");
+    fs::rename(fleet.path("away"), fleet.path("a")).unwrap();
+    fleet.await_problem("RESTORE_FAILED", "is damaged (EOF");
+    fs::write(&manifest, good_manifest).unwrap();
+    fleet.await_problem("RESTORE_FAILED", "nothing was restored");
+    fleet.assert_closed("--partial");
+    // Such a cluster stops without a save.
+    fleet.stop(&ALL);
+    assert_eq!(names(&fleet.path("a/saves")), saves);
+    fs::write(&pack, good_pack).unwrap();
+    fleet.boot(&ALL);
+    fleet.assert_files(&["file"]);
+}
+
+#[test]
+fn a_save_that_is_too_large_can_be_restored_in_part() {
+    let mut fleet = Fleet::new(["--bootstrap --saves $/a", "", ""]);
+    fleet.boot(&[0]);
+    fleet.temp.file("zipped", &compressible_bytes(1, 48 << 20, 200));
+    fleet.dfs("put --compress $/zipped /zipped").ok();
+    fleet.await_status("compression", |_| fleet.dfs("df").stdout().contains("SAVED"));
+    fleet.stop(&[0]);
+    let large = fleet.options[0].clone();
+    let small = large.clone() + " --memory 64MiB";
+    fleet.options[0] = small.clone();
+    fleet.boot(&[0]);
+    fleet.assert_files(&["zipped"]);
+    fleet.stop(&[0]);
+    fleet.options[0] = large;
+    fleet.boot(&[0]);
+    fleet.dfs("rm /zipped").ok();
+    fleet.put("large", 48 << 20);
+    fleet.put("small", 10);
+    fleet.stop(&[0]);
+    fleet.options[0] = small;
+    fleet.boot(&[0]);
+    fleet.await_problem("RESTORE_FAILED", "start more nodes");
+    fleet.dfs("restore $/a /small").ok();
+    fleet.assert_files(&["small"]);
+}
+
+#[test]
+fn a_failing_final_save_keeps_the_files() {
+    let mut fleet = Fleet::start(["--saves $/a", "", ""]);
+    fleet.await_saved();
+    fleet.put("file", 100_000);
+    fs::rename(fleet.path("a"), fleet.path("away")).unwrap();
+    fleet.signal(&ALL);
+    fleet.await_problem("SAVE_FAILED", "mount its disk");
+    fleet.await_log(&ALL, "cannot stop yet: the files are not saved");
+    fleet.assert_files(&["file"]);
+    fs::rename(fleet.path("away"), fleet.path("a")).unwrap();
+    fleet.await_exit(&ALL);
+    fleet.boot(&ALL);
+    fleet.assert_files(&["file"]);
+
+    fleet.await_saved();
+    fleet.put("unsaved", 10);
+    fs::rename(fleet.path("a"), fleet.path("away")).unwrap();
+    let refused = fleet.dfs("shutdown");
+    assert!(refused.code() == 1 && refused.stderr().contains("--no-save"), "{}", refused.stderr());
+    fleet.assert_files(&["file", "unsaved"]);
+    fleet.dfs("shutdown --no-save").ok();
+    fleet.await_exit(&ALL);
+}
+
+#[test]
+fn the_last_holders_wait_for_the_saver_only_with_unsaved_files() {
+    let mut fleet = Fleet::start(["--saves $/a", "", ""]);
+    fleet.put("early", 100_000);
+    fleet.stop(&[0]);
+    fleet.assert_files(&["early"]);
+    fleet.stop(&[1, 2]);
+    fleet.boot(&ALL);
+    fleet.await_healthy();
+    fleet.stop(&[0]);
+    fleet.put("late", 200_000);
+    fleet.await_problem("SAVE_FAILED", "has unsaved changes");
+    assert!(fleet.dfs("shutdown").stderr().contains("--no-save"));
+    fleet.signal(&[1, 2]);
+    fleet.await_log(&[1, 2], "cannot stop yet: the files are not saved");
+    fleet.boot(&[0]);
+    fleet.await_saved();
+    fleet.cut_power();
+    fleet.boot(&ALL);
+    fleet.assert_files(&["early", "late"]);
+}
+
+#[test]
+fn several_savers_take_over_and_restore_the_newest_save() {
+    for directories in [["a", "b", "c"], ["a"; 3]] {
+        let options = directories.map(|name| format!("--saves $/{name}"));
+        let mut fleet = Fleet::start(options.each_ref().map(String::as_str));
+        fleet.put("early", 100_000);
+        let status = fleet.await_status("a saver", |status| status["saver"]["restoring"] == false);
+        let is_first = |machine: &usize| status["saver"]["address"] == *fleet.addresses[*machine];
+        let (first, others): (Vec<usize>, Vec<usize>) = ALL.into_iter().partition(is_first);
+        fleet.stop(&first);
+        fleet.put("late", 200_000);
+        fleet.stop(&others);
+        fleet.boot(&ALL);
+        fleet.assert_files(&["early", "late"]);
+    }
+}
+
+#[test]
+fn a_saver_that_joins_late_does_not_save_over_its_files() {
+    let mut fleet =
+        Fleet::start(["--bootstrap --one-release", "--join ALL", "--join ALL --saves $/a"]);
+    fleet.put("file", 100_000);
+    fleet.put("other", 10);
+    fleet.stop(&ALL);
+    let saves = names(&fleet.path("a/saves"));
+    fleet.boot(&[0, 1]);
+    fleet.dfs("mkdir /other").ok();
+    fleet.put("pid", 5);
+    fleet.boot(&[2]);
+    fleet.await_problem("RESTORE_FAILED", "/other: exists");
+    assert_eq!(names(&fleet.path("a/saves")), saves);
+    fleet.dfs("rm -r /other").ok();
+    fleet.await_healthy();
+    fleet.assert_files(&["file", "other", "pid"]);
+}
+
+#[test]
+fn the_setting_can_be_added_and_removed_in_a_running_cluster() {
+    let mut fleet = Fleet::start([""; 3]);
+    fleet.put("file", 100_000);
+    for (options, is_saved) in [("--saves $/a", true), ("", false)] {
+        fleet.stop(&[0]);
+        fleet.options[0] = options.into();
+        fleet.boot(&[0]);
+        fleet.await_status("the new setting", |status| {
+            status["health"] == "healthy" && status["saver"]["last_save"].is_string() == is_saved
+        });
+        fleet.assert_files(&["file"]);
+    }
+    fleet.put("unsaved", 10);
+    fleet.stop(&ALL);
+}
+
+#[test]
+fn a_scheduled_save_does_not_bury_the_files_of_a_lost_cluster() {
+    let mut fleet = Fleet::new(["--bootstrap", "", ""]);
+    let reboot = |fleet: &mut Fleet| {
+        fleet.cut_power();
+        fleet.boot(&[0]);
+    };
+    reboot(&mut fleet);
+    ["one", "three"].iter().for_each(|name| fleet.put(name, 10));
+    fleet.dfs("save --every 10m $/a").ok();
+    reboot(&mut fleet);
+    fleet.put("pid", 5);
+    assert!(fleet.dfs("save --every 10m $/a").stderr().contains("only 1 of the 2 files"));
+    reboot(&mut fleet);
+    fleet.dfs("restore $/a").ok();
+    fleet.assert_files(&["one", "three"]);
+    fleet.dfs("rm /one").ok();
+    fleet.dfs("save --every 10m $/a").ok();
+}
