@@ -10,7 +10,8 @@ pub enum Race {
     /// was queued.
     RereadPage,
     /// A write's data was zeroed in its page before the write was sent, as a writeback does with
-    /// the bytes beyond the size.
+    /// the bytes beyond the size. Reported as "fuse: update i_size before unlocking the EOF folio
+    /// in write-through writes".
     ZeroedWrite,
     /// A reply that cannot be superseded, other than to a truncation, lowered the size.
     RevertedSize,

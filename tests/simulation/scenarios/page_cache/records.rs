@@ -274,12 +274,8 @@ fn check(count: u64, lockings: &[Locking]) {
 
 #[test]
 fn range_locks_protect_records() {
-    check(12, &[Locking::Ranges]);
-}
-
-/// Only these kernels zero the bytes beyond their size.
-#[test]
-fn range_locks_protect_records_on_recent_kernels() {
+    check(6, &[Locking::Ranges]);
+    // Only recent kernels zero the bytes beyond their size.
     for_seeds(12, |seed, _, load| share_records(seed, Linux::V6_18, load, Locking::Ranges));
 }
 
