@@ -6,6 +6,7 @@
 //! `operator`, `scenarios`, `costs` and `injected_bugs`.
 //!
 //! - `DFS_SEED=n` replays one seed.
+//! - `DFS_SWEEP=1` runs each test's wide range of seeds instead of a sample.
 //! - `DFS_SEEDS=n` runs n seeds in `soak` and in each scripted scenario.
 //! - `DFS_TRACES=file` makes `soak` write a line `seed trace` per seed. A trace hashes every frame
 //!   sent, so a refactoring that preserves behavior produces the same file.
@@ -27,7 +28,7 @@ use std::time::Duration;
 
 use dfs_proto::level::Level;
 use dfs_proto::limits;
-use dfs_test_support::env_number;
+use dfs_test_support::{env_number, is_sweep, seed_count};
 
 use crate::plan::Plan;
 use crate::run::Run;
@@ -40,8 +41,9 @@ use crate::workloads::shared::Stats;
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// Seeds that every `cargo test` runs.
-const FIXED_SEEDS: u64 = 64;
+/// Seeds that run besides the regression seeds, by default and with `DFS_SWEEP=1`.
+const SAMPLE_SEEDS: u64 = 4;
+const SWEEP_SEEDS: u64 = 64;
 /// Seeds of [`Plan::realistic`] that once found a bug.
 const REALISTIC_REGRESSION_SEEDS: &[u64] =
     &[1018, 1105, 2070, 5477, 5857, 5974, 6977, 101617, 101643, 200514, 202612, 202679, 204694];
@@ -135,8 +137,12 @@ fn check_coverage(coverage: &Coverage) {
 #[test]
 fn fixed_seeds() {
     if env_number("DFS_SEED").is_none() {
-        let seeds = REALISTIC_REGRESSION_SEEDS.iter().copied().chain(0..FIXED_SEEDS);
-        check_coverage(&check_seeds("one_seed", Plan::realistic, seeds, None));
+        let count = if is_sweep() { SWEEP_SEEDS } else { SAMPLE_SEEDS };
+        let seeds = REALISTIC_REGRESSION_SEEDS.iter().copied().chain(0..count);
+        let coverage = check_seeds("one_seed", Plan::realistic, seeds, None);
+        if is_sweep() {
+            check_coverage(&coverage);
+        }
     }
 }
 
@@ -153,14 +159,12 @@ fn basic_plans_regressions() {
     check_seeds("basic_plans", Plan::basic, seeds.into_iter(), None);
 }
 
-/// Runs `count` plans of one kind. `DFS_SEED=n` replays one of them, `DFS_SEEDS=n` runs n of them
+/// Runs up to `count` plans of one kind. `DFS_SEED=n` replays one of them, `DFS_SEEDS=n` runs n of them
 /// from `DFS_SEEDS_FROM` on.
 fn check_plans(count: u64, draw: fn(u64) -> Plan) {
     let (from, count) = match env_number("DFS_SEED") {
         Some(seed) => (seed, 1),
-        None => {
-            (env_number("DFS_SEEDS_FROM").unwrap_or(0), env_number("DFS_SEEDS").unwrap_or(count))
-        }
+        None => (env_number("DFS_SEEDS_FROM").unwrap_or(0), seed_count(count)),
     };
     let failed = |seed: &u64| match catch_panic(|| Run::new(draw(*seed), None).run_all_phases()) {
         Ok(_) => false,
@@ -207,10 +211,9 @@ fn soak() {
     }
 }
 
-/// Runs a scenario with `count` seeds, or `DFS_SEEDS` if set. The seed determines network speed and
-/// timing.
+/// Runs a scenario with [`seed_count`] seeds. The seed determines network speed and timing.
 fn with_seeds(count: u64, mut script: impl FnMut(u64)) {
-    let all = 0..env_number("DFS_SEEDS").unwrap_or(count);
+    let all = 0..seed_count(count);
     for seed in env_number("DFS_SEED").map_or(all, |seed| seed..seed + 1) {
         catch_panic(|| script(seed)).unwrap_or_else(|why| panic!("seed {seed}: {why}"));
     }

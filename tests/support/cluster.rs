@@ -258,7 +258,8 @@ impl Drop for Node {
 /// tests cannot take it before it is used.
 pub fn free_port() -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
-    let first = std::process::id() as u16;
+    // Tests may run in separate processes with adjacent IDs.
+    let first = (std::process::id().wrapping_mul(37) % 12_000) as u16;
     let candidates =
         || Some(20_000 + first.wrapping_add(NEXT.fetch_add(1, Ordering::Relaxed)) % 12_000);
     std::iter::from_fn(candidates)

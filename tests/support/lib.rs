@@ -31,6 +31,18 @@ pub use prerequisites::*;
 pub use process::*;
 pub use wait::*;
 
+/// How many seeds a randomized test runs: `DFS_SEEDS` if that is set, `wide` with `DFS_SWEEP=1` as
+/// in CI, and otherwise a sample.
+pub fn seed_count(wide: u64) -> u64 {
+    let sample = wide.div_ceil(8).max(wide.min(3));
+    env_number("DFS_SEEDS").unwrap_or(if is_sweep() { wide } else { sample })
+}
+
+/// Whether randomized tests run their wide ranges of seeds.
+pub fn is_sweep() -> bool {
+    env_number("DFS_SWEEP") == Some(1)
+}
+
 /// Parses a numeric environment variable. Returns `None` if it is not set.
 pub fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|value| {

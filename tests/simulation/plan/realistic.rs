@@ -10,8 +10,10 @@ use dfs_proto::random::Random;
 use super::{Fault, LEADER, Outage, PanicIn, Plan, Trigger};
 use crate::world::{Death, MILLISECOND, SECOND};
 
-/// The only protocol level that was never released.
-const UNRELEASED_LEVEL: u16 = 13;
+/// The protocol levels of the releases, with the latest twice because most upgrades start there.
+const RELEASED_LEVELS: [u16; 5] = [12, 22, 24, 25, 25];
+/// Levels of commits between releases, which must be upgradable too. Level 13 was never in use.
+const INTERMEDIATE_LEVELS: [u16; 9] = [14, 15, 16, 17, 18, 19, 20, 21, 23];
 /// Total memory of a prefilled cluster. Hashing more data would dominate the run time.
 const FILLED_MEMORY: u64 = 48 << 20;
 
@@ -200,12 +202,10 @@ fn outage(random: &mut Random, seconds_min: u64, seconds_max: u64) -> Outage {
     Outage { length, is_stopped: random.chance(1, 2) }
 }
 
-/// The level of a random earlier release.
+/// A random earlier level: that of a release in five of six cases.
 pub fn released_level(random: &mut Random) -> Level {
-    let released: Vec<u16> = (Level::FIRST.number()..Level::OWN.number())
-        .filter(|level| *level != UNRELEASED_LEVEL)
-        .collect();
-    Level::new(pick(random, &released))
+    let levels = [&RELEASED_LEVELS.repeat(9)[..], &INTERMEDIATE_LEVELS].concat();
+    Level::new(pick(random, &levels))
 }
 
 fn pick<T: Copy>(random: &mut Random, choices: &[T]) -> T {
