@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use dfs_proto::cluster::map::Member;
 use dfs_proto::types::NodeId;
 
-/// Settings that only affect speed and space. The default is right for any client.
+/// Settings that only affect speed, space and availability. The default is right for any client.
 #[derive(Clone, Debug, Default)]
 pub struct Environment {
     /// The IP addresses and the name of this machine, spelled as by [`Member::host`].
@@ -15,6 +15,9 @@ pub struct Environment {
     pub is_read_only: bool,
     /// Whether the client compresses the chunks that it uploads.
     pub compresses: bool,
+    /// Whether a cluster that replaces this one restores its files. The client then gives up its
+    /// cluster once that has lost its quorum to another, even if some members never respond again.
+    pub cluster_has_saves: bool,
 }
 
 /// How far a node is from this client, nearest first.

@@ -11,20 +11,22 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use dfs_client::LossScope;
 use dfs_client::internal::{
     are_open_files_reported, has_lost_data, is_unflushed, loss_scope, new_changes,
     report_open_files,
 };
+use dfs_proto::link::LinkAction;
 use dfs_proto::time::Time;
 use dfs_proto::types::{InodeId, SessionId};
 
-use super::Fs;
 use super::kernel_cache::DrainScope;
 use super::ledger::{Key, Ledger, OpenHandle, Record};
 use super::mmap::barriers::Blocked;
 use super::mmap::shadow_pages::ShadowPages;
 use super::recorder::Recorder;
 use super::requests::{Handle, OpenMode};
+use super::{Fs, FsOutput};
 
 /// How often to remove the records of changes that were committed in the background.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(200);
@@ -99,6 +101,31 @@ impl Fs {
         report_open_files(&mut self.core, now);
         self.drain(now);
         unflushed.len()
+    }
+
+    /// Makes this new file system succeed `old`, whose cluster is gone. Must precede all inputs.
+    pub(crate) fn succeed(&mut self, now: Time, old: Fs) {
+        if old.lost_changes().is_some() || !old.core.unflushed_scopes().is_empty() {
+            tracing::error!("changes that were not synced are lost with the old cluster");
+            self.translator.inherit_loss(LossScope::Unknown, false);
+        }
+        self.sessions_lost = old.sessions_lost + 1;
+        let is_link = |output: &FsOutput| matches!(output, FsOutput::Link(_));
+        self.outputs.extend(old.outputs.into_iter().filter(is_link));
+        let close = |link| FsOutput::Link(LinkAction::Close { link });
+        self.outputs.extend(old.links.into_iter().map(close));
+        old.job_bytes_min.into_iter().for_each(|bytes_min| self.enable_jobs(bytes_min));
+        if let Some(Recorder { mut ledger, .. }) = old.recorder {
+            let keys = Vec::from_iter(ledger.records().map(|record| record.key()));
+            keys.into_iter().for_each(|key| ledger.remove(key));
+            self.recorder.insert(Recorder::new(ledger)).on_new_session(self.config.token);
+        }
+        self.drain(now);
+    }
+
+    /// Allocates only handles above `last`, because the kernel may have others that are unknown.
+    pub(crate) fn skip_handles(&mut self, last: u64) {
+        self.translator.skip_handles(last);
     }
 
     /// The sessions of earlier processes that may still exist: the configuration with which to join

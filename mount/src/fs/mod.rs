@@ -114,7 +114,7 @@ pub struct Fs {
     sessions_lost: u64,
     /// The current session's links, by their driver-side IDs.
     links: BTreeSet<LinkId>,
-    /// The first session's cluster. A mount never switches clusters.
+    /// The first session's cluster. Another cluster needs another `Fs`.
     cluster: Option<ClusterId>,
     /// In-flight calls that are safe to retry in a new session, by call ID.
     retryable_calls: BTreeMap<u64, Call>,
@@ -175,6 +175,11 @@ impl Fs {
     pub(crate) fn set_environment(&mut self, environment: Environment) {
         set_environment(&mut self.core, environment.clone());
         self.environment = environment;
+    }
+
+    /// See [`Environment::cluster_has_saves`].
+    pub(crate) fn set_cluster_has_saves(&mut self) {
+        self.set_environment(Environment { cluster_has_saves: true, ..self.environment.clone() });
     }
 
     /// Limits the replica count that applications may set.

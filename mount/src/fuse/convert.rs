@@ -8,6 +8,8 @@ use dfs_proto::types::{Attributes, FileKind, InodeId, Timestamp};
 use dfs_proto::wire::namespace::{AllocateMode, NewKind, SetTime};
 use fuser::{Errno, FileAttr, FileType, INodeNo, TimeOrNow};
 
+use super::node_ids::{inode_of, node_id};
+
 /// The preferred I/O size that `stat` reports (`st_blksize`).
 ///
 /// Python sizes its buffers from this value, which determines how soon its log output becomes
@@ -27,7 +29,7 @@ pub fn errno(status: Status) -> Errno {
 
 pub fn file_attributes(attributes: &Attributes) -> FileAttr {
     FileAttr {
-        ino: INodeNo(attributes.ino.0),
+        ino: INodeNo(node_id(attributes.ino)),
         size: attributes.size,
         blocks: attributes.blocks,
         atime: system_time(attributes.atime),
@@ -86,7 +88,7 @@ pub fn permissions(mode: u32) -> u16 {
 }
 
 pub fn inode(ino: INodeNo) -> InodeId {
-    InodeId(ino.0)
+    inode_of(ino.0)
 }
 
 /// Decodes a time argument of utimensat(2).

@@ -21,6 +21,7 @@ use nix::errno::Errno;
 use crate::fs::kernel_cache::{SizeExtension, Visit};
 use crate::fs::requests::KernelInvalidation;
 use crate::fuse::descriptors;
+use crate::fuse::node_ids::node_id;
 use crate::fuse::own_mount::OwnMount;
 use crate::fuse::queue_watch::QueueWatch;
 
@@ -316,7 +317,8 @@ fn write_message(mut device: &std::fs::File, code: i32, body: &[u8]) -> io::Resu
 #[allow(unsafe_code)]
 fn extend_size(device: &std::fs::File, ino: InodeId, size: u64) -> io::Result<()> {
     // `struct fuse_notify_store_out`: inode, offset, length and padding.
-    let body = [&ino.0.to_ne_bytes()[..], &(size - 1).to_ne_bytes(), &1u32.to_ne_bytes(), &[0; 4]];
+    let body =
+        [&node_id(ino).to_ne_bytes()[..], &(size - 1).to_ne_bytes(), &1u32.to_ne_bytes(), &[0; 4]];
     let mut message = message(STORE, &body.concat(), 1);
     let parts = [
         libc::iovec { iov_base: message.as_mut_ptr().cast(), iov_len: message.len() },
@@ -371,12 +373,12 @@ fn has_inode(
 
 /// The body of FUSE_NOTIFY_INVAL_INODE. A `length` of 0 extends to the end of the file.
 fn inode(ino: InodeId, offset: i64, length: i64) -> Vec<u8> {
-    [ino.0.to_ne_bytes(), offset.to_ne_bytes(), length.to_ne_bytes()].concat()
+    [node_id(ino).to_ne_bytes(), offset.to_ne_bytes(), length.to_ne_bytes()].concat()
 }
 
 /// The body of FUSE_NOTIFY_INVAL_ENTRY.
 fn entry(parent: InodeId, name: &[u8], flags: u32) -> Vec<u8> {
-    let mut body = parent.0.to_ne_bytes().to_vec();
+    let mut body = node_id(parent).to_ne_bytes().to_vec();
     body.extend_from_slice(&(name.len() as u32).to_ne_bytes());
     body.extend_from_slice(&flags.to_ne_bytes());
     body.extend_from_slice(name);

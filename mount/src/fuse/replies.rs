@@ -16,6 +16,7 @@ use fuser::*;
 use crate::fs::requests::{CachePolicy, ContentCache, Context, Listing, Reply};
 use crate::fuse::convert::{errno, file_attributes, file_type};
 use crate::fuse::lock_request;
+use crate::fuse::node_ids::node_id;
 
 /// The block size that `statfs` reports.
 const BLOCK_BYTES: u64 = 4096;
@@ -224,7 +225,7 @@ fn visible_names(names: &Bytes, caller: Context) -> Bytes {
 fn send_listing(mut object: ReplyDirectory, listing: &Listing) -> usize {
     let mut taken = 0;
     for entry in listing.iter() {
-        let ino = INodeNo(entry.attributes.ino.0);
+        let ino = INodeNo(node_id(entry.attributes.ino));
         let kind = file_type(entry.attributes.kind);
         if object.add(ino, entry.next, kind, OsStr::from_bytes(entry.name)) {
             break;

@@ -22,6 +22,7 @@ use crate::fs::requests::{CachePolicy, Context, KernelInvalidation, Reply, Reque
 use crate::fs::{Fs, FsOutput};
 use crate::fuse::ledger_file::LedgerFile;
 use crate::fuse::metrics;
+use crate::fuse::node_ids;
 use crate::fuse::notifier::Notifier;
 use crate::fuse::replies::PendingReply;
 use crate::fuse::request_limit::Permit;
@@ -91,7 +92,10 @@ pub struct Server {
     /// Invalidation makes Linux detach any mount on or below a dentry, whereas expiry only makes
     /// Linux revalidate the dentry.
     pub(crate) keeps_submounts: bool,
+    kernel: KernelTraits,
     notifier: Option<Notifier>,
+    /// How many of the notifier's tasks have not been reported yet.
+    notifications: usize,
     /// The file of each visit in progress, by ID.
     visits: BTreeMap<u64, InodeId>,
     /// Statistics of completed kernel requests, by operation.
@@ -105,6 +109,14 @@ pub struct Server {
     /// Reports the permanent loss of the cluster to the main thread. Dropping it signals that the
     /// network thread has exited.
     cluster_lost: Sender<Status>,
+}
+
+/// What the inputs of the same names have said, for a later [`Fs`].
+#[derive(Default)]
+struct KernelTraits {
+    can_forget_all_names: bool,
+    can_map_uncached: bool,
+    keeps_invalid_names: bool,
 }
 
 /// An in-flight kernel request.
@@ -131,7 +143,9 @@ impl Server {
             reply_tasks: VecDeque::new(),
             driver_options: driver::Options::default(),
             keeps_submounts: false,
+            kernel: KernelTraits::default(),
             notifier: None,
+            notifications: 0,
             visits: BTreeMap::new(),
             tallies: BTreeMap::new(),
             next_token: 1,
@@ -151,6 +165,27 @@ impl Server {
         let is_flushed = self.fs.sweep_ledger(now);
         self.write_ledger();
         is_flushed && self.ledger_file.is_some() && !self.has_requests() && self.fs.is_idle()
+    }
+
+    /// Whether nothing is in flight that refers to the current [`Fs`].
+    pub(crate) fn is_drained(&self) -> bool {
+        !self.has_requests() && self.notifications == 0
+    }
+
+    /// Continues with a file system for another cluster. Requires [`Server::is_drained`].
+    pub(crate) fn replace_fs(&mut self, now: Time, fs: Fs) {
+        let old = std::mem::replace(&mut self.fs, fs);
+        self.fs.succeed(now, old);
+        self.fs.skip_handles(node_ids::base());
+        self.write_ledger();
+        let KernelTraits { can_forget_all_names, can_map_uncached, keeps_invalid_names } =
+            self.kernel;
+        self.on_input(now, Input::CanForgetAllNames(can_forget_all_names));
+        self.on_input(now, Input::CanMapUncached(can_map_uncached));
+        self.on_input(now, Input::KeepsInvalidNames(keeps_invalid_names));
+        if let Some(notifier) = self.notifier.take() {
+            self.on_input(now, Input::Notifier(notifier));
+        }
     }
 
     fn write_ledger(&mut self) {
@@ -323,10 +358,17 @@ impl Machine for Server {
                 self.exempt_waiting();
             }
             Input::CanForgetAllNames(supported) => {
+                self.kernel.can_forget_all_names = supported;
                 self.fs.set_can_forget_all_names(supported && !self.keeps_submounts)
             }
-            Input::CanMapUncached(supported) => self.fs.set_can_map_uncached(supported),
-            Input::KeepsInvalidNames(keeps) => self.fs.set_keeps_invalid_names(keeps),
+            Input::CanMapUncached(supported) => {
+                self.kernel.can_map_uncached = supported;
+                self.fs.set_can_map_uncached(supported)
+            }
+            Input::KeepsInvalidNames(keeps) => {
+                self.kernel.keeps_invalid_names = keeps;
+                self.fs.set_keeps_invalid_names(keeps)
+            }
             Input::Notifier(notifier) => {
                 if notifier.own_mount.is_some() {
                     internal::enable_visits(&mut self.fs);
@@ -344,6 +386,7 @@ impl Machine for Server {
                 self.fs.detect_rename_races();
             }
             Input::Invalidated(id) => {
+                self.notifications = self.notifications.saturating_sub(1);
                 while let Some(found) = self.notifier.as_ref().and_then(Notifier::poll_size) {
                     internal::on_visited(
                         &mut self.fs,
@@ -355,7 +398,10 @@ impl Machine for Server {
                 self.visits.remove(&id);
                 self.fs.on_invalidated(now, id)
             }
-            Input::UnknownInode(id) => self.fs.on_unknown_inode(now, id),
+            Input::UnknownInode(id) => {
+                self.notifications = self.notifications.saturating_sub(1);
+                self.fs.on_unknown_inode(now, id)
+            }
             Input::Report => self.report(),
             Input::Metrics(answer) => _ = answer.try_send(self.metrics()),
             Input::LostChanges(answer) => _ = answer.try_send(self.fs.lost_changes()),
@@ -400,6 +446,7 @@ impl Machine for Server {
                 FsOutput::Link(action) => return Some(action),
                 FsOutput::Invalidate { id, invalidation } => match &self.notifier {
                     Some(notifier) => {
+                        self.notifications += 1;
                         match (self.fs.kernel_cache.expires_only(&invalidation), invalidation) {
                             (true, KernelInvalidation::Entry { parent, name }) => {
                                 notifier.expire(id, parent, name)
@@ -427,13 +474,16 @@ impl Machine for Server {
         }
         if let Some(notifier) = &self.notifier {
             while let Some(extension) = self.fs.poll_size_extension() {
+                self.notifications += 1;
                 notifier.extend_size(extension);
             }
             while let Some(id) = internal::poll_queue_marker(&mut self.fs) {
+                self.notifications += 1;
                 notifier.mark_queue(id);
             }
             while let Some((id, ino, visit)) = internal::poll_visit(&mut self.fs) {
                 self.visits.insert(id, ino);
+                self.notifications += 1;
                 notifier.visit(id, ino, visit);
             }
         }

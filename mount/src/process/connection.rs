@@ -40,6 +40,8 @@ use crate::fuse::ledger_file::{HEADER_BYTES, LedgerFile};
 /// The format of the messages, the header and the ledger. It is fixed for the life of a mount, so a
 /// release that changes it must still support this one.
 const VERSION: &[u8] = b"dfs-mount 1";
+/// The same format with [`Header::switches`], which keeps out releases that would ignore them.
+const VERSION_WITH_SWITCHES: &[u8] = b"dfs-mount 2";
 
 const FETCH: u8 = b'F';
 const TAKE: u8 = b'T';
@@ -69,7 +71,7 @@ pub(super) struct Connection {
     pub is_orphaned: bool,
 }
 
-/// What stays the same for the life of a mount.
+/// What stays the same for the life of a mount, unless it switches to another cluster.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Header {
     pub cluster: String,
@@ -82,6 +84,8 @@ pub(super) struct Header {
     pub init_reply: Vec<u8>,
     /// The inode number of the socket's file. A later mount may use the same path.
     pub socket: String,
+    /// See `fuse/node_ids.rs`.
+    pub switches: u16,
 }
 
 /// An flock(2) on the memfd. It moves with its descriptor, and the kernel releases it when the
@@ -163,6 +167,11 @@ impl Connection {
             socket: socket.into(),
             is_orphaned: false,
         })
+    }
+
+    /// Stores changes to the header. It fits into one page, so a kill cannot tear it.
+    pub fn write_header(&self) -> io::Result<()> {
+        self.state.write_all_at(&self.header.encode()?, 0)
     }
 
     pub fn fetch(socket: &Path) -> io::Result<Connection> {
@@ -326,10 +335,15 @@ impl Successor {
 impl Header {
     /// Each field follows its length. Zeros fill the rest, so added fields read as empty.
     fn encode(&self) -> io::Result<Vec<u8>> {
-        let Header { cluster, device_number, options, init, init_reply, socket } = self;
+        let Header { cluster, device_number, options, init, init_reply, socket, switches } = self;
         let texts = [cluster, device_number, options, socket].map(String::as_bytes);
         let mut bytes = Vec::new();
-        for field in [VERSION].into_iter().chain(texts).chain([&init[..], init_reply]) {
+        let switches = switches.to_le_bytes();
+        let (version, switches) = match switches {
+            [0, 0] => (VERSION, &[][..]),
+            _ => (VERSION_WITH_SWITCHES, &switches[..]),
+        };
+        for field in [version].into_iter().chain(texts).chain([&init[..], init_reply, switches]) {
             bytes.extend((field.len() as u32).to_le_bytes().iter().chain(field));
         }
         if bytes.len() > HEADER_BYTES {
@@ -346,7 +360,7 @@ impl Header {
             (field, bytes) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
             Some(field.to_vec())
         };
-        field().filter(|version| version == VERSION)?;
+        field().filter(|version| version == VERSION || version == VERSION_WITH_SWITCHES)?;
         let [cluster, device_number, options, socket] =
             std::array::from_fn(|_| String::from_utf8(field()?).ok());
         Some(Header {
@@ -356,6 +370,7 @@ impl Header {
             socket: socket?,
             init: field()?,
             init_reply: field()?,
+            switches: field()?.try_into().map_or(0, u16::from_le_bytes),
         })
     }
 }
@@ -424,7 +439,9 @@ mod tests {
         let header = Header::decode(&bytes).unwrap();
         assert_eq!((&*header.device_number, &*header.init_reply), ("d", &b"r"[..]));
         assert_eq!(header.encode().unwrap(), bytes);
-        bytes[14] = b'2';
+        let switched = Header { switches: 300, ..header };
+        assert_eq!(Header::decode(&switched.encode().unwrap()), Some(switched));
+        bytes[14] = b'3';
         assert_eq!(Header::decode(&bytes), None);
     }
 

@@ -26,6 +26,7 @@ use dfs_proto::health::count;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
+use dfs_proto::types::ClusterId;
 use dfs_runtime::timeout::Timeout;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
@@ -37,6 +38,7 @@ use super::mounting::{Mount, error_message, print_notice};
 use crate::fs::handover::Predecessor;
 use crate::fs::recorder::CACHE_TIME_MAX;
 use crate::fuse::descriptors;
+use crate::fuse::node_ids;
 use crate::fuse::remote::Remote;
 use crate::fuse::server::{Input, Server};
 use crate::fuse::session::{Session, clone_device};
@@ -196,7 +198,9 @@ impl Shared {
         let (token, predecessor) = offer.accept()?;
         let ledger = file.load()?;
         self.token = Some(Arc::new(token));
+        node_ids::set_switches(self.connection.header.switches);
         let lost = self.remote.run(move |server, now| {
+            server.fs.skip_handles(node_ids::base());
             server.ledger_file = Some(file);
             server.fs.inherit(now, ledger, predecessor)
         });
@@ -205,6 +209,15 @@ impl Shared {
             print_notice(&format!("the latest changes to {lost} may be lost; see the log"));
         }
         Ok(predecessor)
+    }
+
+    /// Tells successors that the mount now serves `cluster`.
+    pub fn on_switched(&mut self, cluster: ClusterId) {
+        let header = &mut self.connection.header;
+        (header.cluster, header.switches) = (cluster.to_string(), node_ids::switches());
+        if let Err(error) = self.connection.write_header() {
+            tracing::error!(%error, "cannot record the new cluster; this mount cannot be replaced");
+        }
     }
 
     /// Replaces this process's guard if it has died.

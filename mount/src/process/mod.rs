@@ -21,6 +21,7 @@ pub mod http;
 pub mod mount_helper;
 #[expect(unsafe_code, reason = "system calls")]
 pub mod mounting;
+mod next_cluster;
 pub mod remount;
 pub mod run;
 pub mod signals;

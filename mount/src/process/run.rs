@@ -19,11 +19,12 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, Sender, after, bounded, never, select, tick, unbounded};
 use dfs_client::driver;
 use dfs_proto::cluster::map::ClusterMap;
-use dfs_proto::health::count;
+use dfs_proto::health::{Code, Problem, count};
 use dfs_proto::limits;
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
-use dfs_proto::types::{Address, ROOT};
+use dfs_proto::types::{Address, ClusterId, ROOT};
+use dfs_proto::wire::message::StatusReport;
 use dfs_proto::wire::namespace::Query;
 use dfs_runtime::clock;
 use dfs_runtime::discovery::cluster_record::ClusterRecord;
@@ -54,6 +55,7 @@ use crate::process::handover::Shared;
 use crate::process::http;
 use crate::process::mount_helper;
 use crate::process::mounting::{self, MountPoint, Unmounted};
+use crate::process::next_cluster::{self, NextCluster};
 use crate::process::remount;
 use crate::process::signals::{self, Signal, Signals};
 
@@ -62,6 +64,8 @@ const CLOSE_SESSION_TIMEOUT: Duration = Duration::from_millis(1200);
 /// Extra time to wait beyond the client's own call deadline, to allow for scheduling delays on a
 /// busy machine.
 const SCHEDULING_DELAY: Duration = Duration::from_secs(1);
+/// How long a starting mount waits for the cluster's status.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// A second signal at least this long after the first aborts the flush. Signals that follow sooner
 /// are treated as duplicates: systemd sends SIGHUP right after SIGTERM, and timeout(1) sends
 /// SIGTERM twice.
@@ -74,6 +78,9 @@ const DISCONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const HTTP_RETRY: Duration = Duration::from_millis(100);
 /// How often to check that the guard is alive.
 const GUARD_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// How often a mount whose cluster was replaced checks on the new one.
+const NEXT_CLUSTER_RETRY: Duration = Duration::from_secs(1);
+const INTERRUPTED: &str = "interrupted before the mount was usable";
 /// The name under which a `--supervised` process waits for a signal after it was replaced.
 const REPLACED: &CStr = c"dfs-replaced";
 
@@ -332,15 +339,13 @@ fn listen(http: &Address) -> Result<HttpServer, String> {
     Ok(http_server)
 }
 
-/// Starts the network thread, which runs the file system. `cluster_lost_sender` receives the reason
-/// if the cluster is permanently lost, and is dropped when the thread exits.
-fn start_server(
+/// Creates the file system for `cluster`, or for any cluster if that is 0.
+fn new_fs(
     args: &Args,
     extra: &ExtraArgs,
-    secret: Option<SecretFile>,
     nodes: &[Address],
-    cluster_lost_sender: Sender<Status>,
-) -> Result<(Remote, JoinHandle<()>), String> {
+    cluster: ClusterId,
+) -> Result<Fs, String> {
     // These callbacks read /proc for details that FUSE requests lack.
     let options = Options {
         keeps_setgid: KeepsSetgid(Context::keeps_setgid),
@@ -355,6 +360,7 @@ fn start_server(
     let mut random = Random::new(seed);
     let session_token = driver::draw_token().map_err(|error| error.to_string())?;
     let mut config = dfs_client::Config::with_token(nodes.to_vec(), session_token);
+    config.cluster = cluster;
     config.op_timeout = args.op_timeout;
     config.cache_bytes = dfs_runtime::options::cache_memory(args.cache) as usize;
     config.caches = true;
@@ -364,6 +370,7 @@ fn start_server(
         hosts,
         is_read_only: options.read_only,
         compresses: extra.compress,
+        cluster_has_saves: false,
     };
     let mut fs = Fs::new(config, options, clock::now(), random.next())
         .with_max_replicas(extra.max_replicas)
@@ -375,6 +382,19 @@ fn start_server(
     if extra.nocache {
         crate::internal::disable_kernel_caches(&mut fs);
     }
+    Ok(fs)
+}
+
+/// Starts the network thread, which runs the file system. `cluster_lost_sender` receives the reason
+/// if the cluster is permanently lost, and is dropped when the thread exits.
+fn start_server(
+    args: &Args,
+    extra: &ExtraArgs,
+    secret: Option<SecretFile>,
+    nodes: &[Address],
+    cluster_lost_sender: Sender<Status>,
+) -> Result<(Remote, JoinHandle<()>), String> {
+    let fs = new_fs(args, extra, nodes, ClusterId(0))?;
     let failed = |error| format!("cannot start a thread: {error}");
     let mut options = driver::Options::default();
     options.threads = extra.threads;
@@ -449,13 +469,19 @@ impl MountProcess {
         self.has_session = true;
         let live = map.members.iter().filter(|member| map.is_live(member.id));
         let addresses = nodes.iter().chain(live.map(|member| &member.address));
-        let _record = ClusterRecord::create(map.cluster, addresses, args.secret_file.as_deref());
+        let addresses = Vec::from_iter(addresses.cloned());
+        let publish = |id| ClusterRecord::create(id, &addresses, args.secret_file.as_deref());
+        let mut _record = publish(map.cluster);
+        let mut has_saves = self.status()?.is_some_and(|report| next_cluster::has_saves(&report));
+        if has_saves {
+            remote.run(|server, _| server.fs.set_cluster_has_saves());
+        }
         let (signals, guard_log) = (&self.signals, GuardLog::open(args));
         let attachment =
             Attachment { args, extra, remote, cluster: map.cluster, signals, guard_log };
         let mounted = self.mounted.insert(attachment.run()?);
         let point = args.point.display();
-        if let Err(reason) = mounted.resume(remote, secret) {
+        if let Err(reason) = mounted.resume(remote, secret.clone()) {
             return Ok(Ending::LeftToGuard(Err(format!("{point}: {reason}; try again"))));
         }
         let is_adopted = mounted.predecessor.is_some();
@@ -474,6 +500,7 @@ impl MountProcess {
             Err(message) if is_adopted => tracing::warn!("{message}"),
             announced => announced?,
         }
+        let mut next_cluster_check = never();
         loop {
             let ActiveMount { mount, session, shared, .. } =
                 self.mounted.as_mut().expect("mounted");
@@ -493,7 +520,29 @@ impl MountProcess {
                     if reason.is_err() && shared.is_some() {
                         return Ok(Ending::LeftToGuard(Err("the network thread failed".into())));
                     }
+                    if reason == Ok(Status::WrongCluster) {
+                        tracing::warn!("the cluster is gone; another one runs at its addresses");
+                        (self.has_session, self.lost) = (false, reason.ok());
+                        next_cluster_check = after(Duration::ZERO);
+                        continue;
+                    }
                     self.on_cluster_lost(reason.ok())?
+                }
+                recv(next_cluster_check) -> _ => {
+                    next_cluster_check = after(NEXT_CLUSTER_RETRY);
+                    match next_cluster::find(nodes, secret.clone()) {
+                        NextCluster::WithSaves(cluster) => {
+                            let fs = new_fs(args, extra, nodes, cluster)?;
+                            if self.switch_to(cluster, fs, remote) {
+                                (has_saves, next_cluster_check) = (true, never());
+                                _record = publish(cluster);
+                            }
+                        }
+                        NextCluster::WithoutSaves if !has_saves => self.on_cluster_lost(self.lost)?,
+                        // The machine with the saves may be the last to come back.
+                        NextCluster::WithoutSaves | NextCluster::Unknown => {}
+                    }
+                    continue;
                 }
                 recv(self.signals) -> signal => {
                     if let Some(shared) = shared.as_ref().filter(|it| it.has_guard_service()) {
@@ -511,6 +560,22 @@ impl MountProcess {
             }
             return Ok(Ending::Unmount);
         }
+    }
+
+    /// Tries to continue with a cluster that restores the files of the lost one.
+    fn switch_to(&mut self, cluster: ClusterId, mut fs: Fs, remote: &Remote) -> bool {
+        fs.set_cluster_has_saves();
+        let mounted = self.mounted.as_mut().expect("mounted");
+        if !next_cluster::switch(mounted, remote, cluster, fs) {
+            return false;
+        }
+        (self.has_session, self.lost) = (true, None);
+        tracing::warn!(
+            %cluster,
+            "switched to a cluster that starts from the last save; files and directories that are \
+            open must be opened again"
+        );
+        true
     }
 
     /// Ends the session after a handover. If `stays`, waits for a signal before it exits.
@@ -550,7 +615,7 @@ impl MountProcess {
     fn join_cluster(&self, nodes: &[Address]) -> Result<ClusterMap, String> {
         let tried = || nodes.iter().map(Address::to_string).collect::<Vec<_>>().join(",");
         let failed = |status: Status| match status {
-            Status::Interrupted => "interrupted before the mount was usable".to_string(),
+            Status::Interrupted => INTERRUPTED.to_string(),
             status if is_unavailable(status) => format!(
                 "no node responded within {:?} (tried {}{}); start one with dfs-node, or specify \
                 one with --nodes",
@@ -565,7 +630,9 @@ impl MountProcess {
             }
             status => format!("the cluster at {} rejected the mount: {status}", tried()),
         };
-        let mut timeout = Timeout::new(self.wait).with_step(self.op_timeout + SCHEDULING_DELAY);
+        let step = self.op_timeout + SCHEDULING_DELAY + STATUS_TIMEOUT;
+        let new_timeout = || Timeout::new(self.wait).with_step(step);
+        let mut timeout = new_timeout();
         let unreachable = self.why_unreachable(nodes).map_err(failed)?;
         // `Timeout` caps the time that it counts between two polls, to exclude process stalls. Poll
         // it here, or the probe and the first call below could together exceed that cap.
@@ -585,8 +652,19 @@ impl MountProcess {
             dfs_client::Call::Query(Query::Attributes { ino: ROOT }),
             self.op_timeout + SCHEDULING_DELAY,
         ) {
-            if !is_unavailable(status) || timeout.is_over() {
+            if !is_unavailable(status) {
                 return Err(failed(status));
+            }
+            match self.status()?.and_then(|report| next_cluster::restore_problem(&report)) {
+                // The wait is for a cluster that does not respond. This one is making progress.
+                Some(Problem { code: Code::Restoring, text }) => {
+                    mounting::print_notice(&text);
+                    timeout = new_timeout();
+                    continue;
+                }
+                Some(Problem { text, .. }) if timeout.is_over() => return Err(text),
+                None if timeout.is_over() => return Err(failed(status)),
+                _ => {}
             }
             if !mem::replace(&mut warned, true) {
                 let tried = tried();
@@ -602,6 +680,15 @@ impl MountProcess {
         {
             dfs_client::Reply::Map(map) => Ok(map),
             _ => Err(failed(Status::Internal)),
+        }
+    }
+
+    /// Returns `None` if no node responds. Fails only on a signal.
+    fn status(&self) -> Result<Option<Box<StatusReport>>, String> {
+        match self.call_client(dfs_client::Call::Status(None), STATUS_TIMEOUT) {
+            Ok(dfs_client::Reply::Status(report)) => Ok(Some(report)),
+            Err(Status::Interrupted) => Err(INTERRUPTED.into()),
+            _ => Ok(None),
         }
     }
 

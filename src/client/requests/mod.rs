@@ -476,7 +476,12 @@ impl Requests {
                 self.router.on_failure(&peer, io.map.as_ref())
             }
             Status::WrongCluster if for_leader => {
-                if self.router.on_foreign(&peer, io.map.as_ref()) {
+                let has_lost_quorum = |router: &Router| {
+                    io.map.as_ref().is_some_and(|map| router.has_foreign_majority(map))
+                };
+                if self.router.on_foreign(&peer, io.map.as_ref())
+                    || io.environment.cluster_has_saves && has_lost_quorum(&self.router)
+                {
                     return Err(Terminated(Status::WrongCluster, Event::WrongCluster));
                 }
             }

@@ -270,6 +270,12 @@ impl Router {
         self.candidates(map).iter().all(|candidate| candidate.node.is_some())
     }
 
+    /// Whether a different cluster has responded at the addresses of most voters.
+    pub(super) fn has_foreign_majority(&self, map: &ClusterMap) -> bool {
+        let voters = map.voters.iter().filter_map(|&voter| map.member(voter));
+        2 * voters.filter(|voter| self.foreign.contains(&voter.address)).count() > map.voters.len()
+    }
+
     /// Handles a new cluster map. Forgets a dead leader, and clears the foreign mark on the
     /// addresses of live members. A stale mark could make the client conclude that its cluster is
     /// gone when part of it is merely unreachable.

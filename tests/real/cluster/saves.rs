@@ -1,13 +1,16 @@
 //! Tests of `dfs-node --saves`: reboots and power failures of three machines, for which loopback
 //! addresses stand.
 
-use std::fs;
+use std::fs::{self, File};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use dfs_test_support::mapping::{MapMode, Mapping};
 use dfs_test_support::{
-    CommandResult, Node, StartingNode, TempDir, compressible_bytes, dfs_with, free_port, http,
-    names, random_bytes, wait_until,
+    CommandResult, Mount, Node, StartingNode, TempDir, compressible_bytes, dfs_with, free_port,
+    http, names, random_bytes, require, wait_until,
 };
 use serde_json::Value;
 
@@ -387,4 +390,69 @@ fn a_scheduled_save_does_not_bury_the_files_of_a_lost_cluster() {
     fleet.assert_files(&["one", "three"]);
     fleet.dfs("rm /one").ok();
     fleet.dfs("save --every 10m $/a").ok();
+}
+
+#[test]
+fn mounts_switch_to_the_restored_cluster() {
+    require!(Fuse);
+    let mut fleet = Fleet::start(["--saves $/a", "", ""]);
+    let words =
+        fleet.words(&format!("--secret-file $/secret --nodes {}", fleet.addresses.join(",")));
+    let arguments = Vec::from_iter(words.iter().map(String::as_str));
+    let mut mount = Mount::with(&arguments);
+    let root = mount.path().to_path_buf();
+    let open = |name: &str| File::options().read(true).write(true).open(root.join(name)).unwrap();
+    // The restore numbers these in another order.
+    let all = ["z", "y", "x", "w"];
+    fs::create_dir(root.join("directory")).unwrap();
+    all.iter().for_each(|name| fs::write(root.join(name), name).unwrap());
+    let (mut stale, mut retired) = (Vec::new(), Vec::new());
+    for round in 0..2 {
+        stale.extend(all.map(open));
+        let directory = File::open(root.join("directory")).unwrap();
+        let mapping = Mapping::new(&stale[stale.len() - 1], 1, MapMode::SharedWrite).unwrap();
+        assert_eq!(mapping.load(0, 1).unwrap(), b"w");
+        directory.sync_all().unwrap();
+        fleet.stop(&ALL);
+        fleet.boot(&ALL);
+        wait_until(TIMEOUT, "the mount has switched", || {
+            assert!(mount.is_mounted());
+            mount.log_text().contains("switched to a cluster")
+                && File::create_new(root.join(format!("directory/{round}"))).is_ok()
+        });
+        // Only the ledger's header tells a successor which node IDs and handles are stale.
+        let next = Mount::at(&root, &[&["--replace"], &arguments[..]].concat());
+        let fresh = all.map(open);
+        for file in &stale {
+            assert!(file.write_all_at(b"!", 0).is_err() && file.set_len(0).is_err());
+            assert!(file.read_at(&mut [0], 0).is_err() && file.sync_all().is_err());
+        }
+        _ = mapping.store(0, b"!").and_then(|()| mapping.sync());
+        assert!(File::create(format!("/proc/self/fd/{}/new", directory.as_raw_fd())).is_err());
+        drop((mapping, directory));
+        for (name, file) in all.iter().zip(fresh) {
+            assert_eq!(std::io::read_to_string(file).unwrap(), *name);
+            assert_eq!(fleet.dfs(&format!("cat /{name}")).text(), *name);
+        }
+        assert_eq!(names(&root), ["directory", "w", "x", "y", "z"]);
+        assert_eq!(names(&root.join("directory")).len(), round + 1);
+        assert!(mount.wait(TIMEOUT).success());
+        // Dropping the old process's `Mount` would unmount the directory.
+        retired.push(std::mem::replace(&mut mount, next));
+    }
+}
+
+#[test]
+fn a_mount_waits_for_the_restore() {
+    require!(Fuse);
+    let mut fleet = Fleet::start(["--saves $/a", "", ""]);
+    fleet.put("large", 3 << 20);
+    fleet.stop(&ALL);
+    fleet.options.iter_mut().for_each(|options| *options += " --rate 1MiB");
+    fleet.boot(&ALL);
+    let nodes = fleet.addresses.join(",");
+    let words = fleet.words(&format!("--secret-file $/secret --nodes {nodes} --op-timeout 500ms"));
+    let mount = Mount::with(&Vec::from_iter(words.iter().map(String::as_str)));
+    assert!(mount.log_text().contains("restores"), "{}", mount.log_text());
+    assert_eq!(names(mount.path()), ["large"]);
 }

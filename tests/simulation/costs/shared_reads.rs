@@ -70,7 +70,7 @@ fn reads_prefer_the_own_host_and_then_its_zone() {
     let reader = cluster.client_in(Environment {
         hosts: vec!["node0".into()],
         is_read_only: true,
-        compresses: false,
+        ..Environment::default()
     });
     assert!(cluster.read(reader, ino, 0, bytes.len()) == bytes);
     let own = cluster.run.world.node_on(0).unwrap().id();
@@ -81,7 +81,7 @@ fn reads_prefer_the_own_host_and_then_its_zone() {
     let reader = cluster.client_in(Environment {
         hosts: vec!["node0".into()],
         is_read_only: true,
-        compresses: false,
+        ..Environment::default()
     });
     cluster.run.world.pause(nodes[0]);
     assert!(cluster.read(reader, ino, 0, bytes.len()) == bytes, "a stalled node is bypassed");

@@ -91,9 +91,14 @@ impl Handles {
         self.files.remove(&handle)
     }
 
+    /// Allocates only handles above `last`.
+    pub(super) fn skip(&mut self, last: u64) {
+        self.last_handle = self.last_handle.max(last);
+    }
+
     /// Adds a handle that an earlier process opened.
     pub(super) fn inherit(&mut self, handle: Handle, ino: InodeId, is_directory: bool) {
-        self.last_handle = self.last_handle.max(handle.0);
+        self.skip(handle.0);
         self.add_ref(ino);
         self.on_held(ino);
         self.lookups.entry(ino).or_insert(1);

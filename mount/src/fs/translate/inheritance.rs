@@ -98,6 +98,10 @@ impl Translator {
         self.start_when_seen(token, context, request);
     }
 
+    pub(crate) fn skip_handles(&mut self, last: u64) {
+        self.opens.handles.skip(last);
+    }
+
     /// The handles that have been used for locking.
     pub(crate) fn locking_handles(&self) -> impl Iterator<Item = Handle> {
         self.locks.handles()
