@@ -138,8 +138,8 @@ impl Departures {
         if asks_to_leave && io.map.is_live(io.id) && !self.is_signalled(io.id) {
             self.on_signalled(io.now, io.id);
         }
-        let has_failed =
-            self.signalled.extract_if(.., |&node, _| !io.map.is_live(node)).count() > 0;
+        let has_failed = self.signalled.keys().any(|&node| !io.map.is_live(node));
+        self.signalled.retain(|&node, _| io.map.is_live(node));
         let live = io.map.members.iter().filter(|member| member.state == MemberState::Live);
         let staying = live.map(|member| member.id).filter(|&node| !self.is_signalled(node));
         let staying = BTreeSet::from_iter(staying);
