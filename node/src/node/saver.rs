@@ -24,12 +24,21 @@ pub(crate) struct Saver {
     running: Option<(Order, Time)>,
     /// When the last task may be repeated.
     repeat_at: Time,
+    has_met_old_leader: bool,
 }
 
 impl Saver {
     pub fn new(directory: String, every: Duration, is_listed: bool) -> Self {
         let report = SaverReport { directory, is_listed, ..SaverReport::default() };
-        Saver { every, report, report_at: Time(0), order: None, running: None, repeat_at: Time(0) }
+        Saver {
+            every,
+            report,
+            report_at: Time(0),
+            order: None,
+            running: None,
+            repeat_at: Time(0),
+            has_met_old_leader: false,
+        }
     }
 
     pub fn next_deadline(&self) -> Time {
@@ -49,6 +58,13 @@ impl Saver {
 
     pub fn on_order(&mut self, order: Option<Order>) {
         self.order = order.filter(|_| self.running.is_none());
+    }
+
+    /// Called when the leader's release has no automatic saves, so that its status cannot warn.
+    pub fn on_old_leader(&mut self) {
+        if !std::mem::replace(&mut self.has_met_old_leader, true) {
+            tracing::warn!("nothing is saved or restored until all nodes run this release");
+        }
     }
 
     /// Called at a stop signal. The machine may lose power before the final save, so save now too.

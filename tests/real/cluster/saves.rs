@@ -36,11 +36,12 @@ impl Fleet {
     }
 
     fn new(options: [&str; 3]) -> Fleet {
-        // A group also takes the following port.
-        let [port, _] = [free_port(), free_port()];
+        // A group also takes the following port, so each fleet needs hosts of its own.
+        let port = free_port();
+        let network = format!("127.72.{}", port % 256);
         let fleet = Fleet {
             nodes: [None, None, None],
-            addresses: [1, 2, 3].map(|host| format!("127.0.72.{host}:{port}")),
+            addresses: [1, 2, 3].map(|host| format!("{network}.{host}:{port}")),
             options: options.map(String::from),
             temp: TempDir::new(),
         };

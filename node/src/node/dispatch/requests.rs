@@ -114,7 +114,14 @@ impl Node {
             Request::Map { known } => {
                 Response::Map((self.io.map.epoch > known).then(|| self.io.map.clone()))
             }
-            Request::Status => Response::Status(Box::new(self.report())),
+            Request::Status => {
+                let mut report = self.report();
+                // Older clients know nothing of saves, and would call this cluster healthy.
+                if self.is_restoring() && self.io.level_of(reply_to.link) < SAVES_SINCE {
+                    report.why_degraded = Some(Status::Restoring.to_string());
+                }
+                Response::Status(Box::new(report))
+            }
             Request::Survey => {
                 let cluster = self.io.cluster;
                 let state = self.formation.cluster_state(cluster);

@@ -187,6 +187,9 @@ impl Node {
                 }
             }
             Purpose::FetchMap | Purpose::Overview | Purpose::Ignored => {}
+            Purpose::SaverReport if failure.status == Status::NotSupported => {
+                self.saver.iter_mut().for_each(|saver| saver.on_old_leader())
+            }
             Purpose::SaverReport | Purpose::IsSaver => {}
             Purpose::CheckAddress { reply_to, member } => {
                 self.on_address_checked(reply_to, *member, Err(failure.status))
