@@ -585,12 +585,13 @@ fn outgoing_rate_limit_is_shared_fairly() {
     let links: Vec<(LinkId, LinkId)> = (1..4)
         .map(|number| (LinkId(number), pair.link(LinkId(number), hello(CLIENT, Lane::Bulk))))
         .collect();
-    pair.server.set_rate(Some(16 << 20));
+    // At a higher rate, a link would get a larger burst after a stall of this thread.
+    pair.server.set_rate(Some(3 << 20));
     let begin = Instant::now();
     for request in 0..2 {
         for &(_, incoming) in &links {
             pair.server
-                .act(LinkAction::Send { link: incoming, frame: put(request, pattern(0, 1 << 20)) });
+                .act(LinkAction::Send { link: incoming, frame: put(request, pattern(0, 1 << 18)) });
         }
     }
     pair.until("the first frame of each link", |pair| frames(&pair.at_client).len() >= 3);
@@ -600,7 +601,7 @@ fn outgoing_rate_limit_is_shared_fairly() {
     pair.until("all", |pair| frames(&pair.at_client).len() == 6);
     assert!(
         begin.elapsed() > Duration::from_millis(300),
-        "6 MiB at 16 MiB/s came in {:?}",
+        "1.5 MiB at 3 MiB/s came in {:?}",
         begin.elapsed()
     );
     // Removing the limit resumes throttled connections.

@@ -159,8 +159,8 @@ fn basic_plans_regressions() {
     check_seeds("basic_plans", Plan::basic, seeds.into_iter(), None);
 }
 
-/// Runs up to `count` plans of one kind. `DFS_SEED=n` replays one of them, `DFS_SEEDS=n` runs n of them
-/// from `DFS_SEEDS_FROM` on.
+/// Runs up to `count` plans of one kind. `DFS_SEED=n` replays one of them, `DFS_SEEDS=n` runs n of
+/// them from `DFS_SEEDS_FROM` on.
 fn check_plans(count: u64, draw: fn(u64) -> Plan) {
     let (from, count) = match env_number("DFS_SEED") {
         Some(seed) => (seed, 1),

@@ -29,7 +29,7 @@ const TYPES_HEADER: &str = "\
 # never change, reorder or remove an entry. Renaming is safe, because names are not encoded. See
 # tests/tidy/frozen.rs.
 ";
-/// Prefix of the line that gives the baseline's protocol level.
+/// Prefix of the line that gives the protocol level of the last release.
 const LEVEL_PREFIX: &str = "# Level: ";
 const LIMITS_HEADER: &str = "\
 # The constants of every module that `apply` or message validation depends on. All nodes must apply
@@ -285,10 +285,13 @@ fn frozen_types_are_unchanged() {
         "`Since` must wrap a whole field and must not be a struct's first field, so that list \
          elements never encode as zero bytes",
     );
-    if rules.frozen < rules.own {
-        new.push(format!("level {}", rules.own.number()));
+    // A level takes further additions until its log entries are recorded for a release.
+    let is_released = root().join(format!("tests/frozen/{}.logs", rules.own.number())).exists();
+    let level = if is_released { rules.own } else { rules.frozen };
+    if rules.frozen < level {
+        new.push(format!("level {}", level.number()));
     }
-    let mut text = format!("{TYPES_HEADER}{LEVEL_PREFIX}{}\n", rules.own.number());
+    let mut text = format!("{TYPES_HEADER}{LEVEL_PREFIX}{}\n", level.number());
     write_parts(&types.into_values().collect::<Vec<_>>(), 0, &mut text);
     record(TYPES, text, new);
 }
