@@ -11,7 +11,7 @@
 //! 2. Fetch the attributes, which shows whether the file has changed.
 //! 3. Refresh the files that have.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use dfs_client::Call;
 use dfs_client::internal::has_lease;
@@ -20,58 +20,11 @@ use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
 use dfs_proto::wire::namespace::{Query, QueryReply};
 
+use super::grant_state::Grant;
 use super::kernel_cache::DrainScope;
 use super::mmap::barriers::Blocked;
-use super::requests::{Reply, Request};
+use super::requests::Reply;
 use super::{Fs, GRANT_BITS, with_leases};
-
-#[derive(Debug)]
-struct Grant {
-    reply: Reply,
-    /// The locked file, or the directory of the new name.
-    locked: InodeId,
-    /// The files to bring up to date.
-    files: Vec<InodeId>,
-    /// How many of them have passed step 1.
-    drained: usize,
-    /// Those whose attributes have not arrived, and the number of queries in flight.
-    unknown: BTreeSet<InodeId>,
-    queries: usize,
-    error: Option<Status>,
-}
-
-/// The grants in progress.
-#[derive(Debug, Default)]
-pub(super) struct Grants {
-    by_token: BTreeMap<u64, Grant>,
-    /// A directory that has been delegated to this mount since the last grant in it. No other mount
-    /// can have released a lock there.
-    exclusive_directory: Option<InodeId>,
-}
-
-impl Grants {
-    pub fn is_empty(&self) -> bool {
-        self.by_token.is_empty()
-    }
-
-    pub fn on_session_lost(&mut self) {
-        self.exclusive_directory = None;
-    }
-
-    pub fn on_recall(&mut self, ino: InodeId) {
-        self.exclusive_directory.take_if(|directory| *directory == ino);
-    }
-}
-
-/// The file or directory in which the request may acquire a lock.
-pub(super) fn locked_inode(request: &Request) -> Option<InodeId> {
-    match *request {
-        Request::SetLock { ino, lock, .. } => lock.mode.map(|_| ino),
-        Request::MakeNode { parent, .. } | Request::Link { parent, .. } => Some(parent),
-        Request::Create { parent, mode, .. } if mode.exclusive => Some(parent),
-        _ => None,
-    }
-}
 
 impl Fs {
     /// Completes a request that has acquired a lock in `locked`.

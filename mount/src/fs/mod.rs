@@ -12,6 +12,7 @@
 //! - The `ledger` lets another process take over the mount; see `handover`.
 
 mod failed_writes;
+mod grant_state;
 mod grants;
 pub(crate) mod handover;
 pub mod kernel_cache;
@@ -46,7 +47,7 @@ use crate::fs::requests::{
 };
 use crate::fs::translate::{Effect, Options, ReadOnlyProbe, Translator, Writeback};
 use failed_writes::FailedWrites;
-use grants::Grants;
+use grant_state::Grants;
 use mmap::barriers::{Barriers, Blocked, Pending};
 use mmap::block_counts::cover_stores;
 use recorder::Recorder;
@@ -253,7 +254,7 @@ impl Fs {
         }
         let is_mappable = |ino| self.shadow_pages.is_mappable(ino);
         self.core.free_mapped(self.mapped_space.on_request(&mut state, &request, is_mappable));
-        state.locked = grants::locked_inode(&request);
+        state.locked = grant_state::locked_inode(&request);
         self.request_states.extend((state != blank()).then_some((token, state)));
         self.recorder.iter_mut().for_each(|recorder| recorder.on_request(token, &request));
         if self.failed_writes.is_in_doubt(now, context.pid, &request) {

@@ -1,4 +1,4 @@
-//! Refreshes the open files that a lock may protect; see [`crate::fs::grants`].
+//! Refreshes the open files that a lock may protect; see `fs/grants.rs`.
 
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
@@ -11,13 +11,13 @@ use crate::fs::requests::{ContentCache, Reply, Token};
 impl KernelCache {
     /// The readable open files that may be out of date. Without the session's lease, recalls may
     /// have been missed, so that is all of them.
-    pub(in crate::fs) fn unverified_files(&mut self, has_lease: bool) -> Vec<InodeId> {
+    pub(crate) fn unverified_files(&mut self, has_lease: bool) -> Vec<InodeId> {
         self.files.unverified_files(has_lease)
     }
 
     /// Refreshes each file as for a lock on it. If that takes time, returns `true`, and later emits
     /// a reply with the token `id`. The grant may hold the lock of a `directory`.
-    pub(in crate::fs) fn refresh_files(
+    pub(crate) fn refresh_files(
         &mut self,
         now: Time,
         id: u64,

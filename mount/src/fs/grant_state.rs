@@ -1,0 +1,56 @@
+//! The lock grants that `grants.rs` is delaying.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dfs_proto::status::Status;
+use dfs_proto::types::InodeId;
+
+use super::requests::{Reply, Request};
+
+#[derive(Debug)]
+pub(super) struct Grant {
+    pub reply: Reply,
+    /// The locked file, or the directory of the new name.
+    pub locked: InodeId,
+    /// The files to bring up to date.
+    pub files: Vec<InodeId>,
+    /// How many of them have passed step 1.
+    pub drained: usize,
+    /// Those whose attributes have not arrived, and the number of queries in flight.
+    pub unknown: BTreeSet<InodeId>,
+    pub queries: usize,
+    pub error: Option<Status>,
+}
+
+/// The grants in progress.
+#[derive(Debug, Default)]
+pub(super) struct Grants {
+    pub by_token: BTreeMap<u64, Grant>,
+    /// A directory that has been delegated to this mount since the last grant in it. No other mount
+    /// can have released a lock there.
+    pub exclusive_directory: Option<InodeId>,
+}
+
+impl Grants {
+    pub fn is_empty(&self) -> bool {
+        self.by_token.is_empty()
+    }
+
+    pub fn on_session_lost(&mut self) {
+        self.exclusive_directory = None;
+    }
+
+    pub fn on_recall(&mut self, ino: InodeId) {
+        self.exclusive_directory.take_if(|directory| *directory == ino);
+    }
+}
+
+/// The file or directory in which the request may acquire a lock.
+pub(super) fn locked_inode(request: &Request) -> Option<InodeId> {
+    match *request {
+        Request::SetLock { ino, lock, .. } => lock.mode.map(|_| ino),
+        Request::MakeNode { parent, .. } | Request::Link { parent, .. } => Some(parent),
+        Request::Create { parent, mode, .. } if mode.exclusive => Some(parent),
+        _ => None,
+    }
+}
