@@ -31,6 +31,24 @@ fn with_impostor(seed: u64) -> World {
     world
 }
 
+#[test]
+fn client_of_another_cluster_is_refused_on_a_link_from_before_the_join() {
+    let mut world = World::three_nodes(1);
+    world.cut_off(&[1, 2, 3]);
+    world.join(4, &[1]);
+    world.add_client(IMPOSTOR, 77);
+    world.clients.get_mut(&IMPOSTOR).unwrap().set_cluster(dfs_proto::types::ClusterId(5));
+    let open = |world: &mut World| {
+        let request = Request::OpenSession { is_caching: false };
+        let ticket = world.send(IMPOSTOR, 4, request, Bytes::new());
+        world.response(IMPOSTOR, ticket).unwrap_err().status
+    };
+    assert_eq!(open(&mut world), Status::NotMember);
+    world.cut_off(&[]);
+    world.run_until("the node has joined", World::all_ready);
+    assert_eq!(open(&mut world), Status::WrongCluster);
+}
+
 fn broadcast(world: &mut World, notice: &Notice) {
     for port in 1..=3 {
         let peer = Peer { address: address(port), node: None };

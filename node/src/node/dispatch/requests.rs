@@ -22,7 +22,7 @@ use dfs_proto::limits;
 use dfs_proto::link::{Frame, Lane, LinkId, ProcessKind};
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
-use dfs_proto::types::{Address, Epoch, NodeId, SessionId};
+use dfs_proto::types::{Address, ClusterId, Epoch, NodeId, SessionId};
 use dfs_proto::wire::activity::Operation;
 use dfs_proto::wire::fsck::Check;
 use dfs_proto::wire::internal::CompressedUpload;
@@ -58,7 +58,8 @@ impl Node {
         match frame.body {
             Body::Request(request) => match peer.kind {
                 ProcessKind::Client => {
-                    self.on_client_request(reply_to, SessionId(peer.sender), request, frame.payload)
+                    let session = SessionId(peer.sender);
+                    self.on_client_request(reply_to, session, peer.cluster, request, frame.payload)
                 }
                 ProcessKind::Node => {
                     if let Request::Rejoin { old_cluster, join_at } = request {
@@ -158,6 +159,7 @@ impl Node {
         &mut self,
         reply_to: ReplyTo,
         session: SessionId,
+        cluster: ClusterId,
         request: Request,
         payload: Bytes,
     ) {
@@ -181,6 +183,10 @@ impl Node {
             _ if self.io.map.is_forming() => self.fail(reply_to, Status::NotMember),
             Request::Map { .. } => self.on_public_request(reply_to, request),
             _ if self.io.stage == Stage::Joining => self.fail(reply_to, Status::NotMember),
+            // The handshake lets any client in while this node is in no cluster.
+            _ if cluster.0 != 0 && cluster != self.io.cluster => {
+                self.fail(reply_to, Status::WrongCluster)
+            }
             Request::Debug(action) => {
                 self.storage.on_debug(&mut self.io, &self.metadata, reply_to, action)
             }
