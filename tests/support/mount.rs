@@ -58,7 +58,11 @@ impl Mount {
 
     /// Runs any foreground FUSE daemon and waits until it has mounted `directory`, which is created
     /// if necessary. The daemon logs to our stderr instead of a file.
-    pub fn from_command(mut command: Command, directory: &Path) -> Self {
+    pub fn from_command(command: Command, directory: &Path) -> Self {
+        Self::from_command_within(command, directory, READY_TIMEOUT)
+    }
+
+    pub fn from_command_within(mut command: Command, directory: &Path, timeout: Duration) -> Self {
         fs::create_dir_all(directory).expect("mount point");
         let mut mount = Mount {
             child: KillOnDrop(command.stdout(Stdio::null()).spawn().expect("daemon starts")),
@@ -67,7 +71,7 @@ impl Mount {
             _temp: TempDir::new(),
             log: "/dev/null".into(),
         };
-        wait_until(READY_TIMEOUT, "the file system is mounted", || {
+        wait_until(timeout, "the file system is mounted", || {
             assert!(matches!(mount.child.0.try_wait(), Ok(None)), "{command:?} failed to mount");
             mount.is_mounted()
         });

@@ -465,7 +465,12 @@ impl MountProcess {
         secret: Option<SecretFile>,
         announce: impl FnOnce(&str) -> Result<(), String>,
     ) -> Result<Ending, String> {
-        let map = self.join_cluster(nodes)?;
+        let start_over = || {
+            let fs = new_fs(args, extra, nodes, ClusterId(0))?;
+            remote.run(move |server, now| server.replace_fs(now, fs));
+            Ok(())
+        };
+        let map = self.join_cluster(nodes, start_over)?;
         self.has_session = true;
         let live = map.members.iter().filter(|member| map.is_live(member.id));
         let addresses = nodes.iter().chain(live.map(|member| &member.address));
@@ -611,8 +616,13 @@ impl MountProcess {
             .into())
     }
 
-    /// Waits until the cluster serves the root directory, then returns the cluster map.
-    fn join_cluster(&self, nodes: &[Address]) -> Result<ClusterMap, String> {
+    /// Waits until the cluster serves the root directory, then returns the cluster map. Calls
+    /// `start_over` if another cluster takes its place meanwhile.
+    fn join_cluster(
+        &self,
+        nodes: &[Address],
+        start_over: impl Fn() -> Result<(), String>,
+    ) -> Result<ClusterMap, String> {
         let tried = || nodes.iter().map(Address::to_string).collect::<Vec<_>>().join(",");
         let failed = |status: Status| match status {
             Status::Interrupted => INTERRUPTED.to_string(),
@@ -652,6 +662,12 @@ impl MountProcess {
             dfs_client::Call::Query(Query::Attributes { ino: ROOT }),
             self.op_timeout + SCHEDULING_DELAY,
         ) {
+            if status == Status::WrongCluster {
+                start_over()?;
+                let _ = self.cluster_lost.try_recv();
+                timeout = new_timeout();
+                continue;
+            }
             if !is_unavailable(status) {
                 return Err(failed(status));
             }

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use dfs_test_support::mapping::{MapMode, Mapping};
 use dfs_test_support::{
-    CommandResult, Mount, Node, StartingNode, TempDir, compressible_bytes, dfs_with, free_port,
-    http, names, random_bytes, require, wait_until,
+    CommandResult, Mount, Node, StartingNode, TempDir, command, compressible_bytes, dfs_with,
+    free_port, http, names, random_bytes, require, wait_until,
 };
 use serde_json::Value;
 
@@ -444,16 +444,26 @@ fn mounts_switch_to_the_restored_cluster() {
 }
 
 #[test]
-fn a_mount_waits_for_the_restore() {
+fn a_starting_mount_waits_for_the_restore_and_for_the_next_one() {
     require!(Fuse);
     let mut fleet = Fleet::start(["--saves $/a", "", ""]);
-    fleet.put("large", 3 << 20);
+    fleet.put("large", 20 << 20);
     fleet.stop(&ALL);
-    fleet.options.iter_mut().for_each(|options| *options += " --rate 1MiB");
+    let options = fleet.options.clone();
+    fleet.options.iter_mut().for_each(|options| *options += " --rate 256KiB");
     fleet.boot(&ALL);
-    let nodes = fleet.addresses.join(",");
-    let words = fleet.words(&format!("--secret-file $/secret --nodes {nodes} --op-timeout 500ms"));
-    let mount = Mount::with(&Vec::from_iter(words.iter().map(String::as_str)));
-    assert!(mount.log_text().contains("restores"), "{}", mount.log_text());
-    assert_eq!(names(mount.path()), ["large"]);
+    let (log, point) = (fleet.path("mount.log"), fleet.path("b"));
+    let mut dfs_mount = command("dfs-mount");
+    dfs_mount.args(fleet.words("-f --secret-file $/secret $/b --nodes"));
+    dfs_mount.arg(fleet.addresses.join(",")).stderr(File::create(&log).unwrap());
+    std::thread::scope(|scope| {
+        let starting = scope.spawn(|| Mount::from_command_within(dfs_mount, &point, 2 * TIMEOUT));
+        wait_until(TIMEOUT, "the mount has outlasted its timeout", || {
+            fs::read_to_string(&log).unwrap().contains("restores")
+        });
+        fleet.cut_power();
+        fleet.options = options;
+        fleet.boot(&ALL);
+        assert_eq!(names(starting.join().unwrap().path()), ["large"]);
+    });
 }
