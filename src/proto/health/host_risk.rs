@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::count;
+use super::plural::count;
 use crate::cluster::failure_domain::FailureDomain;
 use crate::cluster::map::{HOST_ZONES_SINCE, MemberState};
 use crate::wire::message::{MemberReport, StatusReport};

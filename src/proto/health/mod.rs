@@ -4,11 +4,13 @@
 //! problem has a stable code, listed in the man page of `dfs status`.
 
 mod host_risk;
+mod plural;
 pub mod recovery;
 mod saves;
 
 use std::fmt;
 
+pub use self::plural::count;
 use crate::cluster::capacity::capacity;
 use crate::cluster::map::{ClusterMap, MemberState};
 use crate::wire::message::{Findings, MemberReport, StatusReport};
@@ -451,11 +453,6 @@ fn check_member(code: Code, report: &MemberReport, findings: &Findings) -> Optio
         )),
         _ => None,
     }
-}
-
-/// Formats a count with the singular or plural noun: `1 node`, `2 nodes`.
-pub fn count(number: u64, singular: &str, plural: &str) -> String {
-    format!("{number} {}", if number == 1 { singular } else { plural })
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ use crate::wire::activity::NodeActivity;
 use crate::wire::fsck::{Check, Checked};
 use crate::wire::internal::saves::{Order, SaverReport, SavesReport};
 use crate::wire::internal::{
-    AddressClaim, CompressedPart, CompressedUpload, SizedReplica, Suspension,
+    AddressClaim, CompressedPart, CompressedUpload, MemoryPressure, SizedReplica, Suspension,
 };
 use crate::wire::namespace::{Op, OpReply, Query, QueryReply, Space};
 
@@ -234,7 +234,7 @@ pub enum Request {
     Compress(Needs<25, Vec<HeldReplica>>),
     /// Metadata node to leader: record this as the sender's memory pressure.
     #[doc(hidden)]
-    Pressure(Needs<26, super::internal::MemoryPressure>),
+    Pressure(Needs<26, MemoryPressure>),
     /// Like `Claim`, for the address of a retired member, which another cluster may have reused.
     /// It applies only if the receiver lists no addresses other than these.
     #[doc(hidden)]
