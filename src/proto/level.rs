@@ -97,10 +97,9 @@ impl Level {
     ///   may return the file's layout, and a directory's delegation may cover its files. Chunks may
     ///   be stored compressed, and slots record whether they were preallocated.
     /// - 26: a shutdown is a log entry, the leader can pause a drain, and status reports list the
-    ///   members that have left.
-    ///   Metadata nodes report memory pressure, and move chunks away to relieve it.
-    ///   A claim to a retired address names the addresses that the cluster knows.
-    ///   The cluster remembers its saver, and restores before it serves.
+    ///   members that have left. Metadata nodes report memory pressure, and move chunks away to
+    ///   relieve it. A claim to a retired address names the addresses that the cluster knows. The
+    ///   cluster remembers its saver, and restores before it serves.
     pub const OWN: Level = Level(26);
 
     /// Returns the level with this number, or [`Level::FIRST`] if the number is lower.

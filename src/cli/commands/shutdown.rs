@@ -12,7 +12,7 @@ use dfs_proto::health::{self, Code, count};
 use dfs_proto::status::Status;
 use dfs_proto::types::Address;
 use dfs_proto::wire::message::StatusReport;
-use dfs_runtime::discovery::probe;
+use dfs_runtime::internal::may_be_running;
 use dfs_runtime::timeout::Timeout;
 
 use crate::args::Global;
@@ -73,7 +73,7 @@ fn await_exit(report: &StatusReport, global: &Global) -> Result<(), Failure> {
     let secret = can_reread.then(|| store::secret(global).ok()).flatten().flatten();
     let mut timeout = Timeout::new(EXIT_TIMEOUT).with_step(EXIT_TIMEOUT);
     loop {
-        nodes = probe::may_be_running(&nodes, report.cluster, secret.clone());
+        nodes = may_be_running(&nodes, report.cluster, secret.clone());
         if nodes.is_empty() {
             return Ok(());
         }

@@ -197,8 +197,7 @@ pub(super) fn clusters(
 }
 
 /// Returns the addresses at which a node of `cluster` answers, or nothing does.
-#[doc(hidden)]
-pub fn may_be_running(
+pub(crate) fn may_be_running(
     nodes: &[Address],
     cluster: ClusterId,
     secret: Option<SecretFile>,
