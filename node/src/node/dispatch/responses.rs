@@ -115,7 +115,7 @@ impl Node {
             (Purpose::CheckAddress { reply_to, member }, _) => {
                 self.on_address_checked(reply_to, *member, Ok(from))
             }
-            (Purpose::Leave, _) => self.leaving.on_released(&self.io),
+            (Purpose::Leave, _) => self.leaving.stop_soon(&self.io, "left"),
             (Purpose::AuditUploads { items }, response) => {
                 if let Response::Audited { verdicts, index: Since(index) } = response {
                     let io = &self.io;

@@ -28,10 +28,8 @@ const LINGER_DEFAULT: Duration = Duration::from_secs(8);
 const STOP_GRACE: Duration = Duration::from_millis(200);
 /// How long the leader keeps announcing a shutdown to nodes that have not exited.
 const ANNOUNCE_MAX: Duration = Duration::from_secs(3);
-/// How often a leaderless node tells all members that it has been signalled, and how long they
-/// regard it as reachable afterwards.
-const BROADCAST_INTERVAL: Duration = Duration::from_secs(1);
-const BROADCAST_VALID_FOR: Duration = Duration::from_secs(3);
+/// How long a member counts as reachable after it has said that it is stopping.
+const STOPPING_VALID_FOR: Duration = Duration::from_secs(3);
 /// How often a stopping node logs what it is waiting for.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 const FIRST_REPORT_AFTER: Duration = Duration::from_secs(2);
@@ -39,19 +37,15 @@ const FIRST_REPORT_AFTER: Duration = Duration::from_secs(2);
 impl Linger {
     /// There is no wait if there is nothing to lose. By default, there is also none if the cluster
     /// is only this node's group, which cannot restart before this node has exited.
-    fn length(io: &Io, metadata: &MetadataStore) -> Duration {
+    pub(crate) fn start(io: &Io, metadata: &MetadataStore) -> Countdown {
         let Linger { time, group_size } = io.linger;
-        if metadata.has_namespace(io) && metadata.namespace.usage().inodes <= 1 {
-            return Duration::ZERO;
-        }
+        let is_empty = metadata.has_namespace(io) && metadata.namespace.usage().inodes <= 1;
         let host = io.member().host();
         let is_alone = (1..=group_size.max(1)).contains(&io.map.members.len())
             && io.map.members.iter().all(|member| member.host() == host);
-        time.unwrap_or(if is_alone { Duration::ZERO } else { LINGER_DEFAULT })
-    }
-
-    pub(crate) fn start(io: &Io, metadata: &MetadataStore) -> Countdown {
-        Countdown::new(io.now, Linger::length(io, metadata)).with_step(limits::NODE_PAUSE_MIN)
+        let time = time.unwrap_or(if is_alone { Duration::ZERO } else { LINGER_DEFAULT });
+        let time = if is_empty { Duration::ZERO } else { time };
+        Countdown::new(io.now, time).with_step(limits::NODE_PAUSE_MIN)
     }
 }
 
@@ -77,7 +71,6 @@ pub(crate) struct Draining {
     since: Time,
     next_try: Time,
     report_at: Time,
-    broadcast_at: Time,
     /// Until then, a running save is worth waiting for.
     saving_until: Time,
     /// Whether a leave request to the leader is in flight.
@@ -133,11 +126,11 @@ impl Leaving {
         if io.stage == Stage::Joining && !io.has_unrecorded_replicas || io.map.is_forming() {
             return self.stop_soon(io, "stopped before it joined");
         }
-        tracing::info!("leaving the cluster: handing over; Ctrl-C again stops immediately");
         self.begin(io.now);
     }
 
     fn begin(&mut self, now: Time) {
+        tracing::info!("leaving the cluster: handing over; a second signal stops immediately");
         let report_at = now + FIRST_REPORT_AFTER;
         *self = Leaving::Draining(Draining { since: now, report_at, ..Draining::default() });
     }
@@ -155,11 +148,6 @@ impl Leaving {
         if let Leaving::Draining(draining) = self {
             draining.saving_until = now + now.since(draining.since) + REPORT_INTERVAL;
         }
-    }
-
-    /// Called when the log has released this node.
-    pub fn on_released(&mut self, io: &Io) {
-        self.stop_soon(io, "left");
     }
 
     /// Called when the leader has not released this node yet. The request is retried later.
@@ -188,7 +176,8 @@ impl Leaving {
         *self = Leaving::Stopping { at, reason, shutdown: Some(shutdown), announce_until };
     }
 
-    fn stop_soon(&mut self, io: &Io, reason: &'static str) {
+    /// Stops the node after a short delay, in which its last messages are sent.
+    pub fn stop_soon(&mut self, io: &Io, reason: &'static str) {
         if !self.is_stopping() {
             let at = io.now + STOP_GRACE;
             *self = Leaving::Stopping { at, reason, shutdown: None, announce_until: io.now };
@@ -207,15 +196,11 @@ impl Leaving {
     /// `leaderless`: the time since this node last was the leader or heard from one.
     pub fn advance(&mut self, io: &mut Io, metadata: &MetadataStore, leaderless: Duration) {
         // Without a signal, the map tells whether `dfs drain` was used.
-        match (io.map.member(io.id).map(|member| member.state), &self) {
-            (Some(MemberState::Leaving), Leaving::No) if io.stage == Stage::Serving => {
-                tracing::info!("leaving the cluster");
-                self.begin(io.now);
-            }
-            (Some(MemberState::Live), Leaving::Draining(_)) if !io.is_signalled => {
-                *self = Leaving::No
-            }
-            _ => {}
+        let state = io.map.member(io.id).map(|member| member.state);
+        if state == Some(MemberState::Leaving) && io.stage == Stage::Serving && !self.is_leaving() {
+            self.begin(io.now);
+        } else if state == Some(MemberState::Live) && !io.is_signalled && !self.is_stopping() {
+            *self = Leaving::No;
         }
         if io.now < self.next_deadline() || io.stage == Stage::Stopped {
             return;
@@ -223,30 +208,34 @@ impl Leaving {
         let asks_to_leave = self.asks_to_leave(io, metadata);
         match self {
             Leaving::No => {}
-            Leaving::Draining(_)
-                if metadata.data_node.is_some()
-                    && io.has_injected_bug(InjectedBug::StoreLeavesAtOnce) =>
-            {
-                self.on_released(io)
-            }
             Leaving::Draining(draining) => {
                 draining.next_try = io.now + limits::LEADER_RETRY;
-                if asks_to_leave {
-                    draining.ask_leader(io, metadata);
+                let is_leaderless = io.is_signalled && leaderless >= limits::LEADERLESS_MIN;
+                let leader = metadata.leader().filter(|&leader| leader != io.id && asks_to_leave);
+                if let Some(leader) = leader.filter(|_| !draining.is_requesting) {
+                    draining.is_requesting = send_leave(io, leader);
                 }
-                if io.is_signalled && leaderless >= limits::LEADERLESS_MIN {
-                    if draining.has_cluster_ended(io, metadata) {
-                        warn_of_discarded_files(&metadata.namespace);
-                        self.stop_soon(io, "all other nodes have exited or are stopping");
-                    }
-                } else {
+                draining.report(io, metadata, is_leaderless);
+                if metadata.data_node.is_some()
+                    && io.has_injected_bug(InjectedBug::StoreLeavesAtOnce)
+                {
+                    self.stop_soon(io, "left");
+                } else if !is_leaderless {
                     draining.linger = None;
-                    draining.report(io, metadata);
+                } else if draining.has_cluster_ended(io, metadata) {
+                    warn_of_discarded_files(&metadata.namespace);
+                    self.stop_soon(io, "all other nodes have exited or are stopping");
                 }
             }
             Leaving::Stopping { at, reason, shutdown, announce_until } => {
-                let is_requested = shutdown.is_some_and(|shutdown| shutdown.is_requested);
-                if io.now < *announce_until && announce_shutdown(io, metadata, is_requested) {
+                if io.now < *announce_until && !running_peers(io, &metadata.namespace).is_empty() {
+                    // Signalled nodes need no notice, because they keep asking to leave.
+                    if shutdown.is_some_and(|shutdown| shutdown.is_requested) {
+                        let members = io.map.members.iter().map(|member| member.id);
+                        for node in Vec::from_iter(members.filter(|&node| node != io.id)) {
+                            io.notify(node, Notice::Stop, Bytes::new());
+                        }
+                    }
                     *at = io.now + STOP_GRACE / 2;
                     return;
                 }
@@ -259,63 +248,51 @@ impl Leaving {
 }
 
 impl Draining {
-    fn ask_leader(&mut self, io: &mut Io, metadata: &MetadataStore) {
-        let leader = metadata.leader().filter(|&leader| leader != io.id);
-        if let Some(leader) = leader.filter(|_| !self.is_requesting) {
-            self.is_requesting =
-                io.request(leader, Request::Leave, Purpose::Leave, limits::ATTEMPT_TIMEOUT);
-        }
-    }
-
-    fn is_report_due(&mut self, now: Time) -> bool {
-        let is_due = now >= self.report_at;
-        if is_due {
-            self.report_at = now + REPORT_INTERVAL;
-        }
-        is_due
-    }
-
-    fn report(&mut self, io: &Io, metadata: &MetadataStore) {
-        if !self.is_report_due(io.now) {
+    /// Logs what this node is waiting for, if that is due.
+    fn report(&mut self, io: &mut Io, metadata: &MetadataStore, is_leaderless: bool) {
+        if io.now < self.report_at {
             return;
         }
+        self.report_at = io.now + REPORT_INTERVAL;
         let chunks = metadata.chunks_here(io);
-        if io.map.member(io.id).is_some_and(|own| own.state == MemberState::Live) {
-            tracing::warn!(
-                chunks,
-                "cannot stop yet: waiting for a new or restarted node to take over; a second \
-                 signal discards this node's data and vote"
-            );
-        } else {
-            tracing::info!(chunks, "still handing over; `dfs status` shows if space is short");
+        let is_draining = io.map.member(io.id).is_some_and(|own| own.state != MemberState::Live);
+        if is_draining && !is_leaderless {
+            return tracing::info!(chunks, "still handing over; `dfs status` shows any obstacle");
         }
+        let mut awaited = running_peers(io, &metadata.namespace);
+        awaited.retain(|member| match is_leaderless {
+            true => !self.is_stopping_too(io.now, member.id),
+            false => member.state == MemberState::Dead,
+        });
+        let awaited = awaited.iter().map(|member| format!("{} or ", member.address));
+        tracing::warn!(
+            chunks,
+            has_leader = !is_leaderless,
+            "cannot stop yet: waiting for {}a new or restarted node to take over; a second signal \
+             discards this node's data and vote",
+            String::from_iter(awaited)
+        );
     }
 
-    /// The exception for a signalled node without a leader. An unreachable member may be serving
-    /// on the other side of a partition, so the node waits for it.
-    fn has_cluster_ended(&mut self, io: &mut Io, metadata: &MetadataStore) -> bool {
-        let mut running = running_peers(io, &metadata.namespace);
-        if io.now >= self.broadcast_at {
-            self.broadcast_at = io.now + BROADCAST_INTERVAL;
-            for member in &running {
-                io.request(member.id, Request::Leave, Purpose::Leave, limits::ATTEMPT_TIMEOUT);
-            }
-        }
-        let is_recent = |at: &Time| io.now.since(*at) < BROADCAST_VALID_FOR;
-        running.retain(|member| !self.stopping_peers.get(&member.id).is_some_and(is_recent));
-        if running.is_empty() {
-            return self.linger.get_or_insert_with(|| Linger::start(io, metadata)).is_over(io.now);
-        }
-        self.linger = None;
-        if self.is_report_due(io.now) {
-            tracing::warn!(
-                "cannot stop yet: no leader is reachable, and {} may need this node's data or \
-                 vote; restore the network, or send a second signal to discard them",
-                addresses(&running)
-            );
-        }
-        false
+    fn is_stopping_too(&self, now: Time, node: NodeId) -> bool {
+        self.stopping_peers.get(&node).is_some_and(|at| now.since(*at) < STOPPING_VALID_FOR)
     }
+
+    /// The exception for a signalled node without a leader. It tells all members that it is
+    /// stopping. An unreachable one may be serving on the other side of a partition.
+    fn has_cluster_ended(&mut self, io: &mut Io, metadata: &MetadataStore) -> bool {
+        let running = running_peers(io, &metadata.namespace);
+        running.iter().for_each(|member| _ = send_leave(io, member.id));
+        if !running.iter().all(|member| self.is_stopping_too(io.now, member.id)) {
+            self.linger = None;
+            return false;
+        }
+        self.linger.get_or_insert_with(|| Linger::start(io, metadata)).is_over(io.now)
+    }
+}
+
+fn send_leave(io: &mut Io, to: NodeId) -> bool {
+    io.request(to, Request::Leave, Purpose::Leave, limits::ATTEMPT_TIMEOUT)
 }
 
 /// The other members, except those that are known to have exited and those that the log records as
@@ -327,20 +304,6 @@ pub(crate) fn running_peers(io: &mut Io, namespace: &Namespace) -> Vec<Member> {
         id != io.id && (io.map.is_live(id) || !is_gone) && !io.has_exited(id)
     });
     members
-}
-
-pub(crate) fn addresses(members: &[Member]) -> String {
-    members.iter().map(|member| member.address.to_string()).collect::<Vec<_>>().join(", ")
-}
-
-/// Returns whether any member has yet to exit. Signalled nodes need no notice, because they keep
-/// asking to leave.
-fn announce_shutdown(io: &mut Io, metadata: &MetadataStore, is_requested: bool) -> bool {
-    let others = io.map.members.iter().map(|member| member.id).filter(|&node| node != io.id);
-    for node in others.filter(|_| is_requested).collect::<Vec<_>>() {
-        io.notify(node, Notice::Stop, Bytes::new());
-    }
-    !running_peers(io, &metadata.namespace).is_empty()
 }
 
 fn warn_of_discarded_files(namespace: &Namespace) {

@@ -25,9 +25,9 @@ use crate::namespace::{Command, Namespace, Shutdown, ShutdownStep};
 use crate::node::config::{InjectedBug, LOGGED_SHUTDOWN_SINCE, Linger};
 use crate::node::data::repair::Repair;
 use crate::node::io::{Io, ReplyTo};
-use crate::node::membership::leave::{addresses, running_peers};
+use crate::node::membership::leave::running_peers;
 use crate::node::replication::store::MetadataStore;
-use crate::raft::RaftGroup;
+use crate::raft::Configuration;
 
 /// A voter that has not answered the leader for this long may have died.
 const VOTER_SILENCE_MAX: Duration = limits::HEARTBEAT_INTERVAL.saturating_mul(2);
@@ -35,7 +35,6 @@ const VOTER_SILENCE_MAX: Duration = limits::HEARTBEAT_INTERVAL.saturating_mul(2)
 const REQUESTS_ARRIVE_WITHIN: Duration = limits::LEADER_RETRY.saturating_mul(3);
 /// Members that were signalled this long ago go first only if no others can.
 const OVERDUE_AFTER: Duration = Duration::from_secs(3);
-const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub struct Departures {
@@ -61,7 +60,6 @@ pub struct Departures {
     proposed: u64,
     /// Decisions also wait for this time.
     decide_after: Time,
-    report_at: Time,
 }
 
 impl Departures {
@@ -101,7 +99,8 @@ impl Departures {
         node: NodeId,
     ) {
         if io.map.is_live(node) && !self.is_signalled(node) {
-            self.on_signalled(io.now, node);
+            self.signalled.insert(node, io.now);
+            self.start_over();
             metadata.tasks.run_round_at(io.now);
         }
         if metadata.namespace.was_removed(node) {
@@ -136,7 +135,8 @@ impl Departures {
     ) {
         let asks_to_leave = io.is_signalled && !io.has_unrecorded_replicas;
         if asks_to_leave && io.map.is_live(io.id) && !self.is_signalled(io.id) {
-            self.on_signalled(io.now, io.id);
+            self.signalled.insert(io.id, io.now);
+            self.start_over();
         }
         let has_failed = self.signalled.keys().any(|&node| !io.map.is_live(node));
         self.signalled.retain(|&node, _| io.map.is_live(node));
@@ -157,11 +157,6 @@ impl Departures {
         }
     }
 
-    fn on_signalled(&mut self, now: Time, node: NodeId) {
-        self.signalled.insert(node, now);
-        self.start_over();
-    }
-
     /// Called when a member has arrived, failed or been signalled.
     fn start_over(&mut self) {
         (self.turn, self.linger) = (None, None);
@@ -176,10 +171,8 @@ impl Departures {
             && !metadata.is_member_changing()
     }
 
-    fn propose(&mut self, io: &Io, metadata: &mut MetadataStore, command: Command) {
-        if metadata.propose(io, command).is_ok() {
-            self.proposed = metadata.last_index();
-        }
+    fn propose(&mut self, io: &Io, metadata: &mut MetadataStore, command: Command) -> bool {
+        metadata.propose(io, command).inspect(|()| self.proposed = metadata.last_index()).is_ok()
     }
 
     /// Starts and pauses the drains of the signalled members.
@@ -229,12 +222,9 @@ impl Departures {
         self.stalled = self.signalled.keys().copied().filter(is_stalled).collect();
         for member in signalled {
             let drains = turn.as_ref().map_or(has_successors, |turn| turn.contains(&member.id));
-            match (drains, member.state) {
-                (true, MemberState::Live) => self.propose(io, metadata, drain(member)),
-                (false, MemberState::Leaving) => {
-                    self.propose(io, metadata, Command::PauseDrain(Needs(member.id)))
-                }
-                _ => {}
+            if drains != (member.state == MemberState::Leaving) {
+                let pause = Command::PauseDrain(Needs(member.id));
+                self.propose(io, metadata, if drains { drain(member) } else { pause });
             }
         }
     }
@@ -261,10 +251,7 @@ impl Departures {
                 && io.map.replicas_needed() > 0
                 && repair.only_on(node) == Some(0)
             || io.has_injected_bug(InjectedBug::DrainLeavesEarly);
-        member.state != MemberState::Live
-            && has_handed_over
-            && !is_vote_needed(io, metadata, node)
-            && !is_vote_moving(io, metadata, node)
+        member.state != MemberState::Live && has_handed_over && !is_vote_needed(io, metadata, node)
     }
 
     /// Begins the shutdown after `dfs shutdown` or at the end of the linger, and completes it.
@@ -296,9 +283,8 @@ impl Departures {
         }
         let shutdown = Shutdown { step, is_requested: self.is_shutdown_requested };
         tracing::info!(?step, "shutting the cluster down");
-        self.shutdown = Some(shutdown);
-        if is_logged {
-            self.propose(io, metadata, Command::Shutdown(Needs(shutdown)));
+        if !is_logged || self.propose(io, metadata, Command::Shutdown(Needs(shutdown))) {
+            self.shutdown = Some(shutdown);
         }
     }
 
@@ -308,100 +294,61 @@ impl Departures {
             return false;
         }
         // A member that was declared dead may only be cut off.
-        let mut absent = running_peers(io, &metadata.namespace);
-        absent.retain(|member| member.state == MemberState::Dead);
-        if !absent.is_empty() && io.now >= self.report_at {
-            self.report_at = io.now + REPORT_INTERVAL;
-            tracing::warn!(
-                "cannot stop yet: {} may come back; if not, run `dfs shutdown`",
-                addresses(&absent)
-            );
-        }
+        let running = running_peers(io, &metadata.namespace);
+        let awaits_member = running.iter().any(|member| member.state == MemberState::Dead);
         // Nodes that are still handing over cannot have restarted yet.
         let is_draining = io.map.members.iter().any(|one| one.state == MemberState::Leaving);
         let copied = if is_draining { metadata.namespace.copied_bytes() } else { self.progress.1 };
         let progress = (io.live_peers().len(), copied);
         let has_progressed = std::mem::replace(&mut self.progress, progress) != progress;
-        if has_progressed || is_draining && repair.only_on(io.id).is_none() || !absent.is_empty() {
+        if has_progressed || is_draining && repair.only_on(io.id).is_none() || awaits_member {
             self.linger = None;
         }
-        absent.is_empty()
+        !awaits_member
             && self.linger.get_or_insert_with(|| Linger::start(io, metadata)).is_over(io.now)
     }
 
     /// Passes on the leadership if this node is draining. Waits briefly after its signal, because
     /// an election would delay the requests of other nodes that were signalled with it.
     fn hand_over_leadership(&self, io: &Io, metadata: &mut MetadataStore) {
-        let Some(own) = io.map.member(io.id).filter(|own| own.state == MemberState::Leaving) else {
-            return;
-        };
         let is_recent = |at: &Time| io.now.since(*at) < limits::LEADER_RETRY;
-        if self.signalled.get(&io.id).is_some_and(is_recent) || !self.is_current(metadata) {
-            return;
-        }
-        let others = io.map.members.iter().filter(|member| member.state == MemberState::Live);
-        let mut others = Vec::from_iter(others);
-        others.sort_by_key(|other| (self.is_signalled(other.id), other.zone == own.zone));
-        let others = Vec::from_iter(others.iter().map(|other| other.id));
-        if let Some(group) = &mut metadata.group {
-            transfer_leadership(io.now, group, &others);
+        let is_due =
+            !self.signalled.get(&io.id).is_some_and(is_recent) && self.is_current(metadata);
+        let own = io.map.member(io.id).filter(|own| own.state == MemberState::Leaving && is_due);
+        let (Some(own), Some(group)) = (own, &mut metadata.group) else { return };
+        let Configuration { mut voters, mut learners, .. } = group.configuration().clone();
+        let others = io.map.members.iter().filter(|other| other.state == MemberState::Live);
+        let successor = others.filter(|other| group.caught_up(other.id)).min_by_key(|other| {
+            (!voters.contains(&other.id), self.is_signalled(other.id), other.zone == own.zone)
+        });
+        let Some(successor) = successor.map(|member| member.id) else { return };
+        if voters.contains(&successor) {
+            _ = group.transfer_leadership(io.now, successor);
+        } else if learners.remove(&successor) {
+            voters.insert(successor);
+            _ = group.propose_voters(io.now, &voters, &learners);
         }
     }
 }
 
-/// Transfers leadership to another voter that has caught up. If there is no such voter, makes a
-/// learner a voter first.
-fn transfer_leadership(now: Time, group: &mut RaftGroup, others: &[NodeId]) {
-    let caught_up: Vec<NodeId> =
-        others.iter().copied().filter(|&node| group.caught_up(node)).collect();
-    let configuration = group.configuration();
-    if let Some(&voter) = caught_up.iter().find(|node| configuration.voters.contains(node)) {
-        _ = group.transfer_leadership(now, voter);
-        return;
-    }
-    let Some(learner) = caught_up.iter().find(|node| configuration.learners.contains(node)) else {
-        return;
-    };
-    let mut voters = configuration.voters.clone();
-    let mut learners = configuration.learners.clone();
-    learners.remove(learner);
-    voters.insert(*learner);
-    let _ = group.propose_voters(now, &voters, &learners);
-}
-
-/// Whether the other voters need `node` for a quorum. If so, `node` must stay until the
-/// configuration changes, or the cluster would stop permanently. Counts only voters that responded
-/// recently, because the map still lists a node that has just died.
+/// Whether `node` must stay until the Raft configuration has changed: the other voters need it for
+/// a quorum, or a standby is about to replace it. Counts only voters that responded recently,
+/// because the map still lists a node that has just died.
 fn is_vote_needed(io: &Io, metadata: &MetadataStore, node: NodeId) -> bool {
     let Some(group) = &metadata.group else { return false };
-    let has_answered = |voter: NodeId| {
-        let last_contact = group.heard_at(voter).unwrap_or(io.now);
-        group.caught_up(voter) && io.now.since(last_contact) <= VOTER_SILENCE_MAX
-    };
-    let has_quorum = |voters: &BTreeSet<NodeId>| {
-        let stays =
-            |voter: &&NodeId| **voter != node && io.map.is_live(**voter) && has_answered(**voter);
-        voters.is_empty() || 2 * voters.iter().filter(stays).count() > voters.len()
-    };
     let configuration = group.configuration();
-    configuration.is_voter(node)
-        && !(has_quorum(&configuration.voters) && has_quorum(&configuration.outgoing))
-}
-
-/// Whether to wait for a standby to take over the node's vote. Without a standby, the node keeps
-/// its vote (see `plan_configuration`). Also waits for pending membership and configuration
-/// changes, because two voters leaving concurrently could each rely on the other's vote.
-fn is_vote_moving(io: &Io, metadata: &MetadataStore, node: NodeId) -> bool {
-    let Some(group) = &metadata.group else { return false };
-    let configuration = group.configuration();
+    let stays = |voter: &&NodeId| {
+        let silence = io.now.since(group.heard_at(**voter).unwrap_or(io.now));
+        let has_answered = group.caught_up(**voter) && silence <= VOTER_SILENCE_MAX;
+        **voter != node && io.map.is_live(**voter) && has_answered
+    };
+    let has_quorum =
+        2 * configuration.voters.iter().filter(stays).count() > configuration.voters.len();
     let is_standby = |other: &Member| {
         other.state == MemberState::Live
             && group.caught_up(other.id)
             && !configuration.is_voter(other.id)
-            && other.id != node
     };
     configuration.is_voter(node)
-        && (group.is_changing()
-            || metadata.is_member_changing()
-            || io.map.members.iter().any(is_standby))
+        && (group.is_changing() || !has_quorum || io.map.members.iter().any(is_standby))
 }
