@@ -168,10 +168,8 @@ impl Leaving {
         } else {
             warn_of_discarded_files(&metadata.namespace);
         }
-        let (at, announce_until) = match metadata.leader_term() {
-            Some(_) => (io.now, io.now + ANNOUNCE_MAX),
-            None => (io.now + STOP_GRACE, io.now),
-        };
+        let at = io.now + STOP_GRACE;
+        let announce_until = if metadata.leader_term().is_some() { at + ANNOUNCE_MAX } else { at };
         let reason = "the cluster was shut down";
         *self = Leaving::Stopping { at, reason, shutdown: Some(shutdown), announce_until };
     }
