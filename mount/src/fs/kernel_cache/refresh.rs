@@ -214,7 +214,7 @@ impl Refresh {
             Step::DropStale => !file.is_due(),
             Step::Extend | Step::DropLast => false,
             // Visiting a closed file could make an unmount fail.
-            Step::Lower => !(file.is_oversized() && is_open),
+            Step::Lower => !(file.must_lower() && is_open),
         };
         if is_done {
             let next = self.next.take().map(|waiters| Refresh { waiters, ..Refresh::default() });

@@ -140,6 +140,20 @@ fn change_during_a_refresh_needs_another() {
 }
 
 #[test]
+fn inherited_file_keeps_its_size_if_attributes_arrive_during_the_first_refresh() {
+    let mut harness = Harness::new();
+    harness.kernel_cache.visits = Some(VecDeque::new());
+    harness.kernel_cache.files.inherit(INO, HANDLE, OpenMode::default(), ContentCache::Refill);
+    harness.wait(Duration::ZERO);
+    harness.answer(&STAT, Reply::Attributes(sized(1, 100)));
+    assert!(harness.settle().is_empty());
+    assert_eq!(harness.extension(), Some(100));
+    assert!(harness.settle().is_empty());
+    harness.expect_visit(Visit::Size);
+    assert_eq!(harness.answer_visit(sized(1, 100)), 100);
+}
+
+#[test]
 fn stalled_refresh_fails_the_request() {
     let mut harness = Harness::with_page(false);
     harness.grant_lock(sized(2, 100));
