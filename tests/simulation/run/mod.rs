@@ -637,6 +637,12 @@ impl Run {
             subtrees.audit(self, reader);
         }
         self.audit_ballast(reader);
+        if self.plan.byzantine {
+            // Its files may refer to missing data. They are removed, but one with a link in a
+            // removed subtree is freed only after a grace period for each level.
+            self.end_dead_sessions();
+            self.run_for(5 * SECOND);
+        }
         self.fsck(reader);
         self.delete_everything(reader);
     }

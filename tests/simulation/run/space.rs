@@ -139,7 +139,7 @@ impl Run {
 
     /// Ends the sessions of dead clients on their behalf. Waiting ten virtual minutes for expiry
     /// would take longer than the rest of the run, so only some seeds do that.
-    fn end_dead_sessions(&mut self) {
+    pub(super) fn end_dead_sessions(&mut self) {
         for _ in 0..50 {
             let running: BTreeSet<SessionId> =
                 self.world.processes.values().filter_map(|process| process.session()).collect();
