@@ -251,7 +251,11 @@ impl Departures {
                 && io.map.replicas_needed() > 0
                 && repair.only_on(node) == Some(0)
             || io.has_injected_bug(InjectedBug::DrainLeavesEarly);
-        member.state != MemberState::Live && has_handed_over && !is_vote_needed(io, metadata, node)
+        // A member that was declared dead before it began to drain is readmitted first. Otherwise
+        // its pending join request could make it a voter just as it exits.
+        let has_drained =
+            member.state == MemberState::Leaving || metadata.namespace.died_while_leaving(node);
+        has_drained && has_handed_over && !is_vote_needed(io, metadata, node)
     }
 
     /// Begins the shutdown after `dfs shutdown` or at the end of the linger, and completes it.
