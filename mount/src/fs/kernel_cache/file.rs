@@ -231,6 +231,10 @@ impl File {
         (self.version, self.size, self.observed) = (self.version + 1, size, clock);
     }
 
+    pub fn is_oversized(&self) -> bool {
+        self.is_oversized
+    }
+
     /// Whether a visit should lower the kernel's size. An inherited file needs an extension first,
     /// or [`File::lower`] would take its unknown size for zero.
     pub fn must_lower(&self) -> bool {

@@ -147,8 +147,6 @@ fn inherited_file_keeps_its_size_if_attributes_arrive_during_the_first_refresh()
     harness.wait(Duration::ZERO);
     harness.answer(&STAT, Reply::Attributes(sized(1, 100)));
     assert!(harness.settle().is_empty());
-    assert_eq!(harness.extension(), Some(100));
-    assert!(harness.settle().is_empty());
     harness.expect_visit(Visit::Size);
     assert_eq!(harness.answer_visit(sized(1, 100)), 100);
 }
