@@ -563,8 +563,10 @@ impl Fs {
                         }
                     }
                     CacheOutput::Reply { token, mut reply, mut policy } => {
-                        cover_stores(&mut reply, &mut policy, |ino| {
-                            self.shadow_pages.is_mappable(ino) && self.kernel_cache.had_pages(ino)
+                        cover_stores(&mut reply, &mut policy, |file| {
+                            self.shadow_pages.is_mappable(file.ino)
+                                && self.kernel_cache.had_pages(file.ino)
+                                && !self.shadow_pages.is_emptied(file.ino, file.size)
                         });
                         if let Some(races) = &mut self.rename_races {
                             races.on_sent(now, token, &reply, &mut policy);

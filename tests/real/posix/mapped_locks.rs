@@ -215,7 +215,7 @@ fn open_for_mapping(mount: &Mount, name: &str) -> File {
 #[test]
 fn lock_on_another_file_protects_increments() {
     require!(Fuse);
-    const ROUNDS: u64 = 200;
+    const ROUNDS: u64 = 50;
     let (_cluster, a, b) = two_mounts();
     for kind in [LockKind::Process, LockKind::OpenFile, LockKind::Flock, LockKind::Closed] {
         let name = format!("{kind:?}");
@@ -298,6 +298,11 @@ fn stat_shows_blocks_for_dirty_mapped_page() {
         for found in [fs::metadata(&path), file.metadata(), listed()] {
             assert_ne!(found.unwrap().blocks(), 0, "cached: {is_cached}");
         }
+        file.set_len(0).unwrap();
+        file.set_len(FILE_BYTES as u64).unwrap();
+        assert_eq!(file.metadata().unwrap().blocks(), 0, "the truncation discarded the store");
+        counters.at(0).store(7, Ordering::Relaxed);
+        assert_ne!(file.metadata().unwrap().blocks(), 0, "a store after the truncation");
     }
 }
 

@@ -98,8 +98,7 @@ fn fallocate_reserves_zeroes_and_punches() {
     let began = Instant::now();
     assert_eq!(errno(fallocate(&file, 0, 0, 1 << 40)), libc::ENOSPC);
     assert!(began.elapsed() < Duration::from_secs(8));
-    // On `a`, the file could be mapped, so it reports a page there.
-    assert_eq!((sizes(&at_b), free(a.path())), ((1, 0), before));
+    assert_eq!((sizes(&at_a), free(a.path())), ((1, 0), before));
     // fallocate updates the mtime.
     file.set_times(fs::FileTimes::new().set_modified(std::time::UNIX_EPOCH)).unwrap();
     fallocate(&file, KEEP, 0, 10).unwrap();

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_proto::posix::pages::as_blocks;
-use dfs_proto::types::{Attributes, FileKind, InodeId};
+use dfs_proto::types::{Attributes, FileKind};
 
 use crate::fs::requests::{CachePolicy, Listing, Reply};
 
@@ -19,11 +19,11 @@ use crate::fs::requests::{CachePolicy, Listing, Reply};
 pub fn cover_stores(
     reply: &mut Reply,
     policy: &mut CachePolicy,
-    may_have_stores: impl Fn(InodeId) -> bool,
+    may_have_stores: impl Fn(&Attributes) -> bool,
 ) {
     if let Some(found) = reply.attributes().filter(|found| is_one_hole(found)) {
         policy.attributes = Duration::ZERO;
-        found.blocks = as_blocks(may_have_stores(found.ino).into());
+        found.blocks = as_blocks(may_have_stores(found).into());
     }
     let Reply::Listing(listing @ Listing { plus: true, .. }) = reply else { return };
     for index in listing.start..listing.entries.len() {
@@ -32,7 +32,7 @@ pub fn cover_stores(
             if let Some(ttl) = policy.entries.get_mut(index - listing.start) {
                 *ttl = Duration::ZERO;
             }
-            if may_have_stores(found.ino) {
+            if may_have_stores(found) {
                 Arc::make_mut(&mut listing.entries)[index].attributes.blocks = as_blocks(1);
             }
         }

@@ -98,6 +98,9 @@ pub struct ShadowPages {
     modified: BTreeMap<InodeId, KernelPages>,
     /// Files open for writing whose pages have been used since [`Self::on_clean`].
     used: BTreeSet<InodeId>,
+    /// Files open for writing that have had no pages before this offset since they were punched or
+    /// truncated.
+    emptied: BTreeMap<InodeId, u64>,
     /// The pages for [`Self::take_zeroed`].
     zeroed: BTreeSet<(InodeId, u64)>,
     /// By inode and page index.
@@ -165,6 +168,11 @@ impl ShadowPages {
         self.used.remove(&ino);
     }
 
+    /// Whether the kernel has discarded the pages of the first `size` bytes, and added none since.
+    pub(crate) fn is_emptied(&self, ino: InodeId, size: u64) -> bool {
+        self.emptied.get(&ino).is_some_and(|end| size <= *end)
+    }
+
     /// Returns a page whose data the kernel may have replaced with zeros. It must be dropped.
     pub(crate) fn take_zeroed(&mut self) -> Option<(InodeId, Range<u64>)> {
         let (ino, page) = self.zeroed.pop_first()?;
@@ -193,6 +201,9 @@ impl ShadowPages {
         request: &Request,
         has_write_delegation: impl Fn(InodeId) -> bool,
     ) -> Option<PageChange> {
+        if let Request::Read { ino, paged: true, .. } | Request::Write { ino, .. } = request {
+            self.emptied.remove(ino);
+        }
         Some(match request {
             Request::Open { ino, mode } if mode.write => PageChange::Opened(Some(*ino), *mode),
             Request::Create { mode, .. } if mode.write => PageChange::Opened(None, *mode),
@@ -252,13 +263,13 @@ impl ShadowPages {
                 PageChange::Written { ino: *ino, offset: *offset, bytes: bytes.clone(), cached }
             }
             Request::Allocate { ino, range, mode, .. }
-                if self.has_shadows(*ino) && !matches!(mode, AllocateMode::Reserve { .. }) =>
+                if self.is_writable(*ino) && !matches!(mode, AllocateMode::Reserve { .. }) =>
             {
                 PageChange::Zeroed(*ino, range.offset..range.end())
             }
             Request::SetAttributes { ino, set: SetAttributes { size: Some(size), .. } }
             | Request::Truncate { ino, set: SetAttributes { size: Some(size), .. }, .. }
-                if self.has_shadows(*ino) =>
+                if self.is_writable(*ino) =>
             {
                 PageChange::Zeroed(*ino, *size..u64::MAX)
             }
@@ -301,6 +312,9 @@ impl ShadowPages {
                 }
             }
             (Some(PageChange::Zeroed(ino, range)), Reply::Done | Reply::Attributes(_)) => {
+                if range.start == 0 && self.is_writable(ino) {
+                    self.emptied.insert(ino, range.end - range.end % PAGE_BYTES as u64);
+                }
                 self.zero(ino, range)
             }
             (Some(PageChange::Written { ino, offset, bytes, cached }), Reply::Written(_))
@@ -408,6 +422,7 @@ impl ShadowPages {
             self.unshadowed.remove(&ino);
             self.modified.remove(&ino);
             self.used.remove(&ino);
+            self.emptied.remove(&ino);
             self.discard_shadows(ino, 0..u64::MAX);
         }
     }
