@@ -321,6 +321,8 @@ impl Server {
             dfs_client::Event::SessionLost => {
                 return tracing::warn!("the session expired; starting a new one");
             }
+            // A starting process reports this itself, when its call fails.
+            dfs_client::Event::Refused(_) if self.notifier.is_none() => return,
             dfs_client::Event::Refused(reason) => {
                 return tracing::error!(%reason, "the cluster rejected this mount");
             }
