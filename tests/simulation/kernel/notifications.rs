@@ -5,7 +5,7 @@ use std::ops::Range;
 use dfs_mount::fs::requests::{KernelInvalidation, Request};
 use dfs_mount::internal::Visit;
 use dfs_proto::limits;
-use dfs_proto::types::{FileKind, InodeId, ROOT};
+use dfs_proto::types::{InodeId, ROOT};
 
 use super::Kernel;
 use super::connection::user;
@@ -19,8 +19,9 @@ impl Kernel {
     pub(super) async fn invalidate(&self, invalidation: KernelInvalidation) -> bool {
         match invalidation {
             KernelInvalidation::Entry { parent, name } => {
-                let kind = self.state(|state| Some(state.inodes.get(&parent)?.attributes.kind));
-                if kind == Some(FileKind::File) && !self.linux().locks_any_parent() {
+                // This name goes with a file as the parent. The cached kind cannot tell, because an
+                // adopted directory has placeholder attributes.
+                if name == b"-" && !self.linux().locks_any_parent() {
                     return true;
                 }
                 // Lookups and directory changes hold the lock until they have applied their reply.
