@@ -57,7 +57,8 @@ fn explain(store: &Store, status: Status) -> Failure {
         problems.iter().find(|it| matches!(it.code, Code::SaveFailed | Code::RestoreFailed));
     Failure::new(format!(
         "the cluster keeps running, because {}. Fix that and try again, or add --no-save to \
-         discard the changes since the last save",
+         discard the changes since the last save. If writes already fail, the cluster stops by \
+         itself once it has saved",
         cause.map_or(status.text(), |problem| &problem.text)
     ))
 }

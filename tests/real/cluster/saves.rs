@@ -242,7 +242,15 @@ fn an_unusable_save_stops_the_cluster_until_it_is_fixed() {
     fleet.stop(&ALL);
     assert_eq!(names(&fleet.path("a/saves")), saves);
     fs::write(&pack, good_pack).unwrap();
+    // Packs without a manifest are not a first start.
+    let move_saves = |from: &Path, to: &Path| {
+        saves.iter().for_each(|name| fs::rename(from.join(name), to.join(name)).unwrap());
+    };
+    let (home, elsewhere) = (fleet.path("a/saves"), fleet.path("b"));
+    move_saves(&home, &elsewhere);
     fleet.boot(&ALL);
+    fleet.await_problem("RESTORE_FAILED", "has saved data");
+    move_saves(&elsewhere, &home);
     fleet.assert_files(&["file"]);
 }
 

@@ -63,6 +63,26 @@ fn newest_save(directory: &Path) -> Result<Option<(String, Manifest)>, Failure> 
     Ok(None)
 }
 
+/// Fails if the directory has saved data but no save to restore it from. Starting empty would let
+/// the next save prune that data.
+fn check_no_save_is_missing(directory: &Path) -> Result<(), Failure> {
+    if Repository::is_unused(directory)? {
+        return Ok(());
+    }
+    let repository = Repository::open(directory)?;
+    let failed = |error| Failure::local(directory.display(), &error);
+    let has_packs = fs::read_dir(repository.packs_path()).map_err(failed)?.next().is_some();
+    if !has_packs || !repository.saves().map_err(failed)?.is_empty() {
+        return Ok(());
+    }
+    let directory = directory.display();
+    Err(Failure::new(format!(
+        "{directory} has saved data, but {directory}/{SAVES} has no save under its original name. \
+         Put one back, or run `dfs restore {directory} --save NAME`; to start empty, move \
+         everything out of {directory}"
+    )))
+}
+
 fn id_of(save: Option<&(String, Manifest)>) -> SaveId {
     let id = |text| ClusterId(u128::from_str_radix(text, 16).unwrap_or(0));
     save.map_or(SaveId::default(), |(name, save)| SaveId {
@@ -102,6 +122,9 @@ fn restore(store: &Store, directory: &Path, cluster: ClusterId) -> Result<SaveId
         return Ok(SaveId { series: cluster, ..id_of(newest.ok().flatten().as_ref()) });
     }
     let newest = newest?;
+    if newest.is_none() {
+        check_no_save_is_missing(directory)?;
+    }
     let id = id_of(newest.as_ref());
     let Some((name, save)) = newest.filter(|_| !own.contains(&id.cluster)) else { return Ok(id) };
     if is_closed {
