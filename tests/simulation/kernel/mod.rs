@@ -89,7 +89,6 @@ impl Kernel {
 type Task = Pin<Box<dyn Future<Output = Outcome>>>;
 
 /// The result of a task.
-#[expect(clippy::large_enum_variant, reason = "one for each call")]
 enum Outcome {
     Call {
         token: u64,
