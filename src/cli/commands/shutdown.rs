@@ -2,8 +2,10 @@
 //!
 //! It asks for confirmation only on a terminal, and never writes to stdout.
 
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
+use std::net::{TcpStream, ToSocketAddrs};
 use std::path::Path;
+use std::thread;
 use std::time::Duration;
 
 use dfs_client::Call;
@@ -24,6 +26,7 @@ use crate::store::{self, Store};
 
 /// How long to wait for the nodes to exit. The leader keeps telling them for three seconds.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+const HANG_UP_TIMEOUT: Duration = Duration::from_millis(200);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Stops the cluster, and fails unless all its nodes have exited. `yes` skips the confirmation
@@ -75,6 +78,7 @@ fn await_exit(report: &StatusReport, global: &Global) -> Result<(), Failure> {
     let mut timeout = Timeout::new(EXIT_TIMEOUT).with_step(EXIT_TIMEOUT);
     loop {
         nodes = may_be_running(&nodes, report.cluster, secret.clone());
+        nodes = without_dead_forwards(nodes);
         if nodes.is_empty() {
             return Ok(());
         }
@@ -86,6 +90,25 @@ fn await_exit(report: &StatusReport, global: &Global) -> Result<(), Failure> {
             )));
         }
     }
+}
+
+/// Drops the addresses at which a port forwarder closes connections because its node has exited. A
+/// node would wait for the handshake.
+fn without_dead_forwards(nodes: Vec<Address>) -> Vec<Address> {
+    let hangs_up = |address: &Address| {
+        let Address::Tcp { host, port } = address else { return None };
+        let target = (host.as_str(), *port).to_socket_addrs().ok()?.next()?;
+        let mut stream = TcpStream::connect_timeout(&target, HANG_UP_TIMEOUT).ok()?;
+        stream.set_read_timeout(Some(HANG_UP_TIMEOUT)).ok()?;
+        let read = stream.read(&mut [0]).map_err(|error| error.kind());
+        Some(matches!(read, Ok(0) | Err(io::ErrorKind::ConnectionReset)))
+    };
+    thread::scope(|scope| {
+        let checks = Vec::from_iter(nodes.iter().map(|node| scope.spawn(move || hangs_up(node))));
+        let results = checks.into_iter().map(|check| check.join().ok().flatten());
+        let remaining = nodes.iter().zip(results).filter(|(_, result)| *result != Some(true));
+        remaining.map(|(node, _)| node.clone()).collect()
+    })
 }
 
 /// Summarizes the nodes, files and clients that the shutdown affects.
