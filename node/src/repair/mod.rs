@@ -6,7 +6,7 @@
 //! The leader also derives the work of the data nodes. Messages may be lost, delayed or duplicated,
 //! because the next scan finds whatever is still missing. Draining uses the same scan, since
 //! replicas on a draining node do not count. Nodes advertise their free space, and full nodes are
-//! skipped. A node that is over its budget hands chunks to others; see [`shedding`].
+//! skipped. A node that is over its budget hands chunks to others; see `shedding.rs`.
 //!
 //! This module does no I/O; the node sends the messages.
 

@@ -1,7 +1,9 @@
 //! The child process in which a node with `--saves` inspects its directory, restores or saves.
 //! Every task is safe to repeat, also after it was killed.
 
-use std::fs;
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::Path;
 
 use dfs_proto::types::{ClusterId, FileKind, ROOT};
@@ -29,8 +31,7 @@ pub fn run(global: &Global, directory: &Path, order: &str) -> Result<(), Failure
     progress::report_to_node();
     // Nodes run as an ordinary user, who could not take a snapshot of other users' files.
     dfs_client::internal::act_as_root();
-    // A missing directory is never created, because its disk may just not be mounted.
-    if let Err(error) = fs::read_dir(directory) {
+    if let Err(error) = find_or_create(directory) {
         return Err(Failure::new(format!(
             "{}: {}; mount its disk, or create it for the node's user if there are no saves yet",
             directory.display(),
@@ -43,6 +44,25 @@ pub fn run(global: &Global, directory: &Path, order: &str) -> Result<(), Failure
         Task::Save(previous) => save(&Store::open(global)?, directory, order.cluster, previous)?,
     };
     progress::print_for_node(&TaskOutput::Done(newest));
+    Ok(())
+}
+
+/// Creates the directory on a first start, but not if it may be unreachable: a marker beside it
+/// shows that it has existed, and an empty parent may be the mount point of an unmounted disk.
+fn find_or_create(directory: &Path) -> io::Result<()> {
+    let (Some(parent), Some(name)) = (directory.parent(), directory.file_name()) else {
+        return fs::read_dir(directory).map(drop);
+    };
+    let marker = parent.join(format!(".{}.dfs-saves", name.display()));
+    if !directory.try_exists()? && !marker.try_exists()? {
+        let is_mounted = fs::metadata(parent)?.dev() != fs::metadata(parent.join(".."))?.dev();
+        if is_mounted || fs::read_dir(parent)?.next().is_some() {
+            DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+        }
+    }
+    fs::read_dir(directory)?;
+    // Without write access to the parent, this process cannot create the directory either.
+    let _ = File::create_new(marker);
     Ok(())
 }
 
@@ -193,4 +213,23 @@ fn save(
     };
     let saved = create::run(store, &TreePath::root(), &options)?;
     Ok(SaveId { name: saved.name, cluster, series })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn directory_is_created_only_on_a_first_start() {
+        let disk = tempfile::tempdir().unwrap();
+        let directory = disk.path().join("saves");
+        assert!(find_or_create(&directory).is_err(), "the disk may not be mounted");
+        fs::write(disk.path().join("other"), "").unwrap();
+        assert!(find_or_create(&directory.join("below")).is_err());
+        find_or_create(&directory).unwrap();
+        fs::remove_dir(&directory).unwrap();
+        assert!(find_or_create(&directory).is_err(), "it has disappeared");
+        fs::create_dir(&directory).unwrap();
+        find_or_create(&directory).unwrap();
+    }
 }
