@@ -22,21 +22,10 @@ mod version;
 /// Shared between the dfs programs. Not offered to users: it may change in any release.
 #[doc(hidden)]
 pub mod internal {
-    use dfs_proto::types::{Address, ClusterId};
-
     pub use crate::discovery::published::published_by;
+    pub use crate::discovery::running::may_be_running;
     #[cfg(feature = "programs")]
     pub use crate::options::logging::init_syslog;
     pub use crate::own_hosts::own_hosts;
-    use crate::secret::SecretFile;
     pub use crate::version::{expose_version, version_text};
-
-    /// Returns the addresses at which a node of `cluster` answers, or nothing does.
-    pub fn may_be_running(
-        nodes: &[Address],
-        cluster: ClusterId,
-        secret: Option<SecretFile>,
-    ) -> Vec<Address> {
-        crate::discovery::probe::may_be_running(nodes, cluster, secret)
-    }
 }

@@ -336,6 +336,9 @@ mod tests {
         let mail_server = std::thread::spawn(move || {
             let (mut stream, _) = listener.accept().unwrap();
             stream.write_all(b"220 mail.example.org").unwrap();
+            // Closing is not enough while another test's child process has a copy of the socket.
+            let socket = std::os::fd::AsRawFd::as_raw_fd(&listener);
+            nix::sys::socket::shutdown(socket, nix::sys::socket::Shutdown::Both).unwrap();
         });
         let address: Address = format!("127.0.0.1:{port}").parse().unwrap();
         let found = check_node(&address);

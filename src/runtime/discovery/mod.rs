@@ -4,3 +4,4 @@ pub mod cluster_record;
 pub mod local_node;
 pub mod probe;
 pub(crate) mod published;
+pub(crate) mod running;

@@ -196,19 +196,11 @@ pub(super) fn clusters(
     answers.filter_map(|(address, cluster)| Some((address, cluster?))).collect()
 }
 
-/// Returns the addresses at which a node of `cluster` answers, or nothing does.
-pub(crate) fn may_be_running(
-    nodes: &[Address],
-    cluster: ClusterId,
-    secret: Option<SecretFile>,
-) -> Vec<Address> {
-    let answers = greet(nodes, secret);
-    let may_run = |node: &&Address| answers.get(node).is_none_or(|found| *found == Some(cluster));
-    nodes.iter().filter(may_run).cloned().collect()
-}
-
 /// Like [`clusters`], but with `None` for the addresses that refuse connections.
-fn greet(nodes: &[Address], secret: Option<SecretFile>) -> BTreeMap<Address, Option<ClusterId>> {
+pub(super) fn greet(
+    nodes: &[Address],
+    secret: Option<SecretFile>,
+) -> BTreeMap<Address, Option<ClusterId>> {
     let mut found = BTreeMap::new();
     let (Ok(mut net), Ok(random)) = (Net::new(), entropy::draw()) else { return found };
     net.set_secret(secret);
