@@ -40,7 +40,7 @@ pub fn progress(progress: Progress) {
         }
         Progress::Settled => systemd(NotifyState::Ready),
         Progress::HandingOver { within, chunks } => {
-            // At power-off, the unit waits only for as long as this text keeps changing.
+            // Without a leader, dfs-poweroff.service waits only while this text keeps changing.
             let mut status = format!("handing over: {chunks} chunks left");
             if within > ROUTINE_EXTENSION_MAX {
                 status += &format!("; may linger for {} s", within.as_secs());
