@@ -11,12 +11,17 @@
 //! A lookup does not say which system call it belongs to. But a call that begins after the other
 //! mount's rename must fetch the changed directory's attributes to check permissions, whereas a
 //! rename does nothing between its lookups. Other calls therefore meet a decoy only if they overlap
-//! the rename. They either need just the name, or get `ESTALE` for the decoy, and are repeated.
+//! the rename. They either need just the name, or get `ESTALE` for the decoy, and are repeated. A
+//! repeated call gets no decoy for that name.
+//!
+//! Threads outside the mount's PID namespace look alike, so a permission check may be another's. In
+//! that doubtful case, a directory gets `ESTALE` after all: cp(1) opens it with `O_PATH`, and would
+//! keep the decoy, whereas `mkdir -p` ignores any error for a directory that exists.
 //!
 //! A directory with a new parent has the opposite problem. Linux must move its old dentry, which it
 //! cannot do during any rename, and then reports `ESTALE` itself. So that dentry is dropped first.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
@@ -32,6 +37,8 @@ use super::requests::{CachePolicy, Reply, Request};
 const DECOY_BIT: u64 = 1 << 63;
 /// How many of an inode's names are tracked.
 const NAMES_MAX: usize = 64;
+/// How many repeated calls are tracked. Each takes milliseconds.
+const RETRIES_MAX: usize = 256;
 /// A permission check is forgotten once this many later requests have arrived.
 const CHECK_LIFETIME: u64 = 4096;
 /// How long a lookup whose result is not used counts as the first half of a rename, in spite of
@@ -63,6 +70,25 @@ struct Lookup {
     checked: u64,
     /// Whether the kernel may have had those cached instead.
     is_leased: bool,
+    /// Whether the thread is repeating a call that failed with `ESTALE` for this name.
+    is_retry: bool,
+}
+
+/// An inode that stands in for another.
+#[derive(Clone, Copy, Debug)]
+struct Decoy {
+    thread: u32,
+    link: Link,
+    real: InodeId,
+}
+
+/// A call that Linux repeats, because it has failed with `ESTALE` for a name.
+#[derive(Debug)]
+struct Retry {
+    thread: u32,
+    link: Link,
+    /// Whether it has looked up the name. If that invalidates a dentry, a second lookup follows.
+    has_arrived: bool,
 }
 
 /// What a request does to the kernel's names if it succeeds.
@@ -97,6 +123,15 @@ impl Sighting {
     }
 }
 
+/// Whether a lookup is the second half of a rename.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Suspicion {
+    None,
+    /// Only if the permission check in between was another thread's.
+    Doubtful,
+    Likely,
+}
+
 /// How a reply must be changed.
 #[derive(Debug, PartialEq)]
 pub(super) enum Remedy {
@@ -127,8 +162,9 @@ pub(super) struct RenameRaces {
     /// See [`Lookup::checked`], by directory and thread. Threads outside the mount's PID namespace
     /// all have ID 0.
     checks: BTreeMap<(InodeId, u32), u64>,
-    /// The thread and the inode of each decoy that the kernel has.
-    decoys: BTreeMap<InodeId, (u32, InodeId)>,
+    /// The decoys that the kernel has, oldest first.
+    decoys: BTreeMap<InodeId, Decoy>,
+    retries: VecDeque<Retry>,
 }
 
 impl RenameRaces {
@@ -141,6 +177,7 @@ impl RenameRaces {
         request: &Request,
         is_leased: impl Fn(InodeId) -> bool,
     ) {
+        let is_retry = self.follow_retry(thread, request);
         let effect = match *request {
             Request::Lookup { parent, ref name } => {
                 let checked = self.checks.get(&(parent, thread)).copied().unwrap_or(0);
@@ -151,6 +188,7 @@ impl RenameRaces {
                     arrived: now,
                     checked,
                     is_leased,
+                    is_retry,
                 })
             }
             Request::MakeNode { parent, ref name, .. } => Effect::Makes(parent, name.clone()),
@@ -192,19 +230,32 @@ impl RenameRaces {
         let thread = *thread;
         match (effect, reply) {
             (Effect::Finds(lookup), Reply::Entry(found)) => {
-                if self.may_be_target(token, thread, lookup, found) {
+                let suspicion = self.suspicion(token, thread, lookup, found);
+                if suspicion == Suspicion::Doubtful && found.kind == FileKind::Directory {
+                    self.forget_names(found.ino, |_| true);
+                    return Some(Remedy::Stale);
+                }
+                if suspicion != Suspicion::None && !lookup.is_retry {
                     let decoy = InodeId(DECOY_BIT | token);
-                    self.decoys.insert(decoy, (thread, found.ino));
+                    let link = Link::new(lookup.parent, &lookup.name);
+                    self.decoys.insert(decoy, Decoy { thread, link, real: found.ino });
                     return Some(Remedy::Decoy(decoy));
                 }
                 self.old_dentry(lookup.parent, found)
             }
+            // The create has lost a race; see `create_race`.
+            (&Effect::Adds(link), Reply::Error(Status::Stale)) => {
+                self.expect_retry(thread, link);
+                None
+            }
             (Effect::LinksDecoy, _) | (_, Reply::Error(Status::Stale)) => {
-                // Linux repeats the call only once, so it must not meet another decoy.
-                let own = self.decoys.values().filter(|(other, _)| *other == thread);
-                Vec::from_iter(own.map(|(_, ino)| *ino)).into_iter().for_each(|ino| {
-                    self.forget_names(ino, |_| true);
-                });
+                let own = self.decoys.values().rev().filter(|decoy| decoy.thread == thread);
+                let own = Vec::from_iter(own.copied());
+                match own.first() {
+                    Some(newest) if thread != 0 => self.expect_retry(thread, newest.link),
+                    // Threads without an ID cannot be followed, so remove the cause instead.
+                    _ => own.iter().for_each(|decoy| self.forget_names(decoy.real, |_| true)),
+                }
                 (*reply != Reply::Error(Status::Stale)).then_some(Remedy::Stale)
             }
             _ => None,
@@ -227,7 +278,11 @@ impl RenameRaces {
             (_, Reply::Entry(found)) if self.decoys.contains_key(&found.ino) => {
                 *policy = CachePolicy::default()
             }
-            (Effect::Finds(Lookup { parent, name, .. }), Reply::Entry(found)) => {
+            (Effect::Finds(Lookup { parent, name, is_retry, .. }), Reply::Entry(found)) => {
+                if is_retry {
+                    // The GETATTR that follows shows that the call's lookups are over.
+                    policy.attributes = Duration::ZERO;
+                }
                 let sighting = self.add(now, parent, &name, found);
                 if policy.entry.is_zero() {
                     sighting.cached_until = now;
@@ -289,24 +344,48 @@ impl RenameRaces {
         self.forget_names(ino, |_| true);
     }
 
+    fn expect_retry(&mut self, thread: u32, link: Link) {
+        self.retries.retain(|retry| retry.thread != thread);
+        self.retries.truncate(RETRIES_MAX - 1);
+        self.retries.push_front(Retry { thread, link, has_arrived: false });
+    }
+
+    /// Returns whether the request is a repeated call's lookup of the name for which it failed.
+    fn follow_retry(&mut self, thread: u32, request: &Request) -> bool {
+        let Some(at) = self.retries.iter().position(|retry| retry.thread == thread) else {
+            return false;
+        };
+        let retry = &mut self.retries[at];
+        match request {
+            Request::Lookup { parent, name } if Link::new(*parent, name) == retry.link => {
+                retry.has_arrived = true;
+                return true;
+            }
+            _ if request.may_resolve_path() && !retry.has_arrived => {}
+            _ => _ = self.retries.remove(at),
+        }
+        false
+    }
+
     /// Whether the lookup may be for the target of a rename whose source was the same inode.
-    fn may_be_target(&self, token: u64, thread: u32, lookup: &Lookup, found: &Attributes) -> bool {
+    fn suspicion(&self, token: u64, thread: u32, lookup: &Lookup, found: &Attributes) -> Suspicion {
         let link = Link::new(lookup.parent, &lookup.name);
-        self.names_of(found.ino).any(|(old, sighting)| {
-            // A write changes the version too, but leaves the two times equal.
-            let is_renamed = sighting.version != found.version && found.ctime != found.mtime;
-            if old == link || has_hard_links(found) && !is_renamed {
-                return false;
+        let suspicions = self.names_of(found.ino).map(|(old, sighting)| {
+            if old == link || has_hard_links(found) && sighting.version == found.version {
+                return Suspicion::None;
             }
             let is_unchanged = lookup.is_leased && self.recalled(lookup.parent) < token;
             let is_cached = lookup.arrived < sighting.cached_until;
             let source_found = sighting.at.max(if is_cached { self.recalled(old.0) } else { 0 });
             let is_same_call = lookup.checked <= source_found;
-            match sighting.is_pending(lookup.arrived) {
-                true => is_same_call || thread == 0,
-                false => is_same_call && !is_unchanged,
+            let is_pending = sighting.is_pending(lookup.arrived);
+            match is_same_call {
+                true if is_pending || !is_unchanged => Suspicion::Likely,
+                false if is_pending && thread == 0 => Suspicion::Doubtful,
+                _ => Suspicion::None,
             }
-        })
+        });
+        suspicions.max().unwrap_or(Suspicion::None)
     }
 
     /// The newest request at the end of the directory's last recall.

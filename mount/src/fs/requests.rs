@@ -277,6 +277,19 @@ pub enum Request {
     },
 }
 
+impl Request {
+    /// Whether Linux sends such requests while it resolves a path.
+    pub(crate) fn may_resolve_path(&self) -> bool {
+        matches!(
+            self,
+            Request::Lookup { .. }
+                | Request::GetAttributes { .. }
+                | Request::ReadLink { .. }
+                | Request::Xattr { .. }
+        )
+    }
+}
+
 /// An extended attribute to set.
 #[derive(Clone, Debug, PartialEq)]
 pub struct NewXattr {

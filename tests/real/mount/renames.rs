@@ -7,11 +7,12 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Barrier;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::SeqCst};
 
+use dfs_proto::random::Random;
 use dfs_test_support::posix::rename2;
 use dfs_test_support::{Cluster, Mount, SetOnDrop, require};
-use nix::fcntl::{OFlag, openat};
+use nix::fcntl::{OFlag, open, openat};
 use nix::sys::stat::Mode;
 
 const JOBS: usize = 15;
@@ -86,7 +87,12 @@ fn claim_jobs(mounts: &Mounts, kind: Job, target: &str, workers: usize) {
                 _ = ["tmp/", target, "new/"].map(|prefix| path(prefix).exists());
             }
             together.wait();
-            fs::rename(path("new/"), path(target)).map_err(|error| error.kind())
+            fs::rename(path("new/"), path(target)).map_err(|error| error.kind())?;
+            if kind == Job::HardLink {
+                // After this, the timestamps no longer show the rename.
+                fs::write(path(target), "claimed").unwrap();
+            }
+            Ok(())
         };
         (0..JOBS).map(claim).collect::<Vec<_>>()
     });
@@ -241,6 +247,44 @@ fn calls_during_remote_renames_succeed_or_find_nothing() {
             }
         });
     }
+}
+
+/// The failed mkdir looks like the first half of a rename.
+#[test]
+fn hidden_thread_can_use_a_directory_that_was_just_renamed() {
+    require!(Fuse);
+    let mounts = Mounts::new(Mount::blind);
+    let [remote, local, _] = mounts.directory("shared");
+    for job in 0..JOBS {
+        let [old, new] = ["old", "new"].map(|prefix| format!("{prefix}{job}"));
+        fs::create_dir(remote.join(&old)).unwrap();
+        exists(fs::create_dir(local.join(&old))).unwrap();
+        fs::rename(remote.join(&old), remote.join(&new)).unwrap();
+        let directory = open(&local.join(new), OFlag::O_PATH, Mode::empty()).unwrap();
+        openat(&directory, "file", OFlag::O_CREAT | OFlag::O_WRONLY, Mode::S_IRWXU).unwrap();
+    }
+}
+
+/// Linux repeats a call only once, but it may lose a create race and then meet a renamed file.
+#[test]
+fn calls_on_contended_names_succeed_or_find_nothing() {
+    require!(Fuse);
+    let mounts = Mounts::new(Mount::with);
+    let seeds = AtomicU64::new(0);
+    on_workers(&mounts.directory("contended"), 2, |root| {
+        let mut random = Random::new(seeds.fetch_add(1, SeqCst));
+        for _ in 0..1000 {
+            let [one, another] = [(); 2].map(|()| root.join(random.below(3).to_string()));
+            let (call, result) = match random.below(6) {
+                0 | 1 => ("create", File::create(&one).map(drop)),
+                2..5 => ("rename", fs::rename(&one, &another)),
+                _ => ("stat", fs::metadata(&one).map(drop)),
+            };
+            if let Err(error) = result {
+                assert_eq!(error.kind(), ErrorKind::NotFound, "{call}");
+            }
+        }
+    });
 }
 
 /// Linux must move the directory's dentry while the rename keeps it from doing so.

@@ -48,15 +48,8 @@ pub(super) struct StaleRetries(VecDeque<u32>);
 impl StaleRetries {
     /// Removes the thread if the request shows that its open has finished.
     pub fn on_request(&mut self, thread: u32, request: &Request) {
-        let may_be_opening = matches!(
-            request,
-            Request::Lookup { .. }
-                | Request::GetAttributes { .. }
-                | Request::ReadLink { .. }
-                | Request::Xattr { .. }
-                | Request::Open { .. }
-                | Request::Create { .. }
-        );
+        let may_be_opening = request.may_resolve_path()
+            || matches!(request, Request::Open { .. } | Request::Create { .. });
         if !may_be_opening && !self.0.is_empty() {
             self.0.retain(|&other| other != thread);
         }
