@@ -306,7 +306,12 @@ impl Shared {
     pub fn close(&mut self) {
         self.guard = None;
         self.connection.remove_socket();
-        self.control.iter().for_each(|mut control| _ = io::Write::write(&mut control, b"1"));
+        if let Some(mut control) = self.control.take() {
+            let _ = io::Write::write(&mut control, b"1");
+            // A new mount may reuse the connection's number while this process is still flushing.
+            // The deleted file tells `dfs umount` that this process does not serve that mount.
+            std::mem::forget(control);
+        }
     }
 
     fn await_no_locks(&self) -> Result<(), String> {

@@ -469,6 +469,19 @@ fn exits_after_one_timeout_without_cluster() {
     );
 }
 
+/// The new mount usually gets the connection number that the other one had.
+#[test]
+fn dfs_umount_ignores_the_process_of_an_earlier_mount() {
+    require!(Fuse);
+    let (mut dead, healthy) = (Cluster::start(1), Cluster::start(1));
+    let flushing = Mount::new(&dead);
+    fs::write(flushing.path().join("f"), random_bytes(1, 300_000)).unwrap();
+    dead.nodes[0].kill();
+    assert!(umount(&[], &flushing));
+    let mount = Mount::new(&healthy);
+    run("dfs", &["umount", mount.path().to_str().expect("UTF-8")], None).ok();
+}
+
 #[test]
 fn exits_on_cluster_shutdown() {
     require!(Fuse);
