@@ -42,10 +42,11 @@ impl Recorder {
 
     pub fn on_request(&mut self, token: u64, request: &Request) {
         match *request {
-            Request::Release { handle } | Request::ReleaseDirectory { handle } => {
-                self.outdated.push(Key::Handle(handle))
+            Request::ReleaseDirectory { handle } => self.outdated.push(Key::Handle(handle)),
+            // These may have to wait for writebacks.
+            Request::Release { handle } | Request::SetLock { handle, .. } => {
+                self.by_token.insert(token, Key::Handle(handle));
             }
-            Request::SetLock { handle, .. } => _ = self.by_token.insert(token, Key::Handle(handle)),
             // The client no longer discards the data of an unlinked file once it is open again.
             Request::Open { ino, .. } => self.touched.push(ino),
             Request::Sync { ino, directory, .. } => {

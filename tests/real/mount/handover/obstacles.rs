@@ -47,6 +47,24 @@ fn is_in(task: &Path, call: libc::c_long) -> bool {
     current.is_none_or(|current| current.starts_with(&format!("{call} ")))
 }
 
+/// The close that releases the lock has to wait until the other file is written back.
+#[test]
+fn lock_that_was_released_by_a_close_is_not_lost() {
+    require!(Fuse);
+    with_private_descriptors(|| {
+        let cluster = Cluster::start(1);
+        let (old, other) = (Mount::new(&cluster), Mount::new(&cluster));
+        ["data", "locked"].iter().for_each(|name| _ = create_synced(other.path().join(name), b"x"));
+        let [data, file] = ["data", "locked"].map(|name| open(old.path().join(name)).unwrap());
+        read(&data, 1).unwrap();
+        flock(&open(old.path().join("locked")).unwrap(), libc::LOCK_EX).unwrap();
+        flock(&open(other.path().join("locked")).unwrap(), libc::LOCK_EX).unwrap();
+        let new = replace(&cluster, &old);
+        file.write_all_at(b"y", 0).and_then(|()| file.sync_all()).unwrap();
+        assert!(!new.log_text().contains("lost the locks"), "{}", new.log_text());
+    });
+}
+
 #[test]
 fn successor_that_stalls_before_the_handover_does_not_get_the_mount() {
     require!(Fuse);
