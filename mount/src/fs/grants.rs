@@ -37,12 +37,8 @@ impl Fs {
         let mut files = self.kernel_cache.unverified_files(has_lease(&self.core, now));
         if let Some(created) = created {
             self.grants.exclusive_directory = is_exclusive.then_some(locked);
-            // Most new names are not locks, so they do not wait for files that seem to be unmapped.
             // The reply to a link refreshes its own file.
-            files.retain(|&ino| {
-                ino != created
-                    && (self.kernel_cache.had_pages(ino) || self.shadow_pages.is_mappable(ino))
-            });
+            files.retain(|&ino| ino != created);
         } else if !files.contains(&locked) {
             files.push(locked);
         }
