@@ -86,11 +86,14 @@ impl Fs {
         let locked =
             BTreeSet::from_iter(handles.iter().filter(|it| it.holds_lock).map(|it| it.ino));
         for ino in &locked {
-            tracing::warn!(%ino, "lost the locks on a file; locate it with `find -inum`");
+            tracing::warn!(ino = ino.0, "lost the locks on a file; locate it with `find -inum`");
         }
         for ino in self.files_with_stores() {
             if predecessor == Predecessor::Dead || locked.contains(&ino) {
-                tracing::warn!(%ino, "discarding a file's dirty mapped pages, if it has any");
+                tracing::warn!(
+                    ino = ino.0,
+                    "discarding a file's dirty mapped pages, if it has any"
+                );
                 self.drain_first(now, ino, DrainScope::File, Blocked::StaleWritebacks { ino });
             } else {
                 self.write_back_stores(now, ino);
@@ -156,7 +159,10 @@ impl Fs {
     /// Logs the inodes whose buffered changes did not outlive their session.
     pub(super) fn log_losses(inos: &BTreeSet<InodeId>) {
         for ino in inos {
-            tracing::error!(%ino, "changes to an inode may be lost; locate it with `find -inum`");
+            tracing::error!(
+                ino = ino.0,
+                "changes to an inode may be lost; locate it with `find -inum`"
+            );
         }
     }
 

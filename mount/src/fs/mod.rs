@@ -714,6 +714,11 @@ impl Fs {
         let Some(state) = self.request_states.get_mut(&token) else {
             return self.send_reply(now, token, reply);
         };
+        if let (Some(ino), Reply::Error(status)) = (state.written_back, &reply) {
+            let is_writable = |handle| self.shadow_pages.is_open_for_writing(handle);
+            self.translator.on_stores_lost(ino, *status, is_writable);
+            self.recorder.iter_mut().for_each(Recorder::sweep_now);
+        }
         let may_have_holes = |ino| self.core.may_have_holes(ino);
         if let Some(hold) = self.mapped_space.hold_reply(now, token, state, &reply, may_have_holes)
         {
@@ -829,7 +834,12 @@ impl Fs {
                 self.on_forget(found.ino, 1);
                 Reply::Entry(Attributes { ino, ..found })
             }
-            _ => Reply::Error(Status::Stale),
+            (_, reply) => {
+                if let Reply::Entry(found) = reply {
+                    self.on_forget(found.ino, 1);
+                }
+                Reply::Error(Status::Stale)
+            }
         }
     }
 

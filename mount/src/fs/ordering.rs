@@ -183,7 +183,10 @@ impl Fs {
                     self.end_grant(now, token, Some(Status::TimedOut))
                 }
                 Some(Blocked::Recall { id, ino }) => {
-                    tracing::error!(%ino, "writeback has stalled; discarding dirty mapped pages");
+                    tracing::error!(
+                        ino = ino.0,
+                        "writeback has stalled; discarding dirty mapped pages"
+                    );
                     self.barriers.fence(barrier, ino);
                     self.recall(now, id, Invalidation::Inode { ino });
                 }

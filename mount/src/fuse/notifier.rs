@@ -169,13 +169,13 @@ impl Completion {
             Notification::Extend { ino, size }
                 if result.is_err() && has_file_system(device) == Some(true) =>
             {
-                tracing::error!(?result, %ino, size, "cannot update the kernel's file size")
+                tracing::error!(?result, ino = ino.0, size, "cannot update the kernel's file size")
             }
             Notification::ApplySize { ino, .. } | Notification::AwaitLock { ino, .. } => {
                 static WARNING: Once = Once::new();
                 if let Err(error) = result {
                     WARNING.call_once(|| {
-                        tracing::warn!(%error, %ino, "cannot reach a file through the mount point; \
+                        tracing::warn!(%error, ino = ino.0, "cannot reach a file through the mount point; \
                             reads may return zeros after another machine's truncation")
                     });
                 }

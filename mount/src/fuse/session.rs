@@ -15,19 +15,23 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use dfs_proto::limits;
-use dfs_proto::types::ROOT;
+use dfs_proto::types::{InodeId, ROOT};
 use dfs_runtime::timeout::Timeout;
+use fuser::WriteFlags;
 use nix::errno::Errno;
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socketpair};
 
 use super::FuseHandler;
 use super::descriptors;
 use super::handshake::REPLY_HEADER_BYTES;
+use super::node_ids::inode_of;
 use super::notifier::Features;
 use super::read_turns::ReadTurns;
 
 /// The size of `struct fuse_in_header`.
 const REQUEST_HEADER_BYTES: usize = 40;
+/// The offset of `write_flags` in `struct fuse_write_in`.
+const WRITE_FLAGS_OFFSET: usize = 20;
 /// The kernel refuses to fill a buffer that could not hold the largest write.
 const REQUEST_BYTES_MAX: usize = limits::CHUNK_BYTES_MAX + 4096;
 
@@ -35,6 +39,7 @@ const WAKE_INTERVAL: Duration = Duration::from_millis(20);
 
 // `enum fuse_opcode`.
 const FORGET: u32 = 2;
+const WRITE: u32 = 16;
 const RELEASE: u32 = 18;
 const RELEASEDIR: u32 = 29;
 const INTERRUPT: u32 = 36;
@@ -153,9 +158,16 @@ pub(crate) fn read_message(mut source: &File) -> io::Result<Vec<u8>> {
     Ok(buffer[..length].to_vec())
 }
 
-/// Fails the next request with ENOTCONN, as if the connection were closed. Returns the handle that
-/// the request releases, if any.
-pub(crate) fn refuse_request(mut device: &File) -> io::Result<Option<u64>> {
+/// A refused request that the kernel does not take back.
+pub(crate) enum Refused {
+    /// The handle is closed nevertheless.
+    Release(u64),
+    /// The dirty pages of a mapping are lost.
+    Writeback(InodeId),
+}
+
+/// Fails the next request with ENOTCONN, as if the connection were closed.
+pub(crate) fn refuse_request(mut device: &File) -> io::Result<Option<Refused>> {
     let request = read_message(device)?;
     let (Some(opcode), Some(unique)) = (request.get(4..8), request.get(8..16)) else {
         return Err(io::ErrorKind::UnexpectedEof.into());
@@ -165,6 +177,12 @@ pub(crate) fn refuse_request(mut device: &File) -> io::Result<Option<u64>> {
         let length = (REPLY_HEADER_BYTES as u32).to_ne_bytes();
         device.write_all(&[&length, &(-libc::ENOTCONN).to_ne_bytes(), unique].concat())?;
     }
-    let body = request.get(REQUEST_HEADER_BYTES..).filter(|_| is_any(&[RELEASE, RELEASEDIR]));
-    Ok(body.and_then(<[u8]>::first_chunk).map(|handle| u64::from_ne_bytes(*handle)))
+    let word = |at: usize| Some(u64::from_ne_bytes(*request.get(at..)?.first_chunk()?));
+    if is_any(&[RELEASE, RELEASEDIR]) {
+        return Ok(word(REQUEST_HEADER_BYTES).map(Refused::Release));
+    }
+    let flags = request.get(REQUEST_HEADER_BYTES + WRITE_FLAGS_OFFSET..);
+    let flags = flags.and_then(<[u8]>::first_chunk).map_or(0, |it| u32::from_ne_bytes(*it));
+    let is_writeback = is_any(&[WRITE]) && flags & WriteFlags::FUSE_WRITE_CACHE.bits() != 0;
+    Ok(word(16).filter(|_| is_writeback).map(|node_id| Refused::Writeback(inode_of(node_id))))
 }

@@ -174,6 +174,11 @@ impl Connection {
         self.state.write_all_at(&self.header.encode()?, 0)
     }
 
+    /// The header as it is now. Another process may have changed it.
+    pub fn read_header(&self) -> io::Result<Header> {
+        Header::read(&self.state)
+    }
+
     pub fn fetch(socket: &Path) -> io::Result<Connection> {
         Connection::receive(&call(socket, FETCH, MESSAGE_TIMEOUT)?, socket)
     }
@@ -187,13 +192,11 @@ impl Connection {
         let [device, listener, state]: [OwnedFd; 3] =
             descriptors.try_into().map_err(|_| unsupported())?;
         let state = File::from(state);
-        let mut bytes = [0; HEADER_BYTES];
-        state.read_exact_at(&mut bytes, 0).map_err(|_| unsupported())?;
         Ok(Connection {
             device: device.into(),
             listener: listener.into(),
+            header: Header::read(&state)?,
             state,
-            header: Header::decode(&bytes).ok_or_else(unsupported)?,
             socket: socket.into(),
             is_orphaned: sender == DEAD,
         })
@@ -333,6 +336,12 @@ impl Successor {
 }
 
 impl Header {
+    fn read(state: &File) -> io::Result<Header> {
+        let mut bytes = [0; HEADER_BYTES];
+        state.read_exact_at(&mut bytes, 0).map_err(|_| unsupported())?;
+        Header::decode(&bytes).ok_or_else(unsupported)
+    }
+
     /// Each field follows its length. Zeros fill the rest, so added fields read as empty.
     fn encode(&self) -> io::Result<Vec<u8>> {
         let Header { cluster, device_number, options, init, init_reply, socket, switches } = self;

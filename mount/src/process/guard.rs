@@ -23,6 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::Receiver;
+use dfs_client::LossScope;
 use dfs_runtime::options::LogFormat;
 use dfs_runtime::timeout::Timeout;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
@@ -36,7 +37,8 @@ use crate::fs::handover::Predecessor;
 use crate::fs::ledger::{Key, Record};
 use crate::fs::requests::Handle;
 use crate::fuse::descriptors::close_range;
-use crate::fuse::session::{clone_device, refuse_request};
+use crate::fuse::node_ids;
+use crate::fuse::session::{Refused, clone_device, refuse_request};
 
 /// The process name, chosen so that `killall dfs-mount` does not match it.
 pub(super) const NAME: &CStr = c"dfs-guard";
@@ -213,6 +215,7 @@ impl Guard<'_> {
         let device: File = clone_device(device).or_else(|_| device.try_clone())?;
         // A request can leave the queue after poll(2), if its thread is killed.
         fcntl(&device, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
+        node_ids::set_switches(self.connection.read_header().map_or(0, |header| header.switches));
         let mut file = self.connection.ledger_file()?;
         let mut ledger = file.load().unwrap_or_default();
         let is_unflushed = |record: &Record| matches!(record, Record::Unflushed(..));
@@ -240,9 +243,14 @@ impl Guard<'_> {
                 return Ok(Outcome::Succeeded);
             }
             if events[1].any() == Some(true)
-                && let Ok(Some(handle)) = refuse_request(&device)
+                && let Ok(Some(refused)) = refuse_request(&device)
             {
-                ledger.remove(Key::Handle(Handle(handle)));
+                match refused {
+                    Refused::Release(handle) => ledger.remove(Key::Handle(Handle(handle))),
+                    Refused::Writeback(ino) => {
+                        ledger.insert(Record::Unflushed(ino, LossScope::Unknown))
+                    }
+                }
                 if let Some((offset, bytes)) = ledger.poll_write() {
                     file.write(offset, &bytes)?;
                 }

@@ -661,15 +661,22 @@ impl Writeback {
             // These errors mean that the file was deleted and no session has it open.
             Err(Status::Stale | Status::NotFound) => self.forget(cluster, ino),
             Err(Status::RightLost) => {
-                tracing::error!(%ino, dirty_bytes_total = self.dirty.bytes(), "buffered writes \
-                    lost: the cluster revoked the file's write delegation");
+                tracing::error!(
+                    ino = ino.0,
+                    dirty_bytes_total = self.dirty.bytes(),
+                    "buffered writes \
+                    lost: the cluster revoked the file's write delegation"
+                );
                 refused = self.note_lost(cluster, ino, Status::RightLost);
                 self.forget(cluster, ino);
             }
             // Later attempts would fail, too.
             Err(Status::Damaged) => {
-                tracing::error!(%ino, "buffered writes lost: too many extents around unreadable \
-                    data in this part of the file");
+                tracing::error!(
+                    ino = ino.0,
+                    "buffered writes lost: too many extents around unreadable \
+                    data in this part of the file"
+                );
                 refused = self.note_lost(cluster, ino, Status::Damaged);
                 self.dirty.on_done(ino);
                 cluster.invalidate(None, Invalidation::Inode { ino });
@@ -678,7 +685,7 @@ impl Writeback {
                 }
             }
             Err(status) => {
-                tracing::warn!(%ino, %status, "cannot commit buffered writes; retrying");
+                tracing::warn!(ino = ino.0, %status, "cannot commit buffered writes; retrying");
                 let charge = self.dirty.on_failed(now, ino, status);
                 self.reservation.on_failed(charge);
                 if before.is_returning {

@@ -25,6 +25,8 @@ pub(super) struct HandleLocks {
     /// client may have modified the file since, so I/O on these handles fails until they are
     /// closed. The value is whether the handle is writable, in which case close(2) fails too.
     fenced: BTreeMap<Handle, bool>,
+    /// The writable handles of files that have lost mapped stores, until their next fsync.
+    pub close_errors: BTreeMap<Handle, Status>,
     /// The call ID of each blocking lock request, by token.
     waiting: BTreeMap<Token, CallId>,
     /// The blocking lock requests that were interrupted without a signal.
@@ -162,9 +164,10 @@ impl HandleLocks {
         if let Some(owners) = self.owners.get_mut(&handle) {
             owners.remove(&(LockKind::Fcntl, key));
         }
-        if self.fenced.get(&handle) == Some(&true) {
+        let fenced = (self.fenced.get(&handle) == Some(&true)).then_some(Status::SessionGone);
+        if let Some(status) = fenced.or(self.close_errors.get(&handle).copied()) {
             calls.call(Continuation::Unlock, unlock(ino, LockKind::Fcntl, key));
-            return calls.reply(token, Reply::Error(Status::SessionGone));
+            return calls.reply(token, Reply::Error(status));
         }
         // Fast path: most applications never lock.
         if self.owners.is_empty() {
@@ -177,6 +180,7 @@ impl HandleLocks {
     /// Handles RELEASE: releases all remaining locks taken through the handle.
     pub fn release(&mut self, calls: &mut Calls, ino: InodeId, handle: Handle) {
         self.fenced.remove(&handle);
+        self.close_errors.remove(&handle);
         for (kind, key) in self.owners.remove(&handle).unwrap_or_default() {
             calls.call(Continuation::Unlock, unlock(ino, kind, key));
         }

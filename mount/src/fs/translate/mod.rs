@@ -98,6 +98,9 @@ pub struct Translator {
     has_privilege: HasPrivilege,
     /// Inodes whose changes were lost with a session. The next fsync of each reports the error.
     lost: BTreeSet<InodeId>,
+    /// Files whose mapped stores were lost. Linux fails their next fsync without a request, but only
+    /// for as long as it keeps the inode.
+    lost_stores: BTreeSet<InodeId>,
     losses: Losses,
 }
 
@@ -113,6 +116,7 @@ impl Translator {
             snapshots: Snapshots::new(options.snapdir, options.read_only),
             has_privilege: options.has_privilege,
             lost: BTreeSet::new(),
+            lost_stores: BTreeSet::new(),
             losses: Losses::default(),
         }
     }
@@ -280,6 +284,22 @@ impl Translator {
         }
     }
 
+    /// Records that a writeback of mapped pages has failed. Linux reports that only to the first
+    /// close(2), which may be a reader's.
+    pub(crate) fn on_stores_lost(
+        &mut self,
+        ino: InodeId,
+        status: Status,
+        is_writable: impl Fn(Handle) -> bool,
+    ) {
+        if status == Status::SessionGone {
+            self.losses.record(LossScope::Unknown, status);
+        }
+        self.lost_stores.insert(ino);
+        let handles = self.opens.handles.files().filter(|it| it.1 == ino && is_writable(it.0));
+        self.locks.close_errors.extend(handles.map(|(handle, _)| (handle, status)));
+    }
+
     /// Records a loss of buffered changes, so that the next directory fsync in its scope fails.
     pub(crate) fn on_loss_in(&mut self, scope: LossScope, status: Status) {
         self.losses.record(scope, status);
@@ -324,6 +344,7 @@ impl Translator {
             return false;
         }
         if gone {
+            self.lost.extend(self.lost_stores.take(&ino));
             self.set_id.forget(ino);
             self.snapshots.forget(ino);
             self.opens.snapshot_inodes.forget(ino);
@@ -526,6 +547,9 @@ impl Translator {
                 return self.write(token, context, request);
             }
             Request::Sync { ino, handle, directory: false } => {
+                // Linux has reported any lost stores before it sends this.
+                self.lost_stores.remove(&ino);
+                handle.inspect(|handle| _ = self.locks.close_errors.remove(handle));
                 // fsync must fail if this handle's data was lost with a session.
                 let checked = handle.map_or(Ok(()), |handle| self.check_handle(handle, ino));
                 checked.inspect_err(|_| _ = self.lost.remove(&ino))?;

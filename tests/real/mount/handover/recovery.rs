@@ -7,6 +7,7 @@ use std::path::Path;
 use std::process::Stdio;
 
 use dfs_proto::limits;
+use dfs_test_support::mapping::{MapMode, Mapping};
 use dfs_test_support::posix::{errno, statvfs};
 use dfs_test_support::{
     Cluster, KillOnDrop, Mount, command, random_bytes, require, send_signal, wait_child,
@@ -51,12 +52,63 @@ fn begin_recovery(cluster: &Cluster, point: &Path, log: &Path) -> KillOnDrop {
     successor
 }
 
+/// The guard or the successor rejects the writeback, and the application has not asked for it.
+#[test]
+fn lost_stores_are_reported_by_sync_and_the_log() {
+    require!(Fuse);
+    with_private_descriptors(|| {
+        let cluster = Cluster::start(1);
+        for is_unmapped_first in [true, false] {
+            let mut old = Mount::new(&cluster);
+            let file = create_synced(old.path().join(is_unmapped_first.to_string()), b"old");
+            let ino = file.metadata().unwrap().ino();
+            let mut mapping = Mapping::new(&file, 3, MapMode::SharedWrite).ok();
+            // Each child process would close a copy of the descriptor, which starts a writeback.
+            drop(file);
+            File::open(old.path()).unwrap().sync_all().unwrap();
+            mapping.as_ref().unwrap().store(0, b"new").unwrap();
+            kill(&mut old);
+            drop(mapping.take_if(|_| is_unmapped_first));
+
+            let new = replace(&cluster, &old);
+            drop(mapping);
+            let names_file = || new.log_text().contains(&format!("ino={ino}"));
+            wait_until(TIMEOUT, "the log names the file", names_file);
+            let file = File::open(new.path().join(is_unmapped_first.to_string())).unwrap();
+            assert_eq!(read(&file, 3).unwrap(), b"old");
+            assert_eq!(errno(file.sync_all()), libc::EIO);
+            assert_eq!(errno(File::open(new.path()).unwrap().sync_all()), libc::EIO);
+        }
+    });
+}
+
+/// Linux gives the error of a writeback to whichever descriptor is closed first.
+#[test]
+fn reader_does_not_take_the_error_for_lost_stores() {
+    require!(Fuse);
+    const LENGTH: usize = (QUOTA_MIB + 4) << 20;
+    with_private_descriptors(|| {
+        let cluster = Cluster::start(1);
+        let mount = Mount::new(&cluster);
+        let writer = write_under_quota(&cluster, &mount);
+        writer.set_len(LENGTH as u64).unwrap();
+        let mapping = Mapping::new(&writer, LENGTH, MapMode::SharedWrite).unwrap();
+        mapping.store(0, &random_bytes(1, LENGTH)).unwrap();
+        let reader = File::open(mount.path().join("q/job/out")).unwrap();
+        assert_eq!(nix::unistd::close(reader), Err(Errno::EIO));
+        drop(mapping);
+        assert_eq!(nix::unistd::close(writer), Err(Errno::EDQUOT));
+    });
+}
+
 #[test]
 fn lost_write_is_reported_by_close_fsync_sync_and_the_log() {
     require!(Fuse);
     with_private_descriptors(|| {
         let cluster = Cluster::start(1);
         let mut old = Mount::new(&cluster);
+        // `find` wants decimal numbers, which differ from hexadecimal ones only from ten on.
+        (0..10).for_each(|name| _ = create_synced(old.path().join(name.to_string()), b""));
         let path = old.path().join("f");
         let writer = create_synced(path.clone(), b"old");
         let reader = File::open(&path).unwrap();
