@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use dfs_proto::types::{Name, Replicas};
 
+use super::forks;
 use super::format::{self, Entry, Kind, Manifest, ObjectName};
 use super::packs::Packs;
 use crate::output::progress::Progress;
@@ -16,8 +17,9 @@ pub struct Summary {
     pub files: u64,
     /// Total file size.
     pub bytes: u64,
+    /// The number of inodes, except in subtrees that are probably restored as forks.
     pub inodes: u64,
-    /// Total size of the data objects, after deduplication.
+    /// The data to be stored, after deduplication. Each distinct part of an object counts.
     pub stored: u64,
     /// The same total, split by [`Entry::replicas`].
     pub stored_by_replicas: BTreeMap<Option<Replicas>, u64>,
@@ -70,13 +72,15 @@ pub fn check(packs: &mut Packs, root: &Entry, display_path: &str, depth: Depth<'
     let summary = Summary::default();
     let objects = HashMap::new();
     let links = HashSet::new();
-    let mut checker = Checker { depth, summary, objects, links };
+    let mut checker = Checker { depth, summary, objects, parts: HashSet::new(), links };
     let mut pending = Vec::new();
     match root.kind {
-        Kind::Directory => pending.push((root.names.clone(), display_path.to_string())),
+        Kind::Directory => pending.push((root.names.clone(), display_path.to_string(), false)),
         _ => checker.add_file(packs, root, display_path),
     }
-    while let Some((lists, display_path)) = pending.pop() {
+    let mut sources = HashSet::new();
+    while let Some((lists, display_path, is_fork)) = pending.pop() {
+        let inodes = checker.summary.inodes;
         checker.summary.inodes += 1;
         for list in lists {
             let entries = read_list(packs, list).unwrap_or_else(|reason| {
@@ -87,10 +91,17 @@ pub fn check(packs: &mut Packs, root: &Entry, display_path: &str, depth: Depth<'
                 checker.summary.has_policy |= entry.has_policy();
                 let display_path = child_path(&display_path, &entry);
                 match entry.kind {
-                    Kind::Directory => pending.push((entry.names, display_path)),
+                    Kind::Directory => {
+                        let is_fork = is_fork
+                            || forks::is_candidate(&entry) && !sources.insert(entry.names.clone());
+                        pending.push((entry.names, display_path, is_fork))
+                    }
                     _ => checker.add_file(packs, &entry, &display_path),
                 }
             }
+        }
+        if is_fork {
+            checker.summary.inodes = inodes;
         }
     }
     checker.summary
@@ -101,6 +112,8 @@ struct Checker<'a> {
     summary: Summary,
     /// The objects checked so far, each with its error, if any.
     objects: HashMap<ObjectName, Option<String>>,
+    /// The object, offset and length of the extents so far.
+    parts: HashSet<(ObjectName, u64, u64)>,
     /// The hard link IDs seen so far.
     links: HashSet<u64>,
 }
@@ -116,16 +129,17 @@ impl Checker<'_> {
         self.summary.inodes += u64::from(is_new);
         for extent in &entry.data {
             let length = packs.length(extent.object).unwrap_or(0);
-            let reason = self.objects.entry(extent.object).or_insert_with(|| {
+            if self.parts.insert((extent.object, extent.skip, extent.length)) {
+                let length = length.min(extent.length);
                 self.summary.stored += length;
                 *self.summary.stored_by_replicas.entry(entry.replicas).or_default() += length;
-                match &mut self.depth {
-                    Depth::Bytes(progress) => {
-                        progress.add(0, length);
-                        packs.read(extent.object).err()
-                    }
-                    Depth::Existence => None,
+                if let Depth::Bytes(progress) = &mut self.depth {
+                    progress.add(0, length);
                 }
+            }
+            let reason = self.objects.entry(extent.object).or_insert_with(|| match self.depth {
+                Depth::Bytes(_) => packs.read(extent.object).err(),
+                Depth::Existence => None,
             });
             let missing = || format!("object {} is missing", extent.object.0);
             let is_missing = length < extent.skip.saturating_add(extent.length);

@@ -10,6 +10,7 @@ use dfs_proto::types::{InodeId, Name, Replicas};
 use dfs_proto::wire::namespace::NewKind;
 
 use super::check::{child_path, read_list};
+use super::forks::Forks;
 use super::format::{Entry, Extent, Kind, ObjectName};
 use super::packs::Packs;
 use super::quotas::PendingQuota;
@@ -49,6 +50,8 @@ pub struct Extractor<'a> {
     quotas: Vec<PendingQuota>,
     packs: Packs,
     pending: Vec<List>,
+    /// `None` if identical subtrees are to be copied.
+    pub forks: Option<Forks>,
     builder: builder::TreeBuilder<'a>,
     progress: Progress,
 }
@@ -71,6 +74,7 @@ impl<'a> Extractor<'a> {
             quotas: Vec::new(),
             packs,
             pending: Vec::new(),
+            forks: None,
             builder: builder::TreeBuilder::new(client),
             progress,
         }
@@ -88,8 +92,13 @@ impl<'a> Extractor<'a> {
         let mut batch = Vec::new();
         while let Some(List { parent, display_path, list }) = self.pending.pop() {
             match read_list(&mut self.packs, list) {
-                Ok(entries) => batch
-                    .extend(entries.into_iter().map(|entry| (parent, display_path.clone(), entry))),
+                Ok(mut entries) => {
+                    if let Some(forks) = &mut self.forks {
+                        entries
+                            .retain(|it| !forks.defer(&mut self.packs, parent, &display_path, it));
+                    }
+                    batch.extend(entries.into_iter().map(|it| (parent, display_path.clone(), it)));
+                }
                 Err(reason) => {
                     self.builder.errors.push(format!("entries of {display_path} ({reason})"))
                 }
@@ -114,9 +123,15 @@ impl<'a> Extractor<'a> {
         )
     }
 
-    /// Applies the directory metadata.
+    /// Applies the directory metadata, and creates the forks.
     pub fn finish(mut self) -> Result<Extracted, Failure> {
         self.builder.finish()?;
+        for fork in self.forks.map(Forks::into_pending).unwrap_or_default() {
+            let (ino, entry) = (fork.create(self.client)?, &fork.entry);
+            set_metadata(self.client, ino, entry)?;
+            self.quotas.extend(PendingQuota::of(entry, ino, &fork.display_path));
+            self.progress.add(entry.files.unwrap_or(0), entry.bytes.unwrap_or(0));
+        }
         Ok(Extracted { damaged: self.builder.errors, quotas: self.quotas })
     }
 

@@ -12,6 +12,7 @@ mod crash_test;
 pub mod create;
 mod disk;
 mod extract;
+mod forks;
 pub mod format;
 pub mod history;
 mod incremental;

@@ -21,6 +21,7 @@ use dfs_proto::wire::namespace::{Query, QueryReply};
 
 use super::check::{self, Depth, Summary};
 use super::extract::{self, Extracted, Extractor};
+use super::forks::Forks;
 use super::format::{Entry, Kind, Manifest};
 use super::history;
 use super::packs::Packs;
@@ -130,14 +131,17 @@ fn restore(
     }
     let (nearest, replicas) = inherited_policy(store, &path, save)?;
     check_space(store, &summary, replicas, options)?;
+    // A fork would hide which of its files are damaged.
+    let may_fork = !options.partial && subtrees::are_supported(store)?;
     interrupt::defer_exit().map_err(|error| Failure::local("cannot handle signals", &error))?;
     let client = store.client();
     let ino = create_staging_dir(client)?;
     if let Err(status) = write::set_replicas(client, ino, replicas) {
         return Err(clean_up(client, ino, Failure::status(STAGING_PATH, status)));
     }
-    let extractor =
+    let mut extractor =
         Extractor::new(client, packs, replicas, Progress::on_terminal(Some(summary.bytes)));
+    extractor.forks = may_fork.then(Forks::default);
     let staged = match destination {
         Destination::New => {
             stage_with_ancestors(client, extractor, ino, &saved_entry, &path, &parents)
