@@ -1,7 +1,7 @@
 //! Translates a local path inside a dfs mount to the corresponding path in the cluster.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
 use dfs_runtime::mountinfo::{self, MountEntry};
 
@@ -11,6 +11,19 @@ pub fn path_in_cluster(path: &str) -> Option<(PathBuf, String)> {
     let path = std::path::absolute(path).ok()?;
     let inside = inside(&mountinfo::read().ok()?, &path)?;
     Some((path, inside.to_string_lossy().into_owned()))
+}
+
+/// Whether `path` would be created inside a dfs mount, after following symbolic links and `..`.
+pub fn leads_into_cluster(path: &Path) -> bool {
+    let mut real = PathBuf::new();
+    for part in std::path::absolute(path).unwrap_or_default().components() {
+        match part {
+            Component::ParentDir => _ = real.pop(),
+            part => real.push(part),
+        }
+        real = fs::canonicalize(&real).unwrap_or(real);
+    }
+    mountinfo::read().is_ok_and(|mounts| inside(&mounts, &real).is_some())
 }
 
 /// If the working directory is inside a dfs mount, returns its path in the cluster.

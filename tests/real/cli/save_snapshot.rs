@@ -2,7 +2,7 @@
 //! are skipped.
 
 use std::fs;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -113,6 +113,47 @@ fn distinguishes_hard_links_from_forks() {
     compare(&[("a/new", "linked", 2), ("a/y", "old", 1), ("m/y", "new", 1), ("moved/y", "new", 2)]);
     fs::write(at("moved/y"), "newest").unwrap();
     compare(&[("m/sub/x", "new", 1), ("moved/sub/x", "newest", 2)]);
+}
+
+#[test]
+fn forks_are_restored_as_forks() {
+    require!(Fuse);
+    const FILES: u64 = 64;
+    const FORKS: u64 = 14;
+    let saves = TempDir::new();
+    let [cluster, other] = [(); 2].map(|()| Cluster::start(1));
+    let (mount, copy) = (Mount::new(&cluster), Mount::new(&other));
+    let at = |name: &str| mount.path().join(name);
+    [&cluster, &other].into_iter().for_each(wait_for_fork_support);
+    fs::create_dir_all(at("base/one")).unwrap();
+    (0..FILES).for_each(|file| fs::write(at(&format!("base/one/{file}")), "data").unwrap());
+    cluster.dfs_ok(&["fork", "/base/one", "/base/two"]);
+    (0..FORKS).for_each(|fork| _ = cluster.dfs_ok(&["fork", "/base", &format!("/{fork}")]));
+    fs::write(at("1/one/1"), "changed").unwrap();
+    fs::set_permissions(at("2"), fs::Permissions::from_mode(0o500)).unwrap();
+    fs::hard_link(at("3/one/1"), at("3/link")).unwrap();
+    cluster.dfs_ok(&["quota", "/4", "1MiB"]);
+    cluster.dfs_ok(&["quota", "/5/two", "2MiB"]);
+    cluster.dfs_ok(&["save", text(saves.path())]);
+    other.dfs_ok(&["restore", text(saves.path())]);
+    let inodes = other.dfs_json(&["status"])["inodes"].as_u64().unwrap();
+    assert!(inodes < FORKS * FILES, "copies would take twice as many: {inodes}");
+    assert_eq!(describe(mount.path()), describe(copy.path()));
+    for path in ["/4", "/5/two"] {
+        assert_eq!(cluster.dfs_ok(&["quota", path]), other.dfs_ok(&["quota", path]));
+    }
+}
+
+#[test]
+fn target_inside_a_mount_is_refused_in_any_spelling() {
+    require!(Fuse);
+    let (cluster, temp) = (Cluster::start(1), TempDir::new());
+    let mount = Mount::new(&cluster);
+    symlink(mount.path(), temp.path().join("link")).unwrap();
+    for target in ["link/saves", "link/new/saves", "new/../link/saves"] {
+        let refused = cluster.dfs(&["save", text(&temp.path().join(target))]);
+        assert!(refused.stderr().contains("is on a dfs mount"), "{target}: {}", refused.stderr());
+    }
 }
 
 #[test]

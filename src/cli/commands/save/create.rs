@@ -63,7 +63,7 @@ pub struct Options<'a> {
     pub target: &'a Path,
     /// Number of saves to retain.
     pub keep: Option<usize>,
-    /// Skip unreadable files instead of failing.
+    /// Skip unreadable files instead of failing. An automatic save keeps their previous version.
     pub partial: bool,
     /// The expected interval between saves.
     pub every: Option<Duration>,
@@ -81,7 +81,7 @@ pub fn run(store: &Store, path: &TreePath, options: &Options) -> Result<Saved, F
         let reason = "not a directory; use `dfs get` for a single file";
         return Err(Failure::new(format!("{}: {reason}", path.display())));
     }
-    if mounts::path_in_cluster(&options.target.to_string_lossy()).is_some() {
+    if mounts::leads_into_cluster(options.target) {
         return Err(Failure::new(format!(
             "{}: is on a dfs mount, which is in memory; choose a directory on a disk",
             options.target.display()
@@ -127,6 +127,7 @@ pub fn run(store: &Store, path: &TreePath, options: &Options) -> Result<Saved, F
             lookups: BTreeMap::new(),
             saved_subtrees: HashMap::new(),
             is_snapshot: snapshot.is_some(),
+            keeps_earlier: options.partial && options.previous.is_some(),
             root: snapshot
                 .as_ref()
                 .filter(|_| top.ino == ROOT)
@@ -191,6 +192,8 @@ struct Saver<'a> {
     saved_subtrees: HashMap<[u64; 4], Entry>,
     /// Whether the source is a snapshot rather than the live tree.
     is_snapshot: bool,
+    /// Whether an unreadable file is saved as it was in the previous save.
+    keeps_earlier: bool,
     /// The inode of the cluster root, or of its snapshot. It may contain the staging directories of
     /// `dfs put` and `dfs restore`, which are not saved.
     root: InodeId,
@@ -529,12 +532,21 @@ impl<'a> Saver<'a> {
     ) -> Result<Vec<FailedEntry>, Failure> {
         let mut items = Vec::new();
         let mut changed = Vec::new();
+        let mut earlier = BTreeMap::new();
         let inodes: Vec<_> = entries.iter().map(|entry| (entry.cookie, entry.attributes)).collect();
         for (dir_entry, key) in entries.iter().zip(self.keys(&inodes)?) {
             let cookie = dir_entry.cookie;
             let attributes = dir_entry.attributes;
             let previous =
                 directory.previous.find(&mut self.writer, key, dir_entry.name.as_bytes());
+            if let Some(entry) = previous.as_ref().filter(|_| self.keeps_earlier)
+                && entry.files.is_none()
+                && entry.name().is_ok_and(|name| name == dir_entry.name.as_bytes())
+            {
+                let mut entry = entry.clone();
+                entry.link = None;
+                earlier.insert(cookie, Item { cookie, key, entry, children: None });
+            }
             let is_same_inode =
                 |fingerprint: [u64; 4]| self.is_snapshot || fingerprint[1] == attributes.ino.0;
             let previous = previous.filter(|previous| previous.seen.is_some_and(is_same_inode));
@@ -607,7 +619,15 @@ impl<'a> Saver<'a> {
                     item.entry.quota = quotas.remove(&ino);
                     directory.items.push_back(item);
                 }
-                Err(status) => failures.push(FailedEntry { name, cookie, ino, status }),
+                Err(status) => match earlier.remove(&cookie).filter(|Item { entry, .. }| {
+                    !is_gone(status) && entry.data.iter().all(|it| self.writer.mark_used(it.object))
+                }) {
+                    Some(item) => {
+                        self.torn.push(directory.child_path(&name.to_string()));
+                        directory.items.push_back(item);
+                    }
+                    None => failures.push(FailedEntry { name, cookie, ino, status }),
+                },
             }
         }
         Ok(failures)

@@ -6,6 +6,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::Path;
 
+use dfs_proto::health::{self, Code};
 use dfs_proto::types::{ClusterId, FileKind, ROOT};
 use dfs_proto::wire::internal::saves::{Order, SaveId, Task, TaskOutput};
 use nix::sys::prctl;
@@ -206,7 +207,10 @@ fn save(
     let options = create::Options {
         target: directory,
         keep: Some(KEEP),
-        partial: false,
+        // Data that may be gone for good must not keep all other files from being saved.
+        partial: store.report().is_ok_and(|report| {
+            health::problems(&report, None).iter().any(|problem| problem.code == Code::DataLost)
+        }),
         every: None,
         allows_empty: true,
         previous: Some(&SaveId { series, ..previous.clone() }),
