@@ -15,7 +15,7 @@ use crate::plan::realistic::released_level;
 const SCARCE_MEMORY: u64 = 300 << 10;
 
 /// Longer than a slow reboot, or the start of a replacement.
-const LINGER: Duration = Duration::from_secs(40);
+pub const LINGER: Duration = Duration::from_secs(40);
 
 #[derive(Debug)]
 pub struct Layout {
@@ -44,7 +44,7 @@ impl Layout {
             count_max: [1, 2, 2, COUNT_MAX][random.below(4) as usize],
             has_zones: random.chance(1, 8),
             has_small_machines: random.chance(1, 6),
-            linger: random.chance(1, 2).then_some(LINGER),
+            linger: None,
         }
     }
 

@@ -17,26 +17,37 @@ use dfs_test_support::env_number;
 
 use crate::run::coverage::Coverage;
 use crate::run::panics::catch_panic;
-use operations::{OPERATIONS, Operator};
+use operations::{Mix, OPERATIONS, Operator};
 
 const DEFAULT_SEEDS: u64 = 48;
 /// All machines restart, and an outage delays the request of one to a new leader.
 const REGRESSION_SEEDS: [u64; 1] = [365];
+/// These run with [`Mix::Quick`]. The first two restart all machines right after a removal, during
+/// an outage. In the third, the holders of a journaled chunk drain while the other nodes are full.
+/// In the fourth, the only standbys for a draining voter are on a machine that has two votes
+/// already. In the last two, they are data nodes that are stopping too.
+const QUICK_REGRESSION_SEEDS: [u64; 6] =
+    [9_701_638, 9_702_126, 9_802_947, 9_901_362, 13_000_539, 13_001_189];
+
+fn operator(seed: u64, is_verbose: bool) -> Operator {
+    let mix = if QUICK_REGRESSION_SEEDS.contains(&seed) { Mix::Quick } else { Mix::All };
+    Operator::new(seed, mix, is_verbose)
+}
 
 #[test]
 fn routine_operations_lose_no_data() {
     if let Some(seed) = env_number("DFS_SEED") {
         let log =
             tracing_subscriber::fmt().without_time().with_ansi(false).with_test_writer().finish();
-        tracing::subscriber::with_default(log, || Operator::new(seed, true).run());
+        tracing::subscriber::with_default(log, || operator(seed, true).run());
         return;
     }
     let from = env_number("DFS_SEEDS_FROM").unwrap_or(0);
     let count = env_number("DFS_SEEDS").unwrap_or(DEFAULT_SEEDS);
     let mut coverage = Coverage::default();
     let mut failures = Vec::new();
-    for seed in (from..from + count).chain(REGRESSION_SEEDS) {
-        match catch_panic(|| Operator::new(seed, false).run()) {
+    for seed in (from..from + count).chain(REGRESSION_SEEDS).chain(QUICK_REGRESSION_SEEDS) {
+        match catch_panic(|| operator(seed, false).run()) {
             Ok(covered) => coverage.add(covered),
             Err(why) => {
                 println!(

@@ -10,7 +10,7 @@ use dfs_proto::level::Level;
 use dfs_proto::random::Random;
 use dfs_proto::types::NodeId;
 
-use super::layout::Layout;
+use super::layout::{LINGER, Layout};
 use super::machine::Machine;
 use super::properties::AMPLE_MEMORY;
 use super::site::{MACHINES_MAX, Outage, Site};
@@ -43,8 +43,20 @@ pub const OPERATIONS: [(&str, Operation); 16] = [
     ("unplug", Operator::unplug),
 ];
 
+/// These keep machines away for longer than the default of `--linger`.
+const SLOW_OPERATIONS: [&str; 3] = ["reboot slowly", "preempt", "stop during an outage"];
+
+/// What a seed draws from.
+#[derive(Clone, Copy, PartialEq)]
+pub enum Mix {
+    All,
+    /// No slow operations, and no `--linger`.
+    Quick,
+}
+
 pub struct Operator {
     site: Site,
+    mix: Mix,
     layout: Layout,
     random: Random,
     next_machine: usize,
@@ -52,7 +64,7 @@ pub struct Operator {
 
 /// Running a seed.
 impl Operator {
-    pub fn new(seed: u64, is_verbose: bool) -> Self {
+    pub fn new(seed: u64, mix: Mix, is_verbose: bool) -> Self {
         let mut random = Random::new(seed).fork();
         let latency_ns = [20_000, 200_000, 2 * MILLISECOND][random.below(3) as usize];
         let mut world =
@@ -60,13 +72,15 @@ impl Operator {
         world.caches = random.chance(2, 3);
         world.writeback = world.caches;
         world.compression = crate::world::Compression::Half;
-        let layout = Layout::draw(&mut random);
-        Operator { site: Site::new(world, is_verbose), layout, random, next_machine: 0 }
+        let mut layout = Layout::draw(&mut random);
+        layout.linger = (mix == Mix::All && random.chance(1, 2)).then_some(LINGER);
+        Operator { site: Site::new(world, is_verbose), mix, layout, random, next_machine: 0 }
     }
 
     pub fn run(mut self) -> Coverage {
         self.install();
         let mut operations = OPERATIONS.to_vec();
+        operations.retain(|(name, _)| self.mix == Mix::All || !SLOW_OPERATIONS.contains(name));
         if let Ok(names) = std::env::var("DFS_OPERATIONS") {
             operations.retain(|(name, _)| names.split(',').any(|chosen| chosen == *name));
         }
