@@ -8,8 +8,10 @@ use dfs_proto::wire::internal::saves::{Order, SaveId, SaverReport, Task, TaskPro
 
 /// How often a saver reports to the leader, and gets an order.
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
-/// The shortest pause before a task is repeated, unless it is a save that succeeded.
+/// The shortest pause before a task is repeated, unless it has succeeded.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The longest pause before a saver that is not in charge checks its directory again.
+const INSPECT_INTERVAL: Duration = Duration::from_secs(60);
 /// A save is overdue if it runs this much longer than two intervals.
 const OVERDUE_MARGIN: Duration = Duration::from_secs(60);
 
@@ -103,6 +105,7 @@ impl Saver {
                 tracing::info!(save = save.name, "saved the files");
                 self.repeat_at = now + self.every;
             }
+            (Task::Inspect, Ok(_)) => self.repeat_at = now + self.every.min(INSPECT_INTERVAL),
             (Task::Restore, Ok(save)) => tracing::info!(save = save.name, "the files are in place"),
             (task, Err(error)) if self.report.error.as_ref() != Some(error) => {
                 let action = if matches!(task, Task::Save(_)) { "save" } else { "restore" };

@@ -26,6 +26,8 @@ pub(super) fn save_failure(saves: &SavesReport) -> Option<String> {
         Some(format!("{saver} is down, so nothing is saved; the cluster {has} unsaved changes"))
     } else if let Some(error) = error(saves) {
         Some(format!("{saver} cannot save and is retrying: {error}"))
+    } else if let Some((standby, error)) = &saves.failed_standby {
+        Some(format!("{standby} cannot read its saves, which would hold up a restore: {error}"))
     } else {
         let report = saves.report.as_ref().filter(|report| report.is_overdue)?;
         Some(format!("{saver} is slow to save; check the disk of {}", report.directory))

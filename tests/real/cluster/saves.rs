@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use dfs_test_support::mapping::{MapMode, Mapping};
 use dfs_test_support::{
@@ -362,6 +362,94 @@ fn a_saver_that_joins_late_does_not_save_over_its_files() {
     fleet.dfs("rm -r /other").ok();
     fleet.await_healthy();
     fleet.assert_files(&["file", "other", "pid"]);
+}
+
+/// The saver does not find its cluster at first, so it forms another and restores the last save.
+#[test]
+fn a_restored_cluster_without_changes_yields_to_the_running_one() {
+    let mut fleet = Fleet::start(["--bootstrap --saves $/a", "--join ALL", "--join ALL"]);
+    fleet.put("old", 100_000);
+    fleet.stop(&[0]);
+    fleet.put("new", 10);
+    let saves = names(&fleet.path("a/saves"));
+    [1, 2].iter().for_each(|&machine| fleet.node(machine).pause());
+    fleet.boot(&[0]);
+    fleet.await_log(&[0], "the files are in place");
+    assert_eq!(names(&fleet.path("a/saves")), saves);
+    [1, 2].iter().for_each(|&machine| fleet.node(machine).resume());
+    fleet.await_status("one cluster", |status| {
+        status["health"] == "healthy" && status["saver"]["unsaved_changes"] == false
+    });
+    fleet.cut_power();
+    fleet.boot(&ALL);
+    fleet.assert_files(&["new", "old"]);
+}
+
+#[test]
+fn lost_data_does_not_stop_the_saves() {
+    let mut fleet = Fleet::start(["--saves $/a --replicas 1", "--replicas 1", "--replicas 1"]);
+    fleet.put("changed", 100_000);
+    fleet.stop(&[0]);
+    fleet.boot(&[0]);
+    // The next periodic save is ten minutes away.
+    fleet.await_log(&[0], "saved the files");
+    fleet.temp.file("large", &random_bytes(1, 32 << 20));
+    fleet.dfs("put $/large /changed").ok();
+    fleet.dfs("put $/large /new").ok();
+    fleet.put("intact", 10);
+    fleet.node(2).kill();
+    fleet.boot(&[2]);
+    fleet.await_problem("DATA_LOST", "no live replica");
+    fleet.stop(&ALL);
+    fleet.boot(&ALL);
+    fleet.assert_files(&["changed", "intact"]);
+}
+
+#[test]
+fn a_shutdown_outwaits_a_slow_save() {
+    let mut fleet = Fleet::start(["--saves $/a", "", ""]);
+    fleet.await_saved();
+    fleet.put("file", 10);
+    // The save blocks when it reads this manifest.
+    let stall = fleet.path("a/saves/2020-01-01T000000Z");
+    nix::unistd::mkfifo(&stall, nix::sys::stat::Mode::S_IRWXU).unwrap();
+    std::thread::scope(|scope| {
+        let shutdown = scope.spawn(|| fleet.dfs("--op-timeout 2s shutdown"));
+        // Other commands with this timeout would have given up by then.
+        let started = Instant::now();
+        wait_until(TIMEOUT, "a timeout", || started.elapsed() > Duration::from_secs(3));
+        assert!(!shutdown.is_finished());
+        let writer = File::options().read(true).write(true).open(&stall).unwrap();
+        fs::remove_file(&stall).unwrap();
+        drop(writer);
+        shutdown.join().unwrap().ok();
+    });
+    fleet.await_exit(&ALL);
+    fleet.boot(&ALL);
+    fleet.assert_files(&["file"]);
+}
+
+#[test]
+fn a_tree_whose_snapshot_does_not_fit_is_saved() {
+    const FILES: usize = 26_000;
+    let fleet = Fleet::start(["--memory 34MiB"; 3]);
+    fs::create_dir(fleet.path("b/files")).unwrap();
+    (0..1000).for_each(|name| _ = fleet.temp.file(&format!("b/files/{name:0200}"), b""));
+    (0..FILES / 1000).for_each(|copy| _ = fleet.dfs(&format!("put -r $/b/files /{copy}")).ok());
+    let saved: Value = serde_json::from_str(&fleet.dfs("--json save $/c").text()).unwrap();
+    assert_eq!((&saved["instant"], &saved["files"]), (&false.into(), &FILES.into()));
+}
+
+#[test]
+fn a_standby_saver_reports_its_missing_directory() {
+    let mut fleet = Fleet::new(["--saves $/a --save-every 1s", "--saves $/b --save-every 1s", ""]);
+    fleet.boot(&ALL);
+    let status = fleet.await_status("a save", |status| status["saver"]["last_save"].is_string());
+    let standby = if status["saver"]["address"] == *fleet.addresses[0] { "b" } else { "a" };
+    fs::rename(fleet.path(standby), fleet.path("away")).unwrap();
+    fleet.await_problem("SAVE_FAILED", "cannot read its saves");
+    fs::rename(fleet.path("away"), fleet.path(standby)).unwrap();
+    fleet.await_healthy();
 }
 
 #[test]

@@ -5,7 +5,7 @@ use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Address, Name, ROOT};
 use dfs_proto::wire::batch::Change;
-use dfs_proto::wire::internal::saves::{HISTORY_ATTRIBUTE, SavesState};
+use dfs_proto::wire::internal::saves::{HISTORY_ATTRIBUTE, SaveId, SavesState};
 use dfs_proto::wire::namespace::{Op, OpReply};
 
 use crate::namespace::state::Namespace;
@@ -24,6 +24,18 @@ impl Namespace {
     pub(crate) fn has_unsaved_changes(&self) -> bool {
         let saves = self.saves();
         !saves.savers.is_empty() && !saves.is_closed && saves.saved < Some(self.last_change())
+    }
+
+    /// Whether the save has been written by this cluster.
+    pub(crate) fn has_written(&self, save: &SaveId) -> bool {
+        self.lineage().chain([self.map().cluster]).any(|cluster| cluster == save.cluster)
+    }
+
+    /// Whether the files are still those of the save that a new cluster would restore too.
+    pub(crate) fn is_as_restored(&self) -> bool {
+        let saves = self.saves();
+        let is_unchanged = !saves.savers.is_empty() && saves.saved >= Some(self.last_change());
+        saves.is_closed || is_unchanged && !self.has_written(&saves.newest)
     }
 
     /// Errors: `Conflict` if `next` was derived from an older state.

@@ -329,7 +329,7 @@ impl Node {
     }
 
     /// Shuts down the whole cluster at the request of a client, which gets its reply once all nodes
-    /// have been released. If that takes long, its retries get `Busy`.
+    /// have been released. If that may take long, as a save does, it gets `Busy` until then.
     fn on_shutdown(&mut self, reply_to: ReplyTo) {
         if self.leaving.is_shut_down() {
             return self.io.reply_done(reply_to);
@@ -339,7 +339,8 @@ impl Node {
             return self.fail(reply_to, Status::Unsaved);
         }
         leader.departures.request_shutdown(&self.io, &mut self.metadata);
-        if self.metadata.namespace.shutdown().is_some() {
+        let namespace = &self.metadata.namespace;
+        if namespace.shutdown().is_some() || leader.saves.saver(namespace).is_some() {
             self.fail(reply_to, Status::Busy);
         } else if let Some(earlier) = self.shutdown_reply.replace(reply_to) {
             self.fail(earlier, Status::Busy);

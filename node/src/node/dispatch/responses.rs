@@ -199,12 +199,7 @@ impl Node {
             }
             Purpose::AnnounceReplicas => self.storage.repair.on_announcing_failed(now),
             Purpose::Probe { to, watched } => self.probes.on_end(to, watched, None),
-            Purpose::Leave => {
-                if failure.status == Status::Unfinished {
-                    self.leaving.on_save_progress(now);
-                }
-                self.leaving.on_refused()
-            }
+            Purpose::Leave => self.leaving.on_refused(),
             Purpose::Delete { holder, items, attempts } => {
                 if let Some(leader) = &mut self.leading {
                     leader.on_deletion_failed(now, DeletionRequest { holder, attempts, items });

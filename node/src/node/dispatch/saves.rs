@@ -60,10 +60,7 @@ impl Node {
 
     /// Reports to the leader, if this node is a saver.
     pub(crate) fn advance_saver(&mut self) {
-        let Node { io, metadata, leading, leaving, saver, .. } = self;
-        if leading.as_ref().is_some_and(|leader| leader.saves.is_advancing(&metadata.namespace)) {
-            leaving.on_save_progress(io.now);
-        }
+        let Node { io, metadata, leading, saver, .. } = self;
         let Some(saver) = saver else {
             return leading.iter_mut().for_each(|leader| leader.saves.on_no_saver(io.id));
         };

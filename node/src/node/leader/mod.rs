@@ -755,6 +755,12 @@ impl Leader {
     /// Returns the status of an operation that was refused with `NoSpace`, see
     /// [`Self::check_space`].
     fn check_refusal(&mut self, io: &mut Io, namespace: &Namespace, command: &Command) -> Status {
+        // The fork's own unfinished image is about to be freed, and a retry would only rebuild it.
+        if let Command::Request { op: Op::Fork(Needs(fork)), .. } = command
+            && namespace.image(fork.source).is_some()
+        {
+            return Status::NoSpace;
+        }
         let mut expects_space = self.admission.absences.expects_space(io.now, namespace);
         // Ask for reserved space even if there is garbage, because a busy cluster always has some.
         if !expects_space && let Command::Request { session, op, .. } = command {

@@ -44,10 +44,10 @@ pub(crate) fn own_claim(
     let has_files = namespace.usage().inodes > 1
         || chunks.usage().chunks > 0
         // The operator has chosen to keep a recovered cluster, even an empty one.
-        || namespace.lineage().next().is_some()
-        || has_unapplied_requests(io, metadata);
-    // The files of an unfinished restore are still in the save.
-    let has_files = has_files && !namespace.saves().is_closed;
+        || namespace.lineage().next().is_some();
+    // Files that are still in a save do not count.
+    let has_files = has_files && !namespace.is_as_restored()
+        || !namespace.saves().is_closed && has_unapplied_requests(io, metadata);
     AddressClaim {
         cluster: io.cluster,
         join_at: io.config.address.clone(),

@@ -71,8 +71,6 @@ pub(crate) struct Draining {
     since: Time,
     next_try: Time,
     report_at: Time,
-    /// Until then, a running save is worth waiting for.
-    saving_until: Time,
     /// Whether a leave request to the leader is in flight.
     is_requesting: bool,
     /// When other members last said that they are stopping too.
@@ -110,7 +108,7 @@ impl Leaving {
         match self {
             Leaving::Draining(draining) if io.is_signalled => {
                 let lingers_until = draining.since + io.linger.time.unwrap_or_default();
-                Some(lingers_until.max(draining.saving_until).max(io.now + FIRST_REPORT_AFTER))
+                Some(lingers_until.max(io.now + FIRST_REPORT_AFTER))
             }
             Leaving::Stopping { at, .. } => Some(*at),
             Leaving::Draining(_) | Leaving::No => None,
@@ -140,13 +138,6 @@ impl Leaving {
         if let Leaving::Draining(draining) = self {
             draining.stopping_peers.retain(|peer, _| io.map.member(*peer).is_some());
             draining.stopping_peers.insert(node, io.now);
-        }
-    }
-
-    /// Called while a save makes progress. The longer it has run, the longer it may pause.
-    pub fn on_save_progress(&mut self, now: Time) {
-        if let Leaving::Draining(draining) = self {
-            draining.saving_until = now + now.since(draining.since) + REPORT_INTERVAL;
         }
     }
 

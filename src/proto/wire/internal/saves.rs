@@ -106,4 +106,6 @@ pub struct SavesReport {
     pub is_away: bool,
     /// Its last report. Only the leader has one.
     pub report: Option<SaverReport>,
+    /// Another saver that cannot read its directory, and why.
+    pub failed_standby: Option<(Address, String)>,
 }

@@ -33,6 +33,8 @@ use crate::raft::Configuration;
 const VOTER_SILENCE_MAX: Duration = limits::HEARTBEAT_INTERVAL.saturating_mul(2);
 /// How long the signalled members take to repeat their requests to a new leader.
 const REQUESTS_ARRIVE_WITHIN: Duration = limits::LEADER_RETRY.saturating_mul(3);
+/// `dfs shutdown` keeps repeating its request. Once it has given up, the request must lapse.
+const SHUTDOWN_REQUEST_LEASE: Duration = limits::ATTEMPT_TIMEOUT.saturating_mul(3);
 /// Members that were signalled this long ago go first only if no others can.
 const OVERDUE_AFTER: Duration = Duration::from_secs(3);
 
@@ -52,8 +54,7 @@ pub struct Departures {
     linger: Option<Countdown>,
     /// The number of live members, and the bytes that repair has copied during drains.
     progress: (usize, u64),
-    /// Whether `dfs shutdown` has been run.
-    is_shutdown_requested: bool,
+    shutdown_requested_until: Time,
     /// The latest shutdown step that this leader has decided on.
     shutdown: Option<Shutdown>,
     /// Each decision waits until the previous one, at this log index, has been applied.
@@ -78,7 +79,7 @@ impl Departures {
     }
 
     pub fn request_shutdown(&mut self, io: &Io, metadata: &mut MetadataStore) {
-        self.is_shutdown_requested = true;
+        self.shutdown_requested_until = io.now + SHUTDOWN_REQUEST_LEASE;
         metadata.tasks.run_round_at(io.now);
     }
 
@@ -87,8 +88,7 @@ impl Departures {
         namespace.shutdown().or(self.shutdown)
     }
 
-    /// Handles a member's leave request. The reply is `Busy` until the member has been released, or
-    /// `Unfinished` while a save makes progress.
+    /// Handles a member's leave request. The reply is `Busy` until the member has been released.
     pub fn on_leave(
         &mut self,
         io: &mut Io,
@@ -121,8 +121,7 @@ impl Departures {
                 self.propose(io, metadata, Command::SetMember(member));
             }
         }
-        let is_saving = saves.is_advancing(&metadata.namespace);
-        metadata.fail(io, reply_to, if is_saving { Status::Unfinished } else { Status::Busy });
+        metadata.fail(io, reply_to, Status::Busy);
     }
 
     /// Called once per round.
@@ -267,10 +266,9 @@ impl Departures {
         saves: &mut Saves,
     ) {
         let is_logged = metadata.namespace.level() >= LOGGED_SHUTDOWN_SINCE;
+        let is_requested = io.now < self.shutdown_requested_until;
         let step = match self.shutdown(&metadata.namespace).map(|shutdown| shutdown.step) {
-            None if !self.is_shutdown_requested && !self.has_lingered(io, metadata, repair) => {
-                return;
-            }
+            None if !is_requested && !self.has_lingered(io, metadata, repair) => return,
             None if is_logged => ShutdownStep::Closed,
             None | Some(ShutdownStep::Closed) => ShutdownStep::Released,
             Some(ShutdownStep::Released) => return,
@@ -282,10 +280,12 @@ impl Departures {
             && metadata.waiting() > 0;
         if !saves.may_take(io, namespace, step) || may_miss_flush {
             // The command fails in that case, and must not take effect later.
-            self.is_shutdown_requested &= !saves.blocks_shutdown(namespace);
+            if saves.blocks_shutdown(namespace) {
+                self.shutdown_requested_until = io.now;
+            }
             return;
         }
-        let shutdown = Shutdown { step, is_requested: self.is_shutdown_requested };
+        let shutdown = Shutdown { step, is_requested };
         tracing::info!(?step, "shutting the cluster down");
         if !is_logged || self.propose(io, metadata, Command::Shutdown(Needs(shutdown))) {
             self.shutdown = Some(shutdown);

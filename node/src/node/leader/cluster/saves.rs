@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use dfs_proto::cluster::map::{ClusterMap, Member, MemberState};
 use dfs_proto::level::Needs;
 use dfs_proto::limits;
-use dfs_proto::types::{Address, NodeId};
+use dfs_proto::types::{Address, ClusterId, NodeId};
 use dfs_proto::wire::internal::saves::{
     Order, SAVES_SINCE, SaveId, SaverReport, SavesReport, SavesState, Task,
 };
@@ -29,8 +29,6 @@ pub struct Saves {
     /// The latest report of each live member, or `None` if it is known not to be a saver.
     reports: BTreeMap<NodeId, Option<SaverReport>>,
     pub final_save: FinalSave,
-    /// Whether the last report of the saver in charge showed more progress than the one before.
-    is_advancing: bool,
 }
 
 /// Whether this leader has just formed a cluster, and has yet to record the `founding` savers.
@@ -44,10 +42,6 @@ pub fn is_founding(namespace: &Namespace, founding: &BTreeSet<Address>) -> bool 
 /// The running member at `address`.
 fn member_at<'a>(map: &'a ClusterMap, address: &Address) -> Option<&'a Member> {
     map.members.iter().find(|one| one.address == *address && one.state != MemberState::Dead)
-}
-
-fn is_own(namespace: &Namespace, save: &SaveId) -> bool {
-    namespace.lineage().chain([namespace.map().cluster]).any(|cluster| cluster == save.cluster)
 }
 
 /// The newest save in a saver's directory, if it has looked since the state last changed.
@@ -67,17 +61,16 @@ impl Saves {
     ) -> Option<Order> {
         let (map, state) = (namespace.map(), namespace.saves());
         let address = &map.member(node).filter(|_| !map.is_forming())?.address;
-        let has_inspected = inspection(namespace, &report).is_some();
-        let progress = report.progress;
-        let before = self.reports.insert(node, Some(report)).flatten().and_then(|it| it.progress);
-        if state.savers.contains(address) {
-            self.is_advancing = before.is_some() && progress.is_some() && progress != before;
-        }
+        self.reports.insert(node, Some(report));
         let task = match &state.savers[..] {
             [saver] if saver == address && state.base.is_none() => Task::Restore,
-            [saver] if saver == address => Task::Save(state.newest.clone()),
-            [saver] if member_at(map, saver).is_none() => Task::Inspect,
-            _ if has_inspected => return None,
+            [saver] if saver == address => {
+                // The cluster that wrote the save may still be running, out of this one's reach.
+                if namespace.is_as_restored() && self.final_save.wanted() == 0 {
+                    return None;
+                }
+                Task::Save(state.newest.clone())
+            }
             _ => Task::Inspect,
         };
         let (version, index) = (state.version, namespace.applied());
@@ -149,14 +142,24 @@ impl Saves {
     /// Takes in the last task of the saver in charge, if it succeeded.
     fn record_result(&self, namespace: &Namespace, next: &mut SavesState) {
         let [saver] = &next.savers[..] else { return };
-        let Some(SaverReport { last: Some(order), newest: Some(newest), error: None, .. }) =
-            self.report_of(namespace.map(), saver)
+        let Some(SaverReport {
+            last: Some(order),
+            newest: Some(newest),
+            error: None,
+            is_listed,
+            ..
+        }) = self.report_of(namespace.map(), saver)
         else {
             return;
         };
         match order.task {
             _ if order.cluster != namespace.map().cluster => return,
             Task::Restore if order.version == next.version => {
+                // A restore by hand begins a new series, whose first save is due.
+                let is_automatic = ![ClusterId(0), order.cluster].contains(&newest.series);
+                if next.is_closed && is_automatic && *is_listed {
+                    next.saved = Some(namespace.applied());
+                }
                 (next.base, next.is_closed) = (Some(newest.name.clone()), false);
             }
             Task::Save(_) if newest.name > next.newest.name => next.saved = Some(order.index),
@@ -197,13 +200,16 @@ impl Saves {
                 None if member_at(map, saver).is_some() => None,
                 None => inspected()
                     .find(|(_, report, save)| {
-                        report.is_listed || is_own(namespace, save) && save.name >= next.newest.name
+                        report.is_listed
+                            || namespace.has_written(save) && save.name >= next.newest.name
                     })
                     .map(|(address, ..)| address),
             },
         };
         if let Some(address) = chosen {
             next.savers = vec![address.clone()];
+            // Its directory may lack the restored save.
+            next.saved.take_if(|_| next.base.is_none() || namespace.is_as_restored());
         }
     }
 
@@ -211,11 +217,6 @@ impl Saves {
     pub fn saver(&self, namespace: &Namespace) -> Option<NodeId> {
         let [address] = &namespace.saves().savers[..] else { return None };
         Some(member_at(namespace.map(), address)?.id)
-    }
-
-    /// Whether a save is running and getting on, so that stopping nodes should be given more time.
-    pub fn is_advancing(&self, namespace: &Namespace) -> bool {
-        self.is_advancing && self.saver(namespace).is_some()
     }
 
     /// Whether a member that has handed over everything may exit.
@@ -253,6 +254,9 @@ impl Saves {
             saver: Some(saver.clone()),
             is_away: member_at(map, saver).is_none() && !map.is_forming(),
             report: report_of(saver).cloned(),
+            failed_standby: self.savers(map).find_map(|(address, report)| {
+                Some((address.clone(), report.error.clone().filter(|_| address != saver)?))
+            }),
         })
     }
 }
@@ -263,6 +267,6 @@ fn newest_foreign<'a>(
     inspected: impl Iterator<Item = (&'a Address, &'a SaverReport, &'a SaveId)>,
     base: &str,
 ) -> Option<&'a Address> {
-    let newer = inspected.filter(|(.., save)| *save.name > *base && !is_own(namespace, save));
+    let newer = inspected.filter(|(.., save)| *save.name > *base && !namespace.has_written(save));
     newer.max_by_key(|(.., save)| &save.name).map(|(address, ..)| address)
 }
