@@ -175,8 +175,8 @@ impl Completion {
                 static WARNING: Once = Once::new();
                 if let Err(error) = result {
                     WARNING.call_once(|| {
-                        tracing::warn!(%error, ino = ino.0, "cannot reach a file through the mount point; \
-                            reads may return zeros after another machine's truncation")
+                        tracing::warn!(%error, ino = ino.0, "cannot reach a file through the mount \
+                            point; reads may return zeros after another machine's truncation")
                     });
                 }
             }

@@ -308,8 +308,8 @@ impl MappedSpace {
         self.lost += 1;
         let was_lost = self.mapped.insert(ino, true);
         if was_lost != Some(true) {
-            tracing::error!(ino = ino.0, %status, "lost data written through a memory mapping; locate \
-                the file with `find -inum`");
+            tracing::error!(ino = ino.0, %status, "lost data written through a memory mapping; \
+                locate the file with `find -inum`");
         }
     }
 

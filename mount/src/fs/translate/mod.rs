@@ -98,8 +98,8 @@ pub struct Translator {
     has_privilege: HasPrivilege,
     /// Inodes whose changes were lost with a session. The next fsync of each reports the error.
     lost: BTreeSet<InodeId>,
-    /// Files whose mapped stores were lost. Linux fails their next fsync without a request, but only
-    /// for as long as it keeps the inode.
+    /// Files whose mapped stores were lost. Linux fails their next fsync without a request, but
+    /// only for as long as it keeps the inode.
     lost_stores: BTreeSet<InodeId>,
     losses: Losses,
 }

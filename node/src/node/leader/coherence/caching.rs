@@ -393,7 +393,8 @@ pub fn revoke(
     let Some(&ino) = inos.first() else { return };
     let namespace = &metadata.namespace;
     if !namespace.is_suspended(session) && !leases.is_ending(session, namespace.applied()) {
-        tracing::warn!(%session, ino = ino.0, "revoking an unresponsive session's delegation or lock");
+        let ino = ino.0;
+        tracing::warn!(%session, ino, "revoking an unresponsive session's delegation or lock");
     }
     let is_caching = namespace.session(session).is_some_and(|record| record.is_caching);
     if is_caching && namespace.level() >= SUSPENSION_SINCE {
