@@ -117,7 +117,8 @@ impl Properties {
         let since = self.healthy_since.unwrap_or(world.now);
         self.healthy_since = leader.is_some_and(is_healthy_on_three_hosts).then_some(since);
         let may_lose_host = self.may_lose_host(world.now);
-        if let Some(leader) = leader.filter(|_| may_lose_host) {
+        let knows_zones = |leader: &&Node| leader.map().level.0 >= HOST_ZONES_SINCE;
+        if let Some(leader) = leader.filter(|_| may_lose_host).filter(knows_zones) {
             check_zones(world, machines, leader, &self.chunks)?;
         }
         for hash in &self.chunks {
