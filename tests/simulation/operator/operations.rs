@@ -198,9 +198,11 @@ impl Operator {
             self.machine(number).settings.level = Level::OWN;
             self.restart(&[number]);
         }
-        self.site.expect("the new level", |site| {
-            site.leader().is_some_and(|leader| leader.map().level.0 == Level::OWN)
-        });
+        let is_raised =
+            |site: &Site| site.leader().is_some_and(|leader| leader.map().level.0 == Level::OWN);
+        // A dead voter that an older release could not retire is expected back for ten minutes.
+        self.site.wait(600, is_raised);
+        self.site.expect("the new level", is_raised);
         Some(())
     }
 

@@ -33,7 +33,11 @@ impl Node {
         membership: MembershipInfo,
     ) {
         match membership.keeps {
-            NodeRole::Undecided => {
+            NodeRole::Tree if self.metadata.group.is_some() => self.metadata.data_node = None,
+            // A node that has discarded its log needs a new ID to become a metadata node again.
+            NodeRole::Tree if self.may_return_to_group() => self.restart_as_new_member(),
+            // Otherwise it stays a data node, which must know the leader in order to leave.
+            NodeRole::Undecided | NodeRole::Tree => {
                 if let Some(data_node) = self.metadata.data_node {
                     // A stopping node must not rely on a count from before it began to drain.
                     let only_there = membership.only_there;
@@ -41,8 +45,6 @@ impl Node {
                     self.follow_as_data_node(leader, term, known);
                 }
             }
-            NodeRole::Tree if self.metadata.group.is_none() => self.return_to_group(),
-            NodeRole::Tree => self.metadata.data_node = None,
             NodeRole::Nothing => {
                 let group = self.metadata.group.as_ref();
                 // A delayed heartbeat must not make a current member of the Raft group discard its
@@ -99,13 +101,9 @@ impl Node {
         self.storage.reset(self.io.config.rate);
     }
 
-    /// Rejoins under a new ID, to become a metadata node again after discarding the log.
-    fn return_to_group(&mut self) {
+    fn may_return_to_group(&self) -> bool {
         let state = self.io.map.member(self.io.id).map(|member| member.state);
-        if self.leaving.is_leaving() || state != Some(MemberState::Live) {
-            return;
-        }
-        self.restart_as_new_member();
+        !self.leaving.is_leaving() && state == Some(MemberState::Live)
     }
 
     /// Whether this is a data node that is ready to start serving.
