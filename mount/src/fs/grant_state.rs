@@ -10,7 +10,7 @@ use super::requests::{Reply, Request};
 #[derive(Debug)]
 pub(super) struct Grant {
     pub reply: Reply,
-    /// The locked file, or the directory of the new name.
+    /// The locked or mapped file, or the directory of the new name.
     pub locked: InodeId,
     /// The files to bring up to date.
     pub files: Vec<InodeId>,
@@ -34,6 +34,10 @@ pub(super) struct Grants {
 impl Grants {
     pub fn is_empty(&self) -> bool {
         self.by_token.is_empty()
+    }
+
+    pub fn delays_read_of(&self, ino: InodeId) -> bool {
+        self.by_token.values().any(|it| it.locked == ino && matches!(it.reply, Reply::Bytes(_)))
     }
 
     pub fn on_session_lost(&mut self) {

@@ -5,6 +5,9 @@
 //! Creating a name exclusively counts as a grant too, because `mkdir`, `link`, `symlink` and
 //! `O_EXCL` serve as locks.
 //!
+//! So does rereading a mapped page that another mount has changed, because it may announce writes to
+//! another file. SQLite's readers learn of a checkpoint that way, after they have taken their lock.
+//!
 //! A grant has three steps, and skips the files that have had a lease since an earlier grant:
 //!
 //! 1. Drop the pages that have no shadow copy, because they would be written back in full.
@@ -44,6 +47,21 @@ impl Fs {
         }
         let unknown = BTreeSet::new();
         let grant = Grant { reply, locked, files, drained: 0, unknown, queries: 0, error: None };
+        self.grants.by_token.insert(token, grant);
+        self.drain_for_grant(now, token);
+        self.newly_blocked.extend(self.grants.by_token.contains_key(&token).then_some(token));
+    }
+
+    /// Completes a read that shows changes to pages of `mapped`.
+    pub(super) fn grant_pages(&mut self, now: Time, token: u64, mapped: InodeId, reply: Reply) {
+        let mut files = self.kernel_cache.unverified_files(has_lease(&self.core, now));
+        // A delayed read keeps its pages locked, so two of them must not wait for each other.
+        files.retain(|&ino| {
+            ino != mapped && self.kernel_cache.has_pages(ino) && !self.grants.delays_read_of(ino)
+        });
+        let (drained, unknown) = (files.len(), BTreeSet::new());
+        let grant =
+            Grant { reply, locked: mapped, files, drained, unknown, queries: 0, error: None };
         self.grants.by_token.insert(token, grant);
         self.drain_for_grant(now, token);
         self.newly_blocked.extend(self.grants.by_token.contains_key(&token).then_some(token));

@@ -230,6 +230,12 @@ impl Fs {
             }
             request => request,
         };
+        if let Request::Read { ino, range, paged: true, .. } = request
+            && self.shadow_pages.is_mappable(ino)
+            && !self.core.has_exclusive_write(now, ino)
+        {
+            state.reread = Some((ino, self.shadow_pages.contents(ino, range.offset..range.end())));
+        }
         if let Request::Write { handle, .. } = request
             && self.kernel_cache.bypasses_pages(&request)
         {
@@ -728,6 +734,11 @@ impl Fs {
             && !matches!(reply, Reply::Error(_))
         {
             return self.grant(now, token, ino, reply);
+        }
+        if let (Some((ino, old)), Reply::Bytes(new)) = (state.reread.take(), &reply)
+            && old != *new
+        {
+            return self.grant_pages(now, token, ino, reply);
         }
         self.send_reply(now, token, reply);
     }

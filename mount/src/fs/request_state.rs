@@ -23,6 +23,9 @@ pub struct RequestState {
     pub written: Option<InodeId>,
     /// The file being locked, or the directory of a new name; see `grants.rs`.
     pub locked: Option<InodeId>,
+    /// The file being read into pages that may be mapped, and what they held before; see
+    /// `grants.rs`.
+    pub reread: Option<(InodeId, Vec<u8>)>,
     /// How the reply affects the shadow pages. These are copies of the pages that the kernel has
     /// read, kept to detect which bytes a mapping modified; see [`crate::fs::mmap::shadow_pages`].
     pub pages: Option<PageChange>,

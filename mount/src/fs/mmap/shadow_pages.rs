@@ -277,6 +277,13 @@ impl ShadowPages {
         })
     }
 
+    /// The shadow copies in the range, one after another.
+    pub(crate) fn contents(&self, ino: InodeId, bytes: Range<u64>) -> Vec<u8> {
+        let pages = bytes.start / PAGE_BYTES as u64..bytes.end.div_ceil(PAGE_BYTES as u64);
+        let shadows = self.shadows.range((ino, pages.start)..(ino, pages.end));
+        Vec::from_iter(shadows.map(|(_, shadow)| &shadow.bytes[..])).concat()
+    }
+
     /// Records that the kernel's size is `bytes.start`, for the pages up to `bytes.end`.
     pub(crate) fn mark_beyond_size(&mut self, ino: InodeId, bytes: Range<u64>) {
         if bytes.is_empty() {

@@ -307,3 +307,32 @@ fn mapped_stores_keep_appends_of_a_starved_writer() {
         assert_same(&fs::read(&paths[1]).unwrap()[1..], &content[1..], "the records");
     });
 }
+
+/// A reader of SQLite learns from its mapped index, without another lock, that the database file
+/// has changed.
+#[test]
+fn changed_mapping_shows_earlier_writes_to_other_files() {
+    require!(Fuse);
+    const LAST: u8 = 100;
+    let mounts = Mounts::new();
+    let [index, data] = [(); 2].map(|()| {
+        mounts.new_cached_file(&[0; 4096]).map(|path| open(&path, OFlag::O_RDWR).unwrap())
+    });
+    let [index_view, data_view] =
+        [&index, &data].map(|files| Mapping::new(&files[1], 4096, MapMode::SharedWrite).unwrap());
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(|| {
+            for value in 1..=LAST {
+                [&data, &index].iter().for_each(|it| it[0].write_all_at(&[value], 0).unwrap());
+            }
+        });
+        while !writer.is_finished() {
+            // After a read(2), the mount leaves the file's pages in place for a while.
+            read(&data[1], 0, 1).unwrap();
+            for _ in 0..20 {
+                let [announced, found] = [&index_view, &data_view].map(|it| it.load(0, 1).unwrap());
+                assert!(found >= announced, "{found:?} after {announced:?}");
+            }
+        }
+    });
+}
