@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use dfs_client::Call;
-use dfs_node::node::Start;
+use dfs_node::node::{Node, Start};
 use dfs_proto::health::{self, Code};
 use dfs_proto::level::Level;
 use dfs_proto::random::Random;
@@ -200,8 +200,11 @@ impl Operator {
         }
         let is_raised =
             |site: &Site| site.leader().is_some_and(|leader| leader.map().level.0 == Level::OWN);
-        // A dead voter that an older release could not retire is expected back for ten minutes.
-        self.site.wait(600, is_raised);
+        let has_dead_voter =
+            |leader: &Node| leader.map().voters.iter().any(|voter| !leader.map().is_live(*voter));
+        if !self.site.wait(200, is_raised) && self.site.leader().is_some_and(has_dead_voter) {
+            self.add_large_machine();
+        }
         self.site.expect("the new level", is_raised);
         Some(())
     }
