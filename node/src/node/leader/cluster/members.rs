@@ -536,7 +536,7 @@ impl Members {
                 halted: answered.is_none_or(|contact| contact.load.metadata_report.is_halted),
                 // Until the member has responded to this leader, assume that it has discarded its
                 // log.
-                needs_new_id: has_chunks
+                needs_new_id: (has_chunks || departures.is_signalled(member.id))
                     && answered.is_none_or(|contact| contact.load.has_left_group),
                 has_sole_replicas: metadata.namespace.unreplicated_on(member.id) > 0,
                 slow: self.slow.contains_key(&member.id),

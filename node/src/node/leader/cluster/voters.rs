@@ -125,11 +125,12 @@ fn plan_learners(
     let others = others.into_iter().filter(|status| status.node != me);
     // Keep draining members of the Raft group as learners. They may recently have been voters, and
     // the leader still relies on their state.
-    let (leaving, staying): (Vec<&MemberStatus>, Vec<_>) =
-        others.partition(|member| member.live && member.leaving);
-    // A draining node takes no new ID, so a pending promotion is withdrawn. Otherwise neither that
-    // node nor the leader would count its sole replicas.
+    // A stopping node takes no new ID, so a pending promotion is withdrawn. Otherwise neither that
+    // node nor the leader would plan its repairs, or count its sole replicas.
     let awaits_new_id = |member: &MemberStatus| member.needs_new_id && !member.halted;
+    let (leaving, staying): (Vec<&MemberStatus>, Vec<_>) = others.partition(|member| {
+        member.live && member.leaving || member.waits_to_leave && awaits_new_id(member)
+    });
     let keeps_log = |member: &&MemberStatus| has_log(member) && !awaits_new_id(member);
     let leaving: Vec<_> =
         leaving.into_iter().filter(|member| keeps_log(member) || !is_limited).collect();
