@@ -5,8 +5,8 @@
 //! Creating a name exclusively counts as a grant too, because `mkdir`, `link`, `symlink` and
 //! `O_EXCL` serve as locks.
 //!
-//! So does rereading a mapped page that another mount has changed, because it may announce writes to
-//! another file. SQLite's readers learn of a checkpoint that way, after they have taken their lock.
+//! So does rereading a mapped page that another mount has changed, because it may announce writes
+//! to another file. SQLite's readers learn of a checkpoint that way, after taking their lock.
 //!
 //! A grant has three steps, and skips the files that have had a lease since an earlier grant:
 //!

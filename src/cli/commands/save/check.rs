@@ -6,10 +6,12 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use dfs_proto::types::{Name, Replicas};
 
-use super::forks;
 use super::format::{self, Entry, Kind, Manifest, ObjectName};
 use super::packs::Packs;
 use crate::output::progress::Progress;
+
+/// A smaller subtree is restored as a copy even if it repeats, which is faster than a fork.
+const FORK_FILES_MIN: u64 = 64;
 
 /// The size of a saved subtree, and any damage found in it.
 #[derive(Default)]
@@ -35,6 +37,11 @@ pub enum Depth<'a> {
     Existence,
     /// Also read them and verify their hashes, which is slow.
     Bytes(&'a mut Progress),
+}
+
+/// Whether a repetition of this directory may be restored as a fork.
+pub fn is_worth_forking(entry: &Entry) -> bool {
+    entry.files >= Some(FORK_FILES_MIN)
 }
 
 /// Reads a list object, which holds part of a directory's entries.
@@ -93,7 +100,7 @@ pub fn check(packs: &mut Packs, root: &Entry, display_path: &str, depth: Depth<'
                 match entry.kind {
                     Kind::Directory => {
                         let is_fork = is_fork
-                            || forks::is_candidate(&entry) && !sources.insert(entry.names.clone());
+                            || is_worth_forking(&entry) && !sources.insert(entry.names.clone());
                         pending.push((entry.names, display_path, is_fork))
                     }
                     _ => checker.add_file(packs, &entry, &display_path),

@@ -9,14 +9,12 @@ use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, InodeId, Name};
 use dfs_proto::wire::namespace::{Fork, Op, OpReply, Query, QueryReply, SetAttributes, SetTime};
 
-use super::check::{child_path, read_list};
+use super::check::{child_path, is_worth_forking, read_list};
 use super::format::{Entry, Kind, ObjectName};
 use super::packs::Packs;
 use crate::failure::Failure;
 
-/// Smaller subtrees are copied, which is faster.
-const FILES_MIN: u64 = 64;
-/// Deeper subtrees are copied too, which bounds the recursion.
+/// Deeper subtrees are copied, which bounds the recursion.
 const HEIGHT_MAX: u32 = 256;
 
 /// The list objects of a directory, which identify everything below it.
@@ -41,15 +39,10 @@ pub struct Forks {
     pending: Vec<PendingFork>,
 }
 
-/// Whether a repetition of this directory may be restored as a fork.
-pub fn is_candidate(entry: &Entry) -> bool {
-    entry.files >= Some(FILES_MIN)
-}
-
 impl Forks {
     /// Returns whether the entry is left to [`Forks::into_pending`].
     pub fn defer(&mut self, packs: &mut Packs, parent: InodeId, path: &str, entry: &Entry) -> bool {
-        if !is_candidate(entry) {
+        if !is_worth_forking(entry) {
             return false;
         }
         let Some(source) = self.sources.get(&entry.names).cloned() else {
@@ -72,8 +65,8 @@ impl Forks {
         self.pending
     }
 
-    /// The number of levels in a subtree. `None` if it cannot be forked: a fork would split its hard
-    /// links, and would lack its quotas, which are restored last.
+    /// The number of levels in a subtree. `None` if it cannot be forked: a fork would split its
+    /// hard links, and would lack its quotas, which are restored last.
     fn height(&mut self, packs: &mut Packs, contents: &Contents, limit: u32) -> Option<u32> {
         if let Some(known) = self.heights.get(contents) {
             return known.filter(|height| *height <= limit);
