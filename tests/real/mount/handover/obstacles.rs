@@ -272,16 +272,20 @@ const DEFAULT_SOCKETS: &str = r#"
     as_user() {
         setpriv --reuid=65534 --regid=65534 --clear-groups ./dfs-mount "$@" "$nodes" point
     }
+    # The two processes' own calls, which wake each other, may not have returned yet.
+    unmount_when_idle() {
+        timeout 60 sh -c 'until umount point; do sleep 0.01; done'
+    }
 
     as_user
     mkdir user && install -d -o 65534 -m 700 user/65534
     as_user --replace
-    umount point
+    unmount_when_idle
     as_user
     test -S user/65534/dfs-mount-*.sock
     ./dfs-mount --replace "$nodes" point 2>&1 | grep 'it belongs to user 65534'
     as_user --replace
-    umount point
+    unmount_when_idle
 
     mount -o remount,bind,ro /run
     ./dfs-mount "$nodes" point 2>&1 | grep 'no guard.*cannot create /run/dfs-mount-'
