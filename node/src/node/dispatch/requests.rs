@@ -604,6 +604,7 @@ impl Node {
             Ok(_) if !may_join || !self.io.is_link_open(reply_to.link) => {
                 self.fail(reply_to, Status::Busy)
             }
+            Ok(_) if leader.departures.is_released(node) => self.fail(reply_to, Status::Busy),
             // The joining node's protocol level is too low to decode the cluster's log entries.
             Ok(_) if self.io.level_of(reply_to.link) < self.metadata.namespace.level() => {
                 tracing::warn!(%node, %address, "a node cannot join because its release is too \

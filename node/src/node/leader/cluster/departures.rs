@@ -42,6 +42,8 @@ const OVERDUE_AFTER: Duration = Duration::from_secs(3);
 pub struct Departures {
     /// The live members that have asked to leave, and when they first did.
     signalled: BTreeMap<NodeId, Time>,
+    /// The members that were told to exit. A late join request must not readmit them.
+    released: BTreeSet<NodeId>,
     /// The members that are neither signalled nor draining.
     staying: BTreeSet<NodeId>,
     /// The members that go first, which may be gone already. Empty if none can.
@@ -70,6 +72,10 @@ impl Departures {
 
     pub fn is_signalled(&self, node: NodeId) -> bool {
         self.signalled.contains_key(&node)
+    }
+
+    pub fn is_released(&self, node: NodeId) -> bool {
+        self.released.contains(&node)
     }
 
     /// Whether this draining member may vote. Otherwise the few members that stay would have to do
@@ -112,6 +118,7 @@ impl Departures {
                 && saves.may_release(&metadata.namespace, node)
             {
                 self.signalled.remove(&node);
+                self.released.insert(node);
                 metadata.propose_for(io, reply_to, Command::MarkDead { node });
                 return;
             }
@@ -139,6 +146,7 @@ impl Departures {
         }
         let has_failed = self.signalled.keys().any(|&node| !io.map.is_live(node));
         self.signalled.retain(|&node, _| io.map.is_live(node));
+        self.released.retain(|&node| io.map.member(node).is_some());
         let live = io.map.members.iter().filter(|member| member.state == MemberState::Live);
         let staying = live.map(|member| member.id).filter(|&node| !self.is_signalled(node));
         let staying = BTreeSet::from_iter(staying);
