@@ -20,6 +20,30 @@ pub(super) struct Grant {
     pub unknown: BTreeSet<InodeId>,
     pub queries: usize,
     pub error: Option<Status>,
+    /// The barrier of step 3.
+    pub barrier: Option<u64>,
+    /// The files that were taken out of `files` to drop their pages around held reads.
+    pub partly_locked: Vec<InodeId>,
+}
+
+impl Grant {
+    pub fn new(reply: Reply, locked: InodeId, files: Vec<InodeId>) -> Self {
+        Grant {
+            reply,
+            locked,
+            files,
+            drained: 0,
+            unknown: BTreeSet::new(),
+            queries: 0,
+            error: None,
+            barrier: None,
+            partly_locked: Vec::new(),
+        }
+    }
+
+    pub fn is_read(&self) -> bool {
+        matches!(self.reply, Reply::Bytes(_))
+    }
 }
 
 /// The grants in progress.
@@ -36,8 +60,8 @@ impl Grants {
         self.by_token.is_empty()
     }
 
-    pub fn delays_read_of(&self, ino: InodeId) -> bool {
-        self.by_token.values().any(|it| it.locked == ino && matches!(it.reply, Reply::Bytes(_)))
+    pub fn delayed_read(&self) -> Option<u64> {
+        self.by_token.iter().find_map(|(token, grant)| grant.is_read().then_some(*token))
     }
 
     pub fn on_session_lost(&mut self) {

@@ -13,8 +13,10 @@
 //! 1. Drop the pages that have no shadow copy, because they would be written back in full.
 //! 2. Fetch the attributes, which shows whether the file has changed.
 //! 3. Refresh the files that have.
-
-use std::collections::BTreeSet;
+//!
+//! A delayed read keeps its pages locked, so two of them would block each other's refreshes. Only
+//! one is therefore delayed at a time. The others are held, and repeated after it. In their files,
+//! step 3 drops just the remaining pages.
 
 use dfs_client::Call;
 use dfs_client::internal::has_lease;
@@ -25,7 +27,8 @@ use dfs_proto::wire::namespace::{Query, QueryReply};
 
 use super::grant_state::Grant;
 use super::kernel_cache::DrainScope;
-use super::mmap::barriers::Blocked;
+use super::mmap::barriers::{Blocked, Pending, parts_around};
+use super::request_state::Reread;
 use super::requests::Reply;
 use super::{Fs, GRANT_BITS, with_leases};
 
@@ -45,23 +48,29 @@ impl Fs {
         } else if !files.contains(&locked) {
             files.push(locked);
         }
-        let unknown = BTreeSet::new();
-        let grant = Grant { reply, locked, files, drained: 0, unknown, queries: 0, error: None };
-        self.grants.by_token.insert(token, grant);
-        self.drain_for_grant(now, token);
-        self.newly_blocked.extend(self.grants.by_token.contains_key(&token).then_some(token));
+        self.begin_grant(now, token, Grant::new(reply, locked, files));
     }
 
-    /// Completes a read that shows changes to pages of `mapped`.
-    pub(super) fn grant_pages(&mut self, now: Time, token: u64, mapped: InodeId, reply: Reply) {
+    /// Completes a read that shows changes to mapped pages.
+    pub(super) fn grant_pages(&mut self, now: Time, token: u64, read: Box<Reread>, reply: Reply) {
         let mut files = self.kernel_cache.unverified_files(has_lease(&self.core, now));
-        // A delayed read keeps its pages locked, so two of them must not wait for each other.
-        files.retain(|&ino| {
-            ino != mapped && self.kernel_cache.has_pages(ino) && !self.grants.delays_read_of(ino)
-        });
-        let (drained, unknown) = (files.len(), BTreeSet::new());
-        let grant =
-            Grant { reply, locked: mapped, files, drained, unknown, queries: 0, error: None };
+        files.retain(|&ino| ino != read.ino && self.kernel_cache.has_pages(ino));
+        let Some(delayed) = self.grants.delayed_read().filter(|_| !files.is_empty()) else {
+            let grant = Grant { drained: files.len(), ..Grant::new(reply, read.ino, files) };
+            return self.begin_grant(now, token, grant);
+        };
+        self.start_after(delayed, Pending::new(token, read.context, read.request.clone()));
+        self.request_states.entry(token).or_default().reread = Some(read);
+        // Its step 3 may be blocked on the pages of this read, so start that again.
+        if let Some(barrier) = self.pending_grant(delayed).barrier.take() {
+            self.barriers.take(barrier);
+            let grant = self.pending_grant(delayed);
+            grant.files.append(&mut grant.partly_locked);
+            self.refresh_for_grant(now, delayed);
+        }
+    }
+
+    fn begin_grant(&mut self, now: Time, token: u64, grant: Grant) {
         self.grants.by_token.insert(token, grant);
         self.drain_for_grant(now, token);
         self.newly_blocked.extend(self.grants.by_token.contains_key(&token).then_some(token));
@@ -81,6 +90,7 @@ impl Fs {
             }
         }
         let grant = self.grants.by_token.get_mut(&token).expect("the grant is in progress");
+        (grant.barrier, grant.partly_locked) = (None, Vec::new());
         for &ino in grant.files.iter().filter(|ino| !self.kernel_cache.is_version_known(now, **ino))
         {
             grant.unknown.insert(ino);
@@ -123,6 +133,20 @@ impl Fs {
         // The reply itself waits for the refresh of the locked file.
         grant.files.retain(|ino| *ino != grant.locked);
         let id = self.barriers.next_id();
+        grant.barrier = Some(id);
+        if grant.is_read() {
+            let is_blocked = |ino: &mut InodeId| {
+                self.kernel_cache.may_have_old_pages(*ino, true)
+                    && !self.barriers.locked_pages(*ino).is_empty()
+            };
+            grant.partly_locked.extend(grant.files.extract_if(.., is_blocked));
+        }
+        if !grant.partly_locked.is_empty() {
+            let around = |&ino: &InodeId| parts_around(ino, self.barriers.locked_pages(ino));
+            let parts = grant.partly_locked.iter().flat_map(around).collect();
+            self.barriers.insert(id, Blocked::Grant { token });
+            return self.kernel_cache.drop_parts(now, id, parts, self.config.op_timeout);
+        }
         let directory = (grant.reply != Reply::Done).then_some(grant.locked);
         match self.kernel_cache.refresh_files(now, id, &grant.files, directory) {
             true => self.barriers.insert(id, Blocked::Grant { token }),
@@ -134,7 +158,7 @@ impl Fs {
     pub(super) fn end_grant(&mut self, now: Time, token: u64, error: Option<Status>) {
         let Grant { reply, .. } = self.grants.by_token.remove(&token).expect("it is in progress");
         let error = error.filter(|_| reply == Reply::Done);
-        self.send_reply(now, token, error.map_or(reply, Reply::Error));
+        self.finish_request(now, token, error.map_or(reply, Reply::Error));
     }
 
     fn pending_grant(&mut self, token: u64) -> &mut Grant {

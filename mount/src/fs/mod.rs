@@ -41,7 +41,7 @@ use dfs_proto::wire::namespace::{AllocateMode, LockWait, OpReply, Query, QueryRe
 use crate::fs::kernel_cache::{CacheOutput, DrainScope, KernelCache, Leases, SizeExtension};
 use crate::fs::mmap::reservations::{Hold, MappedSpace, SpaceOutcome};
 use crate::fs::mmap::shadow_pages::ShadowPages;
-use crate::fs::request_state::{PageChange, RequestState, RequestStates};
+use crate::fs::request_state::{PageChange, RequestState, RequestStates, Reread};
 use crate::fs::requests::{
     CachePolicy, Context, KernelInvalidation, Listing, Reply, Request, Token, WriteKind,
 };
@@ -234,7 +234,8 @@ impl Fs {
             && self.shadow_pages.is_mappable(ino)
             && !self.core.has_exclusive_write(now, ino)
         {
-            state.reread = Some((ino, self.shadow_pages.contents(ino, range.offset..range.end())));
+            let old = self.shadow_pages.contents(ino, range.offset..range.end());
+            state.reread = Some(Box::new(Reread { ino, context, request: request.clone(), old }));
         }
         if let Request::Write { handle, .. } = request
             && self.kernel_cache.bypasses_pages(&request)
@@ -709,11 +710,7 @@ impl Fs {
         {
             return self.finish_request(now, token, Reply::Error(Status::NotPermitted));
         }
-        let undrained = Vec::new();
-        self.start_in_order(
-            now,
-            Pending { token, context, request, interrupted: false, undrained },
-        );
+        self.start_in_order(now, Pending::new(token, context, request));
     }
 
     fn finish_request(&mut self, now: Time, token: u64, reply: Reply) {
@@ -725,20 +722,20 @@ impl Fs {
             self.translator.on_stores_lost(ino, *status, is_writable);
             self.recorder.iter_mut().for_each(Recorder::sweep_now);
         }
-        let may_have_holes = |ino| self.core.may_have_holes(ino);
-        if let Some(hold) = self.mapped_space.hold_reply(now, token, state, &reply, may_have_holes)
-        {
-            return self.on_hold(now, token, hold);
-        }
-        if let Some(ino) = state.locked
+        if let Some(ino) = state.locked.take()
             && !matches!(reply, Reply::Error(_))
         {
             return self.grant(now, token, ino, reply);
         }
-        if let (Some((ino, old)), Reply::Bytes(new)) = (state.reread.take(), &reply)
-            && old != *new
+        if let Reply::Bytes(new) = &reply
+            && let Some(reread) = state.reread.take_if(|reread| reread.old != *new)
         {
-            return self.grant_pages(now, token, ino, reply);
+            return self.grant_pages(now, token, reread, reply);
+        }
+        let may_have_holes = |ino| self.core.may_have_holes(ino);
+        if let Some(hold) = self.mapped_space.hold_reply(now, token, state, &reply, may_have_holes)
+        {
+            return self.on_hold(now, token, hold);
         }
         self.send_reply(now, token, reply);
     }

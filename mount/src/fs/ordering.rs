@@ -17,9 +17,7 @@ use super::{Fs, RESERVATION_BIT};
 impl Fs {
     pub(super) fn start_in_order(&mut self, now: Time, mut pending: Pending) {
         if let Some(earlier) = self.preceding_request(&pending) {
-            self.newly_blocked.push(pending.token);
-            let id = self.barriers.add(Blocked::Request(pending));
-            return self.after_reply.entry(earlier).or_default().push(id);
+            return self.start_after(earlier, pending);
         }
         if self.config.sabotage == Some(InjectedBug::StoresLeftBehind) {
             return self.resume(now, Blocked::Request(pending));
@@ -35,6 +33,13 @@ impl Fs {
             Some((ino, scope)) => self.drain_first(now, ino, scope, Blocked::Request(pending)),
             None => self.resume(now, Blocked::Request(pending)),
         }
+    }
+
+    /// Holds a request until the reply to `earlier` is sent.
+    pub(super) fn start_after(&mut self, earlier: u64, pending: Pending) {
+        self.newly_blocked.push(pending.token);
+        let id = self.barriers.add(Blocked::Request(pending));
+        self.after_reply.entry(earlier).or_default().push(id);
     }
 
     /// The request whose reply this one must wait for.

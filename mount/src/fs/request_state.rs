@@ -8,7 +8,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use dfs_proto::types::{ByteRange, InodeId};
 
-use super::requests::OpenMode;
+use super::requests::{Context, OpenMode, Request};
 
 /// The state of in-flight requests, by token.
 pub type RequestStates = BTreeMap<u64, RequestState>;
@@ -23,9 +23,7 @@ pub struct RequestState {
     pub written: Option<InodeId>,
     /// The file being locked, or the directory of a new name; see `grants.rs`.
     pub locked: Option<InodeId>,
-    /// The file being read into pages that may be mapped, and what they held before; see
-    /// `grants.rs`.
-    pub reread: Option<(InodeId, Vec<u8>)>,
+    pub reread: Option<Box<Reread>>,
     /// How the reply affects the shadow pages. These are copies of the pages that the kernel has
     /// read, kept to detect which bytes a mapping modified; see [`crate::fs::mmap::shadow_pages`].
     pub pages: Option<PageChange>,
@@ -34,6 +32,16 @@ pub struct RequestState {
     pub read: Option<(InodeId, ByteRange)>,
     /// The file whose mapped pages are being written back; see [`crate::fs::mmap::reservations`].
     pub written_back: Option<InodeId>,
+}
+
+/// A read into pages that may be mapped; see `grants.rs`.
+#[derive(Debug, PartialEq)]
+pub struct Reread {
+    pub ino: InodeId,
+    pub context: Context,
+    pub request: Request,
+    /// What the pages held before.
+    pub old: Vec<u8>,
 }
 
 /// How a successful reply affects the shadow pages.

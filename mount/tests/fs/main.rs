@@ -4,6 +4,7 @@
 mod costs;
 mod crashes;
 mod model;
+mod page_faults;
 mod quota_losses;
 mod world;
 

@@ -44,6 +44,8 @@ pub struct World {
     pub dirty_page: Option<(usize, Context, Request)>,
     /// If set, page range invalidations never complete, as if their writeback had stalled.
     pub stalls_ranges: bool,
+    /// If set, the last mount's invalidations are added here, and the test completes them.
+    pub running_invalidations: Option<Vec<(u64, KernelInvalidation)>>,
     /// The token of the last request.
     pub last_token: u64,
     /// Allocations by the mounts. Zero unless [`allocator::CountingAllocator`] is installed.
@@ -92,6 +94,7 @@ impl World {
             invalidations: Vec::new(),
             dirty_page: None,
             stalls_ranges: false,
+            running_invalidations: None,
             last_token: 0,
             allocated: Allocated::default(),
             wake_ups: 0,
@@ -189,6 +192,12 @@ impl World {
                     }
                     FsOutput::Event(event) => self.events.push(event),
                     FsOutput::Invalidate { id, invalidation } => {
+                        if let Some(running) = &mut self.running_invalidations
+                            && mount + 1 == self.mounts.len()
+                        {
+                            running.push((id, invalidation));
+                            continue;
+                        }
                         if matches!(
                             invalidation,
                             KernelInvalidation::Inode { .. }

@@ -19,11 +19,13 @@
 //!
 //! If the writeback stalls, a request fails. A recall cannot fail, so the file is fenced instead.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use dfs_proto::limits::FILE_BYTES_MAX;
+use dfs_proto::posix::pages::{PAGE_BYTES, touched};
 use dfs_proto::types::InodeId;
 
-use crate::fs::requests::{Context, Request};
+use crate::fs::requests::{Context, KernelInvalidation, Request};
 
 /// This bit is set in every barrier ID, because `KernelCache` uses one ID space for barriers and
 /// recalls.
@@ -41,6 +43,12 @@ pub struct Pending {
     pub undrained: Vec<InodeId>,
 }
 
+impl Pending {
+    pub fn new(token: u64, context: Context, request: Request) -> Self {
+        Pending { token, context, request, interrupted: false, undrained: Vec::new() }
+    }
+}
+
 /// The work that a barrier holds back.
 #[derive(Debug)]
 pub enum Blocked {
@@ -55,6 +63,16 @@ pub enum Blocked {
     /// Writebacks of pages dirtied before the session was lost. All of them are rejected, because
     /// the kernel may use the handle of any process that maps the file, so the writer is unknown.
     StaleWritebacks { ino: InodeId },
+}
+
+/// Invalidations for all of a file but the `locked` ranges of pages, on which they would block.
+pub fn parts_around(ino: InodeId, locked: BTreeSet<(u64, u64)>) -> Vec<KernelInvalidation> {
+    let (mut parts, mut first) = (Vec::new(), 0);
+    for (end, next) in locked.into_iter().chain([(FILE_BYTES_MAX / PAGE_BYTES, 0)]) {
+        parts.extend((first < end).then_some(KernelInvalidation::Pages { ino, first, end }));
+        first = first.max(next);
+    }
+    parts
 }
 
 /// The active barriers.
@@ -93,6 +111,17 @@ impl Barriers {
             Blocked::Request(pending) => Some(pending),
             _ => None,
         })
+    }
+
+    /// The ranges of a file's pages that held reads keep locked.
+    pub fn locked_pages(&self, file: InodeId) -> BTreeSet<(u64, u64)> {
+        let pages = |pending: &Pending| match pending.request {
+            Request::Read { ino, range, paged: true, .. } if ino == file => {
+                Some(touched(range.offset, range.end()))
+            }
+            _ => None,
+        };
+        self.requests().filter_map(pages).collect()
     }
 
     /// Rejects the file's writebacks until the barrier `id` completes.

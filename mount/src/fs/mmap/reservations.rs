@@ -21,12 +21,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_proto::countdown::Countdown;
-use dfs_proto::limits::{self, FILE_BYTES_MAX};
+use dfs_proto::limits;
 use dfs_proto::posix::pages::{PAGE_BYTES, touched};
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{ByteRange, InodeId};
 
+use crate::fs::mmap::barriers::parts_around;
 use crate::fs::request_state::{RequestState, RequestStates};
 use crate::fs::requests::{KernelInvalidation, Reply, Request, WriteKind};
 
@@ -392,14 +393,7 @@ impl MappedSpace {
         let files: BTreeSet<InodeId> = pages.keys().map(|(ino, _)| *ino).collect();
         let mut parts = Vec::new();
         for ino in files {
-            let mut first = 0;
-            let locked = locked.remove(&ino).unwrap_or_default();
-            for (end, next) in locked.into_iter().chain([(FILE_BYTES_MAX / PAGE_BYTES, 0)]) {
-                if first < end {
-                    parts.push(KernelInvalidation::Pages { ino, first, end });
-                }
-                first = first.max(next);
-            }
+            parts.extend(parts_around(ino, locked.remove(&ino).unwrap_or_default()));
         }
         if !parts.is_empty() {
             self.dropping.insert(token, (pages, Countdown::new(now, limits::RESERVE_PAUSE)));
@@ -571,7 +565,7 @@ mod tests {
         let outcome = space.on_reservation(now, 4, &states, Err(Status::NoSpace));
         let Some(SpaceOutcome::Drop { parts }) = outcome else { panic!("{outcome:?}") };
         let part = |first, end| KernelInvalidation::Pages { ino: INO, first, end };
-        assert_eq!(parts, [part(0, 24), part(26, FILE_BYTES_MAX / page)]);
+        assert_eq!(parts, [part(0, 24), part(26, limits::FILE_BYTES_MAX / page)]);
         // Meanwhile one dirty page is written back, and two pages are reread.
         assert_eq!(space.on_write(&states, INO, 10 * page, page as usize), page);
         read(&mut space, 5, 20);
