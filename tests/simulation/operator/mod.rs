@@ -22,7 +22,7 @@ use operations::{Mix, OPERATIONS, Operator};
 const DEFAULT_SEEDS: u64 = 48;
 /// In the first, all machines restart, and an outage delays the request of one to a new leader. In
 /// the others, the leader wants a stopping data node to become a metadata node.
-const REGRESSION_SEEDS: [u64; 3] = [365, 31_001_936, 40_009_914];
+const REGRESSION_SEEDS: [u64; 4] = [365, 31_001_936, 40_002_777, 40_009_914];
 /// These run with [`Mix::Quick`]. The first two restart all machines right after a removal, during
 /// an outage. In the third, the holders of a journaled chunk drain while the other nodes are full.
 /// In the fourth, the only standbys for a draining voter are on a machine that has two votes
