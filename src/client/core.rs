@@ -361,7 +361,7 @@ impl Core {
             self.refresh_map_if_needed();
             let calls = &mut self.calls;
             let cluster = &mut self.cluster;
-            if let Some(event) = calls.data.locks.poll() {
+            if let Some(event) = calls.data.locks.poll(cluster) {
                 calls.on_lock_event(cluster, event);
             } else if let Some(ino) = cluster.write_returns.pop_front() {
                 calls.return_recalled(cluster, ino);
@@ -500,7 +500,7 @@ impl Core {
         // Do this before `on_map_reply` below. If the request that just failed was a map request,
         // it still counts as in flight here, so it is retried by a timer instead of immediately.
         self.refresh_map_if_needed();
-        let Completed { purpose, body, result, .. } = completed;
+        let Completed { purpose, body, result, is_first_attempt, .. } = completed;
         let calls = &mut self.calls;
         let cluster = &mut self.cluster;
         if let Ok(Response::QueryReply { answer: QueryReply::Directory { .. }, .. }) = &result {
@@ -512,7 +512,7 @@ impl Core {
                     self.end(Status::SessionGone, None);
                 }
             }
-            RequestPurpose::Lock(id) => calls.data.locks.on_reply(cluster, id, result),
+            RequestPurpose::Lock(id) => calls.data.locks.on_reply(cluster, id, result, is_first_attempt),
             RequestPurpose::OpenSession => self.on_session_opened(result),
             RequestPurpose::RenewSession => self.on_session_renewed(result),
             RequestPurpose::Map => self.on_map_reply(result),

@@ -308,8 +308,7 @@ impl Calls {
     /// Serves a query from local state, or sends it to the leader.
     fn begin_query(&mut self, cluster: &mut Cluster, id: CallId, token: Token, query: Query) {
         if let Query::TestLock { ino, .. } = query {
-            let may_grant = self.may_lock_locally(cluster, ino);
-            if let Some(found) = self.data.locks.test(&query).filter(|_| may_grant) {
+            if let Some(found) = self.data.locks.test(cluster, &query) {
                 return cluster.complete_call(token, Ok(Reply::Query(found)));
             }
             // The leader does not know the locks that this session granted locally, and this
@@ -792,15 +791,6 @@ impl Calls {
 
     // --- locks
 
-    /// Whether this session may grant locks on the file locally. The session must hold the write
-    /// delegation, and must neither hold nor be requesting a lock on the file from the cluster.
-    fn may_lock_locally(&self, cluster: &Cluster, ino: InodeId) -> bool {
-        cluster.io.config.writeback
-            && self.data.locks.has_no_cluster_locks(ino)
-            && !cluster.cache.in_flight.is_changing_inode(ino)
-            && cluster.has_write_delegation(ino)
-    }
-
     fn begin_lock(
         &mut self,
         cluster: &mut Cluster,
@@ -809,25 +799,16 @@ impl Calls {
         ino: InodeId,
         lock: SetLock,
     ) {
-        let may_grant = self.may_lock_locally(cluster, ino);
-        match self.data.locks.set_local(ino, &lock, may_grant) {
-            LocalOutcome::Done => {
-                cluster.cache.delegations.mark_used(ino);
-                return cluster.complete_call(token, Ok(Reply::Done));
+        let route = self.data.locks.set_local(cluster, id, ino, &lock);
+        match route {
+            LocalOutcome::Done(result) => {
+                return cluster.complete_call(token, result.map(|()| Reply::Done));
             }
-            LocalOutcome::Publish => {
-                self.data.locks.publish(cluster, ino);
-                // While the local locks are being published to the cluster, a new lock call is
-                // deferred, but an unlock joins the lock queue. A deferred unlock could time out,
-                // and the published lock would then never be released.
-                if lock.mode.is_some() && self.data.locks.await_published(ino, id) {
-                    return self.postpone(
-                        cluster,
-                        Submitted { id, token, call: Call::Lock { ino, lock } },
-                    );
-                }
+            LocalOutcome::Postponed => {
+                let call = Call::Lock { ino, lock };
+                return self.postpone(cluster, Submitted { id, token, call });
             }
-            LocalOutcome::Forward => {}
+            LocalOutcome::Wait | LocalOutcome::Forward => {}
         }
         // After repeated exclusive locks, request a write delegation so that further ones can be
         // granted locally. Shared locks do not count: they suggest other readers, which would lose
@@ -837,7 +818,7 @@ impl Calls {
         if lock.mode == Some(LockMode::Exclusive) && is_file {
             cluster.on_written_through(ino, FileKind::File);
         }
-        match self.data.locks.begin(cluster, id, ino, &lock) {
+        match self.data.locks.begin(cluster, id, ino, &lock, route) {
             Some(result) => cluster.complete_call(token, result.map(|()| Reply::Done)),
             None => self.data.register_call(cluster, Caller::application(id, token), Work::Lock),
         }
@@ -851,6 +832,9 @@ impl Calls {
             LockEvent::Published(ino, waiting) => {
                 self.continue_return(cluster, ino);
                 waiting.into_iter().for_each(|call| self.resume(cluster, call));
+            }
+            LockEvent::Settled(waiting) => {
+                waiting.into_iter().for_each(|call| self.resume(cluster, call))
             }
         }
     }

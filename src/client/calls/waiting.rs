@@ -11,7 +11,8 @@
 //! - While memory mappings are being written, a write to a delegated file may also wait for calls
 //!   of this session that change only that file. It must not wait for directory changes or
 //!   `copy_file_range`, which may be blocked at the leader behind sessions that want this file.
-//! - A blocking lock (`F_SETLKW`) waits for the lock's holder, until a signal arrives.
+//! - A blocking lock (`F_SETLKW`) waits for the lock's holder, until a signal arrives. Under a
+//!   delegation, any lock may first wait for the session's lock requests in flight on the file.
 //! - A request to the leader may wait for the session to open, for journal entries on the same
 //!   inodes, for one of 1,024 request numbers, and for its reply. It times out after 10 s, unless
 //!   the journal is making progress.

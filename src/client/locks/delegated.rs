@@ -1,9 +1,9 @@
 //! The table of locks granted locally under a write delegation.
 //!
 //! Programs such as SQLite lock for every transaction, usually without contention from other
-//! machines. The delegation holder therefore grants locks without contacting the leader, as long as
-//! the log contains no lock on the file. The cost is that the first lock from another machine waits
-//! until the delegation is recalled and the local locks are published in the log.
+//! machines. The delegation holder therefore grants locks without contacting the leader. The cost
+//! is that the first lock from another machine waits until the delegation is recalled and the local
+//! locks are published in the log.
 
 use std::collections::BTreeMap;
 
@@ -28,6 +28,10 @@ impl LocalLocks {
         self.tables.get(&ino)
     }
 
+    pub(super) fn tables(&self) -> impl Iterator<Item = &LockTable> {
+        self.tables.values()
+    }
+
     /// Whether the owner has a lock that overlaps the range.
     pub(super) fn holds_in(&self, ino: InodeId, owner: LockOwner, range: LockRange) -> bool {
         self.table(ino).is_some_and(|table| table.holds_in(owner, range))
@@ -38,8 +42,8 @@ impl LocalLocks {
         self.count
     }
 
-    /// Sets or releases a lock. Returns false on a conflict or if a limit is exceeded. `published`
-    /// is the number of this session's locks in the log.
+    /// Sets or releases a lock. Returns false if a limit is exceeded. `published` is the number
+    /// of this session's locks in the log.
     pub(super) fn set(
         &mut self,
         ino: InodeId,
@@ -47,14 +51,7 @@ impl LocalLocks {
         lock: &SetLock,
         published: u64,
     ) -> bool {
-        let old = self.tables.get(&ino);
-        let blocked = |mode| {
-            old.is_some_and(|table| table.blockers(owner, lock.range, mode).next().is_some())
-        };
-        if lock.mode.is_some_and(blocked) {
-            return false;
-        }
-        let mut table = old.cloned().unwrap_or_default();
+        let mut table = self.tables.get(&ino).cloned().unwrap_or_default();
         let before = table.len() as u64;
         table.set(owner, lock.range, lock.mode, lock.pid);
         let after = table.len() as u64;
@@ -95,7 +92,7 @@ mod tests {
     const FILE: InodeId = InodeId(5);
 
     #[test]
-    fn local_lock_respects_conflicts_and_limits() {
+    fn local_lock_respects_limits() {
         let kind = LockKind::Flock;
         let range = LockRange::WHOLE;
         let wait = LockWait::Never;
@@ -104,7 +101,6 @@ mod tests {
         let lock = |key, mode| SetLock { kind, key, range, mode, wait, pid };
         let mut locks = LocalLocks::default();
         assert!(locks.set(FILE, owner(1), &lock(1, Some(LockMode::Exclusive)), 0));
-        assert!(!locks.set(FILE, owner(2), &lock(2, Some(LockMode::Shared)), 0));
         assert!(locks.has_any(FILE) && locks.holds_in(FILE, owner(1), range));
         locks.check_invariants();
         assert!(locks.set(FILE, owner(1), &lock(1, None), 0) && !locks.has_any(FILE));

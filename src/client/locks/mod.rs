@@ -9,10 +9,10 @@
 //!
 //! Under a write delegation, the session grants locks locally. When another client wants a lock,
 //! the leader recalls the delegation. Before returning the delegation, this session *publishes* its
-//! local locks by writing them to the log. It also publishes them when two local owners conflict,
-//! because only the cluster implements wait queues and deadlock detection.
+//! local locks by writing them to the log. Conflicts among its own owners are resolved [`local`]ly.
 
 mod delegated;
+mod local;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -22,9 +22,11 @@ use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{InodeId, SessionId};
 use dfs_proto::wire::message::{Request, Response};
-use dfs_proto::wire::namespace::{LockOutcome, LockWait, Op, OpReply, Query, QueryReply, SetLock};
+use dfs_proto::wire::namespace::{LockOutcome, LockWait, Op, OpReply, Query, SetLock};
 
 use self::delegated::LocalLocks;
+use self::local::Attempt;
+pub(crate) use self::local::LocalOutcome;
 use crate::cluster::Cluster;
 use crate::ids::CallId;
 use crate::io::Timer;
@@ -38,19 +40,15 @@ pub(crate) struct OwnerKey {
     pub(crate) key: u64,
 }
 
+impl OwnerKey {
+    /// The lowest key that an owner on this inode can have.
+    fn first_of(ino: InodeId) -> Self {
+        OwnerKey { ino, kind: LockKind::Flock, key: 0 }
+    }
+}
+
 /// Sets a range to a lock mode; `None` unlocks it.
 type LockStep = (LockRange, Option<LockMode>);
-
-/// The result of trying to handle a lock request locally.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum LocalOutcome {
-    /// The request was handled locally.
-    Done,
-    /// The request goes to the cluster, after any local locks on the file are published.
-    Publish,
-    /// The request goes to the cluster and does not depend on local locks.
-    Forward,
-}
 
 /// An event for the layer above.
 #[derive(Debug, PartialEq, Eq)]
@@ -59,6 +57,8 @@ pub(crate) enum LockEvent {
     Completed(CallId, Result<(), Status>),
     /// The log contains all locks of the file, so these calls can continue.
     Published(InodeId, Vec<CallId>),
+    /// A request that these calls were waiting for has been answered.
+    Settled(Vec<CallId>),
 }
 
 /// The requests of one owner on one inode.
@@ -78,8 +78,8 @@ enum Stage {
     Queued,
     /// In flight to the cluster.
     InFlight,
-    /// Blocked by a conflicting lock. The request is resent when the leader signals that the lock
-    /// may be free, or after a polling interval.
+    /// Blocked by a conflicting lock. The request is retried when the lock may be free, or after a
+    /// polling interval.
     Waiting,
 }
 
@@ -104,6 +104,10 @@ struct LockRequest {
     /// computed when it is sent, because the owner's other requests may change those locks until
     /// then.
     restores: bool,
+    /// The request has been sent, so the leader may have it in a wait queue.
+    was_sent: bool,
+    /// The blocked request is resent as soon as the file's locks are published.
+    is_due: bool,
 }
 
 /// The locks of one session.
@@ -121,6 +125,16 @@ pub(crate) struct Locks {
     publishing: BTreeMap<InodeId, (BTreeSet<CallId>, Vec<CallId>)>,
     requests: BTreeMap<CallId, LockRequest>,
     owners: BTreeMap<OwnerKey, OwnerRequests>,
+    /// Index of the `owners` that have a request in flight.
+    in_flight: BTreeSet<OwnerKey>,
+    /// Blocked requests that the cluster may have granted, or may yet grant unasked.
+    in_doubt: BTreeSet<(InodeId, CallId)>,
+    /// Calls that wait until no request on the file is in flight.
+    settling: BTreeMap<InodeId, Vec<CallId>>,
+    /// Files that may have blocked requests for which the leader will send no notice.
+    local_waits: BTreeSet<InodeId>,
+    /// Files whose blocked requests and postponed calls must try again.
+    changed: BTreeSet<InodeId>,
     /// Number of blocking requests, in any state.
     waits: usize,
     /// The number of requests without a caller.
@@ -141,7 +155,25 @@ impl LockRequest {
             in_doubt: false,
             must_succeed: false,
             restores: false,
+            was_sent: false,
+            is_due: false,
         }
+    }
+
+    fn next_step(&self) -> Option<SetLock> {
+        let &(range, mode) = self.steps.front()?;
+        let OwnerKey { kind, key, .. } = self.owner;
+        Some(SetLock { kind, key, range, mode, wait: self.wait, pid: self.pid })
+    }
+
+    /// Removes the request from the leader's wait queue.
+    fn leave_queue(&self, cluster: &mut Cluster) {
+        let Some(&(range, _)) = self.steps.front().filter(|_| self.was_sent) else { return };
+        let OwnerKey { ino, kind, key } = self.owner;
+        let query = Request::Query(Query::LeaveLockQueue { ino, kind, key, range });
+        let Cluster { io, requests, .. } = cluster;
+        let timeout = io.config.timing.attempt;
+        requests.send_request_within(io, query, Target::Leader, RequestPurpose::Ignored, timeout);
     }
 
     /// Whether the request is repeated until it succeeds: it releases, publishes or restores locks.
@@ -159,8 +191,11 @@ impl Locks {
         Locks { session, ..Locks::default() }
     }
 
-    /// Returns the next queued event.
-    pub(crate) fn poll(&mut self) -> Option<LockEvent> {
+    /// Wakes the requests that can continue, and returns the next queued event.
+    pub(crate) fn poll(&mut self, cluster: &mut Cluster) -> Option<LockEvent> {
+        while let Some(ino) = self.changed.pop_first() {
+            self.wake(cluster, ino);
+        }
         self.events.pop_front()
     }
 
@@ -212,53 +247,6 @@ impl Locks {
         self.publishing.contains_key(&ino)
     }
 
-    /// Whether none of this session's locks on the file is in the log or on its way there, which is
-    /// a precondition for granting locks locally.
-    pub(crate) fn has_no_cluster_locks(&self, ino: InodeId) -> bool {
-        // The lowest key that an owner on this inode can have.
-        let first = OwnerKey { ino, kind: LockKind::Flock, key: 0 };
-        let has_requests =
-            self.owners.range(first..).next().is_some_and(|(owner, _)| owner.ino == ino);
-        !self.is_publishing(ino) && !self.granted.contains_key(&ino) && !has_requests
-    }
-
-    /// Handles a request locally if possible. `may_grant` tells whether this session may grant
-    /// locks on the file.
-    pub(crate) fn set_local(
-        &mut self,
-        ino: InodeId,
-        lock: &SetLock,
-        may_grant: bool,
-    ) -> LocalOutcome {
-        let owner = self.owner(lock.kind, lock.key);
-        let publishing = self.is_publishing(ino);
-        // A local lock can always be released locally, even after the lease has expired.
-        let may_serve = match lock.mode {
-            Some(_) => may_grant,
-            None => self.delegated.holds_in(ino, owner, lock.range),
-        };
-        if may_serve && !publishing {
-            // Computed only here, because it scans possibly thousands of requests.
-            let published = self.published_count();
-            if self.delegated.set(ino, owner, lock, published) {
-                return LocalOutcome::Done;
-            }
-        }
-        let unlocks_nothing_here = lock.mode.is_none() && !may_serve && !publishing;
-        if unlocks_nothing_here { LocalOutcome::Forward } else { LocalOutcome::Publish }
-    }
-
-    /// Serves `F_GETLK` from the local lock table.
-    pub(crate) fn test(&self, query: &Query) -> Option<QueryReply> {
-        let Query::TestLock { ino, kind, key, range, mode } = query else { return None };
-        let owner = self.owner(*kind, *key);
-        let found = self.delegated.table(*ino).and_then(|table| match mode {
-            Some(mode) => table.blockers(owner, *range, *mode).min_by_key(|lock| lock.range.first),
-            None => table.of_owner(owner).iter().find(|lock| lock.range.overlaps(range)),
-        });
-        Some(QueryReply::Lock(found.map(|lock| (lock.range, lock.mode, lock.pid))))
-    }
-
     /// Publishes the file's local locks in the log, retrying indefinitely.
     pub(crate) fn publish(&mut self, cluster: &mut Cluster, ino: InodeId) {
         if self.is_publishing(ino) {
@@ -306,14 +294,15 @@ impl Locks {
 
     // --- locks granted by the cluster
 
-    /// Sends a call's lock request to the cluster. Returns the result immediately if no message is
-    /// needed.
+    /// Sends a call's lock request to the cluster, or lets it wait locally, as `route` says. Returns
+    /// the result immediately if no message is needed.
     pub(crate) fn begin(
         &mut self,
         cluster: &mut Cluster,
         call: CallId,
         ino: InodeId,
         lock: &SetLock,
+        route: LocalOutcome,
     ) -> Option<Result<(), Status>> {
         let owner = self.owner(lock.kind, lock.key);
         if lock.mode.is_none()
@@ -335,8 +324,15 @@ impl Locks {
         let steps = VecDeque::from([(lock.range, lock.mode)]);
         let owner_key = OwnerKey { ino, kind: lock.kind, key: lock.key };
         let request = LockRequest::new(owner_key, lock.pid, wait, steps);
+        let request = LockRequest { has_caller: true, ..request };
+        if route == LocalOutcome::Wait {
+            self.insert(call, LockRequest { stage: Stage::Waiting, ..request });
+            self.owners.entry(owner_key).or_default().waiting.insert(call);
+            self.wait_locally(cluster, ino, call);
+            return None;
+        }
         let deadline = if request.may_wait() { Time::NEVER } else { cluster.io.op_deadline() };
-        self.add(cluster, call, LockRequest { has_caller: true, ..request }, deadline);
+        self.add(cluster, call, request, deadline);
         None
     }
 
@@ -366,9 +362,11 @@ impl Locks {
             if owner.waiting.is_empty() {
                 self.owners.remove(&owner_key);
             }
+            self.in_flight.remove(&owner_key);
             return;
         };
         owner.in_flight = Some(id);
+        self.in_flight.insert(owner_key);
         self.plan_restoration(id);
         self.send(cluster, id);
     }
@@ -388,10 +386,9 @@ impl Locks {
 
     fn send(&mut self, cluster: &mut Cluster, id: CallId) {
         let Some(request) = self.requests.get_mut(&id) else { return };
-        let Some(&(range, mode)) = request.steps.front() else { return };
-        request.stage = Stage::InFlight;
-        let OwnerKey { ino, kind, key } = request.owner;
-        let lock = SetLock { kind, key, range, mode, wait: request.wait, pid: request.pid };
+        let Some(lock) = request.next_step() else { return };
+        (request.stage, request.was_sent) = (Stage::InFlight, true);
+        let ino = request.owner.ino;
         cluster.io.disarm(Timer::Lock(id));
         cluster.send_op(Op::SetLock { ino, lock }, RequestPurpose::Lock(id));
     }
@@ -401,6 +398,7 @@ impl Locks {
         cluster: &mut Cluster,
         id: CallId,
         result: Result<Response, Status>,
+        is_first_attempt: bool,
     ) {
         let Some(request) = self.requests.get_mut(&id) else { return };
         let Some(&(range, mode)) = request.steps.front() else { return };
@@ -411,6 +409,8 @@ impl Locks {
             Ok(Response::OpReply { replied: OpReply::Lock(LockOutcome::Refused), .. }) => {
                 let interrupted = request.interrupted;
                 let may_wait = request.may_wait();
+                // The log has no record of this refusal, so a delayed attempt may still succeed.
+                request.in_doubt |= may_wait && !is_first_attempt;
                 if kind == LockKind::Flock {
                     // When the cluster refuses to convert a flock, it also releases the owner's old
                     // lock, as Linux does. Update the local copy to match.
@@ -436,7 +436,7 @@ impl Locks {
                 if is_done { self.end(cluster, id, Ok(())) } else { self.send(cluster, id) }
             }
             Err(
-                status @ (Status::TimedOut | Status::Unavailable | Status::Busy | Status::TooOld),
+                status @ (Status::TimedOut | Status::Unavailable | Status::Busy | Status::TooOld | Status::SilentWriter),
             ) => self.on_unknown_outcome(cluster, id, status),
             Err(status) => {
                 if status == Status::Stale
@@ -472,6 +472,7 @@ impl Locks {
         let Some(request) = self.requests.get_mut(&id) else { return };
         request.stage = Stage::Waiting;
         let owner_key = request.owner;
+        self.in_doubt.extend(request.in_doubt.then_some((owner_key.ino, id)));
         if let Some(owner) = self.owners.get_mut(&owner_key) {
             owner.in_flight = None;
             owner.waiting.insert(id);
@@ -479,6 +480,13 @@ impl Locks {
         let at = cluster.now() + limits::LOCK_POLL;
         cluster.io.arm(at, Timer::Lock(id));
         self.advance_owner(cluster, owner_key);
+        self.on_changed(owner_key.ino);
+    }
+
+    fn wait_locally(&mut self, cluster: &mut Cluster, ino: InodeId, id: CallId) {
+        self.local_waits.insert(ino);
+        let at = cluster.now() + limits::LOCK_POLL;
+        cluster.io.arm(at, Timer::Lock(id));
     }
 
     /// Called when the leader reports that the lock may be free for this owner.
@@ -491,9 +499,22 @@ impl Locks {
     }
 
     fn retry(&mut self, cluster: &mut Cluster, id: CallId) {
-        let Some(request) = self.requests.get_mut(&id) else { return };
-        request.stage = Stage::Queued;
+        let attempt = self.retry_locally(cluster, id);
+        let Some(request) = self.requests.get(&id) else { return };
         let owner_key = request.owner;
+        let stays_local = !request.was_sent
+            && attempt != Attempt::NeedsCluster
+            && request.next_step().is_some_and(|lock| self.cannot_deadlock(&lock));
+        if !stays_local {
+            self.publish(cluster, owner_key.ino);
+        }
+        let is_publishing = self.is_publishing(owner_key.ino);
+        let Some(request) = self.requests.get_mut(&id) else { return };
+        request.is_due = is_publishing;
+        if stays_local || is_publishing {
+            return self.wait_locally(cluster, owner_key.ino, id);
+        }
+        request.stage = Stage::Queued;
         cluster.io.disarm(Timer::Lock(id));
         let Some(owner) = self.owners.get_mut(&owner_key) else { return };
         owner.waiting.remove(&id);
@@ -553,7 +574,8 @@ impl Locks {
         self.background_requests -= 1;
         self.waits -= usize::from(request.may_wait());
         cluster.io.disarm(Timer::Lock(id));
-        let OwnerKey { ino, kind, key } = request.owner;
+        let ino = request.owner.ino;
+        self.in_doubt.remove(&(ino, id));
         if let Some(owner) = self.owners.get_mut(&request.owner) {
             owner.in_flight = owner.in_flight.filter(|&in_flight| in_flight != id);
             owner.queue.retain(|&queued| queued != id);
@@ -562,16 +584,7 @@ impl Locks {
         self.on_published(ino, id);
         if let Some(&(range, _)) = request.steps.front() {
             if request.may_wait() && result == Err(Status::Interrupted) {
-                let query = Request::Query(Query::LeaveLockQueue { ino, kind, key, range });
-                let Cluster { io, requests, .. } = cluster;
-                let timeout = io.config.timing.attempt;
-                requests.send_request_within(
-                    io,
-                    query,
-                    Target::Leader,
-                    RequestPurpose::Ignored,
-                    timeout,
-                );
+                request.leave_queue(cluster);
             }
             if request.in_doubt && cluster.io.is_ready() {
                 let id = cluster.io.next_id();
@@ -584,6 +597,10 @@ impl Locks {
             }
         }
         self.advance_owner(cluster, request.owner);
+        if self.owners_of(ino).next().is_none() {
+            self.local_waits.remove(&ino);
+        }
+        self.on_changed(ino);
     }
 
     /// Called when the session has ended. Drops all requests. The record of granted locks stays,
@@ -593,6 +610,10 @@ impl Locks {
             cluster.io.disarm(Timer::Lock(id));
         }
         self.owners.clear();
+        self.in_flight.clear();
+        self.in_doubt.clear();
+        self.settling.clear();
+        self.changed.clear();
         self.events.clear();
         self.waits = 0;
         self.background_requests = 0;
@@ -621,6 +642,9 @@ impl Locks {
         let count = self.granted.values().map(|table| table.len() as u64).sum::<u64>();
         assert_eq!(self.granted_count, count);
         self.delegated.check_invariants();
+        let in_flight = self.owners.iter().filter(|(_, owner)| owner.in_flight.is_some());
+        assert!(in_flight.map(|(key, _)| key).eq(&self.in_flight));
+        assert!(self.in_doubt.iter().all(|(_, id)| self.requests.contains_key(id)));
         let publishes = |(ino, (requests, _)): (&InodeId, &(BTreeSet<CallId>, Vec<CallId>))| {
             !requests.is_empty() && !self.delegated.has_any(*ino)
         };

@@ -9,6 +9,7 @@ mod data_sets;
 mod degraded;
 mod delegated;
 mod foreign_files;
+mod locks;
 mod overwrites;
 mod prefetch;
 mod quotas;

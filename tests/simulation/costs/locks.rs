@@ -1,0 +1,91 @@
+//! Cost of file locks that no other client contends for.
+
+use dfs_proto::posix::locks::{LockKind, LockMode, LockRange};
+use dfs_proto::wire::namespace::{LockWait, SetLock};
+
+use super::*;
+
+const EXCLUSIVE: Option<LockMode> = Some(LockMode::Exclusive);
+const SHARED: Option<LockMode> = Some(LockMode::Shared);
+
+fn request(ino: InodeId, key: u64, byte: u64, mode: Option<LockMode>, wait: LockWait) -> Call {
+    let range = LockRange { first: byte, last: byte };
+    Call::Lock { ino, lock: SetLock { kind: LockKind::Fcntl, key, range, mode, wait, pid: 1 } }
+}
+
+fn try_lock(ino: InodeId, key: u64, byte: u64, mode: Option<LockMode>) -> Call {
+    request(ino, key, byte, mode, LockWait::Never)
+}
+
+fn wait_for(ino: InodeId, key: u64, byte: u64) -> Call {
+    request(ino, key, byte, EXCLUSIVE, LockWait::UnlessDeadlock)
+}
+
+/// A client that holds the write delegation on a file.
+fn delegated_file(seed: u64) -> (Cluster, Pid, InodeId) {
+    let mut cluster = Cluster::new(seed, 3);
+    let client = cluster.writeback_client();
+    let (ino, _) = cluster.create_for_writeback(client);
+    cluster.run.run_for(3 * SECOND);
+    (cluster, client, ino)
+}
+
+#[test]
+fn conflicts_within_a_client_cost_nothing() {
+    let (mut cluster, client, ino) = delegated_file(1);
+    let cost = cluster.costs(client, |cluster| {
+        cluster.call(client, try_lock(ino, 1, 0, EXCLUSIVE));
+        let refused = cluster.run.call(client, try_lock(ino, 2, 0, SHARED));
+        assert_eq!(refused.err(), Some(Status::WouldBlock));
+        let waiters = [4, 3, 2].map(|key| (key, cluster.run.send(client, wait_for(ino, key, 0))));
+        let mut holder = 1;
+        for (key, token) in waiters {
+            assert!(!cluster.run.is_complete(token), "owner {holder} still has the lock");
+            cluster.call(client, try_lock(ino, holder, 0, None));
+            cluster.run.wait(token).unwrap();
+            holder = key;
+        }
+    });
+    assert_eq!(cost, (0, 0, 0));
+}
+
+#[test]
+fn locks_are_local_again_after_a_deadlock() {
+    let (mut cluster, client, ino) = delegated_file(2);
+    cluster.call(client, try_lock(ino, 1, 100, SHARED));
+    for key in [1, 2] {
+        cluster.call(client, try_lock(ino, key, key, EXCLUSIVE));
+    }
+    let first = cluster.run.send(client, wait_for(ino, 1, 2));
+    cluster.run.run_for(100 * MILLISECOND);
+    assert_eq!(cluster.run.call(client, wait_for(ino, 2, 1)).err(), Some(Status::Deadlock));
+    cluster.call(client, try_lock(ino, 2, 2, None));
+    cluster.run.wait(first).unwrap();
+    for byte in [1, 2] {
+        cluster.call(client, try_lock(ino, 1, byte, None));
+    }
+    // The shared lock is in the log now, and still counts.
+    let cost = cluster.costs(client, |cluster| {
+        for mode in [SHARED, EXCLUSIVE, None] {
+            cluster.call(client, try_lock(ino, 1, 1, mode));
+        }
+        let refused = cluster.run.call(client, try_lock(ino, 2, 100, EXCLUSIVE));
+        assert_eq!(refused.err(), Some(Status::WouldBlock));
+    });
+    assert_eq!(cost, (0, 0, 0));
+}
+
+#[test]
+fn local_waiter_survives_a_recall() {
+    let (mut cluster, client, ino) = delegated_file(3);
+    let other = cluster.client();
+    cluster.call(client, try_lock(ino, 1, 0, EXCLUSIVE));
+    let waiter = cluster.run.send(client, wait_for(ino, 2, 0));
+    let is_refused = |cluster: &mut Cluster| {
+        cluster.run.call(other, try_lock(ino, 1, 0, SHARED)).err() == Some(Status::WouldBlock)
+    };
+    assert!(is_refused(&mut cluster) && !cluster.run.is_complete(waiter));
+    cluster.call(client, try_lock(ino, 1, 0, None));
+    cluster.run.wait(waiter).unwrap();
+    assert!(is_refused(&mut cluster));
+}
