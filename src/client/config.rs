@@ -70,6 +70,8 @@ pub enum InjectedBug {
     CoverOutlivesLink,
     /// The open of a file that is covered by its directory's delegation is never reported.
     CoveredOpenUnreported,
+    /// A lock delegation is returned without publishing the shared locks granted under it.
+    SharedLocksUnpublished,
 }
 
 /// Intervals, in a separate struct so that a simulation can vary them.

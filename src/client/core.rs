@@ -512,7 +512,9 @@ impl Core {
                     self.end(Status::SessionGone, None);
                 }
             }
-            RequestPurpose::Lock(id) => calls.data.locks.on_reply(cluster, id, result, is_first_attempt),
+            RequestPurpose::Lock(id) => {
+                calls.data.locks.on_reply(cluster, id, result, is_first_attempt)
+            }
             RequestPurpose::OpenSession => self.on_session_opened(result),
             RequestPurpose::RenewSession => self.on_session_renewed(result),
             RequestPurpose::Map => self.on_map_reply(result),

@@ -99,7 +99,8 @@ impl Level {
     /// - 26: a shutdown is a log entry, the leader can pause a drain, and status reports list the
     ///   members that have left. Metadata nodes report memory pressure, and move chunks away to
     ///   relieve it. A claim to a retired address names the addresses that the cluster knows. The
-    ///   cluster remembers its saver, and restores before it serves.
+    ///   cluster remembers its saver, and restores before it serves. Sessions grant shared locks
+    ///   locally under a lock delegation.
     pub const OWN: Level = Level(26);
 
     /// Returns the level with this number, or [`Level::FIRST`] if the number is lower.

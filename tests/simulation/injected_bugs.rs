@@ -16,6 +16,7 @@ use crate::scenarios::consistency::{
 use crate::scenarios::covered_files::change_covered_files;
 use crate::scenarios::failover::read_from_deposed_leader;
 use crate::scenarios::forks::fork_busy_directory;
+use crate::scenarios::locks::contend_for_locks;
 use crate::scenarios::power_loss::partition_leader_and_client;
 use crate::scenarios::workers::{recall_during_reply, stream_and_crash};
 use crate::world::workers::{WorkerBug, WorkerOptions};
@@ -262,6 +263,12 @@ fn injected_cover_outlives_link() {
 fn injected_covered_open_unreported() {
     let run = |seed, bug| catch_panic(|| change_covered_files(seed, None, Some(bug)));
     assert_caught(run, dfs_client::InjectedBug::CoveredOpenUnreported, 1, &["Err(Stale)"]);
+}
+
+#[test]
+fn injected_shared_locks_unpublished() {
+    let run = |seed, bug| catch_panic(|| contend_for_locks(seed, Some(bug)));
+    assert_caught(run, dfs_client::InjectedBug::SharedLocksUnpublished, 0, &["conflicting locks"]);
 }
 
 #[test]

@@ -784,6 +784,7 @@ impl Calls {
 
     /// Gives up idle write delegations after each renewal.
     pub(crate) fn on_renewed(&mut self, cluster: &mut Cluster) {
+        self.data.locks.publish_long_held(cluster);
         for ino in self.data.return_idle_delegations(cluster) {
             self.return_write_delegation(cluster, ino);
         }

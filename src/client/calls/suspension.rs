@@ -8,6 +8,7 @@
 use std::collections::BTreeSet;
 
 use dfs_proto::level::Needs;
+use dfs_proto::posix::locks::LockKind;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
 use dfs_proto::wire::internal::Suspension;
@@ -59,6 +60,10 @@ impl Calls {
             && first_lost.is_none()
             && !revoked.iter().any(|ino| dirty.is_dirty(*ino))
         {
+            for &ino in &revoked {
+                self.data.locks.return_delegation(cluster, ino, LockKind::Flock);
+                self.data.locks.return_delegation(cluster, ino, LockKind::Fcntl);
+            }
             cluster.drop_revoked(revoked);
             return Some(Request::Resume(Needs(suspension.index)));
         }

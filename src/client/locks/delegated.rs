@@ -1,4 +1,4 @@
-//! The table of locks granted locally under a write delegation.
+//! The table of locks granted locally under a delegation.
 //!
 //! Programs such as SQLite lock for every transaction, usually without contention from other
 //! machines. The delegation holder therefore grants locks without contacting the leader. The cost
@@ -28,8 +28,8 @@ impl LocalLocks {
         self.tables.get(&ino)
     }
 
-    pub(super) fn tables(&self) -> impl Iterator<Item = &LockTable> {
-        self.tables.values()
+    pub(super) fn files(&self) -> impl Iterator<Item = (&InodeId, &LockTable)> {
+        self.tables.iter()
     }
 
     /// Whether the owner has a lock that overlaps the range.

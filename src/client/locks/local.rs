@@ -14,34 +14,12 @@ use dfs_proto::status::Status;
 use dfs_proto::types::InodeId;
 use dfs_proto::wire::namespace::{LockWait, Query, QueryReply, SetLock};
 
-use super::{LockEvent, Locks, OwnerKey, OwnerRequests, Stage};
+use super::{Attempt, LocalOutcome, LockEvent, Locks, OwnerKey, OwnerRequests, Stage};
 use crate::cluster::Cluster;
 use crate::ids::CallId;
 
 /// If the session has locks on more files, it does not search them to rule out a deadlock.
 const SEARCHED_FILES_MAX: usize = 1024;
-
-/// How a lock call continues.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum LocalOutcome {
-    Done(Result<(), Status>),
-    /// The call must start again when a [`LockEvent`] lists it.
-    Postponed,
-    /// The call waits for another owner of this session, without telling the cluster.
-    Wait,
-    /// The call goes to the cluster.
-    Forward,
-}
-
-/// The result of trying to grant a lock locally.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Attempt {
-    Granted,
-    Blocked,
-    /// Requests on the file are in flight.
-    Unsettled,
-    NeedsCluster,
-}
 
 impl Locks {
     /// Handles a call locally if possible. Otherwise publishes the local locks that it depends on.
@@ -59,9 +37,13 @@ impl Locks {
             }
             return LocalOutcome::Forward;
         }
+        if lock.mode == Some(LockMode::Exclusive) {
+            self.return_delegation(cluster, ino, lock.kind);
+        }
         match self.attempt(cluster, ino, lock) {
             Attempt::Granted => {
                 cluster.cache.delegations.mark_used(ino);
+                self.on_granted_locally(ino, lock.kind);
                 return LocalOutcome::Done(Ok(()));
             }
             Attempt::Blocked if lock.wait == LockWait::Never => {
@@ -83,7 +65,9 @@ impl Locks {
     /// Serves `F_GETLK` if this session knows all locks that could conflict.
     pub(crate) fn test(&self, cluster: &Cluster, query: &Query) -> Option<QueryReply> {
         let Query::TestLock { ino, kind, key, range, mode } = *query else { return None };
-        if !self.may_grant(cluster, ino) || self.has_in_flight(ino) {
+        if !self.may_grant(cluster, ino, kind, mode.unwrap_or(LockMode::Exclusive))
+            || self.has_in_flight(ino)
+        {
             return None;
         }
         // One table merges an owner's adjacent locks, as Linux reports them.
@@ -99,18 +83,23 @@ impl Locks {
         Some(QueryReply::Lock(found.map(|lock| (lock.range, lock.mode, lock.pid))))
     }
 
-    fn may_grant(&self, cluster: &Cluster, ino: InodeId) -> bool {
+    fn may_grant(&self, cluster: &Cluster, ino: InodeId, kind: LockKind, mode: LockMode) -> bool {
         let is_in_doubt = self.in_doubt.range((ino, CallId(0))..=(ino, CallId(u64::MAX))).next();
-        is_in_doubt.is_none()
-            && cluster.io.config.writeback
+        let is_writer = cluster.io.config.writeback
             && !cluster.cache.in_flight.is_changing_inode(ino)
-            && cluster.has_write_delegation(ino)
+            && cluster.has_write_delegation(ino);
+        is_in_doubt.is_none()
+            && match mode {
+                LockMode::Shared => is_writer || self.may_grant_shared(cluster, ino, kind),
+                // The lock delegation would keep an exclusive lock from being published.
+                LockMode::Exclusive => is_writer && !self.holds_delegation(ino, kind),
+            }
     }
 
     fn attempt(&mut self, cluster: &Cluster, ino: InodeId, lock: &SetLock) -> Attempt {
         let Some(mode) = lock.mode else { return Attempt::NeedsCluster };
         let owner = self.owner(lock.kind, lock.key);
-        if !self.may_grant(cluster, ino) || self.is_crowded(ino) {
+        if !self.may_grant(cluster, ino, lock.kind, mode) || self.is_crowded(ino) {
             return Attempt::NeedsCluster;
         }
         if self.has_in_flight(ino) {
@@ -145,6 +134,9 @@ impl Locks {
             return true;
         }
         self.on_changed(ino);
+        if let Some(table) = self.long_held.get_mut(&ino) {
+            table.set(owner, unlock.range, None, 0);
+        }
         let published = self.published_count();
         (unlock.range == LockRange::WHOLE || !self.is_crowded(ino))
             && self.delegated.set(ino, owner, unlock, published)
@@ -162,7 +154,7 @@ impl Locks {
     /// without locks blocks nobody. If another of its threads takes one, the next poll notices.
     pub(super) fn cannot_deadlock(&self, lock: &SetLock) -> bool {
         let owner = self.owner(lock.kind, lock.key);
-        let mut tables = self.granted.values().chain(self.delegated.tables());
+        let mut tables = self.granted.iter().chain(self.delegated.files()).map(|(_, table)| table);
         lock.kind == LockKind::Flock
             || lock.wait == LockWait::Always
             || self.publishing.is_empty()

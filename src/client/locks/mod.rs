@@ -10,9 +10,12 @@
 //! Under a write delegation, the session grants locks locally. When another client wants a lock,
 //! the leader recalls the delegation. Before returning the delegation, this session *publishes* its
 //! local locks by writing them to the log. Conflicts among its own owners are resolved [`local`]ly.
+//! Sessions that only take [`shared`] locks can all have a delegation for those.
 
 mod delegated;
+mod demand;
 mod local;
+mod shared;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -21,15 +24,16 @@ use dfs_proto::posix::locks::{LockKind, LockMode, LockOwner, LockRange, LockTabl
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{InodeId, SessionId};
+use dfs_proto::wire::internal::LOCK_DELEGATION_KEY;
 use dfs_proto::wire::message::{Request, Response};
 use dfs_proto::wire::namespace::{LockOutcome, LockWait, Op, OpReply, Query, SetLock};
 
 use self::delegated::LocalLocks;
-use self::local::Attempt;
-pub(crate) use self::local::LocalOutcome;
+use self::demand::Demand;
 use crate::cluster::Cluster;
 use crate::ids::CallId;
 use crate::io::Timer;
+use crate::lru::Lru;
 use crate::requests::{RequestPurpose, Target};
 
 /// A lock owner on one inode. `key` is the caller's ID for the owning process or open file.
@@ -49,6 +53,28 @@ impl OwnerKey {
 
 /// Sets a range to a lock mode; `None` unlocks it.
 type LockStep = (LockRange, Option<LockMode>);
+
+/// How a lock call continues.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LocalOutcome {
+    Done(Result<(), Status>),
+    /// The call must start again when a [`LockEvent`] lists it.
+    Postponed,
+    /// The call waits for another owner of this session, without telling the cluster.
+    Wait,
+    /// The call goes to the cluster.
+    Forward,
+}
+
+/// The result of trying to grant a lock locally.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Attempt {
+    Granted,
+    Blocked,
+    /// Requests on the file are in flight.
+    Unsettled,
+    NeedsCluster,
+}
 
 /// An event for the layer above.
 #[derive(Debug, PartialEq, Eq)]
@@ -123,6 +149,12 @@ pub(crate) struct Locks {
     /// Files whose locks are being published: the requests that do so, and the calls that wait for
     /// them.
     publishing: BTreeMap<InodeId, (BTreeSet<CallId>, Vec<CallId>)>,
+    /// The files with recent shared locks, including all that have an active lock delegation.
+    shared: Lru<(InodeId, LockKind), Demand>,
+    /// Lock delegations to unlock once their file's locks are published.
+    returning: BTreeSet<(InodeId, LockKind)>,
+    /// The locks under lock delegations that have been held since before the last renewal.
+    long_held: BTreeMap<InodeId, LockTable>,
     requests: BTreeMap<CallId, LockRequest>,
     owners: BTreeMap<OwnerKey, OwnerRequests>,
     /// Index of the `owners` that have a request in flight.
@@ -252,6 +284,7 @@ impl Locks {
         if self.is_publishing(ino) {
             return;
         }
+        self.long_held.remove(&ino);
         let mut owners: BTreeMap<(LockKind, u64), (u32, VecDeque<LockStep>)> = BTreeMap::new();
         for lock in self.delegated.take(ino).iter() {
             let (_, steps) = owners
@@ -270,6 +303,8 @@ impl Locks {
         if !requests.is_empty() {
             self.publishing.insert(ino, (requests, Vec::new()));
         }
+        // After a recall, local waiters must join the leader's queue before other sessions do.
+        self.on_changed(ino);
     }
 
     /// Makes the call wait until all locks of the file are published. Returns false if nothing is
@@ -282,20 +317,21 @@ impl Locks {
 
     /// Called when a request that publishes the locks of one owner has finished, successfully or
     /// not.
-    fn on_published(&mut self, ino: InodeId, request: CallId) {
+    fn on_published(&mut self, cluster: &mut Cluster, ino: InodeId, request: CallId) {
         let Some((requests, _)) = self.publishing.get_mut(&ino) else { return };
         requests.remove(&request);
         if requests.is_empty()
             && let Some((_, waiting)) = self.publishing.remove(&ino)
         {
+            self.finish_returns(cluster, ino);
             self.events.push_back(LockEvent::Published(ino, waiting));
         }
     }
 
     // --- locks granted by the cluster
 
-    /// Sends a call's lock request to the cluster, or lets it wait locally, as `route` says. Returns
-    /// the result immediately if no message is needed.
+    /// Sends a call's lock request to the cluster, or lets it wait locally, as `route` says.
+    /// Returns the result immediately if no message is needed.
     pub(crate) fn begin(
         &mut self,
         cluster: &mut Cluster,
@@ -410,7 +446,7 @@ impl Locks {
                 let interrupted = request.interrupted;
                 let may_wait = request.may_wait();
                 // The log has no record of this refusal, so a delayed attempt may still succeed.
-                request.in_doubt |= may_wait && !is_first_attempt;
+                request.in_doubt |= (may_wait || key == LOCK_DELEGATION_KEY) && !is_first_attempt;
                 if kind == LockKind::Flock {
                     // When the cluster refuses to convert a flock, it also releases the owner's old
                     // lock, as Linux does. Update the local copy to match.
@@ -432,12 +468,30 @@ impl Locks {
                 request.steps.pop_front();
                 request.in_doubt = false;
                 let is_done = request.steps.is_empty();
+                let held = self.granted.get(&ino).map_or(&[][..], |table| table.of_owner(owner));
+                let releases_shared = mode.is_none()
+                    && request.has_caller
+                    && held
+                        .iter()
+                        .any(|it| it.mode == LockMode::Shared && it.range.overlaps(&range));
                 self.set_granted(ino, owner, range, mode, pid);
+                if releases_shared {
+                    self.on_shared_released(cluster, ino, kind);
+                }
                 if is_done { self.end(cluster, id, Ok(())) } else { self.send(cluster, id) }
             }
             Err(
-                status @ (Status::TimedOut | Status::Unavailable | Status::Busy | Status::TooOld | Status::SilentWriter),
+                status @ (Status::TimedOut
+                | Status::Unavailable
+                | Status::Busy
+                | Status::TooOld
+                | Status::SilentWriter),
             ) => self.on_unknown_outcome(cluster, id, status),
+            // Other sessions have filled the file's table. The lock delegation protects the locks
+            // until there is room to publish them.
+            Err(Status::NoLocks) if self.is_publishing(ino) && self.holds_delegation(ino, kind) => {
+                self.on_unknown_outcome(cluster, id, Status::NoLocks)
+            }
             Err(status) => {
                 if status == Status::Stale
                     && let Some(table) = self.granted.remove(&ino)
@@ -489,8 +543,12 @@ impl Locks {
         cluster.io.arm(at, Timer::Lock(id));
     }
 
-    /// Called when the leader reports that the lock may be free for this owner.
+    /// Called when the leader reports that the lock may be free for this owner, or recalls a lock
+    /// delegation.
     pub(crate) fn on_free(&mut self, cluster: &mut Cluster, owner_key: OwnerKey) {
+        if owner_key.key == LOCK_DELEGATION_KEY {
+            return self.on_recall(cluster, owner_key.ino, owner_key.kind);
+        }
         let waiting =
             self.owners.get(&owner_key).map(|owner| owner.waiting.clone()).unwrap_or_default();
         for id in waiting {
@@ -581,7 +639,10 @@ impl Locks {
             owner.queue.retain(|&queued| queued != id);
             owner.waiting.remove(&id);
         }
-        self.on_published(ino, id);
+        if request.owner.key == LOCK_DELEGATION_KEY {
+            self.on_delegation_settled(ino, request.owner.kind);
+        }
+        self.on_published(cluster, ino, id);
         if let Some(&(range, _)) = request.steps.front() {
             if request.may_wait() && result == Err(Status::Interrupted) {
                 request.leave_queue(cluster);
@@ -614,6 +675,7 @@ impl Locks {
         self.in_doubt.clear();
         self.settling.clear();
         self.changed.clear();
+        self.long_held.clear();
         self.events.clear();
         self.waits = 0;
         self.background_requests = 0;
@@ -642,6 +704,8 @@ impl Locks {
         let count = self.granted.values().map(|table| table.len() as u64).sum::<u64>();
         assert_eq!(self.granted_count, count);
         self.delegated.check_invariants();
+        self.shared.check_invariants();
+        assert!(self.returning.iter().all(|(ino, _)| self.is_publishing(*ino)));
         let in_flight = self.owners.iter().filter(|(_, owner)| owner.in_flight.is_some());
         assert!(in_flight.map(|(key, _)| key).eq(&self.in_flight));
         assert!(self.in_doubt.iter().all(|(_, id)| self.requests.contains_key(id)));

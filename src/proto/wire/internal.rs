@@ -13,6 +13,12 @@ use crate::types::{
 
 /// First protocol level with [`AddressClaim`].
 pub const CLAIMS_SINCE: Level = Level::new(25);
+/// First protocol level with [`LOCK_DELEGATION_KEY`].
+pub const LOCK_DELEGATIONS_SINCE: Level = Level::new(26);
+/// The owner key of a *lock delegation*: a shared lock on a whole file, under which the session
+/// grants shared locks of that kind locally. `Notice::LockFree` with this key recalls it. The value
+/// is arbitrary, but unlike any that an application would choose.
+pub const LOCK_DELEGATION_KEY: u64 = 0xd1f5_9c3a_7e41_b86d;
 /// First protocol level with `Request::ClaimFormer`.
 pub const FORMER_CLAIMS_SINCE: Level = Level::new(26);
 /// First protocol level with `Query::LookupFile` and `Query::Files`.
@@ -64,7 +70,8 @@ pub enum MemoryPressure {
 pub struct Suspension {
     /// The log index of the latest revocation.
     pub index: u64,
-    /// The inodes on which the session lost its write delegation and its locks.
+    /// The inodes on which the session lost its write delegation and its locks, or only its lock
+    /// delegations.
     pub revoked: Vec<InodeId>,
     /// Whether the log had any such locks.
     pub has_lost_locks: bool,

@@ -89,3 +89,59 @@ fn local_waiter_survives_a_recall() {
     cluster.run.wait(waiter).unwrap();
     assert!(is_refused(&mut cluster));
 }
+
+/// Takes and releases a shared lock `count` times. Returns the number of requests.
+fn read_under_lock(cluster: &mut Cluster, client: Pid, ino: InodeId, count: usize) -> u64 {
+    let calls = [SHARED, None].map(|mode| try_lock(ino, 1, 0, mode));
+    (0..count).map(|_| cluster.requests_for(client, &calls).0).sum()
+}
+
+#[test]
+fn shared_locks_cost_nothing_while_nobody_writes() {
+    let mut cluster = Cluster::new(4, 3);
+    let writer = cluster.client();
+    let (ino, _) = cluster.create(writer);
+    let readers = [cluster.caching_client(), cluster.caching_client()];
+    for _ in 0..3 {
+        for reader in readers {
+            let requests = read_under_lock(&mut cluster, reader, ino, 100);
+            assert!(requests <= 16, "{requests} requests");
+        }
+        for reader in readers {
+            assert_eq!(read_under_lock(&mut cluster, reader, ino, 100), 0);
+        }
+        for mode in [EXCLUSIVE, None] {
+            cluster.call(writer, try_lock(ino, 1, 0, mode));
+        }
+    }
+}
+
+#[test]
+fn frequent_writer_rarely_waits_for_a_lock_delegation() {
+    let mut cluster = Cluster::new(5, 3);
+    let writer = cluster.client();
+    let (ino, _) = cluster.create(writer);
+    let reader = cluster.caching_client();
+    let calls = [EXCLUSIVE, None].map(|mode| try_lock(ino, 1, 0, mode));
+    let mut requests = 0;
+    for _ in 0..50 {
+        read_under_lock(&mut cluster, reader, ino, 10);
+        requests += cluster.requests_for(writer, &calls).0;
+    }
+    assert!(requests <= 110, "{requests} requests for 100 calls");
+}
+
+#[test]
+fn idle_lock_delegation_gives_way_to_a_write_delegation() {
+    let mut cluster = Cluster::new(6, 3);
+    let writer = cluster.writeback_client();
+    let (ino, _) = cluster.create(writer);
+    let reader = cluster.caching_client();
+    read_under_lock(&mut cluster, reader, ino, 10);
+    let bytes = Bytes::from("data");
+    for _ in 0..20 {
+        cluster.write(writer, ino, 0, &bytes);
+        cluster.run.run_for(100 * MILLISECOND);
+    }
+    assert_eq!(cluster.costs(writer, |cluster| cluster.write(writer, ino, 0, &bytes)), (0, 0, 0));
+}

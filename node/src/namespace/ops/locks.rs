@@ -2,11 +2,15 @@
 //! requests are queued on the leader and are not replicated.
 //!
 //! When a session ends, its locks stop blocking others immediately and are removed incrementally.
+//!
+//! A *lock delegation* is a shared lock that stands for those which its session grants locally. It
+//! is never reported as a conflict: the request is retried once the leader has recalled it.
 
 use dfs_proto::limits;
 use dfs_proto::posix::locks::{Lock, LockKind, LockMode, LockOwner, LockRange, LockTable};
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, SessionId};
+use dfs_proto::wire::internal::{LOCK_DELEGATION_KEY, LOCK_DELEGATIONS_SINCE};
 use dfs_proto::wire::namespace::{LockOutcome, OpReply, QueryReply, SetLock};
 
 use crate::namespace::command::Effect;
@@ -38,6 +42,11 @@ impl Namespace {
             return Err(Status::Busy);
         }
         let owner = owner_of(session, lock);
+        if lock.mode == Some(LockMode::Exclusive)
+            && self.lock_delegations(ino).any(|holder| holder.kind == lock.kind)
+        {
+            return Err(Status::Busy);
+        }
         let old = self.store.locks(ino);
         let mut table = old.cloned().unwrap_or_default();
         let is_grantable = lock
@@ -58,7 +67,9 @@ impl Namespace {
                 || self.store.lock_index().count(session) >= limits::LOCKS_PER_SESSION_MAX;
             // The metadata limit must not block an unlock, which may split a lock in two, or a lock
             // that the delegation holder has already granted locally.
-            let needs_space = lock.mode.is_some() && self.store.writer(ino) != Some(session);
+            let needs_space = lock.mode.is_some()
+                && self.store.writer(ino) != Some(session)
+                && !self.lock_delegations(ino).any(|holder| holder.session == session);
             // Clients do not retry `NoLocks`, so ignore pressure that is about to pass.
             let is_at_limit = self.usage().namespace_bytes >= self.reported_metadata_limit();
             if full || (needs_space && is_at_limit) {
@@ -105,6 +116,37 @@ impl Namespace {
         true
     }
 
+    /// Removes the session's lock delegations on the inode. Returns whether it had any.
+    pub(super) fn drop_lock_delegations(&mut self, session: SessionId, ino: InodeId) -> bool {
+        let held = self.lock_delegations(ino).filter(|holder| holder.session == session);
+        let held: Vec<LockOwner> = held.collect();
+        let Some(mut table) = self.store.locks(ino).filter(|_| !held.is_empty()).cloned() else {
+            return false;
+        };
+        held.into_iter().for_each(|holder| table.set(holder, LockRange::WHOLE, None, 0));
+        self.store.put_locks(ino, Some(table));
+        self.effects.push(Effect::Unlocked(ino));
+        true
+    }
+
+    pub(crate) fn is_lock_delegation(&self, owner: LockOwner) -> bool {
+        owner.key == LOCK_DELEGATION_KEY && self.level() >= LOCK_DELEGATIONS_SINCE
+    }
+
+    /// The owners of the lock delegations that existing sessions have on the inode.
+    pub(crate) fn lock_delegations(&self, ino: InodeId) -> impl Iterator<Item = LockOwner> {
+        let locks = self.store.locks(ino).into_iter().flat_map(LockTable::iter);
+        locks.map(|lock| lock.owner).filter(|owner| {
+            self.is_lock_delegation(*owner) && self.store.session(owner.session).is_some()
+        })
+    }
+
+    /// Whether one more lock delegation leaves ample room for applications' locks and files.
+    pub(crate) fn has_room_for_lock_delegation(&self, ino: InodeId) -> bool {
+        self.store.locks(ino).map_or(0, LockTable::len) < limits::LOCKS_PER_INODE_MAX / 2
+            && self.usage().namespace_bytes < self.reported_metadata_limit() / 4 * 3
+    }
+
     /// Locks that prevent the owner from locking the range in this mode. Locks of ended sessions do
     /// not count.
     pub(crate) fn lock_blockers(
@@ -144,9 +186,10 @@ impl Namespace {
     ) -> Result<QueryReply, Status> {
         self.store.inode(ino).ok_or(Status::Stale)?;
         let found = match mode {
-            Some(mode) => {
-                self.lock_blockers(ino, owner, range, mode).min_by_key(|lock| lock.range.first)
-            }
+            Some(mode) => self
+                .lock_blockers(ino, owner, range, mode)
+                .filter(|lock| !self.is_lock_delegation(lock.owner))
+                .min_by_key(|lock| lock.range.first),
             None => self.store.locks(ino).and_then(|table| {
                 table.of_owner(owner).iter().find(|lock| lock.range.overlaps(&range))
             }),

@@ -29,8 +29,11 @@ impl Namespace {
     ) -> Result<OpReply, Status> {
         self.store.session(session).ok_or(Status::SessionGone)?;
         for &ino in inos {
-            let had_locks = self.drop_locks_on(session, ino);
-            if had_locks || self.writer(ino) == Some(session) {
+            let is_writer = self.writer(ino) == Some(session);
+            let had_delegations = self.drop_lock_delegations(session, ino);
+            // Lock delegations go first, and alone. The session's locks may be in nobody's way.
+            let had_locks = (is_writer || !had_delegations) && self.drop_locks_on(session, ino);
+            if had_locks || is_writer || had_delegations {
                 self.return_delegation(session, ino)?;
                 let revocation = Revocation { index: self.applied(), had_locks };
                 self.store.put_revocation(session, ino, Some(revocation));

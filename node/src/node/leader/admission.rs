@@ -469,6 +469,9 @@ impl Admission {
         if metadata.namespace.suspension_blocks_query(session, &query) {
             return metadata.fail(io, reply_to, SUSPENDED);
         }
+        if self.locks.delays_query(io, metadata, &mut self.caching.leases, session, &query) {
+            return metadata.fail(io, reply_to, Status::Busy);
+        }
         let is_silent = |writer| self.caching.leases.is_expired(io.now, writer);
         let recall = lock_set::recall_for_query(&metadata.namespace, session, &query, is_silent);
         let may_wait = recall.is_some() || matches!(query, Query::Sync(_));

@@ -334,6 +334,10 @@ impl Leader {
         {
             return;
         }
+        // This request will be denied, but the next one can succeed.
+        if let Op::AcquireWrite { ino } = op {
+            locks.recall(io, &metadata.namespace, *ino, |holder| holder.session != session);
+        }
         self.admission.admit(io, metadata, reply_to, command);
     }
 

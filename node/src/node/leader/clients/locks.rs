@@ -10,6 +10,10 @@
 //! After that second, readers may overtake a waiting writer, as they do immediately on a local file
 //! system. A request skips the queue if its owner already holds a lock on the file. Both rules keep
 //! fairness from creating deadlocks that a local file system would not have.
+//!
+//! Lock delegations are recalled by the requests that they are in the way of: exclusive locks,
+//! tests for them, and requests for a write delegation. Each retry repeats the recall, so the
+//! leader need not track it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,7 +24,7 @@ use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{InodeId, SessionId};
 use dfs_proto::wire::message::Notice;
-use dfs_proto::wire::namespace::{LockOutcome, LockWait, Op, OpReply, SetLock};
+use dfs_proto::wire::namespace::{LockOutcome, LockWait, Op, OpReply, Query, QueryReply, SetLock};
 
 use crate::namespace::{Command, Namespace, SessionState, WorkItem, owner_of};
 use crate::node::io::{Io, ReplyTo};
@@ -69,6 +73,9 @@ pub struct LockQueues {
     count: usize,
     /// Inodes whose locks or queue have changed: their first waiters may have to be notified.
     changed: BTreeSet<InodeId>,
+    /// When the lock delegations on each inode were last recalled. Until the request succeeds or
+    /// its client stops retrying, no new ones are granted, which would starve it.
+    recalled: BTreeMap<InodeId, Time>,
 }
 
 /// The decision on a blocking lock request.
@@ -109,8 +116,31 @@ impl LockQueues {
     ) -> bool {
         let Some(mode) = lock.mode else { return true };
         let owner = owner_of(session, lock);
+        let namespace = &metadata.namespace;
+        if namespace.is_lock_delegation(owner) {
+            let is_wanted = self.queues.contains_key(&ino) || self.recalled.contains_key(&ino);
+            let may_grant = !is_wanted && namespace.has_room_for_lock_delegation(ino);
+            if !may_grant {
+                metadata.reply_to_op(io, reply_to, OpReply::Lock(LockOutcome::Refused));
+            }
+            return may_grant;
+        }
+        let is_recalling = mode == LockMode::Exclusive
+            && self.recall(io, namespace, ino, |holder| holder.kind == lock.kind);
+        let is_other = |holder: LockOwner| holder.kind == lock.kind && holder.session != session;
+        // The session's own delegation is usually returned by the preceding log entry.
+        let must_retry = is_recalling && namespace.lock_delegations(ino).any(is_other);
         revoke_expired_locks(io, metadata, leases, ino, owner, lock.range, mode);
+        if must_retry && lock.wait == LockWait::Never {
+            metadata.fail(io, reply_to, Status::Busy);
+            return false;
+        }
         if metadata.namespace.session(session).is_none() || lock.wait == LockWait::Never {
+            return true;
+        }
+        // Recall a write delegation even if the log shows a conflict. Its holder would otherwise
+        // let its own waiters overtake this one.
+        if metadata.namespace.writer(ino).is_some_and(|writer| writer != session) {
             return true;
         }
         match self.decide(&metadata.namespace, io.now, ino, owner, lock, mode) {
@@ -129,6 +159,52 @@ impl LockQueues {
         false
     }
 
+    /// Whether a query must be retried, because it tests for locks that other sessions may have
+    /// granted locally.
+    pub fn delays_query(
+        &mut self,
+        io: &mut Io,
+        metadata: &mut MetadataStore,
+        leases: &mut Leases,
+        session: SessionId,
+        query: &Query,
+    ) -> bool {
+        let Query::TestLock { ino, kind, key, range, mode: Some(mode) } = *query else {
+            return false;
+        };
+        let owner = LockOwner { kind, session, key };
+        let namespace = &metadata.namespace;
+        let is_other = |holder: LockOwner| holder.kind == kind && holder.session != session;
+        let is_delayed = mode == LockMode::Exclusive
+            && matches!(
+                namespace.test_lock(ino, owner, range, Some(mode)),
+                Ok(QueryReply::Lock(None))
+            )
+            && self.recall(io, namespace, ino, is_other);
+        if is_delayed {
+            revoke_expired_locks(io, metadata, leases, ino, owner, range, mode);
+        }
+        is_delayed
+    }
+
+    /// Recalls the selected lock delegations on the inode. Returns whether there are any.
+    pub fn recall(
+        &mut self,
+        io: &mut Io,
+        namespace: &Namespace,
+        ino: InodeId,
+        is_selected: impl Fn(LockOwner) -> bool,
+    ) -> bool {
+        let mut is_any = false;
+        for holder in namespace.lock_delegations(ino).filter(|holder| is_selected(*holder)) {
+            let notice = Notice::LockFree { ino, kind: holder.kind, key: holder.key };
+            io.notify_session(holder.session, notice);
+            is_any = true;
+        }
+        self.recalled.extend(is_any.then_some((ino, io.now)));
+        is_any
+    }
+
     /// Called when a log entry that sets or releases a lock was applied.
     pub fn on_applied(
         &mut self,
@@ -140,6 +216,9 @@ impl LockQueues {
         let Op::SetLock { ino, lock } = op else { return };
         let Some(mode) = lock.mode else { return };
         let owner = owner_of(session, lock);
+        if mode == LockMode::Exclusive && result.is_ok() {
+            self.recalled.remove(ino);
+        }
         match result {
             Ok(OpReply::Lock(LockOutcome::Refused)) if lock.wait != LockWait::Never => {
                 self.enter(now, *ino, owner, lock, mode)
@@ -177,6 +256,7 @@ impl LockQueues {
     /// others, and releases the locks of ended sessions.
     pub fn advance(&mut self, io: &mut Io, metadata: &mut MetadataStore, leases: &mut Leases) {
         let now = io.now;
+        self.recalled.retain(|_, at| now.since(*at) < limits::LOCK_WAITER_SILENCE);
         let inos: Vec<InodeId> = self.queues.keys().copied().collect();
         for ino in inos {
             self.retain(ino, |waiter| now.since(waiter.last_contact) < limits::LOCK_WAITER_SILENCE);
@@ -221,7 +301,11 @@ fn revoke_expired_locks(
     let blocking: BTreeSet<SessionId> = metadata
         .namespace
         .lock_blockers(ino, owner, range, mode)
-        .map(|lock| lock.owner.session)
+        .map(|lock| lock.owner)
+        .filter(|held| {
+            held.session != owner.session || !metadata.namespace.is_lock_delegation(*held)
+        })
+        .map(|held| held.session)
         .collect();
     for session in blocking {
         let existing = metadata.namespace.session(session);
