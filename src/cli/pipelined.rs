@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 
 use dfs_client::blocking::Pending;
 use dfs_client::{Call, Client, Reply};
+use dfs_proto::limits;
 use dfs_proto::status::Status;
 
 use crate::interrupt;
@@ -12,6 +13,9 @@ use crate::interrupt;
 /// Maximum number of calls and payload bytes in flight. A single call may exceed the byte limit.
 const CALLS_MAX: usize = 256;
 const BYTES_MAX: usize = 16 << 20;
+/// The data of a full commit. Writes get a window of two, so that one uploads while the other is
+/// committed.
+const BURST_BYTES: usize = limits::WRITE_CHUNKS_MAX * limits::CHUNK_BYTES_MAX;
 
 /// Whether Ctrl-C cancels the calls not yet submitted.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -43,6 +47,26 @@ pub fn pipelined<T, I: Iterator<Item = (T, usize, Call)>>(
     Pipelined { client, ctrl_c, calls, held: None, in_flight: VecDeque::new(), bytes: 0 }
 }
 
+/// Reads ahead in `writes`, and yields those of whole slots in bursts. Only concurrent writes share
+/// a commit, so a source that is slower than the network would otherwise need one for each.
+pub fn in_bursts<T>(
+    writes: impl Iterator<Item = (T, usize, Call)>,
+) -> impl Iterator<Item = (T, usize, Call)> {
+    let mut writes = writes.fuse();
+    let next_burst = move || {
+        let mut burst = Vec::new();
+        for write in writes.by_ref().take(limits::WRITE_CHUNKS_MAX) {
+            let is_whole_slot = write.1 == limits::CHUNK_BYTES_MAX;
+            burst.push(write);
+            if !is_whole_slot {
+                break;
+            }
+        }
+        (!burst.is_empty()).then_some(burst)
+    };
+    std::iter::from_fn(next_burst).flatten()
+}
+
 impl<T, I: Iterator<Item = (T, usize, Call)>> Pipelined<'_, T, I> {
     fn submit(&self, call: Call) -> Result<Pending, Status> {
         if self.ctrl_c == CtrlC::Cancels {
@@ -56,7 +80,9 @@ impl<T, I: Iterator<Item = (T, usize, Call)>> Pipelined<'_, T, I> {
             let Some((item, bytes, call)) = self.held.take().or_else(|| self.calls.next()) else {
                 return;
             };
-            if !self.in_flight.is_empty() && self.bytes + bytes > BYTES_MAX {
+            let is_write = matches!(call, Call::Write { .. });
+            let bytes_max = if is_write { 2 * BURST_BYTES } else { BYTES_MAX };
+            if !self.in_flight.is_empty() && self.bytes + bytes > bytes_max {
                 self.held = Some((item, bytes, call));
                 return;
             }

@@ -375,6 +375,7 @@ impl Core {
                 && !calls.data.start_compaction(cluster)
                 && !cluster.return_surplus()
                 && !calls.start_due_commit(cluster)
+                && !calls.data.release_held_commits(cluster)
                 && !calls.send_commits(cluster)
                 && !calls.data.send_batch(cluster)
             {
@@ -484,7 +485,7 @@ impl Core {
             Timer::Call(id) => self.calls.on_timer(&mut self.cluster, id),
             Timer::Lock(id) => self.calls.data.locks.on_timer(&mut self.cluster, id),
             // `pump` starts this work.
-            Timer::Compaction | Timer::Writeback | Timer::Journal => {}
+            Timer::Compaction | Timer::Writeback | Timer::HeldCommits | Timer::Journal => {}
         }
     }
 
@@ -564,6 +565,7 @@ impl Core {
             RequestPurpose::Barrier => cluster.barrier = false,
             RequestPurpose::Journal => calls.on_batch_reply(cluster, result),
             RequestPurpose::Commits(ids) => calls.on_group_commit_reply(cluster, ids, result),
+            RequestPurpose::Slots(ids) => calls.on_slots_reply(cluster, ids, result),
             RequestPurpose::PrefetchFiles | RequestPurpose::Cancel | RequestPurpose::Ignored => {}
         }
     }

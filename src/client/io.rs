@@ -67,6 +67,8 @@ pub(crate) enum Timer {
     Lock(CallId),
     Compaction,
     Writeback,
+    /// A commit has waited long enough for more chunks.
+    HeldCommits,
     Journal,
 }
 

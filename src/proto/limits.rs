@@ -403,7 +403,7 @@ pub const FLUSH_ALIGNMENT: Duration = Duration::from_millis(200);
 /// need its own chunk and split an extent in two. This covers the records of the chunk, its upload
 /// and both halves, plus an extra group hash for each of the three pieces.
 pub const WRITEBACK_RUN_CHARGE: u64 = 1024;
-/// A file's full dirty slots are committed immediately once there are this many.
+/// A file's full dirty slots are uploaded immediately once there are this many.
 pub const WRITEBACK_SLOTS: usize = 4;
 /// Maximum number of files in age-triggered writeback at a time. Commits that a call or the journal
 /// is waiting for are exempt.

@@ -16,7 +16,7 @@ use super::copy::local_reader::DataReader;
 use super::mkdir::missing_directory;
 use crate::failure::Failure;
 use crate::interrupt::{self, Input};
-use crate::pipelined::{CtrlC, pipelined};
+use crate::pipelined::{CtrlC, in_bursts, pipelined};
 use crate::shortage;
 use crate::store::{Store, TreePath};
 
@@ -86,7 +86,8 @@ fn put(store: &Store, src: &Path, target: &TreePath) -> Result<(), Failure> {
             let at = WriteAt::Offset(offset);
             Some(((), bytes.len(), Call::Write { ino, at, bytes, kill_privileges: false }))
         });
-        pipelined(client, CtrlC::Cancels, writes).try_for_each(|((), reply)| reply.map(drop))?;
+        pipelined(client, CtrlC::Cancels, in_bursts(writes))
+            .try_for_each(|((), reply)| reply.map(drop))?;
         if read_error.is_some() {
             return Err(Status::Interrupted);
         }

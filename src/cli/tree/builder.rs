@@ -15,7 +15,7 @@ use dfs_proto::wire::namespace::{NewKind, Op, OpReply, WriteAt};
 use super::metadata::EntryMetadata;
 use super::write;
 use crate::failure::Failure;
-use crate::pipelined::{CtrlC, pipelined};
+use crate::pipelined::{CtrlC, in_bursts, pipelined};
 use crate::shortage;
 
 /// Identifies a source file, so that its hard links can be recreated.
@@ -287,7 +287,7 @@ impl<'a> TreeBuilder<'a> {
                 }
             }
         });
-        for (index, written) in pipelined(self.client, CtrlC::Cancels, calls) {
+        for (index, written) in pipelined(self.client, CtrlC::Cancels, in_bursts(calls)) {
             if let Err(status) = written {
                 self.diagnose_quota(status, entries[index].parent, 0);
                 self.tolerate(&entries[index].display_path, status)?;

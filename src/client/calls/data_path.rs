@@ -18,6 +18,7 @@ use dfs_proto::wire::namespace::{Op, OpReply, Query, QueryReply, WriteAt};
 
 use super::compaction::{CompactionPlanner, small_chunk_max};
 use super::extents::ExtentMap;
+use super::held_commits::HeldCommits;
 use super::patches::{Piece, plan, plan_compaction, plan_segments, plan_small};
 use super::range::RangeStep;
 use super::read::{Read, ReadStep};
@@ -62,6 +63,7 @@ pub(crate) struct DataPath {
     pub(crate) planner: CompactionPlanner,
     pub(super) read_ahead: ReadAhead,
     pub(super) table: CallTable,
+    pub(super) held: HeldCommits,
     /// The just-uploaded data of a file that is about to be renamed or linked. Set only while the
     /// rename or link call is being resumed.
     pub(super) staged: Option<StagedChunk>,
@@ -446,6 +448,7 @@ impl DataPath {
     ) -> Finished {
         let mut write = Write::new(ino, purpose);
         write.bytes_counted = bytes_counted;
+        write.join_group(&pieces);
         let pieces = write.hashing.push(&mut cluster.io.jobs, caller.id, pieces);
         let changed = match purpose {
             WritePurpose::WriteThrough { .. } => Changed::Inode(ino),
@@ -495,7 +498,8 @@ impl DataPath {
     }
 
     /// Uploads chunks of a write, and sends the next commit once all its chunks are acknowledged.
-    /// Writeback commits are only marked as ready; [`super::Calls::send_commits`] batches them.
+    /// Writeback commits are only marked as ready; [`super::Calls::send_commits`] batches them. See
+    /// also [`super::held_commits`].
     pub(super) fn store(
         &mut self,
         cluster: &mut Cluster,
@@ -510,6 +514,12 @@ impl DataPath {
         let now = cluster.now();
         if write.is_throttled(now, &self.planner) {
             cluster.io.arm(now + THROTTLE_INTERVAL, Timer::Call(id));
+            return None;
+        }
+        if let Some(group) = write.group {
+            if write.is_ready() {
+                self.held.add_to_group(now, group, id);
+            }
             return None;
         }
         let is_writeback = matches!(write.purpose, WritePurpose::Writeback(_));
@@ -536,7 +546,11 @@ impl DataPath {
     /// A commit that depends on a journal entry normally waits until the entry is sent. In two
     /// cases the commit waits longer, until the entry is applied: [`Write::may_follow_batch`] is
     /// false, or a pending entry sets the file's size.
-    fn note_ready(&mut self, cluster: &mut Cluster, id: CallId) {
+    pub(super) fn note_ready(&mut self, cluster: &mut Cluster, id: CallId) {
+        if self.stream_deadline(cluster, id).is_some() {
+            self.held.streams.insert(id);
+            return;
+        }
         let Some(write) = self.table.write_mut(id).filter(|write| write.is_ready()) else { return };
         let Cluster { io, requests, .. } = cluster;
         match requests.commit_dependency(io, write.ino) {

@@ -11,6 +11,7 @@ mod delegations;
 pub(crate) mod extents;
 mod group_commit;
 mod hashing;
+mod held_commits;
 mod journal_flush;
 mod journaled_data;
 mod local;
@@ -74,6 +75,7 @@ impl Calls {
             planner: CompactionPlanner::default(),
             table: CallTable::default(),
             read_ahead: Default::default(),
+            held: Default::default(),
             staged: None,
             restoring: Default::default(),
             session_end: None,

@@ -73,6 +73,8 @@ pub(crate) struct WritePart {
     pub(crate) chunks: Vec<Chunk>,
     /// Whether the commit is in flight.
     pub(crate) committing: bool,
+    /// Whether the commit has ever been in flight.
+    pub(crate) was_sent: bool,
     /// Whether the commit also returns the write delegation.
     pub(crate) returns_right: bool,
 }
@@ -118,7 +120,7 @@ impl WritePart {
 /// Groups the pieces of a write into parts that fit into one commit each. Allocates an upload ID
 /// for every distinct chunk of a part.
 ///
-/// The last of the existing `parts` is filled up first, unless it is the next to be committed.
+/// The last of the existing `parts` is filled up first, unless it has been sent.
 pub(crate) fn extend_parts(
     parts: &mut VecDeque<WritePart>,
     pieces: Vec<Piece>,
@@ -126,7 +128,8 @@ pub(crate) fn extend_parts(
     patches_max: usize,
     session: &mut Session,
 ) {
-    let last = if parts.len() > 1 { parts.pop_back() } else { None };
+    let last =
+        if parts.back().is_some_and(|last| !last.was_sent) { parts.pop_back() } else { None };
     let mut part = last.unwrap_or_default();
     let mut pack = Pack::default();
     let mut inline_bytes = 0;

@@ -11,6 +11,7 @@ use dfs_proto::wire::message::{Response, StatusReport};
 use dfs_proto::wire::namespace::{ChunkClaim, Op, QueryReply};
 
 use super::extents::ExtentMap;
+use super::held_commits::Group;
 use super::range::RangeWork;
 use super::read::Read;
 use super::write::{Write, WritePurpose};
@@ -195,6 +196,21 @@ impl CallTable {
             None => running.changed != Changed::Nothing,
         };
         self.running.iter().filter(|(_, running)| counts(running)).map(|(id, _)| *id).collect()
+    }
+
+    pub(crate) fn write(&self, id: CallId) -> Option<&Write> {
+        match &self.running.get(&id)?.work {
+            Work::Write(write) => Some(write),
+            _ => None,
+        }
+    }
+
+    /// Whether a member of the group is still hashing or uploading.
+    pub(super) fn is_uploading(&self, group: Group) -> bool {
+        self.running.values().any(|running| {
+            matches!(&running.work, Work::Write(write)
+                if write.group == Some(group) && !write.is_ready())
+        })
     }
 
     pub(crate) fn write_mut(&mut self, id: CallId) -> Option<&mut Write> {

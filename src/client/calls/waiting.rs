@@ -21,6 +21,7 @@
 //! - A commit may wait for its chunks, for the batch that creates the file or sets its attributes,
 //!   for a compaction if that part of the file has too many extents, and for the limit of 256
 //!   concurrent commits. It is retried until the session ends.
+//! - A write-through may wait for up to a second for the uploads of others to the same file.
 //! - A compaction may wait for the limit of 4 concurrent compactions, and for journal entries on
 //!   the file. It times out after 10 s without progress.
 //! - A recall may wait for the kernel, the file's commit, its locks and the journal. The leader

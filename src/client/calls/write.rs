@@ -9,11 +9,12 @@ use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, ChunkHash, InodeId, UploadId};
-use dfs_proto::wire::namespace::{Op, OpReply, Patch, Source, WritebackCommit};
+use dfs_proto::wire::namespace::{Op, OpReply, Patch, Source, WriteAt, WritebackCommit};
 
 use super::compaction::CompactionPlanner;
 use super::hashing::HashQueue;
-use super::patches::{Piece, WritePart, extend_parts};
+use super::held_commits::Group;
+use super::patches::{Content, Piece, WritePart, extend_parts};
 use crate::chunks::{NewChunk, Uploaded};
 use crate::ids::CallId;
 use crate::requests::RETRIES_MAX;
@@ -79,6 +80,8 @@ pub(crate) struct Committed {
 pub(crate) struct Write {
     pub(crate) ino: InodeId,
     pub(crate) purpose: WritePurpose,
+    /// Set until the first attempt is sent, if that may share a request.
+    pub(super) group: Option<Group>,
     /// Pieces that are waiting for their chunks to be hashed. They are then appended to `parts`.
     pub(super) hashing: HashQueue,
     parts: VecDeque<WritePart>,
@@ -111,6 +114,7 @@ impl Write {
         Write {
             ino,
             purpose,
+            group: None,
             hashing: HashQueue::default(),
             parts: VecDeque::new(),
             retry: Retry::Commit,
@@ -123,6 +127,18 @@ impl Write {
             slots_to_compact: Vec::new(),
             failed: None,
             throttled_since: None,
+        }
+    }
+
+    /// Joins the [`Group`] that suits a write of just these pieces, if any.
+    pub(super) fn join_group(&mut self, pieces: &[Piece]) {
+        if let WritePurpose::WriteThrough { .. } = self.purpose
+            && let [Piece { at: WriteAt::Offset(offset), length, content }] = pieces
+            && matches!((*length, content), (limits::SLOT_BYTES, Content::Chunk(_)))
+        {
+            self.group = Some(Group::Slots(self.ino));
+            // The reply has only the offset of the group's first write.
+            self.offset = Some(*offset);
         }
     }
 
@@ -146,6 +162,23 @@ impl Write {
     pub(crate) fn extensible_options(&mut self) -> Option<&mut CommitOptions> {
         let WritePurpose::Writeback(options) = &mut self.purpose else { return None };
         (self.retries == 0 && self.failed.is_none() && !options.returns_right).then_some(options)
+    }
+
+    /// Whether the next commit is a writeback's last so far, and could take more chunks.
+    pub(super) fn has_room(&self) -> bool {
+        matches!(self.purpose, WritePurpose::Writeback(_))
+            && self.failed.is_none()
+            && self.parts.len() == 1
+            && self.parts.iter().all(|part| {
+                !part.was_sent
+                    && part.chunks.len() < limits::WRITE_CHUNKS_MAX
+                    && part.patches.len() < limits::WRITE_PATCHES_MAX
+            })
+    }
+
+    /// Makes the commit ready again, after the request that it shared was refused.
+    pub(super) fn withdraw_commit(&mut self) {
+        self.parts.iter_mut().for_each(|part| part.committing = false);
     }
 
     fn is_complete(&self) -> bool {
@@ -219,7 +252,7 @@ impl Write {
         }
         let ino = self.ino;
         let part = self.parts.front_mut()?;
-        part.committing = true;
+        (part.committing, part.was_sent) = (true, true);
         part.returns_right = returns_right;
         let patches = part.patches.clone();
         let chunks = part.chunks.iter().filter_map(|chunk| chunk.claim.clone()).collect();
@@ -434,7 +467,7 @@ mod tests {
     use crate::calls::patches::plan;
     use crate::metadata::delegations::blank_for_test;
     use dfs_proto::types::{NodeId, SessionId};
-    use dfs_proto::wire::namespace::{ChunkClaim, WriteAt};
+    use dfs_proto::wire::namespace::ChunkClaim;
 
     const NOW: Time = Time(1 << 40);
     const FILE: InodeId = InodeId(4);

@@ -104,6 +104,8 @@ pub(crate) enum RequestPurpose {
     Journal,
     /// Commits buffered writes. Lists the call behind each commit, in request order.
     Commits(Vec<CallId>),
+    /// Commits the write-throughs of these calls as one write.
+    Slots(Vec<CallId>),
     /// The result is ignored.
     Ignored,
 }

@@ -15,11 +15,12 @@
 //! `mtime` does not change at commit. The timestamp is never earlier than the file's last change,
 //! and is later than anything this session has changed or seen.
 //!
-//! Dirty data is committed after one second, when four whole slots (1 MiB sections of a file) are
-//! dirty, on `fsync`, on a recall, and at the end of the session. Other operations that change,
-//! rename or link a file wait until it is clean. Each file has at most one commit in flight, which
-//! keeps its writes in order, but the next slots of a sequential writer are uploaded meanwhile.
-//! The last commit of an idle file also returns its delegation.
+//! Dirty data is committed after one second, on `fsync`, on a recall, and at the end of the
+//! session. Whole slots (1 MiB sections of a file) are uploaded as soon as there are four, and a
+//! sequential writer's are committed sixteen at a time. Other operations that change, rename or
+//! link a file wait until it is clean. Each file has at most one commit in flight, which keeps its
+//! writes in order, but the next slots of a sequential writer are uploaded meanwhile. The last
+//! commit of an idle file also returns its delegation.
 //!
 //! Commits run as internal calls. Short dirty ranges share a chunk, and many files share a request
 //! (see [`commit_queue`]). A failed commit is retried. Data is lost only if the session or the
@@ -478,6 +479,20 @@ impl Writeback {
     /// Whether enough whole slots of the file are dirty to commit them without delay.
     pub(crate) fn has_whole_slots(&self, ino: InodeId) -> bool {
         self.dirty.whole_slots(ino) >= limits::WRITEBACK_SLOTS
+    }
+
+    /// Until when the file's running commit may wait for a sequential writer's next slots.
+    pub(crate) fn stream_deadline(&self, cluster: &Cluster, ino: InodeId) -> Option<Time> {
+        let now = cluster.now();
+        self.dirty.stream_due(ino).filter(|due| {
+            now < *due
+                && !self.dirty.is_due(now, ino)
+                // These slots could not join the commit, and have to wait for it.
+                && !self.has_whole_slots(ino)
+                && !self.dirty.is_half_full()
+                && !self.reservation.is_short(now)
+                && !self.must_become_clean(cluster, ino)
+        })
     }
 
     /// Returns a slot that must be read before the file is committed; see

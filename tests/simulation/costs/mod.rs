@@ -4,6 +4,7 @@
 //! Bulk requests transfer chunks; all others are control requests. Small writes are stored inline
 //! in the metadata, until a client compacts them into a chunk.
 
+mod batching;
 mod compression;
 mod data_sets;
 mod degraded;

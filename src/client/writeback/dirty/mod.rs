@@ -10,6 +10,7 @@ mod dirty_pages;
 mod gap_fill;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
 use dfs_proto::cluster::capacity::writeback_charge;
@@ -75,6 +76,8 @@ struct DirtyFile {
     /// Segments being committed, sorted by offset. They are older than `segments`.
     in_flight: Vec<Segment>,
     in_flight_bytes: usize,
+    /// The ranges of `in_flight` that were taken early, in order, and when each is due.
+    taken_early: Vec<(Range<u64>, Time)>,
     /// The pages that `segments` and `in_flight` touch.
     pages: DirtyPages,
     committing: bool,
@@ -298,6 +301,7 @@ impl DirtyFiles {
     pub(crate) fn take(&mut self, ino: InodeId, scope: CommitScope) -> Option<CommitData> {
         let dirty = self.files.get_mut(&ino).filter(|dirty| !dirty.committing)?;
         let before = dirty.size();
+        dirty.taken_early.clear();
         match scope {
             CommitScope::All => {
                 dirty.in_flight_to = dirty.newest;
@@ -321,6 +325,7 @@ impl DirtyFiles {
                 // if this commit takes everything.
                 let takes_all = dirty.segments.is_empty();
                 dirty.in_flight_to = if takes_all { dirty.newest } else { dirty.committed };
+                dirty.note_taken_early(0);
             }
         }
         dirty.whole_slots = 0;
@@ -366,9 +371,17 @@ impl DirtyFiles {
         if dirty.segments.is_empty() {
             dirty.in_flight_to = dirty.newest;
         }
+        dirty.note_taken_early(known);
         let DirtyFile { written_at, kill_privileges, chunk_max, .. } = *dirty;
         let segments = dirty.in_flight[known..].to_vec();
         Some(CommitData { segments, written_at, kill_privileges, chunk_max })
+    }
+
+    /// When the first in-flight bytes are due, if they were taken before that time.
+    pub(crate) fn stream_due(&self, ino: InodeId) -> Option<Time> {
+        let dirty = self.files.get(&ino)?;
+        let (range, due) = dirty.taken_early.first()?;
+        range.contains(&dirty.in_flight.first()?.0).then_some(*due)
     }
 
     /// Records that the in-flight data is committed up to offset `end`, which may be inside a
@@ -380,6 +393,7 @@ impl DirtyFiles {
         let before = dirty.size();
         dirty.last_commit = self.last_number;
         let from = dirty.in_flight.first().map_or(end, |(offset, _)| *offset);
+        dirty.taken_early.retain(|(range, _)| range.end > end);
         dirty.in_flight.retain(|(offset, bytes)| offset + bytes.len() as u64 > end);
         for (offset, bytes) in dirty.in_flight.iter_mut().filter(|(offset, _)| *offset < end) {
             *bytes = bytes.slice((end - *offset) as usize..);
@@ -675,13 +689,21 @@ impl DirtyFile {
         }
     }
 
-    /// The offset of the first segment that is not in flight, if it looks like a sequential write:
-    /// it lies beyond the in-flight data and ends at a slot boundary.
+    /// Records the due time of the in-flight segments from this index on.
+    fn note_taken_early(&mut self, first: usize) {
+        if let (Some((start, _)), Some((last, bytes))) =
+            (self.in_flight.get(first), self.in_flight.last())
+        {
+            self.taken_early.push((*start..last + bytes.len() as u64, self.due));
+        }
+    }
+
+    /// The offset of the first segment beyond the in-flight data, if it looks like a sequential
+    /// write: it ends at a slot boundary. Earlier segments, such as a header, stay behind.
     fn next_in_stream(&self) -> Option<u64> {
         let (last_offset, last) = self.in_flight.last()?;
-        let (&offset, bytes) = self.segments.first_key_value()?;
-        let ends_slot = (offset + bytes.len() as u64).is_multiple_of(limits::SLOT_BYTES);
-        (ends_slot && offset >= last_offset + last.len() as u64).then_some(offset)
+        let (&offset, bytes) = self.segments.range(last_offset + last.len() as u64..).next()?;
+        (offset + bytes.len() as u64).is_multiple_of(limits::SLOT_BYTES).then_some(offset)
     }
 
     /// Recomputes the dirty pages of all slots from offset `from` to `until`, after some of their
@@ -807,7 +829,7 @@ fn is_whole(bytes: &[u8]) -> bool {
 
 /// Intersects a segment with `range`. Returns the file offset and the index range within the
 /// segment.
-fn clip(offset: u64, length: usize, range: ByteRange) -> Option<(u64, std::ops::Range<usize>)> {
+fn clip(offset: u64, length: usize, range: ByteRange) -> Option<(u64, Range<usize>)> {
     let from = offset.max(range.offset);
     let until = (offset + length as u64).min(range.end());
     (from < until).then(|| (from, (from - offset) as usize..(until - offset) as usize))

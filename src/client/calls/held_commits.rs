@@ -1,0 +1,165 @@
+//! Holds back commits that are ready, so that they fill a request. Each request is a log entry, and
+//! their number limits how fast the whole cluster can write. Uploads are never delayed.
+//!
+//! - The writeback of a sequential writer waits until it has [`limits::WRITE_CHUNKS_MAX`] chunks or
+//!   its data is due, unless something needs the file clean or memory or space is short.
+//! - Concurrent write-throughs of whole slots form a [`Group`]. Its members wait only for each
+//!   other's uploads, so a lone write is sent at once.
+
+use std::collections::BTreeSet;
+
+use dfs_proto::limits;
+use dfs_proto::status::Status;
+use dfs_proto::time::Time;
+use dfs_proto::types::InodeId;
+use dfs_proto::wire::message::Response;
+use dfs_proto::wire::namespace::Op;
+
+use super::Calls;
+use super::data_path::DataPath;
+use crate::cluster::Cluster;
+use crate::ids::CallId;
+use crate::io::Timer;
+use crate::requests::RequestPurpose;
+
+/// Identifies the writes whose first attempts may share a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Group {
+    /// Write-throughs that each replace one slot of this file.
+    Slots(InodeId),
+}
+
+/// The writes whose next commit is ready and held back.
+#[derive(Default)]
+pub(super) struct HeldCommits {
+    pub(super) streams: BTreeSet<CallId>,
+    grouped: BTreeSet<(Group, CallId)>,
+    /// When `grouped` stops waiting for uploads, which may keep failing.
+    grouped_until: Time,
+}
+
+impl HeldCommits {
+    pub(super) fn add_to_group(&mut self, now: Time, group: Group, call: CallId) {
+        if self.grouped.is_empty() {
+            self.grouped_until = now + limits::WRITEBACK_AGE;
+        }
+        self.grouped.insert((group, call));
+    }
+
+    /// Whether enough chunks are held for one commit. The limit is shared by all files, because
+    /// nodes refuse further uploads from a session with too many uncommitted ones.
+    fn is_full(&self) -> bool {
+        self.grouped.len() >= limits::WRITE_CHUNKS_MAX
+    }
+}
+
+impl DataPath {
+    /// Until when a writeback's next commit waits for more slots. `None` if it does not.
+    pub(super) fn stream_deadline(&self, cluster: &Cluster, id: CallId) -> Option<Time> {
+        let write = self.table.write(id).filter(|write| write.has_room())?;
+        self.writeback.stream_deadline(cluster, write.ino)
+    }
+
+    /// Releases held commits that have no reason to wait any longer. Returns whether there were
+    /// any.
+    pub(crate) fn release_held_commits(&mut self, cluster: &mut Cluster) -> bool {
+        let mut next = Time::NEVER;
+        let released = self.held.streams.iter().copied().find(|id| {
+            self.stream_deadline(cluster, *id).inspect(|until| next = next.min(*until)).is_none()
+        });
+        if let Some(id) = released {
+            self.held.streams.remove(&id);
+            self.note_ready(cluster, id);
+            return true;
+        }
+        if let Some(group) = self.due_group(cluster.now()) {
+            let members = self.held.grouped.iter().filter(|(other, _)| *other == group);
+            let calls = members.map(|(_, call)| *call).collect();
+            self.held.grouped.retain(|(other, _)| *other != group);
+            self.send_slots(cluster, calls);
+            return true;
+        }
+        if !self.held.grouped.is_empty() {
+            next = next.min(self.held.grouped_until);
+        }
+        match next {
+            Time::NEVER => cluster.io.disarm(Timer::HeldCommits),
+            at => cluster.io.arm(at, Timer::HeldCommits),
+        }
+        false
+    }
+
+    fn due_group(&self, now: Time) -> Option<Group> {
+        let is_over = self.held.is_full() || now >= self.held.grouped_until;
+        let mut previous = None;
+        let groups = self.held.grouped.iter().map(|(group, _)| *group);
+        groups
+            .filter(|group| previous.replace(*group) != Some(*group))
+            .find(|group| is_over || !self.table.is_uploading(*group))
+    }
+
+    /// Takes the write out of its group, and builds its commit.
+    fn leave_group(&mut self, id: CallId) -> Option<Op> {
+        let write = self.table.write_mut(id)?;
+        write.group = None;
+        write.next_commit(false)
+    }
+
+    /// Commits the writes as one, which is possible because they are concurrent. A commit can claim
+    /// a chunk only once, so a write that repeats another's data is sent alone.
+    fn send_slots(&mut self, cluster: &mut Cluster, members: Vec<CallId>) {
+        let mut calls = Vec::new();
+        let mut merged: Option<Op> = None;
+        for id in members {
+            match (&mut merged, self.leave_group(id)) {
+                (_, None) => continue,
+                (None, first) => merged = first,
+                (
+                    Some(Op::Write { patches, chunks, kill_privileges, .. }),
+                    Some(Op::Write { patches: more, chunks: new, kill_privileges: kills, .. }),
+                ) if chunks.len() < limits::WRITE_CHUNKS_MAX
+                    && chunks.iter().all(|old| new.iter().all(|new| new.hash != old.hash)) =>
+                {
+                    patches.extend(more);
+                    chunks.extend(new);
+                    *kill_privileges |= kills;
+                }
+                (_, Some(op)) => {
+                    cluster.send_op(op, RequestPurpose::Call(id));
+                    continue;
+                }
+            }
+            calls.push(id);
+        }
+        if let Some(op) = merged {
+            cluster.send_op(op, RequestPurpose::Slots(calls));
+        }
+    }
+}
+
+impl Calls {
+    /// Handles the result of a commit that [`Group::Slots`] shared.
+    pub(crate) fn on_slots_reply(
+        &mut self,
+        cluster: &mut Cluster,
+        calls: Vec<CallId>,
+        result: Result<Response, Status>,
+    ) {
+        // These refusals may not apply to all of the writes, so each tries again alone.
+        let is_split = calls.len() > 1
+            && matches!(
+                result,
+                Err(Status::NoSpace | Status::FreeingSpace | Status::QuotaExceeded | Status::Busy)
+            );
+        for id in calls {
+            let finished = match self.data.table.write_mut(id) {
+                Some(write) if is_split => {
+                    write.withdraw_commit();
+                    self.data.store(cluster, id, Vec::new())
+                }
+                _ => self.data.on_write_reply(cluster, id, result.clone()),
+            };
+            self.finish_if_done(cluster, finished);
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! Background work is done once, and in batches.
+
+use super::writeback::COMMIT_WITHIN;
+use super::*;
+
+fn write_call(ino: InodeId, at: WriteAt, bytes: Bytes) -> Call {
+    Call::Write { ino, at, bytes, kill_privileges: false }
+}
+
+impl Cluster {
+    /// The committed attributes. Looking at them recalls nothing.
+    fn committed(&self, ino: InodeId) -> dfs_proto::types::Attributes {
+        self.leader().namespace().attributes(ino).expect("the file exists")
+    }
+
+    /// Writes more slowly than the network carries the data.
+    fn stream(&mut self, client: Pid, ino: InodeId, offset: usize, bytes: &Bytes) {
+        for at in (0..bytes.len()).step_by(MIB) {
+            self.write(client, ino, (offset + at) as u64, &bytes.slice(at..at + MIB));
+            self.run.run_for(10 * MILLISECOND);
+        }
+    }
+}
+
+#[test]
+fn streams_fill_their_commits() {
+    for (header, commits) in [(0, 2), (100, 3)] {
+        let mut cluster = Cluster::new(130, 3);
+        let client = cluster.writeback_client();
+        let (ino, _) = cluster.create_for_writeback(client);
+        let bytes = content(1, 32 * MIB);
+        cluster.stream(client, ino, header, &bytes);
+        cluster.call(client, Call::Sync { ino });
+        assert_eq!(cluster.committed(ino).data_version, commits);
+        let reader = cluster.client();
+        assert!(cluster.read(reader, ino, header as u64, bytes.len()) == bytes);
+    }
+}
+
+#[test]
+fn partial_commit_of_a_stream_is_sent_when_due_or_needed() {
+    let mut cluster = Cluster::new(131, 3);
+    let client = cluster.writeback_client();
+    let reader = cluster.client();
+    type End<'a> = &'a dyn Fn(&mut Cluster, InodeId);
+    let ends: [End; 3] = [
+        &|cluster, _| cluster.run.run_for(COMMIT_WITHIN),
+        &|cluster, ino| _ = cluster.call(client, Call::Sync { ino }),
+        &|cluster, ino| _ = cluster.read(reader, ino, 0, 1),
+    ];
+    for (index, end) in ends.into_iter().enumerate() {
+        let (ino, _) = cluster.create_for_writeback(client);
+        cluster.stream(client, ino, 0, &content(index as u64, 5 * MIB));
+        assert_eq!(cluster.committed(ino).size, 0);
+        let began = cluster.run.world.now;
+        end(&mut cluster, ino);
+        assert_eq!(cluster.committed(ino).size, 5 << 20);
+        assert!(index == 0 || cluster.run.world.now - began < 100 * MILLISECOND);
+    }
+}
+
+#[test]
+fn concurrent_write_throughs_share_commits() {
+    let mut cluster = Cluster::new(132, 3);
+    let client = cluster.client();
+    let (ino, _) = cluster.create(client);
+    let bytes = content(1, 20 * MIB);
+    let mut send = |at: usize| {
+        let call = write_call(ino, WriteAt::Offset(at as u64), bytes.slice(at..at + MIB));
+        (at as u64, cluster.run.send(client, call))
+    };
+    for (at, token) in Vec::from_iter((0..bytes.len()).step_by(MIB).map(&mut send)) {
+        let reply = cluster.run.wait(token);
+        assert!(matches!(reply, Ok(Reply::Op(OpReply::Written { offset, .. })) if offset == at));
+    }
+    assert_eq!(cluster.committed(ino).data_version, 2);
+    assert!(cluster.read(client, ino, 0, bytes.len()) == bytes);
+}
+
+#[test]
+fn write_throughs_that_do_not_fit_together_fail_separately() {
+    let mut cluster = Cluster::with_memory(133, vec![""; 3], 12 << 20);
+    let client = cluster.client();
+    let (ino, _) = cluster.create(client);
+    let Reply::Query(QueryReply::Space(space)) = cluster.call(client, Call::Query(Query::Space))
+    else {
+        panic!("no space report")
+    };
+    let fitting = space.available / MIB as u64;
+    let write = |slot: u64| write_call(ino, WriteAt::Offset(slot << 20), content(slot, MIB));
+    let tokens = Vec::from_iter((0..fitting + 2).map(|slot| cluster.run.send(client, write(slot))));
+    let written =
+        tokens.into_iter().filter(|token| cluster.run.wait(*token).is_ok()).count() as u64;
+    assert!((fitting - 1..=fitting + 1).contains(&written), "{written} of {fitting}");
+    assert_eq!(cluster.committed(ino).blocks * 512, written << 20);
+}
