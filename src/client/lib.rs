@@ -75,6 +75,12 @@ pub mod internal {
         Client::start(nodes, options, Opening::Early).map(|(client, _)| client)
     }
 
+    /// Makes the client upload chunks instead of inline data that it would have to compact later.
+    /// For commands, which exit too soon to do that.
+    pub fn stop_inlining(client: &Client) {
+        client.stop_inlining();
+    }
+
     /// Makes this process's clients act for root, whichever user it runs as.
     pub fn act_as_root() {
         crate::blocking::ACTS_AS_ROOT.store(true, std::sync::atomic::Ordering::Relaxed);

@@ -117,6 +117,7 @@ fn dispatch(
     let each = |paths: &[OsString], action: &dyn Fn(&TreePath) -> Result<(), Failure>| {
         paths.iter().try_for_each(|path| action(&cwd.resolve(path)?))
     };
+    dfs_client::internal::stop_inlining(store.client());
     // Set for every command, because those of a shell share the session.
     store.client().set_compression(matches!(
         command,

@@ -36,6 +36,7 @@ pub(super) enum Input {
     /// Fails all waiting calls with `Interrupted`.
     Interrupt,
     SetCompression(bool),
+    StopInlining,
 }
 
 /// The state of the network thread: the client state machine and the callers waiting for it.
@@ -133,6 +134,7 @@ impl Machine for ClientMachine {
         let (call, reply, permit) = match input {
             Input::Call { call, reply, permit } => (call, reply, permit),
             Input::Interrupt => return self.fail_waiting(Status::Interrupted),
+            Input::StopInlining => return self.core.calls.data.planner.stop_inlining(),
             Input::SetCompression(is_on) => {
                 self.core.cluster.io.environment.compresses = is_on;
                 return;

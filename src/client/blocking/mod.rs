@@ -226,6 +226,12 @@ impl Client {
         let _ = self.handle.send_blocking(Input::SetCompression(is_on));
     }
 
+    /// See [`crate::internal::stop_inlining`].
+    pub(crate) fn stop_inlining(&self) {
+        // If the network thread has exited, every write fails anyway.
+        let _ = self.handle.send_blocking(Input::StopInlining);
+    }
+
     /// Fails all waiting calls with `Interrupted`, typically from a thread that handles Ctrl-C. The
     /// interrupted operations may still take effect.
     pub fn interrupt(&self) {

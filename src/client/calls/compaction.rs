@@ -261,7 +261,12 @@ impl CompactionPlanner {
     /// Temporarily limits inline writes to `INLINE_KEPT_BYTES_MAX`, the size up to which data may
     /// stay inline without a later compaction.
     pub(crate) fn pause_inlining(&mut self, now: Time) {
-        self.inline_paused_until = now + INLINE_FULL_PAUSE;
+        self.inline_paused_until = self.inline_paused_until.max(now + INLINE_FULL_PAUSE);
+    }
+
+    /// Like [`Self::pause_inlining`], for the rest of a session that is too short to compact.
+    pub(crate) fn stop_inlining(&mut self) {
+        self.inline_paused_until = Time::NEVER;
     }
 
     /// Called when nodes have no space for a chunk. Hints are ignored for a while, because their

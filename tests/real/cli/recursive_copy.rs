@@ -39,6 +39,16 @@ fn start(cluster: &Cluster, arguments: &[&str]) -> Child {
     command.stdout(Stdio::null()).spawn().unwrap()
 }
 
+/// The command exits too soon to compact inline data.
+#[test]
+fn small_files_are_stored_in_chunks() {
+    let cluster = Cluster::start(1);
+    let source = TempDir::new();
+    fs::write(source.path().join("small"), random_bytes(1, 2048)).unwrap();
+    cluster.dfs_ok(&["put", "-r", text(source.path()), "/in"]);
+    assert_eq!(cluster.holders("/in/small").len(), 1);
+}
+
 #[test]
 fn round_trip_preserves_everything() {
     require!(Fuse);

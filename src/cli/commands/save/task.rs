@@ -151,6 +151,7 @@ fn restore(store: &Store, directory: &Path, cluster: ClusterId) -> Result<SaveId
     if is_closed {
         remove_leftovers(store)?;
     }
+    dfs_client::internal::stop_inlining(store.client());
     store.client().set_compression(save.compressed);
     let options = restore::Options {
         target: directory,
