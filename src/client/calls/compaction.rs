@@ -14,6 +14,10 @@
 //! be idle for a few seconds. If the writer never pauses, the whole slot may stay inline until it
 //! has too many extents, and then one write waits for the compaction.
 //!
+//! **Shared files.** All writers of a slot would compact it at the same time, and all but one in
+//! vain. Gaps in the file's data version show a client that others write too. The append that fills
+//! a slot then compacts it, and everyone else waits for a [`random_delay`], as readers do.
+//!
 //! **Partly used chunks.** A chunk occupies its full size while any part of it is referenced. A
 //! slot is compacted if the unused parts exceed an eighth of its size. The client that punched the
 //! hole, truncated the file or overwrote the data (see `overwrites.rs`) does this, or else a later
@@ -42,9 +46,11 @@ const COMPACTION_AFTER_BYTES: u64 = 256 << 10;
 const WRITER_PAUSE: Duration = Duration::from_millis(20);
 /// Time without a write after which a slot is idle.
 const IDLE_AFTER: Duration = Duration::from_secs(2);
-/// A client that only reads a slot waits up to this many steps longer. See [`reader_delay`].
-const READER_STEPS: u32 = 9;
-const READER_STEP: Duration = Duration::from_millis(400);
+/// A client that shares a slot waits up to this many steps longer. See [`random_delay`].
+const DELAY_STEPS: u32 = 9;
+const DELAY_STEP: Duration = Duration::from_millis(400);
+/// A file stops counting as shared after this many commits without another client's in between.
+const SHARED_COMMITS: u8 = 4;
 /// Maximum number of slots scheduled for idle compaction. Further slots are compacted only when a
 /// client reads them.
 const SCHEDULED_MAX: usize = 1 << 16;
@@ -79,6 +85,16 @@ struct WriteStats {
     end: u64,
 }
 
+/// What this client's commits have shown about a file's other writers.
+#[derive(Clone, Copy, Debug, Default)]
+struct Sharing {
+    data_version: u64,
+    /// Counts down from [`SHARED_COMMITS`].
+    commits_left: u8,
+    /// The extra delay of compactions, while the file counts as shared.
+    delay: Option<Duration>,
+}
+
 /// Priority of an idle compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Priority {
@@ -102,6 +118,7 @@ pub(crate) struct CompactionPlanner {
     /// File sizes as of the last write. They identify the slot to compact when an append is
     /// refused.
     sizes: BTreeMap<InodeId, u64>,
+    sharing: BTreeMap<InodeId, Sharing>,
     /// The compactions that calls wait for.
     queue: VecDeque<Job>,
     running: BTreeSet<SlotKey>,
@@ -121,6 +138,26 @@ pub(crate) struct CompactionPlanner {
 }
 
 impl CompactionPlanner {
+    /// Records the data version after a commit. Call this before the other `note_` methods.
+    pub(crate) fn note_version(&mut self, io: &mut Io, file: &Attributes, is_delegated: bool) {
+        evict_if_full(&mut self.sharing, &file.ino);
+        let sharing = self.sharing.entry(file.ino).or_default();
+        sharing.commits_left = match sharing.data_version {
+            _ if is_delegated => 0,
+            last if file.data_version <= last + 1 => sharing.commits_left.saturating_sub(1),
+            // The earlier writers may be long gone.
+            0 => 1,
+            _ => SHARED_COMMITS,
+        };
+        sharing.data_version = sharing.data_version.max(file.data_version);
+        sharing.delay = (sharing.commits_left > 0).then(|| random_delay(&mut io.random));
+    }
+
+    /// How much longer the file's compactions wait, if other clients write to it too.
+    fn shared_delay(&self, ino: InodeId) -> Option<Duration> {
+        self.sharing.get(&ino)?.delay
+    }
+
     /// Records the chunk patches of a commit that may leave older chunks partly unused. Call this
     /// before [`Self::note_written`], which updates the size.
     pub(crate) fn note_overwritten(&mut self, now: Time, file: &Attributes, patches: &[Patch]) {
@@ -136,7 +173,7 @@ impl CompactionPlanner {
             (!is_append && !replaces_slot).then_some(range)
         };
         let parts: Vec<ByteRange> = patches.iter().filter_map(overwritten).collect();
-        self.overwrites.on_committed(now, file, &parts);
+        self.overwrites.on_committed(now, file, &parts, self.shared_delay(file.ino));
     }
 
     /// Counts the inline patches of a commit whose first patch went to `offset`. `size` is the new
@@ -158,6 +195,12 @@ impl CompactionPlanner {
             }
             if matches!(patch.source, Source::Inline(_)) {
                 self.count(now, ino, at, patch.length, size);
+                let slot = at / limits::SLOT_BYTES;
+                let fills_slot =
+                    patch.at == WriteAt::End && slot < (at + patch.length) / limits::SLOT_BYTES;
+                if fills_slot && self.shared_delay(ino).is_some() {
+                    self.schedule_idle((ino, slot), Priority::High, now);
+                }
             }
             at += patch.length;
         }
@@ -193,17 +236,20 @@ impl CompactionPlanner {
         count.end = at + length;
         let writes = count.writes;
         let bytes = count.bytes;
-        if writes > limits::COMPACTION_AFTER_WRITES || bytes > COMPACTION_AFTER_BYTES {
+        let in_slot = size.saturating_sub(key.1 * limits::SLOT_BYTES).min(limits::SLOT_BYTES);
+        // No other client has anything to compact after a write of the slot's whole content.
+        let delay = self.shared_delay(ino).filter(|_| length < in_slot);
+        let is_heavy = writes > limits::COMPACTION_AFTER_WRITES || bytes > COMPACTION_AFTER_BYTES;
+        if is_heavy && delay.is_none() {
             return self.schedule_idle(key, Priority::High, now + WRITER_PAUSE);
         }
         // Schedule the slot if it has much inline data or many extents, as the leader's hints
         // would. `writes` approximates the extent count, because each non-contiguous write adds an
         // extent.
-        let in_slot = size.saturating_sub(key.1 * limits::SLOT_BYTES).min(limits::SLOT_BYTES);
         let much_inline = bytes
             > (in_slot / limits::COMPACTION_INLINE_SHARE).max(limits::INLINE_KEPT_BYTES_MAX as u64);
         if much_inline || writes as usize > limits::COMPACTION_EXTENTS_MIN {
-            self.schedule_idle(key, Priority::Low, now + IDLE_AFTER);
+            self.schedule_idle(key, Priority::Low, now + IDLE_AFTER + delay.unwrap_or_default());
         }
     }
 
@@ -215,7 +261,7 @@ impl CompactionPlanner {
         }
         for key in slots.iter().map(|slot| (ino, *slot)) {
             if !self.scheduled.contains_key(&key) && !self.running.contains(&key) {
-                let due = io.now + IDLE_AFTER + reader_delay(&mut io.random);
+                let due = io.now + IDLE_AFTER + random_delay(&mut io.random);
                 self.schedule_idle(key, Priority::Low, due);
             }
         }
@@ -249,7 +295,8 @@ impl CompactionPlanner {
     /// Reschedules a compaction that conflicted with a write.
     pub(crate) fn on_conflict(&mut self, now: Time, ino: InodeId, slot: u64) {
         if !self.is_shutting_down {
-            self.schedule_idle((ino, slot), Priority::Low, now + IDLE_AFTER);
+            let delay = self.shared_delay(ino).unwrap_or_default();
+            self.schedule_idle((ino, slot), Priority::Low, now + IDLE_AFTER + delay);
         }
     }
 
@@ -414,13 +461,13 @@ impl CompactionPlanner {
     }
 }
 
-/// A random delay that usually leaves a slot's compaction to one of its many readers: the others
+/// A random delay that usually leaves a slot's compaction to one of its many users: the others
 /// query its layout later, and find nothing to do. Each step is half as likely as the next, so
-/// about one reader is early whatever their number (Nonnenmacher and Biersack, "Scalable feedback
+/// about one client is early whatever their number (Nonnenmacher and Biersack, "Scalable feedback
 /// for large groups", 1999).
-fn reader_delay(random: &mut Random) -> Duration {
-    let steps = (READER_STEPS - 1).saturating_sub(random.next().trailing_zeros());
-    READER_STEP * steps + Duration::from_nanos(random.below(READER_STEP.as_nanos() as u64))
+fn random_delay(random: &mut Random) -> Duration {
+    let steps = (DELAY_STEPS - 1).saturating_sub(random.next().trailing_zeros());
+    DELAY_STEP * steps + Duration::from_nanos(random.below(DELAY_STEP.as_nanos() as u64))
 }
 
 /// Evicts an entry from a full table, unless `key` is already present.
@@ -490,7 +537,7 @@ mod tests {
         for readers in [2, 10, 100, 500] {
             let mut starts = 0;
             for _ in 0..200 {
-                let delays = Vec::from_iter((0..readers).map(|_| reader_delay(&mut random)));
+                let delays = Vec::from_iter((0..readers).map(|_| random_delay(&mut random)));
                 let done = *delays.iter().min().unwrap() + COMPACTION_TIME;
                 starts += delays.iter().filter(|delay| **delay < done).count();
             }

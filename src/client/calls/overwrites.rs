@@ -8,11 +8,15 @@
 //!
 //! The leader knows how much a slot really wastes, and declines a compaction that would free
 //! little.
+//!
+//! The writers of a shared file all track the same slots. When the file is idle, each waits for a
+//! random delay and then takes them in a random order, so that few are compacted twice.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use dfs_proto::limits::SLOT_BYTES;
+use dfs_proto::random::Random;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, ByteRange, InodeId};
 
@@ -53,6 +57,10 @@ struct File {
     /// Where the last overwrite ended, and when.
     end: u64,
     written_at: Time,
+    /// The value of `clock` after the last overwrite.
+    written_clock: u64,
+    /// How much longer the file must be idle, if other clients write to it too.
+    shared_delay: Option<Duration>,
     /// Slots with a lower stamp are due, because the cluster is short of space.
     due_below: u64,
     /// Oldest first.
@@ -66,7 +74,19 @@ impl File {
     fn due(&self) -> Option<Time> {
         let slot = self.queue.front()?;
         let is_old = self.clock - slot.stamp >= self.size / 2 || slot.stamp < self.due_below;
-        Some(if is_old || slot.is_contended { Time(0) } else { self.written_at + IDLE_AFTER })
+        let idle_at = self.written_at + IDLE_AFTER + self.shared_delay.unwrap_or_default();
+        Some(if is_old || slot.is_contended { Time(0) } else { idle_at })
+    }
+
+    /// The position in `queue` of the slot to take. Slots that await a second check go last.
+    fn next_position(&self) -> usize {
+        let unchecked = self.queue.partition_point(|slot| slot.stamp < self.written_clock) as u64;
+        match self.shared_delay {
+            Some(delay) if unchecked > 0 && self.due() != Some(Time(0)) => {
+                Random::new(delay.as_nanos() as u64 ^ unchecked).below(unchecked) as usize
+            }
+            _ => 0,
+        }
     }
 
     fn len(&self) -> usize {
@@ -92,7 +112,13 @@ pub(crate) struct Overwrites {
 impl Overwrites {
     /// Records that a commit put chunks into these ranges, which may have held data. Each is within
     /// one slot. `attributes` are those after the commit.
-    pub(crate) fn on_committed(&mut self, now: Time, attributes: &Attributes, parts: &[ByteRange]) {
+    pub(crate) fn on_committed(
+        &mut self,
+        now: Time,
+        attributes: &Attributes,
+        parts: &[ByteRange],
+        shared_delay: Option<Duration>,
+    ) {
         if parts.is_empty() || self.slots >= 2 * SLOTS_MAX {
             return;
         }
@@ -103,14 +129,19 @@ impl Overwrites {
         self.change(attributes.ino, |file| {
             // Assume that the commits of other clients in between were like this one.
             let writers = version.saturating_sub(file.data_version).clamp(1, WRITERS_MAX);
+            // The writers of a shared file also fill each other's holes, which wastes nothing.
+            let size = attributes.blocks.saturating_mul(512).max(SLOT_BYTES);
+            let mut growth = shared_delay.map_or(0, |_| size.saturating_sub(file.size));
             for part in parts {
                 file.push(part.offset / SLOT_BYTES);
+                let overwritten = (part.length * writers).saturating_sub(growth);
+                growth = growth.saturating_sub(part.length * writers);
                 // A sequential writer frees the old chunks as it goes.
-                file.clock += if part.offset == file.end { 1 } else { part.length * writers };
+                file.clock += if part.offset == file.end { 1 } else { overwritten.max(1) };
                 file.end = part.end();
             }
-            file.size = attributes.blocks.saturating_mul(512).max(SLOT_BYTES);
-            (file.data_version, file.written_at) = (version, now);
+            (file.size, file.data_version, file.shared_delay) = (size, version, shared_delay);
+            (file.written_at, file.written_clock) = (now, file.clock);
             if is_full {
                 file.due_below = file.clock;
             }
@@ -149,7 +180,7 @@ impl Overwrites {
     pub(crate) fn take(&mut self) -> Option<(InodeId, u64)> {
         let &(_, ino) = self.by_due.first()?;
         self.change(ino, |file| {
-            let slot = file.queue.pop_front()?;
+            let slot = file.queue.remove(file.next_position())?;
             file.queued.remove(&slot.index);
             (slot.stamp < file.clock).then(|| {
                 file.running.push(slot);

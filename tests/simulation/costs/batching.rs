@@ -94,3 +94,46 @@ fn write_throughs_that_do_not_fit_together_fail_separately() {
     assert!((fitting - 1..=fitting + 1).contains(&written), "{written} of {fitting}");
     assert_eq!(cluster.committed(ino).blocks * 512, written << 20);
 }
+
+/// Twelve clients write `rounds` records each to one file, at the position that `at` returns for
+/// the bytes so far. Returns the uploads as a percentage of the replicas, and the remaining extents.
+fn write_together(record: usize, rounds: usize, at: fn(u64) -> WriteAt) -> (u64, usize) {
+    let mut cluster = Cluster::new(134, 3);
+    let writers = Vec::from_iter((0..12).map(|_| cluster.client()));
+    let (ino, _) = cluster.create(writers[0]);
+    let mut records = Vec::new();
+    for _ in 0..rounds {
+        let mut tokens = Vec::new();
+        for writer in &writers {
+            let (offset, bytes) = (records.len() * record, content(records.len() as u64, record));
+            records.push(bytes.clone());
+            tokens.push(cluster.run.send(*writer, write_call(ino, at(offset as u64), bytes)));
+        }
+        tokens.into_iter().for_each(|token| _ = cluster.run.wait(token).expect("a write"));
+    }
+    cluster.run.run_for(10 * SECOND);
+    let total = records.len() * record;
+    let uploaded = cluster.sent_by_all("Put").bytes + cluster.sent_by_all("PutExisting").bytes;
+    let extents = cluster.locate(writers[0], ino).extents.len();
+    let bytes = cluster.read(writers[0], ino, 0, total);
+    let mut found = Vec::from_iter(bytes.chunks(record));
+    found.sort();
+    records.sort();
+    assert!(found == records, "the file does not hold the records");
+    (uploaded * 100 / (2 * total as u64), extents)
+}
+
+#[test]
+fn one_appender_compacts_for_all() {
+    let (percent, extents) = write_together(4000, 80, |_| WriteAt::End);
+    assert!(percent <= 130 && extents == 4, "{percent} %, {extents} extents");
+}
+
+/// The writers fill holes, as those that lag behind another do. The records themselves are uploaded
+/// as chunks, which makes 100 %.
+#[test]
+fn one_interleaved_writer_compacts_for_all() {
+    let (percent, extents) =
+        write_together(47_008, 30, |done| WriteAt::Offset(359 * 47_008 - done));
+    assert!(percent <= 240 && extents <= 25, "{percent} %, {extents} extents");
+}
