@@ -6,6 +6,7 @@ use dfs_proto::time::Time;
 use dfs_proto::types::Timestamp;
 use dfs_proto::wire::activity::NodeActivity;
 use dfs_proto::wire::message::{ClusterActivity, MemberReport, StatusReport};
+use dfs_runtime::clock;
 use dfs_runtime::http::{Exposition, PageSource};
 use dfs_runtime::net::Net;
 
@@ -51,6 +52,7 @@ impl PageSource for Pages<'_> {
         {
             memory(&mut exposition, this_node);
         }
+        load(&mut exposition, self.node);
         requests(&mut exposition, &activity);
         waiting(&mut exposition, &activity);
         network(&mut exposition, self.net);
@@ -85,6 +87,16 @@ fn memory(exposition: &mut Exposition, this_node: &MemberReport) {
     exposition
         .counter("dfs_node_corrupt_copies_total", "Replicas found corrupt in memory.")
         .value(&[], this_node.scrubbed.corrupt);
+}
+
+/// Pages are served by the event loop's thread, which does all of the node's work.
+fn load(exposition: &mut Exposition, node: &Node) {
+    exposition
+        .counter("dfs_node_busy_seconds_total", "CPU time of the thread that serves all requests.")
+        .seconds(&[], clock::thread_cpu_time());
+    exposition
+        .counter("dfs_node_log_entries_total", "Index of the last log entry that the node applied.")
+        .value(&[], node.namespace().applied());
 }
 
 fn requests(exposition: &mut Exposition, activity: &NodeActivity) {

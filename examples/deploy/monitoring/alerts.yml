@@ -144,6 +144,16 @@ groups:
           description: >-
             It was replaced from a good replica. If this happens again, test the machine's RAM.
 
+      - alert: DfsLeaderBusy
+        expr: rate(dfs_node_busy_seconds_total[5m]) > 0.7 and dfs_node_leader == 1
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The leader {{ $labels.instance }} uses over 70 % of its one thread"
+          description: >-
+            More nodes do not help with metadata. `dfs top` shows the busiest clients and
+            directories. Give each machine its own directory, or split the work between clusters.
+
       - alert: DfsSlow
         expr: >-
           histogram_quantile(0.99, sum by (le, instance)

@@ -58,6 +58,8 @@ fn serves_metrics_and_status() {
     assert!(written == two_copies || !was_fast && written > two_copies, "{written}");
     let leader = texts.iter().find(|text| metric(text, "dfs_node_leader ") > 0.0).unwrap();
     assert!(metric(leader, "dfs_cluster_capacity_bytes ") > f64::from(100 << 20));
+    assert!(metric(leader, "dfs_node_busy_seconds_total ") > 0.0);
+    assert!(metric(leader, "dfs_node_log_entries_total ") > 0.0);
     let text = get(&http, "/metrics", &[]).2;
     assert!(metric(&text, r#"dfs_mount_request_duration_seconds_count{operation="write"}"#) > 0.0);
 
