@@ -566,6 +566,7 @@ impl Core {
             RequestPurpose::Journal => calls.on_batch_reply(cluster, result),
             RequestPurpose::Commits(ids) => calls.on_group_commit_reply(cluster, ids, result),
             RequestPurpose::Slots(ids) => calls.on_slots_reply(cluster, ids, result),
+            RequestPurpose::SmallFiles(ids) => calls.on_small_files_reply(cluster, ids, result),
             RequestPurpose::PrefetchFiles | RequestPurpose::Cancel | RequestPurpose::Ignored => {}
         }
     }

@@ -101,6 +101,7 @@ impl Level {
     ///   relieve it. A claim to a retired address names the addresses that the cluster knows. The
     ///   cluster remembers its saver, and restores before it serves. Sessions grant shared locks
     ///   locally under a lock delegation.
+    ///   Small files are compacted in batches.
     pub const OWN: Level = Level(26);
 
     /// Returns the level with this number, or [`Level::FIRST`] if the number is lower.

@@ -144,6 +144,11 @@ fn make_plausible(op: &mut Op, source: &mut Source) {
         Op::Write { patches, chunks, .. } | Op::Compact { patches, chunks, .. } => {
             make_content_plausible(patches, chunks, source.byte())
         }
+        Op::CompactFiles(files) => {
+            for file in &mut files.0 {
+                make_content_plausible(&mut file.patches, &mut file.chunks, source.byte());
+            }
+        }
         Op::Commit(commits) => {
             for commit in commits {
                 let byte = source.byte();

@@ -151,7 +151,7 @@ impl Namespace {
 
     /// Dispatches one client operation.
     fn execute(&mut self, session: SessionId, op: &Op, now: Timestamp) -> Result<OpReply, Status> {
-        if !matches!(op, Op::Commit(_) | Op::Batch(_)) {
+        if !matches!(op, Op::Commit(_) | Op::Batch(_) | Op::CompactFiles(_)) {
             self.begin_part()?;
         }
         self.unshare_for(op)?;
@@ -228,6 +228,7 @@ impl Namespace {
                 let at = SlotVersion { ino: *ino, index: *slot, version: *slot_version };
                 self.compact(session, at, patches, chunks)
             }
+            Op::CompactFiles(Needs(files)) => Ok(self.compact_files(session, files)),
             Op::AcquireWrite { ino } => self.acquire(session, *ino),
             Op::AcquireWrites(Needs(inos)) => Ok(self.acquire_all(session, inos)),
             Op::ReturnWrite { ino } => self.return_delegation(session, *ino),

@@ -148,6 +148,7 @@ fn operation_of_change(op: &Op) -> Operation {
         Op::Write { .. }
         | Op::Commit(_)
         | Op::Compact { .. }
+        | Op::CompactFiles(_)
         | Op::Allocate { .. }
         | Op::Copy { .. } => Operation::Write,
         Op::Batch(_) => Operation::Batch,

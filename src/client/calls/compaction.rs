@@ -6,8 +6,8 @@
 //! **Inline data.** A chunk costs two uploads and a metadata record, and most small files live only
 //! for seconds. Writes of up to 16 KiB are therefore stored inline in their log entry. After two
 //! idle seconds, inline data beyond 1 KiB (or 1/16 of the slot) moves into chunks. If inline space
-//! runs out, clients write chunks directly. The cost: 200 long-lived files of 4 KiB take 604 log
-//! entries instead of 401.
+//! runs out, clients write chunks directly. Small files are moved in batches (`small_files.rs`), so
+//! the main cost is that their data passes through the leader.
 //!
 //! **Timing.** A concurrent write makes a compaction fail, so each attempt waits for writes to
 //! stop. A slot with many small writes is compacted as soon as its writer pauses. Other slots must
@@ -73,6 +73,11 @@ const INLINE_FULL_PAUSE: Duration = Duration::from_secs(5);
 /// After nodes run out of chunk space, the leader's compaction hints are ignored for this long.
 const CHUNKS_FULL_PAUSE: Duration = Duration::from_secs(10);
 
+/// A batch of small files also takes those that are due this much later than its first.
+const BATCH_WINDOW: Duration = Duration::from_secs(1);
+/// Number of scheduled slots that `next_batch` searches for small files.
+const BATCH_SCAN_MAX: usize = 4 * limits::LAYOUTS_ANSWER_MAX;
+
 /// Number of queue entries that `next` searches for a slot that is not being compacted already.
 const QUEUE_SCAN_MAX: usize = 64;
 
@@ -122,6 +127,8 @@ pub(crate) struct CompactionPlanner {
     /// The compactions that calls wait for.
     queue: VecDeque<Job>,
     running: BTreeSet<SlotKey>,
+    /// The unfinished files of the running batch. No slot of low priority starts meanwhile.
+    batch: BTreeSet<InodeId>,
     /// Slots scheduled for idle compaction, with the earliest start time of each.
     scheduled: BTreeMap<SlotKey, (Priority, Time)>,
     /// Index of `scheduled` by priority and time.
@@ -292,6 +299,19 @@ impl CompactionPlanner {
         }
     }
 
+    /// Handles the end of one file's part in the batch. After a failure, it is compacted alone.
+    pub(crate) fn on_small_file_finished(
+        &mut self,
+        now: Time,
+        ino: InodeId,
+        result: Result<(), Status>,
+    ) {
+        self.batch.remove(&ino);
+        if result.is_err_and(|status| status != Status::NoSpace) {
+            self.on_conflict(now, ino, 0);
+        }
+    }
+
     /// Reschedules a compaction that conflicted with a write.
     pub(crate) fn on_conflict(&mut self, now: Time, ino: InodeId, slot: u64) {
         if !self.is_shutting_down {
@@ -358,6 +378,7 @@ impl CompactionPlanner {
         self.queue.is_empty()
             && self.scheduled.is_empty()
             && self.running.is_empty()
+            && self.batch.is_empty()
             && self.overwrites.is_empty()
     }
 
@@ -431,6 +452,49 @@ impl CompactionPlanner {
         self.running.insert((ino, slot)).then_some((ino, slot, None))
     }
 
+    /// Returns the files to compact together now, if the next slot of low priority is one of several
+    /// small files that only this client has written, and that `may_batch` accepts.
+    pub(crate) fn next_batch(
+        &mut self,
+        now: Time,
+        busy: bool,
+        may_batch: impl Fn(InodeId) -> bool,
+    ) -> Option<Vec<InodeId>> {
+        self.first_of(Priority::Low, busy).filter(|(at, ..)| *at <= now)?;
+        let mut files = Vec::new();
+        let mut bytes = 0;
+        let low = self.scheduled_by_time.range((Priority::Low, Time(0), InodeId(0), 0)..);
+        for &(_, due, ino, slot) in low.take(BATCH_SCAN_MAX) {
+            let size = self.size(ino).filter(|size| {
+                *size <= limits::SMALL_FILE_BYTES_MAX
+                    && slot == 0
+                    && self.counts.contains_key(&(ino, 0))
+                    && !self.running.contains(&(ino, 0))
+                    && self.shared_delay(ino).is_none()
+                    && may_batch(ino)
+            });
+            bytes += size.unwrap_or(0);
+            // The reply to the query must have space for all of the data.
+            if due > now + BATCH_WINDOW && !self.is_shutting_down
+                || files.len() == limits::LAYOUTS_ANSWER_MAX
+                || bytes > limits::EXTENTS_INLINE_BYTES_MAX as u64
+            {
+                break;
+            }
+            files.extend(size.map(|_| ino));
+            if files.is_empty() {
+                break;
+            }
+        }
+        if files.len() < 2 {
+            return None;
+        }
+        files.iter().for_each(|ino| self.unschedule((*ino, 0)));
+        self.batch.extend(&files);
+        self.last_idle_start = now;
+        Some(files)
+    }
+
     /// When the next idle compaction may start. `None` if there is none or too many are running.
     pub(crate) fn next_start(&self, busy: bool) -> Option<Time> {
         let at =
@@ -452,12 +516,15 @@ impl CompactionPlanner {
 
     /// The first scheduled slot of each priority, with its earliest start time.
     fn first_scheduled(&self, busy: bool) -> impl Iterator<Item = (Time, InodeId, u64)> {
-        let pace = self.next_idle_start(busy);
-        [Priority::High, Priority::Low].into_iter().filter_map(move |priority| {
-            let first = (priority, Time(0), InodeId(0), 0u64);
-            let &(_, due, ino, slot) = self.scheduled_by_time.range(first..).next()?;
-            Some((if self.is_shutting_down { Time(0) } else { due.max(pace) }, ino, slot))
-        })
+        let priorities = [Priority::High, Priority::Low].into_iter();
+        priorities.filter_map(move |priority| self.first_of(priority, busy))
+    }
+
+    fn first_of(&self, priority: Priority, busy: bool) -> Option<(Time, InodeId, u64)> {
+        let first = (priority, Time(0), InodeId(0), 0u64);
+        let &(found, due, ino, slot) = self.scheduled_by_time.range(first..).next()?;
+        let at = if self.is_shutting_down { Time(0) } else { due.max(self.next_idle_start(busy)) };
+        (found == Priority::High || self.batch.is_empty()).then_some((at, ino, slot))
     }
 }
 

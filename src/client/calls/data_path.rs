@@ -437,7 +437,7 @@ impl DataPath {
     }
 
     /// Uploads and commits pieces of a file.
-    fn write(
+    pub(super) fn write(
         &mut self,
         cluster: &mut Cluster,
         caller: Caller,
@@ -848,6 +848,9 @@ impl DataPath {
         }
         let busy = now.since(self.last_call) < BUSY_AFTER_CALL
             || self.table.application_calls().next().is_some();
+        if self.start_small_files(cluster, busy) {
+            return true;
+        }
         let Some((ino, slot, waiting_call)) = self.planner.next(now, busy) else {
             match self.planner.next_start(busy) {
                 Some(at) => cluster.io.arm(at, Timer::Compaction),

@@ -4,7 +4,8 @@
 //! - The writeback of a sequential writer waits until it has [`limits::WRITE_CHUNKS_MAX`] chunks or
 //!   its data is due, unless something needs the file clean or memory or space is short.
 //! - Concurrent write-throughs of whole slots form a [`Group`]. Its members wait only for each
-//!   other's uploads, so a lone write is sent at once.
+//!   other's uploads, so a lone write is sent at once. So do the compactions of
+//!   [small files](super::small_files).
 
 use std::collections::BTreeSet;
 
@@ -27,6 +28,8 @@ use crate::requests::RequestPurpose;
 pub(crate) enum Group {
     /// Write-throughs that each replace one slot of this file.
     Slots(InodeId),
+    /// The running batch of compactions.
+    SmallFiles,
 }
 
 /// The writes whose next commit is ready and held back.
@@ -46,10 +49,11 @@ impl HeldCommits {
         self.grouped.insert((group, call));
     }
 
-    /// Whether enough chunks are held for one commit. The limit is shared by all files, because
+    /// Whether enough whole slots are held for one commit. The limit is shared by all files, because
     /// nodes refuse further uploads from a session with too many uncommitted ones.
     fn is_full(&self) -> bool {
-        self.grouped.len() >= limits::WRITE_CHUNKS_MAX
+        let slots = self.grouped.iter().filter(|(group, _)| *group != Group::SmallFiles);
+        slots.count() >= limits::WRITE_CHUNKS_MAX
     }
 }
 
@@ -76,7 +80,10 @@ impl DataPath {
             let members = self.held.grouped.iter().filter(|(other, _)| *other == group);
             let calls = members.map(|(_, call)| *call).collect();
             self.held.grouped.retain(|(other, _)| *other != group);
-            self.send_slots(cluster, calls);
+            match group {
+                Group::Slots(_) => self.send_slots(cluster, calls),
+                Group::SmallFiles => self.send_small_files(cluster, calls),
+            }
             return true;
         }
         if !self.held.grouped.is_empty() {
@@ -99,7 +106,7 @@ impl DataPath {
     }
 
     /// Takes the write out of its group, and builds its commit.
-    fn leave_group(&mut self, id: CallId) -> Option<Op> {
+    pub(super) fn leave_group(&mut self, id: CallId) -> Option<Op> {
         let write = self.table.write_mut(id)?;
         write.group = None;
         write.next_commit(false)

@@ -21,6 +21,7 @@ pub(crate) mod prefetch;
 mod range;
 pub(crate) mod read;
 mod read_ahead;
+mod small_files;
 pub(crate) mod suspension;
 mod table;
 mod waiting;
@@ -373,7 +374,9 @@ impl Calls {
     ) -> bool {
         let Some(running) = self.data.table.get_mut(id) else { return false };
         match &mut running.work {
-            Work::Request => self.finish(cluster, id, result.and_then(reply_of)),
+            Work::Request | Work::SmallFiles(_) => {
+                self.finish(cluster, id, result.and_then(reply_of))
+            }
             Work::Status { first } => {
                 let first = first.take();
                 self.on_status(cluster, id, first, result);
@@ -550,6 +553,9 @@ impl Calls {
                 write.uploads().for_each(|upload| cluster.requests.session.close_upload(upload));
                 match write.purpose {
                     WritePurpose::WriteThrough { .. } => {}
+                    WritePurpose::SmallFile(_) => {
+                        self.data.planner.on_small_file_finished(cluster.now(), write.ino, outcome)
+                    }
                     WritePurpose::Writeback(_) => {
                         self.data.writeback.remove_commit(id);
                         self.on_commit_finished(cluster, write.ino, outcome, write.returned)
@@ -567,6 +573,7 @@ impl Calls {
                 self.data.chunks.cancel_uploads(&mut cluster.io, id);
                 self.data.restoring.remove(&upload_id);
             }
+            Work::SmallFiles(files) => return self.on_small_layouts(cluster, files, result),
             Work::StageChunk(staged) => return self.on_chunk_staged(cluster, id, *staged),
             _ => {}
         }

@@ -37,6 +37,8 @@ pub(crate) enum Work {
     /// Finds the nodes that store a range.
     Locate(Box<ExtentMap>),
     Compaction(Box<Compaction>),
+    /// Queries the layouts of these files, to compact them together.
+    SmallFiles(Vec<InodeId>),
     Write(Box<Write>),
     /// Uploads the data of a file that is about to be renamed or linked.
     StageChunk(Box<StagedChunk>),

@@ -5,11 +5,15 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
+use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, ChunkHash, InodeId, UploadId};
-use dfs_proto::wire::namespace::{Op, OpReply, Patch, Source, WriteAt, WritebackCommit};
+use dfs_proto::wire::internal::CompactedFile;
+use dfs_proto::wire::namespace::{
+    LayoutVersion, Op, OpReply, Patch, Source, WriteAt, WritebackCommit,
+};
 
 use super::compaction::CompactionPlanner;
 use super::hashing::HashQueue;
@@ -34,6 +38,9 @@ pub(crate) enum WritePurpose {
     /// Rewrites a slot (a 1 MiB section of the file) with fewer extents, possibly to unblock
     /// `waiting_call`.
     Compaction { slot: u64, version: u64, waiting_call: Option<CallId> },
+    /// Compacts a file of this version as part of a batch, and is never retried. See
+    /// [`super::small_files`].
+    SmallFile(LayoutVersion),
 }
 
 /// The next step of a write.
@@ -139,6 +146,8 @@ impl Write {
             self.group = Some(Group::Slots(self.ino));
             // The reply has only the offset of the group's first write.
             self.offset = Some(*offset);
+        } else if let WritePurpose::SmallFile(_) = self.purpose {
+            self.group = Some(Group::SmallFiles);
         }
     }
 
@@ -147,7 +156,9 @@ impl Write {
         let (chunk_max, patches_max) = match self.purpose {
             WritePurpose::WriteThrough { chunk_max, .. } => (chunk_max, limits::WRITE_PATCHES_MAX),
             WritePurpose::Writeback(options) => (options.chunk_max, limits::WRITE_PATCHES_MAX),
-            WritePurpose::Compaction { .. } => (limits::CHUNK_BYTES_MAX, limits::SLOT_EXTENTS_MAX),
+            WritePurpose::Compaction { .. } | WritePurpose::SmallFile(_) => {
+                (limits::CHUNK_BYTES_MAX, limits::SLOT_EXTENTS_MAX)
+            }
         };
         let known = self.uploads().count();
         extend_parts(&mut self.parts, pieces, chunk_max, patches_max, session);
@@ -237,7 +248,7 @@ impl Write {
     /// Backpressure: whether the next commit is ready but should wait, so that the file's wasted
     /// space is reclaimed as fast as overwrites add to it.
     pub(crate) fn is_throttled(&mut self, now: Time, planner: &CompactionPlanner) -> bool {
-        !matches!(self.purpose, WritePurpose::Compaction { .. })
+        !matches!(self.purpose, WritePurpose::Compaction { .. } | WritePurpose::SmallFile(_))
             && self.retries == 0
             && self.is_ready()
             && planner.overwrites.is_behind(self.ino)
@@ -273,6 +284,9 @@ impl Write {
             }
             WritePurpose::Compaction { slot, version, .. } => {
                 Op::Compact { ino, slot, slot_version: version, patches, chunks }
+            }
+            WritePurpose::SmallFile(version) => {
+                Op::CompactFiles(Needs(vec![CompactedFile { ino, version, patches, chunks }]))
             }
         })
     }

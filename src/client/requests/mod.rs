@@ -106,6 +106,8 @@ pub(crate) enum RequestPurpose {
     Commits(Vec<CallId>),
     /// Commits the write-throughs of these calls as one write.
     Slots(Vec<CallId>),
+    /// Compacts small files. Lists the call behind each, in request order.
+    SmallFiles(Vec<CallId>),
     /// The result is ignored.
     Ignored,
 }

@@ -116,6 +116,7 @@ fn required_for_op(op: &Op) -> Access {
         | Op::Write { .. }
         | Op::Commit(_)
         | Op::Compact { .. }
+        | Op::CompactFiles(_)
         | Op::SetXattr { .. }
         | Op::RemoveXattr { .. }
         | Op::AcquireWrite { .. }

@@ -60,6 +60,17 @@ pub fn op(op: &Op) -> Result<(), Status> {
         Op::SetAttributes { set, .. } => times(set),
         Op::Write { patches, chunks, .. } => content(patches, chunks, limits::WRITE_PATCHES_MAX),
         Op::Compact { patches, chunks, .. } => content(patches, chunks, limits::SLOT_EXTENTS_MAX),
+        Op::CompactFiles(Needs(files)) => {
+            let patches: usize = files.iter().map(|file| file.patches.len()).sum();
+            require(
+                (1..=limits::LAYOUTS_ANSWER_MAX).contains(&files.len())
+                    && patches <= limits::COMMAND_VISITS_MAX
+                    && files.iter().all(|file| file.chunks.len() <= 1),
+            )?;
+            files.iter().try_for_each(|file| {
+                content(&file.patches, &file.chunks, limits::WRITE_PATCHES_MAX)
+            })
+        }
         Op::Commit(commits) => self::commits(commits),
         Op::SetXattr { name, value, .. } => {
             require(value.len() <= limits::XATTR_VALUE_BYTES_MAX)?;

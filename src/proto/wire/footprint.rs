@@ -136,6 +136,8 @@ impl Op {
             Op::SetLock { ino, .. } => Footprint { read: Some(*ino), ..empty },
             Op::AcquireWrite { ino } => Footprint { acquired: std::slice::from_ref(ino), ..empty },
             Op::AcquireWrites(Needs(inos)) => Footprint { acquired: inos, ..empty },
+            // Nothing that a session has cached becomes invalid.
+            Op::CompactFiles(_) => empty,
             // `Commit` and `Batch` need no footprint, because they flush changes made under write
             // delegations. The session already knows the result, and no other session has those
             // inodes cached.

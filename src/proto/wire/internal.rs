@@ -6,6 +6,7 @@ pub mod saves;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::namespace::{ChunkClaim, LayoutVersion, Patch};
 use crate::level::Level;
 use crate::types::{
     Address, ByteRange, ChunkHash, ClusterId, Cookie, Epoch, InodeId, NodeId, UploadId,
@@ -25,6 +26,18 @@ pub const FORMER_CLAIMS_SINCE: Level = Level::new(26);
 pub const FILE_QUERIES_SINCE: Level = Level::new(25);
 /// First protocol level with [`MemoryPressure`].
 pub const PRESSURE_SINCE: Level = Level::new(26);
+/// First protocol level with [`CompactedFile`].
+pub const COMPACT_FILES_SINCE: Level = Level::new(26);
+
+/// One file's part of `Op::CompactFiles`: a compaction of its first slot.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CompactedFile {
+    pub ino: InodeId,
+    /// The compaction fails with `Conflict` unless the file still has this version.
+    pub version: LayoutVersion,
+    pub patches: Vec<Patch>,
+    pub chunks: Vec<ChunkClaim>,
+}
 
 /// A member's description of its cluster, for a node that the cluster expects to be a member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

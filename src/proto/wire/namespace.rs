@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::batch::Batch;
-use super::internal::FilePage;
+use super::internal::{CompactedFile, FilePage};
 use super::quota::{AdjustCredit, Quota, QuotaPolicy, QuotaUsage, SetQuota};
 use super::snapshots::{Compared, Comparison};
 use crate::level::{Needs, Since};
@@ -220,6 +220,10 @@ pub enum Op {
     SetQuota(Needs<16, SetQuota>),
     /// Returns and requests quota credit ([`OpReply::Credit`]).
     AdjustCredit(Needs<24, AdjustCredit>),
+    /// Like `Compact`, for small files. Each succeeds or fails independently
+    /// ([`OpReply::Committed`], without attributes).
+    #[doc(hidden)]
+    CompactFiles(Needs<26, Vec<CompactedFile>>),
 }
 
 /// Creates a copy-on-write clone of the directory `source` as of this log entry. Names, owners,

@@ -137,3 +137,74 @@ fn one_interleaved_writer_compacts_for_all() {
         write_together(47_008, 30, |done| WriteAt::Offset(359 * 47_008 - done));
     assert!(percent <= 240 && extents <= 25, "{percent} %, {extents} extents");
 }
+
+#[test]
+fn renamed_small_files_are_compacted_in_batches() {
+    const FILES: u64 = 150;
+    let mut cluster = Cluster::new(135, 3);
+    let client = cluster.writeback_client();
+    let parent = cluster.add_inode(client, create_op(ROOT, "own", NewKind::Directory, true));
+    let mut files = Vec::new();
+    let (requests, uploads, entries) = cluster.costs(client, |cluster| {
+        for index in 0..FILES {
+            let ino = cluster.add_inode(client, create_op(parent, "new", NewKind::File, true));
+            cluster.write(client, ino, 0, &content(index, 4000));
+            cluster.close(client, ino);
+            let rename = Op::Rename {
+                from_parent: parent,
+                from_name: name("new"),
+                to_parent: parent,
+                to_name: name(&index.to_string()),
+                mode: dfs_proto::wire::namespace::RenameMode::Replace,
+            };
+            cluster.call(client, Call::Op(rename));
+            cluster.run.run_for(10 * MILLISECOND);
+            files.push(ino);
+        }
+        cluster.run.run_for(5 * SECOND);
+    });
+    assert!(
+        requests <= FILES / 5 && entries <= FILES / 5,
+        "{requests} requests, {entries} entries"
+    );
+    assert_eq!((uploads, cluster.inline_bytes()), (2 * FILES, 0));
+    let reader = cluster.client();
+    for (index, ino) in (0..).zip(files) {
+        assert_eq!(cluster.read(reader, ino, 0, 4096), content(index, 4000));
+    }
+}
+
+#[test]
+fn batch_skips_files_that_change_or_are_forked_meanwhile() {
+    for forks in [false, true] {
+        let mut cluster = Cluster::new(136, 3);
+        let (writer, other) = (cluster.client(), cluster.client());
+        let directory = cluster.add_inode(writer, create_op(ROOT, "d", NewKind::Directory, false));
+        let files =
+            [(directory, "changed"), (ROOT, "second"), (ROOT, "third")].map(|(parent, text)| {
+                cluster.add_inode(writer, create_op(parent, text, NewKind::File, false))
+            });
+        files.iter().for_each(|ino| cluster.write(writer, *ino, 0, &content(ino.0, 4000)));
+        // Stop the writer between its query and its commit.
+        while cluster.sent(writer, "Put").frames == 0 {
+            cluster.run.run_for(MILLISECOND / 100);
+        }
+        cluster.run.world.pause(writer);
+        let mut expected = content(files[0].0, 4000).to_vec();
+        if forks {
+            let fork = dfs_proto::wire::namespace::Fork::new(directory, (ROOT, name("fork")), None);
+            cluster.call(other, Call::Op(Op::Fork(dfs_proto::level::Needs(fork))));
+        } else {
+            cluster.write(other, files[0], 10, &Bytes::from_static(b"new"));
+            expected[10..13].copy_from_slice(b"new");
+        }
+        cluster.run.world.resume(writer);
+        cluster.run.run_for(10 * SECOND);
+        assert_eq!(cluster.read(other, files[0], 0, 4096), expected);
+        for ino in &files[1..] {
+            assert_eq!(cluster.locate(other, *ino).chunks.len(), 1);
+            assert_eq!(cluster.read(other, *ino, 0, 4096), content(ino.0, 4000));
+        }
+        assert!(forks || cluster.inline_bytes() == 0, "the changed file is compacted alone");
+    }
+}

@@ -509,7 +509,7 @@ fn a_small_write_costs_one_request_and_a_chunk_three() {
 }
 
 #[test]
-fn long_lived_small_file_costs_one_compaction() {
+fn long_lived_small_files_are_compacted_in_batches() {
     let mut cluster = Cluster::new(5, 3);
     let client = cluster.client();
     let count = 200u64;
@@ -538,9 +538,9 @@ fn long_lived_small_file_costs_one_compaction() {
         cluster.inline_bytes()
     );
     assert_eq!(cluster.inline_bytes(), 0);
-    assert!(all <= 3 * count + 15, "{all} entries");
+    assert!(all <= 2 * count + 15, "{all} entries");
     assert!(
-        control <= 5 * count && bulk <= 2 * count,
+        control <= 3 * count + 10 && bulk <= 2 * count,
         "{control} control and {bulk} bulk requests"
     );
     assert_eq!(cluster.stored(), 2 * count * 4096);

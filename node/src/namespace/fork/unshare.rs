@@ -76,6 +76,8 @@ impl Namespace {
             | Op::Copy { to: ino, .. } => self.unshare_for_change(*ino, purpose, &mut budget),
             Op::Compact { ino, .. } if self.store.shared(*ino).is_some() => Err(Status::Conflict),
             Op::Compact { ino, .. } => self.unshare_for_change(*ino, purpose, &mut budget),
+            // This unshares for each file separately.
+            Op::CompactFiles(_) => Ok(()),
             // Nothing to unshare: these operations require a write delegation, which is granted
             // only on unshared inodes.
             Op::Commit(_) | Op::Batch(_) => Ok(()),

@@ -80,6 +80,7 @@ impl Namespace {
             | Op::SetReservation { .. }
             | Op::AdjustCredit(_)
             | Op::SetLock { .. }
+            | Op::CompactFiles(_)
             | Op::Compact { .. } => false,
             Op::Batch(batch) => {
                 batch.steps.iter().any(|step| !matches!(step.change, Change::ReturnWrite { .. }))

@@ -17,6 +17,7 @@ use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, InodeId, SessionId, Timestamp};
+use dfs_proto::wire::internal::CompactedFile;
 use dfs_proto::wire::namespace::{
     ChunkClaim, OpReply, Patch, SetAttributes, Source, WriteAt, WritebackCommit,
 };
@@ -217,6 +218,28 @@ impl Namespace {
             inode.set_file(file);
         });
         Ok(OpReply::Done)
+    }
+
+    /// Compacts small files. Each succeeds or fails independently.
+    pub(in crate::namespace) fn compact_files(
+        &mut self,
+        session: SessionId,
+        files: &[CompactedFile],
+    ) -> OpReply {
+        let mut unshared = 0;
+        let compact = |&CompactedFile { ino, version, ref patches, ref chunks }| {
+            self.begin_part()?;
+            // A file that a fork shares is not worth a copy.
+            if self.file(ino)?.layout_version() != version
+                || self.store.shared(ino).is_some()
+                || !self.unshare_for_delegation(ino, &mut unshared)
+            {
+                return Err(Status::Conflict);
+            }
+            let version = self.store.slot(ino, 0).ok_or(Status::Conflict)?.version;
+            self.compact(session, SlotVersion { ino, index: 0, version }, patches, chunks).map(drop)
+        };
+        OpReply::Committed { outcomes: files.iter().map(compact).collect(), attributes: Vec::new() }
     }
 
     pub(in crate::namespace) fn set_attributes(

@@ -131,7 +131,9 @@ impl Shortage {
         // Estimate the space that the operation needs. Returned reservations cannot help if that
         // much is already free, or if an allocation exceeds all free and reserved space together.
         let needed = match op {
-            Op::Compact { .. } => capacity::chunk_charge(limits::CHUNK_BYTES_MAX as u64),
+            Op::Compact { .. } | Op::CompactFiles(_) => {
+                capacity::chunk_charge(limits::CHUNK_BYTES_MAX as u64)
+            }
             Op::SetReservation { bytes, .. } => *bytes,
             Op::Allocate { ino, range, .. }
                 if namespace.replicas_of(*ino).charge(range.length, namespace.nominal_map())

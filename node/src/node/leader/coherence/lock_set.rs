@@ -42,6 +42,7 @@ pub fn needs_no_recall(op: &Op) -> bool {
         || matches!(
             op,
             Op::Compact { .. }
+                | Op::CompactFiles(_)
                 | Op::ReturnWrite { .. }
                 | Op::SetReservation { .. }
                 | Op::AdjustCredit(_)
@@ -124,6 +125,7 @@ pub fn compute(namespace: &Namespace, op: &Op) -> LockSet {
         Op::SetLock { ino, .. } => lock_set.reads.push(*ino),
         Op::Commit(_)
         | Op::Compact { .. }
+        | Op::CompactFiles(_)
         | Op::ReturnWrite { .. }
         | Op::SetReservation { .. }
         | Op::AdjustCredit(_)
