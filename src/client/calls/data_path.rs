@@ -195,7 +195,8 @@ impl DataPath {
         if let Some(layout) = &cached_layout {
             // The layout is probably still valid and chunks are immutable, so fetch them while it
             // is revalidated.
-            prefetch_chunks(cluster, &mut self.chunks, layout, range, stream_bytes);
+            let ahead_max = self.read_ahead.ahead_max(ino, range);
+            prefetch_chunks(cluster, &mut self.chunks, layout, range, stream_bytes, ahead_max);
         }
         let is_cold = cached_layout.is_none();
         read.query_extents(cluster, id, cached_layout);

@@ -201,7 +201,7 @@ fn store_layouts(
         let Some(layout) = cluster.layouts.store_file(file) else { continue };
         cluster.layouts.note_prefetched(ino, 1);
         if layout.covered.length <= size_max {
-            prefetch_chunks(cluster, chunks, &layout, layout.covered, 0);
+            prefetch_chunks(cluster, chunks, &layout, layout.covered, 0, None);
         }
     }
 }

@@ -67,6 +67,8 @@ pub(crate) struct Read {
     for_application: bool,
     /// How many bytes were read sequentially before this read.
     stream_bytes: u64,
+    /// See [`ReadAhead::ahead_max`].
+    ahead_max: Option<u64>,
     dirty: DirtySnapshot,
     restarts: u32,
     parts: Vec<Part>,
@@ -188,6 +190,7 @@ impl Read {
             let length = self.map.range.end().min(size).saturating_sub(self.map.range.offset);
             // Every read earns like a hit, and a miss then pays for what it fetches.
             cluster.data_allowance.on_hit(length);
+            self.ahead_max = read_ahead.ahead_max(self.map.ino, self.map.range);
             if !cluster.data_allowance.is_available() {
                 self.stream_bytes = 0;
             }
@@ -201,9 +204,10 @@ impl Read {
                 }
                 if self.for_application {
                     let mut bytes = chunks.fetching_bytes().saturating_sub(before);
-                    // Without read-ahead, the rest is needed to verify the data.
+                    // Without read-ahead, a read pays no more than it has earned. A small one needs
+                    // the rest to verify its data.
                     if self.stream_bytes == 0 {
-                        bytes = bytes.min(self.map.range.length);
+                        bytes = bytes.min(2 * self.map.range.length);
                     }
                     cluster.data_allowance.spend(bytes);
                 }
@@ -247,7 +251,8 @@ impl Read {
             part.bytes = cache.find(&hash, range);
             if part.bytes.is_none() {
                 let location = &self.map.locations[&hash];
-                let range = choose_range(range, location.length as u64, self.stream_bytes);
+                let total = location.length as u64;
+                let range = choose_range(range, total, self.stream_bytes, self.ahead_max);
                 let union = fetches.entry(hash).or_insert(range);
                 let end = union.end().max(range.end());
                 union.offset = union.offset.min(range.offset);
@@ -498,13 +503,16 @@ mod tests {
     #[test]
     fn small_read_fetches_only_its_hash_group() {
         let range = ByteRange { offset: 5000, length: 4096 };
-        assert_eq!(choose_range(range, 1 << 20, 0), ByteRange { offset: 0, length: 16 << 10 });
         assert_eq!(
-            choose_range(range, 1 << 20, STREAMING_BYTES_MIN),
+            choose_range(range, 1 << 20, 0, None),
+            ByteRange { offset: 0, length: 16 << 10 }
+        );
+        assert_eq!(
+            choose_range(range, 1 << 20, STREAMING_BYTES_MIN, None),
             ByteRange { offset: 0, length: 1 << 20 }
         );
         assert_eq!(
-            choose_range(ByteRange { offset: 0, length: 600 << 10 }, 1 << 20, 0).length,
+            choose_range(ByteRange { offset: 0, length: 600 << 10 }, 1 << 20, 0, None).length,
             1 << 20
         );
     }

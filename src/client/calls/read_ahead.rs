@@ -5,10 +5,16 @@
 //! A short stream only enlarges the fetches for its own cache misses. After
 //! [`STREAMING_BYTES_MIN`], whole chunks are prefetched in the background.
 //!
+//! A stream that begins inside a large file is probably one reader's *share* of it, such as a block
+//! of an MPI rank or a column of a table. What surrounds it belongs to others, so its fetches are
+//! not rounded to whole chunks. It is also expected to be as long as the previous share: read-ahead
+//! stops there, and grows again only with what is read beyond that point.
+//!
 //! Applications such as image decoders read whole files through a small buffer. If recent files
 //! between 64 KiB and 1 MiB were read from start to end, the first read of the next such file
 //! fetches all of it.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use dfs_proto::limits::{self, SLOT_BYTES};
@@ -46,9 +52,35 @@ struct Stream {
     length: u64,
     prefetched_until: u64,
     last_read: Time,
+    /// The numbers of its first and latest read.
+    reads: RangeInclusive<u64>,
+    /// The expected length, if the stream is a share. It is 0 if no share came before.
+    share_bytes: Option<u64>,
+    /// The length of the share that was read in another file just before this stream began.
+    inherited_bytes: u64,
 }
 
 impl Stream {
+    /// For a share, the offset up to which data may be fetched.
+    fn horizon(&self) -> Option<u64> {
+        Some(self.end + self.share_bytes?.abs_diff(self.length))
+    }
+
+    /// Where a prefetch that should reach `until` ends. Only the expected end of a share is worth
+    /// splitting a chunk for.
+    fn window_end(&self, until: u64) -> u64 {
+        let whole_chunks = until.next_multiple_of(SLOT_BYTES);
+        match self.horizon() {
+            None => whole_chunks,
+            Some(horizon) if self.share_bytes >= Some(self.length) => whole_chunks.min(horizon),
+            Some(horizon) => whole_chunks.min(horizon / SLOT_BYTES * SLOT_BYTES),
+        }
+    }
+
+    fn contains(&self, read: ByteRange) -> bool {
+        (self.start..self.end).contains(&read.offset)
+    }
+
     fn is_continued_by(&self, read: ByteRange) -> bool {
         read.offset.abs_diff(self.end) <= (self.length / 2).min(REORDERED_READS_MAX * read.length)
     }
@@ -60,6 +92,10 @@ pub(crate) struct ReadAhead {
     files: Lru<InodeId, Vec<Stream>>,
     /// How many more files are expected to be read from start to end.
     whole_files: u32,
+    /// Numbers the reads.
+    reads: u64,
+    /// The file and length of the share that was read last.
+    last_share: Option<(InodeId, u64)>,
 }
 
 impl ReadAhead {
@@ -73,18 +109,41 @@ impl ReadAhead {
         read: ByteRange,
         size: Option<u64>,
     ) -> u64 {
+        self.reads += 1;
         let streams = self.files.use_or_insert(ino, Vec::new);
         let mut stream = match streams.iter().rposition(|stream| stream.is_continued_by(read)) {
             Some(index) => streams.remove(index),
             None => {
-                let start = read.offset;
-                Stream { start, end: start, length: 0, prefetched_until: 0, last_read: now }
+                let inherited = self.last_share.filter(|(file, _)| *file != ino);
+                Stream {
+                    start: read.offset,
+                    end: read.offset,
+                    length: 0,
+                    prefetched_until: 0,
+                    last_read: now,
+                    reads: self.reads..=self.reads,
+                    share_bytes: None,
+                    inherited_bytes: inherited.map_or(0, |(_, length)| length),
+                }
             }
         };
         let mut before = stream.length - read.offset.saturating_sub(stream.end);
         stream.end = stream.end.max(read.end());
         stream.length = (before + read.length).min(stream.end - stream.start);
         stream.last_read = now;
+        stream.reads = *stream.reads.start()..=self.reads;
+        if stream.start > 0 && size.is_none_or(|size| size > SLOT_BYTES) {
+            // A stream that was read since this one began belongs to another thread, and may be
+            // far from its end. A very short one is an index or a header.
+            let previous = streams.iter().rfind(|other| {
+                other.reads.end() < stream.reads.start() && other.length > ENLARGING_BYTES_MIN
+            });
+            let previous_bytes = previous.map_or(0, |previous| previous.length);
+            stream.share_bytes = Some(previous_bytes.max(stream.inherited_bytes));
+            if stream.length > ENLARGING_BYTES_MIN {
+                self.last_share = Some((ino, stream.length));
+            }
+        }
         let medium = limits::SMALL_FILE_BYTES_MAX + 1..=SLOT_BYTES;
         if let Some(size) = size.filter(|size| medium.contains(size)) {
             if read.offset == 0 && self.whole_files > 0 {
@@ -105,6 +164,12 @@ impl ReadAhead {
         before
     }
 
+    /// If `read` is part of a share, returns how many bytes may be fetched beyond it.
+    pub(super) fn ahead_max(&self, ino: InodeId, read: ByteRange) -> Option<u64> {
+        let stream = self.files.get(&ino)?.iter().rfind(|stream| stream.contains(read))?;
+        Some(stream.horizon()?.saturating_sub(read.end()))
+    }
+
     /// Fills the window of the stream that contains `read`, as far as the file's layout is cached.
     pub(super) fn prefetch(
         &mut self,
@@ -113,21 +178,19 @@ impl ReadAhead {
         ino: InodeId,
         read: ByteRange,
     ) {
-        let share = chunks.prefetch_budget() / self.active_streams(cluster.now()).max(1);
+        let budget = chunks.prefetch_budget() / self.active_streams(cluster.now()).max(1);
         let mut streams = self.files.get_mut(&ino).into_iter().flatten();
-        let Some(stream) =
-            streams.rfind(|stream| (stream.start..stream.end).contains(&read.offset))
-        else {
-            return;
-        };
+        let Some(stream) = streams.rfind(|stream| stream.contains(read)) else { return };
         let offset = stream.prefetched_until.max(stream.end);
-        let until = stream.end + stream.length.min(share.clamp(SLOT_BYTES, WINDOW_BYTES_MAX));
-        if offset < until
+        let until = stream.end + stream.length.min(budget.clamp(SLOT_BYTES, WINDOW_BYTES_MAX));
+        let end = stream.window_end(until);
+        if offset < until.min(end)
             && let Some(layout) = cluster.layouts.find(ino, ByteRange { offset, length: 1 })
         {
-            let length = until.next_multiple_of(SLOT_BYTES).min(layout.covered.end()) - offset;
-            let window = ByteRange { offset, length };
-            stream.prefetched_until = prefetch_chunks(cluster, chunks, &layout, window, SLOT_BYTES);
+            let window = ByteRange { offset, length: end.min(layout.covered.end()) - offset };
+            let ahead_max = stream.share_bytes.and(Some(0));
+            stream.prefetched_until =
+                prefetch_chunks(cluster, chunks, &layout, window, SLOT_BYTES, ahead_max);
         }
     }
 
@@ -143,13 +206,14 @@ impl ReadAhead {
 
 /// Prefetches the chunks of the range into the cache. Returns the file offset reached, which is
 /// before the range's end if too much data is in flight or the allowance is exhausted. See
-/// [`choose_range`] for `stream_bytes`.
+/// [`choose_range`] for `stream_bytes` and `ahead_max`.
 pub(super) fn prefetch_chunks(
     cluster: &mut Cluster,
     chunks: &mut Chunks,
     layout: &Layout,
     range: ByteRange,
     stream_bytes: u64,
+    ahead_max: Option<u64>,
 ) -> u64 {
     for extent in layout.within(range) {
         let Source::Chunk { hash, offset } = &extent.source else { continue };
@@ -165,7 +229,7 @@ pub(super) fn prefetch_chunks(
             && part.end() <= location.length as u64
             && chunks.cache.find(hash, part).is_none()
         {
-            let part = choose_range(part, location.length as u64, stream_bytes);
+            let part = choose_range(part, location.length as u64, stream_bytes, ahead_max);
             chunks.fetch(&mut cluster.io, None, location, part);
             cluster.data_allowance.spend(chunks.fetching_bytes().saturating_sub(before));
         }
@@ -179,8 +243,21 @@ pub(super) fn prefetch_chunks(
 ///
 /// - At least half of the chunk is needed.
 /// - The chunk is small and at least a quarter of it is needed.
-pub(super) fn choose_range(range: ByteRange, total: u64, stream_bytes: u64) -> ByteRange {
+///
+/// In a share, the range is only extended, by at most `ahead_max`.
+pub(super) fn choose_range(
+    range: ByteRange,
+    total: u64,
+    stream_bytes: u64,
+    ahead_max: Option<u64>,
+) -> ByteRange {
     if (1..ENLARGING_BYTES_MIN).contains(&stream_bytes) {
+        return dfs_proto::chunk_tree::widen(range, total);
+    }
+    if let Some(ahead_max) = ahead_max {
+        // Take all that the background prefetch will, so that it does not fetch a part again.
+        let ahead = if stream_bytes >= STREAMING_BYTES_MIN { total } else { stream_bytes };
+        let range = ByteRange { length: range.length + ahead.min(ahead_max), ..range };
         return dfs_proto::chunk_tree::widen(range, total);
     }
     let range = ByteRange { length: range.length + stream_bytes, ..range };
@@ -219,7 +296,7 @@ mod tests {
     fn first_kernel_read_ahead_is_not_enlarged() {
         let second = ByteRange { offset: 16 << 10, length: 64 << 10 };
         for total in [100_000, 150_000, SLOT_BYTES] {
-            assert_eq!(choose_range(second, total, second.offset), second);
+            assert_eq!(choose_range(second, total, second.offset, None), second);
         }
     }
 
@@ -230,7 +307,7 @@ mod tests {
         let mut fetches_all = |file, length| {
             let read = ByteRange { offset: 0, length };
             let stream_bytes = read_ahead.on_read(Time(0), InodeId(file), read, Some(SIZE));
-            choose_range(read, SIZE, stream_bytes).length == SIZE
+            choose_range(read, SIZE, stream_bytes, None).length == SIZE
         };
         assert!(!fetches_all(0, 4096));
         assert!((1..10).all(|file| fetches_all(file, SIZE)));

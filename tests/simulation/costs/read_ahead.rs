@@ -51,3 +51,42 @@ fn sequential_reads_take_few_round_trips() {
         assert!(fetches <= fetches_max, "{readers} readers: {fetches} fetches");
     }
 }
+
+/// Reads a block in the pieces that the kernel would request.
+fn read_block(cluster: &mut Cluster, reader: Pid, ino: InodeId, offset: usize, length: usize) {
+    const PIECE: usize = 256 << 10;
+    for at in (0..length).step_by(PIECE) {
+        cluster.read(reader, ino, (offset + at) as u64, PIECE.min(length - at));
+    }
+}
+
+/// The allowance would permit twice as much, and 16 MiB more for each rank.
+#[test]
+fn ranks_fetch_little_of_each_others_blocks() {
+    const RANKS: usize = 4;
+    let (mut cluster, _, ino) = cold_file(64);
+    for block in [600_000, MIB + 4000, 5 * MIB / 2] {
+        let ranks = cluster.readers(RANKS);
+        let blocks = 64 * MIB / block;
+        let load = cluster.load(&ranks, |cluster| {
+            for index in 0..blocks {
+                read_block(cluster, ranks[index % RANKS], ino, index * block, block);
+            }
+            cluster.run.run_for(SECOND);
+        });
+        println!("blocks of {block}: {load:?}");
+        assert!(2 * load.data_bytes <= 3 * (blocks * block) as u64, "blocks of {block}: {load:?}");
+    }
+}
+
+#[test]
+fn long_stream_after_short_blocks_still_reads_ahead() {
+    const ROUND_TRIP: u64 = 40 * MILLISECOND;
+    let (mut cluster, reader, ino) = cold_file(96);
+    (1..4).for_each(|index| read_block(&mut cluster, reader, ino, index * 4 * MIB + 4000, MIB));
+    cluster.run.world.network.speed.latency_ns = ROUND_TRIP / 2;
+    let began = cluster.run.world.now;
+    read_block(&mut cluster, reader, ino, 20 * MIB + 4000, 72 * MIB);
+    let round_trips = (cluster.run.world.now - began) / ROUND_TRIP;
+    assert!(round_trips <= 20, "{round_trips} round trips");
+}
