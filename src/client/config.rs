@@ -66,7 +66,7 @@ pub enum InjectedBug {
     StoresLeftBehind,
     /// The session's own change to a file leaves the file's row in a cached page valid.
     OwnRowKept,
-    /// The session changes a covered file's links without returning the directory's delegation.
+    /// The session changes a covered file's links without revoking its copy of the file.
     CoverOutlivesLink,
     /// The open of a file that is covered by its directory's delegation is never reported.
     CoveredOpenUnreported,

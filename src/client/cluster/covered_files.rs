@@ -7,8 +7,9 @@
 //! `FILES` recalls all copies from that directory.
 //!
 //! The leader finds the holders through the file's directory, and skips the session that requests
-//! the change. That session therefore voids the row itself. It also returns `FILES` before it
-//! changes a covered file's links, and never requests a write delegation on a covered directory.
+//! the change. That session therefore voids the row itself. It also revokes its copy before it
+//! changes a covered file's links. It never requests a write delegation on a covered directory, so
+//! it returns `FILES` once it has changed many entries.
 
 use std::time::Duration;
 
@@ -23,6 +24,7 @@ use super::Cluster;
 use crate::config::InjectedBug;
 use crate::ids::CallId;
 use crate::metadata::allowance::{ITEM_BYTES, QUERY_BYTES};
+use crate::metadata::covering::Cover;
 use crate::metadata::delegations::VOLATILE;
 use crate::metadata::dentries::Entry;
 use crate::metadata::revocations::Cause;
@@ -58,7 +60,7 @@ impl Cluster {
             chunk.holders.retain(|node| map.member(*node).is_some());
         }
         cache.delegations.mark_used(directory);
-        cache.delegations.cover(directory, &attributes);
+        cache.delegations.cover(Cover::new(directory, name), &attributes);
         if cache.holds_names(directory) {
             cache.dentries.store(directory, name, Entry::Present(ino));
         }
@@ -115,6 +117,7 @@ impl Cluster {
             (Body::Op(op), _) if !self.io.has_injected_bug(InjectedBug::OwnRowKept) => {
                 let changed = write_set.iter().flat_map(|write_set| &write_set.inodes);
                 changed.chain(op.footprint().acquired).for_each(|ino| self.file_pages.void(*ino));
+                op.footprint().directories().for_each(|ino| self.file_pages.on_own_change(ino));
             }
             (
                 Body::Plain(Request::Query(Query::Lookup { parent, .. })),
@@ -214,30 +217,49 @@ impl Cluster {
             || self.covering.revoking_in(directory).next().is_some()
     }
 
-    /// If the operation may change the links of a covered file, starts to return the directory's
-    /// delegation, and returns true. The call must then wait for [`Self::next_uncovered_call`].
+    /// Starts to revoke the covered files whose links the operation may change, as a recall would.
+    /// Returns true if the call must wait for [`Self::next_uncovered_call`], and then ask again.
     pub(crate) fn uncover_for(&mut self, call: CallId, op: &Op) -> bool {
-        let footprint = op.footprint();
-        let entries = footprint.names().filter(|entry| entry.changes_inode());
-        let directories = entries.map(|entry| entry.directory);
-        let mut directories = Vec::from_iter(directories.filter(|ino| self.covers(*ino)));
-        if let Op::Link { ino, .. } = op {
-            let revoking = self.covering.revoking.iter().filter(|(_, file, _)| file == ino);
-            directories.extend(revoking.map(|(directory, ..)| *directory));
-            directories.extend(self.cache.delegations.covered_by(*ino));
-        }
         if self.io.has_injected_bug(InjectedBug::CoverOutlivesLink) {
             return false;
         }
-        directories.iter().for_each(|directory| self.uncover(*directory));
-        let must_wait = directories.iter().any(|directory| self.covers(*directory));
+        let linked = if let Op::Link { ino, .. } = op { Some(*ino) } else { None };
+        let mut covers = Vec::new();
+        for entry in op.footprint().names().filter(|entry| entry.changes_inode()) {
+            if self.covers(entry.directory) {
+                self.uncover(entry.directory);
+                covers.push(Cover::new(entry.directory, &entry.name));
+                if let Some(row) = self.file_pages.find(entry.directory, &entry.name) {
+                    self.file_pages.void(row.attributes.ino);
+                }
+            }
+        }
+        if covers.is_empty() && linked.is_none() {
+            return false;
+        }
+        linked.into_iter().for_each(|ino| self.file_pages.void(ino));
+        let delegations = &self.cache.delegations;
+        let named = covers.iter().flat_map(|cover| delegations.covered_as(*cover));
+        let files = named.chain(linked.filter(|ino| delegations.covered_by(*ino).is_some()));
+        for ino in Vec::from_iter(files) {
+            let id = self.io.next_id();
+            self.revocations.begin(id, Cause::Surplus(Vec::new()));
+            self.drop_delegations(Some(id), ino, Delegation::READ);
+            self.advance(id);
+        }
+        let mut revoking = self.covering.revoking.iter();
+        let must_wait =
+            revoking.any(|((_, file, _), cover)| linked == Some(*file) || covers.contains(cover));
         self.covering.waiting.extend(must_wait.then_some(call));
         must_wait
     }
 
-    /// Returns the directory's `FILES` delegation, if the session holds it.
+    /// Returns the directory's `FILES` delegation if the session keeps changing the directory, so
+    /// that it can request the write delegation.
     pub(super) fn uncover(&mut self, directory: InodeId) {
-        if !self.cache.delegations.held(directory).contains(Delegation::FILES) {
+        if !self.cache.delegations.held(directory).contains(Delegation::FILES)
+            || self.file_pages.is_worth_keeping(directory)
+        {
             return;
         }
         self.covering.paused_until = self.io.now + PAUSE;

@@ -106,10 +106,10 @@ impl Cluster {
         if !keep.contains(Delegation::FILES) {
             self.drop_covered_files(revocation, ino);
         }
-        let covered_by = self.cache.delegations.covered_by(ino);
+        let covered_by = self.cache.delegations.cover_of(ino);
         let lost = self.cache.delegations.revoke(ino, keep);
-        if let (Some(directory), Some(id)) = (covered_by, revocation) {
-            self.covering.on_revoking(directory, ino, id);
+        if let (Some(cover), Some(id)) = (covered_by, revocation) {
+            self.covering.on_revoking(cover, ino, id);
             if self.io.has_injected_bug(InjectedBug::CoveredOpenUnreported) {
                 return lost;
             }
@@ -286,7 +286,7 @@ impl Cluster {
 
     /// Removes all delegations on the inode except `WRITE`, and invalidates the kernel's data
     /// covered by `delegations`.
-    fn drop_delegations(
+    pub(super) fn drop_delegations(
         &mut self,
         revocation: Option<RevocationId>,
         ino: InodeId,

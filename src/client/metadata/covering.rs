@@ -1,18 +1,33 @@
 //! Tracks which [pages of files](super::file_pages) to fetch, and which files from them are being
 //! revoked.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use dfs_proto::time::Time;
-use dfs_proto::types::InodeId;
+use dfs_proto::types::{InodeId, Name};
 
+use super::file_pages::hash_of;
 use crate::ids::{CallId, RevocationId};
 
 /// After this time without a miss or a hit, the count of misses starts again.
 const IDLE_AFTER: Duration = Duration::from_secs(60);
 
 const MISSES_MAX: usize = 4096;
+
+/// The directory entry through which a file is covered. Names with the same hash only cause
+/// needless revocations.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Cover {
+    pub(crate) directory: InodeId,
+    pub(crate) name_hash: u32,
+}
+
+impl Cover {
+    pub(crate) fn new(directory: InodeId, name: &Name) -> Self {
+        Cover { directory, name_hash: hash_of(directory, name) }
+    }
+}
 
 /// The fetching of pages, and the losses of covered files that are in progress.
 #[derive(Default)]
@@ -26,7 +41,7 @@ pub(crate) struct Covering {
     pub(crate) is_fetching: bool,
     /// (directory, file, revocation): the copy is gone, but the kernel may still have it, or its
     /// open may be unreported. Until then, the file depends on the directory's delegation.
-    pub(crate) revoking: BTreeSet<(InodeId, InodeId, RevocationId)>,
+    pub(crate) revoking: BTreeMap<(InodeId, InodeId, RevocationId), Cover>,
     /// Calls that wait for such revocations, and those that may check again.
     pub(crate) waiting: Vec<CallId>,
     pub(crate) ready: Vec<CallId>,
@@ -52,18 +67,18 @@ impl Covering {
         if now.since(self.last_used) <= IDLE_AFTER { self.read_misses } else { 0 }
     }
 
-    pub(crate) fn on_revoking(&mut self, directory: InodeId, file: InodeId, id: RevocationId) {
-        self.revoking.insert((directory, file, id));
+    pub(crate) fn on_revoking(&mut self, cover: Cover, file: InodeId, id: RevocationId) {
+        self.revoking.insert((cover.directory, file, id), cover);
     }
 
     pub(crate) fn on_revoked(&mut self, id: RevocationId) {
-        self.revoking.retain(|(.., other)| *other != id);
+        self.revoking.retain(|(.., other), _| *other != id);
         self.ready.append(&mut self.waiting);
     }
 
     /// The directory's files that are being revoked.
     pub(crate) fn revoking_in(&self, directory: InodeId) -> impl Iterator<Item = InodeId> {
         let later = self.revoking.range((directory, InodeId(0), RevocationId(0))..);
-        later.take_while(move |(by, ..)| *by == directory).map(|(_, file, _)| *file)
+        later.take_while(move |((by, ..), _)| *by == directory).map(|((_, file, _), _)| *file)
     }
 }

@@ -29,6 +29,7 @@ use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, Delegation, InodeId, Term};
 use dfs_proto::wire::message::Grant;
 
+use super::covering::Cover;
 use super::delegated_directories::DelegatedDirectories;
 use super::write_state::WriteState;
 use crate::interface::LossScope;
@@ -85,7 +86,7 @@ struct InodeDelegations {
     /// The write delegation was acquired on an existing inode, which other sessions may have open.
     is_acquired: bool,
     /// The directory whose `FILES` delegation implies `READ`, unless that was granted directly.
-    covered_by: Option<InodeId>,
+    covered_by: Option<Cover>,
 }
 
 /// The lease that covers all delegations, with the term and generation of its last renewal.
@@ -120,8 +121,8 @@ pub(crate) struct DelegationTable {
     unused: BTreeSet<InodeId>,
     /// Whether the delegations on `unused` are being returned.
     returns_unused: bool,
-    /// Index of `covered_by`, as (directory, file).
-    covered: BTreeSet<(InodeId, InodeId)>,
+    /// Index of `covered_by`, with the file.
+    covered: BTreeSet<(Cover, InodeId)>,
 }
 
 impl DelegationTable {
@@ -221,31 +222,40 @@ impl DelegationTable {
             held.rights = held.rights.with(rights);
             held.is_new = false;
             held.entries_changing &= !rights.contains(Delegation::NAMES);
-            if let Some(directory) = held.covered_by.take_if(|_| rights.contains(Delegation::READ))
-            {
-                self.covered.remove(&(directory, grant.ino));
+            if let Some(cover) = held.covered_by.take_if(|_| rights.contains(Delegation::READ)) {
+                self.covered.remove(&(cover, grant.ino));
             }
         }
     }
 
     /// Caches the attributes of a file that the directory's `FILES` delegation covers.
-    pub(crate) fn cover(&mut self, directory: InodeId, attributes: &Attributes) {
+    pub(crate) fn cover(&mut self, cover: Cover, attributes: &Attributes) {
         let held = self.held.use_or_insert(attributes.ino, InodeDelegations::default);
         if held.rights.is_empty() {
-            (held.rights, held.covered_by) = (Delegation::READ, Some(directory));
-            self.covered.insert((directory, attributes.ino));
+            (held.rights, held.covered_by) = (Delegation::READ, Some(cover));
+            self.covered.insert((cover, attributes.ino));
         }
         self.store_attributes(attributes);
     }
 
     /// The directory that covers the file, if the file has no read delegation of its own.
     pub(crate) fn covered_by(&self, ino: InodeId) -> Option<InodeId> {
+        Some(self.cover_of(ino)?.directory)
+    }
+
+    pub(crate) fn cover_of(&self, ino: InodeId) -> Option<Cover> {
         self.held.get(&ino)?.covered_by
+    }
+
+    /// The files for which [`Self::cover_of`] returns `cover`.
+    pub(crate) fn covered_as(&self, cover: Cover) -> impl Iterator<Item = InodeId> {
+        self.covered.range((cover, InodeId(0))..=(cover, InodeId(u64::MAX))).map(|(_, file)| *file)
     }
 
     /// The files for which [`Self::covered_by`] returns the directory.
     pub(crate) fn covered_in(&self, directory: InodeId) -> impl Iterator<Item = InodeId> {
-        let all = (directory, InodeId(0))..=(directory, InodeId(u64::MAX));
+        let [first, last] = [0, u32::MAX].map(|name_hash| Cover { directory, name_hash });
+        let all = (first, InodeId(0))..=(last, InodeId(u64::MAX));
         self.covered.range(all).map(|(_, file)| *file)
     }
 
@@ -343,8 +353,8 @@ impl DelegationTable {
         held.rights = held.rights.without(lost);
         self.write_delegation_count -= usize::from(lost.contains(Delegation::WRITE));
         held.is_acquired &= held.rights.contains(Delegation::WRITE);
-        if let Some(directory) = held.covered_by.take_if(|_| lost.contains(Delegation::READ)) {
-            self.covered.remove(&(directory, ino));
+        if let Some(cover) = held.covered_by.take_if(|_| lost.contains(Delegation::READ)) {
+            self.covered.remove(&(cover, ino));
         }
         if !held.rights.intersects(CONTENT) {
             held.attributes = None;
@@ -577,7 +587,8 @@ impl DelegationTable {
         );
         let covered = self.held.iter().filter_map(|(ino, held)| Some((held.covered_by?, ino)));
         assert_eq!(self.covered, covered.collect());
-        assert!(self.covered.iter().all(|(by, _)| self.held(*by).contains(Delegation::FILES)));
+        let mut directories = self.covered.iter().map(|(cover, _)| cover.directory);
+        assert!(directories.all(|directory| self.held(directory).contains(Delegation::FILES)));
         for (_, held) in self.held.iter() {
             assert!(!held.rights.is_empty());
             assert!(

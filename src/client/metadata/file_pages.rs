@@ -32,6 +32,10 @@ const REFETCH_MISSES_MIN: usize = 8;
 /// A row with outdated replica holders counts as this many misses. Its neighbors are probably
 /// outdated too, as after a rolling restart.
 const MISSES_PER_STALE_ROW: usize = 64;
+/// A directory's pages are worth keeping through this many changes of the session, plus one per
+/// `ENTRIES_PER_OWN_CHANGE` entries. Until they are returned, each change needs the leader.
+const OWN_CHANGES_MIN: usize = 4;
+const ENTRIES_PER_OWN_CHANGE: usize = 64;
 
 /// Numbers the pages in order of arrival.
 type PageId = u32;
@@ -52,6 +56,8 @@ struct Directory {
     next: Option<Cookie>,
     /// Misses since then.
     misses: usize,
+    /// The session's changes to the entries.
+    own_changes: usize,
 }
 
 /// The cached pages, bounded by memory use.
@@ -125,6 +131,20 @@ impl FilePages {
         if cached.misses >= REFETCH_MISSES_MIN.max(cached.entries / ENTRIES_PER_MISS) {
             cached.next.get_or_insert(Cookie(0));
         }
+    }
+
+    /// Records that the session has changed an entry of the directory.
+    pub(crate) fn on_own_change(&mut self, directory: InodeId) {
+        if let Some(cached) = self.directories.get_mut(&directory) {
+            cached.own_changes += 1;
+        }
+    }
+
+    /// Whether the directory's pages are worth more than a write delegation on it.
+    pub(crate) fn is_worth_keeping(&self, directory: InodeId) -> bool {
+        self.directories.get(&directory).is_some_and(|cached| {
+            cached.own_changes < OWN_CHANGES_MIN + cached.entries / ENTRIES_PER_OWN_CHANGE
+        })
     }
 
     /// The cookie after which the directory's next page begins, if one is worth fetching.
@@ -214,7 +234,7 @@ impl FilePages {
     }
 }
 
-fn hash_of(directory: InodeId, name: &Name) -> u32 {
+pub(super) fn hash_of(directory: InodeId, name: &Name) -> u32 {
     let mut hasher = DefaultHasher::new();
     (directory, name).hash(&mut hasher);
     hasher.finish() as u32

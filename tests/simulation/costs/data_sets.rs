@@ -3,7 +3,7 @@
 
 use super::speculation::{Load, sample};
 use super::*;
-use crate::calls::fork;
+use crate::calls::{fork, rename};
 
 struct DataSet {
     cluster: Cluster,
@@ -150,6 +150,44 @@ fn flat_directory_stays_cached_under_a_slow_writer() {
     });
     assert!(load.recalls <= 2 * 12 * 2, "a file is recalled once: {load:?}");
     assert_warm(set.epoch(&clients, FILES), FILES);
+}
+
+#[test]
+fn own_changes_keep_the_other_files_cached() {
+    const FILES: u64 = 2000;
+    let mut set = DataSet::new(1, FILES, 100);
+    set.cluster.run.world.delegations_max = 512;
+    let clients = set.cluster.readers(1);
+    set.epoch(&clients, FILES);
+    let (cluster, client, parent) = (&mut set.cluster, clients[0], set.directories[0]);
+    for number in 0..4 {
+        let ino = cluster.add_inode(client, create_op(parent, "new", NewKind::File, false));
+        cluster.close(client, ino);
+        cluster.call(client, rename(parent, name("new"), name("index")));
+        let ino = cluster.look_up(client, parent, &sample(number));
+        cluster.call(client, Call::Op(Op::Link { ino, parent, name: name("link") }));
+        cluster.call(client, Call::Op(Op::Unlink { parent, name: name("link") }));
+    }
+    let pages = cluster.sent(client, "Files").frames;
+    assert_warm(set.epoch(&clients, FILES), FILES);
+    assert_eq!(set.cluster.sent(client, "Files").frames, pages);
+}
+
+#[test]
+fn many_own_changes_trade_the_pages_for_a_write_delegation() {
+    const FILES: u64 = 2000;
+    let mut set = DataSet::new(1, FILES, 100);
+    set.cluster.run.world.delegations_max = 512;
+    let client = set.cluster.writeback_client();
+    set.epoch(&[client], FILES);
+    let (cluster, parent) = (&mut set.cluster, set.directories[0]);
+    assert!(cluster.sent(client, "Files").frames > 0);
+    for number in 0..FILES / 16 {
+        let create = create_op(parent, &format!("new{number}"), NewKind::File, true);
+        let ino = cluster.add_inode(client, create);
+        cluster.close(client, ino);
+    }
+    assert!(cluster.leader().namespace().writer(parent).is_some());
 }
 
 #[test]

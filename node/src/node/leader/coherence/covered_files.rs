@@ -9,7 +9,7 @@
 //!
 //! Changes in a delegated directory recall nothing, so `FILES` excludes a write delegation on the
 //! directory. A session's own changes recall nothing either: it discards the rows itself, and
-//! returns `FILES` before it changes a covered file's links.
+//! stops caching a covered file before it changes the file's links.
 //!
 //! Many sessions load the same pages at about the same time, so the leader keeps them encoded.
 
