@@ -200,7 +200,9 @@ impl Namespace {
             let (layout, truncated) =
                 self.layout(ino, &file, ByteRange { offset: 0, length: file.size });
             extents += layout.extents.len();
-            if !truncated && layout.inline_bytes <= limits::INLINE_KEPT_BYTES_MAX {
+            // A file that awaits compaction gets no row. But one that forks share is never
+            // compacted, so its row carries the data that was inline at the time.
+            if !truncated && layout.inline_bytes <= limits::INLINE_WRITE_BYTES_MAX {
                 let Layout { extents, chunks, compactable, .. } = layout;
                 let (version, is_compactable) = (file.layout_version(), !compactable.is_empty());
                 let layout = FileLayout { ino, version, extents, chunks, is_compactable };

@@ -21,6 +21,7 @@ use dfs_proto::wire::message::{Grant, Request, Response};
 use dfs_proto::wire::namespace::{Op, Query, QueryReply};
 
 use super::Cluster;
+use super::prefetch::inline_bytes;
 use crate::config::InjectedBug;
 use crate::ids::CallId;
 use crate::metadata::allowance::{ITEM_BYTES, QUERY_BYTES};
@@ -66,8 +67,8 @@ impl Cluster {
         }
         // The row may be from a page that was refetched because the chunks have moved.
         self.layouts.invalidate(ino);
+        self.file_pages.allowance.on_hit(QUERY_BYTES + inline_bytes(&layout.extents));
         self.layouts.store_file(layout);
-        self.file_pages.allowance.on_hit(QUERY_BYTES);
         self.covering.on_hit(now);
         self.attributes(ino)
     }

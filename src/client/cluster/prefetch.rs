@@ -121,7 +121,7 @@ fn bytes_of(extents: &[Extent]) -> u64 {
     extents.len() as u64 * ITEM_BYTES
 }
 
-fn inline_bytes(extents: &[Extent]) -> u64 {
+pub(super) fn inline_bytes(extents: &[Extent]) -> u64 {
     let inline = extents.iter().filter(|extent| matches!(extent.source, Source::Inline(_)));
     inline.map(|extent| extent.length).sum()
 }

@@ -18,6 +18,16 @@ impl DataSet {
     fn new(directories: u64, per_directory: u64, size: usize) -> Self {
         let mut cluster = Cluster::new(91, 3);
         let source = cluster.fill("source", 0..per_directory, size);
+        DataSet::of_forks(cluster, source, directories, per_directory, size)
+    }
+
+    fn of_forks(
+        mut cluster: Cluster,
+        source: InodeId,
+        directories: u64,
+        per_directory: u64,
+        size: usize,
+    ) -> Self {
         let client = cluster.client();
         let copy = |at: u64| match cluster.call(client, fork(source, ROOT, name(&at.to_string()))) {
             Reply::Op(OpReply::Entry { attributes, .. }) => attributes.ino,
@@ -112,6 +122,36 @@ fn listed_files_need_no_leader_either() {
     }
     set.epoch(&clients, READS);
     assert_warm(set.epoch(&clients, READS), READS);
+}
+
+/// Writes the files one by one through the leader, and exits before it has compacted them.
+fn write_inline(cluster: &mut Cluster, directory: InodeId, files: u64, size: usize) {
+    let writer = cluster.client();
+    for number in 0..files {
+        let create = create_op(directory, &sample(number), NewKind::File, false);
+        let ino = cluster.add_inode(writer, create);
+        cluster.write(writer, ino, 0, &content(number, size));
+        cluster.close(writer, ino);
+    }
+    cluster.call(writer, Call::EndSession);
+    cluster.run.world.kill(writer, Death::Killed);
+}
+
+#[test]
+fn files_that_were_forked_while_inline_need_no_leader_either() {
+    const FILES: u64 = 200;
+    const SIZE: usize = 4096;
+    let mut cluster = Cluster::new(92, 3);
+    let client = cluster.client();
+    let source = cluster.add_inode(client, create_op(ROOT, "source", NewKind::Directory, false));
+    write_inline(&mut cluster, source, FILES, SIZE);
+    let mut set = DataSet::of_forks(cluster, source, 10, FILES, SIZE);
+    assert!(set.cluster.inline_bytes() >= FILES * SIZE as u64 / 2);
+    set.cluster.run.world.delegations_max = 512;
+    set.cluster.run.world.cache_bytes = Some(1 << 30);
+    let clients = set.cluster.readers(1);
+    set.epoch(&clients, 5 * FILES);
+    assert_warm(set.epoch(&clients, 5 * FILES), 5 * FILES);
 }
 
 #[test]
