@@ -72,6 +72,8 @@ pub enum InjectedBug {
     CoveredOpenUnreported,
     /// A lock delegation is returned without publishing the shared locks granted under it.
     SharedLocksUnpublished,
+    /// A cached ACL stays valid when the inode's attributes are replaced.
+    OldAclKept,
 }
 
 /// Intervals, in a separate struct so that a simulation can vary them.

@@ -100,7 +100,7 @@ impl Level {
     ///   members that have left. Metadata nodes report memory pressure, and move chunks away to
     ///   relieve it. A claim to a retired address names the addresses that the cluster knows. The
     ///   cluster remembers its saver, and restores before it serves. Sessions grant shared locks
-    ///   locally under a lock delegation.
+    ///   locally under a lock delegation. Pages of files carry their ACLs.
     ///   Small files are compacted in batches.
     pub const OWN: Level = Level(26);
 

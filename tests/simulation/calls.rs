@@ -3,8 +3,11 @@
 use bytes::Bytes;
 use dfs_client::{Call, Reply};
 use dfs_proto::level::Needs;
+use dfs_proto::posix::xattr::{ACCESS_ACL, XattrCondition, XattrName};
 use dfs_proto::types::{ByteRange, InodeId, Name, ROOT};
-use dfs_proto::wire::namespace::{Fork, NewKind, Op, OpReply, RemoveTree, RenameMode, WriteAt};
+use dfs_proto::wire::namespace::{
+    Fork, NewKind, Op, OpReply, Query, RemoveTree, RenameMode, WriteAt,
+};
 
 use crate::run::Run;
 use crate::world::network::Pid;
@@ -78,6 +81,34 @@ pub fn read(run: &mut Run, client: Pid, ino: InodeId) -> Bytes {
 
 pub fn fork(source: InodeId, parent: InodeId, name: Name) -> Call {
     Call::Op(Op::Fork(Needs(Fork::new(source, (parent, name), None))))
+}
+
+/// An ACL that fits the mode, and also lets one user read.
+pub fn acl(mode: u16, user: u32) -> Bytes {
+    let none = u32::MAX;
+    let entries = [
+        (1u16, mode >> 6, none),
+        (2, 4, user),
+        (4, 4, none),
+        (16, mode >> 3, none),
+        (32, mode, none),
+    ];
+    let mut bytes = 2u32.to_le_bytes().to_vec();
+    for (tag, permissions, id) in entries {
+        bytes.extend(tag.to_le_bytes());
+        bytes.extend((permissions & 7).to_le_bytes());
+        bytes.extend(id.to_le_bytes());
+    }
+    bytes.into()
+}
+
+pub fn set_xattr(ino: InodeId, name: &[u8], value: Bytes) -> Call {
+    let (name, condition) = (XattrName::new(name).unwrap(), XattrCondition::default());
+    Call::Op(Op::SetXattr { ino, name, value, condition, kill_setgid: false, required_owner: None })
+}
+
+pub fn get_acl(ino: InodeId) -> Call {
+    Call::Query(Query::Xattr { ino, name: XattrName::new(ACCESS_ACL).unwrap() })
 }
 
 pub fn remove_tree(parent: InodeId, name: Name) -> Call {

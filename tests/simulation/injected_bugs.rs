@@ -272,6 +272,12 @@ fn injected_shared_locks_unpublished() {
 }
 
 #[test]
+fn injected_old_acl_kept() {
+    let run = |seed, bug| catch_panic(|| change_covered_files(seed, None, Some(bug)));
+    assert_caught(run, dfs_client::InjectedBug::OldAclKept, 1, &["stale ACL"]);
+}
+
+#[test]
 fn injected_stores_left_behind() {
     let run = |seed, bug| catch_panic(|| increment_mapped_counters(Plan::basic(seed), Some(bug)));
     assert_caught(run, dfs_client::InjectedBug::StoresLeftBehind, 0, &["lost increments"]);

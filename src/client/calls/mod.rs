@@ -189,7 +189,7 @@ impl Calls {
         }
         if !self.data.writeback.dirty.is_empty() {
             // Answer extended attribute queries from the cache without waiting for dirty data.
-            // Commits never add extended attributes, so a cached negative result stays valid.
+            // Commits never add extended attributes or change ACLs, so cached results stay valid.
             if let Call::Query(query @ (Query::Xattr { .. } | Query::Xattrs { .. })) = &call
                 && let Some(result) = self.serve_from_cache(cluster, query)
             {

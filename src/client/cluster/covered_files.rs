@@ -14,6 +14,7 @@
 use std::time::Duration;
 
 use dfs_proto::level::Needs;
+use dfs_proto::posix::xattr::ACCESS_ACL;
 use dfs_proto::types::{Attributes, Cookie, Delegation, InodeId, Name};
 use dfs_proto::wire::file_page::{FilePage, Row, may_have_row};
 use dfs_proto::wire::internal::FILE_QUERIES_SINCE;
@@ -50,7 +51,8 @@ impl Cluster {
         {
             return None;
         }
-        let Row { attributes, mut layout, .. } = self.file_pages.find(directory, name)?;
+        let (Row { attributes, mut layout, .. }, acl) =
+            self.file_pages.find_with_acl(directory, name)?;
         let ino = attributes.ino;
         if cache.in_flight.is_changing_inode(ino) || cache.delegations.holds_write(ino) {
             return None;
@@ -62,6 +64,9 @@ impl Cluster {
         }
         cache.delegations.mark_used(directory);
         cache.delegations.cover(Cover::new(directory, name), &attributes);
+        if let Some(acl) = acl {
+            cache.delegations.store_acl(&attributes, ACCESS_ACL, &acl);
+        }
         if cache.holds_names(directory) {
             cache.dentries.store(directory, name, Entry::Present(ino));
         }

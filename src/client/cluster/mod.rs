@@ -20,6 +20,7 @@ use dfs_proto::types::{Attributes, Delegation, FileKind, InodeId, ROOT};
 use dfs_proto::wire::message::{Request, Response};
 use dfs_proto::wire::namespace::{Op, OpReply, Query, QueryReply};
 
+use crate::config::InjectedBug;
 use crate::delegation_policy::DelegationPolicy;
 use crate::ids::Token;
 use crate::interface::{Call, LossScope, Output, Reply};
@@ -73,10 +74,12 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// `bytes_max` applies separately to the directory entry cache and the layout cache.
     pub(crate) fn new(io: Io, bytes_max: usize) -> Self {
+        let mut cache = MetadataCache::new(bytes_max);
+        cache.delegations.keeps_old_acls = io.has_injected_bug(InjectedBug::OldAclKept);
         Cluster {
             requests: Requests::new(io.config.session, io.config.nodes.clone()),
             io,
-            cache: MetadataCache::new(bytes_max),
+            cache,
             layouts: Layouts::new(bytes_max),
             file_pages: FilePages::new(file_pages::TABLES * bytes_max),
             covering: Covering::default(),

@@ -143,8 +143,10 @@ impl MetadataCache {
                 {
                     return Some(Ok(QueryReply::Xattr(count.to_string().into())));
                 }
-                let absent = !attrs.xattrs.has(XattrFlags::of_name(name.as_bytes()));
-                return absent.then_some(Err(Status::NoData));
+                if !attrs.xattrs.has(XattrFlags::of_name(name.as_bytes())) {
+                    return Some(Err(Status::NoData));
+                }
+                QueryReply::Xattr(self.delegations.acl(*ino, name.as_bytes())?)
             }
             Query::Xattrs { ino } if !self.attributes(now, *ino)?.xattrs.has(XattrFlags::ANY) => {
                 QueryReply::Xattrs(Bytes::new())
@@ -377,6 +379,15 @@ impl MetadataCache {
                 if self.is_granted(grants, *ino, Delegation::READ) =>
             {
                 self.delegations.store_target(*ino, target)
+            }
+            // This reply grants nothing. But if the attributes are still cached, no recall has
+            // preceded it, so they describe the same state of the inode.
+            (Query::Xattr { ino, name }, QueryReply::Xattr(value))
+                if !self.in_flight.is_changing_inode(*ino) =>
+            {
+                if let Some(&attributes) = self.delegations.cached_attributes(*ino) {
+                    self.delegations.store_acl(&attributes, name.as_bytes(), value);
+                }
             }
             (
                 Query::ReadDirectory { ino, after, .. },

@@ -1,5 +1,5 @@
-//! The session's delegations, the lease that covers them, and the attributes and link targets
-//! cached under them.
+//! The session's delegations, the lease that covers them, and the attributes, ACLs and link
+//! targets cached under them.
 //!
 //! `READ` allows caching an inode's attributes and data, and `NAMES` allows caching a directory's
 //! entries (see [`super::dentries`]). Both are *volatile*: the leader records them only in memory.
@@ -24,9 +24,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use bytes::Bytes;
 use dfs_proto::limits;
+use dfs_proto::posix::xattr::{ACCESS_ACL, DEFAULT_ACL, XattrFlags};
 use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, Delegation, InodeId, Term};
+use dfs_proto::wire::internal::CACHED_ACL_BYTES_MAX;
 use dfs_proto::wire::message::Grant;
 
 use super::covering::Cover;
@@ -54,6 +57,8 @@ const DELETED_MIN: usize = 64;
 /// Maximum number of deleted inodes whose delegations are returned per lease renewal, so that mass
 /// deletion is not slowed down. The rest are left to LRU eviction.
 const DELETED_MAX: usize = 1024;
+/// The extended attributes whose values are cached.
+const ACL_NAMES: [&[u8]; 2] = [ACCESS_ACL, DEFAULT_ACL];
 
 /// How the contents of a reply compete for space in the cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,6 +79,9 @@ struct InodeDelegations {
     /// Cached only under [`CONTENT`].
     attributes: Option<Attributes>,
     target: Option<Vec<u8>>,
+    /// By [`ACL_NAMES`]. They belong to `attributes`: they are unusable without them, and are
+    /// dropped when others are stored. No locally executed change affects an ACL.
+    acls: Option<Box<[Option<Bytes>; 2]>>,
     /// The scope to report if buffered changes to this inode are lost. Derived from `attributes`,
     /// but kept when they are invalidated.
     loss_scope: LossScope,
@@ -123,6 +131,8 @@ pub(crate) struct DelegationTable {
     returns_unused: bool,
     /// Index of `covered_by`, with the file.
     covered: BTreeSet<(Cover, InodeId)>,
+    /// Injects [`crate::InjectedBug::OldAclKept`].
+    pub(crate) keeps_old_acls: bool,
 }
 
 impl DelegationTable {
@@ -517,8 +527,30 @@ impl DelegationTable {
             self.held.get_mut(&attributes.ino).filter(|held| held.rights.intersects(CONTENT))
             && held.attributes.is_none_or(|cached| cached.version <= attributes.version)
         {
+            let is_same = held.attributes.is_some_and(|old| old.version == attributes.version);
+            held.acls.take_if(|_| !is_same && !self.keeps_old_acls);
             held.attributes = Some(*attributes);
             held.loss_scope = LossScope::of(attributes);
+        }
+    }
+
+    /// The value of an extended attribute, if it is a cached ACL. It is valid while the attributes
+    /// are.
+    pub(crate) fn acl(&self, ino: InodeId, name: &[u8]) -> Option<Bytes> {
+        let index = ACL_NAMES.iter().position(|acl| *acl == name)?;
+        self.held.get(&ino)?.acls.as_ref()?[index].clone()
+    }
+
+    /// Caches an extended attribute that the inode had along with the attributes `of`, if it is an
+    /// ACL. That of `.snap` is not cached, because it follows changes to another inode.
+    pub(crate) fn store_acl(&mut self, of: &Attributes, name: &[u8], value: &Bytes) {
+        if let Some(index) = ACL_NAMES.iter().position(|acl| *acl == name)
+            && value.len() <= CACHED_ACL_BYTES_MAX
+            && !of.xattrs.has(XattrFlags::SNAPSHOTS)
+            && let Some(held) = self.held.get_mut(&of.ino)
+            && held.attributes.is_some_and(|cached| cached.version == of.version)
+        {
+            held.acls.get_or_insert_default()[index] = Some(value.clone());
         }
     }
 

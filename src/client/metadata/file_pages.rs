@@ -9,8 +9,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
+use bytes::Bytes;
 use dfs_proto::types::{Cookie, InodeId, Name};
 use dfs_proto::wire::file_page::{FilePage, Row};
+use dfs_proto::wire::internal::acl_of_row;
 
 use super::allowance::{Allowance, QUERY_BYTES};
 use crate::config::{CACHE_BYTES_DEFAULT, TABLE_SHARE};
@@ -89,16 +91,25 @@ impl FilePages {
 
     /// The valid row with this name.
     pub(crate) fn find(&mut self, directory: InodeId, name: &Name) -> Option<Row> {
+        self.find_with_acl(directory, name).map(|(row, _)| row)
+    }
+
+    /// Like [`Self::find`], with the file's access ACL if the page has it.
+    pub(crate) fn find_with_acl(
+        &mut self,
+        directory: InodeId,
+        name: &Name,
+    ) -> Option<(Row, Option<Bytes>)> {
         let hash = hash_of(directory, name);
         let candidates = self.index.range((hash, 0, 0)..=(hash, PageId::MAX, u16::MAX));
-        let (id, row) = candidates.rev().find_map(|&(_, id, offset)| {
+        let (id, found) = candidates.rev().find_map(|&(_, id, offset)| {
             let page = self.pages.get(&id).filter(|page| page.directory == directory)?;
             let row = page.page.row(offset).filter(|row| row.name == *name)?;
             let is_valid = self.voided.get(&row.attributes.ino).is_none_or(|last| id > *last);
-            is_valid.then_some((id, row))
+            is_valid.then(|| (id, (row, acl_of_row(&page.page, offset).cloned())))
         })?;
         self.pages.use_mut(&id);
-        Some(row)
+        Some(found)
     }
 
     /// Called when the inode may change.

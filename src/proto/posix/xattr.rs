@@ -3,7 +3,7 @@
 //!
 //! Linux reads ACLs on permission checks and `security.capability` before writes, but few files
 //! have either. A client with cached flags can report their absence without a round trip.
-//! Attributes that do exist are always read from the leader, so files with ACLs are slower.
+//! It also caches ACLs. Other attributes that exist are always read from the leader.
 //!
 //! The kernel checks who may read or set an attribute, and the nodes interpret the values.
 

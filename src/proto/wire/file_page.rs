@@ -2,7 +2,8 @@
 //!
 //! Clients keep pages as they arrive, and decode a row when it is used. A row takes about 80 bytes
 //! plus the name: its numbers are XORed with those of the page's first row, which makes most of
-//! them zero, and are then stored as variable-length integers.
+//! them zero, and are then stored as variable-length integers. Files usually inherit
+//! the same ACL, so a page has each ACL once.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -59,6 +60,8 @@ pub struct Row {
 pub struct PageBuilder {
     page: FilePage,
     rows: Vec<u8>,
+    /// The total size of the distinct ACLs.
+    acl_bytes: usize,
 }
 
 /// Whether a file with these attributes may get a row. A file with one link has one directory,
@@ -69,7 +72,8 @@ pub fn may_have_row(file: &Attributes) -> bool {
 
 impl PageBuilder {
     pub fn is_full(&self) -> bool {
-        self.rows.len() >= FULL_BYTES || self.page.entries as usize >= limits::READDIR_ENTRIES_MAX
+        self.rows.len() + self.acl_bytes >= FULL_BYTES
+            || self.page.entries as usize >= limits::READDIR_ENTRIES_MAX
     }
 
     /// Counts the next entry.
@@ -91,6 +95,21 @@ impl PageBuilder {
         }
         let numbers = xor(numbers, &self.page.base);
         codec::pack(&mut self.rows, &PackedRow { name, numbers, extents });
+    }
+
+    pub(super) fn push_with_acl(&mut self, row: Row, acl: Option<&[u8]>) {
+        let offset = self.rows.len();
+        self.push(row);
+        let acl = acl.filter(|_| self.rows.len() > offset);
+        let (Some(acl), Ok(offset)) = (acl, u16::try_from(offset)) else { return };
+        let acls = &mut self.page.acls.0;
+        match acls.iter_mut().find(|(known, _)| known[..] == *acl) {
+            Some((_, rows)) => rows.push(offset),
+            None => {
+                self.acl_bytes += acl.len();
+                acls.push((Bytes::copy_from_slice(acl), vec![offset]));
+            }
+        }
     }
 
     fn pack_extent(&mut self, extent: &Extent, chunks: &[ChunkLocation]) -> Option<PackedExtent> {
@@ -122,7 +141,9 @@ impl PageBuilder {
 impl FilePage {
     /// Memory use.
     pub fn bytes(&self) -> usize {
-        size_of::<FilePage>() + size_of_val(&self.nodes[..]) + self.rows.len()
+        let acls = self.acls.0.iter().map(|(acl, rows)| acl.len() + size_of_val(&rows[..]));
+        let acl_bytes = size_of_val(&self.acls.0[..]) + acls.sum::<usize>();
+        size_of::<FilePage>() + size_of_val(&self.nodes[..]) + self.rows.len() + acl_bytes
     }
 
     /// The rows with their offsets, up to the first malformed one.

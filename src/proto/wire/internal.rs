@@ -6,8 +6,9 @@ pub mod saves;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::file_page::{PageBuilder, Row};
 use super::namespace::{ChunkClaim, LayoutVersion, Patch};
-use crate::level::Level;
+use crate::level::{Level, Since};
 use crate::types::{
     Address, ByteRange, ChunkHash, ClusterId, Cookie, Epoch, InodeId, NodeId, UploadId,
 };
@@ -38,6 +39,9 @@ pub struct CompactedFile {
     pub patches: Vec<Patch>,
     pub chunks: Vec<ChunkClaim>,
 }
+
+/// Clients cache ACLs of up to this size, which is 63 entries.
+pub const CACHED_ACL_BYTES_MAX: usize = 512;
 
 /// A member's description of its cluster, for a node that the cluster expects to be a member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -129,4 +133,17 @@ pub struct FilePage {
     /// The replica holders, to which rows refer by index.
     pub(super) nodes: Vec<NodeId>,
     pub(super) rows: Bytes,
+    /// Each distinct access ACL, with the ascending offsets of the rows that have it.
+    pub(super) acls: Since<26, Vec<(Bytes, Vec<u16>)>>,
+}
+
+/// Like [`PageBuilder::push`], with the file's access ACL if it has one.
+pub fn push_row(page: &mut PageBuilder, row: Row, acl: Option<&[u8]>) {
+    page.push_with_acl(row, acl.filter(|acl| acl.len() <= CACHED_ACL_BYTES_MAX));
+}
+
+/// The access ACL of the row at this offset, if the page has it.
+pub fn acl_of_row(page: &FilePage, offset: u16) -> Option<&Bytes> {
+    let mut acls = page.acls.0.iter();
+    acls.find(|(_, rows)| rows.binary_search(&offset).is_ok()).map(|(acl, _)| acl)
 }

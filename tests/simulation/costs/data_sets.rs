@@ -1,9 +1,11 @@
 //! Data loaders on many clients read a data set that exceeds their delegation limit. In each epoch,
 //! the files are shuffled and dealt to the clients again.
 
+use dfs_proto::posix::xattr::DEFAULT_ACL;
+
 use super::speculation::{Load, sample};
 use super::*;
-use crate::calls::{fork, rename};
+use crate::calls::{acl, fork, get_acl, rename, set_xattr};
 
 struct DataSet {
     cluster: Cluster,
@@ -11,6 +13,8 @@ struct DataSet {
     directories: Vec<InodeId>,
     per_directory: u64,
     size: usize,
+    /// The files' ACL, which the kernel reads when another user opens one.
+    acl: Option<Bytes>,
     random: Random,
 }
 
@@ -34,12 +38,12 @@ impl DataSet {
             other => panic!("fork returned {other:?}"),
         };
         let directories = (0..directories).map(copy).collect();
-        DataSet { cluster, directories, per_directory, size, random: Random::new(1) }
+        DataSet { cluster, directories, per_directory, size, acl: None, random: Random::new(1) }
     }
 
     /// Opens, reads and closes `count` different files, dealt to the clients in turn.
     fn epoch(&mut self, clients: &[Pid], count: u64) -> Load {
-        let DataSet { cluster, directories, per_directory, size, random } = self;
+        let DataSet { cluster, directories, per_directory, size, acl, random } = self;
         let mut order = Vec::from_iter(0..directories.len() as u64 * *per_directory);
         order.sort_by_cached_key(|_| random.next());
         let load = cluster.load(clients, |cluster| {
@@ -47,6 +51,12 @@ impl DataSet {
                 let number = file % *per_directory;
                 let directory = directories[(file / *per_directory) as usize];
                 let ino = cluster.look_up(client, directory, &sample(number));
+                if let Some(acl) = acl {
+                    let found = cluster.call(client, get_acl(ino));
+                    assert!(
+                        matches!(found, Reply::Query(QueryReply::Xattr(found)) if found == *acl)
+                    );
+                }
                 cluster.call(client, Call::Open { ino });
                 assert_eq!(cluster.read(client, ino, 0, *size), content(number, *size));
                 cluster.call(client, Call::Close { ino });
@@ -152,6 +162,28 @@ fn files_that_were_forked_while_inline_need_no_leader_either() {
     let clients = set.cluster.readers(1);
     set.epoch(&clients, 5 * FILES);
     assert_warm(set.epoch(&clients, 5 * FILES), 5 * FILES);
+}
+
+#[test]
+fn files_with_an_acl_need_no_leader_either() {
+    const FILES: u64 = 200;
+    let mut cluster = Cluster::new(93, 3);
+    let client = cluster.client();
+    let source = cluster.add_inode(client, create_op(ROOT, "source", NewKind::Directory, false));
+    cluster.call(client, set_xattr(source, DEFAULT_ACL, acl(0o755, 1000)));
+    write_inline(&mut cluster, source, FILES, 100);
+    let mut set = DataSet::of_forks(cluster, source, 10, FILES, 100);
+    set.acl = Some(acl(0o644, 1000));
+    set.cluster.run.world.delegations_max = 512;
+    let clients = set.cluster.readers(1);
+    set.epoch(&clients, 5 * FILES);
+    assert_warm(set.epoch(&clients, 5 * FILES), 5 * FILES);
+
+    // This file is in no page.
+    let (cluster, reader) = (&mut set.cluster, clients[0]);
+    let ino = cluster.add_inode(client, create_op(source, "new", NewKind::File, false));
+    cluster.call(reader, Call::Query(Query::Attributes { ino }));
+    assert_eq!(cluster.requests_for(reader, &[get_acl(ino), get_acl(ino)]), (1, 0));
 }
 
 #[test]

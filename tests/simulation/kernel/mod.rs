@@ -89,6 +89,7 @@ impl Kernel {
 type Task = Pin<Box<dyn Future<Output = Outcome>>>;
 
 /// The result of a task.
+#[allow(clippy::large_enum_variant)] // Nearly all are calls.
 enum Outcome {
     Call {
         token: u64,

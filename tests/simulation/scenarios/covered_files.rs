@@ -4,11 +4,12 @@ use bytes::Bytes;
 use dfs_client::{Call, InjectedBug, Reply};
 use dfs_node::node::{self, Node};
 use dfs_proto::level::Level;
+use dfs_proto::posix::xattr::ACCESS_ACL;
 use dfs_proto::status::Status;
 use dfs_proto::types::{ByteRange, InodeId, ROOT};
 use dfs_proto::wire::namespace::{NewKind, Op, Query, QueryReply, RenameMode, SetAttributes};
 
-use crate::calls::{create_delegated, fork, name, remove_tree, write};
+use crate::calls::{acl, create_delegated, fork, get_acl, name, remove_tree, set_xattr, write};
 use crate::plan::Plan;
 use crate::run::Run;
 use crate::with_seeds;
@@ -27,6 +28,8 @@ struct File {
     ino: InodeId,
     mode: u16,
     bytes: Bytes,
+    /// The user that its ACL names, if it has one.
+    acl_user: Option<u32>,
 }
 
 impl File {
@@ -90,7 +93,12 @@ impl Scenario {
             let parent = this.run.create(clients[2], ROOT, text, NewKind::Directory);
             this.directories.push(parent);
             for _ in 0..FILES_PER_DIRECTORY {
-                let file = this.create(clients[2], parent);
+                let mut file = this.create(clients[2], parent);
+                file.acl_user = [None, Some(1), Some(2)][this.files.len() % 3];
+                if let Some(user) = file.acl_user {
+                    let set = set_xattr(file.ino, ACCESS_ACL, acl(file.mode, user));
+                    this.run.call(clients[2], set).expect("an ACL");
+                }
                 this.files.push(file);
             }
         }
@@ -117,7 +125,7 @@ impl Scenario {
         let (text, bytes) = (self.new_name(), self.new_bytes(0));
         let ino = create_delegated(&mut self.run, client, parent, &text, NewKind::File);
         self.run.call(client, write(ino, &bytes)).expect("a write");
-        File { parent, text, ino, mode: 0o644, bytes }
+        File { parent, text, ino, mode: 0o644, bytes, acl_user: None }
     }
 
     /// Adds a fork of the first directory as the last.
@@ -144,6 +152,20 @@ impl Scenario {
             file.text
         );
         self.verify_data(client, file, "stale data");
+        if !self.is_mount(client) {
+            let found = match self.run.call(client, get_acl(file.ino)) {
+                Ok(Reply::Query(QueryReply::Xattr(value))) => Some(value),
+                Err(Status::NoData) => None,
+                other => panic!("getxattr returned {other:?}"),
+            };
+            let expected = file.acl_user.map(|user| acl(file.mode, user));
+            assert_eq!(found, expected, "stale ACL of {} on {client}", file.text);
+        }
+    }
+
+    /// The kernel model has no extended attributes.
+    fn is_mount(&self, client: Pid) -> bool {
+        (0..3).any(|at| self.clients[at] == client && self.run.plan.is_mount(at))
     }
 
     fn verify_data(&mut self, client: Pid, file: &File, complaint: &str) {
@@ -185,6 +207,11 @@ impl Scenario {
                 let bytes = self.new_bytes(old.bytes.len());
                 self.call_amid_lookups(client, write(old.ino, &bytes));
                 File { bytes, ..old }
+            }
+            2 if !self.is_mount(client) => {
+                let user = old.acl_user.map_or(1, |user| user + 1);
+                self.call_amid_lookups(client, set_xattr(old.ino, ACCESS_ACL, acl(old.mode, user)));
+                File { acl_user: Some(user), ..old }
             }
             2 | 3 => {
                 let (ino, mode) = (old.ino, old.mode ^ 0o040);

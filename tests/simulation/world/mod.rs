@@ -58,6 +58,7 @@ enum Event {
 }
 
 /// A notification for the caller of [`World::step`].
+#[allow(clippy::large_enum_variant)] // Nearly all are results of calls.
 pub enum Notification {
     Done { client: Pid, token: u64, result: Result<Reply, Status> },
     Client { client: Pid, event: ClientEvent },
