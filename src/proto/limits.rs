@@ -375,10 +375,10 @@ pub const RECALL_RESEND: Duration = Duration::from_millis(300);
 /// 10 Mbit/s.
 pub const FLUSH_WAIT_MAX: Duration = Duration::from_secs(120);
 /// After this many single-entry recalls, the leader recalls a session's delegation on the whole
-/// directory. The count restarts whenever the session is granted `NAMES` on that directory.
+/// directory. The count restarts with each grant of `NAMES` or `READ` on that directory.
 pub const NAME_RECALLS_MAX: u8 = 8;
-/// An inode that is recalled this often in quick succession is contended. For `CONTENDED_TIME`,
-/// only the holder of its write delegation may cache it.
+/// An inode that this many changes have recalled is contended, and sessions must earn delegations
+/// on it by repeated queries. The leader forgets an inode that is unchanged for `CONTENDED_TIME`.
 pub const CONTENDED_RECALLS: u32 = 3;
 pub const CONTENDED_TIME: Duration = Duration::from_secs(1);
 /// How long the leader asks clients to return unused space reservations before it fails a request

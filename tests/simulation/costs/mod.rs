@@ -6,6 +6,7 @@
 
 mod batching;
 mod compression;
+mod contention;
 mod data_sets;
 mod degraded;
 mod delegated;

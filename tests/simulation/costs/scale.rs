@@ -339,7 +339,6 @@ fn contended_creates_cost_four_requests_and_few_recalls() {
     let asked = |at: usize| cluster.requests_since(mounts[at], before[at]).0;
     let requests = (0..mounts.len()).map(asked).sum::<u64>() as f64 / 3000.0;
     let recalls = cluster.sent_by_all("recall notice").frames - recalls;
-    // Some recalls remain. When the simulated network stalls, the directory no longer looks
-    // contended, so the leader grants delegations again.
+    // Some recalls remain if the simulated network stalls until the leader drops its counts.
     assert!(requests < 4.3 && recalls < 1000, "{requests:.2} requests each, {recalls} recalls");
 }

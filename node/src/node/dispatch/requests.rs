@@ -285,7 +285,7 @@ impl Node {
             Request::Recalled { term, number } => {
                 if let Some(leader) = &mut self.leading {
                     let namespace = &self.metadata.namespace;
-                    leader.on_recall_acknowledged(&self.io, namespace, session, term, number);
+                    leader.on_recall_acknowledged(namespace, session, term, number);
                 }
                 self.io.reply_done(reply_to);
             }

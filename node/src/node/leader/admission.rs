@@ -243,6 +243,9 @@ impl Admission {
             if lock_set.acquires.iter().any(is_refused) {
                 return Decision::DenyDelegation;
             }
+            for (ino, _) in &lock_set.changes {
+                self.caching.queue.recalls.contention.on_change(io.now, id.session, *ino);
+            }
             self.caching.queue.set_lock_set(id, lock_set);
         }
         let queue = &mut self.caching.queue;
@@ -414,7 +417,7 @@ impl Admission {
         let queue = &self.caching.queue;
         queue.is_changed_by_other(session, ino)
             || queue.recalls.is_write_recalled(session, ino)
-            || queue.recalls.has_alternating_writers(io.now, ino)
+            || queue.recalls.contention.has_alternating_writers(ino)
             || self.is_in_busy_subtree(io, namespace, ino)
             || !namespace.quota_allows_delegation(session, ino)
             || self.is_quota_awaited(namespace, ino)

@@ -456,13 +456,12 @@ impl Leader {
     /// Called when the session acknowledges recall `number` of `term`.
     pub fn on_recall_acknowledged(
         &mut self,
-        io: &Io,
         namespace: &Namespace,
         session: SessionId,
         term: Term,
         number: u64,
     ) {
-        self.admission.caching.on_recall_acknowledged(io, namespace, session, term, number);
+        self.admission.caching.on_recall_acknowledged(namespace, session, term, number);
     }
 
     /// Called when the session returns delegations voluntarily.
@@ -548,7 +547,7 @@ impl Leader {
             }
             // This completes the recalls that waited for the revoked delegations.
             Command::Revoke(Needs((session, _))) if term == self.term && result.is_ok() => {
-                caching.void_delegations(io, &metadata.namespace, *session)
+                caching.void_delegations(&metadata.namespace, *session)
             }
             Command::Request { session, number, op, .. } => {
                 // Ignore opens in log entries of earlier terms: if the file is still open, the
@@ -593,7 +592,7 @@ impl Leader {
                 caching.leases.end(session);
                 open_files.end(session);
                 caching.delegations.end(session);
-                caching.queue.on_session_ended(now, session);
+                caching.queue.on_session_ended(session);
                 locks.on_session_ended(session);
                 metadata.tasks.run_round_at(now);
             }
@@ -672,7 +671,7 @@ impl Leader {
         let finished = queue.remove_op(OpId::new(*session, *number))?;
         let done = finished.lock_set.iter().filter(|_| applied.result.is_ok());
         for (directory, _) in done.flat_map(|lock_set| &lock_set.names) {
-            queue.recalls.on_entries_changed(io.now, *session, *directory);
+            queue.recalls.contention.on_entries_changed(*session, *directory);
             for other in delegations.others_covering(*session, *directory) {
                 delegations.count_covered_change(other, *directory);
             }

@@ -751,24 +751,30 @@ fn contention_suspends_delegations() {
     assert_eq!(leader.query(B, Query::Attributes { ino: file.ino }).unwrap().1.len(), 1);
 }
 
-#[test]
-fn contended_directory_is_cached_once_its_changes_pause() {
-    let mut leader = Leader::with(&[A, B]);
-    let is_granted = |leader: &mut Leader| {
-        !leader.query(B, Query::Attributes { ino: ROOT }).unwrap().1.is_empty()
-    };
+/// Makes `ino` contended, and returns the number of B's queries until it gets a delegation.
+fn queries_until_granted(leader: &mut Leader, ino: InodeId, second: Query) -> usize {
+    let getattr = Query::Attributes { ino };
     for mode in 0..limits::CONTENDED_RECALLS {
-        assert!(is_granted(&mut leader));
-        leader.send_op(A, chmod(ROOT, 0o770 + mode as u16));
+        assert!((0..4).any(|_| !leader.query(B, getattr.clone()).unwrap().1.is_empty()));
+        leader.send_op(A, chmod(ino, 0o770 + mode as u16));
         leader.acknowledge(B);
     }
-    for name in 0..10 {
-        leader.create(A, &name.to_string(), false);
-        leader.advance_renewing(limits::CONTENDED_TIME / 50, &[A, B]);
-        assert!(!is_granted(&mut leader));
+    for _ in 0..10 {
+        for _ in 0..3 {
+            assert!(leader.query(B, getattr.clone()).unwrap().1.is_empty());
+        }
+        leader.op(A, chmod(ino, 0o700)).unwrap();
     }
-    leader.advance_renewing(limits::CONTENDED_TIME / 5, &[A, B]);
-    assert!(is_granted(&mut leader));
+    let mut queries = [getattr.clone(), second, getattr.clone(), getattr].into_iter();
+    1 + queries.position(|query| !leader.query(B, query).unwrap().1.is_empty()).unwrap()
+}
+
+#[test]
+fn use_earns_a_delegation_on_a_contended_inode() {
+    let mut leader = Leader::with(&[A, B]);
+    let ino = leader.create(A, "x", false).ino;
+    assert_eq!(queries_until_granted(&mut leader, ino, Query::Open { ino, sequence: 1 }), 2);
+    assert_eq!(queries_until_granted(&mut leader, ROOT, lookup("absent")), 4);
 }
 
 #[test]

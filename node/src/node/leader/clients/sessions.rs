@@ -122,7 +122,7 @@ pub fn expire(io: &Io, metadata: &mut MetadataStore, caching: &mut Caching, is_s
     for (task, command) in tasks {
         tracing::info!(?task, "lease of the session was not renewed; expiring or evicting it");
         if let LeaderTask::Expire(session) = task {
-            caching.void_delegations(io, &metadata.namespace, session);
+            caching.void_delegations(&metadata.namespace, session);
             // Drop the session's queued operations. They could wait minutes for a slow writer,
             // blocking others on the same directory entries.
             caching.queue.remove_abandoned_ops(session, RequestNumber(u64::MAX));

@@ -442,8 +442,8 @@ impl AdmissionQueue {
     /// immediately. Operations and `Sync` queries wake only after their last recall. `Sync` relies
     /// on that, and reevaluating an operation is expensive, because thousands of sessions may cache
     /// a directory.
-    pub fn finish_recall(&mut self, now: Time, number: u64) -> Option<PendingRecall> {
-        let recall = self.recalls.finish(now, number)?;
+    pub fn finish_recall(&mut self, number: u64) -> Option<PendingRecall> {
+        let recall = self.recalls.finish(number)?;
         for waiter in &recall.waiters {
             if let Waiter::Op(id) = waiter
                 && let Some(op) = self.ops.get_mut(id)
@@ -467,7 +467,7 @@ impl AdmissionQueue {
     /// so this ends the recalls whose waiters must never cause an eviction. Of those waiters, forks
     /// (copy-on-write directory copies) and `Find` queries proceed without the session's unflushed
     /// changes. `Sync` queries are returned, and the caller must fail them.
-    pub fn end_non_evicting_recalls(&mut self, now: Time, session: SessionId) -> Vec<BlockedRead> {
+    pub fn end_non_evicting_recalls(&mut self, session: SessionId) -> Vec<BlockedRead> {
         let mut ended = Vec::new();
         for number in self.recalls.of_session(session) {
             let Some(recall) = self.recalls.get(number) else { continue };
@@ -486,16 +486,16 @@ impl AdmissionQueue {
             let query = |read: &u64| self.blocked_reads.get(read).map(|read| &read.query);
             reads.retain(|read| matches!(query(read), Some(Query::Sync(_))));
             ended.extend(reads.into_iter().filter_map(|read| self.take_blocked_read(read)));
-            self.finish_recall(now, number);
+            self.finish_recall(number);
         }
         ended
     }
 
     /// Called when the session has ended. Everything that waited for it becomes ready.
-    pub fn on_session_ended(&mut self, now: Time, session: SessionId) {
+    pub fn on_session_ended(&mut self, session: SessionId) {
         self.on_reclaimed(session);
         for number in self.recalls.of_session(session) {
-            self.finish_recall(now, number);
+            self.finish_recall(number);
         }
         // Propose the session's operations promptly, so that they are rejected and stop blocking
         // others.
@@ -695,12 +695,12 @@ mod tests {
         let name = Recall::Name { directory: ROOT, name: Name::new("x").unwrap() };
         let first = queue.recalls.request(NOW, Waiter::Op(A), vec![(holder, name.clone())]);
         queue.recalls.request(NOW, Waiter::Op(B), vec![(holder, name.clone())]);
-        queue.finish_recall(NOW, first[0]);
+        queue.finish_recall(first[0]);
         assert_eq!(ready(&mut queue), [Waiter::Op(A), Waiter::Op(B)]);
         assert_eq!(queue.op(A).unwrap().invalidated, [(holder, name)].into());
         let inode = Recall::Inode { ino: FILE, keep: Delegation::NONE };
         queue.recalls.request(NOW, Waiter::Op(A), vec![(holder, inode)]);
-        queue.on_session_ended(NOW, holder);
+        queue.on_session_ended(holder);
         assert_eq!(ready(&mut queue), [Waiter::Op(A)]);
         assert!(queue.recalls.sessions().is_empty());
         queue.check_invariants();
@@ -715,7 +715,7 @@ mod tests {
         let names = sessions().map(|session| (session, name.clone())).collect();
         for number in queue.recalls.request(NOW, Waiter::Op(A), names) {
             assert!(ready(&mut queue).is_empty());
-            queue.finish_recall(NOW, number);
+            queue.finish_recall(number);
         }
         assert_eq!(ready(&mut queue), [Waiter::Op(A)]);
         queue.expect_reclaims(PendingReclaims::of(sessions()));
@@ -737,7 +737,7 @@ mod tests {
         let items = (10..20).map(|session| (SessionId(session), inode.clone())).collect();
         for number in queue.recalls.request(NOW, sync, items) {
             assert!(ready(&mut queue).is_empty());
-            queue.finish_recall(NOW, number);
+            queue.finish_recall(number);
         }
         assert_eq!(ready(&mut queue), [sync]);
         queue.check_invariants();

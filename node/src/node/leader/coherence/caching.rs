@@ -17,6 +17,7 @@ use dfs_proto::wire::message::{Grant, Notice, Recall};
 use dfs_proto::wire::namespace::{NewKind, Op, OpReply, Query, QueryReply};
 
 use super::admission_queue::AdmissionQueue;
+use super::contention::Demand;
 use super::covered_files::CoveredFiles;
 use super::delegations::DelegationTable;
 use super::leases::Leases;
@@ -137,7 +138,7 @@ impl Caching {
         silent.dedup();
         let is_any_silent = !silent.is_empty();
         for session in silent {
-            self.void_delegations(io, namespace, session);
+            self.void_delegations(namespace, session);
             items.retain(|(other, item)| {
                 *other != session || recalls_write_delegation(namespace, session, item)
             });
@@ -221,7 +222,7 @@ impl Caching {
 
     /// Voids the read delegations of a session whose lease has expired. Its write delegations
     /// remain, because they are recorded in the log.
-    pub fn void_delegations(&mut self, io: &Io, namespace: &Namespace, session: SessionId) {
+    pub fn void_delegations(&mut self, namespace: &Namespace, session: SessionId) {
         self.delegations.void(session);
         self.queue.on_reclaimed(session);
         for number in self.queue.recalls.of_session(session) {
@@ -232,7 +233,7 @@ impl Caching {
                 })
             });
             if !waits_for_writer {
-                self.queue.finish_recall(io.now, number);
+                self.queue.finish_recall(number);
             }
         }
     }
@@ -269,7 +270,7 @@ impl Caching {
     pub fn advance(&mut self, io: &mut Io, metadata: &mut MetadataStore) {
         let now = io.now;
         self.delegations.update_shares(table_max(&metadata.namespace));
-        self.queue.recalls.expire_contention(now);
+        self.queue.recalls.contention.expire(now);
         self.covered_files.expire_pages(now);
         // Stop waiting for reclaims once the leases of earlier terms have expired. This is safe
         // because a renewal extends a session's delegations only after its reclaim.
@@ -299,9 +300,9 @@ impl Caching {
             .filter(|session| self.leases.is_expired(io.now, *session))
             .collect();
         for session in silent {
-            self.void_delegations(io, &metadata.namespace, session);
+            self.void_delegations(&metadata.namespace, session);
             // Neither a `Sync` query nor a fork may cost the session its dirty data.
-            for read in self.queue.end_non_evicting_recalls(io.now, session) {
+            for read in self.queue.end_non_evicting_recalls(session) {
                 metadata.fail(io, read.reply_to, Status::SilentWriter);
             }
             for number in self.queue.recalls.of_session(session) {
@@ -321,7 +322,6 @@ impl Caching {
     /// Called when the session acknowledges a recall.
     pub fn on_recall_acknowledged(
         &mut self,
-        io: &Io,
         namespace: &Namespace,
         session: SessionId,
         term: Term,
@@ -333,7 +333,7 @@ impl Caching {
         if recall.items.iter().any(still_writes) {
             return tracing::debug!(%session, number, "recalled write delegation not returned");
         }
-        let Some(recall) = self.queue.finish_recall(io.now, number) else { return };
+        let Some(recall) = self.queue.finish_recall(number) else { return };
         for item in &recall.items {
             let (ino, rights) = match item {
                 Recall::Inode { ino, keep } => {
@@ -448,11 +448,10 @@ impl Caching {
     }
 
     /// Tries to grant a read delegation. Grants nothing if the inode is about to change or be
-    /// freed, is cooling down after frequent recalls, is write-delegated to another session, or is
-    /// being recalled from this session. The holder of the write delegation has no cooldown.
+    /// freed, is [contended](super::contention), is write-delegated to another session, or is being
+    /// recalled from this session. Contention does not affect the holder of the write delegation.
     fn grant(
         &mut self,
-        io: &Io,
         namespace: &Namespace,
         session: SessionId,
         ino: InodeId,
@@ -464,10 +463,7 @@ impl Caching {
             && match namespace.writer(ino) {
                 Some(writer) => writer == session,
                 None if self.reaping.denies_delegation(namespace, ino) => false,
-                None if recalls.is_cooling_down(io.now, ino) => {
-                    namespace.is_directory(ino) && recalls.has_paused(io.now, ino)
-                }
-                None => true,
+                None => !recalls.contention.is_contended(ino),
             };
         (accepts_grants && self.delegations.grant(session, ino, rights))
             .then_some(Grant { ino, rights })
@@ -493,12 +489,12 @@ impl Caching {
         {
             return None;
         }
-        let grant = self.grant(io, namespace, session, directory, Delegation::FILES)?;
+        let grant = self.grant(namespace, session, directory, Delegation::FILES)?;
         let queue = &self.queue;
         let is_cacheable = |ino| {
             !queue.is_changing(ino)
                 && namespace.writer(ino).is_none()
-                && !queue.recalls.is_cooling_down(io.now, ino)
+                && !queue.recalls.contention.is_contended(ino)
         };
         let bytes_max = table_bytes(namespace);
         let page =
@@ -556,7 +552,12 @@ impl Caching {
             }
             _ => {}
         }
-        let grant = |(ino, rights)| self.grant(io, namespace, session, ino, rights);
+        let demand = if let Query::Open { .. } = query { Demand::Open } else { Demand::Query };
+        let grant = |(ino, rights)| {
+            let is_changing = self.queue.is_changing(ino);
+            self.queue.recalls.contention.on_query(session, ino, demand, is_changing);
+            self.grant(namespace, session, ino, rights)
+        };
         candidates.into_iter().filter_map(grant).collect()
     }
 
@@ -580,26 +581,20 @@ impl Caching {
                 if let Change::Create { ino, kind, .. } = &step.change
                     && namespace.exists(*ino)
                 {
-                    grants.extend(self.grant(
-                        io,
-                        namespace,
-                        session,
-                        *ino,
-                        creator_delegations(kind),
-                    ));
+                    grants.extend(self.grant(namespace, session, *ino, creator_delegations(kind)));
                 }
             }
             return grants;
         }
         if let OpReply::Committed { attributes, .. } = replied {
-            let grant = |ino| self.grant(io, namespace, session, ino, Delegation::READ);
+            let grant = |ino| self.grant(namespace, session, ino, Delegation::READ);
             return attributes.iter().map(|file| file.ino).filter_map(grant).collect();
         }
         // The session may keep caching the directory: it knows how its own operation changed the
         // entries, and the reply contains the attributes.
         for directory in lock_set::directories(op) {
             let held = self.delegations.held(session, directory).without(Delegation::FILES);
-            grants.extend(self.grant(io, namespace, session, directory, held));
+            grants.extend(self.grant(namespace, session, directory, held));
         }
         let replied_ino = match replied {
             OpReply::Entry { attributes, .. }
@@ -615,7 +610,7 @@ impl Caching {
             }
             _ => Delegation::READ,
         };
-        grants.extend(replied_ino.and_then(|ino| self.grant(io, namespace, session, ino, rights)));
+        grants.extend(replied_ino.and_then(|ino| self.grant(namespace, session, ino, rights)));
         grants
     }
 }

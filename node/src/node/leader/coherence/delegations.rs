@@ -34,8 +34,8 @@ use crate::node::leader::reads::ITERATION_COST_MAX;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Held {
     pub rights: Delegation,
-    /// Number of single-entry recalls since `NAMES` was last granted. After `NAME_RECALLS_MAX`, the
-    /// whole directory is recalled.
+    /// Number of single-entry recalls since the session last asked for an entry or the attributes.
+    /// After `NAME_RECALLS_MAX`, the whole directory is recalled.
     pub name_recalls: u8,
     /// Number of changes to the directory's files and entries since `FILES` was last granted.
     pub covered_changes: u16,
@@ -162,7 +162,8 @@ impl DelegationTable {
             Held::default()
         });
         held.rights = held.rights.with(rights);
-        if rights.contains(Delegation::NAMES) {
+        // A path lookup through cached entries asks only for the attributes.
+        if rights.intersects(Delegation::NAMES.with(Delegation::READ)) {
             held.name_recalls = 0;
         }
         if rights.contains(Delegation::FILES) {

@@ -3,6 +3,7 @@
 
 pub(crate) mod admission_queue;
 pub(crate) mod caching;
+pub(crate) mod contention;
 pub(crate) mod covered_files;
 pub(crate) mod delegations;
 pub(crate) mod leases;

@@ -15,31 +15,16 @@
 //! `SilentWriter` for ten minutes, or until someone replaces that mount or uses its files. Forks
 //! (copy-on-write copies of a directory) do not evict either, and a recall that only forks wait for
 //! has no deadline.
-//!
-//! **Contention.** Frequently recalled delegations cost more than they save, so the inode enters a
-//! cooldown in which no delegation on it is granted. For a directory, the cooldown lasts as long as
-//! sessions alternate in changing it. A session that got the directory delegation would list
-//! thousands of entries, only to lose the delegation immediately. A directory is exempt once its
-//! changes pause, because every path lookup below it would otherwise go to the leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
-use std::time::Duration;
 
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Delegation, InodeId, Name, RequestNumber, SessionId};
 use dfs_proto::wire::message::Recall;
 
-/// An inode is contended if it is recalled [`limits::CONTENDED_RECALLS`] times within this window.
-const CONTENDED_WINDOW: Duration = Duration::from_secs(2);
-/// Sessions count as alternating in a directory if their changes interleave at least this often. At
-/// that rate, a reader would lose its delegation before benefiting from it.
-const ALTERNATION_INTERVAL_MAX: Duration = Duration::from_millis(25);
-/// A directory that has not changed for this long may be cached during its cooldown.
-const DIRECTORY_PAUSE: Duration = Duration::from_millis(100);
-/// Maximum number of inodes whose recalls are counted. Inodes beyond the limit get no cooldown.
-const CONTENDED_INODES_MAX: usize = 1 << 14;
+use super::contention::Contention;
 
 /// Identifies a client operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -94,22 +79,6 @@ pub struct PendingRecall {
     pub has_no_deadline: bool,
 }
 
-/// Recent recall statistics of one inode.
-#[derive(Clone, Copy, Debug, Default)]
-struct Contention {
-    /// Number of recalls since `since`. The count begins again after `CONTENDED_WINDOW`.
-    count: u32,
-    since: Time,
-    /// No delegation on the inode is granted before this time.
-    cooling_until: Time,
-    /// The time of the last recall, or of the last change to the entries during a cooldown.
-    changed: Time,
-    /// The last session that changed this directory during a cooldown, and until when sessions
-    /// count as alternating.
-    last_writer: Option<SessionId>,
-    alternating_until: Time,
-}
-
 /// All pending recalls, and per-inode contention statistics.
 #[derive(Debug, Default)]
 pub struct Recalls {
@@ -122,7 +91,7 @@ pub struct Recalls {
     by_time: BTreeSet<(Time, u64)>,
     /// How many recalls in `pending` each operation or read waits for.
     awaited: BTreeMap<Waiter, usize>,
-    contended: BTreeMap<InodeId, Contention>,
+    pub contention: Contention,
     last_number: u64,
     /// Number of recalls so far.
     sent: u64,
@@ -176,6 +145,15 @@ impl Recalls {
                 }
                 None => _ = new_items.entry(session).or_default().insert(item),
             }
+        }
+        // Do not count a downgrade for a reader. It is cheap: the session keeps its cache, and
+        // writes through until it regains the write delegation.
+        let recalled = new_items.values().flatten().filter_map(|item| match item {
+            Recall::Inode { ino, keep } if !keep.contains(Delegation::READ) => Some(*ino),
+            _ => None,
+        });
+        for ino in BTreeSet::from_iter(recalled) {
+            self.contention.on_recall(now, ino);
         }
         let mut numbers = Vec::new();
         for (session, items) in new_items {
@@ -292,7 +270,7 @@ impl Recalls {
     }
 
     /// Removes a recall that was acknowledged or is no longer needed.
-    pub fn finish(&mut self, now: Time, number: u64) -> Option<PendingRecall> {
+    pub fn finish(&mut self, number: u64) -> Option<PendingRecall> {
         let recall = self.pending.remove(&number)?;
         self.by_session.remove(&(recall.session, number));
         self.by_time.remove(&(recall.send_at, number));
@@ -305,13 +283,6 @@ impl Recalls {
         }
         for item in &recall.items {
             self.by_item.remove(&(recall.session, item.clone()));
-            match item {
-                // Do not count a downgrade for a reader. It is cheap: the session keeps its cache,
-                // and writes through until it regains the write delegation.
-                Recall::Inode { keep, .. } if keep.contains(Delegation::READ) => {}
-                Recall::Inode { ino, .. } => self.count_recall(now, *ino),
-                Recall::Name { .. } => {}
-            }
         }
         Some(recall)
     }
@@ -380,64 +351,10 @@ impl Recalls {
             !recall.has_no_deadline && now.since(recall.progress_at) > limits::SESSION_LEASE
         })
     }
-}
-
-/// Contention.
-impl Recalls {
-    fn count_recall(&mut self, now: Time, ino: InodeId) {
-        if self.contended.len() >= CONTENDED_INODES_MAX && !self.contended.contains_key(&ino) {
-            return;
-        }
-        let new = Contention { since: now, ..Contention::default() };
-        let contention = self.contended.entry(ino).or_insert(new);
-        if now.since(contention.since) > CONTENDED_WINDOW {
-            (contention.count, contention.since) = (0, now);
-        }
-        contention.count += 1;
-        contention.changed = now;
-        if contention.count >= limits::CONTENDED_RECALLS {
-            let cooling_until = now + limits::CONTENDED_TIME;
-            *contention = Contention { count: 0, since: now, cooling_until, ..*contention };
-        }
-    }
-
-    /// Called when an operation of the session changed entries in the directory.
-    pub fn on_entries_changed(&mut self, now: Time, session: SessionId, directory: InodeId) {
-        let cooling = self.contended.get_mut(&directory).filter(|entry| now < entry.cooling_until);
-        let Some(contention) = cooling else { return };
-        contention.changed = now;
-        if contention.last_writer.replace(session).is_some_and(|last| last != session) {
-            contention.alternating_until = now + ALTERNATION_INTERVAL_MAX;
-            contention.cooling_until = contention.cooling_until.max(contention.alternating_until);
-        }
-    }
-
-    /// Whether several sessions are alternately changing the directory.
-    pub fn has_alternating_writers(&self, now: Time, directory: InodeId) -> bool {
-        self.contended.get(&directory).is_some_and(|contention| now < contention.alternating_until)
-    }
-
-    /// Whether delegations on the inode are suspended after frequent recalls.
-    pub fn is_cooling_down(&self, now: Time, ino: InodeId) -> bool {
-        self.contended.get(&ino).is_some_and(|contention| now < contention.cooling_until)
-    }
-
-    /// Whether the changes to a contended directory have paused.
-    pub fn has_paused(&self, now: Time, directory: InodeId) -> bool {
-        let contention = self.contended.get(&directory);
-        contention.is_some_and(|contention| now.since(contention.changed) >= DIRECTORY_PAUSE)
-    }
-
-    /// Drops the statistics of inodes that were not recalled recently.
-    pub fn expire_contention(&mut self, now: Time) {
-        self.contended.retain(|_, contention| {
-            now < contention.cooling_until || now.since(contention.since) <= CONTENDED_WINDOW
-        });
-    }
 
     /// Panics if the index does not match the recalls, or if too many inodes are counted.
     pub fn check_invariants(&self) {
-        assert!(self.contended.len() <= CONTENDED_INODES_MAX);
+        self.contention.check_invariants();
         for (number, recall) in &self.pending {
             for item in &recall.items {
                 let indexed = self.by_item.get(&(recall.session, item.clone()));
@@ -487,8 +404,8 @@ mod tests {
         assert!(!recalls.is_recalled(OTHER, FILE, Delegation::READ));
         assert!(!recalls.is_recalled(HOLDER, InodeId(6), Delegation::READ));
         assert!(!recalls.is_recalled(HOLDER, InodeId(8), Delegation::READ));
-        recalls.finish(NOW, file_recalls[0]);
-        recalls.finish(NOW, entry_recalls[0]);
+        recalls.finish(file_recalls[0]);
+        recalls.finish(entry_recalls[0]);
         assert!(!recalls.is_recalled(HOLDER, FILE, Delegation::READ));
         assert!(!recalls.is_recalled(HOLDER, ROOT, Delegation::NAMES));
     }
@@ -519,9 +436,9 @@ mod tests {
         recalls.resend(NOW, HOLDER);
         assert_eq!(recalls.take_due(NOW), first, "resent immediately over a new link");
         recalls.check_invariants();
-        let finished = recalls.finish(NOW, first[0]).unwrap();
+        let finished = recalls.finish(first[0]).unwrap();
         assert_eq!(finished.waiters, [READER, Waiter::Read(2)].into());
-        assert!(recalls.finish(NOW, first[0]).is_none());
+        assert!(recalls.finish(first[0]).is_none());
         recalls.check_invariants();
     }
 
@@ -605,32 +522,16 @@ mod tests {
     }
 
     #[test]
-    fn frequent_recalls_start_cooldown() {
+    fn change_counts_once_however_many_sessions_it_recalls() {
         let mut recalls = Recalls::default();
+        let item = Recall::Inode { ino: FILE, keep: Delegation::NONE };
         for _ in 0..limits::CONTENDED_RECALLS {
-            assert!(!recalls.is_cooling_down(NOW, FILE));
-            let numbers = recalls.request(NOW, READER, recall(Delegation::NONE));
-            recalls.finish(NOW, numbers[0]);
+            assert!(!recalls.contention.is_contended(FILE));
+            let items = (1..10).map(|session| (SessionId(session), item.clone())).collect();
+            for number in recalls.request(NOW, READER, items) {
+                recalls.finish(number);
+            }
         }
-        assert!(recalls.is_cooling_down(NOW, FILE));
-        assert!(!recalls.is_cooling_down(NOW + limits::CONTENDED_TIME, FILE));
-        recalls
-            .expire_contention(NOW + limits::CONTENDED_TIME + CONTENDED_WINDOW + CONTENDED_WINDOW);
-        assert!(recalls.contended.is_empty());
-    }
-
-    #[test]
-    fn contention_table_is_bounded() {
-        let mut recalls = Recalls::default();
-        let cools_down = |recalls: &mut Recalls, now: Time, ino: InodeId| {
-            (0..limits::CONTENDED_RECALLS).for_each(|_| recalls.count_recall(now, ino));
-            recalls.is_cooling_down(now, ino)
-        };
-        let excess = InodeId(CONTENDED_INODES_MAX as u64 + 1);
-        (1..excess.0).for_each(|ino| recalls.count_recall(NOW, InodeId(ino)));
-        assert!(cools_down(&mut recalls, NOW, FILE) && !cools_down(&mut recalls, NOW, excess));
-        let later = NOW + 2 * CONTENDED_WINDOW;
-        recalls.expire_contention(later);
-        assert!(cools_down(&mut recalls, later, excess));
+        assert!(recalls.contention.is_contended(FILE));
     }
 }

@@ -1,0 +1,198 @@
+//! Decides whether a delegation on a frequently changed inode is worth its recall.
+//!
+//! An inode is *contended* once several changes have had to recall it. The leader then grants no
+//! delegation on it, until one is *earned*: a session asks about the inode four times, and no other
+//! session changes it in between. The recall then costs less than the queries did, as in the ski
+//! rental problem. One more recall makes the inode contended again.
+//!
+//! A create takes three queries about its directory, so sessions that take turns creating files
+//! earn nothing. A session that only looks paths up through the directory has its delegation back
+//! right after each change.
+//!
+//! The counts are only hints. They are not replicated, and are dropped when the changes stop.
+
+use std::collections::BTreeMap;
+
+use dfs_proto::limits;
+use dfs_proto::time::Time;
+use dfs_proto::types::{InodeId, SessionId};
+
+/// The number of queries that earn a delegation on a contended inode.
+const EARNING_QUERIES: u8 = 4;
+/// Sessions alternate in a directory until one has made this many further changes in a row.
+const UNDISTURBED_CHANGES: u8 = 4;
+/// Maximum number of inodes whose recalls are counted. Others never become contended.
+const CONTENDED_INODES_MAX: usize = 1 << 14;
+/// Maximum number of query counts. A query that cannot be counted earns its delegation.
+const QUERY_COUNTS_MAX: usize = 1 << 16;
+
+/// What a query says about the session's need for a delegation.
+#[derive(Clone, Copy, Debug)]
+pub enum Demand {
+    Query,
+    /// A mount decides at the open whether a descriptor ever uses the page cache. An open therefore
+    /// earns the delegation, unless the file has changed since the lookup or permission check.
+    Open,
+}
+
+#[derive(Debug, Default)]
+struct History {
+    /// Number of changes that have recalled the inode.
+    recalls: u32,
+    changed: Time,
+    /// The last session that changed the directory's entries while it was contended.
+    last_writer: Option<SessionId>,
+    /// How many more changes that session must make before the sessions no longer alternate.
+    alternation: u8,
+}
+
+impl History {
+    fn is_contended(&self) -> bool {
+        self.recalls >= limits::CONTENDED_RECALLS
+    }
+}
+
+/// The recently recalled inodes, and the demand for the contended ones.
+#[derive(Debug, Default)]
+pub struct Contention {
+    inodes: BTreeMap<InodeId, History>,
+    /// Each session's queries since another session last changed the inode.
+    queries: BTreeMap<(InodeId, SessionId), u8>,
+}
+
+impl Contention {
+    /// Called once for a change that recalls the inode, from however many sessions.
+    pub fn on_recall(&mut self, now: Time, ino: InodeId) {
+        if self.inodes.len() < CONTENDED_INODES_MAX || self.inodes.contains_key(&ino) {
+            let history = self.inodes.entry(ino).or_default();
+            history.recalls = history.recalls.saturating_add(1);
+            history.changed = now;
+        }
+    }
+
+    /// Called when an operation of `session` begins to change the inode. Queries count from here,
+    /// because they show as much demand while the change waits for its recalls as afterwards.
+    pub fn on_change(&mut self, now: Time, session: SessionId, ino: InodeId) {
+        let Some(history) = self.inodes.get_mut(&ino) else { return };
+        history.changed = now;
+        let all = (ino, SessionId(0))..=(ino, SessionId(u64::MAX));
+        let others = self.queries.range(all).map(|(key, _)| *key).filter(|key| key.1 != session);
+        for key in Vec::from_iter(others) {
+            self.queries.remove(&key);
+        }
+    }
+
+    /// Counts a query whose reply could grant a delegation on the inode. Nothing is earned while
+    /// the inode `is_changing`.
+    pub fn on_query(
+        &mut self,
+        session: SessionId,
+        ino: InodeId,
+        demand: Demand,
+        is_changing: bool,
+    ) {
+        let Some(history) = self.inodes.get_mut(&ino).filter(|it| it.is_contended()) else {
+            return;
+        };
+        let weight = match demand {
+            Demand::Query => 1,
+            Demand::Open => EARNING_QUERIES - 1,
+        };
+        let count = self.queries.remove(&(ino, session)).unwrap_or(0).saturating_add(weight);
+        let has_space = self.queries.len() < QUERY_COUNTS_MAX;
+        if !is_changing && (count >= EARNING_QUERIES || !has_space) {
+            history.recalls = limits::CONTENDED_RECALLS - 1;
+        } else if has_space {
+            self.queries.insert((ino, session), count);
+        }
+    }
+
+    /// Called when an operation of the session has changed entries in the directory.
+    pub fn on_entries_changed(&mut self, session: SessionId, directory: InodeId) {
+        let Some(history) = self.inodes.get_mut(&directory) else { return };
+        history.alternation = history.alternation.saturating_sub(1);
+        if history.is_contended()
+            && history.last_writer.replace(session).is_some_and(|last| last != session)
+        {
+            history.alternation = UNDISTURBED_CHANGES;
+        }
+    }
+
+    /// Whether sessions take turns changing the directory. One that got the write delegation would
+    /// list thousands of entries, only to lose it immediately.
+    pub fn has_alternating_writers(&self, directory: InodeId) -> bool {
+        self.inodes.get(&directory).is_some_and(|history| history.alternation > 0)
+    }
+
+    pub fn is_contended(&self, ino: InodeId) -> bool {
+        self.inodes.get(&ino).is_some_and(History::is_contended)
+    }
+
+    /// Drops the counts of the inodes that have stopped changing.
+    pub fn expire(&mut self, now: Time) {
+        self.inodes.retain(|_, history| now.since(history.changed) < limits::CONTENDED_TIME);
+        self.queries.retain(|(ino, _), _| self.inodes.contains_key(ino));
+    }
+
+    pub fn check_invariants(&self) {
+        assert!(self.inodes.len() <= CONTENDED_INODES_MAX);
+        assert!(self.queries.len() <= QUERY_COUNTS_MAX);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const A: SessionId = SessionId(1);
+    const B: SessionId = SessionId(2);
+    const INO: InodeId = InodeId(7);
+    const NOW: Time = Time(1_000_000_000);
+
+    fn contend(contention: &mut Contention, ino: InodeId) -> bool {
+        (0..limits::CONTENDED_RECALLS).for_each(|_| contention.on_recall(NOW, ino));
+        contention.is_contended(ino)
+    }
+
+    #[test]
+    fn own_changes_do_not_reset_the_count() {
+        let mut contention = Contention::default();
+        contend(&mut contention, INO);
+        for _ in 0..EARNING_QUERIES {
+            assert!(contention.is_contended(INO));
+            contention.on_change(NOW, A, INO);
+            contention.on_query(A, INO, Demand::Query, false);
+        }
+        assert!(!contention.is_contended(INO));
+    }
+
+    #[test]
+    fn alternation_ends_with_undisturbed_changes() {
+        let mut contention = Contention::default();
+        contend(&mut contention, INO);
+        contention.on_entries_changed(A, INO);
+        assert!(!contention.has_alternating_writers(INO));
+        contention.on_entries_changed(B, INO);
+        for _ in 0..UNDISTURBED_CHANGES {
+            assert!(contention.has_alternating_writers(INO));
+            contention.on_entries_changed(B, INO);
+        }
+        assert!(!contention.has_alternating_writers(INO));
+    }
+
+    #[test]
+    fn tables_are_bounded() {
+        let mut contention = Contention::default();
+        let excess = InodeId(CONTENDED_INODES_MAX as u64 + 1);
+        assert!((1..excess.0).all(|ino| contend(&mut contention, InodeId(ino))));
+        assert!(!contend(&mut contention, excess));
+        for session in 0..=QUERY_COUNTS_MAX as u64 {
+            assert!(contention.is_contended(INO));
+            contention.on_query(SessionId(session), INO, Demand::Query, false);
+        }
+        assert!(!contention.is_contended(INO));
+        contention.check_invariants();
+        contention.expire(NOW + limits::CONTENDED_TIME);
+        assert!(contention.inodes.is_empty() && contention.queries.is_empty());
+    }
+}
