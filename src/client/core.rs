@@ -53,6 +53,8 @@ use crate::interface::{Call, Counters, Event, LossScope, Output, Reply};
 use crate::io::{Io, Phase, Timer, Waiter};
 use crate::jobs::{Job, JobResult};
 use crate::locks::{Locks, OwnerKey};
+use crate::metadata::delegations::PAGES;
+use crate::metadata::revocations::SurvivingData;
 use crate::requests::{Body, Completed, RequestPurpose, Terminated};
 use crate::writeback::Writeback;
 
@@ -729,6 +731,16 @@ impl Core {
 /// Whether the session's lease is valid. If not, delegations may have ended without a recall.
 pub fn has_lease(core: &Core, now: Time) -> bool {
     core.cluster.io.is_ready() && core.cluster.cache.delegations.has_lease(now)
+}
+
+/// Like [`Core::lifetime`], for the file's data alone.
+pub fn data_lifetime(core: &Core, ino: InodeId) -> Option<Time> {
+    core.cluster.cache.lifetime_under(ino, PAGES).filter(|_| core.cluster.io.is_ready())
+}
+
+/// Whether the unacknowledged [`Output::Invalidate`] with this ID may spare the file's data.
+pub fn surviving_data(core: &Core, id: u64) -> Option<SurvivingData> {
+    core.cluster.revocations.surviving_data.get(&InvalidationId(id)).copied()
 }
 
 /// Records that a mount had to flush the file's pages for lack of a write delegation. As with

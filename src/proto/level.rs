@@ -96,7 +96,8 @@ impl Level {
     ///   Any node, and not only a placement target, may give a chunk its second zone. A lookup
     ///   may return the file's layout, and a directory's delegation may cover its files. Chunks may
     ///   be stored compressed, and slots record whether they were preallocated.
-    /// - 26: a shutdown is a log entry, the leader can pause a drain, and status reports list the
+    /// - 26: an open file's data stays delegated while its attributes or links change.
+    ///   A shutdown is a log entry, the leader can pause a drain, and status reports list the
     ///   members that have left. Metadata nodes report memory pressure, and move chunks away to
     ///   relieve it. A claim to a retired address names the addresses that the cluster knows. The
     ///   cluster remembers its saver, and restores before it serves. Sessions grant shared locks

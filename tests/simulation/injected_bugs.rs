@@ -16,6 +16,7 @@ use crate::scenarios::consistency::{
 use crate::scenarios::covered_files::change_covered_files;
 use crate::scenarios::failover::read_from_deposed_leader;
 use crate::scenarios::forks::fork_busy_directory;
+use crate::scenarios::kept_pages::change_metadata_of_cached_file;
 use crate::scenarios::locks::contend_for_locks;
 use crate::scenarios::power_loss::partition_leader_and_client;
 use crate::scenarios::workers::{recall_during_reply, stream_and_crash};
@@ -233,6 +234,12 @@ fn injected_attributes_overtake() {
 fn injected_readers_forgotten() {
     let run = |seed, bug| catch_panic(|| tail_growing_file(Plan::basic(seed), None, Some(bug)));
     assert_caught(run, InjectedBug::ReadersForgotten, 10, &["had been written"]);
+}
+
+#[test]
+fn injected_data_holders_forgotten() {
+    let run = |seed, bug| catch_panic(|| change_metadata_of_cached_file(seed, Some(bug)));
+    assert_caught(run, InjectedBug::DataHoldersForgotten, 0, &["stale page"]);
 }
 
 #[test]

@@ -28,7 +28,9 @@ pub mod translate;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use dfs_client::internal::{Environment, files_with_lost_data, set_environment};
+use dfs_client::internal::{
+    Environment, data_lifetime, files_with_lost_data, set_environment, surviving_data,
+};
 use dfs_client::{Call, Invalidation, Job, JobResult};
 use dfs_proto::limits;
 use dfs_proto::link::{LinkAction, LinkEvent, LinkId};
@@ -621,7 +623,7 @@ impl Fs {
                         if self.may_be_dirty(*ino) && self.core.is_write_recalled(*ino) {
                             let blocked = Blocked::Recall { id, ino: *ino };
                             self.drain_first(now, *ino, DrainScope::File, blocked);
-                        } else {
+                        } else if !self.recall_attributes(now, id, *ino) {
                             self.recall(now, id, what);
                         }
                     }
@@ -697,6 +699,14 @@ impl Fs {
 
     fn recall(&mut self, now: Time, id: u64, what: Invalidation) {
         self.kernel_cache.on_recall(now, id, what, |ino| self.translator.lookups(ino));
+    }
+
+    /// Handles the recall without dropping the file's pages, or returns false.
+    fn recall_attributes(&mut self, now: Time, id: u64, ino: InodeId) -> bool {
+        // Pages that were cached under a write delegation may lack shadow copies.
+        let is_written = self.shadow_pages.is_writable(ino) && self.core.is_write_recalled(ino);
+        let data = surviving_data(&self.core, id).filter(|_| !is_written);
+        data.is_some_and(|data| self.kernel_cache.recall_attributes(now, id, ino, data))
     }
 
     fn start_request(&mut self, now: Time, token: u64, context: Context, request: Request) {
@@ -958,7 +968,7 @@ fn is_retryable(call: &Call) -> bool {
 
 /// Calls `then` with the client's unexpired [`Leases`].
 fn with_leases<R>(core: &dfs_client::Core, now: Time, then: impl FnOnce(&Leases) -> R) -> R {
-    let content = |ino: InodeId| core.lifetime(ino).filter(|&until| now < until);
+    let content = |ino: InodeId| data_lifetime(core, ino).filter(|&until| now < until);
     let attributes = |ino: InodeId, version: u64| {
         core.attributes_lifetime(ino, version).filter(|&until| now < until)
     };

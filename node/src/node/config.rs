@@ -96,6 +96,8 @@ pub enum InjectedBug {
     DirectoryHoldersForgotten,
     /// The leader keeps serving an encoded page of files after one of them has changed.
     StalePageServed,
+    /// A write does not recall the sessions that kept a file's data when its attributes changed.
+    DataHoldersForgotten,
 }
 
 /// A node's startup configuration.

@@ -463,6 +463,12 @@ impl Io {
         self.incoming.get(&link).map_or(Level::FIRST, |incoming| incoming.peer.level)
     }
 
+    /// The level of the link that carries the session's notices, or the first if there is none.
+    pub fn session_level(&self, session: SessionId) -> Level {
+        let link = self.session_links.get(&session).and_then(|session_link| session_link.link);
+        link.map_or(Level::FIRST, |link| self.level_of(link))
+    }
+
     /// Records the name of the host that has opened the link.
     pub fn set_host(&mut self, link: LinkId, host: &str) {
         if let Some(incoming) = self.incoming.get_mut(&link) {

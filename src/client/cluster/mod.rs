@@ -223,6 +223,7 @@ impl Cluster {
         }
         self.update_pages(completed);
         self.follow_scan(completed);
+        self.settle_data_request(completed);
         self.layouts.store_commits(completed);
         let (Body::Op(op), Some(mut write_set)) = (&completed.body, completed.write_set.take())
         else {

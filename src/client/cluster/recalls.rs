@@ -1,20 +1,26 @@
 //! Handles recalls and other losses of delegations. The session drops the metadata cached under the
 //! delegation, invalidates the kernel cache, and reports open inodes to the leader. Files that must
 //! be committed first are queued in [`Cluster::write_returns`] for the layer above.
+//!
+//! A recall spares the kernel's pages if it can; see [`SurvivingData`]. If only the attributes or
+//! links of an open file change, the session asks for the delegation on its data with the report of
+//! the open. It counts on the grant meanwhile, because the leader admits no change before the
+//! acknowledgment, and the acknowledgment waits for the report.
 
 use std::collections::BTreeSet;
 
 use dfs_proto::limits;
 use dfs_proto::types::{Attributes, Delegation, FileKind, InodeId, Term};
-use dfs_proto::wire::message::Recall;
+use dfs_proto::wire::internal::DATA_DELEGATION;
+use dfs_proto::wire::message::{Grant, Recall, Response};
 
 use super::Cluster;
 use crate::config::InjectedBug;
 use crate::ids::{InvalidationId, RevocationId};
 use crate::interface::{Invalidation, Output};
-use crate::metadata::delegations::VOLATILE;
-use crate::metadata::revocations::{Cause, Next};
-use crate::requests::{RequestPurpose, Target};
+use crate::metadata::delegations::{PAGES, Retention, VOLATILE};
+use crate::metadata::revocations::{Cause, Next, SurvivingData};
+use crate::requests::{Completed, RequestPurpose, Target};
 
 impl Cluster {
     /// Handles a recall from the leader of `term`.
@@ -72,11 +78,27 @@ impl Cluster {
             self.cache.charge_recall(ino);
             self.file_pages.void(ino);
         }
+        let data = self.surviving_data(ino, keep, returns_write);
+        let keep = if keep.contains(Delegation::READ) {
+            keep.with(DATA_DELEGATION)
+        } else if data == Some(SurvivingData::Delegated) {
+            self.cache.delegations.grant(Grant { ino, rights: DATA_DELEGATION }, Retention::Normal);
+            self.revocations.data_requests.entry(ino).or_default().push(id);
+            // Otherwise `revoke` reports the open.
+            if !self.open_inodes.is_unreported(ino) {
+                self.revocations.await_open_report(Some(id), ino);
+                self.report_open(ino);
+            }
+            keep
+        } else {
+            keep.without(DATA_DELEGATION)
+        };
         let lost = self.revoke(Some(id), ino, keep.with(Delegation::WRITE));
         // Cached data stays valid if the other client only reads and this one had no write
         // delegation.
         if returns_write || !keep.contains(Delegation::READ) {
-            self.invalidate(Some(id), Invalidation::Inode { ino });
+            let invalidation = self.invalidate(Some(id), Invalidation::Inode { ino });
+            self.revocations.surviving_data.extend(data.map(|data| (invalidation, data)));
         }
         // Also invalidate if an earlier invalidation is still pending. The kernel may then still
         // cache the directory's entries, although `lost` omits the delegation because the session
@@ -93,6 +115,56 @@ impl Cluster {
                 self.policy.backoff.on_lost(self.io.now, ino);
             }
         }
+    }
+
+    /// Whether the file's pages can survive a recall that is about to leave `keep`.
+    fn surviving_data(
+        &self,
+        ino: InodeId,
+        keep: Delegation,
+        returns_write: bool,
+    ) -> Option<SurvivingData> {
+        let delegations = &self.cache.delegations;
+        let held = delegations.held(ino);
+        let stays_delegated = if keep.contains(Delegation::READ) {
+            held.contains(Delegation::READ)
+        } else {
+            keep.contains(DATA_DELEGATION)
+                && held.intersects(PAGES)
+                && PAGES.contains(held)
+                && self.open_inodes.is_open(ino)
+        };
+        if stays_delegated
+            && delegations.covered_by(ino).is_none()
+            && !delegations.is_returning(ino)
+        {
+            return Some(SurvivingData::Delegated);
+        }
+        // The version does not describe buffered changes.
+        let attributes = delegations.cached_attributes(ino).filter(|_| !returns_write)?;
+        (attributes.kind == FileKind::File)
+            .then_some(SurvivingData::AtVersion(attributes.data_version))
+    }
+
+    /// Observes a completed request. If it was to obtain the delegation on a file's data and has
+    /// not, the pages must be dropped before the recall is acknowledged.
+    pub(super) fn settle_data_request(&mut self, completed: &Completed) {
+        let RequestPurpose::ReportOpen(ino) = completed.purpose else { return };
+        let Some(revocations) = self.revocations.data_requests.remove(&ino) else { return };
+        if !matches!(&completed.result, Ok(Response::QueryReply { grants, .. })
+            if completed.is_current && self.cache.is_granted(grants, ino, DATA_DELEGATION))
+        {
+            self.cache.delegations.revoke(ino, Delegation(!DATA_DELEGATION.0));
+            for id in revocations {
+                self.invalidate(Some(id), Invalidation::Inode { ino });
+            }
+        }
+    }
+
+    /// Whether a delegation keeps the inode from being deleted. The leader recalls all of them
+    /// before it removes the last link, but two concurrent unlinks may both spare the data.
+    fn is_protected(&self, ino: InodeId) -> bool {
+        !DATA_DELEGATION.contains(self.cache.delegations.held(ino))
     }
 
     /// Removes all delegations on the inode except `keep`, and returns the removed ones. If none
@@ -114,9 +186,7 @@ impl Cluster {
                 return lost;
             }
         }
-        // The leader recalls all delegations, including `NAMES`, before it removes an inode's last
-        // link. Any remaining one therefore protects the inode from deletion.
-        if !self.cache.delegations.held(ino).is_empty() {
+        if self.is_protected(ino) {
             return lost;
         }
         if self.open_inodes.is_unreported(ino) {
@@ -139,10 +209,15 @@ impl Cluster {
     }
 
     /// Requests a kernel cache invalidation, which the revocation (if any) waits for.
-    pub(crate) fn invalidate(&mut self, revocation: Option<RevocationId>, what: Invalidation) {
+    pub(crate) fn invalidate(
+        &mut self,
+        revocation: Option<RevocationId>,
+        what: Invalidation,
+    ) -> InvalidationId {
         let id = self.io.next_id();
         self.revocations.await_invalidation(revocation, id, &what);
         self.io.output(Output::Invalidate { id: id.0, what });
+        id
     }
 
     /// Handles the acknowledgment of an invalidation.
@@ -221,8 +296,7 @@ impl Cluster {
         }
         // If no delegation is left to protect an open inode from deletion, the recall must also
         // wait until the open has been reported to the leader.
-        let reports_open =
-            self.cache.delegations.held(ino).is_empty() && self.open_inodes.is_unreported(ino);
+        let reports_open = !self.is_protected(ino) && self.open_inodes.is_unreported(ino);
         for id in self.revocations.on_write_returned(ino, reports_open) {
             if was_returned { self.advance(id) } else { self.on_revoked(id) }
         }
@@ -293,7 +367,7 @@ impl Cluster {
         delegations: Delegation,
     ) {
         self.revoke(revocation, ino, Delegation::WRITE);
-        if delegations.contains(Delegation::READ) {
+        if delegations.intersects(PAGES) {
             self.invalidate(revocation, Invalidation::Inode { ino });
         }
         if delegations.contains(Delegation::NAMES) {

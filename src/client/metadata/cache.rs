@@ -305,10 +305,15 @@ impl MetadataCache {
 
     /// Until when the kernel may use the attributes and data last returned for the inode.
     pub(crate) fn lifetime(&self, ino: InodeId) -> Option<Time> {
-        let settled = !self.in_flight.is_changing_inode(ino) && !self.in_flight.has_uncertain();
         // Require the read delegation. A write delegation is not enough, because the session may
         // give one up without invalidating the kernel cache, and may already be doing so.
-        self.delegations.cached_until(ino, Delegation::READ).filter(|_| settled)
+        self.lifetime_under(ino, Delegation::READ)
+    }
+
+    /// Like [`Self::lifetime`], for what any of the `wanted` delegations covers.
+    pub(crate) fn lifetime_under(&self, ino: InodeId, wanted: Delegation) -> Option<Time> {
+        let settled = !self.in_flight.is_changing_inode(ino) && !self.in_flight.has_uncertain();
+        self.delegations.cached_until(ino, wanted).filter(|_| settled)
     }
 
     /// Until when the kernel may use the result of a lookup. `found` is `None` for a negative

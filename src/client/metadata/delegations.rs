@@ -10,6 +10,9 @@
 //! table gets a `READ` delegation on the file, which the leader has no record of (see
 //! [`crate::cluster`]).
 //!
+//! `DATA_DELEGATION` is what remains of `READ` on an open file when only its attributes or links
+//! change. The client caches nothing under it, but the kernel keeps the file's pages.
+//!
 //! The client and the leader share no clock. The client counts the lease from when it *sent* the
 //! renewal, and the leader counts from when the renewal arrived, so the lease always expires on the
 //! client first. Each client sends one small renewal message per second.
@@ -29,7 +32,7 @@ use dfs_proto::limits;
 use dfs_proto::posix::xattr::{ACCESS_ACL, DEFAULT_ACL, XattrFlags};
 use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, Delegation, InodeId, Term};
-use dfs_proto::wire::internal::CACHED_ACL_BYTES_MAX;
+use dfs_proto::wire::internal::{CACHED_ACL_BYTES_MAX, DATA_DELEGATION};
 use dfs_proto::wire::message::Grant;
 
 use super::covering::Cover;
@@ -44,7 +47,9 @@ const LEASE: Duration = limits::SESSION_LEASE.saturating_sub(limits::SESSION_MAR
 /// Delegations that the leader holds only in memory, and that must be reclaimed after a leader
 /// change.
 pub(crate) const VOLATILE: Delegation =
-    Delegation(Delegation::READ.0 | Delegation::NAMES.0 | Delegation::FILES.0);
+    Delegation(PAGES.0 | Delegation::NAMES.0 | Delegation::FILES.0);
+/// Delegations under which the kernel may keep a file's pages.
+pub(crate) const PAGES: Delegation = Delegation(Delegation::READ.0 | DATA_DELEGATION.0);
 /// Delegations that allow caching attributes, layout and data.
 pub(crate) const CONTENT: Delegation = Delegation(Delegation::READ.0 | Delegation::WRITE.0);
 /// Maximum number of idle write delegations returned at a time.

@@ -30,6 +30,15 @@ pub(crate) enum Cause {
     NotGranted,
 }
 
+/// Why the data of a file may stay in an external cache despite its [`Invalidation::Inode`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SurvivingData {
+    /// A change to the data will cause another invalidation.
+    Delegated,
+    /// The data has this version. It may be used again if the file turns out to have kept it.
+    AtVersion(u64),
+}
+
 /// The next step of a revocation.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Next {
@@ -75,6 +84,10 @@ pub(crate) struct Revocations {
     invalidations: BTreeMap<InvalidationId, (Option<RevocationId>, (InodeId, Delegation))>,
     /// Index of `invalidations`: those that drop the entries of a directory.
     entry_invalidations: BTreeSet<(InodeId, InvalidationId)>,
+    /// Those of `invalidations` that need not drop the file's data.
+    pub(crate) surviving_data: BTreeMap<InvalidationId, SurvivingData>,
+    /// The revocations whose open report asks for the delegation on the file's data.
+    pub(crate) data_requests: BTreeMap<InodeId, Vec<RevocationId>>,
 }
 
 impl Revocations {
@@ -146,6 +159,7 @@ impl Revocations {
     pub(crate) fn on_invalidated(&mut self, invalidation: InvalidationId) -> Option<RevocationId> {
         let (id, (ino, _)) = self.invalidations.remove(&invalidation)?;
         self.entry_invalidations.remove(&(ino, invalidation));
+        self.surviving_data.remove(&invalidation);
         let id = id?;
         self.in_progress.get_mut(&id)?.invalidations.remove(&invalidation);
         Some(id)

@@ -10,8 +10,15 @@ use super::file_page::{PageBuilder, Row};
 use super::namespace::{ChunkClaim, LayoutVersion, Patch};
 use crate::level::{Level, Since};
 use crate::types::{
-    Address, ByteRange, ChunkHash, ClusterId, Cookie, Epoch, InodeId, NodeId, UploadId,
+    Address, ByteRange, ChunkHash, ClusterId, Cookie, Delegation, Epoch, InodeId, NodeId, UploadId,
 };
+
+/// The part of a read delegation that covers an open file's data, but not its attributes. A recall
+/// whose `keep` has this bit offers it. The session accepts by sending `Query::Open` before its
+/// acknowledgment, and the reply grants it.
+pub const DATA_DELEGATION: Delegation = Delegation::DATA;
+/// First protocol level with [`DATA_DELEGATION`].
+pub const DATA_DELEGATION_SINCE: Level = Level::new(26);
 
 /// First protocol level with [`AddressClaim`].
 pub const CLAIMS_SINCE: Level = Level::new(25);

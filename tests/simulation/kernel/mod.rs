@@ -80,6 +80,12 @@ impl Kernel {
         self.0.borrow().races.clone()
     }
 
+    /// The bytes of the file's first page if that is cached, as a mapping would see them.
+    pub fn first_page(&self, ino: InodeId) -> Option<Vec<u8>> {
+        let state = self.0.borrow();
+        Some(state.inodes.get(&ino)?.pages.get(&0)?.bytes.borrow().clone())
+    }
+
     /// Logs a step of the running thread if `DFS_SIM_LOG` is set.
     pub fn trace(&self, step: Arguments) {
         self.0.borrow().trace(step);

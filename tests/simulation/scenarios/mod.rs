@@ -6,6 +6,7 @@ pub mod covered_files;
 pub mod failover;
 pub mod forks;
 mod formation;
+pub mod kept_pages;
 pub mod locks;
 mod page_cache;
 pub mod power_loss;

@@ -162,6 +162,13 @@ impl File {
         self.mark_stale(Span::ALL);
     }
 
+    /// Ends the lease but keeps the pages, which become stale if another version is observed.
+    /// Returns whether they are known to have the current `version`.
+    pub fn end_lease_at(&mut self, version: u64) -> bool {
+        self.leased_until = Time::default();
+        self.version == version && !self.is_due()
+    }
+
     pub fn mark_stale(&mut self, span: Span) {
         self.stale.add(span.intersection(self.pages));
     }

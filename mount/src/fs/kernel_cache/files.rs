@@ -12,6 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use dfs_client::internal::SurvivingData;
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, FileKind, InodeId};
@@ -490,6 +491,20 @@ impl Files {
 
     pub fn on_pages_unlocked(&mut self, ino: InodeId) {
         self.ready.extend(self.refreshes.contains_key(&ino).then_some(ino));
+    }
+
+    /// Returns whether the file has pages that survive a recall. Without a lease, only those of a
+    /// closed file do: the next open compares the versions, whereas a mapping would just use them.
+    pub fn keep_pages(&mut self, ino: InodeId, data: SurvivingData) -> bool {
+        let Some(file) = self.files.get_mut(&ino).filter(|file| !file.pages().is_empty()) else {
+            return false;
+        };
+        match data {
+            SurvivingData::Delegated => true,
+            SurvivingData::AtVersion(version) => {
+                !self.open.contains_key(&ino) && file.end_lease_at(version)
+            }
+        }
     }
 
     pub fn on_lease_lost(&mut self, now: Time, ino: InodeId) {

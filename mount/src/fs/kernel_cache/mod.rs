@@ -52,6 +52,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use dfs_client::Invalidation;
+use dfs_client::internal::SurvivingData;
 use dfs_proto::countdown::Countdown;
 use dfs_proto::limits;
 use dfs_proto::time::Time;
@@ -405,6 +406,25 @@ impl KernelCache {
             self.files.refresh(ino, None);
         }
         self.advance(now);
+    }
+
+    /// Handles a recall by invalidating only the file's attributes. Returns false, and does
+    /// nothing, if its pages must go too.
+    pub(super) fn recall_attributes(
+        &mut self,
+        now: Time,
+        id: u64,
+        ino: InodeId,
+        data: SurvivingData,
+    ) -> bool {
+        if self.is_retired || !self.files.keep_pages(ino, data) {
+            return false;
+        }
+        // This selects the fallback, which leaves the pages alone.
+        let conditions = RecallConditions { pages_locked: true, ..RecallConditions::default() };
+        self.invalidations.begin_recall(now, RecallId(id), vec![ino], Vec::new(), conditions);
+        self.advance(now);
+        true
     }
 
     /// Prepares the recall of one dentry or all of a directory's, and returns their invalidations.

@@ -21,6 +21,7 @@ use dfs_proto::posix::locks::LockOwner;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Delegation, InodeId, SessionId, Term};
+use dfs_proto::wire::internal::DATA_DELEGATION;
 use dfs_proto::wire::message::{Recall, Response};
 use dfs_proto::wire::namespace::{Op, OpReply, Query, QueryReply, SyncStage};
 
@@ -263,7 +264,28 @@ impl Admission {
         if must_wait && !io.has_injected_bug(InjectedBug::RecallIgnored) {
             return Decision::Wait;
         }
+        if !self.exclude_delegated_data(id) {
+            return Decision::DenyDelegation;
+        }
         self.decide_for_subtrees(io, metadata, id)
+    }
+
+    /// Like [`Self::exclude_used`], for the files whose data other sessions have kept through the
+    /// recalls. Changing their links at the leader is cheaper than reading them again.
+    fn exclude_delegated_data(&mut self, id: OpId) -> bool {
+        let Caching { delegations, queue, .. } = &mut self.caching;
+        let Some(Op::AcquireWrites(Needs(inos))) = queue.get(id).and_then(PendingOp::requested)
+        else {
+            return true;
+        };
+        let is_kept = |ino| {
+            let mut holders = delegations.sessions_with(ino);
+            holders
+                .any(|(other, held)| other != id.session && held.rights.contains(DATA_DELEGATION))
+        };
+        let remaining =
+            inos.iter().map(|&ino| if is_kept(ino) { InodeId(0) } else { ino }).collect();
+        queue.replace_acquired(id, remaining)
     }
 
     /// The last admission step: coordinates an otherwise conflict-free operation with subtree
@@ -404,9 +426,7 @@ impl Admission {
         };
         let remaining = inos.iter().map(|&ino| if is_excluded(ino) { InodeId(0) } else { ino });
         let remaining: Vec<InodeId> = remaining.collect();
-        let is_any_left = remaining.iter().any(|ino| *ino != InodeId(0));
-        self.caching.queue.replace_acquired(id, remaining);
-        is_any_left
+        self.caching.queue.replace_acquired(id, remaining)
     }
 
     /// Whether other sessions are changing or locking the file, or waiting to, which rules out a

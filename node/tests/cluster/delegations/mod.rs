@@ -22,6 +22,7 @@ use dfs_proto::types::{
     Address, Attributes, Cookie, Delegation, InodeId, Name, ROOT, RequestNumber, SessionId, Term,
     Timestamp,
 };
+use dfs_proto::wire::internal::DATA_DELEGATION;
 use dfs_proto::wire::message::{Body, Failure, Grant, Notice, Recall, Request, Response};
 use dfs_proto::wire::namespace::{
     NewKind, Op, OpReply, Patch, Query, QueryReply, SetAttributes, Source, SyncStage, WriteAt,
@@ -418,7 +419,7 @@ fn mutation_waits_for_recall_acknowledgments() {
     let before = leader.messages;
     let request = leader.send_op(A, chmod(file.ino, 0o600));
     assert_eq!(leader.response(A, request), None);
-    assert_eq!(leader.recalls(B), [Recall::Inode { ino: file.ino, keep: Delegation::NONE }]);
+    assert_eq!(leader.recalls(B), [Recall::Inode { ino: file.ino, keep: DATA_DELEGATION }]);
     // During the recall, queries see the old state and get no delegation.
     let (answer, grants) = leader.query(B, Query::Attributes { ino: file.ino }).unwrap();
     assert!(
@@ -434,6 +435,31 @@ fn mutation_waits_for_recall_acknowledgments() {
     let (answer, grants) = leader.query(B, Query::Attributes { ino: file.ino }).unwrap();
     assert!(matches!(answer, QueryReply::Attributes(seen) if seen.mode == 0o600));
     assert_eq!(grants, [grant(file.ino, Delegation::READ)]);
+}
+
+#[test]
+fn open_file_keeps_its_data_delegated_until_a_write() {
+    let mut leader = Leader::with(&[A, B, C]);
+    leader.connect_at(C, Level::new(25));
+    let ino = leader.create(A, "x", false).ino;
+    for session in [B, C] {
+        leader.query(session, Query::Attributes { ino }).unwrap();
+    }
+    leader.send_op(A, chmod(ino, 0o600));
+    assert_eq!(leader.recalls(C), [Recall::Inode { ino, keep: Delegation::NONE }]);
+    for (session, grants) in [(B, vec![grant(ino, DATA_DELEGATION)]), (C, Vec::new())] {
+        assert_eq!(leader.query(session, Query::Open { ino, sequence: 1 }).unwrap().1, grants);
+        leader.acknowledge(session);
+    }
+    leader.op(A, chmod(ino, 0o644)).unwrap();
+    let acquire = Op::AcquireWrites(dfs_proto::level::Needs(vec![ino]));
+    assert_eq!(leader.op(A, acquire).err(), Some(Status::Conflict));
+    let request = leader.send_op(A, write(ino, "new"));
+    assert_eq!(leader.response(A, request), None);
+    assert_eq!(leader.recalls(B), [Recall::Inode { ino, keep: Delegation::NONE }]);
+    leader.acknowledge(B);
+    assert!(leader.response(A, request).is_some());
+    leader.op(A, write(ino, "newer")).unwrap();
 }
 
 #[test]

@@ -133,14 +133,17 @@ impl AdmissionQueue {
         self.ops.get(&id)
     }
 
-    /// Replaces the inodes in a request for write delegations.
-    pub fn replace_acquired(&mut self, id: OpId, wanted: Vec<InodeId>) {
+    /// Replaces the inodes in a request for write delegations. Returns false if all are the
+    /// placeholder `InodeId(0)`.
+    pub fn replace_acquired(&mut self, id: OpId, wanted: Vec<InodeId>) -> bool {
+        let is_any_left = wanted.iter().any(|ino| *ino != InodeId(0));
         if let Some(PendingOp { command: Some(Command::Request { op, .. }), .. }) =
             self.ops.get_mut(&id)
             && let Op::AcquireWrites(Needs(inos)) = op
         {
             *inos = wanted;
         }
+        is_any_left
     }
 
     /// Queues an operation for each of its directory entries. `length` is the command's encoded

@@ -13,6 +13,7 @@ use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Cookie, Delegation, InodeId, SessionId, Term};
 use dfs_proto::wire::batch::Change;
+use dfs_proto::wire::internal::{DATA_DELEGATION, DATA_DELEGATION_SINCE};
 use dfs_proto::wire::message::{Grant, Notice, Recall};
 use dfs_proto::wire::namespace::{NewKind, Op, OpReply, Query, QueryReply};
 
@@ -116,6 +117,19 @@ impl Caching {
         if !io.has_injected_bug(InjectedBug::DirectoryHoldersForgotten) {
             let (by, done) = (id.session, &op.invalidated);
             recalls.extend(covered_files.conflicts(by, lock_set, done, delegations, namespace));
+        }
+        if io.has_injected_bug(InjectedBug::DataHoldersForgotten) {
+            recalls.retain(|(session, item)| {
+                !matches!(item, Recall::Inode { ino, .. }
+                    if delegations.held(*session, *ino) == DATA_DELEGATION)
+            });
+        }
+        for (session, item) in &mut recalls {
+            if let Recall::Inode { keep, .. } = item
+                && io.session_level(*session) < DATA_DELEGATION_SINCE
+            {
+                *keep = keep.without(DATA_DELEGATION);
+            }
         }
         recalls
     }
@@ -342,6 +356,9 @@ impl Caching {
                         self.covered_files.on_recalled(namespace, delegations, session, *ino);
                     }
                     let all = Delegation::READ.with(Delegation::NAMES).with(Delegation::FILES);
+                    // A read delegation includes the data.
+                    let keeps_data = keep.contains(Delegation::READ);
+                    let all = if keeps_data { all } else { all.with(DATA_DELEGATION) };
                     (*ino, all.without(*keep))
                 }
                 Recall::Name { directory, .. } => (*directory, Delegation::READ),
@@ -558,7 +575,22 @@ impl Caching {
             self.queue.recalls.contention.on_query(session, ino, demand, is_changing);
             self.grant(namespace, session, ino, rights)
         };
-        candidates.into_iter().filter_map(grant).collect()
+        let mut grants: Vec<Grant> = candidates.into_iter().filter_map(grant).collect();
+        if let Query::Open { ino, .. } = query {
+            grants.extend(self.grant_data(session, *ino));
+        }
+        grants
+    }
+
+    /// Grants the delegation on an open file's data, if a pending recall has offered it. The session
+    /// must still hold a delegation, so that no change to the data can have been admitted.
+    fn grant_data(&mut self, session: SessionId, ino: InodeId) -> Option<Grant> {
+        let (recalls, rights) = (&self.queue.recalls, DATA_DELEGATION);
+        (recalls.contains(session, &Recall::Inode { ino, keep: rights })
+            && !recalls.is_recalled(session, ino, rights)
+            && self.delegations.held(session, ino).intersects(Delegation::READ.with(rights))
+            && self.delegations.grant(session, ino, rights))
+        .then_some(Grant { ino, rights })
     }
 
     /// Returns the delegations to grant with the reply to an operation that was just applied for

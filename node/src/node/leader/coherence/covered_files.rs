@@ -126,7 +126,7 @@ impl CoveredFiles {
         namespace: &Namespace,
     ) -> Vec<(SessionId, Recall)> {
         let mut recalls = Vec::new();
-        for &(ino, _) in lock_set.changes.iter().filter(|_| delegations.covers_any_files()) {
+        for &(ino, retained) in lock_set.changes.iter().filter(|_| delegations.covers_any_files()) {
             let has_new_entries = lock_set.names.iter().any(|(directory, _)| *directory == ino);
             let directory = match covering_directory(namespace, ino) {
                 // The file was recalled when its write delegation was granted.
@@ -138,7 +138,8 @@ impl CoveredFiles {
             let changes_max = CHANGES_MIN + namespace.entries_added(directory) / ENTRIES_PER_CHANGE;
             let changes_max = u16::try_from(changes_max).unwrap_or(u16::MAX);
             for (other, held) in delegations.sessions_with(directory) {
-                let file = (other, Recall::Inode { ino, keep: Delegation::NONE });
+                let file =
+                    (other, Recall::Inode { ino, keep: retained.without(Delegation::NAMES) });
                 if other == by
                     || !held.rights.contains(Delegation::FILES)
                     || self.recalled.contains(&(other, directory, ino))

@@ -6,8 +6,9 @@ use std::collections::BTreeSet;
 
 use dfs_proto::level::Needs;
 use dfs_proto::limits;
-use dfs_proto::types::{Delegation, InodeId, Name, ROOT, SessionId};
+use dfs_proto::types::{Delegation, FileKind, InodeId, Name, ROOT, SessionId};
 use dfs_proto::wire::footprint::AffectedEntry;
+use dfs_proto::wire::internal::{DATA_DELEGATION, DATA_DELEGATION_SINCE};
 use dfs_proto::wire::message::Recall;
 use dfs_proto::wire::namespace::{Fork, Op, Query, RemoveTree, RenameMode};
 use dfs_proto::wire::quota::SetQuota;
@@ -23,6 +24,7 @@ pub type EntryKey = (InodeId, Name);
 pub struct LockSet {
     /// Inodes that the operation changes, and the delegations that other sessions may keep on each.
     /// `Delegation::NAMES` lets them keep a directory's cached entries, but not its attributes.
+    /// `DATA_DELEGATION` does the same for a file's data.
     pub changes: Vec<(InodeId, Delegation)>,
     /// Inodes whose current state the operation reads.
     pub reads: Vec<InodeId>,
@@ -71,6 +73,18 @@ pub fn directories(op: &Op) -> Vec<InodeId> {
 /// entries.
 pub fn compute(namespace: &Namespace, op: &Op) -> LockSet {
     let child = |parent: &InodeId, name: &Name| namespace.child(*parent, name);
+    // What others may keep if the data stays as it is, and the file loses this many links.
+    let data = |ino: InodeId, unlinks: u32| match namespace.attributes(ino) {
+        Ok(file)
+            if file.kind == FileKind::File
+                && file.links > unlinks
+                && namespace.level() >= DATA_DELEGATION_SINCE =>
+        {
+            DATA_DELEGATION
+        }
+        _ => Delegation::NONE,
+    };
+    let contents = |ino: InodeId| Delegation::NAMES.with(data(ino, 0));
     let mut lock_set = LockSet::default();
     match op {
         Op::Create { parent, name, .. } => match child(parent, name) {
@@ -79,7 +93,7 @@ pub fn compute(namespace: &Namespace, op: &Op) -> LockSet {
         },
         Op::Link { ino, .. } => {
             lock_set.change_entries(op);
-            lock_set.change(*ino, Delegation::NAMES);
+            lock_set.change(*ino, contents(*ino));
         }
         // The `subtrees` module recalls the write delegations inside the source.
         Op::Fork(_) | Op::OpenSnapshots(_) => lock_set.change_entries(op),
@@ -88,7 +102,7 @@ pub fn compute(namespace: &Namespace, op: &Op) -> LockSet {
         | Op::Rmdir { parent, name }
         | Op::RemoveTree(Needs(RemoveTree { parent, name, .. })) => {
             lock_set.change_entries(op);
-            child(parent, name).into_iter().for_each(|ino| lock_set.change(ino, Delegation::NONE));
+            child(parent, name).into_iter().for_each(|ino| lock_set.change(ino, data(ino, 1)));
         }
         Op::Rename { from_parent, from_name, to_parent, to_name, mode } => {
             lock_set.change_entries(op);
@@ -96,16 +110,21 @@ pub fn compute(namespace: &Namespace, op: &Op) -> LockSet {
             // nothing of a replaced directory.
             child(from_parent, from_name)
                 .into_iter()
-                .for_each(|ino| lock_set.change(ino, Delegation::NAMES));
-            let retained =
-                if *mode == RenameMode::Exchange { Delegation::NAMES } else { Delegation::NONE };
-            child(to_parent, to_name).into_iter().for_each(|ino| lock_set.change(ino, retained));
+                .for_each(|ino| lock_set.change(ino, contents(ino)));
+            if let Some(ino) = child(to_parent, to_name) {
+                let is_moved = *mode == RenameMode::Exchange;
+                lock_set.change(ino, if is_moved { contents(ino) } else { data(ino, 1) });
+            }
+        }
+        Op::SetAttributes { ino, set, .. } if set.size.is_none() => {
+            lock_set.change(*ino, contents(*ino))
+        }
+        Op::SetXattr { ino, .. } | Op::RemoveXattr { ino, .. } => {
+            lock_set.change(*ino, contents(*ino))
         }
         Op::SetAttributes { ino, .. }
         | Op::Write { ino, .. }
         | Op::Allocate { ino, .. }
-        | Op::SetXattr { ino, .. }
-        | Op::RemoveXattr { ino, .. }
         | Op::SetQuota(Needs(SetQuota { ino, .. })) => lock_set.change(*ino, Delegation::NAMES),
         Op::Copy { from, to, .. } => {
             lock_set.change(*to, Delegation::NAMES);
@@ -115,10 +134,11 @@ pub fn compute(namespace: &Namespace, op: &Op) -> LockSet {
             lock_set.change(*ino, Delegation::NONE);
             lock_set.acquires.push(*ino);
         }
+        // These serve to change attributes and links. Files whose data stays delegated to others
+        // are dropped from the request before it is proposed.
         Op::AcquireWrites(Needs(inos)) => {
             lock_set.acquires = inos.iter().copied().filter(|ino| *ino != InodeId(0)).collect();
-            lock_set.changes =
-                lock_set.acquires.iter().map(|ino| (*ino, Delegation::NONE)).collect();
+            lock_set.changes = lock_set.acquires.iter().map(|ino| (*ino, data(*ino, 0))).collect();
         }
         // Treat locking as a read, which recalls the write delegation. Its holder may have granted
         // file locks that are not in the log.
@@ -220,8 +240,11 @@ impl LockSet {
             }
         } else if keeps_entries && held.rights.contains(Delegation::READ) {
             recalls.push((other, Recall::Inode { ino, keep: Delegation::NAMES.with(files) }));
-        } else if !keeps_entries && held.rights != files {
-            recalls.push((other, Recall::Inode { ino, keep: files }));
+        } else if !keeps_entries {
+            let keep = files.with(Delegation(retained.0 & DATA_DELEGATION.0));
+            if !keep.contains(held.rights) {
+                recalls.push((other, Recall::Inode { ino, keep }));
+            }
         }
     }
 }
