@@ -109,6 +109,9 @@ impl Calls {
             if is_granted && is_speculative {
                 cluster.policy.speculation.add(now, ino);
             }
+            if is_granted && cluster.policy.directories.contains(ino) {
+                cluster.cache.waste.on_acquired(ino);
+            }
             let skip_check = cluster.io.has_injected_bug(InjectedBug::NamesAssumed);
             if cluster.policy.directories.contains(ino)
                 && cluster.has_write_delegation(ino)
@@ -180,6 +183,11 @@ impl Calls {
         directory: InodeId,
         result: Result<Response, Status>,
     ) {
+        if let Ok(Response::QueryReply { answer: QueryReply::Directory { entries, .. }, .. }) =
+            &result
+        {
+            cluster.cache.waste.on_listed(directory, entries.len());
+        }
         match result {
             // The delegation has already been recalled.
             _ if !cluster.has_write_delegation(directory) => {}

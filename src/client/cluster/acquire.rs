@@ -41,7 +41,9 @@ impl Cluster {
             && !self.cache.in_flight.has_uncertain()
             && self.awaiting_open_reports.is_empty()
             && !self.policy.directories.awaits_all
-            && self.policy.directories.is_worth_listing(self.now(), ino);
+            && self.policy.directories.is_worth_listing(self.now(), ino)
+            // A complete listing costs nothing more, and shows that nobody has changed it since.
+            && (self.cache.waste.allows(ino) || self.cache.dentries.is_complete(ino));
         self.io.config.writeback
             && self.io.is_ready()
             && (may_request_directory || !is_directory)

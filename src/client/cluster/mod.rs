@@ -245,6 +245,7 @@ impl Cluster {
         self.release_unlinked(&unlinked, has_unknown);
         for directory in op.footprint().directories().filter(|_| was_applied) {
             self.policy.directories.on_changed_by_leader(self.io.now, directory);
+            self.cache.waste.on_request(directory);
         }
         if let (Op::Create { parent, .. }, true) = (op, was_applied) {
             self.on_written_through(*parent, FileKind::Directory);

@@ -36,6 +36,7 @@ impl Cluster {
             match item {
                 Recall::Inode { ino, keep } => self.revoke_inode(id, ino, keep, is_repeat),
                 Recall::Name { directory, name } => {
+                    self.cache.waste.on_recall(directory);
                     self.cache.dentries.invalidate(directory, &name);
                     self.cache.dentries.invalidate_listing(directory);
                     self.cache.delegations.mark_entries_changing(directory);
@@ -68,6 +69,9 @@ impl Cluster {
             || self.requests.is_creating()
             || self.requests.journal.last_entry_of(ino).is_some();
         let returns_write = !keep.contains(Delegation::WRITE) && (may_write || is_repeat);
+        if returns_write || !keep.contains(Delegation::NAMES) {
+            self.cache.waste.on_recall(ino);
+        }
         // Another session is about to change the inode. If its only path leads through a directory
         // delegated to this session, the other session used a file handle, and may add a hard link.
         // This session could then no longer track the link count, so it gives up the directory's

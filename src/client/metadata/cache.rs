@@ -32,6 +32,7 @@ use super::delegations::{DelegationTable, Retention};
 use super::dentries::{DentryCache, Entry, ListedEntry};
 use super::in_flight::InFlightChanges;
 use super::shuffle::{ListedFile, ShufflePrefetch};
+use super::waste::DirectoryWaste;
 use crate::lru::Lru;
 use crate::metadata::predictor::{DirectoryPrefetch, ListedKind, Listings, PrefetchWindow};
 use crate::requests::write_set::WriteSet;
@@ -56,6 +57,8 @@ pub(crate) struct MetadataCache {
     pub(crate) in_flight: InFlightChanges,
     /// Limits the prefetching of metadata.
     pub(crate) allowance: Allowance,
+    /// Limits listings and acquisitions of directories that other sessions change.
+    pub(crate) waste: DirectoryWaste,
     pub(crate) listings: Listings,
     /// Small files likely to be read next.
     pub(crate) file_prefetch: PrefetchWindow,
@@ -213,6 +216,7 @@ impl MetadataCache {
 
     /// Updates the attributes of a delegated directory after a local change to its entries.
     pub(crate) fn touch_directory(&mut self, directory: InodeId, at: Timestamp) {
+        self.waste.on_local_change(directory);
         let links = self.delegated_dirs.links(directory);
         self.delegations.update_attributes(directory, |attributes| {
             attributes.version += 1;
@@ -404,6 +408,9 @@ impl MetadataCache {
                     && self.is_granted(grants, *ino, Delegation::NAMES)
                 {
                     self.dentries.store_listing(*ino, *after, entries, *newest_cookie, *end);
+                }
+                if retention == Retention::Prefetched {
+                    self.waste.on_listed(*ino, entries.len());
                 }
                 let listed = entries.iter().map(listed).collect();
                 self.listings.add(*ino, *after == Cookie(0), listed);

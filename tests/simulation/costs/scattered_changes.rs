@@ -95,6 +95,39 @@ fn scattered_changes_in_shared_directories_do_not_thrash() {
     assert!(entries <= 1200, "{entries} log entries");
 }
 
+/// Clients store files under random names, as in a compiler cache.
+#[test]
+fn shared_cache_is_rarely_listed_or_acquired() {
+    const STORES: u64 = 400;
+    let mut cluster = Cluster::new(76, 3);
+    let creator = cluster.writeback_client();
+    let files = spread_files(&mut cluster, creator, 16, 16 * 200);
+    cluster.call(creator, Call::EndSession);
+    let clients = [(); 4].map(|()| cluster.writeback_client());
+    let mut random = Random::new(1);
+    let mut store = |cluster: &mut Cluster, number: u64| {
+        let (client, parent) = (clients[number as usize % 4], files[random.below(16) as usize].0);
+        let (key, temporary) = (number.to_string(), format!("{number}.tmp"));
+        let lookup = |text| Call::Query(Query::Lookup { parent, name: name(text) });
+        cluster.requests_for(client, &[lookup(&key), lookup(&temporary)]);
+        touch(cluster, client, parent, &temporary);
+        let (from_name, to_name, mode) = (name(&temporary), name(&key), RenameMode::Replace);
+        let rename =
+            Op::Rename { from_parent: parent, from_name, to_parent: parent, to_name, mode };
+        change(cluster, client, rename);
+    };
+    let sent = |cluster: &Cluster| {
+        let traffic = cluster.run.world.traffic.iter();
+        traffic.map(|(_, sent)| sent.bytes).sum::<u64>()
+    };
+    (0..100).for_each(|number| store(&mut cluster, number));
+    let before = (sent(&cluster), cluster.entries());
+    (100..100 + STORES).for_each(|number| store(&mut cluster, number));
+    let (bytes, entries) = ((sent(&cluster) - before.0) / STORES, cluster.entries() - before.1);
+    println!("{bytes} bytes per store, {entries} log entries");
+    assert!(bytes <= 8000 && entries <= 3 * STORES, "{bytes} bytes each, {entries} log entries");
+}
+
 #[test]
 fn large_directory_is_delegated_after_enough_changes() {
     let mut cluster = Cluster::new(74, 3);
