@@ -97,6 +97,11 @@ impl Core {
     /// Starts a call. Exactly one `Output::Done` with the caller's `token` follows. A malformed
     /// call fails with `InvalidArgument`.
     pub fn submit(&mut self, now: Time, token: u64, call: Call) {
+        self.start(now, token, call);
+        self.pump();
+    }
+
+    fn start(&mut self, now: Time, token: u64, call: Call) {
         self.set_time(now);
         let refusal = match self.cluster.io.phase {
             Phase::Terminated(status) => Some(status),
@@ -107,7 +112,6 @@ impl Core {
             Some(status) => self.cluster.io.output(Output::Done { token, result: Err(status) }),
             None => self.calls.submit(&mut self.cluster, Token(token), call),
         }
-        self.pump();
     }
 
     /// Announces that the session will end after the next flush. That flush then uploads small
@@ -567,7 +571,7 @@ impl Core {
             RequestPurpose::Barrier => cluster.barrier = false,
             RequestPurpose::Journal => calls.on_batch_reply(cluster, result),
             RequestPurpose::Commits(ids) => calls.on_group_commit_reply(cluster, ids, result),
-            RequestPurpose::Slots(ids) => calls.on_slots_reply(cluster, ids, result),
+            RequestPurpose::Writes(ids) => calls.on_writes_reply(cluster, ids, result),
             RequestPurpose::SmallFiles(ids) => calls.on_small_files_reply(cluster, ids, result),
             RequestPurpose::PrefetchFiles | RequestPurpose::Cancel | RequestPurpose::Ignored => {}
         }
@@ -726,6 +730,11 @@ impl Core {
             self.cluster.io.output(Output::Event(event));
         }
     }
+}
+
+/// Like [`Core::submit`], which must follow at once. Small writes then share a request.
+pub fn submit_with_next(core: &mut Core, now: Time, token: u64, call: Call) {
+    core.start(now, token, call);
 }
 
 /// Whether the session's lease is valid. If not, delegations may have ended without a recall.

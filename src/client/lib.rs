@@ -54,7 +54,9 @@ pub mod internal {
     use dfs_proto::types::Address;
 
     use crate::blocking::Opening;
-    pub use crate::core::{data_lifetime, has_lease, on_pages_flushed, surviving_data};
+    pub use crate::core::{
+        data_lifetime, has_lease, on_pages_flushed, submit_with_next, surviving_data,
+    };
     pub use crate::environment::Environment;
     pub use crate::metadata::revocations::SurvivingData;
     pub use crate::succession::{are_open_files_reported, end_session, report_open_files};

@@ -29,7 +29,8 @@ pub mod translate;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use dfs_client::internal::{
-    Environment, data_lifetime, files_with_lost_data, set_environment, surviving_data,
+    Environment, data_lifetime, files_with_lost_data, set_environment, submit_with_next,
+    surviving_data,
 };
 use dfs_client::{Call, Invalidation, Job, JobResult};
 use dfs_proto::limits;
@@ -538,7 +539,10 @@ impl Fs {
                             );
                             self.core.free_mapped(freed);
                         }
-                        self.core.submit(now, id, call);
+                        match self.translator.is_write_next() {
+                            true => submit_with_next(&mut self.core, now, id, call),
+                            false => self.core.submit(now, id, call),
+                        }
                     }
                     Effect::Written { token, offset, attributes } => {
                         with_leases(&self.core, now, |leases| {

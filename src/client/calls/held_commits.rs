@@ -6,6 +6,8 @@
 //! - Concurrent write-throughs of whole slots form a [`Group`]. Its members wait only for each
 //!   other's uploads, so a lone write is sent at once. So do the compactions of
 //!   [small files](super::small_files).
+//! - Small write-throughs form a group if they are submitted together, like the modified parts of
+//!   a mapped page.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +16,7 @@ use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
 use dfs_proto::wire::message::Response;
-use dfs_proto::wire::namespace::Op;
+use dfs_proto::wire::namespace::{Op, Source};
 
 use super::Calls;
 use super::data_path::DataPath;
@@ -28,6 +30,8 @@ use crate::requests::RequestPurpose;
 pub(crate) enum Group {
     /// Write-throughs that each replace one slot of this file.
     Slots(InodeId),
+    /// Write-throughs of inline data to this file.
+    Inline(InodeId),
     /// The running batch of compactions.
     SmallFiles,
 }
@@ -49,10 +53,10 @@ impl HeldCommits {
         self.grouped.insert((group, call));
     }
 
-    /// Whether enough whole slots are held for one commit. The limit is shared by all files, because
-    /// nodes refuse further uploads from a session with too many uncommitted ones.
+    /// Whether enough whole slots are held for one commit. The limit is shared by all files,
+    /// because nodes refuse further uploads from a session with too many uncommitted ones.
     fn is_full(&self) -> bool {
-        let slots = self.grouped.iter().filter(|(group, _)| *group != Group::SmallFiles);
+        let slots = self.grouped.iter().filter(|(group, _)| matches!(group, Group::Slots(_)));
         slots.count() >= limits::WRITE_CHUNKS_MAX
     }
 }
@@ -81,7 +85,7 @@ impl DataPath {
             let calls = members.map(|(_, call)| *call).collect();
             self.held.grouped.retain(|(other, _)| *other != group);
             match group {
-                Group::Slots(_) => self.send_slots(cluster, calls),
+                Group::Slots(_) | Group::Inline(_) => self.send_writes(cluster, calls),
                 Group::SmallFiles => self.send_small_files(cluster, calls),
             }
             return true;
@@ -112,52 +116,63 @@ impl DataPath {
         write.next_commit(false)
     }
 
-    /// Commits the writes as one, which is possible because they are concurrent. A commit can claim
-    /// a chunk only once, so a write that repeats another's data is sent alone.
-    fn send_slots(&mut self, cluster: &mut Cluster, members: Vec<CallId>) {
-        let mut calls = Vec::new();
-        let mut merged: Option<Op> = None;
+    /// Commits the writes in as few requests as possible. They are concurrent, so any order is
+    /// valid.
+    fn send_writes(&mut self, cluster: &mut Cluster, members: Vec<CallId>) {
+        let mut requests: Vec<(Op, Vec<CallId>)> = Vec::new();
         for id in members {
-            match (&mut merged, self.leave_group(id)) {
-                (_, None) => continue,
-                (None, first) => merged = first,
-                (
-                    Some(Op::Write { patches, chunks, kill_privileges, .. }),
-                    Some(Op::Write { patches: more, chunks: new, kill_privileges: kills, .. }),
-                ) if chunks.len() < limits::WRITE_CHUNKS_MAX
-                    && chunks.iter().all(|old| new.iter().all(|new| new.hash != old.hash)) =>
-                {
-                    patches.extend(more);
-                    chunks.extend(new);
-                    *kill_privileges |= kills;
-                }
-                (_, Some(op)) => {
-                    cluster.send_op(op, RequestPurpose::Call(id));
-                    continue;
-                }
+            let Some(mut op) = self.leave_group(id) else { continue };
+            match requests.iter_mut().find_map(|(into, ids)| merge(into, &mut op).then_some(ids)) {
+                Some(ids) => ids.push(id),
+                None => requests.push((op, vec![id])),
             }
-            calls.push(id);
         }
-        if let Some(op) = merged {
-            cluster.send_op(op, RequestPurpose::Slots(calls));
+        for (op, ids) in requests {
+            let purpose = match ids[..] {
+                [id] => RequestPurpose::Call(id),
+                _ => RequestPurpose::Writes(ids),
+            };
+            cluster.send_op(op, purpose);
         }
     }
 }
 
+/// Moves the contents of the write `op` into another, if they fit. A commit can claim a chunk only
+/// once, so a write that repeats the other's data does not.
+fn merge(into: &mut Op, op: &mut Op) -> bool {
+    let (
+        Op::Write { patches, chunks, kill_privileges, .. },
+        Op::Write { patches: more, chunks: new, kill_privileges: kills, .. },
+    ) = (into, op)
+    else {
+        return false;
+    };
+    let inline = patches.iter().chain(&*more).filter(|it| matches!(it.source, Source::Inline(_)));
+    let fits = inline.map(|it| it.length).sum::<u64>() <= limits::INLINE_WRITE_BYTES_MAX as u64
+        && patches.len() + more.len() <= limits::WRITE_PATCHES_MAX
+        && chunks.len() + new.len() <= limits::WRITE_CHUNKS_MAX
+        && chunks.iter().all(|old| new.iter().all(|new| new.hash != old.hash));
+    if fits {
+        patches.append(more);
+        chunks.append(new);
+        *kill_privileges |= *kills;
+    }
+    fits
+}
+
 impl Calls {
-    /// Handles the result of a commit that [`Group::Slots`] shared.
-    pub(crate) fn on_slots_reply(
+    /// Handles the result of a commit that several write-throughs shared.
+    pub(crate) fn on_writes_reply(
         &mut self,
         cluster: &mut Cluster,
         calls: Vec<CallId>,
         result: Result<Response, Status>,
     ) {
         // These refusals may not apply to all of the writes, so each tries again alone.
-        let is_split = calls.len() > 1
-            && matches!(
-                result,
-                Err(Status::NoSpace | Status::FreeingSpace | Status::QuotaExceeded | Status::Busy)
-            );
+        let is_split = matches!(
+            result,
+            Err(Status::NoSpace | Status::FreeingSpace | Status::QuotaExceeded | Status::Busy)
+        );
         for id in calls {
             let finished = match self.data.table.write_mut(id) {
                 Some(write) if is_split => {

@@ -141,9 +141,12 @@ impl Write {
     pub(super) fn join_group(&mut self, pieces: &[Piece]) {
         if let WritePurpose::WriteThrough { .. } = self.purpose
             && let [Piece { at: WriteAt::Offset(offset), length, content }] = pieces
-            && matches!((*length, content), (limits::SLOT_BYTES, Content::Chunk(_)))
         {
-            self.group = Some(Group::Slots(self.ino));
+            self.group = match (*length, content) {
+                (limits::SLOT_BYTES, Content::Chunk(_)) => Some(Group::Slots(self.ino)),
+                (_, Content::Inline(_)) => Some(Group::Inline(self.ino)),
+                _ => None,
+            };
             // The reply has only the offset of the group's first write.
             self.offset = Some(*offset);
         } else if let WritePurpose::SmallFile(_) = self.purpose {

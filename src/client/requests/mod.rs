@@ -105,7 +105,7 @@ pub(crate) enum RequestPurpose {
     /// Commits buffered writes. Lists the call behind each commit, in request order.
     Commits(Vec<CallId>),
     /// Commits the write-throughs of these calls as one write.
-    Slots(Vec<CallId>),
+    Writes(Vec<CallId>),
     /// Compacts small files. Lists the call behind each, in request order.
     SmallFiles(Vec<CallId>),
     /// The result is ignored.

@@ -312,6 +312,10 @@ impl Calls {
         self.effects.pop_front()
     }
 
+    pub fn is_write_next(&self) -> bool {
+        matches!(self.effects.front(), Some(Effect::Call { call: Call::Write { .. }, .. }))
+    }
+
     /// Removes a completed call and returns its continuation.
     pub fn end(
         &mut self,

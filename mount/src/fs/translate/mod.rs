@@ -398,6 +398,11 @@ impl Translator {
         self.calls.poll_effect()
     }
 
+    /// Whether the next effect is a write call.
+    pub(crate) fn is_write_next(&self) -> bool {
+        self.calls.is_write_next()
+    }
+
     /// Number of calls in flight.
     pub fn in_flight(&self) -> usize {
         self.calls.len()
