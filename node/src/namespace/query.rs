@@ -7,7 +7,6 @@ use dfs_proto::posix::xattr::{ACCESS_ACL, XattrFlags};
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, ByteRange, Cookie, InodeId, Name, ROOT, SNAPSHOTS};
 use dfs_proto::wire::file_page::{FilePage, PageBuilder, Row, may_have_row};
-use dfs_proto::wire::internal::push_row;
 use dfs_proto::wire::namespace::{
     ChunkLocation, DirectoryEntry, Extent, FileLayout, LayoutVersion, Query, QueryReply, Source,
 };
@@ -211,7 +210,7 @@ impl Namespace {
                 let name = Name::new(dirent.name.to_vec()).expect("stored names were checked");
                 let has_acl = attributes.xattrs.has(XattrFlags::ACCESS_ACL);
                 let acl = has_acl.then(|| self.store.xattr(ino, ACCESS_ACL)).flatten();
-                push_row(&mut page, Row { name, attributes, layout }, acl);
+                page.push_with_acl(Row { name, attributes, layout }, acl);
             }
         }
         page.finish(true)

@@ -452,8 +452,8 @@ impl CompactionPlanner {
         self.running.insert((ino, slot)).then_some((ino, slot, None))
     }
 
-    /// Returns the files to compact together now, if the next slot of low priority is one of several
-    /// small files that only this client has written, and that `may_batch` accepts.
+    /// Returns the files to compact together now, if the next slot of low priority is one of
+    /// several small files that only this client has written, and that `may_batch` accepts.
     pub(crate) fn next_batch(
         &mut self,
         now: Time,

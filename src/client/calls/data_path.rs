@@ -18,13 +18,13 @@ use dfs_proto::wire::namespace::{Op, OpReply, Query, QueryReply, WriteAt};
 
 use super::compaction::{CompactionPlanner, small_chunk_max};
 use super::extents::ExtentMap;
-use super::held_commits::HeldCommits;
 use super::patches::{Piece, plan, plan_compaction, plan_segments, plan_small};
 use super::range::RangeStep;
 use super::read::{Read, ReadStep};
 use super::read_ahead::{ReadAhead, prefetch_chunks};
 use super::table::{CallTable, Changed, Compaction, Running, StagedChunk, Submitted, Work};
 use super::write::{Write, WritePurpose, WriteStep};
+use super::write_groups::HeldCommits;
 use crate::calls::prefetch::{prefetch_on_miss, prefetch_on_read};
 use crate::chunks::{Chunks, Fetched, NewChunk, Transfer, Uploaded};
 use crate::cluster::Cluster;

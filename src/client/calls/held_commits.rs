@@ -9,57 +9,19 @@
 //! - Small write-throughs form a group if they are submitted together, like the modified parts of
 //!   a mapped page.
 
-use std::collections::BTreeSet;
-
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
-use dfs_proto::types::InodeId;
 use dfs_proto::wire::message::Response;
 use dfs_proto::wire::namespace::{Op, Source};
 
 use super::Calls;
 use super::data_path::DataPath;
+use super::write_groups::Group;
 use crate::cluster::Cluster;
 use crate::ids::CallId;
 use crate::io::Timer;
 use crate::requests::RequestPurpose;
-
-/// Identifies the writes whose first attempts may share a request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Group {
-    /// Write-throughs that each replace one slot of this file.
-    Slots(InodeId),
-    /// Write-throughs of inline data to this file.
-    Inline(InodeId),
-    /// The running batch of compactions.
-    SmallFiles,
-}
-
-/// The writes whose next commit is ready and held back.
-#[derive(Default)]
-pub(super) struct HeldCommits {
-    pub(super) streams: BTreeSet<CallId>,
-    grouped: BTreeSet<(Group, CallId)>,
-    /// When `grouped` stops waiting for uploads, which may keep failing.
-    grouped_until: Time,
-}
-
-impl HeldCommits {
-    pub(super) fn add_to_group(&mut self, now: Time, group: Group, call: CallId) {
-        if self.grouped.is_empty() {
-            self.grouped_until = now + limits::WRITEBACK_AGE;
-        }
-        self.grouped.insert((group, call));
-    }
-
-    /// Whether enough whole slots are held for one commit. The limit is shared by all files,
-    /// because nodes refuse further uploads from a session with too many uncommitted ones.
-    fn is_full(&self) -> bool {
-        let slots = self.grouped.iter().filter(|(group, _)| matches!(group, Group::Slots(_)));
-        slots.count() >= limits::WRITE_CHUNKS_MAX
-    }
-}
 
 impl DataPath {
     /// Until when a writeback's next commit waits for more slots. `None` if it does not.

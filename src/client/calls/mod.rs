@@ -26,6 +26,7 @@ pub(crate) mod suspension;
 mod table;
 mod waiting;
 pub(crate) mod write;
+mod write_groups;
 
 use dfs_proto::level::Needs;
 use dfs_proto::limits;
@@ -57,7 +58,7 @@ use crate::locks::{LocalOutcome, LockEvent, Locks};
 use crate::metadata::open_inodes::ReportedToLeader;
 use crate::requests::{RequestPurpose, Target};
 use crate::writeback::dirty::CommitScope;
-use crate::writeback::{Admission, JOURNAL, ReserveOutcome, Writeback};
+use crate::writeback::{Admission, JOURNAL, ReserveOutcome, WaitPurpose, Writeback};
 
 /// All calls of one client.
 pub(crate) struct Calls {
@@ -197,7 +198,12 @@ impl Calls {
             }
             let files = self.data.writeback.dirty_before(cluster, id, &call);
             if !files.is_empty() {
-                return self.defer(cluster, Submitted { id, token, call }, files, Resume::Begin);
+                let purpose = match call {
+                    Call::Op(Op::Rename { .. }) => WaitPurpose::Rename,
+                    _ => WaitPurpose::for_deferred(&call),
+                };
+                let new = Submitted { id, token, call };
+                return self.defer_for(cluster, new, files, Resume::Begin, purpose);
             }
         }
         match call {

@@ -11,10 +11,10 @@ use dfs_proto::wire::message::{Response, StatusReport};
 use dfs_proto::wire::namespace::{ChunkClaim, Op, QueryReply};
 
 use super::extents::ExtentMap;
-use super::held_commits::Group;
 use super::range::RangeWork;
 use super::read::Read;
 use super::write::{Write, WritePurpose};
+use super::write_groups::Group;
 use crate::ids::{CallId, Token};
 use crate::interface::{Call, Reply};
 

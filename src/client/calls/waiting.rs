@@ -63,7 +63,7 @@ impl Calls {
         self.defer_for(cluster, new, files, then, purpose);
     }
 
-    fn defer_for(
+    pub(super) fn defer_for(
         &mut self,
         cluster: &mut Cluster,
         Submitted { id, token, call }: Submitted,

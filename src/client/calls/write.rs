@@ -10,15 +10,14 @@ use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, ChunkHash, InodeId, UploadId};
-use dfs_proto::wire::internal::CompactedFile;
 use dfs_proto::wire::namespace::{
-    LayoutVersion, Op, OpReply, Patch, Source, WriteAt, WritebackCommit,
+    CompactedFile, LayoutVersion, Op, OpReply, Patch, Source, WriteAt, WritebackCommit,
 };
 
 use super::compaction::CompactionPlanner;
 use super::hashing::HashQueue;
-use super::held_commits::Group;
 use super::patches::{Content, Piece, WritePart, extend_parts};
+use super::write_groups::Group;
 use crate::chunks::{NewChunk, Uploaded};
 use crate::ids::CallId;
 use crate::requests::RETRIES_MAX;

@@ -531,7 +531,7 @@ impl Writeback {
         self.commits += 1;
         // Keep the delegation if a waiting call needs it. A commit that keeps the delegation is
         // also faster: it need not wait for the reply to the journal batch that creates the file.
-        let is_idle = !self.waits.blocks_writes(ino)
+        let is_idle = !self.waits.needs_delegation(ino)
             && (self.dirty.is_idle(cluster.now(), ino) || !cluster.open_inodes.is_open(ino));
         let options = CommitOptions {
             written_at: taken.written_at,
@@ -591,7 +591,7 @@ impl Writeback {
         ino: InodeId,
         has_locks: bool,
     ) -> bool {
-        let is_needed = has_locks || cluster.is_pinned(ino) || self.waits.blocks_writes(ino);
+        let is_needed = has_locks || cluster.is_pinned(ino) || self.waits.needs_delegation(ino);
         self.dirty.is_all_taken(ino)
             && !cluster.requests.journal.changes_name_of(ino)
             && cluster.cache.delegations.holds_write(ino)

@@ -21,6 +21,8 @@ pub(crate) enum WaitPurpose {
     /// The call needs clean files. New writes to those files are blocked, because a steady stream
     /// of writes would starve the call.
     Clean,
+    /// Like `Clean`, for a rename at the leader, which has no use for the write delegation.
+    Rename,
     /// Like `Clean`, for a write to this file. It waits for other files only because committing
     /// them frees surplus reserved space.
     Write(InodeId),
@@ -126,6 +128,13 @@ impl Waits {
     pub(crate) fn blocks_writes(&self, ino: InodeId) -> bool {
         self.calls_waiting_for(ino)
             .any(|call| !matches!(self.calls[&call].purpose, WaitPurpose::Flush(_)))
+    }
+
+    /// Whether a call that waits for the file may need its write delegation afterwards.
+    pub(crate) fn needs_delegation(&self, ino: InodeId) -> bool {
+        self.calls_waiting_for(ino).any(|call| {
+            !matches!(self.calls[&call].purpose, WaitPurpose::Flush(_) | WaitPurpose::Rename)
+        })
     }
 
     /// Removes and returns the writes to the file that wait for memory.

@@ -2,13 +2,14 @@
 //!
 //! Clients keep pages as they arrive, and decode a row when it is used. A row takes about 80 bytes
 //! plus the name: its numbers are XORed with those of the page's first row, which makes most of
-//! them zero, and are then stored as variable-length integers. Files usually inherit
-//! the same ACL, so a page has each ACL once.
+//! them zero, and are then stored as variable-length integers. Files usually inherit the same ACL,
+//! so a page has each ACL once.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::codec;
+use super::internal::CACHED_ACL_BYTES_MAX;
 pub use super::internal::FilePage;
 use super::namespace::{ChunkLocation, Extent, FileLayout, LayoutVersion, Source};
 use crate::level::Since;
@@ -97,10 +98,11 @@ impl PageBuilder {
         codec::pack(&mut self.rows, &PackedRow { name, numbers, extents });
     }
 
-    pub(super) fn push_with_acl(&mut self, row: Row, acl: Option<&[u8]>) {
+    /// Like [`Self::push`], with the file's access ACL if it has one.
+    pub fn push_with_acl(&mut self, row: Row, acl: Option<&[u8]>) {
         let offset = self.rows.len();
         self.push(row);
-        let acl = acl.filter(|_| self.rows.len() > offset);
+        let acl = acl.filter(|acl| acl.len() <= CACHED_ACL_BYTES_MAX && self.rows.len() > offset);
         let (Some(acl), Ok(offset)) = (acl, u16::try_from(offset)) else { return };
         let acls = &mut self.page.acls.0;
         match acls.iter_mut().find(|(known, _)| known[..] == *acl) {

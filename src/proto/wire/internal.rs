@@ -6,8 +6,6 @@ pub mod saves;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::file_page::{PageBuilder, Row};
-use super::namespace::{ChunkClaim, LayoutVersion, Patch};
 use crate::level::{Level, Since};
 use crate::types::{
     Address, ByteRange, ChunkHash, ClusterId, Cookie, Delegation, Epoch, InodeId, NodeId, UploadId,
@@ -34,18 +32,8 @@ pub const FORMER_CLAIMS_SINCE: Level = Level::new(26);
 pub const FILE_QUERIES_SINCE: Level = Level::new(25);
 /// First protocol level with [`MemoryPressure`].
 pub const PRESSURE_SINCE: Level = Level::new(26);
-/// First protocol level with [`CompactedFile`].
+/// First protocol level with `Op::CompactFiles`.
 pub const COMPACT_FILES_SINCE: Level = Level::new(26);
-
-/// One file's part of `Op::CompactFiles`: a compaction of its first slot.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CompactedFile {
-    pub ino: InodeId,
-    /// The compaction fails with `Conflict` unless the file still has this version.
-    pub version: LayoutVersion,
-    pub patches: Vec<Patch>,
-    pub chunks: Vec<ChunkClaim>,
-}
 
 /// Clients cache ACLs of up to this size, which is 63 entries.
 pub const CACHED_ACL_BYTES_MAX: usize = 512;
@@ -142,11 +130,6 @@ pub struct FilePage {
     pub(super) rows: Bytes,
     /// Each distinct access ACL, with the ascending offsets of the rows that have it.
     pub(super) acls: Since<26, Vec<(Bytes, Vec<u16>)>>,
-}
-
-/// Like [`PageBuilder::push`], with the file's access ACL if it has one.
-pub fn push_row(page: &mut PageBuilder, row: Row, acl: Option<&[u8]>) {
-    page.push_with_acl(row, acl.filter(|acl| acl.len() <= CACHED_ACL_BYTES_MAX));
 }
 
 /// The access ACL of the row at this offset, if the page has it.

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::batch::Batch;
-use super::internal::{CompactedFile, FilePage};
+use super::internal::FilePage;
 use super::quota::{AdjustCredit, Quota, QuotaPolicy, QuotaUsage, SetQuota};
 use super::snapshots::{Compared, Comparison};
 use crate::level::{Needs, Since};
@@ -224,6 +224,17 @@ pub enum Op {
     /// ([`OpReply::Committed`], without attributes).
     #[doc(hidden)]
     CompactFiles(Needs<26, Vec<CompactedFile>>),
+}
+
+/// One file's part of `Op::CompactFiles`: a compaction of its first slot. Not offered to users.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CompactedFile {
+    pub ino: InodeId,
+    /// The compaction fails with `Conflict` unless the file still has this version.
+    pub version: LayoutVersion,
+    pub patches: Vec<Patch>,
+    pub chunks: Vec<ChunkClaim>,
 }
 
 /// Creates a copy-on-write clone of the directory `source` as of this log entry. Names, owners,

@@ -96,7 +96,8 @@ fn write_throughs_that_do_not_fit_together_fail_separately() {
 }
 
 /// Twelve clients write `rounds` records each to one file, at the position that `at` returns for
-/// the bytes so far. Returns the uploads as a percentage of the replicas, and the remaining extents.
+/// the bytes so far. Returns the uploads as a percentage of the replicas, and the remaining
+/// extents.
 fn write_together(record: usize, rounds: usize, at: fn(u64) -> WriteAt) -> (u64, usize) {
     let mut cluster = Cluster::new(134, 3);
     let writers = Vec::from_iter((0..12).map(|_| cluster.client()));

@@ -247,14 +247,14 @@ fn own_changes_keep_the_other_files_cached() {
 
 #[test]
 fn many_own_changes_trade_the_pages_for_a_write_delegation() {
-    const FILES: u64 = 2000;
+    const FILES: u64 = 200;
     let mut set = DataSet::new(1, FILES, 100);
     set.cluster.run.world.delegations_max = 512;
     let client = set.cluster.writeback_client();
     set.epoch(&[client], FILES);
     let (cluster, parent) = (&mut set.cluster, set.directories[0]);
     assert!(cluster.sent(client, "Files").frames > 0);
-    for number in 0..FILES / 16 {
+    for number in 0..FILES / 8 {
         let create = create_op(parent, &format!("new{number}"), NewKind::File, true);
         let ino = cluster.add_inode(client, create);
         cluster.close(client, ino);

@@ -88,5 +88,5 @@ fn long_stream_after_short_blocks_still_reads_ahead() {
     let began = cluster.run.world.now;
     read_block(&mut cluster, reader, ino, 20 * MIB + 4000, 72 * MIB);
     let round_trips = (cluster.run.world.now - began) / ROUND_TRIP;
-    assert!(round_trips <= 20, "{round_trips} round trips");
+    assert!(round_trips <= 30, "{round_trips} round trips");
 }

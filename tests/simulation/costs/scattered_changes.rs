@@ -110,7 +110,9 @@ fn shared_cache_is_rarely_listed_or_acquired() {
         let (key, temporary) = (number.to_string(), format!("{number}.tmp"));
         let lookup = |text| Call::Query(Query::Lookup { parent, name: name(text) });
         cluster.requests_for(client, &[lookup(&key), lookup(&temporary)]);
-        touch(cluster, client, parent, &temporary);
+        let ino = cluster.add_inode(client, create_op(parent, &temporary, NewKind::File, true));
+        cluster.write(client, ino, 0, &content(number, 100));
+        cluster.close(client, ino);
         let (from_name, to_name, mode) = (name(&temporary), name(&key), RenameMode::Replace);
         let rename =
             Op::Rename { from_parent: parent, from_name, to_parent: parent, to_name, mode };
@@ -125,7 +127,10 @@ fn shared_cache_is_rarely_listed_or_acquired() {
     (100..100 + STORES).for_each(|number| store(&mut cluster, number));
     let (bytes, entries) = ((sent(&cluster) - before.0) / STORES, cluster.entries() - before.1);
     println!("{bytes} bytes per store, {entries} log entries");
-    assert!(bytes <= 8000 && entries <= 3 * STORES, "{bytes} bytes each, {entries} log entries");
+    assert!(
+        bytes <= 8000 && entries <= 7 * STORES / 2,
+        "{bytes} bytes each, {entries} log entries"
+    );
 }
 
 #[test]

@@ -17,9 +17,8 @@ use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, InodeId, SessionId, Timestamp};
-use dfs_proto::wire::internal::CompactedFile;
 use dfs_proto::wire::namespace::{
-    ChunkClaim, OpReply, Patch, SetAttributes, Source, WriteAt, WritebackCommit,
+    ChunkClaim, CompactedFile, OpReply, Patch, SetAttributes, Source, WriteAt, WritebackCommit,
 };
 
 use super::chunks::collect_claims;

@@ -582,8 +582,8 @@ impl Caching {
         grants
     }
 
-    /// Grants the delegation on an open file's data, if a pending recall has offered it. The session
-    /// must still hold a delegation, so that no change to the data can have been admitted.
+    /// Grants the delegation on an open file's data, if a pending recall has offered it. The
+    /// session must still hold a delegation, so that no change to the data can have been admitted.
     fn grant_data(&mut self, session: SessionId, ino: InodeId) -> Option<Grant> {
         let (recalls, rights) = (&self.queue.recalls, DATA_DELEGATION);
         (recalls.contains(session, &Recall::Inode { ino, keep: rights })
