@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
 # Benchmarks real programs; see "Real programs" in the README. Needs root. The first run installs
 # Python packages in target/tools/bench. The benchmark itself has no network besides loopback.
-# Usage: tests/bench/programs.sh sharing [OPTIONS]
+# Usage: tests/bench/programs.sh sharing|everyday [OPTIONS]
 set -euo pipefail
 here=$(realpath "$(dirname "$0")")
 tools=$(realpath -m "$here/../../target/tools/bench")
 # The system's interpreter, because an ordinary user must be able to run it.
 python=${PYTHON:-/usr/bin/python3}
-[[ ${1:-} =~ ^(sharing)$ ]] || { echo "usage: $0 sharing|everyday [--help]" >&2; exit 2; }
+[[ ${1:-} =~ ^(sharing|everyday)$ ]] || { echo "usage: $0 sharing|everyday [--help]" >&2; exit 2; }
 
 packages=(diskcache==5.6.4 mpmath==1.3.0 numpy==2.4.6 safetensors==0.8.0 sympy==1.14.0 uv==0.13.15)
 wheels=(attrs==26.1.0 click==8.4.0 jinja2==3.1.6 pygments==2.20.0)
