@@ -4,6 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use dfs_proto::random::Random;
+
 /// Maximum number of worker threads.
 pub const THREADS_MAX: usize = 32;
 /// The environment variable that overrides the default number of worker threads.
@@ -11,6 +13,8 @@ pub const THREADS_VARIABLE: &str = "DFS_THREADS";
 /// With fewer cores, handing work to another thread costs more than it gains.
 const CORES_MIN: usize = 4;
 const DEFAULT_THREADS_MAX: usize = 8;
+/// [`LockTime`] measures one in this many acquisitions.
+const SAMPLING_PERIOD: u32 = 16;
 
 /// Settings for [`super::spawn_with`].
 #[derive(Clone, Debug, Default)]
@@ -19,8 +23,8 @@ pub struct Options {
     /// Number of worker threads, capped at [`THREADS_MAX`]. If they cannot all be started, the
     /// driver logs a warning and uses none.
     pub threads: usize,
-    /// Accumulates the CPU time under the state machine's lock. Costs two system calls per
-    /// acquisition.
+    /// Estimates the CPU time under the state machine's lock. Costs two system calls for one in 16
+    /// acquisitions.
     pub lock_time: Option<LockTime>,
 }
 
@@ -34,8 +38,14 @@ impl LockTime {
         Duration::from_nanos(self.0.load(Ordering::Relaxed))
     }
 
-    pub(super) fn add(&self, time: Duration) {
-        self.0.fetch_add(time.as_nanos() as u64, Ordering::Relaxed);
+    /// Whether to measure the next acquisition. The choice is random, because workloads are
+    /// periodic: a fixed stride could always hit the same kind of request.
+    pub(super) fn takes_sample(random: &mut Random) -> bool {
+        random.chance(1, SAMPLING_PERIOD.into())
+    }
+
+    pub(super) fn add_sample(&self, time: Duration) {
+        self.0.fetch_add((time * SAMPLING_PERIOD).as_nanos() as u64, Ordering::Relaxed);
     }
 }
 
@@ -63,6 +73,19 @@ fn threads_for(cores: usize) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn few_samples_estimate_the_lock_time() {
+        let (time, mut random) = (LockTime::default(), Random::new(1));
+        let samples = (0..160_000).filter(|_| LockTime::takes_sample(&mut random));
+        let mut count = 0;
+        for index in samples {
+            time.add_sample(Duration::from_micros(if index % 16 == 0 { 17 } else { 1 }));
+            count += 1;
+        }
+        assert!(count < 11_000, "{count} samples");
+        assert!((288..352).contains(&time.total().as_millis()), "{time:?} instead of 320 ms");
+    }
 
     #[test]
     fn default_follows_cores_unless_overridden() {

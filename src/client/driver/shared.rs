@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, TryRecvError};
 use dfs_proto::link::{Lane, LinkAction, LinkEvent, LinkId};
+use dfs_proto::random::Random;
 use dfs_proto::time::Time;
 use dfs_runtime::clock;
 
@@ -43,6 +44,8 @@ struct State<M: Machine> {
     /// The event loop of each link that belongs to a worker.
     worker_links: BTreeMap<LinkId, usize>,
     handoffs: Handoffs,
+    /// For [`LockTime::takes_sample`].
+    random: Random,
 }
 
 /// Work that the holder of the lock has queued. Other threads are notified after it unlocks.
@@ -67,6 +70,7 @@ impl<M: Machine + 'static> Shared<M> {
             wakes_at: Time(0),
             worker_links: BTreeMap::new(),
             handoffs: Handoffs::default(),
+            random: Random::new(1),
         };
         Shared {
             state: Mutex::new(Some(state)),
@@ -195,14 +199,15 @@ impl<M: Machine + 'static> Shared<M> {
         work: impl FnOnce(&mut State<M>) -> T,
     ) -> Option<T> {
         let state = guard.as_mut()?;
-        let measurement = self.lock_time.as_ref().map(|total| (total, clock::thread_cpu_time()));
+        let sampled = self.lock_time.as_ref().filter(|_| LockTime::takes_sample(&mut state.random));
+        let measurement = sampled.map(|total| (total, clock::thread_cpu_time()));
         let result = work(state);
         let deadline = state.machine.next_deadline();
         let needs_network_thread = deadline < state.wakes_at || state.machine.is_done();
         state.wakes_at = state.wakes_at.min(deadline);
         let handoffs = std::mem::take(&mut state.handoffs);
         if let Some((total, started)) = measurement {
-            total.add(clock::thread_cpu_time().saturating_sub(started));
+            total.add_sample(clock::thread_cpu_time().saturating_sub(started));
         }
         drop(guard);
         if needs_network_thread {

@@ -116,7 +116,7 @@ fn unused_mount_reports_workers_and_exits() {
     let mount = Mount::with(&["--embedded=1", "--memory=64MiB", "--threads=2", "--http", &http]);
     let metrics = get(&http, "/metrics", &[]).2;
     assert!(metrics.contains("\ndfs_mount_worker_threads 2\n"), "{metrics}");
-    assert!(metrics.contains("\ndfs_mount_lock_cpu_seconds_total 0."), "{metrics}");
+    assert!(metrics.contains("\ndfs_mount_lock_cpu_seconds_total 0"), "{metrics}");
     assert!(mount.unmount().success());
 }
 
