@@ -132,6 +132,32 @@ fn check_request_counts() {
 }
 
 #[test]
+fn walk_after_a_pause_needs_few_lookups() {
+    require!(Fuse);
+    // The entries of each directory fit into one READDIRPLUS reply on any kernel.
+    const FILES: u64 = 400;
+    let (_cluster, a, b) = two_mounts();
+    let path = |mount: &Mount, file: u64| mount.path().join(format!("{}/{file}", file / 20));
+    for file in 0..FILES {
+        fs::create_dir_all(path(&a, file).parent().unwrap()).unwrap();
+        fs::write(path(&a, file), b"").unwrap();
+    }
+    File::open(a.path()).unwrap().sync_all().unwrap();
+    let du = || {
+        for directory in names(b.path()).into_iter().map(|name| b.path().join(name)) {
+            for name in names(&directory) {
+                fs::metadata(directory.join(name)).unwrap();
+            }
+        }
+    };
+    (0..3).for_each(|_| du());
+    // Nothing shows when the kernel's dentries have expired.
+    std::thread::sleep(dfs_proto::limits::KERNEL_ATTRIBUTES_TTL);
+    let counts = count_requests(&b, du);
+    assert!(counts.get("lookup").is_none_or(|lookups| *lookups <= FILES * 2 / 5), "{counts:?}");
+}
+
+#[test]
 fn uncontended_locks_send_no_messages() {
     require!(Fuse);
     let (_cluster, a, b) = two_mounts();

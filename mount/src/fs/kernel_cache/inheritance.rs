@@ -34,7 +34,7 @@ impl KernelCache {
                 let how = if is_cached { ContentCache::Refill } else { ContentCache::Bypass };
                 self.files.inherit(ino, handle, mode.unwrap_or_default(), how);
             } else if is_cached {
-                self.listings.open(ino, handle, true);
+                self.listings.open(now, ino, handle, true, None);
             }
         }
         self.listings.invalidate_all().for_each(|ino| self.invalidations.drop_pages(ino));

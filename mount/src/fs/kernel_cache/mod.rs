@@ -228,6 +228,7 @@ impl KernelCache {
                     self.invalidations.invalidate_all_dentries();
                 }
             }
+            (Request::Lookup { parent, .. }, _) => self.listings.on_lookup(now, *parent),
             (Request::Release { handle }, _) => self.files.on_closed(*handle),
             (Request::ReleaseDirectory { handle }, Some(ino)) => self.listings.close(ino, *handle),
             (Request::ReadDirectory { handle, .. }, Some(ino))

@@ -83,7 +83,9 @@ impl KernelCache {
                 (file.ino, *handle, mode)
             }
             (&InFlight::OpenDirectory { ino }, &Reply::Opened(handle)) if !self.is_disabled => {
-                return Some(self.listings.open(ino, handle, (leases.listing)(ino).is_some()));
+                let is_leased = (leases.listing)(ino).is_some();
+                let expiry = self.ttls.dentries.expiry(ino, None);
+                return Some(self.listings.open(now, ino, handle, is_leased, expiry));
             }
             _ => return None,
         };
@@ -271,6 +273,9 @@ impl KernelCache {
                 if paged && !(self.listings.is_valid(ino) && (leases.listing)(ino).is_some()) {
                     self.listings.invalidate(ino);
                     self.invalidations.drop_pages(ino);
+                }
+                if listing.offset == 0 {
+                    self.listings.on_listed(ino, listing.entries.len());
                 }
                 if listing.plus {
                     let may_cache = |file| self.files.may_cache(file);

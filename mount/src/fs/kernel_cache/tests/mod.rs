@@ -536,6 +536,46 @@ fn listing_is_cached_until_the_lease_is_lost() {
 }
 
 #[test]
+fn listing_is_read_again_once_its_entries_have_expired() {
+    let advance = |harness: &mut Harness, now| {
+        harness.now = seconds(now);
+        (harness.content, harness.names) = (Some(seconds(now + 4)), Some(seconds(now + 4)));
+    };
+    let is_read = |harness: &mut Harness, entries: usize| {
+        let open = Request::OpenDirectory { ino: INO };
+        let is_read = harness.cache_policy(&open, Reply::Opened(HANDLE)).content;
+        if is_read == ContentCache::Refill {
+            let entries = (1..=entries as u64).map(|number| entry(number, true)).collect();
+            harness.cache_policy(&list(), listing(entries, 0));
+        }
+        harness.cache_policy(&Request::ReleaseDirectory { handle: HANDLE }, Reply::Done);
+        is_read == ContentCache::Refill
+    };
+    let max = limits::READDIR_ENTRIES_MAX;
+    // (entries, lookups at second 110, when the directory is opened, whether it is read again)
+    for (entries, lookups, now, expected) in [
+        (3, 0, 110, false),
+        (4, 0, 110, true),
+        (max - 1, 0, 110, true),
+        (max, 0, 110, false),
+        (40, 1, 110, false),
+        (40, 10, 120, true),
+        (40, 11, 120, false),
+    ] {
+        let harness = &mut Harness::new();
+        assert!(is_read(harness, entries) && !is_read(harness, entries));
+        advance(harness, 110);
+        for _ in 0..lookups {
+            let lookup = Request::Lookup { parent: INO, name: b"a".to_vec() };
+            harness.cache_policy(&lookup, Reply::Absent);
+        }
+        advance(harness, now);
+        assert_eq!(is_read(harness, entries), expected, "{entries} entries, {lookups} lookups");
+        assert!(!expected || !is_read(harness, entries));
+    }
+}
+
+#[test]
 fn only_one_handle_at_a_time_fills_the_cached_listing() {
     let mut harness = Harness::new();
     let open = Request::OpenDirectory { ino: INO };
