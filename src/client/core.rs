@@ -752,6 +752,11 @@ pub fn surviving_data(core: &Core, id: u64) -> Option<SurvivingData> {
     core.cluster.revocations.surviving_data.get(&InvalidationId(id)).copied()
 }
 
+/// Announces a read whose result the kernel will cache, so that the client need not.
+pub fn on_paged_read(core: &mut Core, ino: InodeId, range: dfs_proto::types::ByteRange) {
+    core.calls.data.drop_behind(&core.cluster, ino, range);
+}
+
 /// Records that a mount had to flush the file's pages for lack of a write delegation. As with
 /// writes, the client requests one if that keeps happening.
 pub fn on_pages_flushed(core: &mut Core, now: Time, ino: InodeId) {

@@ -55,7 +55,7 @@ pub mod internal {
 
     use crate::blocking::Opening;
     pub use crate::core::{
-        data_lifetime, has_lease, on_pages_flushed, submit_with_next, surviving_data,
+        data_lifetime, has_lease, on_paged_read, on_pages_flushed, submit_with_next, surviving_data,
     };
     pub use crate::environment::Environment;
     pub use crate::metadata::revocations::SurvivingData;

@@ -240,6 +240,12 @@ impl Fs {
             let old = self.shadow_pages.contents(ino, range.offset..range.end());
             state.reread = Some(Box::new(Reread { ino, context, request: request.clone(), old }));
         }
+        // A write would make the kernel drop the pages.
+        if let Request::Read { ino, range, paged: true, .. } = request
+            && !self.shadow_pages.is_writable(ino)
+        {
+            dfs_client::internal::on_paged_read(&mut self.core, ino, range);
+        }
         if let Request::Write { handle, .. } = request
             && self.kernel_cache.bypasses_pages(&request)
         {

@@ -207,6 +207,11 @@ impl DataPath {
         None
     }
 
+    /// See [`ReadAhead::drop_behind`].
+    pub(crate) fn drop_behind(&mut self, cluster: &Cluster, ino: InodeId, read: ByteRange) {
+        self.read_ahead.drop_behind(cluster, &mut self.chunks, ino, read);
+    }
+
     /// Handles the reply to an extent query.
     pub(super) fn on_extents_reply(
         &mut self,

@@ -13,13 +13,16 @@
 //! Applications such as image decoders read whole files through a small buffer. If recent files
 //! between 64 KiB and 1 MiB were read from start to end, the first read of the next such file
 //! fetches all of it.
+//!
+//! A long stream into the kernel's page cache evicts the chunks that it has passed (*drop-behind*).
+//! Their buffers are then reused, which is much cheaper than faulting in new memory.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use dfs_proto::limits::{self, SLOT_BYTES};
 use dfs_proto::time::Time;
-use dfs_proto::types::{ByteRange, InodeId};
+use dfs_proto::types::{ByteRange, ChunkHash, InodeId};
 use dfs_proto::wire::namespace::Source;
 
 use crate::chunks::Chunks;
@@ -32,6 +35,10 @@ pub(super) const STREAMING_BYTES_MIN: u64 = 512 << 10;
 /// Minimum stream length for enlarging fetches. A shorter stream may be just the kernel's own
 /// read-ahead, triggered by a read of two adjacent pages.
 const ENLARGING_BYTES_MIN: u64 = 32 << 10;
+/// Minimum stream length for drop-behind.
+const DROP_BEHIND_BYTES_MIN: u64 = 16 << 20;
+/// Further chunks of a fragmented slot stay cached.
+const DROPPED_CHUNKS_PER_SLOT_MAX: usize = 4;
 /// Maximum number of files still fetched whole after applications stop reading files to the end.
 const WHOLE_FILES_MAX: u32 = 4;
 /// Maximum read-ahead per stream. It fills 100 Gbit/s at a round-trip time of 2.5 ms.
@@ -51,6 +58,10 @@ struct Stream {
     /// Bytes read minus bytes skipped, so that strided access does not count as sequential.
     length: u64,
     prefetched_until: u64,
+    /// For drop-behind: the chunks of the slots before `passed_slots` that are still cached. The
+    /// layout of those slots may be gone by the time they are evicted.
+    passed: Vec<(u64, ChunkHash)>,
+    passed_slots: u64,
     last_read: Time,
     /// The numbers of its first and latest read.
     reads: RangeInclusive<u64>,
@@ -120,6 +131,8 @@ impl ReadAhead {
                     end: read.offset,
                     length: 0,
                     prefetched_until: 0,
+                    passed: Vec::new(),
+                    passed_slots: 0,
                     last_read: now,
                     reads: self.reads..=self.reads,
                     share_bytes: None,
@@ -192,6 +205,66 @@ impl ReadAhead {
             stream.prefetched_until =
                 prefetch_chunks(cluster, chunks, &layout, window, SLOT_BYTES, ahead_max);
         }
+    }
+
+    /// Evicts the chunks that a long stream has passed. `read` is about to continue it.
+    pub(super) fn drop_behind(
+        &mut self,
+        cluster: &Cluster,
+        chunks: &mut Chunks,
+        ino: InodeId,
+        read: ByteRange,
+    ) {
+        let chunks_of = |slot: u64| {
+            let range = ByteRange { offset: slot * SLOT_BYTES, length: SLOT_BYTES };
+            let layout = cluster.layouts.find(ino, ByteRange { length: 1, ..range });
+            let extents = layout.iter().flat_map(|layout| layout.within(range));
+            let hashes = extents.filter_map(|extent| match extent.source {
+                Source::Chunk { hash, .. } => Some(hash),
+                _ => None,
+            });
+            hashes.take(DROPPED_CHUNKS_PER_SLOT_MAX).collect()
+        };
+        let passed = self.take_passed(cluster.now(), ino, read, chunks_of);
+        passed.into_iter().flatten().for_each(|hash| chunks.cache.remove(&hash));
+    }
+
+    /// The chunks that the stream of `read` no longer needs.
+    fn take_passed(
+        &mut self,
+        now: Time,
+        ino: InodeId,
+        read: ByteRange,
+        chunks_of: impl Fn(u64) -> Vec<ChunkHash>,
+    ) -> Option<Vec<ChunkHash>> {
+        let streams = self.files.get_mut(&ino)?;
+        let index = streams.iter().rposition(|stream| stream.is_continued_by(read))?;
+        let stream = &mut streams[index];
+        let (first, end) = (stream.start.div_ceil(SLOT_BYTES), stream.end / SLOT_BYTES);
+        let skipped = end.saturating_sub(WINDOW_BYTES_MAX / SLOT_BYTES);
+        for slot in std::mem::replace(&mut stream.passed_slots, end).max(first).max(skipped)..end {
+            stream.passed.extend(chunks_of(slot).into_iter().map(|hash| (slot, hash)));
+        }
+        stream.passed.retain(|(slot, _)| *slot >= skipped);
+        let kept = read.offset.saturating_sub(REORDERED_READS_MAX * read.length) / SLOT_BYTES;
+        let first = stream.passed.first()?.0;
+        if stream.length < DROP_BEHIND_BYTES_MIN || first >= kept {
+            return None;
+        }
+        let passed = stream.passed.extract_if(.., |(slot, _)| *slot < kept);
+        let mut passed = Vec::from_iter(passed.map(|(_, hash)| hash));
+        // A chunk may recur in the window, and would not be prefetched again.
+        let window = kept..stream.prefetched_until.max(read.end()).div_ceil(SLOT_BYTES);
+        window.flat_map(chunks_of).for_each(|needed| passed.retain(|hash| *hash != needed));
+        // Another stream may be about to read these slots. If it has read them already, the page
+        // cache evidently does not keep them.
+        let needs_them = |other: &Stream| {
+            other.length >= STREAMING_BYTES_MIN
+                && other.start < kept * SLOT_BYTES
+                && (other.end > first * SLOT_BYTES || now.since(other.last_read) < IDLE_AFTER)
+        };
+        let mut others = streams[..index].iter().chain(&streams[index + 1..]);
+        (!others.any(needs_them)).then_some(passed)
     }
 
     /// The number of streams that have prefetched data left to read.
@@ -313,6 +386,28 @@ mod tests {
         assert!((1..10).all(|file| fetches_all(file, SIZE)));
         let wasted = (10..20).filter(|file| fetches_all(*file, 4096)).count();
         assert_eq!(wasted, WHOLE_FILES_MAX as usize);
+    }
+
+    #[test]
+    fn only_the_first_long_stream_drops_behind() {
+        const PIECE: u64 = SLOT_BYTES / 4;
+        let dropped = |read_ahead: &mut ReadAhead, slots: std::ops::Range<u64>| {
+            let chunks_of = |slot: u64| vec![ChunkHash([slot as u8; 32])];
+            let mut dropped = Vec::new();
+            for piece in slots.start * 4..slots.end * 4 {
+                let read = ByteRange { offset: piece * PIECE, length: PIECE };
+                let passed = read_ahead.take_passed(Time(0), InodeId(1), read, chunks_of);
+                dropped.extend(passed.into_iter().flatten().map(|hash| hash.0[0]));
+                read_ahead.on_read(Time(0), InodeId(1), read, None);
+            }
+            dropped
+        };
+        let read_ahead = &mut ReadAhead::default();
+        let short = DROP_BEHIND_BYTES_MIN / SLOT_BYTES;
+        assert!(dropped(read_ahead, 0..short).is_empty());
+        assert_eq!(dropped(read_ahead, short..40), Vec::from_iter(0..38));
+        assert!(dropped(read_ahead, 0..30).is_empty(), "the file is read again");
+        assert!(dropped(read_ahead, 100..140).is_empty(), "other streams may follow");
     }
 
     #[test]

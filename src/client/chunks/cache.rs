@@ -67,6 +67,10 @@ impl ChunkCache {
         self.make_room(0);
     }
 
+    pub(crate) fn remove(&mut self, hash: &ChunkHash) {
+        self.bytes -= self.entries.remove(hash).map_or(0, |entry| entry.bytes);
+    }
+
     /// Sets how much of this cache's memory another cache is using.
     pub(crate) fn lend(&mut self, bytes: usize) {
         let total = self.bytes_max + self.lent;

@@ -158,6 +158,34 @@ fn walk_after_a_pause_needs_few_lookups() {
 }
 
 #[test]
+fn long_stream_does_not_fill_the_chunk_cache() {
+    require!(Fuse);
+    let (_cluster, a, b) = two_mounts();
+    let bytes = random_bytes(1, 24 << 20);
+    let mut file = File::create(a.path().join("large")).unwrap();
+    file.write_all(&bytes).unwrap();
+    file.sync_all().unwrap();
+    drop(file);
+    let path = b.path().join("large");
+    // A file is opened for the page cache only under a delegation.
+    wait_until(Duration::from_secs(30), "reads use the page cache", || {
+        let file = File::open(&path).unwrap();
+        let read = || file.read_exact_at(&mut [0], 0).unwrap();
+        read();
+        !count_requests(&b, read).contains_key("read")
+    });
+    let mut file = File::open(&path).unwrap();
+    for expected in bytes.chunks(128 << 10) {
+        let mut found = vec![0; expected.len()];
+        file.read_exact(&mut found).unwrap();
+        assert!(found == expected);
+    }
+    let direct = OpenOptions::new().read(true).custom_flags(libc::O_DIRECT).open(&path).unwrap();
+    let read = || (2..12).for_each(|slot| direct.read_exact_at(&mut [0], slot << 20).unwrap());
+    assert!(count_requests(&b, read).contains_key("bulk"), "the chunks are fetched again");
+}
+
+#[test]
 fn uncontended_locks_send_no_messages() {
     require!(Fuse);
     let (_cluster, a, b) = two_mounts();
