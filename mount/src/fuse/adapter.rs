@@ -27,7 +27,7 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use dfs_client::{Job, driver};
 use dfs_proto::limits;
-use dfs_proto::posix::xattr::XattrCondition;
+use dfs_proto::posix::xattr::{ACCESS_ACL, DEFAULT_ACL, XattrCondition};
 use dfs_proto::types::ByteRange;
 use dfs_proto::wire::namespace::{
     LockWait, NewKind, RenameMode, SeekTarget, SetAttributes, SetLock,
@@ -61,6 +61,8 @@ pub struct FuseHandler {
     limit: Arc<RequestLimit>,
     /// The `idmap` mount option, which allows ID-mapped bind mounts.
     idmap: bool,
+    /// The `noacl` mount option.
+    pub(crate) ignores_acls: bool,
     /// Set if another process has made the handshake, which this one only replays.
     pub(crate) negotiated: Option<Negotiated>,
     /// Set by `Session`.
@@ -79,12 +81,19 @@ impl FuseHandler {
             server,
             limit: Arc::default(),
             idmap,
+            ignores_acls: false,
             negotiated: None,
             turns: None,
             queue: Arc::default(),
             prober: OnceLock::new(),
             features: Arc::default(),
         }
+    }
+
+    /// Without FUSE_POSIX_ACL, Linux forwards changes of ACLs, but before 6.2 without checking the
+    /// owner, and always without refreshing the mode that they change.
+    fn refuses_change_of(&self, xattr: &OsStr) -> bool {
+        self.ignores_acls && [ACCESS_ACL, DEFAULT_ACL].contains(&xattr.as_bytes())
     }
 
     fn submit(&self, req: &Request, request: FsRequest, pending: PendingReply) {
@@ -144,6 +153,9 @@ const CAPABILITIES: [InitFlags; 15] = [
 impl Filesystem for FuseHandler {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
         for capability in CAPABILITIES {
+            if self.ignores_acls && capability == InitFlags::FUSE_POSIX_ACL {
+                continue;
+            }
             if let Err(missing) = config.add_capabilities(capability) {
                 tracing::info!(?missing, "the kernel lacks a FUSE feature; continuing without it");
             }
@@ -647,6 +659,9 @@ impl Filesystem for FuseHandler {
         position: u32,
         reply: ReplyEmpty,
     ) {
+        if self.refuses_change_of(name) {
+            return reply.error(Errno::EOPNOTSUPP);
+        }
         let condition = XattrCondition {
             create: flags & libc::XATTR_CREATE != 0,
             replace: flags & libc::XATTR_REPLACE != 0,
@@ -679,6 +694,9 @@ impl Filesystem for FuseHandler {
     }
 
     fn removexattr(&self, req: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        if self.refuses_change_of(name) {
+            return reply.error(Errno::EOPNOTSUPP);
+        }
         self.submit(
             req,
             FsRequest::RemoveXattr { ino: inode(ino), name: bytes_of(name) },

@@ -75,6 +75,10 @@ struct RawArgs {
     /// file. Small reads and stat are slower, and shared mappings need Linux 6.6
     #[arg(long, overrides_with = "nocache")]
     nocache: bool,
+    /// Ignore POSIX ACLs in permission checks, and refuse to change them. This saves requests for
+    /// users who do not own the files or the root directory
+    #[arg(long, overrides_with = "noacl")]
+    noacl: bool,
     /// Take over the mount at MOUNTPOINT from a running or crashed process, keeping its open files
     /// and bind mounts. If nothing is mounted there, mount as usual
     #[arg(long, overrides_with = "replace", conflicts_with = "embedded")]
@@ -184,6 +188,10 @@ const LONG_OPTIONS: [&str; 10] = [
     "threads",
     "wait",
 ];
+
+/// Likewise, for those without a value.
+const SWITCHES: &[&str] =
+    &["insecure", "keep_submounts", "keep-submounts", "noacl", "nocache", "replace"];
 
 /// The parsed `-o` options.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -347,6 +355,7 @@ pub(crate) struct ExtraArgs {
     pub keep_submounts: bool,
     pub compress: bool,
     pub nocache: bool,
+    pub noacl: bool,
     pub threads: usize,
     /// Also set by `--supervised`.
     pub replace: bool,
@@ -367,6 +376,7 @@ pub(crate) fn parse_extra(
         keep_submounts: raw.keep_submounts,
         compress: raw.compress,
         nocache: raw.nocache,
+        noacl: raw.noacl,
         threads: raw.threads.map_or_else(default, Ok).or_else(usage_error)?,
         replace: raw.replace || raw.supervised.is_some(),
         supervised: raw.supervised,
@@ -397,7 +407,7 @@ fn long_option(word: &str) -> Option<OsString> {
     if matches!(word, "compress" | "compress=lz4") {
         return Some("--compress".into());
     }
-    if matches!(word, "insecure" | "nocache" | "replace" | "keep_submounts" | "keep-submounts") {
+    if SWITCHES.contains(&word) {
         return Some(format!("--{}", word.replace('_', "-")).into());
     }
     let (name, value) = word.split_once('=')?;

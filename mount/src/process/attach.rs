@@ -106,7 +106,7 @@ impl Attachment<'_> {
     ) -> Result<(Session, Option<Shared>), String> {
         let failed = |error| format!("the kernel's FUSE handshake failed: {error}");
         let init = read_message(device).map_err(failed)?;
-        let session = self.start_session(&init, self.args.options.idmap, None).map_err(failed)?;
+        let session = self.start_session(&init, &self.fixed_options(), None).map_err(failed)?;
         device.write_all(&session.init_reply).map_err(failed)?;
         session.attach(device).map_err(failed)?;
         self.start_notifier(device, &session, mount.device_number())
@@ -202,10 +202,10 @@ impl Attachment<'_> {
             mount.device_number() == entry.device() && mount.top_path().is_some()
         };
         if !prepared.as_ref().is_some_and(is_current) {
-            let idmap = connection.header.options.split(',').any(|option| option == "idmap");
             let negotiated = Negotiated::parse(&connection.header.init_reply)
                 .map_err(|reason| Failure::foreign(socket, reason))?;
-            let session = self.start_session(&connection.header.init, idmap, Some(negotiated))?;
+            let Header { init, options, .. } = &connection.header;
+            let session = self.start_session(init, options, Some(negotiated))?;
             session.attach(&clone_device(&connection.device)?)?;
             self.start_notifier(&connection.device, &session, &entry.device())?;
             let mount = Mount::adopt(entry, connection.device.try_clone()?);
@@ -238,7 +238,8 @@ impl Attachment<'_> {
         let found = list_options(&connection.header.options, |name, _| {
             entry.has_option(name) || entry.has_mount_flag(name)
         });
-        let wanted = list_options(&options.fixed(), |_, flag| options.applied_flags() & flag != 0);
+        let wanted =
+            list_options(&self.fixed_options(), |_, flag| options.applied_flags() & flag != 0);
         if found == wanted {
             return Ok(None);
         }
@@ -252,11 +253,18 @@ impl Attachment<'_> {
         }
     }
 
+    /// The options that last for the life of a mount.
+    fn fixed_options(&self) -> String {
+        let fixed = self.args.options.fixed();
+        let noacl = self.extra.noacl.then_some("noacl");
+        Vec::from_iter(fixed.split_terminator(',').chain(noacl)).join(",")
+    }
+
     fn header(&self, device_number: &str) -> Header {
         Header {
             cluster: self.cluster.to_string(),
             device_number: device_number.into(),
-            options: self.args.options.fixed(),
+            options: self.fixed_options(),
             ..Header::default()
         }
     }
@@ -264,10 +272,12 @@ impl Attachment<'_> {
     fn start_session(
         &self,
         init: &[u8],
-        idmap: bool,
+        fixed_options: &str,
         negotiated: Option<Negotiated>,
     ) -> io::Result<Session> {
-        let mut handler = FuseHandler::new(self.remote.server.clone(), idmap);
+        let has = |wanted| fixed_options.split(',').any(|option| option == wanted);
+        let mut handler = FuseHandler::new(self.remote.server.clone(), has("idmap"));
+        handler.ignores_acls = has("noacl");
         handler.negotiated = negotiated;
         Session::start(handler, init, if self.extra.threads > 0 { read_turns::THREADS } else { 1 })
     }

@@ -11,7 +11,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant, SystemTime};
 
 use dfs_test_support::mapping::{MapMode, Mapping};
-use dfs_test_support::posix::{flock, rename2};
+use dfs_test_support::posix::{self, flock, rename2};
 use dfs_test_support::{
     Cluster, Mount, names, random_bytes, require, two_mounts, wait_until, with_private_descriptors,
 };
@@ -183,6 +183,27 @@ fn long_stream_does_not_fill_the_chunk_cache() {
     let direct = OpenOptions::new().read(true).custom_flags(libc::O_DIRECT).open(&path).unwrap();
     let read = || (2..12).for_each(|slot| direct.read_exact_at(&mut [0], slot << 20).unwrap());
     assert!(count_requests(&b, read).contains_key("bulk"), "the chunks are fetched again");
+}
+
+#[test]
+fn noacl_mount_reads_and_changes_no_acls() {
+    require!(Fuse);
+    let cluster = Cluster::start(3);
+    let mount = Mount::with(&["--nodes", &cluster.addresses(), "-o", "noacl"]);
+    let path = mount.path().join("file");
+    fs::write(&path, b"bytes").unwrap();
+    fs::set_permissions(&path, Permissions::from_mode(0o640)).unwrap();
+    let other = posix::User { uid: 54321, gid: 54321, ..posix::ROOT };
+    let counts = count_requests(&mount, || {
+        posix::as_user(other, || {
+            (0..100).for_each(|_| _ = fs::metadata(&path).unwrap());
+            assert_eq!(posix::errno(File::open(&path)), libc::EACCES);
+        })
+    });
+    assert!(!counts.contains_key("getxattr"), "{counts:?}");
+    let acl = posix::acl_with_user(6, other.uid, 4, 4, 4, 0);
+    assert_eq!(posix::errno(posix::set_xattr(&path, posix::ACCESS_ACL, &acl, 0)), libc::EOPNOTSUPP);
+    assert_eq!(posix::errno(posix::remove_xattr(&path, posix::ACCESS_ACL)), libc::EOPNOTSUPP);
 }
 
 #[test]
