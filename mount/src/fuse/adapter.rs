@@ -15,7 +15,9 @@
 //!   which crashes the running process. Without this feature, `O_TRUNC` costs one more request.
 //! - FUSE_HANDLE_KILLPRIV_V2 leaves clearing setuid and setgid to the file system. The mount could
 //!   then not distinguish the SETATTR for a chown(2) that changes neither the owner nor the group
-//!   from the SETATTR that a write triggers.
+//!   from the SETATTR that a write triggers, nor a chown(2) from an overlayfs copy-up. The feature
+//!   would save the GETXATTR before each cached write, but also the one before a truncation, by
+//!   which `failed_writes.rs` tells an application's truncation from the kernel's.
 
 use std::ffi::OsStr;
 use std::io;

@@ -122,6 +122,8 @@ fn check_request_counts() {
     // The kernel splits a 1 MiB write in two unless the buffer is page-aligned.
     let aligned = &bytes[bytes.as_ptr().align_offset(4096)..][..1 << 20];
     expect_requests(&a, "write", |number| large.write_all_at(aligned, number << 20).unwrap());
+    let both = File::create_new(directory.join("both")).unwrap();
+    expect_requests(&a, "getxattr write", |number| both.write_all_at(b"x", number).unwrap());
     let path = |number| b.path().join(format!("d/renamed{number}"));
     expect_requests(&b, "lookup open read flush release", |number| {
         File::open(path(number)).unwrap().read_exact(&mut [0; 5]).unwrap();
