@@ -157,7 +157,7 @@ pub enum Event {
 }
 
 /// The part of the file system in which buffered changes were lost.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum LossScope {
     /// Anywhere. Before protocol level 24, clients do not know the quota of an inode.

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_proto::cluster::map::ClusterMap;
+use dfs_proto::internal::IdMap;
 use dfs_proto::link::ProcessKind;
 use dfs_proto::peers::{Peer, Peers, Ticket};
 use dfs_proto::random::Random;
@@ -52,7 +53,7 @@ pub(crate) enum Waiter {
 }
 
 /// Identifies a timer by the work that it triggers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Timer {
     Probe,
     OpenSession,
@@ -88,7 +89,7 @@ pub(crate) struct Io {
     pub(crate) counters: Counters,
     pub(crate) jobs: Jobs,
     waiters: BTreeMap<Ticket, Waiter>,
-    timers: BTreeMap<Timer, Time>,
+    timers: IdMap<Timer, Time>,
     timers_by_time: BTreeSet<(Time, Timer)>,
     next_id: u64,
     outputs: VecDeque<Output>,
@@ -111,7 +112,7 @@ impl Io {
             counters: Counters::default(),
             jobs: Jobs::default(),
             waiters: BTreeMap::new(),
-            timers: BTreeMap::new(),
+            timers: IdMap::default(),
             timers_by_time: BTreeSet::new(),
             next_id: 1,
             outputs: VecDeque::new(),
@@ -186,7 +187,7 @@ impl Io {
     /// because their handlers recheck their own deadlines.
     pub(crate) fn on_pause(&mut self, pause: Duration) {
         self.links.on_pause(pause);
-        let locks = self.timers.range(Timer::Lock(CallId(0))..=Timer::Lock(CallId(u64::MAX)));
+        let locks = self.timers.select(|timer, _| matches!(timer, Timer::Lock(_)));
         for (timer, at) in locks.map(|(timer, at)| (*timer, *at)).collect::<Vec<_>>() {
             self.arm(at + pause, timer);
         }

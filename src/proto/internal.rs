@@ -1,5 +1,6 @@
 //! For this project's other crates and tests. Not offered to users: it may change in any release.
 
+pub use crate::id_map::{IdHasher, IdMap};
 use crate::wire::handshake::SessionToken;
 
 /// The inverse of [`SessionToken::new`].

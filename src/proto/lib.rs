@@ -13,6 +13,7 @@ pub mod compression;
 pub mod countdown;
 pub mod fsck;
 pub mod health;
+mod id_map;
 #[doc(hidden)]
 pub mod internal;
 pub mod level;

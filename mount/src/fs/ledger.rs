@@ -6,10 +6,10 @@
 //!
 //! Other releases read this format; see `process/connection.rs` for its version.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 use dfs_client::LossScope;
-use dfs_proto::internal::token_bits;
+use dfs_proto::internal::{IdMap, token_bits};
 use dfs_proto::link::SessionToken;
 use dfs_proto::time::Time;
 use dfs_proto::types::{InodeId, SessionId};
@@ -19,7 +19,7 @@ use super::requests::{Handle, OpenMode};
 /// Divides the page size, so that a kill cannot tear a record that extends the file.
 const RECORD_BYTES: usize = 32;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Key {
     Session(SessionId),
     Handle(Handle),
@@ -82,7 +82,7 @@ pub(crate) struct OpenHandle {
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
     /// Each record with its offset in the file.
-    records: BTreeMap<Key, (u64, Record)>,
+    records: IdMap<Key, (u64, Record)>,
     free_offsets: Vec<u64>,
     writes: VecDeque<(u64, [u8; RECORD_BYTES])>,
 }
@@ -105,12 +105,13 @@ impl Ledger {
     }
 
     pub fn records(&self) -> impl Iterator<Item = Record> {
-        self.records.values().map(|(_, record)| *record)
+        self.records.iter().map(|(_, (_, record))| *record)
     }
 
-    /// The records of losses and inodes.
+    /// The records of losses and inodes, in any order.
     pub fn changes(&self) -> impl Iterator<Item = Record> {
-        self.records.range(Key::Loss(LossScope::Unknown)..).map(|(_, (_, record))| *record)
+        let records = self.records.values().map(|(_, record)| *record);
+        records.filter(|record| matches!(record.key(), Key::Loss(_) | Key::Inode(_)))
     }
 
     pub fn insert(&mut self, record: Record) {

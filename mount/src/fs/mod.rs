@@ -33,6 +33,7 @@ use dfs_client::internal::{
     surviving_data,
 };
 use dfs_client::{Call, Invalidation, Job, JobResult};
+use dfs_proto::internal::IdMap;
 use dfs_proto::limits;
 use dfs_proto::link::{LinkAction, LinkEvent, LinkId};
 use dfs_proto::random::Random;
@@ -121,7 +122,7 @@ pub struct Fs {
     /// The first session's cluster. Another cluster needs another `Fs`.
     cluster: Option<ClusterId>,
     /// In-flight calls that are safe to retry in a new session, by call ID.
-    retryable_calls: BTreeMap<u64, Call>,
+    retryable_calls: IdMap<u64, Call>,
     /// Retryable calls that failed because the session was lost.
     calls_to_retry: Vec<(u64, Call)>,
     /// The argument of [`Fs::enable_jobs`], for later sessions.
@@ -165,7 +166,7 @@ impl Fs {
             sessions_lost: 0,
             links: BTreeSet::new(),
             cluster: None,
-            retryable_calls: BTreeMap::new(),
+            retryable_calls: IdMap::default(),
             calls_to_retry: Vec::new(),
             job_bytes_min: None,
             environment: Environment::default(),

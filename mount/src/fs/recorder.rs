@@ -1,9 +1,10 @@
 //! Notes which records of the [`Ledger`] an input may have changed, so that `handover.rs` need not
 //! check them all.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use dfs_proto::internal::IdMap;
 use dfs_proto::limits;
 use dfs_proto::link::SessionToken;
 use dfs_proto::time::Time;
@@ -25,7 +26,7 @@ pub(super) struct Recorder {
     cached_until: Time,
     pub outdated: Vec<Key>,
     /// The record that the reply to each request may change.
-    by_token: BTreeMap<u64, Key>,
+    by_token: IdMap<u64, Key>,
     /// The requests that flush the whole mount.
     flushes: BTreeSet<u64>,
     /// Files that were written or opened during the current input.

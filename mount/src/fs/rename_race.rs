@@ -25,6 +25,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
+use dfs_proto::internal::IdMap;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
@@ -150,7 +151,7 @@ pub(super) struct RenameRaces {
     clock: u64,
     now: Time,
     /// The thread and the effect of each request in flight.
-    requests: BTreeMap<u64, (u32, Effect)>,
+    requests: IdMap<u64, (u32, Effect)>,
     /// The names under which the kernel may hold each inode.
     names: BTreeMap<(InodeId, Link), Sighting>,
     /// The latest inode of each of those names.

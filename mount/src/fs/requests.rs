@@ -43,7 +43,7 @@ pub enum Privilege {
 }
 
 /// Identifies an in-flight kernel request. Public methods take the bare `u64`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Token(pub u64);
 
 impl Token {
@@ -52,7 +52,7 @@ impl Token {
 }
 
 /// The FUSE file handle of an open file or directory.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Handle(pub u64);
 
 /// Flags of open(2) that the file system needs. The kernel has already checked the access mode.

@@ -11,6 +11,7 @@ use crossbeam_channel::{Receiver, Sender, never};
 use dfs_client::Job;
 use dfs_client::driver::{self, Machine, Task};
 use dfs_proto::activity::Tally;
+use dfs_proto::internal::IdMap;
 use dfs_proto::link::{LinkAction, LinkEvent};
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
@@ -82,7 +83,7 @@ pub struct Server {
     /// `None` if no other process can take over.
     pub(crate) ledger_file: Option<LedgerFile>,
     pub(crate) closures: Receiver<Closure>,
-    requests: BTreeMap<u64, InFlightRequest>,
+    requests: IdMap<u64, InFlightRequest>,
     calls: BTreeMap<u64, Sender<CallResult>>,
     /// Read replies for the workers to send.
     reply_tasks: VecDeque<Task<Server>>,
@@ -138,7 +139,7 @@ impl Server {
             fs,
             ledger_file: None,
             closures: never(),
-            requests: BTreeMap::new(),
+            requests: IdMap::default(),
             calls: BTreeMap::new(),
             reply_tasks: VecDeque::new(),
             driver_options: driver::Options::default(),

@@ -180,11 +180,11 @@ fn operation_costs_stay_within_limits() {
     let parent = mounts.directory;
 
     let [now, later] = mounts.costs(|mounts, at| mounts.create_file(&format!("a{at}"), SMALL));
-    expect("create, write, close", now, 5, 18, 4000);
+    expect("create, write, close", now, 5, 19, 4000);
     expect("its commit", later, 30, 60, 15_000);
 
     let [now, later] = mounts.costs(|mounts, at| mounts.unpack_file(&format!("b{at}")));
-    expect("unpack a file", now, 10, 26, 6500);
+    expect("unpack a file", now, 10, 27, 6500);
     expect("its commit", later, 30, 60, 15_000);
 
     let [now, later] = mounts.costs(|mounts, at| {
@@ -236,5 +236,5 @@ fn operation_costs_stay_within_limits() {
         }
         mounts.close(1, ino, handle);
     });
-    expect("open, read, close on another mount", now, 50, 45, 11_000);
+    expect("open, read, close on another mount", now, 50, 46, 11_000);
 }

@@ -522,7 +522,10 @@ impl CompactionPlanner {
 
     fn first_of(&self, priority: Priority, busy: bool) -> Option<(Time, InodeId, u64)> {
         let first = (priority, Time(0), InodeId(0), 0u64);
-        let &(found, due, ino, slot) = self.scheduled_by_time.range(first..).next()?;
+        // This runs several times per call, and a search is rarely needed.
+        let head = Some(self.scheduled_by_time.first()?).filter(|head| head.0 >= priority);
+        let &(found, due, ino, slot) =
+            head.or_else(|| self.scheduled_by_time.range(first..).next())?;
         let at = if self.is_shutting_down { Time(0) } else { due.max(self.next_idle_start(busy)) };
         (found == Priority::High || self.batch.is_empty()).then_some((at, ino, slot))
     }

@@ -9,8 +9,9 @@
 //! - The close of a reported open is sent when the delegation is returned, so reopening needs no
 //!   message.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
+use dfs_proto::internal::IdMap;
 use dfs_proto::types::InodeId;
 use dfs_proto::wire::namespace::{Op, Query};
 
@@ -41,7 +42,7 @@ struct Open {
 /// The inodes that are open here, or that the leader may believe to be open here.
 #[derive(Debug, Default)]
 pub(crate) struct OpenInodes {
-    inodes: BTreeMap<InodeId, Open>,
+    inodes: IdMap<InodeId, Open>,
     /// Opens and closes are numbered, because their reports can overtake each other.
     last_sequence: u64,
     /// Inodes whose state still has to be reported in the background.
@@ -137,7 +138,7 @@ impl OpenInodes {
     /// them as reported. Closed inodes are not sent, so reopening one needs a new report.
     pub(crate) fn report_all(&mut self) -> Vec<(InodeId, u64)> {
         let mut all = Vec::new();
-        for (ino, open) in &mut self.inodes {
+        for (ino, open) in self.inodes.iter_mut() {
             if open.is_open {
                 open.reported = ReportedToLeader::Yes;
                 all.push((*ino, open.sequence));
@@ -145,6 +146,7 @@ impl OpenInodes {
                 open.reported = ReportedToLeader::Maybe;
             }
         }
+        all.sort_unstable();
         all
     }
 

@@ -178,6 +178,9 @@ impl Drains {
         requests: &InFlightRequests,
         notifications: &mut Notifications,
     ) {
+        if self.drains.is_empty() {
+            return;
+        }
         let mut done = Vec::new();
         for (id, drain) in &mut self.drains {
             let is_ready = match drain.wait {

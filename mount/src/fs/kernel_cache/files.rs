@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use dfs_client::internal::SurvivingData;
+use dfs_proto::internal::IdMap;
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, FileKind, InodeId};
@@ -79,11 +80,12 @@ pub(super) struct Files {
     pub is_old_kernel: bool,
     /// The newest request.
     clock: Token,
-    files: BTreeMap<InodeId, File>,
-    open: BTreeMap<InodeId, OpenFile>,
+    /// Boxed, because a hash table has many empty slots.
+    files: IdMap<InodeId, Box<File>>,
+    open: IdMap<InodeId, OpenFile>,
     /// The open files that a lock grant must check. A recall ends the lease of any other.
     pub unverified: BTreeSet<InodeId>,
-    handles: BTreeMap<Handle, FileHandle>,
+    handles: IdMap<Handle, FileHandle>,
     refreshes: BTreeMap<InodeId, Refresh>,
     /// Files whose refresh may be able to advance.
     ready: Vec<InodeId>,
@@ -96,7 +98,7 @@ pub(super) struct Files {
 
 impl Files {
     pub fn get(&self, ino: InodeId) -> Option<&File> {
-        self.files.get(&ino)
+        self.files.get(&ino).map(Box::as_ref)
     }
 
     pub fn len(&self) -> usize {
@@ -178,7 +180,8 @@ impl Files {
         if attributes.kind != FileKind::File {
             return;
         }
-        let file = self.files.entry(ino).or_insert_with(|| File::new(attributes, self.clock));
+        let file =
+            self.files.entry(ino).or_insert_with(|| File::new(attributes, self.clock).into());
         file.observe(now, self.clock, attributes, source);
         self.refreshes.entry(ino).and_modify(|refresh| refresh.limit(file.size()));
         self.schedule_check(now, ino);
@@ -186,7 +189,7 @@ impl Files {
 
     /// Records an entry that the kernel took from a READDIRPLUS reply.
     pub fn on_listed(&mut self, attributes: &Attributes) {
-        let new = || File::new(attributes, self.clock);
+        let new = || File::new(attributes, self.clock).into();
         let file = self.files.entry(attributes.ino).or_insert_with(new);
         if !self.open.contains_key(&attributes.ino) {
             file.on_size_found(Token::MAX, attributes.size);
@@ -207,7 +210,7 @@ impl Files {
         let open = self.open.entry(ino).or_default();
         if open.direct_writers > 0 && (is_cached || is_mappable) {
             // A write that did not wait for a refresh may have yet to raise the size.
-            self.files.entry(ino).and_modify(File::mark_resized);
+            self.files.entry(ino).and_modify(|file| file.mark_resized());
         }
         self.unverified.insert(ino);
         open.handles += 1;
@@ -224,7 +227,7 @@ impl Files {
 
     /// Adds a handle that an earlier process opened, and drops the file's pages.
     pub fn inherit(&mut self, ino: InodeId, handle: Handle, mode: OpenMode, how: ContentCache) {
-        self.files.insert(ino, File::inherited());
+        self.files.insert(ino, File::inherited().into());
         self.on_opened(ino, handle, mode, how);
         self.refresh(ino, None);
     }
@@ -508,12 +511,12 @@ impl Files {
     }
 
     pub fn on_lease_lost(&mut self, now: Time, ino: InodeId) {
-        self.files.entry(ino).and_modify(File::on_lease_lost);
+        self.files.entry(ino).and_modify(|file| file.on_lease_lost());
         self.schedule_check(now, ino);
     }
 
     pub fn on_all_leases_lost(&mut self, now: Time) {
-        self.files.values_mut().for_each(File::on_lease_lost);
+        self.files.values_mut().for_each(|file| file.on_lease_lost());
         for ino in self.open.keys().copied().collect::<Vec<_>>() {
             self.schedule_check(now, ino);
         }
@@ -536,7 +539,7 @@ impl Files {
 
     pub fn on_notified(&mut self, id: u64) {
         if let Some((ino, waiters)) = self.lock_waits.remove(&id) {
-            self.files.entry(ino).and_modify(File::on_reverted);
+            self.files.entry(ino).and_modify(|file| file.on_reverted());
             for token in waiters {
                 if !self.refresh(ino, Some(token)) {
                     self.released.push_back(Released { token, size: None });

@@ -1,8 +1,7 @@
 //! Tracks in-flight kernel requests and the directory and page locks that the kernel holds for
 //! them. An invalidation that needs one of these locks blocks until the request completes.
 
-use std::collections::BTreeMap;
-
+use dfs_proto::internal::IdMap;
 use dfs_proto::types::{ByteRange, InodeId, Name};
 use dfs_proto::wire::namespace::{AllocateMode, DirectoryEntry};
 
@@ -187,11 +186,11 @@ impl InFlight {
 #[derive(Debug, Default)]
 pub(super) struct InFlightRequests {
     /// The requesting thread and the request, by token.
-    requests: BTreeMap<Token, (u32, InFlight)>,
+    requests: IdMap<Token, (u32, InFlight)>,
     /// Number of requests that hold each directory's lock.
-    locked_directories: BTreeMap<InodeId, usize>,
+    locked_directories: IdMap<InodeId, usize>,
     /// Number of requests that hold page locks, per inode.
-    locked_pages: BTreeMap<InodeId, usize>,
+    locked_pages: IdMap<InodeId, usize>,
     background: usize,
 }
 
@@ -251,10 +250,10 @@ impl InFlightRequests {
 
     /// The writebacks of the file's mapped pages, oldest first.
     pub fn writebacks(&self, file: InodeId) -> impl Iterator<Item = Token> {
-        self.requests.iter().filter_map(move |(token, (_, request))| match *request {
-            InFlight::Write { ino, mapped: true, .. } if ino == file => Some(*token),
-            _ => None,
-        })
+        let writebacks = self.requests.select(move |_, (_, request)| {
+            matches!(*request, InFlight::Write { ino, mapped: true, .. } if ino == file)
+        });
+        writebacks.map(|(token, _)| *token)
     }
 
     /// The oldest request that writes to the file, including writebacks.
@@ -263,7 +262,7 @@ impl InFlightRequests {
             matches!(*request, InFlight::Write { ino, .. } | InFlight::ModifyRange { ino, .. }
                 if ino == file)
         };
-        self.requests.iter().find(|(_, (_, request))| writes(request)).map(|(token, _)| *token)
+        self.requests.select(|_, (_, request)| writes(request)).next().map(|(token, _)| *token)
     }
 
     /// The oldest link, unlink, rename or copy, which may hold the file's inode lock while it waits
@@ -318,7 +317,7 @@ fn directories_locked_by(request: &InFlight) -> impl Iterator<Item = InodeId> + 
 }
 
 /// Decrements a counter and returns whether it reached zero.
-fn decrement(counts: &mut BTreeMap<InodeId, usize>, ino: InodeId) -> bool {
+fn decrement(counts: &mut IdMap<InodeId, usize>, ino: InodeId) -> bool {
     let count = counts.get_mut(&ino).expect("the counter was incremented before");
     *count -= 1;
     let is_zero = *count == 0;

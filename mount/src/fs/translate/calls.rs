@@ -3,9 +3,10 @@
 //! The translator's submodules queue their calls and replies here. [`super::Translator`] receives
 //! the results and dispatches them.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 use dfs_client::Call;
+use dfs_proto::internal::IdMap;
 use dfs_proto::posix::locks::LockKind;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, InodeId, Name};
@@ -31,7 +32,7 @@ pub enum Effect {
 }
 
 /// Identifies an in-flight client call.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct CallId(pub u64);
 
 /// A lock owner, and the handle through which it acquires a lock.
@@ -260,7 +261,7 @@ pub(super) enum Continuation {
 /// The in-flight calls and the queue of pending effects.
 #[derive(Debug)]
 pub(super) struct Calls {
-    continuations: BTreeMap<CallId, Continuation>,
+    continuations: IdMap<CallId, Continuation>,
     next_id: u64,
     effects: VecDeque<Effect>,
     /// Incremented on every possible local or remote modification. Buffered READDIRPLUS attributes
@@ -270,7 +271,7 @@ pub(super) struct Calls {
 
 impl Default for Calls {
     fn default() -> Self {
-        Calls { continuations: BTreeMap::new(), next_id: 1, effects: VecDeque::new(), changes: 0 }
+        Calls { continuations: IdMap::default(), next_id: 1, effects: VecDeque::new(), changes: 0 }
     }
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use dfs_proto::internal::IdMap;
 use dfs_proto::types::{Attributes, Cookie, InodeId};
 use dfs_proto::wire::listing::ListingBound;
 use dfs_proto::wire::namespace::DirectoryEntry;
@@ -50,11 +51,11 @@ pub(crate) struct Batch {
 /// Open handles and lookup counts.
 #[derive(Debug, Default)]
 pub struct Handles {
-    files: BTreeMap<Handle, InodeId>,
+    files: IdMap<Handle, InodeId>,
     streams: BTreeMap<Handle, DirectoryStream>,
-    inodes: BTreeMap<InodeId, OpenInode>,
+    inodes: IdMap<InodeId, OpenInode>,
     /// The kernel's lookup count for each inode.
-    lookups: BTreeMap<InodeId, u64>,
+    lookups: IdMap<InodeId, u64>,
     last_handle: u64,
 }
 
@@ -230,7 +231,7 @@ impl Handles {
         for ino in self.files.values() {
             assert!(self.inodes.contains_key(ino), "the inode of each handle is referenced");
         }
-        for (ino, open) in &self.inodes {
+        for (ino, open) in self.inodes.iter() {
             let handles = self.files.values().filter(|&other| other == ino).count() as u64;
             assert!(
                 open.refs >= handles && open.refs > 0,

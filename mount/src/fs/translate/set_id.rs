@@ -8,9 +8,8 @@
 //! delegation. File capabilities need no handling either: the leader removes them whenever the
 //! file's data changes.
 
-use std::collections::BTreeMap;
-
 use dfs_client::Call;
+use dfs_proto::internal::IdMap;
 use dfs_proto::posix::xattr::{ACCESS_ACL, XattrName};
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId, ROOT, SET_GROUP_ID, SET_USER_ID};
@@ -48,13 +47,13 @@ impl Default for KeepsSetgid {
 /// The modes of inodes that the kernel knows.
 #[derive(Debug)]
 pub(super) struct SetIdBits {
-    inodes: BTreeMap<InodeId, CachedMode>,
+    inodes: IdMap<InodeId, CachedMode>,
     keeps_setgid: KeepsSetgid,
 }
 
 impl SetIdBits {
     pub fn new(keeps_setgid: KeepsSetgid) -> Self {
-        SetIdBits { inodes: BTreeMap::new(), keeps_setgid }
+        SetIdBits { inodes: IdMap::default(), keeps_setgid }
     }
 
     /// Caches attributes unless newer ones are cached. Returns whether setuid or setgid was

@@ -12,9 +12,10 @@
 mod coalesce;
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
+use dfs_proto::internal::IdMap;
 use dfs_proto::level::{Level, Needs};
 use dfs_proto::limits;
 use dfs_proto::posix::pages;
@@ -164,7 +165,7 @@ pub(crate) struct Journal {
     first: u64,
     /// Number of entries in the batch in flight.
     in_flight: usize,
-    by_inode: BTreeMap<InodeId, InodeEntries>,
+    by_inode: IdMap<InodeId, InodeEntries>,
     charge: u64,
     /// Entries that may increase quota usage, as (entry number, bytes). `quota_growth` is their
     /// sum.
