@@ -300,6 +300,11 @@ fn run_and_down_save_before_the_end() {
     assert!(stderr.contains("dfs down --save DIR /tmp/job"), "{stderr}");
     hosts.fails(0, "dfs down --save /tmp/ann/no/disk", 1);
     hosts.ok(0, "dfs down --save /tmp/ann/second");
+    let name = hosts.ok(0, "ls /tmp/ann/second/saves");
+    for directory in ["", "/tmp/job"] {
+        let stderr = hosts.fails(0, &format!("dfs down --save /tmp/ann/second {directory}"), 1);
+        assert!(stderr.contains("no job is running") && stderr.contains(&name), "{stderr}");
+    }
     for name in ["first", "second"] {
         let manifest = hosts.ok(0, &format!("sh -c 'cat /tmp/ann/{name}/saves/*'"));
         assert!(manifest.contains(r#""files":1,"#), "{manifest}");

@@ -34,12 +34,12 @@ pub fn run(options: &Down) -> Result<(), Failure> {
         None => sole_job_directory(&records)?,
     };
     let Some(directory) = directory else {
-        if options.save.is_some() {
-            return Err(Failure::new("nothing was saved, because no job is running here"));
-        }
         if state_dir::running_job_ids().next().is_some() {
             let message = "a job is running, but its record is missing; specify --hosts and DIR";
             return Err(Failure::new(message));
+        }
+        if let Some(target) = &options.save {
+            return Err(save::no_job("here", target));
         }
         print_status(
             "dfs",
@@ -53,7 +53,15 @@ pub fn run(options: &Down) -> Result<(), Failure> {
         records.iter().find(|record| record.point == resolved)
     });
     let directory = record.map_or(directory, |record| record.job.directory.clone());
+    let mount_point = directory.display().to_string();
+    let is_in_use = || {
+        let job_id = state_dir::job_id(&directory);
+        is_mounted(&directory) || state_dir::running_job_ids().any(|id| id == job_id)
+    };
     if let Some(target) = &options.save {
+        if record.is_none() && !is_in_use() {
+            return Err(save::no_job(&format!("at {mount_point} on this machine"), target));
+        }
         save::run(&directory, target)?;
     }
     let has_explicit_hosts = !options.hosts.hosts.is_empty() || options.hosts.hosts_file.is_some();
@@ -65,10 +73,8 @@ pub fn run(options: &Down) -> Result<(), Failure> {
         Some(record) => record.job.ssh.clone(),
         None => Ssh::new(options.hosts.ssh(), &directory),
     };
-    let mount_point = directory.display().to_string();
     if record.is_none() && hosts.is_empty() {
-        let job_id = state_dir::job_id(&directory);
-        if is_mounted(&directory) || state_dir::running_job_ids().any(|id| id == job_id) {
+        if is_in_use() {
             return Err(Failure::new(format!(
                 "{mount_point} is in use, but has no job record; specify the job's hosts with \
                  --hosts, or use `dfs umount` if it is not a job"

@@ -6,6 +6,7 @@ use std::process::{Command, Stdio};
 
 use super::parallel::print_status;
 use super::state_dir::{self, Record};
+use crate::commands::save::repository::Repository;
 use crate::failure::{Failure, error_text};
 
 /// Saves the job at `directory` into `target`. After a failure, the cluster must keep running.
@@ -26,6 +27,24 @@ pub fn run(directory: &Path, target: &Path) -> Result<(), Failure> {
     })?;
     summary.lines().for_each(|line| print_status("dfs", line));
     Ok(())
+}
+
+/// Explains a `--save` that finds no job, typically because it is repeated. It cannot succeed: a
+/// save in `target` may be of an earlier job, and a script would take it for this one's results.
+pub fn no_job(place: &str, target: &Path) -> Failure {
+    let newest = Repository::open(target).ok().and_then(|saves| saves.saves().ok()?.pop());
+    let target = target.display();
+    let advice = match newest {
+        Some(name) => format!(
+            "The newest save in {target} is {name}; if an earlier `dfs down --save` wrote it, the \
+             job's files are there"
+        ),
+        None => format!("No earlier save was found in {target}"),
+    };
+    Failure::new(format!(
+        "nothing was saved: no job is running {place}. {advice}. If the job is still running, run \
+         this on one of its hosts"
+    ))
 }
 
 /// Runs `dfs save` in its own process group, because a job that a signal has ended is saved too.

@@ -19,7 +19,7 @@ mod incremental;
 mod packs;
 mod quotas;
 mod report;
-mod repository;
+pub mod repository;
 pub mod restore;
 mod safeguards;
 mod snapshot;
