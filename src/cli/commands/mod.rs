@@ -63,8 +63,8 @@ pub fn run(global: &Global, command: &ClusterCommand) -> Result<(), Failure> {
         }
         Store::open_in_background(global)?
     };
-    if let Some(here) = mounts::working_directory_in_cluster() {
-        operands::refuse_ambiguous(&store, &TreePath::root().resolve(here.as_os_str())?, command)?;
+    if let Some(here) = mounts::WorkingDirectory::current() {
+        operands::refuse_ambiguous(&store, &here, command)?;
     }
     run_in_session(global, &store, &TreePath::root(), command)
 }

@@ -6,11 +6,13 @@
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 
 use dfs_proto::status::Status;
 
 use crate::args::ClusterCommand;
 use crate::failure::Failure;
+use crate::host::mounts::{Destination, WorkingDirectory};
 use crate::store::{Store, TreePath};
 
 /// What a command does with a path.
@@ -25,6 +27,18 @@ enum Role {
     CreateWithParents,
     /// Deletes it, or files below it.
     Delete,
+}
+
+impl Role {
+    /// Whether the user may have meant a given path.
+    fn makes_sense(self, exists: impl Fn() -> bool, parent_exists: impl Fn() -> bool) -> bool {
+        match self {
+            Role::Read | Role::Change => exists(),
+            Role::Create => parent_exists(),
+            // `rm -rf build` is often run where there is nothing to remove yet.
+            Role::CreateWithParents | Role::Delete => true,
+        }
+    }
 }
 
 /// Returns the command's cluster paths.
@@ -89,11 +103,10 @@ pub fn refuse_implied_root(cwd: &TreePath, command: &ClusterCommand) -> Result<(
     Ok(())
 }
 
-/// Refuses a relative path that makes sense both from the cluster's root and from `here`, the
-/// cluster directory that is this process's working directory through a mount.
+/// Refuses a relative path that makes sense both from the cluster's root and from `here`.
 pub fn refuse_ambiguous(
     store: &Store,
-    here: &TreePath,
+    here: &WorkingDirectory,
     command: &ClusterCommand,
 ) -> Result<(), Failure> {
     let may_exist = |path: &TreePath| {
@@ -101,21 +114,27 @@ pub fn refuse_ambiguous(
     };
     for (text, role) in operands(command) {
         let from_root = TreePath::root().resolve(text)?.absolute();
-        let from_here = here.resolve(text)?.absolute();
-        let is_ambiguous = !text.is_empty()
-            && from_here != from_root
-            && match role {
-                Role::Read | Role::Change => may_exist(&from_here),
-                Role::Create => may_exist(&from_here.parent()),
-                // `rm -rf build` is often run where there is nothing to remove yet.
-                Role::CreateWithParents | Role::Delete => true,
-            };
-        if is_ambiguous {
+        if text.is_empty() || is_absolute(text) {
+            continue;
+        }
+        let other_meaning = match here.resolve(Path::new(text)) {
+            Destination::Cluster(path) => {
+                let path = TreePath::root().resolve(path.as_os_str())?.absolute();
+                let is_ambiguous = path != from_root
+                    && role.makes_sense(|| may_exist(&path), || may_exist(&path.parent()));
+                is_ambiguous.then(|| {
+                    format!("write {} to start at the current directory, or", path.display())
+                })
+            }
+            Destination::Outside(path) => role
+                .makes_sense(|| path.exists(), || path.parent().is_none_or(Path::exists))
+                .then(|| format!("here it is {}, outside the cluster; write", path.display())),
+        };
+        if let Some(other_meaning) = other_meaning {
             return Err(Failure::new(format!(
-                "{}: ambiguous inside a mount; write {} to start at the current directory, or {} \
-                 to start at the root of the cluster",
+                "{}: ambiguous inside a mount; {other_meaning} {} to start at the root of the \
+                 cluster",
                 text.display(),
-                from_here.display(),
                 from_root.display()
             )));
         }

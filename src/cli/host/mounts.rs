@@ -26,11 +26,43 @@ pub fn leads_into_cluster(path: &Path) -> bool {
     mountinfo::read().is_ok_and(|mounts| inside(&mounts, &real).is_some())
 }
 
-/// If the working directory is inside a dfs mount, returns its path in the cluster.
-pub fn working_directory_in_cluster() -> Option<PathBuf> {
-    // Unlike getcwd(3), this also works in a directory that has been removed.
-    let directory = fs::read_link("/proc/self/cwd").ok()?;
-    inside(&mountinfo::read().ok()?, &directory)
+/// A working directory inside a dfs mount.
+pub struct WorkingDirectory {
+    mounts: Vec<MountEntry>,
+    path: PathBuf,
+}
+
+/// Where a local path leads.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Destination {
+    /// To this path in the cluster.
+    Cluster(PathBuf),
+    /// To this local path, which is in no dfs mount.
+    Outside(PathBuf),
+}
+
+impl WorkingDirectory {
+    /// Returns `None` if this process is not in a dfs mount.
+    pub fn current() -> Option<Self> {
+        // Unlike getcwd(3), this also works in a directory that has been removed.
+        let path = fs::read_link("/proc/self/cwd").ok()?;
+        let mounts = mountinfo::read().ok()?;
+        inside(&mounts, &path).is_some().then_some(WorkingDirectory { mounts, path })
+    }
+
+    /// Resolves a relative path as other programs do, except that it follows no symbolic links. At
+    /// the mount point, `..` leaves the mount, whichever directory of the cluster is mounted there.
+    pub fn resolve(&self, relative: &Path) -> Destination {
+        let mut local = self.path.clone();
+        for part in relative.components() {
+            match part {
+                Component::ParentDir => _ = local.pop(),
+                Component::CurDir => {}
+                part => local.push(part),
+            }
+        }
+        inside(&self.mounts, &local).map_or(Destination::Outside(local), Destination::Cluster)
+    }
 }
 
 /// Whether dfs is mounted at `point`, even if another mount hides it.
@@ -60,5 +92,21 @@ mod tests {
         assert_eq!(inside("/m/a/b").as_deref(), Some("/a/b"));
         assert_eq!(inside("/m").as_deref(), Some("/"));
         assert_eq!(inside("/a"), None);
+    }
+
+    #[test]
+    fn parent_of_a_mount_point_is_outside() {
+        let mounts = mountinfo::parse(
+            b"1 0 8:1 / / rw - ext4 a rw\n2 1 0:5 /project /mnt/p rw - fuse.dfs-mount dfs rw\n",
+        );
+        let here = WorkingDirectory { mounts, path: "/mnt/p/src".into() };
+        for (relative, expected) in [
+            ("./x", Destination::Cluster("/project/src/x".into())),
+            ("../x", Destination::Cluster("/project/x".into())),
+            ("../../x", Destination::Outside("/mnt/x".into())),
+            ("../../p/x", Destination::Cluster("/project/x".into())),
+        ] {
+            assert_eq!(here.resolve(Path::new(relative)), expected, "{relative}");
+        }
     }
 }

@@ -75,6 +75,10 @@ fn relative_paths_with_two_meanings_are_refused_in_a_mount() {
         let shows = |path| error.contains(&format!(" {path} to start"));
         assert!(shows(from_here) && shows(from_root), "{line}: {error}");
     }
+    for (directory, path) in [(mount.path(), "../build"), (project.as_path(), "../../build")] {
+        let error = dfs_in(directory, &cluster, &["rm", "-r", path]).failed();
+        assert!(error.contains("/build, outside the cluster; write /build to start"), "{error}");
+    }
     assert_eq!(dfs_in(&project, &cluster, &["ls"]).text(), "build\nproject\nresults\n");
 
     // Each of these has only one meaning.
