@@ -56,7 +56,9 @@ impl Activity {
         received: Time,
         failure: Option<Status>,
     ) {
-        if let Some(status) = failure {
+        // A client may first offer only a chunk's hash. It sends the data if the node lacks it.
+        let is_probe = (operation, failure) == (Operation::Store, Some(Status::UnknownChunk));
+        if let Some(status) = failure.filter(|_| !is_probe) {
             self.tallies[operation as usize].fail(status);
         }
         // Bounds the list even if the driver never calls `end_iteration`.
@@ -252,6 +254,18 @@ mod tests {
         let [(Operation::Store, tally)] = &operations[..] else { panic!("{operations:?}") };
         assert_eq!(tally.latency.mean(), Duration::from_millis(2));
         assert_eq!(tally.failures, [(Status::Full, 1)]);
+    }
+
+    #[test]
+    fn unknown_chunk_is_a_failure_only_for_a_fetch() {
+        let mut activity = Activity::new(Time(0));
+        for operation in [Operation::Store, Operation::Fetch] {
+            activity.on_reply(Time(0), operation, Time(0), Some(Status::UnknownChunk));
+        }
+        activity.end_iteration(Time(0));
+        for (operation, tally) in activity.operations() {
+            assert_eq!(tally.failures.len(), usize::from(operation == Operation::Fetch));
+        }
     }
 
     #[test]
