@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, Sender, after, bounded, never, select, tick, unbounded};
 use dfs_client::driver;
 use dfs_proto::cluster::map::ClusterMap;
-use dfs_proto::health::{Code, Problem, count};
+use dfs_proto::health::{self, Code, Problem, Severity, count};
 use dfs_proto::limits;
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
@@ -317,6 +317,14 @@ fn check_exposure(http: &Address, nodes: &[Address], has_secret: bool) -> Result
         ));
     }
     Ok(())
+}
+
+/// Describes a cluster that responds but opens no session, for example because it has no leader.
+fn why_not_serving(report: &StatusReport) -> String {
+    let problems = health::problems(report, None);
+    let worst = problems.first().filter(|worst| worst.code.severity() > Severity::Note);
+    let why = worst.map_or("see `dfs status`", |worst| &worst.text);
+    format!("a node responds, but does not serve files: {why}")
 }
 
 fn listen_when_free(http: &Address) -> HttpServer {
@@ -671,7 +679,8 @@ impl MountProcess {
             if !is_unavailable(status) {
                 return Err(failed(status));
             }
-            match self.status()?.and_then(|report| next_cluster::restore_problem(&report)) {
+            let report = self.status()?;
+            match report.as_deref().and_then(next_cluster::restore_problem) {
                 // The wait is for a cluster that does not respond. This one is making progress.
                 Some(Problem { code: Code::Restoring, text }) => {
                     mounting::print_notice(&text);
@@ -679,7 +688,9 @@ impl MountProcess {
                     continue;
                 }
                 Some(Problem { text, .. }) if timeout.is_over() => return Err(text),
-                None if timeout.is_over() => return Err(failed(status)),
+                None if timeout.is_over() => {
+                    return Err(report.as_deref().map_or_else(|| failed(status), why_not_serving));
+                }
                 _ => {}
             }
             if !mem::replace(&mut warned, true) {

@@ -510,3 +510,22 @@ fn fstab_mount_waits_for_cluster() {
     assert!(lines[0].starts_with("fuse.dfs-mount") && lines[0].contains("noatime"), "{stdout}");
     assert!(lines[0].contains(&address) && lines[1] == "hello", "{stdout}");
 }
+
+#[test]
+fn failed_mount_reports_what_a_responding_node_waits_for() {
+    require!(Fuse);
+    let temp = TempDir::new();
+    let alone = format!("127.0.0.1:{}", dfs_test_support::free_port());
+    let nobody = format!("unix:{}/nobody", temp.path().display());
+    let arguments = ["--listen", &alone, "--join", &nobody, "--memory", "64MiB"];
+    let _node = dfs_test_support::StartingNode::spawn(&arguments, &temp.path().join("log"));
+    wait_until(Duration::from_secs(30), "the node listens", || {
+        std::net::TcpStream::connect(&alone).is_ok()
+    });
+    let point = temp.path().join("point");
+    fs::create_dir(&point).unwrap();
+    let mut mount = dfs_test_support::command("dfs-mount");
+    let output = mount.args(["--nodes", &alone]).arg(point).output().unwrap();
+    let text = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && text.contains("no cluster yet: waiting for"), "{text}");
+}
