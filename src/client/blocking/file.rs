@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use dfs_proto::posix::xattr::XattrFlags;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, ByteRange, FileKind, InodeId};
 use dfs_proto::wire::namespace::{NewKind, Op, OpReply, Query, QueryReply, SetAttributes, WriteAt};
@@ -99,6 +100,11 @@ impl OpenOptions {
             let found = self.find(client, path)?;
             if found.kind == FileKind::Symlink {
                 return Err(Status::Loop);
+            }
+            // The blocking client does not cache lookups, so the flag is current.
+            let is_in_snapshot = found.xattrs.has(XattrFlags::IN_SNAPSHOT);
+            if can_write && is_in_snapshot && found.kind == FileKind::File {
+                return Err(Status::ReadOnly);
             }
             client.open_inode(&found)
         };

@@ -118,6 +118,20 @@ fn a_trailing_slash_never_names_a_file() {
     client.remove(b"/b/").unwrap();
 }
 
+#[test]
+fn files_in_snapshots_open_only_for_reading() {
+    let options = dfs_test_support::Options { extra: vec!["--one-release"], ..Default::default() };
+    let cluster = Cluster::start_with(1, options);
+    let client = connect(&cluster);
+    client.mkdir(b"/d", 0o755).unwrap();
+    client.put(b"/d/f", &mut &b"content"[..]).unwrap();
+    client.snapshot(b"/d", dfs::types::Name::new("s").unwrap()).unwrap();
+    let open = |path: &[u8]| OpenOptions::new().write(true).open(&client, path).map(drop);
+    assert_eq!(open(b"/d/.snap/s/f").unwrap_err().status, Status::ReadOnly);
+    assert_eq!(io::read_to_string(client.open(b"/d/.snap/s/f").unwrap()).unwrap(), "content");
+    open(b"/d/f").unwrap();
+}
+
 /// More than the client's write buffer holds, and then through the one position of the file.
 #[test]
 fn concurrent_writers_wait_their_turn_and_time_out_together() {
