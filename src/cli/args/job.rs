@@ -43,6 +43,12 @@ pub struct Start {
     /// Store the data compressed (LZ4), as with `dfs-mount -o compress`
     #[arg(long)]
     pub compress: bool,
+    /// Options for every mount, as for `dfs-mount -o`, such as cache=1GiB
+    #[arg(short = 'o', long, value_name = "OPT,...")]
+    pub mount_options: Vec<String>,
+    /// An option of `dfs-node` for every node, without its dashes, such as replicas=3; repeatable
+    #[arg(long = "node-option", value_name = "NAME[=VALUE]")]
+    pub node_options: Vec<String>,
     /// Start even if up to N hosts are unreachable or fail to join
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub allow_missing: usize,
@@ -92,6 +98,22 @@ pub struct Down {
     /// The directory given to `dfs up` [default: the only job on this machine]
     #[arg(value_name = "DIR", help_heading = None)]
     pub directory: Option<PathBuf>,
+}
+
+impl Start {
+    /// Returns the arguments of `dfs-node` that are the same on all hosts.
+    pub fn node_arguments(&self) -> Vec<String> {
+        let mut arguments = vec![format!("--count={}", self.count)];
+        arguments.extend(self.memory.map(|size| format!("--memory={}", size.0)));
+        arguments.extend(self.node_options.iter().map(|option| format!("--{option}")));
+        arguments
+    }
+
+    /// Returns the arguments of `dfs-mount` that are the same on all hosts.
+    pub fn mount_arguments(&self) -> Vec<String> {
+        let options = self.mount_options.iter().map(|list| format!("-o={list}"));
+        options.chain(self.compress.then(|| "--compress".into())).collect()
+    }
 }
 
 impl HostOptions {

@@ -218,6 +218,22 @@ fn up_starts_several_nodes_per_host() {
 }
 
 #[test]
+fn up_passes_on_mount_and_node_options() {
+    require!(Fuse, NetworkNamespaces, Fusermount, Ip, Procps, Sshd, UtilLinux);
+    let hosts = Hosts::start(2);
+    for option in ["-o", "--node-option"] {
+        let stderr = hosts.fails(0, &format!("{UP} a,b {option} nonsense /tmp/job"), 1);
+        assert!(stderr.contains("nonsense'"), "{stderr}");
+        hosts.assert_nothing_left();
+    }
+    hosts.ok(0, &format!("{UP} a,b -o cache=32MiB,noexec --node-option replicas=1 /tmp/job"));
+    assert!(hosts.ok(1, "grep /tmp/job /proc/mounts").contains("noexec"));
+    assert!(hosts.ok(1, "pgrep -a -x dfs-node").contains(" --replicas=1"));
+    hosts.ok(0, "dfs down");
+    hosts.assert_nothing_left();
+}
+
+#[test]
 fn works_with_customized_ssh_logins() {
     require!(Fuse, NetworkNamespaces, Fusermount, Ip, Procps, Sshd, UtilLinux);
     let hosts = Hosts::start(2);

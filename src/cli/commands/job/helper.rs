@@ -153,11 +153,11 @@ impl Helper {
     fn handle(&mut self, request: Request) -> Result<Reply, String> {
         match request {
             Request::Claim { job, own, secret, mounts } => self.claim(job, own, &secret, mounts)?,
-            Request::Lend { join, memory, count, network, port, peer } => {
+            Request::Lend { join, arguments, network, port, peer } => {
                 let address = network::listen_address(network.as_deref(), peer)?;
-                return self.start_node(join, memory, count, address, port).map(Reply::Lends);
+                return self.start_node(join, &arguments, address, port).map(Reply::Lends);
             }
-            Request::Mount { nodes, compress } => self.mount(&nodes, compress)?,
+            Request::Mount { nodes, arguments } => self.mount(&nodes, &arguments)?,
             Request::Attach { pbs_job } => {
                 for pid in self.state_dir.all_processes() {
                     scheduler::attach_to_pbs_job(&pbs_job, pid)?;
@@ -221,12 +221,11 @@ impl Helper {
         })
     }
 
-    /// Starts `count` nodes, waits until all are members, and returns the first one's address.
+    /// Starts the nodes, waits until all are members, and returns the first one's address.
     fn start_node(
         &self,
         join: Option<Address>,
-        memory: Option<u64>,
-        count: u16,
+        arguments: &[String],
         address: IpAddr,
         port: u16,
     ) -> Result<Address, String> {
@@ -242,8 +241,7 @@ impl Helper {
                 command.arg("--join").arg(bootstrap_node.to_string())
             }
         };
-        command.args(memory.map(|bytes| format!("--memory={bytes}")));
-        command.arg(format!("--count={count}"));
+        command.args(arguments);
         command.stdin(Stdio::null()).stdout(Stdio::piped());
         command.stderr(File::create(&log).map_err(failed)?);
         // Start a new session, so that the node outlives this terminal or connection.
@@ -285,7 +283,7 @@ impl Helper {
     /// Returns the node's last log message, which explains why it exited or cannot join.
     fn last_log_message(&self) -> String {
         let log = read_lossy(self.state_dir.node_log()).unwrap_or_default();
-        let line = log.trim_end().lines().last().unwrap_or("no log output");
+        let line = error_line(&log).unwrap_or("no log output");
         let before = ["dfs-node: ", "no cluster yet, trying again: "];
         let words = before.iter().find_map(|before| Some(line.split_once(before)?.1));
         words.unwrap_or(line).to_string()
@@ -300,14 +298,14 @@ impl Helper {
         }
     }
 
-    fn mount(&self, nodes: &[Address], compress: bool) -> Result<(), String> {
+    fn mount(&self, nodes: &[Address], arguments: &[String]) -> Result<(), String> {
         network::check_reachable(nodes)?;
         let record = self.state_dir.record().ok_or("the job's state directory is missing")?;
         let list = nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
         let mut command = Command::new(program("dfs-mount"));
         command.arg("--secret-file").arg(self.state_dir.secret());
         command.arg("--log-file").arg(self.state_dir.mount_log());
-        command.args(compress.then_some("--compress"));
+        command.args(arguments);
         command.args(["--nodes", &list]).arg("--").arg(&record.point).stdin(Stdio::null());
         let output = command
             .output()
@@ -316,7 +314,7 @@ impl Helper {
             return Ok(());
         }
         let stderr = String::from_utf8_lossy(&output.stderr);
-        let line = stderr.trim_end().lines().last().unwrap_or("dfs-mount failed");
+        let line = error_line(&stderr).unwrap_or("dfs-mount failed");
         Err(line.trim_start_matches("dfs-mount: ").to_string())
     }
 
@@ -368,6 +366,13 @@ impl Helper {
     fn remove_created_directories(&self) {
         self.state_dir.record().iter().for_each(|record| remove_directories(&record.made));
     }
+}
+
+/// Returns the line of a program's stderr that says why it failed. That is the last one, except
+/// that a usage error is followed by advice.
+fn error_line(stderr: &str) -> Option<&str> {
+    let usage_error = stderr.lines().find_map(|line| line.strip_prefix("error: "));
+    usage_error.or_else(|| stderr.trim_end().lines().last())
 }
 
 /// Returns the path of a binary in the same directory as this executable.

@@ -43,8 +43,8 @@ pub enum Request {
     Lend {
         /// The node to join, or `None` to bootstrap the cluster.
         join: Option<Address>,
-        memory: Option<u64>,
-        count: u16,
+        /// Further arguments of `dfs-node`.
+        arguments: Vec<String>,
         network: Option<String>,
         port: u16,
         /// Another host's address, used to choose a local address that routes to it.
@@ -53,8 +53,8 @@ pub enum Request {
     /// Mount the cluster of these nodes.
     Mount {
         nodes: Vec<Address>,
-        #[serde(default)]
-        compress: bool,
+        /// Further arguments of `dfs-mount`.
+        arguments: Vec<String>,
     },
     /// Attach the node and the mount to this PBS job.
     Attach { pbs_job: String },

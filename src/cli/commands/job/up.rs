@@ -151,7 +151,8 @@ impl Startup<'_> {
             // A mount contacts the first node in its list, so put the local node first.
             let mut nodes = nodes.clone();
             nodes.sort_by_key(|node| Some(node) != member.node.as_ref());
-            member.session.request(&Request::Mount { nodes, compress: self.options.compress })?;
+            let arguments = self.options.mount_arguments();
+            member.session.request(&Request::Mount { nodes, arguments })?;
             let node = member.node.as_ref();
             let node_text = node.map_or("no node".into(), |node| format!("{role} at {node}"));
             print_status(&member.name, &format!("{node_text}, mounted {display_path}"));
@@ -238,11 +239,11 @@ impl Startup<'_> {
     fn start_nodes(&mut self) -> Result<(), Failure> {
         let addresses: Vec<Option<IpAddr>> =
             self.members.iter().map(|member| member.session.greeting.address).collect();
-        let Start { memory, count, network, port, .. } = self.options;
+        let Start { network, port, .. } = self.options;
+        let arguments = self.options.node_arguments();
         let request = |join, peer| Request::Lend {
             join,
-            memory: memory.map(|size| size.0),
-            count: *count,
+            arguments: arguments.clone(),
             network: network.clone(),
             port: port.unwrap_or(0),
             peer,
