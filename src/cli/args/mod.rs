@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::{Args, Parser, Subcommand, ValueHint};
+use clap::{Arg, ArgAction, Args, Parser, Subcommand, ValueHint};
 use dfs_proto::types::{Address, ChunkHash};
 use dfs_proto::wire::access::Access;
 use dfs_runtime::options::{self, LogFormat};
@@ -184,6 +184,7 @@ pub enum ClusterCommand {
         paths: Vec<OsString>,
     },
     /// List a directory, one name per line
+    #[command(disable_help_flag = true, args = human_readable_flags())]
     Ls {
         /// Show which nodes store each file
         #[arg(long = "where")]
@@ -233,6 +234,7 @@ pub enum ClusterCommand {
     #[command(after_help = DIFF_HELP)]
     Diff { old: OsString, new: OsString },
     /// Show the total size of directories and their contents
+    #[command(disable_help_flag = true, args = human_readable_flags())]
     Du {
         #[arg(required = true, value_name = "PATH")]
         paths: Vec<OsString>,
@@ -257,6 +259,7 @@ pub enum ClusterCommand {
     /// Show where a file's data is stored, one line per extent
     Locate { path: OsString },
     /// Show size and free space after replication
+    #[command(disable_help_flag = true, args = human_readable_flags())]
     Df,
     /// Show health, nodes, voters, leader and memory
     #[command(after_help = STATUS_HELP)]
@@ -422,6 +425,15 @@ pub enum Debug {
         #[arg(long)]
         node: Option<String>,
     },
+}
+
+/// Frees `-h` for the meaning that it has in ls(1), du(1) and df(1). It is ignored, because sizes
+/// always have units.
+fn human_readable_flags() -> [Arg; 2] {
+    [
+        Arg::new("human-readable").short('h').action(ArgAction::SetTrue).hide(true),
+        Arg::new("help").long("help").action(ArgAction::Help).help("Print help"),
+    ]
 }
 
 /// Parses a command line, and adds tips to the errors for common mistakes.
@@ -605,6 +617,15 @@ mod tests {
                 .is_ok(),
                 "{line}"
             );
+        }
+    }
+
+    #[test]
+    fn short_h_means_human_readable_as_in_coreutils() {
+        for command in ["ls -l", "du /a", "df"] {
+            assert!(parse(&format!("dfs {command} -h")).is_ok(), "{command}");
+            let help = parse(&format!("dfs {command} --help")).unwrap_err();
+            assert_eq!(help.kind(), ErrorKind::DisplayHelp, "{command}");
         }
     }
 
