@@ -5,6 +5,9 @@ use std::str::FromStr;
 #[cfg(feature = "programs")]
 use tracing_subscriber::fmt::writer::{BoxMakeWriter, MakeWriterExt};
 
+#[cfg(feature = "programs")]
+use super::syslog::Syslog;
+
 /// The format of log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LogFormat {
@@ -48,21 +51,21 @@ pub fn init_logging(
     install(level, format, writer)
 }
 
-/// Like [`init_logging`], but logs to syslog as well as stderr. Text lines start with `instance`,
+/// Like [`init_logging`], but logs to syslog as well as stderr. Each line names `mount_point`,
 /// which tells several processes of one program apart.
 #[cfg(feature = "programs")]
 pub fn init_syslog(
     level: &str,
     format: LogFormat,
     program: &str,
-    instance: &str,
+    mount_point: &str,
 ) -> Result<(), String> {
-    let mut prefix = format!("{program}[{}]: ", std::process::id());
-    if format == LogFormat::Text {
-        prefix += &format!("{instance}: ");
-    }
-    let syslog = super::syslog::Syslog::new("/dev/log".into(), prefix)
-        .map_err(|error| format!("cannot create a socket for syslog: {error}"))?;
+    let tag = format!("{program}[{}]", std::process::id());
+    let syslog = match format {
+        LogFormat::Text => Syslog::for_text("/dev/log".into(), &tag, mount_point),
+        LogFormat::Json => Syslog::for_json("/dev/log".into(), &tag, mount_point),
+    };
+    let syslog = syslog.map_err(|error| format!("cannot create a socket for syslog: {error}"))?;
     install(level, format, BoxMakeWriter::new(syslog.and(std::io::stderr)))
 }
 
