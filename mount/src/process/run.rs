@@ -13,6 +13,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, ExitCode};
+use std::ptr::null_mut;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -80,6 +81,8 @@ const HTTP_RETRY: Duration = Duration::from_millis(100);
 const GUARD_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How often a mount whose cluster was replaced checks on the new one.
 const NEXT_CLUSTER_RETRY: Duration = Duration::from_secs(1);
+/// How often to call [`return_idle_memory`].
+const DECAY_INTERVAL: Duration = Duration::from_secs(1);
 const INTERRUPTED: &str = "interrupted before the mount was usable";
 /// The name under which a `--supervised` process waits for a signal after it was replaced.
 const REPLACED: &CStr = c"dfs-replaced";
@@ -196,6 +199,17 @@ fn start(mut args: Args, extra: ExtraArgs) -> Result<(), String> {
         }
         (result, _) => result.inspect_err(|message| tracing::error!("{message}")),
     }
+}
+
+/// Lets jemalloc return the pages that have been free for `dirty_decay_ms`. On its own it checks
+/// only during allocations, which an idle mount hardly makes. Its background threads are no
+/// alternative, because they do not survive the fork into the background.
+#[expect(unsafe_code, reason = "calls the allocator")]
+fn return_idle_memory() {
+    // 4096 stands for all arenas (`MALLCTL_ARENAS_ALL`).
+    let name = c"arena.4096.decay";
+    // SAFETY: the name ends with NUL, and this control has no value.
+    unsafe { tikv_jemalloc_sys::mallctl(name.as_ptr(), null_mut(), null_mut(), null_mut(), 0) };
 }
 
 /// Warns if the mount hides existing entries of the mount point.
@@ -503,6 +517,7 @@ impl MountProcess {
             mounting::print_notice(&format!("{point}: already taken over; ignoring the signal"));
         }
         let guard_check = tick(GUARD_CHECK_INTERVAL);
+        let decay = tick(DECAY_INTERVAL);
         let ended = mounted.session.ended.clone();
         let callers = mounted.shared.as_ref().map_or_else(never, |shared| shared.callers.clone());
         if let Some(reason) = map.why_degraded() {
@@ -527,6 +542,10 @@ impl MountProcess {
                 }
                 recv(guard_check) -> _ => {
                     shared.iter_mut().for_each(Shared::check_guard);
+                    continue;
+                }
+                recv(decay) -> _ => {
+                    return_idle_memory();
                     continue;
                 }
                 recv(self.cluster_lost) -> reason => {
