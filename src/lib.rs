@@ -1,19 +1,26 @@
 //! Client library for dfs, a shared in-memory file system: a `/dev/shm` that spans machines.
 //!
 //! ```no_run
-//! use std::io::{Read, Seek, SeekFrom};
+//! use std::io::{self, Read, Seek, SeekFrom, Write};
 //!
-//! use dfs::client::{Client, Options};
+//! fn main() -> io::Result<()> {
+//!     let fs = dfs::FileSystem::discover()?; // Finds the cluster as `dfs` does.
+//!     fs.create_dir_all("/job/output")?;
+//!     fs.write("/job/greeting", "hello, world")?; // Returns once replicated.
 //!
-//! fn main() -> std::io::Result<()> {
-//!     let client = Client::discover(Options::default())?; // Finds the cluster as `dfs` does.
-//!     client.put(b"/greeting", &mut "hello, world".as_bytes())?; // Returns once replicated.
-//!
-//!     let mut file = client.open(b"/greeting")?;
+//!     let mut file = fs.open("/job/greeting")?;
 //!     let mut text = String::new();
 //!     file.seek(SeekFrom::End(-5))?;
 //!     file.read_to_string(&mut text)?;
 //!     assert_eq!(text, "world");
+//!
+//!     let mut log = fs.create("/job/output/log")?;
+//!     io::copy(&mut io::stdin(), &mut log)?;
+//!     log.flush()?; // Reports any error of the buffered writes.
+//!
+//!     for entry in fs.read_dir("/job")? {
+//!         println!("{}", entry?.name);
+//!     }
 //!     Ok(())
 //! }
 //! ```
@@ -25,11 +32,12 @@
 //! let nodes = ["10.0.0.1:7400".parse()?, "10.0.0.2:7400".parse()?];
 //! let secret = Some(dfs::secret::SecretFile::open("dfs.secret".as_ref())?);
 //! let client = Client::connect(&nodes, Options { secret, ..Options::default() })?;
+//! let fs = dfs::FileSystem::from(client);
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! [`Client`] can also list, rename and remove files, and report the cluster's status. Dropping it
-//! closes its session. `examples/put_get.rs` is a complete program.
+//! A [`Client`] is the session below a [`FileSystem`]. It takes paths as bytes, and can also fork
+//! directories, set quotas and report the cluster's status. `examples/put_get.rs` uses it directly.
 //!
 //! This package also builds the `dfs` command. To leave out the command's dependencies:
 //!
@@ -44,7 +52,7 @@ mod compat;
 pub use compat::*;
 #[doc(inline)]
 pub use {
-    dfs_client::{self as client, Client},
+    dfs_client::{self as client, Client, File, FileSystem, OpenOptions, Writer},
     dfs_proto::{status, types},
     dfs_runtime::secret,
 };

@@ -1,5 +1,6 @@
 //! The dfs client. A [`Client`] is a session with a cluster. It transfers whole files, changes
 //! directories, and opens a [`File`] for random access. Errors convert to [`std::io::Error`].
+//! [`FileSystem`] wraps a client in the interface of [`std::fs`].
 #![deny(unsafe_code)]
 
 pub mod blocking;
@@ -29,6 +30,10 @@ mod writeback;
 pub use self::blocking::error::Error;
 #[doc(inline)]
 pub use self::blocking::file::{File, OpenOptions};
+#[doc(inline)]
+pub use self::blocking::file_system::FileSystem;
+#[doc(inline)]
+pub use self::blocking::writer::Writer;
 #[doc(inline)]
 pub use self::blocking::{Client, Options, ReadDir, Walk, WalkEntry};
 #[doc(hidden)]

@@ -1,6 +1,8 @@
 //! Error codes. One table defines each code's stable wire number, the errno that applications see,
 //! and its message.
 
+use std::io;
+
 use serde::{Deserialize, Serialize};
 
 use crate::level::{Level, VariantFallback};
@@ -172,6 +174,17 @@ impl std::fmt::Display for Status {
 }
 
 impl std::error::Error for Status {}
+
+/// The kind is that of the errno that a mount would return. The status is the payload.
+impl From<Status> for io::Error {
+    fn from(status: Status) -> Self {
+        match io::Error::from_raw_os_error(status.errno()).kind() {
+            // `write_all` and the like would repeat a call that may have taken effect.
+            io::ErrorKind::Interrupted => io::Error::other(status),
+            kind => io::Error::new(kind, status),
+        }
+    }
+}
 
 #[cfg(test)]
 mod tests {

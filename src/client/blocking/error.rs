@@ -23,11 +23,7 @@ impl std::error::Error for Error {}
 /// The kind is that of the errno that a mount would return. The original error is the payload.
 impl From<Error> for io::Error {
     fn from(error: Error) -> Self {
-        match io::Error::from_raw_os_error(error.status.errno()).kind() {
-            // `write_all` and the like would repeat a call that may have taken effect.
-            io::ErrorKind::Interrupted => io::Error::other(error),
-            kind => io::Error::new(kind, error),
-        }
+        io::Error::new(io::Error::from(error.status).kind(), error)
     }
 }
 

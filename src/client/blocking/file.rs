@@ -1,9 +1,10 @@
 //! Open files, with the interface of [`std::fs::File`].
 
 use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::ops::Deref;
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use dfs_proto::posix::xattr::XattrFlags;
@@ -89,6 +90,14 @@ impl OpenOptions {
     /// Opens a regular file. Symbolic links are not followed anywhere in the path, and `..` is
     /// refused.
     pub fn open<'a>(&self, client: &'a Client, path: &[u8]) -> Result<File<'a>, Error> {
+        self.open_on(ClientRef::Borrowed(client), path)
+    }
+
+    pub(super) fn open_on<'a>(
+        &self,
+        client: ClientRef<'a>,
+        path: &[u8],
+    ) -> Result<File<'a>, Error> {
         let context = context("open", path);
         let can_write = self.write || self.append;
         let changes = self.truncate || self.create || self.create_new;
@@ -97,7 +106,7 @@ impl OpenOptions {
             return Err(context(Status::InvalidArgument));
         }
         let open = || {
-            let found = self.find(client, path)?;
+            let found = self.find(&client, path)?;
             if found.kind == FileKind::Symlink {
                 return Err(Status::Loop);
             }
@@ -108,9 +117,10 @@ impl OpenOptions {
             }
             client.open_inode(&found)
         };
+        let ino = retry_if_stale(open).map_err(&context)?;
         let file = File {
             client,
-            ino: retry_if_stale(open).map_err(&context)?,
+            ino,
             path: path.to_vec(),
             can_read: self.read,
             can_write,
@@ -145,12 +155,30 @@ impl OpenOptions {
     }
 }
 
+/// How a file refers to its client.
+pub(super) enum ClientRef<'a> {
+    Borrowed(&'a Client),
+    Shared(Arc<Client>),
+}
+
+impl Deref for ClientRef<'_> {
+    type Target = Client;
+
+    fn deref(&self) -> &Client {
+        match self {
+            ClientRef::Borrowed(client) => client,
+            ClientRef::Shared(client) => client,
+        }
+    }
+}
+
 /// An open file. It stays usable if it is unlinked, and is closed when it is dropped.
 ///
 /// Nothing is buffered: a read sees all writes that have completed on any machine, and a write is
 /// replicated when it returns. Each call therefore takes a round trip, and transfers up to 1 MiB.
-/// Use [`BufReader`](io::BufReader) or [`BufWriter`](io::BufWriter) for small transfers, and
-/// [`Client::get`] or [`Client::put`] for whole files. Permission bits are not checked.
+/// For small transfers, such as those of [`io::copy`], use a [`BufReader`](io::BufReader) or
+/// [`BufWriter`](io::BufWriter) of that capacity. Whole files are faster with [`Client::get`],
+/// [`Client::put`] or a [`Writer`](crate::Writer). Permission bits are not checked.
 ///
 /// ```no_run
 /// # fn patch(client: &dfs_client::Client) -> std::io::Result<()> {
@@ -168,8 +196,8 @@ impl OpenOptions {
 /// # }
 /// ```
 pub struct File<'a> {
-    client: &'a Client,
-    ino: InodeId,
+    pub(super) client: ClientRef<'a>,
+    pub(super) ino: InodeId,
     /// For error messages.
     path: Vec<u8>,
     can_read: bool,
@@ -239,7 +267,7 @@ impl File<'_> {
         result.map_err(|status| self.error(verb, status))
     }
 
-    fn error(&self, verb: &str, status: Status) -> Error {
+    pub(super) fn error(&self, verb: &str, status: Status) -> Error {
         if matches!(status, Status::TimedOut | Status::Unavailable) {
             self.timeouts.fetch_add(1, Ordering::Relaxed);
         }

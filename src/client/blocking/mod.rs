@@ -7,12 +7,14 @@ mod access;
 mod discovery;
 pub(crate) mod error;
 pub(crate) mod file;
+pub(crate) mod file_system;
 mod lookup;
 mod machine;
 mod permissions;
 mod quotas;
 mod read_dir;
 mod subtrees;
+pub(crate) mod writer;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{Read, Write};
@@ -109,6 +111,38 @@ impl Pending {
     /// Waits for the reply. Fails if there is no progress within the operation timeout.
     pub fn wait(self) -> Result<Reply, Status> {
         self.0.recv().unwrap_or(Err(Status::ShuttingDown))
+    }
+}
+
+/// Sequential writes to a file from offset 0, several of which are in flight at a time.
+struct WritePipeline {
+    ino: InodeId,
+    /// Where the next piece starts.
+    offset: u64,
+    in_flight: VecDeque<Pending>,
+}
+
+impl WritePipeline {
+    fn new(ino: InodeId) -> Self {
+        WritePipeline { ino, offset: 0, in_flight: VecDeque::new() }
+    }
+
+    /// Submits a piece, and waits until the window has room for another.
+    fn push(&mut self, client: &Client, piece: Vec<u8>) -> Result<(), Status> {
+        if !piece.is_empty() {
+            let at = WriteAt::Offset(self.offset);
+            self.offset += piece.len() as u64;
+            let bytes = Bytes::from(piece);
+            let call = Call::Write { ino: self.ino, at, bytes, kill_privileges: false };
+            self.in_flight.push_back(client.submit_with(client.write_permit(), call)?);
+        }
+        self.drain_to(PUT_WINDOW_PIECES - 1)
+    }
+
+    /// Waits until at most `pieces` are in flight.
+    fn drain_to(&mut self, pieces: usize) -> Result<(), Status> {
+        let excess = self.in_flight.len().saturating_sub(pieces);
+        self.in_flight.drain(..excess).try_for_each(|pending| pending.wait().map(drop))
     }
 }
 
@@ -600,8 +634,7 @@ impl Client {
 
     /// Writes a stream to the file from offset 0, with pipelined writes. Returns its length.
     fn write_stream(&self, ino: InodeId, source: &mut impl Read) -> Result<u64, StreamError> {
-        let mut offset = 0;
-        let mut in_flight: VecDeque<Pending> = VecDeque::new();
+        let mut pipeline = WritePipeline::new(ino);
         loop {
             let mut piece = Vec::with_capacity(STREAM_PIECE_BYTES);
             source
@@ -609,22 +642,11 @@ impl Client {
                 .take(STREAM_PIECE_BYTES as u64)
                 .read_to_end(&mut piece)
                 .map_err(StreamError::Local)?;
-            let length = piece.len();
-            if length > 0 {
-                let at = WriteAt::Offset(offset);
-                let call =
-                    Call::Write { ino, at, bytes: Bytes::from(piece), kill_privileges: false };
-                let permit = self.write_permit();
-                in_flight.push_back(self.submit_with(permit, call).map_err(StreamError::Cluster)?);
-                offset += length as u64;
-            }
-            let last = length < STREAM_PIECE_BYTES;
-            while in_flight.len() >= PUT_WINDOW_PIECES || last {
-                let Some(oldest) = in_flight.pop_front() else { break };
-                oldest.wait().map_err(StreamError::Cluster)?;
-            }
-            if last {
-                return Ok(offset);
+            let is_last = piece.len() < STREAM_PIECE_BYTES;
+            pipeline.push(self, piece).map_err(StreamError::Cluster)?;
+            if is_last {
+                pipeline.drain_to(0).map_err(StreamError::Cluster)?;
+                return Ok(pipeline.offset);
             }
         }
     }

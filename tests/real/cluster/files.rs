@@ -2,14 +2,16 @@
 
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 use std::process::Command;
 use std::sync::Barrier;
 use std::time::Duration;
 
+use dfs::FileSystem;
 use dfs::client::{Client, Error, OpenOptions, Options};
 use dfs::status::Status;
 use dfs_proto::random::Random;
-use dfs_test_support::{Cluster, TempDir};
+use dfs_test_support::{Cluster, TempDir, random_bytes};
 
 fn connect(cluster: &Cluster) -> Client {
     Client::connect(&[cluster.addresses().parse().unwrap()], Options::default()).unwrap()
@@ -158,6 +160,63 @@ fn concurrent_writers_wait_their_turn_and_time_out_together() {
         }
     });
     cluster.nodes[0].resume();
+}
+
+#[test]
+fn file_system_mirrors_the_standard_library() -> io::Result<()> {
+    let cluster = Cluster::start(1);
+    let fs = FileSystem::from(connect(&cluster));
+    let directory = Path::new("/a/b");
+    assert!(!fs.exists(directory)?);
+    fs.create_dir_all(directory)?;
+    fs.create_dir_all("a/b/")?;
+    assert!(fs.exists(directory)? && fs.metadata(directory)?.is_dir());
+
+    for length in [0, 100, (2 << 20) + 1] {
+        let data = random_bytes(1, length);
+        fs.write("/a/b/file", &data)?;
+        assert_eq!(fs.copy("/a/b/file", directory.join("copy"))?, length as u64);
+        assert!(fs.read("/a/b/copy")? == data);
+        for entry in fs.read_dir(directory)? {
+            let found = fs.metadata(directory.join(entry?.name))?;
+            assert!(found.is_file() && found.len() == length as u64);
+            assert!(found.modified()? > std::time::UNIX_EPOCH);
+        }
+    }
+    assert_eq!(fs.read_dir(directory)?.count(), 2);
+    assert_eq!(fs.create_dir_all("/a/b/file").unwrap_err().kind(), ErrorKind::AlreadyExists);
+    assert_eq!(fs.create_dir_all("/a/b/file/c").unwrap_err().kind(), ErrorKind::NotADirectory);
+    assert_eq!(fs.copy(directory, "/c").unwrap_err().kind(), ErrorKind::IsADirectory);
+
+    // An open file keeps the session alive.
+    fs.write("/text", "content")?;
+    fs.copy("/text", "/text")?;
+    let file = fs.open("/text")?;
+    drop(fs);
+    let reader = std::thread::Builder::new().spawn(move || io::read_to_string(file))?;
+    assert_eq!(reader.join().unwrap()?, "content");
+    Ok(())
+}
+
+#[test]
+fn writer_commits_large_pieces_and_reports_errors() -> io::Result<()> {
+    let cluster = Cluster::start(1);
+    let fs = FileSystem::from(connect(&cluster));
+    let data = random_bytes(2, (3 << 20) + 5);
+    let mut writer = fs.create("/file")?;
+    writer.write_all(&data[..5])?;
+    writer.flush()?;
+    assert_eq!(fs.read("/file")?, data[..5]);
+    data[5..].chunks(3000).try_for_each(|part| writer.write_all(part))?;
+    drop(writer);
+    assert!(fs.read("/file")? == data);
+    assert!(fs.metadata("/file")?.data_version < 100, "a thousand writes were not combined");
+
+    let mut writer = fs.create("/file")?;
+    cluster.dfs_ok(&["shutdown", "--yes"]);
+    writer.write_all(b"buffered")?;
+    assert!(writer.flush().is_err() && writer.flush().is_err() && writer.write(b"x").is_err());
+    Ok(())
 }
 
 #[test]
