@@ -199,7 +199,7 @@ fn accepts_key_in_url() {
     let temp = TempDir::new();
     let secret = temp.path().join("secret").to_str().unwrap().to_string();
     run("dfs", &["keygen", &secret], None).ok();
-    let key = run("dfs", &["keygen", "--role", "reader", "--secret-file", &secret, "-"], None);
+    let key = run("dfs", &["keygen", "--role", "monitor", "--secret-file", &secret, "-"], None);
     let extra = vec!["--http", "127.0.0.1:0", "--secret-file", secret.leak()];
     let cluster = Cluster::start_with(1, Options { extra, ..Options::default() });
     let browser = Browser::start();

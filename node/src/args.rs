@@ -62,7 +62,7 @@ pub struct Args {
     #[arg(long, value_name = "NAME", value_parser = parse_zone)]
     pub zone: Option<String>,
     /// Serve a status page and metrics over HTTP at this address. If the cluster has a secret,
-    /// access requires a reader key (`dfs keygen --role reader`)
+    /// access requires a monitor key (`dfs keygen --role monitor`)
     #[arg(long, value_name = "ADDR", value_parser = options::parse_http_address)]
     pub http: Option<Address>,
     /// Limit bulk traffic to this many bytes per second, to simulate a slow node

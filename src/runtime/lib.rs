@@ -10,6 +10,7 @@ pub mod entropy;
 pub mod http;
 #[cfg(feature = "programs")]
 pub mod man_pages;
+mod monitor_key;
 pub mod mountinfo;
 pub mod net;
 pub mod options;
@@ -24,6 +25,7 @@ mod version;
 pub mod internal {
     pub use crate::discovery::published::published_by;
     pub use crate::discovery::running::may_be_running;
+    pub use crate::monitor_key::{monitor_key, write_monitor_key};
     #[cfg(feature = "programs")]
     pub use crate::options::logging::init_syslog;
     pub use crate::own_hosts::own_hosts;

@@ -25,6 +25,8 @@ use crate::{entropy, text};
 const KEYS_MAX: usize = 4;
 const FILE_BYTES_MAX: u64 = 4096;
 const KEY_BYTES: usize = 32;
+/// Begins a monitor key, which is valid only as an HTTP password.
+pub(crate) const MONITOR_PREFIX: &str = "dfs-monitor-";
 /// Interval at which the file is checked for changes.
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -164,6 +166,12 @@ impl Secret {
         let keys = lines
             .filter(|(_, line)| !line.is_empty())
             .map(|(number, line)| {
+                if line.starts_with(MONITOR_PREFIX) {
+                    return Err(format!(
+                        "line {number} is a monitor key, which opens only the metrics and the \
+                        status page; use a reader, client or admin key"
+                    ));
+                }
                 Key::parse(line).ok_or_else(|| {
                     format!(
                         "line {number} is not a valid key; copy the file again, or create one with \
@@ -190,10 +198,10 @@ impl Secret {
         &self.accepted
     }
 
-    /// Whether `text` is a valid password for the status page. Browsers send the password
-    /// unencrypted, so only the least privileged key, the reader key, is accepted. A process
-    /// without the root key cannot derive the reader key, and accepts the keys in its own secret
-    /// file instead. The comparison is constant-time.
+    /// Whether `text` is a role key that may serve as the status page's password, in place of a
+    /// monitor key. Browsers send the password unencrypted, so only the least privileged role, the
+    /// reader, is accepted. A process without the root key cannot derive the reader key, and
+    /// accepts the keys in its own secret file instead. The comparison is constant-time.
     pub fn accepts_password(&self, text: &str) -> bool {
         let given = blake3::hash(text.trim().as_bytes());
         let readers = |key: &&Key| key.access == Access::Reader || !self.is_root();
@@ -328,9 +336,12 @@ fn read(path: &Path) -> Result<(Secret, FileVersion), String> {
 
 /// Writes the key into a new file that only its owner may read.
 pub fn write_new(path: &Path, key: &Key) -> Result<(), String> {
+    write_line(path, key.line())
+}
+
+pub(crate) fn write_line(path: &Path, mut line: Zeroizing<String>) -> Result<(), String> {
     let file_path = path.display();
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
-    let mut line = key.line();
     line.push('\n');
     let written = file.and_then(|mut file| {
         // Remove a partial file (after a full disk, say), which would block the next attempt.

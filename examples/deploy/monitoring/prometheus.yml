@@ -7,6 +7,6 @@ scrape_configs:
     scrape_interval: 10s
     static_configs:
       - targets: [10.0.0.1:7480, 10.0.0.2:7480, 10.0.0.3:7480]
-    # If the cluster has a secret, use a key file from `dfs keygen --role reader`.
+    # If the cluster has a secret, use a key file from `dfs keygen --role monitor`.
     # authorization:
-    #   credentials_file: /etc/prometheus/dfs-reader.key
+    #   credentials_file: /etc/prometheus/dfs-monitor.key

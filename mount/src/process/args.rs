@@ -96,7 +96,7 @@ struct RawArgs {
     #[arg(long, value_name = "SOCKET", conflicts_with_all = ["embedded", "replace", "supervised"])]
     guard: Option<PathBuf>,
     /// Serve this mount's metrics and the cluster status page over HTTP at this address. If the
-    /// cluster has a secret, requests need a reader key (`dfs keygen --role reader`)
+    /// cluster has a secret, requests need a monitor key (`dfs keygen --role monitor`)
     #[arg(long, value_name = "ADDR", value_parser = parse_http_address)]
     http: Option<Address>,
     /// The cluster secret, or a key derived from it; see `dfs keygen` [fstab: -o secret=FILE;

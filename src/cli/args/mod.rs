@@ -385,16 +385,31 @@ pub enum LocalCommand {
     Doctor,
     /// Generate a cluster secret, to be copied to all its machines (`-` is standard output)
     Keygen {
-        /// Derive a restricted key from the cluster secret in --secret-file: reader (read-only),
-        /// client (read and write), or admin (can also manage the cluster)
-        #[arg(long, value_name = "ROLE")]
-        role: Option<Access>,
+        /// Derive a restricted key from the cluster secret in --secret-file: monitor (only metrics
+        /// and status page), reader (read-only), client (read and write), or admin (can also manage
+        /// the cluster)
+        #[arg(long, value_name = "ROLE", value_parser = parse_role)]
+        role: Option<KeyRole>,
         /// Which traffic to encrypt: secure = everything; integrity = everything except the data of
         /// larger files (faster)
         #[arg(long, value_name = "LEVEL", default_value = "secure", conflicts_with = "role")]
         encryption: Encryption,
         file: PathBuf,
     },
+}
+
+/// What a derived key is for.
+#[derive(Clone, Copy, Debug)]
+pub enum KeyRole {
+    Monitor,
+    Access(Access),
+}
+
+fn parse_role(text: &str) -> Result<KeyRole, &'static str> {
+    if text == "monitor" {
+        return Ok(KeyRole::Monitor);
+    }
+    text.parse().map(KeyRole::Access).map_err(|_| "expected monitor, reader, client or admin")
 }
 
 /// Subcommands of `dfs debug`.
@@ -605,7 +620,7 @@ mod tests {
                      restore --check t|\
                      up --hosts a,b d|run d -- make -j|down|down --hosts a d|\
                      umount d|shutdown|shutdown --yes|top|fsck|drain n|can-stop n|recover|\
-                     recover --yes|keygen f|keygen --role reader -|bench|\
+                     recover --yes|keygen f|keygen --role reader -|keygen --role monitor -|bench|\
                      bench a b --quick --only stat,write|shell|\
                      debug scrub --node n";
         for line in lines.split('|') {

@@ -2,25 +2,34 @@
 
 use std::path::Path;
 
-use dfs_proto::wire::access::Access;
+use dfs_runtime::internal::{monitor_key, write_monitor_key};
 use dfs_runtime::secret::{self, Encryption, Key, SecretFile};
 
+use crate::args::KeyRole;
 use crate::failure::Failure;
 use crate::output::print;
 
 /// Writes a new key to `file`. With a `role`, derives the key from the cluster secret in `root`.
 pub fn run(
     root: Option<&Path>,
-    role: Option<Access>,
+    role: Option<KeyRole>,
     encryption: Encryption,
     file: &Path,
 ) -> Result<(), Failure> {
+    let is_printed = file == Path::new("-");
     let key = match (role, root) {
         (None, _) => Key::generate(encryption),
-        (Some(access), Some(root)) => SecretFile::open(root).and_then(|file| {
+        (Some(KeyRole::Access(access)), Some(root)) => SecretFile::open(root).and_then(|file| {
             let key = file.secret().key_for(access);
             key.map_err(|line| format!("secret file {}: {line}", root.display()))
         }),
+        (Some(KeyRole::Monitor), Some(root)) => {
+            let root = SecretFile::open(root).map_err(Failure::new)?;
+            return match is_printed {
+                true => print_line(&monitor_key(root.secret())),
+                false => write_monitor_key(file, root.secret()).map_err(Failure::new),
+            };
+        }
         (Some(_), None) => {
             return Err(Failure::Usage(
                 "--role needs the cluster's secret; add --secret-file FILE".into(),
@@ -28,9 +37,13 @@ pub fn run(
         }
     };
     let key = key.map_err(Failure::new)?;
-    if file == Path::new("-") {
-        print(key.line().as_bytes())?;
-        return print(b"\n");
+    if is_printed {
+        return print_line(&key.line());
     }
     secret::write_new(file, &key).map_err(Failure::new)
+}
+
+fn print_line(line: &str) -> Result<(), Failure> {
+    print(line.as_bytes())?;
+    print(b"\n")
 }

@@ -15,6 +15,7 @@ use dfs_proto::wire::message::ClusterActivity;
 use ring::digest;
 
 use crate::http::server::{HttpRequest, HttpResponse};
+use crate::monitor_key::is_monitor_key;
 use crate::secret::Secret;
 
 pub use self::exposition::{Exposition, Labels, Metric};
@@ -23,19 +24,13 @@ pub use self::exposition::{Exposition, Labels, Metric};
 const PAGE: &str = include_str!("status.html");
 
 /// Body of the 401 response, seen with `curl` or after canceling the browser's password prompt.
-const READER_HINT: &str = "\
-Log in with any user name and the reader key as the password. To print the key, run:
+const KEY_HINT: &str = "\
+Log in with any user name and the monitor key as the password. To print the key, run:
 
-    dfs keygen --role reader --secret-file SECRET -
+    dfs keygen --role monitor --secret-file SECRET -
 
-SECRET is the nodes' secret file. In Prometheus, use `authorization` with a
+SECRET is the secret file of this node or mount. In Prometheus, use `authorization` with a
 `credentials_file`, or `basic_auth` with a `password_file`.
-";
-
-/// Body of the 401 response from a mount that has only a role key and cannot derive the reader key.
-const OWN_KEY_HINT: &str = "\
-Log in with any user name and this mount's key as the password. The key is in the file that was
-passed to the mount with --secret-file or -o secret=FILE.
 ";
 
 /// A content security policy that allows only the page's own script and styles, and only
@@ -90,9 +85,8 @@ pub fn answer(
     if let Some(secret) = secret
         && !is_authorized(request.authorization, secret)
     {
-        let text = if secret.is_root() { READER_HINT } else { OWN_KEY_HINT };
         let headers = "WWW-Authenticate: Basic realm=\"dfs\", charset=\"UTF-8\"\r\n".into();
-        return HttpResponse { headers, ..HttpResponse::text("401 Unauthorized", text) };
+        return HttpResponse { headers, ..HttpResponse::text("401 Unauthorized", KEY_HINT) };
     }
     // Block DNS rebinding, which would let a web page opened on this machine read the responses.
     if secret.is_none() && request.is_misdirected {
@@ -121,20 +115,21 @@ pub fn answer(
     }
 }
 
-/// Whether the header has a key that [`Secret::accepts_password`] accepts, as a bearer token or a
-/// Basic password with any user name.
+/// Whether the header has a monitor key or a key that [`Secret::accepts_password`] accepts, as a
+/// bearer token or a Basic password with any user name.
 fn is_authorized(authorization: Option<&str>, secret: &Secret) -> bool {
     let Some((scheme, value)) = authorization.and_then(|value| value.split_once(' ')) else {
         return false;
     };
     let value = value.trim();
+    let accepts = |key: &str| is_monitor_key(secret, key) | secret.accepts_password(key);
     if scheme.eq_ignore_ascii_case("bearer") {
-        return secret.accepts_password(value);
+        return accepts(value);
     }
     let decoded = BASE64_STANDARD.decode(value).ok().and_then(|text| String::from_utf8(text).ok());
     scheme.eq_ignore_ascii_case("basic")
         && decoded
             .as_deref()
             .and_then(|text| text.split_once(':'))
-            .is_some_and(|(_, key)| secret.accepts_password(key))
+            .is_some_and(|(_, key)| accepts(key))
 }

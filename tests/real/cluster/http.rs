@@ -82,7 +82,7 @@ fn serves_metrics_and_status() {
 }
 
 #[test]
-fn pages_require_reader_key() {
+fn pages_require_monitor_or_reader_key() {
     let temp = TempDir::new();
     let file = |name: &str| temp.path().join(name).to_str().unwrap().to_string();
     let secret = file("secret");
@@ -117,6 +117,17 @@ fn pages_require_reader_key() {
     let words = words.replace("SECRET", &secret);
     let printed = run("dfs", &words.split(' ').collect::<Vec<_>>(), None).text();
     assert_eq!(get(&http, "/", &[&basic(printed.trim())]).0, 200);
+
+    // It is the monitor key, which opens the pages but not the files.
+    let monitor = file("monitor");
+    run("dfs", &["keygen", "--secret-file", &secret, "--role", "monitor", &monitor], None).ok();
+    assert_eq!(key(&monitor), printed.trim());
+    let bearer = format!("Authorization: Bearer {}", key(&monitor));
+    for path in ["/metrics", "/status.json"] {
+        assert_eq!(get(&http, path, &[&bearer]).0, 200, "{path}");
+    }
+    let refusal = cluster.dfs(&["--secret-file", &monitor, "ls"]).failed();
+    assert!(refusal.contains("is a monitor key"), "{refusal}");
 }
 
 /// DNS rebinding: an attacker's host name resolves to the node's address, which would let the
