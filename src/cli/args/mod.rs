@@ -236,6 +236,9 @@ pub enum ClusterCommand {
     /// Show the total size of directories and their contents
     #[command(disable_help_flag = true, args = human_readable_flags())]
     Du {
+        /// Also show each subdirectory, down to N levels below PATH
+        #[arg(short, long, alias = "max-depth", value_name = "N", default_value_t = 0)]
+        depth: u32,
         #[arg(required = true, value_name = "PATH")]
         paths: Vec<OsString>,
     },
@@ -615,7 +618,7 @@ mod tests {
             cat /a|cat /a /b|ls|ls /|ls \
             --where /|ls -la|mkdir /d|mkdir -p /d/e /f|rm /a|rm -r /a|rm -rf /a /b|mv /a /b|\
                      fork /a /b|snapshot /a n|snapshot /a|snapshot|diff /a /b|du /a /b|\
-                     stat /a|locate /a|df|status|status --watch|sync|\
+                     du -d 2 /a|stat /a|locate /a|df|status|status --watch|sync|\
                      save t|save --keep 6 t /a|restore t|restore --save n --partial t /a|\
                      restore --check t|\
                      up --hosts a,b d|run d -- make -j|down|down --hosts a d|\

@@ -16,20 +16,40 @@ pub struct Usage {
     totals: Totals,
 }
 
-/// Measures each path, which may be a directory or a file.
-pub fn usage(store: &Store, paths: &[TreePath]) -> Result<Vec<Usage>, Failure> {
-    let measure = |path: &TreePath| {
-        let found = store.find_source(path)?;
-        let totals = if found.kind != FileKind::Directory {
-            with_entry(Totals::default(), &found)
-        } else if let Some(totals) = subtrees::totals(store, path, found.ino)? {
-            totals
-        } else {
-            walk(store, found.ino).map_err(|status| Failure::status(path.display(), status))?
-        };
-        Ok(Usage { path: path.display().to_string(), totals })
-    };
-    paths.iter().map(measure).collect()
+/// Measures each path, which may be a directory or a file. A directory is followed by its
+/// subdirectories down to `depth` levels, sorted by name.
+pub fn usage(store: &Store, paths: &[TreePath], depth: u32) -> Result<Vec<Usage>, Failure> {
+    let mut rows = Vec::new();
+    let mut unvisited: Vec<(TreePath, u32)> =
+        paths.iter().rev().map(|path| (path.clone(), 0)).collect();
+    while let Some((path, level)) = unvisited.pop() {
+        let measured = store.find_source(&path).and_then(|found| {
+            let is_listed = found.kind == FileKind::Directory && level < depth;
+            let totals = measure(store, &path, &found)?;
+            let entries = if is_listed { store.entries(found.ino) } else { Ok(Vec::new()) };
+            Ok((totals, entries.map_err(|status| Failure::status(path.display(), status))?))
+        });
+        let is_gone = || matches!(store.lookup(&path), Err(Status::NotFound));
+        if measured.is_err() && level > 0 && is_gone() {
+            continue;
+        }
+        let (totals, mut entries) = measured?;
+        rows.push(Usage { path: path.display().to_string(), totals });
+        entries.retain(|entry| entry.attributes.kind == FileKind::Directory);
+        entries.sort_by(|a, b| a.name.cmp(&b.name));
+        unvisited.extend(entries.iter().rev().map(|entry| (path.join(&entry.name), level + 1)));
+    }
+    Ok(rows)
+}
+
+fn measure(store: &Store, path: &TreePath, found: &Attributes) -> Result<Totals, Failure> {
+    if found.kind != FileKind::Directory {
+        return Ok(with_entry(Totals::default(), found));
+    }
+    match subtrees::totals(store, path, found.ino)? {
+        Some(totals) => Ok(totals),
+        None => walk(store, found.ino).map_err(|status| Failure::status(path.display(), status)),
+    }
 }
 
 /// Adds one directory entry, excluding anything below it.

@@ -189,10 +189,10 @@ fn dispatch(
             print_either(json, || diff::json(&changes), || diff::text(&changes))?;
             if changes.is_empty() { Ok(()) } else { Err(Failure::Reported(1)) }
         }
-        ClusterCommand::Du { paths } => {
+        ClusterCommand::Du { depth, paths } => {
             let paths: Result<Vec<TreePath>, Failure> =
                 paths.iter().map(|path| cwd.resolve(path)).collect();
-            let usage = du::usage(store, &paths?)?;
+            let usage = du::usage(store, &paths?, *depth)?;
             print_either(json, || du::json(&usage), || du::text(&usage))
         }
         ClusterCommand::Quota { dir, size: None, files: None } => {

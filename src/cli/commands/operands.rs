@@ -57,7 +57,7 @@ fn operands(command: &ClusterCommand) -> Vec<(&OsString, Role)> {
         // root's contents.
         C::Get { path, options, .. } if options.delete && !is_absolute(path) => all([path], Delete),
         C::Get { path, .. } | C::Locate { path } => all([path], Read),
-        C::Cat { paths } | C::Du { paths } | C::Stat { paths } => all(paths, Read),
+        C::Cat { paths } | C::Du { paths, .. } | C::Stat { paths } => all(paths, Read),
         C::Ls { path, .. } | C::Save { path, .. } => all(path, Read),
         C::Mkdir { parents: true, paths } => all(paths, CreateWithParents),
         C::Mkdir { paths, .. } => all(paths, Create),

@@ -109,6 +109,25 @@ fn forks_are_complete_and_independent(cluster: &Cluster, [a, b]: [&Path; 2]) {
     assert!(cluster.dfs(&["fork", "/missing", "/x"]).failed().contains("no such file"));
 }
 
+#[test]
+fn du_lists_subdirectories_down_to_a_depth() {
+    let cluster = Cluster::start(1);
+    cluster.dfs_ok(&["mkdir", "-p", "/top/b", "/top/a/deep/deeper"]);
+    cluster.dfs_input(&["put", "-", "/top/a/deep/file"], b"12345").ok();
+    cluster.dfs_input(&["put", "-", "/top/file"], b"12").ok();
+    wait_until(Duration::from_secs(60), "the protocol level allows measuring", || {
+        cluster.dfs(&["du", "/top"]).code() == 0
+    });
+    let rows = |depth: &str| {
+        let usage = cluster.dfs_json(&["du", "--depth", depth, "/top", "/top/file"]);
+        let row =
+            |row: &serde_json::Value| format!("{}={}", row["path"].as_str().unwrap(), row["bytes"]);
+        usage.as_array().unwrap().iter().map(row).collect::<Vec<_>>().join(" ")
+    };
+    assert_eq!(rows("0"), "/top=7 /top/file=2");
+    assert_eq!(rows("2"), "/top=7 /top/a=5 /top/a/deep=5 /top/b=0 /top/file=2");
+}
+
 /// Checks the output of `dfs diff`, and the exclusive space that `dfs snapshot` reports.
 fn diff_lists_changes(cluster: &Cluster, [a, b]: [&Path; 2]) {
     let script = "mkdir -p d/kept d/dir/deep && cd d && echo 1 >kept/file && echo 2 >dir/deep/text
