@@ -524,6 +524,7 @@ impl Core {
             }
             RequestPurpose::OpenSession => self.on_session_opened(result),
             RequestPurpose::RenewSession => self.on_session_renewed(result),
+            RequestPurpose::Describe => cluster.requests.on_described(result),
             RequestPurpose::Map => self.on_map_reply(result),
             RequestPurpose::Reclaim => cluster.on_reclaimed(result),
             RequestPurpose::ReportOpen(ino) => {
@@ -650,7 +651,7 @@ impl Core {
             Ok(Response::Done) | Err(Status::Conflict) => {
                 return cluster.requests.renew_session(&mut cluster.io);
             }
-            Ok(_) => {}
+            Ok(_) => cluster.requests.describe(&mut cluster.io),
             Err(status) => tracing::warn!(%status, "cannot renew the session; retrying"),
         }
         self.calls.on_renewed(&mut self.cluster);

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use dfs_proto::cluster::map::Member;
 use dfs_proto::types::NodeId;
+use dfs_proto::wire::internal::sessions::ClientDescription;
 
 /// Settings that only affect speed, space and availability. The default is right for any client.
 #[derive(Clone, Debug, Default)]
@@ -18,6 +19,8 @@ pub struct Environment {
     /// Whether a cluster that replaces this one restores its files. The client then gives up its
     /// cluster once that has lost its quorum to another, even if some members never respond again.
     pub cluster_has_saves: bool,
+    /// What `dfs sessions` shows about this client.
+    pub description: Option<ClientDescription>,
 }
 
 /// How far a node is from this client, nearest first.

@@ -8,6 +8,7 @@ use dfs_proto::types::{
     Address, Attributes, ByteRange, ClusterId, InodeId, Name, NodeId, Timestamp,
 };
 use dfs_proto::wire::fsck::{Check, Checked};
+use dfs_proto::wire::internal::sessions::SessionReport;
 use dfs_proto::wire::message::{ClusterActivity, DebugAction, StatusReport};
 use dfs_proto::wire::namespace::{
     AllocateMode, ChunkLocation, Extent, Op, OpReply, Query, QueryReply, SeekTarget, SetLock,
@@ -106,6 +107,8 @@ pub enum Call {
     /// Takes, converts or releases a lock. If the lock is not free, the call fails with
     /// `WouldBlock` or waits without a deadline, depending on `lock.wait`.
     Lock { ino: InodeId, lock: SetLock },
+    /// Lists the other sessions, or only those with locks on the given inode.
+    Sessions(Option<InodeId>),
 }
 
 /// The result of a successful call.
@@ -121,6 +124,7 @@ pub enum Reply {
     ClusterTime(Timestamp),
     Fsck(Checked),
     Done,
+    Sessions(Vec<SessionReport>),
 }
 
 /// The location of a file's data.

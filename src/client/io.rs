@@ -240,6 +240,8 @@ impl Io {
         match request {
             Request::Renew { .. } => self.counters.renewals += 1,
             Request::Identify if waiter == Waiter::Ignored => {} // Keepalives are not counted.
+            // No call causes this.
+            Request::Describe(_) => {}
             Request::Put { .. }
             | Request::PutExisting { .. }
             | Request::PutCompressed(_)

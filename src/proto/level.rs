@@ -103,6 +103,7 @@ impl Level {
     ///   cluster remembers its saver, and restores before it serves. Sessions grant shared locks
     ///   locally under a lock delegation. Pages of files carry their ACLs.
     ///   Small files are compacted in batches.
+    ///   Clients describe themselves to the leader, which lists sessions and their locks.
     pub const OWN: Level = Level(26);
 
     /// Returns the level with this number, or [`Level::FIRST`] if the number is lower.

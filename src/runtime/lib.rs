@@ -14,6 +14,7 @@ mod monitor_key;
 pub mod mountinfo;
 pub mod net;
 pub mod options;
+mod own_description;
 mod own_hosts;
 pub mod secret;
 pub mod text;
@@ -28,6 +29,7 @@ pub mod internal {
     pub use crate::monitor_key::{monitor_key, write_monitor_key};
     #[cfg(feature = "programs")]
     pub use crate::options::logging::init_syslog;
+    pub use crate::own_description::own_description;
     pub use crate::own_hosts::own_hosts;
     pub use crate::version::{expose_version, version_text};
 }

@@ -36,6 +36,7 @@ const JSON_COMMANDS: &[&str] = &[
     "restore --check TMP/saves",
     "fsck",
     "status",
+    "sessions",
     "bench --quick --rounds 1 --only stat TMP/out",
 ];
 

@@ -393,6 +393,7 @@ fn new_fs(
         is_read_only: options.read_only,
         compresses: extra.compress,
         cluster_has_saves: false,
+        description: Some(dfs_runtime::internal::own_description(Some(&args.point))),
     };
     let mut fs = Fs::new(config, options, clock::now(), random.next())
         .with_max_replicas(extra.max_replicas)

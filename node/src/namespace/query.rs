@@ -39,15 +39,15 @@ struct Layout {
 }
 
 impl Namespace {
-    /// A directory's path for display, with control characters replaced. Searches at most `visits`
+    /// A path of the inode for display, without control characters. Searches at most `visits`
     /// directory entries and decrements `visits` accordingly. The path starts with `...` if the
     /// search budget runs out or the path exceeds `bytes_max`.
-    pub fn path_of(&self, directory: InodeId, visits: &mut usize, bytes_max: usize) -> String {
+    pub fn path_of(&self, ino: InodeId, visits: &mut usize, bytes_max: usize) -> String {
         const LEFT_OUT: &str = "...";
         let mut path = String::new();
-        let mut cursor = directory;
+        let mut cursor = ino;
         while cursor != ROOT {
-            let Some(parent) = self.parent(cursor) else {
+            let Some(parent) = self.parent(cursor).or_else(|| self.parents(cursor).next()) else {
                 return LEFT_OUT.to_string() + &path;
             };
             let mut names = self.store.entries_after_cookie(parent, Cookie(0)).take(*visits);

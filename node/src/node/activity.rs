@@ -129,6 +129,7 @@ pub fn operation_of(request: &Request) -> Operation {
         | Request::Renew { .. }
         | Request::EndSession
         | Request::Resume(_)
+        | Request::Describe(_)
         | Request::Recalled { .. }
         | Request::ReturnRights { .. } => Operation::Session,
         _ => Operation::Other,

@@ -469,6 +469,11 @@ impl Io {
         link.map_or(Level::FIRST, |link| self.level_of(link))
     }
 
+    /// The host that has opened the link, or `None` once the link is closed.
+    pub fn host_of(&self, link: LinkId) -> Option<&str> {
+        self.incoming.get(&link).map(|incoming| incoming.host.as_str())
+    }
+
     /// Records the name of the host that has opened the link.
     pub fn set_host(&mut self, link: LinkId, host: &str) {
         if let Some(incoming) = self.incoming.get_mut(&link) {

@@ -18,6 +18,7 @@ mod levels;
 mod memory;
 mod quarantine;
 mod repair;
+mod roster;
 mod shrinking;
 mod stopping;
 mod untrusted_peers;

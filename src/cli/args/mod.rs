@@ -61,6 +61,12 @@ Columns:
   SILENT          time since the node last responded
   TREE            whether the node holds the metadata (shown only if some nodes do not)";
 
+const SESSIONS_HELP: &str = "\
+A mount that is alone in using a file grants its locks locally. They are listed once another \
+client accesses the file, as `dfs stat` does. A delegated lock stands for any number of shared \
+locks on that mount, even none. `?` means that the client's release is too old to say, or that the \
+client has not reached the current leader.";
+
 const UP_HELP: &str = "\
 Root is not required if users can mount FUSE file systems (package fuse3). The dfs binaries are \
 copied to hosts that lack them. ssh must be able to log in without prompting. If the command is \
@@ -101,8 +107,8 @@ pub struct Global {
     /// The seed nodes to use: `--nodes`, or the default that `main` discovers.
     #[arg(skip)]
     pub nodes: Vec<Address>,
-    /// Print JSON (ls, stat, locate, df, du, quota, diff, snapshot, status, top, fsck, put -r, get
-    /// -r, put --tar, save, restore, bench)
+    /// Print JSON (ls, stat, locate, df, du, quota, diff, snapshot, status, sessions, top, fsck,
+    /// put -r, get -r, put --tar, save, restore, bench)
     #[arg(long, global = true)]
     pub json: bool,
     /// Give up on an operation after this long without progress
@@ -254,7 +260,7 @@ pub enum ClusterCommand {
     },
     /// Rename a file or directory, or move it into a directory
     Mv { from: OsString, to: OsString },
-    /// Show file attributes
+    /// Show file attributes and lock holders
     Stat {
         #[arg(required = true, value_name = "PATH")]
         paths: Vec<OsString>,
@@ -271,6 +277,9 @@ pub enum ClusterCommand {
         #[arg(short, long)]
         watch: bool,
     },
+    /// List mounts and other clients: host, mount point, release, reachability and locks
+    #[command(after_help = SESSIONS_HELP)]
+    Sessions,
     /// Wait until everything written so far is committed
     Sync,
     /// Back up a subtree to a local directory; see also `dfs restore`
@@ -548,6 +557,7 @@ impl ClusterCommand {
                 | ClusterCommand::Snapshot { name: None, .. }
                 | ClusterCommand::Quota { .. }
                 | ClusterCommand::Status { .. }
+                | ClusterCommand::Sessions
                 | ClusterCommand::Top
                 | ClusterCommand::Fsck
                 | ClusterCommand::Save { .. }
@@ -622,7 +632,7 @@ mod tests {
                      save t|save --keep 6 t /a|restore t|restore --save n --partial t /a|\
                      restore --check t|\
                      up --hosts a,b d|run d -- make -j|down|down --hosts a d|\
-                     umount d|shutdown|shutdown --yes|top|fsck|drain n|can-stop n|recover|\
+                     umount d|shutdown|shutdown --yes|sessions|top|fsck|drain n|can-stop n|recover|\
                      recover --yes|keygen f|keygen --role reader -|keygen --role monitor -|bench|\
                      bench a b --quick --only stat,write|shell|\
                      debug scrub --node n";

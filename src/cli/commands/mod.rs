@@ -26,6 +26,7 @@ pub(crate) mod quota;
 pub(crate) mod recover;
 pub(crate) mod rm;
 pub(crate) mod save;
+pub(crate) mod sessions;
 pub(crate) mod shutdown;
 pub(crate) mod snapshots;
 pub(crate) mod stat;
@@ -208,6 +209,7 @@ fn dispatch(
         ClusterCommand::Locate { path } => locate::run(store, &cwd.resolve(path)?, json),
         ClusterCommand::Df => df::run(store, json),
         ClusterCommand::Status { watch } => status::run(global, store, *watch),
+        ClusterCommand::Sessions => sessions::run(store, json),
         ClusterCommand::Top => top::run(global, store),
         ClusterCommand::Fsck => {
             let report = store.fsck(global.op_timeout)?;
@@ -280,8 +282,8 @@ pub fn run_local(global: &Global, command: &LocalCommand) -> Result<(), Failure>
 pub fn check_json(global: &Global, supports_json: bool) -> Result<(), Failure> {
     if global.json && !supports_json {
         let message = "--json is only supported by ls, stat, locate, df, du, quota, diff, snapshot \
-                       (listing), status, top, fsck, put -r, put --tar, get -r, save, restore \
-                       and bench";
+                       (listing), status, sessions, top, fsck, put -r, put --tar, get -r, save, \
+                       restore and bench";
         return Err(Failure::Usage(message.to_string()));
     }
     Ok(())

@@ -73,6 +73,7 @@ fn operands(command: &ClusterCommand) -> Vec<(&OsString, Role)> {
         | C::Status { .. }
         | C::Sync
         | C::Shutdown { .. }
+        | C::Sessions
         | C::Top
         | C::Fsck
         | C::Drain { .. }

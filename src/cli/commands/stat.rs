@@ -1,8 +1,9 @@
-//! `dfs stat`: shows the attributes of a file or directory.
+//! `dfs stat`: shows the attributes of a file or directory, and who holds locks on it.
 
 use dfs_proto::types::Attributes;
 use serde_json::Value;
 
+use crate::commands::sessions::{holder_text, lock_json, session_json};
 use crate::failure::Failure;
 use crate::host::accounts::Accounts;
 use crate::output::format::{attributes_json, kind_text, mode_text, size_text, time_text};
@@ -11,11 +12,31 @@ use crate::store::{Store, TreePath};
 
 pub fn run(store: &Store, path: &TreePath, json: bool) -> Result<(), Failure> {
     let found = store.find(path)?;
-    print_either(
-        json,
-        || stat_json(path.display(), &found),
-        || stat_text(path.display(), &found, &mut Accounts::default()),
-    )
+    // The lookup has recalled any write delegation, so the leader knows the locks granted under it.
+    let holders = store
+        .sessions(Some(found.ino))
+        .map_err(|status| Failure::status(path.display(), status))?;
+    let sessions = holders.iter().flatten();
+    let locks: Vec<_> =
+        sessions.flat_map(|holder| holder.locks.iter().map(move |lock| (holder, lock))).collect();
+    let as_json = || {
+        let locks = locks.iter().map(|(holder, lock)| {
+            let mut value = lock_json(lock);
+            value["holder"] = session_json(holder);
+            value
+        });
+        let mut value = stat_json(path.display(), &found);
+        value["locks"] = if holders.is_some() { locks.collect() } else { Value::Null };
+        value
+    };
+    let as_text = || {
+        let mut text = stat_text(path.display(), &found, &mut Accounts::default());
+        for (holder, lock) in &locks {
+            text += &format!("lock   {}\n", holder_text(holder, lock));
+        }
+        text
+    };
+    print_either(json, as_json, as_text)
 }
 
 /// Formats one attribute per line.

@@ -18,6 +18,7 @@ use dfs_proto::status::Status;
 use dfs_proto::types::{
     Attributes, ByteRange, ChunkHash, FileKind, InodeId, Name, NodeId, ROOT, Timestamp,
 };
+use dfs_proto::wire::internal::sessions::SessionReport;
 use dfs_proto::wire::message::{ClusterActivity, DebugAction, StatusReport};
 use dfs_proto::wire::namespace::{
     DirectoryEntry, NewKind, Op, Query, QueryReply, RenameMode, Source, Space,
@@ -309,6 +310,18 @@ impl Store {
     /// Returns the nodes' activity counters. The first sample may omit some nodes.
     pub fn activity(&self) -> Result<Box<ClusterActivity>, Status> {
         self.client.activity().map_err(|error| error.status)
+    }
+
+    /// Lists the other sessions, or only those with locks on `ino`. Returns `None` if the leader's
+    /// release is too old.
+    pub fn sessions(&self, ino: Option<InodeId>) -> Result<Option<Vec<SessionReport>>, Status> {
+        interrupt::check()?;
+        match self.client.call(Call::Sessions(ino)) {
+            Ok(Reply::Sessions(sessions)) => Ok(Some(sessions)),
+            Ok(_) => Err(Status::Internal),
+            Err(Status::NotSupported) => Ok(None),
+            Err(status) => Err(status),
+        }
     }
 
     /// Fault injection: makes a node corrupt, drop or verify its replicas.

@@ -205,6 +205,8 @@ impl Client {
         let session_ended = Arc::new(AtomicBool::new(false));
         let mut core = Core::new(config, clock::now(), random.next());
         core.cluster.io.environment.hosts = dfs_runtime::internal::own_hosts();
+        core.cluster.io.environment.description =
+            Some(dfs_runtime::internal::own_description(None));
         core.cluster.requests.may_open_early = opening == Opening::Early;
         let machine = ClientMachine::new(core, sender, session_ended.clone());
         let threads = driver::default_threads(std::env::var(driver::THREADS_VARIABLE).ok())

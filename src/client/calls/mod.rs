@@ -292,6 +292,7 @@ impl Calls {
         let (request, target) = match call {
             Call::Map => (Request::Map { known: Epoch(0) }, Some(Target::Leader)),
             Call::Activity => (Request::Activity, Some(Target::Leader)),
+            Call::Sessions(ino) => (Request::Sessions(Needs(ino)), Some(Target::Leader)),
             Call::Drain(node) => (Request::Drain { node }, Some(Target::Leader)),
             Call::Shutdown => (Request::Shutdown, Some(Target::Leader)),
             Call::ShutdownUnsaved => (Request::ShutdownUnsaved(Needs(())), Some(Target::Leader)),

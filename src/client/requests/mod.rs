@@ -66,6 +66,7 @@ pub(crate) enum RequestPurpose {
     Lock(CallId),
     OpenSession,
     RenewSession,
+    Describe,
     Map,
     /// Reclaims the session's delegations and open inodes from a new leader.
     Reclaim,
@@ -189,6 +190,8 @@ pub(crate) struct Requests {
     router: Router,
     /// The newest term whose leader a member has announced.
     announced: Term,
+    /// The newest term whose leader was sent this client's description.
+    described: Term,
     pending: BTreeMap<RequestId, Pending>,
     /// Operations queued because the window of request numbers is full.
     window_queue: VecDeque<RequestId>,
@@ -698,6 +701,24 @@ impl Requests {
         if io.is_ready() {
             let renewal = self.session.renewal(self.committing_recalls.clone());
             self.send_request(io, renewal, Target::Leader, RequestPurpose::RenewSession);
+        }
+    }
+
+    /// Sends this client's description once per term, because leaders do not replicate it.
+    pub(crate) fn describe(&mut self, io: &mut Io) {
+        if self.described < self.session.term
+            && let Some(description) = &io.environment.description
+        {
+            self.described = self.session.term;
+            let request = Request::Describe(Needs(Box::new(description.sanitized())));
+            self.send_request(io, request, Target::Leader, RequestPurpose::Describe);
+        }
+    }
+
+    /// Lets the next renewal repeat a description that did not reach the leader.
+    pub(crate) fn on_described(&mut self, result: Result<Response, Status>) {
+        if result.is_err_and(|status| status != Status::NotSupported) {
+            self.described = Term(0);
         }
     }
 

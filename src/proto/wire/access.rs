@@ -50,6 +50,8 @@ pub fn needed(request: &Request) -> Access {
         Request::Map { .. }
         | Request::Status
         | Request::Activity
+        | Request::Describe(_)
+        | Request::Sessions(_)
         | Request::Identify
         | Request::OpenSession { .. }
         | Request::OpenEarlySession(_)

@@ -214,9 +214,11 @@ fn request(request: &Request) -> Result<(), Status> {
             require(committing_recalls.len() <= limits::CLIENT_RECALLS_MAX)
         }
         Request::Fsck(check) => self::check(check),
+        Request::Describe(Needs(description)) => require(description.sanitized() == **description),
         Request::Map { .. }
         | Request::Status
         | Request::Activity
+        | Request::Sessions(_)
         | Request::OpenSession { .. }
         | Request::OpenEarlySession(_)
         | Request::Saver(_)
@@ -332,6 +334,7 @@ fn response(response: &Response) -> Result<(), Status> {
         }
         Response::Identity { address, .. } => self::address(address),
         Response::Counterclaim(Needs(claim)) => address(&claim.join_at),
+        Response::Sessions(Needs(sessions)) => require(sessions.len() <= limits::SESSIONS_MAX),
         Response::Fsck(checked) => self::fsck_reply(checked),
         Response::Surveyed { state: ClusterState::None { peers }, .. }
         | Response::SurveyedSaver(Needs((_, ClusterState::None { peers }))) => {

@@ -2,6 +2,7 @@
 //! names may change in any release.
 
 pub mod saves;
+pub mod sessions;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

@@ -21,6 +21,7 @@ use crate::types::{
 use crate::wire::activity::NodeActivity;
 use crate::wire::fsck::{Check, Checked};
 use crate::wire::internal::saves::{Order, SaverReport, SavesReport};
+use crate::wire::internal::sessions::{ClientDescription, SessionReport};
 use crate::wire::internal::{
     AddressClaim, CompressedPart, CompressedUpload, MemoryPressure, SizedReplica, Suspension,
 };
@@ -250,6 +251,14 @@ pub enum Request {
     /// Like `Shutdown`, without a final save. If that save fails, `Shutdown` fails with `Unsaved`.
     #[doc(hidden)]
     ShutdownUnsaved(Needs<26, ()>),
+
+    // --- clients to the leader
+    /// Describes the sender for `Sessions`. Clients repeat this in each term.
+    #[doc(hidden)]
+    Describe(Needs<26, Box<ClientDescription>>),
+    /// Lists the other sessions, or only those with locks on the given inode.
+    #[doc(hidden)]
+    Sessions(Needs<26, Option<InodeId>>),
 }
 
 /// An instruction to a data node to create a replica.
@@ -435,6 +444,8 @@ pub enum Response {
     /// The reply to `Saver`.
     #[doc(hidden)]
     SaverOrder(Needs<26, Option<Order>>),
+    #[doc(hidden)]
+    Sessions(Needs<26, Vec<SessionReport>>),
 }
 
 /// The state of a member's namespace replica, as reported to the leader.

@@ -197,6 +197,20 @@ impl Namespace {
         Ok(QueryReply::Lock(found.map(|lock| (lock.range, lock.mode, lock.pid))))
     }
 
+    /// All locks on the inode, including those of ended sessions.
+    pub(crate) fn locks_on(&self, ino: InodeId) -> impl Iterator<Item = &Lock> {
+        self.store.locks(ino).into_iter().flat_map(LockTable::iter)
+    }
+
+    pub(crate) fn lock_count(&self, session: SessionId) -> u64 {
+        self.store.lock_index().count(session)
+    }
+
+    /// The inodes on which the session has locks.
+    pub(crate) fn locked_by(&self, session: SessionId) -> impl Iterator<Item = InodeId> {
+        self.store.lock_index().inodes(session).map(|(ino, _)| ino)
+    }
+
     /// Ended sessions whose locks are not all removed yet.
     pub(crate) fn sessions_to_unlock(&self) -> impl Iterator<Item = SessionId> {
         self.store.lock_index().sessions().filter(|session| self.store.session(*session).is_none())

@@ -295,6 +295,16 @@ impl Node {
                 }
                 self.io.reply_done(reply_to);
             }
+            Request::Describe(Needs(description)) => {
+                let Some(leader) = &mut self.leading else {
+                    return self.fail(reply_to, Status::NotLeader);
+                };
+                leader.roster.on_described(session, *description);
+                self.io.reply_done(reply_to);
+            }
+            Request::Sessions(Needs(ino)) => {
+                self.on_read(reply_to, Read::Sessions { session, ino })
+            }
             Request::Shutdown => self.on_shutdown(reply_to),
             Request::ShutdownUnsaved(_) => {
                 self.leading.iter_mut().for_each(|leader| leader.saves.final_save.is_waived = true);

@@ -40,6 +40,7 @@ use crate::namespace::{Command, Effect, Namespace};
 use admission::Admission;
 use clients::hot_directories::HotDirectories;
 use clients::open_files::OpenFiles;
+use clients::roster::Roster;
 use clients::sessions::Renewal;
 use clients::shortage::Shortage;
 use cluster::departures::Departures;
@@ -78,6 +79,7 @@ pub struct Leader {
     deletions: Deletions,
     shortage: Shortage,
     reads: Reads,
+    pub roster: Roster,
     /// The directories that clients use most, for `dfs top`.
     pub hot_directories: HotDirectories,
     /// Epoch of the cluster map that was last sent to all members.
@@ -114,6 +116,7 @@ impl Leader {
             deletions: Deletions::default(),
             shortage: Shortage::default(),
             reads: Reads::default(),
+            roster: Roster::default(),
             hot_directories: HotDirectories::default(),
             sent_epoch: Epoch(0),
             map_clients: None,
@@ -393,6 +396,11 @@ impl Leader {
                     self.renew(io, metadata, reply_to.link, &renewal)
                 }
                 Read::Fsck(check) => metadata.namespace.check(&check).map(Response::Fsck),
+                Read::Sessions { session, ino } => {
+                    let leases = &self.admission.caching.leases;
+                    let list = self.roster.list(io.now, &metadata.namespace, leases, session, ino);
+                    Ok(Response::Sessions(Needs(list)))
+                }
                 Read::Audit { node, items } => {
                     let verdicts = metadata.namespace.verdicts_for(node, &items);
                     let index = Since(metadata.namespace.applied());
@@ -417,6 +425,7 @@ impl Leader {
         let epoch = io.map.epoch;
         let era = clients::sessions::renew(io, metadata, &mut self.admission.caching, renewal)
             .ok_or(Status::SessionGone)?;
+        self.roster.on_renewed(io, link, renewal.session);
         if let Some(suspension) = metadata.namespace.suspension(renewal.session) {
             return clients::sessions::report_suspension(
                 io,
@@ -589,6 +598,7 @@ impl Leader {
             }
             Effect::SessionOpened(session) => caching.leases.renew(now, session),
             Effect::SessionEnded(session) => {
+                self.roster.end(session);
                 caching.leases.end(session);
                 open_files.end(session);
                 caching.delegations.end(session);

@@ -15,7 +15,7 @@ use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::link::LinkId;
 use dfs_proto::time::Time;
-use dfs_proto::types::{ChunkHash, NodeId, RequestNumber, SessionId, Term, UploadId};
+use dfs_proto::types::{ChunkHash, InodeId, NodeId, RequestNumber, SessionId, Term, UploadId};
 use dfs_proto::wire::fsck::Check;
 use dfs_proto::wire::namespace::Query;
 
@@ -57,6 +57,11 @@ pub enum Read {
         items: Vec<(ChunkHash, UploadId)>,
     },
     Fsck(Check),
+    /// See `Request::Sessions`.
+    Sessions {
+        session: SessionId,
+        ino: Option<InodeId>,
+    },
 }
 
 impl Read {
@@ -78,6 +83,8 @@ impl Read {
             } => 5 + inos.len() as u32 / 2,
             Read::Query { query: Query::Sync(_) | Query::Snapshots(_), .. } | Read::Fsck(_) => 500,
             Read::Query { query: Query::Compare(_) | Query::Files(_), .. } => 1000,
+            Read::Sessions { ino: Some(_), .. } => 500,
+            Read::Sessions { ino: None, .. } => ITERATION_COST_MAX,
             Read::Audit { items, .. } => 5 + items.len() as u32,
             // Charge reclaims by size, because all clients send them concurrently after an
             // election.

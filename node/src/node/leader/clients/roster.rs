@@ -1,0 +1,120 @@
+//! Records who is behind each session, and lists sessions with their locks for operators.
+//!
+//! Nothing here is replicated. A new leader learns it again from each client's first renewal, so it
+//! knows little about a client that has been unreachable since before the election.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dfs_proto::limits;
+use dfs_proto::link::LinkId;
+use dfs_proto::time::Time;
+use dfs_proto::types::{InodeId, SessionId};
+use dfs_proto::wire::internal::sessions::{
+    ClientDescription, ClientOrigin, HeldLock, SessionReport,
+};
+
+use crate::namespace::{Namespace, SessionState};
+use crate::node::io::Io;
+use crate::node::leader::coherence::leases::Leases;
+
+/// Maximum number of locks per session in a list of all sessions.
+const LISTED_LOCKS_MAX: usize = 16;
+/// Maximum number of locks that one list visits, and of directory entries for their paths.
+const VISITS_MAX: usize = 1 << 16;
+
+/// The origins of the sessions that were renewed in this term.
+#[derive(Debug, Default)]
+pub struct Roster {
+    origins: BTreeMap<SessionId, ClientOrigin>,
+}
+
+impl Roster {
+    /// Called when an existing session is renewed over `link`.
+    pub fn on_renewed(&mut self, io: &Io, link: LinkId, session: SessionId) {
+        let Some(address) = io.host_of(link) else { return };
+        let origin = self.origins.entry(session).or_default();
+        address.clone_into(&mut origin.address);
+        origin.level = io.level_of(link);
+    }
+
+    /// Clients send their description after a renewal, so an unknown session has ended.
+    pub fn on_described(&mut self, session: SessionId, description: ClientDescription) {
+        if let Some(origin) = self.origins.get_mut(&session) {
+            origin.description = Some(description);
+        }
+    }
+
+    pub fn end(&mut self, session: SessionId) {
+        self.origins.remove(&session);
+    }
+
+    /// Lists the sessions other than `requester`: all of them, or those with locks on `ino`.
+    pub fn list(
+        &self,
+        now: Time,
+        namespace: &Namespace,
+        leases: &Leases,
+        requester: SessionId,
+        ino: Option<InodeId>,
+    ) -> Vec<SessionReport> {
+        let mut locks = match ino {
+            Some(ino) => locks_on(namespace, BTreeSet::from([ino]), usize::MAX),
+            None => first_locks(namespace),
+        };
+        let others = namespace.sessions().filter(|(session, _)| *session != requester);
+        let reports = others.filter_map(|(session, record)| {
+            let locks = locks.remove(&session).or_else(|| ino.is_none().then(Vec::new))?;
+            Some(SessionReport {
+                client: (session.0 >> 32) as u32,
+                is_mount: record.is_caching,
+                is_reachable: record.state == SessionState::Open
+                    && !leases.is_expired(now, session),
+                silent_ms: leases.silence(now, session).as_millis() as u64,
+                origin: self.origins.get(&session).cloned(),
+                lock_count: namespace.lock_count(session),
+                locks,
+            })
+        });
+        reports.collect()
+    }
+}
+
+/// Some locks of each session. In total, there are no more than one inode can have.
+fn first_locks(namespace: &Namespace) -> BTreeMap<SessionId, Vec<HeldLock>> {
+    let sessions = namespace.sessions().map(|(session, _)| session);
+    let holders = Vec::from_iter(sessions.filter(|session| namespace.lock_count(*session) > 0));
+    let share = LISTED_LOCKS_MAX.min(limits::LOCKS_PER_INODE_MAX / holders.len().max(1));
+    let inos = holders.iter().flat_map(|session| namespace.locked_by(*session).take(share));
+    locks_on(namespace, inos.collect(), share)
+}
+
+/// The locks on these inodes, up to `share` per session.
+fn locks_on(
+    namespace: &Namespace,
+    inos: BTreeSet<InodeId>,
+    share: usize,
+) -> BTreeMap<SessionId, Vec<HeldLock>> {
+    let mut listed: BTreeMap<SessionId, Vec<HeldLock>> = BTreeMap::new();
+    let mut paths = BTreeMap::new();
+    // Divide the budget, so that one file in a huge directory does not hide the other paths.
+    let path_visits = VISITS_MAX / inos.len().max(1);
+    let locks = inos.iter().flat_map(|&ino| namespace.locks_on(ino).map(move |lock| (ino, lock)));
+    for (ino, lock) in locks.take(VISITS_MAX) {
+        let held = listed.entry(lock.owner.session).or_default();
+        if held.len() < share {
+            let path = paths.entry(ino).or_insert_with(|| {
+                let mut visits = path_visits;
+                namespace.path_of(ino, &mut visits, limits::BUSY_PATH_BYTES_MAX)
+            });
+            held.push(HeldLock {
+                ino,
+                path: path.clone(),
+                kind: lock.owner.kind,
+                mode: lock.mode,
+                range: lock.range,
+                pid: (!namespace.is_lock_delegation(lock.owner)).then_some(lock.pid),
+            });
+        }
+    }
+    listed
+}

@@ -1,0 +1,207 @@
+//! `dfs sessions`: lists the mounts and other clients, and their locks.
+
+use std::time::Duration;
+
+use dfs_proto::level::Level;
+use dfs_proto::posix::locks::{LockKind, LockMode, LockRange};
+use dfs_proto::wire::internal::sessions::{
+    ClientDescription, ClientOrigin, HeldLock, SessionReport,
+};
+use serde_json::{Value, json};
+
+use crate::failure::Failure;
+use crate::output::format::{duration_text, table};
+use crate::output::print_either;
+use crate::store::Store;
+
+pub fn run(store: &Store, json: bool) -> Result<(), Failure> {
+    let sessions = store.sessions(None).map_err(|status| Failure::status("sessions", status))?;
+    let Some(mut sessions) = sessions else {
+        return Err(Failure::new(
+            "the leader's release cannot list sessions; upgrade it, or see the clients in \
+             `dfs top`",
+        ));
+    };
+    sessions.sort_by(|a, b| (host(a), mount_point(a)).cmp(&(host(b), mount_point(b))));
+    let with_locks = |session: &SessionReport| {
+        let mut value = session_json(session);
+        value["lock_count"] = session.lock_count.into();
+        value["locks"] = session.locks.iter().map(lock_json).collect();
+        value
+    };
+    print_either(json, || sessions.iter().map(with_locks).collect(), || text(&sessions))
+}
+
+fn description(session: &SessionReport) -> Option<&ClientDescription> {
+    session.origin.as_ref()?.description.as_ref()
+}
+
+fn address(session: &SessionReport) -> Option<&str> {
+    Some(&session.origin.as_ref()?.address)
+}
+
+/// The client's host name, or else its address.
+fn host(session: &SessionReport) -> Option<&str> {
+    let name = description(session).map(|description| description.host_name.as_str());
+    name.filter(|name| !name.is_empty()).or_else(|| address(session))
+}
+
+fn mount_point(session: &SessionReport) -> Option<&str> {
+    description(session)?.mount_point.as_deref()
+}
+
+/// Releases that predate descriptions are known by their protocol level.
+fn release(origin: &ClientOrigin) -> Option<&str> {
+    match &origin.description {
+        Some(description) => Some(&description.release),
+        None if origin.level == Level::new(25) => Some("0.2.0"),
+        None => (origin.level < Level::new(25)).then_some("0.1.0"),
+    }
+}
+
+fn id(session: &SessionReport) -> String {
+    format!("{:08x}", session.client)
+}
+
+fn state_text(session: &SessionReport) -> String {
+    match session.is_reachable {
+        true => "reachable".to_string(),
+        false => format!("silent for {}", duration_text(Duration::from_millis(session.silent_ms))),
+    }
+}
+
+/// A table of the sessions, and one of their locks if there are any.
+fn text(sessions: &[SessionReport]) -> String {
+    let head = ["CLIENT", "HOST", "ADDRESS", "PROGRAM", "RELEASE", "STATE", "LOCKS", "MOUNT"];
+    let mut rows = vec![head.map(str::to_string).to_vec()];
+    let mut locks = vec![["CLIENT", "LOCK", "PATH"].map(str::to_string).to_vec()];
+    for session in sessions {
+        let known = |text: Option<&str>| text.unwrap_or("?").to_string();
+        let program = description(session).map(|it| format!("{}[{}]", it.program, it.pid));
+        let release = session
+            .origin
+            .as_ref()
+            .map(|origin| format!("{} (level {})", known(release(origin)), origin.level.number()));
+        rows.push(vec![
+            id(session),
+            known(host(session)),
+            known(address(session)),
+            known(program.as_deref()),
+            known(release.as_deref()),
+            state_text(session),
+            session.lock_count.to_string(),
+            known(if session.is_mount { mount_point(session) } else { Some("-") }),
+        ]);
+        for lock in &session.locks {
+            let path = match lock.path.starts_with('/') {
+                true => lock.path.clone(),
+                false => format!("{} (inode {})", lock.path, lock.ino.0),
+            };
+            locks.push(vec![id(session), lock_text(lock), path]);
+        }
+        let unlisted = session.lock_count.saturating_sub(session.locks.len() as u64);
+        if unlisted > 0 {
+            locks.push(vec![id(session), format!("{unlisted} more"), String::new()]);
+        }
+    }
+    if locks.len() > 1 { table(&rows) + "\n" + &table(&locks) } else { table(&rows) }
+}
+
+fn kind_word(kind: LockKind) -> &'static str {
+    match kind {
+        LockKind::Flock => "flock",
+        LockKind::Fcntl => "fcntl",
+    }
+}
+
+fn mode_word(mode: LockMode) -> &'static str {
+    match mode {
+        LockMode::Shared => "shared",
+        LockMode::Exclusive => "exclusive",
+    }
+}
+
+fn lock_text(lock: &HeldLock) -> String {
+    let range = match lock.range {
+        LockRange::WHOLE => String::new(),
+        LockRange { first, last: LockRange::LAST } => format!(", bytes {first}-"),
+        LockRange { first, last } => format!(", bytes {first}-{last}"),
+    };
+    let owner = lock.pid.map_or("delegated".to_string(), |pid| format!("pid {pid}"));
+    format!("{} {}{range}, {owner}", mode_word(lock.mode), kind_word(lock.kind))
+}
+
+/// Describes a lock and its holder in one line.
+pub fn holder_text(session: &SessionReport, lock: &HeldLock) -> String {
+    let point = mount_point(session).map(|point| format!(":{point}")).unwrap_or_default();
+    let host = host(session).unwrap_or("?");
+    let state = state_text(session);
+    format!("{}, on {host}{point} (client {}, {state})", lock_text(lock), id(session))
+}
+
+pub fn session_json(session: &SessionReport) -> Value {
+    let origin = session.origin.as_ref();
+    json!({
+        "client": id(session),
+        "kind": if session.is_mount { "mount" } else { "client" },
+        "host": host(session),
+        "address": address(session),
+        "program": description(session).map(|description| &description.program),
+        "pid": description(session).map(|description| description.pid),
+        "mount_point": mount_point(session),
+        "release": origin.and_then(release),
+        "level": origin.map(|origin| origin.level.number()),
+        "reachable": session.is_reachable,
+        "silent_ms": session.silent_ms,
+    })
+}
+
+pub fn lock_json(lock: &HeldLock) -> Value {
+    json!({
+        "path": lock.path,
+        "ino": lock.ino.0,
+        "kind": kind_word(lock.kind),
+        "mode": mode_word(lock.mode),
+        "first": lock.range.first,
+        "last": (lock.range.last < LockRange::LAST).then_some(lock.range.last),
+        "pid": lock.pid,
+        "delegated": lock.pid.is_none(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use dfs_proto::types::InodeId;
+
+    use super::*;
+
+    #[test]
+    fn shows_what_is_known_about_an_old_silent_mount() {
+        let lock = HeldLock {
+            ino: InodeId(9),
+            path: "...".into(),
+            kind: LockKind::Fcntl,
+            mode: LockMode::Exclusive,
+            range: LockRange { first: 4, last: 7 },
+            pid: Some(12),
+        };
+        let origin =
+            ClientOrigin { address: "10.0.0.9".into(), level: Level::new(24), description: None };
+        let session = SessionReport {
+            client: 0xab,
+            is_mount: true,
+            is_reachable: false,
+            silent_ms: 90_000,
+            origin: Some(origin),
+            lock_count: 3,
+            locks: vec![lock],
+        };
+        let shown = text(&[session]).split_whitespace().collect::<Vec<_>>().join(" ");
+        for part in [
+            "000000ab 10.0.0.9 10.0.0.9 ? 0.1.0 (level 24) silent for 1m30s 3 ?",
+            "000000ab exclusive fcntl, bytes 4-7, pid 12 ... (inode 9) 000000ab 2 more",
+        ] {
+            assert!(shown.contains(part), "{shown}");
+        }
+    }
+}
