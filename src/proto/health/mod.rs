@@ -144,6 +144,9 @@ codes! {
     SaveFailed = "SAVE_FAILED", Degraded,
         "The node with `--saves` is down or cannot save. Fix the cause that the status names. \
          Until then, the last nodes do not stop while they have unsaved files";
+    OldMounts = "OLD_MOUNTS", Note,
+        "Mounts below protocol level 25 can return wrong data and overwrite synced data. Find them \
+         with `dfs sessions`, install the new release there, and mount again";
 }
 
 impl fmt::Display for Code {
@@ -312,6 +315,13 @@ fn check_cluster(code: Code, report: &StatusReport, leaderless: Option<&str>) ->
         }),
         Code::NodeSlow => slow_nodes(report),
         Code::MixedReleases => older_nodes(report),
+        Code::OldMounts => (findings.old_mounts.0 > 0).then(|| {
+            format!(
+                "{} an old release (below level 25) that can overwrite data; see `dfs sessions`, \
+                 then upgrade and mount again",
+                count(findings.old_mounts.0, "mount runs", "mounts run")
+            )
+        }),
         _ => None,
     }
 }

@@ -766,6 +766,9 @@ pub struct Findings {
     /// The state of automatic saves, if the cluster has a saver. Data nodes do not know.
     #[doc(hidden)]
     pub saves: Since<26, Option<Box<SavesReport>>>,
+    /// The number of mounts below level 25, which can overwrite data. Only the leader knows it.
+    #[doc(hidden)]
+    pub old_mounts: Since<26, u64>,
 }
 
 /// The cluster-wide state of namespace replication.

@@ -230,6 +230,7 @@ impl Leader {
         findings.quarantined =
             quarantined().take(QUARANTINED_REPORTED_MAX).map(ToString::to_string).collect();
         findings.quarantined_count = quarantined().count() as u64;
+        findings.old_mounts = Since(self.roster.old_mounts(&metadata.namespace));
         findings
     }
 

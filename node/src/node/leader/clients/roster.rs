@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::link::LinkId;
 use dfs_proto::time::Time;
@@ -17,6 +18,8 @@ use crate::namespace::{Namespace, SessionState};
 use crate::node::io::Io;
 use crate::node::leader::coherence::leases::Leases;
 
+/// Mounts of earlier releases can overwrite synced data with stale pages.
+const SAFE_MOUNTS_SINCE: Level = Level::new(25);
 /// Maximum number of locks per session in a list of all sessions.
 const LISTED_LOCKS_MAX: usize = 16;
 /// Maximum number of locks that one list visits, and of directory entries for their paths.
@@ -46,6 +49,13 @@ impl Roster {
 
     pub fn end(&mut self, session: SessionId) {
         self.origins.remove(&session);
+    }
+
+    /// The number of reachable mounts that can overwrite data.
+    pub fn old_mounts(&self, namespace: &Namespace) -> u64 {
+        let old = self.origins.iter().filter(|(_, origin)| origin.level < SAFE_MOUNTS_SINCE);
+        let records = old.filter_map(|(session, _)| namespace.session(*session));
+        records.filter(|it| it.is_caching && it.state == SessionState::Open).count() as u64
     }
 
     /// Lists the sessions other than `requester`: all of them, or those with locks on `ino`.
