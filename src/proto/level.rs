@@ -104,7 +104,7 @@ impl Level {
     ///   locally under a lock delegation. Pages of files carry their ACLs.
     ///   Small files are compacted in batches.
     ///   Clients describe themselves to the leader, which lists sessions and their locks.
-    ///   Status reports count old mounts.
+    ///   Status reports count old mounts, and list the most contended paths.
     pub const OWN: Level = Level(26);
 
     /// Returns the level with this number, or [`Level::FIRST`] if the number is lower.

@@ -1,4 +1,6 @@
-//! What the leader tells operators about sessions and their locks.
+//! What the leader tells operators about sessions, their locks and their conflicts.
+
+use std::time::Duration;
 
 use dfs_proto::health::{self, Code};
 use dfs_proto::level::{Level, Needs};
@@ -76,4 +78,29 @@ fn status_notes_mounts_that_can_overwrite_data() {
         world.call(Request::EndSession).unwrap();
         assert!(!has_note(&world));
     }
+}
+
+#[test]
+fn status_lists_contended_paths() {
+    let mut world = World::three_nodes(36);
+    let [wanted, own] = ["wanted", "own"].map(|name| world.create(name, false));
+    let contended = |world: &World| {
+        let paths = world.node(world.leader().unwrap()).report().findings.0.contended.0;
+        paths.into_iter().map(|one| one.path).collect::<Vec<_>>()
+    };
+    lock_byte(&mut world, wanted, 0);
+    world.current_client = OTHER;
+    world.call(Request::OpenSession { is_caching: false }).unwrap();
+    // Conflicts are reported for the last complete sampling period.
+    for _ in 0..24 {
+        world.current_client = CLIENT;
+        world.call(renewal(1)).unwrap();
+        lock_byte(&mut world, own, 0);
+        world.current_client = OTHER;
+        assert_eq!(lock_byte(&mut world, wanted, 0), OpReply::Lock(LockOutcome::Refused));
+        world.run(Duration::from_millis(500));
+    }
+    assert_eq!(contended(&world), ["/wanted"]);
+    world.run(Duration::from_secs(10));
+    assert!(contended(&world).is_empty());
 }

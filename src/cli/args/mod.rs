@@ -335,7 +335,7 @@ pub enum ClusterCommand {
         #[arg(long)]
         no_save: bool,
     },
-    /// Monitor nodes and clients: operations, latency, busiest directories (`?` shows keys)
+    /// Monitor nodes and clients: operations, latency, busy and contended paths (`?` shows keys)
     Top,
     /// Check metadata and replicas, repair them where possible, and list lost files
     Fsck,

@@ -533,6 +533,7 @@ fn report(report: &StatusReport) -> Result<(), Status> {
     require(report.members.len() <= limits::NODES_MAX)?;
     require(report.findings.0.slow_nodes.len() <= limits::NODES_MAX)?;
     require(report.findings.0.departed.0.len() <= limits::NODES_MAX)?;
+    require(report.findings.0.contended.0.len() <= limits::BUSY_DIRECTORIES_MAX)?;
     report.findings.0.conflicting_cluster.0.iter().try_for_each(|(_, at)| address(at))?;
     let recovery = &report.recovery;
     require(

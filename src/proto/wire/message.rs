@@ -18,7 +18,7 @@ use crate::types::{
     Address, Attributes, ByteRange, ChunkHash, ClusterId, Delegation, Epoch, InodeId, Lane, Name,
     NodeId, RequestNumber, Term, Timestamp, UploadId,
 };
-use crate::wire::activity::NodeActivity;
+use crate::wire::activity::{DirectoryActivity, NodeActivity};
 use crate::wire::fsck::{Check, Checked};
 use crate::wire::internal::saves::{Order, SaverReport, SavesReport};
 use crate::wire::internal::sessions::{ClientDescription, SessionReport};
@@ -769,6 +769,10 @@ pub struct Findings {
     /// The number of mounts below level 25, which can overwrite data. Only the leader knows it.
     #[doc(hidden)]
     pub old_mounts: Since<26, u64>,
+    /// The files and directories with the most conflicts between sessions, highest first. Only the
+    /// leader knows them.
+    #[doc(hidden)]
+    pub contended: Since<26, Vec<DirectoryActivity>>,
 }
 
 /// The cluster-wide state of namespace replication.

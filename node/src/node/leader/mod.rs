@@ -9,6 +9,7 @@ mod clients;
 mod cluster;
 mod coherence;
 pub(crate) mod gc;
+mod hot_inodes;
 mod quotas;
 mod reads;
 mod uncounted;
@@ -36,7 +37,7 @@ use super::io::{Io, Purpose, ReplyTo};
 use super::membership::formation::Formation;
 use super::replication::store::MetadataStore;
 use super::replication::tasks::{LeaderTask, LeaderTasks};
-use crate::namespace::{Command, Effect, Namespace};
+use crate::namespace::{Command, Effect, Namespace, owner_of};
 use admission::Admission;
 use clients::hot_directories::HotDirectories;
 use clients::open_files::OpenFiles;
@@ -231,6 +232,8 @@ impl Leader {
             quarantined().take(QUARANTINED_REPORTED_MAX).map(ToString::to_string).collect();
         findings.quarantined_count = quarantined().count() as u64;
         findings.old_mounts = Since(self.roster.old_mounts(&metadata.namespace));
+        let contention = &self.admission.caching.queue.recalls.contention;
+        findings.contended = Since(contention.report(io.now, &metadata.namespace));
         findings
     }
 
@@ -325,6 +328,15 @@ impl Leader {
         let Admission { caching, locks, .. } = &mut self.admission;
         if !caching.queue.recalls.is_overdue(io.now, session) {
             caching.leases.renew_if_known(io.now, session);
+        }
+        if let Op::SetLock { ino, lock } = op
+            && let Some(mode) = lock.mode
+            && metadata
+                .namespace
+                .lock_blockers(*ino, owner_of(session, lock), lock.range, mode)
+                .any(|held| held.owner.session != session)
+        {
+            caching.queue.recalls.contention.on_conflict(io.now, *ino);
         }
         // An operation that is already in the admission queue will be proposed, and must be
         // answered only from the log.

@@ -68,7 +68,8 @@ pub fn draw(frame: &mut Frame, stats: Option<&Stats>, view: &View, note: Option<
             None => clients(stats, view),
         },
         operations(stats),
-        directories(stats),
+        paths(["BUSIEST DIRECTORY", "PER MINUTE"], &stats.directories),
+        paths(["MOST CONTENDED PATH", "CONFLICTS/MINUTE"], &stats.contended),
     ];
     let heights =
         distribute_rows(body.height, tables.each_ref().map(|table| table.rows.len() as u16 + 1));
@@ -208,13 +209,9 @@ fn operations(stats: &Stats) -> NumericTable {
     }
 }
 
-fn directories(stats: &Stats) -> NumericTable {
+fn paths(header: [&'static str; 2], paths: &[(String, u64)]) -> NumericTable {
     let row = |(path, per_minute): &(String, u64)| vec![path.clone(), per_minute.to_string()];
-    NumericTable {
-        header: vec!["BUSIEST DIRECTORY", "PER MINUTE"],
-        rows: stats.directories.iter().map(row).collect(),
-        selected: None,
-    }
+    NumericTable { header: header.to_vec(), rows: paths.iter().map(row).collect(), selected: None }
 }
 
 /// Divides the screen's rows among the tables, where `wanted` is each table's full height. The

@@ -89,6 +89,8 @@ pub struct Stats {
     pub clients: Vec<ClientRow>,
     /// Paths, each with its lookups, listings and changes per minute. Busiest first.
     pub directories: Vec<(String, u64)>,
+    /// Paths, each with its conflicts between clients per minute. Most contended first.
+    pub contended: Vec<(String, u64)>,
 }
 
 impl Stats {
@@ -114,6 +116,7 @@ impl Stats {
         };
         let problems = health::problems(&later.status, None);
         let directories = later.nodes.iter().flat_map(|node| &node.directories);
+        let contended = later.status.findings.0.contended.0.iter();
         Stats {
             sentence: health::sentence(&later.status, &problems),
             severity: health::severity(&problems),
@@ -122,6 +125,7 @@ impl Stats {
             operations: operations(&pairs),
             clients: clients(&pairs),
             directories: directories.map(|one| (one.path.clone(), one.per_minute)).collect(),
+            contended: contended.map(|one| (one.path.clone(), one.per_minute)).collect(),
         }
     }
 
@@ -181,6 +185,7 @@ impl Stats {
             "operations": self.operations.iter().map(operation).collect::<Value>(),
             "clients": self.clients.iter().map(client).collect::<Value>(),
             "directories": self.directories.iter().map(directory).collect::<Value>(),
+            "contended": self.contended.iter().map(directory).collect::<Value>(),
         })
     }
 }

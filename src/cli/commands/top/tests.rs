@@ -40,7 +40,9 @@ fn activity(id: u64, seconds: u64) -> NodeActivity {
 
 /// Three nodes. The last does not report its activity.
 fn cluster(seconds: u64) -> ClusterActivity {
-    ClusterActivity { status: report(), nodes: vec![activity(1, seconds), activity(2, seconds)] }
+    let mut status = report();
+    status.findings.0.contended.0 = vec![DirectoryActivity { path: "/db".into(), per_minute: 60 }];
+    ClusterActivity { status, nodes: vec![activity(1, seconds), activity(2, seconds)] }
 }
 
 fn stats() -> Stats {
@@ -64,6 +66,7 @@ fn computes_rates_from_counter_deltas() {
         "client rates must be summed over both nodes, and sorted busiest first"
     );
     assert_eq!(stats.json()["nodes"][0]["work"]["operations_per_second"], 10.0);
+    assert_eq!(stats.json()["contended"][0]["path"], "/db");
 }
 
 #[test]
@@ -102,6 +105,7 @@ fn large_screen_shows_all_tables() {
         "10.0.0.9 00000008",
         "lookup",
         "/busy",
+        "/db",
     ] {
         assert!(text.contains(part), "{part} is missing from\n{text}");
     }

@@ -10,12 +10,17 @@
 //! right after each change.
 //!
 //! The counts are only hints. They are not replicated, and are dropped when the changes stop.
+//! Conflicts are also counted for `dfs top`.
 
 use std::collections::BTreeMap;
 
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::{InodeId, SessionId};
+use dfs_proto::wire::activity::DirectoryActivity;
+
+use crate::namespace::Namespace;
+use crate::node::leader::hot_inodes::HotInodes;
 
 /// The number of queries that earn a delegation on a contended inode.
 const EARNING_QUERIES: u8 = 4;
@@ -25,6 +30,8 @@ const UNDISTURBED_CHANGES: u8 = 4;
 const CONTENDED_INODES_MAX: usize = 1 << 14;
 /// Maximum number of query counts. A query that cannot be counted earns its delegation.
 const QUERY_COUNTS_MAX: usize = 1 << 16;
+/// Fewer conflicts per minute are not reported: handing a file to another mount causes one or two.
+const REPORTED_RATE_MIN: u64 = 30;
 
 /// What a query says about the session's need for a delegation.
 #[derive(Clone, Copy, Debug)]
@@ -58,6 +65,7 @@ pub struct Contention {
     inodes: BTreeMap<InodeId, History>,
     /// Each session's queries since another session last changed the inode.
     queries: BTreeMap<(InodeId, SessionId), u8>,
+    conflicts: HotInodes,
 }
 
 impl Contention {
@@ -75,6 +83,9 @@ impl Contention {
     pub fn on_change(&mut self, now: Time, session: SessionId, ino: InodeId) {
         let Some(history) = self.inodes.get_mut(&ino) else { return };
         history.changed = now;
+        if history.is_contended() {
+            self.conflicts.count(now, ino);
+        }
         let all = (ino, SessionId(0))..=(ino, SessionId(u64::MAX));
         let others = self.queries.range(all).map(|(key, _)| *key).filter(|key| key.1 != session);
         for key in Vec::from_iter(others) {
@@ -126,6 +137,25 @@ impl Contention {
 
     pub fn is_contended(&self, ino: InodeId) -> bool {
         self.inodes.get(&ino).is_some_and(History::is_contended)
+    }
+
+    /// Counts a recall or a blocked lock request for [`Self::report`].
+    pub fn on_conflict(&mut self, now: Time, ino: InodeId) {
+        self.conflicts.count(now, ino);
+    }
+
+    /// The paths with the most conflicts. Changes to a contended inode count too, because they go
+    /// without a delegation instead of recalling one.
+    pub fn report(&self, now: Time, namespace: &Namespace) -> Vec<DirectoryActivity> {
+        let rates = self.conflicts.rates(now);
+        let rates = rates.filter(|&(ino, rate)| rate >= REPORTED_RATE_MIN && namespace.exists(ino));
+        let report = rates.take(limits::BUSY_DIRECTORIES_MAX).map(|(ino, per_minute)| {
+            let mut visits = limits::COMMAND_VISITS_MAX;
+            let path = namespace.path_of(ino, &mut visits, limits::BUSY_PATH_BYTES_MAX);
+            let path = if path == "..." { format!("... (inode {})", ino.0) } else { path };
+            DirectoryActivity { path, per_minute }
+        });
+        report.collect()
     }
 
     /// Drops the counts of the inodes that have stopped changing.

@@ -155,6 +155,12 @@ impl Recalls {
         for ino in BTreeSet::from_iter(recalled) {
             self.contention.on_recall(now, ino);
         }
+        let wanted = new_items.values().flatten().map(|item| match item {
+            Recall::Inode { ino, .. } | Recall::Name { directory: ino, .. } => *ino,
+        });
+        for ino in BTreeSet::from_iter(wanted) {
+            self.contention.on_conflict(now, ino);
+        }
         let mut numbers = Vec::new();
         for (session, items) in new_items {
             let items = Vec::from_iter(items);
