@@ -82,10 +82,11 @@ pub fn change_metadata_of_cached_file(seed: u64, bug: Option<InjectedBug>) {
         if stays_open {
             open(&mut run, changer, own, 1, false);
         }
-        run.call(changer, change).expect("a change");
+        run.call(changer, change.clone()).expect("a change");
         own = text;
         for mount in [changer, reader].into_iter().filter(|_| stays_open) {
-            assert!(run.world.mount(mount).kernel().first_page(ino).is_some(), "a page is gone");
+            let page = run.world.mount(mount).kernel().first_page(ino);
+            assert!(page.is_some(), "seed {seed}: {mount:?} of {mounts:?} lost it to {change:?}");
         }
         execute(&mut run, reader, async move |kernel| {
             let found = kernel.stat(parent, &name(text)).await;
