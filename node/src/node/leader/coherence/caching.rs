@@ -18,7 +18,6 @@ use dfs_proto::wire::message::{Grant, Notice, Recall};
 use dfs_proto::wire::namespace::{NewKind, Op, OpReply, Query, QueryReply};
 
 use super::admission_queue::AdmissionQueue;
-use super::contention::Demand;
 use super::covered_files::CoveredFiles;
 use super::delegations::DelegationTable;
 use super::leases::Leases;
@@ -569,10 +568,10 @@ impl Caching {
             }
             _ => {}
         }
-        let demand = if let Query::Open { .. } = query { Demand::Open } else { Demand::Query };
         let grant = |(ino, rights)| {
-            let is_changing = self.queue.is_changing(ino);
-            self.queue.recalls.contention.on_query(session, ino, demand, is_changing);
+            let (is_directory, is_changing) =
+                (namespace.is_directory(ino), self.queue.is_changing(ino));
+            self.queue.recalls.contention.on_query(session, ino, is_directory, is_changing);
             self.grant(namespace, session, ino, rights)
         };
         let mut grants: Vec<Grant> = candidates.into_iter().filter_map(grant).collect();

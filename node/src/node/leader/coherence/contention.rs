@@ -1,13 +1,16 @@
 //! Decides whether a delegation on a frequently changed inode is worth its recall.
 //!
 //! An inode is *contended* once several changes have had to recall it. The leader then grants no
-//! delegation on it, until one is *earned*: a session asks about the inode four times, and no other
+//! delegation on it, until one is *earned*: a session asks about the inode repeatedly, and no other
 //! session changes it in between. The recall then costs less than the queries did, as in the ski
 //! rental problem. One more recall makes the inode contended again.
 //!
-//! A create takes three queries about its directory, so sessions that take turns creating files
+//! A directory takes four queries. A create makes three, so sessions that take turns creating files
 //! earn nothing. A session that only looks paths up through the directory has its delegation back
 //! right after each change.
+//!
+//! A file takes two, such as a lookup and an open. A mount decides at the open whether a descriptor
+//! ever uses the page cache.
 //!
 //! The counts are only hints. They are not replicated, and are dropped when the changes stop.
 //! Conflicts are also counted for `dfs top`.
@@ -22,8 +25,9 @@ use dfs_proto::wire::activity::DirectoryActivity;
 use crate::namespace::Namespace;
 use crate::node::leader::hot_inodes::HotInodes;
 
-/// The number of queries that earn a delegation on a contended inode.
-const EARNING_QUERIES: u8 = 4;
+/// The number of queries that earn a delegation on a contended directory or file.
+const DIRECTORY_QUERIES: u8 = 4;
+const FILE_QUERIES: u8 = 2;
 /// Sessions alternate in a directory until one has made this many further changes in a row.
 const UNDISTURBED_CHANGES: u8 = 4;
 /// Maximum number of inodes whose recalls are counted. Others never become contended.
@@ -32,15 +36,6 @@ const CONTENDED_INODES_MAX: usize = 1 << 14;
 const QUERY_COUNTS_MAX: usize = 1 << 16;
 /// Fewer conflicts per minute are not reported: handing a file to another mount causes one or two.
 const REPORTED_RATE_MIN: u64 = 30;
-
-/// What a query says about the session's need for a delegation.
-#[derive(Clone, Copy, Debug)]
-pub enum Demand {
-    Query,
-    /// A mount decides at the open whether a descriptor ever uses the page cache. An open therefore
-    /// earns the delegation, unless the file has changed since the lookup or permission check.
-    Open,
-}
 
 #[derive(Debug, Default)]
 struct History {
@@ -99,19 +94,16 @@ impl Contention {
         &mut self,
         session: SessionId,
         ino: InodeId,
-        demand: Demand,
+        is_directory: bool,
         is_changing: bool,
     ) {
         let Some(history) = self.inodes.get_mut(&ino).filter(|it| it.is_contended()) else {
             return;
         };
-        let weight = match demand {
-            Demand::Query => 1,
-            Demand::Open => EARNING_QUERIES - 1,
-        };
-        let count = self.queries.remove(&(ino, session)).unwrap_or(0).saturating_add(weight);
+        let price = if is_directory { DIRECTORY_QUERIES } else { FILE_QUERIES };
+        let count = self.queries.remove(&(ino, session)).unwrap_or(0).saturating_add(1);
         let has_space = self.queries.len() < QUERY_COUNTS_MAX;
-        if !is_changing && (count >= EARNING_QUERIES || !has_space) {
+        if !is_changing && (count >= price || !has_space) {
             history.recalls = limits::CONTENDED_RECALLS - 1;
         } else if has_space {
             self.queries.insert((ino, session), count);
@@ -188,10 +180,10 @@ mod tests {
     fn own_changes_do_not_reset_the_count() {
         let mut contention = Contention::default();
         contend(&mut contention, INO);
-        for _ in 0..EARNING_QUERIES {
+        for _ in 0..DIRECTORY_QUERIES {
             assert!(contention.is_contended(INO));
             contention.on_change(NOW, A, INO);
-            contention.on_query(A, INO, Demand::Query, false);
+            contention.on_query(A, INO, true, false);
         }
         assert!(!contention.is_contended(INO));
     }
@@ -218,7 +210,7 @@ mod tests {
         assert!(!contend(&mut contention, excess));
         for session in 0..=QUERY_COUNTS_MAX as u64 {
             assert!(contention.is_contended(INO));
-            contention.on_query(SessionId(session), INO, Demand::Query, false);
+            contention.on_query(SessionId(session), INO, true, false);
         }
         assert!(!contention.is_contended(INO));
         contention.check_invariants();
