@@ -32,6 +32,11 @@ impl Kernel {
         OpenFile { handle: reply.handle, ino, mode, direct: reply.direct }
     }
 
+    /// Leaves the file open after its process has ended, which keeps the inode from being evicted.
+    pub fn leave_open(&self, file: OpenFile) {
+        self.state(|state| state.open.push(file));
+    }
+
     /// close(2) of a file's last descriptor.
     pub async fn close(&self, file: OpenFile) -> Result<(), Status> {
         let result = self.flush(file).await;

@@ -57,8 +57,9 @@ pub fn change_metadata_of_cached_file(seed: u64, bug: Option<InjectedBug>) {
             assert!(!is_cached || kernel.first_page(ino).is_some(), "the page was dropped");
             let data = kernel.read(file, 0..PAGE).await.expect("a read");
             assert!(data.bytes == page(byte), "stale page in a read");
-            if !stays_open {
-                kernel.close(file).await.expect("a close");
+            match stays_open {
+                true => kernel.leave_open(file),
+                false => kernel.close(file).await.expect("a close"),
             }
         });
     };
