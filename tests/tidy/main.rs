@@ -357,11 +357,11 @@ fn tests() -> BTreeSet<String> {
 
 #[test]
 fn guarantees_list_existing_tests() {
-    let text = document("tests/README.md");
+    let text = document("tests/guarantees.md");
     let tests = tests();
     let mut findings = Vec::new();
     for guarantee in 1..=10 {
-        let Some((_, after)) = text.split_once(&format!("\n### P{guarantee}: ")) else {
+        let Some((_, after)) = text.split_once(&format!("\n## P{guarantee}: ")) else {
             findings.push(format!("P{guarantee} has no section"));
             continue;
         };
@@ -373,7 +373,7 @@ fn guarantees_list_existing_tests() {
         let missing = named.iter().filter(|name| !tests.contains(**name));
         findings.extend(missing.map(|name| format!("P{guarantee}: there is no test {name}")));
     }
-    assert_none(findings, "each guarantee in tests/README.md must list existing tests");
+    assert_none(findings, "each guarantee in tests/guarantees.md must list existing tests");
 }
 
 /// Each row of a design decision table links to the module that explains the decision. Modules must
