@@ -43,8 +43,8 @@ differences, 1 = differences, 2 = error.";
 
 const QUOTA_HELP: &str = "\
 Writes that exceed the quota fail with EDQUOT (\"Disk quota exceeded\"), and `df` in the directory \
-shows the remaining space. Usage is counted as in `dfs du`: every directory entry in the subtree, \
-plus its file's space and extended attributes. Forks count in full, and so do snapshots, unless \
+shows the remaining space. A quota counts every directory entry in the subtree, plus its file's \
+allocated space and extended attributes. Forks count in full, and so do snapshots, unless \
 root or the user who set the quota took them. Without --files, a quota allows one entry per 512 \
 bytes, and at least 4096.
 
