@@ -2,7 +2,7 @@
 //! takes seconds per executable. To run one file: `cargo test --test real mount::lifecycle::`.
 //!
 //! Tests run in parallel and must not change process-wide state. A prefix such as `p3_` refers to a
-//! guarantee listed in `tests/README.md`.
+//! guarantee listed in `tests/guarantees.md`.
 #![allow(clippy::disallowed_methods)]
 
 mod cli;

@@ -68,7 +68,7 @@ impl Kernel {
             // In d_move and d_exchange, a dentry keeps its lifetime and epoch. The mount can
             // invalidate all dentries with FUSE_NOTIFY_INC_EPOCH. On kernels that lack it, the
             // moved dentry can be stale for up to a second. That is a known limitation (see
-            // `mount/README.md`), so the model drops the dentry on those kernels.
+            // `mount/semantics.md`), so the model drops the dentry on those kernels.
             if reply.is_ok() && state.linux.has_epochs() {
                 let exchanged = target.filter(|_| mode == RenameMode::Exchange);
                 state.dentries.extend(moved.map(|dentry| (to, dentry)));

@@ -2,7 +2,7 @@
 //!
 //!     DFS_SOAK_SECONDS=1800 cargo test --release --test soak operator -- --nocapture
 //!
-//! `tests/README.md` lists the settings.
+//! `tests/soak/README.md` lists the settings.
 
 mod files;
 mod machine;
