@@ -12,6 +12,7 @@ use dfs_proto::limits;
 use dfs_proto::posix::locks::{LockKind, LockMode, LockRange, LockTable};
 use dfs_proto::status::Status;
 use dfs_proto::types::InodeId;
+use dfs_proto::wire::internal::DELEGATED_LOCKS_MAX;
 use dfs_proto::wire::namespace::{LockWait, Query, QueryReply, SetLock};
 
 use super::{Attempt, LocalOutcome, LockEvent, Locks, OwnerKey, OwnerRequests, Stage};
@@ -40,7 +41,7 @@ impl Locks {
         if lock.mode == Some(LockMode::Exclusive) {
             self.return_delegation(cluster, ino, lock.kind);
         }
-        match self.attempt(cluster, ino, lock) {
+        match self.attempt(cluster, ino, lock, Some(call)) {
             Attempt::Granted => {
                 cluster.cache.delegations.mark_used(ino);
                 self.on_granted_locally(ino, lock.kind);
@@ -96,7 +97,14 @@ impl Locks {
             }
     }
 
-    fn attempt(&mut self, cluster: &Cluster, ino: InodeId, lock: &SetLock) -> Attempt {
+    /// `place` is the request's place in the queue, or `None` if it may overtake.
+    fn attempt(
+        &mut self,
+        cluster: &Cluster,
+        ino: InodeId,
+        lock: &SetLock,
+        place: Option<CallId>,
+    ) -> Attempt {
         let Some(mode) = lock.mode else { return Attempt::NeedsCluster };
         let owner = self.owner(lock.kind, lock.key);
         if !self.may_grant(cluster, ino, lock.kind, mode) || self.is_crowded(ino) {
@@ -111,6 +119,7 @@ impl Locks {
         let blocks = |table: &LockTable| table.blockers(owner, lock.range, mode).next().is_some();
         if self.granted.get(&ino).is_some_and(blocks)
             || self.delegated.table(ino).is_some_and(blocks)
+            || place.is_some_and(|call| self.must_queue(ino, call, lock, mode))
         {
             if lock.kind == LockKind::Flock {
                 // Linux releases the old lock even if the conversion fails.
@@ -142,12 +151,33 @@ impl Locks {
             && self.delegated.set(ino, owner, unlock, published)
     }
 
-    /// Whether the two tables together are so near the limit that only the cluster can check it.
-    /// One request adds at most two locks.
+    /// Whether the two tables together are so near a limit that only the cluster can check it. One
+    /// request adds at most two locks.
     fn is_crowded(&self, ino: InodeId) -> bool {
         let local = self.delegated.table(ino).map_or(0, LockTable::len);
-        let published = self.granted.get(&ino);
-        published.is_some_and(|table| table.len() + local + 2 > limits::LOCKS_PER_INODE_MAX)
+        let kinds = [LockKind::Flock, LockKind::Fcntl];
+        let max = match kinds.into_iter().any(|kind| self.holds_delegation(ino, kind)) {
+            true => DELEGATED_LOCKS_MAX,
+            false => limits::LOCKS_PER_INODE_MAX,
+        };
+        self.granted.get(&ino).is_some_and(|table| table.len() + local + 2 > max)
+    }
+
+    /// Whether a blocking request must let an earlier one go first, so that readers do not starve a
+    /// writer. As at the leader, an owner that has a lock on the file is exempt.
+    fn must_queue(&self, ino: InodeId, call: CallId, lock: &SetLock, mode: LockMode) -> bool {
+        let owner = self.owner(lock.kind, lock.key);
+        let earlier = self.owners_of(ino).flat_map(|other| other.waiting.range(..call));
+        let conflicts = |other: SetLock| {
+            other.kind == lock.kind
+                && other.key != lock.key
+                && other.range.overlaps(&lock.range)
+                && other.mode.is_some_and(|other| other.excludes(mode))
+        };
+        lock.wait != LockWait::Never
+            && earlier.filter_map(|id| self.requests.get(id)?.next_step()).any(conflicts)
+            && !self.holds_granted(ino, owner, LockRange::WHOLE)
+            && !self.delegated.holds_in(ino, owner, LockRange::WHOLE)
     }
 
     /// Whether the request may wait without the leader, which alone can detect a deadlock. An owner
@@ -186,7 +216,7 @@ impl Locks {
             waiting.sort_unstable();
         }
         for id in waiting {
-            let attempt = self.retry_locally(cluster, id);
+            let attempt = self.retry_locally(cluster, id, Some(id));
             let Some(request) = self.requests.get(&id) else { continue };
             if request.is_due || !request.was_sent && attempt == Attempt::NeedsCluster {
                 self.retry(cluster, id);
@@ -198,12 +228,17 @@ impl Locks {
     }
 
     /// Tries to grant a blocked request locally, which ends it.
-    pub(super) fn retry_locally(&mut self, cluster: &mut Cluster, id: CallId) -> Attempt {
+    pub(super) fn retry_locally(
+        &mut self,
+        cluster: &mut Cluster,
+        id: CallId,
+        place: Option<CallId>,
+    ) -> Attempt {
         let request = self.requests.get(&id).filter(|request| request.stage == Stage::Waiting);
         let Some((ino, lock)) = request.and_then(|it| Some((it.owner.ino, it.next_step()?))) else {
             return Attempt::NeedsCluster;
         };
-        let attempt = self.attempt(cluster, ino, &lock);
+        let attempt = self.attempt(cluster, ino, &lock, place);
         if attempt == Attempt::Granted {
             self.requests[&id].leave_queue(cluster);
             self.end(cluster, id, Ok(()));

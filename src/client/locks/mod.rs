@@ -557,7 +557,8 @@ impl Locks {
     }
 
     fn retry(&mut self, cluster: &mut Cluster, id: CallId) {
-        let attempt = self.retry_locally(cluster, id);
+        // Overtaking at the next poll keeps the queue from causing a deadlock.
+        let attempt = self.retry_locally(cluster, id, None);
         let Some(request) = self.requests.get(&id) else { return };
         let owner_key = request.owner;
         let stays_local = !request.was_sent

@@ -27,6 +27,9 @@ pub const LOCK_DELEGATIONS_SINCE: Level = Level::new(26);
 /// grants shared locks of that kind locally. `Notice::LockFree` with this key recalls it. The value
 /// is arbitrary, but unlike any that an application would choose.
 pub const LOCK_DELEGATION_KEY: u64 = 0xd1f5_9c3a_7e41_b86d;
+/// Under a lock delegation, a session grants locks only while it has at most this many on the file.
+/// The log accepts that many from it even if the file's table is full.
+pub const DELEGATED_LOCKS_MAX: usize = 64;
 /// First protocol level with `Request::ClaimFormer`.
 pub const FORMER_CLAIMS_SINCE: Level = Level::new(26);
 /// First protocol level with `Query::LookupFile` and `Query::Files`.

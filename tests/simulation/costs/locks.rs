@@ -50,6 +50,49 @@ fn conflicts_within_a_client_cost_nothing() {
 }
 
 #[test]
+fn local_readers_queue_behind_a_writer_for_a_while() {
+    let (mut cluster, client, ino) = delegated_file(7);
+    let read = |key| request(ino, key, 0, SHARED, LockWait::UnlessDeadlock);
+    for key in [1, 2] {
+        cluster.call(client, read(key));
+    }
+    let writer = cluster.run.send(client, wait_for(ino, 3, 0));
+    let reader = cluster.run.send(client, read(4));
+    for key in [1, 2] {
+        cluster.call(client, try_lock(ino, key, 0, None));
+    }
+    cluster.run.wait(writer).unwrap();
+    assert!(!cluster.run.is_complete(reader));
+    cluster.call(client, try_lock(ino, 3, 0, None));
+    cluster.run.wait(reader).unwrap();
+    // The holder might be waiting for the new reader.
+    let writer = cluster.run.send(client, wait_for(ino, 3, 0));
+    cluster.call(client, read(5));
+    assert!(!cluster.run.is_complete(writer));
+}
+
+#[test]
+fn delegated_locks_can_be_published_into_a_full_table() {
+    let (mut cluster, filler, ino) = delegated_file(8);
+    let reader = cluster.writeback_client();
+    for mode in [SHARED, None].repeat(8) {
+        cluster.call(reader, try_lock(ino, 1, 0, mode));
+    }
+    let refuses = |cluster: &mut Cluster, client, byte| {
+        cluster.run.call(client, try_lock(ino, 1, 2 * byte, SHARED)).err() == Some(Status::NoLocks)
+    };
+    let max = limits::LOCKS_PER_INODE_MAX as u64;
+    assert!((0..max).any(|byte| refuses(&mut cluster, filler, byte)));
+    let granted = (0..max).take_while(|byte| !refuses(&mut cluster, reader, *byte)).count() as u64;
+    assert!((1..=64).contains(&granted), "{granted} locks");
+    let last = cluster.run.call(filler, try_lock(ino, 2, 2 * (granted - 1), EXCLUSIVE));
+    assert_eq!(last.err(), Some(Status::WouldBlock));
+    for byte in 0..granted {
+        cluster.call(reader, try_lock(ino, 1, 2 * byte, None));
+    }
+}
+
+#[test]
 fn locks_are_local_again_after_a_deadlock() {
     let (mut cluster, client, ino) = delegated_file(2);
     cluster.call(client, try_lock(ino, 1, 100, SHARED));

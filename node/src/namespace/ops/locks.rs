@@ -10,7 +10,7 @@ use dfs_proto::limits;
 use dfs_proto::posix::locks::{Lock, LockKind, LockMode, LockOwner, LockRange, LockTable};
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, SessionId};
-use dfs_proto::wire::internal::{LOCK_DELEGATION_KEY, LOCK_DELEGATIONS_SINCE};
+use dfs_proto::wire::internal::{DELEGATED_LOCKS_MAX, LOCK_DELEGATION_KEY, LOCK_DELEGATIONS_SINCE};
 use dfs_proto::wire::namespace::{LockOutcome, OpReply, QueryReply, SetLock};
 
 use crate::namespace::command::Effect;
@@ -63,13 +63,15 @@ impl Namespace {
         }
         let grows = table.len() > old.map_or(0, LockTable::len);
         if grows {
-            let full = table.len() > limits::LOCKS_PER_INODE_MAX
+            let has_delegation = self.lock_delegations(ino).any(|holder| holder.session == session);
+            let own = table.iter().filter(|lock| lock.owner.session == session);
+            let may_exceed = has_delegation && own.count() <= DELEGATED_LOCKS_MAX;
+            let full = table.len() > limits::LOCKS_PER_INODE_MAX && !may_exceed
                 || self.store.lock_index().count(session) >= limits::LOCKS_PER_SESSION_MAX;
             // The metadata limit must not block an unlock, which may split a lock in two, or a lock
             // that the delegation holder has already granted locally.
-            let needs_space = lock.mode.is_some()
-                && self.store.writer(ino) != Some(session)
-                && !self.lock_delegations(ino).any(|holder| holder.session == session);
+            let needs_space =
+                lock.mode.is_some() && self.store.writer(ino) != Some(session) && !has_delegation;
             // Clients do not retry `NoLocks`, so ignore pressure that is about to pass.
             let is_at_limit = self.usage().namespace_bytes >= self.reported_metadata_limit();
             if full || (needs_space && is_at_limit) {

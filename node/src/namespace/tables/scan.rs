@@ -4,8 +4,10 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
 
+use dfs_proto::limits::LOCKS_PER_INODE_MAX;
 use dfs_proto::posix::locks::LockTable;
 use dfs_proto::types::{ChunkHash, InodeId, SessionId};
+use dfs_proto::wire::internal::DELEGATED_LOCKS_MAX;
 use dfs_proto::wire::quota::QuotaUsage;
 
 use super::capture::Capture;
@@ -238,7 +240,7 @@ impl Store {
                     assert!(
                         table.is_well_formed()
                             && !table.is_empty()
-                            && table.len() <= dfs_proto::limits::LOCKS_PER_INODE_MAX
+                            && table.len() <= LOCKS_PER_INODE_MAX * (1 + DELEGATED_LOCKS_MAX)
                     );
                     assert!(self.inode(ino).is_some(), "locks are freed with their inode");
                     lock_index.add(ino, Some(&table));
