@@ -44,7 +44,6 @@ fn small_writes_that_are_submitted_together_share_requests() {
     const WRITES: u64 = 100;
     let mut world = World::new();
     let write = |index: u64| write_to(INO, WriteAt::Offset(2 * index), [index as u8]);
-    let before = world.count(is_operation);
     for index in 1..WRITES {
         crate::core::submit_with_next(&mut world.core, world.now, 1000 + index, write(index));
     }
@@ -55,7 +54,8 @@ fn small_writes_that_are_submitted_together_share_requests() {
             if offset == 2 * index));
     }
     let requests = WRITES.div_ceil(limits::WRITE_PATCHES_MAX as u64);
-    assert_eq!((world.count(is_operation) - before) as u64, requests);
+    let writes = world.count(|it| matches!(it, Request::Namespace { op: Op::Write { .. }, .. }));
+    assert_eq!(writes as u64, requests);
     let stored = world.read(0, 2 * WRITES).unwrap();
     assert!(stored.iter().step_by(2).copied().eq(0..WRITES as u8));
 }
