@@ -39,6 +39,8 @@ const ENLARGING_BYTES_MIN: u64 = 32 << 10;
 const DROP_BEHIND_BYTES_MIN: u64 = 16 << 20;
 /// Further chunks of a fragmented slot stay cached.
 const DROPPED_CHUNKS_PER_SLOT_MAX: usize = 4;
+/// Maximum number of evicted chunks that drop-behind remembers.
+const REMEMBERED_DROPS_MAX: usize = 4096;
 /// Maximum number of files still fetched whole after applications stop reading files to the end.
 const WHOLE_FILES_MAX: u32 = 4;
 /// Maximum read-ahead per stream. It fills 100 Gbit/s at a round-trip time of 2.5 ms.
@@ -107,6 +109,8 @@ pub(crate) struct ReadAhead {
     reads: u64,
     /// The file and length of the share that was read last.
     last_share: Option<(InodeId, u64)>,
+    /// The chunks that drop-behind has evicted recently.
+    dropped: Lru<ChunkHash, ()>,
 }
 
 impl ReadAhead {
@@ -264,7 +268,18 @@ impl ReadAhead {
                 && (other.end > first * SLOT_BYTES || now.since(other.last_read) < IDLE_AFTER)
         };
         let mut others = streams[..index].iter().chain(&streams[index + 1..]);
-        (!others.any(needs_them)).then_some(passed)
+        if others.any(needs_them) {
+            return None;
+        }
+        // Forks and copies share chunks but not pages, so keep a chunk that was needed again.
+        passed.retain(|hash| self.dropped.get(hash).is_none());
+        for hash in &passed {
+            self.dropped.use_or_insert(*hash, || ());
+            if self.dropped.len() > REMEMBERED_DROPS_MAX {
+                self.dropped.pop_oldest();
+            }
+        }
+        Some(passed)
     }
 
     /// The number of streams that have prefetched data left to read.
@@ -408,6 +423,8 @@ mod tests {
         assert_eq!(dropped(read_ahead, short..40), Vec::from_iter(0..38));
         assert!(dropped(read_ahead, 0..30).is_empty(), "the file is read again");
         assert!(dropped(read_ahead, 100..140).is_empty(), "other streams may follow");
+        read_ahead.files.remove(&InodeId(1));
+        assert!(dropped(read_ahead, 0..40).is_empty(), "a fork has the same chunks");
     }
 
     #[test]
