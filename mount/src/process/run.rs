@@ -128,6 +128,7 @@ fn start(mut args: Args, extra: ExtraArgs) -> Result<(), String> {
             ("keep_submounts", extra.keep_submounts),
             ("compress", extra.compress),
             ("nocache", extra.nocache),
+            ("noacl", extra.noacl),
         ];
         for (option, _) in fixed.iter().filter(|(_, is_set)| *is_set) {
             let point = args.point.display();
