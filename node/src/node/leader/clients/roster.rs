@@ -77,7 +77,9 @@ impl Roster {
             Some(SessionReport {
                 client: (session.0 >> 32) as u32,
                 is_mount: record.is_caching,
+                // A new leader grants every session a lease, before it has heard from any.
                 is_reachable: record.state == SessionState::Open
+                    && self.origins.contains_key(&session)
                     && !leases.is_expired(now, session),
                 silent_ms: leases.silence(now, session).as_millis() as u64,
                 origin: self.origins.get(&session).cloned(),
