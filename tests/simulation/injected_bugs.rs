@@ -72,7 +72,7 @@ fn injected_one_copy() {
 fn injected_reuse_raft_id() {
     assert_node_bug_caught(
         InjectedBug::ReuseRaftId,
-        2,
+        7,
         &["should hold", "differ after", "two leaders", "is at 0"],
     );
 }
@@ -88,7 +88,7 @@ fn injected_forget_request_table() {
 
 #[test]
 fn injected_other_uploads_ignored() {
-    assert_node_bug_caught(InjectedBug::OtherUploadsIgnored, 0, MISSING_REPLICAS);
+    assert_node_bug_caught(InjectedBug::OtherUploadsIgnored, 16, MISSING_REPLICAS);
 }
 
 #[test]
@@ -215,7 +215,7 @@ fn injected_flush_forgotten() {
 #[test]
 fn injected_journal_overtaken() {
     let evidence = ["saw a state that"];
-    assert_caught(run_client_seed, dfs_client::InjectedBug::JournalOvertaken, 4, &evidence);
+    assert_caught(run_client_seed, dfs_client::InjectedBug::JournalOvertaken, 22, &evidence);
 }
 
 #[test]
