@@ -362,6 +362,9 @@ impl RenameRaces {
                 retry.has_arrived = true;
                 return true;
             }
+            // With `O_CREAT`, Linux checks the directory's permissions between the two lookups.
+            Request::GetAttributes { ino } | Request::Xattr { ino, .. } if *ino == retry.link.0 => {
+            }
             _ if request.may_resolve_path() && !retry.has_arrived => {}
             _ => _ = self.retries.remove(at),
         }
@@ -456,4 +459,22 @@ impl RenameRaces {
 
 fn has_hard_links(found: &Attributes) -> bool {
     found.kind != FileKind::Directory && found.links > 1
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The requests of a repeated `open` with `O_CREAT`, as traced on Linux 7.3.
+    #[test]
+    fn repeated_open_outlasts_the_check_of_its_directory() {
+        const THREAD: u32 = 7;
+        let mut races = RenameRaces::default();
+        races.expect_retry(THREAD, Link::new(ROOT, b"a"));
+        let check = |ino| Request::GetAttributes { ino };
+        let lookup = || Request::Lookup { parent: ROOT, name: b"a".to_vec() };
+        let requests = [check(ROOT), lookup(), check(ROOT), lookup(), check(InodeId(9)), lookup()];
+        let are_retries = requests.map(|request| races.follow_retry(THREAD, &request));
+        assert_eq!(are_retries, [false, true, false, true, false, false]);
+    }
 }
