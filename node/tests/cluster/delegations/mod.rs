@@ -777,8 +777,8 @@ fn contention_suspends_delegations() {
     assert_eq!(leader.query(B, Query::Attributes { ino: file.ino }).unwrap().1.len(), 1);
 }
 
-/// Makes `ino` contended, and returns the number of B's queries until it gets a delegation.
-fn queries_until_granted(leader: &mut Leader, ino: InodeId, second: Query) -> usize {
+/// Makes `ino` contended, and checks that B needs `price` queries in a row to get a delegation.
+fn assert_price(leader: &mut Leader, ino: InodeId, second: Query, price: usize) {
     let getattr = Query::Attributes { ino };
     for mode in 0..limits::CONTENDED_RECALLS {
         assert!((0..4).any(|_| !leader.query(B, getattr.clone()).unwrap().1.is_empty()));
@@ -786,21 +786,22 @@ fn queries_until_granted(leader: &mut Leader, ino: InodeId, second: Query) -> us
         leader.acknowledge(B);
     }
     for _ in 0..10 {
-        for _ in 0..3 {
+        for _ in 1..price {
             assert!(leader.query(B, getattr.clone()).unwrap().1.is_empty());
         }
         leader.op(A, chmod(ino, 0o700)).unwrap();
     }
     let mut queries = [getattr.clone(), second, getattr.clone(), getattr].into_iter();
-    1 + queries.position(|query| !leader.query(B, query).unwrap().1.is_empty()).unwrap()
+    let granted = queries.position(|query| !leader.query(B, query).unwrap().1.is_empty());
+    assert_eq!(granted, Some(price - 1));
 }
 
 #[test]
 fn use_earns_a_delegation_on_a_contended_inode() {
     let mut leader = Leader::with(&[A, B]);
     let ino = leader.create(A, "x", false).ino;
-    assert_eq!(queries_until_granted(&mut leader, ino, Query::Open { ino, sequence: 1 }), 2);
-    assert_eq!(queries_until_granted(&mut leader, ROOT, lookup("absent")), 4);
+    assert_price(&mut leader, ino, Query::Open { ino, sequence: 1 }, 2);
+    assert_price(&mut leader, ROOT, lookup("absent"), 4);
 }
 
 #[test]

@@ -7,7 +7,8 @@
 //!
 //! A directory takes four queries. A create makes three, so sessions that take turns creating files
 //! earn nothing. A session that only looks paths up through the directory has its delegation back
-//! right after each change.
+//! right after each change. One that takes turns in changing it must first make up for its own
+//! change, because its recalls are slow: they find the directory locked in its kernel.
 //!
 //! A file takes two, such as a lookup and an open. A mount decides at the open whether a descriptor
 //! ever uses the page cache.
@@ -26,8 +27,10 @@ use crate::namespace::Namespace;
 use crate::node::leader::hot_inodes::HotInodes;
 
 /// The number of queries that earn a delegation on a contended directory or file.
-const DIRECTORY_QUERIES: u8 = 4;
-const FILE_QUERIES: u8 = 2;
+const DIRECTORY_QUERIES: i8 = 4;
+const FILE_QUERIES: i8 = 2;
+/// The further queries that an alternating writer needs after its own change.
+const WRITER_QUERIES: i8 = 64;
 /// Sessions alternate in a directory until one has made this many further changes in a row.
 const UNDISTURBED_CHANGES: u8 = 4;
 /// Maximum number of inodes whose recalls are counted. Others never become contended.
@@ -58,8 +61,9 @@ impl History {
 #[derive(Debug, Default)]
 pub struct Contention {
     inodes: BTreeMap<InodeId, History>,
-    /// Each session's queries since another session last changed the inode.
-    queries: BTreeMap<(InodeId, SessionId), u8>,
+    /// Each session's queries since another session last changed the inode. Negative while
+    /// the session makes up for its own change.
+    queries: BTreeMap<(InodeId, SessionId), i8>,
     conflicts: HotInodes,
 }
 
@@ -82,8 +86,8 @@ impl Contention {
             self.conflicts.count(now, ino);
         }
         let all = (ino, SessionId(0))..=(ino, SessionId(u64::MAX));
-        let others = self.queries.range(all).map(|(key, _)| *key).filter(|key| key.1 != session);
-        for key in Vec::from_iter(others) {
+        let others = self.queries.range(all).filter(|(key, count)| key.1 != session && **count > 0);
+        for key in Vec::from_iter(others.map(|(key, _)| *key)) {
             self.queries.remove(&key);
         }
     }
@@ -118,6 +122,9 @@ impl Contention {
             && history.last_writer.replace(session).is_some_and(|last| last != session)
         {
             history.alternation = UNDISTURBED_CHANGES;
+        }
+        if history.alternation > 0 && self.queries.len() < QUERY_COUNTS_MAX {
+            self.queries.insert((directory, session), -WRITER_QUERIES);
         }
     }
 
@@ -184,6 +191,21 @@ mod tests {
             assert!(contention.is_contended(INO));
             contention.on_change(NOW, A, INO);
             contention.on_query(A, INO, true, false);
+        }
+        assert!(!contention.is_contended(INO));
+    }
+
+    #[test]
+    fn alternating_writer_needs_more_queries() {
+        let mut contention = Contention::default();
+        contend(&mut contention, INO);
+        for session in [A, B, A] {
+            contention.on_change(NOW, session, INO);
+            contention.on_entries_changed(session, INO);
+        }
+        for _ in 0..WRITER_QUERIES + DIRECTORY_QUERIES {
+            assert!(contention.is_contended(INO));
+            contention.on_query(B, INO, true, false);
         }
         assert!(!contention.is_contended(INO));
     }
