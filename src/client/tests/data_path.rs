@@ -43,7 +43,7 @@ fn writes_are_replicated_and_read_back() {
 fn small_writes_that_are_submitted_together_share_requests() {
     const WRITES: u64 = 100;
     let mut world = World::new();
-    let write = |index: u64| write_to(INO, WriteAt::Offset(2 * index), [index as u8]);
+    let write = |index: u64| write_to(INO, WriteAt::Offset(2 * index), [index as u8 + 1]);
     for index in 1..WRITES {
         crate::core::submit_with_next(&mut world.core, world.now, 1000 + index, write(index));
     }
@@ -57,7 +57,7 @@ fn small_writes_that_are_submitted_together_share_requests() {
     let writes = world.count(|it| matches!(it, Request::Namespace { op: Op::Write { .. }, .. }));
     assert_eq!(writes as u64, requests);
     let stored = world.read(0, 2 * WRITES).unwrap();
-    assert!(stored.iter().step_by(2).copied().eq(0..WRITES as u8));
+    assert!(stored.iter().step_by(2).copied().eq(1..=WRITES as u8));
 }
 
 #[test]
