@@ -86,7 +86,7 @@ impl Locks {
         }
     }
 
-    /// Returns the delegation, if there is one, and starts counting anew.
+    /// Returns the delegation, if there is one, and resets the count of unlocks that earns it.
     pub(crate) fn return_delegation(
         &mut self,
         cluster: &mut Cluster,
