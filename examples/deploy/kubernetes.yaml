@@ -103,7 +103,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: node
-          image: dfs:0.2.0
+          image: dfs:0.3.0
           env:
             - name: POD
               valueFrom:
@@ -223,7 +223,7 @@ spec:
               mountPath: /var/lib/dfs
       containers:
         - name: mount
-          image: dfs:0.2.0
+          image: dfs:0.3.0
           command: [dfs-mount]
           args:
             - --foreground
