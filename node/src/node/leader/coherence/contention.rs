@@ -8,7 +8,8 @@
 //! A directory takes four queries. A create makes three, so sessions that take turns creating files
 //! earn nothing. A session that only looks paths up through the directory has its delegation back
 //! right after each change. One that takes turns in changing it must first make up for its own
-//! change, because its recalls are slow: they find the directory locked in its kernel.
+//! change, because its recalls are slow: they find the directory locked in its kernel. For the
+//! same reason, recalling a single entry counts only if its holder made the previous change.
 //!
 //! A file takes two, such as a lookup and an open. A mount decides at the open whether a descriptor
 //! ever uses the page cache.
@@ -45,7 +46,7 @@ struct History {
     /// Number of changes that have recalled the inode.
     recalls: u32,
     changed: Time,
-    /// The last session that changed the directory's entries while it was contended.
+    /// The last session that changed the directory's entries.
     last_writer: Option<SessionId>,
     /// How many more changes that session must make before the sessions no longer alternate.
     alternation: u8,
@@ -70,11 +71,30 @@ pub struct Contention {
 impl Contention {
     /// Called once for a change that recalls the inode, from however many sessions.
     pub fn on_recall(&mut self, now: Time, ino: InodeId) {
-        if self.inodes.len() < CONTENDED_INODES_MAX || self.inodes.contains_key(&ino) {
-            let history = self.inodes.entry(ino).or_default();
+        if let Some(history) = self.track(now, ino) {
             history.recalls = history.recalls.saturating_add(1);
-            history.changed = now;
         }
+    }
+
+    /// Whether recalling one of the directory's entries from `holder` counts as a recall of the
+    /// directory. Starts to track its writers, to know that the next time.
+    pub fn counts_entry_recall(
+        &mut self,
+        now: Time,
+        holder: SessionId,
+        directory: InodeId,
+    ) -> bool {
+        self.track(now, directory).is_some_and(|history| history.last_writer == Some(holder))
+    }
+
+    /// The inode's history, unless the table is full.
+    fn track(&mut self, now: Time, ino: InodeId) -> Option<&mut History> {
+        if self.inodes.len() >= CONTENDED_INODES_MAX && !self.inodes.contains_key(&ino) {
+            return None;
+        }
+        let history = self.inodes.entry(ino).or_default();
+        history.changed = now;
+        Some(history)
     }
 
     /// Called when an operation of `session` begins to change the inode. Queries count from here,
@@ -118,9 +138,8 @@ impl Contention {
     pub fn on_entries_changed(&mut self, session: SessionId, directory: InodeId) {
         let Some(history) = self.inodes.get_mut(&directory) else { return };
         history.alternation = history.alternation.saturating_sub(1);
-        if history.is_contended()
-            && history.last_writer.replace(session).is_some_and(|last| last != session)
-        {
+        let last_writer = history.last_writer.replace(session);
+        if history.is_contended() && last_writer.is_some_and(|last| last != session) {
             history.alternation = UNDISTURBED_CHANGES;
         }
         if history.alternation > 0 && self.queries.len() < QUERY_COUNTS_MAX {
