@@ -13,11 +13,16 @@
 //!   Writes are buffered in [`dfs_client`] instead, at the cost of one request per write(2).
 //! - FUSE_ATOMIC_O_TRUNC makes Linux truncate a file before checking whether it is being executed,
 //!   which crashes the running process. Without this feature, `O_TRUNC` costs one more request.
-//! - FUSE_HANDLE_KILLPRIV_V2 leaves clearing setuid and setgid to the file system. The mount could
-//!   then not distinguish the SETATTR for a chown(2) that changes neither the owner nor the group
-//!   from the SETATTR that a write triggers, nor a chown(2) from an overlayfs copy-up. The feature
-//!   would save the GETXATTR before each cached write, but also the one before a truncation, by
-//!   which `failed_writes.rs` tells an application's truncation from the kernel's.
+//! - FUSE_HANDLE_KILLPRIV_V2 would save the GETXATTR before each cached write, but makes requests
+//!   identical that need different answers:
+//!   - After a failed write, an application's ftruncate(2) must be applied, and the kernel's
+//!     truncation ignored. `failed_writes.rs` tells them apart by the GETXATTR, which a cached
+//!     write then suppresses until Linux next receives attributes. Sending attributes after the
+//!     failure does not suffice: another thread may write again, and a crashed mount sends nothing.
+//!   - On another user's setuid file, chown(2) with -1, -1 must fail, and a write must succeed.
+//!     Both send an empty SETATTR, and Linux no longer checks the owner.
+//!
+//!   Only /proc/TID/syscall shows the difference, and not every mount may read it.
 
 use std::ffi::OsStr;
 use std::io;
