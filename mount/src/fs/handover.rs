@@ -43,7 +43,7 @@ pub(crate) enum Predecessor {
 impl Fs {
     /// Declares that the driver uses [`Fs::poll_ledger_write`].
     pub(crate) fn start_ledger(&mut self) {
-        self.recorder.insert(Recorder::default()).on_new_session(self.config.token);
+        self.recorder.insert(Box::default()).on_new_session(self.config.token);
     }
 
     /// See [`Ledger::poll_write`]. The driver must write all changes before it sends a reply.
@@ -99,7 +99,7 @@ impl Fs {
                 self.write_back_stores(now, ino);
             }
         }
-        self.recorder.insert(Recorder::new(ledger)).on_new_session(self.config.token);
+        self.recorder.insert(Recorder::new(ledger).into()).on_new_session(self.config.token);
         self.drain(now);
         report_open_files(&mut self.core, now);
         self.drain(now);
@@ -118,10 +118,10 @@ impl Fs {
         let close = |link| FsOutput::Link(LinkAction::Close { link });
         self.outputs.extend(old.links.into_iter().map(close));
         old.job_bytes_min.into_iter().for_each(|bytes_min| self.enable_jobs(bytes_min));
-        if let Some(Recorder { mut ledger, .. }) = old.recorder {
+        if let Some(Recorder { mut ledger, .. }) = old.recorder.map(|it| *it) {
             let keys = Vec::from_iter(ledger.records().map(|record| record.key()));
             keys.into_iter().for_each(|key| ledger.remove(key));
-            self.recorder.insert(Recorder::new(ledger)).on_new_session(self.config.token);
+            self.recorder.insert(Recorder::new(ledger).into()).on_new_session(self.config.token);
         }
         self.drain(now);
     }
@@ -134,7 +134,9 @@ impl Fs {
     /// The sessions of earlier processes that may still exist: the configuration with which to join
     /// each, and until when the kernel relies on its delegations.
     pub(crate) fn earlier_sessions(&self) -> Vec<(dfs_client::Config, Time)> {
-        let Some(Recorder { ledger, session, .. }) = &self.recorder else { return Vec::new() };
+        let Some(Recorder { ledger, session, .. }) = self.recorder.as_deref() else {
+            return Vec::new();
+        };
         let describe = |record| match record {
             Record::Session { token, cached_until } if Some(token) != *session => {
                 let own = self.config_with_members();
@@ -204,7 +206,7 @@ impl Fs {
 
     /// Brings the ledger up to date, and returns whether all changes are committed.
     pub(crate) fn sweep_ledger(&mut self, now: Time) -> bool {
-        self.recorder.iter_mut().for_each(Recorder::sweep_now);
+        self.recorder.iter_mut().for_each(|it| it.sweep_now());
         self.update_ledger(now);
         self.recorder.as_ref().is_some_and(|recorder| {
             !recorder.ledger.changes().any(|record| matches!(record, Record::Unflushed(..)))
@@ -231,7 +233,7 @@ impl Fs {
     /// Called after each input.
     pub(super) fn update_ledger(&mut self, now: Time) {
         let Some(mut recorder) = self.recorder.take() else { return };
-        let Recorder { ledger, outdated, touched, journal_seen, next_sweep, .. } = &mut recorder;
+        let Recorder { ledger, outdated, touched, journal_seen, next_sweep, .. } = &mut *recorder;
         let core = &self.core;
         let changes = new_changes(core, journal_seen);
         let writes = touched.chunks(1).filter(|file| is_unflushed(core, file[0]));
@@ -248,7 +250,10 @@ impl Fs {
             outdated.extend(self.translator.locking_handles().map(Key::Handle));
             outdated.extend(self.translator.loss_scopes().map(Key::Loss));
             let changes = ledger.changes().filter(|record| !matches!(record, Record::Lost(_)));
-            outdated.extend(changes.map(|record| record.key()));
+            // Most of these are still unflushed, and need not be sorted.
+            let changed =
+                changes.filter(|old| self.current_record(old.key(), Some(*old)) != Some(*old));
+            outdated.extend(changed.map(|record| record.key()));
         }
         // Record the consequences of a loss before its inode is cleared, which sorts last.
         outdated.sort_unstable();
@@ -263,7 +268,7 @@ impl Fs {
 
     /// Asserts that a crash now would be reported.
     pub(super) fn check_ledger(&self) {
-        let Some(Recorder { ledger, .. }) = &self.recorder else { return };
+        let Some(Recorder { ledger, .. }) = self.recorder.as_deref() else { return };
         let changed = self.core.dirty_files().into_iter().chain(self.core.unflushed_inodes());
         for ino in changed.filter(|ino| is_unflushed(&self.core, *ino)) {
             assert!(matches!(ledger.get(Key::Inode(ino)), Some(Record::Unflushed(..))), "{ino}");

@@ -172,7 +172,7 @@ impl Record {
                 [5, low, high, cached_until.0]
             }
         };
-        std::array::from_fn(|index| words[index / 8].to_le_bytes()[index % 8])
+        words.map(u64::to_le_bytes).as_flattened().try_into().expect("a record has four words")
     }
 
     fn decode(bytes: &[u8]) -> Option<Record> {

@@ -129,8 +129,8 @@ pub struct Fs {
     job_bytes_min: Option<usize>,
     environment: Environment,
     max_replicas: Option<u8>,
-    /// `None` if no other process can take over.
-    recorder: Option<Recorder>,
+    /// `None` if no other process can take over. Boxed, because every input moves it out and back.
+    recorder: Option<Box<Recorder>>,
     /// See [`Fs::begin_handover`].
     is_handing_over: bool,
 }
@@ -652,7 +652,7 @@ impl Fs {
                         match event {
                             dfs_client::Event::Ready { cluster } => self.cluster = Some(cluster),
                             dfs_client::Event::DataLost(_) => {
-                                self.recorder.iter_mut().for_each(Recorder::sweep_now);
+                                self.recorder.iter_mut().for_each(|it| it.sweep_now());
                                 for (scope, status) in self.core.take_losses() {
                                     self.translator.on_loss_in(scope, status);
                                 }
@@ -741,7 +741,7 @@ impl Fs {
         if let (Some(ino), Reply::Error(status)) = (state.written_back, &reply) {
             let is_writable = |handle| self.shadow_pages.is_open_for_writing(handle);
             self.translator.on_stores_lost(ino, *status, is_writable);
-            self.recorder.iter_mut().for_each(Recorder::sweep_now);
+            self.recorder.iter_mut().for_each(|it| it.sweep_now());
         }
         if let Some(ino) = state.locked.take()
             && !matches!(reply, Reply::Error(_))
