@@ -39,7 +39,7 @@ use dfs_proto::link::{LinkAction, LinkEvent, LinkId};
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
-use dfs_proto::types::{Attributes, ClusterId, FileKind, InodeId, Name, ROOT, SessionId};
+use dfs_proto::types::{ClusterId, FileKind, InodeId, Name, ROOT, SessionId};
 use dfs_proto::wire::namespace::{AllocateMode, LockWait, OpReply, Query, QueryReply, WriteAt};
 
 use crate::fs::kernel_cache::{CacheOutput, DrainScope, KernelCache, Leases, SizeExtension};
@@ -226,14 +226,11 @@ impl Fs {
         let mut state = blank();
         let is_kernel_truncation =
             self.failed_writes.on_request(&mut self.request_states, &mut state, &request);
-        let request = match request {
+        if is_kernel_truncation && let Request::Truncate { ino, .. } = request {
             // Skip the truncation and reply with the actual size.
-            Request::Truncate { ino, .. } if is_kernel_truncation => {
-                self.count_safeguard("failed_writes");
-                Request::GetAttributes { ino }
-            }
-            request => request,
-        };
+            self.count_safeguard("failed_writes");
+            request = Request::GetAttributes { ino };
+        }
         if let Request::Read { ino, range, paged: true, .. } = request
             && self.shadow_pages.is_mappable(ino)
             && !self.core.has_exclusive_write(now, ino)
@@ -272,7 +269,9 @@ impl Fs {
         let is_mappable = |ino| self.shadow_pages.is_mappable(ino);
         self.core.free_mapped(self.mapped_space.on_request(&mut state, &request, is_mappable));
         state.locked = grant_state::locked_inode(&request);
-        self.request_states.extend((state != blank()).then_some((token, state)));
+        if state != blank() {
+            self.request_states.insert(token, state);
+        }
         self.recorder.iter_mut().for_each(|recorder| recorder.on_request(token, &request));
         if self.failed_writes.is_in_doubt(now, context.pid, &request) {
             self.finish_request(now, token, Reply::Error(Status::SessionGone));
@@ -821,8 +820,8 @@ impl Fs {
         self.translator.on_request(token, context, request);
     }
 
-    fn send_reply(&mut self, now: Time, token: u64, reply: Reply) {
-        let reply = self.check_rename_race(token, reply);
+    fn send_reply(&mut self, now: Time, token: u64, mut reply: Reply) {
+        self.check_rename_race(token, &mut reply);
         self.shadow_pages.locks.on_reply(token, &reply);
         if let Some(state) = self.request_states.remove(&token) {
             self.failed_writes.on_reply(&state, &reply);
@@ -850,24 +849,23 @@ impl Fs {
         }
     }
 
-    fn check_rename_race(&mut self, token: u64, reply: Reply) -> Reply {
-        let remedy = self.rename_races.as_mut().and_then(|it| it.on_reply(token, &reply));
-        let Some(remedy) = remedy else { return reply };
+    fn check_rename_race(&mut self, token: u64, reply: &mut Reply) {
+        let remedy = self.rename_races.as_mut().and_then(|it| it.on_reply(token, reply));
+        let Some(remedy) = remedy else { return };
         self.count_safeguard("rename_race");
         match (remedy, reply) {
-            (Remedy::DropOld { parent, name }, reply) => {
-                self.kernel_cache.drop_dentry_first(Token(token), parent, name);
-                reply
+            (Remedy::DropOld { parent, name }, _) => {
+                self.kernel_cache.drop_dentry_first(Token(token), parent, name)
             }
             (Remedy::Decoy(ino), Reply::Entry(found)) => {
                 self.on_forget(found.ino, 1);
-                Reply::Entry(Attributes { ino, ..found })
+                found.ino = ino;
             }
             (_, reply) => {
                 if let Reply::Entry(found) = reply {
                     self.on_forget(found.ino, 1);
                 }
-                Reply::Error(Status::Stale)
+                *reply = Reply::Error(Status::Stale);
             }
         }
     }

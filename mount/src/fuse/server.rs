@@ -342,8 +342,10 @@ impl Machine for Server {
 
     fn on_input(&mut self, now: Time, input: Input) {
         match input {
-            Input::Request { context, request, reply_object, permit } => {
-                let request = self.resolve_visit(&request).unwrap_or(request);
+            Input::Request { context, mut request, reply_object, permit } => {
+                if let Some(lookup) = self.resolve_visit(&request) {
+                    request = lookup;
+                }
                 let token = self.token();
                 let kind = operation_name(&request);
                 let is_watched = match &request {
