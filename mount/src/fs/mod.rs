@@ -592,8 +592,10 @@ impl Fs {
                         }
                         self.recorder.iter_mut().for_each(|it| it.on_reply(now, token, &reply));
                         self.outputs.push_back(FsOutput::Reply { token, reply, policy });
-                        idle &= !self.after_reply.contains_key(&token);
-                        self.start_followers(now, token);
+                        if self.after_reply.contains_key(&token) {
+                            idle = false;
+                            self.start_followers(now, token);
+                        }
                     }
                     CacheOutput::Invalidate { id, invalidation } => {
                         self.outputs.push_back(FsOutput::Invalidate { id, invalidation })
@@ -698,8 +700,10 @@ impl Fs {
             }
             // Calls are left over only if the mount closed the session itself, in which case there
             // is no new session to retry them in.
-            for (id, _) in std::mem::take(&mut self.calls_to_retry) {
-                self.translator.on_done(id, Err(Status::SessionGone));
+            if !self.calls_to_retry.is_empty() {
+                for (id, _) in std::mem::take(&mut self.calls_to_retry) {
+                    self.translator.on_done(id, Err(Status::SessionGone));
+                }
             }
             if idle {
                 return self.update_ledger(now);

@@ -213,6 +213,11 @@ impl Drains {
         self.finished.extend(done.iter().filter_map(|id| self.drains.remove_entry(id)));
     }
 
+    /// Whether [`Drains::advance`] or [`Drains::poll_finished`] may have anything to do.
+    pub fn has_work(&self) -> bool {
+        !self.drains.is_empty() || !self.finished.is_empty()
+    }
+
     pub fn poll_finished(&mut self) -> Option<(u64, Drain)> {
         self.finished.pop_front()
     }

@@ -561,6 +561,11 @@ impl Files {
         }
     }
 
+    /// Whether [`Files::poll`] may have anything to do.
+    pub fn has_work(&self) -> bool {
+        !self.ready.is_empty() || !self.released.is_empty()
+    }
+
     /// Advances the refreshes, and returns the next request that has stopped waiting.
     pub fn poll(
         &mut self,

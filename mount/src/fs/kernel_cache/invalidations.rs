@@ -345,6 +345,11 @@ impl Invalidations {
         }
     }
 
+    /// Whether [`Invalidations::poll`] has an output.
+    pub fn has_work(&self) -> bool {
+        !self.outputs.is_empty()
+    }
+
     pub fn poll(&mut self) -> Option<InvalidationOutput> {
         self.outputs.pop_front()
     }

@@ -654,6 +654,18 @@ impl KernelCache {
 
     /// Processes the outputs of all parts until they are idle.
     fn advance(&mut self, now: Time) {
+        // Every request gets here twice, and rarely finds any work.
+        if self.drains.has_work()
+            || self.invalidations.has_work()
+            || self.files.has_work()
+            || self.notifications.has_work()
+        {
+            self.advance_parts(now);
+        }
+    }
+
+    #[inline(never)]
+    fn advance_parts(&mut self, now: Time) {
         self.drains.advance(now, None, &self.requests, &mut self.notifications);
         loop {
             if let Some(output) = self.invalidations.poll() {

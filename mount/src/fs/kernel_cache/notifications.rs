@@ -89,6 +89,11 @@ impl Notifications {
         id
     }
 
+    /// Whether [`Notifications::poll`] has a notification.
+    pub fn has_work(&self) -> bool {
+        !self.unsent.is_empty()
+    }
+
     pub fn poll(&mut self) -> Option<(u64, Notification)> {
         self.unsent.pop_front()
     }
