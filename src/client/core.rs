@@ -165,6 +165,7 @@ impl Core {
     }
 
     /// Returns the next queued output.
+    #[inline]
     pub fn poll_output(&mut self) -> Option<Output> {
         self.cluster.io.poll_output()
     }

@@ -306,6 +306,7 @@ impl Io {
         self.outputs.push_back(output);
     }
 
+    #[inline]
     pub(crate) fn poll_output(&mut self) -> Option<Output> {
         if let Some(action) = self.links.poll_action() {
             return Some(Output::Link(action));

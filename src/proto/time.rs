@@ -30,6 +30,7 @@ impl Time {
 
 impl Add<Duration> for Time {
     type Output = Time;
+    #[inline]
     fn add(self, duration: Duration) -> Time {
         Time(self.0.saturating_add(duration.as_nanos().min(u64::MAX as u128) as u64))
     }
@@ -37,6 +38,7 @@ impl Add<Duration> for Time {
 
 impl Sub<Duration> for Time {
     type Output = Time;
+    #[inline]
     fn sub(self, duration: Duration) -> Time {
         Time(self.0.saturating_sub(duration.as_nanos().min(u64::MAX as u128) as u64))
     }

@@ -314,11 +314,13 @@ impl Peers {
     }
 
     /// Returns the next action for the network, if any.
+    #[inline]
     pub fn poll_action(&mut self) -> Option<LinkAction> {
         self.actions.pop_front()
     }
 
     /// Returns the next output, if any.
+    #[inline]
     pub fn poll_output(&mut self) -> Option<PeersOutput> {
         self.outputs.pop_front()
     }
