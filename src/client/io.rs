@@ -73,6 +73,19 @@ pub(crate) enum Timer {
     Journal,
 }
 
+impl Timer {
+    /// Numbers the timers that the client recomputes after every input.
+    fn recomputed_index(self) -> Option<usize> {
+        match self {
+            Timer::Compaction => Some(0),
+            Timer::Writeback => Some(1),
+            Timer::HeldCommits => Some(2),
+            Timer::Journal => Some(3),
+            _ => None,
+        }
+    }
+}
+
 pub(crate) struct Io {
     /// The time of the input being processed.
     pub(crate) now: Time,
@@ -90,6 +103,8 @@ pub(crate) struct Io {
     pub(crate) jobs: Jobs,
     waiters: BTreeMap<Ticket, Waiter>,
     timers: IdMap<Timer, Time>,
+    /// A copy of some `timers`, by [`Timer::recomputed_index`].
+    recomputed: [Option<Time>; 4],
     timers_by_time: BTreeSet<(Time, Timer)>,
     next_id: u64,
     outputs: VecDeque<Output>,
@@ -113,6 +128,7 @@ impl Io {
             jobs: Jobs::default(),
             waiters: BTreeMap::new(),
             timers: IdMap::default(),
+            recomputed: [None; 4],
             timers_by_time: BTreeSet::new(),
             next_id: 1,
             outputs: VecDeque::new(),
@@ -154,13 +170,31 @@ impl Io {
 
     /// Sets or reschedules a timer.
     pub(crate) fn arm(&mut self, at: Time, timer: Timer) {
-        if self.timers.get(&timer) == Some(&at) {
-            return;
+        self.reschedule(Some(at), timer);
+    }
+
+    /// Arms or disarms a timer. Takes no lookup if a recomputed timer is unchanged.
+    #[inline]
+    pub(crate) fn set_timer(&mut self, at: Option<Time>, timer: Timer) {
+        if timer.recomputed_index().is_none_or(|index| self.recomputed[index] != at) {
+            self.reschedule(at, timer);
         }
-        if let Some(before) = self.timers.insert(timer, at) {
-            self.timers_by_time.remove(&(before, timer));
+    }
+
+    fn reschedule(&mut self, at: Option<Time>, timer: Timer) {
+        if let Some(index) = timer.recomputed_index() {
+            self.recomputed[index] = at;
         }
-        self.timers_by_time.insert((at, timer));
+        let before = match at {
+            Some(at) => self.timers.insert(timer, at),
+            None => self.timers.remove(&timer),
+        };
+        if before != at {
+            if let Some(before) = before {
+                self.timers_by_time.remove(&(before, timer));
+            }
+            self.timers_by_time.extend(at.map(|at| (at, timer)));
+        }
     }
 
     /// Sets a timer unless it is already set.
@@ -178,9 +212,7 @@ impl Io {
     }
 
     pub(crate) fn disarm(&mut self, timer: Timer) {
-        if let Some(at) = self.timers.remove(&timer) {
-            self.timers_by_time.remove(&(at, timer));
-        }
+        self.reschedule(None, timer);
     }
 
     /// Extends link and lock timeouts after a process pause. Other timers may safely fire early,
@@ -317,5 +349,7 @@ impl Io {
     pub(crate) fn check_invariants(&self) {
         self.links.check_invariants();
         assert_eq!(self.timers_by_time.len(), self.timers.len());
+        let recomputed = [Timer::Compaction, Timer::Writeback, Timer::HeldCommits, Timer::Journal];
+        assert_eq!(recomputed.map(|timer| self.timers.get(&timer).copied()), self.recomputed);
     }
 }

@@ -858,10 +858,7 @@ impl DataPath {
             return true;
         }
         let Some((ino, slot, waiting_call)) = self.planner.next(now, busy) else {
-            match self.planner.next_start(busy) {
-                Some(at) => cluster.io.arm(at, Timer::Compaction),
-                None => cluster.io.disarm(Timer::Compaction),
-            }
+            cluster.io.set_timer(self.planner.next_start(busy), Timer::Compaction);
             return false;
         };
         let id = cluster.io.next_id();

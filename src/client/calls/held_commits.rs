@@ -55,10 +55,7 @@ impl DataPath {
         if !self.held.grouped.is_empty() {
             next = next.min(self.held.grouped_until);
         }
-        match next {
-            Time::NEVER => cluster.io.disarm(Timer::HeldCommits),
-            at => cluster.io.arm(at, Timer::HeldCommits),
-        }
+        cluster.io.set_timer((next != Time::NEVER).then_some(next), Timer::HeldCommits);
         false
     }
 

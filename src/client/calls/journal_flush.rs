@@ -36,10 +36,7 @@ impl DataPath {
                 true
             }
             None => {
-                match requests.journal.due().filter(|due| *due > io.now) {
-                    Some(due) => io.arm(due, Timer::Journal),
-                    None => io.disarm(Timer::Journal),
-                }
+                io.set_timer(requests.journal.due().filter(|due| *due > io.now), Timer::Journal);
                 false
             }
         }

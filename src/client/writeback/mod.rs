@@ -470,8 +470,7 @@ impl Writeback {
         }
         match self.dirty.first_due().filter(|_| self.commits < limits::WRITEBACK_COMMITS_MAX) {
             Some((at, ino)) if at <= io.now => return Some(ino),
-            Some((at, _)) => io.arm(at, Timer::Writeback),
-            None => io.disarm(Timer::Writeback),
+            later => io.set_timer(later.map(|(at, _)| at), Timer::Writeback),
         }
         None
     }
