@@ -373,6 +373,12 @@ impl CompactionPlanner {
         read.into_iter().for_each(|key| self.unschedule(key));
     }
 
+    /// Whether any slot is being compacted, or awaited by a call. If not, nothing can start before
+    /// [`Self::next_start`].
+    pub(crate) fn has_jobs(&self) -> bool {
+        !self.queue.is_empty() || !self.running.is_empty()
+    }
+
     /// Whether nothing is left to compact.
     pub(crate) fn is_done(&self) -> bool {
         self.queue.is_empty()

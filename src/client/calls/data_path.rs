@@ -854,6 +854,14 @@ impl DataPath {
         }
         let busy = now.since(self.last_call) < BUSY_AFTER_CALL
             || self.table.application_calls().next().is_some();
+        // This runs after every input, and usually nothing is due.
+        if !self.planner.has_jobs() {
+            let next = self.planner.next_start(busy);
+            if next.is_none_or(|at| now < at) {
+                cluster.io.set_timer(next, Timer::Compaction);
+                return false;
+            }
+        }
         if self.start_small_files(cluster, busy) {
             return true;
         }
