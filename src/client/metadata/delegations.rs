@@ -126,6 +126,8 @@ pub(crate) struct DelegationTable {
     write_delegation_count: usize,
     /// Write delegation states, for inodes that are not in the default state.
     writes: BTreeMap<InodeId, WriteState>,
+    /// Number of `writes` with `is_returning`.
+    returning_write_count: usize,
     /// Inodes that this session has deleted. The leader never recalls their delegations.
     deleted: BTreeSet<InodeId>,
     /// Inodes moved from `deleted` at a lease renewal. Their delegations are due to be returned.
@@ -324,8 +326,14 @@ impl DelegationTable {
         change: impl FnOnce(&mut WriteState),
     ) {
         let mut state = self.writes.remove(&ino).unwrap_or_default();
+        self.returning_write_count -= usize::from(state.is_returning);
         change(&mut state);
+        self.returning_write_count += usize::from(state.is_returning);
         self.writes.extend((state != WriteState::default()).then_some((ino, state)));
+    }
+
+    pub(crate) fn is_returning_any_write(&self) -> bool {
+        self.returning_write_count > 0
     }
 
     /// The inodes whose write delegation is pinned or in transition.
@@ -619,6 +627,8 @@ impl DelegationTable {
     /// Asserts that the LRU order is correct and that nothing is cached without a delegation.
     pub(crate) fn check_invariants(&self) {
         self.held.check_invariants();
+        let returning = self.writes.values().filter(|state| state.is_returning);
+        assert_eq!(returning.count(), self.returning_write_count);
         assert!(
             self.unused.iter().all(|ino| !self.held(*ino).is_empty() && !self.holds_write(*ino))
         );

@@ -72,11 +72,15 @@ impl CommitQueue {
         self.in_progress -= 1;
     }
 
+    /// Whether the commits wait for the reply to an earlier request, unless one is awaited.
+    pub(super) fn may_wait(&self) -> bool {
+        self.in_progress > 0 && self.files.len() < limits::COMMIT_FILES_MAX
+    }
+
     /// The commits to send now, oldest first, up to the limit for one request. `is_awaited` tells
     /// whether anything is blocked on a file.
     pub(super) fn due(&self, is_awaited: impl Fn(InodeId) -> bool) -> Vec<CallId> {
-        let may_wait = self.in_progress > 0 && self.files.len() < limits::COMMIT_FILES_MAX;
-        if may_wait && !self.files.values().any(|ino| is_awaited(*ino)) {
+        if self.may_wait() && !self.files.values().any(|ino| is_awaited(*ino)) {
             return Vec::new();
         }
         self.files.keys().copied().take(limits::COMMIT_FILES_MAX).collect()

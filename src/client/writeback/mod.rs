@@ -563,7 +563,10 @@ impl Writeback {
 
     /// Returns the calls whose commits are to be sent now, oldest first.
     pub(crate) fn due_commits(&self, cluster: &Cluster) -> Vec<CallId> {
-        if !cluster.io.is_ready() {
+        // This runs after every input, so scan the queue only if some file may be awaited.
+        let is_any_awaited =
+            !self.waits.is_empty() || cluster.cache.delegations.is_returning_any_write();
+        if !cluster.io.is_ready() || self.commit_queue.may_wait() && !is_any_awaited {
             return Vec::new();
         }
         self.commit_queue

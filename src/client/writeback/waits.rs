@@ -192,6 +192,10 @@ impl Waits {
         ready
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.files.is_empty()
+    }
+
     fn remove_from_index(&mut self, call: CallId, ino: InodeId) {
         if let Some(calls) = self.files.get_mut(&ino) {
             calls.remove(&call);
