@@ -4,7 +4,7 @@
 //! This is the bottom layer, and it never calls upward. Each request carries a [`Waiter`] and each
 //! timer a [`Timer`] tag, by which [`crate::Core`] dispatches the event.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -101,7 +101,7 @@ pub(crate) struct Io {
     pub(crate) random: Random,
     pub(crate) counters: Counters,
     pub(crate) jobs: Jobs,
-    waiters: BTreeMap<Ticket, Waiter>,
+    waiters: IdMap<Ticket, Waiter>,
     timers: IdMap<Timer, Time>,
     /// A copy of some `timers`, by [`Timer::recomputed_index`].
     recomputed: [Option<Time>; 4],
@@ -126,7 +126,7 @@ impl Io {
             random,
             counters: Counters::default(),
             jobs: Jobs::default(),
-            waiters: BTreeMap::new(),
+            waiters: IdMap::default(),
             timers: IdMap::default(),
             recomputed: [None; 4],
             timers_by_time: BTreeSet::new(),
@@ -311,8 +311,8 @@ impl Io {
     }
 
     pub(crate) fn cancel_all(&mut self) {
-        for (ticket, _) in std::mem::take(&mut self.waiters) {
-            self.links.cancel(ticket);
+        for ticket in std::mem::take(&mut self.waiters).keys() {
+            self.links.cancel(*ticket);
         }
     }
 

@@ -858,8 +858,7 @@ impl Calls {
 
     /// Called when a signal has interrupted the caller of a lock request.
     pub(crate) fn interrupt(&mut self, cluster: &mut Cluster, token: Token) {
-        let found = self.data.table.application_calls().find(|(_, other)| *other == token);
-        let Some((id, _)) = found else { return };
+        let Some(id) = self.data.table.find(token) else { return };
         match self.data.table.get_mut(id).map(|running| &running.work) {
             Some(Work::Lock) => self.data.locks.interrupt(cluster, id),
             Some(Work::Deferred(call, _)) if matches!(**call, Call::Lock { .. }) => {

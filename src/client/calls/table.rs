@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use dfs_proto::internal::IdMap;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{InodeId, UploadId};
@@ -125,7 +126,7 @@ pub(crate) struct Running {
 /// All calls in progress.
 #[derive(Default)]
 pub(crate) struct CallTable {
-    running: BTreeMap<CallId, Running>,
+    running: IdMap<CallId, Running>,
     /// For each blocked call, the calls that it is still waiting for.
     awaited: BTreeMap<CallId, BTreeSet<CallId>>,
     /// Number of calls that are [`Work::Lock`].
@@ -185,9 +186,14 @@ impl CallTable {
         self.running.keys().copied().collect()
     }
 
-    /// The application calls in progress.
-    pub(crate) fn application_calls(&self) -> impl Iterator<Item = (CallId, Token)> {
-        self.running.iter().filter_map(|(id, running)| Some((*id, running.token?)))
+    /// The application calls in progress, in any order.
+    pub(crate) fn application_calls(&self) -> impl Iterator<Item = Token> {
+        self.running.values().filter_map(|running| running.token)
+    }
+
+    /// The oldest application call with this token.
+    pub(crate) fn find(&self, token: Token) -> Option<CallId> {
+        self.running.select(|_, running| running.token == Some(token)).next().map(|(id, _)| *id)
     }
 
     /// The calls that a flush starting now must wait for. A flush of one file ignores changes
@@ -197,7 +203,7 @@ impl CallTable {
             Some(ino) => running.changed == Changed::Inode(ino),
             None => running.changed != Changed::Nothing,
         };
-        self.running.iter().filter(|(_, running)| counts(running)).map(|(id, _)| *id).collect()
+        self.running.select(|_, running| counts(running)).map(|(id, _)| *id).collect()
     }
 
     pub(crate) fn write(&self, id: CallId) -> Option<&Write> {
@@ -228,7 +234,7 @@ impl CallTable {
             matches!(&running.work, Work::Write(write)
                 if write.ino == ino && matches!(write.purpose, WritePurpose::Writeback(_)))
         };
-        self.running.iter().find(|(_, running)| is_writeback(running)).map(|(id, _)| *id)
+        self.running.select(|_, running| is_writeback(running)).next().map(|(id, _)| *id)
     }
 
     /// The read state of a read or compaction.
@@ -250,7 +256,7 @@ impl CallTable {
             Work::Write(write) => write.ino == ino && write.is_committing(),
             _ => false,
         };
-        self.running.iter().filter(|(_, running)| is_changing(running)).map(|(id, _)| *id).collect()
+        self.running.select(|_, running| is_changing(running)).map(|(id, _)| *id).collect()
     }
 
     /// Blocks a call until all of `calls` have finished.

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use dfs_proto::cluster::map::{ClusterMap, Member};
 use dfs_proto::cluster::placement::{self, PlacementTable};
 use dfs_proto::cluster::replicas::Replicas;
+use dfs_proto::internal::IdMap;
 use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::peers::Ticket;
@@ -99,7 +100,7 @@ struct Upload {
 /// Uploads in progress, and the results of finished ones.
 #[derive(Default)]
 pub(super) struct Uploads {
-    in_progress: BTreeMap<TransferId, Upload>,
+    in_progress: IdMap<TransferId, Box<Upload>>,
     /// Index of `in_progress`. A flush may start thousands of uploads.
     by_call: BTreeSet<(CallId, TransferId)>,
     /// The uploads in `in_progress` that have not started yet.
@@ -160,7 +161,7 @@ impl Uploads {
             started: false,
             started_at: Time::NEVER,
         };
-        self.in_progress.insert(id, upload);
+        self.in_progress.insert(id, Box::new(upload));
         self.by_call.insert((call, id));
         self.queue.push_back(id);
         self.start_queued(io, loads);
@@ -445,7 +446,12 @@ impl Uploads {
     }
 
     /// Removes an upload, and cancels its timer and requests.
-    fn remove(&mut self, io: &mut Io, loads: &mut NodeLoads, id: TransferId) -> Option<Upload> {
+    fn remove(
+        &mut self,
+        io: &mut Io,
+        loads: &mut NodeLoads,
+        id: TransferId,
+    ) -> Option<Box<Upload>> {
         let upload = self.in_progress.remove(&id)?;
         self.by_call.remove(&(upload.call, id));
         self.refused.remove(&id);
@@ -471,7 +477,7 @@ impl Uploads {
     pub(super) fn check_invariants(&self) {
         assert_eq!(self.by_call.len(), self.in_progress.len());
         let started = self.in_progress.values().filter(|upload| upload.started);
-        assert_eq!(started.map(Upload::window_bytes).sum::<usize>(), self.bytes);
+        assert_eq!(started.map(|upload| upload.window_bytes()).sum::<usize>(), self.bytes);
         assert!(self.refused.iter().all(|id| self.in_progress.contains_key(id)));
     }
 }

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::id_map::IdMap;
 use crate::level::Level;
 use crate::limits;
 use crate::link::{
@@ -154,7 +155,7 @@ pub struct Peers {
     connections: BTreeMap<ConnectionId, Connection>,
     by_address: BTreeMap<Address, Vec<(Option<NodeId>, Lane, ConnectionId)>>,
     by_link: BTreeMap<LinkId, ConnectionId>,
-    pending: BTreeMap<Ticket, Pending>,
+    pending: IdMap<Ticket, Pending>,
     timers: BTreeSet<(Time, Timer)>,
     next_ticket: u64,
     next_link: u64,
@@ -176,7 +177,7 @@ impl Peers {
             connections: BTreeMap::new(),
             by_address: BTreeMap::new(),
             by_link: BTreeMap::new(),
-            pending: BTreeMap::new(),
+            pending: IdMap::default(),
             timers: BTreeSet::new(),
             next_ticket: 1,
             next_link: 1,
