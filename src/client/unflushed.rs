@@ -7,8 +7,7 @@ use crate::interface::LossScope;
 
 /// Whether the inode has buffered changes that would be lost with this process.
 pub fn is_unflushed(core: &Core, ino: InodeId) -> bool {
-    let dirty = &core.calls.data.writeback.dirty;
-    dirty.is_dirty(ino) && !dirty.is_abandoned(ino)
+    core.calls.data.writeback.dirty.is_wanted(ino)
         || core.cluster.requests.journal.last_entry_of(ino).is_some()
 }
 

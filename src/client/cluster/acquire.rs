@@ -94,7 +94,7 @@ impl Cluster {
                 Entry::Absent => false,
                 Entry::Unknown => self.policy.directories.may_block(op),
             };
-        self.cache.delegations.write_states().next().is_some()
+        self.cache.delegations.has_write_states()
             && (footprint.directories().chain(footprint.changed).any(is_requested)
                 || footprint.names().any(|dentry| dentry.changes_inode() && is_blocked(dentry)))
     }

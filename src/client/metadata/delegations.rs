@@ -28,6 +28,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
+use dfs_proto::internal::IdMap;
 use dfs_proto::limits;
 use dfs_proto::posix::xattr::{ACCESS_ACL, DEFAULT_ACL, XattrFlags};
 use dfs_proto::time::Time;
@@ -125,7 +126,7 @@ pub(crate) struct DelegationTable {
     /// Number of inodes with `WRITE`.
     write_delegation_count: usize,
     /// Write delegation states, for inodes that are not in the default state.
-    writes: BTreeMap<InodeId, WriteState>,
+    writes: IdMap<InodeId, WriteState>,
     /// Number of `writes` with `is_returning`.
     returning_write_count: usize,
     /// Inodes that this session has deleted. The leader never recalls their delegations.
@@ -330,6 +331,10 @@ impl DelegationTable {
         change(&mut state);
         self.returning_write_count += usize::from(state.is_returning);
         self.writes.extend((state != WriteState::default()).then_some((ino, state)));
+    }
+
+    pub(crate) fn has_write_states(&self) -> bool {
+        !self.writes.is_empty()
     }
 
     pub(crate) fn is_returning_any_write(&self) -> bool {

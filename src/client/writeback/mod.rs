@@ -235,10 +235,11 @@ impl Writeback {
     pub(crate) fn blocking_file(&self, ino: InodeId, length: usize) -> Option<(InodeId, u64)> {
         let is_full = !self.dirty.has_space(length);
         let same_file = Some(ino).filter(|_| is_full || self.waits.blocks_writes(ino));
-        let can_commit = |ino: &InodeId| self.dirty.failure([*ino].into_iter()).is_none();
-        let others = self.dirty.files().filter(|_| is_full).filter(can_commit);
         let newest = |ino| Some((ino, self.dirty.newest_write(ino)?));
-        same_file.into_iter().chain(others).find_map(newest)
+        match same_file.and_then(newest) {
+            None if is_full => self.dirty.first_committable().and_then(newest),
+            found => found,
+        }
     }
 
     /// Reserves space for a blocked write, so that it can wait for the buffer. Returns `Refused`

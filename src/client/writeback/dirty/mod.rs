@@ -14,6 +14,7 @@ use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
 use dfs_proto::cluster::capacity::writeback_charge;
+use dfs_proto::internal::IdMap;
 use dfs_proto::limits;
 use dfs_proto::posix::pages;
 use dfs_proto::status::Status;
@@ -127,7 +128,8 @@ struct DirtySize {
 /// The dirty bytes of all files.
 #[derive(Debug, Default)]
 pub(crate) struct DirtyFiles {
-    files: BTreeMap<InodeId, DirtyFile>,
+    /// Boxed, because a hash table has many empty slots.
+    files: IdMap<InodeId, Box<DirtyFile>>,
     /// Index of `due`, for files that are not being committed.
     due: BTreeSet<(Time, InodeId)>,
     /// The last sequence number assigned to a write or a committed part of any file.
@@ -212,6 +214,26 @@ impl DirtyFiles {
         self.files.iter().filter(|(_, dirty)| !dirty.is_abandoned).map(|(&ino, _)| ino)
     }
 
+    /// Whether the file is one of [`Self::files`].
+    pub(crate) fn is_wanted(&self, ino: InodeId) -> bool {
+        self.files.get(&ino).is_some_and(|dirty| !dirty.is_abandoned)
+    }
+
+    /// The first of [`Self::files`] whose last commit has not failed.
+    pub(crate) fn first_committable(&self) -> Option<InodeId> {
+        // A minimum needs no sorting.
+        let mut first = None;
+        for (&ino, dirty) in &*self.files {
+            if first.is_none_or(|first| ino < first)
+                && !dirty.is_abandoned
+                && dirty.failed.is_none()
+            {
+                first = Some(ino);
+            }
+        }
+        first
+    }
+
     /// The number of the newest write to each dirty file, for callers that wait until those writes
     /// are committed. Abandoned files are omitted.
     pub(crate) fn newest_writes(&self) -> BTreeMap<InodeId, u64> {
@@ -270,12 +292,14 @@ impl DirtyFiles {
     ) {
         self.last_number += 1;
         let number = self.last_number;
-        let dirty = self.files.entry(ino).or_insert_with(|| DirtyFile {
-            last_commit: number,
-            committed: number - 1,
-            due: due_after_write(now),
-            chunk_max: limits::CHUNK_BYTES_MAX,
-            ..DirtyFile::default()
+        let dirty = self.files.entry(ino).or_insert_with(|| {
+            Box::new(DirtyFile {
+                last_commit: number,
+                committed: number - 1,
+                due: due_after_write(now),
+                chunk_max: limits::CHUNK_BYTES_MAX,
+                ..DirtyFile::default()
+            })
         });
         if dirty.segments.is_empty() {
             self.due.remove(&(dirty.due, ino));
@@ -339,7 +363,7 @@ impl DirtyFiles {
         dirty.is_abandoned = false;
         self.due.remove(&(dirty.due, ino));
         let after = dirty.size();
-        let DirtyFile { written_at, kill_privileges, chunk_max, .. } = *dirty;
+        let DirtyFile { written_at, kill_privileges, chunk_max, .. } = **dirty;
         let taken = CommitData {
             segments: dirty.in_flight.clone(),
             written_at,
@@ -372,7 +396,7 @@ impl DirtyFiles {
             dirty.in_flight_to = dirty.newest;
         }
         dirty.note_taken_early(known);
-        let DirtyFile { written_at, kill_privileges, chunk_max, .. } = *dirty;
+        let DirtyFile { written_at, kill_privileges, chunk_max, .. } = **dirty;
         let segments = dirty.in_flight[known..].to_vec();
         Some(CommitData { segments, written_at, kill_privileges, chunk_max })
     }
@@ -636,7 +660,7 @@ impl DirtyFiles {
         let mut segments = 0;
         let mut compactions = 0;
         let mut due = 0;
-        for (ino, dirty) in &self.files {
+        for (ino, dirty) in self.files.iter() {
             let size = dirty.size();
             bytes += size.bytes;
             segments += size.segments;
