@@ -1,7 +1,10 @@
-//! A least-recently-used map with deterministic iteration order, which keeps simulations
+//! A least-recently-used map with deterministic eviction and key order, which keeps simulations
 //! repeatable.
 
 use std::collections::BTreeMap;
+use std::hash::{BuildHasher, BuildHasherDefault, Hash};
+
+use dfs_proto::internal::{IdHasher, IdMap};
 
 #[derive(Debug)]
 struct Entry<V> {
@@ -11,23 +14,25 @@ struct Entry<V> {
     used: i64,
 }
 
-/// An unbounded LRU map. The owner enforces its limit by calling [`Lru::pop_oldest`].
+/// An unbounded LRU map. The owner enforces its limit by calling [`Lru::pop_oldest`]. As
+/// with [`IdMap`], keys that users can choose need another hasher `S`.
 #[derive(Debug)]
-pub(crate) struct Lru<K, V> {
-    entries: BTreeMap<K, Entry<V>>,
+pub(crate) struct Lru<K, V, S = BuildHasherDefault<IdHasher>> {
+    /// Boxed, because a hash table has many empty slots.
+    entries: IdMap<K, Box<Entry<V>>, S>,
     /// The keys, by `Entry::used`.
     by_use: BTreeMap<i64, K>,
     /// Number of uses so far.
     clock: i64,
 }
 
-impl<K, V> Default for Lru<K, V> {
+impl<K, V, S: Default> Default for Lru<K, V, S> {
     fn default() -> Self {
-        Lru { entries: BTreeMap::new(), by_use: BTreeMap::new(), clock: 0 }
+        Lru { entries: IdMap::default(), by_use: BTreeMap::new(), clock: 0 }
     }
 }
 
-impl<K: Ord + Copy, V> Lru<K, V> {
+impl<K: Ord + Copy + Hash, V, S: BuildHasher> Lru<K, V, S> {
     pub(crate) fn len(&self) -> usize {
         self.entries.len()
     }
@@ -68,8 +73,10 @@ impl<K: Ord + Copy, V> Lru<K, V> {
     pub(crate) fn use_or_insert(&mut self, key: K, new: impl FnOnce() -> V) -> &mut V {
         self.clock += 1;
         let used = self.clock;
-        let entry = self.entries.entry(key).or_insert_with(|| Entry { value: new(), used });
-        self.by_use.remove(&std::mem::replace(&mut entry.used, used));
+        let entry = self.entries.entry(key).and_modify(|entry| {
+            self.by_use.remove(&std::mem::replace(&mut entry.used, used));
+        });
+        let entry = entry.or_insert_with(|| Box::new(Entry { value: new(), used }));
         self.by_use.insert(used, key);
         &mut entry.value
     }
@@ -80,7 +87,7 @@ impl<K: Ord + Copy, V> Lru<K, V> {
         let entry = self.entries.entry(key).or_insert_with(|| {
             let used = self.by_use.keys().next().map_or(0, |&oldest| oldest.min(0)) - 1;
             self.by_use.insert(used, key);
-            Entry { value: new(), used }
+            Box::new(Entry { value: new(), used })
         });
         &mut entry.value
     }
@@ -104,10 +111,21 @@ impl<K: Ord + Copy, V> Lru<K, V> {
 
     /// All entries, sorted by key.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (K, &V)> {
-        self.entries.iter().map(|(key, entry)| (*key, &entry.value))
+        self.select(|_| true)
     }
 
-    /// All values, sorted by key.
+    /// The entries that match, sorted by key.
+    pub(crate) fn select(&self, is_wanted: impl Fn(&V) -> bool) -> impl Iterator<Item = (K, &V)> {
+        let entries = self.entries.select(|_, entry| is_wanted(&entry.value));
+        entries.map(|(key, entry)| (*key, &entry.value))
+    }
+
+    /// All values, in any order.
+    pub(crate) fn values(&self) -> impl Iterator<Item = &V> {
+        self.entries.values().map(|entry| &entry.value)
+    }
+
+    /// All values, in any order.
     pub(crate) fn values_mut(&mut self) -> impl Iterator<Item = &mut V> {
         self.entries.values_mut().map(|entry| &mut entry.value)
     }
@@ -125,7 +143,7 @@ mod tests {
 
     #[test]
     fn entry_inserted_as_oldest_is_evicted_first_unless_used() {
-        let mut lru = Lru::default();
+        let mut lru = Lru::<_, _>::default();
         lru.use_or_insert(1, || ());
         for key in [2, 3, 4, 1] {
             lru.get_or_insert_oldest(key, || ());
@@ -137,7 +155,7 @@ mod tests {
 
     #[test]
     fn evicts_least_recently_used_first() {
-        let mut lru = Lru::default();
+        let mut lru = Lru::<_, _>::default();
         for key in 1..=4 {
             *lru.use_or_insert(key, || 0) = key * 10;
         }

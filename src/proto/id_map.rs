@@ -2,22 +2,21 @@
 //!
 //! A `BTreeMap` takes several hundred instructions to insert and remove even its only entry. This
 //! map replaces it without losing determinism: the hash has no seed, and `iter` and `keys` sort.
-//! Keys must be identifiers that dfs assigns, since users could choose names that collide.
+//! Keys must be identifiers that dfs assigns, since users could choose names that collide. Other
+//! keys need a hasher with a random seed, which changes only the order of unsorted iterations.
 
 use std::collections::HashMap;
-use std::hash::{BuildHasherDefault, Hash, Hasher};
+use std::hash::{BuildHasher, BuildHasherDefault, Hash, Hasher};
 use std::ops::{Deref, DerefMut};
 
 /// Smaller tables never shrink.
 const KEPT_CAPACITY: usize = 1024;
 
-type Table<K, V> = HashMap<K, V, BuildHasherDefault<IdHasher>>;
-
 /// Has the methods of `HashMap`. Those not redefined here, such as `values`, have no order.
 #[derive(Debug)]
-pub struct IdMap<K, V>(Table<K, V>);
+pub struct IdMap<K, V, S = BuildHasherDefault<IdHasher>>(HashMap<K, V, S>);
 
-impl<K: Copy + Ord + Hash, V> IdMap<K, V> {
+impl<K: Copy + Ord + Hash, V, S: BuildHasher> IdMap<K, V, S> {
     /// Also returns the memory of a table that is mostly empty.
     pub fn remove(&mut self, key: &K) -> Option<V> {
         let value = self.0.remove(key)?;
@@ -43,22 +42,22 @@ impl<K: Copy + Ord + Hash, V> IdMap<K, V> {
     }
 }
 
-impl<K, V> Default for IdMap<K, V> {
+impl<K, V, S: Default> Default for IdMap<K, V, S> {
     fn default() -> Self {
-        IdMap(Table::default())
+        IdMap(HashMap::default())
     }
 }
 
-impl<K, V> Deref for IdMap<K, V> {
-    type Target = Table<K, V>;
+impl<K, V, S> Deref for IdMap<K, V, S> {
+    type Target = HashMap<K, V, S>;
 
-    fn deref(&self) -> &Table<K, V> {
+    fn deref(&self) -> &HashMap<K, V, S> {
         &self.0
     }
 }
 
-impl<K, V> DerefMut for IdMap<K, V> {
-    fn deref_mut(&mut self) -> &mut Table<K, V> {
+impl<K, V, S> DerefMut for IdMap<K, V, S> {
+    fn deref_mut(&mut self) -> &mut HashMap<K, V, S> {
         &mut self.0
     }
 }
@@ -96,7 +95,7 @@ mod tests {
 
     #[test]
     fn keys_are_sorted_and_memory_is_returned() {
-        let mut map = IdMap::default();
+        let mut map = IdMap::<_, _>::default();
         map.extend((0..10_000u64).rev().map(|key| (key, ())));
         assert!(map.keys().copied().eq(0..10_000));
         assert!((10..10_000).all(|key| map.remove(&key).is_some()));

@@ -17,6 +17,7 @@
 //! A long stream into the kernel's page cache evicts the chunks that it has passed (*drop-behind*).
 //! Their buffers are then reused, which is much cheaper than faulting in new memory.
 
+use std::hash::RandomState;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -110,7 +111,7 @@ pub(crate) struct ReadAhead {
     /// The file and length of the share that was read last.
     last_share: Option<(InodeId, u64)>,
     /// The chunks that drop-behind has evicted recently.
-    dropped: Lru<ChunkHash, ()>,
+    dropped: Lru<ChunkHash, (), RandomState>,
 }
 
 impl ReadAhead {
@@ -284,7 +285,7 @@ impl ReadAhead {
 
     /// The number of streams that have prefetched data left to read.
     fn active_streams(&self, now: Time) -> u64 {
-        let streams = self.files.iter().flat_map(|(_, streams)| streams);
+        let streams = self.files.values().flatten();
         let is_active = |stream: &&Stream| {
             stream.prefetched_until > stream.end && now.since(stream.last_read) < IDLE_AFTER
         };

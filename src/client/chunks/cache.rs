@@ -2,6 +2,7 @@
 //! never become stale.
 
 use std::collections::BTreeMap;
+use std::hash::RandomState;
 
 use bytes::Bytes;
 use dfs_proto::types::{ByteRange, ChunkHash};
@@ -31,7 +32,7 @@ pub(crate) struct ChunkCache {
     /// Memory that another cache is using, and that `bytes_max` excludes.
     lent: usize,
     bytes: usize,
-    entries: Lru<ChunkHash, Entry>,
+    entries: Lru<ChunkHash, Entry, RandomState>,
 }
 
 impl ChunkCache {
@@ -99,7 +100,7 @@ impl ChunkCache {
 
     pub(crate) fn check_invariants(&self) {
         assert!(self.bytes <= self.bytes_max);
-        let costs = self.entries.iter().flat_map(|(_, entry)| entry.ranges.values()).map(cost);
+        let costs = self.entries.values().flat_map(|entry| entry.ranges.values()).map(cost);
         assert_eq!(self.bytes, costs.sum::<usize>());
         self.entries.check_invariants();
     }

@@ -85,7 +85,7 @@ impl DelegatedDirectories {
 
     /// The delegated subdirectories of `parent`.
     pub(crate) fn directories_in(&self, parent: InodeId) -> Vec<InodeId> {
-        let all = self.directories.iter().filter(|(_, contents)| contents.parent == parent);
+        let all = self.directories.select(|contents| contents.parent == parent);
         all.map(|(directory, _)| directory).collect()
     }
 

@@ -178,7 +178,7 @@ impl DelegationTable {
     pub(crate) fn may_be_void(&self, now: Time, term: Term) -> bool {
         term > self.lease.term
             && now >= self.lease.until
-            && self.held.iter().any(|(_, held)| held.rights.intersects(VOLATILE))
+            && self.held.values().any(|held| held.rights.intersects(VOLATILE))
     }
 
     /// Removes all volatile delegations and returns the list.
@@ -641,7 +641,7 @@ impl DelegationTable {
         assert_eq!(self.covered, covered.collect());
         let mut directories = self.covered.iter().map(|(cover, _)| cover.directory);
         assert!(directories.all(|directory| self.held(directory).contains(Delegation::FILES)));
-        for (_, held) in self.held.iter() {
+        for held in self.held.values() {
             assert!(!held.rights.is_empty());
             assert!(
                 held.rights.intersects(CONTENT)
