@@ -9,6 +9,9 @@ use dfs_runtime::options::{self, Size};
 
 use crate::failure::Failure;
 
+/// The options of `dfs-node` that `--node-option` passes on.
+const NODE_OPTIONS: [&str; 6] = ["http", "log", "log-file", "log-format", "rate", "replicas"];
+
 /// Options that select the hosts and how to connect to them.
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Hosts")]
@@ -46,7 +49,8 @@ pub struct Start {
     /// Options for every mount, as for `dfs-mount -o`, such as cache=1GiB
     #[arg(short = 'o', long, value_name = "OPT,...")]
     pub mount_options: Vec<String>,
-    /// An option of `dfs-node` for every node, without its dashes, such as replicas=3; repeatable
+    /// An option of `dfs-node` for every node, such as replicas=3; repeatable. NAME is one of http,
+    /// log, log-file, log-format, rate and replicas
     #[arg(long = "node-option", value_name = "NAME[=VALUE]")]
     pub node_options: Vec<String>,
     /// Start even if up to N hosts are unreachable or fail to join
@@ -101,11 +105,34 @@ pub struct Down {
 }
 
 impl Start {
+    /// Refuses the mount and node options that cannot work in a job at `directory`. The programs
+    /// check the values themselves.
+    pub fn check_options(&self, directory: &Path) -> Result<(), Failure> {
+        let check = |flag: &str, option: &str, refusal: fn(&str) -> Option<String>| {
+            let (name, value) = split_option(option);
+            let is_log_file = name == "log-file";
+            let reason =
+                if is_log_file { log_file_refusal(value, directory) } else { refusal(&name) };
+            // The value is left out, because it may be a key.
+            let typed = &option[..name.len()];
+            reason.map_or(Ok(()), |reason| Err(Failure::Usage(format!("{flag} {typed}: {reason}"))))
+        };
+        self.each_mount_option().try_for_each(|option| check("-o", option, mount_refusal))?;
+        self.node_options.iter().try_for_each(|option| check("--node-option", option, node_refusal))
+    }
+
+    fn each_mount_option(&self) -> impl Iterator<Item = &str> {
+        self.mount_options.iter().flat_map(|list| list.split(',')).map(str::trim)
+    }
+
     /// Returns the arguments of `dfs-node` that are the same on all hosts.
     pub fn node_arguments(&self) -> Vec<String> {
         let mut arguments = vec![format!("--count={}", self.count)];
         arguments.extend(self.memory.map(|size| format!("--memory={}", size.0)));
-        arguments.extend(self.node_options.iter().map(|option| format!("--{option}")));
+        for option in &self.node_options {
+            let (name, _) = split_option(option);
+            arguments.push(format!("--{name}{}", &option[name.len()..]));
+        }
         arguments
     }
 
@@ -114,6 +141,56 @@ impl Start {
         let options = self.mount_options.iter().map(|list| format!("-o={list}"));
         options.chain(self.compress.then(|| "--compress".into())).collect()
     }
+
+    /// Whether the mount options name a log file.
+    pub fn has_mount_log(&self) -> bool {
+        self.each_mount_option().any(|option| split_option(option).0 == "log-file")
+    }
+}
+
+/// Splits `NAME[=VALUE]`. Returns the name with `-` for each `_`.
+fn split_option(option: &str) -> (String, &str) {
+    let (name, value) = option.split_once('=').unwrap_or((option, ""));
+    (name.replace('_', "-"), value)
+}
+
+const OWN_SECRET: &str = "a job always creates and uses its own secret";
+
+/// Why a job's mounts cannot take this option.
+fn mount_refusal(name: &str) -> Option<String> {
+    let reason = match name {
+        "secret" | "secret-file" | "insecure" => OWN_SECRET,
+        "remount" | "replace" | "break-locks-after" => "a job always creates new mounts",
+        "subtype" => "`dfs down` recognizes a job's mounts by their type",
+        _ => return None,
+    };
+    Some(reason.into())
+}
+
+/// Why a job's nodes cannot take this option.
+fn node_refusal(name: &str) -> Option<String> {
+    let reason = match name {
+        _ if NODE_OPTIONS.contains(&name) => return None,
+        "secret-file" | "insecure" => OWN_SECRET,
+        "memory" | "count" => return Some(format!("use --{name} instead")),
+        "listen" | "advertise" => "each host has its own address; use --network and --port",
+        "bootstrap" | "join" | "peers" => "a job always forms a new cluster from its hosts",
+        "zone" => "each host is its own zone, so that replicas are on different hosts",
+        "saves" | "save-every" | "linger" => {
+            "a job's nodes are killed when it ends; use --save of `dfs run` or `dfs down`"
+        }
+        _ => return Some(format!("expected one of {}", NODE_OPTIONS.join(", "))),
+    };
+    Some(reason.into())
+}
+
+/// Why the processes of a job at `directory` cannot log to this file.
+fn log_file_refusal(file: &str, directory: &Path) -> Option<String> {
+    if !Path::new(file).is_absolute() {
+        return Some("expected an absolute path, because each host opens the file".into());
+    }
+    let is_hidden = Path::new(file).starts_with(directory);
+    is_hidden.then(|| format!("the mount at {} would hide this file", directory.display()))
 }
 
 impl HostOptions {
@@ -142,4 +219,55 @@ pub fn absolute(directory: &Path) -> Result<PathBuf, Failure> {
 fn parse_command(text: &str) -> Result<Words, String> {
     let words = shlex::split(text).filter(|words| !words.is_empty());
     words.map(Words).ok_or_else(|| "expected a command such as 'ssh -i key'".into())
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        start: Start,
+    }
+
+    fn parse(line: &str) -> Start {
+        Line::parse_from(["up"].into_iter().chain(line.split(' '))).start
+    }
+
+    #[test]
+    fn options_that_cannot_work_are_refused() {
+        for (line, expected) in [
+            ("-o noatime,secret=/key", "-o secret: a job always creates"),
+            ("-o ro -o secret_file=/key", "-o secret_file: a job always creates"),
+            ("-o insecure", "own secret"),
+            ("-o remount", "new mounts"),
+            ("-o subtype=x", "by their type"),
+            ("-o log_file=mount.log", "absolute path"),
+            ("-o log-file=/tmp/job/log", "would hide"),
+            ("--node-option log_file=/tmp/job/log", "would hide"),
+            ("--node-option secret-file=/key", "own secret"),
+            ("--node-option count=2", "use --count"),
+            ("--node-option listen=127.0.0.1:1", "--network"),
+            ("--node-option saves=/saves", "--save of"),
+            ("--node-option zone=a", "own zone"),
+            ("--node-option config=/node.conf", "--node-option config: expected one of"),
+            ("--node-option help", "expected one of"),
+        ] {
+            let failure = parse(line).check_options(Path::new("/tmp/job")).unwrap_err();
+            let is_expected = matches!(&failure, Failure::Usage(text) if text.contains(expected));
+            assert!(is_expected, "{line}: {failure}");
+        }
+    }
+
+    #[test]
+    fn other_options_are_passed_on() {
+        let start = parse("-o ro,log_file=/tmp/job.log --node-option log_file=/tmp/a_b");
+        assert!(start.check_options(Path::new("/tmp/job")).is_ok());
+        assert_eq!(start.node_arguments(), ["--count=1", "--log-file=/tmp/a_b"]);
+        assert_eq!(start.mount_arguments(), ["-o=ro,log_file=/tmp/job.log"]);
+        assert!(start.has_mount_log() && !parse("-o log=info").has_mount_log());
+    }
 }

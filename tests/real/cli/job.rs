@@ -221,12 +221,19 @@ fn up_starts_several_nodes_per_host() {
 fn up_passes_on_mount_and_node_options() {
     require!(Fuse, NetworkNamespaces, Fusermount, Ip, Procps, Sshd, UtilLinux);
     let hosts = Hosts::start(2);
-    for option in ["-o", "--node-option"] {
-        let stderr = hosts.fails(0, &format!("{UP} a,b {option} nonsense /tmp/job"), 1);
-        assert!(stderr.contains("nonsense'"), "{stderr}");
+    for (option, code, cause) in [
+        ("-o nonsense", 1, "nonsense'"),
+        ("--node-option replicas=nonsense", 1, "nonsense'"),
+        ("-o secret=/key", 2, "its own secret"),
+    ] {
+        let stderr = hosts.fails(0, &format!("{UP} a,b {option} /tmp/job"), code);
+        assert!(stderr.contains(cause), "{stderr}");
         hosts.assert_nothing_left();
     }
-    hosts.ok(0, &format!("{UP} a,b -o cache=32MiB,noexec --node-option replicas=1 /tmp/job"));
+    let mount = "-o cache=32MiB,noexec,log_file=/var/tmp/mount.log";
+    let node = "--node-option replicas=1 --node-option log_file=/var/tmp/node.log";
+    hosts.ok(0, &format!("{UP} a,b {mount} {node} /tmp/job"));
+    hosts.ok(1, "ls /var/tmp/mount.log /var/tmp/node.log");
     assert!(hosts.ok(1, "grep /tmp/job /proc/mounts").contains("noexec"));
     assert!(hosts.ok(1, "pgrep -a -x dfs-node").contains(" --replicas=1"));
     hosts.ok(0, "dfs down");

@@ -157,7 +157,10 @@ impl Helper {
                 let address = network::listen_address(network.as_deref(), peer)?;
                 return self.start_node(join, &arguments, address, port).map(Reply::Lends);
             }
-            Request::Mount { nodes, arguments } => self.mount(&nodes, &arguments)?,
+            Request::Mount { nodes, arguments, has_log } => {
+                let log = (!has_log).then(|| self.state_dir.mount_log());
+                self.mount(&nodes, &arguments, log)?
+            }
             Request::Attach { pbs_job } => {
                 for pid in self.state_dir.all_processes() {
                     scheduler::attach_to_pbs_job(&pbs_job, pid)?;
@@ -298,13 +301,20 @@ impl Helper {
         }
     }
 
-    fn mount(&self, nodes: &[Address], arguments: &[String]) -> Result<(), String> {
+    fn mount(
+        &self,
+        nodes: &[Address],
+        arguments: &[String],
+        log: Option<PathBuf>,
+    ) -> Result<(), String> {
         network::check_reachable(nodes)?;
         let record = self.state_dir.record().ok_or("the job's state directory is missing")?;
         let list = nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
         let mut command = Command::new(program("dfs-mount"));
         command.arg("--secret-file").arg(self.state_dir.secret());
-        command.arg("--log-file").arg(self.state_dir.mount_log());
+        if let Some(log) = log {
+            command.arg("--log-file").arg(log);
+        }
         command.args(arguments);
         command.args(["--nodes", &list]).arg("--").arg(&record.point).stdin(Stdio::null());
         let output = command

@@ -55,6 +55,8 @@ pub enum Request {
         nodes: Vec<Address>,
         /// Further arguments of `dfs-mount`.
         arguments: Vec<String>,
+        /// Whether they name a log file. Otherwise the log goes to the state directory.
+        has_log: bool,
     },
     /// Attach the node and the mount to this PBS job.
     Attach { pbs_job: String },

@@ -72,6 +72,7 @@ pub fn start(options: &Up, mounts_here: bool) -> Result<Job, Failure> {
         Failure::Usage(message.into())
     })?;
     let directory = absolute(&options.directory)?;
+    options.start.check_options(&directory)?;
     let setup = Setup {
         ssh: Ssh::new(options.start.hosts.ssh(), &directory),
         binaries: Binaries::local().map_err(Failure::new)?,
@@ -152,7 +153,8 @@ impl Startup<'_> {
             let mut nodes = nodes.clone();
             nodes.sort_by_key(|node| Some(node) != member.node.as_ref());
             let arguments = self.options.mount_arguments();
-            member.session.request(&Request::Mount { nodes, arguments })?;
+            let has_log = self.options.has_mount_log();
+            member.session.request(&Request::Mount { nodes, arguments, has_log })?;
             let node = member.node.as_ref();
             let node_text = node.map_or("no node".into(), |node| format!("{role} at {node}"));
             print_status(&member.name, &format!("{node_text}, mounted {display_path}"));
