@@ -24,7 +24,7 @@ use crate::interface::{Call, Reply};
 /// All paths start at the cluster's root. Symbolic links are not followed, and `..` is refused.
 /// Clones and open files share one session, and can move to other threads. The session ends when
 /// the last of them is dropped.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct FileSystem {
     client: Arc<Client>,
 }

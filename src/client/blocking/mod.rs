@@ -103,6 +103,12 @@ pub struct Client {
     session_ended: Arc<AtomicBool>,
 }
 
+impl std::fmt::Debug for Client {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Client").field("is_over", &self.is_over()).finish_non_exhaustive()
+    }
+}
+
 /// A submitted call whose reply has not been read yet.
 #[doc(hidden)]
 pub struct Pending(Receiver<Result<Reply, Status>>);

@@ -3,6 +3,7 @@
 
 use std::collections::VecDeque;
 use std::ffi::OsStr;
+use std::fmt;
 use std::mem;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
@@ -50,6 +51,12 @@ pub struct ReadDir<'a> {
     include_recreated: bool,
     allow_unlinked: bool,
     is_done: bool,
+}
+
+impl fmt::Debug for ReadDir<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ReadDir").field("ino", &self.ino).finish_non_exhaustive()
+    }
 }
 
 impl<'a> ReadDir<'a> {
@@ -155,6 +162,7 @@ impl Iterator for ReadDir<'_> {
 ///
 /// If a directory cannot be listed, the walk yields the error and continues with the next entry of
 /// its parent. The walk is not atomic; walk a snapshot for a consistent view.
+#[derive(Debug)]
 pub struct Walk<'a> {
     /// The listing and relative path of each directory being visited, outermost first.
     stack: Vec<(ReadDir<'a>, PathBuf)>,

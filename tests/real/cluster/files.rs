@@ -171,6 +171,8 @@ fn file_system_mirrors_the_standard_library() -> io::Result<()> {
     fs.create_dir_all(directory)?;
     fs.create_dir_all("a/b/")?;
     assert!(fs.exists(directory)? && fs.metadata(directory)?.is_dir());
+    let shown = format!("{fs:?} {:?}", fs.read_dir(directory)?);
+    assert!(shown.starts_with("FileSystem {") && shown.contains("ReadDir {"), "{shown}");
 
     for length in [0, 100, (2 << 20) + 1] {
         let data = random_bytes(1, length);
