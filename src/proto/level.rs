@@ -105,6 +105,7 @@ impl Level {
     ///   Small files are compacted in batches.
     ///   Clients describe themselves to the leader, which lists sessions and their locks.
     ///   Status reports count old mounts, and list the most contended paths.
+    ///   A compressed chunk regains its saving once no preallocated slot refers to it.
     pub const OWN: Level = Level(26);
 
     /// Returns the level with this number, or [`Level::FIRST`] if the number is lower.

@@ -175,6 +175,8 @@ pub struct Namespace {
     /// The Raft snapshot that is being sent, if any.
     pub(super) outgoing: Option<OutgoingSnapshot>,
     pub(super) touched_chunks: TouchedChunks,
+    /// See [`Namespace::take_overcharged`]. Not replicated.
+    pub(super) overcharged: Vec<ChunkHash>,
     pub(super) capacity: Capacity,
     /// Derived from the map: which nodes should hold which chunks.
     pub(super) placement: PlacementTable,
@@ -235,6 +237,7 @@ impl Namespace {
             touched_chunks: TouchedChunks::default(),
             placement: PlacementTable::new(),
             copied_bytes: 0,
+            overcharged: Vec::new(),
             parts: EntryParts::default(),
             quarantine: Quarantine::default(),
             last_fork_at: Timestamp::default(),

@@ -273,6 +273,28 @@ fn preallocation_costs_only_the_saving_of_its_slots() {
     assert_eq!(cluster.saving(), saving);
 }
 
+/// Well before the next audit. With ten nodes, some holders are data nodes.
+#[test]
+fn shared_data_regains_its_saving_when_the_preallocated_file_goes() {
+    for nodes in [3, 10] {
+        let mut cluster = Cluster::new(9, nodes);
+        let writer = cluster.compressing_client();
+        let [original, copy] = [(); 2].map(|()| cluster.create(writer).0);
+        cluster.write(writer, original, 0, &text(1, 8 * MIB));
+        cluster.write(writer, copy, 0, &text(1, 8 * MIB));
+        cluster.run.run_for(10 * SECOND);
+        let saving = cluster.saving();
+        assert!(saving > 4 * MIB as u64);
+        cluster.preallocate(writer, copy, 8 * MIB).unwrap();
+        cluster.run.run_for(SECOND);
+        assert_eq!(cluster.saving(), 0);
+        let set = SetAttributes { size: Some(0), ..Default::default() };
+        cluster.call(writer, Call::Op(Op::SetAttributes { ino: copy, set, required_owner: None }));
+        cluster.run.run_for(5 * SECOND);
+        assert_eq!(cluster.saving(), saving);
+    }
+}
+
 #[test]
 fn a_plain_duplicate_is_charged_only_if_it_adds_a_replica() {
     let mut cluster = Cluster::new(3, 4);

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use dfs_proto::cluster::capacity::{chunk_charge, overwrite_headroom};
 use dfs_proto::cluster::map::{ClusterMap, Member};
 use dfs_proto::cluster::replicas::Replicas;
-use dfs_proto::level::Since;
+use dfs_proto::level::{Level, Since};
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{ChunkHash, NodeId, SessionId, UploadId};
@@ -25,6 +25,9 @@ use super::holders::count_replicas;
 use crate::namespace::command::Effect;
 use crate::namespace::state::Namespace;
 use crate::namespace::tables::{ChunkRecord, References};
+
+/// First protocol level at which a chunk regains its saving once no preallocated slot refers to it.
+const SAVING_RETURNS_SINCE: Level = Level::new(26);
 
 /// The chunk claims of one operation, by hash.
 pub(super) type Claims<'a> = BTreeMap<ChunkHash, &'a ChunkClaim>;
@@ -318,6 +321,9 @@ impl Namespace {
                 (record.references, record.replicas) = (count as u64, Since(replicas));
                 record.set_holders(holders);
                 self.store.put_chunk(hash, Some(record));
+                if change < 0 && self.is_overcharged(&hash) {
+                    self.overcharged.push(hash);
+                }
             } else {
                 let upload_id = record.upload_id;
                 self.store.put_chunk(hash, None);
@@ -331,6 +337,20 @@ impl Namespace {
     /// Gives up the saving of a chunk that a preallocated slot refers to.
     pub(super) fn charge_in_full(&mut self, hash: ChunkHash) {
         self.change_chunk(&hash, ChunkRecord::charge_in_full);
+    }
+
+    /// Whether a chunk is still charged in full for preallocated slots that no longer refer to it.
+    /// Its compressed size is unknown by then, so the saving returns when the holders report it.
+    pub(super) fn is_overcharged(&self, hash: &ChunkHash) -> bool {
+        self.level() >= SAVING_RETURNS_SINCE
+            && self.store.chunk(hash).is_some_and(ChunkRecord::is_charged_in_full)
+            && !self.store.is_preallocated(hash)
+    }
+
+    /// Returns the chunks that have become overcharged since the last call. This only saves their
+    /// holders the wait for the next audit.
+    pub(crate) fn take_overcharged(&mut self) -> Vec<ChunkHash> {
+        std::mem::take(&mut self.overcharged)
     }
 
     /// Changes a chunk's record, if there is one.

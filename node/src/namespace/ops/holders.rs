@@ -146,6 +146,9 @@ impl Namespace {
                 }
                 self.record_replica(node, &hash, upload_id);
             }
+            if self.is_overcharged(&hash) {
+                self.change_chunk(&hash, ChunkRecord::forget_sizes);
+            }
             self.change_chunk(&hash, |chunk| chunk.set_replica_size(node, size));
         }
     }
@@ -153,6 +156,7 @@ impl Namespace {
     /// Whether the record of a chunk already reflects that this node's replica is compressed.
     pub(crate) fn knows_size_on(&self, node: NodeId, hash: &ChunkHash) -> bool {
         self.store.chunk(hash).is_some_and(|chunk| chunk.knows_size_on(node))
+            && !self.is_overcharged(hash)
     }
 
     /// Whether the announcement only repeats the size of a compressed replica.
@@ -161,7 +165,7 @@ impl Namespace {
             let may_have_surplus = chunk.holders.len() > chunk.replicas.0.needed(self.map());
             copy.size < copy.length
                 && copy.length == chunk.length
-                && chunk.knows_size_on(node)
+                && self.knows_size_on(node, &copy.hash)
                 && !may_have_surplus
         })
     }

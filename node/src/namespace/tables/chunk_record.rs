@@ -17,7 +17,7 @@ use super::digest::{Digest, DigestKind};
 
 /// The unit of `compressed_size`. It divides all allocator size classes.
 const SIZE_UNIT: u32 = 16;
-/// The `compressed_size` of a chunk that is always charged in full.
+/// The `compressed_size` of a chunk that is charged in full, whatever its holders report.
 const NEVER_DISCOUNTED: u16 = u16::MAX;
 const _: () = assert!(size_of::<ChunkRecord>() <= 48 && limits::HOLDERS_MAX <= u8::BITS as usize);
 
@@ -91,9 +91,18 @@ impl ChunkRecord {
         !matches!(self.compressed_size.0, 0 | NEVER_DISCOUNTED)
     }
 
-    /// Charges the full length from now on, so that any data can replace the chunk.
+    /// Charges the full length until [`Self::forget_sizes`], so that any data can replace it.
     pub fn charge_in_full(&mut self) {
         self.compressed_size.0 = NEVER_DISCOUNTED;
+    }
+
+    pub fn is_charged_in_full(&self) -> bool {
+        self.compressed_size.0 == NEVER_DISCOUNTED
+    }
+
+    /// Waits for new reports from all holders, as after a commit.
+    pub fn forget_sizes(&mut self) {
+        (self.compressed_size.0, self.compressed_on.0) = (0, 0);
     }
 
     /// By how much compression reduces the charge for one replica.

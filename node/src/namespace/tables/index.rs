@@ -1,13 +1,14 @@
-//! Secondary indexes over locks, chunk holders and extended attributes. The store updates them
+//! Secondary indexes over locks, chunks and extended attributes. The store updates them
 //! whenever it adds or removes a record.
 
 use std::collections::BTreeMap;
 
 use dfs_proto::posix::locks::LockTable;
-use dfs_proto::types::{InodeId, NodeId, SessionId};
+use dfs_proto::types::{ChunkHash, InodeId, NodeId, SessionId};
 
 use super::chunk_record::ChunkRecord;
 use super::inode_map::InodeMap;
+use super::slot::Slot;
 use crate::dense_map::Pass;
 
 /// The number of locks of each session, by inode and in total.
@@ -91,6 +92,35 @@ impl HolderIndex {
 
     pub fn of(&self, node: NodeId) -> HolderCounts {
         self.0.get(&node).copied().unwrap_or_default()
+    }
+}
+
+/// For each chunk that preallocated slots refer to, the number of their extents that do.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct PreallocatedIndex(BTreeMap<ChunkHash, u64>);
+
+impl PreallocatedIndex {
+    pub fn add(&mut self, slot: &Slot) {
+        if slot.is_preallocated.0 {
+            slot.chunks().for_each(|hash| *self.0.entry(hash).or_default() += 1);
+        }
+    }
+
+    pub fn subtract(&mut self, slot: &Slot) {
+        if !slot.is_preallocated.0 {
+            return;
+        }
+        for hash in slot.chunks() {
+            let count = self.0.get_mut(&hash).expect("`add` counted every chunk of this slot");
+            *count -= 1;
+            if *count == 0 {
+                self.0.remove(&hash);
+            }
+        }
+    }
+
+    pub fn contains(&self, hash: &ChunkHash) -> bool {
+        self.0.contains_key(hash)
     }
 }
 

@@ -12,7 +12,7 @@ use dfs_proto::wire::quota::QuotaUsage;
 
 use super::capture::Capture;
 use super::chunk_record::ChunkRecord;
-use super::index::{HolderIndex, LockIndex, XattrIndex};
+use super::index::{HolderIndex, LockIndex, PreallocatedIndex, XattrIndex};
 use super::inode::{Inode, is_frozen};
 use super::record::{Entry, Key, NameBytes, Outcome, Record, Revocation, Session, Usage, Writer};
 use super::sharing::has_subtree_cache;
@@ -204,6 +204,7 @@ impl Store {
         let mut names: BTreeMap<(InodeId, InodeId), u32> = BTreeMap::new();
         let mut lock_index = LockIndex::default();
         let mut holders = HolderIndex::default();
+        let mut preallocated = PreallocatedIndex::default();
         let mut xattr_sums = XattrIndex::default();
         for (key, record) in self.records() {
             usage.add(record.usage(&key));
@@ -245,6 +246,7 @@ impl Store {
                     assert!(self.inode(ino).is_some(), "locks are freed with their inode");
                     lock_index.add(ino, Some(&table));
                 }
+                (Key::Slot(..), Record::Slot(slot)) => preallocated.add(&slot),
                 (Key::Chunk(_), Record::Chunk(chunk)) => holders.add(&chunk),
                 (Key::Xattr(ino, name), Record::Xattr(value)) => xattr_sums.add(ino, &name, &value),
                 _ => {}
@@ -285,6 +287,7 @@ impl Store {
         assert_eq!(names, self.hard_links, "index of hard links");
         assert_eq!(lock_index, self.lock_index, "index of locks");
         assert_eq!(holders, self.holders, "index of holders");
+        assert_eq!(preallocated, self.preallocated, "index of preallocated chunks");
         self.entries.check_invariants();
         assert_eq!(xattr_sums, self.xattr_sums, "sums of extended attributes");
         let mut delegated_inodes: BTreeMap<SessionId, BTreeSet<InodeId>> = BTreeMap::new();

@@ -17,7 +17,9 @@ use super::capture::Capture;
 use super::chunk_map::ChunkMap;
 use super::chunk_record::ChunkRecord;
 use super::entries::EntryTable;
-use super::index::{HolderCounts, HolderIndex, LockIndex, XattrIndex, XattrSums};
+use super::index::{
+    HolderCounts, HolderIndex, LockIndex, PreallocatedIndex, XattrIndex, XattrSums,
+};
 use super::inode::{Backref, Inode};
 use super::packed::PackedFile;
 use super::packed_map::PackedMap;
@@ -43,6 +45,8 @@ pub struct Store {
     pub(super) chunks: ChunkMap<ChunkRecord>,
     /// Derived: the number of chunks on each node.
     pub(super) holders: HolderIndex,
+    /// Derived: the chunks that preallocated slots refer to.
+    pub(super) preallocated: PreallocatedIndex,
     /// Derived: the sum of `ChunkRecord::saving`.
     pub(super) compression_saving: u64,
     pub(super) sessions: BTreeMap<SessionId, Session>,
@@ -204,9 +208,9 @@ impl Store {
                 Some(Record::Entry(old))
             }
             (Key::Slot(ino, index), Some(Record::Slot(slot))) => {
-                self.slots.replace(ino, index, Some(slot)).map(Record::Slot)
+                self.replace_slot(ino, index, Some(slot))
             }
-            (Key::Slot(ino, index), None) => self.slots.replace(ino, index, None).map(Record::Slot),
+            (Key::Slot(ino, index), None) => self.replace_slot(ino, index, None),
             (Key::Chunk(hash), record) => {
                 let chunk = record.map(|record| {
                     if let Record::Chunk(chunk) = record {
@@ -295,6 +299,18 @@ impl Store {
         let old = self.inodes.replace(ino, inode);
         self.index_inode(ino, old.as_deref().map(IndexState::of).unwrap_or_default(), indexed);
         old.map(Record::Inode)
+    }
+
+    fn replace_slot(
+        &mut self,
+        ino: InodeId,
+        index: u64,
+        slot: Option<Box<Slot>>,
+    ) -> Option<Record> {
+        slot.iter().for_each(|slot| self.preallocated.add(slot));
+        let old = self.slots.replace(ino, index, slot)?;
+        self.preallocated.subtract(&old);
+        Some(Record::Slot(old))
     }
 
     fn unindex_writer(&mut self, ino: InodeId, old: Option<Writer>) {
@@ -590,6 +606,11 @@ impl Store {
 
     pub fn chunk(&self, hash: &ChunkHash) -> Option<&ChunkRecord> {
         self.chunks.get(hash)
+    }
+
+    /// Whether a preallocated slot refers to the chunk.
+    pub fn is_preallocated(&self, hash: &ChunkHash) -> bool {
+        self.preallocated.contains(hash)
     }
 
     /// Chunks after the given one, sorted by hash.

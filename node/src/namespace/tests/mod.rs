@@ -29,6 +29,7 @@ mod journal;
 mod locks;
 mod model;
 mod packed;
+mod preallocated_chunks;
 mod pressure;
 mod quota_charges;
 mod quotas;

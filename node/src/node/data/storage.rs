@@ -672,6 +672,19 @@ impl Storage {
         }
     }
 
+    /// Has the holders of a chunk report the size of their replicas, if these are compressed.
+    pub(crate) fn request_sizes(&mut self, io: &Io, namespace: &Namespace, hash: &ChunkHash) {
+        let Some(placed) = namespace.placed_chunk(hash) else { return };
+        let copy = HeldReplica { hash: *hash, upload_id: placed.upload_id, length: placed.length };
+        for &node in placed.holders {
+            if node == io.id {
+                self.announce_size(io, *hash, placed.upload_id);
+            } else if !namespace.map().is_metadata_node(node) {
+                self.notices.add_replicas(io.now, node, &[copy]);
+            }
+        }
+    }
+
     /// Called once per event loop iteration. Compresses and scrubs at most one chunk each, because
     /// that blocks the event loop.
     pub fn finish_iteration(&mut self, io: &mut Io, metadata: &MetadataStore) {

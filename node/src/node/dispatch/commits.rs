@@ -202,6 +202,9 @@ impl Node {
     /// Handles an applied entry's effects outside the namespace. For a client operation, `by` is
     /// the session that sent it.
     fn handle_effects(&mut self, by: Option<SessionId>) {
+        for hash in self.metadata.namespace.take_overcharged() {
+            self.storage.request_sizes(&self.io, &self.metadata.namespace, &hash);
+        }
         for effect in self.metadata.namespace.drain_effects() {
             if effect == Effect::MapChanged {
                 let map = self.metadata.namespace.map().clone();
