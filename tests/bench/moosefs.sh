@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Compares dfs with MooseFS, using the fio jobs and `dfs bench`. Each has three storage servers and
 # keeps two replicas in RAM. Needs root, fio and the packages moosefs-{master,chunkserver,client}.
+# MooseFS runs on tmpfs, with one master and no trash. Both have their default cache settings.
 # Draws the results of `dfs bench` in tests/bench/moosefs.svg.
 # Usage: tests/bench/moosefs.sh [OPTIONS OF dfs bench]
 # shellcheck disable=SC1091,SC2154 # cluster.sh sets $bin, $root and $scratch.

@@ -1,7 +1,22 @@
 #!/usr/bin/env bash
-# Benchmarks real programs; see "Real programs" in the README. Needs root. The first run installs
-# Python packages in target/tools/bench. The benchmark itself has no network besides loopback.
-# Usage: tests/bench/programs.sh sharing|everyday [OPTIONS]
+# Benchmarks unmodified programs on three nodes. Needs root, Python 3.11 or later, and:
+#
+#     apt-get install ccache gcc git iproute2 libmpich-dev make mpich python3-pip
+#
+# The first run installs Python packages in target/tools/bench. The benchmark itself has no network
+# besides loopback.
+#
+# Every row checks its results. The file systems take turns going first. The report has the medians
+# of wall time and CPU time, and the requests by kind in the round with the median total. CPU time
+# is that of the programs, the mounts and the nodes. Nodes and mounts run with `--http`, whose
+# metrics supply the counts. The leader's counts include lease renewals, under `session`, and its
+# own share of the chunk traffic, under `store` and `fetch`.
+#
+# To profile a row, run the script under `perf record -g`, with `--only`. The report warns if the
+# kernel evicted cached pages during the run. Some virtual machines do that to idle pages even with
+# free memory, and dfs then has to read them again, while tmpfs keeps them.
+#
+# Usage: tests/bench/programs.sh sharing|everyday [OPTIONS]; --help describes the rows
 set -euo pipefail
 here=$(realpath "$(dirname "$0")")
 tools=$(realpath -m "$here/../../target/tools/bench")

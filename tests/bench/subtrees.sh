@@ -2,6 +2,7 @@
 # Times the commands that work on whole trees, and their equivalents through a mount. Each round
 # starts a new cluster of three nodes. Needs root, python3, and 3 GiB in /dev/shm. Saves go to
 # $TMPDIR. Prints one line per measurement, in seconds.
+# The small files are in 2,000 directories. `cp` finishes with `sync`, or reads through a new mount.
 # Usage: tests/bench/subtrees.sh [ROUNDS]
 # shellcheck disable=SC1091,SC2154 # cluster.sh sets $bin, $first, $mnt and $scratch.
 set -euo pipefail

@@ -1,4 +1,21 @@
-"""Runs everyday commands as an ordinary user, after a pause, on dfs and on a FUSE passthrough."""
+"""Runs everyday commands as an ordinary user, after a pause, on dfs and on a FUSE passthrough.
+
+Root mounts both, and the commands run as `nobody`, who owns the files but not the mount's root. The
+files are copied in through an earlier mount, and one unreported round warms the caches. Each round
+then begins with a pause, in which the kernel's cached names and attributes expire. Every row has
+its own files, so one pause serves them all.
+
+- import: `import sympy`, from its bytecode.
+- build: `make` of 49 C files, 48 of which include 100 of the project's headers; one job per CPU,
+  and at least two.
+- git-status: `git status` of about 2,100 Python sources, with one modified, one deleted and one
+  untracked.
+- grep: `grep -rn` in the same sources.
+- safetensors: `safetensors.numpy.load_file` of a generated model of 256 MiB.
+
+Times include starting the program. The interpreter, the compiler and NumPy are not on the measured
+file system. Each command's output must match that on tmpfs; for `build`, that of the built program.
+"""
 
 import argparse
 import os
@@ -129,7 +146,11 @@ ROWS = {
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="programs.sh everyday", description=__doc__)
+    parser = argparse.ArgumentParser(
+        prog="programs.sh everyday",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
     add = parser.add_argument
     add("--baseline", type=Path, required=True, help="a FUSE passthrough, as for dfs-bench compare")
     add("--pause", type=float, default=6, help="idle seconds before each round")

@@ -40,7 +40,7 @@ def parse_options(parser: argparse.ArgumentParser, rows: Iterable[str]) -> argpa
     add("--bin", type=Path, default=release, help="directory of the programs to measure")
     add("--other", type=Path, help="directory of another release's programs, to compare with")
     add("--only", type=lambda text: text.split(","), default=known, help=",".join(known))
-    add("--rounds", type=positive, default=5)
+    add("--rounds", type=positive, default=5, help="paired rounds; by default 5")
     add("--mount-options", default="rw", help="passed as -o to the mounts of --bin")
     add("--json", type=Path, help="also write every sample to this file")
     options = parser.parse_args()

@@ -1,4 +1,23 @@
-"""Runs real programs that share files through several mounts, on dfs and on tmpfs."""
+"""Runs real programs that share files through several mounts, on dfs and on tmpfs.
+
+The mounts run each row concurrently, and are compared with bind mounts of one tmpfs. Each
+measurement gets a new cluster and new mounts. CPU time and the leader's counts run until the mounts
+have exited, so they include deferred work. Each mount does this:
+
+- ccache: compiles its share of 24 small sources into a shared cache, then builds all 24 from it.
+  Checks the object files, and the counts of hits and misses.
+- uv: installs four wheels through a shared cache that starts empty, then again into a second
+  directory. Checks every installed file.
+- diskcache: opens a shared cache (SQLite in WAL mode); 16 times in lockstep, stores a value,
+  increments a counter and reads another mount's value. Checks those, and runs `Cache.check`.
+- sqlite: runs and checks 500 one-row queries on a database that nobody changes.
+- mpi-io: as one MPI rank, writes 300 interleaved records of 47,008 bytes to one file, then reads
+  and checks another rank's.
+
+Whenever the writer of diskcache changes machines, a one-row transaction takes six lock calls and
+five writes, which all go through the log, and about eight queries. Its counts vary between rounds,
+because SQLite polls for a busy lock.
+"""
 
 import argparse
 import multiprocessing
@@ -224,7 +243,11 @@ ROWS = {"ccache": Ccache, "uv": Uv, "diskcache": Diskcache, "sqlite": Sqlite, "m
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="programs.sh sharing", description=__doc__)
+    parser = argparse.ArgumentParser(
+        prog="programs.sh sharing",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
     parser.add_argument("--mounts", type=positive, default=3)
     parser.add_argument("--scale", type=float, default=1, help="multiplies the size of each row")
     options = parse_options(parser, ROWS)

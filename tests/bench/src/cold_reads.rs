@@ -1,4 +1,10 @@
 //! Cold-cache read workloads for `dfs-bench compare --cold`. Every run uses a fresh mount.
+//!
+//! `dfs bench --cold`, in contrast, drops only the kernel's caches. The data is in RAM on the nodes
+//! and in the baseline's tmpfs, and the constants below give its shape.
+//!
+//! A random read travels from the application through the mount to a node and back, waking a
+//! process at each hop. On a virtual machine, waking an idle CPU can dominate.
 
 use std::fs::{self, File};
 use std::io::Read;

@@ -5,6 +5,38 @@
 //! - `--round-trip`: two clusters behind proxies. One proxy delays every message by half the
 //!   round-trip time, and the other adds no delay.
 //! - `--encryption`: one cluster with a secret and one without.
+//!
+//! The proxy's overhead makes even the undelayed cluster slower than one without a proxy. On an
+//! otherwise idle machine, the two ping times differ by the requested delay. Use `--round-trip 0`
+//! to compare two identical clusters and estimate the noise. Both modes of `--encryption` encrypt
+//! small messages.
+//!
+//! Unlike dfs, the baseline does not have the kernel check permissions. To enable the checks, point
+//! `--baseline` at this executable script:
+//!
+//! ```text
+//! #!/bin/sh
+//! exec ./passthrough_ll -o default_permissions "$@"
+//! ```
+//!
+//! Where the time goes:
+//!
+//! - `fsync` takes four messages (mount to leader to another voter, and back), and each wakes a
+//!   process. In `perf record` of the nodes and the mount, dfs's own code takes 45 % of the CPU
+//!   time, and none of its functions more than 2 %.
+//! - In large writes, hashing takes a third of dfs's CPU time, and copying a quarter. Nodes hash a
+//!   chunk before acknowledging it, so that a corrupt replica never counts; this is two thirds of
+//!   the hashing.
+//! - Because the kernel checks permissions, it refetches the directory's attributes after each new
+//!   entry.
+//! - With `--also`, each ten-file directory in the tree costs three to seven round trips while its
+//!   delegations move between the mounts. Passing a new file costs about eight: the create waits
+//!   for a recall of the reader's cached directory, the data is committed, and the reader fetches
+//!   the directory, the entry and the layout.
+//! - The two mounts that write to one file do not wait for each other. It is not known why they are
+//!   faster with a delay.
+//! - In the shuffled workloads of `--also`, unlike in `--cold`, the writer still holds its
+//!   delegations.
 
 use std::ffi::OsString;
 use std::io::{Read, Write};

@@ -1,4 +1,8 @@
 //! Compares mounts with and without `-o compress`: how much of a tree fits, and their speed.
+//!
+//! For `capacity`, a random sample of 50 to 100 MiB of each tree is enough. Large compressible
+//! writes pay the most: the mount compresses each chunk, and both nodes decode it to verify its
+//! hash.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read};

@@ -1,5 +1,7 @@
 //! Reads a data set of small files as data loaders do: several mounts share the files out in a new
 //! random order in each epoch. Prints what a file costs the leader.
+//!
+//! `tests/simulation/costs/data_sets.rs` checks the counts, also for 100 mounts.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};

@@ -1,5 +1,8 @@
 //! Measures the CPU time and memory that forks cost the namespace, without a network. By default,
 //! creates 10,000 forks of a tree of 100,000 small files, half inline and half in chunks.
+//!
+//! A million files of 100 bytes take 349 bytes of metadata each (`--trees 10`), or 329 if each tree
+//! is replaced by its fork (`--forks 10`).
 
 use std::time::Instant;
 

@@ -3,6 +3,14 @@
 //! All nodes and mounts share this machine, so only CPU time is meaningful. The leader's idle CPU
 //! time is subtracted. Machine speed drifts, so all clusters run concurrently and their
 //! measurements are interleaved.
+//!
+//! A large cluster has five voters instead of three, and three learners. Nodes beyond these eight
+//! cost the leader only heartbeats, which are its idle load. A single active mount wakes the leader
+//! for every message, which dominates appends and shared creates; a shared create is three FUSE
+//! requests and a Raft round.
+//!
+//! Each round reuses the memory freed by the previous one. Pages that a virtual machine has never
+//! touched can double the cost of a file.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;

@@ -1,4 +1,5 @@
-//! The project's benchmarks, one subcommand each. Results and methods are in this crate's README.
+//! The project's benchmarks, one subcommand each. Results are in this crate's README, and each
+//! module describes its method.
 //!
 //! ```text
 //! cargo build --release --workspace

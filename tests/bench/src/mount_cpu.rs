@@ -1,5 +1,14 @@
 //! Measures how much of a mount's work on large files is serial. It compares CPU times, so the
 //! results do not need many cores.
+//!
+//! Four streams write and then read large files, without workers and with three. The benchmark
+//! prints the CPU time per GiB under the mount's lock, relative to hashing a GiB with BLAKE3, and
+//! the busiest thread's share of the mount's CPU time. `--call-kib 128` uses smaller calls, whose
+//! writes are merged under the lock.
+//!
+//! The ceilings assume that the busiest thread has a core to itself. With more than three workers,
+//! the lock would limit reads to 20 GB/s and writes to 11 GB/s, if contention adds no cost. Writes
+//! may reach another limit first, because the kernel copies them to the mount one at a time.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

@@ -7,6 +7,10 @@
 //!
 //! With `--load`, a client reads or writes continuously. Its throughput is measured before the
 //! failure, during the repair, and afterward.
+//!
+//! A run with 100 nodes needs `--rate`, and its copying takes about 2.5 times the ideal. The work
+//! is uneven: a test in `src/proto/cluster/placement.rs` computes that the busiest survivor moves
+//! 1.6 times the mean, or 3.4 times with only 4,096 placement groups.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};

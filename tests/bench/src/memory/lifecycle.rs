@@ -1,6 +1,9 @@
 //! Takes a large tree through its whole life on three nodes, with a fault between the steps. Fails
 //! if a call fails, a healthy node is declared dead, a node exceeds its memory, or the memory does
 //! not return to the system.
+//!
+//! With the default of ten million files, this takes most of an hour on two CPUs. A node's memory
+//! peaks while a follower that was paused catches up from a Raft snapshot.
 
 use std::collections::BTreeSet;
 use std::fs::File;
