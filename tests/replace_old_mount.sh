@@ -2,19 +2,14 @@
 # Replaces a mount of the first release that supports `--replace` with this one and back, as planned
 # and after crashes, on a node of the old release. The shell keeps files open throughout.
 # Needs /dev/fuse and fusermount3.
-# Usage: tests/replace_old_mount.sh [OLD_PROGRAMS [NEW_PROGRAMS]]
+# Usage: tests/replace_old_mount.sh [OLD [NEW_PROGRAMS]]
+# OLD is a commit or a directory of programs.
 set -euo pipefail
-release=3112e3b5
 root=$(realpath "$(dirname "$0")/..")
 fail() { echo "FAILED: $*" >&2; exit 1; }
 
-old=${1:-$root/target/$release/debug}
-if [[ -z ${1:-} && ! -x $old/dfs-mount ]]; then
-    source=$(mktemp -d)
-    git -C "$root" archive "$release" | tar -x -C "$source"
-    cargo build --locked --bins --manifest-path "$source/Cargo.toml" --target-dir "${old%/*}"
-    rm -r "$source"
-fi
+old=${1:-3112e3b5}
+[[ -d $old ]] || old=$("$root/tests/build_release.sh" "$old")
 new=${2:-$root/target/debug}
 [[ -n ${2:-} ]] || cargo build --bins --manifest-path "$root/Cargo.toml"
 old=$(realpath "$old") new=$(realpath "$new")

@@ -1,27 +1,19 @@
 #!/usr/bin/env bash
-# A rolling upgrade from the oldest supported release to this one. Nodes are replaced one by one
-# while programs work on an old and a new mount: one appends and syncs, one has a database open, one
+# A rolling upgrade from an earlier release to this one. Nodes are replaced one by one while
+# programs work on an old and a new mount: one appends and syncs, one has a database open, one
 # builds. Half way, the new nodes are taken back once. In the end the old mount is replaced, too.
 # Nothing may fail, and every file is read under each leader. So are forks, once there are any.
+# The status must note the old mount if it is unsafe, and a save of the old release must restore.
 # Needs /dev/fuse, a C compiler, make, and python3 with sqlite3.
 # DFS_UPGRADE_NODES=12 takes so many nodes, not three. All but eight then give up the tree.
-# Usage: tests/rolling_upgrade.sh [OLD_PROGRAMS [NEW_PROGRAMS]]
+# Usage: tests/rolling_upgrade.sh [OLD [NEW_PROGRAMS]]
+# OLD is a commit or a directory of programs, by default the oldest supported release.
 set -euo pipefail
-oldest=c51964e
 root=$(realpath "$(dirname "$0")/..")
 fail() { echo "FAILED: $*" >&2; exit 1; }
 
-old=${1:-}
-if [[ -z $old ]]; then
-    old=$root/target/oldest/debug
-    if [[ ! -x $old/dfs-mount ]]; then
-        source=$(mktemp -d)
-        git -C "$root" archive "$oldest" | tar -x -C "$source"
-        cargo build --locked --workspace --bins --manifest-path "$source/Cargo.toml" \
-            --target-dir "$root/target/oldest"
-        rm -r "$source"
-    fi
-fi
+old=${1:-c51964e}
+[[ -d $old ]] || old=$("$root/tests/build_release.sh" "$old")
 new=${2:-$root/target/debug}
 [[ -n ${2:-} ]] || cargo build --workspace --bins --manifest-path "$root/Cargo.toml"
 
@@ -87,6 +79,14 @@ nodes = json.load(sys.stdin)["nodes"]
 print(next((node["address"][-6] for node in nodes if node["leader"]), "nobody"))'
 }
 
+# old_mounts_is True|False: whether the leader's status has OLD_MOUNTS.
+old_mounts_is() {
+    [[ $(status | python3 -c 'import json, sys
+status = json.load(sys.stdin)
+if status["from_leader"]:
+    print(any(problem["code"] == "OLD_MOUNTS" for problem in status["problems"]))') = "$1" ]]
+}
+
 read_from_nodes() {
     rm -rf "$work/copy"
     "$new/dfs" --nodes "$nodes" get -r "$1" "$work/copy" >/dev/null
@@ -122,6 +122,10 @@ mkdir "$work/old/tree" "$work/old/build"
 cp -r "$root/src" "$root/node" "$root/README.md" "$work/old/tree"
 head -c 30000000 /dev/urandom >"$work/old/tree/large"
 (cd "$work/old/tree" && find . -type f -print0 | xargs -0 sha256sum) >"$work/sums"
+old_level=$(level)
+if "$old/dfs" save --help >/dev/null 2>&1; then
+    "$old/dfs" --nodes "$nodes" save "$work/saves" >/dev/null
+fi
 
 echo "== programs at work"
 python3 - "$work/old/lines" "$work/end" 2>"$work/lines.err" <<'PYTHON' &
@@ -156,6 +160,7 @@ jobs+=($!)
         echo "int f$number(void) { return $number; }" >"f$number.c"
     done
     echo 'int main(void) { return 0; }' >main.c
+    # shellcheck disable=SC2016 # make expands them.
     printf 'all: $(patsubst %%.c,%%.o,$(wildcard *.c))\n\tcc -o all $^\n' >Makefile
     while [[ ! -e $work/end ]]; do make -s all && ./all && rm ./*.o all || exit 1; done
 ) 2>"$work/build.err" &
@@ -182,6 +187,13 @@ within has_few_trees
 echo "   the cluster has level $(level), and $(trees) nodes keep the tree"
 check
 
+if ((old_level < 25)); then
+    within old_mounts_is True
+    echo "   the status notes the mount of level $old_level"
+else
+    old_mounts_is False || fail "the status notes a mount of level $old_level: $(status)"
+fi
+
 echo "== the leader is replaced, three times"
 for _ in 1 2 3; do replace "$(leader)" "$new"; done
 
@@ -192,7 +204,17 @@ jobs=()
 "$old/dfs" umount "$work/old"
 "$new/dfs-mount" --nodes "$nodes" "$work/old"
 check
+within old_mounts_is False
 echo "   $(wc -l <"$work/old/lines") lines synced, $(python3 -c 'import sqlite3, sys
 print(*sqlite3.connect(sys.argv[1]).execute("select count(*) from numbers").fetchone())' \
     "$work/old/database") transactions"
+
+if [[ -d $work/saves ]]; then
+    # In a new cluster, because the upgraded one still has the chunks.
+    echo "== the old release's save is restored"
+    start restored "$new" --bootstrap
+    nodes=$(address restored)
+    "$new/dfs" --nodes "$nodes" restore "$work/saves" >/dev/null
+    read_from_nodes /tree
+fi
 echo "passed"
