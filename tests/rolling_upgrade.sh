@@ -160,7 +160,6 @@ jobs+=($!)
         echo "int f$number(void) { return $number; }" >"f$number.c"
     done
     echo 'int main(void) { return 0; }' >main.c
-    # shellcheck disable=SC2016 # make expands them.
     printf 'all: $(patsubst %%.c,%%.o,$(wildcard *.c))\n\tcc -o all $^\n' >Makefile
     while [[ ! -e $work/end ]]; do make -s all && ./all && rm ./*.o all || exit 1; done
 ) 2>"$work/build.err" &
