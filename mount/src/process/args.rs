@@ -41,7 +41,7 @@ struct RawArgs {
     /// Stay in the foreground
     #[arg(short, long)]
     foreground: bool,
-    /// Comma-separated mount options; long options work here too, as in cache=1GiB,op_timeout=20s.
+    /// Comma-separated mount options, including most long options, as in cache=1GiB,op_timeout=20s.
     /// A mount by root is open to all users, subject to file permissions; noallow_other restricts
     /// it to root. Other users' mounts are private; allow_other shares them, if /etc/fuse.conf
     /// permits it
