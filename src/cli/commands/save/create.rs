@@ -92,7 +92,11 @@ pub fn run(store: &Store, path: &TreePath, options: &Options) -> Result<Saved, F
     safeguards::check_repository_present(store, path, options.target, &location)?;
     interrupt::defer_exit().map_err(|error| Failure::local("cannot handle signals", &error))?;
     let disk = Disk::new(|_| interrupt::check_io());
-    let repository = Repository::prepare(options.target, &disk)?;
+    let repository = match options.previous {
+        // A node has just found its directory. If that is gone now, its disk may be unmounted.
+        Some(_) => Repository::prepare_existing(options.target, &disk)?,
+        None => Repository::prepare(options.target, &disk)?,
+    };
     let failed = |error: io::Error| {
         Failure::local(format!("cannot save into {}", options.target.display()), &error)
     };

@@ -97,10 +97,6 @@ impl Repository {
 
     /// Opens a repository for writing, creating it if necessary.
     pub fn prepare(root: &Path, disk: &Disk) -> Result<Self, Failure> {
-        let repository = Repository { root: root.to_path_buf() };
-        let failed = |error: io::Error| {
-            Failure::local(format!("cannot save into {}", root.display()), &error)
-        };
         disk.make_directory(root).map_err(|error| match root.parent() {
             // Do not create the parent: it may be missing because a disk is not mounted.
             Some(parent) if error.kind() == io::ErrorKind::NotFound => Failure::new(format!(
@@ -108,8 +104,17 @@ impl Repository {
                 root.display(),
                 parent.display()
             )),
-            _ => failed(error),
+            _ => Failure::local(format!("cannot save into {}", root.display()), &error),
         })?;
+        Repository::prepare_existing(root, disk)
+    }
+
+    /// Like [`Self::prepare`], but fails if the directory is missing.
+    pub fn prepare_existing(root: &Path, disk: &Disk) -> Result<Self, Failure> {
+        let repository = Repository { root: root.to_path_buf() };
+        let failed = |error: io::Error| {
+            Failure::local(format!("cannot save into {}", root.display()), &error)
+        };
         for entry in fs::read_dir(root).map_err(failed)? {
             let name = entry.map_err(failed)?.file_name();
             if is_user_file(&name.to_string_lossy()) && !repository.saves_path().is_dir() {
@@ -433,6 +438,15 @@ impl Drop for WorkDir {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn directory_that_has_disappeared_is_not_created_again() {
+        let parent = tempfile::tempdir().unwrap();
+        let (root, disk) = (parent.path().join("saves"), Disk::new(|_| Ok(())));
+        assert!(Repository::prepare_existing(&root, &disk).is_err() && !root.exists());
+        fs::create_dir(&root).unwrap();
+        assert!(Repository::prepare_existing(&root, &disk).unwrap().packs_path().is_dir());
+    }
 
     #[test]
     fn no_replace_moves_keep_the_existing_file() {
