@@ -36,6 +36,25 @@ fn space_is_kept_while_write_is_blocked() {
     assert_eq!(world.committed(ino), stored);
 }
 
+/// The kernel does not repeat a failed writeback, so the write must not time out with the call that
+/// it has queued behind.
+#[test]
+fn write_overtakes_a_call_that_waits_for_full_nodes() {
+    let (mut world, ino) = World::with_file();
+    let bytes = random_bytes(MIB, 1);
+    let (dirty, stored) = bytes.split_at(MIB - 4096);
+    world.put(ino, 0, dirty);
+    world.call(reserve(4096)).unwrap();
+    world.nodes.iter_mut().for_each(|node| node.full = true);
+    let locate = world.submit(Call::Locate { ino, range: ByteRange { offset: 0, length: 1 } });
+    world.core.free_mapped(4096);
+    world.call(write_at(ino, dirty.len() as u64, stored)).unwrap();
+    assert!(matches!(world.wait(locate), Err(Status::TimedOut)));
+    world.nodes.iter_mut().for_each(|node| node.full = false);
+    world.call(Call::Sync { ino }).unwrap();
+    assert!(world.committed(ino) == bytes);
+}
+
 /// The kernel writes back faster than the client commits.
 #[test]
 fn space_is_kept_while_write_buffer_is_full() {

@@ -190,7 +190,7 @@ impl Writeback {
         }
         // The attributes are needed for the size of the file and for the reply to the write.
         let attrs = cluster.attributes(ino);
-        let Some(mut attributes) = attrs.filter(|_| !self.waits.blocks_writes(ino)) else {
+        let Some(mut attributes) = attrs.filter(|_| !self.must_queue_write(ino)) else {
             return Admission::Blocked;
         };
         self.dirty.overlay(&mut attributes);
@@ -230,11 +230,23 @@ impl Writeback {
         Admission::Buffered(OpReply::Written { offset, attributes })
     }
 
+    /// Whether the next write must queue behind the calls that wait for the file to become clean.
+    /// Those may time out if the nodes are full, and a writeback of mapped pages would then lose
+    /// its data.
+    fn must_queue_write(&self, ino: InodeId) -> bool {
+        self.waits.blocks_writes(ino) && !(self.reservation.inherited > 0 && self.lacks_space(ino))
+    }
+
+    /// Whether the file's last commit failed for lack of space.
+    fn lacks_space(&self, ino: InodeId) -> bool {
+        self.dirty.failure([ino].into_iter()) == Some(Status::NoSpace)
+    }
+
     /// The file to commit before retrying a blocked write: the file itself, or another one to free
     /// memory.
     pub(crate) fn blocking_file(&self, ino: InodeId, length: usize) -> Option<(InodeId, u64)> {
         let is_full = !self.dirty.has_space(length);
-        let same_file = Some(ino).filter(|_| is_full || self.waits.blocks_writes(ino));
+        let same_file = Some(ino).filter(|_| is_full || self.must_queue_write(ino));
         let newest = |ino| Some((ino, self.dirty.newest_write(ino)?));
         match same_file.and_then(newest) {
             None if is_full => self.dirty.first_committable().and_then(newest),
@@ -611,10 +623,16 @@ impl Writeback {
     pub(crate) fn end_waits(&mut self, cluster: &Cluster, ino: InodeId) -> Vec<CallId> {
         let dirty = &self.dirty;
         let failed = dirty.failure([ino].into_iter()).is_some();
-        self.waits.end_waits(ino, failed, |ino, last| match ino {
+        let mut calls = self.waits.end_waits(ino, failed, |ino, last| match ino {
             JOURNAL => cluster.requests.journal.is_applied(last),
             _ => dirty.is_committed(ino, last),
-        })
+        });
+        // See `must_queue_write`.
+        if self.lacks_space(ino) && dirty.has_space(limits::WRITEBACK_WRITE_BYTES_MAX) {
+            let is_mapped = |call: &CallId| self.reservation.set_aside.contains_key(call);
+            calls.extend(self.waits.calls_waiting_for(ino).filter(is_mapped));
+        }
+        calls
     }
 
     /// The last commit error of any file that the call is waiting for.
