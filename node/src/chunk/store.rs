@@ -465,6 +465,11 @@ impl ChunkStore {
         }
     }
 
+    /// Schedules an immediate audit of up to `max` uncommitted uploads.
+    pub(crate) fn audit_uncommitted(&mut self, now: Time, max: usize) {
+        self.uncommitted.all().take(max).for_each(|upload| self.audit.audit_now(now, upload));
+    }
+
     /// Marks the upload as referenced, because the Raft log lists this node as a holder of the
     /// chunk under `upload_id`. Audits clean up any other upload IDs of the chunk.
     pub fn keep(&mut self, now: Time, hash: &ChunkHash, upload_id: UploadId) {

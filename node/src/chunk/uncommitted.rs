@@ -66,6 +66,11 @@ impl Uncommitted {
         self.sessions.get(&session).copied().unwrap_or(0)
     }
 
+    /// The uploads of all sessions.
+    pub(super) fn all(&self) -> impl Iterator<Item = (ChunkHash, UploadId)> {
+        self.uploads.keys().map(|(upload_id, hash)| (*hash, *upload_id))
+    }
+
     /// The session's uploads whose `UploadId::counter` is in `counters`.
     pub(super) fn between(
         &self,

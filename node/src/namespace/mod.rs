@@ -16,6 +16,7 @@ mod apply;
 mod capacity;
 mod check;
 mod command;
+mod compaction_hints;
 mod fork;
 mod headroom;
 mod ops;

@@ -12,7 +12,7 @@ use dfs_proto::wire::namespace::{
 };
 
 use super::state::Namespace;
-use super::tables::{Body, Content, File, References, Slot, SlotExtent};
+use super::tables::{Body, Content, File, SlotExtent};
 
 /// Maximum number of slots (1 MiB sections of a file) that one query visits, including truncated
 /// slots that are not freed yet.
@@ -20,9 +20,6 @@ const SLOTS_VISITED_MAX: usize = 4 * limits::COMMAND_VISITS_MAX;
 /// Maximum number of extents in the files that a `Layouts` query skips. They take no space in the
 /// reply, but visiting them takes CPU time.
 const EXTENTS_SKIPPED_MAX: usize = 4 * limits::EXTENTS_ANSWER_MAX;
-/// Waste that `wastes_chunks` always tolerates. A slot may pin twice the chunk bytes that it uses,
-/// plus this amount, before it needs compaction.
-const UNUSED_BYTES_MIN: u64 = 64 << 10;
 
 /// A reply under construction that describes a file's layout: its extents, and where their chunks
 /// are stored.
@@ -319,7 +316,7 @@ impl Namespace {
             if file.is_slot_truncated(index, slot.created_layout) {
                 continue;
             }
-            if slot.needs_compaction() || self.wastes_chunks(&slot) || self.has_waste(&slot) {
+            if self.should_compact(ino, &slot) {
                 layout.compactable.push((index, slot.version));
             }
             for extent in slot.extents().iter().filter(|extent| !extent.is_reserved()) {
@@ -340,21 +337,6 @@ impl Namespace {
         }
         layout.hole_until(end);
         (layout, false)
-    }
-
-    /// Whether the slot uses so little of its chunks that compaction would free most of their
-    /// space. Chunks with other references would not be freed, so they do not count. A compacted
-    /// slot uses its whole chunk, so this cannot trigger repeatedly.
-    pub(super) fn wastes_chunks(&self, slot: &Slot) -> bool {
-        let mut references = References::new();
-        slot.unreference(&mut references);
-        let exclusive_lengths = references.iter().filter_map(|(hash, change)| {
-            let chunk = self.store.chunk(hash)?;
-            (chunk.references == change.unsigned_abs()).then_some(u64::from(chunk.length))
-        });
-        let in_chunk = |extent: &&SlotExtent| matches!(extent.content, Content::Chunk { .. });
-        let used = slot.extents().iter().filter(in_chunk).map(|extent| u64::from(extent.length));
-        exclusive_lengths.sum::<u64>() > 2 * used.sum::<u64>() + UNUSED_BYTES_MIN
     }
 
     /// Adds the part of the extent from the end of the layout up to `end`.
@@ -399,22 +381,5 @@ impl Layout {
             });
             self.cursor = end;
         }
-    }
-}
-
-impl Slot {
-    /// Whether the slot has enough inline bytes or extents to be worth a compaction.
-    fn needs_compaction(&self) -> bool {
-        let end = u64::from(self.content_end());
-        let inline_kept =
-            (end / limits::COMPACTION_INLINE_SHARE).max(limits::INLINE_KEPT_BYTES_MAX as u64);
-        let extents = self.extents().len();
-        // Compact if there is too much inline data. With many extents, compact only if that removes
-        // enough of them or if reading takes many chunk requests. The extent count alone is not a
-        // reason, because extents separated by holes cannot be merged.
-        self.inline_bytes() > inline_kept
-            || extents > limits::COMPACTION_EXTENTS_MIN
-                && (extents >= limits::COMPACTION_EXTENTS_MIN + self.extents_after_compaction()
-                    || self.chunk_runs() > limits::COMPACTION_EXTENTS_MIN)
     }
 }

@@ -17,6 +17,7 @@ mod prefetch;
 mod quotas;
 mod ranges;
 mod read_ahead;
+mod reserved_space;
 mod scale;
 mod scattered_changes;
 mod shared_reads;
@@ -152,8 +153,7 @@ impl Cluster {
 
     /// Makes a call that must succeed.
     fn call(&mut self, client: Pid, call: Call) -> Reply {
-        let text = format!("{call:.60?}");
-        self.run.call(client, call).unwrap_or_else(|status| panic!("{text} returned {status}"))
+        self.run.call_ok(client, call)
     }
 
     /// Executes a [`create_op`].

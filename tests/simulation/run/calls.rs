@@ -14,6 +14,13 @@ impl Run {
         self.wait(token)
     }
 
+    /// Makes a call that must succeed. It is formatted only if it fails, because that takes far
+    /// longer than simulating a write.
+    pub fn call_ok(&mut self, client: Pid, call: Call) -> Reply {
+        let result = self.call(client, call.clone());
+        result.unwrap_or_else(|status| panic!("{status}: {:.200}", format!("{call:?}")))
+    }
+
     /// Makes calls that must succeed, many at a time.
     pub fn call_all(&mut self, client: Pid, calls: impl Iterator<Item = Call>) -> Vec<Reply> {
         let mut calls = calls.peekable();

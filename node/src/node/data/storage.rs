@@ -57,8 +57,13 @@ use crate::repair::upload_limit;
 /// Interval between audit requests. Each wakes this node and the leader, so uploads are audited in
 /// batches.
 const AUDIT_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval between audit requests while more uploads are due than fit into one request.
+/// The interval between audit requests while more uploads are due than fit into one request, or
+/// while the node refuses uploads for lack of space.
 const AUDIT_INTERVAL_MIN: Duration = Duration::from_millis(100);
+
+/// How long a refused upload with a reservation keeps its priority: until the client has retried.
+const RESERVED_ONLY_TIME: Duration =
+    limits::WRITEBACK_RETRY.saturating_add(limits::CLIENT_BACKOFF_MAX);
 
 /// When a read asks a data node for a chunk that it lacks, the node audits the chunk to learn
 /// whether it should have a replica. This limits the number of such chunks per audit.
@@ -86,6 +91,8 @@ pub(crate) struct Storage {
     reports: Reports,
     decoding: DecodeQueue,
     to_compress: VecDeque<(ChunkHash, UploadId)>,
+    /// Until then, only uploads that a reservation covers are accepted.
+    reserved_only_until: Time,
     /// Whether clients may corrupt chunks on this node, for end-to-end tests.
     pub faults_permitted: bool,
     /// Number of costly requests in this event loop iteration.
@@ -98,6 +105,7 @@ pub(crate) struct Storage {
 struct Reports {
     audit_running: bool,
     audit_after: Time,
+    reclaim_after: Time,
     lost_running: bool,
     lost_after: Time,
     /// On a data node: the uploads in the pending audit, except those that the leader has since
@@ -119,6 +127,7 @@ impl Storage {
             reports: Reports::default(),
             decoding: DecodeQueue::default(),
             to_compress: VecDeque::new(),
+            reserved_only_until: Time(0),
             faults_permitted: false,
             costly_requests: 0,
         }
@@ -177,7 +186,22 @@ impl Storage {
                 self.check_claim(io, &metadata.namespace, &hash);
                 io.reply(reply_to, Ok(Response::Receipt { node: io.id }), Bytes::new())
             }
-            Err(status) => metadata.fail(io, reply_to, status),
+            Err(status) => {
+                if status == Status::Full {
+                    self.reclaim_abandoned(io.now);
+                }
+                metadata.fail(io, reply_to, status)
+            }
+        }
+    }
+
+    /// Audits the uncommitted uploads early. In a full cluster, many belong to operations that the
+    /// leader has refused, and they take the space that is reserved for buffered writes.
+    fn reclaim_abandoned(&mut self, now: Time) {
+        if now >= self.reports.reclaim_after {
+            self.reports.reclaim_after = now + AUDIT_INTERVAL_MIN;
+            self.reports.audit_after = now;
+            self.chunks.audit_uncommitted(now, limits::CHUNK_ITEMS_MAX);
         }
     }
 
@@ -261,6 +285,9 @@ impl Storage {
         }
     }
 
+    /// Stores an upload. While the node is too full for uploads that a reservation covers, it
+    /// refuses all others. Clients that keep writing to a full cluster would otherwise take the
+    /// space again as soon as it is freed.
     fn put(
         &mut self,
         io: &Io,
@@ -275,10 +302,17 @@ impl Storage {
         // reserved space for the chunk.
         let memory = io.config.memory;
         let needed = used_bytes(&self.chunks, namespace).saturating_add(stored.charge());
-        if needed > upload_limit(memory) && !self.chunks.contains(&hash) {
-            return Err(Status::Full);
+        let is_reserved = namespace.reserved(upload_id.session) >= stored.length.into();
+        let must_yield = !is_reserved && io.now < self.reserved_only_until;
+        let is_full = needed > upload_limit(memory) || must_yield;
+        let result = match is_full && !self.chunks.contains(&hash) {
+            true => Err(Status::Full),
+            false => self.chunks.upload_stored(io.now, hash, upload_id, Some(stored)),
+        };
+        if result == Err(Status::Full) && is_reserved {
+            self.reserved_only_until = io.now + RESERVED_ONLY_TIME;
         }
-        self.chunks.upload_stored(io.now, hash, upload_id, Some(stored))
+        result
     }
 
     /// Rejects an upload if the client's cluster map is stale and this node is not among the
