@@ -88,7 +88,7 @@ fn injected_forget_request_table() {
 
 #[test]
 fn injected_other_uploads_ignored() {
-    assert_node_bug_caught(InjectedBug::OtherUploadsIgnored, 16, MISSING_REPLICAS);
+    assert_node_bug_caught(InjectedBug::OtherUploadsIgnored, 1, MISSING_REPLICAS);
 }
 
 #[test]
@@ -220,7 +220,7 @@ fn injected_journal_overtaken() {
 
 #[test]
 fn injected_commits_overtake() {
-    assert_caught(run_client_seed, dfs_client::InjectedBug::CommitsOvertake, 64, INCONSISTENCY);
+    assert_caught(run_client_seed, dfs_client::InjectedBug::CommitsOvertake, 11, INCONSISTENCY);
 }
 
 /// Uses a scenario, because in the standard workload one mount rarely watches another's writes.

@@ -103,6 +103,13 @@ impl Hosts {
         run("nsenter", &line);
     }
 
+    /// Removes the faster substitute that `job_host.sh` installs.
+    fn use_real_sha256sum(&self) {
+        for host in 0..self.hosts.len() {
+            run("nsenter", &format!("-t {} -m umount -l /usr/bin/sha256sum", self.pid(host)));
+        }
+    }
+
     /// The PID of a host's init process, or an empty string if the host is dead.
     fn pid(&self, index: usize) -> String {
         let outer = self.hosts[index].0.id();
@@ -159,6 +166,7 @@ impl Hosts {
 fn up_shares_directory_and_down_cleans_up() {
     require!(Fuse, NetworkNamespaces, Fusermount, Ip, Procps, Sshd, UtilLinux);
     let hosts = Hosts::start(3);
+    hosts.use_real_sha256sum();
     hosts.hide_binaries(2);
     let stderr = hosts.run(0, &format!("{UP} a,b,c /tmp/x/job"));
     assert!(stderr.status.success(), "{stderr:?}");

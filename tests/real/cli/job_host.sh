@@ -31,6 +31,8 @@ mount --bind /run/passwd /etc/passwd
 mount --bind /run/group /etc/group
 mount --bind /run/fuse /dev/fuse
 mount --bind "$test/hosts" /etc/hosts
+# Every command checksums the binaries on each host. For debug builds, SHA-256 takes a second.
+mount --bind /usr/bin/cksum /usr/bin/sha256sum
 mkdir /run/sshd
 install -d -o ann -g ann -m 700 /tmp/ann /tmp/ann/.ssh
 install -o ann -g ann -m 600 "$test/id_ed25519" "$test/known_hosts" /tmp/ann/.ssh
@@ -43,5 +45,7 @@ AuthorizedKeysFile $own/authorized_keys
 StrictModes no
 UsePAM no
 PidFile none
+# The default takes far more CPU time.
+KexAlgorithms curve25519-sha256
 END
 exec /usr/sbin/sshd -D -e -f /run/sshd_config

@@ -62,8 +62,7 @@ impl Cluster {
     }
 
     fn call(&mut self, call: Call) -> Reply {
-        let text = format!("{call:?}");
-        self.run.call(self.plain, call).unwrap_or_else(|status| panic!("{status:?}: {text:.200}"))
+        self.run.call_ok(self.plain, call)
     }
 
     fn directory(&mut self, parent: InodeId, text: &str) -> InodeId {
