@@ -70,7 +70,7 @@ const RUNNING_AT_END_MAX: usize = 16;
 /// After the cluster runs out of inline space, all but the smallest writes use chunks for this
 /// long.
 const INLINE_FULL_PAUSE: Duration = Duration::from_secs(5);
-/// After nodes run out of chunk space, idle compactions pause for this long.
+/// After nodes run out of chunk space, the leader's compaction hints are ignored for this long.
 const CHUNKS_FULL_PAUSE: Duration = Duration::from_secs(10);
 
 /// A batch of small files also takes those that are due this much later than its first.
@@ -139,9 +139,9 @@ pub(crate) struct CompactionPlanner {
     last_idle_start: Time,
     /// Until when all but the smallest writes use chunks.
     inline_paused_until: Time,
-    /// Until when idle compactions pause and the leader's hints are ignored, because nodes are full
-    /// or this client is read-only.
-    idle_paused_until: Time,
+    /// Until when the leader's hints are ignored, because nodes are full or this client is
+    /// read-only.
+    hints_ignored_until: Time,
 }
 
 impl CompactionPlanner {
@@ -263,7 +263,7 @@ impl CompactionPlanner {
     /// Handles the leader's hint to compact `slots`. The delay lets the client that wrote a slot
     /// compact it first. Reads bring the same hint again, so it never moves a scheduled time.
     pub(crate) fn on_hint(&mut self, io: &mut Io, ino: InodeId, slots: &[u64]) {
-        if io.now < self.idle_paused_until || io.environment.is_read_only {
+        if io.now < self.hints_ignored_until || io.environment.is_read_only {
             return; // The next layout reply repeats the hint.
         }
         for key in slots.iter().map(|slot| (ino, *slot)) {
@@ -295,7 +295,7 @@ impl CompactionPlanner {
         if result == Err(Status::RoleTooLow) {
             self.scheduled.clear();
             self.scheduled_by_time.clear();
-            self.idle_paused_until = Time::NEVER;
+            self.hints_ignored_until = Time::NEVER;
         }
     }
 
@@ -336,15 +336,15 @@ impl CompactionPlanner {
         self.inline_paused_until = Time::NEVER;
     }
 
-    /// Called when nodes have no space for a chunk. Idle compactions pause, because they
-    /// would compete with buffered writes for freed space.
+    /// Called when nodes have no space for a chunk. Hints are ignored for a while, because their
+    /// compactions would compete with buffered writes for freed space.
     pub(crate) fn on_no_space(&mut self, now: Time) {
-        self.idle_paused_until = now + CHUNKS_FULL_PAUSE;
+        self.hints_ignored_until = now + CHUNKS_FULL_PAUSE;
     }
 
     /// Maximum chunk size for a write-through of `length` bytes.
     pub(crate) fn chunk_max(&self, now: Time, length: usize) -> usize {
-        let is_full = now < self.idle_paused_until;
+        let is_full = now < self.hints_ignored_until;
         if is_full { small_chunk_max(length) } else { limits::CHUNK_BYTES_MAX }
     }
 
@@ -510,8 +510,7 @@ impl CompactionPlanner {
 
     fn next_idle_start(&self, busy: bool) -> Time {
         let is_urgent = !busy || self.scheduled.len() > SCHEDULED_MAX / 2;
-        let pace = if is_urgent { PACE_IDLE } else { PACE_BUSY };
-        (self.last_idle_start + pace).max(self.idle_paused_until)
+        self.last_idle_start + if is_urgent { PACE_IDLE } else { PACE_BUSY }
     }
 
     /// When the next overwritten slot may start. Urgent ones are not paced.
@@ -751,5 +750,15 @@ mod tests {
         planner.on_no_space(NOW);
         hint(&mut planner, 1);
         assert!(planner.is_done());
+    }
+
+    /// They may be what frees the space, for example after a truncation.
+    #[test]
+    fn scheduled_compactions_start_while_nodes_are_full() {
+        let mut planner = CompactionPlanner::default();
+        planner.note_written(NOW, InodeId(1), 0, &[patch(0, 4096)], 4096);
+        let idle_at = NOW + IDLE_AFTER;
+        planner.on_no_space(idle_at);
+        assert_eq!(planner.next(idle_at, false), Some((InodeId(1), 0, None)));
     }
 }
