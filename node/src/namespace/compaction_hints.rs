@@ -25,7 +25,10 @@ impl Namespace {
     /// that check, and would meanwhile take memory that is reserved for buffered writes.
     fn has_space_to_compact(&self, ino: InodeId, slot: &Slot) -> bool {
         let data = slot.extents().iter().filter(|extent| !extent.is_reserved());
-        let added = chunk_charge(data.map(|extent| u64::from(extent.length)).sum());
+        let added = match data.map(|extent| u64::from(extent.length)).sum() {
+            0 => return true, // Preallocated extents are merged without an upload.
+            length => chunk_charge(length),
+        };
         let chunks = self.exclusive_chunks(slot);
         let freed = slot.inline_bytes() + chunks.map(|chunk| chunk.charge()).sum::<u64>();
         let growth = added.saturating_sub(freed);
