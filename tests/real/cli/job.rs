@@ -106,7 +106,7 @@ impl Hosts {
     /// Removes the faster substitute that `job_host.sh` installs.
     fn use_real_sha256sum(&self) {
         for host in 0..self.hosts.len() {
-            run("nsenter", &format!("-t {} -m umount -l /usr/bin/sha256sum", self.pid(host)));
+            run("nsenter", &format!("-t {} -m -p umount -l /usr/bin/sha256sum", self.pid(host)));
         }
     }
 

@@ -396,9 +396,10 @@ mod tests {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&path).unwrap();
         let state_dir = StateDir::open(&path).unwrap();
         assert!(!state_dir.is_in_use());
-        // A fake node: `cat` renamed to `dfs-node`, blocked on stdin.
+        // A fake node: `cat` renamed to `dfs-node`, blocked on stdin. Running a copy could fail
+        // with ETXTBSY, if another test forks while the copy is open for writing.
         let program = path.join(NODE);
-        fs::copy("/bin/cat", &program).unwrap();
+        symlink("/bin/cat", &program).unwrap();
         let mut command = Command::new(&program);
         command.arg("-").arg(state_dir.secret()).stdin(std::process::Stdio::piped());
         fs::write(state_dir.secret(), "").unwrap();
