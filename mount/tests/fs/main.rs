@@ -8,6 +8,7 @@ mod page_faults;
 mod quota_losses;
 mod world;
 
+use std::fmt::Debug;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -57,7 +58,7 @@ fn caching_world(mounts: u64) -> World {
 
 impl World {
     /// Delivers messages and advances time until `done` holds. Panics after one virtual minute.
-    fn run_until(&mut self, what: &str, mut done: impl FnMut(&Self) -> bool) {
+    fn run_until(&mut self, what: impl Debug, mut done: impl FnMut(&Self) -> bool) {
         let end = self.now + Duration::from_secs(60);
         loop {
             if self.deliver() {
@@ -66,7 +67,7 @@ impl World {
             if done(self) {
                 return;
             }
-            self.advance(end, what);
+            self.advance(end, &what);
         }
     }
 
@@ -75,9 +76,8 @@ impl World {
     }
 
     fn call_as(&mut self, mount: usize, context: Context, request: Request) -> Reply {
-        let what = format!("{request:?}");
-        let token = self.submit(mount, context, request);
-        self.run_until(&what, |world| world.replies.contains_key(&token));
+        let token = self.submit(mount, context, request.clone());
+        self.run_until(&request, |world| world.replies.contains_key(&token));
         self.replies.remove(&token).unwrap()
     }
 

@@ -51,15 +51,14 @@ impl Mounts {
     /// Sends a request to a mount and returns its reply or errno. Panics on timeout.
     fn call(&mut self, mount: usize, request: Request) -> Result<Reply, i32> {
         let end = self.world.now + Duration::from_secs(15);
-        let what = format!("{request:?}");
-        let token = self.world.submit(mount, ROOT_USER, request);
+        let token = self.world.submit(mount, ROOT_USER, request.clone());
         loop {
             let delivered = self.world.deliver();
             match self.world.replies.remove(&token) {
                 Some(Reply::Error(status)) => return Err(status.errno()),
                 Some(reply) => return Ok(reply),
                 None if delivered => {}
-                None => self.world.advance(end, &what),
+                None => self.world.advance(end, &request),
             }
         }
     }

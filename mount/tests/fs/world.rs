@@ -2,6 +2,7 @@
 //! time. The test acts as each mount's kernel.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt::Debug;
 
 use dfs_client::{Config, Event};
 use dfs_mount::fs::requests::{Context, KernelInvalidation, Reply, Request};
@@ -166,10 +167,10 @@ impl World {
     }
 
     /// Advances to the next deadline. Panics with `what` if that deadline is later than `end`.
-    pub fn advance(&mut self, end: Time, what: &str) {
+    pub fn advance(&mut self, end: Time, what: impl Debug) {
         let deadlines = self.mounts.iter().map(Fs::next_deadline);
         self.now = deadlines.fold(self.node.next_deadline(), Time::min).max(self.now);
-        assert!(self.now <= end, "timed out: {what:.200}");
+        assert!(self.now <= end, "timed out: {:.200}", format!("{what:?}"));
         let wall = self.wall();
         self.node.on_deadline(self.now, wall);
         let now = self.now;

@@ -190,10 +190,9 @@ impl Leader {
 
     /// Sends a request and returns its response. Panics if it blocks.
     fn call(&mut self, session: u64, request: Request) -> Result<Response, Status> {
-        let text = format!("{request:?}");
-        let request = self.send(session, request);
-        self.response(session, request)
-            .unwrap_or_else(|| panic!("session {session:x} is blocked on {text}"))
+        let id = self.send(session, request.clone());
+        self.response(session, id)
+            .unwrap_or_else(|| panic!("session {session:x} is blocked on {request:?}"))
     }
 
     fn renew(&mut self, session: u64) -> Result<u64, Status> {
