@@ -71,13 +71,14 @@ impl Mounts {
 
     fn call(&mut self, mount: usize, request: Request) -> Reply {
         let end = self.world.now + Duration::from_secs(10);
-        let token = self.world.submit(mount, USER, request.clone());
+        let what = format!("{request:?}");
+        let token = self.world.submit(mount, USER, request);
         loop {
             let delivered = self.world.deliver();
             match self.world.replies.remove(&token) {
                 Some(reply) => return reply,
                 None if delivered => {}
-                None => self.world.advance(end, &request),
+                None => self.world.advance(end, &what),
             }
         }
     }
