@@ -226,8 +226,11 @@ impl Core {
     /// Whether the file may be sparse, as far as this client knows.
     pub fn may_have_holes(&self, ino: InodeId) -> bool {
         let attrs = self.cluster.cache.delegations.cached_attributes(ino);
-        self.calls.data.writeback.dirty.is_dirty(ino)
-            || attrs.is_none_or(|attrs| attrs.blocks < blocks_of(attrs.size))
+        attrs.is_none_or(|committed| {
+            let mut current = *committed;
+            self.calls.data.writeback.dirty.overlay(&mut current);
+            committed.blocks < blocks_of(current.size)
+        })
     }
 
     /// Whether the file's write delegation has been recalled but not yet returned.
@@ -765,6 +768,18 @@ pub fn on_pages_flushed(core: &mut Core, now: Time, ino: InodeId) {
     core.set_time(now);
     core.cluster.on_written_through(ino, FileKind::File);
     core.pump();
+}
+
+/// Requests the file's write delegation, without waiting for repeated writes.
+pub fn request_write_delegation(core: &mut Core, now: Time, ino: InodeId) {
+    core.set_time(now);
+    core.cluster.request_write(ino, FileKind::File);
+    core.pump();
+}
+
+/// Lets the write that follows at once be buffered without a reservation.
+pub fn announce_preallocated_write(core: &mut Core, offset: u64, length: usize) {
+    core.calls.data.writeback.on_preallocated(offset, length);
 }
 
 /// Whether a node would accept the call's request. A node closes the connection on a malformed

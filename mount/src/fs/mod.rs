@@ -29,8 +29,8 @@ pub mod translate;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use dfs_client::internal::{
-    Environment, data_lifetime, files_with_lost_data, set_environment, submit_with_next,
-    surviving_data,
+    Environment, announce_preallocated_write, data_lifetime, files_with_lost_data,
+    request_write_delegation, set_environment, submit_with_next, surviving_data,
 };
 use dfs_client::{Call, Invalidation, Job, JobResult};
 use dfs_proto::internal::IdMap;
@@ -268,6 +268,7 @@ impl Fs {
         }
         let is_mappable = |ino| self.shadow_pages.is_mappable(ino);
         self.core.free_mapped(self.mapped_space.on_request(&mut state, &request, is_mappable));
+        self.mapped_space.preallocated.on_request(token, &request, is_mappable);
         state.locked = grant_state::locked_inode(&request);
         if state != blank() {
             self.request_states.insert(token, state);
@@ -536,15 +537,7 @@ impl Fs {
                         if is_retryable(&call) {
                             self.retryable_calls.insert(id, call.clone());
                         }
-                        if let Call::Write { ino, at: WriteAt::Offset(offset), bytes, .. } = &call {
-                            let freed = self.mapped_space.on_write(
-                                &self.request_states,
-                                *ino,
-                                *offset,
-                                bytes.len(),
-                            );
-                            self.core.free_mapped(freed);
-                        }
+                        self.pass_on_space(now, id, &call);
                         match self.translator.is_write_next() {
                             true => submit_with_next(&mut self.core, now, id, call),
                             false => self.core.submit(now, id, call),
@@ -686,6 +679,10 @@ impl Fs {
                         {
                             recorder.touched.push(attributes.ino);
                         }
+                        if self.retry_writeback(now, token, matches!(result, Err(Status::NoSpace)))
+                        {
+                            continue;
+                        }
                         match (self.retryable_calls.remove(&token), &result) {
                             (Some(call), Err(Status::SessionGone)) => {
                                 self.calls_to_retry.push((token, call))
@@ -764,6 +761,31 @@ impl Fs {
         self.send_reply(now, token, reply);
     }
 
+    /// If the call is a write, lets it use the space reserved or preallocated for its pages.
+    /// The call must be submitted next.
+    fn pass_on_space(&mut self, now: Time, id: u64, call: &Call) {
+        let Call::Write { ino, at: WriteAt::Offset(offset), ref bytes, .. } = *call else { return };
+        let freed = self.mapped_space.on_write(&self.request_states, ino, offset, bytes.len());
+        self.core.free_mapped(freed);
+        if self.mapped_space.preallocated.covers(ino, offset, bytes.len()) {
+            announce_preallocated_write(&mut self.core, offset, bytes.len());
+            if !self.core.has_exclusive_write(now, ino) {
+                self.mapped_space.preallocated.on_write_through(id, call);
+            }
+        }
+    }
+
+    /// Submits a finished call again if it is a refused writeback of preallocated pages. Returns
+    /// whether it did.
+    fn retry_writeback(&mut self, now: Time, id: u64, lacked_space: bool) -> bool {
+        let retry = self.mapped_space.preallocated.on_done(id, lacked_space);
+        let Some(call @ Call::Write { ino, .. }) = retry else { return false };
+        request_write_delegation(&mut self.core, now, ino);
+        self.pass_on_space(now, id, &call);
+        self.core.submit(now, id, call);
+        true
+    }
+
     fn on_hold(&mut self, now: Time, token: u64, hold: Hold) {
         if let Hold::Reserve(bytes) = hold {
             self.count_safeguard("mapped_space");
@@ -827,6 +849,7 @@ impl Fs {
     fn send_reply(&mut self, now: Time, token: u64, mut reply: Reply) {
         self.check_rename_race(token, &mut reply);
         self.shadow_pages.locks.on_reply(token, &reply);
+        self.mapped_space.preallocated.on_reply(token);
         if let Some(state) = self.request_states.remove(&token) {
             self.failed_writes.on_reply(&state, &reply);
             let (read, opened) = match state.pages {

@@ -5,6 +5,7 @@ mod costs;
 mod crashes;
 mod model;
 mod page_faults;
+mod preallocated;
 mod quota_losses;
 mod world;
 

@@ -32,6 +32,8 @@ pub struct World {
     pub unreachable_address: Option<Address>,
     /// If set, replies to commits are rewritten to fail with this status.
     pub commit_error: Option<Status>,
+    /// If set, replies to uploads are rewritten to say that the node is full.
+    pub refuses_uploads: bool,
     /// Messages on their way to the node.
     pub to_node: VecDeque<LinkEvent>,
     /// Replies that the test has not taken yet, by token.
@@ -89,6 +91,7 @@ impl World {
             identity: None,
             unreachable_address: None,
             commit_error: None,
+            refuses_uploads: false,
             to_node: VecDeque::new(),
             replies: BTreeMap::new(),
             events: Vec::new(),
@@ -236,6 +239,11 @@ impl World {
                     {
                         outcomes.fill(Err(status));
                         attributes.clear();
+                    }
+                    if self.refuses_uploads
+                        && matches!(frame.body, Body::Response(Ok(Response::Receipt { .. })))
+                    {
+                        frame.body = Body::Response(Err(Status::Full.into()));
                     }
                     let number = link.0 & !LinkId::INCOMING;
                     let link = LinkId(number % LINKS_PER_MOUNT);

@@ -306,13 +306,17 @@ impl Cluster {
     /// Records a write, create or exclusive lock that went through the leader. If that keeps
     /// happening, requests a write delegation.
     pub(crate) fn on_written_through(&mut self, ino: InodeId, kind: FileKind) {
-        let is_directory = kind == FileKind::Directory;
-        if !self.io.config.writeback
-            || self.cache.delegations.holds_write(ino)
-            || !self.policy.backoff.on_written(self.now(), ino)
+        if self.io.config.writeback
+            && !self.cache.delegations.holds_write(ino)
+            && self.policy.backoff.on_written(self.now(), ino)
         {
-            return;
+            self.request_write(ino, kind);
         }
+    }
+
+    /// Requests a write delegation, if that is possible now.
+    pub(crate) fn request_write(&mut self, ino: InodeId, kind: FileKind) {
+        let is_directory = kind == FileKind::Directory;
         self.uncover(ino);
         if self.may_request(ino, is_directory)
             // A pending create may concern the same file. If its reply is late,

@@ -326,6 +326,12 @@ impl Writeback {
         reservation.inherited = reservation::mapped_charge(bytes);
     }
 
+    /// Like [`Self::free_mapped`], for mapped pages whose space is preallocated in the file.
+    pub(crate) fn on_preallocated(&mut self, offset: u64, length: usize) {
+        self.reservation.inherited = dirty::charge(WriteAt::Offset(offset), length);
+        self.reservation.is_mapped = true;
+    }
+
     /// Deducts the `charge` of applied journal entries from the reservation.
     pub(crate) fn on_journal_applied(&mut self, charge: u64) {
         self.reservation.on_committed(charge);

@@ -1,15 +1,17 @@
 //! Support for writable shared mappings.
 //!
 //! FUSE reports a store into a mapping only later, as the writeback of a whole page. That causes
-//! four problems, with one module for each:
+//! four problems:
 //!
 //! - [`shadow_pages`]: the page may overwrite bytes that another mount has changed.
-//! - [`reservations`]: the cluster may be full by the time of the writeback.
+//! - [`reservations`] and `preallocated`: the cluster may be full by the time of the writeback.
 //! - `barriers`: the lock or session that protected the store may be gone by then.
 //! - `block_counts`: until then, the file may seem to have no data.
 
 pub(super) mod barriers;
 pub(super) mod block_counts;
 mod lock_edges;
+mod page_bitmap;
+mod preallocated;
 pub mod reservations;
 pub mod shadow_pages;

@@ -28,19 +28,15 @@ use dfs_proto::time::Time;
 use dfs_proto::types::{ByteRange, InodeId};
 
 use crate::fs::mmap::barriers::parts_around;
+use crate::fs::mmap::page_bitmap::{GROUP_PAGES, Pages, contains, set};
+use crate::fs::mmap::preallocated::Preallocated;
 use crate::fs::request_state::{RequestState, RequestStates};
 use crate::fs::requests::{KernelInvalidation, Reply, Request, WriteKind};
-
-/// Number of pages per bitmap word.
-const GROUP_PAGES: u64 = u64::BITS as u64;
 
 /// A thread that has not blocked yet is probed again, this many times. After that, its read counts
 /// as read-ahead, for which a thread never blocks.
 const PROBES_MAX: u32 = 4;
 const PROBE_INTERVAL: Duration = Duration::from_micros(100);
-
-/// A sparse page bitmap, keyed by inode and word index.
-type Pages = BTreeMap<(InodeId, u64), u64>;
 
 /// Callback that returns whether the thread with the given ID is in a page fault. Its second
 /// argument is the result to assume if the thread has not blocked yet and cannot be classified.
@@ -117,6 +113,8 @@ pub struct MappedSpace {
     mapped: BTreeMap<InodeId, bool>,
     /// Reserved pages: holes that were read for a mapping and have not been written back since.
     pages: Pages,
+    /// The pages that need no reservation.
+    pub(crate) preallocated: Preallocated,
     /// For each read that waits for space, by token: the reserved pages that are being invalidated
     /// to free that space, and the invalidation's timeout. A page is removed from here if the
     /// kernel rereads it.
@@ -178,23 +176,24 @@ impl MappedSpace {
         self.pages.range((ino, 0)..=(ino, u64::MAX)).next().is_some()
     }
 
-    /// Splits writeback ranges into reserved and unreserved parts, reserved ones first. A mixed
-    /// write could fail for lack of space despite the reservation.
+    /// Splits writeback ranges into reserved, preallocated and other parts, the others last. A
+    /// mixed write could fail for lack of space despite the reservation.
     pub fn divide(&self, ino: InodeId, parts: Vec<(u64, Bytes)>) -> Vec<(u64, Bytes)> {
-        if !self.has_pages(ino) {
+        if !self.has_pages(ino) && !self.preallocated.has_pages(ino) {
             return parts;
         }
+        let space_of = |page| [self.is_reserved(ino, page), self.preallocated.contains(ino, page)];
         let mut reserved = Vec::new();
         let mut others = Vec::new();
         for (mut offset, mut bytes) in parts {
             while !bytes.is_empty() {
                 let (first, end) = touched(offset, offset + bytes.len() as u64);
-                let is_reserved = self.is_reserved(ino, first);
-                let next = (first..end).find(|page| self.is_reserved(ino, *page) != is_reserved);
+                let space = space_of(first);
+                let next = (first..end).find(|page| space_of(*page) != space);
                 let length = next.map_or(bytes.len(), |page| (page * PAGE_BYTES - offset) as usize);
                 let part = (offset, bytes.split_to(length));
                 offset += length as u64;
-                if is_reserved { reserved.push(part) } else { others.push(part) }
+                if space.contains(&true) { reserved.push(part) } else { others.push(part) }
             }
         }
         reserved.extend(others);
@@ -263,7 +262,11 @@ impl MappedSpace {
         let thread = state.thread;
         let Reply::Bytes(bytes) = reply else { return None };
         let pages = zero_pages(range.offset, bytes);
-        if pages.is_empty() || !may_have_holes(ino) {
+        if pages.is_empty() {
+            return None;
+        }
+        if !may_have_holes(ino) {
+            self.preallocated.add(ino, &pages);
             return None;
         }
         let reply = reply.clone();
@@ -365,7 +368,11 @@ impl MappedSpace {
                 unused -= (self.count - before) * PAGE_BYTES;
                 reply
             }
-            _ => reply,
+            Ok(_) => {
+                self.preallocated.add(ino, &pages);
+                reply
+            }
+            Err(_) => reply,
         };
         Some(SpaceOutcome::Reply { reply, unused })
     }
@@ -440,8 +447,7 @@ impl MappedSpace {
     }
 
     fn is_reserved(&self, ino: InodeId, page: u64) -> bool {
-        let pages = self.pages.get(&(ino, page / GROUP_PAGES));
-        pages.is_some_and(|pages| pages & (1 << (page % GROUP_PAGES)) != 0)
+        contains(&self.pages, ino, page)
     }
 
     fn set(&mut self, ino: InodeId, pages: impl IntoIterator<Item = u64>, is_reserved: bool) {
@@ -466,18 +472,6 @@ impl MappedSpace {
         let is_valid = |ino, pages| pages != 0 && self.mapped.contains_key(ino);
         assert!(self.pages.iter().all(|((ino, _), pages)| is_valid(ino, *pages)));
     }
-}
-
-/// Sets or clears a page's bit, and returns whether it changed.
-fn set(pages: &mut Pages, ino: InodeId, page: u64, value: bool) -> bool {
-    let group = (ino, page / GROUP_PAGES);
-    let bit = 1 << (page % GROUP_PAGES);
-    let before = pages.get(&group).copied().unwrap_or_default();
-    match if value { before | bit } else { before & !bit } {
-        0 => _ = pages.remove(&group),
-        after => _ = pages.insert(group, after),
-    }
-    (before & bit != 0) != value
 }
 
 #[cfg(test)]

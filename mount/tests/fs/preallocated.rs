@@ -1,0 +1,92 @@
+//! Stores through a mapping of a preallocated file, while the nodes have no space for its chunks.
+
+use super::*;
+
+const MIB: u64 = 1 << 20;
+
+struct Mapping {
+    world: World,
+    ino: InodeId,
+    handle: Handle,
+}
+
+impl Mapping {
+    /// Preallocates 4 MiB, and then fills the cluster.
+    fn new() -> Self {
+        let mut world = caching_world(2);
+        let mut allocate = |name: &str, length| {
+            let (handle, Attributes { ino, .. }) = world.create(name);
+            let mode = AllocateMode::Reserve { keep_size: false };
+            let range = ByteRange { offset: 0, length };
+            (ino, world.call(Request::Allocate { ino, handle, range, mode }))
+        };
+        let (ino, reply) = allocate("mapped", 4 * MIB);
+        assert!(!matches!(reply, Reply::Error(_)), "{reply:?}");
+        for (index, mebibytes) in [128, 64, 32, 16, 8, 4, 2, 1].into_iter().enumerate() {
+            allocate(&index.to_string(), mebibytes * MIB);
+        }
+        assert_eq!(allocate("last", MIB).1, Reply::Error(Status::NoSpace));
+        world.run_for(Duration::from_secs(20));
+        let handle = world.open(ino, true);
+        Mapping { world, ino, handle }
+    }
+
+    fn fault(&mut self, slot: u64) {
+        let range = ByteRange { offset: slot * MIB, length: MIB };
+        let read = Request::Read { ino: self.ino, handle: self.handle, range, paged: true };
+        assert!(matches!(self.world.call(read), Reply::Bytes(_)));
+    }
+
+    fn write(&mut self, slot: u64, byte: u8, kind: WriteKind) -> Reply {
+        let Mapping { ino, handle, .. } = *self;
+        let bytes = vec![byte; MIB as usize].into();
+        self.world.call(Request::Write {
+            ino,
+            handle,
+            offset: slot * MIB,
+            bytes,
+            kind,
+            sync: false,
+        })
+    }
+}
+
+/// The kernel does not repeat a failed writeback.
+#[test]
+fn stores_are_kept_until_nodes_have_space() {
+    // After two writes, the mount holds the write delegation.
+    for first_refused in [0, 2] {
+        let mut mapping = Mapping::new();
+        for slot in 0..4 {
+            mapping.world.refuses_uploads = slot >= first_refused;
+            mapping.fault(slot);
+            let reply = mapping.write(slot, slot as u8 + 1, WriteKind::Mapped);
+            assert_eq!(reply, Reply::Written(MIB as u32), "slot {slot}");
+        }
+        let Mapping { mut world, ino, handle } = mapping;
+        let sync = Request::Sync { ino, handle: Some(handle), directory: false };
+        assert_eq!(world.call(sync.clone()), Reply::Error(Status::NoSpace));
+        world.refuses_uploads = false;
+        assert_eq!(world.call(sync), Reply::Done);
+        let handle = world.open_on(1, ino, false);
+        for slot in 0..4 {
+            let range = ByteRange { offset: slot * MIB, length: MIB };
+            let read = world.call_as(1, USER, Request::Read { ino, handle, range, paged: false });
+            assert!(read == Reply::Bytes(vec![slot as u8 + 1; MIB as usize].into()), "slot {slot}");
+        }
+    }
+}
+
+/// `write` can report the error itself, and the space of a page covers only its first writeback.
+#[test]
+fn other_writes_are_refused() {
+    for (slot, kind) in [(2, WriteKind::At), (0, WriteKind::Mapped)] {
+        let mut mapping = Mapping::new();
+        (0..3).for_each(|slot| mapping.fault(slot));
+        for slot in 0..2 {
+            assert_eq!(mapping.write(slot, 1, WriteKind::Mapped), Reply::Written(MIB as u32));
+        }
+        mapping.world.refuses_uploads = true;
+        assert_eq!(mapping.write(slot, 2, kind), Reply::Error(Status::NoSpace));
+    }
+}
