@@ -34,10 +34,10 @@ use dfs_proto::limits;
 use dfs_proto::link::LinkEvent;
 use dfs_proto::peers::PeersOutput;
 use dfs_proto::posix::locks::LockKind;
-use dfs_proto::posix::pages::blocks_of;
+use dfs_proto::posix::pages::{PAGE_BYTES, blocks_of};
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
-use dfs_proto::types::{Address, ClusterId, Delegation, FileKind, InodeId, Name};
+use dfs_proto::types::{Address, ByteRange, ClusterId, Delegation, FileKind, InodeId, Name};
 use dfs_proto::wire::check;
 use dfs_proto::wire::message::{Failure, Notice, Response};
 use dfs_proto::wire::namespace::QueryReply;
@@ -758,7 +758,7 @@ pub fn surviving_data(core: &Core, id: u64) -> Option<SurvivingData> {
 }
 
 /// Announces a read whose result the kernel will cache, so that the client need not.
-pub fn on_paged_read(core: &mut Core, ino: InodeId, range: dfs_proto::types::ByteRange) {
+pub fn on_paged_read(core: &mut Core, ino: InodeId, range: ByteRange) {
     core.calls.data.drop_behind(&core.cluster, ino, range);
 }
 
@@ -777,9 +777,16 @@ pub fn request_write_delegation(core: &mut Core, now: Time, ino: InodeId) {
     core.pump();
 }
 
-/// Lets the write that follows at once be buffered without a reservation.
-pub fn announce_preallocated_write(core: &mut Core, offset: u64, length: usize) {
-    core.calls.data.writeback.on_preallocated(offset, length);
+/// Lets the write that follows at once be buffered without a reservation, if nodes are full.
+pub fn announce_preallocated_write(core: &mut Core, now: Time, offset: u64, length: usize) {
+    if core.calls.data.planner.are_nodes_full(now) {
+        core.calls.data.writeback.on_preallocated(offset, length);
+    }
+}
+
+/// Whether the file's cached layout shows that no data is stored in the page.
+pub fn is_page_unwritten(core: &Core, ino: InodeId, page: u64) -> bool {
+    core.cluster.layouts.is_hole(ino, ByteRange { offset: page * PAGE_BYTES, length: PAGE_BYTES })
 }
 
 /// Whether a node would accept the call's request. A node closes the connection on a malformed

@@ -60,8 +60,8 @@ pub mod internal {
 
     use crate::blocking::Opening;
     pub use crate::core::{
-        announce_preallocated_write, data_lifetime, has_lease, on_paged_read, on_pages_flushed,
-        request_write_delegation, submit_with_next, surviving_data,
+        announce_preallocated_write, data_lifetime, has_lease, is_page_unwritten, on_paged_read,
+        on_pages_flushed, request_write_delegation, submit_with_next, surviving_data,
     };
     pub use crate::environment::Environment;
     pub use crate::metadata::revocations::SurvivingData;

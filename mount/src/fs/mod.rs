@@ -30,7 +30,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use dfs_client::internal::{
     Environment, announce_preallocated_write, data_lifetime, files_with_lost_data,
-    request_write_delegation, set_environment, submit_with_next, surviving_data,
+    is_page_unwritten, request_write_delegation, set_environment, submit_with_next, surviving_data,
 };
 use dfs_client::{Call, Invalidation, Job, JobResult};
 use dfs_proto::internal::IdMap;
@@ -754,7 +754,9 @@ impl Fs {
             return self.grant_pages(now, token, reread, reply);
         }
         let may_have_holes = |ino| self.core.may_have_holes(ino);
-        if let Some(hold) = self.mapped_space.hold_reply(now, token, state, &reply, may_have_holes)
+        let is_unwritten = |ino, page| is_page_unwritten(&self.core, ino, page);
+        if let Some(hold) =
+            self.mapped_space.hold_reply(now, token, state, &reply, may_have_holes, is_unwritten)
         {
             return self.on_hold(now, token, hold);
         }
@@ -768,10 +770,8 @@ impl Fs {
         let freed = self.mapped_space.on_write(&self.request_states, ino, offset, bytes.len());
         self.core.free_mapped(freed);
         if self.mapped_space.preallocated.covers(ino, offset, bytes.len()) {
-            announce_preallocated_write(&mut self.core, offset, bytes.len());
-            if !self.core.has_exclusive_write(now, ino) {
-                self.mapped_space.preallocated.on_write_through(id, call);
-            }
+            announce_preallocated_write(&mut self.core, now, offset, bytes.len());
+            self.mapped_space.preallocated.on_call(id, call);
         }
     }
 

@@ -90,3 +90,19 @@ fn other_writes_are_refused() {
         assert_eq!(mapping.write(slot, 2, kind), Reply::Error(Status::NoSpace));
     }
 }
+
+/// Overwriting them takes new space, so a buffered write might never be committed.
+#[test]
+fn stored_zeros_are_not_preallocated() {
+    const PAGE: usize = 4096;
+    let mut mapping = Mapping::new();
+    let Mapping { ino, handle, .. } = mapping;
+    let mut data = vec![1; MIB as usize];
+    data[4 * PAGE..16 * PAGE].fill(0);
+    mapping.world.write(ino, handle, 0, &data, WriteKind::At);
+    mapping.fault(0);
+    mapping.world.refuses_uploads = true;
+    let (offset, bytes) = (4 * PAGE as u64, vec![2; 12 * PAGE].into());
+    let store = Request::Write { ino, handle, offset, bytes, kind: WriteKind::Mapped, sync: false };
+    assert_eq!(mapping.world.call(store), Reply::Error(Status::NoSpace));
+}

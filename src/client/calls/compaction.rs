@@ -342,10 +342,14 @@ impl CompactionPlanner {
         self.hints_ignored_until = now + CHUNKS_FULL_PAUSE;
     }
 
+    /// Whether nodes have recently had no space for a chunk.
+    pub(crate) fn are_nodes_full(&self, now: Time) -> bool {
+        now < self.hints_ignored_until
+    }
+
     /// Maximum chunk size for a write-through of `length` bytes.
     pub(crate) fn chunk_max(&self, now: Time, length: usize) -> usize {
-        let is_full = now < self.hints_ignored_until;
-        if is_full { small_chunk_max(length) } else { limits::CHUNK_BYTES_MAX }
+        if self.are_nodes_full(now) { small_chunk_max(length) } else { limits::CHUNK_BYTES_MAX }
     }
 
     /// Maximum size of a write that is sent inline in its commit.

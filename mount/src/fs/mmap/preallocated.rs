@@ -3,8 +3,11 @@
 //! `fallocate` guarantees that the cluster's capacity includes the data, but not that enough nodes
 //! have space at every moment. Without a repair reserve, other clients' refused uploads can occupy
 //! it, or it can all be on one node. A write-through then fails, and the kernel does not repeat a
-//! failed writeback. The first writeback of a preallocated page may therefore enter the write
-//! buffer without a reservation, where its commit is retried like any other.
+//! failed writeback. While nodes refuse uploads, the first writeback of a preallocated page may
+//! therefore enter the write buffer without a reservation. Its commit is retried like any other.
+//!
+//! Overwrites may not, even of stored zeros: the capacity does not include them, and a commit that
+//! keeps failing blocks the file for other mounts.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -22,13 +25,13 @@ const RETRIES_MAX: u32 = 2;
 
 #[derive(Debug, Default)]
 pub(crate) struct Preallocated {
-    /// For each file that may be mapped, the allocated pages that the kernel has read as zeros and
-    /// not written since.
+    /// For each file that may be mapped, the preallocated pages that the kernel has read and not
+    /// written since.
     files: BTreeMap<InodeId, Pages>,
     /// The running writebacks of those files, by token.
     writebacks: BTreeMap<u64, (InodeId, Range<u64>)>,
-    /// Their write-throughs and the number of retries so far, by call ID.
-    write_throughs: BTreeMap<u64, (Call, u32)>,
+    /// Their covered writes and the number of retries so far, by call ID.
+    calls: BTreeMap<u64, (Call, u32)>,
 }
 
 fn pages_of(offset: u64, length: u64) -> Range<u64> {
@@ -94,16 +97,16 @@ impl Preallocated {
         }
     }
 
-    /// Keeps a covered write that starts without the write delegation.
-    pub(crate) fn on_write_through(&mut self, id: u64, call: &Call) {
-        self.write_throughs.entry(id).or_insert_with(|| (call.clone(), 0));
+    /// Keeps a covered write for a retry.
+    pub(crate) fn on_call(&mut self, id: u64, call: &Call) {
+        self.calls.entry(id).or_insert_with(|| (call.clone(), 0));
     }
 
     /// Handles the end of a call. Returns the call if it is to be submitted again.
     pub(crate) fn on_done(&mut self, id: u64, lacked_space: bool) -> Option<Call> {
-        let (call, retries) = self.write_throughs.remove(&id)?;
+        let (call, retries) = self.calls.remove(&id)?;
         (lacked_space && retries < RETRIES_MAX).then(|| {
-            self.write_throughs.insert(id, (call.clone(), retries + 1));
+            self.calls.insert(id, (call.clone(), retries + 1));
             call
         })
     }

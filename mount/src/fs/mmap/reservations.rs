@@ -56,6 +56,8 @@ struct Delayed {
     ino: InodeId,
     /// The all-zero pages in the range, any of which may be a hole.
     pages: Vec<u64>,
+    /// Those that are known to have no stored data.
+    unwritten: Vec<u64>,
     range: ByteRange,
     reply: Reply,
     attempt: Attempt,
@@ -230,8 +232,9 @@ impl MappedSpace {
         state: &mut RequestState,
         reply: &Reply,
         may_have_holes: impl Fn(InodeId) -> bool,
+        is_unwritten: impl Fn(InodeId, u64) -> bool,
     ) -> Option<Hold> {
-        self.delay_holes(token, state, reply, may_have_holes)?;
+        self.delay_holes(token, state, reply, may_have_holes, is_unwritten)?;
         self.probe(now, token, 0).ok()
     }
 
@@ -243,7 +246,7 @@ impl MappedSpace {
         reply: &Reply,
         may_have_holes: impl Fn(InodeId) -> bool,
     ) -> Option<u64> {
-        self.delay_holes(token, state, reply, may_have_holes)?;
+        self.delay_holes(token, state, reply, may_have_holes, |_, _| false)?;
         self.probe(Time(0), token, PROBES_MAX).ok().and(self.needed(token))
     }
 
@@ -254,6 +257,7 @@ impl MappedSpace {
         state: &mut RequestState,
         reply: &Reply,
         may_have_holes: impl Fn(InodeId) -> bool,
+        is_unwritten: impl Fn(InodeId, u64) -> bool,
     ) -> Option<()> {
         if let (Some(ino), Reply::Error(status)) = (state.written_back.take(), reply) {
             self.on_lost(ino, *status);
@@ -265,13 +269,17 @@ impl MappedSpace {
         if pages.is_empty() {
             return None;
         }
+        let unwritten =
+            Vec::from_iter(pages.iter().copied().filter(|page| is_unwritten(ino, *page)));
         if !may_have_holes(ino) {
-            self.preallocated.add(ino, &pages);
+            self.preallocated.add(ino, &unwritten);
             return None;
         }
         let reply = reply.clone();
-        self.delayed
-            .insert(token, Delayed { thread, ino, pages, range, reply, attempt: Attempt::Session });
+        self.delayed.insert(
+            token,
+            Delayed { thread, ino, pages, unwritten, range, reply, attempt: Attempt::Session },
+        );
         Some(())
     }
 
@@ -353,7 +361,7 @@ impl MappedSpace {
             }
             _ => {}
         }
-        let Delayed { pages, reply, attempt, .. } = self.delayed.remove(&token)?;
+        let Delayed { pages, unwritten, reply, attempt, .. } = self.delayed.remove(&token)?;
         let mut unused = 0;
         let reply = match result {
             Err(status) if must_reserve => {
@@ -369,7 +377,7 @@ impl MappedSpace {
                 reply
             }
             Ok(_) => {
-                self.preallocated.add(ino, &pages);
+                self.preallocated.add(ino, &unwritten);
                 reply
             }
             Err(_) => reply,
