@@ -302,12 +302,20 @@ impl Cluster {
         // wait until the open has been reported to the leader.
         let reports_open = !self.is_protected(ino) && self.open_inodes.is_unreported(ino);
         for id in self.revocations.on_write_returned(ino, reports_open) {
-            if was_returned { self.advance(id) } else { self.on_revoked(id) }
+            if was_returned {
+                self.advance(id)
+            } else {
+                if self.cache.delegations.holds_write(ino) {
+                    self.revocations.on_return_failed(id, ino);
+                }
+                self.on_revoked(id)
+            }
         }
     }
 
     /// Drops the inode's write delegation from the local table.
     pub(crate) fn drop_write_delegation(&mut self, ino: InodeId) {
+        self.revocations.forget_failed(ino);
         self.revoke(None, ino, VOLATILE);
     }
 

@@ -78,6 +78,9 @@ pub(crate) struct Revocations {
     /// Recently completed recalls. If the leader repeats one, it may be waiting for a write
     /// delegation that the session never learned of, because the reply that granted it was lost.
     completed: BTreeSet<(Term, u64)>,
+    /// Recalls that failed to return this file's write delegation, until the leader repeats them.
+    /// The file's commit is retried meanwhile, so renewals must keep reporting them.
+    failed: BTreeMap<(Term, u64), InodeId>,
     /// For each unacknowledged invalidation: the revocation waiting for it, and the delegation
     /// under which the kernel cached the data. There is no revocation if the delegation was already
     /// void.
@@ -104,6 +107,7 @@ impl Revocations {
         {
             return None;
         }
+        self.failed.remove(&(term, number));
         self.recalls.insert((term, number), id);
         self.begin(id, Cause::Recall(term, number));
         Some(self.completed.remove(&(term, number)))
@@ -207,6 +211,23 @@ impl Revocations {
         waited
     }
 
+    /// Called before a revocation ends without having returned the file's write delegation.
+    pub(crate) fn on_return_failed(&mut self, id: RevocationId, ino: InodeId) {
+        if let Some(Revocation { cause: Cause::Recall(term, number), .. }) =
+            self.in_progress.get(&id)
+        {
+            self.failed.insert((*term, *number), ino);
+            if self.failed.len() > limits::CLIENT_RECALLS_MAX {
+                self.failed.pop_first();
+            }
+        }
+    }
+
+    /// Called when the file's write delegation is gone, so that no recall of it will be repeated.
+    pub(crate) fn forget_failed(&mut self, ino: InodeId) {
+        self.failed.retain(|_, file| *file != ino);
+    }
+
     /// Returns the next step of a revocation. Tests set `skip_invalidations` to inject a bug: the
     /// revocation then does not wait for kernel cache invalidations.
     pub(crate) fn next(&mut self, id: RevocationId, skip_invalidations: bool) -> Next {
@@ -266,8 +287,11 @@ impl Revocations {
                 revocation.returning && revocation.write_returns.iter().any(|ino| is_dirty(*ino))
             })
         };
-        let recalls = self.recalls.range((term, 0)..=(term, u64::MAX));
-        recalls.filter(|(_, id)| commits(id)).map(|((_, number), _)| *number).collect()
+        let all = (term, 0)..=(term, u64::MAX);
+        let running = self.recalls.range(all.clone()).filter(|(_, id)| commits(id));
+        let failed = self.failed.range(all).filter(|(_, ino)| is_dirty(**ino));
+        let recalls = running.map(|(recall, _)| recall).chain(failed.map(|(recall, _)| recall));
+        recalls.map(|(_, number)| *number).take(limits::CLIENT_RECALLS_MAX).collect()
     }
 
     fn get(&mut self, id: Option<RevocationId>) -> Option<&mut Revocation> {

@@ -680,6 +680,21 @@ pub(super) fn reported_recalls(world: &World) -> Vec<u64> {
     world.log.iter().rev().find_map(reported).expect("a renewal was sent")
 }
 
+/// The leader would otherwise evict the session, and the data would be lost.
+#[test]
+fn renewal_reports_recalls_between_attempts_to_commit() {
+    let (mut world, ino) = World::with_file();
+    world.put(ino, 0, random_bytes(100_000, 1));
+    world.nodes.iter_mut().for_each(|node| node.full = true);
+    world.recall_inode(7, ino);
+    world.confirm_invalidations();
+    world.run_for(3 * limits::FULL_WAIT_MAX);
+    assert_eq!(reported_recalls(&world), [7]);
+    world.nodes.iter_mut().for_each(|node| node.full = false);
+    world.run_for(3 * limits::FULL_WAIT_MAX);
+    assert_eq!(reported_recalls(&world), [0; 0]);
+}
+
 #[test]
 fn renewal_reports_recalls_waiting_for_commit() {
     let (mut world, ino) = World::with_file();
