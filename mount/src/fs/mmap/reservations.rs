@@ -525,7 +525,7 @@ mod tests {
             let range = ByteRange { offset: page * PAGE_BYTES, length: PAGE_BYTES };
             let mut state = RequestState { read: Some((InodeId(5), range)), ..Default::default() };
             let reply = Reply::Bytes(Bytes::from(vec![0; PAGE_BYTES as usize]));
-            space.hold_reply(now, page, &mut state, &reply, |_| true)
+            space.hold_reply(now, page, &mut state, &reply, |_| true, |_, _| true)
         };
         assert_eq!(read(&mut space, now, 1), Some(Hold::Probe));
         for count in 1..=PROBES_MAX {
@@ -554,7 +554,7 @@ mod tests {
             let mut state = RequestState::default();
             space.on_request(&mut state, &request, |_| true);
             let reply = Reply::Bytes(Bytes::from(vec![0; 2 * page as usize]));
-            let hold = space.hold_reply(now, token, &mut state, &reply, |_| true);
+            let hold = space.hold_reply(now, token, &mut state, &reply, |_| true, |_, _| true);
             assert_eq!(hold, Some(Hold::Reserve(2 * page)));
         };
         let granted = || Ok(dfs_client::Reply::Done);
