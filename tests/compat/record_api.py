@@ -5,9 +5,10 @@ In a checkout of the release, with Rust 1.95 (the JSON format is unstable):
 
     RUSTC_BOOTSTRAP=1 RUSTDOCFLAGS="-Zunstable-options -wjson --document-hidden-items" \\
         cargo doc --no-deps --lib --workspace
-    record_api.py target/doc/dfs*.json
+    record_api.py target/doc/dfs{,_cli,_client,_mount,_node,_proto,_runtime}.json
 
-The `internal` modules are not offered to users, and are left out.
+The `internal` modules are not offered to users, and are left out. So are the lines that the
+records in `api/` have already.
 
 cargo-semver-checks is no substitute: it ignores hidden items and re-exports across crates.
 """
@@ -28,6 +29,8 @@ public_paths: dict[str, str] = {
     "serde_core::de::DeserializeOwned": "serde::de::DeserializeOwned",
 }
 PRELUDE = {"Clone", "Copy", "Default", "Eq", "Option", "Ord", "Send", "String", "Sync", "Vec"}
+# Dependencies whose types appear in the API, and are exported from the root of their crate.
+DEPENDENCIES = {"bytes", "clap", "crossbeam_channel", "fuser", "libc", "mio", "serde"}
 IGNORED_TRAITS = {"StructuralPartialEq", "Drop", "TrivialClone"}
 
 
@@ -70,7 +73,7 @@ class Crate:
             name = public_paths[definition]
         elif crate in ("std", "core", "alloc"):
             name = parts[-1] if parts[-1] in PRELUDE else f"std::{parts[1]}::{parts[-1]}"
-        elif crate in ("bytes", "clap", "crossbeam_channel", "libc", "mio", "serde"):
+        elif crate in DEPENDENCIES:
             name = f"{crate}::{parts[-1]}"
         else:
             raise UnnameableError
@@ -124,6 +127,11 @@ class Crate:
 
     def check(self, generics: list[Json], inputs: list[str], body: str) -> str:
         """An unnamed function with these generics, and parameters a0, a1, ... of these types."""
+        head = self.head(generics, [f"a{n}: {text}" for n, text in enumerate(inputs)])
+        return f"const _: () = {{ fn f{head} {{ {body} }} }};"
+
+    def head(self, generics: list[Json], inputs: list[str], output: str = "") -> str:
+        """The part of a function between its name and its body."""
         params, clauses = [], []
         for param in (param for one in generics for param in named_params(one)):
             match param["kind"]:
@@ -136,9 +144,9 @@ class Crate:
         for clause in (c["bound_predicate"] for one in generics for c in one["where_predicates"]):
             clauses.append(f"{self.type(clause['type'])}: {self.bounds(clause['bounds'])}")
         head = f"<{', '.join(params)}>" if params else ""
-        head += f"({', '.join(f'a{n}: {text}' for n, text in enumerate(inputs))})"
+        head += f"({', '.join(inputs)}){output}"
         head += f" where {', '.join(clauses)}" if clauses else ""
-        return f"const _: () = {{ fn f{head} {{ {body} }} }};"
+        return head
 
     def value(self, path: str, item: Json, generics: list[Json]) -> str:
         """Uses a function or a constant."""
@@ -185,11 +193,36 @@ class Crate:
             values = ", ".join(f"{field['name']}: any()" for field in fields)
             yield self.check([generics], [], f"let _: {self.self_type} = {path} {{ {values} }};")
 
+    def exhaustive_match(self, path: str, item: Json) -> Iterator[str]:
+        """Matches an enum without a wildcard, unless its users already need one."""
+        inner = item["inner"]["enum"]
+        variants = [self.item(number) for number in inner["variants"]]
+        if "non_exhaustive" in item["attrs"] or any(map(is_hidden, variants)):
+            return
+        arms = "".join(f"{path}::{variant['name']} {{ .. }} => {{}} " for variant in variants)
+        yield self.check([inner["generics"]], [self.self_type], f"match a0 {{ {arms}}}")
+
+    def implementation(self, path: str, items: list[Json]) -> Iterator[str]:
+        """Implements a trait, which fails if it gains a required item or a signature changes."""
+        self.self_type = "Self"
+        body = ""
+        for item in items:
+            match item["inner"]:
+                case {"function": {"sig": sig, "generics": generics, "has_body": False}}:
+                    inputs = [f"{name}: {self.type(node)}" for name, node in sig["inputs"]]
+                    head = self.head([generics], inputs, f" -> {self.type(sig['output'])}")
+                    body += f"fn {item['name']}{head} {{ any() }} "
+                case {"assoc_type": _}:
+                    body += f"type {item['name']} = (); "
+        yield f"const _: () = {{ struct Own; impl {path} for Own {{ {body}}} }};"
+
     def data_type(self, path: str, inner: Json, owner: Json) -> Iterator[str]:
         params = ", ".join(param["name"] for param in named_params(inner["generics"]))
         self.self_type = own_type = f"{path}<{params}>" if params else path
         if "kind" in inner:
             yield from self.fields(path, inner["kind"], inner["generics"], owner)
+        else:
+            yield from self.exhaustive_match(path, owner)
         for variant in map(self.item, inner.get("variants", [])):
             kind = variant["inner"]["variant"]["kind"]
             yield from self.fields(f"{path}::{variant['name']}", kind, inner["generics"], variant)
@@ -209,15 +242,19 @@ class Crate:
             yield f"const _: () = {{ fn f() where {path}: {' + '.join(sorted(traits))} {{}} }};"
 
     def lines(self) -> Iterator[str]:
+        described: set[int] = set()
         for path, number in self.exports:
             match self.item(number)["inner"]:
                 case {"function": _} | {"constant": _}:
                     yield self.value(path, self.item(number), [])
                 case {"struct": inner} | {"enum": inner}:
                     yield f"use {path} as _;"
-                    if public_paths[self.definition(number)] == path:
+                    # Another crate may re-export the type, but only this one describes it.
+                    if number not in described:
+                        described.add(number)
                         yield from self.data_type(path, inner, self.item(number))
                 case {"trait": {"items": items, "generics": {"params": []}}}:
+                    yield from self.implementation(path, [self.item(item) for item in items])
                     for item in map(self.item, items):
                         use = "=" if "function" in item["inner"] else ":"
                         body = f"let _ {use} T::{item['name']};"
@@ -231,6 +268,10 @@ def named_params(generics: Json) -> list[Json]:
     return [p for p in generics["params"] if not p["kind"].get("type", {}).get("is_synthetic")]
 
 
+def is_hidden(item: Json) -> bool:
+    return {"other": "#[doc(hidden)]"} in item["attrs"]
+
+
 def is_promised(impl: Json) -> bool:
     """Whether to check a trait implementation. Generic ones are not checked."""
     name = impl["trait"]["path"]
@@ -240,5 +281,9 @@ def is_promised(impl: Json) -> bool:
 
 
 if __name__ == "__main__":
+    records = Path(__file__).parent.glob("api/*.rs.in")
+    known = {line for record in records for line in record.read_text().splitlines()}
     for loaded in [Crate(json.loads(Path(file).read_text())) for file in sys.argv[1:]]:
-        print(*loaded.lines(), sep="\n")
+        for line in loaded.lines():
+            if line not in known:
+                print(line)
