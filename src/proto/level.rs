@@ -106,7 +106,8 @@ impl Level {
     ///   Clients describe themselves to the leader, which lists sessions and their locks.
     ///   Status reports count old mounts, and list the most contended paths.
     ///   A compressed chunk regains its saving once no preallocated slot refers to it.
-    pub const OWN: Level = Level(26);
+    /// - 27 (not released yet):
+    pub const OWN: Level = Level(27);
 
     /// Returns the level with this number, or [`Level::FIRST`] if the number is lower.
     pub const fn new(number: u16) -> Level {

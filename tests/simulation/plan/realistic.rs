@@ -10,8 +10,8 @@ use dfs_proto::random::Random;
 use super::{Fault, LEADER, Outage, PanicIn, Plan, Trigger};
 use crate::world::{Death, MILLISECOND, SECOND};
 
-/// The protocol levels of the releases, with the latest twice because most upgrades start there.
-const RELEASED_LEVELS: [u16; 5] = [12, 22, 24, 25, 25];
+/// The protocol levels of the releases.
+const RELEASED_LEVELS: [u16; 5] = [12, 22, 24, 25, 26];
 /// Levels of commits between releases, which must be upgradable too. Level 13 was never in use.
 const INTERMEDIATE_LEVELS: [u16; 9] = [14, 15, 16, 17, 18, 19, 20, 21, 23];
 /// Total memory of a prefilled cluster. Hashing more data would dominate the run time.
