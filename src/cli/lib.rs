@@ -21,6 +21,7 @@ use std::process::ExitCode;
 
 use clap::CommandFactory;
 use dfs_runtime::discovery::local_node;
+use dfs_runtime::internal::choose_from_here;
 
 use crate::args::{Cli, ClusterCommand, Command};
 #[doc(hidden)] // For tests/fuzz.
@@ -34,7 +35,7 @@ pub fn main() -> ExitCode {
     dfs_runtime::net::name_service::use_built_in_sources();
     dfs_runtime::man_pages::write_if_asked(Cli::command); // Handles `--manuals`.
     // Exits with 2 on a usage error, and with 0 after `--help`.
-    let mut cli: Cli = args::parse(std::env::args_os()).unwrap_or_else(|error| error.exit());
+    let mut cli = Cli::from_process().unwrap_or_else(|error| error.exit());
     let result = find_cluster(&mut cli).and_then(|()| run(&cli));
     interrupt::raise_deferred_signal();
     match result {
@@ -55,11 +56,14 @@ fn find_cluster(Cli { global, command }: &mut Cli) -> Result<(), Failure> {
         commands::check_json(global, command.supports_json())?;
     }
     let nodes = global.named.concat();
-    let secret = global.secret_file.take();
+    let mut secret = global.secret_file.take();
+    if global.is_secret_inherited {
+        secret = secret.and_then(|file| commands::job::environment::secret_for(&nodes, file));
+    }
     let secret = secret.filter(|_| !global.insecure);
     (global.nodes, global.secret_file) = match command {
         Command::Local(command) if !command.contacts_cluster() => local_node::find(nodes, secret),
-        _ => local_node::choose(nodes, secret).map_err(Failure::new)?,
+        _ => choose_from_here(nodes, secret).map_err(Failure::new)?,
     };
     global.secret_file.take_if(|_| global.insecure);
     Ok(())

@@ -24,6 +24,8 @@ mod version;
 /// Shared between the dfs programs. Not offered to users: it may change in any release.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::discovery::fuse_server::{resolve_parent, serves};
+    pub use crate::discovery::mounted::{CLUSTER_ATTRIBUTE, choose_from_here, cluster_of};
     pub use crate::discovery::published::published_by;
     pub use crate::discovery::running::may_be_running;
     pub use crate::monitor_key::{monitor_key, write_monitor_key};

@@ -685,6 +685,9 @@ impl Filesystem for FuseHandler {
     }
 
     fn getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
+        if super::cluster_attribute::has_name(name) {
+            return super::cluster_attribute::reply(reply, size);
+        }
         self.submit(
             req,
             FsRequest::Xattr { ino: inode(ino), name: bytes_of(name) },

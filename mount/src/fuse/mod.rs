@@ -6,6 +6,7 @@
 
 mod adapter;
 pub mod caller;
+pub(crate) mod cluster_attribute;
 pub mod convert;
 #[expect(unsafe_code, reason = "system calls")]
 pub(crate) mod descriptors;

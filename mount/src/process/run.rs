@@ -41,6 +41,7 @@ use crate::fs::Fs;
 use crate::fs::mmap::reservations::UsesMapping;
 use crate::fs::requests::Context;
 use crate::fs::translate::{HasPrivilege, KeepsSetgid, MayOpen, Options, ReadOnlyProbe};
+use crate::fuse::cluster_attribute;
 use crate::fuse::remote::Remote;
 use crate::fuse::server::{CallResult, Input, Server};
 use crate::fuse::signal_watch::SignalWatch;
@@ -499,7 +500,10 @@ impl MountProcess {
         let live = map.members.iter().filter(|member| map.is_live(member.id));
         let addresses = nodes.iter().chain(live.map(|member| &member.address));
         let addresses = Vec::from_iter(addresses.cloned());
-        let publish = |id| ClusterRecord::create(id, &addresses, args.secret_file.as_deref());
+        let publish = |id| {
+            cluster_attribute::set(id);
+            ClusterRecord::create(id, &addresses, args.secret_file.as_deref())
+        };
         let mut _record = publish(map.cluster);
         let mut has_saves = self.status()?.is_some_and(|report| next_cluster::has_saves(&report));
         if has_saves {

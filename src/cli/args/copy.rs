@@ -38,6 +38,9 @@ pub struct Options {
     /// copy, and only if it had no errors
     #[arg(long, requires = "recursive")]
     pub delete: bool,
+    /// With --delete: do not ask before deleting in the root. The command asks only on a terminal
+    #[arg(long, requires = "delete")]
+    pub yes: bool,
     /// With -r: only show what would be done
     #[arg(short = 'n', long, requires = "recursive")]
     pub dry_run: bool,

@@ -8,7 +8,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::{Arg, ArgAction, Args, Parser, Subcommand, ValueHint};
+use clap::parser::ValueSource;
+use clap::{Arg, ArgAction, Args, CommandFactory, FromArgMatches, Parser, Subcommand, ValueHint};
 use dfs_proto::types::{Address, ChunkHash};
 use dfs_proto::wire::access::Access;
 use dfs_runtime::options::{self, LogFormat};
@@ -75,7 +76,8 @@ interrupted, it cleans up on all hosts. To stop the cluster, run `dfs down DIR` 
 const RUN_HELP: &str = "\
 The command runs on this machine, where DIR is also mounted, and `dfs run` exits with its exit \
 code. Everything in DIR is discarded afterwards, so the command must copy its results elsewhere, \
-unless you give --save. If that save fails, the cluster keeps running and the exit code is 1.";
+unless you give --save. If that save fails, the cluster keeps running and the exit code is 1. The \
+command gets the job's cluster in DFS_NODES and DFS_SECRET_FILE.";
 
 const SHELL_HELP: &str = "\
 Type commands without the leading `dfs`; `cd` and `pwd` are also available. Quoting works as in \
@@ -98,9 +100,10 @@ pub struct Cli {
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Global options")]
 pub struct Global {
-    /// Seed nodes; the other nodes are discovered from them [default: the node your account runs,
-    /// the node in /etc/dfs/node.conf, or 127.0.0.1:7400. If none of these is running: another
-    /// cluster that runs or is mounted on this machine, preferring yours to root's]
+    /// Seed nodes; the other nodes are discovered from them [default: the cluster of the mount that
+    /// holds the current directory. Outside a mount: the node your account runs, the node in
+    /// /etc/dfs/node.conf, or 127.0.0.1:7400. If none of these is running: another cluster that
+    /// runs or is mounted on this machine, preferring yours to root's]
     #[arg(long = "nodes", global = true, value_name = "ADDR,...", env = "DFS_NODES",
         value_parser = options::parse_addresses)]
     pub named: Vec<Vec<Address>>,
@@ -136,6 +139,24 @@ pub struct Global {
     /// Connect without a secret, even if one is configured
     #[arg(long, global = true)]
     pub insecure: bool,
+    /// Whether `named` comes from the environment.
+    #[arg(skip)]
+    pub are_nodes_inherited: bool,
+    /// Whether `secret_file` comes from the environment.
+    #[arg(skip)]
+    pub is_secret_inherited: bool,
+}
+
+impl Cli {
+    /// Parses this process's arguments.
+    pub fn from_process() -> Result<Cli, clap::Error> {
+        let mut matches = get_matches(Cli::command(), std::env::args_os().collect())?;
+        let inherited = ["named", "secret_file"]
+            .map(|id| matches.value_source(id) == Some(ValueSource::EnvVariable));
+        let mut cli = Cli::from_arg_matches_mut(&mut matches)?;
+        [cli.global.are_nodes_inherited, cli.global.is_secret_inherited] = inherited;
+        Ok(cli)
+    }
 }
 
 /// The subcommand.
@@ -598,8 +619,6 @@ impl LocalCommand {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
-
     use super::*;
 
     fn parse(line: &str) -> Result<Cli, clap::Error> {

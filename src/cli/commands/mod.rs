@@ -65,7 +65,12 @@ pub fn run(global: &Global, command: &ClusterCommand) -> Result<(), Failure> {
         Store::open_in_background(global)?
     };
     if let Some(here) = mounts::WorkingDirectory::current() {
+        if global.are_nodes_inherited {
+            operands::refuse_other_cluster(&store, &here, command)?;
+        }
         operands::refuse_ambiguous(&store, &here, command)?;
+    } else {
+        operands::refuse_local_paths(&store, command, Path::is_relative)?;
     }
     run_in_session(global, &store, &TreePath::root(), command)
 }
@@ -79,6 +84,8 @@ pub fn run_in_session(
 ) -> Result<(), Failure> {
     check_json(global, command.supports_json())?;
     operands::refuse_implied_root(cwd, command)?;
+    operands::refuse_local_paths(store, command, Path::is_absolute)?;
+    operands::confirm_emptying_root(store, cwd, command)?;
     dispatch(global, store, cwd, command)
         .map_err(|failure| name_shortage(store, cwd, command, failure))
 }
@@ -166,12 +173,7 @@ fn dispatch(
             };
             created.map_err(|failure| shortage::name_limit(store, failure, path, || 1))
         }),
-        ClusterCommand::Rm { recursive, force, yes, paths } => {
-            let is_root =
-                |path: &OsString| cwd.resolve(path).is_ok_and(|path| path.name().is_none());
-            if *recursive && !yes && paths.iter().any(is_root) {
-                rm::confirm_emptying_root(store)?;
-            }
+        ClusterCommand::Rm { recursive, force, paths, .. } => {
             each(paths, &|path| remove(store, path, *recursive, *force))
         }
         ClusterCommand::Fork { src, dst } => {

@@ -2,17 +2,23 @@
 //!
 //! Outside `dfs shell`, a relative path starts at the cluster's root. An unset shell variable or a
 //! `.` would therefore select the whole cluster, and a name typed inside a mount would select
-//! another file than it does for `ls`.
+//! another file than it does for `ls`. So would a path through a mount point, as from `$PWD` or tab
+//! completion.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use dfs_proto::status::Status;
+use dfs_runtime::internal::cluster_of;
+use dfs_runtime::mountinfo::{self, MountEntry};
 
+use super::copy::destination::selects_contents;
 use crate::args::ClusterCommand;
 use crate::failure::Failure;
-use crate::host::mounts::{Destination, WorkingDirectory};
+use crate::host::mounts::{Destination, MountedPath, WorkingDirectory, path_in_cluster};
+use crate::output::warn;
+use crate::prompt::confirm;
 use crate::store::{Store, TreePath};
 
 /// What a command does with a path.
@@ -110,9 +116,6 @@ pub fn refuse_ambiguous(
     here: &WorkingDirectory,
     command: &ClusterCommand,
 ) -> Result<(), Failure> {
-    let may_exist = |path: &TreePath| {
-        !matches!(store.lookup(path), Err(Status::NotFound | Status::NotDirectory))
-    };
     for (text, role) in operands(command) {
         let from_root = TreePath::root().resolve(text)?.absolute();
         if text.is_empty() || is_absolute(text) {
@@ -122,7 +125,10 @@ pub fn refuse_ambiguous(
             Destination::Cluster(path) => {
                 let path = TreePath::root().resolve(path.as_os_str())?.absolute();
                 let is_ambiguous = path != from_root
-                    && role.makes_sense(|| may_exist(&path), || may_exist(&path.parent()));
+                    && role.makes_sense(
+                        || may_exist(store, &path),
+                        || may_exist(store, &path.parent()),
+                    );
                 is_ambiguous.then(|| {
                     format!("write {} to start at the current directory, or", path.display())
                 })
@@ -141,6 +147,129 @@ pub fn refuse_ambiguous(
         }
     }
     Ok(())
+}
+
+fn may_exist(store: &Store, path: &TreePath) -> bool {
+    !matches!(store.lookup(path), Err(Status::NotFound | Status::NotDirectory))
+}
+
+fn serves_other_cluster(store: &Store, mount: &MountEntry) -> Result<bool, Failure> {
+    let own = store.map()?.cluster;
+    Ok(cluster_of(mount).ok().flatten().is_some_and(|cluster| cluster != own))
+}
+
+/// Whether the command would change or delete a file, and `text` also names a local one.
+fn has_local_namesake(text: &OsStr, role: Role) -> bool {
+    matches!(role, Role::Change | Role::Delete) && Path::new(text).symlink_metadata().is_ok()
+}
+
+/// Refuses the name of a file in the current directory, if `DFS_NODES` selects another cluster.
+pub fn refuse_other_cluster(
+    store: &Store,
+    here: &WorkingDirectory,
+    command: &ClusterCommand,
+) -> Result<(), Failure> {
+    for (text, role) in operands(command) {
+        if !is_absolute(text)
+            && has_local_namesake(text, role)
+            && serves_other_cluster(store, here.mount())?
+        {
+            return Err(Failure::new(format!(
+                "{}: this file is in another cluster than the one in DFS_NODES; unset that \
+                 variable, or write an absolute path to use its cluster",
+                text.display()
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Refuses to change a path that is a local path into a mount. Checks only the selected paths.
+///
+/// A cluster that is mounted at `/data` may also have a directory `/data`. A path below that gets
+/// only a warning, unless it would hit a file's namesake.
+pub fn refuse_local_paths(
+    store: &Store,
+    command: &ClusterCommand,
+    is_selected: fn(&Path) -> bool,
+) -> Result<(), Failure> {
+    let mut operands = operands(command);
+    operands.retain(|(text, role)| {
+        *role != Role::Read && is_selected(Path::new(text)) && !text.as_bytes().starts_with(b"/./")
+    });
+    // A restore accepts only the paths in its save.
+    if operands.is_empty() || matches!(command, ClusterCommand::Restore { .. }) {
+        return Ok(());
+    }
+    let mounts = mountinfo::read().unwrap_or_default();
+    if !mounts.iter().any(|mount| mount.is_dfs() && mount.point != Path::new("/")) {
+        return Ok(());
+    }
+    let parse = |path: &Path| TreePath::root().resolve(path.as_os_str()).map(|it| it.absolute());
+    for (text, role) in operands {
+        let Some(local) = MountedPath::find(&mounts, Path::new(text)) else { continue };
+        let literal = parse(Path::new(text))?;
+        let meant = parse(&local.in_cluster)?;
+        let advice = if serves_other_cluster(store, &local.mount)? {
+            "which belongs to another cluster; write".to_string()
+        } else if meant != literal {
+            format!(
+                "but dfs takes paths in the cluster; write {} for that file, or",
+                meant.display()
+            )
+        } else {
+            continue;
+        };
+        let message = format!(
+            "{}: this leads into the mount at {}, {advice} /.{} to take the path literally",
+            text.display(),
+            local.mount.point.display(),
+            literal.display()
+        );
+        if !may_exist(store, &parse(&local.entrance)?) || has_local_namesake(text, role) {
+            return Err(Failure::new(message));
+        }
+        warn(message + ", as this command does");
+    }
+    Ok(())
+}
+
+/// On a terminal, fails unless the user agrees to a command that can delete everything in a root.
+pub fn confirm_emptying_root(
+    store: &Store,
+    cwd: &TreePath,
+    command: &ClusterCommand,
+) -> Result<(), Failure> {
+    use ClusterCommand::{Get, Put, Rm};
+    let is_root = |path: &OsString| cwd.resolve(path).is_ok_and(|path| path.name().is_none());
+    let doomed = match command {
+        Rm { recursive: true, yes: false, paths, .. } if paths.iter().any(is_root) => {
+            format!("and snapshots of cluster {}", store.map()?.cluster)
+        }
+        Put { options, .. } | Get { options, .. }
+            if !options.delete || options.dry_run || options.yes =>
+        {
+            return Ok(());
+        }
+        Put { src, path, .. }
+            if is_root(path) && src.iter().any(|source| selects_contents(source.as_os_str())) =>
+        {
+            format!("of cluster {} that the source lacks", store.map()?.cluster)
+        }
+        Get { path, dst, .. } if selects_contents(path) && is_local_root(dst) => {
+            format!("in {} that the source lacks", dst.display())
+        }
+        _ => return Ok(()),
+    };
+    let is_confirmed = confirm(&format!("This removes all files {doomed}."))?;
+    if is_confirmed { Ok(()) } else { Err(Failure::new("nothing was removed")) }
+}
+
+/// Whether a local directory is the root of this machine, or of a mounted cluster.
+fn is_local_root(directory: &Path) -> bool {
+    let Ok(real) = directory.canonicalize() else { return false };
+    let real = real.to_string_lossy();
+    real == "/" || path_in_cluster(&real).is_some_and(|(_, path)| path == "/")
 }
 
 #[cfg(test)]

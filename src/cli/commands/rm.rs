@@ -8,16 +8,7 @@ use dfs_proto::wire::namespace::{Query, QueryReply};
 
 use crate::failure::Failure;
 use crate::interrupt;
-use crate::prompt::confirm;
 use crate::store::{Store, TreePath, subtrees};
-
-/// On a terminal, fails unless the user agrees.
-pub fn confirm_emptying_root(store: &Store) -> Result<(), Failure> {
-    let cluster = store.map()?.cluster;
-    let is_confirmed =
-        confirm(&format!("This removes all files and snapshots of cluster {cluster}."))?;
-    if is_confirmed { Ok(()) } else { Err(Failure::new("nothing was removed")) }
-}
 
 /// Removes a file or directory.
 pub fn remove(store: &Store, path: &TreePath, recursive: bool) -> Result<(), Failure> {

@@ -10,10 +10,9 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use dfs_proto::types::ClusterId;
-use dfs_runtime::internal::published_by;
+use dfs_runtime::internal::{published_by, serves};
 use dfs_runtime::mountinfo::{self, MountEntry};
 
-use super::unmount::serves;
 use crate::failure::Failure;
 use crate::host::process::{pids, program_name};
 use crate::store::Store;

@@ -3,13 +3,12 @@
 //! Plain `umount` can return before the final flush, because FUSE has no hook for it. The outcome
 //! of the flush is only known once the process has exited.
 
-use std::ffi::OsStr;
 use std::fs;
-use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use dfs_runtime::internal::{resolve_parent, serves};
 use dfs_runtime::mountinfo::{self, MountEntry};
 use dfs_runtime::timeout::Timeout;
 use nix::errno::Errno;
@@ -21,7 +20,6 @@ use crate::host::process::{pids, program_name, start_time, user_of};
 /// The `/proc/PID/fd` link target of the memfd in which a mount process records why data may have
 /// been lost. The file is empty if everything was flushed.
 const FLUSH_RECORD: &str = "/memfd:dfs-unflushed (deleted)";
-const FUSE_DEVICE: &str = "/dev/fuse";
 /// How often to check whether the process has exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -95,16 +93,6 @@ fn is_bind_mounted(mounted: &MountEntry) -> bool {
     mountinfo::read().is_ok_and(|mounts| mounts.iter().filter(same).count() > 1)
 }
 
-/// Returns the absolute path of the directory. Resolves only its parent.
-fn resolve_parent(directory: &Path) -> Option<PathBuf> {
-    let name = directory.file_name()?;
-    let parent = directory
-        .parent()
-        .filter(|parent| !parent.as_os_str().is_empty())
-        .unwrap_or(Path::new("."));
-    Some(fs::canonicalize(parent).ok()?.join(name))
-}
-
 /// Whether this is a dfs mount. Mount options can override the type and source, so the server's
 /// process name is checked too.
 fn is_dfs_mount(mounted: &MountEntry, servers: &[Server]) -> bool {
@@ -133,53 +121,6 @@ fn servers(mounted: &MountEntry) -> Vec<Server> {
 /// make us wait indefinitely.
 fn may_serve(user: Option<u32>, mounted: &MountEntry) -> bool {
     mounted.user().is_none_or(|owner| user.is_some_and(|user| user == owner || user == 0))
-}
-
-/// Whether the process has the mount's FUSE connection open.
-pub(super) fn serves(pid: u32, mounted: &MountEntry) -> bool {
-    let Ok(descriptors) = fs::read_dir(format!("/proc/{pid}/fd")) else { return false };
-    let open = descriptors.flatten().filter_map(|entry| {
-        Some((entry.file_name().into_string().ok()?, fs::read_link(entry.path()).ok()?))
-    });
-    let open: Vec<(String, PathBuf)> = open.collect();
-    // `dfs-mount` holds its connection's fusectl `abort` file open, and the kernel deletes that
-    // file on unmount. Skip a process whose file is deleted: it served an earlier mount, whose
-    // connection ID may have been reused for this one.
-    let is_unmounted = open.iter().any(|(_, file)| file.ends_with("abort (deleted)"));
-    if is_unmounted || !open.iter().any(|(_, file)| file == Path::new(FUSE_DEVICE)) {
-        return false;
-    }
-    let number = |(descriptor, file): &(String, PathBuf)| connection_id(pid, descriptor, file);
-    let connections: Vec<u32> = open.iter().filter_map(number).collect();
-    if connections.is_empty() {
-        return has_path_argument(pid, &mounted.point);
-    }
-    connections.contains(&mounted.minor)
-}
-
-/// Returns the ID of the FUSE connection that an open file belongs to, if it can be determined.
-fn connection_id(pid: u32, descriptor: &str, file: &Path) -> Option<u32> {
-    // `dfs-mount` holds its connection's fusectl file open, such as `/42/abort`.
-    if file.ends_with("abort") {
-        return file.parent()?.file_name()?.to_str()?.parse().ok();
-    }
-    if file != Path::new(FUSE_DEVICE) {
-        return None;
-    }
-    // Only newer kernels include the connection ID in fdinfo.
-    let text = fs::read_to_string(format!("/proc/{pid}/fdinfo/{descriptor}")).ok()?;
-    text.lines().find_map(|line| line.strip_prefix("fuse_connection:"))?.trim().parse().ok()
-}
-
-/// Whether any of the process's arguments resolves to the mount point.
-fn has_path_argument(pid: u32, point: &Path) -> bool {
-    let Ok(line) = fs::read(format!("/proc/{pid}/cmdline")) else { return false };
-    let Ok(directory) = fs::read_link(format!("/proc/{pid}/cwd")) else { return false };
-    line.split(|&byte| byte == 0).filter(|word| !word.is_empty()).any(|word| {
-        let named = directory.join(OsStr::from_bytes(word));
-        resolve_parent(&named).is_some_and(|named| named == point)
-            || fs::canonicalize(&named).is_ok_and(|named| named == point)
-    })
 }
 
 /// Opens the server's [`FLUSH_RECORD`]. Returns `None` if the server has no such file or access is

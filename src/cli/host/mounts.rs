@@ -1,9 +1,12 @@
 //! Translates a local path inside a dfs mount to the corresponding path in the cluster.
 
-use std::fs;
 use std::path::{Component, Path, PathBuf};
+use std::{env, fs};
 
 use dfs_runtime::mountinfo::{self, MountEntry};
+
+/// How many symbolic links Linux follows in one path.
+const LINKS_MAX: u32 = 40;
 
 /// If the local `path` is inside a dfs mount, returns its absolute form and the corresponding path
 /// in the cluster.
@@ -24,6 +27,56 @@ pub fn leads_into_cluster(path: &Path) -> bool {
         real = fs::canonicalize(&real).unwrap_or(real);
     }
     mountinfo::read().is_ok_and(|mounts| inside(&mounts, &real).is_some())
+}
+
+/// A local path that leads into a dfs mount.
+pub struct MountedPath {
+    pub mount: MountEntry,
+    /// The leading components, as they were written, that reach the mount.
+    pub entrance: PathBuf,
+    /// The corresponding path in the mount's cluster.
+    pub in_cluster: PathBuf,
+}
+
+impl MountedPath {
+    /// Follows symbolic links on the way to the mount, but makes no call to the mount itself, which
+    /// may hang.
+    pub fn find(mounts: &[MountEntry], path: &Path) -> Option<MountedPath> {
+        let mut real = if path.is_absolute() { PathBuf::new() } else { env::current_dir().ok()? };
+        let mut entrance = PathBuf::new();
+        let mut parts = path.components();
+        let mut links_left = LINKS_MAX;
+        while inside(mounts, &real).is_none() {
+            let part = parts.next()?;
+            entrance.push(part);
+            descend(mounts, &mut real, part, &mut links_left)?;
+        }
+        real.extend(parts);
+        let mount = mountinfo::containing(mounts, &real)?.clone();
+        Some(MountedPath { mount, entrance, in_cluster: inside(mounts, &real)? })
+    }
+}
+
+/// Appends `part` to `real`, and resolves it if it is a symbolic link outside dfs.
+fn descend(
+    mounts: &[MountEntry],
+    real: &mut PathBuf,
+    part: Component,
+    links_left: &mut u32,
+) -> Option<()> {
+    match part {
+        Component::ParentDir => _ = real.pop(),
+        Component::CurDir => {}
+        part => real.push(part),
+    }
+    if inside(mounts, real).is_none()
+        && let Ok(target) = fs::read_link(&real)
+    {
+        *links_left = links_left.checked_sub(1)?;
+        real.pop();
+        target.components().try_for_each(|part| descend(mounts, real, part, links_left))?;
+    }
+    Some(())
 }
 
 /// A working directory inside a dfs mount.
@@ -48,6 +101,10 @@ impl WorkingDirectory {
         let path = fs::read_link("/proc/self/cwd").ok()?;
         let mounts = mountinfo::read().ok()?;
         inside(&mounts, &path).is_some().then_some(WorkingDirectory { mounts, path })
+    }
+
+    pub fn mount(&self) -> &MountEntry {
+        mountinfo::containing(&self.mounts, &self.path).expect("checked by `current`")
     }
 
     /// Resolves a relative path as other programs do, except that it follows no symbolic links. At

@@ -27,6 +27,11 @@ pub fn print_text(text: &[u8]) -> Result<(), Failure> {
     print(String::from_utf8_lossy(text).replace(is_unsafe, "?").as_bytes())
 }
 
+/// Prints a warning to stderr, in the format of a failure.
+pub fn warn(line: String) {
+    Failure::new(format!("warning: {line}")).report();
+}
+
 /// Prints a result as JSON if `json` is set, and as text otherwise.
 pub fn print_either<T: AsRef<[u8]>>(
     json: bool,

@@ -96,10 +96,7 @@ impl LocalClusters {
     pub(super) fn find() -> LocalClusters {
         let mut found =
             LocalClusters { is_node_starting: is_shell_spawning(), ..LocalClusters::default() };
-        let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
-        for process in
-            processes.map(|entry| entry.path()).filter(|process| is_own_dfs_process(process))
-        {
+        for process in own_dfs_processes() {
             let files = fs::read_dir(process.join("fd")).into_iter().flatten().flatten();
             let records: Vec<_> = files.filter_map(|file| read(&file.path())).collect();
             found.is_node_starting |= records.is_empty()
@@ -123,6 +120,12 @@ impl LocalClusters {
             .secrets
             .extend(Some(PathBuf::from(secret)).filter(|secret| secret.is_absolute()));
     }
+}
+
+/// The `/proc/PID` directories of the processes whose records are trusted.
+pub(super) fn own_dfs_processes() -> impl Iterator<Item = PathBuf> {
+    let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
+    processes.map(|entry| entry.path()).filter(|process| is_own_dfs_process(process))
 }
 
 /// Whether the `/proc/PID` directory belongs to a dfs process of the current user, in our network

@@ -26,7 +26,7 @@ const CONFIG_FILE: &str = "/etc/dfs/node.conf";
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The seed nodes and the path of the secret file.
-type Seeds = (Vec<Address>, Option<PathBuf>);
+pub(super) type Seeds = (Vec<Address>, Option<PathBuf>);
 
 /// Returns the seed nodes and the absolute path of the secret file. Uses the first of:
 ///
@@ -135,7 +135,7 @@ fn choose_cluster(
 
 /// Returns the clusters that root has mounted. Other users' mounts are not trusted, since they
 /// could point anywhere.
-fn mounted_by_root(table: &[MountEntry]) -> Vec<LocalCluster> {
+pub(super) fn mounted_by_root(table: &[MountEntry]) -> Vec<LocalCluster> {
     let sources: BTreeSet<Vec<Address>> =
         root_owned_mounts(table).filter_map(|(_, nodes)| nodes).collect();
     let cluster = |nodes| LocalCluster { nodes, secrets: BTreeSet::new() };
@@ -170,6 +170,11 @@ pub fn find(nodes: Vec<Address>, secret: Option<PathBuf>) -> Seeds {
     if nodes == [private_socket::node()] {
         return (nodes, secret);
     }
+    with_installed_node(nodes, secret)
+}
+
+/// Applies the configuration of the system-wide node to the default addresses.
+pub(super) fn with_installed_node(nodes: Vec<Address>, secret: Option<PathBuf>) -> Seeds {
     let text = text::read_file(CONFIG_FILE).unwrap_or_default();
     // A user who cannot read the secret connects without it, and gets a clear error if the cluster
     // requires one.

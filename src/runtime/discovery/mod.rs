@@ -1,7 +1,9 @@
 //! Finds a cluster from the local machine when the user has not given its address.
 
 pub mod cluster_record;
+pub(crate) mod fuse_server;
 pub mod local_node;
+pub(crate) mod mounted;
 pub mod probe;
 pub(crate) mod published;
 pub(crate) mod running;

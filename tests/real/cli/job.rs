@@ -478,3 +478,20 @@ fn example_scripts_work() {
     assert!(lines.len() == 6 && work.join("results").exists(), "{lines:?}");
     hosts.assert_nothing_left();
 }
+
+#[test]
+fn commands_of_a_job_use_its_cluster_beside_a_standing_one() {
+    require!(Fuse, NetworkNamespaces, Fusermount, Ip, Procps, Sshd, UtilLinux);
+    let hosts = Hosts::start(1);
+    let standing = "dfs --nodes 127.0.0.1";
+    hosts.ok(0, "setsid -f dfs-node --listen 127.0.0.1 --memory 64MiB --replicas 1 &>/dev/null");
+    let create = format!("{standing} mkdir -p /build");
+    wait_until(TIMEOUT, "the node serves", || hosts.run(0, &create).status.success());
+    let script = format!(
+        "dfs mkdir /build /input; {standing} mkdir /results; \
+         cd /tmp/job; unset DFS_NODES DFS_SECRET_FILE; dfs rm -r build; ls"
+    );
+    let job = format!("dfs run --memory 64MiB --hosts a /tmp/job -- sh -ec '{script}'");
+    assert_eq!(hosts.ok(0, &job), "input");
+    assert_eq!(hosts.ok(0, &format!("{standing} ls")), "build\nresults");
+}

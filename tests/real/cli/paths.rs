@@ -1,10 +1,11 @@
-//! Paths that are probably mistakes: empty ones, `.` for the root, and relative ones in a mount.
+//! Commands act on the cluster and the path that the user means, or refuse.
 
 use std::fs;
 use std::io::Write;
 use std::path::Path;
+use std::process::Command;
 
-use dfs_test_support::{Cluster, CommandResult, Mount, command, require};
+use dfs_test_support::{Cluster, CommandResult, Mount, command, program, require};
 
 use super::fixtures::terminal;
 
@@ -88,4 +89,97 @@ fn relative_paths_with_two_meanings_are_refused_in_a_mount() {
     dfs_in(mount.path(), &cluster, &["rm", "-r", "build"]).ok();
     assert_eq!(cluster.dfs(&["ls"]).text(), "project\n");
     assert!(project.join("build").exists());
+}
+
+#[test]
+fn deleting_copies_into_a_root_need_the_same_confirmation() {
+    require!(Fuse);
+    let cluster = Cluster::start(1);
+    let mount = Mount::new(&cluster);
+    fs::create_dir_all(cluster.temp.path().join("out/new")).unwrap();
+    let download = format!("get /keep/. {}", mount.path().display());
+    for (line, typed, succeeds, is_emptied) in [
+        ("put out/. /", "n\n", false, false),
+        ("put out out/. //", "n\n", false, false),
+        (&download, "n\n", false, false),
+        ("put out /", "n\n", true, false),
+        ("put --dry-run out/. /", "n\n", true, false),
+        ("put out/. /", "y\n", true, true),
+        ("put --yes out/. /", "n\n", true, true),
+    ] {
+        cluster.dfs_ok(&["mkdir", "-p", "/keep/inner"]);
+        let (mut keys, program_end) = terminal();
+        keys.write_all(typed.as_bytes()).expect("a terminal");
+        let mut dfs = command("dfs");
+        dfs.args(["--nodes", &cluster.addresses()]).args(line.split(' ')).args(["-r", "--delete"]);
+        dfs.stdin(program_end.try_clone().expect("a descriptor")).stderr(program_end);
+        let output = dfs.current_dir(cluster.temp.path()).output().expect("dfs runs");
+        assert_eq!(output.status.success(), succeeds, "{line}");
+        assert_eq!(!mount.path().join("keep").exists(), is_emptied, "{line}");
+    }
+}
+
+#[test]
+fn local_paths_into_a_mount_are_not_taken_for_cluster_paths() {
+    require!(Fuse);
+    let cluster = Cluster::start(1);
+    let mount = Mount::new(&cluster);
+    let here = cluster.temp.path();
+    let dfs = |line: &str| dfs_in(here, &cluster, &Vec::from_iter(line.split(' ')));
+    fs::create_dir(mount.path().join("old")).unwrap();
+    std::os::unix::fs::symlink(mount.path(), here.join("link")).unwrap();
+    let point = mount.path().to_str().unwrap();
+    for prefix in [point, here.join("link").to_str().unwrap(), "link", "./link/"] {
+        for command in ["rm -rf", "mkdir -p", "put -r .", "put --tar -", "mv /old", "fork /old"] {
+            let error = dfs(&format!("{command} {prefix}/old")).failed();
+            assert!(error.contains("write /old for that file"), "{error}");
+        }
+    }
+    let script = format!("mkdir -p {point}/new\n");
+    assert_eq!(cluster.dfs_input(&["shell"], script.as_bytes()).code(), 1);
+    assert_eq!(dfs("ls").text(), "old\n");
+
+    // Now the cluster has a directory with the path of the mount point.
+    dfs(&format!("mkdir -p /.{point}/old")).ok();
+    let created = dfs(&format!("mkdir {point}/new"));
+    assert!(created.code() == 0 && created.stderr().contains("warning"), "{}", created.stderr());
+    dfs(&format!("rm -r {point}/old")).failed();
+    assert_eq!(dfs(&format!("ls {point}")).text(), "new\nold\n");
+}
+
+#[test]
+fn the_mount_of_the_working_directory_selects_the_cluster() {
+    require!(Fuse, UtilLinux);
+    let [meant, other] = [(); 2].map(|()| Cluster::start(1));
+    let mount = Mount::with(&[&meant.addresses()]);
+    let unlisted = Mount::new(&meant);
+    let remove = |mut dfs: Command, mount: &Mount| {
+        meant.dfs_ok(&["mkdir", "-p", "/build"]);
+        let output = dfs.args(["rm", "-r", "build"]).current_dir(mount.path()).output().unwrap();
+        assert_eq!(meant.dfs_ok(&["ls"]).is_empty(), output.status.success(), "{output:?}");
+        CommandResult { line: "rm -r build".into(), output }
+    };
+    other.dfs_ok(&["mkdir", "/build"]);
+    remove(command("dfs"), &mount).ok();
+    remove(command("dfs"), &unlisted).ok();
+
+    // Like another user's command, this one has no access to the records of the processes.
+    let isolated = || {
+        let mut unshare = Command::new("unshare");
+        unshare.arg("--mount").arg(program("dfs")).env_remove("DFS_NODES");
+        unshare
+    };
+    remove(isolated(), &mount).ok();
+    assert!(remove(isolated(), &unlisted).failed().contains("name a cluster with --nodes"));
+
+    let mut with_variable = command("dfs");
+    with_variable.env("DFS_NODES", other.addresses());
+    assert!(remove(with_variable, &mount).failed().contains("another cluster"));
+    let local = mount.path().join("build");
+    assert!(
+        other.dfs(&["rm", "-rf", local.to_str().unwrap()]).failed().contains("another cluster")
+    );
+    assert_eq!(dfs_in(mount.path(), &other, &["ls"]).text(), "build\n");
+    dfs_in(mount.path(), &other, &["rm", "-r", "build"]).ok();
+    assert!(local.exists() && other.dfs_ok(&["ls"]).is_empty());
 }

@@ -3,7 +3,7 @@
 //! is an archive.
 
 pub mod archive;
-mod destination;
+pub(super) mod destination;
 mod fetch;
 mod filter;
 pub mod get;

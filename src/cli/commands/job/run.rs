@@ -2,10 +2,11 @@
 
 use std::io;
 use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
 use std::process::{Command, ExitStatus};
 
 use super::parallel::print_status;
-use super::{down, save, up};
+use super::{down, environment, save, up};
 use crate::args::job::Run;
 use crate::failure::{Failure, error_text};
 use crate::interrupt;
@@ -17,7 +18,7 @@ const EXIT_NOT_EXECUTABLE: u8 = 126;
 /// Runs the user's command and propagates its exit code.
 pub fn run(options: &Run) -> Result<(), Failure> {
     let job = up::start(&options.up, true)?;
-    let code = match execute(options) {
+    let code = match execute(options, &job.directory) {
         Ok(status) => exit_code(status),
         Err(error) => {
             let shown = options.command[0].to_string_lossy();
@@ -37,8 +38,10 @@ pub fn run(options: &Run) -> Result<(), Failure> {
 }
 
 /// Runs the command, forwarding signals to it.
-fn execute(options: &Run) -> io::Result<ExitStatus> {
+fn execute(options: &Run, directory: &Path) -> io::Result<ExitStatus> {
     let mut command = Command::new(&options.command[0]);
+    environment::export(&mut command, directory)
+        .ok_or_else(|| io::Error::other("the job's state directory is missing"))?;
     let mut child = command.args(&options.command[1..]).spawn()?;
     let _forwarding = interrupt::forward_signals(child.id());
     child.wait()

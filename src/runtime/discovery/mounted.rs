@@ -1,0 +1,111 @@
+//! Finds the cluster behind a mount, so that a command typed in that mount acts on its files.
+
+use std::ffi::{CStr, CString};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::{fs, io, slice, thread};
+
+use dfs_proto::limits;
+use dfs_proto::types::{Address, ClusterId};
+
+use super::cluster_record::{LocalClusters, own_dfs_processes};
+use super::fuse_server::serves;
+use super::local_node::{self, Seeds};
+use super::probe;
+use super::published::published_by;
+use crate::mountinfo::{self, MountEntry};
+use crate::options::{DEFAULT_ADDRESS, error_text};
+use crate::secret::SecretFile;
+use crate::timeout::Timeout;
+
+/// The extended attribute in which a mount shows its cluster's ID. Linux checks no permissions for
+/// the `system` prefix, so reading it needs no attributes, and works while the cluster is down.
+pub const CLUSTER_ATTRIBUTE: &CStr = c"system.dfs.cluster";
+/// How often to greet nodes that do not answer in time.
+const PROBE_ROUNDS: usize = 3;
+
+/// Like [`local_node::choose`], but unless `nodes` names a cluster, the mount that holds the working
+/// directory decides. Fails rather than fall back to another cluster.
+pub fn choose_from_here(nodes: Vec<Address>, secret: Option<PathBuf>) -> Result<Seeds, String> {
+    let Some(mount) = nodes.is_empty().then(current_mount).flatten() else {
+        return local_node::choose(nodes, secret);
+    };
+    let refusal = |reason: &str| {
+        format!(
+            "the current directory is in the mount at {}, {reason}; name a cluster with --nodes \
+             and, if it has a secret, --secret-file, or leave the mount",
+            mount.point.display()
+        )
+    };
+    match cluster_of(&mount) {
+        Ok(Some(cluster)) => seeds_of(cluster, &mount, secret)
+            .ok_or_else(|| refusal("whose cluster is down, or has nodes or a key unknown to you")),
+        Ok(None) => local_node::choose(nodes, secret),
+        Err(error) => Err(refusal(&format!("which does not answer ({})", error_text(&error)))),
+    }
+}
+
+fn current_mount() -> Option<MountEntry> {
+    // Unlike getcwd(3), this also works in a directory that has been removed.
+    let path = fs::read_link("/proc/self/cwd").ok()?;
+    mountinfo::containing(&mountinfo::read().ok()?, &path).filter(|mount| mount.is_dfs()).cloned()
+}
+
+/// The cluster that a mount serves. `None` if its process is out of sight, and of a release without
+/// [`CLUSTER_ATTRIBUTE`].
+pub fn cluster_of(mount: &MountEntry) -> io::Result<Option<ClusterId>> {
+    // The record can be read even while the process is stopped.
+    let pids = own_dfs_processes().filter_map(|path| path.file_name()?.to_str()?.parse().ok());
+    if let Some((cluster, _)) = pids.filter(|pid| serves(*pid, mount)).find_map(published_by) {
+        return Ok(Some(cluster));
+    }
+    // A call to a stopped mount has no timeout.
+    let (sender, answer) = crossbeam_channel::bounded(1);
+    let point = mount.point.clone();
+    thread::Builder::new().spawn(move || sender.send(read_attribute(&point)))?;
+    match Timeout::new(limits::OP_TIMEOUT).receive(&answer).ok_or(io::ErrorKind::TimedOut)? {
+        Ok(text) => Ok(u128::from_str_radix(&text, 16).ok().map(ClusterId)),
+        Err(error) if matches!(error.raw_os_error(), Some(libc::ENODATA | libc::ENOTSUP)) => {
+            Ok(None)
+        }
+        Err(error) => Err(error),
+    }
+}
+
+#[expect(unsafe_code, reason = "a system call")]
+fn read_attribute(point: &Path) -> io::Result<String> {
+    let path = CString::new(point.as_os_str().as_bytes())?;
+    let mut value = [0u8; 32];
+    let name = CLUSTER_ATTRIBUTE.as_ptr();
+    // SAFETY: both strings end with NUL, and the length is that of the buffer.
+    let length =
+        unsafe { libc::getxattr(path.as_ptr(), name, value.as_mut_ptr().cast(), value.len()) };
+    let length = usize::try_from(length).map_err(|_| io::Error::last_os_error())?;
+    Ok(String::from_utf8_lossy(&value[..length]).into_owned())
+}
+
+/// Looks for the cluster in the places that [`local_node::choose`] trusts. The system-wide node goes
+/// first, because its secret may allow more than the key of the mount.
+fn seeds_of(cluster: ClusterId, mount: &MountEntry, secret: Option<PathBuf>) -> Option<Seeds> {
+    let secret = secret.map(|file| std::path::absolute(&file).unwrap_or(file));
+    let confirm = |(nodes, secret): Seeds| {
+        let key = secret.as_deref().and_then(|file| SecretFile::open(file).ok());
+        let answers = probe::clusters(&nodes, key).into_iter();
+        let members = answers.filter(|(_, found)| *found == cluster).map(|(node, _)| node);
+        Some((Vec::from_iter(members), secret)).filter(|(members, _)| !members.is_empty())
+    };
+    let installed = || {
+        let default = vec![DEFAULT_ADDRESS.parse().expect("a valid address")];
+        confirm(local_node::with_installed_node(default, secret.clone()))
+    };
+    let recorded = || {
+        let local = LocalClusters::find().clusters.remove(&cluster)?;
+        let secret = secret.clone().or_else(|| local.secret().cloned());
+        Some((local.nodes, secret))
+    };
+    let in_mount_table = || {
+        let nodes = local_node::mounted_by_root(slice::from_ref(mount)).pop()?.nodes;
+        confirm((nodes, secret.clone()))
+    };
+    (0..PROBE_ROUNDS).find_map(|_| installed().or_else(recorded).or_else(in_mount_table))
+}
