@@ -6,29 +6,18 @@ use dfs_proto::types::InodeId;
 
 use crate::fs::Fs;
 use crate::fs::handover::Predecessor;
-pub use crate::fs::kernel_cache::notifications::Visit;
+pub use crate::fs::kernel_cache::notifications::{KernelTask, Visit};
 use crate::fs::ledger::Ledger;
+pub use crate::fs::profile::KernelProfile;
 
-/// Declares that the kernel queues writebacks without waiting for them, and that the driver uses
-/// [`poll_queue_marker`].
-pub fn enable_queue_markers(fs: &mut Fs) {
-    fs.kernel_cache.enable_queue_markers();
+/// Enables every mechanism that this kernel needs. Must precede the first request.
+pub fn configure(fs: &mut Fs, kernel: KernelProfile) {
+    fs.configure(kernel);
 }
 
-/// Returns the ID of the next marker. The driver passes it to [`Fs::on_invalidated`] after all
-/// requests that are now in the kernel's queue.
-pub fn poll_queue_marker(fs: &mut Fs) -> Option<u64> {
-    fs.kernel_cache.poll_queue_marker()
-}
-
-/// Declares that the driver uses [`poll_visit`].
-pub fn enable_visits(fs: &mut Fs) {
-    fs.kernel_cache.visits.get_or_insert_default();
-}
-
-/// Returns the next visit, with an ID that the driver passes to [`Fs::on_invalidated`] afterward.
-pub fn poll_visit(fs: &mut Fs) -> Option<(u64, InodeId, Visit)> {
-    fs.kernel_cache.visits.as_mut()?.pop_front()
+/// Returns the next task, with an ID that the driver passes to [`Fs::on_invalidated`] afterward.
+pub fn poll_task(fs: &mut Fs) -> Option<(u64, KernelTask)> {
+    fs.kernel_cache.poll_task()
 }
 
 /// Reports the result of a successful [`Visit::Size`], before its completion.

@@ -25,12 +25,13 @@ use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
 use dfs_proto::wire::namespace::{Query, QueryReply};
 
+use super::call_owner::CallOwner;
 use super::grant_state::Grant;
 use super::kernel_cache::DrainScope;
 use super::mmap::barriers::{Blocked, Pending, parts_around};
 use super::request_state::Reread;
 use super::requests::Reply;
-use super::{Fs, GRANT_BITS, with_leases};
+use super::{Fs, with_leases};
 
 impl Fs {
     /// Completes a request that has acquired a lock in `locked`.
@@ -95,7 +96,11 @@ impl Fs {
         {
             grant.unknown.insert(ino);
             grant.queries += 1;
-            self.core.submit(now, GRANT_BITS | token, Call::Query(Query::Attributes { ino }));
+            self.core.submit(
+                now,
+                CallOwner::Grant { request: token }.token(),
+                Call::Query(Query::Attributes { ino }),
+            );
         }
         self.refresh_for_grant(now, token);
     }

@@ -11,6 +11,7 @@
 //!   data.
 //! - The `ledger` lets another process take over the mount; see `handover`.
 
+mod call_owner;
 mod failed_writes;
 mod grant_state;
 mod grants;
@@ -20,19 +21,21 @@ pub(crate) mod ledger;
 mod max_replicas;
 pub mod mmap;
 mod ordering;
+pub(crate) mod profile;
 pub(crate) mod recorder;
 mod rename_race;
 pub(crate) mod request_state;
 pub mod requests;
+mod routing;
 pub mod translate;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use dfs_client::internal::{
     Environment, announce_preallocated_write, data_lifetime, files_with_lost_data,
-    is_page_unwritten, request_write_delegation, set_environment, submit_with_next, surviving_data,
+    is_page_unwritten, request_write_delegation, set_environment,
 };
-use dfs_client::{Call, Invalidation, Job, JobResult};
+use dfs_client::{Call, Job, JobResult};
 use dfs_proto::internal::IdMap;
 use dfs_proto::limits;
 use dfs_proto::link::{LinkAction, LinkEvent, LinkId};
@@ -40,20 +43,21 @@ use dfs_proto::random::Random;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{ClusterId, FileKind, InodeId, Name, ROOT, SessionId};
-use dfs_proto::wire::namespace::{AllocateMode, LockWait, OpReply, Query, QueryReply, WriteAt};
+use dfs_proto::wire::namespace::{AllocateMode, Query, WriteAt};
 
-use crate::fs::kernel_cache::{CacheOutput, DrainScope, KernelCache, Leases, SizeExtension};
+use crate::fs::kernel_cache::{DrainScope, KernelCache, Leases, SizeExtension};
 use crate::fs::mmap::reservations::{Hold, MappedSpace, SpaceOutcome};
 use crate::fs::mmap::shadow_pages::ShadowPages;
 use crate::fs::request_state::{PageChange, RequestState, RequestStates, Reread};
 use crate::fs::requests::{
     CachePolicy, Context, KernelInvalidation, Listing, Reply, Request, Token, WriteKind,
 };
-use crate::fs::translate::{Effect, Options, ReadOnlyProbe, Translator, Writeback};
+use crate::fs::translate::{Options, ReadOnlyProbe, Translator, Writeback};
+use call_owner::CallOwner;
 use failed_writes::FailedWrites;
 use grant_state::Grants;
 use mmap::barriers::{Barriers, Blocked, Pending};
-use mmap::block_counts::cover_stores;
+use profile::KernelProfile;
 use recorder::Recorder;
 use rename_race::{Remedy, RenameRaces};
 
@@ -72,19 +76,6 @@ pub enum FsOutput {
     /// Log a client event.
     Event(dfs_client::Event),
 }
-
-/// Token bit for calls that the mount process submits on its own behalf.
-const INTERNAL_CALL_BIT: u64 = 1 << 63;
-
-/// The token of all queries for [`KernelCache::inode_to_probe`].
-const PROBE_TOKEN: u64 = 1 << 62;
-
-/// Token bit for calls that reserve space for mmap writes. The remaining bits identify the request
-/// whose reply is waiting.
-const RESERVATION_BIT: u64 = 1 << 61;
-
-/// Token bits for the queries that precede a lock grant. The remaining bits identify the request.
-const GRANT_BITS: u64 = PROBE_TOKEN | RESERVATION_BIT;
 
 /// Size of each session's range of link (connection) IDs. The driver sees the client's link IDs
 /// offset by `sessions_lost` times this value.
@@ -210,7 +201,7 @@ impl Fs {
         }) {
             // `KernelCache` needs the data version before the request starts. The client holds a
             // delegation, so this query is served from its cache.
-            self.core.submit(now, PROBE_TOKEN, Call::Query(Query::Attributes { ino }));
+            self.call(now, CallOwner::Probe, Call::Query(Query::Attributes { ino }));
             self.drain(now);
         }
         let directory = match &request {
@@ -340,7 +331,10 @@ impl Fs {
         self.kernel_cache.enable_size_extensions();
     }
 
-    pub(crate) fn detect_rename_races(&mut self) {
+    /// Enables every mechanism that this kernel needs.
+    pub(crate) fn configure(&mut self, kernel: KernelProfile) {
+        self.kernel_cache.configure(kernel);
+        self.set_keeps_invalid_names(kernel.keeps_invalid_names);
         self.rename_races.get_or_insert_default();
     }
 
@@ -359,14 +353,10 @@ impl Fs {
     /// Submits a call on behalf of the mount process. `Call::Flush` is treated as the session's
     /// final flush, because the process requests a flush only when it is about to exit.
     pub fn submit(&mut self, now: Time, token: u64, call: Call) {
-        assert!(
-            token & (INTERNAL_CALL_BIT | PROBE_TOKEN | RESERVATION_BIT) == 0,
-            "the upper bits of the token are reserved"
-        );
         if matches!(call, Call::Flush) {
             self.core.prepare_final_flush(now);
         }
-        self.core.submit(now, INTERNAL_CALL_BIT | token, call);
+        self.call(now, CallOwner::Process { token }, call);
         self.drain(now);
     }
 
@@ -528,198 +518,6 @@ impl Fs {
         self.check_ledger();
     }
 
-    /// Routes outputs between the client, the translator and the kernel cache until all are idle.
-    fn drain(&mut self, now: Time) {
-        loop {
-            while let Some(effect) = self.translator.poll_effect() {
-                match effect {
-                    Effect::Call { id, call } => {
-                        if is_retryable(&call) {
-                            self.retryable_calls.insert(id, call.clone());
-                        }
-                        self.pass_on_space(now, id, &call);
-                        match self.translator.is_write_next() {
-                            true => submit_with_next(&mut self.core, now, id, call),
-                            false => self.core.submit(now, id, call),
-                        }
-                    }
-                    Effect::Written { token, offset, attributes } => {
-                        with_leases(&self.core, now, |leases| {
-                            self.kernel_cache.on_written(now, token, offset, &attributes, leases)
-                        });
-                    }
-                    Effect::SetIdCleared { ino } => self.kernel_cache.on_set_id_cleared(now, ino),
-                    Effect::Reply { token, reply } => self.finish_request(now, token, reply),
-                    Effect::Interrupt { id } => self.core.interrupt(now, id),
-                }
-            }
-            let mut idle = true;
-            let mut lost = false;
-            let core = &self.core;
-            if let Some(ino) =
-                self.shadow_pages.take_obsolete(|ino| core.has_exclusive_write(now, ino))
-            {
-                let id = self.barriers.next_id();
-                self.kernel_cache.write_back(now, id, ino, self.config.op_timeout);
-                idle = false;
-            }
-            while let Some((ino, page)) = self.shadow_pages.take_zeroed() {
-                self.kernel_cache.mark_stale(now, ino, page);
-            }
-            while let Some(output) = self.kernel_cache.poll() {
-                match output {
-                    CacheOutput::Reply { token: id, reply, .. } if Barriers::is_barrier(id) => {
-                        if let Some(Blocked::Grant { token }) = self.barriers.take(id) {
-                            let error = (reply != Reply::Done).then_some(Status::TimedOut);
-                            self.end_grant(now, token, error);
-                        }
-                    }
-                    CacheOutput::Reply { token, mut reply, mut policy } => {
-                        cover_stores(&mut reply, &mut policy, |file| {
-                            self.shadow_pages.is_mappable(file.ino)
-                                && self.kernel_cache.had_pages(file.ino)
-                                && !self.shadow_pages.is_emptied(file.ino, file.size)
-                        });
-                        if let Some(races) = &mut self.rename_races {
-                            races.on_sent(now, token, &reply, &mut policy);
-                        }
-                        self.recorder.iter_mut().for_each(|it| it.on_reply(now, token, &reply));
-                        self.outputs.push_back(FsOutput::Reply { token, reply, policy });
-                        if self.after_reply.contains_key(&token) {
-                            idle = false;
-                            self.start_followers(now, token);
-                        }
-                    }
-                    CacheOutput::Invalidate { id, invalidation } => {
-                        self.outputs.push_back(FsOutput::Invalidate { id, invalidation })
-                    }
-                    CacheOutput::RecallDone { id } => {
-                        idle = false;
-                        self.rename_races.iter_mut().for_each(|races| races.on_recall_done(id));
-                        match self.barriers.take(id) {
-                            Some(blocked) => self.resume(now, blocked),
-                            // Nothing waits for this writeback: either `take_obsolete` triggered
-                            // it, or its barrier timed out or ended with the session.
-                            None if Barriers::is_barrier(id) => {}
-                            None => self.core.on_invalidated(now, id),
-                        }
-                    }
-                }
-            }
-            while let Some(output) = self.core.poll_output() {
-                idle = false;
-                match output {
-                    dfs_client::Output::Link(action) => self.on_link_action(action),
-                    dfs_client::Output::Invalidate { id, what } => {
-                        let what = match what {
-                            Invalidation::Name { directory, .. }
-                                if self.has_dentry_invalidation_bug =>
-                            {
-                                Invalidation::Names { directory }
-                            }
-                            what => what,
-                        };
-                        let (Invalidation::Inode { ino }
-                        | Invalidation::Name { directory: ino, .. }
-                        | Invalidation::Names { directory: ino }) = &what;
-                        self.translator.on_foreign_change(*ino);
-                        self.grants.on_recall(*ino);
-                        self.rename_races.iter_mut().for_each(|races| races.on_recall(id, *ino));
-                        if self.may_be_dirty(*ino) && self.core.is_write_recalled(*ino) {
-                            let blocked = Blocked::Recall { id, ino: *ino };
-                            self.drain_first(now, *ino, DrainScope::File, blocked);
-                        } else if !self.recall_attributes(now, id, *ino) {
-                            self.recall(now, id, what);
-                        }
-                    }
-                    dfs_client::Output::Done { token: PROBE_TOKEN, result } => {
-                        if let Ok(dfs_client::Reply::Query(QueryReply::Attributes(attributes))) =
-                            result
-                        {
-                            with_leases(&self.core, now, |leases| {
-                                self.kernel_cache.on_attributes(now, &attributes, leases)
-                            });
-                        }
-                    }
-                    dfs_client::Output::Event(event) => {
-                        lost |= event == dfs_client::Event::SessionLost;
-                        match event {
-                            dfs_client::Event::Ready { cluster } => self.cluster = Some(cluster),
-                            dfs_client::Event::DataLost(_) => {
-                                self.recorder.iter_mut().for_each(|it| it.sweep_now());
-                                for (scope, status) in self.core.take_losses() {
-                                    self.translator.on_loss_in(scope, status);
-                                }
-                            }
-                            _ => {}
-                        }
-                        self.outputs.push_back(FsOutput::Event(event));
-                    }
-                    dfs_client::Output::Done { token, result }
-                        if token & INTERNAL_CALL_BIT != 0 =>
-                    {
-                        self.outputs.push_back(FsOutput::Done {
-                            token: token & !INTERNAL_CALL_BIT,
-                            result,
-                        });
-                    }
-                    dfs_client::Output::Done { token, result }
-                        if token & GRANT_BITS == GRANT_BITS =>
-                    {
-                        self.on_grant_attributes(now, token & !GRANT_BITS, result)
-                    }
-                    dfs_client::Output::Done { token, result } if token & RESERVATION_BIT != 0 => {
-                        self.on_reservation(now, token & !RESERVATION_BIT, result)
-                    }
-                    dfs_client::Output::Done { token, result } => {
-                        if let Some(recorder) = &mut self.recorder
-                            && let Ok(dfs_client::Reply::Op(OpReply::Written {
-                                attributes, ..
-                            })) = &result
-                        {
-                            recorder.touched.push(attributes.ino);
-                        }
-                        if self.retry_writeback(now, token, matches!(result, Err(Status::NoSpace)))
-                        {
-                            continue;
-                        }
-                        match (self.retryable_calls.remove(&token), &result) {
-                            (Some(call), Err(Status::SessionGone)) => {
-                                self.calls_to_retry.push((token, call))
-                            }
-                            _ => self.translator.on_done(token, result),
-                        }
-                    }
-                }
-            }
-            if lost {
-                self.begin_session(now);
-            }
-            // Calls are left over only if the mount closed the session itself, in which case there
-            // is no new session to retry them in.
-            if !self.calls_to_retry.is_empty() {
-                for (id, _) in std::mem::take(&mut self.calls_to_retry) {
-                    self.translator.on_done(id, Err(Status::SessionGone));
-                }
-            }
-            if idle {
-                return self.update_ledger(now);
-            }
-        }
-    }
-
-    fn recall(&mut self, now: Time, id: u64, what: Invalidation) {
-        self.kernel_cache.on_recall(now, id, what, |ino| self.translator.lookups(ino));
-    }
-
-    /// Handles the recall without dropping the file's pages, or returns false.
-    fn recall_attributes(&mut self, now: Time, id: u64, ino: InodeId) -> bool {
-        // Pages that were cached under a write delegation may lack shadow copies.
-        let is_written = self.shadow_pages.is_writable(ino) && self.core.is_write_recalled(ino);
-        let data = surviving_data(&self.core, id).filter(|_| !is_written);
-        data.is_some_and(|data| self.kernel_cache.recall_attributes(now, id, ino, data))
-    }
-
     fn start_request(&mut self, now: Time, token: u64, context: Context, request: Request) {
         if let Request::Write { ino, kind: WriteKind::Mapped, .. } = &request
             && self.barriers.is_fenced(*ino)
@@ -782,14 +580,18 @@ impl Fs {
         let Some(call @ Call::Write { ino, .. }) = retry else { return false };
         request_write_delegation(&mut self.core, now, ino);
         self.pass_on_space(now, id, &call);
-        self.core.submit(now, id, call);
+        self.call(now, CallOwner::Translator { id }, call);
         true
     }
 
     fn on_hold(&mut self, now: Time, token: u64, hold: Hold) {
         if let Hold::Reserve(bytes) = hold {
             self.count_safeguard("mapped_space");
-            self.core.submit(now, RESERVATION_BIT | token, Call::ReserveMapped { bytes });
+            self.call(
+                now,
+                CallOwner::Reservation { request: token },
+                Call::ReserveMapped { bytes },
+            );
         }
     }
 
@@ -804,7 +606,7 @@ impl Fs {
             Some(SpaceOutcome::Allocate { ino, range }) => {
                 let mode = AllocateMode::Reserve { keep_size: true };
                 let call = Call::Allocate { ino, range, mode, kill_privileges: false };
-                self.core.submit(now, RESERVATION_BIT | token, call);
+                self.call(now, CallOwner::Reservation { request: token }, call);
             }
             Some(SpaceOutcome::Drop { parts }) => {
                 let id = self.barriers.add(Blocked::Space { token });
@@ -970,7 +772,7 @@ impl Fs {
                 continue;
             }
             self.retryable_calls.insert(id, call.clone());
-            self.core.submit(now, id, call);
+            self.call(now, CallOwner::Translator { id }, call);
         }
     }
 
@@ -987,18 +789,6 @@ impl Fs {
                 .extend(addresses.filter(|address| !self.config.nodes.contains(address)).cloned());
         }
         config
-    }
-}
-
-/// Whether a call is safe to retry in a new session. That holds for read-only calls, and for
-/// blocking lock requests, since any lock granted to the old session was released with it.
-fn is_retryable(call: &Call) -> bool {
-    match call {
-        Call::Lock { lock, .. } => lock.mode.is_some() && lock.wait != LockWait::Never,
-        call => matches!(
-            call,
-            Call::Query(_) | Call::Open { .. } | Call::Read { .. } | Call::Seek { .. }
-        ),
     }
 }
 

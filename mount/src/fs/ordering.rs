@@ -8,11 +8,12 @@ use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
 
+use super::Fs;
+use super::call_owner::CallOwner;
 use super::kernel_cache::{DrainScope, Timeout};
 use super::mmap::barriers::{Blocked, Pending};
 use super::request_state::RequestState;
 use super::requests::{Reply, Request};
-use super::{Fs, RESERVATION_BIT};
 
 impl Fs {
     pub(super) fn start_in_order(&mut self, now: Time, mut pending: Pending) {
@@ -156,7 +157,11 @@ impl Fs {
                 let freed = self.mapped_space.on_dropped(now, token);
                 self.core.free_mapped(freed);
                 if let Some(bytes) = self.mapped_space.needed(token) {
-                    self.core.submit(now, RESERVATION_BIT | token, Call::ReserveMapped { bytes });
+                    self.call(
+                        now,
+                        CallOwner::Reservation { request: token },
+                        Call::ReserveMapped { bytes },
+                    );
                 }
             }
             Blocked::StaleWritebacks { .. } => {}

@@ -19,6 +19,7 @@ use dfs_proto::types::InodeId;
 use dfs_proto::wire::namespace::LockWait;
 use dfs_runtime::clock;
 
+use crate::fs::kernel_cache::BACKGROUND_MAX;
 use crate::fs::requests::{CachePolicy, Context, KernelInvalidation, Reply, Request};
 use crate::fs::{Fs, FsOutput};
 use crate::fuse::ledger_file::LedgerFile;
@@ -28,7 +29,7 @@ use crate::fuse::notifier::Notifier;
 use crate::fuse::replies::PendingReply;
 use crate::fuse::request_limit::Permit;
 use crate::fuse::signal_watch::SignalWatch;
-use crate::internal;
+use crate::internal::{self, KernelProfile, KernelTask};
 
 /// Shorter suspends are ignored as noise. [`clock::suspended`] subtracts two consecutive clock
 /// readings, so it has some jitter.
@@ -93,7 +94,8 @@ pub struct Server {
     /// Invalidation makes Linux detach any mount on or below a dentry, whereas expiry only makes
     /// Linux revalidate the dentry.
     pub(crate) keeps_submounts: bool,
-    kernel: KernelTraits,
+    /// What the inputs have said so far.
+    kernel: KernelProfile,
     notifier: Option<Notifier>,
     /// How many of the notifier's tasks have not been reported yet.
     notifications: usize,
@@ -110,14 +112,6 @@ pub struct Server {
     /// Reports the permanent loss of the cluster to the main thread. Dropping it signals that the
     /// network thread has exited.
     cluster_lost: Sender<Status>,
-}
-
-/// What the inputs of the same names have said, for a later [`Fs`].
-#[derive(Default)]
-struct KernelTraits {
-    can_forget_all_names: bool,
-    can_map_uncached: bool,
-    keeps_invalid_names: bool,
 }
 
 /// An in-flight kernel request.
@@ -144,7 +138,16 @@ impl Server {
             reply_tasks: VecDeque::new(),
             driver_options: driver::Options::default(),
             keeps_submounts: false,
-            kernel: KernelTraits::default(),
+            kernel: KernelProfile {
+                has_epochs: false,
+                can_expire_dentries: false,
+                keeps_invalid_names: false,
+                can_map_uncached: true,
+                copies_raise_size: true,
+                queues_writebacks: false,
+                background_max: BACKGROUND_MAX,
+                can_visit: false,
+            },
             notifier: None,
             notifications: 0,
             visits: BTreeMap::new(),
@@ -179,13 +182,14 @@ impl Server {
         self.fs.succeed(now, old);
         self.fs.skip_handles(node_ids::base());
         self.write_ledger();
-        let KernelTraits { can_forget_all_names, can_map_uncached, keeps_invalid_names } =
-            self.kernel;
-        self.on_input(now, Input::CanForgetAllNames(can_forget_all_names));
-        self.on_input(now, Input::CanMapUncached(can_map_uncached));
-        self.on_input(now, Input::KeepsInvalidNames(keeps_invalid_names));
-        if let Some(notifier) = self.notifier.take() {
-            self.on_input(now, Input::Notifier(notifier));
+        self.configure(self.kernel);
+    }
+
+    /// Records the profile, and applies it once there is a notifier to run the resulting tasks.
+    fn configure(&mut self, kernel: KernelProfile) {
+        self.kernel = kernel;
+        if self.notifier.is_some() {
+            internal::configure(&mut self.fs, kernel);
         }
     }
 
@@ -363,32 +367,26 @@ impl Machine for Server {
                 self.exempt_waiting();
             }
             Input::CanForgetAllNames(supported) => {
-                self.kernel.can_forget_all_names = supported;
-                self.fs.set_can_forget_all_names(supported && !self.keeps_submounts)
+                let has_epochs = supported && !self.keeps_submounts;
+                self.configure(KernelProfile { has_epochs, ..self.kernel })
             }
-            Input::CanMapUncached(supported) => {
-                self.kernel.can_map_uncached = supported;
-                self.fs.set_can_map_uncached(supported)
+            Input::CanMapUncached(can_map_uncached) => {
+                self.configure(KernelProfile { can_map_uncached, ..self.kernel })
             }
-            Input::KeepsInvalidNames(keeps) => {
-                self.kernel.keeps_invalid_names = keeps;
-                self.fs.set_keeps_invalid_names(keeps)
+            Input::KeepsInvalidNames(keeps_invalid_names) => {
+                self.configure(KernelProfile { keeps_invalid_names, ..self.kernel })
             }
             Input::Notifier(notifier) => {
-                if notifier.own_mount.is_some() {
-                    internal::enable_visits(&mut self.fs);
-                }
-                self.fs.kernel_cache.set_old_kernel(notifier.features.is_old);
-                if notifier.features.can_expire {
-                    self.fs.kernel_cache.enable_dentry_expiry();
-                }
-                if notifier.features.queue.is_some() {
-                    internal::enable_queue_markers(&mut self.fs);
-                    self.fs.kernel_cache.set_background_max(notifier.features.background_max);
-                }
-                self.notifier = Some(notifier);
-                self.fs.enable_size_extensions();
-                self.fs.detect_rename_races();
+                let Notifier { features, own_mount, .. } = self.notifier.insert(notifier);
+                let kernel = KernelProfile {
+                    can_expire_dentries: features.can_expire,
+                    copies_raise_size: !features.is_old,
+                    queues_writebacks: features.queue.is_some(),
+                    background_max: features.background_max,
+                    can_visit: own_mount.is_some(),
+                    ..self.kernel
+                };
+                self.configure(kernel);
             }
             Input::Invalidated(id) => {
                 self.notifications = self.notifications.saturating_sub(1);
@@ -482,14 +480,15 @@ impl Machine for Server {
                 self.notifications += 1;
                 notifier.extend_size(extension);
             }
-            while let Some(id) = internal::poll_queue_marker(&mut self.fs) {
+            while let Some((id, task)) = internal::poll_task(&mut self.fs) {
                 self.notifications += 1;
-                notifier.mark_queue(id);
-            }
-            while let Some((id, ino, visit)) = internal::poll_visit(&mut self.fs) {
-                self.visits.insert(id, ino);
-                self.notifications += 1;
-                notifier.visit(id, ino, visit);
+                match task {
+                    KernelTask::QueueMarker => notifier.mark_queue(id),
+                    KernelTask::Visit(ino, visit) => {
+                        self.visits.insert(id, ino);
+                        notifier.visit(id, ino, visit);
+                    }
+                }
             }
         }
         self.exempt_waiting();

@@ -10,9 +10,7 @@ use dfs_proto::types::InodeId;
 use super::Kernel;
 use super::state::State;
 use super::threads::Load;
-
-/// `max_background`, as the mount sets it.
-const BACKGROUND_MAX: usize = 64;
+use super::version::BACKGROUND_MAX;
 
 /// A request that the daemon has not read yet.
 pub struct Queued {

@@ -42,7 +42,7 @@ use dfs_mount::fs::requests::{
 };
 use dfs_mount::fs::translate::Options;
 use dfs_mount::fs::{Fs, FsOutput};
-use dfs_mount::internal;
+use dfs_mount::internal::{self, KernelTask};
 use dfs_proto::link::LinkEvent;
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
@@ -144,9 +144,7 @@ pub struct Mount {
 
 impl Mount {
     pub fn new(config: Config, now: Time, seed: u64) -> Self {
-        let mut fs = Fs::new(config, Options::default(), now, seed);
-        fs.enable_size_extensions();
-        internal::enable_visits(&mut fs);
+        let fs = Fs::new(config, Options::default(), now, seed);
         // Half of the mounts get one of the newest kernels.
         let linux = Linux::ALL.get(seed as usize % 6).copied().unwrap_or(Linux::V6_18);
         let kernel = Kernel(Rc::new(RefCell::new(State::new(now, linux, !seed))));
@@ -177,12 +175,7 @@ impl Mount {
 
     /// FUSE_INIT: tells the daemon what the kernel supports.
     fn initialize(&mut self) {
-        let linux = self.kernel.linux();
-        if linux.has_temporary_pages() {
-            internal::enable_queue_markers(&mut self.fs);
-        }
-        self.fs.set_can_forget_all_names(linux.has_epochs());
-        self.fs.set_can_map_uncached(linux.maps_direct_files());
+        internal::configure(&mut self.fs, self.kernel.linux().profile());
     }
 
     pub fn kernel(&self) -> Kernel {
@@ -408,25 +401,30 @@ impl Mount {
             self.kernel.trace(format_args!("extension {id} of {ino} to {size}"));
             self.notify(id, async move |kernel| kernel.extend_size(ino, size).await);
         }
-        while let Some(id) = internal::poll_queue_marker(&mut self.fs) {
+        while let Some((id, task)) = internal::poll_task(&mut self.fs) {
             moved = true;
-            self.notify(id, async |kernel| {
-                kernel.wait_for_pending_requests().await;
-                true
-            });
-        }
-        while let Some((id, ino, visit)) = internal::poll_visit(&mut self.fs) {
-            moved = true;
-            self.kernel.trace(format_args!("visit {id} of {ino}: {visit:?}"));
-            let kernel = self.kernel.clone();
-            let visit =
-                async move { Outcome::Visited { id, ino, size: kernel.visit(ino, visit).await } };
-            self.spawn(Box::pin(visit));
+            self.kernel.trace(format_args!("task {id}: {task:?}"));
+            self.start_task(id, task);
         }
         while let Some(job) = self.fs.poll_job() {
             self.workers.start(now, Work::Job(job));
         }
         moved
+    }
+
+    fn start_task(&mut self, id: u64, task: KernelTask) {
+        match task {
+            KernelTask::QueueMarker => self.notify(id, async |kernel| {
+                kernel.wait_for_pending_requests().await;
+                true
+            }),
+            KernelTask::Visit(ino, visit) => {
+                let kernel = self.kernel.clone();
+                self.spawn(Box::pin(async move {
+                    Outcome::Visited { id, ino, size: kernel.visit(ino, visit).await }
+                }));
+            }
+        }
     }
 
     /// Completes one piece of the workers' work. Returns whether any was due.

@@ -1,5 +1,10 @@
 //! The generations of Linux that the model distinguishes, and how they differ.
 
+use dfs_mount::internal::KernelProfile;
+
+/// `max_background`, as the mount sets it.
+pub const BACKGROUND_MAX: usize = 64;
+
 /// A kernel generation. The order is that of the releases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Linux {
@@ -18,6 +23,20 @@ pub enum Linux {
 impl Linux {
     pub const ALL: [Linux; 5] =
         [Linux::V4_18, Linux::V6_1, Linux::V6_12, Linux::V6_18, Linux::V6_19];
+
+    /// What the mount learns from the handshake.
+    pub(super) fn profile(self) -> KernelProfile {
+        KernelProfile {
+            has_epochs: self.has_epochs(),
+            can_expire_dentries: self >= Linux::V6_12,
+            keeps_invalid_names: !self.locks_any_parent(),
+            can_map_uncached: self.maps_direct_files(),
+            copies_raise_size: self > Linux::V4_18,
+            queues_writebacks: self.has_temporary_pages(),
+            background_max: BACKGROUND_MAX as u16,
+            can_visit: true,
+        }
+    }
 
     /// Whether a cached write keeps all of its pages locked until the reply. Later kernels unlock
     /// those that are up to date before they send the request.

@@ -64,11 +64,6 @@ impl KernelCache {
         !self.has_drains() && self.unsent_replies.is_empty() && !self.files.is_refreshing()
     }
 
-    /// Sets the connection's limit, which another release may have chosen.
-    pub(crate) fn set_background_max(&mut self, requests: u16) {
-        self.drains.background_max = Some(requests);
-    }
-
     /// Shortens the TTL of dentries for a while. Returns how much longer to serve requests, so that
     /// no recall has to wait long after [`KernelCache::retire`].
     pub(crate) fn prepare_retirement(&mut self, now: Time) -> Duration {

@@ -59,6 +59,7 @@ use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, InodeId, Name, ROOT};
 use dfs_proto::wire::namespace::RenameMode;
 
+use crate::fs::profile::KernelProfile;
 use crate::fs::requests::{CachePolicy, KernelInvalidation, Reply, Request, Token, WriteKind};
 use drains::Drains;
 use file::Source;
@@ -69,7 +70,7 @@ use invalidations::{
     InvalidationId, InvalidationOutput, Invalidations, RecallConditions, RecallId,
 };
 use listings::Listings;
-use notifications::{Notification, Notifications};
+use notifications::{KernelTask, Notification, Notifications};
 use snap_dirs::SnapDirs;
 use span::Span;
 use ttl::Ttls;
@@ -146,9 +147,9 @@ pub struct KernelCache {
     timeout: Option<Duration>,
     /// `None` if the driver does not send size extensions.
     extensions: Option<VecDeque<SizeExtension>>,
-    markers: VecDeque<u64>,
-    /// The visits for the driver to make, with their IDs. `None` if it makes none.
-    pub(crate) visits: Option<VecDeque<(u64, InodeId, Visit)>>,
+    /// The driver's tasks, with their IDs.
+    tasks: VecDeque<(u64, KernelTask)>,
+    can_visit: bool,
     timeouts: VecDeque<Timeout>,
     outputs: VecDeque<CacheOutput>,
 }
@@ -301,17 +302,19 @@ impl KernelCache {
         self.extensions.as_mut()?.pop_front()
     }
 
-    pub(crate) fn enable_queue_markers(&mut self) {
-        self.drains.uses_markers = true;
+    pub(super) fn configure(&mut self, kernel: KernelProfile) {
+        self.enable_size_extensions();
+        self.set_can_forget_all_names(kernel.has_epochs);
+        self.ttls.dentries.can_expire = kernel.can_expire_dentries;
+        self.can_map_uncached = kernel.can_map_uncached;
+        self.can_visit = kernel.can_visit;
+        self.files.is_old_kernel = !kernel.copies_raise_size;
+        self.drains.uses_markers = kernel.queues_writebacks;
+        self.drains.background_max = Some(kernel.background_max);
     }
 
-    pub(crate) fn poll_queue_marker(&mut self) -> Option<u64> {
-        self.markers.pop_front()
-    }
-
-    /// Declares that the driver uses [`KernelCache::expires_only`].
-    pub(crate) fn enable_dentry_expiry(&mut self) {
-        self.ttls.dentries.can_expire = true;
+    pub(crate) fn poll_task(&mut self) -> Option<(u64, KernelTask)> {
+        self.tasks.pop_front()
     }
 
     /// Whether an invalidation must leave its dentry in place, and only make it expire.
@@ -322,11 +325,6 @@ impl KernelCache {
     /// Reports the result of a successful [`Visit::Size`], before its completion.
     pub(crate) fn on_visited(&mut self, id: u64, ino: InodeId, size: u64) {
         self.files.on_visited(id, ino, size);
-    }
-
-    /// See [`Files::is_old_kernel`].
-    pub(crate) fn set_old_kernel(&mut self, is_old: bool) {
-        self.files.is_old_kernel = is_old;
     }
 
     pub(crate) fn disable(&mut self) {
@@ -560,6 +558,7 @@ impl KernelCache {
 
     /// Called when an invalidation or a [`SizeExtension`] completes.
     pub fn on_invalidated(&mut self, now: Time, id: u64) {
+        tracing::debug!(id, "the kernel has processed the notification");
         if let Some(token) = self.dentry_waits.remove(&id) {
             self.release(now, Released { token, size: None });
         } else if Notifications::owns(id) {
@@ -712,6 +711,7 @@ impl KernelCache {
 
     /// Passes a notification to the driver.
     fn notify(&mut self, id: u64, notification: Notification) {
+        tracing::debug!(id, ?notification, "notifying the kernel");
         self.files.on_notification(id, &notification);
         match notification {
             Notification::Invalidate(invalidation) => {
@@ -721,12 +721,12 @@ impl KernelCache {
                 Some(extensions) => extensions.push_back(SizeExtension { id, ino, size }),
                 None => self.files.on_notified(id),
             },
-            Notification::Visit(ino, visit) => match (&mut self.visits, visit) {
-                (Some(visits), _) => visits.push_back((id, ino, visit)),
-                (None, Visit::Lock) => self.notify(id, Notification::wait_for_inode_lock(ino)),
-                (None, Visit::Size) => self.files.on_notified(id),
+            Notification::Visit(ino, visit) => match (self.can_visit, visit) {
+                (true, _) => self.tasks.push_back((id, KernelTask::Visit(ino, visit))),
+                (false, Visit::Lock) => self.notify(id, Notification::wait_for_inode_lock(ino)),
+                (false, Visit::Size) => self.files.on_notified(id),
             },
-            Notification::QueueMarker => self.markers.push_back(id),
+            Notification::QueueMarker => self.tasks.push_back((id, KernelTask::QueueMarker)),
         }
     }
 }

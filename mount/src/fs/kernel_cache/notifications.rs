@@ -29,14 +29,18 @@ pub enum Visit {
     Lock,
 }
 
+/// Work for a thread of the driver that the released [`KernelInvalidation`] cannot describe.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum KernelTask {
+    /// Completes once the mount has received all requests that are now in the kernel's queue.
+    QueueMarker,
+    Visit(InodeId, Visit),
+}
+
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Notification {
     Invalidate(KernelInvalidation),
-    Extend {
-        ino: InodeId,
-        size: u64,
-    },
-    /// Completes once the mount has received all requests that are now in the kernel's queue.
+    Extend { ino: InodeId, size: u64 },
     QueueMarker,
     Visit(InodeId, Visit),
 }

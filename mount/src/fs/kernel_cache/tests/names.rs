@@ -37,7 +37,7 @@ fn unchanged_names_are_expired_but_never_removed() {
     assert_eq!(harness.settle(), [], "this kernel can only wait");
 
     let mut harness = without_epochs();
-    harness.kernel_cache.enable_dentry_expiry();
+    harness.kernel_cache.ttls.dentries.can_expire = true;
     harness.lookups = 2;
     harness.cache_policy(&lookup(), Reply::Entry(attributes(1)));
     harness.recall(1, Invalidation::Names { directory: ROOT });

@@ -23,7 +23,7 @@ impl Harness {
     fn with_page(is_leased: bool) -> Self {
         let mut harness = Harness::new();
         harness.kernel_cache.set_can_map_uncached(false);
-        harness.kernel_cache.visits = Some(VecDeque::new());
+        harness.kernel_cache.can_visit = true;
         harness.content.take_if(|_| !is_leased);
         harness.cache_policy(&STAT, Reply::Attributes(sized(1, 100)));
         harness.open();
@@ -73,7 +73,9 @@ impl Harness {
 
     fn expect_visit(&mut self, expected: Visit) -> u64 {
         self.expect_nothing();
-        let (id, ino, visit) = self.kernel_cache.visits.as_mut().unwrap().pop_front().unwrap();
+        let Some((id, KernelTask::Visit(ino, visit))) = self.kernel_cache.poll_task() else {
+            panic!("no visit")
+        };
         assert_eq!((ino, visit), (INO, expected));
         id
     }
@@ -95,7 +97,9 @@ impl Harness {
 
     fn pass_marker(&mut self) {
         self.expect_nothing();
-        let id = self.kernel_cache.poll_queue_marker().expect("a marker");
+        let Some((id, KernelTask::QueueMarker)) = self.kernel_cache.poll_task() else {
+            panic!("no marker")
+        };
         self.invalidated(id);
     }
 }
@@ -142,7 +146,7 @@ fn change_during_a_refresh_needs_another() {
 #[test]
 fn inherited_file_keeps_its_size_if_attributes_arrive_during_the_first_refresh() {
     let mut harness = Harness::new();
-    harness.kernel_cache.visits = Some(VecDeque::new());
+    harness.kernel_cache.can_visit = true;
     harness.kernel_cache.files.inherit(INO, HANDLE, OpenMode::default(), ContentCache::Refill);
     harness.wait(Duration::ZERO);
     harness.answer(&STAT, Reply::Attributes(sized(1, 100)));
@@ -384,7 +388,7 @@ fn extension_does_not_undo_a_truncation() {
 #[test]
 fn copy_raises_the_size_on_old_kernels() {
     let mut harness = Harness::with_page(true);
-    harness.kernel_cache.set_old_kernel(true);
+    harness.kernel_cache.files.is_old_kernel = true;
     let file = (INO, HANDLE);
     let copy = Request::Copy { from: file, from_offset: 0, to: file, to_offset: 100, length: 9 };
     harness.answer(&copy, Reply::Written(9));
@@ -406,7 +410,7 @@ fn oversized_file_clamps_copies() {
 
 fn draining() -> Harness {
     let mut harness = Harness::with_page(true);
-    harness.kernel_cache.enable_queue_markers();
+    harness.kernel_cache.drains.uses_markers = true;
     harness.with(|kernel_cache, now, _| kernel_cache.drain(now, 7, INO, DrainScope::File));
     harness.complete_invalidation(KernelInvalidation::Inode { ino: INO });
     harness.complete_invalidation(entry_invalidation(INO, "-"));

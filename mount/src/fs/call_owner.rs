@@ -1,0 +1,65 @@
+//! Identifies the part of the mount that has made a client call, and so gets its result.
+
+/// The low bits of a call's token, which hold the owner's own number for it.
+const NUMBER_BITS: u32 = 61;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum CallOwner {
+    /// The translator's call with this ID.
+    Translator { id: u64 },
+    /// The mount process, through [`Fs::submit`](super::Fs::submit).
+    Process { token: u64 },
+    /// The kernel cache, which needs a file's data version before a request starts.
+    Probe,
+    /// The read that waits for space for mapped stores.
+    Reservation { request: u64 },
+    /// The lock grant that checks the open files.
+    Grant { request: u64 },
+}
+
+impl CallOwner {
+    /// The token for the client, whose interface takes only a number.
+    pub fn token(self) -> u64 {
+        let (kind, number) = match self {
+            CallOwner::Translator { id } => (0, id),
+            CallOwner::Process { token } => (1, token),
+            CallOwner::Probe => (2, 0),
+            CallOwner::Reservation { request } => (3, request),
+            CallOwner::Grant { request } => (4, request),
+        };
+        assert!(number >> NUMBER_BITS == 0, "the upper bits of the token are reserved");
+        kind << NUMBER_BITS | number
+    }
+
+    pub fn of(token: u64) -> Self {
+        let number = token % (1 << NUMBER_BITS);
+        match token >> NUMBER_BITS {
+            0 => CallOwner::Translator { id: number },
+            1 => CallOwner::Process { token: number },
+            2 => CallOwner::Probe,
+            3 => CallOwner::Reservation { request: number },
+            4 => CallOwner::Grant { request: number },
+            _ => unreachable!("the client returns only the tokens that it was given"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn owners_survive_the_encoding() {
+        for number in [0, 1, (1 << NUMBER_BITS) - 1] {
+            for owner in [
+                CallOwner::Translator { id: number },
+                CallOwner::Process { token: number },
+                CallOwner::Probe,
+                CallOwner::Reservation { request: number },
+                CallOwner::Grant { request: number },
+            ] {
+                assert_eq!(CallOwner::of(owner.token()), owner);
+            }
+        }
+    }
+}

@@ -1,0 +1,243 @@
+//! Routes outputs between the translator, the kernel cache and the client.
+
+use dfs_client::internal::{submit_with_next, surviving_data};
+use dfs_client::{Call, Event, Invalidation, Output};
+use dfs_proto::status::Status;
+use dfs_proto::time::Time;
+use dfs_proto::types::InodeId;
+use dfs_proto::wire::namespace::{LockWait, OpReply, QueryReply};
+
+use super::call_owner::CallOwner;
+use super::kernel_cache::{CacheOutput, DrainScope};
+use super::mmap::barriers::{Barriers, Blocked};
+use super::mmap::block_counts::cover_stores;
+use super::requests::Reply;
+use super::translate::Effect;
+use super::{Fs, FsOutput, with_leases};
+
+type CallResult = Result<dfs_client::Reply, Status>;
+
+impl Fs {
+    /// Starts a client call, whose result goes to `owner`.
+    pub(super) fn call(&mut self, now: Time, owner: CallOwner, call: Call) {
+        self.core.submit(now, owner.token(), call);
+    }
+
+    /// Routes outputs until all parts are idle.
+    pub(super) fn drain(&mut self, now: Time) {
+        loop {
+            while let Some(effect) = self.translator.poll_effect() {
+                self.on_effect(now, effect);
+            }
+            let mut has_work = false;
+            let core = &self.core;
+            if let Some(ino) =
+                self.shadow_pages.take_obsolete(|ino| core.has_exclusive_write(now, ino))
+            {
+                let id = self.barriers.next_id();
+                self.kernel_cache.write_back(now, id, ino, self.config.op_timeout);
+                has_work = true;
+            }
+            while let Some((ino, page)) = self.shadow_pages.take_zeroed() {
+                self.kernel_cache.mark_stale(now, ino, page);
+            }
+            while let Some(output) = self.kernel_cache.poll() {
+                has_work |= self.on_cache_output(now, output);
+            }
+            let mut is_session_lost = false;
+            while let Some(output) = self.core.poll_output() {
+                has_work = true;
+                is_session_lost |= matches!(output, Output::Event(Event::SessionLost));
+                self.on_client_output(now, output);
+            }
+            if is_session_lost {
+                self.begin_session(now);
+            }
+            // Calls are left over only if the mount closed the session itself, in which case there
+            // is no new session to retry them in.
+            if !self.calls_to_retry.is_empty() {
+                for (id, _) in std::mem::take(&mut self.calls_to_retry) {
+                    self.translator.on_done(id, Err(Status::SessionGone));
+                }
+            }
+            if !has_work {
+                return self.update_ledger(now);
+            }
+        }
+    }
+
+    fn on_effect(&mut self, now: Time, effect: Effect) {
+        match effect {
+            Effect::Call { id, call } => {
+                if is_retryable(&call) {
+                    self.retryable_calls.insert(id, call.clone());
+                }
+                self.pass_on_space(now, id, &call);
+                let owner = CallOwner::Translator { id };
+                match self.translator.is_write_next() {
+                    true => submit_with_next(&mut self.core, now, owner.token(), call),
+                    false => self.call(now, owner, call),
+                }
+            }
+            Effect::Written { token, offset, attributes } => {
+                with_leases(&self.core, now, |leases| {
+                    self.kernel_cache.on_written(now, token, offset, &attributes, leases)
+                });
+            }
+            Effect::SetIdCleared { ino } => self.kernel_cache.on_set_id_cleared(now, ino),
+            Effect::Reply { token, reply } => self.finish_request(now, token, reply),
+            Effect::Interrupt { id } => {
+                self.core.interrupt(now, CallOwner::Translator { id }.token())
+            }
+        }
+    }
+
+    /// Returns whether the translator may have new work.
+    fn on_cache_output(&mut self, now: Time, output: CacheOutput) -> bool {
+        match output {
+            CacheOutput::Reply { token: id, reply, .. } if Barriers::is_barrier(id) => {
+                if let Some(Blocked::Grant { token }) = self.barriers.take(id) {
+                    let error = (reply != Reply::Done).then_some(Status::TimedOut);
+                    self.end_grant(now, token, error);
+                }
+                false
+            }
+            CacheOutput::Reply { token, mut reply, mut policy } => {
+                cover_stores(&mut reply, &mut policy, |file| {
+                    self.shadow_pages.is_mappable(file.ino)
+                        && self.kernel_cache.had_pages(file.ino)
+                        && !self.shadow_pages.is_emptied(file.ino, file.size)
+                });
+                if let Some(races) = &mut self.rename_races {
+                    races.on_sent(now, token, &reply, &mut policy);
+                }
+                self.recorder.iter_mut().for_each(|it| it.on_reply(now, token, &reply));
+                self.outputs.push_back(FsOutput::Reply { token, reply, policy });
+                let has_followers = self.after_reply.contains_key(&token);
+                if has_followers {
+                    self.start_followers(now, token);
+                }
+                has_followers
+            }
+            CacheOutput::Invalidate { id, invalidation } => {
+                self.outputs.push_back(FsOutput::Invalidate { id, invalidation });
+                false
+            }
+            CacheOutput::RecallDone { id } => {
+                self.rename_races.iter_mut().for_each(|races| races.on_recall_done(id));
+                match self.barriers.take(id) {
+                    Some(blocked) => self.resume(now, blocked),
+                    // Nothing waits for this writeback: either `take_obsolete` triggered it, or its
+                    // barrier timed out or ended with the session.
+                    None if Barriers::is_barrier(id) => {}
+                    None => {
+                        tracing::debug!(recall = id, "the recall is complete");
+                        self.core.on_invalidated(now, id)
+                    }
+                }
+                true
+            }
+        }
+    }
+
+    fn on_client_output(&mut self, now: Time, output: Output) {
+        match output {
+            Output::Link(action) => self.on_link_action(action),
+            Output::Invalidate { id, what } => self.on_recall(now, id, what),
+            Output::Done { token, result } => self.on_call_done(now, CallOwner::of(token), result),
+            Output::Event(event) => {
+                match event {
+                    Event::Ready { cluster } => self.cluster = Some(cluster),
+                    Event::DataLost(_) => {
+                        self.recorder.iter_mut().for_each(|it| it.sweep_now());
+                        for (scope, status) in self.core.take_losses() {
+                            self.translator.on_loss_in(scope, status);
+                        }
+                    }
+                    _ => {}
+                }
+                self.outputs.push_back(FsOutput::Event(event));
+            }
+        }
+    }
+
+    fn on_call_done(&mut self, now: Time, owner: CallOwner, result: CallResult) {
+        tracing::trace!(?owner, error = ?result.as_ref().err(), "a client call has finished");
+        match owner {
+            CallOwner::Translator { id } => self.on_translator_result(now, id, result),
+            CallOwner::Process { token } => {
+                self.outputs.push_back(FsOutput::Done { token, result })
+            }
+            CallOwner::Probe => {
+                if let Ok(dfs_client::Reply::Query(QueryReply::Attributes(attributes))) = result {
+                    with_leases(&self.core, now, |leases| {
+                        self.kernel_cache.on_attributes(now, &attributes, leases)
+                    });
+                }
+            }
+            CallOwner::Reservation { request } => self.on_reservation(now, request, result),
+            CallOwner::Grant { request } => self.on_grant_attributes(now, request, result),
+        }
+    }
+
+    fn on_translator_result(&mut self, now: Time, id: u64, result: CallResult) {
+        if let Some(recorder) = &mut self.recorder
+            && let Ok(dfs_client::Reply::Op(OpReply::Written { attributes, .. })) = &result
+        {
+            recorder.touched.push(attributes.ino);
+        }
+        if self.retry_writeback(now, id, matches!(result, Err(Status::NoSpace))) {
+            return;
+        }
+        match (self.retryable_calls.remove(&id), &result) {
+            (Some(call), Err(Status::SessionGone)) => self.calls_to_retry.push((id, call)),
+            _ => self.translator.on_done(id, result),
+        }
+    }
+
+    fn on_recall(&mut self, now: Time, id: u64, what: Invalidation) {
+        let what = match what {
+            Invalidation::Name { directory, .. } if self.has_dentry_invalidation_bug => {
+                Invalidation::Names { directory }
+            }
+            what => what,
+        };
+        let (Invalidation::Inode { ino }
+        | Invalidation::Name { directory: ino, .. }
+        | Invalidation::Names { directory: ino }) = what;
+        self.translator.on_foreign_change(ino);
+        self.grants.on_recall(ino);
+        self.rename_races.iter_mut().for_each(|races| races.on_recall(id, ino));
+        let flushes = self.may_be_dirty(ino) && self.core.is_write_recalled(ino);
+        tracing::debug!(recall = id, ?what, flushes, "recalling from the kernel");
+        if flushes {
+            self.drain_first(now, ino, DrainScope::File, Blocked::Recall { id, ino });
+        } else if !self.recall_attributes(now, id, ino) {
+            self.recall(now, id, what);
+        }
+    }
+
+    pub(super) fn recall(&mut self, now: Time, id: u64, what: Invalidation) {
+        self.kernel_cache.on_recall(now, id, what, |ino| self.translator.lookups(ino));
+    }
+
+    /// Handles the recall without dropping the file's pages, or returns false.
+    fn recall_attributes(&mut self, now: Time, id: u64, ino: InodeId) -> bool {
+        // Pages that were cached under a write delegation may lack shadow copies.
+        let is_written = self.shadow_pages.is_writable(ino) && self.core.is_write_recalled(ino);
+        let data = surviving_data(&self.core, id).filter(|_| !is_written);
+        data.is_some_and(|data| self.kernel_cache.recall_attributes(now, id, ino, data))
+    }
+}
+
+/// Whether a call is safe to retry in a new session. That holds for read-only calls, and for
+/// blocking lock requests, since any lock granted to the old session was released with it.
+fn is_retryable(call: &Call) -> bool {
+    match call {
+        Call::Lock { lock, .. } => lock.mode.is_some() && lock.wait != LockWait::Never,
+        call => matches!(
+            call,
+            Call::Query(_) | Call::Open { .. } | Call::Read { .. } | Call::Seek { .. }
+        ),
+    }
+}
