@@ -12,7 +12,7 @@ pub use crate::fs::profile::KernelProfile;
 
 /// Enables every mechanism that this kernel needs. Must precede the first request.
 pub fn configure(fs: &mut Fs, kernel: KernelProfile) {
-    fs.configure(kernel);
+    fs.kernel_cache.configure(kernel);
 }
 
 /// Returns the next task, with an ID that the driver passes to [`Fs::on_invalidated`] afterward.

@@ -429,8 +429,7 @@ pub const IDLE_WRITERS_MAX: usize = 1024;
 /// Maximum number of delegated directories per client. The least recently used are returned first.
 pub const DELEGATED_DIRECTORIES_MAX: usize = 1 << 13;
 
-/// Maximum TTLs of the kernel's dentry and attribute caches. On kernels that can invalidate all
-/// dentries in one operation, dentries use the attribute TTL.
+/// Maximum TTLs of the kernel's dentry and attribute caches.
 pub const KERNEL_NAMES_TTL: Duration = Duration::from_secs(1);
 pub const KERNEL_ATTRIBUTES_TTL: Duration = Duration::from_secs(5);
 /// How long a mount waits for invalidations that need a kernel lock before it falls back to
@@ -501,7 +500,7 @@ const _: () = assert!(
     2 * KERNEL_NAMES_TTL.as_millis() < SESSION_LEASE.as_millis()
         && 2 * MAPPED_RECALL_WAIT_MAX.as_millis() < SESSION_LEASE.as_millis()
 );
-// A kernel that can invalidate all dentries in one operation may cache them for longer.
+// Nothing ever waits for attributes to expire, so they may be cached for longer.
 const _: () = assert!(KERNEL_NAMES_TTL.as_millis() < KERNEL_ATTRIBUTES_TTL.as_millis());
 // Writing pages back takes longer than an invalidation that only needs a lock.
 const _: () = assert!(RECALL_WAIT_MAX.as_millis() < MAPPED_RECALL_WAIT_MAX.as_millis());

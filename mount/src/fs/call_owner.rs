@@ -15,6 +15,8 @@ pub(super) enum CallOwner {
     Reservation { request: u64 },
     /// The lock grant that checks the open files.
     Grant { request: u64 },
+    /// The reply that waits to learn whether a dentry is stale.
+    NameCheck { request: u64 },
 }
 
 impl CallOwner {
@@ -26,6 +28,7 @@ impl CallOwner {
             CallOwner::Probe => (2, 0),
             CallOwner::Reservation { request } => (3, request),
             CallOwner::Grant { request } => (4, request),
+            CallOwner::NameCheck { request } => (5, request),
         };
         assert!(number >> NUMBER_BITS == 0, "the upper bits of the token are reserved");
         kind << NUMBER_BITS | number
@@ -39,6 +42,7 @@ impl CallOwner {
             2 => CallOwner::Probe,
             3 => CallOwner::Reservation { request: number },
             4 => CallOwner::Grant { request: number },
+            5 => CallOwner::NameCheck { request: number },
             _ => unreachable!("the client returns only the tokens that it was given"),
         }
     }
@@ -57,6 +61,7 @@ mod tests {
                 CallOwner::Probe,
                 CallOwner::Reservation { request: number },
                 CallOwner::Grant { request: number },
+                CallOwner::NameCheck { request: number },
             ] {
                 assert_eq!(CallOwner::of(owner.token()), owner);
             }

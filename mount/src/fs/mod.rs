@@ -20,6 +20,8 @@ pub mod kernel_cache;
 pub(crate) mod ledger;
 mod max_replicas;
 pub mod mmap;
+mod name_check_state;
+mod name_checks;
 mod ordering;
 pub(crate) mod profile;
 pub(crate) mod recorder;
@@ -39,6 +41,7 @@ use dfs_client::{Call, Job, JobResult};
 use dfs_proto::internal::IdMap;
 use dfs_proto::limits;
 use dfs_proto::link::{LinkAction, LinkEvent, LinkId};
+use dfs_proto::posix::xattr::{ACCESS_ACL, DEFAULT_ACL};
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
@@ -57,9 +60,9 @@ use call_owner::CallOwner;
 use failed_writes::FailedWrites;
 use grant_state::Grants;
 use mmap::barriers::{Barriers, Blocked, Pending};
-use profile::KernelProfile;
+use name_check_state::NameCheck;
 use recorder::Recorder;
-use rename_race::{Remedy, RenameRaces};
+use rename_race::RenameRaces;
 
 /// An action for the driver.
 #[derive(Debug)]
@@ -98,10 +101,9 @@ pub struct Fs {
     /// The requests that have begun to wait for a barrier during the latest request or since.
     newly_blocked: Vec<u64>,
     failed_writes: FailedWrites,
-    /// `None` unless the driver is a real kernel, which checks permissions before each lookup.
-    rename_races: Option<RenameRaces>,
-    /// Whether this kernel may keep a dentry after it was invalidated.
-    has_dentry_invalidation_bug: bool,
+    rename_races: RenameRaces,
+    /// The held replies, by token.
+    name_checks: BTreeMap<u64, NameCheck>,
     outputs: VecDeque<FsOutput>,
     config: dfs_client::Config,
     random: Random,
@@ -149,8 +151,8 @@ impl Fs {
             after_reply: BTreeMap::new(),
             newly_blocked: Vec::new(),
             failed_writes: FailedWrites::default(),
-            rename_races: None,
-            has_dentry_invalidation_bug: false,
+            rename_races: RenameRaces::default(),
+            name_checks: BTreeMap::new(),
             outputs: VecDeque::new(),
             config,
             random,
@@ -192,9 +194,14 @@ impl Fs {
     pub fn on_request(&mut self, now: Time, token: u64, context: Context, mut request: Request) {
         self.newly_blocked.clear();
         self.kernel_cache.clamp_copy(&mut request);
-        if let Some(races) = &mut self.rename_races {
-            let is_leased = |ino| self.core.lifetime(ino).is_some_and(|until| now < until);
-            races.on_request(now, token, context.pid, &request, is_leased);
+        if self.kernel_cache.names.sees_permission_checks {
+            self.rename_races.on_request(now, token, context.pid, &request);
+        }
+        if let Request::Xattr { ino, name } = &request
+            && [ACCESS_ACL, DEFAULT_ACL].contains(&name.as_slice())
+        {
+            let is_leased = self.core.lifetime(*ino).is_some_and(|until| now < until);
+            self.kernel_cache.acls.on_request(*ino, is_leased);
         }
         if let Some(ino) = with_leases(&self.core, now, |leases| {
             self.kernel_cache.inode_to_probe(now, &request, leases)
@@ -290,11 +297,12 @@ impl Fs {
     pub fn on_forget(&mut self, ino: InodeId, count: u64) {
         if self.translator.on_forget(ino, count) {
             self.kernel_cache.on_forget(ino);
-            self.rename_races.iter_mut().for_each(|races| races.forget(ino));
+            self.rename_races.forget(ino);
         }
     }
 
-    /// Sets whether the kernel supports [`KernelInvalidation::AllNames`]. Defaults to `false`.
+    /// Sets whether the kernel supports [`KernelInvalidation::AllNames`], which is used after a
+    /// system suspend. Defaults to `false`.
     pub fn set_can_forget_all_names(&mut self, supported: bool) {
         self.kernel_cache.set_can_forget_all_names(supported);
     }
@@ -306,9 +314,9 @@ impl Fs {
     }
 
     /// Sets whether the kernel may keep a dentry despite [`KernelInvalidation::Entry`]. If so,
-    /// recalling one entry invalidates all dentries. Defaults to `false`.
+    /// it gets no negative dentries. Defaults to `false`.
     pub fn set_keeps_invalid_names(&mut self, keeps: bool) {
-        self.has_dentry_invalidation_bug = keeps;
+        self.kernel_cache.names.unleased.keeps_invalid_names = keeps;
     }
 
     /// Records that the first `taken` entries of a listing fit into the kernel's buffer. With
@@ -319,8 +327,10 @@ impl Fs {
             if listing.plus && entry.attributes.kind == FileKind::File {
                 self.kernel_cache.on_listed(&entry.attributes);
             }
-            if let Some(races) = self.rename_races.as_mut().filter(|_| listing.plus && !entry.dot) {
-                races.on_listed(listing.directory.ino, entry.name, &entry.attributes);
+            if listing.plus && entry.attributes.kind == FileKind::Directory && !entry.dot {
+                let ino = entry.attributes.ino;
+                self.kernel_cache.names.on_listed(ino, listing.directory.ino, entry.name);
+                self.rename_races.on_listed(ino);
             }
         }
     }
@@ -329,13 +339,6 @@ impl Fs {
     /// data that another mount has appended.
     pub fn enable_size_extensions(&mut self) {
         self.kernel_cache.enable_size_extensions();
-    }
-
-    /// Enables every mechanism that this kernel needs.
-    pub(crate) fn configure(&mut self, kernel: KernelProfile) {
-        self.kernel_cache.configure(kernel);
-        self.set_keeps_invalid_names(kernel.keeps_invalid_names);
-        self.rename_races.get_or_insert_default();
     }
 
     /// Returns the next extension. The driver sends it like an [`FsOutput::Invalidate`], and then
@@ -454,7 +457,8 @@ impl Fs {
     /// When to call [`Fs::on_deadline`].
     pub fn next_deadline(&self) -> Time {
         let probe = self.mapped_space.next_probe();
-        self.core.next_deadline().min(self.kernel_cache.next_deadline()).min(probe)
+        let others = self.core.next_deadline().min(self.kernel_cache.next_deadline()).min(probe);
+        self.name_checks.values().map(|check| check.deadline).fold(others, Time::min)
     }
 
     pub fn session(&self) -> SessionId {
@@ -523,6 +527,14 @@ impl Fs {
             && self.barriers.is_fenced(*ino)
         {
             return self.finish_request(now, token, Reply::Error(Status::SessionGone));
+        }
+        if let Some(decoy) = self.rename_races.decoy_in(&request) {
+            tracing::debug!(ino = %decoy.real, "a call other than a rename has met a decoy");
+            self.kernel_cache.names.unleased.on_walked_to(decoy.real, decoy.sent);
+            // The cluster's `ENOENT` would keep Linux from repeating the call.
+            if let Request::Link { .. } = request {
+                return self.finish_request(now, token, Reply::Error(Status::Stale));
+            }
         }
         if let Some(max) = self.max_replicas
             && max_replicas::is_exceeded(max, &request, self.core.map())
@@ -648,8 +660,7 @@ impl Fs {
         self.translator.on_request(token, context, request);
     }
 
-    fn send_reply(&mut self, now: Time, token: u64, mut reply: Reply) {
-        self.check_rename_race(token, &mut reply);
+    fn send_checked_reply(&mut self, now: Time, token: u64, reply: Reply) {
         self.shadow_pages.locks.on_reply(token, &reply);
         self.mapped_space.preallocated.on_reply(token);
         if let Some(state) = self.request_states.remove(&token) {
@@ -675,27 +686,6 @@ impl Fs {
     fn mark_beyond_size(&mut self, now: Time, ino: InodeId, end: u64) {
         if let Some((kernel_size, _)) = self.kernel_cache.sizes(now, ino) {
             self.shadow_pages.mark_beyond_size(ino, kernel_size..end);
-        }
-    }
-
-    fn check_rename_race(&mut self, token: u64, reply: &mut Reply) {
-        let remedy = self.rename_races.as_mut().and_then(|it| it.on_reply(token, reply));
-        let Some(remedy) = remedy else { return };
-        self.count_safeguard("rename_race");
-        match (remedy, reply) {
-            (Remedy::DropOld { parent, name }, _) => {
-                self.kernel_cache.drop_dentry_first(Token(token), parent, name)
-            }
-            (Remedy::Decoy(ino), Reply::Entry(found)) => {
-                self.on_forget(found.ino, 1);
-                found.ino = ino;
-            }
-            (_, reply) => {
-                if let Reply::Entry(found) = reply {
-                    self.on_forget(found.ino, 1);
-                }
-                *reply = Reply::Error(Status::Stale);
-            }
         }
     }
 
@@ -752,7 +742,6 @@ impl Fs {
         self.kernel_cache.on_session_lost(now);
         self.grants.on_session_lost();
         self.mapped_space.on_session_lost();
-        self.rename_races.iter_mut().for_each(RenameRaces::on_session_lost);
         self.translator.on_new_session();
         self.recorder.iter_mut().for_each(|it| it.on_new_session(self.config.token));
         for id in self.barriers.on_session_lost() {

@@ -278,6 +278,17 @@ pub enum Request {
 }
 
 impl Request {
+    /// Whether the thread may have gone on without waiting for this request.
+    pub(crate) fn may_be_background(&self) -> bool {
+        matches!(
+            self,
+            Request::Read { .. }
+                | Request::Write { .. }
+                | Request::Release { .. }
+                | Request::ReleaseDirectory { .. }
+        )
+    }
+
     /// Whether Linux sends such requests while it resolves a path.
     pub(crate) fn may_resolve_path(&self) -> bool {
         matches!(

@@ -41,6 +41,9 @@ impl Fs {
             while let Some((ino, page)) = self.shadow_pages.take_zeroed() {
                 self.kernel_cache.mark_stale(now, ino, page);
             }
+            if !self.name_checks.is_empty() {
+                has_work |= self.advance_name_checks(now);
+            }
             while let Some(output) = self.kernel_cache.poll() {
                 has_work |= self.on_cache_output(now, output);
             }
@@ -108,9 +111,7 @@ impl Fs {
                         && self.kernel_cache.had_pages(file.ino)
                         && !self.shadow_pages.is_emptied(file.ino, file.size)
                 });
-                if let Some(races) = &mut self.rename_races {
-                    races.on_sent(now, token, &reply, &mut policy);
-                }
+                self.rename_races.on_sent(now, token, &reply, &mut policy);
                 self.recorder.iter_mut().for_each(|it| it.on_reply(now, token, &reply));
                 self.outputs.push_back(FsOutput::Reply { token, reply, policy });
                 let has_followers = self.after_reply.contains_key(&token);
@@ -124,7 +125,6 @@ impl Fs {
                 false
             }
             CacheOutput::RecallDone { id } => {
-                self.rename_races.iter_mut().for_each(|races| races.on_recall_done(id));
                 match self.barriers.take(id) {
                     Some(blocked) => self.resume(now, blocked),
                     // Nothing waits for this writeback: either `take_obsolete` triggered it, or its
@@ -177,6 +177,7 @@ impl Fs {
             }
             CallOwner::Reservation { request } => self.on_reservation(now, request, result),
             CallOwner::Grant { request } => self.on_grant_attributes(now, request, result),
+            CallOwner::NameCheck { request } => self.on_name_verified(now, request, result),
         }
     }
 
@@ -196,18 +197,11 @@ impl Fs {
     }
 
     fn on_recall(&mut self, now: Time, id: u64, what: Invalidation) {
-        let what = match what {
-            Invalidation::Name { directory, .. } if self.has_dentry_invalidation_bug => {
-                Invalidation::Names { directory }
-            }
-            what => what,
-        };
         let (Invalidation::Inode { ino }
         | Invalidation::Name { directory: ino, .. }
         | Invalidation::Names { directory: ino }) = what;
         self.translator.on_foreign_change(ino);
         self.grants.on_recall(ino);
-        self.rename_races.iter_mut().for_each(|races| races.on_recall(id, ino));
         let flushes = self.may_be_dirty(ino) && self.core.is_write_recalled(ino);
         tracing::debug!(recall = id, ?what, flushes, "recalling from the kernel");
         if flushes {

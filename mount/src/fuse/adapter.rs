@@ -822,7 +822,7 @@ impl Filesystem for FuseHandler {
 /// Whether this Linux release has a bug that lets a dentry survive FUSE_NOTIFY_INVAL_ENTRY. In
 /// versions 6.19 to 7.1, the bug affects negative dentries and dentries whose lookup is in
 /// progress. Later 7.1.x releases are fixed, but are treated as affected too, because the
-/// workaround (invalidating all dentries) only costs extra lookups.
+/// workaround (caching no negative dentries) only costs extra lookups.
 fn has_dentry_invalidation_bug(release: &str) -> bool {
     let words = release.split(|character: char| !character.is_ascii_digit());
     let mut numbers = words.map_while(|word| word.parse::<u32>().ok());

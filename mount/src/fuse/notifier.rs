@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex, Once};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use dfs_proto::posix::pages::PAGE_BYTES;
-use dfs_proto::types::{InodeId, ROOT};
+use dfs_proto::types::{InodeId, Name, ROOT};
 use nix::errno::Errno;
 
 use crate::fs::kernel_cache::{SizeExtension, Visit};
@@ -41,7 +41,7 @@ const EXPIRE_ONLY: u32 = 1;
 enum Notification {
     Invalidate(KernelInvalidation),
     Extend { ino: InodeId, size: u64 },
-    Expire { parent: InodeId, name: Vec<u8> },
+    Expire { parent: InodeId, names: Vec<Name> },
     ApplySize { mount: Arc<OwnMount>, ino: InodeId, sizes: Sender<KernelSize> },
     AwaitLock { mount: Arc<OwnMount>, ino: InodeId },
     Marker(Arc<QueueWatch>),
@@ -137,8 +137,14 @@ fn notify(device: &std::fs::File, id: u64, notification: &Notification) -> io::R
     match notification {
         Notification::Invalidate(what) => return write(device, what),
         Notification::Extend { ino, size } => return extend_size(device, *ino, *size),
-        Notification::Expire { parent, name } => {
-            return write_message(device, INVAL_ENTRY, &entry(*parent, name, EXPIRE_ONLY));
+        Notification::Expire { parent, names } => {
+            for name in names {
+                let body = entry(*parent, name.as_bytes(), EXPIRE_ONLY);
+                match write_message(device, INVAL_ENTRY, &body) {
+                    Err(error) if error.raw_os_error() == Some(libc::ENOENT) => {}
+                    result => result?,
+                }
+            }
         }
         Notification::ApplySize { mount, ino, sizes } => {
             _ = sizes.send(KernelSize { id, size: mount.apply_size(*ino)? })
@@ -163,7 +169,8 @@ impl Completion {
         }
         match notification {
             Notification::Invalidate(what) => return has_inode(device, &what, result),
-            Notification::Expire { parent, name } => {
+            Notification::Expire { parent, .. } => {
+                let name = Vec::new();
                 return has_inode(device, &KernelInvalidation::Entry { parent, name }, result);
             }
             Notification::Extend { ino, size }
@@ -229,9 +236,9 @@ impl Notifier {
         })
     }
 
-    /// Makes the kernel look up a name again before it uses its dentry.
-    pub(super) fn expire(&self, id: u64, parent: InodeId, name: Vec<u8>) {
-        let _ = self.dentries.send((id, Notification::Expire { parent, name }));
+    /// Makes the kernel look up these names again before it uses their dentries.
+    pub(super) fn expire(&self, id: u64, parent: InodeId, names: Vec<Name>) {
+        let _ = self.dentries.send((id, Notification::Expire { parent, names }));
     }
 
     /// Reports `id` after a visit. Requires `own_mount`.

@@ -20,7 +20,7 @@ use dfs_proto::wire::namespace::LockWait;
 use dfs_runtime::clock;
 
 use crate::fs::kernel_cache::BACKGROUND_MAX;
-use crate::fs::requests::{CachePolicy, Context, KernelInvalidation, Reply, Request};
+use crate::fs::requests::{CachePolicy, Context, Reply, Request};
 use crate::fs::{Fs, FsOutput};
 use crate::fuse::ledger_file::LedgerFile;
 use crate::fuse::metrics;
@@ -90,9 +90,8 @@ pub struct Server {
     reply_tasks: VecDeque<Task<Server>>,
     /// The driver's settings, for the metrics.
     pub(crate) driver_options: driver::Options,
-    /// `--keep-submounts`: wait for dentries to expire instead of invalidating them all at once.
-    /// Invalidation makes Linux detach any mount on or below a dentry, whereas expiry only makes
-    /// Linux revalidate the dentry.
+    /// `--keep-submounts`: do not invalidate all dentries after a suspend, which makes Linux detach
+    /// the mounts on them.
     pub(crate) keeps_submounts: bool,
     /// What the inputs have said so far.
     kernel: KernelProfile,
@@ -450,12 +449,7 @@ impl Machine for Server {
                 FsOutput::Invalidate { id, invalidation } => match &self.notifier {
                     Some(notifier) => {
                         self.notifications += 1;
-                        match (self.fs.kernel_cache.expires_only(&invalidation), invalidation) {
-                            (true, KernelInvalidation::Entry { parent, name }) => {
-                                notifier.expire(id, parent, name)
-                            }
-                            (_, invalidation) => notifier.send(id, invalidation),
-                        }
+                        notifier.send(id, invalidation)
                     }
                     None => self.fs.on_invalidated(clock::now(), id),
                 },
@@ -483,6 +477,7 @@ impl Machine for Server {
             while let Some((id, task)) = internal::poll_task(&mut self.fs) {
                 self.notifications += 1;
                 match task {
+                    KernelTask::Expire { parent, names } => notifier.expire(id, parent, names),
                     KernelTask::QueueMarker => notifier.mark_queue(id),
                     KernelTask::Visit(ino, visit) => {
                         self.visits.insert(id, ino);

@@ -64,8 +64,8 @@ struct RawArgs {
     #[arg(long, value_name = "N",
           value_parser = clap::value_parser!(u8).range(1..=limits::HOLDERS_MAX as i64))]
     max_replicas: Option<u8>,
-    /// Protect mounts inside this one, such as a container's other volumes, from being detached.
-    /// Changes in directories that several machines use may then take up to a second
+    /// Protect mounts inside this one, such as a container's other volumes, from being detached
+    /// after a system suspend. Names may then be stale for a second
     #[arg(long, overrides_with = "keep_submounts")]
     keep_submounts: bool,
     /// Store the data that this mount writes compressed (LZ4). Any mount can read it

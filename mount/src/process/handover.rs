@@ -254,8 +254,6 @@ impl Shared {
         let locks = successor.locks;
         let await_locks = || if locks == Locks::Respect { self.await_no_locks() } else { Ok(()) };
         await_locks()?;
-        let wait = self.remote.run(|server, now| server.fs.kernel_cache.prepare_retirement(now));
-        thread::sleep(wait.unwrap_or_default());
         self.flush_while_serving()?;
         for pause in PAUSES_MS.map(Duration::from_millis) {
             await_locks()?;

@@ -570,22 +570,6 @@ fn stale_mapped_page_does_not_overwrite_newer_data() {
     assert_eq!(world.call_as(1, USER, read), Reply::Bytes(newest));
 }
 
-/// Linux 6.19 to 7.1 may keep a negative dentry that is invalidated individually.
-#[test]
-fn negative_dentry_workaround_invalidates_all_entries() {
-    let mut world = caching_world(2);
-    world.mounts[1].set_can_forget_all_names(true);
-    world.mounts[1].set_keeps_invalid_names(true);
-    let lookup = Request::Lookup { parent: ROOT, name: b"f".to_vec() };
-    assert_eq!(world.call_as(1, USER, lookup), Reply::Absent);
-    world.create("f");
-    assert!(
-        world.invalidations.contains(&KernelInvalidation::AllNames),
-        "{:?}",
-        world.invalidations
-    );
-}
-
 /// Clearing the setuid bit must not undo a chmod that the owner concurrently runs on another mount.
 /// There are two cases: for a chown, Linux reads the mode and sends it back without the bit; for a
 /// truncate, it does not read the mode.

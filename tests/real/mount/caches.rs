@@ -74,13 +74,25 @@ fn cached_reads_cost_only_open_and_close() {
 /// Runs `operation` on many files and asserts an upper bound on FUSE requests per file. `expected`
 /// lists them, as in `lookup create`; repeat a name to allow several.
 fn expect_requests(mount: &Mount, expected: &str, operation: impl Fn(u64)) {
+    expect_cached_requests(mount, None, expected, operation);
+}
+
+/// Like [`expect_requests`], for files whose dentries were `cached` at that time or later.
+fn expect_cached_requests(
+    mount: &Mount,
+    cached: Option<Instant>,
+    expected: &str,
+    operation: impl Fn(u64),
+) {
     const FILES: u64 = 50;
     let started = Instant::now();
     let counts = count_requests(mount, || (0..FILES).for_each(operation));
     // Allow for dentries and attributes that expired during the run.
     let more = 3 * (1 + started.elapsed().as_secs());
+    let have_expired = cached.is_some_and(|at| at.elapsed() >= dfs_proto::limits::KERNEL_NAMES_TTL);
     for (kind, count) in &counts {
-        let each = expected.split(' ').filter(|one| one == kind).count() as u64;
+        let each = expected.split(' ').filter(|one| one == kind).count() as u64
+            + u64::from(have_expired && kind == "lookup");
         let is_fuse_request = !["control", "bulk"].contains(&kind.as_str());
         assert!(!is_fuse_request || *count <= each * FILES + more, "{kind} in {counts:?}");
     }
@@ -99,6 +111,7 @@ fn check_request_counts() {
     let directory = a.path().join("d");
     fs::create_dir(&directory).unwrap();
     fs::write(directory.join("first"), b"bytes").unwrap();
+    let cached = Some(Instant::now());
     // Each create invalidates the parent's attributes in the kernel, which costs a getattr.
     expect_requests(&a, "getattr lookup create write flush release", |number| {
         fs::write(directory.join(number.to_string()), b"bytes").unwrap();
@@ -113,7 +126,7 @@ fn check_request_counts() {
         fchown(&file, Some(0), Some(0)).unwrap();
         file.set_permissions(Permissions::from_mode(0o640)).unwrap();
     });
-    expect_requests(&a, "getattr lookup rename", |number| {
+    expect_cached_requests(&a, cached, "getattr lookup rename", |number| {
         let name = |name: String| directory.join(name);
         fs::rename(name(number.to_string()), name(format!("renamed{number}"))).unwrap();
     });
@@ -125,12 +138,13 @@ fn check_request_counts() {
     let both = File::create_new(directory.join("both")).unwrap();
     expect_requests(&a, "getxattr write", |number| both.write_all_at(b"x", number).unwrap());
     let path = |number| b.path().join(format!("d/renamed{number}"));
+    let cached = Some(Instant::now());
     expect_requests(&b, "lookup open read flush release", |number| {
         File::open(path(number)).unwrap().read_exact(&mut [0; 5]).unwrap();
     });
     // A read invalidates the cached atime.
-    expect_requests(&b, "getattr", |number| _ = fs::metadata(path(number)).unwrap());
-    expect_requests(&b, "", |number| _ = fs::metadata(path(number)).unwrap());
+    expect_cached_requests(&b, cached, "getattr", |number| _ = fs::metadata(path(number)).unwrap());
+    expect_cached_requests(&b, cached, "", |number| _ = fs::metadata(path(number)).unwrap());
 }
 
 #[test]

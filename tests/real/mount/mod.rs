@@ -1,5 +1,6 @@
 //! The FUSE daemon: lifecycle, options, caching and coherence between mounts.
 
+mod bystanders;
 mod caches;
 mod daemon;
 mod data_sets;

@@ -113,6 +113,7 @@ impl Kernel {
         if let Some(cached) = cached {
             return Ok(cached);
         }
+        self.state(|state| state.acls.remove(&ino));
         let request = match fields {
             Fields::Size => Request::Revalidate { ino },
             _ => Request::GetAttributes { ino },

@@ -82,7 +82,8 @@ impl State {
         let read_at = self.now + Load::Light.pause(&mut self.random, false);
         // Writeback has no credentials.
         let is_writeback = matches!(request, Request::Write { kind: WriteKind::Mapped, .. });
-        let context = Context { pid: if is_writeback { 0 } else { self.thread }, ..context };
+        let pid = if is_writeback || self.hides_threads { 0 } else { self.thread };
+        let context = Context { pid, ..context };
         Queued { id: self.next_id(), context, request, read_at }
     }
 

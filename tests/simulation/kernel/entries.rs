@@ -13,11 +13,28 @@ use super::Kernel;
 use super::attributes::ANY_VERSION;
 use super::connection::user;
 use super::replies::entry;
-use super::state::Mode;
-use super::syscalls::require_present;
+use super::state::{Mode, State};
+use super::syscalls::{require_present, retry_stale};
 use super::threads::Guard;
 
+impl State {
+    /// `fuse_entry_unlinked`.
+    fn on_unlinked(&mut self, ino: InodeId) {
+        self.invalidate_attributes(ino);
+        let links = &mut self.inode(ino).attributes.links;
+        *links = links.saturating_sub(1);
+    }
+}
+
 impl Kernel {
+    /// Walks to the directory and locks it. `may_create` then checks the permissions again.
+    pub(super) async fn lock_for_change(&self, parent: InodeId) -> Result<Guard, Status> {
+        self.check_directory(parent).await?;
+        let lock = self.lock(parent, Mode::Exclusive).await;
+        self.check_directory(parent).await?;
+        Ok(lock)
+    }
+
     /// Locks the regular files among the inodes whose entries change.
     async fn lock_files(&self, inodes: impl IntoIterator<Item = InodeId>) -> Vec<Guard> {
         let mut guards = Vec::new();
@@ -29,14 +46,30 @@ impl Kernel {
         guards
     }
 
-    pub(super) async fn rename(
+    pub async fn rename(
         &self,
         from_parent: InodeId,
-        from_name: Name,
+        from_name: &Name,
         to_parent: InodeId,
-        to_name: Name,
+        to_name: &Name,
         mode: RenameMode,
     ) -> Result<Reply, Status> {
+        retry_stale(async || {
+            self.rename_once(from_parent, from_name, to_parent, to_name, mode).await
+        })
+        .await
+    }
+
+    async fn rename_once(
+        &self,
+        from_parent: InodeId,
+        from_name: &Name,
+        to_parent: InodeId,
+        to_name: &Name,
+        mode: RenameMode,
+    ) -> Result<Reply, Status> {
+        self.check_directory(from_parent).await?;
+        self.check_directory(to_parent).await?;
         // lock_rename: lock both directories in a fixed order.
         let _first = self.lock(from_parent.min(to_parent), Mode::Exclusive).await;
         let _second = match from_parent == to_parent {
@@ -47,7 +80,14 @@ impl Kernel {
             }
         };
         let renamed = require_present(self.lookup_locked(from_parent, from_name.as_bytes()).await)?;
+        self.preempt().await;
         let replaced = self.lookup_locked(to_parent, to_name.as_bytes()).await?;
+        // vfs_rename does nothing for two names of one inode.
+        if replaced == Some(renamed) && mode != RenameMode::NoReplace {
+            return Ok(Reply::Op(OpReply::Done));
+        }
+        self.check_directory(from_parent).await?;
+        self.check_directory(to_parent).await?;
         let _file_locks = self.lock_files([renamed].into_iter().chain(replaced)).await;
         let from = from_name.as_bytes().to_vec();
         let to = to_name.as_bytes().to_vec();
@@ -65,11 +105,8 @@ impl Kernel {
             let to = (to_parent, to);
             let moved = state.dentries.remove(&from);
             let target = state.dentries.remove(&to);
-            // In d_move and d_exchange, a dentry keeps its lifetime and epoch. The mount can
-            // invalidate all dentries with FUSE_NOTIFY_INC_EPOCH. On kernels that lack it, the
-            // moved dentry can be stale for up to a second. That is a known limitation (see
-            // `mount/semantics.md`), so the model drops the dentry on those kernels.
-            if reply.is_ok() && state.linux.has_epochs() {
+            // In d_move and d_exchange, a dentry keeps its lifetime.
+            if reply.is_ok() {
                 let exchanged = target.filter(|_| mode == RenameMode::Exchange);
                 state.dentries.extend(moved.map(|dentry| (to, dentry)));
                 state.dentries.extend(exchanged.map(|dentry| (from, dentry)));
@@ -79,6 +116,9 @@ impl Kernel {
             state.inodes.get_mut(&renamed).into_iter().for_each(|file| file.valid_until = Time(0));
             for ino in [from_parent, to_parent].into_iter().chain(replaced) {
                 state.invalidate_attributes(ino);
+            }
+            if reply.is_ok() && mode != RenameMode::Exchange {
+                replaced.into_iter().for_each(|ino| state.on_unlinked(ino));
             }
         });
         reply.map(|_| Reply::Op(OpReply::Done))
@@ -95,21 +135,33 @@ impl Kernel {
         name: &Name,
         request: Request,
     ) -> Result<Reply, Status> {
-        let _lock = self.lock(parent, Mode::Exclusive).await;
-        let ino = require_present(self.lookup_locked(parent, name.as_bytes()).await)?;
+        let (_lock, ino) = retry_stale(async || {
+            self.check_directory(parent).await?;
+            let lock = self.lock(parent, Mode::Exclusive).await;
+            Ok((lock, require_present(self.lookup_locked(parent, name.as_bytes()).await)?))
+        })
+        .await?;
+        self.check_directory(parent).await?;
         let _file_lock = self.lock_files([ino]).await;
         let reply = self.reply_to(request).await;
         self.state(|state| {
             state.drop_dentry(parent, name.as_bytes());
             state.invalidate_attributes(parent);
-            state.invalidate_attributes(ino);
+            match reply {
+                Ok(_) => state.on_unlinked(ino),
+                Err(_) => state.invalidate_attributes(ino),
+            }
         });
         reply.map(|_| Reply::Op(OpReply::Done))
     }
 
     pub async fn link(&self, ino: InodeId, parent: InodeId, name: &Name) -> Result<Reply, Status> {
-        let _lock = self.lock(parent, Mode::Exclusive).await;
+        let _lock = self.lock_for_change(parent).await?;
         let _file_lock = self.lock(ino, Mode::Exclusive).await;
+        // vfs_link uses the cached count, even if it has expired.
+        if self.state(|state| state.inodes[&ino].attributes.links) == 0 {
+            return Err(Status::NotFound);
+        }
         let epoch = self.state(|state| state.epoch);
         let (reply, at) = self
             .send_request(user(0), Request::Link { ino, parent, name: name.as_bytes().to_vec() })

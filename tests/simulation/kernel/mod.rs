@@ -17,6 +17,7 @@ mod mappings;
 mod notifications;
 mod open;
 mod pages;
+mod permissions;
 mod races;
 mod reads;
 mod replies;
@@ -166,6 +167,11 @@ impl Mount {
     /// Selects the kernel. Must precede the first call.
     pub fn set_linux(&mut self, linux: Linux) {
         self.kernel.state(|state| state.linux = linux);
+    }
+
+    /// Runs the daemon in a PID namespace in which all applications have the thread ID 0.
+    pub fn hide_threads(&mut self) {
+        self.kernel.state(|state| state.hides_threads = true);
     }
 
     /// Applies the `nocache` option. Must precede the first call.
@@ -416,6 +422,12 @@ impl Mount {
         match task {
             KernelTask::QueueMarker => self.notify(id, async |kernel| {
                 kernel.wait_for_pending_requests().await;
+                true
+            }),
+            KernelTask::Expire { parent, names } => self.notify(id, async move |kernel| {
+                for name in names {
+                    kernel.expire(parent, name.as_bytes()).await;
+                }
                 true
             }),
             KernelTask::Visit(ino, visit) => {

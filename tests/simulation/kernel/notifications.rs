@@ -5,6 +5,7 @@ use std::ops::Range;
 use dfs_mount::fs::requests::{KernelInvalidation, Request};
 use dfs_mount::internal::Visit;
 use dfs_proto::limits;
+use dfs_proto::time::Time;
 use dfs_proto::types::{InodeId, ROOT};
 
 use super::Kernel;
@@ -12,25 +13,17 @@ use super::connection::user;
 use super::pages::ALL_PAGES;
 use super::races::Race;
 use super::replies::entry;
-use super::state::{Mode, PAGE};
+use super::state::{Fields, Mode, PAGE};
+use super::threads::Guard;
 
 impl Kernel {
     /// Executes a cache invalidation. Returns `false` if the inode is not cached.
     pub(super) async fn invalidate(&self, invalidation: KernelInvalidation) -> bool {
         match invalidation {
             KernelInvalidation::Entry { parent, name } => {
-                // This name goes with a file as the parent. The cached kind cannot tell, because an
-                // adopted directory has placeholder attributes.
-                if name == b"-" && !self.linux().locks_any_parent() {
-                    return true;
+                if let Some(_lock) = self.lock_dentry(parent, &name).await {
+                    self.state(|state| state.drop_dentry(parent, &name));
                 }
-                // Lookups and directory changes hold the lock until they have applied their reply.
-                let _lock = self.lock(parent, Mode::Exclusive).await;
-                self.state(|state| {
-                    if state.dentries.remove(&(parent, name)).is_some() {
-                        state.invalidate_attributes(parent);
-                    }
-                });
                 true
             }
             KernelInvalidation::Inode { ino } => self.invalidate_inode(ino, ALL_PAGES).await,
@@ -43,6 +36,31 @@ impl Kernel {
                 true
             }
         }
+    }
+
+    /// FUSE_EXPIRE_ONLY.
+    pub(super) async fn expire(&self, parent: InodeId, name: &[u8]) {
+        if let Some(_lock) = self.lock_dentry(parent, name).await {
+            self.state(|state| {
+                state
+                    .dentries
+                    .entry((parent, name.to_vec()))
+                    .and_modify(|it| it.valid_until = Time(0));
+            });
+        }
+    }
+
+    /// The first part of `fuse_reverse_inval_entry`. Returns `None` if it finds no dentry.
+    async fn lock_dentry(&self, parent: InodeId, name: &[u8]) -> Option<Guard> {
+        let find = || self.state(|state| Some(state.dentries.get(&(parent, name.to_vec()))?.ino));
+        if !self.linux().locks_any_parent() {
+            find().flatten()?;
+        }
+        // Lookups and directory changes hold the lock until they have applied their reply.
+        let lock = self.lock(parent, Mode::Exclusive).await;
+        find()?;
+        self.state(|state| state.inode(parent).keep_only(Fields::None));
+        Some(lock)
     }
 
     /// A thread of the daemon looks a file up in the root directory. Returns the kernel's size.
@@ -75,6 +93,7 @@ impl Kernel {
         }
         self.trace(format_args!("invalidates the attributes of {ino}"));
         self.state(|state| state.invalidate_attributes(ino));
+        self.state(|state| state.acls.remove(&ino));
         self.drop_pages(ino, pages).await;
         true
     }

@@ -56,6 +56,7 @@ impl Kernel {
     ) -> Result<Reply, Status> {
         let mode = OpenMode { read: true, write: choice.is_multiple_of(3), ..OpenMode::default() };
         let text = name.as_bytes().to_vec();
+        self.check_directory(parent).await?;
         let lock = self.lock(parent, Mode::Exclusive).await;
         if let Some(ino) = self.lookup_locked(parent, &text).await? {
             drop(lock);

@@ -46,6 +46,13 @@ pub struct Dentry {
     pub epoch: u64,
 }
 
+#[derive(Clone, PartialEq)]
+pub enum CachedAcl {
+    /// The sentinel of the one request whose reply will be cached.
+    Fetching(u64),
+    Known(bytes::Bytes),
+}
+
 /// A page of a file. Threads may keep using it after it has left the cache.
 pub struct Page {
     pub ino: InodeId,
@@ -195,6 +202,8 @@ pub struct State {
     pub now: Time,
     /// The running task. Each task represents a thread, and 0 the daemon.
     pub thread: u32,
+    pub hides_threads: bool,
+    pub acls: BTreeMap<InodeId, CachedAcl>,
     pub dentries: BTreeMap<(InodeId, Vec<u8>), Dentry>,
     pub inodes: BTreeMap<InodeId, Inode>,
     /// The FUSE dentry epoch. Dentries from an earlier epoch must be looked up again.
@@ -230,6 +239,8 @@ impl State {
             random: Random::new(seed),
             now,
             thread: 0,
+            hides_threads: false,
+            acls: BTreeMap::new(),
             dentries: BTreeMap::new(),
             inodes: BTreeMap::new(),
             epoch: 0,
@@ -320,6 +331,7 @@ impl State {
         if let Some(inode) = self.inodes.remove(&ino) {
             // Dentries pin their parent, so they are evicted before it.
             self.dentries.retain(|(parent, _), dentry| *parent != ino && dentry.ino != Some(ino));
+            self.acls.remove(&ino);
             self.forgets.push((ino, inode.lookups));
             self.changes += 1;
         }
@@ -340,7 +352,12 @@ impl State {
         valid_until: Time,
         epoch: u64,
     ) {
-        let serial = self.next_id();
+        // Parallel lookups and listings share a dentry.
+        let same = self
+            .dentries
+            .get(&(parent, name.to_vec()))
+            .filter(|old| (old.ino, old.epoch) == (ino, epoch));
+        let serial = same.map(|old| old.serial).unwrap_or_else(|| self.next_id());
         self.dentries.insert((parent, name.to_vec()), Dentry { serial, ino, valid_until, epoch });
         self.changes += 1;
     }

@@ -42,6 +42,14 @@ pub(super) fn require_present(result: Result<Option<InodeId>, Status>) -> Result
     result.and_then(|ino| ino.ok_or(Status::NotFound))
 }
 
+/// `retry_estale`: Linux repeats a call once.
+pub(super) async fn retry_stale<T>(call: impl AsyncFn() -> Result<T, Status>) -> Result<T, Status> {
+    match call().await {
+        Err(Status::Stale) => call().await,
+        result => result,
+    }
+}
+
 impl Kernel {
     /// Runs a call of the workload. The random number `choice` selects among application behaviors,
     /// such as whether to leave a file open.
@@ -104,7 +112,7 @@ impl Kernel {
                 Ok(Reply::Op(OpReply::Attributes(self.setattr(ino, set).await?)))
             }
             Op::Rename { from_parent, from_name, to_parent, to_name, mode } => {
-                self.rename(from_parent, from_name, to_parent, to_name, mode).await
+                self.rename(from_parent, &from_name, to_parent, &to_name, mode).await
             }
             other => panic!("no system call for {other:?}"),
         }
@@ -113,11 +121,30 @@ impl Kernel {
     /// Finds the inode of a name: from a valid dentry, by revalidating an expired one, or by a
     /// lookup under the directory's lock.
     async fn lookup(&self, parent: InodeId, name: &[u8]) -> Result<Option<InodeId>, Status> {
+        self.check_directory(parent).await?;
         if let Some(known) = self.lookup_cached(parent, name).await {
             return Ok(known);
         }
         let _lock = self.lock(parent, Mode::Shared).await;
         self.send_lookup(parent, name).await
+    }
+
+    /// open(2) with `O_PATH`, which keeps whatever inode the lookup yields.
+    pub async fn open_path(&self, parent: InodeId, name: &Name) -> Result<Option<InodeId>, Status> {
+        retry_stale(async || self.lookup(parent, name.as_bytes()).await).await
+    }
+
+    /// Identifies the name's dentry.
+    pub fn hashed_dentry(&self, parent: InodeId, name: &Name) -> Option<u64> {
+        self.state(|state| Some(state.dentries.get(&(parent, name.as_bytes().to_vec()))?.serial))
+    }
+
+    /// mkdir(2) or mknod(2), which must succeed.
+    pub async fn make(&self, parent: InodeId, name: &Name, kind: NewKind) -> InodeId {
+        match self.create(parent, name, kind, 0o755, 0, 1).await {
+            Ok(Reply::Op(OpReply::Entry { attributes, .. })) => attributes.ino,
+            other => panic!("cannot create {name}: {other:?}"),
+        }
     }
 
     /// Like `lookup`, for a caller that holds the directory lock. Linux locks before the lookup
@@ -154,20 +181,18 @@ impl Kernel {
         let Some(LookupResult { attributes: Some(found), name_lifetime, attributes_lifetime }) =
             found
         else {
-            self.state(|state| state.drop_dentry(parent, name));
+            self.state(|state| state.dentries.retain(|_, dentry| dentry.serial != expired.serial));
             return None;
         };
         self.count_lookup(&Some(found));
-        let confirmed = self.state(|state| {
-            let dentry = state
-                .dentries
-                .get_mut(&(parent, name.to_vec()))
-                .filter(|dentry| dentry.serial == expired.serial)?;
-            dentry.valid_until = at + name_lifetime;
-            Some(dentry.ino)
+        self.state(|state| {
+            state.acls.remove(&found.ino);
+            // A rename may have moved it.
+            let dentry = state.dentries.values_mut().find(|dentry| dentry.serial == expired.serial);
+            dentry.into_iter().for_each(|dentry| dentry.valid_until = at + name_lifetime);
         });
         self.update_attributes(found, attributes_lifetime, version_before).await;
-        confirmed
+        Some(expired.ino)
     }
 
     /// Sends a lookup to the daemon. The caller holds the directory lock.
@@ -202,7 +227,7 @@ impl Kernel {
     pub async fn stat(&self, parent: InodeId, name: &Name) -> Result<Reply, Status> {
         let mut actual = Err(Status::Stale);
         for _ in 0..STALE_TRIES {
-            let ino = require_present(self.lookup(parent, name.as_bytes()).await)?;
+            let ino = require_present(self.open_path(parent, name).await)?;
             actual = self.getattr(ino).await;
             if actual != Err(Status::Stale) {
                 break;
@@ -249,7 +274,7 @@ impl Kernel {
         if matches!(kind, NewKind::File) && uid != 0 && choice.is_multiple_of(5) {
             return self.open_or_create(parent, name, mode, uid, choice).await;
         }
-        let lock = self.lock(parent, Mode::Exclusive).await;
+        let lock = self.lock_for_change(parent).await?;
         let epoch = self.state(|state| state.epoch);
         let text = name.as_bytes().to_vec();
         // lookup_open: the kernel fails the call itself if it has a positive dentry.

@@ -59,7 +59,8 @@ impl Linux {
         self >= Linux::V6_18
     }
 
-    /// Whether invalidating a dentry locks the parent even if that is a file.
+    /// Whether invalidating a dentry locks the parent even if that is a file, or has no positive
+    /// dentry of that name. If not, it also leaves a negative dentry in place.
     pub(super) fn locks_any_parent(self) -> bool {
         self != Linux::V6_19
     }
@@ -82,7 +83,7 @@ impl Linux {
     }
 
     /// FUSE_NOTIFY_INC_EPOCH.
-    pub(super) fn has_epochs(self) -> bool {
+    fn has_epochs(self) -> bool {
         self >= Linux::V6_18
     }
 }

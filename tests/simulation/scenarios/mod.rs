@@ -8,6 +8,7 @@ pub mod forks;
 mod formation;
 pub mod kept_pages;
 pub mod locks;
+mod names;
 mod page_cache;
 pub mod power_loss;
 mod quotas;

@@ -1,4 +1,4 @@
-//! Tracks in-flight kernel requests and the directory and page locks that the kernel holds for
+//! Tracks in-flight kernel requests and the page locks that the kernel holds for
 //! them. An invalidation that needs one of these locks blocks until the request completes.
 
 use dfs_proto::internal::IdMap;
@@ -187,8 +187,6 @@ impl InFlight {
 pub(super) struct InFlightRequests {
     /// The requesting thread and the request, by token.
     requests: IdMap<Token, (u32, InFlight)>,
-    /// Number of requests that hold each directory's lock.
-    locked_directories: IdMap<InodeId, usize>,
     /// Number of requests that hold page locks, per inode.
     locked_pages: IdMap<InodeId, usize>,
     background: usize,
@@ -196,8 +194,6 @@ pub(super) struct InFlightRequests {
 
 impl InFlightRequests {
     pub fn begin(&mut self, token: Token, thread: u32, request: InFlight) {
-        directories_locked_by(&request)
-            .for_each(|directory| *self.locked_directories.entry(directory).or_default() += 1);
         pages_locked_by(&request)
             .into_iter()
             .for_each(|ino| *self.locked_pages.entry(ino).or_default() += 1);
@@ -210,13 +206,10 @@ impl InFlightRequests {
         self.requests.get(&token)
     }
 
-    /// Removes a completed request and releases its directory locks. The request's pages count as
-    /// locked until the call to [`InFlightRequests::unlock_pages`].
+    /// Removes a completed request. Its pages count as locked until the call to
+    /// [`InFlightRequests::unlock_pages`].
     pub fn end(&mut self, token: Token) -> Option<(u32, InFlight)> {
-        let (thread, request) = self.requests.remove(&token)?;
-        directories_locked_by(&request)
-            .for_each(|directory| _ = decrement(&mut self.locked_directories, directory));
-        Some((thread, request))
+        self.requests.remove(&token)
     }
 
     /// Releases the page locks of a completed request. Returns the inode if none of its pages
@@ -226,15 +219,16 @@ impl InFlightRequests {
         pages_locked_by(request).filter(|&ino| decrement(&mut self.locked_pages, ino))
     }
 
-    /// Whether any request holds the directory's lock.
-    pub fn locks_directory(&self, directory: InodeId) -> bool {
-        self.locked_directories.contains_key(&directory)
-    }
-
     /// Whether this request may hold any directory's lock.
     pub fn locks_a_directory(&self, token: Token) -> bool {
         self.get(token).is_some_and(|(_, request)| {
-            matches!(request, InFlight::Visit(_)) || directories_locked_by(request).count() > 0
+            matches!(
+                request,
+                InFlight::Visit(_)
+                    | InFlight::Name { .. }
+                    | InFlight::Create { .. }
+                    | InFlight::List { .. }
+            )
         })
     }
 
@@ -284,9 +278,8 @@ impl InFlightRequests {
     /// blocking. Only those entries may get a TTL.
     ///
     /// If an entry shows that a file changed, the kernel drops the file's pages, waiting for any
-    /// page locks, before it caches this entry and the following ones. If a recall invalidated all
-    /// dentries during that wait, these entries would be cached afterward and survive the recall.
-    /// Requests that lock pages after the reply is sent are not considered.
+    /// page locks, before it caches this entry and the following ones. Their TTLs would then start
+    /// later than the mount assumes. Requests that lock pages after the reply are not considered.
     pub fn entries_before_wait(&self, entries: &[DirectoryEntry]) -> usize {
         let may_wait = |entry: &DirectoryEntry| self.locks_pages(entry.attributes.ino);
         entries.iter().position(may_wait).unwrap_or(entries.len())
@@ -301,19 +294,6 @@ fn pages_locked_by(request: &InFlight) -> Option<InodeId> {
         }
         _ => None,
     }
-}
-
-/// The directories that are locked during this request.
-fn directories_locked_by(request: &InFlight) -> impl Iterator<Item = InodeId> + use<> {
-    let [first, second] = match *request {
-        InFlight::Name { parents: [first, second], .. } => {
-            [Some(first), (first != second).then_some(second)]
-        }
-        InFlight::Create { parent, .. } => [Some(parent), None],
-        InFlight::List { ino, .. } => [Some(ino), None],
-        _ => [None, None],
-    };
-    first.into_iter().chain(second)
 }
 
 /// Decrements a counter and returns whether it reached zero.

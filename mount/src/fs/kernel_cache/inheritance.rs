@@ -6,9 +6,7 @@
 //!
 //! A retired process does not see the requests in flight. It answers recalls only by expiring
 //! attributes and waiting for dentries to expire, which needs no kernel lock, and leaves the pages
-//! to its successor. Invalidating all dentries would detach the mounts inside dfs.
-
-use std::time::Duration;
+//! to its successor.
 
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
@@ -48,12 +46,14 @@ impl KernelCache {
         lookups: impl Fn(InodeId) -> u64,
     ) {
         let has_expired = |ino: &&InodeId| {
-            self.ttls.dentries.expiry(**ino, None).is_none_or(|expiry| expiry <= now)
-                || lookups(**ino) > 0
+            self.ttls.expiry(**ino).is_none_or(|expiry| expiry <= now) || lookups(**ino) > 0
         };
         let count = self.evicted_directories.iter().take_while(has_expired).count();
         let evicted = self.evicted_directories.drain(..count).filter(|ino| lookups(*ino) == 0);
-        evicted.for_each(|ino| self.ttls.forget(ino));
+        for ino in evicted {
+            self.ttls.forget(ino);
+            self.names.forget(ino);
+        }
     }
 
     pub(crate) fn has_drains(&self) -> bool {
@@ -61,17 +61,16 @@ impl KernelCache {
     }
 
     pub(crate) fn is_idle(&self) -> bool {
-        !self.has_drains() && self.unsent_replies.is_empty() && !self.files.is_refreshing()
-    }
-
-    /// Shortens the TTL of dentries for a while. Returns how much longer to serve requests, so that
-    /// no recall has to wait long after [`KernelCache::retire`].
-    pub(crate) fn prepare_retirement(&mut self, now: Time) -> Duration {
-        self.ttls.shorten(now)
+        !self.has_drains()
+            && self.unsent_replies.is_empty()
+            && !self.files.is_refreshing()
+            && self.names.is_idle()
     }
 
     pub(crate) fn retire(&mut self) {
-        self.invalidations.set_can_forget_all_names(false);
+        self.has_epochs = false;
+        self.names.is_retired = true;
+        self.acls.drop_all(&mut self.invalidations);
         self.is_retired = true;
         self.files = Files::default();
         self.listings = Listings::default();

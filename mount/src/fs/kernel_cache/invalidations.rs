@@ -1,14 +1,10 @@
-//! Tracks in-flight kernel invalidations and the delegation recalls that wait for them.
+//! Tracks in-flight invalidations of inodes, and the delegation recalls that wait for them.
 //!
-//! A recall completes when all its invalidations do. Some invalidations need a kernel lock, which
-//! can deadlock: the lock holder waits for this mount, the mount waits for the leader, and the
-//! leader waits for the recall. The recall therefore has a *fallback*, which uses only non-blocking
-//! invalidations: it invalidates the attributes and, if necessary, all dentries. The fallback
-//! normally starts after [`limits::RECALL_WAIT_MAX`]. It can start immediately if the lock is known
-//! to be held. Remaining pages are left to the next refresh.
-//!
-//! A recall thus never waits indefinitely for a kernel lock. The cost is that a fallback may flush
-//! the mount's entire dentry cache.
+//! A recall completes when all its invalidations do. Dropping pages needs their locks, which can
+//! deadlock: the lock holder waits for this mount, the mount waits for the leader, and the leader
+//! waits for the recall. The recall therefore has a *fallback*, which invalidates only the
+//! attributes, and never blocks. The fallback normally starts after [`limits::RECALL_WAIT_MAX`], or
+//! immediately if a lock is known to be held. Remaining pages are left to the next refresh.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -46,8 +42,6 @@ struct Waiter {
 /// An in-flight invalidation.
 #[derive(Debug)]
 struct SentInvalidation {
-    /// Set if no waiter needs the dentry to be removed.
-    expires_only: bool,
     waiters: Vec<Waiter>,
     /// Set if the invalidation was requested again while in flight and must be resent. Holds the
     /// recalls that wait for the resend.
@@ -59,18 +53,14 @@ struct SentInvalidation {
 struct Recall {
     /// Number of outstanding invalidations.
     remaining: usize,
-    /// Number of outstanding dentry invalidations. The last one ends the wait for their expiry.
-    entries: usize,
+    awaits_names: bool,
     fell_back: bool,
     /// Time until the fallback. Excludes stalls of this process, during which the kernel cannot
     /// write pages back.
     countdown: Countdown,
-    /// When to check the countdown or, after the fallback, to stop waiting.
+    /// When to check the countdown.
     deadline: Time,
     inodes: Vec<InodeId>,
-    to_expire: Vec<KernelInvalidation>,
-    /// When the last affected dentry expires, if the kernel has any cached.
-    dentry_expiry: Option<Time>,
 }
 
 /// An action or event for the owner of [`Invalidations`].
@@ -89,8 +79,6 @@ pub enum InvalidationOutput {
 /// The invalidations and recalls in progress.
 #[derive(Debug, Default)]
 pub struct Invalidations {
-    /// Whether the kernel supports [`KernelInvalidation::AllNames`].
-    can_invalidate_all_dentries: bool,
     invalidations: BTreeMap<KernelInvalidation, SentInvalidation>,
     by_id: BTreeMap<InvalidationId, KernelInvalidation>,
     recalls: BTreeMap<RecallId, Recall>,
@@ -99,90 +87,47 @@ pub struct Invalidations {
     retries: BTreeSet<(Time, InvalidationId)>,
     /// Remaining retry time, by invalidation ID.
     retry_timeouts: BTreeMap<InvalidationId, Countdown>,
-    next_id: u64,
+    last_id: u64,
     outputs: VecDeque<InvalidationOutput>,
 }
 
 impl Invalidations {
-    pub fn new(can_invalidate_all_dentries: bool) -> Self {
-        Invalidations { can_invalidate_all_dentries, next_id: 1, ..Invalidations::default() }
-    }
-
-    /// Sets whether the kernel supports [`KernelInvalidation::AllNames`].
-    pub fn set_can_forget_all_names(&mut self, supported: bool) {
-        self.can_invalidate_all_dentries = supported;
-    }
-
-    /// Starts a recall of the attributes and pages of `inodes`. If `conditions.dentry_expiry` is in
-    /// the future, the recall also covers the dentries `names`, or all dentries if that is empty.
-    /// With `conditions.expires_only`, the fallback expires `names` instead of all dentries.
-    /// Returns `true` if pages may remain cached afterward.
+    /// Starts a recall of the attributes and pages of `inodes`. Returns `true` if pages may remain
+    /// cached afterward.
     pub fn begin_recall(
         &mut self,
         now: Time,
         id: RecallId,
         inodes: Vec<InodeId>,
-        mut names: Vec<KernelInvalidation>,
         conditions: RecallConditions,
     ) -> bool {
-        let must_wait = conditions.writeback_timeout.is_some();
-        let too_many = !must_wait && self.by_id.len() >= limits::INVALIDATIONS_IN_FLIGHT_MAX;
-        let pages_locked = !must_wait && conditions.pages_locked;
-        let dentry_expiry = conditions.dentry_expiry.filter(|&until| now < until);
-        let mut needed: Vec<KernelInvalidation> =
-            inodes.iter().map(|&ino| KernelInvalidation::Inode { ino }).collect();
-        let to_expire =
-            if conditions.expires_only { std::mem::take(&mut names) } else { Vec::new() };
-        // A thread that was slow to process its reply has given the dentry a later expiry.
-        let may_be_late = !conditions.directory_locked
-            && conditions.dentry_expiry.is_some_and(|until| now < until + limits::OP_TIMEOUT);
-        if dentry_expiry.is_none() && !may_be_late {
-            names.clear();
+        let RecallConditions { awaits_names, pages_locked, writeback_timeout } = conditions;
+        let too_many = self.by_id.len() >= limits::INVALIDATIONS_IN_FLIGHT_MAX;
+        let drops_pages = writeback_timeout.is_some() || !too_many && !pages_locked;
+        if drops_pages {
+            for &ino in &inodes {
+                let waiter = Waiter { id, fell_back: false };
+                self.send_or_resend(KernelInvalidation::Inode { ino }, vec![waiter]);
+            }
         }
-        let needs_all_dentries = dentry_expiry.is_some() && names.is_empty();
-        // The fallback can miss the dentries that a reply in flight is about to add or renew. Right
-        // after such a reply, therefore, fall back only at the deadline.
-        let fall_back_now = !conditions.just_replied
-            && (too_many
-                || pages_locked
-                || needs_all_dentries
-                || (!names.is_empty() && conditions.directory_locked));
-        // If the fallback has to wait for expiry, the directory lock may become free before then.
-        if fall_back_now && self.can_invalidate_all_dentries {
-            names.clear();
-        }
-        let entries = names.len();
-        needed.extend(names);
-        // Only the fallback can invalidate all dentries. If that is needed, count one extra
-        // invalidation, so that the recall cannot complete before the fallback runs.
-        let remaining = needed.len() + usize::from(needs_all_dentries);
-        let timeout = conditions.writeback_timeout.unwrap_or(limits::RECALL_WAIT_MAX);
-        let countdown = Countdown::new(now, timeout);
-        let deadline = countdown.next_check();
-        let recall = Recall {
-            remaining,
-            entries,
-            fell_back: false,
-            countdown,
-            deadline,
-            inodes,
-            to_expire,
-            dentry_expiry,
-        };
+        let countdown = Countdown::new(now, writeback_timeout.unwrap_or(limits::RECALL_WAIT_MAX));
+        let (remaining, deadline) = (inodes.len(), countdown.next_check());
+        let recall =
+            Recall { remaining, awaits_names, fell_back: false, countdown, deadline, inodes };
         self.recalls.insert(id, recall);
         self.deadlines.insert((deadline, id));
-        let drops_pages = !too_many && !pages_locked;
         if drops_pages {
-            needed.into_iter().for_each(|invalidation| {
-                self.send_or_resend(invalidation, vec![Waiter { id, fell_back: false }])
-            });
-        }
-        if fall_back_now {
-            self.fall_back(now, id);
-        } else {
             self.finish_if_done(id);
+        } else {
+            self.fall_back(id);
         }
         !drops_pages
+    }
+
+    /// See [`RecallConditions::awaits_names`].
+    pub fn on_names_recalled(&mut self, id: RecallId) {
+        self.recalls.entry(id).and_modify(|recall| recall.awaits_names = false);
+        self.finish_if_done(id);
     }
 
     /// Makes the kernel write back and drop page ranges. Emits [`InvalidationOutput::RecallDone`]
@@ -197,13 +142,11 @@ impl Invalidations {
         let remaining = parts.len();
         let recall = Recall {
             remaining,
-            entries: 0,
+            awaits_names: false,
             fell_back: false,
             countdown,
             deadline,
             inodes: Vec::new(),
-            to_expire: Vec::new(),
-            dentry_expiry: None,
         };
         self.recalls.insert(id, recall);
         self.deadlines.insert((deadline, id));
@@ -223,16 +166,9 @@ impl Invalidations {
         self.send_or_resend(KernelInvalidation::Attributes { ino }, Vec::new());
     }
 
-    /// Invalidates all dentries if the kernel supports it, independently of any recall.
+    /// Invalidates all dentries, independently of any recall.
     pub fn invalidate_all_dentries(&mut self) {
-        if self.can_invalidate_all_dentries {
-            self.send_or_resend(KernelInvalidation::AllNames, Vec::new());
-        }
-    }
-
-    /// Whether this invalidation only has to expire its dentry.
-    pub fn expires_only(&self, invalidation: &KernelInvalidation) -> bool {
-        self.invalidations.get(invalidation).is_some_and(|sent| sent.expires_only)
+        self.send_or_resend(KernelInvalidation::AllNames, Vec::new());
     }
 
     /// Schedules a retry because the kernel did not know the inode. Either the reply that
@@ -277,49 +213,22 @@ impl Invalidations {
         for Waiter { id, fell_back } in sent.waiters {
             let Some(recall) = self.recalls.get_mut(&id) else { continue };
             recall.remaining -= usize::from(recall.fell_back == fell_back);
-            if let KernelInvalidation::Entry { .. } = invalidation {
-                recall.entries -= 1;
-                if recall.entries == 0 && recall.dentry_expiry.take().is_some() && recall.fell_back
-                {
-                    self.deadlines.remove(&(recall.deadline, id));
-                }
-            }
             self.finish_if_done(id);
         }
         if let Some(waiters) = sent.resend {
-            self.send(
-                SentInvalidation { waiters, resend: None, expires_only: sent.expires_only },
-                invalidation,
-            );
+            self.send(SentInvalidation { waiters, resend: None }, invalidation);
         }
     }
 
-    /// Called when the kernel evicts an inode. A directory is evicted only after all its dentries,
-    /// so its recalls stop waiting for them to expire.
-    pub fn on_forget(&mut self, ino: InodeId) {
-        for (&id, recall) in &mut self.recalls {
-            if recall.inodes == [ino] && recall.dentry_expiry.is_some() {
-                self.deadlines.remove(&(recall.deadline, id));
-                recall.deadline = Time(0);
-                recall.dentry_expiry = Some(recall.deadline);
-                self.deadlines.insert((recall.deadline, id));
-            }
-        }
-    }
-
-    /// Handles recall deadlines: starts the fallback, or stops waiting for dentries to expire.
+    /// Starts the fallbacks that are due.
     pub fn on_deadline(&mut self, now: Time) {
         while let Some(&(at, id)) = self.deadlines.first()
             && at <= now
         {
             self.deadlines.pop_first();
             let Some(recall) = self.recalls.get_mut(&id) else { continue };
-            if recall.fell_back {
-                // All affected dentries have expired.
-                recall.dentry_expiry = None;
-                self.finish_if_done(id);
-            } else if recall.countdown.is_over(now) {
-                self.fall_back(now, id);
+            if recall.countdown.is_over(now) {
+                self.fall_back(id);
             } else {
                 recall.deadline = recall.countdown.next_check();
                 self.deadlines.insert((recall.deadline, id));
@@ -363,51 +272,35 @@ impl Invalidations {
     pub fn check_invariants(&self) {
         assert_eq!(self.invalidations.len(), self.by_id.len(), "each invalidation has one ID");
         for (id, recall) in &self.recalls {
-            let waits = !recall.fell_back || recall.dentry_expiry.is_some();
             assert_eq!(
                 self.deadlines.contains(&(recall.deadline, *id)),
-                waits,
+                !recall.fell_back,
                 "each recall has a deadline while it needs one"
             );
         }
     }
 
     /// Switches a recall to non-blocking invalidations.
-    fn fall_back(&mut self, now: Time, id: RecallId) {
+    fn fall_back(&mut self, id: RecallId) {
         let recall = self.recalls.get_mut(&id).expect("only a recall in flight falls back");
         self.deadlines.remove(&(recall.deadline, id));
         recall.fell_back = true;
-        let inodes = recall.inodes.clone();
-        let dentry_expiry = recall.dentry_expiry.filter(|&until| now < until);
-        let invalidates_all_dentries = dentry_expiry.is_some() && self.can_invalidate_all_dentries;
-        recall.remaining = inodes.len() + usize::from(invalidates_all_dentries);
-        recall.dentry_expiry = dentry_expiry.filter(|_| !invalidates_all_dentries);
-        // Non-blocking invalidations need no deadline; only waiting for dentry expiry does.
-        recall.deadline = recall.dentry_expiry.unwrap_or(Time::NEVER);
-        if recall.dentry_expiry.is_some() {
-            self.deadlines.insert((recall.deadline, id));
-        }
-        let to_expire = std::mem::take(&mut recall.to_expire);
-        recall.entries += to_expire.len();
-        for entry in to_expire {
-            let expires_only = self.invalidations.get(&entry).is_none_or(|sent| sent.expires_only);
-            // These may block, so they only shorten the wait for expiry.
-            self.send_or_resend(entry.clone(), vec![Waiter { id, fell_back: false }]);
-            self.invalidations.entry(entry).and_modify(|sent| sent.expires_only = expires_only);
-        }
-        let attributes = inodes.into_iter().map(|ino| KernelInvalidation::Attributes { ino });
-        for invalidation in
-            attributes.chain(invalidates_all_dentries.then_some(KernelInvalidation::AllNames))
-        {
-            self.send_or_resend(invalidation, vec![Waiter { id, fell_back: true }]);
+        if recall.remaining > 0 {
+            tracing::debug!(recall = id.0, "invalidating only the attributes");
+            recall.remaining = recall.inodes.len();
+            for ino in recall.inodes.clone() {
+                let waiter = Waiter { id, fell_back: true };
+                self.send_or_resend(KernelInvalidation::Attributes { ino }, vec![waiter]);
+            }
         }
         self.finish_if_done(id);
     }
 
     fn finish_if_done(&mut self, id: RecallId) {
-        let done = self.recalls.get(&id).is_some_and(|recall| {
-            recall.remaining == 0 && (!recall.fell_back || recall.dentry_expiry.is_none())
-        });
+        let done = self
+            .recalls
+            .get(&id)
+            .is_some_and(|recall| recall.remaining == 0 && !recall.awaits_names);
         if done {
             let recall = self.recalls.remove(&id).expect("looked up just now");
             self.deadlines.remove(&(recall.deadline, id));
@@ -420,20 +313,14 @@ impl Invalidations {
     /// cached data.
     fn send_or_resend(&mut self, invalidation: KernelInvalidation, waiters: Vec<Waiter>) {
         match self.invalidations.get_mut(&invalidation) {
-            Some(sent) => {
-                sent.expires_only = false;
-                sent.resend.get_or_insert_default().extend(waiters)
-            }
-            None => self.send(
-                SentInvalidation { waiters, resend: None, expires_only: false },
-                invalidation,
-            ),
+            Some(sent) => sent.resend.get_or_insert_default().extend(waiters),
+            None => self.send(SentInvalidation { waiters, resend: None }, invalidation),
         }
     }
 
     fn send(&mut self, sent: SentInvalidation, invalidation: KernelInvalidation) {
-        let id = InvalidationId(self.next_id);
-        self.next_id += 1;
+        self.last_id += 1;
+        let id = InvalidationId(self.last_id);
         self.by_id.insert(id, invalidation.clone());
         self.invalidations.insert(invalidation.clone(), sent);
         self.outputs.push_back(InvalidationOutput::Send { id, invalidation });
@@ -443,14 +330,8 @@ impl Invalidations {
 /// The kernel state that determines how a recall proceeds.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RecallConditions {
-    /// When the last affected dentry expires.
-    pub dentry_expiry: Option<Time>,
-    /// Whether an in-flight request holds the directory lock.
-    pub directory_locked: bool,
-    /// Set if the recall covers a whole directory, whose names are not changing yet.
-    pub expires_only: bool,
-    /// Whether the kernel may still be processing a reply that the fallback would miss.
-    pub just_replied: bool,
+    /// Whether the recall also waits for [`Invalidations::on_names_recalled`].
+    pub awaits_names: bool,
     /// Whether an in-flight request holds page locks.
     pub pages_locked: bool,
     /// If set, the recall waits up to this long for dirty pages to be written back.
@@ -462,11 +343,6 @@ mod tests {
     use super::*;
 
     const INO: InodeId = InodeId(5);
-    const LATER: Duration = Duration::from_millis(500);
-
-    fn entry() -> KernelInvalidation {
-        KernelInvalidation::Entry { parent: INO, name: b"a".to_vec() }
-    }
 
     fn take_sent(table: &mut Invalidations) -> Vec<(InvalidationId, KernelInvalidation)> {
         let mut sent = Vec::new();
@@ -493,93 +369,57 @@ mod tests {
         ids
     }
 
-    fn with_cached_dentry(now: Time) -> RecallConditions {
-        RecallConditions { dentry_expiry: Some(now + LATER), ..RecallConditions::default() }
-    }
-
     #[test]
-    fn recall_waits_for_all_invalidations() {
-        let mut table = Invalidations::new(true);
-        table.begin_recall(
-            Time(1),
-            RecallId(7),
-            vec![INO],
-            vec![entry()],
-            with_cached_dentry(Time(1)),
-        );
-        let sent = take_sent(&mut table);
-        assert_eq!(
-            sent.iter().map(|(_, invalidation)| invalidation.clone()).collect::<Vec<_>>(),
-            [KernelInvalidation::Inode { ino: INO }, entry()]
-        );
-        table.on_invalidated(sent[0].0);
-        assert!(completed(&mut table).is_empty());
-        table.on_invalidated(sent[1].0);
+    fn recall_waits_for_its_invalidation_and_its_names() {
+        let mut table = Invalidations::default();
+        let conditions = RecallConditions { awaits_names: true, ..RecallConditions::default() };
+        table.begin_recall(Time(1), RecallId(7), vec![INO], conditions);
+        let [(id, sent)] = take_sent(&mut table).try_into().unwrap();
+        assert_eq!(sent, KernelInvalidation::Inode { ino: INO });
+        table.on_invalidated(id);
+        table.on_deadline(table.next_deadline());
+        assert!(completed(&mut table).is_empty() && take_sent(&mut table).is_empty());
+        table.on_names_recalled(RecallId(7));
         assert_eq!(completed(&mut table), [7]);
         assert_eq!(table.next_deadline(), Time::NEVER);
     }
 
     #[test]
     fn blocked_recall_falls_back_to_nonblocking_invalidations() {
-        let mut table = Invalidations::new(true);
-        table.begin_recall(
-            Time(1),
-            RecallId(7),
-            vec![INO],
-            vec![entry()],
-            with_cached_dentry(Time(1)),
-        );
+        let mut table = Invalidations::default();
+        table.begin_recall(Time(1), RecallId(7), vec![INO], RecallConditions::default());
         let blocked = take_sent(&mut table);
         table.on_deadline(table.next_deadline());
-        let sent = take_sent(&mut table);
-        let expected = [KernelInvalidation::Attributes { ino: INO }, KernelInvalidation::AllNames];
-        assert_eq!(
-            sent.iter().map(|(_, invalidation)| invalidation.clone()).collect::<Vec<_>>(),
-            expected
-        );
-        table.on_invalidated(sent[0].0);
-        // Late completions of the original invalidations are ignored.
+        let [(id, sent)] = take_sent(&mut table).try_into().unwrap();
+        assert_eq!(sent, KernelInvalidation::Attributes { ino: INO });
+        // A late completion of the original invalidation is ignored.
         table.on_invalidated(blocked[0].0);
         assert!(completed(&mut table).is_empty());
-        table.on_invalidated(sent[1].0);
-        assert_eq!(completed(&mut table), [7]);
-        table.on_invalidated(blocked[1].0);
-        assert_eq!((completed(&mut table).len(), table.in_flight()), (0, 0));
+        table.on_invalidated(id);
+        assert_eq!((completed(&mut table), table.in_flight()), (vec![7], 0));
     }
 
     #[test]
-    fn recall_waits_for_in_flight_listing_under_overload() {
-        let mut table = Invalidations::new(true);
+    fn recall_falls_back_at_once_under_overload() {
+        let mut table = Invalidations::default();
         for number in 0..limits::INVALIDATIONS_IN_FLIGHT_MAX as u64 {
             table.drop_pages(InodeId(100 + number));
         }
         take_sent(&mut table);
-        let conditions = RecallConditions { just_replied: true, ..with_cached_dentry(Time(1)) };
-        table.begin_recall(Time(1), RecallId(7), vec![INO], vec![], conditions);
-        assert!(
-            take_sent(&mut table).is_empty(),
-            "invalidating all dentries now would miss those that READDIRPLUS will add"
-        );
-        table.on_deadline(Time(1) + limits::RECALL_WAIT_MAX);
-        for (id, _) in take_sent(&mut table) {
-            table.on_invalidated(id);
-        }
+        assert!(table.begin_recall(Time(1), RecallId(7), vec![INO], RecallConditions::default()));
+        let [(id, sent)] = take_sent(&mut table).try_into().unwrap();
+        assert_eq!(sent, KernelInvalidation::Attributes { ino: INO });
+        table.on_invalidated(id);
         assert_eq!(completed(&mut table), [7]);
     }
 
     #[test]
     fn old_invalidation_does_not_complete_recall_of_new_session() {
-        let mut table = Invalidations::new(true);
-        table.begin_recall(
-            Time(1),
-            RecallId(1),
-            vec![],
-            vec![entry()],
-            with_cached_dentry(Time(1)),
-        );
+        let mut table = Invalidations::default();
+        table.begin_recall(Time(1), RecallId(1), vec![InodeId(6)], RecallConditions::default());
         let old = take_sent(&mut table);
         table.discard_recalls();
-        table.begin_recall(Time(2), RecallId(1), vec![INO], vec![], RecallConditions::default());
+        table.begin_recall(Time(2), RecallId(1), vec![INO], RecallConditions::default());
         let new = take_sent(&mut table);
         table.on_invalidated(old[0].0);
         assert!(completed(&mut table).is_empty());
@@ -588,44 +428,10 @@ mod tests {
     }
 
     #[test]
-    fn recall_without_epochs_waits_for_dentry_expiry() {
-        let mut table = Invalidations::new(false);
-        let conditions = RecallConditions { directory_locked: true, ..with_cached_dentry(Time(1)) };
-        table.begin_recall(Time(1), RecallId(7), vec![], vec![entry()], conditions);
-        let blocked = take_sent(&mut table);
-        assert!(completed(&mut table).is_empty());
-        assert_eq!(table.next_deadline(), Time(1) + LATER);
-        table.on_deadline(Time(1) + LATER);
-        assert_eq!(completed(&mut table), [7]);
-        table.on_invalidated(blocked[0].0);
-        let now = Time(1) + LATER;
-        table.begin_recall(now, RecallId(8), vec![], vec![entry()], conditions);
-        assert_eq!(completed(&mut table), [8]);
-        let conditions = RecallConditions { directory_locked: true, ..with_cached_dentry(now) };
-        table.begin_recall(now, RecallId(9), vec![], vec![entry()], conditions);
-        take_sent(&mut table).into_iter().for_each(|(id, _)| table.on_invalidated(id));
-        assert_eq!(completed(&mut table), [9], "the lock became free before the dentry expired");
-    }
-
-    #[test]
-    fn eviction_of_the_directory_ends_the_wait_for_its_dentries() {
-        let mut table = Invalidations::new(false);
-        let now = Time(1);
-        table.begin_recall(now, RecallId(7), vec![INO], vec![], with_cached_dentry(now));
-        take_sent(&mut table).into_iter().for_each(|(id, _)| table.on_invalidated(id));
-        table.on_forget(InodeId(6));
-        assert_eq!(table.next_deadline(), now + LATER);
-        table.on_forget(INO);
-        table.check_invariants();
-        table.on_deadline(now);
-        assert_eq!(completed(&mut table), [7]);
-    }
-
-    #[test]
     fn duplicate_invalidation_is_resent() {
-        let mut table = Invalidations::new(true);
+        let mut table = Invalidations::default();
         table.drop_pages(INO);
-        table.begin_recall(Time(1), RecallId(7), vec![INO], vec![], RecallConditions::default());
+        table.begin_recall(Time(1), RecallId(7), vec![INO], RecallConditions::default());
         let first = take_sent(&mut table);
         assert_eq!(first.len(), 1);
         table.on_invalidated(first[0].0);
@@ -640,8 +446,8 @@ mod tests {
 
     #[test]
     fn unknown_inode_is_retried_until_evicted() {
-        let mut table = Invalidations::new(true);
-        table.begin_recall(Time(1), RecallId(7), vec![INO], vec![], RecallConditions::default());
+        let mut table = Invalidations::default();
+        table.begin_recall(Time(1), RecallId(7), vec![INO], RecallConditions::default());
         let first = take_sent(&mut table);
         table.on_unknown_inode(Time(1), first[0].0);
         assert!(completed(&mut table).is_empty());
@@ -659,8 +465,8 @@ mod tests {
 
     #[test]
     fn unknown_inode_retries_time_out() {
-        let mut table = Invalidations::new(true);
-        table.begin_recall(Time(1), RecallId(7), vec![INO], vec![], RecallConditions::default());
+        let mut table = Invalidations::default();
+        table.begin_recall(Time(1), RecallId(7), vec![INO], RecallConditions::default());
         let (id, _) = take_sent(&mut table)[0];
         table.on_unknown_inode(Time(1), id);
         while table.in_flight() > 0 {
@@ -674,11 +480,11 @@ mod tests {
 
     #[test]
     fn process_stall_does_not_expire_writeback_timeout() {
-        let mut table = Invalidations::new(true);
+        let mut table = Invalidations::default();
         let timeout = limits::MAPPED_RECALL_WAIT_MAX;
         let conditions =
             RecallConditions { writeback_timeout: Some(timeout), ..Default::default() };
-        table.begin_recall(Time(1), RecallId(7), vec![InodeId(5)], vec![], conditions);
+        table.begin_recall(Time(1), RecallId(7), vec![InodeId(5)], conditions);
         let resumed = Time(1) + 3 * timeout;
         let mut now = resumed;
         table.on_deadline(now);

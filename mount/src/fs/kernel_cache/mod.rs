@@ -14,12 +14,7 @@
 //! - A lookup, listing or directory modification holds the directory lock until its reply arrives.
 //!   Invalidating a dentry takes the same lock, so it cannot race with a reply that adds the
 //!   dentry.
-//! - The kernel keeps a dentry *epoch* per mount (unrelated to the cluster map's epoch).
-//!   Incrementing it ([`KernelInvalidation::AllNames`]) invalidates all dentries. A dentry from a
-//!   lookup or create gets the epoch in which the request began, but a dentry from READDIRPLUS gets
-//!   the epoch in which the reply is processed. An increment therefore misses READDIRPLUS replies
-//!   in flight.
-//! - A renamed dentry keeps its TTL and epoch.
+//! - Revalidating an expired dentry takes no lock, and a renamed dentry keeps its TTL.
 //! - Once the attributes have expired, a cached read first sends GETATTR ([`Request::Revalidate`]).
 //!   Unlike for stat and fstat, that request carries a file handle. An open also sends GETATTR, to
 //!   check permissions. `files.rs` holds these replies until the pages and size are current.
@@ -30,7 +25,7 @@
 //! Symlink targets can be cached forever, because they are immutable and inode numbers are never
 //! reused.
 
-mod dentries;
+mod acls;
 mod drains;
 mod file;
 mod files;
@@ -40,6 +35,7 @@ mod in_flight;
 mod inheritance;
 mod invalidations;
 mod listings;
+mod names;
 pub(crate) mod notifications;
 mod refresh;
 mod replies;
@@ -56,26 +52,28 @@ use dfs_client::internal::SurvivingData;
 use dfs_proto::countdown::Countdown;
 use dfs_proto::limits;
 use dfs_proto::time::Time;
-use dfs_proto::types::{Attributes, InodeId, Name, ROOT};
-use dfs_proto::wire::namespace::RenameMode;
+use dfs_proto::types::{Attributes, InodeId, ROOT};
 
 use crate::fs::profile::KernelProfile;
 use crate::fs::requests::{CachePolicy, KernelInvalidation, Reply, Request, Token, WriteKind};
+use acls::Acls;
 use drains::Drains;
 use file::Source;
-use files::{Files, Released};
+use files::Files;
 use held::HeldReplies;
 use in_flight::{InFlight, InFlightRequests};
 use invalidations::{
     InvalidationId, InvalidationOutput, Invalidations, RecallConditions, RecallId,
 };
 use listings::Listings;
+use names::{NameEvent, Names};
 use notifications::{KernelTask, Notification, Notifications};
 use snap_dirs::SnapDirs;
 use span::Span;
 use ttl::Ttls;
 
 pub(crate) use drains::{BACKGROUND_MAX, DrainScope};
+pub(crate) use names::{DentryId, Unleased};
 pub use notifications::SizeExtension;
 pub(crate) use notifications::Visit;
 pub use ttl::Leases;
@@ -113,6 +111,8 @@ pub enum CacheOutput {
 #[derive(Debug, Default)]
 pub struct KernelCache {
     ttls: Ttls,
+    pub(super) names: Names,
+    pub(super) acls: Acls,
     files: Files,
     listings: Listings,
     held: HeldReplies,
@@ -123,10 +123,11 @@ pub struct KernelCache {
     snap_dirs: SnapDirs,
     /// Replies that are held until the kernel's cached mode of an inode is invalidated. A mode
     /// changes without the kernel's knowledge when a write clears setuid or setgid, and when a
-    /// `.snap` directory inherits a change to its parent (see `snap_dirs`).
+    /// `.snap` directory inherits a change to its parent (see `snap_dirs`). The invalidation
+    /// also supersedes a reply that must not lower the link count.
     awaiting_mode_invalidation: BTreeMap<InodeId, Vec<(Token, Reply)>>,
-    /// Replies that are held until a dentry is dropped, by notification ID.
-    dentry_waits: BTreeMap<u64, Token>,
+    /// Whether the mount may use [`KernelInvalidation::AllNames`].
+    has_epochs: bool,
     /// Upcoming recalls that must wait for the writeback of dirty mapped pages.
     write_back_recalls: BTreeSet<u64>,
     /// Whether the kernel allows shared mappings of files opened with `FOPEN_DIRECT_IO`.
@@ -159,19 +160,15 @@ impl KernelCache {
     /// which applies even without a lease.
     pub fn new(relaxed: Duration) -> Self {
         let ttls = Ttls::new(relaxed);
-        KernelCache {
-            ttls,
-            invalidations: Invalidations::new(false),
-            can_map_uncached: true,
-            ..KernelCache::default()
-        }
+        let mut names = Names::default();
+        names.is_relaxed = !ttls.is_strict();
+        KernelCache { ttls, names, can_map_uncached: true, ..KernelCache::default() }
     }
 
-    /// Sets whether the kernel supports [`KernelInvalidation::AllNames`]. If not, a recall may have
-    /// to wait for dentries to expire.
+    /// Sets whether the kernel supports [`KernelInvalidation::AllNames`], which is used after a
+    /// system suspend.
     pub fn set_can_forget_all_names(&mut self, supported: bool) {
-        self.invalidations.set_can_forget_all_names(supported);
-        self.ttls.set_can_forget_all_names(supported);
+        self.has_epochs = supported;
     }
 
     /// Sets whether the kernel allows shared mappings of files opened with `FOPEN_DIRECT_IO`. If
@@ -214,21 +211,8 @@ impl KernelCache {
     ) {
         let token = Token(token);
         self.snap_dirs.on_request(token, request);
+        self.names.on_request(now, token, thread, request);
         match (request, directory) {
-            (
-                Request::Rename {
-                    from_parent: from, from_name, to_parent: to, to_name, mode, ..
-                },
-                _,
-            ) => {
-                let mut is_unleased = self.ttls.on_rename(now, *from, *to, to_name, leases);
-                if *mode == RenameMode::Exchange {
-                    is_unleased |= self.ttls.on_rename(now, *to, *from, from_name, leases);
-                }
-                if is_unleased {
-                    self.invalidations.invalidate_all_dentries();
-                }
-            }
             (Request::Lookup { parent, .. }, _) => self.listings.on_lookup(now, *parent),
             (Request::Release { handle }, _) => self.files.on_closed(*handle),
             (Request::ReleaseDirectory { handle }, Some(ino)) => self.listings.close(ino, *handle),
@@ -302,10 +286,12 @@ impl KernelCache {
         self.extensions.as_mut()?.pop_front()
     }
 
-    pub(super) fn configure(&mut self, kernel: KernelProfile) {
+    pub(crate) fn configure(&mut self, kernel: KernelProfile) {
         self.enable_size_extensions();
-        self.set_can_forget_all_names(kernel.has_epochs);
-        self.ttls.dentries.can_expire = kernel.can_expire_dentries;
+        self.has_epochs = kernel.has_epochs;
+        self.names.sees_permission_checks = true;
+        self.names.unleased.keeps_invalid_names = kernel.keeps_invalid_names;
+        self.names.can_expire = kernel.can_expire_dentries;
         self.can_map_uncached = kernel.can_map_uncached;
         self.can_visit = kernel.can_visit;
         self.files.is_old_kernel = !kernel.copies_raise_size;
@@ -315,11 +301,6 @@ impl KernelCache {
 
     pub(crate) fn poll_task(&mut self) -> Option<(u64, KernelTask)> {
         self.tasks.pop_front()
-    }
-
-    /// Whether an invalidation must leave its dentry in place, and only make it expire.
-    pub(crate) fn expires_only(&self, invalidation: &KernelInvalidation) -> bool {
-        self.ttls.dentries.can_expire && self.invalidations.expires_only(invalidation)
     }
 
     /// Reports the result of a successful [`Visit::Size`], before its completion.
@@ -379,26 +360,23 @@ impl KernelCache {
         | Invalidation::Name { directory: ino, .. }
         | Invalidation::Names { directory: ino }) = what;
         self.files.on_lease_lost(now, ino);
+        self.acls.on_lease_lost(ino);
         let had_listing = self.listings.invalidate(ino);
         let may_be_known = self.is_inherited || lookups(ino) > 0;
         let inodes = Vec::from_iter((ino == ROOT || may_be_known).then_some(ino));
-        let mut conditions = RecallConditions {
+        let conditions = RecallConditions {
             pages_locked: self.is_retired || self.requests.locks_pages(ino),
             writeback_timeout: self
                 .write_back_recalls
                 .remove(&id)
                 .then_some(limits::MAPPED_RECALL_WAIT_MAX),
-            ..RecallConditions::default()
+            awaits_names: match what {
+                Invalidation::Inode { .. } => false,
+                Invalidation::Name { name, .. } => self.names.recall(now, id, ino, Some(&name)),
+                Invalidation::Names { .. } => self.names.recall(now, id, ino, None),
+            },
         };
-        let names = match what {
-            Invalidation::Inode { .. } => Vec::new(),
-            Invalidation::Name { name, .. } => {
-                self.recall_names(now, ino, Some(&name), &mut conditions)
-            }
-            Invalidation::Names { .. } => self.recall_names(now, ino, None, &mut conditions),
-        };
-        let pages_remain =
-            self.invalidations.begin_recall(now, RecallId(id), inodes, names, conditions);
+        let pages_remain = self.invalidations.begin_recall(now, RecallId(id), inodes, conditions);
         if pages_remain && had_listing {
             self.invalidations.drop_pages(ino);
         } else if pages_remain {
@@ -421,31 +399,9 @@ impl KernelCache {
         }
         // This selects the fallback, which leaves the pages alone.
         let conditions = RecallConditions { pages_locked: true, ..RecallConditions::default() };
-        self.invalidations.begin_recall(now, RecallId(id), vec![ino], Vec::new(), conditions);
+        self.invalidations.begin_recall(now, RecallId(id), vec![ino], conditions);
         self.advance(now);
         true
-    }
-
-    /// Prepares the recall of one dentry or all of a directory's, and returns their invalidations.
-    fn recall_names(
-        &mut self,
-        now: Time,
-        parent: InodeId,
-        name: Option<&Name>,
-        conditions: &mut RecallConditions,
-    ) -> Vec<KernelInvalidation> {
-        let affected = self.ttls.recall(now, parent, name);
-        conditions.dentry_expiry = affected.expiry;
-        if self.is_retired {
-            return Vec::new();
-        }
-        conditions.directory_locked = self.requests.locks_directory(parent);
-        conditions.expires_only = name.is_none();
-        conditions.just_replied = self.ttls.has_just_replied(now, parent);
-        if conditions.directory_locked || name.is_none() {
-            self.ttls.on_contention(now, parent);
-        }
-        affected.names.into_iter().map(|name| KernelInvalidation::Entry { parent, name }).collect()
     }
 
     /// Marks the upcoming recall `id` as the recall of a write delegation. Such a recall waits for
@@ -460,7 +416,7 @@ impl KernelCache {
     pub fn write_back(&mut self, now: Time, id: u64, ino: InodeId, timeout: Duration) {
         let conditions =
             RecallConditions { writeback_timeout: Some(timeout), ..RecallConditions::default() };
-        self.invalidations.begin_recall(now, RecallId(id), vec![ino], Vec::new(), conditions);
+        self.invalidations.begin_recall(now, RecallId(id), vec![ino], conditions);
         self.advance(now);
     }
 
@@ -559,9 +515,8 @@ impl KernelCache {
     /// Called when an invalidation or a [`SizeExtension`] completes.
     pub fn on_invalidated(&mut self, now: Time, id: u64) {
         tracing::debug!(id, "the kernel has processed the notification");
-        if let Some(token) = self.dentry_waits.remove(&id) {
-            self.release(now, Released { token, size: None });
-        } else if Notifications::owns(id) {
+        if Notifications::owns(id) {
+            self.names.on_notified(now, id);
             self.files.on_notified(id);
             self.drains.advance(now, Some(id), &self.requests, &mut self.notifications);
         } else {
@@ -583,16 +538,19 @@ impl KernelCache {
         self.files.forget(ino);
         self.listings.invalidate(ino);
         self.snap_dirs.forget(ino);
-        if self.is_inherited && self.ttls.dentries.has_used(ino) {
+        self.acls.forget(ino);
+        if self.is_inherited && self.ttls.expiry(ino).is_some() {
             return self.evicted_directories.push(ino);
         }
         self.ttls.forget(ino);
-        self.invalidations.on_forget(ino);
+        self.names.forget(ino);
     }
 
     /// Called when the session, and with it every lease, is lost.
     pub fn on_session_lost(&mut self, now: Time) {
         self.invalidations.discard_recalls();
+        self.names.on_session_lost(now);
+        self.acls.on_all_leases_lost();
         self.write_back_recalls.clear();
         self.files.on_all_leases_lost(now);
         self.listings.invalidate_all().for_each(|ino| self.invalidations.drop_pages(ino));
@@ -602,8 +560,10 @@ impl KernelCache {
     /// Invalidates all dentries and the attributes of the `open` inodes after a system suspend.
     /// Other attributes are refreshed by the next lookup.
     pub fn on_wake(&mut self, now: Time, open: impl Iterator<Item = InodeId>) {
-        self.ttls.on_wake(now);
-        self.invalidations.invalidate_all_dentries();
+        self.names.on_wake(now);
+        if self.has_epochs {
+            self.invalidations.invalidate_all_dentries();
+        }
         open.for_each(|ino| self.invalidations.invalidate_attributes(ino));
         self.advance(now);
     }
@@ -613,6 +573,7 @@ impl KernelCache {
         self.invalidations.retry(now, |ino| !self.is_retired && lookups(ino) > 0);
         self.forget_evicted_directories(now, &lookups);
         self.invalidations.on_deadline(now);
+        self.names.sweep(now);
         self.files.on_deadline(now);
         self.timeouts.extend(self.drains.take_stalled(now).map(|id| Timeout::Drain { id }));
         let deadlocked = self.drains.take_deadlocked(now, &self.requests);
@@ -624,7 +585,8 @@ impl KernelCache {
     /// When to call [`KernelCache::on_deadline`].
     pub fn next_deadline(&self) -> Time {
         let waits = self.held.next_deadline().min(self.drains.next_deadline());
-        self.invalidations.next_deadline().min(self.files.next_deadline()).min(waits)
+        let recalls = self.invalidations.next_deadline().min(self.names.next_deadline());
+        recalls.min(self.files.next_deadline()).min(waits)
     }
 
     pub fn poll(&mut self) -> Option<CacheOutput> {
@@ -644,6 +606,7 @@ impl KernelCache {
     /// Panics if an invariant is violated.
     pub fn check_invariants(&self) {
         self.invalidations.check_invariants();
+        self.names.check_invariants();
         self.files.check_invariants();
     }
 
@@ -652,10 +615,11 @@ impl KernelCache {
     }
 
     /// Processes the outputs of all parts until they are idle.
-    fn advance(&mut self, now: Time) {
+    pub(super) fn advance(&mut self, now: Time) {
         // Every request gets here twice, and rarely finds any work.
         if self.drains.has_work()
             || self.invalidations.has_work()
+            || self.names.next_deadline() <= now
             || self.files.has_work()
             || self.notifications.has_work()
         {
@@ -669,6 +633,15 @@ impl KernelCache {
         loop {
             if let Some(output) = self.invalidations.poll() {
                 self.on_invalidation_output(now, output);
+            } else if let Some(event) = self.names.events.pop_front() {
+                match event {
+                    NameEvent::Recalled { id } => {
+                        self.invalidations.on_names_recalled(RecallId(id))
+                    }
+                    NameEvent::Contention(directory) => self.ttls.on_contention(now, directory),
+                }
+            } else if self.names.next_deadline() <= now {
+                self.names.advance(now, &mut self.notifications);
             } else if let Some(released) =
                 self.files.poll(now, &self.requests, &mut self.notifications)
             {
@@ -696,14 +669,12 @@ impl KernelCache {
             }
             InvalidationOutput::Done { id } => self.files.on_notified(id.0),
             InvalidationOutput::Settled(KernelInvalidation::Attributes { ino }) => {
+                self.acls.on_attributes_invalidated(ino);
                 for (token, reply) in
                     self.awaiting_mode_invalidation.remove(&ino).unwrap_or_default()
                 {
                     self.reply_late(now, token, reply, Default::default());
                 }
-            }
-            InvalidationOutput::Settled(KernelInvalidation::Entry { parent, name }) => {
-                self.ttls.dentries.on_invalidated(parent, &name)
             }
             InvalidationOutput::Settled(_) => {}
         }
@@ -726,6 +697,9 @@ impl KernelCache {
                 (false, Visit::Lock) => self.notify(id, Notification::wait_for_inode_lock(ino)),
                 (false, Visit::Size) => self.files.on_notified(id),
             },
+            Notification::Expire { parent, names } => {
+                self.tasks.push_back((id, KernelTask::Expire { parent, names }))
+            }
             Notification::QueueMarker => self.tasks.push_back((id, KernelTask::QueueMarker)),
         }
     }

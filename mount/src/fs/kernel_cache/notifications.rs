@@ -1,8 +1,8 @@
-//! Queues the notifications of refreshes and drains for the driver.
+//! Queues the notifications of refreshes, drains and dentry removals for the driver.
 
 use std::collections::VecDeque;
 
-use dfs_proto::types::InodeId;
+use dfs_proto::types::{InodeId, Name};
 
 use super::span::Span;
 use crate::fs::requests::KernelInvalidation;
@@ -35,19 +35,26 @@ pub enum KernelTask {
     /// Completes once the mount has received all requests that are now in the kernel's queue.
     QueueMarker,
     Visit(InodeId, Visit),
+    /// Makes the kernel revalidate these dentries before their next use. May block on the
+    /// directory's lock.
+    Expire {
+        parent: InodeId,
+        names: Vec<Name>,
+    },
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Notification {
+pub(crate) enum Notification {
     Invalidate(KernelInvalidation),
     Extend { ino: InodeId, size: u64 },
     QueueMarker,
     Visit(InodeId, Visit),
+    Expire { parent: InodeId, names: Vec<Name> },
 }
 
 impl Notification {
     /// Invalidates the attributes, and writes back and drops the pages in `span`.
-    pub fn drop_pages(ino: InodeId, span: Span) -> Self {
+    pub(super) fn drop_pages(ino: InodeId, span: Span) -> Self {
         Notification::Invalidate(match span {
             Span::ALL => KernelInvalidation::Inode { ino },
             _ if span.is_empty() => KernelInvalidation::Attributes { ino },
@@ -61,8 +68,13 @@ impl Notification {
         Notification::Invalidate(KernelInvalidation::Entry { parent: ino, name: b"-".to_vec() })
     }
 
+    /// Invalidates a name that no dentry has, which still takes the lock.
+    pub fn wait_for_directory_lock(parent: InodeId) -> Self {
+        Notification::Invalidate(KernelInvalidation::Entry { parent, name: b".".to_vec() })
+    }
+
     /// The inode that this concerns, and the pages that an invalidation drops.
-    pub fn target(&self) -> Option<(InodeId, Option<Span>)> {
+    pub(super) fn target(&self) -> Option<(InodeId, Option<Span>)> {
         use KernelInvalidation::{Attributes, Inode, Pages};
         match *self {
             Self::Invalidate(Inode { ino }) => Some((ino, Some(Span::ALL))),
@@ -75,7 +87,7 @@ impl Notification {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Notifications {
+pub(crate) struct Notifications {
     count: u64,
     unsent: VecDeque<(u64, Notification)>,
 }

@@ -8,15 +8,15 @@ use dfs_proto::countdown::Countdown;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
-use dfs_proto::types::InodeId;
+use dfs_proto::types::{Attributes, FileKind, InodeId};
 
 use super::file::{File, Source};
 use super::files::Released;
 use super::held::HeldReply;
 use super::in_flight::InFlight;
-use super::notifications::Notification;
+use super::names::SentReply;
 use super::{CacheOutput, KernelCache, Leases, Timeout};
-use crate::fs::requests::{CachePolicy, ContentCache, KernelInvalidation, Listing, Reply, Token};
+use crate::fs::requests::{CachePolicy, ContentCache, Listing, Reply, Token};
 
 impl KernelCache {
     /// Sends or queues the reply to a request. `lookups` returns the kernel's lookup count for an
@@ -29,11 +29,17 @@ impl KernelCache {
         lookups: impl Fn(InodeId) -> u64,
         leases: &Leases,
     ) {
+        let mut unlinked = None;
         if let Some(found) = reply.attributes() {
             self.observe(now, token, found, leases);
+            if self.awaits_unlink(now, token, found) && self.is_getattr(token) {
+                unlinked = Some(found.ino);
+            }
         }
         let token = Token(token);
-        if let Some(ino) = self.snap_dirs.on_reply(token).filter(|ino| lookups(*ino) > 0) {
+        if let Some(ino) =
+            self.snap_dirs.on_reply(token).or(unlinked).filter(|ino| lookups(*ino) > 0)
+        {
             self.awaiting_mode_invalidation.entry(ino).or_default().push((token, reply));
             self.invalidations.invalidate_attributes(ino);
             return self.advance(now);
@@ -41,10 +47,6 @@ impl KernelCache {
         let content = self.open_handle(now, token, &reply, leases).unwrap_or_default();
         let mut countdown = self.countdown(now);
         let waits = match (self.requests.get(token), &mut reply) {
-            _ if self.dentry_waits.values().any(|other| *other == token) => {
-                countdown = Countdown::new(now, limits::RECALL_WAIT_MAX);
-                1
-            }
             (_, Reply::Listing(listing)) if listing.plus => self.hold_listing(now, token, listing),
             (Some((thread, request)), reply) => {
                 if let InFlight::SetAttributes { truncates: true, .. } = request {
@@ -62,11 +64,29 @@ impl KernelCache {
         self.advance(now);
     }
 
-    /// Drops a dentry before the reply to `token`, which waits only briefly: the request may hold
-    /// the lock of `parent`.
-    pub(crate) fn drop_dentry_first(&mut self, token: Token, parent: InodeId, name: Vec<u8>) {
-        let dentry = Notification::Invalidate(KernelInvalidation::Entry { parent, name });
-        self.dentry_waits.insert(self.notifications.send(dentry), token);
+    pub(crate) fn is_getattr(&self, token: u64) -> bool {
+        matches!(self.requests.get(Token(token)), Some((_, InFlight::Attributes)))
+    }
+
+    /// Whether an unlinking thread may lower the link count in this reply again.
+    pub(crate) fn awaits_unlink(&mut self, now: Time, token: u64, file: &Attributes) -> bool {
+        match self.requests.get(Token(token)) {
+            // These hold the inode lock, as the unlink did.
+            Some((_, InFlight::SetAttributes { .. } | InFlight::Name { cacheable: false, .. })) => {
+                self.names.unlinks.finish(file.ino);
+                false
+            }
+            Some(&(thread, _)) => {
+                self.names.unlinks.is_pending(now, thread, file, &mut self.notifications)
+            }
+            None => false,
+        }
+    }
+
+    /// Drops the dentry that a directory has under another parent. Returns whether that is still in
+    /// progress.
+    pub(crate) fn drop_alias(&mut self, ino: InodeId, parent: InodeId) -> bool {
+        self.names.drop_alias(ino, parent, &mut self.notifications)
     }
 
     /// Records the handle that a reply opens, and chooses its cache mode.
@@ -84,7 +104,7 @@ impl KernelCache {
             }
             (&InFlight::OpenDirectory { ino }, &Reply::Opened(handle)) if !self.is_disabled => {
                 let is_leased = (leases.listing)(ino).is_some();
-                let expiry = self.ttls.dentries.expiry(ino, None);
+                let expiry = self.ttls.expiry(ino);
                 return Some(self.listings.open(now, ino, handle, is_leased, expiry));
             }
             _ => return None,
@@ -149,7 +169,6 @@ impl KernelCache {
             // on a page whose writeback waits for this reply.
             if let Some(&(thread, ref request)) = self.requests.get(token)
                 && !matches!(request, InFlight::SetAttributes { truncates: true, .. })
-                && !self.dentry_waits.values().any(|other| *other == token)
             {
                 let ino = request.inode();
                 tracing::warn!(?ino, "failing a call: the kernel has not dropped its stale pages");
@@ -195,12 +214,16 @@ impl KernelCache {
             _ => {}
         }
         let mut policy = CachePolicy::default();
-        if let Some((thread, request)) = self.requests.end(token) {
+        if let Some((thread, mut request)) = self.requests.end(token) {
             self.files.on_reply(now, token, thread, &request, &mut reply);
             if !self.is_disabled {
-                policy = self.policy(now, &request, &reply, lookups, leases);
+                policy = self.policy(now, &request, &reply, &lookups, leases);
                 policy.content = content;
             }
+            self.restrict(now, thread, &request, &mut reply, &mut policy);
+            let is_known = matches!(&reply, Reply::Entry(found) if lookups(found.ino) > 1);
+            let sent = SentReply { token, thread, reply: &reply, policy: &policy, is_known };
+            self.names.on_reply(now, &mut request, &sent, leases);
             let is_async = matches!(&reply, Reply::Bytes(bytes)
                 if self.async_reply_bytes_min.is_some_and(|min| bytes.len() >= min));
             if is_async {
@@ -210,6 +233,47 @@ impl KernelCache {
             }
         }
         self.outputs.push_back(CacheOutput::Reply { token: token.0, reply, policy });
+    }
+
+    /// Takes the TTL from attributes that the kernel must fetch again, and covers pending unlinks.
+    fn restrict(
+        &mut self,
+        now: Time,
+        thread: u32,
+        request: &InFlight,
+        reply: &mut Reply,
+        policy: &mut CachePolicy,
+    ) {
+        // Returns the links to add.
+        let mut restrict = |found: &Attributes, ttl: &mut Duration| {
+            let is_unlinking =
+                self.names.unlinks.is_pending(now, thread, found, &mut self.notifications);
+            if is_unlinking
+                || !ttl.is_zero()
+                    && self.ttls.is_strict()
+                    && !self.may_cache_permissions(now, found)
+            {
+                *ttl = Duration::ZERO;
+            }
+            u32::from(is_unlinking && !matches!(request, InFlight::Attributes))
+        };
+        if let Some(found) = reply.attributes() {
+            found.links += restrict(found, &mut policy.attributes);
+        } else if let Reply::Listing(listing @ Listing { plus: true, .. }) = reply {
+            policy.entries.resize(listing.entries.len() - listing.start, Duration::ZERO);
+            for (index, ttl) in (listing.start..).zip(&mut policy.entries) {
+                if let links @ 1.. = restrict(&listing.entries[index].attributes, ttl) {
+                    Arc::make_mut(&mut listing.entries)[index].attributes.links += links;
+                }
+            }
+        }
+    }
+
+    /// Whether the kernel may check permissions without a request. If not, removes the cause.
+    fn may_cache_permissions(&mut self, now: Time, found: &Attributes) -> bool {
+        let has_unleased_dentries =
+            found.kind == FileKind::Directory && self.names.unleased.hurry(now, found.ino);
+        self.acls.allow_ttl(found.ino, &mut self.invalidations) && !has_unleased_dentries
     }
 
     /// Restarts the timeouts of whatever waits for the file's dirty pages.
@@ -251,15 +315,11 @@ impl KernelCache {
         match (request, reply) {
             (InFlight::Name { parents: [parent, _], name, .. }, Reply::Entry(found)) => {
                 policy.entry = self.ttls.name(now, *parent, name.as_ref(), Some(found.ino), leases);
-                if !policy.entry.is_zero() && lookups(found.ino) > 1 {
-                    self.ttls.on_renewed(now, *parent);
-                }
             }
-            (InFlight::Name { parents: [parent, _], name, .. }, Reply::Absent) => {
+            (InFlight::Name { parents: [parent, _], name, .. }, Reply::Absent)
+                if !self.names.unleased.keeps_invalid_names || !self.ttls.is_strict() =>
+            {
                 policy.entry = self.ttls.name(now, *parent, name.as_ref(), None, leases);
-            }
-            (InFlight::Name { parents: [parent, _], name: Some(name), .. }, Reply::Done) => {
-                self.ttls.dentries.remove(*parent, name.as_bytes());
             }
             (InFlight::Create { parent, name, .. }, Reply::Created(_, found))
                 if !policy.attributes.is_zero() =>

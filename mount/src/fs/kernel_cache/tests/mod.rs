@@ -222,13 +222,6 @@ impl Harness {
         self.with(|kernel_cache, now, _| kernel_cache.on_invalidated(now, id));
     }
 
-    /// Expects and completes the non-blocking invalidations of a recall's fallback.
-    fn fall_back(&mut self, ino: InodeId) {
-        for expected in [KernelInvalidation::Attributes { ino }, KernelInvalidation::AllNames] {
-            self.complete_invalidation(expected);
-        }
-    }
-
     fn recall(&mut self, id: u64, what: Invalidation) {
         let lookups = self.lookups;
         self.with(|kernel_cache, now, _| kernel_cache.on_recall(now, id, what, |_| lookups));
@@ -258,7 +251,7 @@ impl Harness {
 fn ttls_are_capped_by_lease_and_maximum() {
     let mut harness = Harness::new();
     let policy = harness.cache_policy(&lookup(), Reply::Entry(attributes(1)));
-    assert_eq!((policy.entry, policy.attributes), (Duration::from_secs(4), Duration::from_secs(4)));
+    assert_eq!((policy.entry, policy.attributes), (Duration::from_secs(1), Duration::from_secs(4)));
     harness.content = Some(seconds(200));
     assert_eq!(harness.stat(1).attributes, Duration::from_secs(5));
     harness.names = Some(harness.now + Duration::from_millis(300));
@@ -275,10 +268,6 @@ fn ttls_are_capped_by_lease_and_maximum() {
         (Duration::from_secs(60), Duration::from_secs(60)),
         "-o relaxed allows it"
     );
-    let mut harness = Harness::new();
-    harness.kernel_cache.set_can_forget_all_names(false);
-    let policy = harness.cache_policy(&lookup(), Reply::Entry(attributes(1)));
-    assert_eq!(policy.entry, Duration::from_secs(1), "a recall may have to wait for expiry");
 }
 
 #[test]
@@ -295,12 +284,12 @@ fn unleased_dentries_and_attributes_get_zero_ttl() {
     let listing = || listing(vec![entry(1, true)], 0);
     assert_eq!(harness.cache_policy(&list(), listing()).entries, [Duration::ZERO]);
     harness.covers_names = true;
-    assert_eq!(harness.cache_policy(&list(), listing()).entries, [Duration::from_secs(4)]);
+    assert_eq!(harness.cache_policy(&list(), listing()).entries, [Duration::from_secs(1)]);
     harness.version = 2;
     let policy = harness.cache_policy(&lookup(), Reply::Entry(attributes(1)));
     assert_eq!(
         (policy.entry, policy.attributes),
-        (Duration::from_secs(4), Duration::ZERO),
+        (Duration::from_secs(1), Duration::ZERO),
         "the attributes are outdated"
     );
     assert_eq!(harness.stat(1).attributes, Duration::ZERO);
@@ -317,7 +306,7 @@ fn unconditionally_applied_attributes_get_zero_ttl() {
     );
     let link = Request::Link { ino: INO, parent: ROOT, name: b"b".to_vec() };
     let policy = harness.cache_policy(&link, Reply::Entry(attributes(1)));
-    assert_eq!((policy.entry, policy.attributes), (Duration::from_secs(4), Duration::ZERO));
+    assert_eq!((policy.entry, policy.attributes), (Duration::from_secs(1), Duration::ZERO));
     assert!(
         !harness
             .cache_policy(&create(), Reply::Created(HANDLE, attributes(1)))
@@ -398,7 +387,7 @@ fn read_after_idle_period_probes_data_version() {
 }
 
 #[test]
-fn recall_uses_an_epoch_if_the_directory_is_locked() {
+fn recall_of_a_name_waits_for_its_dentry() {
     let mut harness = Harness::new();
     let name = || Invalidation::Name { directory: ROOT, name: Name::new("a").unwrap() };
     // No dentries are cached, so only the attributes and the listing are invalidated.
@@ -414,17 +403,9 @@ fn recall_uses_an_epoch_if_the_directory_is_locked() {
     harness.expect_nothing();
     harness.invalidated(second);
     assert_eq!(harness.poll(), Some(CacheOutput::RecallDone { id: 2 }));
-
-    // A create holds the directory lock while it waits for the leader.
-    harness.submit(&create());
-    harness.recall(3, name());
-    harness.expect(KernelInvalidation::Inode { ino: ROOT });
-    harness.fall_back(ROOT);
-    assert_eq!(harness.poll(), Some(CacheOutput::RecallDone { id: 3 }), "the first may be blocked");
 }
 
-/// If the directory is locked and the kernel cannot invalidate all dentries at once
-/// (FUSE_NOTIFY_INC_EPOCH), a recall has to wait for dentry expiry.
+/// Without permission checks, a recall in a locked directory has to wait for dentry expiry.
 #[test]
 fn recall_ignores_relaxed_ttl() {
     let mut harness = Harness::new();
@@ -434,61 +415,8 @@ fn recall_ignores_relaxed_ttl() {
     harness.recall(1, Invalidation::Name { directory: ROOT, name: Name::new("a").unwrap() });
     harness.complete_invalidation(KernelInvalidation::Inode { ino: ROOT });
     harness.expect(entry_invalidation(ROOT, "a"));
-    harness.complete_invalidation(KernelInvalidation::Attributes { ino: ROOT });
     harness.expect_nothing();
     harness.wait(limits::KERNEL_NAMES_TTL + limits::RECALL_WAIT_MAX);
-    assert_eq!(harness.poll(), Some(CacheOutput::RecallDone { id: 1 }));
-}
-
-/// A renamed dentry keeps its TTL, so a recall for the target directory must invalidate that
-/// dentry.
-#[test]
-fn recall_covers_renamed_dentry() {
-    let to_parent = InodeId(20);
-    let from_name = b"a".to_vec();
-    let to_name = b"b".to_vec();
-    let mode = RenameMode::Replace;
-    let rename = Request::Rename {
-        from_parent: ROOT,
-        from_name,
-        to_parent,
-        to_name,
-        mode,
-        leaves_whiteout: false,
-    };
-    let mut harness = Harness::new();
-    harness.cache_policy(&lookup(), Reply::Entry(attributes(1)));
-    harness.cache_policy(&rename, Reply::Done);
-    let name = Name::new("b").unwrap();
-    harness.recall(1, Invalidation::Name { directory: to_parent, name });
-    harness.expect(KernelInvalidation::Inode { ino: to_parent });
-    harness.expect(entry_invalidation(to_parent, "b"));
-    // Without a lease on the target directory there will be no recall. That matters only if the
-    // source dentry is cached.
-    harness.names = None;
-    let from_parent = InodeId(21);
-    harness.submit(&Request::Rename {
-        from_parent,
-        from_name: b"c".to_vec(),
-        to_parent,
-        to_name: b"d".to_vec(),
-        mode,
-        leaves_whiteout: false,
-    });
-    harness.expect_nothing();
-    harness.submit(&rename);
-    harness.expect(KernelInvalidation::AllNames);
-}
-
-#[test]
-fn directory_recall_waits_for_in_flight_listing() {
-    let mut harness = Harness::new();
-    harness.cache_policy(&list(), listing(vec![entry(1, true)], 0));
-    harness.recall(1, Invalidation::Names { directory: INO });
-    harness.complete_invalidation(KernelInvalidation::Inode { ino: INO });
-    harness.expect_nothing();
-    harness.wait(limits::RECALL_WAIT_MAX);
-    harness.fall_back(INO);
     assert_eq!(harness.poll(), Some(CacheOutput::RecallDone { id: 1 }));
 }
 
@@ -498,7 +426,7 @@ fn outdated_listing_entries_get_zero_ttl() {
     let listing = || listing(vec![entry(1, true), entry(2, false), entry(3, true)], 1);
     assert_eq!(
         harness.cache_policy(&list(), listing()).entries,
-        [Duration::ZERO, Duration::from_secs(4)]
+        [Duration::ZERO, Duration::from_secs(1)]
     );
     harness.names = None;
     assert_eq!(harness.cache_policy(&list(), listing()).entries, [Duration::ZERO; 2]);
@@ -514,7 +442,7 @@ fn listing_entries_after_locked_file_get_zero_ttl() {
     let listing = listing(vec![entry(1, true), entry(2, true), entry(3, true)], 0);
     assert_eq!(
         harness.cache_policy(&list(), listing).entries,
-        [Duration::from_secs(4), Duration::ZERO, Duration::ZERO]
+        [Duration::from_secs(1), Duration::ZERO, Duration::ZERO]
     );
 }
 

@@ -1,0 +1,61 @@
+//! Drops the old dentry of a directory that another mount has moved to a new parent.
+//!
+//! A directory can have only one dentry, so a lookup under the new parent has to move the old one.
+//! Linux cannot do that during any rename on the mount, and then reports `ESTALE`.
+
+use std::collections::BTreeMap;
+
+use dfs_proto::internal::IdMap;
+use dfs_proto::types::InodeId;
+
+use crate::fs::kernel_cache::notifications::{Notification, Notifications};
+use crate::fs::requests::KernelInvalidation;
+
+#[derive(Debug, Default)]
+pub(super) struct Aliases {
+    /// The parent and name under which the kernel has each directory, and the reverse.
+    places: IdMap<InodeId, (InodeId, Vec<u8>)>,
+    directories: BTreeMap<(InodeId, Vec<u8>), InodeId>,
+    /// The directory of each notification in flight.
+    dropping: BTreeMap<u64, InodeId>,
+}
+
+impl Aliases {
+    /// Records the directory's dentry. Returns whether it is the same as before.
+    pub fn place(&mut self, ino: InodeId, parent: InodeId, name: &[u8]) -> bool {
+        if self.places.get(&ino).is_some_and(|old| old.0 == parent && old.1 == name) {
+            return true;
+        }
+        self.forget(ino);
+        // Dropping this name for its previous directory would hit the new one.
+        if let Some(previous) = self.directories.insert((parent, name.to_vec()), ino) {
+            self.places.remove(&previous);
+        }
+        self.places.insert(ino, (parent, name.to_vec()));
+        false
+    }
+
+    /// Drops the directory's dentry if it is not under `new_parent`. Returns whether a drop is in
+    /// progress.
+    pub fn drop_old(&mut self, ino: InodeId, new_parent: InodeId, out: &mut Notifications) -> bool {
+        if self.places.get(&ino).is_some_and(|(parent, _)| *parent != new_parent)
+            && let Some((parent, name)) = self.forget(ino)
+        {
+            let drop = Notification::Invalidate(KernelInvalidation::Entry { parent, name });
+            self.dropping.insert(out.send(drop), ino);
+        }
+        self.dropping.values().any(|other| *other == ino)
+    }
+
+    pub fn on_notified(&mut self, id: u64) {
+        self.dropping.remove(&id);
+    }
+
+    pub fn forget(&mut self, ino: InodeId) -> Option<(InodeId, Vec<u8>)> {
+        self.places.remove(&ino).inspect(|place| _ = self.directories.remove(place))
+    }
+
+    pub fn check_invariants(&self) {
+        assert_eq!(self.places.len(), self.directories.len());
+    }
+}

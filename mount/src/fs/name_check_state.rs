@@ -1,0 +1,34 @@
+//! The state of a reply that `name_checks.rs` holds.
+
+use dfs_proto::limits;
+use dfs_proto::time::Time;
+
+use super::kernel_cache::DentryId;
+use super::requests::Reply;
+
+#[derive(Debug)]
+pub(super) struct NameCheck {
+    pub reply: Reply,
+    /// The dentries up to this one were correct at some time during the request.
+    pub verified: DentryId,
+    /// The dentry that the cluster was last asked about.
+    pub queried: DentryId,
+    pub is_querying: bool,
+    /// When to stop waiting for a directory's lock.
+    pub lock_deadline: Time,
+    /// When to reconsider the reply at the latest.
+    pub deadline: Time,
+}
+
+impl NameCheck {
+    pub fn new(now: Time, reply: Reply) -> Self {
+        NameCheck {
+            reply,
+            verified: DentryId::MIN,
+            queried: DentryId::MIN,
+            is_querying: false,
+            lock_deadline: now + limits::RECALL_WAIT_MAX,
+            deadline: now,
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! Holds the replies after which the kernel could act on an outdated name:
+//!
+//! - a directory's attributes, while a guarded dentry is stale (see `kernel_cache/names`);
+//! - a file's attributes, while one of its names is being unlinked;
+//! - a lookup that finds an inode which the kernel has under an old name (see `rename_race`).
+//!
+//! Each may hold the directory lock that it waits for, so every wait has a deadline.
+
+use dfs_client::Call;
+use dfs_proto::limits;
+use dfs_proto::status::Status;
+use dfs_proto::time::Time;
+use dfs_proto::types::{Attributes, FileKind, InodeId};
+use dfs_proto::wire::namespace::{Query, QueryReply};
+
+use super::Fs;
+use super::call_owner::CallOwner;
+use super::kernel_cache::DentryId;
+use super::name_check_state::NameCheck;
+use super::rename_race::Lookup;
+use super::requests::Reply;
+
+enum Verdict {
+    Send,
+    WaitUntil(Time),
+    Decoy,
+    Refuse,
+}
+
+impl Fs {
+    /// Sends the reply once it is safe.
+    pub(super) fn send_reply(&mut self, now: Time, token: u64, reply: Reply) {
+        if !matches!(reply, Reply::Attributes(_) | Reply::Entry(_)) {
+            return self.send_checked_reply(now, token, reply);
+        }
+        if !self.advance_check(now, token, NameCheck::new(now, reply)) {
+            tracing::debug!(request = token, "holding a reply to check the kernel's names");
+            self.newly_blocked.push(token);
+        }
+    }
+
+    /// Reconsiders the held replies. Returns whether it sent any.
+    pub(super) fn advance_name_checks(&mut self, now: Time) -> bool {
+        let mut has_sent = false;
+        for (token, check) in std::mem::take(&mut self.name_checks) {
+            has_sent |= self.advance_check(now, token, check);
+        }
+        has_sent
+    }
+
+    fn advance_check(&mut self, now: Time, token: u64, mut check: NameCheck) -> bool {
+        let found = *check.reply.attributes().expect("only such replies are checked");
+        let verdict = match self.rename_races.lookup(token) {
+            Some(lookup) => self.check_lookup(now, token, &mut check, &lookup, &found),
+            None if !self.kernel_cache.is_getattr(token) => Verdict::Send,
+            None if found.kind == FileKind::Directory => {
+                self.check_guarded(now, token, &mut check, found.ino)
+            }
+            None if now < check.lock_deadline
+                && self.kernel_cache.awaits_unlink(now, token, &found) =>
+            {
+                Verdict::WaitUntil(check.lock_deadline)
+            }
+            None => Verdict::Send,
+        };
+        let reply = match verdict {
+            Verdict::Send => check.reply,
+            Verdict::WaitUntil(deadline) => {
+                self.name_checks.insert(token, NameCheck { deadline, ..check });
+                self.kernel_cache.advance(now);
+                return false;
+            }
+            Verdict::Decoy => {
+                tracing::debug!(request = token, ino = %found.ino, "sending a decoy");
+                let ino = self.rename_races.add_decoy(now, token, found.ino);
+                self.withhold(found.ino);
+                Reply::Entry(Attributes { ino, ..found })
+            }
+            Verdict::Refuse => {
+                tracing::debug!(request = token, ino = %found.ino, "repeating a possible rename");
+                self.withhold(found.ino);
+                Reply::Error(Status::Stale)
+            }
+        };
+        self.send_checked_reply(now, token, reply);
+        true
+    }
+
+    /// Undoes the lookup of an inode that the kernel does not get.
+    fn withhold(&mut self, ino: InodeId) {
+        self.count_safeguard("rename_race");
+        self.on_forget(ino, 1);
+    }
+
+    fn check_guarded(
+        &mut self,
+        now: Time,
+        token: u64,
+        check: &mut NameCheck,
+        directory: InodeId,
+    ) -> Verdict {
+        let unleased = &self.kernel_cache.names.unleased;
+        let Some((id, expiry)) = unleased.next_guarded(now, directory, check.verified) else {
+            return Verdict::Send;
+        };
+        self.verify(now, token, check, id);
+        Verdict::WaitUntil(expiry)
+    }
+
+    fn check_lookup(
+        &mut self,
+        now: Time,
+        token: u64,
+        check: &mut NameCheck,
+        lookup: &Lookup,
+        found: &Attributes,
+    ) -> Verdict {
+        let names = &self.kernel_cache.names;
+        let source = names.unleased.of_inode(found.ino).find(|(id, old)| {
+            *id > check.verified
+                && lookup.may_follow(id.directory, old)
+                && !names.is_changing(id.directory)
+        });
+        let is_directory = found.kind == FileKind::Directory;
+        let Some((id, old)) = source else {
+            let waits = is_directory && self.kernel_cache.drop_alias(found.ino, lookup.parent());
+            return match waits && now < check.lock_deadline {
+                true => Verdict::WaitUntil(check.lock_deadline),
+                false => Verdict::Send,
+            };
+        };
+        // With hard links, the file may have had this name all along.
+        let has_links = !is_directory && found.links > 1;
+        if !has_links && !old.dentry.had_links && lookup.overlaps_move_of(old) {
+            return Verdict::Decoy;
+        }
+        // The holder of the lock may be waiting for this dentry to expire.
+        let expired = old.dentry.expiry.unwrap_or_default() + limits::RECALL_WAIT_MAX;
+        let deadline =
+            if old.is_guarded { check.lock_deadline.max(expired) } else { check.lock_deadline };
+        self.kernel_cache.names.unleased.hurry(now, id.directory);
+        if has_links && self.verify(now, token, check, id) {
+            return Verdict::WaitUntil(Time::NEVER);
+        }
+        self.kernel_cache.names.unleased.on_changed(now, id);
+        if now < deadline {
+            Verdict::WaitUntil(deadline)
+        } else if self.rename_races.try_refuse(now, lookup) {
+            Verdict::Refuse
+        } else {
+            Verdict::Decoy
+        }
+    }
+
+    /// Asks the cluster once whether the dentry is still correct. Returns whether an answer is
+    /// outstanding.
+    fn verify(&mut self, now: Time, token: u64, check: &mut NameCheck, id: DentryId) -> bool {
+        if !check.is_querying
+            && check.queried != id
+            && let Some(old) = self.kernel_cache.names.unleased.get(id)
+        {
+            (check.queried, check.is_querying) = (id, true);
+            let query = Query::Lookup { parent: id.directory, name: old.name.clone() };
+            self.call(now, CallOwner::NameCheck { request: token }, Call::Query(query));
+        }
+        check.is_querying
+    }
+
+    pub(super) fn on_name_verified(
+        &mut self,
+        now: Time,
+        token: u64,
+        result: Result<dfs_client::Reply, Status>,
+    ) {
+        let Some(check) = self.name_checks.get_mut(&token) else { return };
+        (check.is_querying, check.lock_deadline) = (false, now + limits::RECALL_WAIT_MAX);
+        let current = match result {
+            Ok(dfs_client::Reply::Query(QueryReply::Attributes(found))) => Some(found.ino),
+            Ok(dfs_client::Reply::Query(QueryReply::Absent)) | Err(Status::NotFound) => None,
+            _ => return,
+        };
+        let unleased = &mut self.kernel_cache.names.unleased;
+        match unleased.get(check.queried) {
+            Some(old) if old.dentry.ino != current => {
+                tracing::debug!(request = token, name = ?old.name.to_string(), "a dentry is stale");
+                unleased.on_changed(now, check.queried);
+            }
+            _ => check.verified = check.queried,
+        }
+    }
+}
