@@ -4,6 +4,7 @@
 use std::collections::VecDeque;
 
 use dfs_client::blocking::Pending;
+use dfs_client::internal::{DataCall, submit_data};
 use dfs_client::{Call, Client, Reply};
 use dfs_proto::limits;
 use dfs_proto::status::Status;
@@ -27,31 +28,31 @@ pub enum CtrlC {
 
 /// Yields the replies in call order. Dropping it waits for the calls in flight, so that none takes
 /// effect later.
-pub struct Pipelined<'a, T, I: Iterator<Item = (T, usize, Call)>> {
+pub struct Pipelined<'a, T, C: Into<DataCall>, I: Iterator<Item = (T, usize, C)>> {
     client: &'a Client,
     ctrl_c: CtrlC,
     calls: I,
     /// The next call, if it did not fit within the byte limit.
-    held: Option<(T, usize, Call)>,
+    held: Option<(T, usize, DataCall)>,
     in_flight: VecDeque<(T, usize, Result<Pending, Status>)>,
     bytes: usize,
 }
 
 /// Pipelines `calls`. Each item consists of a tag that is returned with the reply, the number of
 /// bytes that the call sends or fetches, and the call.
-pub fn pipelined<T, I: Iterator<Item = (T, usize, Call)>>(
+pub fn pipelined<T, C: Into<DataCall>, I: Iterator<Item = (T, usize, C)>>(
     client: &Client,
     ctrl_c: CtrlC,
     calls: I,
-) -> Pipelined<'_, T, I> {
+) -> Pipelined<'_, T, C, I> {
     Pipelined { client, ctrl_c, calls, held: None, in_flight: VecDeque::new(), bytes: 0 }
 }
 
 /// Reads ahead in `writes`, and yields those of whole slots in bursts. Only concurrent writes share
 /// a commit, so a source that is slower than the network would otherwise need one for each.
-pub fn in_bursts<T>(
-    writes: impl Iterator<Item = (T, usize, Call)>,
-) -> impl Iterator<Item = (T, usize, Call)> {
+pub fn in_bursts<T, C>(
+    writes: impl Iterator<Item = (T, usize, C)>,
+) -> impl Iterator<Item = (T, usize, C)> {
     let mut writes = writes.fuse();
     let next_burst = move || {
         let mut burst = Vec::new();
@@ -67,20 +68,22 @@ pub fn in_bursts<T>(
     std::iter::from_fn(next_burst).flatten()
 }
 
-impl<T, I: Iterator<Item = (T, usize, Call)>> Pipelined<'_, T, I> {
-    fn submit(&self, call: Call) -> Result<Pending, Status> {
+impl<T, C: Into<DataCall>, I: Iterator<Item = (T, usize, C)>> Pipelined<'_, T, C, I> {
+    fn submit(&self, call: DataCall) -> Result<Pending, Status> {
         if self.ctrl_c == CtrlC::Cancels {
             interrupt::check()?;
         }
-        self.client.submit(call)
+        submit_data(self.client, call)
     }
 
     fn fill(&mut self) {
         while self.in_flight.len() < CALLS_MAX {
-            let Some((item, bytes, call)) = self.held.take().or_else(|| self.calls.next()) else {
+            let next = || self.calls.next().map(|(item, bytes, call)| (item, bytes, call.into()));
+            let Some((item, bytes, call)) = self.held.take().or_else(next) else {
                 return;
             };
-            let is_write = matches!(call, Call::Write { .. });
+            let is_write =
+                matches!(call, DataCall::Plain(Call::Write { .. }) | DataCall::WriteExtents { .. });
             let bytes_max = if is_write { 2 * BURST_BYTES } else { BYTES_MAX };
             if !self.in_flight.is_empty() && self.bytes + bytes > bytes_max {
                 self.held = Some((item, bytes, call));
@@ -93,7 +96,7 @@ impl<T, I: Iterator<Item = (T, usize, Call)>> Pipelined<'_, T, I> {
     }
 }
 
-impl<T, I: Iterator<Item = (T, usize, Call)>> Iterator for Pipelined<'_, T, I> {
+impl<T, C: Into<DataCall>, I: Iterator<Item = (T, usize, C)>> Iterator for Pipelined<'_, T, C, I> {
     type Item = (T, Result<Reply, Status>);
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -104,7 +107,7 @@ impl<T, I: Iterator<Item = (T, usize, Call)>> Iterator for Pipelined<'_, T, I> {
     }
 }
 
-impl<T, I: Iterator<Item = (T, usize, Call)>> Drop for Pipelined<'_, T, I> {
+impl<T, C: Into<DataCall>, I: Iterator<Item = (T, usize, C)>> Drop for Pipelined<'_, T, C, I> {
     fn drop(&mut self) {
         for (_, _, pending) in self.in_flight.drain(..) {
             let _ = pending.and_then(Pending::wait);

@@ -45,6 +45,7 @@ use dfs_proto::wire::namespace::QueryReply;
 use crate::calls::Calls;
 use crate::calls::prefetch::{on_layouts_prefetched, on_listing, on_shuffled_prefetched};
 use crate::calls::suspension::Salvage;
+use crate::calls::whole_chunks::DataCall;
 use crate::chunks::{Chunks, FetchReply};
 use crate::cluster::Cluster;
 use crate::config::{Config, TABLE_SHARE};
@@ -98,6 +99,16 @@ impl Core {
     /// call fails with `InvalidArgument`.
     pub fn submit(&mut self, now: Time, token: u64, call: Call) {
         self.start(now, token, call);
+        self.pump();
+    }
+
+    /// Like [`Self::submit`].
+    pub(crate) fn submit_data(&mut self, now: Time, token: u64, call: DataCall) {
+        if let DataCall::Plain(call) = call {
+            return self.submit(now, token, call);
+        }
+        self.set_time(now);
+        self.calls.submit_data(&mut self.cluster, Token(token), call);
         self.pump();
     }
 

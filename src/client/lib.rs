@@ -56,9 +56,11 @@ pub use dfs_proto::wire::quota::{Quota, QuotaLimits};
 /// For this project's other crates and tests. Not offered to users: it may change in any release.
 #[doc(hidden)]
 pub mod internal {
+    use dfs_proto::status::Status;
     use dfs_proto::types::Address;
 
-    use crate::blocking::Opening;
+    use crate::blocking::{Opening, Pending};
+    pub use crate::calls::whole_chunks::DataCall;
     pub use crate::core::{
         announce_preallocated_write, data_lifetime, has_lease, is_page_unwritten, on_paged_read,
         on_pages_flushed, request_write_delegation, submit_with_next, surviving_data,
@@ -88,6 +90,11 @@ pub mod internal {
     /// For commands, which exit too soon to do that.
     pub fn stop_inlining(client: &Client) {
         client.stop_inlining();
+    }
+
+    /// Like `Client::submit`.
+    pub fn submit_data(client: &Client, call: DataCall) -> Result<Pending, Status> {
+        client.submit_data(call)
     }
 
     /// Makes this process's clients act for root, whichever user it runs as.

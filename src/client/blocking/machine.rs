@@ -10,6 +10,7 @@ use dfs_proto::link::{LinkAction, LinkEvent};
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 
+use crate::calls::whole_chunks::DataCall;
 use crate::core::Core;
 use crate::driver::{Machine, Task};
 use crate::interface::{Call, Event, Output, Reply};
@@ -29,7 +30,7 @@ impl Drop for Permit {
 
 pub(super) enum Input {
     Call {
-        call: Call,
+        call: DataCall,
         reply: ReplySender,
         permit: Option<Permit>,
     },
@@ -142,13 +143,13 @@ impl Machine for ClientMachine {
         };
         let token = self.next_token;
         self.next_token += 1;
-        if matches!(call, Call::EndSession) {
+        if matches!(call, DataCall::Plain(Call::EndSession)) {
             // A second `EndSession` means that the caller gave up waiting for the first.
             self.done |= self.end_session.is_some();
             self.end_session = Some(token);
         }
         self.waiting.insert(token, (reply, permit));
-        self.core.submit(now, token, call);
+        self.core.submit_data(now, token, call);
         self.handle_outputs();
     }
 
@@ -206,7 +207,7 @@ mod tests {
         let mut machine = ClientMachine::new(core, bounded(1).0, Arc::default());
         let ((taken, permits), (reply, replies)) = (bounded(1), bounded(1));
         taken.send(()).unwrap();
-        let call = Call::Query(Query::Space);
+        let call = Call::Query(Query::Space).into();
         let permit = Some(Permit(permits.clone()));
         machine.on_input(now, Input::Call { call, reply, permit });
         machine.on_input(now, Input::Interrupt);

@@ -46,6 +46,7 @@ use self::error::{Error, StreamError, context, failure};
 use self::lookup::{path_components, requires_directory, retry_if_stale};
 use self::machine::{ClientMachine, Input, Permit};
 pub use self::read_dir::{ReadDir, Walk, WalkEntry};
+use crate::calls::whole_chunks::DataCall;
 use crate::config::Config;
 use crate::core::Core;
 use crate::driver::{self, Handle};
@@ -252,9 +253,18 @@ impl Client {
         self.permits.0.send(()).is_ok().then(|| Permit(self.permits.1.clone()))
     }
 
-    fn submit_with(&self, permit: Option<Permit>, call: Call) -> Result<Pending, Status> {
+    /// See [`crate::internal::submit_data`].
+    pub(crate) fn submit_data(&self, call: DataCall) -> Result<Pending, Status> {
+        self.submit_with(None, call)
+    }
+
+    fn submit_with(
+        &self,
+        permit: Option<Permit>,
+        call: impl Into<DataCall>,
+    ) -> Result<Pending, Status> {
         let (reply, receiver) = bounded(1);
-        self.handle.send_blocking(Input::Call { call, reply, permit })?;
+        self.handle.send_blocking(Input::Call { call: call.into(), reply, permit })?;
         Ok(Pending(receiver))
     }
 
@@ -698,7 +708,7 @@ impl Drop for Client {
         if let Some(thread) = self.thread.take() {
             // A second `EndSession` stops the thread without waiting for a reply.
             let (reply, _) = bounded(1);
-            let end = Input::Call { call: Call::EndSession, reply, permit: None };
+            let end = Input::Call { call: Call::EndSession.into(), reply, permit: None };
             let sent = self.handle.send_blocking(end);
             if sent.is_err() || thread.join().is_err() {
                 tracing::debug!("the client thread had already exited");

@@ -712,7 +712,9 @@ impl DataPath {
         };
         running.deadline = cluster.io.op_deadline();
         let part = write.on_committed(replied, &mut cluster.requests.session)?;
-        if let Some((offset, attributes)) = &part.written {
+        if let Some((offset, attributes)) = &part.written
+            && !write.keeps_layout
+        {
             let is_delegated = matches!(purpose, WritePurpose::Writeback(_));
             self.planner.note_version(&mut cluster.io, attributes, is_delegated);
             self.planner.note_overwritten(now, attributes, &part.patches);

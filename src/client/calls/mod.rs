@@ -25,6 +25,7 @@ mod small_files;
 pub(crate) mod suspension;
 mod table;
 mod waiting;
+pub(crate) mod whole_chunks;
 pub(crate) mod write;
 mod write_groups;
 

@@ -45,6 +45,8 @@ pub(crate) enum Content {
     Pack(Bytes),
     /// Data that stays in this existing chunk, at this offset.
     Kept(ChunkHash, u32),
+    /// Like `Kept`, for a chunk that has yet to be uploaded.
+    Part(ChunkHash, Bytes, u32),
 }
 
 /// A byte range of a write that becomes one patch.
@@ -162,6 +164,9 @@ pub(crate) fn extend_parts(
             }
             Content::Pack(bytes) => pack.add(part.patches.len(), &bytes),
             Content::Kept(hash, offset) => Source::Chunk { hash, offset },
+            Content::Part(hash, bytes, offset) => {
+                Source::Chunk { hash: part.add_hashed(hash, bytes, session), offset }
+            }
         };
         part.patches.push(Patch { at: piece.at, length: piece.length, source });
     }
@@ -405,7 +410,7 @@ mod tests {
             Content::Inline(_) => 'i',
             Content::Chunk(_) | Content::Hashed(..) => 'c',
             Content::Pack(_) => 'p',
-            Content::Kept(..) => 'k',
+            Content::Kept(..) | Content::Part(..) => 'k',
         };
         pieces.iter().map(|piece| (piece.length, letter(&piece.content))).collect()
     }

@@ -65,6 +65,8 @@ pub(crate) struct Read {
     /// Whether an application requested the read. The client also reads internally, to rewrite
     /// fragmented data.
     for_application: bool,
+    /// Whether to return entire chunks, including the bytes that the range does not use.
+    is_whole_chunk: bool,
     /// How many bytes were read sequentially before this read.
     stream_bytes: u64,
     /// See [`ReadAhead::ahead_max`].
@@ -110,6 +112,12 @@ impl Read {
         let range = ByteRange { offset, length: limits::SLOT_BYTES };
         let read = Read::new(ino, range, DirtySnapshot::default(), STREAMING_BYTES_MIN);
         Read { for_application: false, ..read }
+    }
+
+    /// Creates a read of the chunk that holds the byte at `offset`.
+    pub(crate) fn whole_chunk(ino: InodeId, offset: u64) -> Self {
+        let map = ExtentMap::new(ino, ByteRange { offset, length: 1 });
+        Read { map, is_whole_chunk: true, ..Read::default() }
     }
 
     /// Queries the extents of the rest of the range. If `cached_layout` is still current, the
@@ -247,7 +255,11 @@ impl Read {
         self.failed = None;
         let mut fetches: BTreeMap<ChunkHash, ByteRange> = BTreeMap::new();
         for part in self.parts.iter_mut().filter(|part| part.bytes.is_none()) {
-            let Some((hash, range)) = part.chunk else { continue };
+            let Some((hash, mut range)) = part.chunk else { continue };
+            if self.is_whole_chunk {
+                range = ByteRange { offset: 0, length: self.map.locations[&hash].length.into() };
+                (part.length, part.chunk) = (range.length, Some((hash, range)));
+            }
             part.bytes = cache.find(&hash, range);
             if part.bytes.is_none() {
                 let location = &self.map.locations[&hash];

@@ -102,6 +102,8 @@ pub(crate) struct Write {
     pub(crate) bytes_counted: usize,
     /// Whether a commit returned the write delegation, or may have.
     pub(crate) returned: bool,
+    /// Whether the written extents are exempt from compaction by this client.
+    pub(super) keeps_layout: bool,
     /// Whether a compaction that this write waited for ran out of space.
     no_space_to_compact: bool,
     /// Slots to compact before the next attempt, after the one that is being compacted.
@@ -129,6 +131,7 @@ impl Write {
             offset: None,
             bytes_counted: 0,
             returned: false,
+            keeps_layout: false,
             no_space_to_compact: false,
             slots_to_compact: Vec::new(),
             failed: None,
@@ -142,7 +145,9 @@ impl Write {
             && let [Piece { at: WriteAt::Offset(offset), length, content }] = pieces
         {
             self.group = match (*length, content) {
-                (limits::SLOT_BYTES, Content::Chunk(_)) => Some(Group::Slots(self.ino)),
+                (limits::SLOT_BYTES, Content::Chunk(_) | Content::Part(..)) => {
+                    Some(Group::Slots(self.ino))
+                }
                 (_, Content::Inline(_)) => Some(Group::Inline(self.ino)),
                 _ => None,
             };

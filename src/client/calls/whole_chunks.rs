@@ -1,0 +1,80 @@
+//! Reads and writes that preserve chunks as they are, so that files which shared a chunk when they
+//! were saved share it again after a restore. Only for clients that do not buffer writes.
+
+use bytes::Bytes;
+use dfs_proto::limits;
+use dfs_proto::types::InodeId;
+use dfs_proto::wire::namespace::{Patch, Source};
+
+use super::Calls;
+use super::patches::{Content, Piece};
+use super::read::Read;
+use super::table::Work;
+use super::write::WritePurpose;
+use crate::cluster::Cluster;
+use crate::ids::{Caller, Token};
+use crate::interface::Call;
+use crate::io::Phase;
+
+/// Extends [`Call`], which is public and cannot grow. The caller bounds the calls in flight.
+#[derive(Debug)]
+pub enum DataCall {
+    Plain(Call),
+    /// Reads all of the chunk that holds the file's byte at `offset`. The caller must check the
+    /// hash of the result, because the file may have changed.
+    ReadChunk {
+        ino: InodeId,
+        offset: u64,
+    },
+    /// Writes exactly these extents, and does not compact them. They refer either to `chunk`, which
+    /// is uploaded, or to chunks that the cluster has.
+    WriteExtents {
+        ino: InodeId,
+        patches: Vec<Patch>,
+        chunk: Option<Bytes>,
+    },
+}
+
+impl From<Call> for DataCall {
+    fn from(call: Call) -> Self {
+        DataCall::Plain(call)
+    }
+}
+
+impl Calls {
+    pub(crate) fn submit_data(&mut self, cluster: &mut Cluster, token: Token, call: DataCall) {
+        if let Phase::Terminated(status) = cluster.io.phase {
+            return cluster.complete_call(token, Err(status));
+        }
+        let caller = Caller::application(cluster.io.next_id(), token);
+        match call {
+            DataCall::Plain(call) => self.submit(cluster, token, call),
+            DataCall::ReadChunk { ino, offset } => {
+                let mut read = Box::new(Read::whole_chunk(ino, offset));
+                read.query_extents(cluster, caller.id, None);
+                self.data.register_call(cluster, caller, Work::Read(read));
+            }
+            DataCall::WriteExtents { ino, patches, chunk } => {
+                let pieces = patches.into_iter().map(|it| piece(it, chunk.clone())).collect();
+                let chunk_max = limits::CHUNK_BYTES_MAX;
+                let purpose = WritePurpose::WriteThrough { kill_privileges: false, chunk_max };
+                let id = caller.id;
+                let finished = self.data.write(cluster, caller, ino, purpose, pieces, 0);
+                if let Some(write) = self.data.table.write_mut(id) {
+                    write.keeps_layout = true;
+                }
+                self.finish_if_done(cluster, finished);
+            }
+        }
+    }
+}
+
+fn piece(Patch { at, length, source }: Patch, chunk: Option<Bytes>) -> Piece {
+    let content = match (source, chunk) {
+        (Source::Hole, _) => Content::Hole,
+        (Source::Inline(bytes), _) => Content::Inline(bytes),
+        (Source::Chunk { hash, offset }, Some(chunk)) => Content::Part(hash, chunk, offset),
+        (Source::Chunk { hash, offset }, None) => Content::Kept(hash, offset),
+    };
+    Piece { at, length, content }
+}
