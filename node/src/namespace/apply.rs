@@ -154,6 +154,12 @@ impl Namespace {
         if !matches!(op, Op::Commit(_) | Op::Batch(_) | Op::CompactFiles(_)) {
             self.begin_part()?;
         }
+        if let Some((ino, time)) = self.as_backdating(op) {
+            self.store.change_inode(ino, |inode| {
+                (inode.ctime, inode.version) = (time.into(), inode.version + 1)
+            });
+            return self.attributes(ino).map(OpReply::Attributes);
+        }
         self.unshare_for(op)?;
         match op {
             Op::Create {

@@ -34,8 +34,8 @@ impl Namespace {
         let margin = overwrite_headroom(self.capacity()) / 4;
         let reserve = || self.capacity.repair_reserve(bytes) / 2;
         let (bytes_max, overdraft) = match purpose {
-            Purpose::Change => (limit, 0),
-            Purpose::Deletion => (self.change_limit(), reserve() + margin),
+            Purpose::Change if !self.is_restoring() => (limit, 0),
+            Purpose::Change | Purpose::Deletion => (self.change_limit(), reserve() + margin),
             Purpose::Totals => (u64::MAX, reserve() + 2 * margin),
         };
         let needed = self.content_charge(self.nominal_map())

@@ -23,6 +23,7 @@ mod ops;
 mod pressure;
 mod quarantine;
 mod query;
+mod restoring;
 mod rollback;
 mod snapshot;
 mod state;

@@ -48,7 +48,11 @@ impl Namespace {
     }
 
     fn limit_under(&self, threshold: MemoryPressure) -> u64 {
-        let limit = self.limits().namespace_bytes_max;
+        let limit = if self.is_restoring() {
+            self.change_limit()
+        } else {
+            self.limits().namespace_bytes_max
+        };
         if self.pressure() < threshold { limit } else { limit.min(self.usage().namespace_bytes) }
     }
 }

@@ -296,8 +296,8 @@ impl Namespace {
 
     /// Free capacity available to new data. The rest is held back for overwrites.
     pub fn spare_for_new(&self) -> u64 {
-        self.spare()
-            .saturating_sub(dfs_proto::cluster::capacity::overwrite_headroom(self.capacity()))
+        let headroom = dfs_proto::cluster::capacity::overwrite_headroom(self.capacity());
+        self.spare_for_restore().unwrap_or_else(|| self.spare().saturating_sub(headroom))
     }
 
     /// The space that `df` shows.

@@ -74,7 +74,9 @@ impl Namespace {
         // Checked in every log entry, so that a single large directory cannot exhaust memory.
         self.check_space(FROZEN_MAX as u64 * NAME_CHARGE)?;
         // Leave the last eighth of the metadata limit to other operations.
-        if self.usage().namespace_bytes / 7 >= self.header.limits.namespace_bytes_max / 8 {
+        if self.usage().namespace_bytes / 7 >= self.header.limits.namespace_bytes_max / 8
+            && !self.is_restoring()
+        {
             return Err(Status::NoSpace);
         }
         let image = match partial {

@@ -261,7 +261,8 @@ impl Namespace {
             SpaceReason::Change => self.spare(),
             SpaceReason::New => self.spare_for_new(),
         };
-        if (charge_change.adds_bytes || claimed_bytes > 0) && growth > available {
+        let fits = growth <= available || Some(growth) <= self.spare_for_restore();
+        if (charge_change.adds_bytes || claimed_bytes > 0) && !fits {
             return Err(Status::NoSpace);
         }
         Ok(growth)

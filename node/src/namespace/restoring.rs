@@ -1,0 +1,45 @@
+//! What a restore may do in a cluster that has no other files.
+//!
+//! Whatever the cluster held must fit again. But overwrites and buffered writes can fill it beyond
+//! the limits for new data, and rebuilding forks takes extra metadata for a moment. A restore
+//! therefore gets the highest limits that any other operation has.
+
+use dfs_proto::level::Level;
+use dfs_proto::types::{InodeId, ROOT, Timestamp};
+use dfs_proto::wire::namespace::{Op, SetAttributes, SetTime};
+
+use super::state::Namespace;
+use super::tables::Inode;
+
+const RESTORE_RULES_SINCE: Level = Level::new(27);
+/// The directory in which `dfs restore` builds the tree.
+const STAGING_NAME: &[u8] = b".dfs-restore";
+/// Covers what operations demand beyond their final size: a compressed chunk is first charged in
+/// full, and a fork needs room for a whole log entry's work.
+const MARGIN_BYTES: u64 = 2 << 20;
+
+impl Namespace {
+    /// Whether the cluster is closed for a restore, or contains nothing but a restore by hand.
+    pub(super) fn is_restoring(&self) -> bool {
+        let is_by_hand = || {
+            let root = self.store.directory(ROOT).and_then(Inode::directory)?;
+            let staging = (root.entries == 1).then(|| self.store.entry(ROOT, STAGING_NAME))??;
+            Some(self.store.directory(staging.ino)?.uid == 0)
+        };
+        self.level() >= RESTORE_RULES_SINCE
+            && (self.saves().is_closed || is_by_hand() == Some(true))
+    }
+
+    /// The free capacity for a restore, if one is running.
+    pub(super) fn spare_for_restore(&self) -> Option<u64> {
+        self.is_restoring().then(|| self.spare_with_overdraft(MARGIN_BYTES))
+    }
+
+    /// Recognizes the one change that a snapshot allows: a restore sets the time it was taken.
+    pub(super) fn as_backdating(&self, op: &Op) -> Option<(InodeId, Timestamp)> {
+        let Op::SetAttributes { ino, set, required_owner: None } = op else { return None };
+        let Some(SetTime::At(time)) = set.ctime else { return None };
+        let is_only_ctime = *set == SetAttributes { ctime: set.ctime, ..SetAttributes::default() };
+        (is_only_ctime && self.is_snapshot(*ino) && self.is_restoring()).then_some((*ino, time))
+    }
+}
