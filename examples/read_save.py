@@ -1,9 +1,12 @@
 #!/usr/bin/env python3
-"""Copies the files of a save into a new directory, without dfs: read_save.py SAVES NEW [SAVE]
+"""Copies the files of a save into a new directory, without dfs.
+
+    read_save.py [--snapshots] SAVES NEW [SAVE]
 
 SAVES is the directory into which `dfs save` has written; its README.txt describes the format. SAVE
 is the name of a save, or the newest is taken. Leaves out owners, extended attributes and special
-files, and checks no hashes. `dfs restore` does all that.
+files, and checks no hashes. `dfs restore` does all that. With --snapshots, each snapshot becomes a
+full copy in the `.snap` of its directory.
 """
 
 import base64
@@ -67,6 +70,19 @@ def make(path, entry):
     os.utime(path, ns=(time, time))
 
 
+def make_snapshot(path: bytes, snapshot: dict) -> None:
+    for name in [*filter(None, raw(snapshot, "of").split(b"/")), b".snap"]:
+        path = path_below(path, {"name64": base64.b64encode(name)})
+        if os.path.islink(path):
+            sys.exit(f"refused: {path!r} is no directory")
+        os.makedirs(path, exist_ok=True)
+    links.clear()
+    make(path_below(path, snapshot), snapshot)
+
+
+with_snapshots = "--snapshots" in sys.argv
+if with_snapshots:
+    sys.argv.remove("--snapshots")
 if len(sys.argv) not in (3, 4):
     sys.exit(__doc__)
 saves, places, links = pathlib.Path(sys.argv[1]), {}, {}
@@ -78,3 +94,7 @@ for pack in save["packs"]:
         name, offset, length = line.split()
         places[name] = path.with_suffix(".pack"), int(offset), int(length)
 make(os.fsencode(sys.argv[2]), save)
+if with_snapshots:
+    for name in save.get("snapshots", []):
+        for entry in read(name).splitlines():
+            make_snapshot(os.fsencode(sys.argv[2]), json.loads(entry))

@@ -229,6 +229,8 @@ fn dispatch(
                 every: *every,
                 allows_empty: *allow_empty,
                 previous: None,
+                live: false,
+                is_copy: false,
             };
             let saved = save::create::run(store, &path, &options)?;
             print_either(json, || saved.json(), || saved.text())

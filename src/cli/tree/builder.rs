@@ -38,6 +38,10 @@ pub struct NewEntry {
 /// A file's index in the batch, with either an offset and the data for it, or a read error.
 pub type FilePiece = (usize, Result<(u64, Bytes), String>);
 
+/// The end offset written in each file of a batch, and the indices of the files whose data could
+/// not be copied.
+pub type Written = (Vec<u64>, BTreeSet<usize>);
+
 /// Metadata that has yet to be applied to an inode.
 pub struct PendingMetadata {
     pub ino: InodeId,
@@ -115,11 +119,20 @@ impl<'a> TreeBuilder<'a> {
         entries: &mut [NewEntry],
         content: impl FnOnce(Vec<usize>) -> I,
     ) -> Result<(), Failure> {
+        self.create_batch_with(entries, |this, entries, files| this.write(entries, content(files)))
+    }
+
+    /// Like [`Self::create_batch`], but `write` writes the data of the files at the given indices.
+    pub fn create_batch_with(
+        &mut self,
+        entries: &mut [NewEntry],
+        write: impl FnOnce(&mut Self, &[NewEntry], Vec<usize>) -> Result<Written, Failure>,
+    ) -> Result<(), Failure> {
         let hard_links = self.create(entries)?;
         let files =
             entries.iter().enumerate().filter(|(_, new)| new.metadata.kind == NewKind::File);
         let files = files.filter_map(|(index, new)| new.ino.map(|_| index)).collect();
-        let (ends, incomplete) = self.write(entries, content(files))?;
+        let (ends, incomplete) = write(self, entries, files)?;
         let complete = entries.iter().enumerate().filter_map(|(index, new)| {
             let is_complete = !incomplete.contains(&index) && !new.metadata.is_directory();
             Some((
@@ -261,13 +274,12 @@ impl<'a> TreeBuilder<'a> {
         Ok(waiting)
     }
 
-    /// Writes the file data. Returns the end offset written in each file, and the indices of the
-    /// files whose data could not be copied.
+    /// Writes the file data.
     fn write(
         &mut self,
         entries: &[NewEntry],
         content: impl Iterator<Item = FilePiece>,
-    ) -> Result<(Vec<u64>, BTreeSet<usize>), Failure> {
+    ) -> Result<Written, Failure> {
         let mut ends = vec![0; entries.len()];
         // The first read or write error of each file.
         let errors = RefCell::new(BTreeMap::new());

@@ -168,7 +168,7 @@ mod tests {
 
     fn chunk(offset: u64, length: u64, content: &str, skip: u32) -> DataExtent {
         let hash = ChunkHash::of(content.as_bytes());
-        let content = ExtentData::Chunk { hash, skip, is_whole: false };
+        let content = ExtentData::Chunk { hash, skip, total: 0 };
         DataExtent { range: ByteRange { offset, length }, content }
     }
 

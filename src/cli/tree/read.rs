@@ -29,6 +29,13 @@ pub struct Details {
     pub xattrs: Vec<(Vec<u8>, Bytes)>,
 }
 
+pub fn look_up(client: &Client, parent: InodeId, name: &Name) -> Result<InodeId, Status> {
+    match client.query(Query::Lookup { parent, name: name.clone() })? {
+        QueryReply::Attributes(found) => Ok(found.ino),
+        _ => Err(Status::NotFound),
+    }
+}
+
 /// Fetches the details of each inode. Each input item holds the `attributes` and `attributes_valid`
 /// fields of a [`DirectoryEntry`]. Attributes that may be stale are fetched again.
 pub fn details(
@@ -199,12 +206,11 @@ pub struct DataExtent {
 #[derive(Clone, Debug)]
 pub enum ExtentData {
     Inline(Bytes),
-    /// Chunk data starting at offset `skip`. `is_whole` is set if the extent covers the entire
-    /// chunk.
+    /// Chunk data starting at offset `skip`. `total` is the length of the entire chunk.
     Chunk {
         hash: ChunkHash,
         skip: u32,
-        is_whole: bool,
+        total: u32,
     },
 }
 
@@ -254,8 +260,8 @@ fn complete_layout(client: &Client, ino: InodeId, mut reply: Reply) -> Result<La
                     Source::Inline(bytes) => ExtentData::Inline(bytes),
                     Source::Chunk { hash, offset: skip } => {
                         let at = chunks.binary_search_by_key(&hash, |chunk| chunk.hash);
-                        let is_whole = at.is_ok_and(|at| u64::from(chunks[at].length) == length);
-                        ExtentData::Chunk { hash, skip, is_whole }
+                        let total = at.map_or(0, |at| chunks[at].length);
+                        ExtentData::Chunk { hash, skip, total }
                     }
                 };
                 Some(DataExtent { range: ByteRange { offset, length }, content })

@@ -113,6 +113,11 @@ pub fn move_all(client: &Client, from: InodeId, into: InodeId) -> Result<(), (St
     moved
 }
 
+/// Like [`move_all`], within a staging directory.
+pub fn move_staged(client: &Client, from: InodeId, into: InodeId) -> Result<(), Status> {
+    move_entries(client, from, into, &list(client, from)?).map_err(|(_, status)| status)
+}
+
 fn list(client: &Client, directory: InodeId) -> Result<Vec<DirectoryEntry>, Status> {
     ReadDir::new(client, directory).collect()
 }
@@ -217,7 +222,9 @@ pub fn remove_abandoned(client: &Client, prefix: &[u8]) -> Result<bool, Status> 
             }
             has_moved = true;
         }
-        match write::remove_all(client, ROOT, name, attributes.ino) {
+        let is_restore = name.as_bytes() == RESTORE.as_bytes();
+        let remove = if is_restore { write::remove_tree } else { write::remove_all };
+        match remove(client, ROOT, name, attributes.ino) {
             // The staging directory contains a directory that the command replaced, and that
             // directory has snapshots. Leave it, because only the user may remove snapshots.
             Err(Status::NotEmpty) => {}

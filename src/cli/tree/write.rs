@@ -4,14 +4,15 @@
 use std::path::Path;
 
 use bytes::Bytes;
-use dfs_client::{Call, Client, ReadDir, Walk, WalkEntry};
+use dfs_client::{Call, Client, ReadDir, Reply, Walk, WalkEntry};
 use dfs_proto::cluster::replicas::{REPLICAS_ATTRIBUTE, Replicas};
+use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::posix::xattr::{ACCESS_ACL, DEFAULT_ACL, XattrCondition, XattrFlags, XattrName};
 use dfs_proto::status::Status;
 use dfs_proto::types::{FileKind, InodeId, Name, Timestamp};
 use dfs_proto::wire::namespace::{
-    NewKind, Op, Query, QueryReply, RenameMode, SetAttributes, SetTime,
+    Fork, NewKind, Op, OpReply, Query, QueryReply, RemoveTree, RenameMode, SetAttributes, SetTime,
 };
 
 use crate::pipelined::{CtrlC, pipelined};
@@ -19,6 +20,30 @@ use crate::pipelined::{CtrlC, pipelined};
 /// Creates an entry with exactly this mode, ignoring the umask.
 pub fn create(parent: InodeId, name: Name, kind: NewKind, mode: u16, owner: (u32, u32)) -> Call {
     Call::Op(Op::create((parent, name), kind, (mode, 0), owner))
+}
+
+/// Forks a directory, whoever owns its files.
+pub fn fork(source: InodeId, parent: InodeId, name: Name) -> Call {
+    Call::Op(Op::Fork(Needs(Fork::new(source, (parent, name), None))))
+}
+
+/// The inode in the reply to [`create`] or [`fork`].
+pub fn created(reply: Result<Reply, Status>) -> Result<InodeId, Status> {
+    match reply? {
+        Reply::Op(OpReply::Entry { attributes, .. }) => Ok(attributes.ino),
+        _ => Err(Status::Malformed),
+    }
+}
+
+/// Takes a snapshot of `source` that appears in the `.snap` of `directory`.
+pub fn snapshot_into(
+    client: &Client,
+    source: InodeId,
+    directory: InodeId,
+    name: Name,
+) -> Result<InodeId, Status> {
+    let snapshots = created(client.call(Call::Op(Op::OpenSnapshots(Needs(directory)))))?;
+    created(client.call(fork(source, snapshots, name)))
 }
 
 /// Sets mode, owner and mtime. Pass `size` to extend a file that ends with a hole.
@@ -90,6 +115,21 @@ pub fn rename(
     mode: RenameMode,
 ) -> Call {
     Call::Op(Op::Rename { from_parent, from_name, to_parent, to_name, mode })
+}
+
+/// Like [`remove_all`], but also removes snapshots, and needs no space to remove forks.
+pub fn remove_tree(
+    client: &Client,
+    parent: InodeId,
+    name: Name,
+    ino: InodeId,
+) -> Result<(), Status> {
+    let removal = RemoveTree { parent, name: name.clone(), required_owner: None };
+    match remove(client, [Op::RemoveTree(Needs(removal))]) {
+        // The cluster predates forks.
+        Err(Status::NotSupported | Status::Busy) => remove_all(client, parent, name, ino),
+        removed => removed,
+    }
 }
 
 /// Removes a directory recursively. Ignores Ctrl-C, so that it can be used for cleanup.
@@ -177,7 +217,7 @@ pub fn contains_snapshots(client: &Client, ino: InodeId) -> Result<bool, Status>
 }
 
 /// Runs the removals. Ignores missing entries.
-fn remove(client: &Client, ops: impl IntoIterator<Item = Op>) -> Result<(), Status> {
+pub fn remove(client: &Client, ops: impl IntoIterator<Item = Op>) -> Result<(), Status> {
     let calls = ops.into_iter().map(|op| ((), 0, Call::Op(op)));
     pipelined(client, CtrlC::Ignored, calls).try_for_each(|((), removed)| match removed {
         Ok(_) | Err(Status::NotFound | Status::Stale) => Ok(()),

@@ -10,18 +10,13 @@ use super::format::{self, Entry, Kind, Manifest, ObjectName};
 use super::packs::Packs;
 use crate::output::progress::Progress;
 
-/// A smaller subtree is restored as a copy even if it repeats, which is faster than a fork.
-const FORK_FILES_MIN: u64 = 64;
-
 /// The size of a saved subtree, and any damage found in it.
 #[derive(Default)]
 pub struct Summary {
     pub files: u64,
     /// Total file size.
     pub bytes: u64,
-    /// The number of inodes, except in subtrees that are probably restored as forks.
-    pub inodes: u64,
-    /// The data to be stored, after deduplication. Each distinct part of an object counts.
+    /// The data to be stored, after deduplication.
     pub stored: u64,
     /// The same total, split by [`Entry::replicas`].
     pub stored_by_replicas: BTreeMap<Option<Replicas>, u64>,
@@ -37,11 +32,6 @@ pub enum Depth<'a> {
     Existence,
     /// Also read them and verify their hashes, which is slow.
     Bytes(&'a mut Progress),
-}
-
-/// Whether a repetition of this directory may be restored as a fork.
-pub fn is_worth_forking(entry: &Entry) -> bool {
-    entry.files >= Some(FORK_FILES_MIN)
 }
 
 /// Reads a list object, which holds part of a directory's entries.
@@ -74,88 +64,135 @@ pub fn names_in(packs: &mut Packs, directory: &Entry) -> BTreeSet<Vec<u8>> {
     lists.flatten().filter_map(|entry| entry.name().ok()).collect()
 }
 
-/// Checks `root` and its descendants. `display_path` is its path, for messages.
-pub fn check(packs: &mut Packs, root: &Entry, display_path: &str, depth: Depth<'_>) -> Summary {
-    let summary = Summary::default();
-    let objects = HashMap::new();
-    let links = HashSet::new();
-    let mut checker = Checker { depth, summary, objects, parts: HashSet::new(), links };
-    let mut pending = Vec::new();
-    match root.kind {
-        Kind::Directory => pending.push((root.names.clone(), display_path.to_string(), false)),
-        _ => checker.add_file(packs, root, display_path),
-    }
-    let mut sources = HashSet::new();
-    while let Some((lists, display_path, is_fork)) = pending.pop() {
-        let inodes = checker.summary.inodes;
-        checker.summary.inodes += 1;
-        for list in lists {
-            let entries = read_list(packs, list).unwrap_or_else(|reason| {
-                checker.summary.damaged.push(format!("entries of {display_path} ({reason})"));
-                Vec::new()
-            });
-            for entry in entries {
-                checker.summary.has_policy |= entry.has_policy();
-                let display_path = child_path(&display_path, &entry);
-                match entry.kind {
-                    Kind::Directory => {
-                        let is_fork = is_fork
-                            || is_worth_forking(&entry) && !sources.insert(entry.names.clone());
-                        pending.push((entry.names, display_path, is_fork))
-                    }
-                    _ => checker.add_file(packs, &entry, &display_path),
+/// The saved snapshots of a subtree.
+#[derive(Default)]
+pub struct Snapshots {
+    pub entries: Vec<Entry>,
+    damaged: Vec<String>,
+}
+
+/// Reads the snapshots of the subtree at `top`, and makes their paths relative to it.
+pub fn snapshots(packs: &mut Packs, save: &Manifest, top: &[Name]) -> Snapshots {
+    let mut found = Snapshots::default();
+    for &list in &save.snapshots {
+        let read = read_list(packs, list).and_then(|entries| {
+            for mut entry in entries {
+                if let Some(relative) = entry.snapshot_of()?.strip_prefix(top) {
+                    entry.set_snapshot_of(relative);
+                    found.entries.push(entry);
                 }
             }
-        }
-        if is_fork {
-            checker.summary.inodes = inodes;
-        }
+            Ok(())
+        });
+        found.damaged.extend(read.err().map(|reason| format!("snapshots ({reason})")));
     }
-    checker.summary
+    found
+}
+
+/// Checks `root`, its descendants and their snapshots. `display_path` is its path, for messages.
+pub fn check(
+    packs: &mut Packs,
+    root: &Entry,
+    snapshots: &Snapshots,
+    display_path: &str,
+    depth: Depth<'_>,
+) -> Summary {
+    let summary = Summary { damaged: snapshots.damaged.clone(), ..Summary::default() };
+    let mut checker = Checker {
+        depth,
+        summary,
+        errors: HashMap::new(),
+        lists: HashSet::new(),
+        skips_repeats: false,
+    };
+    packs.clear_used();
+    checker.add_tree(packs, root, display_path.to_string());
+    let Summary { files, bytes, .. } = checker.summary;
+    checker.skips_repeats = true;
+    for snapshot in &snapshots.entries {
+        let path = snapshot_path(&snapshot_directory(display_path, snapshot), snapshot);
+        checker.add_tree(packs, snapshot, path);
+    }
+    packs.clear_used();
+    Summary { files, bytes, ..checker.summary }
 }
 
 struct Checker<'a> {
     depth: Depth<'a>,
     summary: Summary,
-    /// The objects checked so far, each with its error, if any.
-    objects: HashMap<ObjectName, Option<String>>,
-    /// The object, offset and length of the extents so far.
-    parts: HashSet<(ObjectName, u64, u64)>,
-    /// The hard link IDs seen so far.
-    links: HashSet<u64>,
+    /// Why objects could not be read. Those that were checked are marked as used.
+    errors: HashMap<ObjectName, String>,
+    /// The list objects so far, and whether to skip them if they occur again.
+    lists: HashSet<ObjectName>,
+    skips_repeats: bool,
 }
 
 impl Checker<'_> {
+    fn add_tree(&mut self, packs: &mut Packs, root: &Entry, display_path: String) {
+        if root.kind != Kind::Directory {
+            return self.add_file(packs, root, &display_path);
+        }
+        let mut pending = vec![(root.names.clone(), display_path)];
+        while let Some((lists, display_path)) = pending.pop() {
+            for list in lists {
+                if !self.lists.insert(list) && self.skips_repeats {
+                    continue;
+                }
+                let entries = read_list(packs, list).unwrap_or_else(|reason| {
+                    self.summary.damaged.push(format!("entries of {display_path} ({reason})"));
+                    Vec::new()
+                });
+                for entry in entries {
+                    self.summary.has_policy |= entry.has_policy();
+                    let display_path = child_path(&display_path, &entry);
+                    match entry.kind {
+                        Kind::Directory => pending.push((entry.names, display_path)),
+                        _ => self.add_file(packs, &entry, &display_path),
+                    }
+                }
+            }
+        }
+    }
+
     fn add_file(&mut self, packs: &mut Packs, entry: &Entry, display_path: &str) {
         self.summary.files += 1;
         if let Depth::Bytes(progress) = &mut self.depth {
             progress.add(1, 0);
         }
         self.summary.bytes += entry.size.unwrap_or(0);
-        let is_new = entry.link.is_none_or(|link| self.links.insert(link));
-        self.summary.inodes += u64::from(is_new);
         for extent in &entry.data {
-            let length = packs.length(extent.object).unwrap_or(0);
-            if self.parts.insert((extent.object, extent.skip, extent.length)) {
-                let length = length.min(extent.length);
+            let object = extent.object;
+            let length = packs.length(object).unwrap_or(0);
+            if packs.set_used(object, true) == Some(false) {
                 self.summary.stored += length;
                 *self.summary.stored_by_replicas.entry(entry.replicas).or_default() += length;
                 if let Depth::Bytes(progress) = &mut self.depth {
                     progress.add(0, length);
+                    self.errors.extend(packs.read(object).err().map(|why| (object, why)));
                 }
             }
-            let reason = self.objects.entry(extent.object).or_insert_with(|| match self.depth {
-                Depth::Bytes(_) => packs.read(extent.object).err(),
-                Depth::Existence => None,
-            });
-            let missing = || format!("object {} is missing", extent.object.0);
+            let missing = || format!("object {} is missing", object.0);
             let is_missing = length < extent.skip.saturating_add(extent.length);
-            if let Some(reason) = reason.clone().or_else(|| is_missing.then(missing)) {
+            if let Some(reason) =
+                self.errors.get(&object).cloned().or_else(|| is_missing.then(missing))
+            {
                 self.summary.damaged.push(format!("{display_path} ({reason})"));
                 break;
             }
         }
     }
+}
+
+/// Returns the path of a snapshot's directory, in the tree at `top`.
+pub fn snapshot_directory(top: &str, snapshot: &Entry) -> String {
+    let names = snapshot.snapshot_of().unwrap_or_default();
+    names.iter().fold(top.into(), |path, name| {
+        child_path(&path, &Entry::default().with_name(name.as_bytes()))
+    })
+}
+
+pub fn snapshot_path(directory: &str, snapshot: &Entry) -> String {
+    format!("{}/.snap/{}", directory.trim_end_matches('/'), snapshot.display())
 }
 
 /// Returns the path of `entry` in `directory`.

@@ -127,10 +127,10 @@ fn save_of(root: &Path, disk: Disk, cluster: &str, objects: &[Vec<u8>]) -> Resul
     let mut top = Entry::default();
     (top.kind, top.names) = (Kind::Directory, names.map_err(describe)?);
     let mut save = Manifest::new(repository::now(), cluster.into(), b"", top);
-    writer.repack().map_err(describe)?;
-    save.packs = writer.finish().map_err(describe)?;
+    save.packs = writer.finish_repacked().map_err(describe)?;
     repository.publish(&writer.disk, &work, &save).map_err(describe)?;
-    repository.prune(&writer.disk, &work, &save, 1).map_err(describe)
+    repository.remove_saves(&writer.disk, b"", |_| 1).map_err(describe)?;
+    repository.remove_packs(&writer.disk, &work).map_err(describe)
 }
 
 /// Reads the newest save.
@@ -243,6 +243,63 @@ fn prune_keeps_the_last_save_of_each_cluster() {
     assert_eq!(Repository::open(&root).unwrap().saves().unwrap().len(), 3);
     for cluster in clusters {
         assert_eq!(read_of(&root, cluster), [cluster.as_bytes()]);
+    }
+}
+
+#[test]
+fn worse_saves_do_not_displace_better_ones() {
+    let temp = temp_dir();
+    let disk = reliable_disk();
+    let repository = Repository::prepare(temp.path(), &disk).unwrap();
+    let work = WorkDir::create(&repository, &disk).unwrap();
+    let publish = |flaw: Option<&str>, left_out| {
+        let mut save = Manifest::new(repository::now(), "cluster".into(), b"", Entry::default());
+        (save.flaw, save.left_out) = (flaw.map(String::from), left_out);
+        let name = repository.publish(&disk, &work, &save).unwrap();
+        repository.remove_saves(&disk, b"", |_| 1).unwrap();
+        name
+    };
+    let last_of_each =
+        [(None, 0), (Some("live"), 0), (Some("lacks"), 1)].map(|(flaw, left_out)| {
+            publish(flaw, left_out);
+            publish(flaw, left_out)
+        });
+    assert_eq!(repository.saves().unwrap(), last_of_each);
+    assert_eq!(vec![publish(None, 0)], repository.saves().unwrap());
+}
+
+#[test]
+fn nothing_is_pruned_past_an_unreadable_manifest() {
+    for name in ["kept", "2001-01-01T000000Z"] {
+        let temp = temp_dir();
+        let root = temp.path();
+        save(root, reliable_disk(), &[b"first".to_vec()]).unwrap();
+        fs::write(root.join("saves").join(name), r#"{"format":1,"ti"#).unwrap();
+        save(root, reliable_disk(), &[b"second".to_vec()]).unwrap();
+        let repository = Repository::open(root).unwrap();
+        assert!(repository.pruning_obstacle().unwrap().contains(name));
+        assert_eq!(repository.restorable_saves().unwrap().len(), 3);
+        assert_eq!(super::packs::files(&repository.packs_path()).unwrap().len(), 4);
+    }
+}
+
+#[test]
+fn the_save_after_a_scrub_replaces_what_is_damaged() {
+    // The new pack has the name of the old one if it gets the same objects in the same order.
+    for damaged in ["Firstsecond", "firstSecond", "first"] {
+        let temp = temp_dir();
+        let root = temp.path();
+        let objects = [b"first".to_vec(), b"second".to_vec()];
+        save(root, reliable_disk(), &objects).unwrap();
+        let repository = Repository::open(root).unwrap();
+        let scrub = |bytes| {
+            super::scrub::scrub(&repository, &repository.last_save(b"").unwrap().unwrap(), bytes)
+        };
+        scrub(100).unwrap();
+        fs::write(&super::packs::files(&repository.packs_path()).unwrap()[1].0, damaged).unwrap();
+        assert!(scrub(100).is_err() && scrub(0).is_err());
+        save(root, reliable_disk(), &objects).unwrap();
+        assert_eq!((scrub(100), read(root)), (Ok(()), objects.to_vec()));
     }
 }
 

@@ -1,63 +1,31 @@
 //! `dfs save`: writes an incremental backup, called a save, to a local directory, called the
-//! repository. It walks a directory tree and stores the objects that the repository does not have
-//! yet. An object holds either file data or a list of directory entries; see [`super::format`].
-//!
-//! The tree is normally read from a temporary directory snapshot, so the save is consistent, and
-//! subtrees unchanged since the previous save are skipped. Changes are detected by comparing
-//! fingerprints, which are stored in [`Entry::seen`].
-//!
-//! If no snapshot can be taken (see [`TempSnapshot`]), the live tree is read, as `tar` would. A
-//! file that is moved during the save may then be missed, but a path that keeps existing is saved
-//! even if its file is replaced. A file that changes while it is read is read again. A file that
-//! keeps changing may be saved in an inconsistent state.
+//! repository. Takes a snapshot, has [`super::walk`] store it, publishes the manifest and prunes.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::cell::Cell;
 use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use dfs_client::{Call, Client, ReadDir, Reply};
+use dfs_client::StatusReport;
 use dfs_proto::status::Status;
-use dfs_proto::types::{Attributes, ByteRange, Cookie, FileKind, InodeId, Name, ROOT};
+use dfs_proto::types::{Attributes, FileKind, ROOT};
 use dfs_proto::wire::internal::saves::SaveId;
-use dfs_proto::wire::namespace::{DirectoryEntry, Query, QueryReply};
 
-use super::disk::Disk;
-use super::format::{Entry, Extent, Manifest, ObjectName, Xattr};
-use super::history;
-use super::incremental::{EntryKey, PreviousEntries, mark_all_used};
+use super::disk::{self, ActingUser, Disk};
+use super::format::Manifest;
+use super::incremental::EarlierVersions;
 use super::packs::{PackWriter, Packs};
-use super::quotas;
 use super::report::Saved;
-use super::repository::{self, Repository, WorkDir};
-use super::restore;
-use super::safeguards;
+use super::repository::{self, Repository, SAVES, WorkDir};
 use super::snapshot::TempSnapshot;
+use super::walk::Saver;
+use super::{check, fit, history, safeguards, user_snapshots};
 use crate::failure::Failure;
 use crate::host::mounts;
 use crate::interrupt;
 use crate::output::progress::{self, Progress};
-use crate::pipelined::{CtrlC, pipelined};
 use crate::store::{Store, TreePath};
-use crate::tree::compare;
-use crate::tree::read::{self, DataExtent, ExtentData};
-use crate::tree::staging;
-
-/// When a list object reaches this size, the directory's remaining entries go into a new one.
-const LIST_BYTES_MAX: usize = 1 << 20;
-/// Files up to this size are stored inline in their directory entry.
-const INLINE_BYTES_MAX: u64 = 1 << 10;
-/// Maximum number of attempts to read a file that keeps changing.
-const ATTEMPTS_MAX: u32 = 3;
-/// Maximum number of retries for a path whose file keeps being replaced.
-const LOOKUPS_MAX: u32 = 8;
-/// Number of failed lookups after which an entry counts as deleted. Some applications replace a
-/// file by unlinking it first.
-const ABSENCES_MAX: u32 = 4;
-/// Minimum number of files for a subtree to be cached in [`Saver::saved_subtrees`].
-const CACHED_SUBTREE_FILES_MIN: u64 = 64;
-/// Number of directory listings to prefetch.
-const LISTINGS_PREFETCHED: usize = 16;
+use crate::tree::read;
 
 pub struct Options<'a> {
     pub target: &'a Path,
@@ -71,11 +39,14 @@ pub struct Options<'a> {
     pub allows_empty: bool,
     /// For an automatic save, the one before it.
     pub previous: Option<&'a SaveId>,
+    /// Take no snapshot, because writers need the space that it would hold.
+    pub live: bool,
+    /// Publish under the name of `previous`. See [`Manifest::copy`].
+    pub is_copy: bool,
 }
 
 /// Saves the directory at `path`.
 pub fn run(store: &Store, path: &TreePath, options: &Options) -> Result<Saved, Failure> {
-    let time = repository::now_after(options.previous.map_or("", |save| &save.name));
     let top = store.find_source(path)?;
     if top.kind != FileKind::Directory {
         let reason = "not a directory; use `dfs get` for a single file";
@@ -92,803 +63,202 @@ pub fn run(store: &Store, path: &TreePath, options: &Options) -> Result<Saved, F
     safeguards::check_repository_present(store, path, options.target, &location)?;
     interrupt::defer_exit().map_err(|error| Failure::local("cannot handle signals", &error))?;
     let disk = Disk::new(|_| interrupt::check_io());
+    let report = store.report().map_err(|error| Failure::status("status", error.status))?;
+    let _user = options.previous.is_none().then(|| act_as_saver(options.target, &report));
     let repository = match options.previous {
         // A node has just found its directory. If that is gone now, its disk may be unmounted.
         Some(_) => Repository::prepare_existing(options.target, &disk)?,
         None => Repository::prepare(options.target, &disk)?,
     };
-    let failed = |error: io::Error| {
-        Failure::local(format!("cannot save into {}", options.target.display()), &error)
-    };
-    // Taking the snapshot can be slow, so do it before creating the `WorkDir`. Other commands
-    // delete a `WorkDir` whose heartbeat stops.
-    let (snapshot, snapshot_error) = match TempSnapshot::create(store, path, top.ino)? {
-        Ok(snapshot) => (Some(snapshot), None),
-        Err(status) => (None, Some(status)),
-    };
-    let work = WorkDir::create(&repository, &disk).map_err(failed)?;
-    let mut packs = Packs::new(repository.packs_path());
-    packs.load_all().map_err(failed)?;
-    let cluster = store.map()?.cluster.to_string();
-    let last = repository.last_save(&path.bytes()).map_err(failed)?;
-    let previous = last.as_ref().filter(|last| last.cluster == cluster);
-    let previous = previous.map(|last| last.top.clone());
-    let writer = PackWriter::new(packs, disk, work.path.clone());
-    let count = |is_needed: &dyn Fn() -> bool| match &snapshot {
-        Some(snapshot) => Some(snapshot.totals.bytes),
-        None => read::total_size(store.client(), &top, &|_, _| false, is_needed),
-    };
-    let progress = Progress::on_terminal(None);
-    let saved = progress::with_total(progress, count, |progress| {
-        let mut saver = Saver {
-            store,
-            writer,
-            work,
-            progress,
-            failed: &failed,
-            torn: Vec::new(),
-            unreadable: Vec::new(),
-            lookups: BTreeMap::new(),
-            saved_subtrees: HashMap::new(),
-            is_snapshot: snapshot.is_some(),
-            keeps_earlier: options.partial && options.previous.is_some(),
-            root: snapshot
-                .as_ref()
-                .filter(|_| top.ino == ROOT)
-                .map_or(ROOT, |snapshot| snapshot.top.ino),
-        };
-        let entry = saver.save_root(
-            path,
-            snapshot.as_ref().map_or(top, |snapshot| snapshot.top),
-            previous,
-        )?;
-        let Saver { writer, work, torn, unreadable, .. } = saver;
-        Ok((entry, writer, work, torn, unreadable))
-    });
-    let (entry, mut writer, work, torn, unreadable) = saved?;
-    let is_partial = snapshot.is_some_and(|snapshot| snapshot.is_partial);
-    safeguards::check_no_restore(store)?;
-    safeguards::check_unreadable(path, options.partial, &unreadable)?;
-    let files = entry.files.unwrap_or(0);
-    let bytes = entry.bytes.unwrap_or(0);
-    if let Some(last) = last.filter(|last| last.cluster != cluster && !options.allows_empty) {
-        if files == 0 {
-            safeguards::check_empty_save(path, options.target, last.top.files.unwrap_or(0))?;
-        } else if options.every.is_some_and(|every| !every.is_zero()) {
-            safeguards::check_scheduled_save(store, options.target, &last, files)?;
-        }
-    }
-    let mut save = Manifest::new(time, cluster, &path.bytes(), entry);
-    save.series = options.previous.map(|save| save.series.to_string());
-    save.compressed = store.report().is_ok_and(|it| it.findings.0.compression_saving.0 > 0);
-    if options.keep.is_some() {
-        writer.repack().map_err(failed)?;
-    }
-    save.packs = writer.finish().map_err(failed)?;
-    let name = repository.publish(&writer.disk, &work, &save).map_err(failed)?;
-    if let Some(count) = options.keep {
-        repository.prune(&writer.disk, &work, &save, count).map_err(|error| {
-            Failure::local(format!("{name} is saved, but old saves cannot be removed"), &error)
-        })?;
-    }
+    let job = Job { store, path, top, options, repository, report, is_disk_full: Cell::new(false) };
+    let saved = job.save_making_room(&disk)?;
     if let Err(status) = history::record(store, path.absolute().display(), &location, options.every)
         && options.every.is_some()
     {
         tracing::warn!(%status, "cannot record this save in the cluster for `dfs status`");
     }
-    let bytes_written = writer.bytes_written;
-    Ok(Saved { name, files, bytes, bytes_written, torn, unreadable, is_partial, snapshot_error })
+    Ok(saved)
 }
 
-struct Saver<'a> {
+/// Makes root write as the user who saves into `target`, who could not read root's files. Merely
+/// owning the directory is not enough, because a save reveals everybody's files.
+fn act_as_saver(target: &Path, report: &StatusReport) -> Option<ActingUser> {
+    ActingUser::owner_of(&target.join(SAVES)).or_else(|| {
+        let saver = report.findings.0.saves.0.as_ref()?.report.as_ref()?;
+        let is_same =
+            Path::new(&saver.directory).canonicalize().ok()? == target.canonicalize().ok()?;
+        is_same.then(|| ActingUser::owner_of(target))?
+    })
+}
+
+struct Job<'a> {
     store: &'a Store,
-    writer: PackWriter,
-    work: WorkDir,
-    progress: &'a mut Progress,
-    /// Adds context to an I/O error from the repository.
-    failed: &'a dyn Fn(io::Error) -> Failure,
-    torn: Vec<String>,
-    unreadable: Vec<String>,
-    /// The number of retries for each path.
-    lookups: BTreeMap<String, u32>,
-    /// Large snapshot directories saved so far, by fingerprint. Unmodified forks share a
-    /// fingerprint, so only one of them is walked.
-    saved_subtrees: HashMap<[u64; 4], Entry>,
-    /// Whether the source is a snapshot rather than the live tree.
-    is_snapshot: bool,
-    /// Whether an unreadable file is saved as it was in the previous save.
-    keeps_earlier: bool,
-    /// The inode of the cluster root, or of its snapshot. It may contain the staging directories of
-    /// `dfs put` and `dfs restore`, which are not saved.
-    root: InodeId,
+    path: &'a TreePath,
+    top: Attributes,
+    options: &'a Options<'a>,
+    repository: Repository,
+    /// The state of the cluster before the save.
+    report: StatusReport,
+    /// Whether the current attempt has run out of disk space.
+    is_disk_full: Cell<bool>,
 }
 
-/// An entry that could not be read.
-struct FailedEntry {
-    name: Name,
-    cookie: Cookie,
-    /// The inode that the name referred to at the time.
-    ino: InodeId,
-    status: Status,
-}
+impl Job<'_> {
+    fn failed(&self, error: io::Error) -> Failure {
+        self.is_disk_full.set(self.is_disk_full.get() || disk::is_full(&error));
+        Failure::local(format!("cannot save into {}", self.options.target.display()), &error)
+    }
 
-/// An entry that is ready to be written, once its children (if any) have been saved.
-struct Item<'a> {
-    cookie: Cookie,
-    key: EntryKey,
-    entry: Entry,
-    children: Option<(ReadDir<'a>, PreviousEntries)>,
-}
-
-/// A directory that is being saved.
-struct Directory<'a> {
-    item: Item<'a>,
-    display_path: String,
-    listing: ReadDir<'a>,
-    previous: PreviousEntries,
-    /// Entries of the current page that have yet to be appended to `list`.
-    items: VecDeque<Item<'a>>,
-    /// The list object being built, as JSON lines.
-    list: Vec<u8>,
-    files: u64,
-    bytes: u64,
-    /// Whether listed entries vanished before they were read. The whole directory may have been
-    /// replaced.
-    entries_vanished: bool,
-    /// The value of [`Saver::problem_count`] when this directory was entered.
-    problem_count: usize,
-}
-
-impl<'a> Directory<'a> {
-    fn new(
-        mut item: Item<'a>,
-        display_path: String,
-        listing: ReadDir<'a>,
-        previous: PreviousEntries,
-        problem_count: usize,
-    ) -> Self {
-        item.entry.names.clear();
-        Directory {
-            item,
-            display_path,
-            listing,
-            previous,
-            items: VecDeque::new(),
-            list: Vec::new(),
-            files: 0,
-            bytes: 0,
-            entries_vanished: false,
-            problem_count,
+    /// Saves. If the disk is full, prunes and tries again. An automatic save then keeps half as many
+    /// saves each time, because current files matter more than their history.
+    fn save_making_room(&self, disk: &Disk) -> Result<Saved, Failure> {
+        let series = self.options.previous.map(|save| save.series.to_string());
+        let mut count = self.options.keep.unwrap_or(0);
+        loop {
+            let failure = match self.save() {
+                Err(failure) if self.is_disk_full.take() => failure,
+                result => return result,
+            };
+            if let Some(obstacle) = self.repository.pruning_obstacle() {
+                return Err(Failure::new(format!("{failure}; {obstacle}")));
+            }
+            let Some(keep) = self.options.keep else { return Err(failure) };
+            let kept = |other: &str| if series.as_deref() == Some(other) { count } else { keep };
+            let pruned =
+                self.repository.remove_saves(disk, &self.path.bytes(), kept).and_then(|()| {
+                    self.repository.remove_packs(disk, &WorkDir::create(&self.repository, disk)?)
+                });
+            if let Err(error) = pruned {
+                tracing::debug!(%error, "cannot free disk space");
+            }
+            if count == 0 {
+                return Err(failure);
+            }
+            count = if series.is_some() { count / 2 } else { 0 };
         }
     }
 
-    /// Returns the directory's finished entry. `problem_count` is the current value of
-    /// [`Saver::problem_count`].
-    fn finish(mut self, problem_count: usize) -> Item<'a> {
-        let entry = &mut self.item.entry;
-        (entry.files, entry.bytes) = (Some(self.files), Some(self.bytes));
-        if problem_count > self.problem_count
-            && let Some([0, origin_number, ..]) = &mut entry.seen
-        {
-            // A file in this subtree was unreadable or kept changing. Invalidate the snapshot
-            // fingerprint (which starts with 0), so that the next save rescans the subtree.
-            *origin_number = 0;
-        }
-        self.item
-    }
-
-    fn child_path(&self, name: &str) -> String {
-        format!("{}/{name}", self.display_path.trim_end_matches('/'))
-    }
-}
-
-/// An extent that is not in the repository and must be read from the cluster.
-struct MissingExtent {
-    /// The file's index in the page. `extent` is the extent's index in the file.
-    item: usize,
-    extent: usize,
-    /// The expected hash, known if the extent is a whole chunk.
-    hash: Option<ObjectName>,
-}
-
-/// The reads needed for one page of files. Files are identified by their index in the page.
-#[derive(Default)]
-struct ReadPlan {
-    /// Files that changed while they were being read.
-    changed: BTreeSet<usize>,
-    /// Files with data that is not in the repository.
-    incomplete: Vec<(usize, InodeId)>,
-    /// Files whose reads cannot be verified by hash. Each has its data version, which is compared
-    /// again after the reads to detect changes.
-    unverified: Vec<(usize, InodeId, u64)>,
-    calls: Vec<(MissingExtent, usize, Call)>,
-}
-
-impl<'a> Saver<'a> {
-    fn client(&self) -> &'a Client {
-        self.store.client()
-    }
-
-    /// Saves a directory recursively. `previous` is its entry in the previous save.
-    fn save_root(
-        &mut self,
-        path: &TreePath,
-        attributes: Attributes,
-        previous: Option<Entry>,
-    ) -> Result<Entry, Failure> {
-        let details = read::details_of(self.client(), attributes);
-        let details = details.map_err(|status| Failure::status(path.display(), status))?;
-        let key = self.keys(&[(Cookie(0), attributes)])?.remove(0);
-        let mut item = self.item(Cookie(0), key, b"", &details);
-        item.entry.quota =
-            quotas::read(self.client(), [attributes].iter())?.remove(&attributes.ino);
-        let lists = previous.as_ref().map(|previous| previous.names.clone()).unwrap_or_default();
-        if let Some(previous) = previous
-            && self.is_snapshot
-            && previous.seen.is_some()
-            && previous.seen == item.entry.seen
-            && self.mark_all_used(&previous.names)?
-        {
-            return Ok(previous);
-        }
-        let listing = match self.is_snapshot {
-            true => ReadDir::new(self.client(), attributes.ino).allow_unlinked(),
-            false => ReadDir::new(self.client(), attributes.ino).include_recreated(),
+    fn save(&self) -> Result<Saved, Failure> {
+        let Job { store, path, options, repository, .. } = self;
+        let failed = |error| self.failed(error);
+        let time = repository::now_after(options.previous.map_or("", |save| &save.name));
+        let (space, map) = (store.space()?, store.map()?);
+        // Taking the snapshot can be slow, so do it before creating the `WorkDir`. Other commands
+        // delete a `WorkDir` whose heartbeat stops.
+        let snapshot = match options.live {
+            true => Err(Status::NoSpace),
+            false => TempSnapshot::create(store, path, self.top.ino)?,
         };
-        let display_path = path.absolute().display().to_string();
-        let top = Directory::new(
-            item,
-            display_path,
-            listing,
-            PreviousEntries::new(lists),
-            self.problem_count(),
-        );
-        let top = self.walk(top)?;
-        let still_exists = || self.store.lookup(path).is_ok_and(|now| now.ino == attributes.ino);
-        if top.entries_vanished && !still_exists() {
-            let reason = "was replaced or removed during the save; save it again";
-            return Err(Failure::new(format!("{} {reason}", path.display())));
-        }
-        Ok(top.finish(self.problem_count()).entry)
-    }
-
-    /// Returns the number of unreadable or inconsistently read files so far.
-    fn problem_count(&self) -> usize {
-        self.unreadable.len() + self.torn.len()
-    }
-
-    /// Walks the tree depth-first, with an explicit stack because recursion could overflow on a
-    /// deep tree.
-    fn walk(&mut self, top: Directory<'a>) -> Result<Directory<'a>, Failure> {
-        let mut stack = vec![top];
-        while let Some(directory) = stack.last_mut() {
-            if let Some(mut item) = directory.items.pop_front() {
-                let Some((listing, previous)) = item.children.take() else {
-                    self.add(directory, &item)?;
-                    continue;
-                };
-                let next = directory.items.iter_mut().filter_map(|item| item.children.as_mut());
-                next.take(LISTINGS_PREFETCHED).for_each(|(listing, _)| listing.prefetch());
-                let display_path = directory.child_path(&item.entry.display());
-                stack.push(Directory::new(
-                    item,
-                    display_path,
-                    listing,
-                    previous,
-                    self.problem_count(),
-                ));
-                continue;
-            }
-            interrupt::check()
-                .map_err(|status| Failure::status(&directory.display_path, status))?;
-            self.work.heartbeat().map_err(self.failed)?;
-            let error = match directory.listing.next_page() {
-                Ok(Some(mut entries)) => {
-                    if directory.listing.ino() == self.root {
-                        let restores = staging::RESTORE.as_bytes();
-                        let mut names = entries.iter().map(|entry| entry.name.as_bytes());
-                        if self.is_snapshot && names.any(|name| name == restores) {
-                            // A restore started just before the snapshot was taken.
-                            return Err(restore::in_progress_error());
-                        }
-                        entries.retain(|entry| !staging::is_staging_dir(entry));
-                    }
-                    self.save_page(directory, entries)?;
-                    continue;
+        let snapshots = user_snapshots::list(store, path)?;
+        let disk = Disk::new(|_| interrupt::check_io());
+        let work = WorkDir::create(repository, &disk).map_err(failed)?;
+        let mut packs = Packs::new(repository.packs_path());
+        packs.load_all().map_err(failed)?;
+        let last = repository.last_save(&path.bytes()).map_err(failed)?;
+        let mut writer = PackWriter::new(packs, disk, work.path.clone());
+        let (mut save, mut saved) =
+            match self.walk(&mut writer, &work, snapshot, snapshots, last.as_ref()) {
+                Err(failure) if store.is_over() && !self.is_disk_full.get() => {
+                    let _ = writer.finish(); // The next save need not copy this data again.
+                    return Err(Failure::new(format!(
+                        "{failure}. The save may have given way to writers that needed \
+                         its snapshot's space"
+                    )));
                 }
-                end => end.err(),
+                walked => walked?,
             };
-            self.end_list(directory)?;
-            let Some(directory) = stack.pop() else { break };
-            match (stack.last_mut(), error) {
-                (Some(parent), error) => self.end_directory(parent, directory, error)?,
-                (None, None) => return Ok(directory),
-                (None, Some(status)) if is_gone(status) => break,
-                (None, Some(status)) => {
-                    return Err(Failure::status(directory.display_path, status));
-                }
+        (saved.files, saved.bytes) = (save.top.files.unwrap_or(0), save.top.bytes.unwrap_or(0));
+        safeguards::check_no_restore(store)?;
+        safeguards::check_unreadable(path, options.partial, &saved.unreadable)?;
+        if let Some(last) = last.filter(|it| it.cluster != save.cluster && !options.allows_empty) {
+            if saved.files == 0 {
+                safeguards::check_empty_save(path, options.target, last.top.files.unwrap_or(0))?;
+            } else if options.every.is_some_and(|every| !every.is_zero()) {
+                safeguards::check_scheduled_save(store, options.target, &last, saved.files)?;
             }
         }
-        Err(Failure::new("the directory was removed during the save"))
+        let saving =
+            store.report().as_ref().unwrap_or(&self.report).findings.0.compression_saving.0;
+        let saving = saving.max(self.report.findings.0.compression_saving.0);
+        save.time = time;
+        save.series = options.previous.map(|save| save.series.to_string());
+        save.compressed = saving > 0;
+        save.flaw = saved.flaw();
+        save.left_out = (saved.unreadable.len() + saved.outdated.len()) as u64;
+        save.copy = options.is_copy;
+        let packs = if options.keep.is_some() { writer.finish_repacked() } else { writer.finish() };
+        save.packs = packs.map_err(failed)?;
+        saved.bytes_written = writer.bytes_written;
+        let PackWriter { ref disk, packs, .. } = writer;
+        drop(packs);
+        let published = match options.previous.filter(|_| options.is_copy) {
+            Some(original) => repository.publish_as(disk, &work, &save, Some(&original.name)),
+            None => repository.publish(disk, &work, &save),
+        };
+        saved.name = published.map_err(failed)?;
+        if let Some(count) = options.keep {
+            let pruned = repository.remove_saves(disk, &path.bytes(), |_| count);
+            pruned.and_then(|()| repository.remove_packs(disk, &work)).map_err(|error| {
+                let name = &saved.name;
+                Failure::local(format!("{name} is saved, but old saves cannot be removed"), &error)
+            })?;
+            let obstacle = repository.pruning_obstacle();
+            saved.warnings.extend(obstacle.map(|it| format!("is written, but {it}")));
+        }
+        drop(work);
+        saved.warnings.extend(fit::warning(repository, &save, space, saving, &map));
+        Ok(saved)
     }
 
-    /// Adds a finished directory to its parent or, if it was replaced concurrently, queues the
-    /// replacement. `error` is set if listing it failed.
-    fn end_directory(
-        &mut self,
-        parent: &mut Directory<'a>,
-        directory: Directory<'a>,
-        error: Option<Status>,
-    ) -> Result<(), Failure> {
-        if error.is_some() || directory.entries_vanished {
-            let cookie = directory.item.cookie;
-            let ino = directory.listing.ino();
-            let name = directory.item.entry.name().map_err(Failure::new)?;
-            let name = Name::new(name)
-                .map_err(|reason| Failure::status(&directory.display_path, reason))?;
-            let status = error.unwrap_or(Status::Stale);
-            let now = self.look_up(parent, vec![FailedEntry { name, cookie, ino, status }])?;
-            if error.is_some() || now.iter().any(|now| now.attributes.ino != ino) {
-                return self.save_page(parent, now);
-            }
-        }
-        let item = directory.finish(self.problem_count());
-        self.cache_subtree(&item.entry);
-        self.add(parent, &item)
-    }
-
-    /// Appends an entry to the directory's current list object.
-    fn add(&mut self, directory: &mut Directory<'a>, item: &Item) -> Result<(), Failure> {
-        self.progress.add(u64::from(item.entry.files.is_none()), 0);
-        directory.files += item.entry.files.unwrap_or(1);
-        directory.bytes += item.entry.bytes.or(item.entry.size).unwrap_or(0);
-        directory.list.extend_from_slice(item.entry.to_json_line().as_bytes());
-        let name = item.entry.name().unwrap_or_default();
-        if item.key.ends_list(&name) || directory.list.len() >= LIST_BYTES_MAX {
-            self.end_list(directory)?;
-        }
-        Ok(())
-    }
-
-    fn end_list(&mut self, directory: &mut Directory<'a>) -> Result<(), Failure> {
-        if !directory.list.is_empty() {
-            let list = self.writer.put(&directory.list).map_err(self.failed)?;
-            directory.item.entry.names.push(list);
-            directory.list.clear();
-        }
-        Ok(())
-    }
-
-    /// Saves one page of entries. Vanished entries are looked up again, because applications often
-    /// replace a file under the same name.
-    fn save_page(
-        &mut self,
-        directory: &mut Directory<'a>,
-        mut entries: Vec<DirectoryEntry>,
-    ) -> Result<(), Failure> {
-        while !entries.is_empty() {
-            let failures = self.save_entries(directory, entries)?;
-            entries = self.look_up(directory, failures)?;
-        }
-        directory.items.make_contiguous().sort_by_key(|item| item.cookie);
-        Ok(())
-    }
-
-    /// Looks up failed entries again, and returns those to retry.
-    fn look_up(
-        &mut self,
-        directory: &mut Directory<'a>,
-        mut names: Vec<FailedEntry>,
-    ) -> Result<Vec<DirectoryEntry>, Failure> {
-        let parent = directory.listing.ino();
-        let mut retries = Vec::new();
-        for _ in 0..ABSENCES_MAX {
-            let calls = std::mem::take(&mut names).into_iter().map(|failure| {
-                let query = Query::Lookup { parent, name: failure.name.clone() };
-                (failure, 0, Call::Query(query))
-            });
-            for (failure, reply) in pipelined(self.client(), CtrlC::Cancels, calls) {
-                match reply {
-                    Ok(Reply::Query(QueryReply::Attributes(now))) => {
-                        retries.extend(self.retry_entry(directory, failure, now));
-                    }
-                    Ok(Reply::Query(QueryReply::Absent))
-                    | Err(Status::NotFound | Status::Stale) => names.push(failure),
-                    other => {
-                        let display_path = directory.child_path(&failure.name.to_string());
-                        let status = other.err().unwrap_or(Status::Malformed);
-                        return Err(Failure::status(format!("cannot read {display_path}"), status));
-                    }
-                }
-            }
-        }
-        directory.entries_vanished |= !names.is_empty();
-        Ok(retries)
-    }
-
-    /// Returns the entry to retry, or records it as unreadable if a retry is pointless.
-    fn retry_entry(
-        &mut self,
-        directory: &Directory,
-        failure: FailedEntry,
-        attributes: Attributes,
-    ) -> Option<DirectoryEntry> {
-        let FailedEntry { name, cookie, ino, status } = failure;
-        let display_path = directory.child_path(&name.to_string());
-        let lookups = self.lookups.entry(display_path.clone()).or_default();
-        *lookups += 1;
-        if attributes.ino == ino && !is_gone(status) {
-            self.unreadable.push(format!("{display_path}: {status}"));
-        } else if *lookups > LOOKUPS_MAX {
-            self.unreadable.push(format!("{display_path}: keeps being replaced"));
-        } else {
-            return Some(DirectoryEntry { name, cookie, attributes, attributes_valid: true });
-        }
-        None
-    }
-
-    /// Saves the data of `entries` and queues them in `directory`, reusing unchanged entries of the
-    /// previous save. Returns the entries that could not be read.
-    fn save_entries(
-        &mut self,
-        directory: &mut Directory<'a>,
-        entries: Vec<DirectoryEntry>,
-    ) -> Result<Vec<FailedEntry>, Failure> {
-        let mut items = Vec::new();
-        let mut changed = Vec::new();
-        let mut earlier = BTreeMap::new();
-        let inodes: Vec<_> = entries.iter().map(|entry| (entry.cookie, entry.attributes)).collect();
-        for (dir_entry, key) in entries.iter().zip(self.keys(&inodes)?) {
-            let cookie = dir_entry.cookie;
-            let attributes = dir_entry.attributes;
-            let previous =
-                directory.previous.find(&mut self.writer, key, dir_entry.name.as_bytes());
-            if let Some(entry) = previous.as_ref().filter(|_| self.keeps_earlier)
-                && entry.files.is_none()
-                && entry.name().is_ok_and(|name| name == dir_entry.name.as_bytes())
-            {
-                let mut entry = entry.clone();
-                entry.link = None;
-                earlier.insert(cookie, Item { cookie, key, entry, children: None });
-            }
-            let is_same_inode =
-                |fingerprint: [u64; 4]| self.is_snapshot || fingerprint[1] == attributes.ino.0;
-            let previous = previous.filter(|previous| previous.seen.is_some_and(is_same_inode));
-            let lists =
-                previous.as_ref().map(|previous| previous.names.clone()).unwrap_or_default();
-            let unchanged_entry = previous.filter(|previous| {
-                dir_entry.attributes_valid
-                    && previous.seen == key.fingerprint(&attributes)
-                    && previous.name().is_ok_and(|name| name == dir_entry.name.as_bytes())
-                    && previous.data.iter().all(|extent| self.writer.mark_used(extent.object))
-            });
-            let is_directory = attributes.kind == FileKind::Directory;
-            if self.is_snapshot
-                && is_directory
-                && let Some(entry) =
-                    self.reusable_subtree(dir_entry, key, unchanged_entry.as_ref())?
-            {
-                self.progress.add(entry.files.unwrap_or(0), entry.bytes.unwrap_or(0));
-                items.push(Ok(Item { cookie, key, entry, children: None }));
-                continue;
-            }
-            let children = is_directory.then(|| {
-                let listing = ReadDir::new(self.client(), attributes.ino);
-                let listing = if self.is_snapshot { listing } else { listing.include_recreated() };
-                (listing, PreviousEntries::new(lists))
-            });
-            match unchanged_entry {
-                Some(mut entry) => {
-                    // Recompute the hard link ID. The directory may have been replaced by a fork of
-                    // itself, whose files have the same fingerprints but no hard links.
-                    entry.link = key.link(&attributes);
-                    // The previous save may be from a release that did not record replica counts.
-                    entry.replicas =
-                        attributes.replicas.0.chosen().and(Some(attributes.replicas.0));
-                    self.progress.add(0, entry.size.unwrap_or(0));
-                    items.push(Ok(Item { cookie, key, entry, children }));
-                }
-                None => {
-                    changed.push((items.len(), dir_entry, key, children));
-                    items.push(Err(Status::Internal)); // Placeholder, filled in below.
-                }
-            }
-        }
-        let names = changed
-            .iter()
-            .map(|(_, dir_entry, ..)| (dir_entry.attributes, dir_entry.attributes_valid));
-        let details = read::details(self.client(), names);
-        let mut files = Vec::new();
-        for ((index, dir_entry, key, children), details) in changed.into_iter().zip(details) {
-            match details {
-                Ok(details) => {
-                    let item =
-                        self.item(dir_entry.cookie, key, dir_entry.name.as_bytes(), &details);
-                    items[index] = Ok(Item { children, ..item });
-                    if details.attributes.kind == FileKind::File {
-                        files.push((index, details.attributes.ino));
-                    }
-                }
-                Err(status) => self.fail(directory, &mut items[index], status)?,
-            }
-        }
-        self.save_data(directory, &mut items, files)?;
-        let mut quotas =
-            quotas::read(self.client(), entries.iter().map(|entry| &entry.attributes))?;
-        let mut failures = Vec::new();
-        for (dir_entry, item) in entries.into_iter().zip(items) {
-            let DirectoryEntry { name, cookie, attributes: Attributes { ino, .. }, .. } = dir_entry;
-            match item {
-                Ok(mut item) => {
-                    item.entry.quota = quotas.remove(&ino);
-                    directory.items.push_back(item);
-                }
-                Err(status) => match earlier.remove(&cookie).filter(|Item { entry, .. }| {
-                    !is_gone(status) && entry.data.iter().all(|it| self.writer.mark_used(it.object))
-                }) {
-                    Some(item) => {
-                        self.torn.push(directory.child_path(&name.to_string()));
-                        directory.items.push_back(item);
-                    }
-                    None => failures.push(FailedEntry { name, cookie, ino, status }),
-                },
-            }
-        }
-        Ok(failures)
-    }
-
-    /// Returns, for each inode, the key under which to look it up in the previous save.
-    fn keys(&self, inodes: &[(Cookie, Attributes)]) -> Result<Vec<EntryKey>, Failure> {
-        if !self.is_snapshot {
-            return Ok(inodes.iter().map(|(cookie, _)| EntryKey::Live(*cookie)).collect());
-        }
-        let origins =
-            compare::origins(self.client(), inodes.iter().map(|(_, attributes)| attributes.ino));
-        let origins = origins.map_err(|status| Failure::status("cannot read the snapshot", status));
-        Ok(origins?.into_iter().map(EntryKey::Snapshot).collect())
-    }
-
-    /// Returns a saved entry to reuse instead of walking this directory. Prefers an identical
-    /// directory in the current save. Falls back to `last`, the directory's entry in the previous
-    /// save, which the caller passes only if it is unchanged.
-    fn reusable_subtree(
-        &mut self,
-        dir_entry: &DirectoryEntry,
-        key: EntryKey,
-        last: Option<&Entry>,
-    ) -> Result<Option<Entry>, Failure> {
-        let identical_subtree = key
-            .fingerprint(&dir_entry.attributes)
-            .and_then(|fingerprint| self.saved_subtrees.get(&fingerprint));
-        if let Some(identical_subtree) = identical_subtree {
-            return Ok(Some(identical_subtree.clone().with_name(dir_entry.name.as_bytes())));
-        }
-        let Some(last) = last else { return Ok(None) };
-        if !self.mark_all_used(&last.names)? {
-            return Ok(None);
-        }
-        self.cache_subtree(last);
-        Ok(Some(last.clone()))
-    }
-
-    /// Caches a large, completely saved directory in [`Saver::saved_subtrees`].
-    fn cache_subtree(&mut self, entry: &Entry) {
-        if let Some(fingerprint @ [0, origin_number, ..]) = entry.seen
-            && origin_number > 0
-            && entry.files >= Some(CACHED_SUBTREE_FILES_MIN)
-        {
-            self.saved_subtrees.insert(fingerprint, entry.clone());
-        }
-    }
-
-    /// Marks a subtree of the previous save as used. Returns false if any of its objects is
-    /// missing.
-    fn mark_all_used(&mut self, lists: &[ObjectName]) -> Result<bool, Failure> {
-        let work = &self.work;
-        let on_list = || interrupt::check_io().and_then(|()| work.heartbeat());
-        mark_all_used(&mut self.writer, lists, on_list).map_err(self.failed)
-    }
-
-    fn item(
+    /// Stores the tree from `snapshot`, or else the live one, and then users' `snapshots`.
+    fn walk(
         &self,
-        cookie: Cookie,
-        key: EntryKey,
-        name: &[u8],
-        details: &read::Details,
-    ) -> Item<'a> {
-        let mut entry = Entry::new(name, &details.attributes);
-        // The fingerprint uses attributes that were fetched before the file's data. If the file
-        // changes while it is being read, the next save sees a different fingerprint and rereads
-        // it.
-        entry.seen = key.fingerprint(&details.attributes);
-        entry.link = key.link(&details.attributes);
-        if details.attributes.kind == FileKind::Symlink {
-            entry.set_target(&details.target);
-        }
-        let xattrs = details.xattrs.iter();
-        entry.attributes = xattrs.map(|(name, value)| Xattr::new(name, value)).collect();
-        Item { cookie, key, entry, children: None }
-    }
-
-    /// Saves the data of `files`, retrying those that change while they are read.
-    fn save_data(
-        &mut self,
-        directory: &Directory,
-        items: &mut [Result<Item<'a>, Status>],
-        mut files: Vec<(usize, InodeId)>,
-    ) -> Result<(), Failure> {
-        for _ in 0..ATTEMPTS_MAX {
-            if files.is_empty() {
-                return Ok(());
+        writer: &mut PackWriter,
+        work: &WorkDir,
+        snapshot: Result<TempSnapshot, Status>,
+        snapshots: Vec<user_snapshots::UserSnapshot>,
+        last: Option<&Manifest>,
+    ) -> Result<(Manifest, Saved), Failure> {
+        let Job { store, path, top, options, .. } = *self;
+        let failed = |error| self.failed(error);
+        let cluster = self.report.cluster.to_string();
+        // Fingerprints hold inode numbers and versions, which even a recovered cluster may reuse.
+        let previous = last.filter(|last| last.cluster == cluster && last.chunks);
+        let previous_snapshots =
+            previous.map(|it| check::snapshots(&mut writer.packs, it, &[]).entries);
+        let total = snapshot.as_ref().ok().map(|snapshot| snapshot.totals.bytes);
+        let count = |is_needed: &dyn Fn() -> bool| {
+            total.or_else(|| read::total_size(store.client(), &top, &|_, _| false, is_needed))
+        };
+        progress::with_total(Progress::on_terminal(None), count, |progress| {
+            let mut saver = Saver::new(store, writer, work, progress, &failed);
+            let source = snapshot.as_ref().map_or(top, |snapshot| snapshot.top);
+            if top.ino == ROOT {
+                saver.root = source.ino;
             }
-            let changed = self.read_files(directory, items, &files)?;
-            files.retain(|(index, _)| changed.contains(index));
-        }
-        let torn = files.iter().filter_map(|(index, _)| items[*index].as_ref().ok());
-        self.torn.extend(torn.map(|item| directory.child_path(&item.entry.display())));
-        Ok(())
+            saver.is_snapshot = snapshot.is_ok();
+            saver.holds_files = !options.live;
+            saver.earlier = last
+                .filter(|last| self.may_fill_in(last))
+                .map(|last| EarlierVersions::new(&last.top));
+            saver.report.snapshot_error = snapshot.as_ref().err().copied();
+            saver.report.is_partial = snapshot.as_ref().is_ok_and(|snapshot| snapshot.is_partial);
+            let entry = saver.save_root(path, source, previous.map(|last| last.top.clone()))?;
+            drop(snapshot);
+            let mut save = Manifest::new(String::new(), cluster, &path.bytes(), entry);
+            save.snapshots =
+                saver.save_snapshots(snapshots, previous_snapshots.unwrap_or_default())?;
+            Ok((save, saver.report))
+        })
     }
 
-    /// Makes one attempt to save the data of `files`. Returns the files that changed during the
-    /// attempt.
-    fn read_files(
-        &mut self,
-        directory: &Directory,
-        items: &mut [Result<Item<'a>, Status>],
-        files: &[(usize, InodeId)],
-    ) -> Result<BTreeSet<usize>, Failure> {
-        let ReadPlan { mut changed, incomplete, unverified, mut calls } =
-            self.plan_reads(directory, items, files)?;
-        self.open(directory, items, &incomplete)?;
-        calls.retain(|(missing, ..)| items[missing.item].is_ok());
-        for (missing, read) in pipelined(self.client(), CtrlC::Cancels, calls.into_iter()) {
-            let Ok(Item { entry, .. }) = &mut items[missing.item] else { continue };
-            let bytes = match read {
-                Ok(Reply::Bytes(bytes)) => bytes,
-                other => {
-                    let status = other.err().unwrap_or(Status::Malformed);
-                    self.fail(directory, &mut items[missing.item], status)?;
-                    continue;
-                }
-            };
-            self.progress.add(0, bytes.len() as u64);
-            let extent = &mut entry.data[missing.extent];
-            extent.object = self.writer.put(&bytes).map_err(self.failed)?;
-            let hash_differs = missing.hash.is_some_and(|hash| hash != extent.object);
-            if hash_differs || bytes.len() as u64 != extent.length {
-                changed.insert(missing.item);
-            }
-            extent.length = bytes.len() as u64;
-        }
-        let queries = unverified.into_iter().map(|(index, ino, version)| {
-            ((index, version), 0, Call::Query(Query::Attributes { ino }))
-        });
-        for ((index, version), reply) in pipelined(self.client(), CtrlC::Cancels, queries) {
-            let is_same = matches!(reply, Ok(Reply::Query(QueryReply::Attributes(now)))
-                if now.data_version == version);
-            changed.extend((!is_same).then_some(index));
-        }
-        self.close(&incomplete);
-        Ok(changed)
+    /// Whether unreadable files are taken from this save.
+    fn may_fill_in(&self, last: &Manifest) -> bool {
+        let Some(previous) = self.options.previous.filter(|_| self.options.partial) else {
+            return false;
+        };
+        let own = [self.report.cluster, previous.cluster, previous.series];
+        let mut own = own.iter().chain(&self.report.recovery.lineage).map(ToString::to_string);
+        own.any(|id| id == last.cluster || id == last.series())
     }
-
-    /// Opens the files. Otherwise a concurrent unlink would free their data, which would read as
-    /// zeros.
-    fn open(
-        &mut self,
-        directory: &Directory,
-        items: &mut [Result<Item<'a>, Status>],
-        files: &[(usize, InodeId)],
-    ) -> Result<(), Failure> {
-        if self.is_snapshot {
-            return Ok(()); // The whole snapshot is held open.
-        }
-        let opens = files.iter().map(|&(index, ino)| (index, 0, Call::Open { ino }));
-        for (index, reply) in pipelined(self.client(), CtrlC::Cancels, opens) {
-            let status = match reply {
-                Ok(Reply::Query(QueryReply::Attributes(now))) if now.links > 0 => continue,
-                other => other.err().unwrap_or(Status::Stale),
-            };
-            self.fail(directory, &mut items[index], status)?;
-        }
-        Ok(())
-    }
-
-    fn close(&mut self, files: &[(usize, InodeId)]) {
-        if self.is_snapshot {
-            return;
-        }
-        let releases = files.iter().map(|&(_, ino)| ((), 0, Call::Close { ino }));
-        pipelined(self.client(), CtrlC::Cancels, releases).for_each(drop);
-    }
-
-    /// Records the extents of `files`, and plans reads for the data that the repository lacks.
-    fn plan_reads(
-        &mut self,
-        directory: &Directory,
-        items: &mut [Result<Item<'a>, Status>],
-        files: &[(usize, InodeId)],
-    ) -> Result<ReadPlan, Failure> {
-        let mut plan = ReadPlan::default();
-        let requests: Vec<_> = files.iter().map(|&(index, ino)| ((index, ino), ino)).collect();
-        for ((index, ino), layout) in read::layouts(self.client(), requests.into_iter()) {
-            let Ok(Item { entry, .. }) = &mut items[index] else { continue };
-            let layout = match layout {
-                Ok(layout) => layout,
-                Err(status) => {
-                    self.fail(directory, &mut items[index], status)?;
-                    continue;
-                }
-            };
-            entry.reset_content(&layout.attributes);
-            plan.changed.extend(layout.is_torn.then_some(index));
-            let calls_before = plan.calls.len();
-            let mut is_verified = true;
-            for DataExtent { range, content } in layout.extents {
-                let (object, skip) = match content {
-                    ExtentData::Inline(bytes) => {
-                        self.put(entry, range.offset, &bytes)?;
-                        continue;
-                    }
-                    ExtentData::Chunk { hash, skip, .. }
-                        if self.writer.mark_used(ObjectName(hash)) =>
-                    {
-                        self.progress.add(0, range.length);
-                        (ObjectName(hash), u64::from(skip))
-                    }
-                    ExtentData::Chunk { hash, is_whole, .. } => {
-                        is_verified &= is_whole;
-                        let hash = is_whole.then_some(ObjectName(hash));
-                        let missing = MissingExtent { item: index, extent: entry.data.len(), hash };
-                        let call = Call::Read { ino, range };
-                        plan.calls.push((missing, range.length as usize, call));
-                        (ObjectName::of(b""), 0) // Placeholder until the data is read.
-                    }
-                };
-                let ByteRange { offset: at, length } = range;
-                entry.data.push(Extent { at, length, object, skip });
-            }
-            if plan.calls.len() > calls_before {
-                plan.incomplete.push((index, ino));
-            }
-            if !is_verified && !self.is_snapshot {
-                plan.unverified.push((index, ino, layout.attributes.data_version));
-            }
-        }
-        Ok(plan)
-    }
-
-    /// Stores inline data that arrived with the file's layout.
-    fn put(&mut self, entry: &mut Entry, at: u64, bytes: &[u8]) -> Result<(), Failure> {
-        let length = bytes.len() as u64;
-        self.progress.add(0, length);
-        if entry.size == Some(length) && length <= INLINE_BYTES_MAX {
-            entry.set_inline_data(bytes);
-        } else {
-            let object = self.writer.put(bytes).map_err(self.failed)?;
-            entry.data.push(Extent { at, length, object, skip: 0 });
-        }
-        Ok(())
-    }
-
-    /// Marks an entry as failed. Aborts the save on Ctrl-C or if the whole cluster is unavailable.
-    fn fail(
-        &self,
-        directory: &Directory,
-        item: &mut Result<Item<'a>, Status>,
-        status: Status,
-    ) -> Result<(), Failure> {
-        *item = Err(status);
-        let is_fatal =
-            || status == Status::Interrupted || self.store.lookup(&TreePath::root()).is_err();
-        if !is_gone(status) && is_fatal() {
-            return Err(Failure::status(format!("cannot read {}", directory.display_path), status));
-        }
-        Ok(())
-    }
-}
-
-/// Whether the status means that the file was removed or replaced.
-fn is_gone(status: Status) -> bool {
-    matches!(status, Status::NotFound | Status::Stale)
 }

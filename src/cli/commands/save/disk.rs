@@ -4,8 +4,10 @@
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+
+use nix::unistd::{Gid, Uid, geteuid, setfsgid, setfsuid};
 
 /// The operation about to be performed.
 #[derive(Clone, Copy, Debug)]
@@ -97,5 +99,28 @@ impl Disk {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             removed => removed,
         }
+    }
+}
+
+pub fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
+/// While this exists, a thread of root accesses files as another user.
+pub struct ActingUser(Uid, Gid);
+
+impl ActingUser {
+    /// Acts as the directory's owner, if this is root and the owner can reach the directory.
+    pub fn owner_of(directory: &Path) -> Option<Self> {
+        let found = fs::metadata(directory).ok().filter(|_| geteuid().is_root())?;
+        let acting = ActingUser(setfsuid(found.uid().into()), setfsgid(found.gid().into()));
+        directory.is_dir().then_some(acting)
+    }
+}
+
+impl Drop for ActingUser {
+    fn drop(&mut self) {
+        setfsuid(self.0);
+        setfsgid(self.1);
     }
 }

@@ -1,118 +1,248 @@
-//! Restores identical subtrees as forks of the first one. They were forks when they were saved, and
-//! as plain copies their metadata might not fit into the same cluster.
+//! Works out which saved directories shared their metadata as forks. As plain copies, they might
+//! not fit into the same cluster.
+//!
+//! Forking preserves every attribute, even the ctime, so entries that are equal in all of them were
+//! shared. A fork keeps sharing its entries when others are added, and those have later ctimes. In
+//! ctime order, the directories that were forked from one *base* thus start with the same entries.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
-use dfs_client::{Call, Client, Reply};
-use dfs_proto::level::Needs;
-use dfs_proto::status::Status;
-use dfs_proto::types::{Attributes, InodeId, Name};
-use dfs_proto::wire::namespace::{Fork, Op, OpReply, Query, QueryReply, SetAttributes, SetTime};
+use dfs_proto::types::{ChunkHash, Timestamp};
 
-use super::check::{child_path, is_worth_forking, read_list};
+use super::check::read_list;
 use super::format::{Entry, Kind, ObjectName};
 use super::packs::Packs;
-use crate::failure::Failure;
 
-/// Deeper subtrees are copied, which bounds the recursion.
-const HEIGHT_MAX: u32 = 256;
+/// Deeper subtrees are copied, which bounds the recursion of a restore.
+const HEIGHT_MAX: u32 = 128;
+/// A base that is only part of a directory is not worth a fork with fewer entries.
+const PARTIAL_BASE_MIN: usize = 8;
 
-/// The list objects of a directory, which identify everything below it.
-type Contents = Vec<ObjectName>;
+/// A truncated BLAKE3 hash.
+pub type Digest = [u8; 16];
 
-/// A directory that is still to be created.
-pub struct PendingFork {
-    /// The parent and the entry of the directory with the same contents.
-    source: (InodeId, Entry),
+/// The `length` oldest entries of several directories.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub struct Base {
+    digest: Digest,
+    pub length: usize,
+}
+
+/// What a directory's list objects contain.
+#[derive(Clone, Copy, Default)]
+struct Listing {
+    /// The key in [`Forks::contents`].
+    digest: Digest,
     height: u32,
-    parent: InodeId,
-    pub display_path: String,
-    pub entry: Entry,
+    has_links: bool,
+}
+
+/// The contents of one or more equal directories.
+#[derive(Default)]
+struct Contents {
+    /// The [`Forks::digest`] of each entry, oldest first.
+    entries: Vec<Digest>,
+    /// The number of entries with hard links.
+    links: usize,
+    places: Places,
+    /// Whether these occur outside of snapshots.
+    is_live: bool,
+    base: Option<Base>,
+}
+
+/// The paths at which something occurs. A snapshot has the path of its directory.
+#[derive(Clone, Copy, Default, PartialEq)]
+enum Places {
+    #[default]
+    None,
+    One(Digest),
+    Several,
+}
+
+impl Places {
+    fn and(self, other: Places) -> Places {
+        if self == Places::None || self == other { other } else { Places::Several }
+    }
+}
+
+/// A directory that is being read.
+#[derive(Default)]
+struct Visit {
+    key: Digest,
+    path: Digest,
+    lists: Vec<ObjectName>,
+    unread: Vec<Entry>,
+    entries: Vec<(Timestamp, Digest)>,
+    links: usize,
+    /// The contents and path of each subdirectory.
+    children: Vec<(Digest, Digest)>,
+    listing: Listing,
 }
 
 #[derive(Default)]
 pub struct Forks {
-    /// The parent and the entry of the first directory with these contents.
-    sources: HashMap<Contents, (InodeId, Entry)>,
-    /// The results of [`Forks::height`].
-    heights: HashMap<Contents, Option<u32>>,
-    pending: Vec<PendingFork>,
+    listings: HashMap<Digest, Listing>,
+    contents: HashMap<Digest, Contents>,
 }
 
 impl Forks {
-    /// Returns whether the entry is left to [`Forks::into_pending`].
-    pub fn defer(&mut self, packs: &mut Packs, parent: InodeId, path: &str, entry: &Entry) -> bool {
-        if !is_worth_forking(entry) {
-            return false;
+    /// Reads the tree at `top` and its snapshots. Damaged list objects count as empty.
+    pub fn find(packs: &mut Packs, top: &Entry, snapshots: &[Entry]) -> Self {
+        let mut forks = Forks::default();
+        forks.read(packs, top, Digest::default());
+        forks.contents.values_mut().for_each(|contents| contents.is_live = true);
+        for snapshot in snapshots {
+            let names = snapshot.snapshot_of().unwrap_or_default();
+            let path =
+                names.iter().fold(Digest::default(), |path, name| join(path, name.as_bytes()));
+            forks.read(packs, snapshot, path);
         }
-        let Some(source) = self.sources.get(&entry.names).cloned() else {
-            self.sources.insert(entry.names.clone(), (parent, entry.clone()));
-            return false;
-        };
-        // A fork begins with these, and they cannot simply be overwritten.
-        let is_alike =
-            (&source.1.attributes, source.1.replicas) == (&entry.attributes, entry.replicas);
-        let height = self.height(packs, &entry.names, HEIGHT_MAX).filter(|_| is_alike);
-        let Some(height) = height else { return false };
-        let (display_path, entry) = (child_path(path, entry), entry.clone());
-        self.pending.push(PendingFork { source, height, parent, display_path, entry });
-        true
+        forks.choose_bases();
+        forks
     }
 
-    /// The forks to create, each after those that are inside its source.
-    pub fn into_pending(mut self) -> Vec<PendingFork> {
-        self.pending.sort_by_key(|fork| fork.height);
-        self.pending
+    /// Identifies an entry with everything below it, except for hard links.
+    pub fn digest(&self, entry: &Entry) -> Digest {
+        let mut bare = entry.clone();
+        (bare.seen, bare.link, bare.names) = (None, None, Vec::new());
+        join(self.listing(entry).digest, bare.to_json_line().as_bytes())
     }
 
-    /// The number of levels in a subtree. `None` if it cannot be forked: a fork would split its
-    /// hard links, and would lack its quotas, which are restored last.
-    fn height(&mut self, packs: &mut Packs, contents: &Contents, limit: u32) -> Option<u32> {
-        if let Some(known) = self.heights.get(contents) {
-            return known.filter(|height| *height <= limit);
-        }
-        let mut measure = || {
-            let (limit, mut below) = (limit.checked_sub(1)?, 0);
-            for &list in contents {
-                for entry in read_list(packs, list).ok()? {
-                    if entry.link.is_some() || entry.quota.is_some() {
-                        return None;
-                    } else if entry.kind == Kind::Directory {
-                        below = below.max(self.height(packs, &entry.names, limit)?);
-                    }
-                }
+    /// The digests of a directory's entries, oldest first.
+    pub fn entries(&self, directory: &Entry) -> &[Digest] {
+        self.contents.get(&self.listing(directory).digest).map_or(&[], |it| &it.entries)
+    }
+
+    /// Whether the entry or anything below it has hard links.
+    pub fn has_links(&self, entry: &Entry) -> bool {
+        entry.link.is_some() || self.listing(entry).has_links
+    }
+
+    /// The base to fork a directory from. One with hard links is no fork, since forks split them.
+    pub fn base(&self, directory: &Entry) -> Option<Base> {
+        let Listing { digest, height, has_links } = self.listing(directory);
+        self.contents.get(&digest)?.base.filter(|_| height <= HEIGHT_MAX && !has_links)
+    }
+
+    pub fn has_bases(&self) -> bool {
+        self.contents.values().any(|contents| contents.base.is_some())
+    }
+
+    /// Makes a restore copy everything.
+    pub fn forget_bases(&mut self) {
+        self.contents.values_mut().for_each(|contents| contents.base = None);
+    }
+
+    /// A low estimate of the inodes that a restore creates.
+    pub fn inodes(&self) -> u64 {
+        let mut bases = HashSet::new();
+        let mut frozen = HashSet::<&Digest>::new();
+        let mut live = 1;
+        for Contents { entries, links, is_live, base, .. } in self.contents.values() {
+            bases.extend(*base);
+            let own = &entries[base.map_or(0, |base| base.length)..];
+            match is_live {
+                true => live += own.len().saturating_sub(*links),
+                false => frozen.extend(own),
             }
-            Some(below + 1)
-        };
-        let height = measure();
-        self.heights.insert(contents.clone(), height);
-        height
+        }
+        (live + frozen.len() + bases.iter().map(|base| base.length).sum::<usize>()) as u64
+    }
+
+    fn listing(&self, entry: &Entry) -> Listing {
+        self.listings.get(&key(entry)).copied().unwrap_or_default()
+    }
+
+    fn visit(&self, entry: &Entry, path: Digest) -> Option<Visit> {
+        let key = key(entry);
+        let is_new = !entry.names.is_empty() && !self.listings.contains_key(&key);
+        is_new.then(|| Visit { key, path, lists: entry.names.clone(), ..Visit::default() })
+    }
+
+    /// Reads each distinct directory once, children first.
+    fn read(&mut self, packs: &mut Packs, top: &Entry, path: Digest) {
+        let mut stack = Vec::from_iter(self.visit(top, path));
+        while let Some(visit) = stack.last_mut() {
+            if let Some(entry) = visit.unread.last() {
+                if entry.kind == Kind::Directory {
+                    let path = join(visit.path, &entry.name().unwrap_or_default());
+                    if let Some(child) = self.visit(entry, path) {
+                        stack.push(child);
+                        continue;
+                    }
+                    let child = self.listing(entry);
+                    visit.listing.height = visit.listing.height.max(child.height + 1);
+                    visit.children.push((child.digest, path));
+                }
+                visit.links += usize::from(entry.link.is_some());
+                visit.listing.has_links |= self.has_links(entry);
+                visit.entries.push((entry.ctime.0, self.digest(entry)));
+                visit.unread.pop();
+            } else if let Some(list) = visit.lists.pop() {
+                visit.unread = read_list(packs, list).unwrap_or_default();
+            } else if let Some(visit) = stack.pop() {
+                self.finish(visit);
+            }
+        }
+        self.add_place(self.listing(top).digest, path);
+    }
+
+    fn finish(&mut self, mut visit: Visit) {
+        visit.entries.sort_unstable();
+        let entries: Vec<Digest> = visit.entries.iter().map(|(_, digest)| *digest).collect();
+        let digest = hash(entries.as_flattened());
+        self.listings.insert(visit.key, Listing { digest, ..visit.listing });
+        // The subdirectories of a repeated directory come with its fork, and need none of their own.
+        if !self.contents.contains_key(&digest) {
+            visit.children.into_iter().for_each(|(child, path)| self.add_place(child, path));
+            self.contents
+                .insert(digest, Contents { entries, links: visit.links, ..Contents::default() });
+        }
+    }
+
+    fn add_place(&mut self, digest: Digest, path: Digest) {
+        if let Some(contents) = self.contents.get_mut(&digest) {
+            contents.places = contents.places.and(Places::One(path));
+        }
+    }
+
+    /// Gives each directory the longest start that it shares with one at another path, provided
+    /// that one chooses the same.
+    fn choose_bases(&mut self) {
+        let mut all: Vec<&mut Contents> = self.contents.values_mut().collect();
+        all.sort_unstable_by(|a, b| a.entries.cmp(&b.entries));
+        let mut users = HashMap::<Base, Places>::new();
+        for index in 0..all.len() {
+            let Contents { entries, places, .. } = &*all[index];
+            let is_elsewhere = |other: &usize| places.and(all[*other].places) == Places::Several;
+            let nearest = [(0..index).rfind(is_elsewhere), (index..all.len()).find(is_elsewhere)];
+            let shared = |other: usize| {
+                entries.iter().zip(&all[other].entries).take_while(|(a, b)| a == b).count()
+            };
+            let length = nearest.into_iter().flatten().map(shared).max().unwrap_or(0);
+            if length >= entries.len().clamp(1, PARTIAL_BASE_MIN) {
+                let base = Base { digest: hash(entries[..length].as_flattened()), length };
+                let known = users.entry(base).or_default();
+                *known = known.and(*places);
+                all[index].base = Some(base);
+            }
+        }
+        for contents in all {
+            contents.base.take_if(|base| users[base] != Places::Several);
+        }
     }
 }
 
-impl PendingFork {
-    /// Creates the fork, and keeps the modification time of its parent.
-    pub fn create(&self, client: &Client) -> Result<InodeId, Failure> {
-        let name_of = |entry: &Entry| Name::new(entry.name().map_err(|_| Status::Malformed)?);
-        let attributes = |query| match client.query(query)? {
-            QueryReply::Attributes(found) => Ok(found),
-            _ => Err(Status::NotFound),
-        };
-        let create = || {
-            let (parent, source) = &self.source;
-            let source = attributes(Query::Lookup { parent: *parent, name: name_of(source)? })?;
-            let Attributes { ino, mtime, .. } = attributes(Query::Attributes { ino: self.parent })?;
-            let fork = Fork::new(source.ino, (ino, name_of(&self.entry)?), None);
-            let Reply::Op(OpReply::Entry { attributes: fork, .. }) =
-                client.call(Call::Op(Op::Fork(Needs(fork))))?
-            else {
-                return Err(Status::Malformed);
-            };
-            let set = SetAttributes { mtime: Some(SetTime::At(mtime)), ..SetAttributes::default() };
-            client.call(Call::Op(Op::SetAttributes { ino, set, required_owner: None }))?;
-            Ok(fork.ino)
-        };
-        let what = format!("cannot create {}", self.display_path);
-        create().map_err(|status| Failure::status(what, status))
-    }
+fn hash(bytes: &[u8]) -> Digest {
+    let ChunkHash(hash) = ChunkHash::of(bytes);
+    std::array::from_fn(|at| hash[at])
+}
+
+fn join(digest: Digest, bytes: &[u8]) -> Digest {
+    hash(&[&digest, bytes].concat())
+}
+
+/// Identifies a directory's list objects.
+fn key(directory: &Entry) -> Digest {
+    directory.names.iter().fold(Digest::default(), |key, list| join(key, &list.0.0))
 }

@@ -9,7 +9,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use dfs_proto::types::{Attributes, ChunkHash, FileKind, Replicas, Timestamp};
+use dfs_proto::types::{Attributes, ChunkHash, FileKind, Name, Replicas, Timestamp};
 use dfs_proto::wire::quota::QuotaPolicy;
 use serde::{Deserialize, Serialize};
 
@@ -118,6 +118,9 @@ pub struct Extent {
     /// The offset of the data within the object.
     #[serde(default)]
     pub skip: u64,
+    /// Whether the cluster kept the data in its metadata. Otherwise the object was a chunk.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub inline: bool,
 }
 
 /// A byte string, as the values of two alternative JSON fields such as `name` and `name64`. Exactly
@@ -227,6 +230,11 @@ pub struct Entry {
     /// [`super::incremental::EntryKey::fingerprint`].
     #[serde(skip_serializing_if = "is_default")]
     pub seen: Option<[u64; 4]>,
+    /// For a snapshot, the path of its directory, relative to the root of the save.
+    #[serde(skip_serializing_if = "is_default")]
+    of: Option<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    of64: Option<String>,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -276,6 +284,18 @@ impl Entry {
     pub fn with_name(mut self, name: &[u8]) -> Self {
         (self.name, self.name64) = encode(name);
         self
+    }
+
+    /// For a snapshot, the names that lead from the root of the save to its directory.
+    pub fn snapshot_of(&self) -> Result<Vec<Name>, String> {
+        let path = decode(&self.of, &self.of64)?;
+        let names = path.split(|&byte| byte == b'/').filter(|name| !name.is_empty());
+        names.map(|name| Name::new(name).map_err(|status| status.to_string())).collect()
+    }
+
+    pub fn set_snapshot_of(&mut self, path: &[Name]) {
+        let names: Vec<&[u8]> = path.iter().map(Name::as_bytes).collect();
+        (self.of, self.of64) = encode(&names.join(&b'/'));
     }
 
     /// Returns the name for use in messages.
@@ -374,6 +394,29 @@ pub struct Manifest {
     /// Whether the cluster stored data compressed, and an automatic restore should do so too.
     #[serde(default, skip_serializing_if = "is_default")]
     pub compressed: bool,
+    /// Whether file data is stored as whole chunks. Older releases stored only the used parts.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub chunks: bool,
+    /// List objects with an entry for each snapshot, oldest first within a directory.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub snapshots: Vec<ObjectName>,
+    /// Why this is not a complete point-in-time copy, as a phrase that follows "save NAME".
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub flaw: Option<String>,
+    /// The number of unreadable files, which the save lacks or has in an earlier version.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub left_out: u64,
+    /// Whether a standby saver wrote this after the save of the same name.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub copy: bool,
+}
+
+/// Ranks saves from worst to best.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Quality {
+    LacksFiles,
+    Inconsistent,
+    Complete,
 }
 
 impl Manifest {
@@ -388,9 +431,16 @@ impl Manifest {
             path,
             path64,
             top,
-            packs: Vec::new(),
-            series: None,
-            compressed: false,
+            chunks: true,
+            ..Manifest::default()
+        }
+    }
+
+    pub fn quality(&self) -> Quality {
+        match (self.left_out, &self.flaw) {
+            (1.., _) => Quality::LacksFiles,
+            (0, Some(_)) => Quality::Inconsistent,
+            (0, None) => Quality::Complete,
         }
     }
 

@@ -6,14 +6,15 @@
 //! entry. A directory in a snapshot is ordered by name.
 
 use std::cmp::Ordering;
-use std::collections::VecDeque;
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::io;
 
+use dfs_proto::limits::SLOT_BYTES;
 use dfs_proto::types::{Attributes, ChunkHash, Cookie, FileKind};
 use dfs_proto::wire::namespace::Origin;
 
 use super::format::{self, Entry, ObjectName};
-use super::packs::PackWriter;
+use super::packs::{PackWriter, Packs};
 
 /// Version of the rules by which entries are saved. It is part of each snapshot directory's
 /// fingerprint, so raising it makes the next save rescan all directories.
@@ -108,6 +109,47 @@ impl PreviousEntries {
     }
 }
 
+/// Finds files of an earlier save by path. Unlike fingerprints, paths remain valid across `dfs
+/// recover`, and between saves of the live tree and of a snapshot.
+pub struct EarlierVersions {
+    top: Vec<ObjectName>,
+    /// For each directory on the last path: its list objects, and which of them has each name.
+    indexes: Vec<(Vec<ObjectName>, NameIndex)>,
+}
+
+type NameIndex = HashMap<Vec<u8>, ObjectName>;
+
+impl EarlierVersions {
+    pub fn new(top: &Entry) -> Self {
+        EarlierVersions { top: top.names.clone(), indexes: Vec::new() }
+    }
+
+    pub fn find(
+        &mut self,
+        writer: &mut PackWriter,
+        directory: &[Vec<u8>],
+        name: &[u8],
+    ) -> Option<Entry> {
+        let mut read =
+            |list| writer.read(list).and_then(|it| format::parse_entries(&it)).unwrap_or_default();
+        let mut found: Option<Entry> = None;
+        for (depth, name) in directory.iter().map(Vec::as_slice).chain([name]).enumerate() {
+            let lists = found.map_or_else(|| self.top.clone(), |parent| parent.names);
+            if self.indexes.get(depth).is_none_or(|(known, _)| *known != lists) {
+                let mut index = NameIndex::new();
+                for &list in &lists {
+                    index.extend(read(list).iter().filter_map(|it| Some((it.name().ok()?, list))));
+                }
+                self.indexes.truncate(depth);
+                self.indexes.push((lists, index));
+            }
+            let mut entries = read(*self.indexes[depth].1.get(name)?).into_iter();
+            found = Some(entries.find(|entry| entry.name().is_ok_and(|it| it == name))?);
+        }
+        found
+    }
+}
+
 /// Orders a saved entry relative to the one being looked up. Entries saved in the other mode (live
 /// or snapshot) compare as less, so that they are skipped.
 fn order(entry: &Entry, key: EntryKey, name: &[u8]) -> Ordering {
@@ -122,15 +164,28 @@ fn order(entry: &Entry, key: EntryKey, name: &[u8]) -> Ordering {
     }
 }
 
+/// Whether each slot of a saved file is one whole chunk. Any other layout may since have been
+/// compacted into new chunks, which does not change the fingerprint.
+pub fn is_compact(entry: &Entry, packs: &Packs) -> bool {
+    entry.data.iter().all(|it| !it.inline && packs.length(it.object) == Some(it.length))
+        && entry.data.is_sorted_by(|a, b| a.at / SLOT_BYTES < b.at / SLOT_BYTES)
+}
+
 /// Marks every object reachable from `lists` as used by the new save. Returns false if any is
-/// missing. `on_list` is called before each list and can abort the traversal.
+/// missing. `on_list` is called before each list and can abort the traversal. `marked` holds
+/// the lists for which this has succeeded before, because snapshots share most of theirs.
 pub fn mark_all_used(
     writer: &mut PackWriter,
+    marked: &mut HashSet<ObjectName>,
     lists: &[ObjectName],
     on_list: impl Fn() -> io::Result<()>,
 ) -> io::Result<bool> {
     let mut pending = lists.to_vec();
+    let mut visited = HashSet::new();
     while let Some(list) = pending.pop() {
+        if marked.contains(&list) || !visited.insert(list) {
+            continue;
+        }
         on_list()?;
         let lines = writer.read(list).and_then(|list| format::parse_references(&list));
         let Ok(lines) = lines else { return Ok(false) };
@@ -142,5 +197,6 @@ pub fn mark_all_used(
         }
         writer.mark_used(list);
     }
+    marked.extend(visited);
     Ok(true)
 }

@@ -2,7 +2,7 @@
 //! concatenated into `.pack` files, each with a `.list` index that gives their hashes, offsets and
 //! lengths.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use dfs_runtime::options::error_text;
 
-use super::disk::{Disk, NewFile};
+use super::disk::{self, Disk, NewFile};
 use super::format::ObjectName;
 
 /// A new pack is started when the next object would make the current pack exceed this size.
@@ -22,8 +22,12 @@ const REPACK_RATIO: u64 = 4;
 /// Packs below this size are merged if a save uses more than [`SMALL_PACKS_MAX`] of them.
 const SMALL_PACK_BYTES: u64 = 8 << 20;
 pub const SMALL_PACKS_MAX: usize = 64;
+/// Maximum number of names to try for a pack, if they lead into another user's directories.
+const RENAMES_MAX: usize = 64;
 /// Maximum number of packs open for reading.
 const OPEN_MAX: usize = 64;
+/// The extension of an empty file that marks a pack in which a scrub has found damage.
+pub const DAMAGED: &str = "damaged";
 
 /// The location of an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,22 +36,28 @@ struct Location {
     pack: u32,
     offset: u32,
     length: u32,
-    /// Whether the save being written references the object.
+    /// Whether a file that was saved, checked or restored so far references the object.
     is_used: bool,
 }
 
 /// An index of the objects in the loaded packs.
+#[derive(Default)]
 pub struct Packs {
     directory: PathBuf,
     /// The name of each pack; `None` for the pack being written.
     names: Vec<Option<ObjectName>>,
-    objects: HashMap<ObjectName, Location>,
+    /// Not a hash table, which would need up to three times the memory while it grows.
+    objects: BTreeMap<ObjectName, Location>,
     /// Fallback locations of objects that are in several packs.
     duplicates: Vec<(ObjectName, Location)>,
     open: BTreeMap<u32, File>,
+    /// The path of the pack being written.
+    unfinished: PathBuf,
+    /// The packs that are marked as [`DAMAGED`].
+    damaged: BTreeSet<u32>,
 }
 
-fn path_in(directory: &Path, name: ObjectName, extension: &str) -> PathBuf {
+pub fn path_in(directory: &Path, name: ObjectName, extension: &str) -> PathBuf {
     let name = String::from(name);
     directory.join(&name[..2]).join(format!("{name}.{extension}"))
 }
@@ -58,13 +68,18 @@ pub fn is_hex_directory(path: &Path, digits: usize) -> bool {
     name.len() == digits && name.iter().all(u8::is_ascii_hexdigit) && path.is_dir()
 }
 
-/// Lists all pack and index files, and nothing else. Each index sorts before its pack, which is the
+/// Whether the directory is private to another user. Older releases left such when root ran them.
+fn is_foreign(directory: &Path) -> bool {
+    fs::read_dir(directory).is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
+}
+
+/// Lists all packs, indexes and marks, and nothing else. Each index sorts before its pack, which is the
 /// safe removal order, because a pack without an index is ignored.
 pub fn files(directory: &Path) -> io::Result<Vec<(PathBuf, ObjectName)>> {
     let mut files = Vec::new();
     for subdirectory in fs::read_dir(directory)? {
         let subdirectory = subdirectory?.path();
-        if !is_hex_directory(&subdirectory, 2) {
+        if !is_hex_directory(&subdirectory, 2) || is_foreign(&subdirectory) {
             continue;
         }
         for entry in fs::read_dir(subdirectory)? {
@@ -72,7 +87,9 @@ pub fn files(directory: &Path) -> io::Result<Vec<(PathBuf, ObjectName)>> {
             let path = entry.path();
             let stem = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
             if let Ok(name) = ObjectName::try_from(stem)
-                && ["list", "pack"].iter().any(|kind| path == path_in(directory, name, kind))
+                && ["list", "pack", DAMAGED]
+                    .iter()
+                    .any(|kind| path == path_in(directory, name, kind))
                 && !entry.file_type().is_ok_and(|kind| kind.is_dir())
             {
                 files.push((path, name));
@@ -86,12 +103,10 @@ pub fn files(directory: &Path) -> io::Result<Vec<(PathBuf, ObjectName)>> {
 impl Packs {
     /// Creates an empty index.
     pub fn new(directory: PathBuf) -> Self {
-        let objects = HashMap::new();
-        let open = BTreeMap::new();
-        Packs { directory, names: Vec::new(), objects, duplicates: Vec::new(), open }
+        Packs { directory, ..Packs::default() }
     }
 
-    /// Loads all pack indexes. Damaged packs are skipped, so their objects will be written again.
+    /// Loads all pack indexes. Skips damaged packs and objects, so that they will be written again.
     pub fn load_all(&mut self) -> io::Result<()> {
         for (path, name) in files(&self.directory)? {
             if path.extension().is_some_and(|extension| extension == "list")
@@ -134,6 +149,12 @@ impl Packs {
             return Err(format!("{}: is truncated", path.display()));
         }
         self.names.push(Some(name));
+        if path.with_extension(DAMAGED).exists() {
+            self.damaged.insert(pack);
+            locations.retain(|&(object, location)| {
+                !self.objects.contains_key(&object) && self.read_at(object, location).is_ok()
+            });
+        }
         locations.into_iter().for_each(|(object, location)| self.add(object, location));
         Ok(())
     }
@@ -149,30 +170,39 @@ impl Packs {
         self.objects.get(&object).map(|location| u64::from(location.length))
     }
 
+    /// All objects, in the order in which they are stored.
+    pub fn objects_in_order(&self) -> Vec<ObjectName> {
+        let mut objects: Vec<_> = self.objects.keys().copied().collect();
+        objects
+            .sort_by_cached_key(|object| (self.objects[object].pack, self.objects[object].offset));
+        objects
+    }
+
+    /// Marks an object as used or not. Returns whether it was, or `None` if it does not exist.
+    pub fn set_used(&mut self, object: ObjectName, is_used: bool) -> Option<bool> {
+        Some(std::mem::replace(&mut self.objects.get_mut(&object)?.is_used, is_used))
+    }
+
+    pub fn clear_used(&mut self) {
+        self.objects.values_mut().for_each(|location| location.is_used = false);
+    }
+
     /// Reads an object and verifies its hash.
     pub fn read(&mut self, object: ObjectName) -> Result<Vec<u8>, String> {
-        let first = self.objects.get(&object).copied();
-        let duplicates = self
-            .duplicates
-            .iter()
-            .filter(|(name, _)| *name == object)
-            .map(|(_, location)| *location);
-        let locations: Vec<Location> = first.into_iter().chain(duplicates).collect();
-        let mut failed = format!("object {} is missing", object.0);
-        for location in locations {
-            match self.read_at(object, location) {
-                Ok(bytes) => return Ok(bytes),
-                Err(why) => failed = why,
-            }
-        }
-        Err(failed)
+        let missing = || format!("object {} is missing", object.0);
+        let first = *self.objects.get(&object).ok_or_else(missing)?;
+        self.read_at(object, first).or_else(|why| {
+            let others = self.duplicates.iter().filter(|(name, _)| *name == object);
+            let others: Vec<Location> = others.map(|(_, location)| *location).collect();
+            others.into_iter().find_map(|other| self.read_at(object, other).ok()).ok_or(why)
+        })
     }
 
     fn read_at(&mut self, object: ObjectName, location: Location) -> Result<Vec<u8>, String> {
-        let Some(name) = self.names.get(location.pack as usize).copied().flatten() else {
-            return Err(format!("object {} is not written yet", object.0));
+        let path = match self.names[location.pack as usize] {
+            Some(name) => path_in(&self.directory, name, "pack"),
+            None => self.unfinished.clone(),
         };
-        let path = path_in(&self.directory, name, "pack");
         let describe = |error: io::Error| format!("{}: {}", path.display(), error_text(&error));
         if !self.open.contains_key(&location.pack) {
             if self.open.len() >= OPEN_MAX {
@@ -212,19 +242,26 @@ struct OpenPack {
 }
 
 impl PackWriter {
-    pub fn new(packs: Packs, disk: Disk, work: PathBuf) -> Self {
+    pub fn new(mut packs: Packs, disk: Disk, work: PathBuf) -> Self {
+        packs.unfinished = work.join("pack");
         PackWriter { packs, disk, work, open: None, bytes_written: 0 }
     }
 
     /// Marks the object as used by this save. Returns false if it does not exist.
     pub fn mark_used(&mut self, object: ObjectName) -> bool {
-        let location = self.packs.objects.get_mut(&object);
-        location.map(|location| location.is_used = true).is_some()
+        self.packs.set_used(object, true).is_some()
     }
 
-    /// Reads an object of an earlier save. A damaged object is dropped from the in-memory index, so
-    /// that a later [`PackWriter::put`] writes it again.
+    /// Reads an object. A damaged one is dropped from the in-memory index, so that a later
+    /// [`PackWriter::put`] writes it again.
     pub fn read(&mut self, object: ObjectName) -> Result<Vec<u8>, String> {
+        if let (Some(open), Some(location)) = (&self.open, self.packs.objects.get(&object))
+            && location.pack == open.index
+            && let Some(start) =
+                (location.offset as usize + open.buffer.len()).checked_sub(open.length as usize)
+        {
+            return Ok(open.buffer[start..][..location.length as usize].to_vec());
+        }
         self.packs.read(object).inspect_err(|_| {
             self.packs.objects.remove(&object);
         })
@@ -250,7 +287,7 @@ impl PackWriter {
         let open = match self.open.take() {
             Some(open) => open,
             None => {
-                let file = self.disk.create(self.work.join("pack"))?;
+                let file = self.disk.create(self.packs.unfinished.clone())?;
                 let index = self.packs.names.len() as u32;
                 self.packs.names.push(None);
                 OpenPack { file, index, buffer: Vec::new(), length: 0, list: String::new() }
@@ -270,9 +307,9 @@ impl PackWriter {
         Ok(())
     }
 
-    /// Copies this save's objects out of mostly unused packs, and out of small packs if there are
-    /// many. Otherwise a few live objects would pin every old pack forever.
-    pub fn repack(&mut self) -> io::Result<()> {
+    /// Copies this save's objects out of damaged or mostly unused packs, and out of small packs if
+    /// there are many. Otherwise a few live objects would pin every old pack forever.
+    fn repack(&mut self) -> io::Result<()> {
         let mut sums = vec![(0, 0); self.packs.names.len()];
         for location in self.packs.objects.values() {
             let (all, used) = &mut sums[location.pack as usize];
@@ -283,8 +320,8 @@ impl PackWriter {
         let has_many = sums.iter().filter(|sums| is_small(sums)).count() > SMALL_PACKS_MAX;
         let should_move = |location: &Location| {
             let sums @ (all, used) = sums[location.pack as usize];
-            let is_old = self.packs.names[location.pack as usize].is_some();
-            location.is_used && is_old && (used < all / REPACK_RATIO || has_many && is_small(&sums))
+            let is_wasteful = used < all / REPACK_RATIO || has_many && is_small(&sums);
+            location.is_used && (is_wasteful || self.packs.damaged.contains(&location.pack))
         };
         let moved = self.packs.objects.iter().filter(|(_, location)| should_move(location));
         let mut moved: Vec<_> =
@@ -304,18 +341,38 @@ impl PackWriter {
         let Some(mut open) = self.open.take() else { return Ok(()) };
         self.disk.write(&mut open.file, &open.buffer)?;
         self.disk.sync(&open.file)?;
+        let mut name = ObjectName::of(open.list.as_bytes());
+        for _ in 0..RENAMES_MAX {
+            if !path_in(&self.packs.directory, name, "pack").parent().is_some_and(is_foreign) {
+                break;
+            }
+            open.list += &format!("{} 0 0\n", ObjectName::of(b"").0); // Changes the name.
+            name = ObjectName::of(open.list.as_bytes());
+        }
         let list = self.disk.write_file(self.work.join("list"), open.list.as_bytes())?;
-        let name = ObjectName::of(open.list.as_bytes());
         let path = path_in(&self.packs.directory, name, "pack");
         let subdirectory = path.parent().unwrap_or(&self.packs.directory);
         self.disk.make_directory(subdirectory)?;
         self.disk.rename(&open.file.path, &path)?;
         // Rename the index last: readers ignore a pack that has no index.
         self.disk.rename(&list.path, &path_in(&self.packs.directory, name, "list"))?;
+        self.disk.remove(&path.with_extension(DAMAGED))?; // This may have replaced such a pack.
         self.disk.sync_directory(subdirectory)?;
         self.disk.sync_directory(&self.packs.directory)?;
         self.packs.names[open.index as usize] = Some(name);
         Ok(())
+    }
+
+    /// Like [`Self::finish`], and then repacks if the disk has room for that.
+    pub fn finish_repacked(&mut self) -> io::Result<Vec<ObjectName>> {
+        let packs = self.finish()?;
+        match self.repack().and_then(|()| self.finish()) {
+            Err(error) if disk::is_full(&error) => {
+                self.open = None;
+                self.disk.remove(&self.packs.unfinished).map(|()| packs)
+            }
+            repacked => repacked,
+        }
     }
 
     /// Finishes the last pack. Returns all packs that the save needs.

@@ -32,6 +32,10 @@ pub fn read<'a>(
     }
 }
 
+pub fn removal(ino: InodeId) -> Call {
+    Call::Op(Op::SetQuota(Needs(SetQuota { ino, limits: None, user: None })))
+}
+
 /// A quota to set once its directory is complete, because the contents may exceed it.
 pub struct PendingQuota {
     display_path: String,

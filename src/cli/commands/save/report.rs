@@ -3,9 +3,11 @@
 use dfs_proto::status::Status;
 use serde_json::{Value, json};
 
+use crate::failure::short_list;
 use crate::output::format::{files_text, size_text};
 
 /// The result of `dfs save`.
+#[derive(Default)]
 pub struct Saved {
     pub name: String,
     pub files: u64,
@@ -15,6 +17,10 @@ pub struct Saved {
     pub torn: Vec<String>,
     /// Unreadable files, with reasons.
     pub unreadable: Vec<String>,
+    /// Unreadable files that were saved as the previous save had them.
+    pub outdated: Vec<String>,
+    /// Problems other than flaws of this save, as phrases that follow "save NAME".
+    pub warnings: Vec<String>,
     /// Whether the unflushed changes of an unresponsive mount are missing.
     pub is_partial: bool,
     /// If the live tree was saved, the reason why no snapshot could be taken.
@@ -34,6 +40,34 @@ pub struct Restored {
 }
 
 impl Saved {
+    /// See [`super::format::Manifest::flaw`].
+    pub fn flaw(&self) -> Option<String> {
+        let lists = [
+            ("lacks unreadable files", &self.unreadable),
+            ("has only earlier versions of unreadable files", &self.outdated),
+            ("has files that changed while they were read", &self.torn),
+        ];
+        let lists = lists.iter().filter(|(_, files)| !files.is_empty());
+        let mut flaws: Vec<_> =
+            lists.map(|(what, files)| format!("{what} ({})", short_list(files))).collect();
+        if let Some(why) = self.snapshot_error {
+            flaws.push(format!(
+                "was read from the live tree, and may lack files that were moved meanwhile \
+                 (no snapshot: {why})"
+            ));
+        }
+        if self.is_partial {
+            flaws.push("lacks the unflushed changes of an unreachable mount".into());
+        }
+        (!flaws.is_empty()).then(|| flaws.join("; it "))
+    }
+
+    /// The flaw and all other warnings, as a phrase that follows "save NAME".
+    pub fn warning(&self) -> Option<String> {
+        let all: Vec<String> = self.flaw().into_iter().chain(self.warnings.clone()).collect();
+        (!all.is_empty()).then(|| all.join("; it "))
+    }
+
     pub fn text(&self) -> String {
         let Saved { name, files, bytes, bytes_written, .. } = self;
         let files = files_text(*files, *bytes);
@@ -46,7 +80,13 @@ impl Saved {
         let changed = self
             .snapshot_error
             .map(|why| format!("saved while it was in use, without a snapshot: {why}\n"));
-        head + &torn.chain(unreadable).chain(partial).chain(changed).collect::<String>()
+        let warnings = self.warnings.iter().map(|it| format!("warning: this save {it}\n"));
+        head + &torn
+            .chain(unreadable)
+            .chain(partial)
+            .chain(changed)
+            .chain(warnings)
+            .collect::<String>()
     }
 
     pub fn json(&self) -> Value {
@@ -59,6 +99,7 @@ impl Saved {
             "left_out": self.unreadable,
             "complete": !self.is_partial && self.unreadable.is_empty(),
             "instant": self.snapshot_error.is_none(),
+            "warning": self.warning(),
         })
     }
 }

@@ -14,6 +14,7 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, SystemTime};
@@ -26,9 +27,9 @@ use jiff::{SignedDuration, Timestamp};
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 
-use super::disk::Disk;
-use super::format::{FORMAT, Manifest, ObjectName, README};
-use super::packs;
+use super::disk::{self, Disk};
+use super::format::{FORMAT, Manifest, ObjectName, Quality, README};
+use super::packs::{self, Packs};
 use crate::failure::Failure;
 use crate::interrupt;
 
@@ -124,7 +125,11 @@ impl Repository {
                 )));
             }
         }
-        repository.initialize(disk).map_err(failed)?;
+        match repository.initialize(disk) {
+            // The save can make room, and a later one updates the README.
+            Err(error) if disk::is_full(&error) && root.join(README_NAME).exists() => {}
+            initialized => initialized.map_err(failed)?,
+        }
         Ok(repository)
     }
 
@@ -149,6 +154,13 @@ impl Repository {
         self.root.join("packs")
     }
 
+    /// Loads the packs of a save. Also returns why any of them could not be loaded.
+    pub fn packs_of(&self, save: &Manifest) -> (Packs, Vec<String>) {
+        let mut packs = Packs::new(self.packs_path());
+        let missing = save.packs.iter().filter_map(|&pack| packs.load(pack).err()).collect();
+        (packs, missing)
+    }
+
     /// Returns the names of the saves, oldest first.
     pub fn saves(&self) -> io::Result<Vec<String>> {
         self.files_in_saves(is_save_name)
@@ -160,7 +172,10 @@ impl Repository {
     pub fn restorable_saves(&self) -> io::Result<Vec<String>> {
         let mut names =
             self.files_in_saves(|name| !is_save_name(name) && !name.starts_with('.'))?;
-        names.retain(|name| is_manifest(&self.saves_path().join(name)));
+        // What cannot be read may be a manifest too.
+        names.retain(|name| {
+            is_manifest(&self.saves_path().join(name)).unwrap_or(is_user_file(name))
+        });
         names.extend(self.saves()?);
         Ok(names)
     }
@@ -205,11 +220,28 @@ impl Repository {
     /// Commits a save by writing its manifest, and returns its name. Its packs must already be
     /// durable.
     pub fn publish(&self, disk: &Disk, work: &WorkDir, save: &Manifest) -> io::Result<String> {
+        self.publish_as(disk, work, save, None)
+    }
+
+    /// Like [`Self::publish`], but if a name is given, takes it and replaces any save of that name.
+    pub fn publish_as(
+        &self,
+        disk: &Disk,
+        work: &WorkDir,
+        save: &Manifest,
+        name: Option<&str>,
+    ) -> io::Result<String> {
         self.check_packs(save)?;
         let text = serde_json::to_string(save).map_err(io::Error::other)? + "\n";
         let file = disk.write_file(work.path.join("save"), text.as_bytes())?;
+        // The directory keeps other users out. This lets its owner read a copy that root makes.
+        let _ = fs::set_permissions(&file.path, fs::Permissions::from_mode(0o644));
         let mut time = self.next_time(&save.time)?;
         let name = loop {
+            if let Some(name) = name.filter(|name| is_save_name(name)) {
+                disk.rename(&file.path, &self.saves_path().join(name))?;
+                break name.to_string();
+            }
             let name = time.strftime(NAME_FORMAT).to_string();
             match move_no_replace(disk, &file.path, &self.saves_path().join(&name)) {
                 // A concurrent save took this name.
@@ -251,33 +283,41 @@ impl Repository {
         Ok(after.map_or(time, |after| after.max(time)))
     }
 
-    /// Prunes the saves of the same path as `newest`, then removes unreferenced packs. `count`
-    /// saves are kept per cluster, so that a new, nearly empty cluster cannot displace the saves of
-    /// a lost cluster.
-    pub fn prune(
+    /// Explains why nothing can be pruned, if a manifest cannot be read. It could use any pack.
+    pub fn pruning_obstacle(&self) -> Option<String> {
+        let failure = self.restorable_saves().ok()?.iter().find_map(|it| self.read(it).err())?;
+        Some(format!("no old saves are removed until this file is readable or gone: {failure}"))
+    }
+
+    /// Removes the manifests of older saves of `path`. `count` gives the number to keep in a series.
+    /// Series are counted apart, so that a new, nearly empty cluster cannot displace the saves of a
+    /// lost one. A save also stays if it is better than all later ones.
+    pub fn remove_saves(
         &self,
         disk: &Disk,
-        work: &WorkDir,
-        newest: &Manifest,
-        count: usize,
+        path: &[u8],
+        count: impl Fn(&str) -> usize,
     ) -> io::Result<()> {
-        let mut saves_of = BTreeMap::<String, usize>::new();
+        if self.pruning_obstacle().is_some() {
+            return Ok(());
+        }
+        let mut later = BTreeMap::<String, (usize, Option<Quality>)>::new();
         for name in self.saves()?.iter().rev() {
-            let Ok(save) = self.read(name) else { continue };
-            if save.path() == newest.path() {
-                let kept = saves_of.entry(save.series().into()).or_default();
-                *kept += 1;
-                if *kept > count {
+            let Ok(save) = self.read(name) else { continue }; // Pruned concurrently.
+            if save.path().is_ok_and(|saved| saved == path) {
+                let (seen, best) = later.entry(save.series().into()).or_default();
+                let quality = Some(save.quality());
+                if *seen >= count(save.series()) && quality <= *best {
                     disk.remove(&self.saves_path().join(name))?;
                 }
+                (*seen, *best) = (*seen + 1, quality.max(*best));
             }
         }
-        disk.sync_directory(&self.saves_path())?;
-        self.remove_packs(disk, work)
+        disk.sync_directory(&self.saves_path())
     }
 
     /// Removes unreferenced packs, unless another command is active.
-    fn remove_packs(&self, disk: &Disk, work: &WorkDir) -> io::Result<()> {
+    pub fn remove_packs(&self, disk: &Disk, work: &WorkDir) -> io::Result<()> {
         // A concurrent save may depend on packs that no manifest lists yet. To protect them, we
         // list the packs, create the marker, check for heartbeats and read the manifests, in that
         // order. At the heartbeat check, any other save is in one of three states:
@@ -316,10 +356,19 @@ fn is_save_name(name: &str) -> bool {
     DateTime::strptime(NAME_FORMAT, name).is_ok()
 }
 
-fn is_manifest(path: &Path) -> bool {
-    let parse = || serde_json::from_slice::<serde_json::Value>(&fs::read(path).ok()?).ok();
-    fs::metadata(path).is_ok_and(|file| file.is_file() && file.len() <= MANIFEST_BYTES_MAX)
-        && parse().is_some_and(|json| json["format"].is_u64() && json["packs"].is_array())
+fn is_manifest(path: &Path) -> io::Result<bool> {
+    if !path.is_file() || fs::metadata(path)?.len() > MANIFEST_BYTES_MAX {
+        return Ok(false);
+    }
+    let text = fs::read(path)?;
+    Ok(match serde_json::from_slice::<serde_json::Value>(&text) {
+        Ok(json) => json["format"].is_u64() && json["packs"].is_array(),
+        // A damaged one.
+        Err(_) => {
+            text.starts_with(b"{\"format\":")
+                || String::from_utf8_lossy(&text).contains("\"packs\":[\"")
+        }
+    })
 }
 
 /// Renames a file, but fails with `AlreadyExists` rather than replace `to`.
@@ -367,14 +416,15 @@ impl WorkDir {
     pub fn create(repository: &Repository, disk: &Disk) -> io::Result<Self> {
         let name = format!("{:016x}", u64::from_ne_bytes(entropy::draw()?));
         let path = repository.root.join("work").join(name);
-        disk.make_directory(&path)?;
         let work = WorkDir { path, last_heartbeat: Cell::new(clock::now()) };
-        work.write_heartbeat()?;
+        let begin = || disk.make_directory(&work.path).and_then(|()| work.write_heartbeat());
+        let begun = begin();
         for (path, is_active) in work.others(repository)? {
             if !is_active {
                 let _ = fs::remove_dir_all(path); // May race with another command's cleanup.
             }
         }
+        begun.or_else(|_| begin())?; // Their files may have filled the disk.
         let is_pruning =
             |(path, is_active): &(PathBuf, bool)| *is_active && path.join(PRUNING_MARKER).exists();
         while work.others(repository)?.iter().any(is_pruning) {
@@ -395,7 +445,12 @@ impl WorkDir {
 
     fn write_heartbeat(&self) -> io::Result<()> {
         self.last_heartbeat.set(clock::now());
-        fs::write(self.path.join("sign"), "at work\n")
+        let path = self.path.join("sign");
+        match fs::write(&path, "at work\n") {
+            // Opening the file has updated its mtime, and pruning must work on a full disk.
+            Err(error) if disk::is_full(&error) && path.exists() => Ok(()),
+            written => written,
+        }
     }
 
     fn is_another_active(&self, repository: &Repository) -> io::Result<bool> {

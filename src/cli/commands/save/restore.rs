@@ -14,27 +14,27 @@ use std::time::Duration;
 
 use dfs_client::Client;
 use dfs_proto::cluster::replicas::Replicas;
-use dfs_proto::compression;
+use dfs_proto::level::Level;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId, Name, ROOT};
-use dfs_proto::wire::namespace::{Query, QueryReply};
 
 use super::check::{self, Depth, Summary};
-use super::extract::{self, Extracted, Extractor};
+use super::extract::{self, Extracted, Extractor, Target};
 use super::forks::Forks;
 use super::format::{Entry, Kind, Manifest};
-use super::history;
 use super::packs::Packs;
 use super::quotas::PendingQuota;
 use super::report::Restored;
 use super::repository::Repository;
+use super::user_snapshots::{self, components};
+use super::{fit, history, snapshot};
 use crate::failure::{Failure, short_list};
 use crate::host::mounts;
 use crate::interrupt;
-use crate::output::format::size_text;
 use crate::output::progress::Progress;
 use crate::shortage;
 use crate::store::{Store, TreePath, subtrees};
+use crate::tree::builder::cannot_create;
 use crate::tree::staging::{self, StagingDir};
 use crate::tree::write;
 
@@ -62,6 +62,9 @@ const OTHERS_MAX: usize = 5;
 const LEVEL_POLLS_MAX: u32 = 150;
 const LEVEL_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
+/// The protocol level from which forks copy quotas. Older clusters get copies instead.
+const FORKS_SINCE: Level = Level::new(24);
+
 /// The state of the destination path.
 enum Destination {
     /// The path does not exist.
@@ -75,6 +78,9 @@ pub fn run(store: &Store, path: Option<&TreePath>, options: &Options) -> Result<
     let repository = Repository::open(options.target)?;
     let cluster = store.map()?.cluster.to_string();
     let (name, save, mut notes) = choose_save(&repository, &cluster, path, options)?;
+    notes.extend(
+        save.flaw.iter().map(|flaw| Failure::new(format!("save {name} {flaw}")).to_string()),
+    );
     let restored = restore(store, path, options, &repository, name, &save, &mut notes)?;
     // Print these only on success, because a failing command prints exactly one line.
     for note in notes {
@@ -95,9 +101,7 @@ fn restore(
     let malformed = |reason: String| Failure::new(format!("save {name}: {reason}"));
     let root = TreePath::root().resolve(OsStr::from_bytes(&save.path().map_err(malformed)?))?;
     let path = path.unwrap_or(&root).absolute();
-    let mut packs = Packs::new(repository.packs_path());
-    let missing: Vec<String> =
-        save.packs.iter().filter_map(|&pack| packs.load(pack).err()).collect();
+    let (mut packs, missing) = repository.packs_of(save);
     let relative: Vec<Name> = components(&path).split_off(components(&root).len());
     let found = check::find(&mut packs, save, &relative).map_err(malformed)?;
     let Some(saved_entry) = found else {
@@ -110,54 +114,72 @@ fn restore(
         };
         return Err(Failure::new(format!("{display_path}: is not in save {name}; {advice}")));
     };
+    let snapshots = check::snapshots(&mut packs, save, &relative);
+    let mut check =
+        |depth: Depth| check::check(&mut packs, &saved_entry, &snapshots, path.display(), depth);
+    let mut summary = check(Depth::Existence);
+    // A restore reads shared files only once, and could not name all that it leaves out.
+    if options.check || options.partial {
+        summary = check(Depth::Bytes(&mut Progress::on_terminal(Some(summary.stored))));
+    }
     if options.check {
-        let summary = check::check(&mut packs, &saved_entry, path.display(), Depth::Existence);
-        let mut progress = Progress::on_terminal(Some(summary.stored));
-        let depth = Depth::Bytes(&mut progress);
-        let summary = check::check(&mut packs, &saved_entry, path.display(), depth);
         return check_result(name, &path, summary);
     }
     recover_killed_restore(store)?;
     let destination = inspect_destination(store, &path, &saved_entry, &mut packs)?;
     let ancestors = saved_ancestors(&mut packs, save, &relative).map_err(malformed)?;
     let parents = missing_ancestors(store, &path, ancestors);
-    let summary = check::check(&mut packs, &saved_entry, path.display(), Depth::Existence);
     if !summary.damaged.is_empty() && !options.partial {
         return Err(damaged_error(&name, &summary.damaged, &missing));
     }
     let mut outermost = parents.iter().map(|(_, entry)| entry).chain([&saved_entry]);
-    if summary.has_policy || outermost.any(Entry::has_policy) {
+    let mut forks = Forks::find(&mut packs, &saved_entry, &snapshots.entries);
+    if summary.has_policy || outermost.any(Entry::has_policy) || !snapshots.entries.is_empty() {
         wait_for_policy_support(store)?;
     }
+    // Forks, and the extra space for a restore, come with a new cluster's final protocol level.
+    if forks.has_bases() || summary.stored > store.space()?.available / 2 {
+        let _ = wait_for_policy_support(store);
+    }
+    if store.map()?.level.0 < FORKS_SINCE {
+        forks.forget_bases();
+    }
     let (nearest, replicas) = inherited_policy(store, &path, save)?;
-    check_space(store, &summary, replicas, options)?;
-    // A fork would hide which of its files are damaged.
-    let may_fork = !options.partial && subtrees::are_supported(store)?;
+    let inodes = forks.inodes();
+    let stored = fit::data_bytes(&summary, replicas, &store.map()?);
+    fit::check_space(store, save, stored, inodes, options)?;
     interrupt::defer_exit().map_err(|error| Failure::local("cannot handle signals", &error))?;
     let client = store.client();
     let ino = create_staging_dir(client)?;
     if let Err(status) = write::set_replicas(client, ino, replicas) {
         return Err(clean_up(client, ino, Failure::status(STAGING_PATH, status)));
     }
-    let mut extractor =
-        Extractor::new(client, packs, replicas, Progress::on_terminal(Some(summary.bytes)));
-    extractor.forks = may_fork.then(Forks::default);
+    let target = Target { staging: ino, nearest, replicas };
+    let progress = Progress::on_terminal(Some(summary.bytes.max(summary.stored)));
+    let mut extractor = Extractor::new(client, packs, forks, target, progress);
+    extractor.add_snapshots(path.display(), snapshots.entries);
     let staged = match destination {
+        // Missing ancestors are staged too, so that they are never visible with looser permissions
+        // than they were saved with.
         Destination::New => {
-            stage_with_ancestors(client, extractor, ino, &saved_entry, &path, &parents)
+            let all = parents.iter().cloned().chain([(path.absolute(), saved_entry.clone())]);
+            let named = all.map(|(path, entry)| {
+                let name = path.name().map_or(&[][..], Name::as_bytes);
+                (path.display().to_string(), entry.with_name(name))
+            });
+            extractor.extract_nested(named.collect())
         }
-        Destination::Into { .. } => stage_contents(extractor, ino, &saved_entry, &path),
+        Destination::Into { .. } => extractor.extract_contents(path.display(), saved_entry.clone()),
     };
-    let restored = staged.and_then(|Extracted { damaged, quotas }| {
-        if !damaged.is_empty() && !options.partial {
-            return Err(damaged_error(&name, &damaged, &[]));
+    let restored = staged.and_then(|mut extracted| {
+        if !extracted.damaged.is_empty() && !options.partial {
+            return Err(damaged_error(&name, &extracted.damaged, &[]));
         }
-        for quota in quotas {
-            notes.extend(quota.restore(client, nearest)?);
-        }
+        attach_snapshots(client, &mut extracted, &destination, &path)?;
+        notes.extend(extracted.notes);
         let path = parents.first().map_or(&path, |(path, _)| path);
         publish(store, ino, path, &saved_entry, &destination, options.target)?;
-        Ok(damaged)
+        Ok(extracted.damaged)
     });
     match restored {
         Ok(damaged) => {
@@ -179,7 +201,7 @@ fn restore(
             Ok(Restored { save: name, path, files, bytes, damaged, is_check: false })
         }
         Err(failure) => {
-            let failure = shortage::name_limit(store, failure, &path, || summary.inodes);
+            let failure = shortage::name_limit(store, failure, &path, || inodes);
             Err(clean_up(client, ino, shortage::name_resource(store, failure)))
         }
     }
@@ -194,7 +216,10 @@ fn wait_for_policy_support(store: &Store) -> Result<(), Failure> {
         }
         interrupt::pause(LEVEL_POLL_INTERVAL)?;
     }
-    Err(subtrees::explain("cannot restore quotas and replica counts".into(), Status::NotSupported))
+    Err(subtrees::explain(
+        "cannot restore snapshots, quotas and replica counts".into(),
+        Status::NotSupported,
+    ))
 }
 
 /// Returns the destination or its nearest existing ancestor, and the replica count for entries that
@@ -236,15 +261,12 @@ fn check_result(save: String, path: &TreePath, summary: Summary) -> Result<Resto
     Ok(Restored { save, path: path.display().to_string(), files, bytes, damaged, is_check: true })
 }
 
-fn components(path: &TreePath) -> Vec<Name> {
-    path.with_parents().filter_map(|part| part.name().cloned()).collect()
-}
-
 /// Selects the requested save, or else the newest that contains `path`. Returns its name, its
 /// manifest, and notes for the user about alternatives.
 ///
 /// Without a path, saves of other clusters are preferred: after a power failure, a scheduled save
-/// may already have captured the new, nearly empty cluster.
+/// may already have captured the new, nearly empty cluster. In a saver's directory, a check takes
+/// the newest save of the whole tree, as the next boot would.
 fn choose_save(
     repository: &Repository,
     cluster: &str,
@@ -274,8 +296,10 @@ fn choose_save(
         let what = path.map_or(String::new(), |path| format!(" of {}", path.display()));
         return Err(Failure::new(format!("{display_path}: has no save{what}")));
     }
+    let checks_next_boot = options.check && found.iter().any(|(_, save)| save.series.is_some());
     let chosen = found.iter().position(|(_, save)| match path {
         Some(path) => contains(repository, save, &path.absolute()),
+        None if checks_next_boot => save.path().is_ok_and(|path| path.is_empty()),
         None => save.cluster != cluster,
     });
     let chosen = chosen.unwrap_or(0);
@@ -296,8 +320,7 @@ fn covers_path(save: &Manifest, path: Option<&TreePath>) -> bool {
 fn contains(repository: &Repository, save: &Manifest, path: &TreePath) -> bool {
     let root = save.path().unwrap_or_default();
     let Ok(root) = TreePath::root().resolve(OsStr::from_bytes(&root)) else { return false };
-    let mut packs = Packs::new(repository.packs_path());
-    save.packs.iter().for_each(|&pack| drop(packs.load(pack)));
+    let (mut packs, _) = repository.packs_of(save);
     let relative = components(path).split_off(components(&root).len());
     matches!(check::find(&mut packs, save, &relative), Ok(Some(_)))
 }
@@ -399,36 +422,21 @@ fn damaged_error(save: &str, damaged: &[String], packs: &[String]) -> Failure {
     ))
 }
 
-fn check_space(
-    store: &Store,
-    summary: &Summary,
-    replicas: Replicas,
-    options: &Options,
-) -> Result<(), Failure> {
-    let compresses = options.compress;
-    let space = store.space()?;
-    let map = store.map()?;
-    let parts = summary.stored_by_replicas.iter();
-    let stored: u64 =
-        parts.map(|(count, bytes)| count.unwrap_or(replicas).charge(*bytes, &map)).sum();
-    let inodes = summary.inodes;
-    let smallest = if compresses { stored / compression::RATIO_MAX as u64 } else { stored };
-    if smallest <= space.available && (options.ignores_inodes || inodes <= space.inodes_available) {
-        if stored > space.available {
-            let (stored, free) = (size_text(stored), size_text(space.available));
-            let warning = format!("the save fits only if its {stored} compress to {free}");
-            let _ = writeln!(std::io::stderr(), "dfs: warning: {warning}");
+/// Empties a closed cluster, in which only an unfinished restore can have left files.
+pub fn remove_leftovers(store: &Store) -> Result<(), Failure> {
+    let failed = |status| Failure::status("cannot undo an interrupted restore", status);
+    let snapshots = snapshot::snapshots_of(store.client(), ROOT).map_err(failed)?;
+    for parent in snapshots.into_iter().chain([ROOT]) {
+        for entry in store.entries(parent).map_err(failed)? {
+            let Attributes { ino, kind, .. } = entry.attributes;
+            match kind {
+                FileKind::Directory => write::remove_tree(store.client(), parent, entry.name, ino),
+                _ => store.remove_entry(parent, &entry.name, kind),
+            }
+            .map_err(failed)?;
         }
-        return Ok(());
     }
-    Err(Failure::new(format!(
-        "the save needs {} and {inodes} inodes, but only {} and {} inodes are free; start more \
-         nodes, {}or restore only part of it",
-        size_text(stored),
-        size_text(space.available),
-        space.inodes_available,
-        if compresses { "" } else { "try --compress, " },
-    )))
+    Ok(())
 }
 
 /// Cleans up after a killed restore, whose leftovers would be mistaken for user files. Fails if a
@@ -469,46 +477,32 @@ fn staging_name() -> Name {
     Name::new(staging::RESTORE).expect("a name")
 }
 
-/// Stages the contents of a saved directory.
-fn stage_contents(
-    mut extractor: Extractor,
-    staging_dir: InodeId,
-    saved_entry: &Entry,
-    path: &TreePath,
-) -> Result<Extracted, Failure> {
-    extractor.extract_lists(staging_dir, path.display(), &saved_entry.names)?;
-    extractor.finish()
-}
-
-/// Stages `saved_entry` together with its missing ancestors, so that they are never visible with
-/// looser permissions than they were saved with.
-fn stage_with_ancestors(
+/// Gives the staged directories their snapshots, and an existing destination its own.
+fn attach_snapshots(
     client: &Client,
-    mut extractor: Extractor,
-    staging_dir: InodeId,
-    saved_entry: &Entry,
+    extracted: &mut Extracted,
+    destination: &Destination,
     path: &TreePath,
-    missing: &[(TreePath, Entry)],
-) -> Result<Extracted, Failure> {
-    let mut directory = staging_dir;
-    let missing = missing.iter().map(|(path, saved)| (path, saved));
-    for (path, saved) in missing.chain([(path, saved_entry)]) {
-        let failed = |status| Failure::status(format!("cannot create {}", path.display()), status);
-        let name = path.name().ok_or_else(|| failed(Status::Internal))?;
-        let parent_path =
-            path.display().rsplit_once('/').map_or("", |(parent_path, _)| parent_path);
-        extractor.extract_entries(
-            directory,
-            parent_path,
-            vec![saved.clone().with_name(name.as_bytes())],
-        )?;
-        if saved.kind == Kind::Directory {
-            directory = look_up(client, directory, name).map_err(failed)?;
+) -> Result<(), Failure> {
+    for (source, snapshot) in &extracted.snapshots {
+        let names = snapshot.snapshot_of().unwrap_or_default();
+        let is_of_top = names.first().is_none_or(|name| *name == Name::snapshots());
+        let top = match destination {
+            Destination::Into { directory, .. } if is_of_top => directory.ino,
+            _ => extracted.top,
+        };
+        let path =
+            check::snapshot_path(&check::snapshot_directory(path.display(), snapshot), snapshot);
+        match user_snapshots::attach(client, *source, top, snapshot) {
+            Err(Status::Exists | Status::NotDirectory) => {
+                extracted
+                    .notes
+                    .insert(format!("{path}: was not restored, because its name is taken"));
+            }
+            attached => attached.map_err(cannot_create(&path))?,
         }
     }
-    // Extracts the queued contents of `saved_entry`.
-    extractor.extract_lists(directory, path.display(), &[])?;
-    extractor.finish()
+    Ok(())
 }
 
 /// Moves the staged entries to the destination.
@@ -560,21 +554,14 @@ fn create_parents(store: &Store, path: &TreePath) -> Result<InodeId, Failure> {
     Ok(parent)
 }
 
-fn look_up(client: &Client, directory: InodeId, name: &Name) -> Result<InodeId, Status> {
-    match client.query(Query::Lookup { parent: directory, name: name.clone() })? {
-        QueryReply::Attributes(found) => Ok(found.ino),
-        _ => Err(Status::Malformed),
-    }
-}
-
 fn remove_staging_dir(client: &Client, ino: InodeId) -> Result<(), Failure> {
-    write::remove_all(client, ROOT, staging_name(), ino)
+    write::remove_tree(client, ROOT, staging_name(), ino)
         .map_err(|status| Failure::status(format!("cannot remove {STAGING_PATH}"), status))
 }
 
 /// Removes the staging directory after `failure`. Returns the error to report.
 fn clean_up(client: &Client, ino: InodeId, failure: Failure) -> Failure {
-    match write::remove_all(client, ROOT, staging_name(), ino) {
+    match write::remove_tree(client, ROOT, staging_name(), ino) {
         Ok(()) => failure,
         Err(status) => Failure::new(format!(
             "{failure}. Cleanup failed ({status}): run `dfs rm -r {STAGING_PATH}`"

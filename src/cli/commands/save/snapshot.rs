@@ -18,7 +18,7 @@ use crate::interrupt;
 use crate::store::{Store, TreePath, subtrees};
 
 /// Name prefix of the temporary snapshots.
-const PREFIX: &str = ".dfs-save-";
+pub const PREFIX: &str = ".dfs-save-";
 /// Grace period for a command to open the snapshot that it just created.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Maximum number of attempts if the cluster is busy or the directory changes concurrently.
@@ -102,7 +102,7 @@ impl Drop for TempSnapshot<'_> {
 }
 
 /// Looks up the `.snap` of `directory`.
-fn snapshots_of(client: &Client, directory: InodeId) -> Result<Option<InodeId>, Status> {
+pub fn snapshots_of(client: &Client, directory: InodeId) -> Result<Option<InodeId>, Status> {
     match client.query(Query::Lookup { parent: directory, name: Name::snapshots() }) {
         Ok(QueryReply::Attributes(attributes)) if attributes.xattrs.has(XattrFlags::SNAPSHOTS) => {
             Ok(Some(attributes.ino))

@@ -7,7 +7,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::Path;
 
 use dfs_proto::health::{self, Code};
-use dfs_proto::types::{ClusterId, FileKind, ROOT};
+use dfs_proto::types::ClusterId;
 use dfs_proto::wire::internal::saves::{Order, SaveId, Task, TaskOutput};
 use nix::sys::prctl;
 use nix::sys::signal::Signal;
@@ -19,7 +19,6 @@ use crate::args::Global;
 use crate::failure::{Failure, error_text};
 use crate::output::progress;
 use crate::store::{Store, TreePath};
-use crate::tree::write;
 
 /// The number of saves that a series keeps.
 const KEEP: usize = 6;
@@ -149,7 +148,7 @@ fn restore(store: &Store, directory: &Path, cluster: ClusterId) -> Result<SaveId
     let id = id_of(newest.as_ref());
     let Some((name, save)) = newest.filter(|_| !own.contains(&id.cluster)) else { return Ok(id) };
     if is_closed {
-        remove_leftovers(store)?;
+        restore::remove_leftovers(store)?;
     }
     dfs_client::internal::stop_inlining(store.client());
     store.client().set_compression(save.compressed);
@@ -166,22 +165,6 @@ fn restore(store: &Store, directory: &Path, cluster: ClusterId) -> Result<SaveId
         Err(failure) if is_closed => Err(advise(failure, directory, &name)),
         Err(failure) => Err(Failure::new(format!("{failure}. {}", adoption_advice(directory)))),
     }
-}
-
-/// Empties a closed cluster, in which only an unfinished restore can have left files.
-fn remove_leftovers(store: &Store) -> Result<(), Failure> {
-    let failed = |status| Failure::status("cannot undo an interrupted restore", status);
-    for entry in store.entries(ROOT).map_err(failed)? {
-        let attributes = entry.attributes;
-        match attributes.kind {
-            FileKind::Directory => {
-                write::remove_all(store.client(), ROOT, entry.name, attributes.ino)
-            }
-            kind => store.remove_entry(ROOT, &entry.name, kind),
-        }
-        .map_err(failed)?;
-    }
-    Ok(())
 }
 
 fn adoption_advice(directory: &Path) -> String {
@@ -214,6 +197,8 @@ fn save(
         }),
         every: None,
         allows_empty: true,
+        live: false,
+        is_copy: false,
         previous: Some(&SaveId { series, ..previous.clone() }),
     };
     let saved = create::run(store, &TreePath::root(), &options)?;

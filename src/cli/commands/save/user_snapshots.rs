@@ -1,0 +1,146 @@
+//! Finds the snapshots that users have taken, and puts restored ones in place. Listings and forks
+//! omit `.snap`, so a save has them apart from its tree.
+
+use std::ffi::OsStr;
+
+use dfs_client::{Call, Client, ReadDir};
+use dfs_proto::level::Needs;
+use dfs_proto::status::Status;
+use dfs_proto::types::{Attributes, InodeId, Name, ROOT};
+use dfs_proto::wire::namespace::{
+    NewKind, Op, Query, QueryReply, SetAttributes, SetTime, WithSnapshots,
+};
+
+use super::format::Entry;
+use super::snapshot::PREFIX;
+use crate::failure::Failure;
+use crate::store::{Store, TreePath, subtrees};
+use crate::tree::{read, staging, write};
+
+/// Maximum number of searches for the path of a directory that keeps being moved.
+const ATTEMPTS_MAX: u32 = 16;
+
+pub struct UserSnapshot {
+    pub path: TreePath,
+    /// See [`Entry::snapshot_of`].
+    pub of: Vec<Name>,
+    pub name: Name,
+    pub top: Attributes,
+}
+
+pub fn components(path: &TreePath) -> Vec<Name> {
+    path.with_parents().filter_map(|part| part.name().cloned()).collect()
+}
+
+/// Lists the snapshots of `top` and the directories below it, by directory and then by age.
+pub fn list(store: &Store, top: &TreePath) -> Result<Vec<UserSnapshot>, Failure> {
+    let failed = |status| Failure::status("cannot list snapshots", status);
+    let mut all = Vec::new();
+    let mut after = subtrees::are_supported(store)?.then_some(InodeId(0));
+    while let Some(ino) = after {
+        let reply = store.client().query(Query::Snapshots(Needs(ino))).map_err(failed)?;
+        let QueryReply::Snapshots(Needs(page)) = reply else {
+            return Err(failed(Status::Malformed));
+        };
+        after = page.last().map(|last| last.snapshots);
+        for item in page {
+            match list_directory(store, &item, top) {
+                Err(Status::NotFound | Status::Stale) => {} // Removed concurrently.
+                found => all.extend(found.map_err(failed)?),
+            }
+        }
+    }
+    all.sort_by(|a, b| (&a.of, a.top.ctime).cmp(&(&b.of, b.top.ctime)));
+    Ok(all)
+}
+
+fn list_directory(
+    store: &Store,
+    item: &WithSnapshots,
+    top: &TreePath,
+) -> Result<Vec<UserSnapshot>, Status> {
+    let directory = path_of(store.client(), item)?;
+    let names = components(&directory);
+    let is_staged =
+        directory.bytes().get(1..).is_some_and(|it| it.starts_with(staging::PUT_PREFIX.as_bytes()));
+    let Some(of) = names.strip_prefix(&components(&top.absolute())[..]).filter(|_| !is_staged)
+    else {
+        return Ok(Vec::new());
+    };
+    let mut entries = store.entries(item.snapshots)?;
+    entries.retain(|entry| !entry.name.as_bytes().starts_with(PREFIX.as_bytes()));
+    let snapshots = entries.into_iter().map(|entry| UserSnapshot {
+        path: directory.join(&Name::snapshots()).join(&entry.name),
+        of: of.to_vec(),
+        name: entry.name,
+        top: entry.attributes,
+    });
+    Ok(snapshots.collect())
+}
+
+/// The exact path of the directory. The leader's may be abbreviated, or have lost odd characters.
+fn path_of(client: &Client, item: &WithSnapshots) -> Result<TreePath, Status> {
+    if let Ok(path) = TreePath::root().resolve(OsStr::new(&item.path))
+        && client.find(&path.bytes()).is_ok_and(|found| found.ino == item.directory)
+    {
+        return Ok(path);
+    }
+    let (mut ino, mut names, mut attempts) = (item.directory, Vec::new(), 0);
+    while ino != ROOT {
+        let parent = match client.query(Query::Attributes { ino })? {
+            QueryReply::Attributes(found) if found.links > 0 => found.parent,
+            _ => return Err(Status::NotFound),
+        };
+        let is_other = |entry: &Result<dfs_client::DirectoryEntry, Status>| {
+            entry.as_ref().is_ok_and(|it| it.attributes.ino != ino)
+        };
+        match ReadDir::new(client, parent).find(|entry| !is_other(entry)).transpose()? {
+            Some(entry) => names.push(entry.name),
+            None if read::look_up(client, parent, &Name::snapshots()) == Ok(ino) => {
+                names.push(Name::snapshots())
+            }
+            None if attempts == ATTEMPTS_MAX => return Err(Status::Busy),
+            None => {
+                attempts += 1;
+                continue;
+            }
+        }
+        ino = parent;
+    }
+    Ok(names.iter().rev().fold(TreePath::root(), |path, name| path.join(name)))
+}
+
+/// Makes a copy of `source` the saved `snapshot`, whose path starts at the directory `top`.
+pub fn attach(
+    client: &Client,
+    source: InodeId,
+    top: InodeId,
+    snapshot: &Entry,
+) -> Result<(), Status> {
+    let mut directory = top;
+    for name in snapshot.snapshot_of().map_err(|_| Status::Malformed)? {
+        directory = match read::look_up(client, directory, &name) {
+            // The directory was created or moved while the save began.
+            Err(Status::NotFound) => {
+                let owner = (snapshot.uid, snapshot.gid);
+                write::created(client.call(write::create(
+                    directory,
+                    name,
+                    NewKind::Directory,
+                    0o700,
+                    owner,
+                )))?
+            }
+            found => found?,
+        };
+    }
+    let name = Name::new(snapshot.name().map_err(|_| Status::Malformed)?)?;
+    let ino = write::snapshot_into(client, source, directory, name)?;
+    let set =
+        SetAttributes { ctime: Some(SetTime::At(snapshot.ctime.0)), ..SetAttributes::default() };
+    match client.call(Call::Op(Op::SetAttributes { ino, set, required_owner: None })) {
+        // Only a cluster without other files lets a snapshot keep its age.
+        Ok(_) | Err(Status::ReadOnly) => Ok(()),
+        Err(status) => Err(status),
+    }
+}
