@@ -3,7 +3,7 @@
 mod bench;
 mod command_line;
 mod copy_differential;
-mod fixtures;
+pub mod fixtures;
 mod fsck;
 mod job;
 mod options;

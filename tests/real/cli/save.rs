@@ -465,6 +465,50 @@ fn full_disk_preserves_previous_save() {
     cluster.dfs_ok(&["save", target]);
 }
 
+#[test]
+fn full_disk_is_freed_by_the_next_save() {
+    require!(Root);
+    let disk = TempDir::new();
+    let cluster = Cluster::start(1);
+    let target = text(disk.path());
+    let mounted =
+        Command::new("mount").args(["-t", "tmpfs", "-o", "size=4m", "tmpfs", target]).status();
+    assert!(mounted.expect("mount runs").success());
+    let put = |seed| cluster.dfs_input(&["put", "-", "/file"], &random_bytes(seed, 1 << 20)).ok();
+    for seed in 0..3 {
+        put(seed);
+        cluster.dfs_ok(&["save", target]);
+    }
+    put(3);
+    fs::write(disk.path().join(".other"), vec![1; 4 << 20]).unwrap_err();
+    cluster.dfs(&["save", target, "--keep", "3"]).failed();
+    assert_eq!(names(&disk.path().join("saves")).len(), 3);
+    cluster.dfs_ok(&["save", target, "--keep", "1"]);
+    cluster.dfs_ok(&["rm", "/file"]);
+    cluster.dfs_ok(&["restore", target]);
+    assert!(cluster.dfs_ok(&["cat", "/file"]) == random_bytes(3, 1 << 20));
+}
+
+#[test]
+fn root_writes_as_the_owner_of_the_saves() {
+    require!(Root);
+    let cluster = Cluster::start(1);
+    cluster.dfs_input(&["put", "-", "/file"], &random_bytes(1, 100 * KIB)).ok();
+    // Owning just the directory does not entitle a user to everybody's files.
+    for (owned, owner) in [(&["", "saves"][..], "999"), (&[""], "0")] {
+        let saves = TempDir::new();
+        for path in owned.iter().map(|name| saves.path().join(name)) {
+            fs::create_dir_all(&path).and_then(|()| chown(path, Some(999), Some(999))).unwrap();
+        }
+        cluster.dfs_ok(&["save", text(saves.path())]);
+        let others = Command::new("find")
+            .arg(saves.path())
+            .args(["-mindepth", "1", "!", "-uid", owner])
+            .output();
+        assert_eq!(String::from_utf8_lossy(&others.unwrap().stdout), "");
+    }
+}
+
 fn recorded() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/saves")
 }
@@ -510,6 +554,13 @@ fn restores_saves_of_all_releases() {
         let different = String::from_utf8_lossy(&compared.stdout).into_owned();
         let others = different.lines().filter(|line| !is_special(line)).collect::<Vec<_>>();
         assert!(others.is_empty(), "{different}");
+        // The directory takes a new save, and keeps the old one.
+        let continued = copies.path().join("saves");
+        assert!(Command::new("cp").arg("-r").args([&save, &continued]).status().unwrap().success());
+        let saved = cluster.dfs_json(&["save", text(&continued), "--keep", "1"]);
+        let name = saved["save"].as_str().unwrap();
+        cluster.dfs_ok(&["restore", "--check", text(&continued), "--save", name]);
+        cluster.dfs_ok(&["restore", "--check", text(&continued)]);
     }
 }
 

@@ -179,3 +179,53 @@ fn skipped_file_is_retried_by_next_save() {
     cluster.dfs_ok(&["restore", target]);
     assert_eq!(cluster.dfs_ok(&["cat", "/d/deep/lost"]), bytes);
 }
+
+#[test]
+fn snapshots_and_extended_forks_share_their_metadata_again() {
+    require!(Fuse, Python);
+    const FILES: u64 = 200;
+    let temp = TempDir::new();
+    let saves = temp.path().join("saves");
+    let [cluster, other] = [(); 2].map(|()| Cluster::start(1));
+    let (mount, copy) = (Mount::new(&cluster), Mount::new(&other));
+    let at = |name: &str| mount.path().join(name);
+    wait_for_fork_support(&cluster);
+    // The leader cannot report this path exactly.
+    let (base, history) = ("base", "odd\nname");
+    for directory in [base, history] {
+        fs::create_dir(at(directory)).unwrap();
+        (0..FILES).for_each(|file| fs::write(at(&format!("{directory}/{file}")), "old").unwrap());
+    }
+    for name in (0..8).map(|number| number.to_string()) {
+        cluster.dfs_ok(&["fork", base, &name]);
+        fs::write(at(&name).join("added"), &name).unwrap();
+        cluster.dfs_ok(&["snapshot", history, &name]);
+        fs::write(at(history).join(&name), "new").unwrap();
+    }
+    cluster.dfs_ok(&["save", text(&saves)]);
+    other.dfs_ok(&["restore", text(&saves)]);
+    let inodes = || other.dfs_json(&["status"])["inodes"].as_u64().unwrap();
+    dfs_test_support::wait_until(std::time::Duration::from_secs(30), "shared inodes", || {
+        inodes() < 4 * FILES
+    });
+    assert_eq!(describe(mount.path()), describe(copy.path()));
+    for path in (0..8).map(|name| format!("{history}/.snap/{name}")) {
+        assert_eq!(describe(&at(&path)), describe(&copy.path().join(&path)));
+        let taken = |cluster: &Cluster| cluster.dfs_json(&["stat", &path])["ctime"].clone();
+        assert_eq!(taken(&cluster), taken(&other));
+    }
+    // A single directory comes back with its snapshots too.
+    other.dfs_ok(&["mv", history, "/moved"]);
+    other.dfs_ok(&["restore", text(&saves), history]);
+    assert_eq!(other.dfs_ok(&["cat", &format!("{history}/.snap/3/3")]), b"old");
+
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/read_save.py");
+    let out = temp.path().join("out");
+    let read = std::process::Command::new("python3")
+        .args([script, "--snapshots"])
+        .args([&saves, &out])
+        .status();
+    assert!(read.unwrap().success());
+    let read = |name| fs::read_to_string(out.join(history).join(name)).unwrap();
+    assert_eq!([read("3"), read(".snap/3/3"), read(".snap/4/3")], ["new", "old", "new"]);
+}

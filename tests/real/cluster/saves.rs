@@ -1,6 +1,9 @@
 //! Tests of `dfs-node --saves`: reboots and power failures of three machines, for which loopback
 //! addresses stand.
 
+mod random_tree;
+mod seeded;
+
 use std::fs::{self, File};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
