@@ -51,6 +51,14 @@ impl Failure {
         }
     }
 
+    /// Whether this reports a missing file or a difference, and so depends on the files' state.
+    pub fn is_finding(&self) -> bool {
+        match self {
+            Failure::Message(line) => line.contains(Status::NotFound.text()),
+            other => matches!(other, Failure::Reported(_)),
+        }
+    }
+
     /// Creates a failure from a one-line message.
     pub fn new(line: impl Into<String>) -> Self {
         Failure::Message(line.into())

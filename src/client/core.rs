@@ -539,6 +539,7 @@ impl Core {
             }
             RequestPurpose::OpenSession => self.on_session_opened(result),
             RequestPurpose::RenewSession => self.on_session_renewed(result),
+            RequestPurpose::SetRevokeDelay => cluster.requests.on_revoke_delay_set(result),
             RequestPurpose::Describe => cluster.requests.on_described(result),
             RequestPurpose::Map => self.on_map_reply(result),
             RequestPurpose::Reclaim => cluster.on_reclaimed(result),
@@ -638,6 +639,7 @@ impl Core {
                 // Renew immediately to learn the Raft term from the reply. As in every new term,
                 // the session then reclaims its delegations (none so far).
                 requests.renew_session(io);
+                requests.set_revoke_delay(io);
                 requests.on_session(io);
                 self.calls.data.chunks.on_session(io);
             }
@@ -666,7 +668,10 @@ impl Core {
             Ok(Response::Done) | Err(Status::Conflict) => {
                 return cluster.requests.renew_session(&mut cluster.io);
             }
-            Ok(_) => cluster.requests.describe(&mut cluster.io),
+            Ok(_) => {
+                cluster.requests.describe(&mut cluster.io);
+                cluster.requests.set_revoke_delay(&mut cluster.io);
+            }
             Err(status) => tracing::warn!(%status, "cannot renew the session; retrying"),
         }
         self.calls.on_renewed(&mut self.cluster);

@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::time::Duration;
 
 use dfs_proto::cluster::map::Member;
 use dfs_proto::types::NodeId;
 use dfs_proto::wire::internal::sessions::ClientDescription;
 
-/// Settings that only affect speed, space and availability. The default is right for any client.
+/// Settings that are not part of the public `Config`. The default is right for any client.
 #[derive(Clone, Debug, Default)]
 pub struct Environment {
     /// The IP addresses and the name of this machine, spelled as by [`Member::host`].
@@ -21,6 +22,11 @@ pub struct Environment {
     pub cluster_has_saves: bool,
     /// What `dfs sessions` shows about this client.
     pub description: Option<ClientDescription>,
+    /// Whether queries leave out what unresponsive sessions have buffered, instead of revoking their
+    /// delegations. Only for clients without a cache.
+    pub inspects: bool,
+    /// For how long this client may be silent before it loses locks and buffered writes to others.
+    pub revoke_after: Option<Duration>,
 }
 
 /// How far a node is from this client, nearest first.

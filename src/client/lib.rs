@@ -97,6 +97,11 @@ pub mod internal {
         client.submit_data(call)
     }
 
+    /// Sets [`Environment::inspects`] for the calls that follow.
+    pub fn set_inspecting(client: &Client, is_on: bool) {
+        client.set_inspecting(is_on);
+    }
+
     /// Makes this process's clients act for root, whichever user it runs as.
     pub fn act_as_root() {
         crate::blocking::ACTS_AS_ROOT.store(true, std::sync::atomic::Ordering::Relaxed);

@@ -107,6 +107,7 @@ impl Level {
     ///   Status reports count old mounts, and list the most contended paths.
     ///   A compressed chunk regains its saving once no preallocated slot refers to it.
     /// - 27 (not released yet):
+    ///   Diagnostic queries revoke nothing, and a session can have its revocations delayed.
     pub const OWN: Level = Level(27);
 
     /// Returns the level with this number, or [`Level::FIRST`] if the number is lower.

@@ -176,7 +176,7 @@ const IGNORED_OPTIONS: [&str; 20] = [
 ];
 
 /// Long options that are also accepted in `-o` (spelled with `_` or `-`), for use in fstab.
-const LONG_OPTIONS: [&str; 10] = [
+const LONG_OPTIONS: [&str; 11] = [
     "break-locks-after",
     "cache",
     "http",
@@ -185,6 +185,7 @@ const LONG_OPTIONS: [&str; 10] = [
     "log-format",
     "max-replicas",
     "op-timeout",
+    "revoke-after",
     "threads",
     "wait",
 ];
@@ -362,6 +363,7 @@ pub(crate) struct ExtraArgs {
     pub supervised: Option<PathBuf>,
     pub break_locks_after: Option<Duration>,
     pub guard: Option<PathBuf>,
+    pub revoke_after: Option<Duration>,
 }
 
 /// Like [`parse`], for the options in [`ExtraArgs`].
@@ -382,6 +384,7 @@ pub(crate) fn parse_extra(
         supervised: raw.supervised,
         break_locks_after: raw.break_locks_after,
         guard: raw.guard,
+        revoke_after: raw.revoke_after,
     })
 }
 
@@ -399,6 +402,12 @@ fn with_long_options(mut words: Vec<OsString>) -> Result<RawArgs, clap::Error> {
     }
     raw.options = vec![short.join(",")];
     Ok(raw)
+}
+
+fn parse_revoke_after(text: &str) -> Result<Duration, String> {
+    let delay = parse_duration(text)?;
+    let allowed = limits::SESSION_LEASE..=limits::SESSION_EXPIRY_DELAY;
+    if allowed.contains(&delay) { Ok(delay) } else { Err("expected 4s to 10m".into()) }
 }
 
 /// Converts `op_timeout=20s` to `--op-timeout=20s`.
@@ -513,6 +522,12 @@ fn mount_options(list: &str, fsname: String) -> Result<MountOptions, clap::Error
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn revoke_after_is_between_the_lease_and_the_eviction() {
+        let seconds = |text| parse_revoke_after(text).ok().map(|delay| delay.as_secs());
+        assert_eq!(["3s", "4s", "10m", "601s"].map(seconds), [None, Some(4), Some(600), None]);
+    }
 
     fn parsed(line: &str) -> Result<Args, clap::Error> {
         parse(line.split(' ').map(Into::into), |_| None)

@@ -130,6 +130,7 @@ fn start(mut args: Args, extra: ExtraArgs) -> Result<(), String> {
             ("compress", extra.compress),
             ("nocache", extra.nocache),
             ("noacl", extra.noacl),
+            ("revoke_after=", extra.revoke_after.is_some()),
         ];
         for (option, _) in fixed.iter().filter(|(_, is_set)| *is_set) {
             let point = args.point.display();
@@ -395,6 +396,8 @@ fn new_fs(
         is_read_only: options.read_only,
         compresses: extra.compress,
         cluster_has_saves: false,
+        inspects: false,
+        revoke_after: extra.revoke_after,
         description: Some(dfs_runtime::internal::own_description(Some(&args.point))),
     };
     let mut fs = Fs::new(config, options, clock::now(), random.next())

@@ -61,6 +61,9 @@ impl Namespace {
             Command::ExpireSession { session } => self.expire_session(*session),
             Command::EvictSession { session } => self.evict_session(*session),
             Command::Revoke(Needs((session, inos))) => self.revoke(*session, inos),
+            Command::SetRevokeDelay(Needs((session, millis))) => {
+                self.set_revoke_delay(*session, *millis)
+            }
             Command::Resume(Needs((session, index))) => self.resume_session(*session, *index),
             Command::Request { session, number, answered_below, oldest_open_upload, op } => {
                 self.record_progress(*session, answered_below.0, *oldest_open_upload)?;

@@ -181,6 +181,9 @@ pub enum Command {
     /// Replaces the state of automatic saves with its next version.
     #[doc(hidden)]
     SetSaves(Needs<26, SavesState>),
+    /// See `Request::SetRevokeDelay`.
+    #[doc(hidden)]
+    SetRevokeDelay(Needs<27, (SessionId, u32)>),
 }
 
 impl Command {

@@ -80,6 +80,8 @@ pub(super) struct Header {
     pub(super) saves: Since<26, SavesState>,
     /// See [`Namespace::last_change`].
     pub(super) last_change: Since<26, u64>,
+    /// See [`Namespace::revoke_delay`]. In milliseconds.
+    pub(super) revoke_delays: Since<27, BTreeMap<SessionId, u32>>,
 }
 
 impl Header {
@@ -216,6 +218,7 @@ impl Namespace {
             nominal_capacity: Since(0),
             shutdown: Since(None),
             pressure: Since::default(),
+            revoke_delays: Since::default(),
             saves: Since::default(),
             last_change: Since(0),
         };

@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 
 use dfs_proto::activity::Tally;
 use dfs_proto::level::Needs;
+use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
@@ -119,7 +120,7 @@ impl Activity {
 pub fn operation_of(request: &Request) -> Operation {
     match request {
         Request::Namespace { op, .. } => operation_of_change(op),
-        Request::Query(query) => operation_of_query(query),
+        Request::Query(query) | Request::Inspect(Needs(query)) => operation_of_query(query),
         Request::Put { .. } | Request::PutExisting { .. } | Request::PutCompressed(_) => {
             Operation::Store
         }
@@ -129,6 +130,7 @@ pub fn operation_of(request: &Request) -> Operation {
         | Request::Renew { .. }
         | Request::EndSession
         | Request::Resume(_)
+        | Request::SetRevokeDelay(_)
         | Request::Describe(_)
         | Request::Recalled { .. }
         | Request::ReturnRights { .. } => Operation::Session,

@@ -593,6 +593,24 @@ impl ClusterCommand {
             if options.recursive)
     }
 
+    /// Whether the command only reports on files. It then takes nothing from an unresponsive mount.
+    pub fn inspects_files(&self) -> bool {
+        use ClusterCommand::*;
+        match self {
+            Ls { .. } | Stat { .. } | Locate { .. } | Du { .. } | Diff { .. } | Fsck => true,
+            Snapshot { name: None, .. } | Quota { size: None, files: None, .. } => true,
+            Put { options, .. } | Get { options, .. } => options.dry_run,
+            _ => false,
+        }
+    }
+
+    /// Likewise, for the commands that are not about the current files.
+    pub fn ignores_files(&self) -> bool {
+        use ClusterCommand::*;
+        matches!(self, Df | Status { .. } | Sessions | Top | CanStop { .. } | Drain { .. })
+            || matches!(self, Restore { check: true, .. })
+    }
+
     /// Whether the command works before a new cluster has restored its files.
     pub fn works_before_restore(&self) -> bool {
         use ClusterCommand::{CanStop, Df, Drain, Restore, Shutdown, Top};

@@ -38,6 +38,7 @@ pub(crate) mod unmount;
 use std::ffi::OsString;
 use std::path::Path;
 
+use dfs_client::internal::set_inspecting;
 use dfs_proto::status::Status;
 
 use self::copy::archive::pack::Holes;
@@ -64,6 +65,7 @@ pub fn run(global: &Global, command: &ClusterCommand) -> Result<(), Failure> {
         }
         Store::open_in_background(global)?
     };
+    set_inspecting(store.client(), true); // The checks of the paths must not revoke anything.
     if let Some(here) = mounts::WorkingDirectory::current() {
         if global.are_nodes_inherited {
             operands::refuse_other_cluster(&store, &here, command)?;
@@ -86,8 +88,14 @@ pub fn run_in_session(
     operands::refuse_implied_root(cwd, command)?;
     operands::refuse_local_paths(store, command, Path::is_absolute)?;
     operands::confirm_emptying_root(store, cwd, command)?;
-    dispatch(global, store, cwd, command)
-        .map_err(|failure| name_shortage(store, cwd, command, failure))
+    set_inspecting(store.client(), command.inspects_files() || command.ignores_files());
+    let result = dispatch(global, store, cwd, command);
+    // After other failures, the cluster may not answer.
+    let is_answered = result.as_ref().err().is_none_or(Failure::is_finding);
+    if command.inspects_files() && is_answered {
+        sessions::warn_about_silent_mounts(store);
+    }
+    result.map_err(|failure| name_shortage(store, cwd, command, failure))
 }
 
 /// Adds the exhausted resource to a failure that is due to a full cluster or quota.

@@ -4,14 +4,15 @@ use std::time::Duration;
 
 use dfs_proto::level::Level;
 use dfs_proto::posix::locks::{LockKind, LockMode, LockRange};
+use dfs_proto::types::ROOT;
 use dfs_proto::wire::internal::sessions::{
     ClientDescription, ClientOrigin, HeldLock, SessionReport,
 };
 use serde_json::{Value, json};
 
-use crate::failure::Failure;
+use crate::failure::{Failure, short_list};
 use crate::output::format::{duration_text, table};
-use crate::output::print_either;
+use crate::output::{print_either, warn};
 use crate::store::Store;
 
 pub fn run(store: &Store, json: bool) -> Result<(), Failure> {
@@ -133,10 +134,27 @@ fn lock_text(lock: &HeldLock) -> String {
 
 /// Describes a lock and its holder in one line.
 pub fn holder_text(session: &SessionReport, lock: &HeldLock) -> String {
+    format!("{}, on {}", lock_text(lock), place_text(session))
+}
+
+fn place_text(session: &SessionReport) -> String {
     let point = mount_point(session).map(|point| format!(":{point}")).unwrap_or_default();
     let host = host(session).unwrap_or("?");
     let state = state_text(session);
-    format!("{}, on {host}{point} (client {}, {state})", lock_text(lock), id(session))
+    format!("{host}{point} (client {}, {state})", id(session))
+}
+
+/// Names the mounts whose buffered changes an inspection may have left out.
+pub fn warn_about_silent_mounts(store: &Store) {
+    // Any inode will do: this list has all silent writers, and costs far less than the full one.
+    let Ok(Some(sessions)) = store.sessions(Some(ROOT)) else { return };
+    let silent = Vec::from_iter(sessions.iter().filter(|it| !it.is_reachable).map(place_text));
+    if !silent.is_empty() {
+        warn(format!(
+            "changes and locks that are buffered on {} are not shown",
+            short_list(&silent)
+        ));
+    }
 }
 
 pub fn session_json(session: &SessionReport) -> Value {

@@ -12,7 +12,8 @@ use crate::store::{Store, TreePath};
 
 pub fn run(store: &Store, path: &TreePath, json: bool) -> Result<(), Failure> {
     let found = store.find(path)?;
-    // The lookup has recalled any write delegation, so the leader knows the locks granted under it.
+    // The lookup has recalled any write delegation, so the leader knows the locks granted under it,
+    // unless its holder is silent.
     let holders = store
         .sessions(Some(found.ino))
         .map_err(|status| Failure::status(path.display(), status))?;
@@ -27,6 +28,8 @@ pub fn run(store: &Store, path: &TreePath, json: bool) -> Result<(), Failure> {
         });
         let mut value = stat_json(path.display(), &found);
         value["locks"] = if holders.is_some() { locks.collect() } else { Value::Null };
+        let silent = holders.iter().flatten().filter(|holder| !holder.is_reachable);
+        value["silent"] = silent.map(session_json).collect();
         value
     };
     let as_text = || {

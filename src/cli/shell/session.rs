@@ -77,13 +77,13 @@ impl Session {
     /// Returns the cluster connection. Reconnects if the session has ended, for example because the
     /// machine was suspended or the cluster was replaced.
     pub fn store(&self) -> Result<Rc<Store>, Failure> {
-        let store = self.store.borrow().clone();
-        if !store.is_over() {
-            return Ok(store);
+        if self.store.borrow().is_over() {
+            *self.store.borrow_mut() = Rc::new(Store::open(&self.global)?);
         }
-        let new = Rc::new(Store::open(&self.global)?);
-        *self.store.borrow_mut() = new.clone();
-        Ok(new)
+        let store = self.store.borrow().clone();
+        // `cd` and completion must not revoke anything. Each command makes its own choice.
+        dfs_client::internal::set_inspecting(store.client(), true);
+        Ok(store)
     }
 
     /// Parses and runs one line.

@@ -16,7 +16,7 @@ use dfs_client::{Call, Client, Error, ReadDir, Reply};
 use dfs_proto::cluster::map::ClusterMap;
 use dfs_proto::status::Status;
 use dfs_proto::types::{
-    Attributes, ByteRange, ChunkHash, FileKind, InodeId, Name, NodeId, ROOT, Timestamp,
+    Attributes, ByteRange, ChunkHash, FileKind, InodeId, Name, NodeId, Timestamp,
 };
 use dfs_proto::wire::internal::sessions::SessionReport;
 use dfs_proto::wire::message::{ClusterActivity, DebugAction, StatusReport};
@@ -300,7 +300,7 @@ impl Store {
     /// Returns the time on the cluster's shared clock. Sends a query first, to wait until the
     /// session is established.
     pub fn cluster_time(&self) -> Result<Timestamp, Status> {
-        self.query(Query::Attributes { ino: ROOT })?;
+        self.query(Query::Space)?;
         match self.client.call(Call::ClusterTime)? {
             Reply::ClusterTime(time) => Ok(time),
             _ => Err(Status::Internal),
@@ -312,8 +312,8 @@ impl Store {
         self.client.activity().map_err(|error| error.status)
     }
 
-    /// Lists the other sessions, or only those with locks on `ino`. Returns `None` if the leader's
-    /// release is too old.
+    /// Lists the other sessions, or only those that may have locks on `ino`. Returns `None` if the
+    /// leader's release is too old.
     pub fn sessions(&self, ino: Option<InodeId>) -> Result<Option<Vec<SessionReport>>, Status> {
         interrupt::check()?;
         match self.client.call(Call::Sessions(ino)) {

@@ -37,6 +37,7 @@ pub(super) enum Input {
     /// Fails all waiting calls with `Interrupted`.
     Interrupt,
     SetCompression(bool),
+    SetInspecting(bool),
     StopInlining,
 }
 
@@ -136,6 +137,10 @@ impl Machine for ClientMachine {
             Input::Call { call, reply, permit } => (call, reply, permit),
             Input::Interrupt => return self.fail_waiting(Status::Interrupted),
             Input::StopInlining => return self.core.calls.data.planner.stop_inlining(),
+            Input::SetInspecting(is_on) => {
+                self.core.cluster.io.environment.inspects = is_on;
+                return;
+            }
             Input::SetCompression(is_on) => {
                 self.core.cluster.io.environment.compresses = is_on;
                 return;

@@ -278,6 +278,12 @@ impl Client {
         let _ = self.handle.send_blocking(Input::SetCompression(is_on));
     }
 
+    /// See [`crate::internal::set_inspecting`].
+    pub(crate) fn set_inspecting(&self, is_on: bool) {
+        // If the network thread has exited, every query fails anyway.
+        let _ = self.handle.send_blocking(Input::SetInspecting(is_on));
+    }
+
     /// See [`crate::internal::stop_inlining`].
     pub(crate) fn stop_inlining(&self) {
         // If the network thread has exited, every write fails anyway.

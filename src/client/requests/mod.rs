@@ -13,6 +13,7 @@
 
 mod cancel;
 pub(crate) mod journal;
+mod revoke_delay;
 mod router;
 pub(crate) mod session;
 mod standby;
@@ -67,6 +68,7 @@ pub(crate) enum RequestPurpose {
     OpenSession,
     RenewSession,
     Describe,
+    SetRevokeDelay,
     Map,
     /// Reclaims the session's delegations and open inodes from a new leader.
     Reclaim,
@@ -171,6 +173,8 @@ struct Pending {
     attempts: u32,
     /// Number of `NotLeader` redirects.
     redirects: u32,
+    /// Whether the leader is too old for `Request::Inspect`.
+    cannot_inspect: bool,
     /// Number of `Busy` replies.
     busy: u32,
     /// Whether an unanswered attempt may have been executed.
@@ -192,6 +196,7 @@ pub(crate) struct Requests {
     announced: Term,
     /// The newest term whose leader was sent this client's description.
     described: Term,
+    revoke_delay: revoke_delay::Progress,
     pending: BTreeMap<RequestId, Pending>,
     /// Operations queued because the window of request numbers is full.
     window_queue: VecDeque<RequestId>,
@@ -511,6 +516,11 @@ impl Requests {
                     self.retire_number(io, number);
                 }
             }
+            Status::NotSupported if pending.inspects(io) => {
+                pending.cannot_inspect = true;
+                self.send(io, id);
+                return Ok(None);
+            }
             // Retry, because the unresponsive delegation holder may recover before the deadline.
             Status::SilentWriter => {}
             Status::SessionGone if pending.needs_session() => {
@@ -558,6 +568,9 @@ impl Requests {
             // Each attempt must report the current state, not that of the first attempt.
             Body::Plain(Request::Renew { .. }) => {
                 self.session.renewal(self.committing_recalls.clone())
+            }
+            Body::Plain(Request::Query(query)) if pending.inspects(io) => {
+                Request::Inspect(Needs(query.clone()))
             }
             Body::Plain(request) => request.clone(),
             Body::Op(op) => {
@@ -811,6 +824,7 @@ impl Pending {
             sent: None,
             attempts: 0,
             redirects: 0,
+            cannot_inspect: false,
             busy: 0,
             uncertain: false,
             route: 0,
@@ -848,6 +862,11 @@ impl Pending {
     fn may_fail_with_busy(&self) -> bool {
         let may_run_twice = matches!(self.body, Body::Op(Op::Compact { .. }));
         self.writes_data() && (!self.uncertain || may_run_twice && self.busy >= BUSY_REPLIES_MAX)
+    }
+
+    fn inspects(&self, io: &Io) -> bool {
+        let is_query = matches!(self.body, Body::Plain(Request::Query(_)));
+        is_query && io.environment.inspects && !self.cannot_inspect
     }
 
     fn opens_file(&self) -> bool {

@@ -59,6 +59,8 @@ pub fn needed(request: &Request) -> Access {
         | Request::EndSession
         | Request::Resume(_)
         | Request::Query(_)
+        | Request::Inspect(_)
+        | Request::SetRevokeDelay(_)
         | Request::Recalled { .. }
         | Request::ReturnRights { .. }
         | Request::Get { .. }

@@ -186,7 +186,10 @@ fn times(set: &SetAttributes) -> Result<(), Status> {
 fn request(request: &Request) -> Result<(), Status> {
     match request {
         Request::Namespace { op, .. } => self::op(op),
-        Request::Query(query) => self::query(query),
+        Request::Query(query) | Request::Inspect(Needs(query)) => self::query(query),
+        Request::SetRevokeDelay(Needs(millis)) => {
+            require(u128::from(*millis) <= limits::SESSION_EXPIRY_DELAY.as_millis())
+        }
         Request::Get { range, .. } => chunk_range(range),
         Request::Join { member } => self::member(member),
         Request::Rejoin { join_at, .. } => address(join_at),

@@ -256,9 +256,17 @@ pub enum Request {
     /// Describes the sender for `Sessions`. Clients repeat this in each term.
     #[doc(hidden)]
     Describe(Needs<26, Box<ClientDescription>>),
-    /// Lists the other sessions, or only those with locks on the given inode.
+    /// Lists the other sessions, or only those that may have locks on the given inode. From level
+    /// 27 on, that includes all unresponsive sessions with write delegations.
     #[doc(hidden)]
     Sessions(Needs<26, Option<InodeId>>),
+    /// Like `Query`, but revokes nothing. What an unresponsive session has buffered is left out.
+    #[doc(hidden)]
+    Inspect(Needs<27, Query>),
+    /// Sets for how many milliseconds the sender may be silent before it loses locks or write
+    /// delegations. Idempotent.
+    #[doc(hidden)]
+    SetRevokeDelay(Needs<27, u32>),
 }
 
 /// An instruction to a data node to create a replica.

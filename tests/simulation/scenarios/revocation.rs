@@ -1,14 +1,17 @@
 //! A paused client loses only what another client needed.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use dfs_client::Call;
+use dfs_client::internal::Environment;
 use dfs_proto::level::Level;
 use dfs_proto::posix::locks::{LockKind, LockMode, LockRange};
 use dfs_proto::status::Status;
-use dfs_proto::types::{InodeId, ROOT};
-use dfs_proto::wire::namespace::{LockWait, NewKind, SetLock};
+use dfs_proto::types::{ByteRange, InodeId, ROOT};
+use dfs_proto::wire::namespace::{AllocateMode, LockWait, NewKind, Query, SetLock};
 
-use crate::calls::{create_delegated, create_file, read, write};
+use crate::calls::{create_delegated, create_file, name, read, unlink, write};
 use crate::plan::{Fault, LEADER, Plan};
 use crate::run::Run;
 use crate::world::network::Pid;
@@ -75,6 +78,40 @@ impl Scene {
         self.run.list(client, directory).unwrap().len()
     }
 
+    fn configure(&mut self, client: Pid, environment: Environment) {
+        self.run.world.processes.get_mut(&client).unwrap().set_environment(environment);
+        self.run.run_for(2 * SECOND);
+    }
+
+    fn revoke_after(&mut self, seconds: u64) {
+        let revoke_after = Some(Duration::from_secs(seconds));
+        self.configure(self.paused, Environment { revoke_after, ..Environment::default() });
+    }
+
+    /// Starts a client like that of a diagnostic command.
+    fn inspector(&mut self) -> Pid {
+        (self.run.world.caches, self.run.world.writeback) = (false, false);
+        let client = self.run.start_client(2);
+        self.configure(client, Environment { inspects: true, ..Environment::default() });
+        client
+    }
+
+    /// Preallocates a new file of this share of the capacity.
+    fn allocate(&mut self, name: &str, percent: u64) -> Result<InodeId, Status> {
+        let ino = create_file(&mut self.run, self.other, name);
+        let length = self.run.namespace().space().capacity / 100 * percent;
+        let range = ByteRange { offset: 0, length };
+        let mode = AllocateMode::Reserve { keep_size: false };
+        self.run
+            .call(self.other, Call::Allocate { ino, range, mode, kill_privileges: false })
+            .map(|_| ino)
+    }
+
+    fn fail_over(&mut self) {
+        self.run.begin(Fault::Crash { host: LEADER, death: Death::Killed, restart_after: SECOND });
+        self.run.run_for(10 * SECOND);
+    }
+
     /// Pauses the client with buffered data in the unrelated file, and asserts that it survives.
     fn pause(&mut self, meanwhile: impl FnOnce(&mut Self)) -> Session {
         let session = self.run.world.session_of(self.paused).unwrap();
@@ -86,12 +123,7 @@ impl Scene {
         meanwhile(self);
         self.run.fsck(self.other);
         if self.run.plan.seed % 2 == 1 {
-            self.run.begin(Fault::Crash {
-                host: LEADER,
-                death: Death::Killed,
-                restart_after: SECOND,
-            });
-            self.run.run_for(10 * SECOND);
+            self.fail_over();
         }
         assert_eq!(self.run.namespace().attributes(self.unrelated).unwrap().size, 0);
         self.run.world.resume(self.paused);
@@ -177,6 +209,112 @@ fn revoking_a_lock_loses_no_buffered_data() {
             });
             assert_eq!(session, Session::Ended);
         }
+    }
+}
+
+#[test]
+fn inspection_recalls_from_a_live_client_and_spares_a_silent_one() {
+    for mut scene in scenes() {
+        let Scene { paused, other, directory, needed, unrelated, .. } = scene;
+        let inspector = scene.inspector();
+        scene.write(paused, needed, "buffered");
+        assert_eq!(read(&mut scene.run, inspector, needed), "buffered");
+        scene.lock(paused, unrelated).unwrap();
+        create_delegated(&mut scene.run, paused, directory, "journaled", NewKind::File);
+        let session = scene.pause(|scene| {
+            let path = vec![name("job"), name("unrelated")];
+            scene.run.call(inspector, Call::Query(Query::Resolve { path })).unwrap();
+            assert_eq!(scene.entries(inspector, directory), 2);
+            assert_eq!(read(&mut scene.run, inspector, unrelated), "");
+        });
+        assert_eq!(session, Session::Resumed);
+        assert_eq!(scene.entries(other, directory), 3);
+        assert_eq!(scene.lock(other, unrelated), Err(Status::WouldBlock));
+    }
+}
+
+#[test]
+fn revoke_delay_protects_writes_and_locks_across_a_failover() {
+    for mut scene in scenes() {
+        let Scene { paused, other, unrelated, .. } = scene;
+        let inspector = scene.inspector();
+        scene.revoke_after(200);
+        let locked = create_file(&mut scene.run, other, "lock");
+        scene.lock(paused, locked).unwrap();
+        let cached = create_file(&mut scene.run, other, "cached");
+        read(&mut scene.run, paused, cached);
+        let session = scene.pause(|scene| {
+            // The inspection shares a recall with a call that has to wait.
+            let stat = || Call::Query(Query::Attributes { ino: unrelated });
+            let waiting = scene.run.send(other, stat());
+            scene.run.call(inspector, stat()).unwrap();
+            scene.run.wait(waiting).unwrap_err();
+            // What the client only caches is not protected.
+            scene.write(other, cached, "theirs");
+            scene.fail_over();
+            scene.run.call(other, stat()).unwrap_err();
+            scene.lock(other, locked).unwrap_err();
+        });
+        assert_eq!(session, Session::Resumed);
+        assert_eq!(read(&mut scene.run, paused, cached), "theirs");
+        assert_eq!(scene.lock(other, locked), Err(Status::WouldBlock));
+    }
+}
+
+#[test]
+fn revoke_delay_ends() {
+    for mut scene in scenes() {
+        let Scene { paused, other, needed, .. } = scene;
+        scene.revoke_after(30);
+        scene.lock(paused, needed).unwrap();
+        let session = scene.pause(|scene| {
+            scene.run.run_for(28 * SECOND);
+            scene.lock(other, needed).unwrap();
+        });
+        assert_eq!(session, Session::Ended);
+    }
+}
+
+#[test]
+fn full_cluster_spares_a_client_whose_eviction_would_not_help() {
+    for mut scene in scenes() {
+        scene.allocate("ballast", 91).unwrap();
+        let session = scene.pause(|scene| {
+            scene.run.run_for(20 * SECOND);
+            assert_eq!(scene.allocate("too large", 50), Err(Status::NoSpace));
+        });
+        assert_eq!(session, Session::Resumed);
+    }
+}
+
+#[test]
+fn refused_request_evicts_only_the_client_that_holds_the_space() {
+    for mut scene in scenes() {
+        let ino = scene.allocate("unlinked", 70).unwrap();
+        let holder = scene.inspector();
+        let holders_session = scene.run.world.session_of(holder).unwrap();
+        scene.run.call(holder, Call::Open { ino }).unwrap();
+        scene.run.call(scene.other, unlink("unlinked")).unwrap();
+        scene.run.world.pause(holder);
+        let session = scene.pause(|scene| {
+            scene.run.run_for(20 * SECOND);
+            assert!(!scene.run.namespace().has_ended(holders_session));
+            scene.allocate("new", 50).unwrap();
+            assert!(scene.run.namespace().has_ended(holders_session));
+        });
+        assert_eq!(session, Session::Resumed);
+    }
+}
+
+/// The new leader cannot free a file before the silent client has said whether it has it open.
+#[test]
+fn refused_request_evicts_a_client_that_has_not_reclaimed() {
+    for mut scene in scenes() {
+        scene.allocate("unlinked", 70).unwrap();
+        scene.run.world.pause(scene.paused);
+        scene.fail_over();
+        scene.run.call(scene.other, unlink("unlinked")).unwrap();
+        scene.allocate("new", 50).unwrap();
     }
 }
 

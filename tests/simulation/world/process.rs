@@ -151,11 +151,14 @@ impl Process {
     }
 
     pub fn enable_compression(&mut self) {
-        let environment = Environment { compresses: true, ..Environment::default() };
+        self.set_environment(Environment { compresses: true, ..Environment::default() });
+    }
+
+    pub fn set_environment(&mut self, environment: Environment) {
         match &mut self.program {
             Program::Client(core) => set_environment(core, environment),
             Program::Mount(mount) => mount.set_environment(environment),
-            Program::Node(_) | Program::RawClient => panic!("only clients compress"),
+            Program::Node(_) | Program::RawClient => panic!("not a client"),
         }
     }
 

@@ -98,6 +98,7 @@ impl Namespace {
         self.release_delegations(id);
         self.release_credit(id);
         self.clear_revocations(id);
+        self.header.revoke_delays.0.remove(&id);
         self.store.put_session(id, None);
         self.drop_locks(id);
         if self.header.ended_sessions.len() >= limits::ENDED_IDS_MAX {

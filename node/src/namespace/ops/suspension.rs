@@ -6,6 +6,8 @@
 //! client what was revoked. If nothing depended on that, the client resumes the session. Otherwise
 //! it flushes what it can and ends the session.
 
+use std::time::Duration;
+
 use dfs_proto::level::Level;
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, SessionId};
@@ -22,6 +24,23 @@ pub(crate) const SUSPENSION_SINCE: Level = Level::new(25);
 pub(crate) const SUSPENDED: Status = Status::SilentWriter;
 
 impl Namespace {
+    /// For how long the session may be silent before it loses locks or write delegations, if that is
+    /// longer than its lease. It is in the log, because a silent client cannot tell a new leader.
+    pub(crate) fn revoke_delay(&self, session: SessionId) -> Duration {
+        let millis = self.header.revoke_delays.0.get(&session);
+        Duration::from_millis(millis.copied().unwrap_or(0).into())
+    }
+
+    pub(in crate::namespace) fn set_revoke_delay(
+        &mut self,
+        session: SessionId,
+        millis: u32,
+    ) -> Result<OpReply, Status> {
+        self.store.session(session).ok_or(Status::SessionGone)?;
+        self.header.revoke_delays.0.insert(session, millis);
+        Ok(OpReply::Done)
+    }
+
     pub(in crate::namespace) fn revoke(
         &mut self,
         session: SessionId,

@@ -38,7 +38,7 @@ use crate::node::core::Node;
 use crate::node::data::repair::free_bytes;
 use crate::node::data::repair::propose_pressure;
 use crate::node::io::{Purpose, ReplyTo, Stage};
-use crate::node::leader::{self, Read};
+use crate::node::leader::{self, IfSilent, Read};
 use crate::node::replication::snapshots::Slice;
 
 impl Node {
@@ -281,7 +281,13 @@ impl Node {
                 }
                 self.io.reply_done(reply_to);
             }
-            Request::Query(query) => self.on_read(reply_to, Read::Query { session, query }),
+            Request::Query(query) => self.on_read(reply_to, Read::query(session, query)),
+            Request::Inspect(Needs(query)) => {
+                self.on_read(reply_to, Read::Query { session, query, if_silent: IfSilent::Spare })
+            }
+            Request::SetRevokeDelay(Needs(millis)) => {
+                self.propose_for(reply_to, Command::SetRevokeDelay(Needs((session, millis))))
+            }
             Request::Recalled { term, number } => {
                 if let Some(leader) = &mut self.leading {
                     let namespace = &self.metadata.namespace;

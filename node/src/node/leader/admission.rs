@@ -25,6 +25,7 @@ use dfs_proto::wire::internal::DATA_DELEGATION;
 use dfs_proto::wire::message::{Recall, Response};
 use dfs_proto::wire::namespace::{Op, OpReply, Query, QueryReply, SyncStage};
 
+use super::IfSilent;
 use super::clients::locks::LockQueues;
 use super::clients::open_files::OpenFiles;
 use super::cluster::absences::Absences;
@@ -142,7 +143,8 @@ impl Admission {
                 Waiter::Op(id) | Waiter::NonEvictingOp(id) => self.advance_op(io, metadata, id),
                 Waiter::Read(number) | Waiter::NonEvictingRead(number) => {
                     if let Some(read) = self.caching.queue.take_blocked_read(number) {
-                        self.answer_query(io, metadata, read.reply_to, read.session, read.query);
+                        let BlockedRead { reply_to, session, query, if_silent, .. } = read;
+                        self.answer_query(io, metadata, reply_to, session, query, if_silent);
                     }
                 }
             }
@@ -485,6 +487,7 @@ impl Admission {
         reply_to: ReplyTo,
         session: SessionId,
         query: Query,
+        if_silent: IfSilent,
     ) {
         if metadata.namespace.session(session).is_none() {
             return metadata.fail(io, reply_to, Status::SessionGone);
@@ -495,8 +498,9 @@ impl Admission {
         if self.locks.delays_query(io, metadata, &mut self.caching.leases, session, &query) {
             return metadata.fail(io, reply_to, Status::Busy);
         }
-        let is_silent = |writer| self.caching.leases.is_expired(io.now, writer);
-        let recall = lock_set::recall_for_query(&metadata.namespace, session, &query, is_silent);
+        let is_spared =
+            |writer| if_silent == IfSilent::Spare && self.caching.leases.is_expired(io.now, writer);
+        let recall = lock_set::recall_for_query(&metadata.namespace, session, &query, is_spared);
         let may_wait = recall.is_some() || matches!(query, Query::Sync(_));
         if may_wait && !self.caching.queue.admits_read(session, &query) {
             return metadata.fail(io, reply_to, Status::Busy);
@@ -507,7 +511,7 @@ impl Admission {
             return;
         }
         if let Some(recall) = recall.filter(|_| !io.has_injected_bug(InjectedBug::RecallIgnored)) {
-            let read = BlockedRead { reply_to, session, query, since: io.now };
+            let read = BlockedRead { reply_to, session, query, if_silent, since: io.now };
             let waiter = self.caching.queue.add_blocked_read(read);
             self.caching.request_recalls(io, metadata, waiter, vec![recall]);
             return;
@@ -581,8 +585,9 @@ impl Admission {
             return true;
         }
         let query = Query::Sync(next);
-        let waiter =
-            queue.add_blocked_read(BlockedRead { reply_to, session, query, since: io.now });
+        let read =
+            BlockedRead { reply_to, session, query, if_silent: IfSilent::Spare, since: io.now };
+        let waiter = queue.add_blocked_read(read);
         self.caching.request_recalls(io, metadata, waiter, items);
         true
     }

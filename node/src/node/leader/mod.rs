@@ -39,6 +39,7 @@ use super::replication::store::MetadataStore;
 use super::replication::tasks::{LeaderTask, LeaderTasks};
 use crate::namespace::{Command, Effect, Namespace, owner_of};
 use admission::Admission;
+use clients::evictions::Evictions;
 use clients::hot_directories::HotDirectories;
 use clients::open_files::OpenFiles;
 use clients::roster::Roster;
@@ -60,7 +61,7 @@ pub(crate) use cluster::drain::on_drain;
 pub use cluster::members::Load;
 pub use cluster::saves::{Saves, is_founding};
 pub use gc::deletions::DeletionRequest;
-pub use reads::Read;
+pub use reads::{IfSilent, Read};
 
 /// A status report names at most this many quarantined items; the node logs all of them. A
 /// quarantined item is background work that was suspended because it causes a panic.
@@ -79,6 +80,7 @@ pub struct Leader {
     leak_check: LeakCheck,
     deletions: Deletions,
     shortage: Shortage,
+    evictions: Evictions,
     reads: Reads,
     pub roster: Roster,
     /// The directories that clients use most, for `dfs top`.
@@ -116,6 +118,7 @@ impl Leader {
             leak_check: LeakCheck::default(),
             deletions: Deletions::default(),
             shortage: Shortage::default(),
+            evictions: Evictions::default(),
             reads: Reads::default(),
             roster: Roster::default(),
             hot_directories: HotDirectories::default(),
@@ -191,13 +194,11 @@ impl Leader {
         cluster::divergence::advance(io, metadata, &mut self.members);
         cluster::level::raise_when_stable(io, metadata, &mut self.members, storage);
         self.first_clients.advance(io, metadata, &self.members, is_clock_changing);
-        // Check both the cluster's capacity and the nodes' memory. Space is set aside for repair,
-        // so the cluster may be full long before the nodes run out of memory.
-        let namespace = &metadata.namespace;
-        let is_short = namespace.space().used > namespace.nominal_capacity() / 10 * 9
-            || self.members.is_nearly_full(io, namespace, storage)
-            || self.shortage.is_recent(io.now);
-        clients::sessions::expire(io, metadata, &mut self.admission.caching, is_short);
+        let memory = self.members.chunk_memory(io, metadata, storage);
+        self.evictions.check_memory(io.now, &metadata.namespace, memory);
+        let victims =
+            self.evictions.take_due(io.now, &metadata.namespace, &self.admission.caching.leases);
+        clients::sessions::expire(io, metadata, &mut self.admission.caching, &victims);
         let Admission { caching, locks, .. } = &mut self.admission;
         locks.advance(io, metadata, &mut caching.leases);
         self.admission.quotas_awaiting_retry.retain(|_, until| io.now < *until);
@@ -384,8 +385,8 @@ impl Leader {
                 Read::Query { .. } if io.now.since(received) > limits::ATTEMPT_TIMEOUT / 2 => {
                     Err(Status::Busy)
                 }
-                Read::Query { session, query } => {
-                    self.admission.answer_query(io, metadata, reply_to, session, query);
+                Read::Query { session, query, if_silent } => {
+                    self.admission.answer_query(io, metadata, reply_to, session, query, if_silent);
                     continue;
                 }
                 Read::Renew {
@@ -767,6 +768,10 @@ impl Leader {
                     && matches!(op, Op::SetReservation { bytes: wanted, .. } if bytes < *wanted)
                 {
                     self.shortage.ask_for_reserved_space(io, namespace, *session, op);
+                    // Writes can do without a reservation, but stores into a mapping cannot.
+                    if bytes < limits::CHUNK_BYTES_MAX as u64 {
+                        self.evictions.on_refusal(io.now, namespace, &self.admission, *session, op);
+                    }
                 }
                 result
             }
@@ -792,6 +797,8 @@ impl Leader {
         if !expects_space && let Command::Request { session, op, .. } = command {
             self.shortage.wait_for_stalled(io.now, namespace, &self.admission.caching);
             expects_space = self.shortage.ask_for_reserved_space(io, namespace, *session, op);
+            expects_space |=
+                self.evictions.on_refusal(io.now, namespace, &self.admission, *session, op);
         }
         expects_space |= gc::orphans::expects_space(namespace, &self.admission.open_files, command);
         expects_space |= self.shortage.expects_savings(io.now);

@@ -41,6 +41,7 @@ pub enum Read {
     Query {
         session: SessionId,
         query: Query,
+        if_silent: IfSilent,
     },
     /// See `Request::Renew`.
     Renew {
@@ -64,7 +65,24 @@ pub enum Read {
     },
 }
 
+/// What a query does to an unresponsive session whose write delegation is in its way.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IfSilent {
+    Revoke,
+    /// The query sees only what the session has committed. A `Sync` fails instead.
+    Spare,
+}
+
 impl Read {
+    /// See `Request::Query`.
+    pub fn query(session: SessionId, query: Query) -> Read {
+        let if_silent = match query {
+            Query::Sync(_) | Query::Find(_) => IfSilent::Spare,
+            _ => IfSilent::Revoke,
+        };
+        Read::Query { session, query, if_silent }
+    }
+
     fn is_file_page(&self) -> bool {
         matches!(self, Read::Query { query: Query::Files(_), .. })
     }
@@ -223,7 +241,7 @@ mod tests {
     fn reclaims_are_spread_over_iterations() {
         let rights = vec![(InodeId(7), Delegation::READ); limits::RECLAIM_ITEMS_MAX];
         let query = Query::Reclaim { term: Term(2), open: Vec::new(), rights, last: false };
-        let report = Read::Query { session: SessionId(1), query };
+        let report = Read::query(SessionId(1), query);
         assert!(
             ITERATION_COST_MAX / report.cost() < 10,
             "a full reclaim takes about 1 ms, so an iteration must serve only a few"
@@ -232,7 +250,7 @@ mod tests {
 
     #[test]
     fn file_pages_leave_room_for_other_reads() {
-        let read = |query| Read::Query { session: SessionId(1), query };
+        let read = |query| Read::query(SessionId(1), query);
         let page = || read(Query::Files(Needs(Default::default())));
         let mut reads = Reads::default();
         for link in (0..FILE_PAGES_MAX as u64).map(LinkId) {

@@ -38,6 +38,7 @@ enum ProposalKey {
     OpenSession(SessionId),
     EndSession(SessionId),
     Resume(SessionId),
+    SetRevokeDelay(SessionId),
     SetMember(NodeId),
     MarkDead(NodeId),
     Retire(NodeId),
@@ -53,6 +54,7 @@ impl ProposalKey {
             Command::Request { session, number, .. } => Some(Self::Request(*session, *number)),
             Command::OpenSession { session, .. } => Some(Self::OpenSession(*session)),
             Command::EndSession { session } => Some(Self::EndSession(*session)),
+            Command::SetRevokeDelay(set) => Some(Self::SetRevokeDelay(set.0.0)),
             Command::Resume(resume) => Some(Self::Resume(resume.0.0)),
             Command::SetMember(member) => Some(Self::SetMember(member.id)),
             Command::MarkDead { node } => Some(Self::MarkDead(*node)),
@@ -69,7 +71,11 @@ impl ProposalKey {
     fn is_unique(&self) -> bool {
         matches!(
             self,
-            Self::Request(..) | Self::OpenSession(_) | Self::EndSession(_) | Self::Resume(_)
+            Self::Request(..)
+                | Self::OpenSession(_)
+                | Self::EndSession(_)
+                | Self::Resume(_)
+                | Self::SetRevokeDelay(_)
         )
     }
 }

@@ -95,3 +95,24 @@ fn refused_reservations_do_not_shorten_the_wait_of_a_write() {
     });
     assert_eq!((refused, leader.space_requests[&A]), (Some(Status::FreeingSpace), requests + 1));
 }
+
+#[test]
+fn silent_session_keeps_its_reservation_until_a_write_needs_it() {
+    let mut leader = Leader::with(&[A, B]);
+    let file = leader.create(B, "y", false);
+    leader.reserve(A, u64::MAX);
+    leader.advance_renewing(5 * limits::SESSION_LEASE, &[B]);
+    let mut counter = 0;
+    let mut write = |leader: &mut Leader| {
+        counter += 1;
+        let op = write_chunk(leader, B, file.ino, counter);
+        leader.op(B, op)
+    };
+    while write(&mut leader).is_ok() {}
+    for _ in 0..2 {
+        assert!(!leader.node.namespace().has_ended(SessionId(A)));
+        assert_eq!(write(&mut leader), Err(Status::FreeingSpace));
+        leader.advance_renewing(limits::SPACE_ASK_TIME, &[B]);
+    }
+    write(&mut leader).unwrap();
+}

@@ -310,7 +310,7 @@ fn revoke_expired_locks(
     for session in blocking {
         let existing = metadata.namespace.session(session);
         if existing.is_some_and(|existing| existing.state == SessionState::Expired)
-            && leases.is_expired(io.now, session)
+            && leases.may_revoke(io.now, &metadata.namespace, session)
         {
             revoke(io, metadata, leases, session, vec![ino]);
         }

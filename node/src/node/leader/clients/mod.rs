@@ -1,6 +1,7 @@
 //! Tracks how clients use the file system: their sessions, open files, lock waits and hot
 //! directories.
 
+pub(crate) mod evictions;
 pub(crate) mod hot_directories;
 pub(crate) mod locks;
 pub(crate) mod open_files;

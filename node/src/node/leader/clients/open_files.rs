@@ -192,8 +192,13 @@ impl OpenFiles {
     }
 
     fn sessions_with(&self, ino: InodeId) -> impl Iterator<Item = SessionId> {
+        self.openers(ino..=ino)
+    }
+
+    /// The sessions that are recorded to have these inodes open, once per inode.
+    pub fn openers(&self, inos: RangeInclusive<InodeId>) -> impl Iterator<Item = SessionId> {
         self.by_inode
-            .range((ino, SessionId(0))..=(ino, SessionId(u64::MAX)))
+            .range((*inos.start(), SessionId(0))..=(*inos.end(), SessionId(u64::MAX)))
             .map(|&(_, session)| session)
     }
 

@@ -58,7 +58,8 @@ impl Roster {
         records.filter(|it| it.is_caching && it.state == SessionState::Open).count() as u64
     }
 
-    /// Lists the sessions other than `requester`: all of them, or those with locks on `ino`.
+    /// Lists the sessions other than `requester`: all of them, or those that may have locks on
+    /// `ino`. An unresponsive session may have granted any under its write delegations.
     pub fn list(
         &self,
         now: Time,
@@ -73,7 +74,10 @@ impl Roster {
         };
         let others = namespace.sessions().filter(|(session, _)| *session != requester);
         let reports = others.filter_map(|(session, record)| {
-            let locks = locks.remove(&session).or_else(|| ino.is_none().then(Vec::new))?;
+            let is_listed = ino.is_none()
+                || leases.is_expired(now, session)
+                    && namespace.written_by(session).next().is_some();
+            let locks = locks.remove(&session).or_else(|| is_listed.then(Vec::new))?;
             Some(SessionReport {
                 client: (session.0 >> 32) as u32,
                 is_mount: record.is_caching,

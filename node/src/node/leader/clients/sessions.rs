@@ -2,7 +2,9 @@
 //!
 //! A session expires with its lease. It loses its read delegations but keeps other state, such as
 //! reserved space, and its next renewal revives it. After several minutes without a renewal (less
-//! if space is short), the leader evicts it.
+//! if it is [in the way](super::evictions)), the leader evicts it.
+
+use std::collections::BTreeSet;
 
 use dfs_proto::level::Needs;
 use dfs_proto::limits;
@@ -99,10 +101,13 @@ pub fn report_suspension(
 }
 
 /// Called periodically. Expires sessions whose lease has run out, and evicts them after
-/// `limits::SESSION_EXPIRY_DELAY`. Evicts sooner if space is short or there are many sessions, so
-/// that killed clients do not lock out new ones.
-pub fn expire(io: &Io, metadata: &mut MetadataStore, caching: &mut Caching, is_short: bool) {
-    let is_short = is_short || metadata.namespace.sessions().len() > limits::SESSIONS_MAX / 2;
+/// `limits::SESSION_EXPIRY_DELAY`. Evicts the `victims` at once.
+pub fn expire(
+    io: &Io,
+    metadata: &mut MetadataStore,
+    caching: &mut Caching,
+    victims: &BTreeSet<SessionId>,
+) {
     let mut tasks = Vec::new();
     for (session, record) in metadata.namespace.sessions() {
         let silence = caching.leases.silence(io.now, session);
@@ -111,8 +116,7 @@ pub fn expire(io: &Io, metadata: &mut MetadataStore, caching: &mut Caching, is_s
                 tasks.push((LeaderTask::Expire(session), Command::ExpireSession { session }))
             }
             SessionState::Expired
-                if silence > limits::SESSION_EXPIRY_DELAY
-                    || (is_short && silence > 2 * LEASE_EXPIRES_AFTER) =>
+                if silence > limits::SESSION_EXPIRY_DELAY || victims.contains(&session) =>
             {
                 tasks.push((LeaderTask::Evict(session), Command::EvictSession { session }));
             }

@@ -82,11 +82,13 @@ impl Shortage {
     }
 
     /// Restarts all waits if a session with a reservation has missed a lease renewal. That session
-    /// cannot return space while it is stalled, but it will soon resume or be evicted.
+    /// cannot return space while it is stalled, but it will soon resume or be
+    /// [evictable](super::evictions).
     pub fn wait_for_stalled(&mut self, now: Time, namespace: &Namespace, caching: &Caching) {
         let late = limits::SESSION_RENEW_INTERVAL + SPACE_ASK_INTERVAL;
+        let stalled = late..super::evictions::SILENCE_MIN;
         let mut reserving = namespace.sessions().filter(|(_, record)| record.reserved > 0);
-        if reserving.any(|(session, _)| caching.leases.silence(now, session) > late) {
+        if reserving.any(|(session, _)| stalled.contains(&caching.leases.silence(now, session))) {
             self.waits.values_mut().for_each(|wait| wait.began = now);
         }
     }
@@ -108,10 +110,6 @@ impl Shortage {
 
     pub fn expects_savings(&self, now: Time) -> bool {
         now < self.savings_until
-    }
-
-    pub fn is_recent(&self, now: Time) -> bool {
-        self.waits.values().any(|wait| wait.is_recent(now))
     }
 
     /// Handles a request that was refused for lack of space. Asks all sessions to return the

@@ -31,6 +31,7 @@ use crate::namespace::{Command, Namespace};
 use crate::node::data::repair::free_bytes;
 use crate::node::data::storage::Storage;
 use crate::node::io::{Io, Purpose};
+use crate::node::leader::clients::evictions::ChunkMemory;
 use crate::node::membership::probes::VERDICT_VALID_FOR;
 use crate::node::replication::clock::WallClock;
 use crate::node::replication::store::MetadataStore;
@@ -299,12 +300,26 @@ impl Members {
         self.contact(node).map_or(0, |contact| contact.load.stored)
     }
 
-    /// Whether nine tenths of the memory for chunks are used.
-    pub fn is_nearly_full(&self, io: &Io, namespace: &Namespace, storage: &Storage) -> bool {
+    /// How full the nodes are, including uploads that are not committed.
+    pub fn chunk_memory(
+        &self,
+        io: &Io,
+        metadata: &MetadataStore,
+        storage: &Storage,
+    ) -> ChunkMemory {
+        let namespace = &metadata.namespace;
         let memory: u64 = namespace.nominal_map().storage_nodes().map(|member| member.memory).sum();
         let nodes = io.map.storage_nodes();
         let stored: u64 = nodes.map(|member| self.stored_on(io, storage, member.id)).sum();
-        stored > memory / 10 * 9
+        let low = self.low_on_space(io, metadata, storage);
+        let with_room = io.map.storage_nodes().filter(|member| !low.contains(&(member.id, 0)));
+        if !low.is_empty() && with_room.count() < io.map.replicas_needed() {
+            ChunkMemory::Exhausted
+        } else if stored > memory / 10 * 9 {
+            ChunkMemory::NearlyFull
+        } else {
+            ChunkMemory::Ample
+        }
     }
 
     pub fn check_invariants(&self) {

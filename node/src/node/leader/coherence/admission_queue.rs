@@ -29,6 +29,7 @@ use super::reclaims::PendingReclaims;
 use super::subtrees::SubtreeOps;
 use crate::namespace::Command;
 use crate::node::io::ReplyTo;
+use crate::node::leader::IfSilent;
 
 /// A path counts as long above this size in memory. The longest paths take a megabyte.
 const SHORT_PATH_BYTES_MAX: usize = 1 << 10;
@@ -72,6 +73,7 @@ pub struct BlockedRead {
     pub reply_to: ReplyTo,
     pub session: SessionId,
     pub query: Query,
+    pub if_silent: IfSilent,
     pub since: Time,
 }
 
@@ -360,7 +362,7 @@ impl AdmissionQueue {
     pub fn add_blocked_read(&mut self, read: BlockedRead) -> Waiter {
         let number = self.recalls.next_number();
         *self.reads_by_session.entry(read.session).or_default() += 1;
-        let is_non_evicting = matches!(read.query, Query::Sync(_) | Query::Find(_));
+        let is_non_evicting = read.if_silent == IfSilent::Spare;
         self.blocked_reads.insert(number, read);
         if is_non_evicting { Waiter::NonEvictingRead(number) } else { Waiter::Read(number) }
     }
@@ -490,6 +492,25 @@ impl AdmissionQueue {
             reads.retain(|read| matches!(query(read), Some(Query::Sync(_))));
             ended.extend(reads.into_iter().filter_map(|read| self.take_blocked_read(read)));
             self.finish_recall(number);
+        }
+        ended
+    }
+
+    /// Like [`Self::end_non_evicting_recalls`], for such waiters of the recalls that stay pending
+    /// during the session's revoke delay.
+    pub fn release_non_evicting_waiters(&mut self, session: SessionId) -> Vec<BlockedRead> {
+        let mut ended = Vec::new();
+        for number in self.recalls.of_session(session) {
+            for waiter in self.recalls.take_non_evicting_waiters(number) {
+                if let Waiter::NonEvictingRead(read) = waiter
+                    && let Some(BlockedRead { query: Query::Sync(_), .. }) =
+                        self.blocked_reads.get(&read)
+                {
+                    ended.extend(self.take_blocked_read(read));
+                } else if !self.recalls.is_awaited_by(waiter) {
+                    self.ready.push_back(waiter);
+                }
+            }
         }
         ended
     }
@@ -662,7 +683,8 @@ mod tests {
             let session = A.session;
             let query = resolve(1000);
             assert!(queue.admits_read(session, &query));
-            queue.add_blocked_read(BlockedRead { reply_to, session, query, since: NOW });
+            let if_silent = IfSilent::Revoke;
+            queue.add_blocked_read(BlockedRead { reply_to, session, query, if_silent, since: NOW });
         }
         assert!(
             !queue.admits_read(B.session, &resolve(1000))

@@ -318,6 +318,12 @@ impl Caching {
             for read in self.queue.end_non_evicting_recalls(session) {
                 metadata.fail(io, read.reply_to, Status::SilentWriter);
             }
+            if !self.leases.may_revoke(io.now, &metadata.namespace, session) {
+                for read in self.queue.release_non_evicting_waiters(session) {
+                    metadata.fail(io, read.reply_to, Status::SilentWriter);
+                }
+                continue;
+            }
             for number in self.queue.recalls.of_session(session) {
                 let items =
                     self.queue.recalls.get(number).into_iter().flat_map(|recall| &recall.items);

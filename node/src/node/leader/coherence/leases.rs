@@ -16,6 +16,8 @@ use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::SessionId;
 
+use crate::namespace::Namespace;
+
 /// The leader considers a lease expired this long after its last renewal. The client has stopped
 /// relying on the lease by then; see [`limits::SESSION_MARGIN`].
 pub const LEASE_EXPIRES_AFTER: Duration =
@@ -95,6 +97,12 @@ impl Leases {
 
     pub fn is_expired(&self, now: Time, session: SessionId) -> bool {
         self.silence(now, session) > LEASE_EXPIRES_AFTER
+    }
+
+    /// Whether the session has been silent for long enough to lose locks and write delegations.
+    pub fn may_revoke(&self, now: Time, namespace: &Namespace, session: SessionId) -> bool {
+        self.is_expired(now, session)
+            && self.silence(now, session) > namespace.revoke_delay(session)
     }
 }
 

@@ -345,23 +345,21 @@ pub fn directory_recalls(
 }
 
 /// Returns the next recall needed to answer the query, since only the holder of a write delegation
-/// knows the inode's current state. Further recalls may follow. `is_silent` reports whether a
-/// session's lease has expired.
+/// knows the inode's current state. Further recalls may follow. Nothing is recalled from the sessions
+/// for which `is_spared` holds.
 pub fn recall_for_query(
     namespace: &Namespace,
     session: SessionId,
     query: &Query,
-    is_silent: impl Fn(SessionId) -> bool,
+    is_spared: impl Fn(SessionId) -> bool,
 ) -> Option<(SessionId, Recall)> {
-    let recall = |ino| recall_for_reader(namespace, session, ino);
+    let recall =
+        |ino| recall_for_reader(namespace, session, ino).filter(|(writer, _)| !is_spared(*writer));
     match query {
         Query::Lookup { parent, name } | Query::LookupFile(Needs((parent, name))) => {
             recall(*parent).or_else(|| recall(namespace.child(*parent, name)?))
         }
-        Query::Resolve { path } => recall_for_path(namespace, path, recall),
-        Query::Find(Needs(path)) => recall_for_path(namespace, path, |ino| {
-            recall(ino).filter(|(writer, _)| !is_silent(*writer))
-        }),
+        Query::Resolve { path } | Query::Find(Needs(path)) => recall_for_path(namespace, path, recall),
         // A listing recalls only the directory, not its children. The reply marks the children
         // whose attributes may be outdated.
         Query::ReadDirectory { ino, .. }

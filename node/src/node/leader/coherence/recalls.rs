@@ -53,7 +53,7 @@ pub enum Waiter {
     Op(OpId),
     /// A read of an inode that is write-delegated to another session.
     Read(u64),
-    /// A `Sync` or `Find` query, which never causes an eviction.
+    /// A `Sync` or `Find` query or an inspection, which never causes an eviction.
     NonEvictingRead(u64),
     /// An operation that reads a subtree or waits for a quota. It never causes an eviction or stops
     /// a session's lease from being renewed.
@@ -285,18 +285,31 @@ impl Recalls {
         }
     }
 
-    /// Removes a recall that was acknowledged or is no longer needed.
-    pub fn finish(&mut self, number: u64) -> Option<PendingRecall> {
-        let recall = self.pending.remove(&number)?;
-        self.by_session.remove(&(recall.session, number));
-        self.by_time.remove(&(recall.send_at, number));
-        for waiter in &recall.waiters {
+    /// Removes and returns the recall's non-evicting waiters. The recall stays pending.
+    pub fn take_non_evicting_waiters(&mut self, number: u64) -> BTreeSet<Waiter> {
+        let Some(recall) = self.pending.get_mut(&number) else { return BTreeSet::new() };
+        // The non-evicting variants sort last.
+        let waiters = recall.waiters.split_off(&Waiter::NonEvictingRead(0));
+        self.end_waits(&waiters);
+        waiters
+    }
+
+    fn end_waits(&mut self, waiters: &BTreeSet<Waiter>) {
+        for waiter in waiters {
             let left = self.awaited.get_mut(waiter).expect("every waiter is counted in `awaited`");
             *left -= 1;
             if *left == 0 {
                 self.awaited.remove(waiter);
             }
         }
+    }
+
+    /// Removes a recall that was acknowledged or is no longer needed.
+    pub fn finish(&mut self, number: u64) -> Option<PendingRecall> {
+        let recall = self.pending.remove(&number)?;
+        self.by_session.remove(&(recall.session, number));
+        self.by_time.remove(&(recall.send_at, number));
+        self.end_waits(&recall.waiters);
         for item in &recall.items {
             self.by_item.remove(&(recall.session, item.clone()));
         }
