@@ -107,6 +107,11 @@ pub mod internal {
         crate::blocking::ACTS_AS_ROOT.store(true, std::sync::atomic::Ordering::Relaxed);
     }
 
+    /// Whether another cluster has responded at the addresses of most voters.
+    pub fn has_foreign_majority(core: &crate::Core) -> bool {
+        core.cluster.requests.has_foreign_majority(&core.cluster.io)
+    }
+
     /// Call this before the client's first input.
     pub fn set_environment(core: &mut crate::Core, environment: Environment) {
         core.cluster.io.environment = environment;

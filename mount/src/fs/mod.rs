@@ -470,6 +470,10 @@ impl Fs {
         self.cluster
     }
 
+    pub(crate) fn client(&self) -> &dfs_client::Core {
+        &self.core
+    }
+
     /// Counters of sent and received messages.
     pub fn counters(&self) -> dfs_client::Counters {
         self.core.counters()

@@ -5,8 +5,10 @@
 //! fails from then on; see `fuse/node_ids.rs`.
 
 use std::time::Duration;
+use std::{io, thread};
 
 use dfs_client::Client;
+use dfs_client::internal::has_foreign_majority;
 use dfs_proto::health::{self, Code, Problem};
 use dfs_proto::types::{Address, ClusterId};
 use dfs_proto::wire::message::StatusReport;
@@ -20,6 +22,9 @@ use crate::fuse::remote::Remote;
 
 /// Limits each step of an attempt, during which the process does not react to signals.
 const STEP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How often a mount checks on the cluster that replaces its own.
+pub(super) const RETRY: Duration = Duration::from_secs(1);
 
 /// The cluster that now runs at a mount's addresses.
 pub(super) enum NextCluster {
@@ -47,6 +52,24 @@ pub(super) fn find(nodes: &[Address], secret: Option<SecretFile>) -> NextCluster
         Ok(report) if report.from_leader => NextCluster::WithoutSaves,
         _ => NextCluster::Unknown,
     }
+}
+
+/// For a mount that has seen no saver, which may have been added since. Once another cluster has the
+/// addresses of most voters, asks that one whether it restores the files.
+#[allow(clippy::disallowed_methods)] // Driver code may sleep.
+pub(super) fn watch_for_saves(
+    remote: Remote,
+    nodes: Vec<Address>,
+    secret: Option<SecretFile>,
+) -> io::Result<()> {
+    let watch = move || loop {
+        thread::sleep(RETRY);
+        let is_outvoted = remote.run(|server, _| has_foreign_majority(server.fs.client()))?;
+        if is_outvoted && matches!(find(&nodes, secret.clone()), NextCluster::WithSaves(_)) {
+            return remote.run(|server, _| server.fs.set_cluster_has_saves());
+        }
+    };
+    thread::Builder::new().name("next-cluster".into()).spawn(watch).map(drop)
 }
 
 /// Serves the mount from `fs`, a new file system for `cluster`. Returns false, and changes nothing,

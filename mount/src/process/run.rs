@@ -80,8 +80,6 @@ const DISCONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const HTTP_RETRY: Duration = Duration::from_millis(100);
 /// How often to check that the guard is alive.
 const GUARD_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// How often a mount whose cluster was replaced checks on the new one.
-const NEXT_CLUSTER_RETRY: Duration = Duration::from_secs(1);
 /// How often to call [`return_idle_memory`].
 const DECAY_INTERVAL: Duration = Duration::from_secs(1);
 const INTERRUPTED: &str = "interrupted before the mount was usable";
@@ -511,6 +509,9 @@ impl MountProcess {
         let mut has_saves = self.status()?.is_some_and(|report| next_cluster::has_saves(&report));
         if has_saves {
             remote.run(|server, _| server.fs.set_cluster_has_saves());
+        } else if self.embedded.is_none() {
+            next_cluster::watch_for_saves(remote.clone(), nodes.to_vec(), secret.clone())
+                .map_err(|error| format!("cannot start a thread: {error}"))?;
         }
         let (signals, guard_log) = (&self.signals, GuardLog::open(args));
         let attachment =
@@ -570,7 +571,7 @@ impl MountProcess {
                     self.on_cluster_lost(reason.ok())?
                 }
                 recv(next_cluster_check) -> _ => {
-                    next_cluster_check = after(NEXT_CLUSTER_RETRY);
+                    next_cluster_check = after(next_cluster::RETRY);
                     match next_cluster::find(nodes, secret.clone()) {
                         NextCluster::WithSaves(cluster) => {
                             let fs = new_fs(args, extra, nodes, cluster)?;

@@ -3,6 +3,8 @@
 use std::path::{Component, Path, PathBuf};
 use std::{env, fs};
 
+use dfs_proto::types::ClusterId;
+use dfs_runtime::internal::cluster_of;
 use dfs_runtime::mountinfo::{self, MountEntry};
 
 /// How many symbolic links Linux follows in one path.
@@ -14,6 +16,11 @@ pub fn path_in_cluster(path: &str) -> Option<(PathBuf, String)> {
     let path = std::path::absolute(path).ok()?;
     let inside = inside(&mountinfo::read().ok()?, &path)?;
     Some((path, inside.to_string_lossy().into_owned()))
+}
+
+/// The cluster of the dfs mount that holds the canonical `path`, if that can be found out.
+pub fn cluster_at(path: &Path) -> Option<ClusterId> {
+    cluster_of(mountinfo::containing(&mountinfo::read().ok()?, path)?).ok()?
 }
 
 /// Whether `path` would be created inside a dfs mount, after following symbolic links and `..`.

@@ -488,11 +488,8 @@ impl Requests {
                 self.router.on_failure(&peer, io.map.as_ref())
             }
             Status::WrongCluster if for_leader => {
-                let has_lost_quorum = |router: &Router| {
-                    io.map.as_ref().is_some_and(|map| router.has_foreign_majority(map))
-                };
                 if self.router.on_foreign(&peer, io.map.as_ref())
-                    || io.environment.cluster_has_saves && has_lost_quorum(&self.router)
+                    || io.environment.cluster_has_saves && self.has_foreign_majority(io)
                 {
                     return Err(Terminated(Status::WrongCluster, Event::WrongCluster));
                 }
@@ -688,6 +685,11 @@ impl Requests {
     /// other clusters.
     pub(crate) fn on_foreign_probe(&mut self, address: Address) -> bool {
         self.router.on_foreign(&Peer { address, node: None }, None)
+    }
+
+    /// Whether another cluster has responded at the addresses of most voters.
+    pub(crate) fn has_foreign_majority(&self, io: &Io) -> bool {
+        io.map.as_ref().is_some_and(|map| self.router.has_foreign_majority(map))
     }
 
     pub(crate) fn open_session(&mut self, io: &mut Io) {

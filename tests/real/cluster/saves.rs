@@ -543,6 +543,31 @@ fn mounts_switch_to_the_restored_cluster() {
 }
 
 #[test]
+fn a_mount_from_before_the_saver_switches_although_a_member_stays_away() {
+    require!(Fuse);
+    let mut fleet = Fleet::start([""; 3]);
+    let words =
+        fleet.words(&format!("--secret-file $/secret --nodes {}", fleet.addresses.join(",")));
+    let mount = Mount::with(&Vec::from_iter(words.iter().map(String::as_str)));
+    fleet.dfs("mkdir -p /tree/sub").ok();
+    fleet.stop(&[0]);
+    fleet.options[0] = "--saves $/a".into();
+    fleet.boot(&[0]);
+    fleet.await_saved();
+    fleet.await_healthy();
+    fleet.cut_power();
+    fleet.options = ["--saves $/a --bootstrap", "--join ALL", ""].map(String::from);
+    fleet.boot(&[0, 1]);
+    let tree = mount.path().join("tree");
+    wait_until(TIMEOUT, "the mount has switched", || {
+        mount.log_text().contains("switched to a cluster") && tree.exists()
+    });
+    // The mount's inode numbers now differ from the cluster's.
+    let error = fleet.dfs(&format!("put -r --dry-run {} /tree/sub", tree.display())).failed();
+    assert!(error.contains("into itself"), "{error}");
+}
+
+#[test]
 fn a_starting_mount_waits_for_the_restore_and_for_the_next_one() {
     require!(Fuse);
     let mut fleet = Fleet::start(["--saves $/a", "", ""]);

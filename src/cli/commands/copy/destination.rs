@@ -129,21 +129,34 @@ pub fn reject_copy_into_itself(
     if !Path::new(OsStr::from_bytes(&target_bytes)).starts_with(&cluster_path) {
         return Ok(());
     }
-    // The paths overlap, but the mount may belong to another cluster. Treat the local directory and
-    // the cluster directory as the same only if their inode numbers and ctimes match. The ctime may
-    // be changing, so accept any value between our two local `stat` results.
-    let time_of = |stat: &Metadata| (stat.ctime(), stat.ctime_nsec());
-    let cluster_stat = store.lookup(&TreePath::root().resolve(OsStr::new(&cluster_path))?);
-    let now = fs::symlink_metadata(source);
-    let (Ok(cluster_stat), Ok(now)) = (cluster_stat, now) else { return Ok(()) };
-    let time = (cluster_stat.ctime.seconds, i64::from(cluster_stat.ctime.nanos));
-    if stat.ino() != cluster_stat.ino.0 || !(time_of(stat)..=time_of(&now)).contains(&time) {
+    // The paths overlap, but the mount may belong to another cluster.
+    let is_same = match mounts::cluster_at(&real) {
+        Some(cluster) => cluster == store.map()?.cluster,
+        None => has_same_ctime(
+            store,
+            source,
+            stat,
+            &TreePath::root().resolve(OsStr::new(&cluster_path))?,
+        ),
+    };
+    if !is_same {
         return Ok(());
     }
     Err(Failure::new(format!(
         "{}: cannot copy a directory into itself; choose another target",
         target.display()
     )))
+}
+
+/// Recognizes a directory in a mount that does not tell its cluster. Inode numbers would not do,
+/// because a mount alters them once it has switched to a restored cluster.
+fn has_same_ctime(store: &Store, local: &Path, before: &Metadata, path: &TreePath) -> bool {
+    let (Ok(found), Ok(after)) = (store.lookup(path), fs::symlink_metadata(local)) else {
+        return false;
+    };
+    // The ctime may be changing, so accept any value between the two local results.
+    let time_of = |stat: &Metadata| (stat.ctime(), stat.ctime_nsec());
+    (time_of(before)..=time_of(&after)).contains(&(found.ctime.seconds, found.ctime.nanos.into()))
 }
 
 #[cfg(test)]
