@@ -22,8 +22,8 @@ pub struct Environment {
     pub cluster_has_saves: bool,
     /// What `dfs sessions` shows about this client.
     pub description: Option<ClientDescription>,
-    /// Whether queries leave out what unresponsive sessions have buffered, instead of revoking their
-    /// delegations. Only for clients without a cache.
+    /// Whether queries leave out what unresponsive sessions have buffered, instead of revoking
+    /// their delegations. Only for clients without a cache.
     pub inspects: bool,
     /// For how long this client may be silent before it loses locks and buffered writes to others.
     pub revoke_after: Option<Duration>,

@@ -50,6 +50,10 @@ struct RawArgs {
     /// Fail an operation that makes no progress for this long
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_duration)]
     op_timeout: Duration,
+    /// If this mount stops responding, make other machines wait this long before they take its
+    /// locks and discard its buffered writes, from 4s to 10m [default: 4s]
+    #[arg(long, value_name = "TIME", value_parser = parse_revoke_after)]
+    revoke_after: Option<Duration>,
     /// How long to keep retrying at startup if no node responds
     #[arg(long, value_name = "TIME", default_value = "0s", value_parser = parse_duration)]
     wait: Duration,

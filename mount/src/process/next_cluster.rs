@@ -54,8 +54,8 @@ pub(super) fn find(nodes: &[Address], secret: Option<SecretFile>) -> NextCluster
     }
 }
 
-/// For a mount that has seen no saver, which may have been added since. Once another cluster has the
-/// addresses of most voters, asks that one whether it restores the files.
+/// For a mount that has seen no saver, which may have been added since. Once another cluster has
+/// the addresses of most voters, asks that one whether it restores the files.
 #[allow(clippy::disallowed_methods)] // Driver code may sleep.
 pub(super) fn watch_for_saves(
     remote: Remote,

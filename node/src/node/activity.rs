@@ -8,7 +8,6 @@ use std::collections::VecDeque;
 
 use dfs_proto::activity::Tally;
 use dfs_proto::level::Needs;
-use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;

@@ -11,8 +11,8 @@ use super::{Client, Options};
 
 impl Client {
     /// Connects as the `dfs` command does without options: to the nodes in `DFS_NODES`, or else to
-    /// the cluster of the mount that holds the working directory, or else to the one that runs or is
-    /// mounted on this machine. Unless `options` has a secret, uses `DFS_SECRET_FILE` or that
+    /// the cluster of the mount that holds the working directory, or else to the one that runs or
+    /// is mounted on this machine. Unless `options` has a secret, uses `DFS_SECRET_FILE` or that
     /// cluster's secret.
     pub fn discover(mut options: Options) -> Result<Client, Error> {
         let invalid = |context| Error { status: Status::InvalidArgument, context };

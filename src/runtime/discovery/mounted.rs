@@ -24,8 +24,8 @@ pub const CLUSTER_ATTRIBUTE: &CStr = c"system.dfs.cluster";
 /// How often to greet nodes that do not answer in time.
 const PROBE_ROUNDS: usize = 3;
 
-/// Like [`local_node::choose`], but unless `nodes` names a cluster, the mount that holds the working
-/// directory decides. Fails rather than fall back to another cluster.
+/// Like [`local_node::choose`], but unless `nodes` names a cluster, the mount that holds the
+/// working directory decides. Fails rather than fall back to another cluster.
 pub fn choose_from_here(nodes: Vec<Address>, secret: Option<PathBuf>) -> Result<Seeds, String> {
     let Some(mount) = nodes.is_empty().then(current_mount).flatten() else {
         return local_node::choose(nodes, secret);
@@ -84,8 +84,8 @@ fn read_attribute(point: &Path) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&value[..length]).into_owned())
 }
 
-/// Looks for the cluster in the places that [`local_node::choose`] trusts. The system-wide node goes
-/// first, because its secret may allow more than the key of the mount.
+/// Looks for the cluster in the places that [`local_node::choose`] trusts. The system-wide node
+/// goes first, because its secret may allow more than the key of the mount.
 fn seeds_of(cluster: ClusterId, mount: &MountEntry, secret: Option<PathBuf>) -> Option<Seeds> {
     let secret = secret.map(|file| std::path::absolute(&file).unwrap_or(file));
     let confirm = |(nodes, secret): Seeds| {

@@ -51,8 +51,8 @@ pub struct Evictions {
     /// The sessions that hold what those requests need.
     in_the_way: Sessions,
     memory: ChunkMemory,
-    /// Since when uncommitted uploads take the memory that the log counts as free. Nodes then refuse
-    /// writes before the leader sees them, and it does not know whose uploads are to blame.
+    /// Since when uncommitted uploads take the memory that the log counts as free. Nodes then
+    /// refuse writes before the leader sees them, and it does not know whose uploads are to blame.
     clogged_since: Option<Time>,
 }
 

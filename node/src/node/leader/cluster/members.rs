@@ -27,7 +27,7 @@ use dfs_proto::wire::message::{
 use super::departures::Departures;
 use super::setup::share_of;
 use super::voters::{MemberStatus, TargetSize, plan_configuration};
-use crate::namespace::{Command, Namespace};
+use crate::namespace::Command;
 use crate::node::data::repair::free_bytes;
 use crate::node::data::storage::Storage;
 use crate::node::io::{Io, Purpose};

@@ -497,10 +497,13 @@ impl AdmissionQueue {
     }
 
     /// Like [`Self::end_non_evicting_recalls`], for such waiters of the recalls that stay pending
-    /// during the session's revoke delay.
+    /// during the session's revoke delay. Also forgets the reads that have timed out.
     pub fn release_non_evicting_waiters(&mut self, session: SessionId) -> Vec<BlockedRead> {
         let mut ended = Vec::new();
         for number in self.recalls.of_session(session) {
+            if let Some(&oldest) = self.blocked_reads.keys().next() {
+                self.recalls.forget_reads(number, oldest);
+            }
             for waiter in self.recalls.take_non_evicting_waiters(number) {
                 if let Waiter::NonEvictingRead(read) = waiter
                     && let Some(BlockedRead { query: Query::Sync(_), .. }) =

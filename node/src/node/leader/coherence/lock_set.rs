@@ -345,8 +345,8 @@ pub fn directory_recalls(
 }
 
 /// Returns the next recall needed to answer the query, since only the holder of a write delegation
-/// knows the inode's current state. Further recalls may follow. Nothing is recalled from the sessions
-/// for which `is_spared` holds.
+/// knows the inode's current state. Further recalls may follow. Nothing is recalled from the
+/// sessions for which `is_spared` holds.
 pub fn recall_for_query(
     namespace: &Namespace,
     session: SessionId,
@@ -359,7 +359,9 @@ pub fn recall_for_query(
         Query::Lookup { parent, name } | Query::LookupFile(Needs((parent, name))) => {
             recall(*parent).or_else(|| recall(namespace.child(*parent, name)?))
         }
-        Query::Resolve { path } | Query::Find(Needs(path)) => recall_for_path(namespace, path, recall),
+        Query::Resolve { path } | Query::Find(Needs(path)) => {
+            recall_for_path(namespace, path, recall)
+        }
         // A listing recalls only the directory, not its children. The reply marks the children
         // whose attributes may be outdated.
         Query::ReadDirectory { ino, .. }

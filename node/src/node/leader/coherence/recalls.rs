@@ -294,6 +294,15 @@ impl Recalls {
         waiters
     }
 
+    /// Removes the reads below `oldest` from the recall's waiters, to which each retry adds one.
+    pub fn forget_reads(&mut self, number: u64, oldest: u64) {
+        let Some(recall) = self.pending.get_mut(&number) else { return };
+        let ended = recall.waiters.range(Waiter::Read(0)..Waiter::Read(oldest));
+        let ended = BTreeSet::from_iter(ended.copied());
+        ended.iter().for_each(|waiter| _ = recall.waiters.remove(waiter));
+        self.end_waits(&ended);
+    }
+
     fn end_waits(&mut self, waiters: &BTreeSet<Waiter>) {
         for waiter in waiters {
             let left = self.awaited.get_mut(waiter).expect("every waiter is counted in `awaited`");
