@@ -65,3 +65,20 @@ pub fn resolve_parent(directory: &Path) -> Option<PathBuf> {
         .unwrap_or(Path::new("."));
     Some(fs::canonicalize(parent).ok()?.join(name))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn matches_server_by_connection_or_mount_point() {
+        assert_eq!(connection_id(0, "", Path::new("/42/abort")), Some(42));
+        assert_eq!(connection_id(0, "", Path::new("/tmp/42/file")), None);
+        let pid = std::process::id();
+        let program = std::env::current_exe().expect("test executable exists");
+        assert!(has_path_argument(pid, &program));
+        let same_name = Path::new("/elsewhere")
+            .join(program.file_name().expect("the executable has a file name"));
+        assert!(!has_path_argument(pid, &same_name));
+    }
+}
