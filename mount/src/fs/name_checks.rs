@@ -134,10 +134,8 @@ impl Fs {
         if !has_links && !old.dentry.had_links && lookup.overlaps_move_of(old) {
             return Verdict::Decoy;
         }
-        // The holder of the lock may be waiting for this dentry to expire.
-        let expired = old.dentry.expiry.unwrap_or_default() + limits::RECALL_WAIT_MAX;
         let deadline =
-            if old.is_guarded { check.lock_deadline.max(expired) } else { check.lock_deadline };
+            check.lock_deadline.max(names.unleased.delayed_until(id) + limits::RECALL_WAIT_MAX);
         self.kernel_cache.names.unleased.hurry(now, id.directory);
         if has_links && self.verify(now, token, check, id) {
             return Verdict::WaitUntil(Time::NEVER);

@@ -70,7 +70,11 @@ impl Item {
                 assert_eq!(error_of(as_user(GUEST, || File::open(&path))), expected, "{self:?}");
             }
             3 => assert_eq!(fs::read(self.file(root))?, [self.byte], "{self:?}"),
-            4 => assert_eq!(error_of(fs::create_dir(path)), Some(ErrorKind::AlreadyExists)),
+            4 => assert_eq!(
+                error_of(fs::create_dir(path)),
+                Some(ErrorKind::AlreadyExists),
+                "{self:?}"
+            ),
             _ => assert_eq!(fs::metadata(self.file(root))?.nlink(), 1, "{self:?}"),
         }
         Ok(())

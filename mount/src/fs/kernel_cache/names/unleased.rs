@@ -52,7 +52,7 @@ pub(crate) struct Unleased {
     pub since: Time,
     pub(super) removal: Removal,
     /// Whether another mount can change the name without waiting for this one.
-    pub is_guarded: bool,
+    pub(super) is_guarded: bool,
     /// Whether this mount's own change has replaced the dentry.
     is_replaced: bool,
     is_sent: bool,
@@ -224,6 +224,14 @@ impl UnleasedDentries {
             renewal.thread != 0 && self.renewing.get(&renewal.thread) != Some(&renewal.until);
         let is_affected = it.removal == Removal::Expire || self.keeps_invalid_names;
         (is_affected && !is_applied).then_some(renewal.until)
+    }
+
+    /// Until when something other than a rename is known to delay the removal. The holder of the
+    /// lock may be waiting for a guarded dentry to expire.
+    pub fn delayed_until(&self, id: DentryId) -> Time {
+        let guarded = self.in_directory(id.directory).filter(|(_, it)| it.is_guarded);
+        let renewed = self.renewed_until(Time::default(), &self.dentries[&id]);
+        guarded.filter_map(|(_, it)| it.dentry.expiry).chain(renewed).max().unwrap_or_default()
     }
 
     pub(super) fn next_deadline(&self) -> Time {
