@@ -70,8 +70,9 @@ impl Item {
                 assert_eq!(error_of(as_user(GUEST, || File::open(&path))), expected, "{self:?}");
             }
             3 => assert_eq!(fs::read(self.file(root))?, [self.byte], "{self:?}"),
+            // Not on a directory: Linux may fail to move its dentry, and never repeats a mkdir.
             4 => assert_eq!(
-                error_of(fs::create_dir(path)),
+                error_of(fs::create_dir(self.file(root))),
                 Some(ErrorKind::AlreadyExists),
                 "{self:?}"
             ),
