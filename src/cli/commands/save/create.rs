@@ -109,8 +109,8 @@ impl Job<'_> {
         Failure::local(format!("cannot save into {}", self.options.target.display()), &error)
     }
 
-    /// Saves. If the disk is full, prunes and tries again. An automatic save then keeps half as many
-    /// saves each time, because current files matter more than their history.
+    /// Saves. If the disk is full, prunes and tries again. An automatic save then keeps half as
+    /// many saves each time, because current files matter more than their history.
     fn save_making_room(&self, disk: &Disk) -> Result<Saved, Failure> {
         let series = self.options.previous.map(|save| save.series.to_string());
         let mut count = self.options.keep.unwrap_or(0);

@@ -192,7 +192,8 @@ impl Forks {
         let entries: Vec<Digest> = visit.entries.iter().map(|(_, digest)| *digest).collect();
         let digest = hash(entries.as_flattened());
         self.listings.insert(visit.key, Listing { digest, ..visit.listing });
-        // The subdirectories of a repeated directory come with its fork, and need none of their own.
+        // The subdirectories of a repeated directory come with its fork, and need none of their
+        // own.
         if !self.contents.contains_key(&digest) {
             visit.children.into_iter().for_each(|(child, path)| self.add_place(child, path));
             self.contents

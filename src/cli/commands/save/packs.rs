@@ -73,8 +73,8 @@ fn is_foreign(directory: &Path) -> bool {
     fs::read_dir(directory).is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
 }
 
-/// Lists all packs, indexes and marks, and nothing else. Each index sorts before its pack, which is the
-/// safe removal order, because a pack without an index is ignored.
+/// Lists all packs, indexes and marks, and nothing else. Each index sorts before its pack, which is
+/// the safe removal order, because a pack without an index is ignored.
 pub fn files(directory: &Path) -> io::Result<Vec<(PathBuf, ObjectName)>> {
     let mut files = Vec::new();
     for subdirectory in fs::read_dir(directory)? {

@@ -289,9 +289,9 @@ impl Repository {
         Some(format!("no old saves are removed until this file is readable or gone: {failure}"))
     }
 
-    /// Removes the manifests of older saves of `path`. `count` gives the number to keep in a series.
-    /// Series are counted apart, so that a new, nearly empty cluster cannot displace the saves of a
-    /// lost one. A save also stays if it is better than all later ones.
+    /// Removes the manifests of older saves of `path`. `count` gives the number to keep in a
+    /// series. Series are counted apart, so that a new, nearly empty cluster cannot displace the
+    /// saves of a lost one. A save also stays if it is better than all later ones.
     pub fn remove_saves(
         &self,
         disk: &Disk,

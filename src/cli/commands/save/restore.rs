@@ -12,8 +12,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::time::Duration;
 
-use dfs_client::Client;
+use dfs_client::{Client, Space};
 use dfs_proto::cluster::replicas::Replicas;
+use dfs_proto::compression;
 use dfs_proto::level::Level;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId, Name, ROOT};
@@ -31,6 +32,7 @@ use super::{fit, history, snapshot};
 use crate::failure::{Failure, short_list};
 use crate::host::mounts;
 use crate::interrupt;
+use crate::output::format::size_text;
 use crate::output::progress::Progress;
 use crate::shortage;
 use crate::store::{Store, TreePath, subtrees};
@@ -147,7 +149,7 @@ fn restore(
     let (nearest, replicas) = inherited_policy(store, &path, save)?;
     let inodes = forks.inodes();
     let stored = fit::data_bytes(&summary, replicas, &store.map()?);
-    fit::check_space(store, save, stored, inodes, options)?;
+    check_space(store, save, stored, inodes, options)?;
     interrupt::defer_exit().map_err(|error| Failure::local("cannot handle signals", &error))?;
     let client = store.client();
     let ino = create_staging_dir(client)?;
@@ -420,6 +422,41 @@ fn damaged_error(save: &str, damaged: &[String], packs: &[String]) -> Failure {
         "nothing was restored, because save {save} is damaged; --partial skips {}{packs}",
         short_list(damaged)
     ))
+}
+
+/// Fails early if a restore of `stored` bytes cannot fit. Turns compression on if the save needs
+/// it.
+fn check_space(
+    store: &Store,
+    save: &Manifest,
+    stored: u64,
+    inodes: u64,
+    options: &Options,
+) -> Result<(), Failure> {
+    let Space { capacity, available, inodes_available, .. } = store.space()?;
+    // An empty cluster lets a restore exceed the usual limits, as writers may have done.
+    let (bytes_max, inodes_max) = match store.entries(ROOT).is_ok_and(|root| root.is_empty()) {
+        true => (capacity + capacity / 8, inodes_available.saturating_mul(2)),
+        false => (available, inodes_available),
+    };
+    // Records and rounding can take as much space as the data itself.
+    let compresses =
+        options.compress || save.compressed && stored + inodes * fit::INODE_BYTES > available / 2;
+    store.client().set_compression(compresses);
+    let smallest = if compresses { stored / compression::RATIO_MAX as u64 } else { stored };
+    let (needed, free) = (size_text(stored), size_text(available));
+    if smallest <= bytes_max && (options.ignores_inodes || inodes <= inodes_max) {
+        if compresses && stored > available {
+            let warning = format!("the save fits only if its {needed} compress to {free}");
+            let _ = writeln!(io::stderr(), "dfs: warning: {warning}");
+        }
+        return Ok(());
+    }
+    Err(Failure::new(format!(
+        "the save needs {needed} and {inodes} inodes, but only {free} and {inodes_available} \
+         inodes are free; start more nodes, {}or restore only part of it",
+        if compresses { "" } else { "try --compress, " },
+    )))
 }
 
 /// Empties a closed cluster, in which only an unfinished restore can have left files.

@@ -1,5 +1,5 @@
-//! Random trees are saved, damaged, recovered, pruned and restored, in random order. Everything that
-//! was saved must come back, into nodes of the same size.
+//! Random trees are saved, damaged, recovered, pruned and restored, in random order. Everything
+//! that was saved must come back, into nodes of the same size.
 //!
 //! `DFS_SEEDS=n` runs more seeds, starting at `DFS_SEEDS_FROM`.
 
