@@ -23,7 +23,8 @@ contents of PATH. A file is skipped if its size and modification time match at t
 Files that exist only in DST are kept unless --delete is given.
 
 If a new cluster has replaced the one that DST was downloaded from, for example after a power \
-failure, the command refuses to update DST, which may hold the only remaining copy of the files.";
+failure, the command refuses to update DST, which may hold the only remaining copy of the files. \
+It continues if the cluster was restored from a save that has everything that was downloaded.";
 
 #[derive(Args, Clone, Debug, Default)]
 pub struct Options {

@@ -568,6 +568,38 @@ fn a_mount_from_before_the_saver_switches_although_a_member_stays_away() {
 }
 
 #[test]
+fn a_download_is_updated_after_reboots_unless_it_has_lost_changes() {
+    let mut fleet = Fleet::new(["--bootstrap --saves $/a", "", ""]);
+    let boot = |fleet: &mut Fleet| {
+        fleet.boot(&[0]);
+        fleet.await_saved();
+        wait_until(TIMEOUT, "the files are restored", || fleet.dfs("ls").code() == 0);
+    };
+    let reboot = |fleet: &mut Fleet| {
+        fleet.stop(&[0]);
+        boot(fleet);
+    };
+    let download = "get -r --delete /tree $/copy";
+    boot(&mut fleet);
+    for change in ["mkdir -p /tree/one", "ls", "ls", "mv /tree/one /tree/two"] {
+        fleet.dfs(change).ok();
+        fleet.dfs(download).ok();
+        reboot(&mut fleet);
+    }
+    fleet.dfs("mkdir /other").ok();
+    reboot(&mut fleet);
+    fleet.dfs("mkdir /tree/unsaved").ok();
+    fleet.dfs(download).ok();
+    fleet.cut_power();
+    boot(&mut fleet);
+    // A later save does not make up for the loss.
+    fleet.dfs("mkdir /tree/later").ok();
+    reboot(&mut fleet);
+    assert!(fleet.dfs(download).failed().contains("a cluster that is gone"));
+    assert_eq!(names(&fleet.path("copy")), ["two", "unsaved"]);
+}
+
+#[test]
 fn a_starting_mount_waits_for_the_restore_and_for_the_next_one() {
     require!(Fuse);
     let mut fleet = Fleet::start(["--saves $/a", "", ""]);

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 
 use dfs_proto::cluster::map::ClusterMap;
 
+use crate::commands::save::format::Version;
 use crate::failure::Failure;
 use crate::host::identity;
 use crate::host::mounts;
@@ -23,9 +24,11 @@ use crate::store::{Store, TreePath};
 pub const MARKER_XATTR: &[u8] = b"user.dfs.copy-of";
 /// A second marker on downloads, with the source cluster's node addresses. It is never copied.
 const NODES_XATTR: &[u8] = b"user.dfs.copy-from";
+/// A third one, with the latest [`Version`] that the download may have files of.
+const VERSION_XATTR: &[u8] = b"user.dfs.copy-version";
 
 pub fn is_marker(attribute: &[u8]) -> bool {
-    [MARKER_XATTR, NODES_XATTR].contains(&attribute)
+    [MARKER_XATTR, NODES_XATTR, VERSION_XATTR].contains(&attribute)
 }
 
 /// Whether the path selects only a directory's contents: `.`, `..`, `dir/.` or `/`. Trailing
@@ -63,35 +66,44 @@ impl Origin {
     }
 
     /// Sets the markers on the local copy. Without xattr support, repeating the command nests a
-    /// second copy in the first, as `cp -r` does.
-    pub fn mark(&self, copy: &Path) -> io::Result<()> {
+    /// second copy in the first, as `cp -r` does. The version is unknown until the copy ends.
+    pub fn mark(&self, copy: &Path, version: Option<Version>) -> io::Result<()> {
         if !copy.is_dir() {
             return Ok(());
         }
-        let set = |name, value| xattr::set(copy, OsStr::from_bytes(name), value);
+        let set = |name, value: &[u8]| xattr::set(copy, OsStr::from_bytes(name), value);
         set(MARKER_XATTR, &self.marker[..])?;
-        // Ignore errors: a large cluster's addresses may exceed the xattr size limit, and only
-        // `is_lost_source_of` needs them.
+        // Ignore errors: a large cluster's addresses may exceed the xattr size limit, and these
+        // markers matter only once the cluster is gone.
         let _ = set(NODES_XATTR, self.nodes.as_bytes());
+        let _ = set(VERSION_XATTR, &serde_json::to_vec(&version)?);
         Ok(())
     }
 
-    /// Whether the local directory is a copy of this source.
-    pub fn is_source_of(&self, directory: &Path) -> bool {
-        attribute(directory, MARKER_XATTR).is_some_and(|marker| marker == self.marker)
+    /// Whether the local directory is a copy of this source, possibly from before a restart that
+    /// lost none of the copied changes.
+    pub fn is_source_of(&self, store: &Store, directory: &Path) -> bool {
+        let Some(marker) = attribute(directory, MARKER_XATTR) else { return false };
+        let version =
+            || serde_json::from_slice::<Version>(&attribute(directory, VERSION_XATTR)?).ok();
+        marker == self.marker
+            || path_in(&marker) == path_in(&self.marker)
+                && version().is_some_and(|it| it.is_inherited(store))
     }
 
     /// Whether the local directory is a copy of the same path from a cluster that the current one
     /// has replaced. Assumes so if the two clusters share a node address but have different IDs.
     pub fn is_lost_source_of(&self, directory: &Path) -> bool {
-        let path =
-            |marker: &[u8]| marker.splitn(2, |&byte| byte == b' ').nth(1).map(<[u8]>::to_vec);
         let nodes = attribute(directory, NODES_XATTR).unwrap_or_default();
         let has_node = |node: &str| nodes.split(|&b| b == b' ').any(|old| old == node.as_bytes());
-        attribute(directory, MARKER_XATTR)
-            .is_some_and(|marker| marker != self.marker && path(&marker) == path(&self.marker))
-            && self.nodes.split(' ').any(has_node)
+        attribute(directory, MARKER_XATTR).is_some_and(|marker| {
+            marker != self.marker && path_in(&marker) == path_in(&self.marker)
+        }) && self.nodes.split(' ').any(has_node)
     }
+}
+
+fn path_in(marker: &[u8]) -> Option<&[u8]> {
+    marker.splitn(2, |&byte| byte == b' ').nth(1)
 }
 
 fn attribute(path: &Path, name: &[u8]) -> Option<Vec<u8>> {

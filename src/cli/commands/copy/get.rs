@@ -26,6 +26,7 @@ use super::report::Report;
 use super::temporary::{Replacement, TempFile};
 use super::timestamps::Timestamps;
 use crate::args::copy::Options;
+use crate::commands::save::format::Version;
 use crate::failure::{Failure, error_text};
 use crate::host::mounts;
 use crate::interrupt;
@@ -139,6 +140,7 @@ fn mounted_below(target: &Path) -> Result<HashMap<PathBuf, bool>, Failure> {
 /// `name` is the source's base name, or `None` if only its contents are copied. `origin` is set if
 /// the source is a directory and `name` is set.
 fn choose_destination(
+    store: &Store,
     name: Option<&Name>,
     origin: Option<&Origin>,
     target: &Path,
@@ -153,7 +155,7 @@ fn choose_destination(
     }
     let Some(name) = name else { return Ok((target.to_path_buf(), false)) };
     match origin {
-        Some(origin) if origin.is_source_of(target) => Ok((target.to_path_buf(), true)),
+        Some(origin) if origin.is_source_of(store, target) => Ok((target.to_path_buf(), true)),
         // The target was downloaded from a cluster that this one has replaced. It may be the only
         // remaining copy of that cluster's files.
         Some(origin) if origin.is_lost_source_of(target) => Err(Failure::new(format!(
@@ -185,7 +187,7 @@ impl Download<'_> {
         }
         let map = store.map()?;
         let origin = name.filter(|_| is_tree).map(|_| Origin::new(&map, path));
-        let (target, is_marked) = choose_destination(name, origin.as_ref(), target)?;
+        let (target, is_marked) = choose_destination(store, name, origin.as_ref(), target)?;
         // Follow symlinks in the path that the user gave, but none from here on.
         let target = resolve_symlinks(&target).map_err(|error| {
             Failure::local(format!("cannot copy to {}", target.display()), &error)
@@ -230,12 +232,12 @@ impl Download<'_> {
         }
         // Mark the target before copying, so that rerunning an interrupted command resumes in it.
         let origin = origin.filter(|_| is_marked && !self.options.dry_run);
-        let mark = || {
+        let mark = |version| {
             let Some(origin) = &origin else { return Ok(()) };
             let mode = local::grant_owner_access(&target);
-            origin.mark(&target).and(local::restore_mode(&target, mode))
+            origin.mark(&target, version).and(local::restore_mode(&target, mode))
         };
-        let _ = mark();
+        let _ = mark(None);
         let copied = self.copy_all().and_then(|()| {
             if is_tree && !store.lookup(path).is_ok_and(|now| now.ino == found.ino) {
                 let reason = "moved or removed during the copy";
@@ -245,7 +247,8 @@ impl Download<'_> {
         });
         self.report.record_error(&target, local::restore_mode(&target, own_mode));
         // Mark the target again: if it was a file, it only became a directory in `finish`.
-        if mark().is_err() {
+        let is_finished = origin.is_some() && copied.is_ok();
+        if mark(is_finished.then(|| Version::current(store)).flatten()).is_err() {
             let reason = "cannot record its source; to update it, append `/.` to the source path";
             self.report.skipped.push(format!("{} ({reason})", target.display()));
         }

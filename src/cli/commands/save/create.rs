@@ -184,6 +184,9 @@ impl Job<'_> {
         save.series = options.previous.map(|save| save.series.to_string());
         save.compressed = saving > 0;
         save.flaw = saved.flaw();
+        if self.top.ino == ROOT && save.flaw.is_none() {
+            save.includes = super::ancestry::of_save(store, &self.report);
+        }
         save.left_out = (saved.unreadable.len() + saved.outdated.len()) as u64;
         save.copy = options.is_copy;
         let packs = if options.keep.is_some() { writer.finish_repacked() } else { writer.finish() };

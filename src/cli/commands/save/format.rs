@@ -367,6 +367,13 @@ pub fn parse_references(list: &[u8]) -> Result<Vec<References>, String> {
     lines.map(|line| serde_json::from_slice(line).map_err(|error| error.to_string())).collect()
 }
 
+/// The files of a cluster, as of an index in its log.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Version {
+    pub cluster: String,
+    pub index: u64,
+}
+
 /// The manifest of one save.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Manifest {
@@ -403,6 +410,9 @@ pub struct Manifest {
     /// Why this is not a complete point-in-time copy, as a phrase that follows "save NAME".
     #[serde(default, skip_serializing_if = "is_default")]
     pub flaw: Option<String>,
+    /// In a complete save of the root, the states of this and earlier clusters that it includes.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub includes: Vec<Version>,
     /// The number of unreadable files, which the save lacks or has in an earlier version.
     #[serde(default, skip_serializing_if = "is_default")]
     pub left_out: u64,

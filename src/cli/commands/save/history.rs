@@ -13,6 +13,7 @@ use dfs_proto::types::{ROOT, Timestamp};
 use dfs_proto::wire::namespace::{Query, QueryReply};
 use serde::{Deserialize, Serialize};
 
+use super::format::Version;
 use crate::host::identity;
 use crate::output::format::duration_text;
 use crate::store::Store;
@@ -38,6 +39,9 @@ pub struct LastSave {
     /// Whether this records a completed restore instead.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_restore: bool,
+    /// See [`ancestors`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    includes: Vec<Version>,
 }
 
 impl LastSave {
@@ -68,18 +72,33 @@ pub fn record(
     };
     add(
         store,
-        LastSave { path: path.into(), target: target.into(), seconds, every, is_restore: false },
+        LastSave {
+            path: path.into(),
+            target: target.into(),
+            seconds,
+            every,
+            is_restore: false,
+            includes: Vec::new(),
+        },
     )
 }
 
 /// Records that a restore from the repository `target` has put all its files in place.
-pub fn record_restore(store: &Store, target: String) -> Result<(), Status> {
+pub fn record_restore(store: &Store, target: String, includes: Vec<Version>) -> Result<(), Status> {
     let seconds = store.cluster_time()?.seconds;
-    add(store, LastSave { path: "/".into(), target, seconds, every: None, is_restore: true })
+    add(
+        store,
+        LastSave { path: "/".into(), target, seconds, every: None, is_restore: true, includes },
+    )
 }
 
-fn add(store: &Store, new: LastSave) -> Result<(), Status> {
+fn add(store: &Store, mut new: LastSave) -> Result<(), Status> {
     let mut history = read_all(store)?;
+    // The newest record carries the list, because older ones may be dropped.
+    let inherited = history.first_mut().map(|old| std::mem::take(&mut old.includes));
+    if new.includes.is_empty() {
+        new.includes = inherited.unwrap_or_default();
+    }
     history.retain(|old| {
         (&old.path, &old.target, old.is_restore) != (&new.path, &new.target, new.is_restore)
     });
@@ -98,6 +117,11 @@ pub fn read(store: &Store) -> Result<Vec<LastSave>, Status> {
 pub fn restores(store: &Store) -> Result<Vec<String>, Status> {
     let restores = read_all(store)?.into_iter().filter(|record| record.is_restore);
     Ok(restores.map(|record| record.target).collect())
+}
+
+/// What the last complete restore has brought back, or nothing if that is unknown.
+pub(super) fn ancestors(store: &Store) -> Vec<Version> {
+    read_all(store).into_iter().flatten().flat_map(|record| record.includes).collect()
 }
 
 /// An unparsable value counts as empty, because any client could have written it.
@@ -150,6 +174,7 @@ mod tests {
             seconds: 1000,
             every,
             is_restore: false,
+            includes: Vec::new(),
         };
         assert!(!save(Some(600)).is_late(at(2200)) && save(Some(600)).is_late(at(2201)));
         assert!(!save(None).is_late(at(1_000_000)), "a save without an interval is never late");

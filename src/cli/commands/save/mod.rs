@@ -6,6 +6,7 @@
 //! root directory. The format, described in `README.txt`, can be read by any later release or by a
 //! short script.
 
+mod ancestry;
 mod check;
 #[cfg(test)]
 mod crash_test;

@@ -22,7 +22,7 @@ use dfs_proto::types::{Attributes, FileKind, InodeId, Name, ROOT};
 use super::check::{self, Depth, Summary};
 use super::extract::{self, Extracted, Extractor, Target};
 use super::forks::Forks;
-use super::format::{Entry, Kind, Manifest};
+use super::format::{Entry, Kind, Manifest, Version};
 use super::packs::Packs;
 use super::quotas::PendingQuota;
 use super::report::Restored;
@@ -180,7 +180,10 @@ fn restore(
         attach_snapshots(client, &mut extracted, &destination, &path)?;
         notes.extend(extracted.notes);
         let path = parents.first().map_or(&path, |(path, _)| path);
-        publish(store, ino, path, &saved_entry, &destination, options.target)?;
+        let is_complete =
+            relative.is_empty() && summary.damaged.is_empty() && extracted.damaged.is_empty();
+        let includes = if is_complete { save.includes.clone() } else { Vec::new() };
+        publish(store, ino, path, &saved_entry, &destination, options.target, includes)?;
         Ok(extracted.damaged)
     });
     match restored {
@@ -550,6 +553,7 @@ fn publish(
     saved_entry: &Entry,
     destination: &Destination,
     repository: &Path,
+    includes: Vec<Version>,
 ) -> Result<(), Failure> {
     let client = store.client();
     let into = match destination {
@@ -570,7 +574,7 @@ fn publish(
         Failure::status(format!("cannot create {name}"), status)
     })?;
     // Do this while the staging directory still keeps an automatic restore from starting over.
-    if let Err(status) = history::record_restore(store, history::location(repository)) {
+    if let Err(status) = history::record_restore(store, history::location(repository), includes) {
         tracing::warn!(%status, "cannot record this restore in the cluster");
     }
     remove_staging_dir(client, staging_dir)?;
