@@ -196,7 +196,9 @@ pub(crate) struct Requests {
     announced: Term,
     /// The newest term whose leader was sent this client's description.
     described: Term,
-    revoke_delay: revoke_delay::Progress,
+    /// Whether `SetRevokeDelay` is in flight or has succeeded.
+    is_revoke_delay_sent: bool,
+    was_revoke_delay_refused: bool,
     pending: BTreeMap<RequestId, Pending>,
     /// Operations queued because the window of request numbers is full.
     window_queue: VecDeque<RequestId>,

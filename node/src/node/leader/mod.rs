@@ -196,9 +196,10 @@ impl Leader {
         self.first_clients.advance(io, metadata, &self.members, is_clock_changing);
         let memory = self.members.chunk_memory(io, metadata, storage);
         self.evictions.check_memory(io.now, &metadata.namespace, memory);
+        let Admission { caching, open_files, .. } = &mut self.admission;
         let victims =
-            self.evictions.take_due(io.now, &metadata.namespace, &self.admission.caching.leases);
-        clients::sessions::expire(io, metadata, &mut self.admission.caching, &victims);
+            self.evictions.take_due(io.now, &metadata.namespace, &caching.leases, open_files);
+        clients::sessions::expire(io, metadata, caching, &victims);
         let Admission { caching, locks, .. } = &mut self.admission;
         locks.advance(io, metadata, &mut caching.leases);
         self.admission.quotas_awaiting_retry.retain(|_, until| io.now < *until);
@@ -770,7 +771,7 @@ impl Leader {
                     self.shortage.ask_for_reserved_space(io, namespace, *session, op);
                     // Writes can do without a reservation, but stores into a mapping cannot.
                     if bytes < limits::CHUNK_BYTES_MAX as u64 {
-                        self.evictions.on_refusal(io.now, namespace, &self.admission, *session, op);
+                        self.evict_for(io.now, namespace, *session, op);
                     }
                 }
                 result
@@ -781,6 +782,12 @@ impl Leader {
                 result
             }
         }
+    }
+
+    /// See [`Evictions::on_refusal`].
+    fn evict_for(&mut self, now: Time, namespace: &Namespace, session: SessionId, op: &Op) -> bool {
+        let Admission { caching, open_files, .. } = &self.admission;
+        self.evictions.on_refusal(now, namespace, &caching.leases, open_files, session, op)
     }
 
     /// Returns the status of an operation that was refused with `NoSpace`, see
@@ -797,8 +804,7 @@ impl Leader {
         if !expects_space && let Command::Request { session, op, .. } = command {
             self.shortage.wait_for_stalled(io.now, namespace, &self.admission.caching);
             expects_space = self.shortage.ask_for_reserved_space(io, namespace, *session, op);
-            expects_space |=
-                self.evictions.on_refusal(io.now, namespace, &self.admission, *session, op);
+            expects_space |= self.evict_for(io.now, namespace, *session, op);
         }
         expects_space |= gc::orphans::expects_space(namespace, &self.admission.open_files, command);
         expects_space |= self.shortage.expects_savings(io.now);

@@ -3,7 +3,8 @@
 //! An eviction costs a paused mount its buffered writes and its locks. It frees the session's
 //! reservation, the unlinked files that it may have open, and its uncommitted uploads. A full
 //! cluster is therefore no reason by itself: a request must keep being refused, and the evictions
-//! must free enough for it.
+//! must free enough for it. Only a client with no buffers or locks, typically a killed command, is
+//! evicted as a precaution.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,8 +16,8 @@ use dfs_proto::time::Time;
 use dfs_proto::types::{InodeId, SessionId};
 use dfs_proto::wire::namespace::Op;
 
+use super::open_files::OpenFiles;
 use crate::namespace::{Namespace, Session};
-use crate::node::leader::admission::Admission;
 use crate::node::leader::coherence::leases::{LEASE_EXPIRES_AFTER, Leases};
 
 /// No session is evicted before it has been silent for this long.
@@ -71,11 +72,11 @@ impl Evictions {
         &mut self,
         now: Time,
         namespace: &Namespace,
-        admission: &Admission,
+        leases: &Leases,
+        open_files: &OpenFiles,
         requester: SessionId,
         op: &Op,
     ) -> bool {
-        let leases = &admission.caching.leases;
         let sessions = namespace.sessions().map(|(session, _)| session);
         let silent: Sessions =
             sessions.filter(|it| leases.may_revoke(now, namespace, *it)).collect();
@@ -84,7 +85,7 @@ impl Evictions {
             return false;
         }
         let missing = needed_bytes(namespace, op).saturating_sub(namespace.spare_for_new());
-        let Some(victims) = choose(holdings(namespace, admission, &silent), missing) else {
+        let Some(victims) = choose(holdings(namespace, open_files, &silent), missing) else {
             tracing::debug!(%requester, missing, "evicting silent sessions would not free enough");
             return false;
         };
@@ -99,19 +100,29 @@ impl Evictions {
     }
 
     /// The sessions to evict in this round.
-    pub fn take_due(&mut self, now: Time, namespace: &Namespace, leases: &Leases) -> Sessions {
+    pub fn take_due(
+        &mut self,
+        now: Time,
+        namespace: &Namespace,
+        leases: &Leases,
+        open_files: &OpenFiles,
+    ) -> Sessions {
         self.refusals.retain(|_, refusals| now.since(refusals.last) <= REFUSAL_GAP);
         let in_the_way = std::mem::take(&mut self.in_the_way);
         let is_clogged = self.clogged_since.is_some_and(|since| now.since(since) > REFUSAL_GAP);
         // Killed clients must not lock out new ones.
         let is_crowded = namespace.sessions().len() > limits::SESSIONS_MAX / 2;
+        let needs_garbage_freed = namespace.orphans().next().is_some()
+            && namespace.space().used > namespace.nominal_capacity() / 10 * 9;
         let is_due = |(session, record): &(SessionId, &Session)| {
             // Such a client has acknowledged nothing that an eviction would lose.
             let is_stateless = || !record.is_caching && namespace.lock_count(*session) == 0;
+            let may_hold_space = self.memory != ChunkMemory::Ample
+                || needs_garbage_freed && !open_files.has_reclaimed(*session);
             let is_wanted = is_clogged
                 || is_crowded
                 || in_the_way.contains(session)
-                || self.memory != ChunkMemory::Ample && is_stateless();
+                || may_hold_space && is_stateless();
             is_wanted
                 && leases.silence(now, *session) > SILENCE_MIN
                 && leases.may_revoke(now, namespace, *session)
@@ -145,7 +156,7 @@ fn charge(namespace: &Namespace, ino: InodeId, bytes: u64) -> u64 {
 /// The space that only `silent` sessions hold, keyed by the sessions that must all end to free it.
 fn holdings(
     namespace: &Namespace,
-    Admission { open_files, .. }: &Admission,
+    open_files: &OpenFiles,
     silent: &Sessions,
 ) -> BTreeMap<Sessions, u64> {
     let mut holdings = BTreeMap::new();
