@@ -319,25 +319,38 @@ fn refused_request_evicts_a_client_that_has_not_reclaimed() {
 }
 
 /// The random workloads, while clients take turns to be stopped or partitioned past their lease.
+fn plan_with_pauses(seed: u64) -> Plan {
+    let mut plan =
+        Plan { older_nodes: 0, length: 24 * SECOND, ..Plan::basic(seed).without_faults() };
+    for turn in 0..3 {
+        let host = plan.client_host(turn as usize % plan.clients);
+        let length = 6 * SECOND;
+        let fault = match (seed + turn) % 3 {
+            0 => Fault::Partition {
+                from: vec![host],
+                to: Vec::from_iter(0..plan.nodes.len()),
+                both: true,
+                length,
+            },
+            _ => Fault::Pause { host, length },
+        };
+        plan.faults.push(((1 + 8 * turn) * SECOND, fault));
+    }
+    plan
+}
+
 #[test]
 fn workloads_stay_consistent_through_revocations() {
-    crate::check_plans(4, |seed| {
-        let mut plan =
-            Plan { older_nodes: 0, length: 24 * SECOND, ..Plan::basic(seed).without_faults() };
-        for turn in 0..3 {
-            let host = plan.client_host(turn as usize % plan.clients);
-            let length = 6 * SECOND;
-            let fault = match (seed + turn) % 3 {
-                0 => Fault::Partition {
-                    from: vec![host],
-                    to: Vec::from_iter(0..plan.nodes.len()),
-                    both: true,
-                    length,
-                },
-                _ => Fault::Pause { host, length },
-            };
-            plan.faults.push(((1 + 8 * turn) * SECOND, fault));
-        }
-        plan
+    crate::check_plans(4, plan_with_pauses);
+}
+
+/// The delay ends just before, as, or after a client returns.
+#[test]
+fn workloads_stay_consistent_with_a_revoke_delay() {
+    crate::with_seeds(6, |seed| {
+        let mut run = Run::new(plan_with_pauses(seed), None);
+        run.world.revoke_after =
+            Some(Duration::from_millis([60_000, 5500, 6000, 6500][seed as usize % 4]));
+        run.run_all_phases();
     });
 }

@@ -8,6 +8,7 @@ pub mod workers;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{DefaultHasher, Hasher};
 
+use dfs_client::internal::Environment;
 use dfs_client::{Call, Config, Event as ClientEvent, InjectedBug, Reply};
 use dfs_node::internal::Extras;
 use dfs_node::node::{Node, NodeConfig};
@@ -118,6 +119,8 @@ pub struct World {
     pub writeback: bool,
     /// Which of the new clients and mounts compress.
     pub compression: Compression,
+    /// The `-o revoke_after` of new clients.
+    pub revoke_after: Option<std::time::Duration>,
     /// The cache size of new clients, instead of the default.
     pub cache_bytes: Option<usize>,
     /// Lowers the delegation limit that lease renewals announce, so that few files exceed it.
@@ -213,6 +216,7 @@ impl World {
             cache_bytes: None,
             delegations_max: u32::MAX,
             workers: None,
+            revoke_after: None,
             injected_bug: None,
             older_clients: BTreeMap::new(),
             busy: BTreeMap::new(),
@@ -311,11 +315,10 @@ impl World {
         };
         let mut process = process(pid, host, clock, self.now, config, seed);
         // The low bits of the seed select the kernel.
-        if self.compression == Compression::All
-            || self.compression == Compression::Half && seed >> 63 == 1
-        {
-            process.enable_compression();
-        }
+        let compresses = self.compression == Compression::All
+            || self.compression == Compression::Half && seed >> 63 == 1;
+        let revoke_after = self.revoke_after;
+        process.set_environment(Environment { compresses, revoke_after, ..Environment::default() });
         if let Some(options) = self.workers {
             process.start_workers(options, seed);
         }

@@ -150,10 +150,6 @@ impl Process {
         }
     }
 
-    pub fn enable_compression(&mut self) {
-        self.set_environment(Environment { compresses: true, ..Environment::default() });
-    }
-
     pub fn set_environment(&mut self, environment: Environment) {
         match &mut self.program {
             Program::Client(core) => set_environment(core, environment),
