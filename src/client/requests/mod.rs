@@ -490,9 +490,7 @@ impl Requests {
                 self.router.on_failure(&peer, io.map.as_ref())
             }
             Status::WrongCluster if for_leader => {
-                if self.router.on_foreign(&peer, io.map.as_ref())
-                    || io.environment.cluster_has_saves && self.has_foreign_majority(io)
-                {
+                if self.router.on_foreign(&peer, io.map.as_ref()) {
                     return Err(Terminated(Status::WrongCluster, Event::WrongCluster));
                 }
             }
@@ -529,6 +527,11 @@ impl Requests {
                 return Err(Terminated(Status::SessionGone, Event::SessionLost));
             }
             _ => return Ok(self.complete(io, id, Err(status))),
+        }
+        // Check this after any failure. Foreign addresses are not tried again, and the driver may
+        // learn of the saves only later.
+        if for_leader && io.environment.cluster_has_saves && self.has_foreign_majority(io) {
+            return Err(Terminated(Status::WrongCluster, Event::WrongCluster));
         }
         let at = io.now + io.backoff(attempts);
         io.arm(at.min(deadline), Timer::Request(id));
