@@ -89,7 +89,7 @@ impl Kernel {
         });
         let Some(old) = old else { return };
         if version == ANY_VERSION && new.size < old.size {
-            self.state(|state| state.races.push(Race::RevertedSize));
+            self.state(|state| state.record_race(Race::RevertedSize, new.ino, new.size..old.size));
         }
         if old.size != new.size {
             self.truncate_pages(new.ino, old.size, new.size).await;
@@ -153,7 +153,9 @@ impl Kernel {
             && old.size != new.size
         {
             if set.size.is_none() && new.size < old.size {
-                self.state(|state| state.races.push(Race::RevertedSize));
+                self.state(|state| {
+                    state.record_race(Race::RevertedSize, new.ino, new.size..old.size)
+                });
             }
             self.zero_gap(ino, old.size..new.size).await;
             self.truncate_pages(ino, old.size, new.size).await;

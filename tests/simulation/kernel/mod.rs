@@ -57,7 +57,7 @@ use state::State;
 
 pub use applications::is_mapped_write;
 pub use mappings::Mapping;
-pub use races::Race;
+pub use races::{Race, RaceRecord};
 pub use reads::Data;
 pub use state::{OpenFile, PAGE};
 pub use threads::Load;
@@ -77,7 +77,7 @@ impl Kernel {
     }
 
     /// The races so far, oldest first.
-    pub fn races(&self) -> Vec<Race> {
+    pub fn races(&self) -> Vec<RaceRecord> {
         self.0.borrow().races.clone()
     }
 

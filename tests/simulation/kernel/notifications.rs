@@ -4,14 +4,12 @@ use std::ops::Range;
 
 use dfs_mount::fs::requests::{KernelInvalidation, Request};
 use dfs_mount::internal::Visit;
-use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::{InodeId, ROOT};
 
 use super::Kernel;
 use super::connection::user;
 use super::pages::ALL_PAGES;
-use super::races::Race;
 use super::replies::entry;
 use super::state::{Fields, Mode, PAGE};
 use super::threads::Guard;
@@ -65,15 +63,10 @@ impl Kernel {
 
     /// A thread of the daemon looks a file up in the root directory. Returns the kernel's size.
     pub(super) async fn visit(&self, ino: InodeId, visit: Visit) -> Option<u64> {
-        let began = self.state(|state| state.now);
         self.preempt().await;
         self.state(|state| state.adopt(ROOT));
         let root_lock = self.lock(ROOT, Mode::Shared).await;
         let version = self.request_version().await;
-        self.state(|state| {
-            let is_late = visit == Visit::Size && state.now.since(began) >= limits::OP_TIMEOUT / 5;
-            state.races.extend(is_late.then_some(Race::LateVisit));
-        });
         let found =
             entry(self.send_request(user(0), Request::LookupNumber { ino }).await.0).ok()?;
         self.count_lookup(&found.attributes);

@@ -117,7 +117,9 @@ impl Kernel {
             self.trace(format_args!("truncates page {} of {ino} at {size}", page.index));
             self.state(|state| {
                 let has_grown = state.size(ino) > size || state.inodes[&ino].has_cached_write;
-                state.races.extend((size < old_size && has_grown).then_some(Race::LateTruncation));
+                if size < old_size && has_grown {
+                    state.record_race(Race::LateTruncation, ino, page.clamp(&(size..u64::MAX)));
+                }
             });
             if size <= page.index * PAGE {
                 self.state(|state| state.remove_page(&page));

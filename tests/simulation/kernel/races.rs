@@ -1,6 +1,18 @@
 //! The races inside Linux that the mount cannot prevent. The model records when one happens, so
 //! that a test can tell its consequences from a bug. `mount/semantics.md` describes them for users.
 
+use std::ops::Range;
+
+use dfs_proto::types::InodeId;
+
+/// A race that has happened, and the bytes that it can have affected.
+#[derive(Clone, Debug)]
+pub struct RaceRecord {
+    pub race: Race,
+    pub ino: InodeId,
+    pub bytes: Range<u64>,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Race {
     /// A thread accepted a smaller size, and erased cached data that was added before it got to
@@ -15,6 +27,4 @@ pub enum Race {
     ZeroedWrite,
     /// A reply that cannot be superseded, other than to a truncation, lowered the size.
     RevertedSize,
-    /// The mount's own thread took so long to look a file up that the mount may have given up.
-    LateVisit,
 }

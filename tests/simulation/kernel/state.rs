@@ -15,7 +15,7 @@ use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, FileKind, InodeId, Timestamp};
 
 use super::connection::Connection;
-use super::races::Race;
+use super::races::{Race, RaceRecord};
 use super::threads::Load;
 use super::version::Linux;
 
@@ -217,7 +217,7 @@ pub struct State {
     locks: BTreeMap<InodeId, Lock>,
     next: u64,
     pub connection: Connection,
-    pub races: Vec<Race>,
+    pub races: Vec<RaceRecord>,
     pub forgets: Vec<(InodeId, u64)>,
     /// Inodes that the workload accessed by number, without a lookup. The daemon must increment
     /// their lookup counts.
@@ -264,6 +264,11 @@ impl State {
         if let Some(name) = self.log_name {
             eprintln!("K{name:04x} {} T{} {:.900}", self.now.0, self.thread, step.to_string());
         }
+    }
+
+    pub fn record_race(&mut self, race: Race, ino: InodeId, bytes: Range<u64>) {
+        self.trace(format_args!("has the race {race:?} in {bytes:?} of {ino}"));
+        self.races.push(RaceRecord { race, ino, bytes });
     }
 
     pub fn inode(&mut self, ino: InodeId) -> &mut Inode {

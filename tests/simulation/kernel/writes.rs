@@ -138,17 +138,23 @@ impl Kernel {
         }
         self.wait_for_writeback(ino, offset / PAGE..offset / PAGE + pages.len() as u64).await;
         self.preempt().await;
-        self.state(|state| {
-            let cached = &state.inodes[&ino].pages;
-            let is_reread =
-                |page: &Rc<Page>| cached.get(&page.index).is_some_and(|new| !Rc::ptr_eq(page, new));
-            state.races.extend(pages.iter().any(is_reread).then_some(Race::RereadPage));
-        });
         // The daemon gets what the pages contain by now.
         let mut bytes = Vec::new();
-        pages.iter().for_each(|page| page.copy_to(&range, &mut bytes));
-        let is_intact = write.bytes[(offset - write.offset) as usize..].starts_with(&bytes);
-        self.state(|state| state.races.extend((!is_intact).then_some(Race::ZeroedWrite)));
+        for page in &pages {
+            let (part, start) = (page.clamp(&range), bytes.len());
+            page.copy_to(&range, &mut bytes);
+            let written = &write.bytes[(part.start - write.offset) as usize..];
+            let is_intact = written.starts_with(&bytes[start..]);
+            self.state(|state| {
+                let cached = state.inodes[&ino].pages.get(&page.index);
+                if cached.is_some_and(|new| !Rc::ptr_eq(page, new)) {
+                    state.record_race(Race::RereadPage, ino, part.clone());
+                }
+                if !is_intact && state.linux.zeroes_beyond_size() {
+                    state.record_race(Race::ZeroedWrite, ino, part);
+                }
+            });
+        }
         let end = offset + bytes.len() as u64;
         let result = self.send_write(Write { offset, bytes: bytes.into(), ..*write }).await;
         for page in pages.iter().filter(|page| result.is_err() || is_covered(page)) {

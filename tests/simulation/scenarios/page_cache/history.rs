@@ -2,6 +2,8 @@
 
 use std::ops::Range;
 
+use super::verdict::Violation;
+
 /// A write, store or truncation. Changes to the same bytes, or to the size, are never concurrent.
 #[derive(Debug)]
 struct Change {
@@ -94,14 +96,18 @@ impl History {
 
     /// Checks where the file ended for a call that looked at `range`. A write can take several
     /// requests, so sizes between the permitted ones are correct too.
-    pub fn check_end(&self, by: Observer, range: &Range<u64>, end: u64) -> Result<(), String> {
+    pub fn check_end(&self, by: Observer, range: &Range<u64>, end: u64) -> Result<(), Violation> {
         let sizes = self.permitted(by, |change| change.size);
         let ends = || sizes.iter().map(|size| range.start.max(*size).min(range.end));
+        let wrong = |how| Violation {
+            why: format!("ended {how}: at {end}, with sizes {sizes:?}"),
+            bytes: Vec::new(),
+        };
         if ends().all(|permitted| end < permitted) {
-            return Err(format!("ended early: at {end}, with sizes {sizes:?}"));
+            return Err(wrong("early"));
         }
         if ends().all(|permitted| end > permitted) {
-            return Err(format!("ended late: at {end}, with sizes {sizes:?}"));
+            return Err(wrong("late"));
         }
         Ok(())
     }
@@ -113,7 +119,8 @@ impl History {
         offset: u64,
         bytes: &[u8],
         may_be_zero: impl Fn(u64) -> bool,
-    ) -> Result<(), String> {
+    ) -> Result<(), Violation> {
+        let mut violation = None;
         for (at, &byte) in (offset..).zip(bytes) {
             if self.latest.get(at as usize) == Some(&byte) || (byte == 0 && may_be_zero(at)) {
                 continue;
@@ -122,9 +129,13 @@ impl History {
                 self.permitted(by, |change| change.range.contains(&at).then_some(change.value));
             if !values.contains(&Some(byte)) {
                 let fault = if byte == 0 { "a zero" } else { "old data" };
-                return Err(format!("returned {fault}: {byte} at {at}, instead of {values:?}"));
+                let why = format!("returned {fault}: {byte} at {at}, instead of {values:?}");
+                violation
+                    .get_or_insert(Violation { why, bytes: Vec::new() })
+                    .bytes
+                    .push((at, byte));
             }
         }
-        Ok(())
+        violation.map_or(Ok(()), Err)
     }
 }

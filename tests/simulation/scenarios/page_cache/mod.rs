@@ -4,6 +4,7 @@
 mod history;
 mod processes;
 mod records;
+mod verdict;
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -16,7 +17,7 @@ use dfs_proto::wire::namespace::{Query, WriteAt};
 use dfs_test_support::env_number;
 
 use crate::calls::{create_file, name, write};
-use crate::kernel::{Linux, Load, PAGE, Race};
+use crate::kernel::{Linux, Load, PAGE};
 use crate::plan::Plan;
 use crate::run::Run;
 use crate::run::panics::catch_panic;
@@ -25,8 +26,11 @@ use crate::world::network::{Pid, Speed};
 use processes::Role::{self, Auditor, Follower, SlotWriter, Toucher, Watcher, Writer};
 use processes::Step::{self, *};
 use processes::{FILE_NAME, Handover, Process, Shared, Workload};
+use verdict::Verdict;
 
 const LOADS: [Load; 4] = [Load::Light, Load::Heavy, Load::Heavy, Load::Stalling];
+/// Races may excuse one seed of a test, and one more for this many seeds.
+const SEEDS_PER_EXCUSE: usize = 20;
 
 fn start(seed: u64, linux: Linux) -> (Run, [Pid; 2]) {
     let speed = Speed { latency_ns: 20_000, jitter_ns: 100_000, ns_per_byte: 1 };
@@ -40,7 +44,7 @@ fn start(seed: u64, linux: Linux) -> (Run, [Pid; 2]) {
     (run, mounts)
 }
 
-fn share_file(seed: u64, linux: Linux, load: Load, workload: Workload) {
+fn share_file(seed: u64, linux: Linux, load: Load, workload: Workload) -> Verdict {
     let (mut run, mounts) = start(seed, linux);
     if !workload.uses_caches {
         mounts.iter().for_each(|mount| run.world.mount(*mount).disable_caches());
@@ -76,26 +80,17 @@ fn share_file(seed: u64, linux: Linux, load: Load, workload: Workload) {
                 && shared.violation.get().is_none();
             is_running.then(|| "a process is blocked".into())
         });
-        if let Some(why) = shared.violation.get() {
+        if let Some(violation) = shared.violation.get() {
+            assert!(workload.uses_caches, "{}", violation.why);
             let races = mounts.map(|pid| run.world.mount(pid).kernel().races()).concat();
-            assert!(races.iter().any(|race| can_damage(*race, &workload)), "{why}");
-            return println!("seed {seed} ends after {races:?}: {why}");
+            return violation.excuse(&races, ino, workload.steps.contains(&Store));
         }
         if let Some((role, status)) = shared.failure.get() {
-            return assert!(load == Load::Stalling, "a call of a {role:?} failed with {status:?}");
+            assert!(load == Load::Stalling, "a call of a {role:?} failed with {status:?}");
+            break;
         }
     }
-}
-
-/// Whether a race can change the file's content, after which the history is useless.
-fn can_damage(race: Race, workload: &Workload) -> bool {
-    match race {
-        Race::LateTruncation => workload.uses_caches,
-        // A read asks the mount first, which then drops the page.
-        Race::RereadPage | Race::ZeroedWrite => workload.steps.contains(&Store),
-        Race::RevertedSize => false,
-        Race::LateVisit => workload.uses_caches,
-    }
+    Verdict::Correct
 }
 
 fn check(count: u64, workload: Workload) {
@@ -103,17 +98,25 @@ fn check(count: u64, workload: Workload) {
 }
 
 /// Runs `count` seeds. Any 20 consecutive seeds cover all kernels and loads.
-fn for_seeds(count: u64, test: impl Fn(u64, Linux, Load)) {
+fn for_seeds(count: u64, test: impl Fn(u64, Linux, Load) -> Verdict) {
     let all = 0..env_number("DFS_SEEDS").unwrap_or(count);
-    let fails = |&seed: &u64| {
-        let (linux, load) = (Linux::ALL[seed as usize % 5], LOADS[seed as usize % 4]);
-        catch_panic(|| test(seed, linux, load))
-            .inspect_err(|why| println!("DFS_SEED={seed} ({linux:?}, {load:?}): {why}"))
-            .is_err()
-    };
     let seeds = env_number("DFS_SEED").map_or(all, |seed| seed..seed + 1);
-    let failures: Vec<u64> = seeds.filter(fails).collect();
+    let (mut failures, mut excused) = (Vec::new(), Vec::new());
+    for seed in seeds.clone() {
+        let (linux, load) = (Linux::ALL[seed as usize % 5], LOADS[seed as usize % 4]);
+        match catch_panic(|| test(seed, linux, load)) {
+            Ok(Verdict::Correct) => {}
+            Ok(Verdict::Excused) => excused.push(seed),
+            Err(why) => {
+                println!("DFS_SEED={seed} ({linux:?}, {load:?}): {why}");
+                failures.push(seed);
+            }
+        }
+    }
+    let count = seeds.count();
+    println!("races excused {} of {count} seeds: {excused:?}", excused.len());
     assert!(failures.is_empty(), "seeds {failures:?} failed");
+    assert!(excused.len() <= 1 + count / SEEDS_PER_EXCUSE, "too many seeds were excused");
 }
 
 fn small_file(roles: [&'static [Role]; 2], handover: Handover, steps: &'static [Step]) -> Workload {

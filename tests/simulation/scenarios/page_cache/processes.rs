@@ -13,6 +13,7 @@ use dfs_proto::wire::namespace::{LockWait, SetAttributes, SetLock, SetTime, Writ
 use libc::{O_APPEND, O_DIRECT, O_RDONLY, O_RDWR, O_WRONLY};
 
 use super::history::{History, Observer};
+use super::verdict::Violation;
 use crate::calls::name;
 use crate::kernel::{Data, Kernel, Mapping, OpenFile, PAGE, Race};
 
@@ -94,7 +95,7 @@ pub struct Shared {
     /// The first failed call, which ends the run.
     pub failure: Cell<Option<(Role, Status)>>,
     /// The first wrong result, which also ends the run.
-    pub violation: OnceCell<String>,
+    pub violation: OnceCell<Violation>,
     /// The stores of the latest turn that the other mount need not see yet.
     stores: RefCell<Vec<usize>>,
     turns: Cell<u64>,
@@ -151,10 +152,11 @@ impl Process {
         self.shared.history.borrow().observe(self.mount)
     }
 
-    fn check(&self, call: &str, check: impl FnOnce(&History) -> Result<(), String>) {
-        if let Err(why) = check(&self.shared.history.borrow()) {
+    fn check(&self, call: &str, check: impl FnOnce(&History) -> Result<(), Violation>) {
+        if let Err(Violation { why, bytes }) = check(&self.shared.history.borrow()) {
             self.kernel.trace(format_args!("gets a wrong result"));
-            self.shared.violation.get_or_init(|| format!("{call} of a {:?} {why}", self.role));
+            let why = format!("{call} of a {:?} {why}", self.role);
+            self.shared.violation.get_or_init(|| Violation { why, bytes });
         }
     }
 
@@ -178,13 +180,19 @@ impl Process {
     async fn read(&self, file: OpenFile, range: Range<u64>) -> Result<u64, Status> {
         let by = self.observe("read");
         let races_before = self.kernel.races().len();
-        let data = self.kernel.read(file, range.clone()).await?;
-        let races = &self.kernel.races()[races_before..];
-        let has_old_size = races.contains(&Race::RevertedSize);
-        if file.direct || self.role != Role::Follower || !has_old_size {
-            self.check_read("read", by, file, range.clone(), &data);
+        let mut data = self.kernel.read(file, range.clone()).await?;
+        let (end, mut checked) = (range.start + data.bytes.len() as u64, range);
+        for record in &self.kernel.races()[races_before..] {
+            // An unlocked read may stop at a reverted size, or find zeros beyond it.
+            if record.race == Race::RevertedSize && !file.direct && self.role == Role::Follower {
+                if end >= record.bytes.start {
+                    checked.end = end;
+                }
+                data.padding.push(record.bytes.start..record.bytes.start.next_multiple_of(PAGE));
+            }
         }
-        Ok(range.start + data.bytes.len() as u64)
+        self.check_read("read", by, file, checked, &data);
+        Ok(end)
     }
 
     async fn write(&self, file: OpenFile, at: WriteAt, length: u64) -> Result<(), Status> {

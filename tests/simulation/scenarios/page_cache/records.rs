@@ -14,6 +14,7 @@ use dfs_proto::types::{ByteRange, InodeId, ROOT};
 use dfs_proto::wire::namespace::{LockWait, Query, SetAttributes, SetLock, WriteAt};
 use libc::{O_APPEND, O_DIRECT, O_RDONLY, O_RDWR, O_WRONLY};
 
+use super::verdict::{Verdict, Violation};
 use super::{for_seeds, start};
 use crate::calls::{create_file, name, write};
 use crate::kernel::{Kernel, Linux, Load, Mapping, OpenFile, Race};
@@ -44,7 +45,7 @@ struct Shared {
     records: RefCell<Vec<Option<u8>>>,
     running: Cell<usize>,
     failure: Cell<Option<Status>>,
-    violation: OnceCell<String>,
+    violation: OnceCell<Violation>,
 }
 
 struct Process {
@@ -71,11 +72,12 @@ impl Process {
         self.kernel.sleep(Duration::from_micros(self.random.below(longest))).await;
     }
 
-    fn check(&self, what: &str, found: &[u8], expected: u8) {
-        if let Some(at) = found.iter().position(|byte| *byte != expected) {
+    fn check(&self, what: &str, offset: u64, found: &[u8], expected: u8) {
+        let bytes = Vec::from_iter((offset..).zip(found.to_vec()).filter(|it| it.1 != expected));
+        if let Some((at, value)) = bytes.first() {
             self.kernel.trace(format_args!("gets a wrong result"));
-            let why = || format!("{what} has {} at byte {at}, instead of {expected}", found[at]);
-            self.shared.violation.get_or_init(why);
+            let why = format!("{what} has {value} at {at}, instead of {expected}");
+            self.shared.violation.get_or_init(|| Violation { why, bytes });
         }
     }
 
@@ -99,7 +101,8 @@ impl Process {
             }
             for _ in 0..=self.random.below(2) {
                 self.pause().await;
-                self.check("a counter", &self.kernel.load(mapping, counter.clone()).await?, turn);
+                let found = self.kernel.load(mapping, counter.clone()).await?;
+                self.check("a counter", counter.start, &found, turn);
             }
             self.update(file, mapping, record, is_serial).await?;
             self.kernel.store(mapping, counter.start, &[turn + 1; COUNTER_BYTES as usize]).await?;
@@ -125,7 +128,8 @@ impl Process {
         self.kernel.trace(format_args!("changes {range:?} from {old:?} to {value}"));
         if let Some(old) = old {
             self.check(
-                &format!("{range:?}"),
+                "a record",
+                range.start,
                 &self.kernel.load(mapping, range.clone()).await?,
                 old,
             );
@@ -214,16 +218,16 @@ impl Process {
         let size = bytes_of(records.len()).start;
         let content = self.kernel.read(file, 0..size + 1).await?.bytes;
         assert_eq!(content.len() as u64, size, "the final size");
-        self.check("the header", &content[..processes * COUNTER_BYTES as usize], TURNS);
+        self.check("the header", 0, &content[..processes * COUNTER_BYTES as usize], TURNS);
         for (index, found) in content.chunks(RECORD_BYTES as usize).skip(1).enumerate() {
-            let what = format!("the stored {:?}", bytes_of(index));
-            self.check(&what, found, records[index].expect("the record was written"));
+            let expected = records[index].expect("the record was written");
+            self.check("a stored record", bytes_of(index).start, found, expected);
         }
         self.kernel.close(file).await
     }
 }
 
-fn share_records(seed: u64, linux: Linux, load: Load, locking: Locking) {
+fn share_records(seed: u64, linux: Linux, load: Load, locking: Locking) -> Verdict {
     let (mut run, mounts) = start(seed, linux);
     let inodes = NAMES.map(|name| create_file(&mut run, mounts[0], name));
     let header = vec![0; RECORD_BYTES as usize];
@@ -254,16 +258,18 @@ fn share_records(seed: u64, linux: Linux, load: Load, locking: Locking) {
             let has_failed = shared.failure.get().is_some() || shared.violation.get().is_some();
             (shared.running.get() > 0 && !has_failed).then(|| "a process is blocked".into())
         });
-        if let Some(why) = shared.violation.get() {
-            let races = mounts.map(|pid| run.world.mount(pid).kernel().races()).concat();
-            let can_damage = |race: &Race| matches!(race, Race::RereadPage | Race::ZeroedWrite);
-            assert!(races.iter().any(can_damage), "{why}");
-            return println!("seed {seed} ends after {races:?}: {why}");
+        if let Some(violation) = shared.violation.get() {
+            let mut races = mounts.map(|pid| run.world.mount(pid).kernel().races()).concat();
+            // Nothing truncates this file.
+            races.retain(|record| record.race != Race::LateTruncation);
+            return violation.excuse(&races, inodes[0], true);
         }
         if let Some(status) = shared.failure.get() {
-            return assert!(load == Load::Stalling, "a call failed with {status:?}");
+            assert!(load == Load::Stalling, "a call failed with {status:?}");
+            break;
         }
     }
+    Verdict::Correct
 }
 
 fn check(count: u64, lockings: &[Locking]) {
