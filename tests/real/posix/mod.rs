@@ -3,6 +3,7 @@
 mod differential;
 mod file_handles;
 mod locks;
+mod mapped_costs;
 mod mapped_locks;
 mod semantics;
 mod space;

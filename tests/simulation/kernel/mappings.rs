@@ -44,14 +44,25 @@ impl Kernel {
 
     pub async fn store(&self, mapping: Mapping, offset: u64, bytes: &[u8]) -> Result<(), Status> {
         for index in pages_of(&(offset..offset + bytes.len() as u64)) {
-            let page = self.fault(mapping, index).await?;
-            // `fuse_page_mkwrite`.
-            self.wait_for_writeback(page.ino, page.indexes()).await;
-            self.trace(format_args!("stores into page {index} of {}", page.ino));
-            page.copy_from(offset, bytes);
-            page.is_dirty.set(true);
-            page.unlock();
+            self.change_page(mapping, index, |page| page.copy_from(offset, bytes)).await?;
         }
+        Ok(())
+    }
+
+    /// Makes any number of loads and stores in one page.
+    pub async fn change_page(
+        &self,
+        mapping: Mapping,
+        index: u64,
+        change: impl FnOnce(&Page),
+    ) -> Result<(), Status> {
+        let page = self.fault(mapping, index).await?;
+        // `fuse_page_mkwrite`.
+        self.wait_for_writeback(page.ino, page.indexes()).await;
+        self.trace(format_args!("stores into page {index} of {}", page.ino));
+        change(&page);
+        page.is_dirty.set(true);
+        page.unlock();
         Ok(())
     }
 

@@ -1,7 +1,10 @@
 //! Coherence of the kernel's page cache and file size: processes on two mounts share one file, on
 //! every kernel generation and under CPU load.
 
+mod arrays;
+mod bystanders;
 mod history;
+mod jobs;
 mod processes;
 mod records;
 mod verdict;
@@ -11,6 +14,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use dfs_client::Call;
+use dfs_proto::level::Level;
 use dfs_proto::random::Random;
 use dfs_proto::types::ROOT;
 use dfs_proto::wire::namespace::{Query, WriteAt};
@@ -33,10 +37,17 @@ const LOADS: [Load; 4] = [Load::Light, Load::Heavy, Load::Heavy, Load::Stalling]
 const SEEDS_PER_EXCUSE: usize = 20;
 
 fn start(seed: u64, linux: Linux) -> (Run, [Pid; 2]) {
+    start_at(seed, linux, Level::OWN)
+}
+
+/// Starts a cluster in which one node and the first mount have this protocol level.
+fn start_at(seed: u64, linux: Linux, older_level: Level) -> (Run, [Pid; 2]) {
+    let older_nodes = usize::from(older_level < Level::OWN);
     let speed = Speed { latency_ns: 20_000, jitter_ns: 100_000, ns_per_byte: 1 };
     let (nodes, zones) = (vec![256 << 20; 3], vec![""; 3]);
     let plan = Plan::basic(seed).without_faults();
-    let plan = Plan { nodes, zones, clients: 2, mounts: true, older_nodes: 0, speed, ..plan };
+    let plan =
+        Plan { nodes, zones, clients: 2, mounts: true, older_nodes, older_level, speed, ..plan };
     let mut run = Run::new(if seed % 7 == 4 { plan.with_workers() } else { plan }, None);
     run.form();
     let mounts = [run.start_client(0), run.start_client(1)];
