@@ -108,6 +108,7 @@ impl Level {
     ///   A compressed chunk regains its saving once no preallocated slot refers to it.
     /// - 27 (not released yet):
     ///   Diagnostic queries revoke nothing, and a session can have its revocations delayed.
+    ///   A write can be conditional on the extents that it replaces.
     pub const OWN: Level = Level(27);
 
     /// Returns the level with this number, or [`Level::FIRST`] if the number is lower.

@@ -141,7 +141,9 @@ impl State {
 /// chunk.
 fn make_plausible(op: &mut Op, source: &mut Source) {
     match op {
-        Op::Write { patches, chunks, .. } | Op::Compact { patches, chunks, .. } => {
+        Op::Write { patches, chunks, .. }
+        | Op::WriteIf { patches, chunks, .. }
+        | Op::Compact { patches, chunks, .. } => {
             make_content_plausible(patches, chunks, source.byte())
         }
         Op::CompactFiles(files) => {

@@ -223,8 +223,13 @@ impl Namespace {
                 self.check_owner(*ino, *required_owner)?;
                 self.set_attributes(*ino, set, now).inspect(|_| self.sync_snap_dir(op, now))
             }
-            Op::Write { ino, patches, chunks, kill_privileges } => {
-                let kill_privileges = *kill_privileges;
+            Op::WriteIf { ino, patches, digest: Needs(digest), .. }
+                if self.replaced_digest(*ino, patches)? != *digest =>
+            {
+                Err(Status::Conflict)
+            }
+            Op::Write { ino, patches, chunks, .. } | Op::WriteIf { ino, patches, chunks, .. } => {
+                let kill_privileges = matches!(op, Op::Write { kill_privileges: true, .. });
                 let context =
                     WriteContext { kill_privileges, writeback: None, is_journaled: false, now };
                 let written = self.write(session, *ino, patches, chunks, context);

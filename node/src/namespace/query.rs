@@ -5,10 +5,12 @@ use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::posix::xattr::{ACCESS_ACL, XattrFlags};
 use dfs_proto::status::Status;
-use dfs_proto::types::{Attributes, ByteRange, Cookie, InodeId, Name, ROOT, SNAPSHOTS};
+use dfs_proto::types::{Attributes, ByteRange, ChunkHash, Cookie, InodeId, Name, ROOT, SNAPSHOTS};
 use dfs_proto::wire::file_page::{FilePage, PageBuilder, Row, may_have_row};
+use dfs_proto::wire::internal::conditional_write::{digest, replaced_range};
 use dfs_proto::wire::namespace::{
-    ChunkLocation, DirectoryEntry, Extent, FileLayout, LayoutVersion, Query, QueryReply, Source,
+    ChunkLocation, DirectoryEntry, Extent, FileLayout, LayoutVersion, Patch, Query, QueryReply,
+    Source,
 };
 
 use super::state::Namespace;
@@ -234,6 +236,20 @@ impl Namespace {
         let (layout, truncated) = self.layout(ino, &file, range);
         let Layout { extents, chunks, compactable, .. } = layout;
         Ok(QueryReply::Extents { attributes, version, extents, chunks, truncated, compactable })
+    }
+
+    /// The digest of the extents that the patches of an `Op::WriteIf` would replace.
+    pub(super) fn replaced_digest(
+        &self,
+        ino: InodeId,
+        patches: &[Patch],
+    ) -> Result<ChunkHash, Status> {
+        let range = replaced_range(patches).ok_or(Status::InvalidArgument)?;
+        let file = self.file(ino)?;
+        match self.collect_layout(ino, &file, range) {
+            (layout, false) => Ok(digest(&layout.extents, range)),
+            (_, true) => Err(Status::Conflict),
+        }
     }
 
     /// Returns layouts for as many of the `files` as fit into one reply. Skips files that are

@@ -150,6 +150,7 @@ fn operation_of_change(op: &Op) -> Operation {
         | Op::RemoveXattr { .. }
         | Op::SetQuota(_) => Operation::SetAttributes,
         Op::Write { .. }
+        | Op::WriteIf { .. }
         | Op::Commit(_)
         | Op::Compact { .. }
         | Op::CompactFiles(_)
@@ -199,7 +200,9 @@ pub fn inline_bytes_of_request(request: &Request) -> u64 {
         patches.iter().map(|patch| inline_bytes(&patch.source)).sum()
     };
     match request {
-        Request::Namespace { op: Op::Write { patches, .. }, .. } => inline(patches),
+        Request::Namespace {
+            op: Op::Write { patches, .. } | Op::WriteIf { patches, .. }, ..
+        } => inline(patches),
         Request::Namespace { op: Op::Commit(commits), .. } => {
             commits.iter().map(|commit| inline(&commit.patches)).sum()
         }

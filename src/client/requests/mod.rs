@@ -854,7 +854,13 @@ impl Pending {
     fn writes_data(&self) -> bool {
         matches!(
             self.body,
-            Body::Op(Op::Write { .. } | Op::Compact { .. } | Op::Allocate { .. } | Op::Copy { .. })
+            Body::Op(
+                Op::Write { .. }
+                    | Op::WriteIf { .. }
+                    | Op::Compact { .. }
+                    | Op::Allocate { .. }
+                    | Op::Copy { .. }
+            )
         )
     }
 

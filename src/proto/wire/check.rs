@@ -14,6 +14,7 @@ use crate::wire::activity::{NodeActivity, Operation};
 use crate::wire::batch::{Change, JournalEntry, NewContent, NewName, StoredName};
 use crate::wire::fsck::{Check, Checked, Position};
 use crate::wire::internal::CompressedPart;
+use crate::wire::internal::conditional_write::replaced_range;
 use crate::wire::message::{
     Body, ClusterState, Failure, Grant, Notice, RaftMessage, Recall, Relay, Request, Response,
     StatusReport,
@@ -59,6 +60,10 @@ pub fn op(op: &Op) -> Result<(), Status> {
         }
         Op::SetAttributes { set, .. } => times(set),
         Op::Write { patches, chunks, .. } => content(patches, chunks, limits::WRITE_PATCHES_MAX),
+        Op::WriteIf { patches, chunks, .. } => {
+            content(patches, chunks, limits::WRITE_PATCHES_MAX)?;
+            require(replaced_range(patches).is_some())
+        }
         Op::Compact { patches, chunks, .. } => content(patches, chunks, limits::SLOT_EXTENTS_MAX),
         Op::CompactFiles(Needs(files)) => {
             let patches: usize = files.iter().map(|file| file.patches.len()).sum();

@@ -123,6 +123,7 @@ impl Op {
             | Op::SetXattr { ino, .. }
             | Op::RemoveXattr { ino, .. }
             | Op::Write { ino, .. }
+            | Op::WriteIf { ino, .. }
             | Op::Compact { ino, .. }
             | Op::Allocate { ino, .. }
             | Op::ReturnWrite { ino } => Footprint { changed: Some(*ino), ..empty },

@@ -224,6 +224,15 @@ pub enum Op {
     /// ([`OpReply::Committed`], without attributes).
     #[doc(hidden)]
     CompactFiles(Needs<26, Vec<CompactedFile>>),
+    /// Like `Write`, for adjacent patches within one slot. Fails with `Conflict` unless the extents
+    /// that they replace have this digest.
+    #[doc(hidden)]
+    WriteIf {
+        digest: Needs<27, ChunkHash>,
+        ino: InodeId,
+        patches: Vec<Patch>,
+        chunks: Vec<ChunkClaim>,
+    },
 }
 
 /// One file's part of `Op::CompactFiles`: a compaction of its first slot. Not offered to users.

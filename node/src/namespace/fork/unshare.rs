@@ -69,6 +69,7 @@ impl Namespace {
             Op::OpenSnapshots(ino) => self.unshare(ino.0, purpose, &mut budget),
             Op::SetAttributes { ino, .. }
             | Op::Write { ino, .. }
+            | Op::WriteIf { ino, .. }
             | Op::Allocate { ino, .. }
             | Op::SetXattr { ino, .. }
             | Op::RemoveXattr { ino, .. }

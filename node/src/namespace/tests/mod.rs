@@ -17,6 +17,7 @@ mod arbitrary_commands;
 mod capacity;
 mod chunks;
 mod cluster;
+mod conditional_writes;
 mod copied_quotas;
 mod directories;
 mod files;

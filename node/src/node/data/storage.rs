@@ -748,7 +748,9 @@ impl Storage {
 pub(crate) fn claims_of(command: &Command) -> Vec<&ChunkClaim> {
     let Command::Request { op, .. } = command else { return Vec::new() };
     match op {
-        Op::Write { chunks, .. } | Op::Compact { chunks, .. } => chunks.iter().collect(),
+        Op::Write { chunks, .. } | Op::WriteIf { chunks, .. } | Op::Compact { chunks, .. } => {
+            chunks.iter().collect()
+        }
         Op::Commit(commits) => commits.iter().flat_map(|commit| &commit.chunks).collect(),
         Op::CompactFiles(files) => files.0.iter().flat_map(|file| &file.chunks).collect(),
         Op::Batch(batch) => batch.steps.iter().filter_map(|step| step.change.chunk()).collect(),

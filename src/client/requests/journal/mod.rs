@@ -519,7 +519,7 @@ impl Journal {
     /// The last entry that the operation must not overtake. `write_set` is its write set, if known.
     pub(super) fn last_before_op(&self, op: &Op, write_set: Option<&WriteSet>) -> Option<u64> {
         let footprint = op.footprint();
-        if let Op::Write { ino, .. } | Op::Compact { ino, .. } = op {
+        if let Op::Write { ino, .. } | Op::WriteIf { ino, .. } | Op::Compact { ino, .. } = op {
             return self.last_before_write(*ino);
         }
         // A commit need not wait here. It carries the number of the entry that it depends on, and

@@ -124,6 +124,7 @@ pub fn compute(namespace: &Namespace, op: &Op) -> LockSet {
         }
         Op::SetAttributes { ino, .. }
         | Op::Write { ino, .. }
+        | Op::WriteIf { ino, .. }
         | Op::Allocate { ino, .. }
         | Op::SetQuota(Needs(SetQuota { ino, .. })) => lock_set.change(*ino, Delegation::NAMES),
         Op::Copy { from, to, .. } => {
@@ -293,6 +294,7 @@ pub fn target_directory(op: &Op) -> Option<InodeId> {
 pub fn charged_quotas(namespace: &Namespace, op: &Op) -> BTreeSet<InodeId> {
     let inos = match op {
         Op::Write { ino, .. }
+        | Op::WriteIf { ino, .. }
         | Op::Allocate { ino, .. }
         | Op::SetXattr { ino, .. }
         | Op::Copy { to: ino, .. } => vec![*ino],

@@ -339,7 +339,7 @@ impl Orphans {
 /// A low estimate of the blocks that must be freed before a refused operation fits into its quota.
 fn missing_blocks(namespace: &Namespace, op: &Op, blocks_left: u64) -> u64 {
     let growth = match op {
-        Op::Write { ino, patches, .. } => {
+        Op::Write { ino, patches, .. } | Op::WriteIf { ino, patches, .. } => {
             let size = namespace.attributes(*ino).map_or(0, |file| file.size);
             let allocated = size.max(namespace.counted_blocks(*ino) * 512);
             let beyond_end = |patch: &Patch| {
@@ -382,7 +382,7 @@ pub fn is_any_open(namespace: &Namespace, open_files: &OpenFiles, ino: InodeId) 
 /// delay every `ENOSPC` until the deadline.
 pub fn expects_space(namespace: &Namespace, open_files: &OpenFiles, command: &Command) -> bool {
     let needed: usize = match command {
-        Command::Request { op: Op::Write { chunks, .. }, .. } => {
+        Command::Request { op: Op::Write { chunks, .. } | Op::WriteIf { chunks, .. }, .. } => {
             chunks.iter().map(|chunk| chunk.length as usize).sum()
         }
         _ => 0,

@@ -30,7 +30,7 @@ impl RemovedTrees {
     /// `NotFound`.
     pub fn admit(&mut self, namespace: &Namespace, op: &Op) -> Result<(), Status> {
         let (ino, bytes) = match op {
-            Op::Write { ino, patches, .. } => {
+            Op::Write { ino, patches, .. } | Op::WriteIf { ino, patches, .. } => {
                 let lengths = patches.iter().map(|patch| patch.length.max(PAGE_BYTES));
                 (*ino, lengths.fold(0, u64::saturating_add))
             }

@@ -71,7 +71,9 @@ impl WasteLimits {
         let length = |chunks: &[ChunkClaim]| chunks.iter().map(|new| u64::from(new.length)).sum();
         let mut count = |ino, bytes| self.count_written(namespace, ino, bytes);
         match op {
-            Op::Write { ino, chunks, .. } => count(*ino, length(chunks)),
+            Op::Write { ino, chunks, .. } | Op::WriteIf { ino, chunks, .. } => {
+                count(*ino, length(chunks))
+            }
             Op::Commit(commits) => {
                 commits.iter().for_each(|commit| count(commit.ino, length(&commit.chunks)))
             }
@@ -174,7 +176,7 @@ impl WasteLimits {
     pub fn check(&self, namespace: &Namespace, op: &Op) -> Result<(), Status> {
         let restriction = match op {
             _ if self.restrictions.is_empty() => None,
-            Op::Write { ino, .. } | Op::Copy { to: ino, .. } => {
+            Op::Write { ino, .. } | Op::WriteIf { ino, .. } | Op::Copy { to: ino, .. } => {
                 self.restriction_on(namespace, *ino)
             }
             // These could bring in more waste, or move it out of the way of the next scan.
@@ -186,9 +188,10 @@ impl WasteLimits {
         };
         match (restriction, op) {
             (Some(Restriction::Refuse), _) => Err(Status::QuotaExceeded),
-            (Some(Restriction::CompactFirst), Op::Write { ino, patches, .. })
-                if patches.iter().any(|patch| namespace.overwrites_wasteful_slot(*ino, patch)) =>
-            {
+            (
+                Some(Restriction::CompactFirst),
+                Op::Write { ino, patches, .. } | Op::WriteIf { ino, patches, .. },
+            ) if patches.iter().any(|patch| namespace.overwrites_wasteful_slot(*ino, patch)) => {
                 Err(Status::Busy)
             }
             (Some(Restriction::CompactFirst), Op::Copy { length, .. })

@@ -1,0 +1,56 @@
+//! `Op::WriteIf`.
+
+use dfs_proto::level::Needs;
+use dfs_proto::limits::SLOT_BYTES;
+use dfs_proto::types::ByteRange;
+use dfs_proto::wire::check;
+use dfs_proto::wire::internal::conditional_write::digest;
+use dfs_proto::wire::namespace::{Query, QueryReply};
+
+use super::*;
+
+/// Reads the whole layout, and builds a write of 100 bytes that depends on it.
+fn write_if(world: &World, ino: InodeId, offset: u64) -> Op {
+    let range = ByteRange { offset: 0, length: SLOT_BYTES };
+    let found = world.namespace.query(&Query::Extents { ino, range, known_version: None });
+    let Ok(QueryReply::Extents { extents, .. }) = found else { panic!("{found:?}") };
+    let digest = Needs(digest(&extents, ByteRange { offset, length: 100 }));
+    let patches = vec![inline_patch(WriteAt::Offset(offset), &[9; 100])];
+    Op::WriteIf { digest, ino, patches, chunks: Vec::new() }
+}
+
+#[test]
+fn only_changes_in_the_range_conflict() {
+    // The file has a chunk, a hole and inline data, of 1,000 bytes each.
+    for start in [100, 950, 1100, 1950, 2100] {
+        for changed in [start - 1, start, start + 99, start + 100] {
+            for truncates in [false, true] {
+                let mut world = World::new();
+                let ino = world.file("a");
+                world.write_chunk(ino, 0, claim(1, 1, &[1, 2])).unwrap();
+                world.write(ino, WriteAt::Offset(2000), &[1; 1000]).unwrap();
+                let op = write_if(&world, ino, start);
+                let before = match truncates {
+                    true => world.truncate(ino, changed).unwrap(),
+                    false => world.write(ino, WriteAt::Offset(changed), &[2]).unwrap(),
+                };
+                let conflicts = changed < start + 100 && (truncates || changed >= start);
+                let expected = conflicts.then_some(Status::Conflict);
+                assert_eq!(world.op(op).err(), expected, "{start} {changed} {truncates}");
+                assert_eq!(world.repeat().err(), expected, "a duplicate has the same result");
+                assert_eq!(world.attributes(ino) == before, conflicts);
+                world.namespace.check_invariants();
+            }
+        }
+    }
+}
+
+#[test]
+fn range_must_lie_within_a_slot() {
+    let mut world = World::new();
+    let ino = world.file("a");
+    for (end, is_valid) in [(SLOT_BYTES - 1, true), (SLOT_BYTES, true), (SLOT_BYTES + 1, false)] {
+        let op = write_if(&world, ino, end - 100);
+        assert_eq!(check::op(&op).is_ok(), is_valid);
+    }
+}
