@@ -126,7 +126,8 @@ impl translate::Translator {
         sync: bool,
         parts: Vec<(u64, Bytes)>,
     ) {
-        let writeback = translate::Writeback { ino, offset, length, sync, parts: parts.into() };
+        let parts = parts.into_iter().map(crate::fs::mmap::diff::Diff::plain).collect();
+        let writeback = translate::Writeback { ino, offset, length, sync, parts };
         self.write_back(Token(token), handle, writeback)
     }
 }

@@ -28,6 +28,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use bytes::Bytes;
 use dfs_proto::cluster::map::ClusterMap;
 use dfs_proto::level::Needs;
 use dfs_proto::limits;
@@ -756,6 +757,17 @@ impl Core {
 /// Like [`Core::submit`], which must follow at once. Small writes then share a request.
 pub fn submit_with_next(core: &mut Core, now: Time, token: u64, call: Call) {
     core.start(now, token, call);
+}
+
+/// Submits a write within one slot that changes only the bytes in which it differs from `twin`.
+/// See `calls/merges.rs` for its errors.
+pub fn submit_merge(core: &mut Core, now: Time, token: u64, call: Call, twin: Bytes) {
+    if core.cluster.io.is_terminated() {
+        return core.submit(now, token, call);
+    }
+    core.set_time(now);
+    core.calls.submit_merge(&mut core.cluster, Token(token), call, twin);
+    core.pump();
 }
 
 /// Whether the session's lease is valid. If not, delegations may have ended without a recall.

@@ -595,8 +595,7 @@ impl Fs {
         let retry = self.mapped_space.preallocated.on_done(id, lacked_space);
         let Some(call @ Call::Write { ino, .. }) = retry else { return false };
         request_write_delegation(&mut self.core, now, ino);
-        self.pass_on_space(now, id, &call);
-        self.call(now, CallOwner::Translator { id }, call);
+        self.call_for_translator(now, id, call);
         true
     }
 
@@ -644,9 +643,10 @@ impl Fs {
         if let Request::Write { ino, handle, offset, bytes, kind: WriteKind::Mapped, sync } =
             &request
         {
-            let parts = self.shadow_pages.changed(*ino, *offset, bytes);
-            let parts = self.mapped_space.divide(*ino, parts);
-            let whole = matches!(&parts[..], [(_, part)] if part.len() == bytes.len());
+            let level = self.core.map().map(|map| map.level.0).unwrap_or_default();
+            let parts = self.shadow_pages.diffs(*ino, *offset, bytes, level);
+            let parts = self.mapped_space.divide_diffs(*ino, parts);
+            let whole = matches!(&parts[..], [part] if part.twin.is_none() && part.bytes.len() == bytes.len());
             if !whole {
                 self.count_safeguard("mapped_pages");
                 let length = bytes.len() as u32;

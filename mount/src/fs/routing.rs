@@ -1,6 +1,6 @@
 //! Routes outputs between the translator, the kernel cache and the client.
 
-use dfs_client::internal::{submit_with_next, surviving_data};
+use dfs_client::internal::{submit_merge, submit_with_next, surviving_data};
 use dfs_client::{Call, Event, Invalidation, Output};
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
@@ -23,6 +23,18 @@ impl Fs {
         self.core.submit(now, owner.token(), call);
     }
 
+    pub(super) fn call_for_translator(&mut self, now: Time, id: u64, call: Call) {
+        self.pass_on_space(now, id, &call);
+        let token = CallOwner::Translator { id }.token();
+        match self.translator.twin(id) {
+            Some(twin) => submit_merge(&mut self.core, now, token, call, twin),
+            None if self.translator.is_write_next() => {
+                submit_with_next(&mut self.core, now, token, call)
+            }
+            None => self.core.submit(now, token, call),
+        }
+    }
+
     /// Routes outputs until all parts are idle.
     pub(super) fn drain(&mut self, now: Time) {
         loop {
@@ -30,14 +42,6 @@ impl Fs {
                 self.on_effect(now, effect);
             }
             let mut has_work = false;
-            let core = &self.core;
-            if let Some(ino) =
-                self.shadow_pages.take_obsolete(|ino| core.has_exclusive_write(now, ino))
-            {
-                let id = self.barriers.next_id();
-                self.kernel_cache.write_back(now, id, ino, self.config.op_timeout);
-                has_work = true;
-            }
             while let Some((ino, page)) = self.shadow_pages.take_zeroed() {
                 self.kernel_cache.mark_stale(now, ino, page);
             }
@@ -75,12 +79,7 @@ impl Fs {
                 if is_retryable(&call) {
                     self.retryable_calls.insert(id, call.clone());
                 }
-                self.pass_on_space(now, id, &call);
-                let owner = CallOwner::Translator { id };
-                match self.translator.is_write_next() {
-                    true => submit_with_next(&mut self.core, now, owner.token(), call),
-                    false => self.call(now, owner, call),
-                }
+                self.call_for_translator(now, id, call);
             }
             Effect::Written { token, offset, attributes } => {
                 with_leases(&self.core, now, |leases| {
@@ -127,8 +126,7 @@ impl Fs {
             CacheOutput::RecallDone { id } => {
                 match self.barriers.take(id) {
                     Some(blocked) => self.resume(now, blocked),
-                    // Nothing waits for this writeback: either `take_obsolete` triggered it, or its
-                    // barrier timed out or ended with the session.
+                    // Nothing waits for this writeback: its barrier timed out, or the session ended.
                     None if Barriers::is_barrier(id) => {}
                     None => {
                         tracing::debug!(recall = id, "the recall is complete");

@@ -13,11 +13,13 @@ use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{ByteRange, Delegation, FileKind, InodeId, UploadId};
+use dfs_proto::wire::internal::conditional_write::WRITE_IF_SINCE;
 use dfs_proto::wire::message::{Request, Response};
 use dfs_proto::wire::namespace::{Op, OpReply, Query, QueryReply, WriteAt};
 
 use super::compaction::{CompactionPlanner, small_chunk_max};
 use super::extents::ExtentMap;
+use super::merges::Merges;
 use super::patches::{Piece, plan, plan_compaction, plan_segments, plan_small};
 use super::range::RangeStep;
 use super::read::{Read, ReadStep};
@@ -64,6 +66,7 @@ pub(crate) struct DataPath {
     pub(super) read_ahead: ReadAhead,
     pub(super) table: CallTable,
     pub(super) held: HeldCommits,
+    pub(super) merges: Merges,
     /// The just-uploaded data of a file that is about to be renamed or linked. Set only while the
     /// rename or link call is being resumed.
     pub(super) staged: Option<StagedChunk>,
@@ -169,6 +172,19 @@ impl DataPath {
             }
         }
         prefetch_on_read(cluster, ino, range);
+        self.begin_read(cluster, Caller::application(id, token), ino, range, dirty)
+    }
+
+    /// Reads committed data, and overlays `dirty`.
+    pub(super) fn begin_read(
+        &mut self,
+        cluster: &mut Cluster,
+        caller: Caller,
+        ino: InodeId,
+        range: ByteRange,
+        dirty: DirtySnapshot,
+    ) -> Finished {
+        let (id, now) = (caller.id, cluster.now());
         if cluster.layouts.take_compactable(ino) {
             self.planner.on_hint(&mut cluster.io, ino, &[0]);
         }
@@ -188,7 +204,7 @@ impl DataPath {
                 cluster.on_layout_hit(ino);
                 read.map.fill_from(layout.as_deref(), attributes);
                 let step = read.fetch(cluster, &mut self.chunks, &mut self.read_ahead, id);
-                self.register_call(cluster, Caller::application(id, token), Work::Read(read));
+                self.register_call(cluster, caller, Work::Read(read));
                 return self.on_read_step(cluster, id, step);
             }
         }
@@ -200,7 +216,7 @@ impl DataPath {
         }
         let is_cold = cached_layout.is_none();
         read.query_extents(cluster, id, cached_layout);
-        self.register_call(cluster, Caller::application(id, token), Work::Read(read));
+        self.register_call(cluster, caller, Work::Read(read));
         if is_cold {
             prefetch_on_miss(cluster, ino);
         }
@@ -338,12 +354,16 @@ impl DataPath {
     pub(super) fn write_through(&mut self, cluster: &mut Cluster, new: Submitted) -> Finished {
         let Submitted { id, token, call } = new;
         let Call::Write { ino, at, bytes, kill_privileges } = call else { return None };
+        let bytes = self.merges.merged(id, &bytes, &DirtySnapshot::default()).unwrap_or(bytes);
         let length = bytes.len();
         let beyond = matches!(at, WriteAt::Offset(offset)
             if offset.saturating_add(length as u64) > limits::FILE_BYTES_MAX);
         let refusal = match length {
             _ if beyond => Some(Status::FileTooLarge),
             0 => Some(Status::InvalidArgument),
+            _ if self.merges.contains(id) && cluster.level() < WRITE_IF_SINCE => {
+                Some(Status::Conflict)
+            }
             _ if self.table.write_bytes + length > limits::CLIENT_WRITE_BYTES_MAX => {
                 Some(Status::Busy)
             }
@@ -454,7 +474,9 @@ impl DataPath {
     ) -> Finished {
         let mut write = Write::new(ino, purpose);
         write.bytes_counted = bytes_counted;
-        write.join_group(&pieces);
+        if !self.merges.contains(caller.id) {
+            write.join_group(&pieces);
+        }
         let pieces = write.hashing.push(&mut cluster.io.jobs, caller.id, pieces);
         let changed = match purpose {
             WritePurpose::WriteThrough { .. } => Changed::Inode(ino),
@@ -599,7 +621,7 @@ impl DataPath {
                 .delegations
                 .update_write_state(ino, |state| state.is_return_in_commit = true);
         }
-        Some(op)
+        Some(self.merges.guard(id, op))
     }
 
     /// Injected bug: sends the commit and continues as if it had been acknowledged.
@@ -684,6 +706,11 @@ impl DataPath {
         let now = cluster.now();
         let replied = match result {
             Ok(replied) => replied,
+            Err(Status::Conflict) if self.merges.contains(id) => {
+                // A compaction changes the extents without outdating the cached layout.
+                cluster.on_stale_layout(ino);
+                return Some((id, Err(Status::Conflict)));
+            }
             Err(status) => {
                 let planner = &mut self.planner;
                 let session = &mut cluster.requests.session;

@@ -15,6 +15,7 @@ mod held_commits;
 mod journal_flush;
 mod journaled_data;
 mod local;
+mod merges;
 mod overwrites;
 pub(crate) mod patches;
 pub(crate) mod prefetch;
@@ -29,20 +30,22 @@ pub(crate) mod whole_chunks;
 pub(crate) mod write;
 mod write_groups;
 
+use bytes::Bytes;
 use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::peers::Peer;
 use dfs_proto::posix::locks::LockMode;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
-use dfs_proto::types::{Address, Epoch, FileKind, InodeId, NodeId};
+use dfs_proto::types::{Address, ByteRange, Epoch, FileKind, InodeId, NodeId};
 use dfs_proto::wire::message::{Request, Response, StatusReport};
-use dfs_proto::wire::namespace::{NewKind, Op, OpReply, Query, QueryReply, SetLock};
+use dfs_proto::wire::namespace::{NewKind, Op, OpReply, Query, QueryReply, SetLock, WriteAt};
 
 use self::compaction::CompactionPlanner;
 use self::data_path::{DataPath, Finished};
 use self::extents::ExtentMap;
 use self::local::{WaitReason, directories_to_return};
+use self::merges::MergeStep;
 use self::overwrites::Attempt;
 use self::range::RangeWork;
 use self::table::{CallTable, Changed, Resume, Submitted, Work, reply_of};
@@ -58,7 +61,7 @@ use crate::jobs::JobOutcome;
 use crate::locks::{LocalOutcome, LockEvent, Locks};
 use crate::metadata::open_inodes::ReportedToLeader;
 use crate::requests::{RequestPurpose, Target};
-use crate::writeback::dirty::CommitScope;
+use crate::writeback::dirty::{CommitScope, DirtySnapshot};
 use crate::writeback::{Admission, JOURNAL, ReserveOutcome, WaitPurpose, Writeback};
 
 /// All calls of one client.
@@ -79,6 +82,7 @@ impl Calls {
             table: CallTable::default(),
             read_ahead: Default::default(),
             held: Default::default(),
+            merges: Default::default(),
             staged: None,
             restoring: Default::default(),
             session_end: None,
@@ -120,6 +124,23 @@ impl Calls {
             }
         }
         cluster.complete_call(token, Ok(Reply::Query(QueryReply::Done)));
+    }
+
+    /// Like [`Self::submit`], for a write that is a [merge](merges).
+    pub(crate) fn submit_merge(
+        &mut self,
+        cluster: &mut Cluster,
+        token: Token,
+        call: Call,
+        twin: Bytes,
+    ) {
+        if self.is_full_for(&call) {
+            return cluster.complete_call(token, Err(Status::Busy));
+        }
+        self.data.last_call = cluster.now();
+        let id = cluster.io.next_id();
+        self.data.merges.add(id, twin);
+        self.begin_write(cluster, Submitted { id, token, call });
     }
 
     /// Whether too many calls are in progress to start this one.
@@ -488,6 +509,7 @@ impl Calls {
                 let finished = self.data.on_range_step(cluster, id, step);
                 self.finish_if_done(cluster, finished);
             }
+            Work::Deferred(..) if self.data.merges.is_paused(id) => self.resume(cluster, id),
             Work::Deferred(..) | Work::Flush if cluster.now() < deadline => {
                 cluster.io.arm(deadline, Timer::Call(id))
             }
@@ -544,6 +566,11 @@ impl Calls {
         let mut compaction = None;
         let mut filled = None;
         match running.work {
+            Work::Read(read) if self.data.merges.awaits(id) => {
+                if let Some((merge, status)) = self.data.merges.on_read(id, read.map, &result) {
+                    self.finish(cluster, merge, Err(status));
+                }
+            }
             // This internal read fetched a file's existing data, to fill the gaps between short
             // dirty ranges before writeback.
             Work::Read(read) if running.token.is_none() => {
@@ -613,6 +640,7 @@ impl Calls {
 
     /// Cleans up after a call, and resumes the calls that were waiting for it.
     fn on_finished(&mut self, cluster: &mut Cluster, id: CallId) {
+        self.data.merges.remove(id);
         self.data.writeback.waited_for_all.remove(&id);
         cluster.policy.speculation.calls.remove(&id);
         for waiting in self.data.table.on_finished(id) {
@@ -637,6 +665,39 @@ impl Calls {
         let Call::Write { ino, at, ref mut bytes, kill_privileges } = new.call else { return };
         let id = new.id;
         let length = bytes.len();
+        let mut merged = None;
+        if let WriteAt::Offset(offset) = at
+            && self.data.merges.contains(id)
+        {
+            let range = ByteRange { offset, length: length as u64 };
+            let is_changing = self.data.table.is_changing(ino);
+            match self.data.merges.next_step(cluster, id, ino, is_changing) {
+                MergeStep::Buffer => {
+                    let dirty = self.data.writeback.dirty.snapshot(ino, range);
+                    merged = self.data.merges.merged(id, bytes, &dirty);
+                }
+                MergeStep::WriteThrough => return self.begin_write_through(cluster, new, ino),
+                MergeStep::Fail(status) => {
+                    self.data.merges.remove(id);
+                    return cluster.complete_call(new.token, Err(status));
+                }
+                MergeStep::Pause(attempt) => {
+                    self.postpone(cluster, new);
+                    self.data.writeback.keep_space(id, at, length);
+                    let due = cluster.now() + cluster.io.backoff(attempt);
+                    return cluster.io.arm(due, Timer::Call(id));
+                }
+                MergeStep::Read(read) => {
+                    self.postpone(cluster, new);
+                    self.data.writeback.keep_space(id, at, length);
+                    self.data.table.await_calls(id, [read].into());
+                    let (caller, dirty) = (Caller::internal(read), DirtySnapshot::default());
+                    let finished = self.data.begin_read(cluster, caller, ino, range, dirty);
+                    return self.finish_if_done(cluster, finished);
+                }
+            }
+        }
+        let bytes = merged.as_mut().unwrap_or(bytes);
         match self.data.writeback.admit(cluster, ino, at, bytes, kill_privileges) {
             Admission::Buffered(replied) => {
                 if self.data.writeback.has_whole_slots(ino)

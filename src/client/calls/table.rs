@@ -259,6 +259,17 @@ impl CallTable {
         self.running.select(|_, running| is_changing(running)).map(|(id, _)| *id).collect()
     }
 
+    /// Whether a call that changes this inode has begun, and not finished.
+    pub(super) fn is_changing(&self, ino: InodeId) -> bool {
+        self.running.values().any(|running| {
+            running.changed == Changed::Inode(ino)
+                && !matches!(
+                    running.work,
+                    Work::Deferred(_, Resume::Begin | Resume::WithAttributes)
+                )
+        })
+    }
+
     /// Blocks a call until all of `calls` have finished.
     pub(crate) fn await_calls(&mut self, id: CallId, calls: BTreeSet<CallId>) {
         if !calls.is_empty() {

@@ -68,6 +68,11 @@ impl AcquisitionBackoff {
         history.not_before = now + delay;
     }
 
+    /// Allows the next request at once.
+    pub(crate) fn forget(&mut self, ino: InodeId) {
+        self.0.remove(&ino);
+    }
+
     /// Applies the maximum delay to a directory that could not be listed.
     pub(crate) fn on_listing_failed(&mut self, now: Time, directory: InodeId) {
         let history = self.history(now, directory);

@@ -10,6 +10,7 @@
 
 pub(super) mod barriers;
 pub(super) mod block_counts;
+pub(crate) mod diff;
 mod lock_edges;
 mod page_bitmap;
 mod preallocated;

@@ -28,6 +28,7 @@ use dfs_proto::time::Time;
 use dfs_proto::types::{ByteRange, InodeId};
 
 use crate::fs::mmap::barriers::parts_around;
+use crate::fs::mmap::diff::Diff;
 use crate::fs::mmap::page_bitmap::{GROUP_PAGES, Pages, contains, set};
 use crate::fs::mmap::preallocated::Preallocated;
 use crate::fs::request_state::{RequestState, RequestStates};
@@ -181,20 +182,26 @@ impl MappedSpace {
     /// Splits writeback ranges into reserved, preallocated and other parts, the others last. A
     /// mixed write could fail for lack of space despite the reservation.
     pub fn divide(&self, ino: InodeId, parts: Vec<(u64, Bytes)>) -> Vec<(u64, Bytes)> {
+        let diffs = self.divide_diffs(ino, parts.into_iter().map(Diff::plain).collect());
+        diffs.into_iter().map(|diff| (diff.offset, diff.bytes)).collect()
+    }
+
+    pub(crate) fn divide_diffs(&self, ino: InodeId, parts: Vec<Diff>) -> Vec<Diff> {
         if !self.has_pages(ino) && !self.preallocated.has_pages(ino) {
             return parts;
         }
         let space_of = |page| [self.is_reserved(ino, page), self.preallocated.contains(ino, page)];
         let mut reserved = Vec::new();
         let mut others = Vec::new();
-        for (mut offset, mut bytes) in parts {
-            while !bytes.is_empty() {
+        for mut rest in parts {
+            while !rest.bytes.is_empty() {
+                let Diff { offset, ref bytes, .. } = rest;
                 let (first, end) = touched(offset, offset + bytes.len() as u64);
                 let space = space_of(first);
                 let next = (first..end).find(|page| space_of(*page) != space);
                 let length = next.map_or(bytes.len(), |page| (page * PAGE_BYTES - offset) as usize);
-                let part = (offset, bytes.split_to(length));
-                offset += length as u64;
+                let part = rest.slice(0..length);
+                rest = rest.slice(length..bytes.len());
                 if space.contains(&true) { reserved.push(part) } else { others.push(part) }
             }
         }

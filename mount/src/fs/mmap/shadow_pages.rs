@@ -17,10 +17,9 @@
 //! be dropped before a lock is granted or a direct write begins; see
 //! [`ShadowPages::has_unshadowed`].
 //!
-//! Diffing can be expensive. Storing floats such as 1.0 changes only some bytes of each number,
-//! which turns one page into hundreds of small writes. Once neither case above applies, the mount
-//! therefore invalidates the file's pages and does not shadow them when the kernel rereads them;
-//! see [`ShadowPages::take_obsolete`].
+//! Storing small integers changes only some bytes of each, which leaves hundreds of runs per page.
+//! Such pages go to the client together with their shadow copies, and it merges the changes into
+//! the file in one write; see `ShadowPages::diffs`.
 //!
 //! # Bytes beyond the kernel's size
 //!
@@ -35,9 +34,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use bytes::Bytes;
+use dfs_proto::level::Level;
+use dfs_proto::limits::{SLOT_BYTES, WRITE_PATCHES_MAX};
 use dfs_proto::types::InodeId;
+use dfs_proto::wire::internal::conditional_write::WRITE_IF_SINCE;
 use dfs_proto::wire::namespace::{AllocateMode, SetAttributes};
 
+use super::diff::Diff;
 use super::lock_edges::LockEdges;
 use crate::fs::request_state::PageChange;
 use crate::fs::requests::{Handle, OpenMode, Reply, Request, WriteKind};
@@ -45,9 +48,11 @@ use crate::fs::requests::{Handle, OpenMode, Reply, Request, WriteKind};
 const PAGE_BYTES: usize = 4096;
 /// Maximum number of shadow pages (32 MiB), besides those at the edges of locks.
 const SHADOW_PAGES_MAX: usize = (32 << 20) / PAGE_BYTES;
-/// Two changed ranges are merged if fewer than this many unchanged bytes separate them. Such short
-/// gaps are common, because new bytes often match old ones by chance, and each range costs a write.
-/// Gaps at the edge of a lock, or in a file with a direct writer, are never merged.
+/// Up to this many runs in adjacent pages are written one by one, which needs no read.
+const PLAIN_RUNS_MAX: usize = 4;
+/// [`ShadowPages::changed`] joins two runs if fewer than this many unchanged bytes separate them,
+/// because new bytes often match old ones by chance. It never does so at the edge of a lock, or in
+/// a file with a direct writer.
 const WORD_BYTES: usize = 4;
 
 /// A page as the kernel last read or wrote it. Bytes beyond the end of `bytes` are zeros.
@@ -61,6 +66,18 @@ struct ShadowPage {
 }
 
 impl ShadowPage {
+    /// The bytes from `start` on, to compare with `new`. Zeroed padding does not count as a change.
+    fn twin(&self, start: usize, new: &[u8]) -> Vec<u8> {
+        let mut twin = self.bytes.get(start..).unwrap_or_default().to_vec();
+        twin.resize(new.len(), 0);
+        for (at, is_beyond) in self.beyond_size.iter().skip(start).take(new.len()).enumerate() {
+            if *is_beyond && new[at] == 0 {
+                twin[at] = 0;
+            }
+        }
+        twin
+    }
+
     /// Whether the kernel may have replaced data with zeros.
     fn may_be_zeroed(&self) -> bool {
         self.bytes.iter().zip(&self.beyond_size).any(|(byte, is_beyond)| *is_beyond && *byte != 0)
@@ -342,6 +359,58 @@ impl ShadowPages {
         }
     }
 
+    /// Turns written-back data into the writes for a cluster at this level.
+    pub(crate) fn diffs(
+        &self,
+        ino: InodeId,
+        offset: u64,
+        bytes: &Bytes,
+        level: Level,
+    ) -> Vec<Diff> {
+        let mut diffs = Vec::new();
+        for diff in self.changed_pages(ino, offset, bytes) {
+            if diff.twin.is_none() {
+                diffs.push(diff);
+            } else if !diff.has_more_runs_than(PLAIN_RUNS_MAX) {
+                diffs.extend(diff.runs());
+            } else if level < WRITE_IF_SINCE
+                // A merge would need the write delegation, which is not worth it for one commit.
+                && let runs = self.changed(ino, diff.offset, &diff.bytes)
+                && runs.len() <= WRITE_PATCHES_MAX
+            {
+                diffs.extend(runs.into_iter().map(Diff::plain));
+            } else {
+                diffs.push(diff);
+            }
+        }
+        diffs
+    }
+
+    /// The ranges of adjacent changed pages. Each has no shadow copies, or lies within one slot.
+    fn changed_pages(&self, ino: InodeId, offset: u64, bytes: &Bytes) -> Vec<Diff> {
+        let mut ranges: Vec<(Range<usize>, Option<Vec<u8>>)> = Vec::new();
+        for (key, start, part) in split_into_pages(ino, offset, bytes) {
+            let new = &bytes[part.clone()];
+            let twin = self.shadows.get(&key).map(|shadow| shadow.twin(start, new));
+            let begins_slot = (offset + part.start as u64).is_multiple_of(SLOT_BYTES);
+            match (ranges.last_mut().filter(|(last, _)| last.end == part.start), twin) {
+                (_, Some(twin)) if twin == new => {}
+                (Some((last, None)), None) => last.end = part.end,
+                (Some((last, Some(twins))), Some(twin)) if !begins_slot => {
+                    last.end = part.end;
+                    twins.extend(twin);
+                }
+                (_, twin) => ranges.push((part, twin)),
+            }
+        }
+        let whole = Diff::plain((offset, bytes.clone()));
+        let diff = |(range, twin): (_, Option<Vec<u8>>)| Diff {
+            twin: twin.map(Bytes::from),
+            ..whole.slice(range)
+        };
+        ranges.into_iter().map(diff).collect()
+    }
+
     /// Diffs written-back data against the shadow pages, and returns the modified ranges with their
     /// file offsets. Pages without a shadow copy are returned in full.
     pub fn changed(&self, ino: InodeId, offset: u64, bytes: &Bytes) -> Vec<(u64, Bytes)> {
@@ -357,24 +426,9 @@ impl ShadowPages {
             Some(last) if may_merge(last.end..part.start) => last.end = part.end,
             _ => parts.push(part),
         };
-        for (key, offset_in_page, part) in split_into_pages(ino, offset, bytes) {
-            let Some(shadow) = self.shadows.get(&key) else {
-                push(part);
-                continue;
-            };
-            let old = shadow.bytes.get(offset_in_page..).unwrap_or_default();
-            let new = &bytes[part.clone()];
-            if old.get(..new.len()) == Some(new) {
-                continue;
-            }
-            let old = old.iter().chain(std::iter::repeat(&0));
-            for ((index, old), in_page) in part.zip(old).zip(offset_in_page..) {
-                let is_padding =
-                    bytes[index] == 0 && shadow.beyond_size.get(in_page) == Some(&true);
-                if bytes[index] != *old && !is_padding {
-                    push(index..index + 1);
-                }
-            }
+        for run in self.changed_pages(ino, offset, bytes).iter().flat_map(Diff::runs) {
+            let start = (run.offset - offset) as usize;
+            push(start..start + run.bytes.len());
         }
         parts.into_iter().map(|part| (offset + part.start as u64, bytes.slice(part))).collect()
     }

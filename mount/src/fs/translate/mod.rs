@@ -183,7 +183,9 @@ impl Translator {
                 self.on_written(token, length, sync, appends_to, result)
             }
             Continuation::ClearSetgid { then } => _ = calls.call(then.0, then.1),
-            Continuation::WritePart { token } => self.parts.on_part(calls, token, result),
+            Continuation::WritePart { token } => {
+                self.parts.on_part(calls, token, CallId(id), result)
+            }
             Continuation::SyncWrite { token, length } => {
                 calls.reply(token, result.map_or_else(Reply::Error, |_| Reply::Written(length)))
             }
@@ -396,6 +398,11 @@ impl Translator {
 
     pub fn poll_effect(&mut self) -> Option<Effect> {
         self.calls.poll_effect()
+    }
+
+    /// The twin of a write call that is a merge.
+    pub(crate) fn twin(&self, id: u64) -> Option<bytes::Bytes> {
+        self.parts.twin(CallId(id))
     }
 
     /// Whether the next effect is a write call.

@@ -1,15 +1,21 @@
-//! Executes a writeback of mapped pages as one write per modified range, and sends the kernel a
-//! single reply when all have completed.
+//! Executes a writeback of mapped pages as one write per [`Diff`], and sends the kernel a single
+//! reply when all have completed.
+//!
+//! A diff with a twin is a merge, which conflicts with concurrent changes to its range. It is then
+//! halved, which isolates the contended pages. Such a page is retried until that has cost as many
+//! requests as writing its runs, which cannot conflict.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use dfs_client::Call;
+use dfs_proto::limits::WRITE_PATCHES_MAX;
 use dfs_proto::status::Status;
 use dfs_proto::types::InodeId;
 use dfs_proto::wire::namespace::{OpReply, WriteAt};
 
-use super::calls::{Calls, Continuation, Effect};
+use super::calls::{CallId, Calls, Continuation, Effect};
+use crate::fs::mmap::diff::Diff;
 use crate::fs::requests::{Reply, Token};
 
 /// Maximum number of concurrent writes per writeback.
@@ -23,15 +29,53 @@ pub(crate) struct Writeback {
     pub length: u32,
     /// Commit the data before replying.
     pub sync: bool,
-    /// The ranges that are not submitted yet, each with its file offset.
-    pub parts: VecDeque<(u64, Bytes)>,
+    /// The ranges that are not submitted yet.
+    pub parts: VecDeque<Diff>,
 }
 
 #[derive(Debug)]
 struct Progress {
     writeback: Writeback,
-    in_flight: usize,
+    in_flight: BTreeMap<CallId, Diff>,
+    /// Number of conflicts of single pages, by offset.
+    conflicts: BTreeMap<u64, usize>,
     failed: Option<Status>,
+}
+
+impl Progress {
+    /// Queues the writes that replace a failed one, or fails the writeback.
+    fn on_failed(&mut self, diff: Diff, status: Status) {
+        let (ino, parts) = (self.writeback.ino, &mut self.writeback.parts);
+        let (offset, length) = (diff.offset, diff.bytes.len());
+        tracing::debug!(%ino, offset, length, %status, "a write of mapped pages was refused");
+        let may_retry = diff.twin.is_some() && self.failed.is_none();
+        match (status, diff.halves()) {
+            (Status::Conflict, Some(halves)) if may_retry => parts.extend(halves),
+            (Status::Conflict, None) if may_retry => {
+                let conflicts = self.conflicts.entry(offset).or_default();
+                *conflicts += 1;
+                match diff.has_more_runs_than(*conflicts * WRITE_PATCHES_MAX) {
+                    true => parts.push_back(diff),
+                    false => parts.extend(diff.runs()),
+                }
+            }
+            // Page by page, because a list of all runs could take 40 times the memory of the data.
+            (Status::NotSupported, Some(halves)) if may_retry => {
+                halves.into_iter().for_each(|half| parts.push_front(half))
+            }
+            (Status::NotSupported, None) if may_retry => {
+                diff.runs().for_each(|run| parts.push_front(run))
+            }
+            // A few bytes may fit where their pages do not.
+            (Status::NoSpace, _) if may_retry && !diff.has_more_runs_than(WRITE_PATCHES_MAX) => {
+                parts.extend(diff.runs())
+            }
+            _ => {
+                self.failed.get_or_insert(status);
+                parts.clear();
+            }
+        }
+    }
 }
 
 /// The writebacks in progress, by token.
@@ -40,8 +84,14 @@ pub(super) struct PartialWrites(BTreeMap<Token, Progress>);
 
 impl PartialWrites {
     pub fn begin(&mut self, calls: &mut Calls, token: Token, writeback: Writeback) {
-        self.0.insert(token, Progress { writeback, in_flight: 0, failed: None });
+        let (in_flight, conflicts) = Default::default();
+        self.0.insert(token, Progress { writeback, in_flight, conflicts, failed: None });
         self.advance(calls, token);
+    }
+
+    /// The twin of a call that is a merge.
+    pub fn twin(&self, id: CallId) -> Option<Bytes> {
+        self.0.values().find_map(|progress| progress.in_flight.get(&id))?.twin.clone()
     }
 
     /// Handles the result of writing one range.
@@ -49,36 +99,33 @@ impl PartialWrites {
         &mut self,
         calls: &mut Calls,
         token: Token,
+        id: CallId,
         result: Result<dfs_client::Reply, Status>,
     ) {
         let Some(progress) = self.0.get_mut(&token) else { return };
-        progress.in_flight -= 1;
+        let Some(diff) = progress.in_flight.remove(&id) else { return };
         match result {
             Ok(dfs_client::Reply::Op(OpReply::Written { attributes, .. })) => {
                 let offset = progress.writeback.offset;
                 calls.effect(Effect::Written { token: token.0, offset, attributes });
             }
-            result => {
-                progress.failed = Some(result.err().unwrap_or(Status::Internal));
-                progress.writeback.parts.clear();
-            }
+            result => progress.on_failed(diff, result.err().unwrap_or(Status::Internal)),
         }
         self.advance(calls, token);
     }
 
     fn advance(&mut self, calls: &mut Calls, token: Token) {
         let progress = self.0.get_mut(&token).expect("the writeback is in progress");
-        while progress.in_flight < IN_FLIGHT_MAX
-            && let Some((offset, bytes)) = progress.writeback.parts.pop_front()
+        while progress.in_flight.len() < IN_FLIGHT_MAX
+            && let Some(diff) = progress.writeback.parts.pop_front()
         {
-            progress.in_flight += 1;
             let ino = progress.writeback.ino;
-            let at = WriteAt::Offset(offset);
+            let (at, bytes) = (WriteAt::Offset(diff.offset), diff.bytes.clone());
             // Storing to a mapped page does not clear setuid or setgid.
             let call = Call::Write { ino, at, bytes, kill_privileges: false };
-            calls.call(Continuation::WritePart { token }, call);
+            progress.in_flight.insert(calls.call(Continuation::WritePart { token }, call), diff);
         }
-        if progress.in_flight > 0 {
+        if !progress.in_flight.is_empty() {
             return;
         }
         let Progress { writeback, failed, .. } = self.0.remove(&token).expect("looked up above");

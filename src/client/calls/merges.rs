@@ -1,0 +1,187 @@
+//! *Merges*: writes that change only the bytes in which their data differs from an older copy, the
+//! *twin*. A mount uses them for mapped pages, whose changes can be millions of short runs.
+//!
+//! A merge is an atomic read-modify-write of a range within one slot, so its cost does not depend
+//! on the number of runs. Under a write delegation the result is buffered. Otherwise it is
+//! committed with `Op::WriteIf`, on condition that the range has not changed since it was read.
+//! A cluster that is too old for that is asked for the delegation instead.
+//!
+//! A merge fails with `Conflict` if it may be repeated, and with `NotSupported` if the caller must
+//! write the runs one by one.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use dfs_proto::level::Needs;
+use dfs_proto::limits;
+use dfs_proto::status::Status;
+use dfs_proto::time::Time;
+use dfs_proto::types::{FileKind, InodeId};
+use dfs_proto::wire::internal::conditional_write::{WRITE_IF_SINCE, digest, replaced_range};
+use dfs_proto::wire::namespace::Op;
+
+use super::extents::ExtentMap;
+use crate::cluster::Cluster;
+use crate::ids::CallId;
+use crate::interface::Reply;
+use crate::writeback::dirty::{DirtySnapshot, copy_over};
+
+/// How often a merge waits or reads again in order to be buffered.
+const ATTEMPTS_MAX: u32 = 32;
+
+/// The committed data of a merge's range, and its layout.
+struct Base {
+    bytes: Bytes,
+    map: ExtentMap,
+}
+
+#[derive(Default)]
+struct Merge {
+    twin: Bytes,
+    base: Option<Base>,
+    attempts: u32,
+    is_paused: bool,
+}
+
+/// What a merge has to do next.
+pub(super) enum MergeStep {
+    /// Read the range under this call ID.
+    Read(CallId),
+    /// Try again after the backoff for this attempt.
+    Pause(u32),
+    /// Buffer the merged data now, or ask again later.
+    Buffer,
+    WriteThrough,
+    Fail(Status),
+}
+
+/// The merges in progress. Each belongs to a `Call::Write`, which keeps the unmerged data.
+#[derive(Default)]
+pub(super) struct Merges {
+    by_call: BTreeMap<CallId, Merge>,
+    /// The merge that waits for each read.
+    reads: BTreeMap<CallId, CallId>,
+    /// Until when merges do not wait for a delegation, because one has just waited in vain.
+    refused_until: Time,
+}
+
+impl Merges {
+    pub(super) fn add(&mut self, id: CallId, twin: Bytes) {
+        self.by_call.insert(id, Merge { twin, ..Merge::default() });
+    }
+
+    pub(super) fn remove(&mut self, id: CallId) {
+        self.by_call.remove(&id);
+    }
+
+    pub(super) fn contains(&self, id: CallId) -> bool {
+        self.by_call.contains_key(&id)
+    }
+
+    pub(super) fn is_paused(&self, id: CallId) -> bool {
+        self.by_call.get(&id).is_some_and(|merge| merge.is_paused)
+    }
+
+    /// `is_changing` tells whether other calls are changing the file without using the buffer.
+    /// Buffering the bytes that were read could then undo their changes.
+    pub(super) fn next_step(
+        &mut self,
+        cluster: &mut Cluster,
+        id: CallId,
+        ino: InodeId,
+        is_changing: bool,
+    ) -> MergeStep {
+        let merge = self.by_call.get_mut(&id).expect("the call is a merge");
+        let is_delegated = cluster.has_write_delegation(ino);
+        let must_buffer = cluster.level() < WRITE_IF_SINCE;
+        let may_buffer = merge.attempts < ATTEMPTS_MAX && cluster.io.config.writeback;
+        if must_buffer && !may_buffer {
+            self.refused_until = cluster.now() + limits::OP_TIMEOUT;
+        }
+        if must_buffer && !is_delegated {
+            if cluster.now() < self.refused_until {
+                return MergeStep::Fail(Status::NotSupported);
+            }
+            cluster.policy.backoff.forget(ino);
+            cluster.request_write(ino, FileKind::File);
+        }
+        merge.is_paused = may_buffer && if is_delegated { is_changing } else { must_buffer };
+        if merge.is_paused {
+            merge.attempts += 1;
+            return MergeStep::Pause(merge.attempts - 1);
+        }
+        if let Some(base) = &merge.base {
+            if !is_delegated || !may_buffer {
+                return MergeStep::WriteThrough;
+            }
+            // Without attributes, the buffer makes the write wait for them.
+            if cluster.attributes(ino).is_none_or(|file| file.data_version == base.version()) {
+                return MergeStep::Buffer;
+            }
+            merge.attempts += 1;
+        }
+        let read = cluster.io.next_id();
+        self.reads.insert(read, id);
+        MergeStep::Read(read)
+    }
+
+    pub(super) fn awaits(&self, read: CallId) -> bool {
+        self.reads.contains_key(&read)
+    }
+
+    /// Takes the result of a read. If that has failed, returns the merge and its error.
+    pub(super) fn on_read(
+        &mut self,
+        read: CallId,
+        map: ExtentMap,
+        result: &Result<Reply, Status>,
+    ) -> Option<(CallId, Status)> {
+        let id = self.reads.remove(&read)?;
+        match result {
+            Ok(Reply::Bytes(bytes)) => {
+                self.by_call.get_mut(&id)?.base = Some(Base { bytes: bytes.clone(), map });
+                None
+            }
+            // Plain writes work even next to lost data.
+            Ok(_) | Err(Status::Unavailable) => Some((id, Status::NotSupported)),
+            Err(status) => Some((id, *status)),
+        }
+    }
+
+    /// Applies `dirty`, and then the changes in `new`, to the data that was read.
+    pub(super) fn merged(&self, id: CallId, new: &Bytes, dirty: &DirtySnapshot) -> Option<Bytes> {
+        let Merge { twin, base, .. } = self.by_call.get(&id)?;
+        let base = base.as_ref()?;
+        if dirty.segments.is_empty() && base.bytes == twin {
+            return Some(new.clone());
+        }
+        let mut bytes = base.bytes.to_vec();
+        bytes.resize(new.len(), 0);
+        copy_over(&mut bytes, base.map.range.offset, &dirty.segments);
+        for ((byte, new), old) in bytes.iter_mut().zip(&new[..]).zip(&twin[..]) {
+            *byte = if new == old { *byte } else { *new };
+        }
+        // Unchanged bytes must not extend a file that has been truncated.
+        let last_change = new.iter().zip(&twin[..]).rposition(|(new, old)| new != old);
+        bytes.truncate(last_change.map_or(0, |last| last + 1).max(base.bytes.len()));
+        Some(bytes.into())
+    }
+
+    /// Makes a commit conditional if it is part of a merge.
+    pub(super) fn guard(&self, id: CallId, op: Op) -> Op {
+        match (self.by_call.get(&id), op) {
+            (Some(Merge { base: Some(base), .. }), Op::Write { ino, patches, chunks, .. }) => {
+                let range = replaced_range(&patches).expect("a merge lies within one slot");
+                let digest = Needs(digest(&base.map.extents, range));
+                Op::WriteIf { digest, ino, patches, chunks }
+            }
+            (_, op) => op,
+        }
+    }
+}
+
+impl Base {
+    fn version(&self) -> u64 {
+        self.map.attributes.map_or(0, |file| file.data_version)
+    }
+}
