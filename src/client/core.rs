@@ -41,7 +41,7 @@ use dfs_proto::time::Time;
 use dfs_proto::types::{Address, ByteRange, ClusterId, Delegation, FileKind, InodeId, Name};
 use dfs_proto::wire::check;
 use dfs_proto::wire::message::{Failure, Notice, Response};
-use dfs_proto::wire::namespace::QueryReply;
+use dfs_proto::wire::namespace::{Op, QueryReply};
 
 use crate::calls::Calls;
 use crate::calls::prefetch::{on_layouts_prefetched, on_listing, on_shuffled_prefetched};
@@ -70,6 +70,8 @@ pub struct Core {
     pub(super) cluster: Cluster,
     pub(super) calls: Calls,
     salvage: Option<Salvage>,
+    /// See [`acquisitions`].
+    acquisitions: u64,
 }
 
 impl Core {
@@ -90,6 +92,7 @@ impl Core {
             ),
             cluster: Cluster::new(Io::new(config, now, seed), table_max),
             salvage: None,
+            acquisitions: 0,
         };
         core.cluster.requests.probe(&mut core.cluster.io);
         core.pump();
@@ -524,6 +527,7 @@ impl Core {
         // it still counts as in flight here, so it is retried by a timer instead of immediately.
         self.refresh_map_if_needed();
         let Completed { purpose, body, result, is_first_attempt, .. } = completed;
+        self.acquisitions += u64::from(matches!(&body, Body::Op(op) if is_acquisition(op)));
         let calls = &mut self.calls;
         let cluster = &mut self.cluster;
         if let Ok(Response::QueryReply { answer: QueryReply::Directory { .. }, .. }) = &result {
@@ -790,12 +794,27 @@ pub fn on_paged_read(core: &mut Core, ino: InodeId, range: ByteRange) {
     core.calls.data.drop_behind(&core.cluster, ino, range);
 }
 
-/// Records that a mount had to flush the file's pages for lack of a write delegation. As with
-/// writes, the client requests one if that keeps happening.
-pub fn on_pages_flushed(core: &mut Core, now: Time, ino: InodeId) {
+/// Requests the file's write delegation, unless another session has the file open.
+pub fn request_write_if_unshared(core: &mut Core, now: Time, ino: InodeId) {
     core.set_time(now);
-    core.cluster.on_written_through(ino, FileKind::File);
+    core.cluster.request_write_if_unshared(ino);
     core.pump();
+}
+
+/// Counts the operations by which a lock may have passed from another session to this one.
+pub fn acquisitions(core: &Core) -> u64 {
+    core.acquisitions
+}
+
+/// Whether the operation may acquire a lock, a name, or a delegation that covers either.
+fn is_acquisition(op: &Op) -> bool {
+    match op {
+        Op::SetLock { lock, .. } => lock.mode.is_some(),
+        Op::Create { .. } | Op::Link { .. } | Op::AcquireWrite { .. } | Op::AcquireWrites(_) => {
+            true
+        }
+        _ => false,
+    }
 }
 
 /// Requests the file's write delegation, without waiting for repeated writes.

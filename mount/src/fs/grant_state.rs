@@ -24,6 +24,8 @@ pub(super) struct Grant {
     pub barrier: Option<u64>,
     /// The files that were taken out of `files` to drop their pages around held reads.
     pub partly_locked: Vec<InodeId>,
+    /// The value for [`Grants::checked`] if the grant succeeds.
+    pub acquisitions: Option<u64>,
 }
 
 impl Grant {
@@ -38,6 +40,7 @@ impl Grant {
             error: None,
             barrier: None,
             partly_locked: Vec::new(),
+            acquisitions: None,
         }
     }
 
@@ -53,6 +56,9 @@ pub(super) struct Grants {
     /// A directory that has been delegated to this mount since the last grant in it. No other mount
     /// can have released a lock there.
     pub exclusive_directory: Option<InodeId>,
+    /// The client's count of acquisitions when the last successful grant began. While that stays
+    /// the same, no lock has come from another mount.
+    pub checked: Option<u64>,
 }
 
 impl Grants {
@@ -65,7 +71,8 @@ impl Grants {
     }
 
     pub fn on_session_lost(&mut self) {
-        self.exclusive_directory = None;
+        (self.exclusive_directory, self.checked) = (None, None);
+        self.by_token.values_mut().for_each(|grant| grant.acquisitions = None);
     }
 
     pub fn on_recall(&mut self, ino: InodeId) {

@@ -14,12 +14,16 @@
 //! 2. Fetch the attributes, which shows whether the file has changed.
 //! 3. Refresh the files that have.
 //!
+//! Step 2 recalls the delegation of the file's writer. For a file without pages, it only serves to
+//! update the size. A lock that cannot have come from another mount therefore skips such a file if
+//! nobody has used it since the last time.
+//!
 //! A delayed read keeps its pages locked, so two of them would block each other's refreshes. Only
 //! one is therefore delayed at a time. The others are held, and repeated after it. In their files,
 //! step 3 drops just the remaining pages.
 
 use dfs_client::Call;
-use dfs_client::internal::has_lease;
+use dfs_client::internal::{acquisitions, data_lifetime, has_lease};
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
@@ -42,14 +46,34 @@ impl Fs {
             return self.send_reply(now, token, reply);
         }
         let mut files = self.kernel_cache.unverified_files(has_lease(&self.core, now));
+        let acquisitions = Some(acquisitions(&self.core));
+        let is_local = self.grants.checked == acquisitions;
+        if is_local {
+            files.retain(|&ino| ino == locked || !self.is_idle_file(ino));
+        }
+        let mut drained = 0;
         if let Some(created) = created {
             self.grants.exclusive_directory = is_exclusive.then_some(locked);
             // The reply to a link refreshes its own file.
             files.retain(|&ino| ino != created);
         } else if !files.contains(&locked) {
-            files.push(locked);
+            // The pages at the edges of a range need shadow copies even if theirs were evicted.
+            drained = usize::from(!self.shadow_pages.locks.adds_edges(token));
+            files.insert(0, locked);
         }
-        self.begin_grant(now, token, Grant::new(reply, locked, files));
+        tracing::debug!(token, %locked, is_local, ?files, "a grant checks open files");
+        self.begin_grant(
+            now,
+            token,
+            Grant { drained, acquisitions, ..Grant::new(reply, locked, files) },
+        );
+    }
+
+    fn is_idle_file(&mut self, ino: InodeId) -> bool {
+        self.kernel_cache.page_use(ino).is_some_and(|it| it.is_idle)
+            && !self.kernel_cache.has_pages(ino)
+            && !self.kernel_cache.is_draining(ino)
+            && !self.has_unshadowed(ino)
     }
 
     /// Completes a read that shows changes to mapped pages.
@@ -92,8 +116,16 @@ impl Fs {
         }
         let grant = self.grants.by_token.get_mut(&token).expect("the grant is in progress");
         (grant.barrier, grant.partly_locked) = (None, Vec::new());
-        for &ino in grant.files.iter().filter(|ino| !self.kernel_cache.is_version_known(now, **ino))
-        {
+        for &ino in &grant.files {
+            if self.kernel_cache.is_version_known(now, ino) {
+                continue;
+            }
+            if data_lifetime(&self.core, ino).is_none()
+                && let Some(page_use) = self.kernel_cache.page_use(ino)
+            {
+                tracing::debug!(token, %ino, "a grant queries a file that has no delegation");
+                page_use.is_idle = true;
+            }
             grant.unknown.insert(ino);
             grant.queries += 1;
             self.core.submit(
@@ -161,7 +193,12 @@ impl Fs {
 
     /// Sends the reply. An `error` does not replace that of a new name, which exists regardless.
     pub(super) fn end_grant(&mut self, now: Time, token: u64, error: Option<Status>) {
-        let Grant { reply, .. } = self.grants.by_token.remove(&token).expect("it is in progress");
+        let grant = self.grants.by_token.remove(&token).expect("it is in progress");
+        match error.or(grant.error) {
+            Some(status) => tracing::debug!(token, %status, "a grant could not check all files"),
+            None => self.grants.checked = self.grants.checked.max(grant.acquisitions),
+        }
+        let reply = grant.reply;
         let error = error.filter(|_| reply == Reply::Done);
         self.finish_request(now, token, error.map_or(reply, Reply::Error));
     }

@@ -1,7 +1,7 @@
 //! Orders requests after the changes in the kernel's page cache that precede them.
 //! `mmap/barriers.rs` explains the cases.
 
-use dfs_client::internal::on_pages_flushed;
+use dfs_client::internal::{data_lifetime, request_write_if_unshared};
 use dfs_client::{Call, InjectedBug, Invalidation};
 use dfs_proto::posix::locks::LockMode;
 use dfs_proto::status::Status;
@@ -60,20 +60,36 @@ impl Fs {
     }
 
     /// The files to drain before an exclusive lock on `locked` is released.
-    fn other_files_with_stores(&mut self, now: Time, locked: InodeId) -> Vec<InodeId> {
+    fn other_files_with_stores(
+        &mut self,
+        now: Time,
+        locked: InodeId,
+    ) -> Vec<(InodeId, DrainScope)> {
         let mut files = Vec::new();
         for ino in self.shadow_pages.used_files().into_iter().filter(|ino| *ino != locked) {
             if !self.shadow_pages.is_mappable(ino) || !self.needs_drain_to_unlock(now, ino) {
                 self.shadow_pages.on_clean(ino);
                 continue;
             }
-            // No other mount uses the lock, so the file is probably not shared either.
-            if self.core.has_exclusive_write(now, locked) {
-                on_pages_flushed(&mut self.core, now, ino);
-            }
-            files.push(ino);
+            files.push((ino, self.scope_to_unlock(now, ino, locked)));
         }
         files
+    }
+
+    /// Chooses how to drain a file before a lock on `locked` is released.
+    fn scope_to_unlock(&mut self, now: Time, ino: InodeId, locked: InodeId) -> DrainScope {
+        let is_leased = data_lifetime(&self.core, ino).is_some_and(|until| now < until);
+        let may_keep = !self.is_handing_over
+            && self.kernel_cache.can_visit()
+            && self.kernel_cache.has_pages(ino)
+            && !self.kernel_cache.may_have_old_pages(ino, is_leased);
+        let page_use = self.kernel_cache.page_use(ino).filter(|_| may_keep);
+        let plan = page_use.map(|it| it.plan_flush(ino != locked)).unwrap_or_default();
+        tracing::debug!(%ino, %locked, is_leased, ?plan, "an unlock flushes possible stores");
+        if plan.wants_delegation {
+            request_write_if_unshared(&mut self.core, now, ino);
+        }
+        if plan.keeps_pages { DrainScope::Stores } else { DrainScope::File }
     }
 
     fn needs_drain_to_unlock(&mut self, now: Time, ino: InodeId) -> bool {
@@ -86,7 +102,8 @@ impl Fs {
         let (ino, start, length) = match *request {
             // A shared lock counts as an unlock, because it may downgrade an exclusive one.
             Request::SetLock { ino, ref lock, .. } if lock.mode != Some(LockMode::Exclusive) => {
-                return self.needs_drain_to_unlock(now, ino).then_some((ino, DrainScope::File));
+                let needs_drain = self.needs_drain_to_unlock(now, ino);
+                return needs_drain.then(|| (ino, self.scope_to_unlock(now, ino, ino)));
             }
             Request::Seek { ino, .. } => {
                 return self.may_be_dirty(ino).then_some((ino, DrainScope::LockedFile));
@@ -128,7 +145,8 @@ impl Fs {
         blocked: Blocked,
     ) {
         self.count_safeguard("lock_barriers");
-        if !matches!(scope, DrainScope::Bytes { .. }) {
+        tracing::debug!(%ino, ?scope, "draining mapped pages");
+        if matches!(scope, DrainScope::File | DrainScope::LockedFile) {
             self.shadow_pages.on_write_back(ino);
         }
         let is_recall = matches!(blocked, Blocked::Recall { .. });
@@ -142,8 +160,8 @@ impl Fs {
     pub(super) fn resume(&mut self, now: Time, blocked: Blocked) {
         match blocked {
             Blocked::Request(mut pending) => {
-                if let Some(ino) = pending.undrained.pop() {
-                    return self.drain_first(now, ino, DrainScope::File, Blocked::Request(pending));
+                if let Some((ino, scope)) = pending.undrained.pop() {
+                    return self.drain_first(now, ino, scope, Blocked::Request(pending));
                 }
                 let Pending { token, context, request, interrupted, .. } = pending;
                 self.translate_request(token, context, request);

@@ -44,10 +44,11 @@ enum Notification {
     Expire { parent: InodeId, names: Vec<Name> },
     ApplySize { mount: Arc<OwnMount>, ino: InodeId, sizes: Sender<KernelSize> },
     AwaitLock { mount: Arc<OwnMount>, ino: InodeId },
+    Flush { mount: Arc<OwnMount>, ino: InodeId, sizes: Sender<KernelSize> },
     Marker(Arc<QueueWatch>),
 }
 
-/// The size that the visit `id` has found.
+/// The size that the visit `id` has found. For a flush, it only signals success.
 pub(super) struct KernelSize {
     pub id: u64,
     pub size: u64,
@@ -155,6 +156,10 @@ fn notify(device: &std::fs::File, id: u64, notification: &Notification) -> io::R
                 let _ = write_message(device, INVAL_ENTRY, &entry(*ino, b"-", 0));
             });
         }
+        Notification::Flush { mount, ino, sizes } => {
+            mount.flush(*ino)?;
+            _ = sizes.send(KernelSize { id, size: 0 })
+        }
         Notification::Marker(queue) => queue.wait(device),
     }
     Ok(())
@@ -246,6 +251,7 @@ impl Notifier {
         let Some(mount) = self.own_mount.clone() else { return };
         let notification = match visit {
             Visit::Size => Notification::ApplySize { mount, ino, sizes: self.sizes.0.clone() },
+            Visit::Flush => Notification::Flush { mount, ino, sizes: self.sizes.0.clone() },
             Visit::Lock => Notification::AwaitLock { mount, ino },
         };
         let _ = self.dentries.send((id, notification));

@@ -4,6 +4,9 @@
 //! The thread looks up a secret name in the root directory, which the mount resolves to the inode.
 //! This works for renamed and unlinked files, needs no privileges, and leaves no descriptor that
 //! would keep the mount busy.
+//!
+//! Opening a file shows its name to `inotify`, so that visit uses a second name, which works only
+//! for this process and its user.
 
 use std::ffi::CString;
 use std::io;
@@ -14,6 +17,10 @@ use dfs_proto::limits;
 use dfs_proto::types::InodeId;
 use dfs_runtime::{entropy, mountinfo};
 use nix::errno::Errno;
+use nix::fcntl::OFlag;
+use nix::sys::stat::Mode;
+
+use crate::fs::requests::Context;
 
 #[derive(Debug)]
 pub(crate) struct OwnMount {
@@ -22,23 +29,44 @@ pub(crate) struct OwnMount {
     device: String,
     /// Precedes the inode number in a name. It is too long for a real one, but not for FUSE.
     prefix: String,
+    /// Likewise, for the names that are not secret.
+    open_prefix: String,
 }
 
 impl OwnMount {
     pub fn new(point: PathBuf, device: String) -> io::Result<Self> {
         let secret = u128::from_ne_bytes(entropy::draw()?);
-        Ok(OwnMount { point, device, prefix: format!("{secret:-<0$x}", limits::NAME_BYTES_MAX) })
+        let prefix = format!("{secret:-<0$x}", limits::NAME_BYTES_MAX);
+        let open_prefix =
+            format!("{:-<1$}", format!(".dfs-flush-{device}"), limits::NAME_BYTES_MAX);
+        Ok(OwnMount { point, device, prefix, open_prefix })
     }
 
     /// The inode that a secret name stands for.
-    pub(super) fn resolve(&self, name: &[u8]) -> Option<InodeId> {
-        let number = str::from_utf8(name.strip_prefix(self.prefix.as_bytes())?).ok()?;
-        number.parse().ok().map(InodeId)
+    pub(super) fn resolve(&self, name: &[u8], caller: Context) -> Option<InodeId> {
+        // Requests on an idmapped mount have no user.
+        let is_trusted = || {
+            caller.uid == nix::unistd::geteuid().as_raw()
+                || Path::new(&format!("/proc/self/task/{}", caller.pid)).exists()
+        };
+        let number = match name.strip_prefix(self.open_prefix.as_bytes()) {
+            Some(number) if is_trusted() => number,
+            _ => name.strip_prefix(self.prefix.as_bytes())?,
+        };
+        str::from_utf8(number).ok()?.parse().ok().map(InodeId)
+    }
+
+    /// Writes the file's dirty pages back and waits for them, as any close(2) does (`fuse_flush`).
+    pub(super) fn flush(&self, ino: InodeId) -> io::Result<()> {
+        self.visit(&self.open_prefix, ino, |path| {
+            let flags = OFlag::O_RDONLY | OFlag::O_NONBLOCK | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
+            nix::unistd::close(nix::fcntl::open(path.as_c_str(), flags, Mode::empty())?)
+        })
     }
 
     /// Makes the kernel apply the file's attributes, and returns the size that it then has.
     pub(super) fn apply_size(&self, ino: InodeId) -> io::Result<u64> {
-        self.visit(ino, |path| {
+        self.visit(&self.prefix, ino, |path| {
             // The lookup has fetched the attributes.
             let flags = libc::AT_STATX_DONT_SYNC;
             // SAFETY: an all-zero statx is valid; the path and the buffer outlive the call.
@@ -53,7 +81,7 @@ impl OwnMount {
 
     /// Waits for the current holder of the file's inode lock.
     pub(super) fn await_inode_lock(&self, ino: InodeId) -> io::Result<()> {
-        self.visit(ino, |path| {
+        self.visit(&self.prefix, ino, |path| {
             // The VFS takes the lock, and the mount then rejects this name.
             // SAFETY: both strings outlive the call.
             match Errno::result(unsafe { libc::removexattr(path.as_ptr(), c"system.-".as_ptr()) }) {
@@ -65,9 +93,14 @@ impl OwnMount {
     }
 
     /// Tries the mount point, and then the other places to which the root has been moved or bound.
-    fn visit<T>(&self, ino: InodeId, call: impl Fn(CString) -> nix::Result<T>) -> io::Result<T> {
+    fn visit<T>(
+        &self,
+        prefix: &str,
+        ino: InodeId,
+        call: impl Fn(CString) -> nix::Result<T>,
+    ) -> io::Result<T> {
         let call_below = |point: &Path| {
-            let path = point.join(format!("{}{}", self.prefix, ino.0));
+            let path = point.join(format!("{prefix}{}", ino.0));
             Ok(call(CString::new(path.into_os_string().into_vec())?)?)
         };
         call_below(&self.point).or_else(|error: io::Error| {
@@ -85,12 +118,23 @@ mod tests {
 
     use super::*;
 
+    const STRANGER: Context = Context { uid: u32::MAX, gid: 0, pid: 0 };
+
+    #[test]
+    fn visible_names_work_only_for_the_mount() {
+        let own = OwnMount::new("/".into(), "0:1".into()).unwrap();
+        let name = format!("{}7", own.open_prefix);
+        assert_eq!(own.resolve(name.as_bytes(), STRANGER), None);
+        let thread = Context { pid: std::process::id(), ..STRANGER };
+        assert_eq!(own.resolve(name.as_bytes(), thread), Some(InodeId(7)));
+    }
+
     #[test]
     fn secret_names_are_not_valid_elsewhere() {
         let [own, other] = [(); 2].map(|()| OwnMount::new("/".into(), "0:1".into()).unwrap());
         let name = format!("{}7", own.prefix);
-        assert_eq!(own.resolve(name.as_bytes()), Some(InodeId(7)));
-        assert_eq!(other.resolve(name.as_bytes()), None);
+        assert_eq!(own.resolve(name.as_bytes(), STRANGER), Some(InodeId(7)));
+        assert_eq!(other.resolve(name.as_bytes(), STRANGER), None);
         assert!(Name::new(name).is_err());
     }
 }

@@ -242,9 +242,9 @@ impl Server {
     }
 
     /// Turns the lookup of a secret name into a lookup by number, while a visit needs it.
-    fn resolve_visit(&self, request: &Request) -> Option<Request> {
+    fn resolve_visit(&self, context: Context, request: &Request) -> Option<Request> {
         let Request::Lookup { name, .. } = request else { return None };
-        let ino = self.notifier.as_ref()?.own_mount.as_ref()?.resolve(name)?;
+        let ino = self.notifier.as_ref()?.own_mount.as_ref()?.resolve(name, context)?;
         self.visits.values().any(|other| *other == ino).then_some(Request::LookupNumber { ino })
     }
 
@@ -346,7 +346,7 @@ impl Machine for Server {
     fn on_input(&mut self, now: Time, input: Input) {
         match input {
             Input::Request { context, mut request, reply_object, permit } => {
-                if let Some(lookup) = self.resolve_visit(&request) {
+                if let Some(lookup) = self.resolve_visit(context, &request) {
                     request = lookup;
                 }
                 let token = self.token();

@@ -18,12 +18,13 @@ use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{FileKind, InodeId};
 use dfs_proto::wire::internal::conditional_write::{WRITE_IF_SINCE, digest, replaced_range};
-use dfs_proto::wire::namespace::Op;
+use dfs_proto::wire::namespace::{Op, Query};
 
 use super::extents::ExtentMap;
 use crate::cluster::Cluster;
 use crate::ids::CallId;
 use crate::interface::Reply;
+use crate::requests::RequestPurpose;
 use crate::writeback::dirty::{DirtySnapshot, copy_over};
 
 /// How often a merge waits or reads again in order to be buffered.
@@ -102,8 +103,12 @@ impl Merges {
             if cluster.now() < self.refused_until {
                 return MergeStep::Fail(Status::NotSupported);
             }
-            cluster.policy.backoff.forget(ino);
-            cluster.request_write(ino, FileKind::File);
+            if !cluster.write_state(ino).is_requested {
+                // Unlike the request, a query recalls the delegation from its current holder.
+                cluster.query(Query::Attributes { ino }, RequestPurpose::Ignored);
+                cluster.policy.backoff.forget(ino);
+                cluster.request_write(ino, FileKind::File);
+            }
         }
         merge.is_paused = may_buffer && if is_delegated { is_changing } else { must_buffer };
         if merge.is_paused {

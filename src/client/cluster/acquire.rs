@@ -328,6 +328,16 @@ impl Cluster {
         }
     }
 
+    /// Requests a file's write delegation in such a way that sessions which have the file open keep
+    /// their cached data, and the request fails instead.
+    pub(crate) fn request_write_if_unshared(&mut self, ino: InodeId) {
+        if self.may_acquire(ino, None) {
+            self.begin_acquisition(ino, false);
+            self.cache.delegation_prefetch.requests_in_flight += 1;
+            self.send_acquire(vec![ino]);
+        }
+    }
+
     /// Returns a write delegation through the journal, so that many returns share one request.
     pub(crate) fn return_via_journal(&mut self, ino: InodeId) {
         let now = self.requests.cluster_now(self.now()).unwrap_or_default();

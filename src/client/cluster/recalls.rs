@@ -115,7 +115,9 @@ impl Cluster {
         }
         if returns_write {
             self.revocations.await_write_return(id, ino);
-            if self.io.config.writeback {
+            if self.io.config.writeback && keep.contains(Delegation::READ) {
+                self.policy.backoff.on_lost_to_reader(self.io.now, ino);
+            } else if self.io.config.writeback {
                 self.policy.backoff.on_lost(self.io.now, ino);
             }
         }

@@ -4,7 +4,8 @@
 //! A `stat` or `read` on another client makes the writer commit and return its delegation. The
 //! writer then writes through for a short time before it asks again. If several clients keep
 //! accessing the file, each delegation costs more than it saves. The delay therefore doubles
-//! whenever a delegation is held for less time than the delay before it.
+//! whenever a delegation is held for less time than the delay before it. There is no delay if a
+//! reader recalls a delegation that has already saved many round trips.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,6 +18,8 @@ const WINDOW: Duration = Duration::from_secs(2);
 /// Minimum and maximum delay before a lost or refused delegation is requested again.
 const DELAY_MIN: Duration = Duration::from_millis(100);
 const DELAY_MAX: Duration = Duration::from_secs(10);
+/// This many buffered writes save far more than a recall and the next request cost.
+const PAID_OFF_WRITES: u64 = 64;
 /// Maximum number of files in the table.
 const FILES_MAX: usize = 4096;
 
@@ -32,6 +35,8 @@ struct History {
     delay: Duration,
     /// When the current delegation was granted.
     granted: Option<Time>,
+    /// Number of writes that were buffered under it.
+    buffered: u64,
 }
 
 /// Write history and backoff state of inodes that were written without a delegation.
@@ -66,6 +71,19 @@ impl AcquisitionBackoff {
         let delay = if is_contended { DELAY_MAX.min(2 * history.delay) } else { DELAY_MIN };
         history.delay = delay;
         history.not_before = now + delay;
+        history.buffered = 0;
+    }
+
+    pub(crate) fn on_buffered(&mut self, ino: InodeId) {
+        self.0.entry(ino).and_modify(|history| history.buffered += 1);
+    }
+
+    /// Like [`Self::on_lost`], for a recall on behalf of a reader.
+    pub(crate) fn on_lost_to_reader(&mut self, now: Time, ino: InodeId) {
+        match self.0.get_mut(&ino).filter(|history| history.buffered >= PAID_OFF_WRITES) {
+            Some(history) => *history = History { delay: DELAY_MIN / 2, ..History::default() },
+            None => self.on_lost(now, ino),
+        }
     }
 
     /// Allows the next request at once.

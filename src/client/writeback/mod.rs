@@ -222,6 +222,7 @@ impl Writeback {
         // File times never go backward, even if another clock stamped the last change.
         let written = cluster.requests.journal.next_timestamp(written).max(attributes.ctime);
         let bytes = std::mem::take(bytes);
+        cluster.policy.backoff.on_buffered(ino);
         self.dirty.write(now, ino, offset, bytes, written, kill_privileges);
         self.dirty.overlay(&mut attributes);
         if self.dirty.is_half_full() {

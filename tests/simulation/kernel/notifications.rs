@@ -72,8 +72,10 @@ impl Kernel {
         self.count_lookup(&found.attributes);
         self.update_attributes(found.attributes?, found.attributes_lifetime, version).await;
         drop(root_lock);
-        if visit == Visit::Lock {
-            drop(self.lock(ino, Mode::Exclusive).await);
+        match visit {
+            Visit::Size => {}
+            Visit::Lock => drop(self.lock(ino, Mode::Exclusive).await),
+            Visit::Flush => self.close(self.open(ino, libc::O_RDONLY).await.ok()?).await.ok()?,
         }
         self.preempt().await;
         self.state(|state| Some(state.inodes.get(&ino)?.attributes.size))

@@ -8,6 +8,9 @@
 //! 2. In the background queue, but only while [`BACKGROUND_MAX`] requests are active.
 //! 3. In the queue from which the mount reads, ahead of a queue marker.
 //! 4. Chained to an earlier writeback of the same page, and queued when that completes.
+//!
+//! A drain that is to keep the pages makes a [`Visit::Flush`] instead. It falls back on the steps
+//! above if that fails or is slow.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -17,7 +20,7 @@ use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
 
 use super::in_flight::{InFlight, InFlightRequests};
-use super::notifications::{Notification, Notifications};
+use super::notifications::{Notification, Notifications, Visit};
 use super::span::Span;
 use crate::fs::requests::Token;
 
@@ -38,6 +41,8 @@ const QUOTA_WAIT: Duration = Duration::from_millis(200);
 /// Linux chains at most two writebacks of a page to the one in flight. Further rounds would only
 /// wait for stores that came after the drain began.
 const ROUNDS_MAX: u32 = 3;
+/// How long to wait for a visit, which may be blocked on the root directory's lock.
+const VISIT_WAIT: Duration = Duration::from_millis(250);
 
 /// How much a drain has to wait for.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -50,10 +55,18 @@ pub(crate) enum DrainScope {
     /// The whole file, for a request that holds its inode lock.
     LockedFile,
     File,
+    /// Like `File`, but the pages may stay cached.
+    Stores,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Wait {
+    /// The visit has yet to be sent.
+    Start,
+    Visit {
+        sent: u64,
+        until: Time,
+    },
     Pages(u64),
     InodeLock {
         sent: u64,
@@ -109,11 +122,15 @@ impl Drains {
             DrainScope::Bytes { start, end } => Span::of_bytes(start, end),
             _ => Span::ALL,
         };
+        let wait = match scope {
+            DrainScope::Stores => Wait::Start,
+            _ => Wait::Pages(notifications.send(Notification::drop_pages(ino, span))),
+        };
         let drain = Drain {
             ino,
             scope,
             began,
-            wait: Wait::Pages(notifications.send(Notification::drop_pages(ino, span))),
+            wait,
             rounds: 0,
             background: 0,
             transfers_in_a_row: 0,
@@ -147,8 +164,21 @@ impl Drains {
         self.drains.is_empty()
     }
 
+    /// Whether a drain is dropping pages of the file.
     pub fn is_draining(&self, ino: InodeId) -> bool {
-        self.drains.values().any(|drain| drain.ino == ino)
+        self.drains.values().any(|drain| drain.ino == ino && drain.scope != DrainScope::Stores)
+    }
+
+    pub fn is_visiting(&self, ino: InodeId) -> bool {
+        self.drains.values().any(|drain| drain.ino == ino && drain.scope == DrainScope::Stores)
+    }
+
+    /// Completes the drain that waits for this successful visit, if any.
+    pub fn on_visited(&mut self, visit: u64) {
+        let awaits =
+            |drain: &Drain| matches!(drain.wait, Wait::Visit { sent, .. } if sent == visit);
+        let id = self.drains.iter().find_map(|(id, drain)| awaits(drain).then_some(*id));
+        self.finished.extend(id.and_then(|id| self.drains.remove_entry(&id)));
     }
 
     pub fn on_request(&mut self, request: &InFlight) {
@@ -184,6 +214,18 @@ impl Drains {
         let mut done = Vec::new();
         for (id, drain) in &mut self.drains {
             let is_ready = match drain.wait {
+                Wait::Start => {
+                    let sent = notifications.send(Notification::Visit(drain.ino, Visit::Flush));
+                    drain.wait = Wait::Visit { sent, until: now + VISIT_WAIT };
+                    false
+                }
+                Wait::Visit { sent, until } if notified == Some(sent) || until <= now => {
+                    tracing::debug!(ino = %drain.ino, "the visit failed or is slow; dropping pages");
+                    let sent = notifications.send(Notification::drop_pages(drain.ino, Span::ALL));
+                    (drain.scope, drain.wait) = (DrainScope::File, Wait::Pages(sent));
+                    false
+                }
+                Wait::Visit { .. } => false,
                 Wait::InodeLock { sent, check_at, holder: previous } if check_at <= now => {
                     // A sync may be waiting for these writebacks, and holding back others.
                     let is_idle = requests.writebacks(drain.ino).next().is_none();
@@ -231,7 +273,9 @@ impl Drains {
 
     pub fn next_deadline(&self) -> Time {
         let deadline = |drain: &Drain| match drain.wait {
-            Wait::Retry(at) | Wait::InodeLock { check_at: at, .. } => Some(at),
+            Wait::Retry(at)
+            | Wait::Visit { until: at, .. }
+            | Wait::InodeLock { check_at: at, .. } => Some(at),
             _ => drain.countdown.map(|countdown| countdown.next_check()),
         };
         let quota_checks = self.drains.values().filter_map(|drain| Some(drain.quota_check?.0));

@@ -21,6 +21,7 @@ use dfs_proto::types::{Attributes, FileKind, InodeId};
 use super::file::{File, Source};
 use super::in_flight::{InFlight, InFlightRequests};
 use super::notifications::{Notification, Notifications, Visit};
+use super::page_use::PageUse;
 use super::refresh::{Refresh, Refreshed};
 use super::span::Span;
 use crate::fs::requests::{ContentCache, Handle, OpenMode, Reply, Token};
@@ -57,6 +58,7 @@ struct OpenFile {
     check_at: Option<Time>,
     /// When the last completed drain began; see [`super::drains`].
     drained: Token,
+    page_use: PageUse,
 }
 
 #[derive(Debug)]
@@ -84,7 +86,7 @@ pub(super) struct Files {
     files: IdMap<InodeId, Box<File>>,
     open: IdMap<InodeId, OpenFile>,
     /// The open files that a lock grant must check. A recall ends the lease of any other.
-    pub unverified: BTreeSet<InodeId>,
+    unverified: BTreeSet<InodeId>,
     handles: IdMap<Handle, FileHandle>,
     refreshes: BTreeMap<InodeId, Refresh>,
     /// Files whose refresh may be able to advance.
@@ -158,6 +160,10 @@ impl Files {
         self.unverified.iter().copied().collect()
     }
 
+    pub fn page_use(&mut self, ino: InodeId) -> Option<&mut PageUse> {
+        self.open.get_mut(&ino).map(|open| &mut open.page_use)
+    }
+
     /// The cached write in flight to any of these pages.
     pub fn cached_write(&self, ino: InodeId, span: Span) -> Option<Token> {
         let (token, written) = self.open.get(&ino)?.cached_write?;
@@ -212,7 +218,11 @@ impl Files {
             // A write that did not wait for a refresh may have yet to raise the size.
             self.files.entry(ino).and_modify(|file| file.mark_resized());
         }
-        self.unverified.insert(ino);
+        // One more reader of a mappable file, such as a visit, gives a grant nothing new to check.
+        if mode.write || open.mappable_handles == 0 || open.direct_writers > 0 {
+            self.unverified.insert(ino);
+        }
+        open.page_use.is_idle = false;
         open.handles += 1;
         open.mappable_handles += u32::from(is_mappable);
         open.cached_handles += u32::from(is_cached);
@@ -275,6 +285,7 @@ impl Files {
                 let span = Span::of_bytes(range.offset, range.end());
                 file.on_fill(token, span);
                 open.has_read_pages = true;
+                open.page_use.on_read(span.end - span.first);
                 let (pages, reader) = open.recent_reads.get_or_insert((span, Some(thread)));
                 pages.add(span);
                 reader.take_if(|reader| *reader != thread || thread == 0);
@@ -283,8 +294,9 @@ impl Files {
                 let span = Span::of_bytes(offset, end);
                 file.on_fill(token, span);
                 open.cached_write = Some((token, span));
+                open.page_use.on_write();
             }
-            InFlight::Write { .. } => {}
+            InFlight::Write { .. } => open.page_use.on_write(),
             _ => return,
         }
         file.renew(now, lease(ino));
@@ -363,11 +375,14 @@ impl Files {
                     let id = notifications.send(Notification::Visit(ino, Visit::Lock));
                     self.lock_waits.insert(id, (ino, Vec::new()));
                 }
-                match self.lock_waits.values_mut().rfind(|(other, _)| *other == ino) {
-                    Some((_, waiters)) => waiters.push(token),
-                    None => return self.refresh(ino, Some(token)),
+                if let Some((_, waiters)) = self.lock_waits.values_mut().rfind(|it| it.0 == ino) {
+                    waiters.push(token);
+                    return true;
                 }
-                true
+                match request {
+                    InFlight::Lock { .. } => self.verify(now, ino, token),
+                    _ => self.refresh(ino, Some(token)),
+                }
             }
             (&InFlight::ModifyRange { size_min, .. }, &mut Reply::Written(length @ 1..))
                 if self.is_old_kernel =>
@@ -423,6 +438,15 @@ impl Files {
             self.ready.push(ino);
         }
         is_needed
+    }
+
+    /// Like [`Files::refresh`], as the last step of a grant. Later grants skip a current file.
+    pub fn verify(&mut self, now: Time, ino: InodeId, waiter: Token) -> bool {
+        let is_held = self.refresh(ino, Some(waiter));
+        if !is_held && self.is_leased(now, ino) {
+            self.unverified.remove(&ino);
+        }
+        is_held
     }
 
     /// Records the effect of a reply that is being sent.

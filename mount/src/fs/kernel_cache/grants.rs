@@ -6,6 +6,7 @@ use dfs_proto::types::InodeId;
 use super::KernelCache;
 use super::held::HeldReply;
 use super::in_flight::InFlight;
+use super::page_use::PageUse;
 use crate::fs::requests::{ContentCache, Reply, Token};
 
 impl KernelCache {
@@ -13,6 +14,10 @@ impl KernelCache {
     /// have been missed, so that is all of them.
     pub(crate) fn unverified_files(&mut self, has_lease: bool) -> Vec<InodeId> {
         self.files.unverified_files(has_lease)
+    }
+
+    pub(crate) fn page_use(&mut self, ino: InodeId) -> Option<&mut PageUse> {
+        self.files.page_use(ino)
     }
 
     /// Refreshes each file as for a lock on it. If that takes time, returns `true`, and later emits
@@ -29,14 +34,10 @@ impl KernelCache {
             let request = InFlight::Lock { ino };
             // Awaiting an inode lock takes a visit, which that directory lock could block.
             let is_held = match directory {
-                Some(_) => self.files.refresh(ino, Some(id)),
+                Some(_) => self.files.verify(now, ino, id),
                 None => self.files.hold(now, id, 0, &request, &mut reply, &mut self.notifications),
             };
-            if is_held {
-                waits += 1;
-            } else if self.files.is_leased(now, ino) {
-                self.files.unverified.remove(&ino);
-            }
+            waits += usize::from(is_held);
         }
         if waits > 0 {
             let (content, countdown) = (ContentCache::Bypass, self.countdown(now));

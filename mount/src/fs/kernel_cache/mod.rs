@@ -37,6 +37,7 @@ mod invalidations;
 mod listings;
 mod names;
 pub(crate) mod notifications;
+mod page_use;
 mod refresh;
 mod replies;
 mod snap_dirs;
@@ -303,9 +304,10 @@ impl KernelCache {
         self.tasks.pop_front()
     }
 
-    /// Reports the result of a successful [`Visit::Size`], before its completion.
+    /// Reports the success of a [`Visit::Size`] or [`Visit::Flush`], before its completion.
     pub(crate) fn on_visited(&mut self, id: u64, ino: InodeId, size: u64) {
         self.files.on_visited(id, ino, size);
+        self.drains.on_visited(id);
     }
 
     pub(crate) fn disable(&mut self) {
@@ -432,7 +434,7 @@ impl KernelCache {
         self.advance(now);
     }
 
-    /// Drops the file's pages, and emits [`CacheOutput::RecallDone`] with `id` once all earlier
+    /// Drains the file, and emits [`CacheOutput::RecallDone`] with `id` once all earlier
     /// stores have been written. Unlike [`KernelCache::write_back`], it never gives up.
     pub(super) fn drain(&mut self, now: Time, id: u64, ino: InodeId, scope: DrainScope) {
         let countdown = self.countdown(now);
@@ -445,6 +447,10 @@ impl KernelCache {
         if self.files.get(ino).is_some_and(|file| file.is_under_quota) {
             self.drains.watch_quota(now, id);
         }
+    }
+
+    pub(super) fn can_visit(&self) -> bool {
+        self.can_visit
     }
 
     pub(super) fn is_draining(&self, ino: InodeId) -> bool {
@@ -649,7 +655,7 @@ impl KernelCache {
             } else if let Some((id, notification)) = self.notifications.poll() {
                 self.notify(id, notification);
             } else if let Some((id, drain)) = self.drains.poll_finished() {
-                if !matches!(drain.scope, DrainScope::Bytes { .. }) {
+                if matches!(drain.scope, DrainScope::File | DrainScope::LockedFile) {
                     self.files.on_drained(drain.ino, drain.began);
                 }
                 self.outputs.push_back(CacheOutput::RecallDone { id });
@@ -695,7 +701,7 @@ impl KernelCache {
             Notification::Visit(ino, visit) => match (self.can_visit, visit) {
                 (true, _) => self.tasks.push_back((id, KernelTask::Visit(ino, visit))),
                 (false, Visit::Lock) => self.notify(id, Notification::wait_for_inode_lock(ino)),
-                (false, Visit::Size) => self.files.on_notified(id),
+                (false, Visit::Size | Visit::Flush) => self.files.on_notified(id),
             },
             Notification::Expire { parent, names } => {
                 self.tasks.push_back((id, KernelTask::Expire { parent, names }))

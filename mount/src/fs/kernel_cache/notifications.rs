@@ -27,6 +27,8 @@ pub enum Visit {
     Size,
     /// Waits for the current holder of the inode lock.
     Lock,
+    /// Opens and closes the file, which writes its dirty pages back without dropping them.
+    Flush,
 }
 
 /// Work for a thread of the driver that the released [`KernelInvalidation`] cannot describe.

@@ -109,15 +109,17 @@ impl KernelCache {
             }
             _ => return None,
         };
+        // Another reader that is mistaken for the visit only loses the optimizations below.
+        let is_visit = !mode.write && self.drains.is_visiting(ino);
         // Caching a file that is changing would cost a refresh per read. Older kernels need the
         // page cache for shared mappings nevertheless.
         let is_changing = (leases.content)(ino).is_none() && self.ttls.is_strict()
-            || !mode.write && self.files.has_direct_writer(ino);
+            || !mode.write && !is_visit && self.files.has_direct_writer(ino);
         // Refilling writes the stores back. If SEEK_DATA did that later, the new mtime would make
         // tar report that the file changed while it was read.
         let is_current = self.files.is_leased(now, ino)
             && !self.files.has_stale_pages(ino)
-            && !self.files.may_have_stores_in_holes(ino);
+            && (is_visit || !self.files.may_have_stores_in_holes(ino));
         let content = if mode.direct || self.is_disabled || is_changing && self.can_map_uncached {
             ContentCache::Bypass
         } else if is_current && self.has_pages(ino) && !mode.truncate {

@@ -1,5 +1,5 @@
-//! Writeback barriers, which hold a request or reply until the kernel has written back and dropped
-//! a file's pages. They serve these purposes:
+//! Writeback barriers, which hold a request or reply until the kernel has written back, and usually
+//! dropped, a file's pages. They serve these purposes:
 //!
 //! - **File locks cover shared mappings.** Dirty pages are written back before an unlock: those of
 //!   the locked file, and for an exclusive lock those of all files, which it may protect too. Pages
@@ -25,6 +25,7 @@ use dfs_proto::limits::FILE_BYTES_MAX;
 use dfs_proto::posix::pages::{PAGE_BYTES, touched};
 use dfs_proto::types::InodeId;
 
+use crate::fs::kernel_cache::DrainScope;
 use crate::fs::requests::{Context, KernelInvalidation, Request};
 
 /// This bit is set in every barrier ID, because `KernelCache` uses one ID space for barriers and
@@ -40,7 +41,7 @@ pub struct Pending {
     /// Records a signal, which is forwarded to the translator when the request resumes.
     pub interrupted: bool,
     /// The files that must still be drained.
-    pub undrained: Vec<InodeId>,
+    pub(crate) undrained: Vec<(InodeId, DrainScope)>,
 }
 
 impl Pending {

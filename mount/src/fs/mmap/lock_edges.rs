@@ -71,6 +71,13 @@ impl LockEdges {
         tables.any(|(_, table)| table.holds_in(owner, range)).then_some(ino)
     }
 
+    /// Whether the request in flight locks only a part of its file exclusively.
+    pub fn adds_edges(&self, token: u64) -> bool {
+        self.requests.get(&token).is_some_and(|(_, _, lock)| {
+            lock.mode == Some(LockMode::Exclusive) && lock.range != LockRange::WHOLE
+        })
+    }
+
     /// Whether the kernel may write this page back together with the edge of a lock.
     pub fn is_near_edge(&self, ino: InodeId, page: u64) -> bool {
         let start = page * PAGE_BYTES / KERNEL_PAGE_BYTES_MAX * KERNEL_PAGE_BYTES_MAX;
