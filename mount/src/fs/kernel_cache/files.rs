@@ -602,7 +602,7 @@ impl Files {
         {
             let Some(refresh) = self.refreshes.get_mut(&ino) else { continue };
             let file = self.files.get_mut(&ino).expect("only known files are refreshed");
-            let unblocked = refresh.unblock(now, file, |token| requests.locks_a_directory(token));
+            let unblocked = refresh.unblock(now, requests);
             self.released.extend(unblocked.into_iter().map(|token| Released { token, size: None }));
             let (is_open, is_busy) = (self.open.contains_key(&ino), requests.locks_pages(ino));
             let Some(Refreshed { waiters, size, next }) =

@@ -42,7 +42,7 @@ impl KernelCache {
         if waits > 0 {
             let (content, countdown) = (ContentCache::Bypass, self.countdown(now));
             let locks = |ino| InFlight::Name { parents: [ino; 2], name: None, cacheable: true };
-            self.requests.begin(id, 0, directory.map_or(InFlight::Attributes, locks));
+            self.requests.begin(id, 0, directory.map_or(InFlight::Lock { ino: files[0] }, locks));
             self.held.add(id, HeldReply { reply, content, waits, countdown });
             self.advance(now);
         }

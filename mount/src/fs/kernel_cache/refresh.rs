@@ -26,11 +26,12 @@ use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
 
 use super::file::File;
+use super::in_flight::{InFlight, InFlightRequests};
 use super::notifications::{Notification, Notifications, Visit};
 use super::span::Span;
 use crate::fs::requests::Token;
 
-/// How long a visit may take to reach the mount.
+/// A visit that takes longer to reach the mount may be blocked by one of the waiting requests.
 const VISIT_DELAY_MAX: Duration = limits::OP_TIMEOUT.checked_div(4).unwrap();
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -146,24 +147,25 @@ impl Refresh {
 
     /// Returns the requests that must stop waiting, because a visit may be waiting for them: a
     /// write can have a page locked, and others a directory. The kernel does not reveal all such
-    /// cycles, so a visit that still does not arrive is given up.
-    pub fn unblock(
-        &mut self,
-        now: Time,
-        file: &mut File,
-        locks_directory: impl Fn(Token) -> bool,
-    ) -> Vec<Token> {
+    /// cycles. If the visit still does not arrive, only the requests that depend on the kernel's
+    /// size keep waiting. They time out rather than use the old one.
+    pub fn unblock(&mut self, now: Time, requests: &InFlightRequests) -> Vec<Token> {
         if self.unblock_at.is_none_or(|at| now < at) {
             return Vec::new();
         }
         self.unblock_at = Some(now + limits::RECALL_WAIT_MAX);
         let mut released = std::mem::take(&mut self.writes);
-        if let (Progress::Sent(countdown), Some(id)) = (&mut self.visit, self.sent) {
+        if let Progress::Sent(countdown) = &mut self.visit {
+            let is_late = countdown.is_over(now);
+            let may_block = |token: &mut Token| match requests.get(*token) {
+                Some((
+                    _,
+                    InFlight::Revalidate { .. } | InFlight::Open { .. } | InFlight::Lock { .. },
+                )) => false,
+                _ => is_late || requests.locks_a_directory(*token),
+            };
             for waiters in self.next.iter_mut().chain([&mut self.waiters]) {
-                released.extend(waiters.extract_if(.., |token| locks_directory(*token)));
-            }
-            if countdown.is_over(now) {
-                self.on_notified(id, file);
+                released.extend(waiters.extract_if(.., may_block));
             }
         }
         released

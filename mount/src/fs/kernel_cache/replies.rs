@@ -283,7 +283,11 @@ impl KernelCache {
         let countdown = self.countdown(now);
         self.drains.on_written_back(ino, countdown);
         for (token, held) in self.held.iter_mut() {
-            let file = self.requests.get(*token).and_then(|(_, request)| request.inode());
+            let file = match self.requests.get(*token) {
+                // A grant can wait for any file.
+                None | Some((_, InFlight::Lock { .. })) => None,
+                Some((_, request)) => request.inode(),
+            };
             if file
                 .or(held.reply.attributes().map(|found| found.ino))
                 .is_none_or(|file| file == ino)
