@@ -497,9 +497,9 @@ impl Translator {
             } => {
                 let from_name = Name::new(from_name)?;
                 let to_name = Name::new(to_name)?;
-                let name = from_name.clone();
+                let whiteout = leaves_whiteout.then(|| from_name.clone());
                 let op = Op::Rename { from_parent, from_name, to_parent, to_name, mode };
-                if leaves_whiteout {
+                if let Some(name) = whiteout {
                     return whiteout::begin(&mut self.calls, token, context, from_parent, name, op);
                 }
                 if !self.snapshots.begin_promotion(&mut self.calls, token, context, &op) {
