@@ -45,6 +45,7 @@ enum Notification {
     ApplySize { mount: Arc<OwnMount>, ino: InodeId, sizes: Sender<KernelSize> },
     AwaitLock { mount: Arc<OwnMount>, ino: InodeId },
     Flush { mount: Arc<OwnMount>, ino: InodeId, sizes: Sender<KernelSize> },
+    WriteBack(Arc<OwnMount>),
     Marker(Arc<QueueWatch>),
 }
 
@@ -160,6 +161,7 @@ fn notify(device: &std::fs::File, id: u64, notification: &Notification) -> io::R
             mount.flush(*ino)?;
             _ = sizes.send(KernelSize { id, size: 0 })
         }
+        Notification::WriteBack(mount) => return mount.write_back(),
         Notification::Marker(queue) => queue.wait(device),
     }
     Ok(())
@@ -252,6 +254,7 @@ impl Notifier {
         let notification = match visit {
             Visit::Size => Notification::ApplySize { mount, ino, sizes: self.sizes.0.clone() },
             Visit::Flush => Notification::Flush { mount, ino, sizes: self.sizes.0.clone() },
+            Visit::WriteBack => Notification::WriteBack(mount),
             Visit::Lock => Notification::AwaitLock { mount, ino },
         };
         let _ = self.dentries.send((id, notification));

@@ -64,6 +64,18 @@ impl OwnMount {
         })
     }
 
+    /// syncfs(2). It only speeds things up, because not every kernel waits for FUSE in it.
+    pub(super) fn write_back(&self) -> io::Result<()> {
+        let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
+        let root = nix::fcntl::open(&self.point, flags, Mode::empty())?;
+        let device = nix::sys::stat::fstat(&root)?.st_dev;
+        // Another file system may have taken this one's place.
+        if format!("{}:{}", libc::major(device), libc::minor(device)) == self.device {
+            nix::unistd::syncfs(&root)?;
+        }
+        Ok(())
+    }
+
     /// Makes the kernel apply the file's attributes, and returns the size that it then has.
     pub(super) fn apply_size(&self, ino: InodeId) -> io::Result<u64> {
         self.visit(&self.prefix, ino, |path| {

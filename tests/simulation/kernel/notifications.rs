@@ -64,6 +64,12 @@ impl Kernel {
     /// A thread of the daemon looks a file up in the root directory. Returns the kernel's size.
     pub(super) async fn visit(&self, ino: InodeId, visit: Visit) -> Option<u64> {
         self.preempt().await;
+        if visit == Visit::WriteBack {
+            // The other files would be written back too.
+            self.state(|state| state.inodes.contains_key(&ino)).then_some(())?;
+            self.write_back(ino, ALL_PAGES).await;
+            return None;
+        }
         self.state(|state| state.adopt(ROOT));
         let root_lock = self.lock(ROOT, Mode::Shared).await;
         let version = self.request_version().await;
@@ -73,7 +79,7 @@ impl Kernel {
         self.update_attributes(found.attributes?, found.attributes_lifetime, version).await;
         drop(root_lock);
         match visit {
-            Visit::Size => {}
+            Visit::Size | Visit::WriteBack => {}
             Visit::Lock => drop(self.lock(ino, Mode::Exclusive).await),
             Visit::Flush => self.close(self.open(ino, libc::O_RDONLY).await.ok()?).await.ok()?,
         }

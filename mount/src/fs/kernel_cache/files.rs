@@ -28,6 +28,9 @@ use crate::fs::requests::{ContentCache, Handle, OpenMode, Reply, Token};
 
 /// A paged read this soon after a revalidation is attributed to read(2), not to a page fault.
 const REVALIDATION_AGE_MAX: Duration = Duration::from_secs(1);
+/// An invalidation writes dirty pages back one at a time, and waits for each. After this many, a
+/// [`Visit::WriteBack`] runs ahead of it.
+const SERIAL_WRITEBACKS_MAX: u64 = 32;
 
 #[derive(Debug)]
 struct FileHandle {
@@ -66,6 +69,8 @@ struct SentNotification {
     ino: InodeId,
     at: Token,
     dropped: Option<Span>,
+    /// Number of writebacks of the file since.
+    writebacks: u64,
 }
 
 /// A request that has stopped waiting for a file. `size` is safe to give to the kernel.
@@ -551,7 +556,18 @@ impl Files {
         if let Some((ino, dropped)) = notification.target()
             && self.files.contains_key(&ino)
         {
-            self.sent.insert(id, SentNotification { ino, at: self.clock, dropped });
+            self.sent.insert(id, SentNotification { ino, at: self.clock, dropped, writebacks: 0 });
+        }
+    }
+
+    /// Called when a writeback of the file completes.
+    pub fn on_written_back(&mut self, ino: InodeId, notifications: &mut Notifications) {
+        let mut drops = self.sent.values_mut().filter(|sent| sent.dropped.is_some());
+        let Some(oldest) = drops.find(|sent| sent.ino == ino) else { return };
+        oldest.writebacks += 1;
+        // The application may keep dirtying pages, so this is repeated.
+        if oldest.writebacks >= SERIAL_WRITEBACKS_MAX && oldest.writebacks.is_power_of_two() {
+            notifications.send(Notification::Visit(ino, Visit::WriteBack));
         }
     }
 
@@ -570,7 +586,7 @@ impl Files {
                 }
             }
         }
-        let Some(SentNotification { ino, at, dropped }) = self.sent.remove(&id) else { return };
+        let Some(SentNotification { ino, at, dropped, .. }) = self.sent.remove(&id) else { return };
         if let Some((file, dropped)) = self.files.get_mut(&ino).zip(dropped) {
             file.on_invalidated(at, dropped);
         }

@@ -701,7 +701,7 @@ impl KernelCache {
             Notification::Visit(ino, visit) => match (self.can_visit, visit) {
                 (true, _) => self.tasks.push_back((id, KernelTask::Visit(ino, visit))),
                 (false, Visit::Lock) => self.notify(id, Notification::wait_for_inode_lock(ino)),
-                (false, Visit::Size | Visit::Flush) => self.files.on_notified(id),
+                (false, _) => self.files.on_notified(id),
             },
             Notification::Expire { parent, names } => {
                 self.tasks.push_back((id, KernelTask::Expire { parent, names }))

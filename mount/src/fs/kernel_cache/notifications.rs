@@ -29,6 +29,8 @@ pub enum Visit {
     Lock,
     /// Opens and closes the file, which writes its dirty pages back without dropping them.
     Flush,
+    /// Starts writing back all dirty pages of the mount in large requests. Needs no lookup.
+    WriteBack,
 }
 
 /// Work for a thread of the driver that the released [`KernelInvalidation`] cannot describe.

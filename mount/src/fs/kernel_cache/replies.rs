@@ -282,6 +282,7 @@ impl KernelCache {
     fn on_written_back(&mut self, now: Time, ino: InodeId) {
         let countdown = self.countdown(now);
         self.drains.on_written_back(ino, countdown);
+        self.files.on_written_back(ino, &mut self.notifications);
         for (token, held) in self.held.iter_mut() {
             let file = match self.requests.get(*token) {
                 // A grant can wait for any file.

@@ -91,8 +91,8 @@ fn cost_does_not_depend_on_the_bytes_stored() {
     for (level, writers) in [(Level::OWN, 1), (Level::OWN, 2), (OLD_LEVEL, 1), (OLD_LEVEL, 2)] {
         let entries = [1, 8, 512].map(|stride| entries_to_update(level, writers, stride));
         println!("{level:?}, {writers} writers: {entries:?} log entries");
-        // A recall makes the kernel write the other mount's pages back one by one.
-        let limit = if writers == 1 { 12 } else { 300 };
+        // A recall makes the kernel write the first pages back one by one.
+        let limit = if writers == 1 { 12 } else { 100 };
         assert!(entries.iter().all(|count| *count <= limit));
     }
 }
