@@ -80,6 +80,12 @@ impl Kernel {
         }))
     }
 
+    /// Holds a directory's lock, like a call that waits for an unresponsive mount.
+    pub async fn block_directory(&self, ino: InodeId, length: Duration) {
+        let _lock = self.lock(ino, Mode::Exclusive).await;
+        self.sleep(length).await;
+    }
+
     /// Takes `i_rwsem`. Lookups and entry changes take it on a directory, and writes on a file.
     pub(super) async fn lock(&self, ino: InodeId, mode: Mode) -> Guard {
         let number = self.state(|state| state.queue_lock(ino, mode));

@@ -17,7 +17,7 @@ use dfs_client::Call;
 use dfs_proto::level::Level;
 use dfs_proto::random::Random;
 use dfs_proto::types::ROOT;
-use dfs_proto::wire::namespace::{Query, WriteAt};
+use dfs_proto::wire::namespace::{Query, SetAttributes, WriteAt};
 use dfs_test_support::env_number;
 
 use crate::calls::{create_file, name, write};
@@ -27,6 +27,7 @@ use crate::run::Run;
 use crate::run::panics::catch_panic;
 use crate::world::SECOND;
 use crate::world::network::{Pid, Speed};
+use jobs::{Job, create_with, open, run_job};
 use processes::Role::{self, Auditor, Follower, SlotWriter, Toucher, Watcher, Writer};
 use processes::Step::{self, *};
 use processes::{FILE_NAME, Handover, Process, Shared, Workload};
@@ -242,4 +243,20 @@ fn crosswise_copies_do_not_deadlock() {
         run.call(pid, Call::Map).expect("a call that wakes the mount");
     }
     run.run_until(3 * SECOND, "copying", |_| (copied.get() < 2).then(|| "a copy hangs".into()));
+}
+
+/// Lowering the kernel's size takes a lookup in the root directory.
+#[test]
+fn truncation_shows_while_the_root_is_locked() {
+    let (mut run, [writer, reader]) = start(1, Linux::V6_18);
+    let ino = create_with(&mut run, writer, FILE_NAME, &[1; 3000]);
+    let file =
+        run_job(&mut run, reader, async |kernel| open(&kernel, FILE_NAME, libc::O_RDONLY).await);
+    let set = SetAttributes { size: Some(1000), ..SetAttributes::default() };
+    run_job(&mut run, writer, async move |kernel| kernel.setattr(ino, set).await);
+    Job::start(&mut run, reader, async |kernel| {
+        kernel.block_directory(ROOT, Duration::from_secs(5)).await;
+        Ok(())
+    });
+    assert_eq!(run_job(&mut run, reader, async move |kernel| kernel.seek_end(file).await), 1000);
 }
