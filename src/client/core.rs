@@ -801,6 +801,11 @@ pub fn request_write_if_unshared(core: &mut Core, now: Time, ino: InodeId) {
     core.pump();
 }
 
+/// Whether the session holds the file's write delegation, even if that has been recalled.
+pub fn holds_write_delegation(core: &Core, ino: InodeId) -> bool {
+    core.cluster.cache.delegations.holds_write(ino)
+}
+
 /// Counts the operations by which a lock may have passed from another session to this one.
 pub fn acquisitions(core: &Core) -> u64 {
     core.acquisitions

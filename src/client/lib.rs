@@ -62,9 +62,9 @@ pub mod internal {
     use crate::blocking::{Opening, Pending};
     pub use crate::calls::whole_chunks::DataCall;
     pub use crate::core::{
-        acquisitions, announce_preallocated_write, data_lifetime, has_lease, is_page_unwritten,
-        on_paged_read, request_write_delegation, request_write_if_unshared, submit_merge,
-        submit_with_next, surviving_data,
+        acquisitions, announce_preallocated_write, data_lifetime, has_lease,
+        holds_write_delegation, is_page_unwritten, on_paged_read, request_write_delegation,
+        request_write_if_unshared, submit_merge, submit_with_next, surviving_data,
     };
     pub use crate::environment::Environment;
     pub use crate::metadata::revocations::SurvivingData;

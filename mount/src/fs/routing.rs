@@ -1,6 +1,8 @@
 //! Routes outputs between the translator, the kernel cache and the client.
 
-use dfs_client::internal::{submit_merge, submit_with_next, surviving_data};
+use dfs_client::internal::{
+    holds_write_delegation, submit_merge, submit_with_next, surviving_data,
+};
 use dfs_client::{Call, Event, Invalidation, Output};
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
@@ -200,7 +202,11 @@ impl Fs {
         | Invalidation::Names { directory: ino }) = what;
         self.translator.on_foreign_change(ino);
         self.grants.on_recall(ino);
-        let flushes = self.may_be_dirty(ino) && self.core.is_write_recalled(ino);
+        // The client also returns delegations that it only might have. Writebacks without one can
+        // wait for another mount's recall, so waiting for them here could deadlock.
+        let flushes = self.may_be_dirty(ino)
+            && self.core.is_write_recalled(ino)
+            && holds_write_delegation(&self.core, ino);
         tracing::debug!(recall = id, ?what, flushes, "recalling from the kernel");
         if flushes {
             self.drain_first(now, ino, DrainScope::File, Blocked::Recall { id, ino });

@@ -3,6 +3,7 @@
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
 use std::os::unix::fs::FileExt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_test_support::mapping::{MapMode, Mapping};
@@ -70,6 +71,30 @@ fn lock_files_protect_alternating_bytes() {
     };
     std::thread::scope(|scope| _ = [0, 1].map(|rank| scope.spawn(move || update(rank))));
     assert_eq!(fs::read(a.path().join("array")).unwrap(), [ROUNDS; BYTES]);
+}
+
+/// During a create, a client cannot rule out that it has a file's write delegation.
+#[test]
+fn writebacks_do_not_wait_for_each_other_during_creates() {
+    require!(Fuse);
+    let (_cluster, a, b) = two_mounts();
+    let mounts = [&a, &b];
+    let store_on_both = |round: u8| {
+        let name = format!("array{round}");
+        fs::write(a.path().join(&name), [0; 2]).unwrap();
+        let arrays = [&b, &a].map(|mount| map(mount, &name, 2));
+        (0..2).for_each(|rank| arrays[rank].store(rank, &[round]).unwrap());
+        arrays.iter().for_each(|array| array.sync().unwrap());
+        assert_eq!(fs::read(a.path().join(&name)).unwrap(), [round; 2]);
+    };
+    std::thread::scope(|scope| {
+        let stores = Arc::new(scope.spawn(|| (1..=20).for_each(store_on_both)));
+        for (rank, mount) in mounts.into_iter().enumerate() {
+            let stores = stores.clone();
+            let numbers = (0..).take_while(move |_| !stores.is_finished());
+            scope.spawn(move || numbers.for_each(|it| drop(open(mount, &format!("{rank}.{it}")))));
+        }
+    });
 }
 
 #[test]
