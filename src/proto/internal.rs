@@ -1,6 +1,7 @@
 //! For this project's other crates and tests. Not offered to users: it may change in any release.
 
 pub use crate::id_map::{IdHasher, IdMap};
+pub use crate::wire::conditional_write::{WRITE_IF_SINCE, extents_digest, replaced_range};
 use crate::wire::handshake::SessionToken;
 
 /// The inverse of [`SessionToken::new`].

@@ -4,11 +4,11 @@
 
 use dfs_node::namespace::{Command, LogEntry, Namespace, SnapshotLoader, SpaceLimits};
 use dfs_proto::cluster::map::{Member, MemberState};
-use dfs_proto::level::Level;
+use dfs_proto::level::{Level, Needs};
 use dfs_proto::types::{Address, ClusterId, NodeId, RequestNumber, SessionId, Timestamp, UploadId};
 use dfs_proto::wire::check;
 use dfs_proto::wire::fsck::Check;
-use dfs_proto::wire::namespace::{ChunkClaim, Op, Patch, Query, Source as Content};
+use dfs_proto::wire::namespace::{ChunkClaim, Op, Patch, Query, Source as Content, WriteIf};
 use dfs_test_support::allocator::live_bytes;
 use dfs_test_support::arbitrary::Source;
 
@@ -142,7 +142,7 @@ impl State {
 fn make_plausible(op: &mut Op, source: &mut Source) {
     match op {
         Op::Write { patches, chunks, .. }
-        | Op::WriteIf { patches, chunks, .. }
+        | Op::WriteIf(Needs(WriteIf { patches, chunks, .. }))
         | Op::Compact { patches, chunks, .. } => {
             make_content_plausible(patches, chunks, source.byte())
         }

@@ -7,7 +7,7 @@ use dfs_proto::level::{Needs, Since};
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{ROOT, SessionId, Timestamp};
-use dfs_proto::wire::namespace::{Op, OpReply};
+use dfs_proto::wire::namespace::{Op, OpReply, WriteIf};
 
 use super::command::{Command, LogEntry};
 use super::ops::data::{CopyRange, SlotVersion, WriteContext};
@@ -223,12 +223,13 @@ impl Namespace {
                 self.check_owner(*ino, *required_owner)?;
                 self.set_attributes(*ino, set, now).inspect(|_| self.sync_snap_dir(op, now))
             }
-            Op::WriteIf { ino, patches, digest: Needs(digest), .. }
+            Op::WriteIf(Needs(WriteIf { ino, patches, digest, .. }))
                 if self.replaced_digest(*ino, patches)? != *digest =>
             {
                 Err(Status::Conflict)
             }
-            Op::Write { ino, patches, chunks, .. } | Op::WriteIf { ino, patches, chunks, .. } => {
+            Op::Write { ino, patches, chunks, .. }
+            | Op::WriteIf(Needs(WriteIf { ino, patches, chunks, .. })) => {
                 let kill_privileges = matches!(op, Op::Write { kill_privileges: true, .. });
                 let context =
                     WriteContext { kill_privileges, writeback: None, is_journaled: false, now };

@@ -1,13 +1,13 @@
 //! Read-only queries: lookup, getattr, readdir, file layouts and others. The caller has checked
 //! that this node is the leader.
 
+use dfs_proto::internal::{extents_digest, replaced_range};
 use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::posix::xattr::{ACCESS_ACL, XattrFlags};
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, ByteRange, ChunkHash, Cookie, InodeId, Name, ROOT, SNAPSHOTS};
 use dfs_proto::wire::file_page::{FilePage, PageBuilder, Row, may_have_row};
-use dfs_proto::wire::internal::conditional_write::{digest, replaced_range};
 use dfs_proto::wire::namespace::{
     ChunkLocation, DirectoryEntry, Extent, FileLayout, LayoutVersion, Patch, Query, QueryReply,
     Source,
@@ -247,7 +247,7 @@ impl Namespace {
         let range = replaced_range(patches).ok_or(Status::InvalidArgument)?;
         let file = self.file(ino)?;
         match self.collect_layout(ino, &file, range) {
-            (layout, false) => Ok(digest(&layout.extents, range)),
+            (layout, false) => Ok(extents_digest(&layout.extents, range)),
             (_, true) => Err(Status::Conflict),
         }
     }

@@ -13,7 +13,7 @@ use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::wire::activity::{Operation, Sample};
 use dfs_proto::wire::message::{Failure, Request, Response};
-use dfs_proto::wire::namespace::{Op, OpReply, Patch, Query, QueryReply, Source};
+use dfs_proto::wire::namespace::{Op, OpReply, Patch, Query, QueryReply, Source, WriteIf};
 
 /// Maximum number of replies whose latency is recorded together at the end of an iteration.
 const ITERATION_REPLIES_MAX: usize = 1 << 12;
@@ -150,7 +150,7 @@ fn operation_of_change(op: &Op) -> Operation {
         | Op::RemoveXattr { .. }
         | Op::SetQuota(_) => Operation::SetAttributes,
         Op::Write { .. }
-        | Op::WriteIf { .. }
+        | Op::WriteIf(_)
         | Op::Commit(_)
         | Op::Compact { .. }
         | Op::CompactFiles(_)
@@ -201,7 +201,8 @@ pub fn inline_bytes_of_request(request: &Request) -> u64 {
     };
     match request {
         Request::Namespace {
-            op: Op::Write { patches, .. } | Op::WriteIf { patches, .. }, ..
+            op: Op::Write { patches, .. } | Op::WriteIf(Needs(WriteIf { patches, .. })),
+            ..
         } => inline(patches),
         Request::Namespace { op: Op::Commit(commits), .. } => {
             commits.iter().map(|commit| inline(&commit.patches)).sum()

@@ -9,11 +9,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+use dfs_proto::internal::WRITE_IF_SINCE;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{ByteRange, Delegation, FileKind, InodeId, UploadId};
-use dfs_proto::wire::internal::conditional_write::WRITE_IF_SINCE;
 use dfs_proto::wire::message::{Request, Response};
 use dfs_proto::wire::namespace::{Op, OpReply, Query, QueryReply, WriteAt};
 

@@ -12,13 +12,13 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use dfs_proto::internal::{WRITE_IF_SINCE, extents_digest, replaced_range};
 use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{FileKind, InodeId};
-use dfs_proto::wire::internal::conditional_write::{WRITE_IF_SINCE, digest, replaced_range};
-use dfs_proto::wire::namespace::{Op, Query};
+use dfs_proto::wire::namespace::{Op, Query, WriteIf};
 
 use super::extents::ExtentMap;
 use crate::cluster::Cluster;
@@ -177,8 +177,8 @@ impl Merges {
         match (self.by_call.get(&id), op) {
             (Some(Merge { base: Some(base), .. }), Op::Write { ino, patches, chunks, .. }) => {
                 let range = replaced_range(&patches).expect("a merge lies within one slot");
-                let digest = Needs(digest(&base.map.extents, range));
-                Op::WriteIf { digest, ino, patches, chunks }
+                let digest = extents_digest(&base.map.extents, range);
+                Op::WriteIf(Needs(WriteIf { digest, ino, patches, chunks }))
             }
             (_, op) => op,
         }

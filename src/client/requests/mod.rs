@@ -856,7 +856,7 @@ impl Pending {
             self.body,
             Body::Op(
                 Op::Write { .. }
-                    | Op::WriteIf { .. }
+                    | Op::WriteIf(_)
                     | Op::Compact { .. }
                     | Op::Allocate { .. }
                     | Op::Copy { .. }

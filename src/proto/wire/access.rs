@@ -118,7 +118,7 @@ fn required_for_op(op: &Op) -> Access {
         | Op::Rename { .. }
         | Op::SetAttributes { .. }
         | Op::Write { .. }
-        | Op::WriteIf { .. }
+        | Op::WriteIf(_)
         | Op::Commit(_)
         | Op::Compact { .. }
         | Op::CompactFiles(_)

@@ -12,16 +12,16 @@ use crate::status::Status;
 use crate::types::{Address, ByteRange, Delegation, InodeId, Name, Timestamp};
 use crate::wire::activity::{NodeActivity, Operation};
 use crate::wire::batch::{Change, JournalEntry, NewContent, NewName, StoredName};
+use crate::wire::conditional_write::replaced_range;
 use crate::wire::fsck::{Check, Checked, Position};
 use crate::wire::internal::CompressedPart;
-use crate::wire::internal::conditional_write::replaced_range;
 use crate::wire::message::{
     Body, ClusterState, Failure, Grant, Notice, RaftMessage, Recall, Relay, Request, Response,
     StatusReport,
 };
 use crate::wire::namespace::{
     ChunkClaim, ChunkLocation, Extent, FileLayout, Fork, NewKind, Op, Patch, Query, QueryReply,
-    RemoveTree, SetAttributes, SetTime, Source, WriteAt, WritebackCommit,
+    RemoveTree, SetAttributes, SetTime, Source, WriteAt, WriteIf, WritebackCommit,
 };
 use crate::wire::snapshots::SNAPSHOT_BATCH_MAX;
 
@@ -60,7 +60,7 @@ pub fn op(op: &Op) -> Result<(), Status> {
         }
         Op::SetAttributes { set, .. } => times(set),
         Op::Write { patches, chunks, .. } => content(patches, chunks, limits::WRITE_PATCHES_MAX),
-        Op::WriteIf { patches, chunks, .. } => {
+        Op::WriteIf(Needs(WriteIf { patches, chunks, .. })) => {
             content(patches, chunks, limits::WRITE_PATCHES_MAX)?;
             require(replaced_range(patches).is_some())
         }

@@ -8,7 +8,7 @@ use crate::level::Needs;
 use crate::posix::xattr::ACCESS_ACL;
 use crate::types::{InodeId, Name};
 
-use super::namespace::{Fork, Op, RemoveTree, RenameMode};
+use super::namespace::{Fork, Op, RemoveTree, RenameMode, WriteIf};
 use super::quota::SetQuota;
 
 /// How an operation affects a directory entry.
@@ -123,7 +123,7 @@ impl Op {
             | Op::SetXattr { ino, .. }
             | Op::RemoveXattr { ino, .. }
             | Op::Write { ino, .. }
-            | Op::WriteIf { ino, .. }
+            | Op::WriteIf(Needs(WriteIf { ino, .. }))
             | Op::Compact { ino, .. }
             | Op::Allocate { ino, .. }
             | Op::ReturnWrite { ino } => Footprint { changed: Some(*ino), ..empty },

@@ -1,7 +1,6 @@
 //! Parts of messages that only the dfs crates handle. They are not offered to users, and their Rust
 //! names may change in any release.
 
-pub mod conditional_write;
 pub mod saves;
 pub mod sessions;
 

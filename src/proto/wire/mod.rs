@@ -5,6 +5,7 @@ pub mod activity;
 pub mod batch;
 pub mod check;
 pub mod codec;
+pub(crate) mod conditional_write;
 #[doc(hidden)]
 pub mod file_page;
 pub mod footprint;

@@ -227,12 +227,17 @@ pub enum Op {
     /// Like `Write`, for adjacent patches within one slot. Fails with `Conflict` unless the extents
     /// that they replace have this digest.
     #[doc(hidden)]
-    WriteIf {
-        digest: Needs<27, ChunkHash>,
-        ino: InodeId,
-        patches: Vec<Patch>,
-        chunks: Vec<ChunkClaim>,
-    },
+    WriteIf(Needs<27, WriteIf>),
+}
+
+/// The arguments of `Op::WriteIf`. Not offered to users.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WriteIf {
+    pub ino: InodeId,
+    pub digest: ChunkHash,
+    pub patches: Vec<Patch>,
+    pub chunks: Vec<ChunkClaim>,
 }
 
 /// One file's part of `Op::CompactFiles`: a compaction of its first slot. Not offered to users.

@@ -34,10 +34,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use bytes::Bytes;
+use dfs_proto::internal::WRITE_IF_SINCE;
 use dfs_proto::level::Level;
 use dfs_proto::limits::{SLOT_BYTES, WRITE_PATCHES_MAX};
 use dfs_proto::types::InodeId;
-use dfs_proto::wire::internal::conditional_write::WRITE_IF_SINCE;
 use dfs_proto::wire::namespace::{AllocateMode, SetAttributes};
 
 use super::diff::Diff;

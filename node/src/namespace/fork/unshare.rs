@@ -16,7 +16,7 @@ use std::borrow::Cow;
 use dfs_proto::level::{Needs, Since};
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, Name};
-use dfs_proto::wire::namespace::Op;
+use dfs_proto::wire::namespace::{Op, WriteIf};
 use dfs_proto::wire::quota::SetQuota;
 
 use crate::namespace::headroom::Purpose;
@@ -69,7 +69,7 @@ impl Namespace {
             Op::OpenSnapshots(ino) => self.unshare(ino.0, purpose, &mut budget),
             Op::SetAttributes { ino, .. }
             | Op::Write { ino, .. }
-            | Op::WriteIf { ino, .. }
+            | Op::WriteIf(Needs(WriteIf { ino, .. }))
             | Op::Allocate { ino, .. }
             | Op::SetXattr { ino, .. }
             | Op::RemoveXattr { ino, .. }

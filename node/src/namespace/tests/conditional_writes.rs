@@ -1,11 +1,11 @@
 //! `Op::WriteIf`.
 
+use dfs_proto::internal::extents_digest;
 use dfs_proto::level::Needs;
 use dfs_proto::limits::SLOT_BYTES;
 use dfs_proto::types::ByteRange;
 use dfs_proto::wire::check;
-use dfs_proto::wire::internal::conditional_write::digest;
-use dfs_proto::wire::namespace::{Query, QueryReply};
+use dfs_proto::wire::namespace::{Query, QueryReply, WriteIf};
 
 use super::*;
 
@@ -14,9 +14,9 @@ fn write_if(world: &World, ino: InodeId, offset: u64) -> Op {
     let range = ByteRange { offset: 0, length: SLOT_BYTES };
     let found = world.namespace.query(&Query::Extents { ino, range, known_version: None });
     let Ok(QueryReply::Extents { extents, .. }) = found else { panic!("{found:?}") };
-    let digest = Needs(digest(&extents, ByteRange { offset, length: 100 }));
+    let digest = extents_digest(&extents, ByteRange { offset, length: 100 });
     let patches = vec![inline_patch(WriteAt::Offset(offset), &[9; 100])];
-    Op::WriteIf { digest, ino, patches, chunks: Vec::new() }
+    Op::WriteIf(Needs(WriteIf { digest, ino, patches, chunks: Vec::new() }))
 }
 
 #[test]

@@ -42,7 +42,7 @@ use dfs_proto::time::Time;
 use dfs_proto::types::{ChunkHash, Epoch, NodeId, SessionId, UploadId};
 use dfs_proto::wire::internal::{CompressedPart, CompressedUpload};
 use dfs_proto::wire::message::{DebugAction, HeldReplica, Request, Response, Verdict};
-use dfs_proto::wire::namespace::{ChunkClaim, Op};
+use dfs_proto::wire::namespace::{ChunkClaim, Op, WriteIf};
 
 use super::decoding::{DecodeQueue, Read};
 use super::repair::{Repair, used_bytes};
@@ -748,9 +748,9 @@ impl Storage {
 pub(crate) fn claims_of(command: &Command) -> Vec<&ChunkClaim> {
     let Command::Request { op, .. } = command else { return Vec::new() };
     match op {
-        Op::Write { chunks, .. } | Op::WriteIf { chunks, .. } | Op::Compact { chunks, .. } => {
-            chunks.iter().collect()
-        }
+        Op::Write { chunks, .. }
+        | Op::WriteIf(Needs(WriteIf { chunks, .. }))
+        | Op::Compact { chunks, .. } => chunks.iter().collect(),
         Op::Commit(commits) => commits.iter().flat_map(|commit| &commit.chunks).collect(),
         Op::CompactFiles(files) => files.0.iter().flat_map(|file| &file.chunks).collect(),
         Op::Batch(batch) => batch.steps.iter().filter_map(|step| step.change.chunk()).collect(),

@@ -24,7 +24,9 @@ use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, FileKind, InodeId, Timestamp};
 use dfs_proto::wire::batch::{Batch, Change, JournalEntry, NewContent, NewName, StoredName};
 use dfs_proto::wire::message::{Grant, Request};
-use dfs_proto::wire::namespace::{ChunkClaim, InodeBlock, Op, Query, SetAttributes, SetTime};
+use dfs_proto::wire::namespace::{
+    ChunkClaim, InodeBlock, Op, Query, SetAttributes, SetTime, WriteIf,
+};
 
 use self::coalesce::{Candidate, Disposition};
 use super::write_set::WriteSet;
@@ -519,7 +521,10 @@ impl Journal {
     /// The last entry that the operation must not overtake. `write_set` is its write set, if known.
     pub(super) fn last_before_op(&self, op: &Op, write_set: Option<&WriteSet>) -> Option<u64> {
         let footprint = op.footprint();
-        if let Op::Write { ino, .. } | Op::WriteIf { ino, .. } | Op::Compact { ino, .. } = op {
+        if let Op::Write { ino, .. }
+        | Op::WriteIf(Needs(WriteIf { ino, .. }))
+        | Op::Compact { ino, .. } = op
+        {
             return self.last_before_write(*ino);
         }
         // A commit need not wait here. It carries the number of the entry that it depends on, and

@@ -10,7 +10,7 @@ use dfs_proto::types::{Delegation, FileKind, InodeId, Name, ROOT, SessionId};
 use dfs_proto::wire::footprint::AffectedEntry;
 use dfs_proto::wire::internal::{DATA_DELEGATION, DATA_DELEGATION_SINCE};
 use dfs_proto::wire::message::Recall;
-use dfs_proto::wire::namespace::{Fork, Op, Query, RemoveTree, RenameMode};
+use dfs_proto::wire::namespace::{Fork, Op, Query, RemoveTree, RenameMode, WriteIf};
 use dfs_proto::wire::quota::SetQuota;
 
 use super::delegations::{DelegationTable, Held};
@@ -124,7 +124,7 @@ pub fn compute(namespace: &Namespace, op: &Op) -> LockSet {
         }
         Op::SetAttributes { ino, .. }
         | Op::Write { ino, .. }
-        | Op::WriteIf { ino, .. }
+        | Op::WriteIf(Needs(WriteIf { ino, .. }))
         | Op::Allocate { ino, .. }
         | Op::SetQuota(Needs(SetQuota { ino, .. })) => lock_set.change(*ino, Delegation::NAMES),
         Op::Copy { from, to, .. } => {
@@ -294,7 +294,7 @@ pub fn target_directory(op: &Op) -> Option<InodeId> {
 pub fn charged_quotas(namespace: &Namespace, op: &Op) -> BTreeSet<InodeId> {
     let inos = match op {
         Op::Write { ino, .. }
-        | Op::WriteIf { ino, .. }
+        | Op::WriteIf(Needs(WriteIf { ino, .. }))
         | Op::Allocate { ino, .. }
         | Op::SetXattr { ino, .. }
         | Op::Copy { to: ino, .. } => vec![*ino],

@@ -23,7 +23,7 @@ use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
-use dfs_proto::wire::namespace::{Op, Patch, Source, WriteAt};
+use dfs_proto::wire::namespace::{Op, Patch, Source, WriteAt, WriteIf};
 
 use super::partitioned::PartitionedSessions;
 use crate::namespace::{Command, LastInodes, Namespace, WorkItem};
@@ -339,7 +339,7 @@ impl Orphans {
 /// A low estimate of the blocks that must be freed before a refused operation fits into its quota.
 fn missing_blocks(namespace: &Namespace, op: &Op, blocks_left: u64) -> u64 {
     let growth = match op {
-        Op::Write { ino, patches, .. } | Op::WriteIf { ino, patches, .. } => {
+        Op::Write { ino, patches, .. } | Op::WriteIf(Needs(WriteIf { ino, patches, .. })) => {
             let size = namespace.attributes(*ino).map_or(0, |file| file.size);
             let allocated = size.max(namespace.counted_blocks(*ino) * 512);
             let beyond_end = |patch: &Patch| {
@@ -382,9 +382,10 @@ pub fn is_any_open(namespace: &Namespace, open_files: &OpenFiles, ino: InodeId) 
 /// delay every `ENOSPC` until the deadline.
 pub fn expects_space(namespace: &Namespace, open_files: &OpenFiles, command: &Command) -> bool {
     let needed: usize = match command {
-        Command::Request { op: Op::Write { chunks, .. } | Op::WriteIf { chunks, .. }, .. } => {
-            chunks.iter().map(|chunk| chunk.length as usize).sum()
-        }
+        Command::Request {
+            op: Op::Write { chunks, .. } | Op::WriteIf(Needs(WriteIf { chunks, .. })),
+            ..
+        } => chunks.iter().map(|chunk| chunk.length as usize).sum(),
         _ => 0,
     };
     let enough_small_files = (needed / SMALL_FILE_CHARGE).min(VISITS_MAX);

@@ -10,7 +10,7 @@ use dfs_proto::level::Needs;
 use dfs_proto::posix::pages::PAGE_BYTES;
 use dfs_proto::status::Status;
 use dfs_proto::types::InodeId;
-use dfs_proto::wire::namespace::{AllocateMode, Op, RemoveTree};
+use dfs_proto::wire::namespace::{AllocateMode, Op, RemoveTree, WriteIf};
 use dfs_proto::wire::quota::SetQuota;
 
 use crate::namespace::Namespace;
@@ -30,7 +30,7 @@ impl RemovedTrees {
     /// `NotFound`.
     pub fn admit(&mut self, namespace: &Namespace, op: &Op) -> Result<(), Status> {
         let (ino, bytes) = match op {
-            Op::Write { ino, patches, .. } | Op::WriteIf { ino, patches, .. } => {
+            Op::Write { ino, patches, .. } | Op::WriteIf(Needs(WriteIf { ino, patches, .. })) => {
                 let lengths = patches.iter().map(|patch| patch.length.max(PAGE_BYTES));
                 (*ino, lengths.fold(0, u64::saturating_add))
             }

@@ -16,7 +16,7 @@ use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
 use dfs_proto::wire::batch::Change;
-use dfs_proto::wire::namespace::{ChunkClaim, Op};
+use dfs_proto::wire::namespace::{ChunkClaim, Op, WriteIf};
 
 use crate::namespace::{Namespace, WasteScan};
 use crate::node::leader::coherence::lock_set;
@@ -71,7 +71,7 @@ impl WasteLimits {
         let length = |chunks: &[ChunkClaim]| chunks.iter().map(|new| u64::from(new.length)).sum();
         let mut count = |ino, bytes| self.count_written(namespace, ino, bytes);
         match op {
-            Op::Write { ino, chunks, .. } | Op::WriteIf { ino, chunks, .. } => {
+            Op::Write { ino, chunks, .. } | Op::WriteIf(Needs(WriteIf { ino, chunks, .. })) => {
                 count(*ino, length(chunks))
             }
             Op::Commit(commits) => {
@@ -176,9 +176,9 @@ impl WasteLimits {
     pub fn check(&self, namespace: &Namespace, op: &Op) -> Result<(), Status> {
         let restriction = match op {
             _ if self.restrictions.is_empty() => None,
-            Op::Write { ino, .. } | Op::WriteIf { ino, .. } | Op::Copy { to: ino, .. } => {
-                self.restriction_on(namespace, *ino)
-            }
+            Op::Write { ino, .. }
+            | Op::WriteIf(Needs(WriteIf { ino, .. }))
+            | Op::Copy { to: ino, .. } => self.restriction_on(namespace, *ino),
             // These could bring in more waste, or move it out of the way of the next scan.
             Op::Link { parent, .. } | Op::Rename { to_parent: parent, .. } => {
                 self.restriction_on(namespace, *parent)
@@ -190,7 +190,7 @@ impl WasteLimits {
             (Some(Restriction::Refuse), _) => Err(Status::QuotaExceeded),
             (
                 Some(Restriction::CompactFirst),
-                Op::Write { ino, patches, .. } | Op::WriteIf { ino, patches, .. },
+                Op::Write { ino, patches, .. } | Op::WriteIf(Needs(WriteIf { ino, patches, .. })),
             ) if patches.iter().any(|patch| namespace.overwrites_wasteful_slot(*ino, patch)) => {
                 Err(Status::Busy)
             }

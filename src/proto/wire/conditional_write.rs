@@ -23,7 +23,7 @@ pub fn replaced_range(patches: &[Patch]) -> Option<ByteRange> {
 
 /// Hashes the parts of a file's extents that lie in `range`. Nodes use this to apply log entries,
 /// so the result must never change.
-pub fn digest(extents: &[Extent], range: ByteRange) -> ChunkHash {
+pub fn extents_digest(extents: &[Extent], range: ByteRange) -> ChunkHash {
     let mut encoded = Vec::new();
     for extent in extents {
         let start = extent.offset.max(range.offset);
