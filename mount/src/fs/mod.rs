@@ -646,7 +646,8 @@ impl Fs {
             let level = self.core.map().map(|map| map.level.0).unwrap_or_default();
             let parts = self.shadow_pages.diffs(*ino, *offset, bytes, level);
             let parts = self.mapped_space.divide_diffs(*ino, parts);
-            let whole = matches!(&parts[..], [part] if part.twin.is_none() && part.bytes.len() == bytes.len());
+            let whole = matches!(&parts[..], [part]
+                if part.twin.is_none() && part.bytes.len() == bytes.len());
             if !whole {
                 self.count_safeguard("mapped_pages");
                 let length = bytes.len() as u32;

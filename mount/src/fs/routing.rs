@@ -128,7 +128,7 @@ impl Fs {
             CacheOutput::RecallDone { id } => {
                 match self.barriers.take(id) {
                     Some(blocked) => self.resume(now, blocked),
-                    // Nothing waits for this writeback: its barrier timed out, or the session ended.
+                    // Nothing waits for this writeback: it timed out, or the session ended.
                     None if Barriers::is_barrier(id) => {}
                     None => {
                         tracing::debug!(recall = id, "the recall is complete");

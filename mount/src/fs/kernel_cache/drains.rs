@@ -220,7 +220,7 @@ impl Drains {
                     false
                 }
                 Wait::Visit { sent, until } if notified == Some(sent) || until <= now => {
-                    tracing::debug!(ino = %drain.ino, "the visit failed or is slow; dropping pages");
+                    tracing::debug!(ino = %drain.ino, "no flush by a visit; dropping pages");
                     let sent = notifications.send(Notification::drop_pages(drain.ino, Span::ALL));
                     (drain.scope, drain.wait) = (DrainScope::File, Wait::Pages(sent));
                     false

@@ -42,10 +42,8 @@ impl PageUse {
     /// `is_bystander` is set if the lock is on another file.
     pub fn plan_flush(&mut self, is_bystander: bool) -> FlushPlan {
         // A new mtime would make the kernel drop the pages during the visit.
-        if std::mem::take(&mut self.is_written) {
-            return FlushPlan::default();
-        }
-        let keeps_pages = self.visits_left > 0;
+        let is_written = std::mem::take(&mut self.is_written);
+        let keeps_pages = !is_written && self.visits_left > 0;
         if keeps_pages {
             self.visits_left -= 1;
         } else if is_bystander {

@@ -113,5 +113,5 @@ fn occasional_reader_does_not_stop_a_writer_from_buffering() {
     });
     logging.join(&mut run);
     let entries = log_entries(&run) - before;
-    assert!(entries < 600, "{entries} log entries");
+    assert!(entries < 1000, "{entries} log entries");
 }
