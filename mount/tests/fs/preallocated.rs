@@ -8,6 +8,12 @@ struct Mapping {
     world: World,
     ino: InodeId,
     handle: Handle,
+    /// Writes set every `stride`th byte.
+    stride: usize,
+}
+
+fn slot_data(byte: u8, stride: usize) -> Vec<u8> {
+    [vec![byte], vec![0; stride - 1]].concat().repeat(MIB as usize / stride)
 }
 
 impl Mapping {
@@ -28,7 +34,7 @@ impl Mapping {
         assert_eq!(allocate("last", MIB).1, Reply::Error(Status::NoSpace));
         world.run_for(Duration::from_secs(20));
         let handle = world.open(ino, true);
-        Mapping { world, ino, handle }
+        Mapping { world, ino, handle, stride: 1 }
     }
 
     fn fault(&mut self, slot: u64) {
@@ -39,7 +45,7 @@ impl Mapping {
 
     fn write(&mut self, slot: u64, byte: u8, kind: WriteKind) -> Reply {
         let Mapping { ino, handle, .. } = *self;
-        let bytes = vec![byte; MIB as usize].into();
+        let bytes = slot_data(byte, self.stride).into();
         self.world.call(Request::Write {
             ino,
             handle,
@@ -55,15 +61,15 @@ impl Mapping {
 #[test]
 fn stores_are_kept_until_nodes_have_space() {
     // After two writes, the mount holds the write delegation.
-    for first_refused in [0, 2] {
-        let mut mapping = Mapping::new();
+    for (first_refused, stride) in [(0, 1), (2, 1), (0, 8), (2, 8)] {
+        let mut mapping = Mapping { stride, ..Mapping::new() };
         for slot in 0..4 {
             mapping.world.refuses_uploads = slot >= first_refused;
             mapping.fault(slot);
             let reply = mapping.write(slot, slot as u8 + 1, WriteKind::Mapped);
             assert_eq!(reply, Reply::Written(MIB as u32), "slot {slot}");
         }
-        let Mapping { mut world, ino, handle } = mapping;
+        let Mapping { mut world, ino, handle, .. } = mapping;
         let sync = Request::Sync { ino, handle: Some(handle), directory: false };
         assert_eq!(world.call(sync.clone()), Reply::Error(Status::NoSpace));
         world.refuses_uploads = false;
@@ -72,7 +78,7 @@ fn stores_are_kept_until_nodes_have_space() {
         for slot in 0..4 {
             let range = ByteRange { offset: slot * MIB, length: MIB };
             let read = world.call_as(1, USER, Request::Read { ino, handle, range, paged: false });
-            assert!(read == Reply::Bytes(vec![slot as u8 + 1; MIB as usize].into()), "slot {slot}");
+            assert!(read == Reply::Bytes(slot_data(slot as u8 + 1, stride).into()), "slot {slot}");
         }
     }
 }
