@@ -3,7 +3,6 @@
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
 use std::os::unix::fs::FileExt;
-use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_test_support::mapping::{MapMode, Mapping};
@@ -73,26 +72,38 @@ fn lock_files_protect_alternating_bytes() {
     assert_eq!(fs::read(a.path().join("array")).unwrap(), [ROUNDS; BYTES]);
 }
 
-/// During a create, a client cannot rule out that it has a file's write delegation.
+/// During a create, a client cannot rule out that it has a file's write delegation. If both recalls
+/// waited for their writebacks, the deadlock would cost a mount its session.
 #[test]
 fn writebacks_do_not_wait_for_each_other_during_creates() {
     require!(Fuse);
-    let (_cluster, a, b) = two_mounts();
-    let mounts = [&a, &b];
-    let store_on_both = |round: u8| {
-        let name = format!("array{round}");
-        fs::write(a.path().join(&name), [0; 2]).unwrap();
-        let arrays = [&b, &a].map(|mount| map(mount, &name, 2));
-        (0..2).for_each(|rank| arrays[rank].store(rank, &[round]).unwrap());
-        arrays.iter().for_each(|array| array.sync().unwrap());
-        assert_eq!(fs::read(a.path().join(&name)).unwrap(), [round; 2]);
-    };
-    std::thread::scope(|scope| {
-        let stores = Arc::new(scope.spawn(|| (1..=20).for_each(store_on_both)));
-        for (rank, mount) in mounts.into_iter().enumerate() {
-            let stores = stores.clone();
-            let numbers = (0..).take_while(move |_| !stores.is_finished());
-            scope.spawn(move || numbers.for_each(|it| drop(open(mount, &format!("{rank}.{it}")))));
+    with_private_descriptors(|| {
+        let (cluster, a, b) = two_mounts();
+        let (mounts, silent) = ([&b, &a], Mount::new(&cluster));
+        fs::write(a.path().join("array"), [0; 2]).unwrap();
+        fs::create_dir(silent.path().join("d")).unwrap();
+        let locks = [0, 1].map(|rank| open(mounts[rank], &format!("lock{rank}")));
+        locks.iter().for_each(|lock| flock(lock, libc::LOCK_EX).unwrap());
+        for mount in [&a, &b, &silent] {
+            assert_eq!(fs::read_dir(mount.path().join("d")).unwrap().count(), 0);
+        }
+        let arrays = mounts.map(|mount| map(mount, "array", 2));
+        (0..2).for_each(|rank| arrays[rank].store(rank, &[1]).unwrap());
+        silent.signal(libc::SIGSTOP);
+        std::thread::scope(|scope| {
+            for (rank, mount) in mounts.into_iter().enumerate() {
+                let before = mount.report()["control"];
+                scope.spawn(move || open(mount, &format!("d/{rank}")));
+                let is_sent = || mount.report()["control"] > before;
+                wait_until(Duration::from_secs(10), "the create is sent", is_sent);
+            }
+            arrays.iter().for_each(|array| array.sync().unwrap());
+            silent.signal(libc::SIGCONT);
+        });
+        assert_eq!(fs::read(a.path().join("array")).unwrap(), [1; 2]);
+        for name in ["lock0", "lock1"] {
+            flock(&open(&silent, name), libc::LOCK_EX | libc::LOCK_NB)
+                .expect_err("a lock was lost");
         }
     });
 }
