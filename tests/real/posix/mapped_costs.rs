@@ -73,7 +73,7 @@ fn lock_files_protect_alternating_bytes() {
 }
 
 /// During a create, a client cannot rule out that it has a file's write delegation. If both recalls
-/// waited for their writebacks, the deadlock would cost a mount its session.
+/// waited for writebacks, they would outlast the creates, which wait for a lease to expire.
 #[test]
 fn writebacks_do_not_wait_for_each_other_during_creates() {
     require!(Fuse);
@@ -82,8 +82,6 @@ fn writebacks_do_not_wait_for_each_other_during_creates() {
         let (mounts, silent) = ([&b, &a], Mount::new(&cluster));
         fs::write(a.path().join("array"), [0; 2]).unwrap();
         fs::create_dir(silent.path().join("d")).unwrap();
-        let locks = [0, 1].map(|rank| open(mounts[rank], &format!("lock{rank}")));
-        locks.iter().for_each(|lock| flock(lock, libc::LOCK_EX).unwrap());
         for mount in [&a, &b, &silent] {
             assert_eq!(fs::read_dir(mount.path().join("d")).unwrap().count(), 0);
         }
@@ -91,20 +89,20 @@ fn writebacks_do_not_wait_for_each_other_during_creates() {
         (0..2).for_each(|rank| arrays[rank].store(rank, &[1]).unwrap());
         silent.signal(libc::SIGSTOP);
         std::thread::scope(|scope| {
-            for (rank, mount) in mounts.into_iter().enumerate() {
+            let creates = [0, 1].map(|rank| {
+                let mount = mounts[rank];
                 let before = mount.report()["control"];
-                scope.spawn(move || open(mount, &format!("d/{rank}")));
+                let create = scope.spawn(move || open(mount, &format!("d/{rank}")));
                 let is_sent = || mount.report()["control"] > before;
                 wait_until(Duration::from_secs(10), "the create is sent", is_sent);
-            }
+                create
+            });
             arrays.iter().for_each(|array| array.sync().unwrap());
+            let were_first = creates.iter().any(|create| !create.is_finished());
             silent.signal(libc::SIGCONT);
+            assert!(were_first, "the writebacks were blocked");
         });
         assert_eq!(fs::read(a.path().join("array")).unwrap(), [1; 2]);
-        for name in ["lock0", "lock1"] {
-            flock(&open(&silent, name), libc::LOCK_EX | libc::LOCK_NB)
-                .expect_err("a lock was lost");
-        }
     });
 }
 
