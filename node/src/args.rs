@@ -150,7 +150,14 @@ pub fn command() -> Command {
         .value_parser(parse_interval)
         .display_order(count.get_display_order())
         .help("Time between two periodic saves with --saves");
-    command.args([count, linger, saves, save_every])
+    let save_keep = Arg::new("save-keep")
+        .long("save-keep")
+        .value_name("N")
+        .default_value("6")
+        .value_parser(clap::value_parser!(u32).range(1..))
+        .display_order(count.get_display_order())
+        .help("Number of saves to keep with --saves");
+    command.args([count, linger, saves, save_every, save_keep])
 }
 
 /// `--memory-limit` prints 1.25 times `--memory`, plus this many bytes per node. The fixed part is

@@ -43,6 +43,7 @@ pub(crate) fn parse_with_extras(words: Vec<OsString>) -> Result<(Args, Extras), 
         saves: matches.get_one::<PathBuf>("saves").map(|directory| SaveOptions {
             directory: directory.clone(),
             every: *matches.get_one("save-every").expect("--save-every has a default"),
+            keep: *matches.get_one("save-keep").expect("--save-keep has a default"),
         }),
     };
     Ok((Args::from_arg_matches(&matches)?, extras))

@@ -187,7 +187,7 @@ pub(crate) fn serve_with_extras(
     let mut node = create(config, clock::now(), clock::wall(), seed);
     node.has_ephemeral_port = has_ephemeral_port;
     extras.configure(&mut node);
-    let saves = extras.saves.as_ref().map(|saves| SaveTasks::new(saves, &mut node, address));
+    let saves = extras.saves.as_ref().map(|saves| SaveTasks::new(saves, address));
     if options.debug_faults {
         tracing::warn!("--debug-faults is set: clients may corrupt chunks on this node");
         node.permit_faults();
@@ -414,10 +414,8 @@ fn run(
         let defragment_at = if resident_at <= ended { ended } else { Time::NEVER };
         let memory = MemoryUsage { resident, used: node.used_bytes() };
         let prefault_at = housekeeping.prefault(ended, messages, memory);
-        let saves_at = match (&mut housekeeping.saves, &mut node.saver) {
-            (Some(tasks), Some(saver)) => tasks.advance(ended, saver, net.secret()),
-            _ => Time::NEVER,
-        };
+        let saves = housekeeping.saves.as_mut();
+        let saves_at = saves.map_or(Time::NEVER, |tasks| tasks.advance(ended, &mut node, &mut net));
         let deadline = node.next_deadline().min(prefault_at).min(defragment_at).min(saves_at);
         let wait = deadline.since(ended).min(WAIT_MAX).min(http_wait);
         net.poll(Some(wait), &mut events).map_err(|error| format!("network failed: {error}"))?;

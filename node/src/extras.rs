@@ -18,5 +18,9 @@ impl Extras {
     /// Passes the options that concern it to a node.
     pub fn configure(&self, node: &mut Node) {
         node.set_linger(Linger { time: self.linger, group_size: self.count.into() });
+        if let Some(SaveOptions { directory, every, .. }) = &self.saves {
+            let directory = std::path::absolute(directory).unwrap_or_else(|_| directory.clone());
+            node.enable_saves(directory.display().to_string(), *every);
+        }
     }
 }

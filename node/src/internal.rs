@@ -9,8 +9,11 @@ use crate::args::{Args, Options};
 use crate::chunk::ChunkStore;
 use crate::event_loop::{self, Observer, Stop};
 use crate::namespace::Namespace;
+use crate::node::Node;
 
 pub use crate::extras::Extras;
+pub use crate::node::saver::Saver;
+pub use crate::save_tasks::SaveOptions;
 
 /// Parses the command line and the `--config` file, if any.
 pub fn parse(words: Vec<OsString>) -> Result<(Args, Extras), clap::Error> {
@@ -26,6 +29,11 @@ pub fn serve(
     observer: Option<Observer<'_>>,
 ) -> Result<(), String> {
     event_loop::serve_with_extras(options, extras, stop, ready, observer)
+}
+
+/// The tasks of a node with `--saves`, for a driver that runs them.
+pub fn saver(node: &mut Node) -> Option<&mut Saver> {
+    node.saver.as_mut()
 }
 
 /// Whether the session has lost delegations or locks, and its client has yet to confirm that.

@@ -87,6 +87,11 @@ pub mod internal {
         Client::start(nodes, options, Opening::Early).map(|(client, _)| client)
     }
 
+    /// Like [`connect_early`], for a client without a driver. Call this before its first input.
+    pub fn open_early(core: &mut crate::Core) {
+        core.cluster.requests.may_open_early = true;
+    }
+
     /// Makes the client upload chunks instead of inline data that it would have to compact later.
     /// For commands, which exit too soon to do that.
     pub fn stop_inlining(client: &Client) {

@@ -109,6 +109,7 @@ impl Level {
     /// - 27 (not released yet):
     ///   Diagnostic queries revoke nothing, and a session can have its revocations delayed.
     ///   A write can be conditional on the extents that it replaces.
+    ///   Standby savers keep copies, saves give way to writers, and clients can request a save.
     pub const OWN: Level = Level(27);
 
     /// Returns the level with this number, or [`Level::FIRST`] if the number is lower.

@@ -233,6 +233,7 @@ class Objects(unittest.TestCase):
         pod = find(CUSTOM, "StatefulSet")["spec"]["template"]["spec"]
         [node] = pod["containers"]
         self.assertLessEqual({"--saves=/saves/", "--save-every=5m"}, set(node["args"]))
+        self.assertIn("--save-keep=3", node["args"])
         self.assertIn({"name": "saves", "mountPath": "/saves"}, node["volumeMounts"])
         claim = {"name": "saves", "persistentVolumeClaim": {"claimName": "backups"}}
         self.assertIn(claim, pod["volumes"])
@@ -255,6 +256,7 @@ class Objects(unittest.TestCase):
             ("nodes.cpu", "one"),
             ("nodes.replica", "3"),
             ("nodes.saves.every", "0s"),
+            ("nodes.saves.keep", "0"),
             ("storageclass", "fast"),
             ("image.pullPolicy", "always"),
             ("csi.fsGroupPolicy", "true"),

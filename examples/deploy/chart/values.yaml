@@ -60,6 +60,8 @@ nodes:
     # volume, and root must be able to write to it without capabilities.
     claimName: ""
     every: 10m
+    # The number of saves to keep, by default 6.
+    keep: null
 
 # One dfs-mount per machine serves all of its volumes.
 mount:

@@ -149,6 +149,9 @@ impl Namespace {
         if outdates_save && (outcome.is_ok() || matches!(op, Op::Batch(_) | Op::RemoveTree(_))) {
             self.header.last_change = Since(self.header.applied);
         }
+        if let Ok(reply) = &outcome {
+            self.record_save_snapshot(id, op, reply);
+        }
         outcome
     }
 

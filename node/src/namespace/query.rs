@@ -131,6 +131,7 @@ impl Namespace {
             | Query::Release { .. }
             | Query::Reclaim { .. }
             | Query::Files(_)
+            | Query::SaveNow(_)
             | Query::Space
             | Query::SpaceIn(_)
             | Query::Sync(_)

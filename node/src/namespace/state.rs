@@ -82,6 +82,8 @@ pub(super) struct Header {
     pub(super) last_change: Since<26, u64>,
     /// See [`Namespace::revoke_delay`]. In milliseconds.
     pub(super) revoke_delays: Since<27, BTreeMap<SessionId, u32>>,
+    /// See [`Namespace::save_snapshots`].
+    pub(super) save_snapshots: Since<27, BTreeMap<SessionId, InodeId>>,
 }
 
 impl Header {
@@ -221,6 +223,7 @@ impl Namespace {
             revoke_delays: Since::default(),
             saves: Since::default(),
             last_change: Since(0),
+            save_snapshots: Since::default(),
         };
         let mut namespace = Namespace::from_header(header);
         // As on /dev/shm: everybody may create files, and only their owner may remove them.

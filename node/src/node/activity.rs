@@ -190,7 +190,7 @@ fn operation_of_query(query: &Query) -> Operation {
         Query::Reclaim { .. } => Operation::Session,
         // Count `Sync` as `Other`, because its latency is mostly time spent waiting for other
         // clients to commit their writes.
-        Query::Sync(_) => Operation::Other,
+        Query::Sync(_) | Query::SaveNow(_) => Operation::Other,
     }
 }
 

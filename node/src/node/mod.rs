@@ -25,7 +25,7 @@ pub(crate) mod leader;
 mod membership;
 mod overview;
 mod replication;
-mod saver;
+pub(crate) mod saver;
 
 pub use self::core::Node;
 pub(crate) use config::Linger;

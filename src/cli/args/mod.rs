@@ -319,8 +319,12 @@ pub enum ClusterCommand {
         /// Save an empty directory even if the last save, of another cluster, has files
         #[arg(long)]
         allow_empty: bool,
+        /// Have the node with --saves save the whole tree, and wait until it has
+        #[arg(long, conflicts_with_all = ["keep", "partial", "every", "allow_empty", "target"])]
+        now: bool,
         /// Local directory for saves
-        target: PathBuf,
+        #[arg(required_unless_present = "now")]
+        target: Option<PathBuf>,
         /// Directory to save [default: the root]
         path: Option<OsString>,
     },

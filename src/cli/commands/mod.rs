@@ -227,7 +227,16 @@ fn dispatch(
             fsck::verdict(&report)
         }
         ClusterCommand::Sync => sync::run(store, global.op_timeout),
-        ClusterCommand::Save { keep, partial, every, allow_empty, target, path } => {
+        ClusterCommand::Save { target: None, .. } => save::request::run(store, json),
+        ClusterCommand::Save {
+            keep,
+            partial,
+            every,
+            allow_empty,
+            target: Some(target),
+            path,
+            ..
+        } => {
             let path = path.as_ref().map_or(Ok(TreePath::root()), |path| cwd.resolve(path))?;
             let keep = keep.map(|count| count as usize);
             let options = save::create::Options {

@@ -18,6 +18,7 @@ use dfs_runtime::secret::SecretFile;
 use dfs_runtime::timeout::Timeout;
 
 use crate::args::Global;
+use crate::commands::save::directory::describe_save;
 use crate::failure::Failure;
 use crate::store;
 
@@ -50,7 +51,23 @@ pub fn explain(global: &Global, report: &mut StatusReport) -> Option<String> {
     if let Some(best) = best.filter(|best| best.from_leader || cluster.0 == 0) {
         *report = best.clone();
     }
-    if report.from_leader { None } else { recovery::explain(&reports, report.cluster) }
+    let text = recovery::explain(&reports, report.cluster).filter(|_| !report.from_leader)?;
+    let advice = save_advice(&reports).filter(|_| recovery::plan(&reports).is_ok());
+    Some(advice.map_or(text.clone(), |advice| format!("{text}; {advice}")))
+}
+
+/// Says what the newest automatic save offers after a loss of quorum.
+fn save_advice(reports: &[Seen]) -> Option<String> {
+    let known = reports.iter().filter_map(|(_, report)| report.findings.0.saves.0.as_ref());
+    let saves = known.max_by_key(|saves| &saves.state.newest.name)?;
+    let (saver, name) = (saves.saver.as_ref()?, &saves.state.newest.name);
+    (!name.is_empty()).then(|| {
+        format!(
+            "{saver} has {}, from which it puts lost data back after a recovery; to return to \
+             that save instead, kill all nodes and start them again",
+            describe_save(name)
+        )
+    })
 }
 
 /// Plans the recovery, and carries it out if `yes`. Returns the text to print. If it fails, only
@@ -105,6 +122,7 @@ fn describe(plan: &Plan, reports: &[Seen]) -> String {
         }
         None => out += &format!("leads    {} has the namespace and a leader\n", plan.address),
     }
+    out.extend(save_advice(reports).map(|advice| format!("saved    {advice}\n")));
     let joins = plan
         .joiners
         .iter()

@@ -38,7 +38,7 @@ pub fn run(store: &Store, global: &Global, yes: bool, no_save: bool) -> Result<(
     let has_saver = report.as_ref().is_some_and(|report| report.findings.0.saves.0.is_some());
     let (call, effect) = match (has_saver, no_save) {
         (false, _) => (Call::Shutdown, "All its data will be lost"),
-        (true, false) => (Call::Shutdown, "Its files will be saved, but not its snapshots"),
+        (true, false) => (Call::Shutdown, "Its files will be saved"),
         (true, true) => (Call::ShutdownUnsaved, "All changes since its last save will be lost"),
     };
     if !yes && !confirm(&format!("This shuts down {summary}. {effect}."))? {

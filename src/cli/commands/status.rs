@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use crate::args::Global;
 use crate::commands::clock_skew;
 use crate::commands::recover;
+use crate::commands::save::directory::describe_save;
 use crate::commands::save::history::{self, LastSave};
 use crate::failure::Failure;
 use crate::interrupt;
@@ -128,6 +129,7 @@ fn status_text(
         let age = duration_text(save.age(now));
         out += &format!("saved    {} {age} ago, to {}\n", save.path, save.target);
     }
+    out.extend(report.findings.0.saves.0.as_deref().and_then(restored_text));
     if !report.from_leader {
         out += &format!(
             "note     this is the view of node {}, which is not the leader; numbers may be \
@@ -136,6 +138,15 @@ fn status_text(
         );
     }
     out + "\n" + &members_text(&report.members)
+}
+
+/// Says which files the cluster started with.
+fn restored_text(saves: &SavesReport) -> Option<String> {
+    Some(match (saves.state.base.as_deref()?, &saves.state.base_warning.0) {
+        ("", _) => "restored nothing, because no save was found\n".to_string(),
+        (name, None) => format!("restored {}\n", describe_save(name)),
+        (name, Some(warning)) => format!("restored {}, which {warning}\n", describe_save(name)),
+    })
 }
 
 /// Formats the health verdict, then the remaining problems. Each problem ends with its code.
@@ -306,9 +317,11 @@ fn saver_json(saves: &SavesReport) -> Value {
         "directory": report.map(|report| &report.directory),
         "restoring": saves.state.base.is_none(),
         "restored_from": saves.state.base.as_ref().filter(|name| !name.is_empty()),
+        "restored_warning": saves.state.base_warning.0,
         "last_save": Some(&saves.state.newest.name).filter(|name| !name.is_empty()),
         "unsaved_changes": saves.has_unsaved_changes,
         "progress": report.and_then(|report| report.progress),
+        "warning": report.and_then(|report| report.notes.0.warning.as_ref()),
         "error": report.and_then(|report| report.error.as_ref()),
     })
 }

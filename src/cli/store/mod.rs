@@ -55,9 +55,18 @@ impl Store {
     /// Like [`Store::open`], but does not wait until a new cluster has restored its files.
     pub fn open_early(global: &Global) -> Result<Self, Failure> {
         check_listeners(global)?;
-        dfs_client::internal::connect_early(&global.nodes, connect::options(global)?)
-            .map(Store::new)
-            .map_err(|error| unreachable(global, error))
+        Store::early_opener(global)?()
+    }
+
+    /// Returns a function like [`Store::open_early`]. It neither probes the addresses, which needs
+    /// the name service, nor reads the key again, which may come from a pipe.
+    pub fn early_opener(global: &Global) -> Result<impl Fn() -> Result<Self, Failure>, Failure> {
+        let options = connect::options(global)?;
+        Ok(move || {
+            dfs_client::internal::connect_early(&global.nodes, options.clone())
+                .map(Store::new)
+                .map_err(|error| unreachable(global, error))
+        })
     }
 
     /// Starts connecting and returns immediately. Useful for inspecting a cluster that may have no

@@ -96,8 +96,9 @@ codes! {
         "At least 90% of the space or of the metadata memory is used. Remove files, or add nodes \
          (for space) or memory (for metadata)";
     SaveLate = "SAVE_LATE", Degraded,
-        "A periodic `dfs save` is overdue. Check the timer on the machine that runs it. To end \
-         the schedule, save once more with `--every 0s`";
+        "A node with `--saves` has no current and complete save, for the reason that the status \
+         names. Or a periodic `dfs save` is overdue: check the timer on the machine that runs it. \
+         To end that schedule, save once more with `--every 0s`";
     NodeDown = "NODE_DOWN", Note,
         "A node has failed, left or become unreachable, and the others have taken over. Restart \
          it or remove it with `dfs drain`. The entry usually expires after ten minutes";
@@ -252,6 +253,7 @@ fn check_cluster(code: Code, report: &StatusReport, leaderless: Option<&str>) ->
         Code::HostRisk => host_risk::host_risk(report),
         Code::Restoring => saves::restoring(findings.saves.0.as_ref()?),
         Code::RestoreFailed => saves::restore_failure(findings.saves.0.as_ref()?),
+        Code::SaveLate => saves::shortfall(findings.saves.0.as_ref()?),
         Code::SaveFailed => saves::save_failure(findings.saves.0.as_ref()?),
         Code::GarbageStuck => (findings.leaked_inodes > 0).then(|| {
             format!(

@@ -27,11 +27,17 @@ pub(super) fn save_failure(saves: &SavesReport) -> Option<String> {
     } else if let Some(error) = error(saves) {
         Some(format!("{saver} cannot save and is retrying: {error}"))
     } else if let Some((standby, error)) = &saves.failed_standby {
-        Some(format!("{standby} cannot read its saves, which would hold up a restore: {error}"))
+        Some(format!("{standby} cannot read its saves or add to them: {error}"))
     } else {
         let report = saves.report.as_ref().filter(|report| report.is_overdue)?;
         Some(format!("{saver} is slow to save; check the disk of {}", report.directory))
     }
+}
+
+pub(super) fn shortfall(saves: &SavesReport) -> Option<String> {
+    let (saver, text) = saves.shortfall.0.as_ref()?;
+    let is_explained = effect_of_restore(saves).is_some() || save_failure(saves).is_some();
+    (!is_explained).then(|| format!("{saver} {text}"))
 }
 
 /// What the pending restore means for users, if there is one.

@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use crate::posix::locks::LockMode;
 use crate::wire::message::Request;
-use crate::wire::namespace::Op;
+use crate::wire::namespace::{Op, Query};
 
 /// The role that a key grants. Each role includes the ones before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,6 +47,8 @@ impl FromStr for Access {
 /// Returns the minimum role required for a request.
 pub fn needed(request: &Request) -> Access {
     match request {
+        // Each save displaces an older one.
+        Request::Query(Query::SaveNow(_)) => Access::Client,
         Request::Map { .. }
         | Request::Status
         | Request::Activity

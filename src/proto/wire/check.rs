@@ -282,6 +282,7 @@ pub fn query(query: &Query) -> Result<(), Status> {
         | Query::Seek { .. }
         | Query::Snapshots(_)
         | Query::Files(_)
+        | Query::SaveNow(_)
         | Query::Xattrs { .. }
         | Query::Quota(_)
         | Query::SpaceIn(_) => Ok(()),

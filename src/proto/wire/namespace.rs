@@ -624,6 +624,9 @@ pub enum Query {
     /// `Delegation::FILES`. The reply is `Done` if that cannot be granted. Recalls nothing.
     #[doc(hidden)]
     Files(Needs<25, (InodeId, Cookie)>),
+    /// Asks the saver to save the changes up to this log index now. A new leader forgets that.
+    #[doc(hidden)]
+    SaveNow(Needs<27, u64>),
 }
 
 /// An identity that allows comparing forks with each other and with their source without reading

@@ -25,7 +25,7 @@ pub mod private_socket;
 mod rate_limit;
 mod receive;
 mod refusal_log;
-mod resolver;
+pub(crate) mod resolver;
 mod secret_watch;
 mod send;
 pub(crate) mod stream;
@@ -249,6 +249,12 @@ impl Net {
     /// Shares resolved host names with `other`, so that both can reach them during a DNS outage.
     pub fn share_known_hosts(&mut self, other: &Net) {
         self.resolver.share_known_hosts(&other.resolver);
+    }
+
+    /// Returns the resolved hosts, and looks up those of `addresses` for the next call.
+    pub(crate) fn known_hosts(&mut self, addresses: &[&Address]) -> resolver::KnownHosts {
+        addresses.iter().for_each(|address| _ = self.resolver.resolve(self.now, address));
+        self.resolver.known_hosts()
     }
 
     /// The most recently loaded secret.

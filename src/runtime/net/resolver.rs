@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use dfs_proto::link::{Hello, LinkId};
@@ -28,6 +28,17 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A host name and its addresses. Their port is 0.
 type LookupResult = (String, Vec<SocketAddr>);
+
+/// The addresses of hosts, by name.
+pub type KnownHosts = BTreeMap<String, Vec<SocketAddr>>;
+
+/// What every resolver of this process knows from the start.
+static INHERITED: OnceLock<KnownHosts> = OnceLock::new();
+
+/// Takes over the known hosts of the parent process. Call this before connecting.
+pub fn inherit_hosts(hosts: KnownHosts) {
+    let _ = INHERITED.set(hosts);
+}
 
 /// The state of the lookups of one host name.
 #[derive(Debug, Default)]
@@ -56,7 +67,7 @@ pub struct Resolver {
     thread: Option<(SyncSender<String>, Receiver<LookupResult>)>,
     names: BTreeMap<String, LookupState>,
     /// The last successful result for each host, from any resolver that shares this table.
-    known_hosts: Arc<Mutex<BTreeMap<String, Vec<SocketAddr>>>>,
+    known_hosts: Arc<Mutex<KnownHosts>>,
 }
 
 impl Resolver {
@@ -71,8 +82,12 @@ impl Resolver {
             lookup,
             thread: None,
             names: BTreeMap::new(),
-            known_hosts: Arc::default(),
+            known_hosts: Arc::new(Mutex::new(INHERITED.get().cloned().unwrap_or_default())),
         }
+    }
+
+    pub fn known_hosts(&self) -> KnownHosts {
+        self.known_hosts.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     pub fn share_known_hosts(&mut self, other: &Resolver) {

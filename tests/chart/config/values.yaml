@@ -5,6 +5,7 @@ commonLabels: {team: storage, cost-center: 1000000, app.kubernetes.io/name: igno
 commonAnnotations: {example.com/audited: true}
 nodes:
   saves:
+    keep: 3
     claimName: backups
     every: 5m
   count: 5

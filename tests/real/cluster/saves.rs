@@ -169,6 +169,11 @@ fn largest_pack(directory: &Path) -> PathBuf {
     packs.max_by_key(|path| path.metadata().unwrap().len()).unwrap()
 }
 
+fn damage(directory: &Path) {
+    let pack = File::options().write(true).open(largest_pack(directory)).unwrap();
+    pack.write_all_at(b"rot!", 100_000).unwrap();
+}
+
 #[test]
 fn reboots_keep_every_synced_file() {
     let mut fleet = Fleet::start(["", "--saves $/a --count 2", ""]);
@@ -406,6 +411,104 @@ fn lost_data_does_not_stop_the_saves() {
     fleet.stop(&ALL);
     fleet.boot(&ALL);
     fleet.assert_files(&["changed", "intact"]);
+    assert!(fleet.dfs("status").text().contains("old), which "));
+}
+
+#[test]
+fn lost_data_heals_from_the_save_after_a_recovery() {
+    let mut fleet = Fleet::start(["--saves $/a", "", ""]);
+    fleet.put("file", (24 << 20) + 5);
+    fleet.dfs("save --now").ok();
+    [0, 1].iter().for_each(|&machine| fleet.node(machine).kill());
+    fleet.await_problem("NO_LEADER", "old), from which it puts lost data back");
+    wait_until(TIMEOUT, "the recovery", || fleet.dfs("recover --yes").code() == 0);
+    fleet.await_status("lost chunks", |status| status["repair"]["lost_chunks"].as_u64() > Some(0));
+    fleet.boot(&[0, 1]);
+    fleet.await_healthy();
+    fleet.assert_files(&["file"]);
+    fleet.dfs("fsck").ok();
+}
+
+#[test]
+fn saves_on_request_are_scrubbed_and_pruned() {
+    let mut fleet = Fleet::start(["--saves $/a --save-keep 2", "", ""]);
+    assert!(fleet.dfs("status").text().contains("restored nothing"));
+    fleet.put("file", 1 << 20);
+    fleet.dfs("save --now").ok();
+    fleet.dfs("snapshot / monday").ok();
+    fleet.await_status("a change", |status| status["saver"]["unsaved_changes"] == true);
+    fs::rename(fleet.path("a"), fleet.path("away")).unwrap();
+    assert!(fleet.dfs("save --now").stderr().contains("mount its disk"));
+    damage(&fleet.path("away"));
+    fs::rename(fleet.path("away"), fleet.path("a")).unwrap();
+    let saved: Value = serde_json::from_str(&fleet.dfs("--json save --now").text()).unwrap();
+    assert_eq!(names(&fleet.path("a/saves")).len(), 2);
+    fleet.cut_power();
+    fleet.boot(&ALL);
+    fleet.assert_files(&["file"]);
+    let line = format!("restored save {} (", saved["save"].as_str().unwrap());
+    assert!(fleet.dfs("status").text().contains(&line));
+}
+
+#[test]
+fn either_disk_brings_the_files_back_and_refills_the_other() {
+    let mut fleet = Fleet::start(["--saves $/a", "--saves $/b", ""]);
+    fleet.put("file", 1 << 20);
+    let replace =
+        |path: &Path| fs::remove_dir_all(path).and_then(|()| fs::create_dir(path)).unwrap();
+    for (disk, lose) in [("a", replace as fn(&Path)), ("b", damage), ("a", damage)] {
+        fleet.dfs("shutdown").ok();
+        fleet.await_exit(&ALL);
+        lose(&fleet.path(disk));
+        fleet.boot(&ALL);
+        fleet.assert_files(&["file"]);
+        wait_until(TIMEOUT, "a copy", || {
+            fleet.dfs(&format!("restore --check $/{disk}")).code() == 0
+        });
+        fleet.await_healthy();
+    }
+}
+
+#[test]
+fn a_disk_that_is_mounted_late_is_restored() {
+    let mut fleet = Fleet::start(["--saves $/a", "", ""]);
+    fleet.put("file", 100_000);
+    fleet.dfs("save --now").ok();
+    fleet.cut_power();
+    let swap = |fleet: &Fleet| {
+        for (from, to) in [("a", "away"), ("b", "a"), ("away", "b")] {
+            fs::rename(fleet.path(from), fleet.path(to)).unwrap();
+        }
+    };
+    swap(&fleet);
+    fleet.boot(&ALL);
+    fleet.put("new", 10);
+    fleet.dfs("save --now").ok();
+    swap(&fleet);
+    fleet.dfs("save --now").ok();
+    fleet.assert_files(&["file", "new"]);
+}
+
+#[test]
+fn a_hung_save_gives_way_to_writers() {
+    let fleet = Fleet::start(["--saves $/a --memory 64MiB", "--memory 64MiB", "--memory 64MiB"]);
+    fleet.put("first", 24 << 20);
+    // The save has its snapshot when it blocks on this index.
+    fs::create_dir_all(fleet.path("a/packs/00")).unwrap();
+    let stall = fleet.path(&format!("a/packs/00/{:064}.list", 0));
+    nix::unistd::mkfifo(&stall, nix::sys::stat::Mode::S_IRWXU).unwrap();
+    std::thread::scope(|scope| {
+        let save = scope.spawn(|| fleet.dfs("save --now"));
+        let writer = File::options().write(true).open(&stall).unwrap();
+        fs::remove_file(&stall).unwrap();
+        fleet.dfs("rm /first").ok();
+        fleet.put("second", 24 << 20);
+        fleet.await_problem("SAVE_LATE", "writers needed the space");
+        drop(writer);
+        save.join().unwrap().ok();
+    });
+    fleet.await_healthy();
+    fleet.dfs("restore --check $/a /second").ok();
 }
 
 #[test]

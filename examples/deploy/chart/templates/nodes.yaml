@@ -84,6 +84,9 @@ spec:
             {{- if $saves.claimName }}
             - --saves=/saves/
             - --save-every={{ $saves.every | default "10m" }}
+            {{- with $saves.keep }}
+            - --save-keep={{ int . }}
+            {{- end }}
             {{- end }}
             {{- range $nodes.extraArgs }}
             - {{ include "dfs.text" . | quote }}

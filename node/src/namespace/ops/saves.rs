@@ -3,9 +3,11 @@
 use dfs_proto::level::{Needs, Since};
 use dfs_proto::limits;
 use dfs_proto::status::Status;
-use dfs_proto::types::{Address, Name, ROOT};
+use dfs_proto::types::{Address, InodeId, Name, ROOT, SessionId, Timestamp};
 use dfs_proto::wire::batch::Change;
-use dfs_proto::wire::internal::saves::{HISTORY_ATTRIBUTE, SaveId, SavesState};
+use dfs_proto::wire::internal::saves::{
+    COPIES_SINCE, HISTORY_ATTRIBUTE, SNAPSHOT_PREFIX, SaveId, SavesState,
+};
 use dfs_proto::wire::namespace::{Op, OpReply};
 
 use crate::namespace::state::Namespace;
@@ -57,13 +59,44 @@ impl Namespace {
         Ok(OpReply::Done)
     }
 
-    /// Whether `dfs save` sends such operations: they manage or measure snapshots, which are not
-    /// saved, or record the history.
-    pub(in crate::namespace) fn is_part_of_saving(&self, op: &Op) -> bool {
+    /// The sessions that have taken a temporary snapshot for a save, and the snapshot's root.
+    pub(crate) fn save_snapshots(&self) -> impl Iterator<Item = (SessionId, InodeId)> {
+        let all = self.header.save_snapshots.0.iter().map(|(session, root)| (*session, *root));
+        all.filter(|(session, root)| self.session(*session).is_some() && self.exists(*root))
+    }
+
+    /// Records the temporary snapshot that a successful operation has taken, if any.
+    pub(in crate::namespace) fn record_save_snapshot(
+        &mut self,
+        session: SessionId,
+        op: &Op,
+        reply: &OpReply,
+    ) {
+        if let (Op::Fork(_), OpReply::Entry { attributes, .. }) = (op, reply)
+            && self.level() >= COPIES_SINCE
+            && self.is_part_of_saving(op)
+            && self.session(session).is_some_and(|record| !record.is_caching)
+        {
+            let all = self.save_snapshots().chain([(session, attributes.ino)]).collect();
+            self.header.save_snapshots = Since(all);
+            // Free the image together with the snapshot, since writers may be waiting for that.
+            self.last_fork_at = Timestamp::default();
+        }
+    }
+
+    /// Whether `dfs save` sends such operations: they manage or measure its temporary snapshot, or
+    /// record the history.
+    pub(crate) fn is_part_of_saving(&self, op: &Op) -> bool {
+        // Earlier releases saved no snapshots.
+        let is_temporary = |name: &Name| {
+            self.level() < COPIES_SINCE || name.as_bytes().starts_with(SNAPSHOT_PREFIX.as_bytes())
+        };
         match op {
             Op::OpenSnapshots(_) | Op::Measure(_) => true,
-            Op::Fork(Needs(fork)) => self.is_snap_dir(fork.parent),
-            Op::RemoveTree(Needs(removed)) => self.is_snap_dir(removed.parent),
+            Op::Fork(Needs(fork)) => self.is_snap_dir(fork.parent) && is_temporary(&fork.name),
+            Op::RemoveTree(Needs(removed)) => {
+                self.is_snap_dir(removed.parent) && is_temporary(&removed.name)
+            }
             Op::Rmdir { name, .. } => *name == Name::snapshots(),
             Op::SetXattr { ino, name, .. } => *ino == ROOT && name.as_bytes() == HISTORY_ATTRIBUTE,
             _ => false,

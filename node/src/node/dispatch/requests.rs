@@ -281,6 +281,7 @@ impl Node {
                 }
                 self.io.reply_done(reply_to);
             }
+            Request::Query(Query::SaveNow(Needs(index))) => self.on_save_request(reply_to, index),
             Request::Query(query) => self.on_read(reply_to, Read::query(session, query)),
             Request::Inspect(Needs(query)) => {
                 self.on_read(reply_to, Read::Query { session, query, if_silent: IfSilent::Spare })

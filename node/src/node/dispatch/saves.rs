@@ -10,6 +10,7 @@ use dfs_proto::status::Status;
 use dfs_proto::types::{Address, NodeId, SessionId};
 use dfs_proto::wire::internal::saves::{SaverReport, SavesReport};
 use dfs_proto::wire::message::{Request, Response};
+use dfs_proto::wire::namespace::QueryReply;
 
 use crate::node::config::Start;
 use crate::node::core::Node;
@@ -66,7 +67,7 @@ impl Node {
         };
         let Some(report) = saver.poll_report(io.now) else { return };
         if let Some(leader) = leading {
-            saver.on_order(leader.saves.on_report(&metadata.namespace, io.id, report));
+            saver.on_order(leader.saves.on_report(&metadata.namespace, io.now, io.id, report));
             metadata.tasks.run_round_at(io.now);
         } else if let Some(leader) = metadata.leader() {
             let request = Request::Saver(Needs(Box::new(report)));
@@ -78,9 +79,21 @@ impl Node {
         let Some(leader) = &mut self.leading else {
             return self.metadata.fail(&mut self.io, reply_to, Status::NotLeader);
         };
-        let order = leader.saves.on_report(&self.metadata.namespace, node, report);
+        let order = leader.saves.on_report(&self.metadata.namespace, self.io.now, node, report);
         self.metadata.tasks.run_round_at(self.io.now);
         self.io.reply(reply_to, Ok(Response::SaverOrder(Needs(order))), Bytes::new());
+    }
+
+    /// Handles `dfs save --now`.
+    pub(crate) fn on_save_request(&mut self, reply_to: ReplyTo, index: u64) {
+        let Some(leader) = &mut self.leading else {
+            return self.metadata.fail(&mut self.io, reply_to, Status::NotLeader);
+        };
+        leader.saves.request_save(index.min(self.metadata.namespace.applied()));
+        let (term, epoch) = (leader.term(), self.io.map.epoch);
+        let reply =
+            Response::QueryReply { answer: QueryReply::Done, grants: Vec::new(), term, epoch };
+        self.io.reply(reply_to, Ok(reply), Bytes::new());
     }
 
     pub(crate) fn saves_status(&self) -> Option<SavesReport> {

@@ -43,6 +43,7 @@ use clients::evictions::Evictions;
 use clients::hot_directories::HotDirectories;
 use clients::open_files::OpenFiles;
 use clients::roster::Roster;
+use clients::save_snapshots::SaveSnapshots;
 use clients::sessions::Renewal;
 use clients::shortage::Shortage;
 use cluster::departures::Departures;
@@ -74,6 +75,7 @@ pub struct Leader {
     pub first_clients: FirstClients,
     pub departures: Departures,
     pub saves: Saves,
+    save_snapshots: SaveSnapshots,
     admission: Admission,
     orphans: Orphans,
     pub removals: Removals,
@@ -112,6 +114,7 @@ impl Leader {
             first_clients: FirstClients::default(),
             departures: Departures::new(io.now),
             saves: Saves::default(),
+            save_snapshots: SaveSnapshots::default(),
             admission: Admission::new(io, metadata, term),
             orphans: Orphans::default(),
             removals: Removals::default(),
@@ -180,7 +183,7 @@ impl Leader {
             metadata.propose_task(io, LeaderTask::PublishTime, Command::Noop);
         }
         cluster::setup::set_up_cluster(io, metadata, formation);
-        self.saves.advance(io, metadata, founding_savers);
+        self.saves.advance(io, metadata, &storage.repair.report(), founding_savers);
         self.members.advance(io, metadata, storage, self.term);
         self.admission.absences.advance(io, metadata, &storage.repair);
         self.departures.advance(io, metadata, &storage.repair, &mut self.saves);
@@ -206,6 +209,7 @@ impl Leader {
         // The limit depends on the memory of the voters, which may have changed.
         self.admission.open_files.max = table_max(&metadata.namespace);
         let Admission { caching, open_files, .. } = &mut self.admission;
+        self.saves.has_given_way |= self.save_snapshots.advance(io, metadata, open_files);
         self.orphans.advance(io, metadata, caching, open_files);
         self.removals.advance(io, metadata);
         self.leak_check.advance(io.now, &metadata.namespace, open_files);
@@ -770,7 +774,9 @@ impl Leader {
                 {
                     self.shortage.ask_for_reserved_space(io, namespace, *session, op);
                     // Writes can do without a reservation, but stores into a mapping cannot.
-                    if bytes < limits::CHUNK_BYTES_MAX as u64 {
+                    if bytes < limits::CHUNK_BYTES_MAX as u64
+                        && !self.save_snapshots.on_refusal(namespace, command)
+                    {
                         self.evict_for(io.now, namespace, *session, op);
                     }
                 }
@@ -799,14 +805,17 @@ impl Leader {
         {
             return Status::NoSpace;
         }
+        // A save gives way before any mount is evicted.
+        let gives_way = self.save_snapshots.on_refusal(namespace, command);
         let mut expects_space = self.admission.absences.expects_space(io.now, namespace);
         // Ask for reserved space even if there is garbage, because a busy cluster always has some.
         if !expects_space && let Command::Request { session, op, .. } = command {
             self.shortage.wait_for_stalled(io.now, namespace, &self.admission.caching);
             expects_space = self.shortage.ask_for_reserved_space(io, namespace, *session, op);
-            expects_space |= self.evict_for(io.now, namespace, *session, op);
+            expects_space |= !gives_way && self.evict_for(io.now, namespace, *session, op);
         }
         expects_space |= gc::orphans::expects_space(namespace, &self.admission.open_files, command);
+        expects_space |= gives_way;
         expects_space |= self.shortage.expects_savings(io.now);
         expects_space |= namespace.pressure() == MemoryPressure::Critical;
         if expects_space { Status::FreeingSpace } else { Status::NoSpace }

@@ -465,7 +465,11 @@ impl Formation {
             }
         }
         if !silent.is_empty() || free.len() < round.asked.len() {
-            return Verdict::Wait(format!("waiting for {}", list(silent)));
+            return Verdict::Wait(format!(
+                "waiting for {}; to do without a machine and any saves on its disk, remove it from \
+                 --peers on the others and restart them",
+                list(silent)
+            ));
         }
         self.free_before = Some(free);
         if self.free_before == before { Verdict::FormCluster } else { Verdict::SurveyAgain }

@@ -13,7 +13,6 @@ use crate::failure::error_text;
 
 /// Checks that the packs of a save are present, and verifies a random sample of about `bytes`.
 /// Marks a damaged pack, so that the next save replaces it.
-#[allow(dead_code)]
 pub fn scrub(repository: &Repository, save: &Manifest, mut bytes: u64) -> Result<(), String> {
     let path = |pack, extension| path_in(&repository.packs_path(), pack, extension);
     for &pack in &save.packs {

@@ -10,6 +10,7 @@ use dfs_client::{Call, Client, Reply, Totals};
 use dfs_proto::posix::xattr::XattrFlags;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId, Name};
+use dfs_proto::wire::internal::saves::SNAPSHOT_PREFIX;
 use dfs_proto::wire::namespace::{Query, QueryReply};
 use dfs_runtime::entropy;
 
@@ -17,8 +18,6 @@ use crate::failure::Failure;
 use crate::interrupt;
 use crate::store::{Store, TreePath, subtrees};
 
-/// Name prefix of the temporary snapshots.
-pub const PREFIX: &str = ".dfs-save-";
 /// Grace period for a command to open the snapshot that it just created.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Maximum number of attempts if the cluster is busy or the directory changes concurrently.
@@ -66,7 +65,7 @@ impl<'a> TempSnapshot<'a> {
     fn try_create(store: &'a Store, directory: InodeId) -> Result<Self, Status> {
         let client = store.client();
         let number = entropy::draw().map_err(|_| Status::Internal)?;
-        let name = Name::new(format!("{PREFIX}{:016x}", u64::from_ne_bytes(number)))?;
+        let name = Name::new(format!("{SNAPSHOT_PREFIX}{:016x}", u64::from_ne_bytes(number)))?;
         // Do this first, because abandoned snapshots may pin enough data to fill the cluster.
         let existing = snapshots_of(client, directory)?;
         existing.map_or(Ok(()), |snapshots| remove_abandoned(store, snapshots))?;
@@ -129,7 +128,7 @@ fn remove_abandoned(store: &Store, snapshots: InodeId) -> Result<(), Status> {
         return Err(Status::Malformed);
     };
     for entry in store.entries(snapshots)? {
-        let is_temporary = entry.name.as_bytes().starts_with(PREFIX.as_bytes());
+        let is_temporary = entry.name.as_bytes().starts_with(SNAPSHOT_PREFIX.as_bytes());
         if is_temporary && entry.attributes.ctime.after(GRACE_PERIOD) < now {
             match client.remove_tree_at(snapshots, entry.name) {
                 // Already removed, or owned by another user.

@@ -574,6 +574,7 @@ impl Journal {
                 | Query::Space
                 | Query::SpaceIn(_)
                 | Query::LeaveLockQueue { .. }
+                | Query::SaveNow(_)
                 | Query::Layouts { .. } => None,
             },
             Request::EndSession => self.last_entry(),

@@ -1,13 +1,25 @@
 //! Automatic saves (`dfs-node --saves`). A *saver* is a node with that setting. It reports to the
 //! leader, gets an order in reply, and runs the order's task in a child process.
+//!
+//! The node and its child exchange JSON. After a package upgrade they are of different releases, so
+//! the names of those fields and variants must not change either.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::level::Level;
+use crate::level::{Level, Needs, Since};
 use crate::types::{Address, ClusterId};
 
 /// First protocol level with automatic saves.
 pub const SAVES_SINCE: Level = Level::new(26);
+/// First protocol level at which standbys keep copies, and saves give way to writers.
+pub const COPIES_SINCE: Level = Level::new(27);
+/// Name prefix of the temporary snapshots from which saves read.
+pub const SNAPSHOT_PREFIX: &str = ".dfs-save-";
+/// The environment variable in which the child gets its [`TaskSettings`].
+pub const SETTINGS_VARIABLE: &str = "DFS_SAVE_SETTINGS";
 /// The extended attribute of the root in which `dfs save` keeps its history.
 pub const HISTORY_ATTRIBUTE: &[u8] = b"trusted.dfs.saves";
 
@@ -20,6 +32,17 @@ pub struct SaveId {
     pub cluster: ClusterId,
     /// The first in a line of clusters that were each restored from the one before.
     pub series: ClusterId,
+}
+
+/// What a task has found out about the newest save in its directory.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SaveNotes {
+    /// Why a restore would not bring everything back, as a phrase that follows "save NAME".
+    pub warning: Option<String>,
+    /// Whether it has to be written again.
+    pub is_damaged: bool,
+    /// Whether [`Task::Copy`] wrote it.
+    pub is_copy: bool,
 }
 
 /// What a cluster remembers about its saves. Replicated.
@@ -38,6 +61,25 @@ pub struct SavesState {
     pub newest: SaveId,
     /// The newest save has all changes up to this log index.
     pub saved: Option<u64>,
+    /// The [`SaveNotes::warning`] of `base`.
+    pub base_warning: Since<27, Option<String>>,
+}
+
+impl SavesState {
+    /// Whether a save that another cluster wrote may have files that this one has never had.
+    pub fn has_missed(&self, save: &SaveId, notes: &SaveNotes) -> bool {
+        // Nodes that were cut off may have restored one of this cluster's saves, and copied it.
+        let is_known =
+            notes.is_copy && save.series == self.newest.series && save.name <= self.newest.name;
+        self.base.as_ref().is_some_and(|base| save.name > *base) && !is_known
+    }
+
+    /// Whether such a save is on a disk that was mounted after the cluster had started empty. A
+    /// more recent one may belong to a running cluster that was given the same directory.
+    pub fn came_too_late(&self, save: &SaveId) -> bool {
+        let is_older = self.newest.name.is_empty() || save.name <= self.newest.name;
+        self.base.as_deref() == Some("") && is_older
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,6 +90,21 @@ pub enum Task {
     Restore,
     /// Writes the successor of this save.
     Save(SaveId),
+    /// Saves the files under the name of this save, unless the directory has it intact. They are at
+    /// least as recent, and the name cannot outrank a save that another saver is writing.
+    Copy(Needs<27, SaveId>),
+}
+
+/// What a node tells its child besides the order. Nodes below level 27 pass none of it.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TaskSettings {
+    /// `--save-keep`.
+    pub keep: Option<u32>,
+    /// Whether an inspection reads some of the saved data, as every save does.
+    pub scrubs: bool,
+    /// The members' addresses by host name, in case the name service has stopped.
+    pub hosts: BTreeMap<String, Vec<SocketAddr>>,
 }
 
 /// The leader's reply to a [`SaverReport`].
@@ -58,7 +115,7 @@ pub struct Order {
     /// The [`SavesState::version`] and the applied log index at the time of the order.
     pub version: u64,
     pub index: u64,
-    /// A node is waiting to stop until a save has been tried at this log index or later.
+    /// Someone is waiting until a save has been tried at this log index or later.
     pub wanted: u64,
 }
 
@@ -76,6 +133,8 @@ pub enum TaskOutput {
     Progress(TaskProgress),
     /// The task has succeeded, and this is now the newest save in the directory.
     Done(SaveId),
+    /// Precedes `Done`, which makes older nodes forget a line that they do not know.
+    Notes(Needs<27, SaveNotes>),
 }
 
 /// The state of a saver.
@@ -93,6 +152,10 @@ pub struct SaverReport {
     pub progress: Option<TaskProgress>,
     /// Whether the running save takes so long that the next ones are overdue.
     pub is_overdue: bool,
+    /// Describes `newest`.
+    pub notes: Since<27, SaveNotes>,
+    /// Whether the directory has yet to get a current save, or has lost it.
+    pub is_behind: Since<27, bool>,
 }
 
 /// The part of a status report about automatic saves.
@@ -106,6 +169,8 @@ pub struct SavesReport {
     pub is_away: bool,
     /// Its last report. Only the leader has one.
     pub report: Option<SaverReport>,
-    /// Another saver that cannot read its directory, and why.
+    /// Another saver that cannot use its directory, and why.
     pub failed_standby: Option<(Address, String)>,
+    /// A saver without a current and complete save, and a phrase about it that follows its address.
+    pub shortfall: Since<27, Option<(Address, String)>>,
 }

@@ -6,5 +6,6 @@ pub(crate) mod hot_directories;
 pub(crate) mod locks;
 pub(crate) mod open_files;
 pub(crate) mod roster;
+pub(crate) mod save_snapshots;
 pub(crate) mod sessions;
 pub(crate) mod shortage;

@@ -33,7 +33,7 @@ impl FinalSave {
     }
 
     /// Whether the saver `node`, which has handed over everything, may exit. It may after a failed
-    /// save too, because the nodes that remain keep the files.
+    /// or overdue save too, because the nodes that remain keep the files.
     pub fn may_release(
         &mut self,
         namespace: &Namespace,
@@ -48,6 +48,7 @@ impl FinalSave {
         let failed = saves.report.as_ref().filter(|report| report.error.is_some());
         let failed = failed.and_then(|report| report.last.as_ref());
         saves.state.saved >= Some(wanted)
+            || saves.report.as_ref().is_some_and(|report| report.is_overdue)
             || failed.is_some_and(|last| matches!(last.task, Task::Save(_)) && last.index >= wanted)
     }
 

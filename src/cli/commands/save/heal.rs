@@ -1,0 +1,88 @@
+//! Puts chunks that the cluster has lost back from the saves.
+//!
+//! Chunks are content-addressed, so writing the same bytes to any file gives a lost chunk a holder
+//! again, in all files and snapshots that refer to it. Repair then makes the other replicas.
+
+use std::path::Path;
+
+use bytes::Bytes;
+use dfs_client::internal::DataCall;
+use dfs_client::{Client, Reply};
+use dfs_proto::limits::CHUNK_BYTES_MAX;
+use dfs_proto::status::Status;
+use dfs_proto::types::{ChunkHash, Name, Replicas};
+use dfs_proto::wire::fsck::{Check, Checked, Position};
+use dfs_proto::wire::namespace::{NewKind, OpReply, Patch, Source, WriteAt};
+use dfs_runtime::entropy;
+
+use super::format::ObjectName;
+use super::packs::Packs;
+use super::repository::Repository;
+use crate::failure::Failure;
+use crate::pipelined::{CtrlC, pipelined};
+use crate::store::Store;
+use crate::tree::staging::{self, PUT_PREFIX, StagingDir};
+use crate::tree::write;
+
+/// The scratch file's slots are reused, so that it needs little metadata.
+const SCRATCH_SLOTS: u64 = 256;
+
+/// Uploads the lost chunks that any save in `directory` has.
+pub fn run(store: &Store, directory: &Path) -> Result<(), Failure> {
+    let report = store.report().map_err(|error| Failure::status("status", error.status))?;
+    if report.repair.known && report.repair.lost_chunks == 0 {
+        return Ok(());
+    }
+    let client = store.client();
+    let lost = lost_chunks(client).map_err(|status| Failure::status("fsck", status))?;
+    if lost.is_empty() || Repository::is_unused(directory)? {
+        return Ok(());
+    }
+    let mut packs = Packs::new(Repository::open(directory)?.packs_path());
+    packs.load_all().map_err(|error| Failure::local(directory.display(), &error))?;
+    let saved = lost.into_iter().filter_map(|hash| packs.read(ObjectName(hash)).ok());
+    let mut saved = saved.map(Bytes::from).peekable();
+    if saved.peek().is_none() {
+        return Ok(());
+    }
+    client.set_compression(report.findings.0.compression_saving.0 > 0);
+    upload(client, saved).map_err(|status| Failure::status("upload", status))
+}
+
+fn lost_chunks(client: &Client) -> Result<Vec<ChunkHash>, Status> {
+    let mut lost = Vec::new();
+    let mut after = Some(Position::Chunk(ChunkHash([0; 32])));
+    while matches!(after, Some(Position::Chunk(_))) {
+        let Checked::Tables(slice) = client.check(None, Check::Tables { after })? else {
+            return Err(Status::Malformed);
+        };
+        lost.extend(slice.unreadable);
+        after = slice.next;
+    }
+    Ok(lost)
+}
+
+fn upload(client: &Client, chunks: impl Iterator<Item = Bytes>) -> Result<(), Status> {
+    staging::remove_abandoned(client, PUT_PREFIX.as_bytes())?;
+    let number = u64::from_ne_bytes(entropy::draw().map_err(|_| Status::Internal)?);
+    let mut staging = StagingDir::create(client, Name::new(format!("{PUT_PREFIX}{number:016x}"))?)?;
+    // A chunk keeps the highest replica count of any file that has referred to it.
+    let written = staging.directory_for(Replicas::parse(b"1")?).and_then(|parent| {
+        let create = write::create(parent, Name::new("chunks")?, NewKind::File, 0o600, (0, 0));
+        let Reply::Op(OpReply::Entry { attributes, .. }) = client.call(create)? else {
+            return Err(Status::Malformed);
+        };
+        let writes = chunks.zip((0..SCRATCH_SLOTS).cycle()).map(|(bytes, slot)| {
+            let at = WriteAt::Offset(slot * CHUNK_BYTES_MAX as u64);
+            let source = Source::Chunk { hash: ChunkHash::of(&bytes), offset: 0 };
+            let patches = vec![Patch { at, length: bytes.len() as u64, source }];
+            (
+                (),
+                bytes.len(),
+                DataCall::WriteExtents { ino: attributes.ino, patches, chunk: Some(bytes) },
+            )
+        });
+        pipelined(client, CtrlC::Cancels, writes).try_for_each(|((), reply)| reply.map(drop))
+    });
+    written.and(staging.clean_up())
+}
