@@ -4,7 +4,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use dfs_node::internal::Extras;
+use dfs_node::internal::{Extras, SaveOptions};
 use dfs_node::node::{Node, NodeConfig, Start};
 use dfs_proto::level::Level;
 use dfs_proto::types::Address;
@@ -47,6 +47,8 @@ pub struct Machine {
     pub restart_after: Option<u64>,
     /// For how long the link is down at the next start.
     pub link_delay: u64,
+    /// `--save-every`, if the machine has `--saves`.
+    pub save_every: Option<Duration>,
 }
 
 /// The address of a machine's node.
@@ -73,6 +75,7 @@ impl Machine {
             pending: Vec::new(),
             restart_after: None,
             link_delay: 0,
+            save_every: None,
         }
     }
 
@@ -137,7 +140,10 @@ impl Machine {
             }
             if is_due {
                 let Settings { count, linger, .. } = self.running;
-                let extras = Extras { count: count as u16, linger, saves: None };
+                let every = self.save_every.filter(|_| index == 0);
+                let saves =
+                    every.map(|every| SaveOptions { directory: "/saves".into(), every, keep: 6 });
+                let extras = Extras { count: count as u16, linger, saves };
                 world.start_rejoining_node(hosts(self.number).start + index, config, &extras);
             } else {
                 self.pending.push(Pending { index, at, config });

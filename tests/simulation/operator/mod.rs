@@ -9,6 +9,7 @@ mod layout;
 mod machine;
 mod operations;
 mod properties;
+mod saves;
 mod scenarios;
 mod site;
 mod writer;

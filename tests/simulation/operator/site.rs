@@ -12,6 +12,7 @@ use dfs_proto::wire::namespace::{Query, QueryReply};
 
 use super::machine::{self, Machine};
 use super::properties::Properties;
+use super::saves::Savers;
 use super::writer::{File, Writer};
 use crate::run::checks::Checks;
 use crate::run::coverage::Coverage;
@@ -29,6 +30,7 @@ pub struct Site {
     pub machines: BTreeMap<usize, Machine>,
     pub properties: Properties,
     pub coverage: Coverage,
+    pub savers: Savers,
     /// How many more files the writers should sync.
     pub files_left: u64,
     /// When each machine's link goes down, and for how long.
@@ -67,6 +69,7 @@ impl Site {
             machines: BTreeMap::new(),
             properties: Properties::default(),
             coverage: Coverage::default(),
+            savers: Savers::default(),
             files_left: 0,
             planned_outages: Vec::new(),
             outages: Vec::new(),
@@ -141,6 +144,7 @@ impl Site {
 
     fn tick(&mut self) {
         self.supervise();
+        self.savers.advance(&mut self.world);
         self.writers.retain(|writer| self.world.processes.contains_key(&writer.pid));
         // Write mostly while a link is down, where uploads are hedged.
         let odds = if self.outages.is_empty() { 12 } else { 4 };
@@ -152,6 +156,10 @@ impl Site {
         let until = self.world.now + TICK;
         while self.step(until) {}
         if let Err(violation) = self.properties.check(&self.world, &self.machines) {
+            panic!("{violation}{}", self.describe());
+        }
+        if let Err(violation) = self.savers.check(&self.world, self.properties.leader(&self.world))
+        {
             panic!("{violation}{}", self.describe());
         }
         self.coverage.count("ticks in which any host may fail", self.may_lose_host());
@@ -230,6 +238,8 @@ impl Site {
             if let Err(violation) = self.properties.on_synced(&self.world, &self.machines, file) {
                 panic!("{violation}{}", self.describe());
             }
+        } else {
+            self.savers.on_reply(&mut self.world, client, result);
         }
     }
 
@@ -261,10 +271,15 @@ impl Site {
 
     /// Replaces the console's client with one that caches if the writers do.
     pub fn open_caching_console(&mut self) {
+        self.open_console_at(self.addresses());
+    }
+
+    /// Replaces the console's client with one that knows only these nodes.
+    pub fn open_console_at(&mut self, nodes: Vec<Address>) {
         if let Some(pid) = self.world.pid_on(CONSOLE) {
             self.world.kill(pid, Death::Killed);
         }
-        self.world.start_client(CONSOLE, self.addresses());
+        self.world.start_client(CONSOLE, nodes);
     }
 
     /// Checks the names and contents of files through a new client.

@@ -1,0 +1,53 @@
+//! An operator whose cluster has `--saves`, and whose power and disks fail. These rules must hold:
+//!
+//! - While the status is "Healthy", the files reach every saver's disk in time.
+//! - A new cluster has the files as they were at one moment, no earlier than the status last called
+//!   them saved, and it names their save. A clean stop loses nothing.
+//! - Saved data that the cluster has lost comes back.
+//! - No write fails because of a save.
+//! - Saves go on while one listed saver has a working disk.
+
+mod child;
+mod disk;
+mod operations;
+mod savers;
+
+use dfs_test_support::env_number;
+
+use crate::run::coverage::Coverage;
+use crate::run::panics::catch_panic;
+use operations::{OPERATIONS, Operator};
+pub use savers::Savers;
+
+const DEFAULT_SEEDS: u64 = 32;
+
+#[test]
+fn saved_files_come_back() {
+    if let Some(seed) = env_number("DFS_SEED") {
+        let log =
+            tracing_subscriber::fmt().without_time().with_ansi(false).with_test_writer().finish();
+        tracing::subscriber::with_default(log, || Operator::new(seed, true).run());
+        return;
+    }
+    let from = env_number("DFS_SEEDS_FROM").unwrap_or(0);
+    let count = env_number("DFS_SEEDS").unwrap_or(DEFAULT_SEEDS);
+    let mut coverage = Coverage::default();
+    let mut failures = Vec::new();
+    for seed in from..from + count {
+        match catch_panic(|| Operator::new(seed, false).run()) {
+            Ok(covered) => coverage.add(covered),
+            Err(why) => {
+                println!(
+                    "DFS_SEED={seed} cargo test --test simulation saved_files -- --nocapture \
+                     # {why}"
+                );
+                failures.push(seed);
+            }
+        }
+    }
+    println!("{coverage}");
+    assert!(failures.is_empty(), "seeds {failures:?} failed");
+    for (name, _) in OPERATIONS.iter().filter(|_| count >= DEFAULT_SEEDS) {
+        assert!(coverage.percent("operations", name) > 0.0, "no seed has run \"{name}\"");
+    }
+}
