@@ -4,6 +4,7 @@
 # builds. Half way, the new nodes are taken back once. In the end the old mount is replaced, too.
 # Nothing may fail, and every file is read under each leader. So are forks, once there are any.
 # The status must note the old mount if it is unsafe, and a save of the old release must restore.
+# If the old release has --saves, two nodes save throughout, and the old ones run the new `dfs`.
 # Needs /dev/fuse, a C compiler, make, and python3 with sqlite3.
 # DFS_UPGRADE_NODES=12 takes so many nodes, not three. All but eight then give up the tree.
 # Usage: tests/rolling_upgrade.sh [OLD [NEW_PROGRAMS]]
@@ -25,6 +26,13 @@ address() { echo "unix:$work/$1.sock"; }
 read -ra names < <(echo {a..z} | cut -d' ' -f"1-${DFS_UPGRADE_NODES:-3}")
 others() { for name in "${names[@]}"; do [[ $name = "$1" ]] || address "$name"; done | paste -sd,; }
 nodes=$(others none)
+
+# A node runs the `dfs` beside it, which a package upgrade replaces before the node restarts.
+mkdir "$work/installed"
+cp "$old/dfs-node" "$work/installed"
+ln -s "$old/dfs" "$work/installed/dfs"
+savers=
+if [[ $("$old/dfs-node" --help) = *--saves* ]]; then savers="a b"; fi
 
 end() {
     touch "$work/end"
@@ -50,6 +58,10 @@ start() {
     log=$work/$name.log
     shift 2
     : >"$log"
+    [[ $programs != "$old" ]] || programs=$work/installed
+    if [[ " $savers " = *" $name "* ]]; then
+        set -- "$@" --saves "$work/saves-$name" --save-every 5s
+    fi
     "$programs/dfs-node" --listen "$(address "$name")" --memory 256MiB "$@" >"$log" 2>&1 &
     node[$name]=$!
     local end=$((SECONDS + 120))
@@ -87,6 +99,10 @@ if status["from_leader"]:
     print(any(problem["code"] == "OLD_MOUNTS" for problem in status["problems"]))') = "$1" ]]
 }
 
+last_save() { status | sed -n 's/.*"last_save":"\([^"]*\)".*/\1/p'; }
+is_saved_after() { [[ $(last_save) > $1 ]]; }
+await_save() { [[ -z $savers ]] || within is_saved_after "$(last_save)"; }
+
 read_from_nodes() {
     rm -rf "$work/copy"
     "$new/dfs" --nodes "$nodes" get -r "$1" "$work/copy" >/dev/null
@@ -107,6 +123,7 @@ check() {
         read_from_nodes /fork-1
         read_from_nodes "/fork-$forks"
     fi
+    await_save
     for job in "${jobs[@]}"; do
         kill -0 "$job" 2>/dev/null || { cat "$work"/*.err; fail "a program has ended"; }
     done
@@ -167,6 +184,11 @@ jobs+=($!)
 
 check
 
+echo "== the package is upgraded under the old nodes"
+ln -sf "$new/dfs" "$work/installed/dfs"
+await_save # This one may have begun earlier.
+await_save
+
 echo "== half of the upgrade, and back"
 replace b "$new"
 replace "$(leader)" "$new"
@@ -207,6 +229,21 @@ within old_mounts_is False
 echo "   $(wc -l <"$work/old/lines") lines synced, $(python3 -c 'import sqlite3, sys
 print(*sqlite3.connect(sys.argv[1]).execute("select count(*) from numbers").fetchone())' \
     "$work/old/database") transactions"
+
+if [[ -n $savers ]]; then
+    echo "== the cluster stops, and comes back from the disk of each saver"
+    lines=$(wc -l <"$work/old/lines")
+    for mount in old new; do "$new/dfs" umount "$work/$mount"; done
+    for name in $savers; do
+        "$new/dfs" --nodes "$nodes" shutdown
+        wait "${node[@]}"
+        node=()
+        start "$name" "$new" --bootstrap
+        within "$new/dfs" --nodes "$nodes" ls / >/dev/null
+        read_from_nodes /tree
+        (($("$new/dfs" --nodes "$nodes" cat /lines | wc -l) == lines)) || fail "lines are missing"
+    done
+fi
 
 if [[ -d $work/saves ]]; then
     # In a new cluster, because the upgraded one still has the chunks.
