@@ -29,18 +29,11 @@ pub mod internal {
     pub use crate::discovery::published::published_by;
     pub use crate::discovery::running::may_be_running;
     pub use crate::monitor_key::{monitor_key, write_monitor_key};
-    pub use crate::net::resolver::{KnownHosts, inherit_hosts};
+    pub use crate::net::inherited::known_hosts;
+    pub use crate::net::resolver::inherit_hosts;
     #[cfg(feature = "programs")]
     pub use crate::options::logging::init_syslog;
     pub use crate::own_description::own_description;
     pub use crate::own_hosts::own_hosts;
     pub use crate::version::{expose_version, version_text};
-
-    /// What a child process passes to [`inherit_hosts`], so that it can reach these addresses.
-    pub fn known_hosts(
-        net: &mut crate::net::Net,
-        addresses: &[&dfs_proto::types::Address],
-    ) -> KnownHosts {
-        net.known_hosts(addresses)
-    }
 }

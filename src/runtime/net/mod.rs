@@ -20,6 +20,7 @@ mod connect;
 mod connection;
 mod counters;
 mod encryption;
+pub(crate) mod inherited;
 pub mod name_service;
 pub mod private_socket;
 mod rate_limit;
@@ -249,12 +250,6 @@ impl Net {
     /// Shares resolved host names with `other`, so that both can reach them during a DNS outage.
     pub fn share_known_hosts(&mut self, other: &Net) {
         self.resolver.share_known_hosts(&other.resolver);
-    }
-
-    /// Returns the resolved hosts, and looks up those of `addresses` for the next call.
-    pub(crate) fn known_hosts(&mut self, addresses: &[&Address]) -> resolver::KnownHosts {
-        addresses.iter().for_each(|address| _ = self.resolver.resolve(self.now, address));
-        self.resolver.known_hosts()
     }
 
     /// The most recently loaded secret.
