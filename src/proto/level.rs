@@ -110,6 +110,7 @@ impl Level {
     ///   Diagnostic queries revoke nothing, and a session can have its revocations delayed.
     ///   A write can be conditional on the extents that it replaces.
     ///   Standby savers keep copies, saves give way to writers, and clients can request a save.
+    ///   A restore into an empty cluster may exceed the space limits, and backdate snapshots.
     pub const OWN: Level = Level(27);
 
     /// Returns the level with this number, or [`Level::FIRST`] if the number is lower.

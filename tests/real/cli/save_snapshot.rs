@@ -205,9 +205,7 @@ fn snapshots_and_extended_forks_share_their_metadata_again() {
     cluster.dfs_ok(&["save", text(&saves)]);
     other.dfs_ok(&["restore", text(&saves)]);
     let inodes = || other.dfs_json(&["status"])["inodes"].as_u64().unwrap();
-    dfs_test_support::wait_until(std::time::Duration::from_secs(30), "shared inodes", || {
-        inodes() < 4 * FILES
-    });
+    wait_until(Duration::from_secs(30), "shared inodes", || inodes() < 4 * FILES);
     assert_eq!(describe(mount.path()), describe(copy.path()));
     for path in (0..8).map(|name| format!("{history}/.snap/{name}")) {
         assert_eq!(describe(&at(&path)), describe(&copy.path().join(&path)));
@@ -221,11 +219,30 @@ fn snapshots_and_extended_forks_share_their_metadata_again() {
 
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/read_save.py");
     let out = temp.path().join("out");
-    let read = std::process::Command::new("python3")
-        .args([script, "--snapshots"])
-        .args([&saves, &out])
-        .status();
+    let read = Command::new("python3").args([script, "--snapshots"]).args([&saves, &out]).status();
     assert!(read.unwrap().success());
     let read = |name| fs::read_to_string(out.join(history).join(name)).unwrap();
     assert_eq!([read("3"), read(".snap/3/3"), read(".snap/4/3")], ["new", "old", "new"]);
+}
+
+#[test]
+fn a_save_that_may_not_fit_again_warns() {
+    let (saves, files) = (TempDir::new(), TempDir::new());
+    let cluster =
+        Cluster::start_with(1, Options { memory: "32MiB", unix: true, ..Options::default() });
+    (0..600).for_each(|name| _ = files.file(&name.to_string(), b""));
+    cluster.dfs_ok(&["put", "-r", text(files.path()), "/base"]);
+    // Each version lacks the oldest file of the one before, so a restore finds no common base.
+    let mut names = dfs_test_support::names(files.path());
+    names.sort();
+    for name in &names[..12] {
+        cluster.dfs_ok(&["rm", &format!("/base/{name}")]);
+        cluster.dfs_ok(&["fork", "/base", &format!("/{name}")]);
+    }
+    let warns = || cluster.dfs(&["save", text(saves.path())]).text().contains("may not fit");
+    assert!(!warns());
+    let put =
+        |seed| cluster.dfs_input(&["put", "-", &format!("/f{seed}")], &random_bytes(seed, 1 << 20));
+    assert!((0..32).any(|seed| put(seed).code() != 0));
+    assert!(warns());
 }

@@ -36,6 +36,7 @@ mod quota_charges;
 mod quotas;
 mod replay;
 mod replication_factor;
+mod restoring;
 mod sessions;
 mod snap_dir;
 mod snapshot_usage;

@@ -109,8 +109,8 @@ fn happen(fleet: &mut Fleet, event: Event, random: &mut Random) {
             let survivor = random.below(3) as usize;
             let failed = Vec::from_iter(ALL.into_iter().filter(|machine| *machine != survivor));
             failed.iter().for_each(|&machine| fleet.node(machine).kill());
-            fleet.boot(&failed);
             wait_until(TIMEOUT, "the recovery", || fleet.dfs("recover --yes").code() == 0);
+            fleet.boot(&failed);
             // Enough to prune all saves from before.
             (0..7).for_each(|_| save_again(fleet));
         }
