@@ -71,7 +71,6 @@ enum Event {
 }
 
 #[test]
-#[ignore = "savers do not scrub yet"]
 fn savers_bring_everything_back() {
     require!(Fuse);
     for mut random in seeds() {
