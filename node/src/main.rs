@@ -12,8 +12,9 @@ mod allocator;
 mod group;
 mod notify;
 
-/// What `--memory-limit` adds for the child process that saves or restores.
-const SAVES_HEADROOM: u64 = 512 << 20;
+/// What `--memory-limit` adds for the child process that saves or restores: an eighth, because its
+/// index grows with the number of chunks, but at least this much.
+const SAVES_HEADROOM_MIN: u64 = 512 << 20;
 
 fn main() -> ExitCode {
     dfs_runtime::net::name_service::use_built_in_sources();
@@ -27,9 +28,12 @@ fn main() -> ExitCode {
         return fail(&line, 2);
     }
     if args.print_memory_limit {
-        let headroom = if extras.saves.is_some() { SAVES_HEADROOM } else { 0 };
+        let headroom = |limit: u64| match extras.saves {
+            Some(_) => SAVES_HEADROOM_MIN.max((limit.div_ceil(1 << 20) / 8) << 20),
+            None => 0,
+        };
         let limit = group::memory_limit(&args, count)
-            .map_or("infinity".to_string(), |limit| (limit + headroom).to_string());
+            .map_or("infinity".to_string(), |limit| (limit + headroom(limit)).to_string());
         println!("{limit}");
         return ExitCode::SUCCESS;
     }

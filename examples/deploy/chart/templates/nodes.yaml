@@ -4,7 +4,8 @@
 {{- $selector := include "dfs.selector" (list . "node") }}
 {{- $metadata := include "dfs.metadata" (dict "root" . "component" "node") }}
 {{- $mebibytes := include "dfs.mebibytes" . }}
-{{- $headroom := ternary 128 640 (empty $saves.claimName) }}
+{{- $limit := add $mebibytes (div (add $mebibytes 3) 4) 128 }}
+{{- $headroom := ternary 0 (max 512 (div $limit 8)) (empty $saves.claimName) }}
 {{- /* Cluster Autoscaler would remove the machine after ten minutes, even during a handover. */}}
 {{- $notEvictable := dict "cluster-autoscaler.kubernetes.io/safe-to-evict" "false" }}
 {{- $affinity := deepCopy ($nodes.affinity | default dict) }}
@@ -122,7 +123,7 @@ spec:
             {{- range list "requests" "limits" }}
             {{ . }}:
               cpu: {{ quote $nodes.cpu }}
-              memory: {{ add $mebibytes (div (add $mebibytes 3) 4) $headroom }}Mi
+              memory: {{ add $limit $headroom }}Mi
             {{- end }}
           {{- include "dfs.unprivileged" . | nindent 10 }}
           volumeMounts:
