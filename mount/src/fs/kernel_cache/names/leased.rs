@@ -11,6 +11,8 @@ use dfs_proto::types::{InodeId, Name};
 /// How long an expired dentry is remembered at least. A slow thread may have started its TTL late,
 /// or may still be renaming it.
 pub(super) const RETENTION: Duration = Duration::from_secs(5);
+/// Smaller tables never shrink.
+const KEPT_CAPACITY: usize = 1024;
 
 /// A reply that the kernel applies to a dentry without the directory's lock. Expiring the dentry
 /// before then has no effect.
@@ -86,7 +88,7 @@ impl LeasedDentries {
     pub fn forget_expired(&mut self, time: Time) {
         self.directories.retain(|_, names| {
             names.retain(|_, (dentry, replied)| time <= *replied || dentry.is_live(time));
-            names.shrink_to(2 * names.len());
+            names.shrink_to(KEPT_CAPACITY.max(4 * names.len()));
             !names.is_empty()
         });
     }
