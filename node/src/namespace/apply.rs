@@ -150,7 +150,7 @@ impl Namespace {
             self.header.last_change = Since(self.header.applied);
         }
         if let Ok(reply) = &outcome {
-            self.record_save_snapshot(id, op, reply);
+            self.record_save_snapshot(id, op, reply, now);
         }
         outcome
     }

@@ -8,7 +8,7 @@ use dfs_proto::wire::batch::Change;
 use dfs_proto::wire::internal::saves::{
     COPIES_SINCE, HISTORY_ATTRIBUTE, SNAPSHOT_PREFIX, SaveId, SavesState,
 };
-use dfs_proto::wire::namespace::{Op, OpReply};
+use dfs_proto::wire::namespace::{Op, OpReply, RemoveTree};
 
 use crate::namespace::state::Namespace;
 
@@ -65,20 +65,30 @@ impl Namespace {
         all.filter(|(session, root)| self.session(*session).is_some() && self.exists(*root))
     }
 
-    /// Records the temporary snapshot that a successful operation has taken, if any.
+    pub(crate) fn is_save_snapshot(&self, ino: InodeId) -> bool {
+        self.save_snapshots().any(|(_, root)| root == ino)
+    }
+
+    /// Records the temporary snapshot that a successful operation has taken, if any. Also unlinks
+    /// it, as `O_TMPFILE` would, so that it cannot outlive its session.
     pub(in crate::namespace) fn record_save_snapshot(
         &mut self,
         session: SessionId,
         op: &Op,
         reply: &OpReply,
+        now: Timestamp,
     ) {
-        if let (Op::Fork(_), OpReply::Entry { attributes, .. }) = (op, reply)
+        if let (Op::Fork(Needs(fork)), OpReply::Entry { attributes, .. }) = (op, reply)
             && self.level() >= COPIES_SINCE
             && self.is_part_of_saving(op)
             && self.session(session).is_some_and(|record| !record.is_caching)
         {
             let all = self.save_snapshots().chain([(session, attributes.ino)]).collect();
             self.header.save_snapshots = Since(all);
+            let removal =
+                RemoveTree { parent: fork.parent, name: fork.name.clone(), required_owner: None };
+            // If this fails, the client's own removal reports why.
+            let _ = self.remove_tree(&removal, now);
             // Free the image together with the snapshot, since writers may be waiting for that.
             self.last_fork_at = Timestamp::default();
         }

@@ -45,7 +45,9 @@ impl Namespace {
     /// Computes the totals of a subtree. Errors: `NotFound`, `NotDirectory`, `Unfinished`,
     /// `NoSpace`, `Loop` if it is too deep.
     pub(in crate::namespace) fn measure(&mut self, ino: InodeId) -> Result<Totals, Status> {
-        self.live_directory(ino)?;
+        if !self.is_save_snapshot(ino) {
+            self.live_directory(ino)?;
+        }
         // Cached totals use memory in every directory.
         if self.level() >= HEADROOM_SINCE && self.cached_totals(ino).is_none() {
             self.check_headroom(Purpose::Totals, 0)?;

@@ -840,6 +840,11 @@ fn record_opens(
             }
             vec![(attributes.ino, 0)]
         }
+        (Op::Fork(_), Ok(OpReply::Entry { attributes, .. }))
+            if namespace.is_save_snapshot(attributes.ino) =>
+        {
+            vec![(attributes.ino, 0)]
+        }
         // The batch unlinked these inodes while the session has them open. Each comes with the
         // sequence number of its latest open, so that a delayed close from before that open is
         // ignored. The number is 0 if the session opened the file only by creating it.

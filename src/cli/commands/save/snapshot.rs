@@ -1,8 +1,8 @@
 //! The temporary directory snapshot that gives `dfs save` a point-in-time view.
 //!
-//! Like an anonymous temporary file, the snapshot is opened and then unlinked, so the cluster frees
-//! it when the session ends, even if the command is killed. If the command dies before the unlink,
-//! the next save removes the snapshot.
+//! Like an anonymous temporary file, the snapshot is open but unlinked, so the cluster frees it
+//! when the session ends, even if the command is killed. From protocol level 27, it is created that
+//! way. In older clusters the command unlinks it, or the next save if the command dies first.
 
 use std::time::Duration;
 
@@ -70,11 +70,13 @@ impl<'a> TempSnapshot<'a> {
         let existing = snapshots_of(client, directory)?;
         existing.map_or(Ok(()), |snapshots| remove_abandoned(store, snapshots))?;
         let opened = client.snapshot_at(directory, name.clone()).and_then(|(_, top)| {
-            let totals = client.totals_at(top.ino)?;
             let is_partial = top.xattrs.has(XattrFlags::PARTIAL);
             // Create the guard first, because even a failed `Open` needs a `Close`.
-            let snapshot = TempSnapshot { client, top, totals, is_partial };
-            client.call(Call::Open { ino: top.ino }).map(|_| snapshot)
+            let mut snapshot = TempSnapshot { client, top, totals: Totals::default(), is_partial };
+            client.call(Call::Open { ino: top.ino })?;
+            // This also fails if a new leader had begun to free the snapshot before the `Open`.
+            snapshot.totals = client.totals_at(top.ino)?;
+            Ok(snapshot)
         });
         // Unlink the snapshot even after an error: the cluster may still create it after our
         // request has timed out or been interrupted.

@@ -162,8 +162,12 @@ impl Child {
         }
         let temporary = name(&format!("{SNAPSHOT_PREFIX}{started}"));
         let root = created(self.call(fork(ROOT, snapshots, temporary.clone())).await?);
+        // Some children hang before they have opened and unlinked the snapshot.
+        let hangs_early = (started / SECOND).is_multiple_of(2);
+        until(|| !hangs_early || self.disk.borrow().condition != Condition::Hung).await;
         self.call(Call::Open { ino: root }).await?;
-        self.call(remove_tree(snapshots, temporary)).await?;
+        self.call(Call::Op(Op::Measure(Needs(root)))).await?;
+        _ = self.call(remove_tree(snapshots, temporary)).await;
         until(|| match self.disk.borrow().condition {
             Condition::Slow => self.now.get() > started + 4 * SECOND,
             condition => condition != Condition::Hung,

@@ -48,8 +48,7 @@ impl SaveSnapshots {
         if space.available >= margin && !self.is_space_needed {
             return false;
         }
-        // A snapshot that is not unlinked yet would outlive the session. A closed one is freed
-        // anyway, and its save is about to finish.
+        // A closed snapshot is freed anyway, and its save is about to finish.
         snapshots.retain(|&(session, root)| {
             namespace.is_orphan(root)
                 && (open_files.is_open(root) || !open_files.has_reclaimed(session))
