@@ -7,6 +7,8 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use dfs_client::Client;
+use dfs_proto::types::Name;
 use dfs_test_support::{
     Cluster, Mount, Options, TempDir, program, random_bytes, require, wait_until,
 };
@@ -65,6 +67,26 @@ fn save_is_point_in_time() {
     save.kill().unwrap();
     save.wait().unwrap();
     assert_eq!(cluster.dfs_json(&["snapshot"]), serde_json::json!([]));
+}
+
+#[test]
+fn save_that_stops_right_after_its_snapshot_gives_way() {
+    let cluster = Cluster::start_with(1, Options { memory: "64MiB", ..Options::default() });
+    wait_for_fork_support(&cluster);
+    let client =
+        Client::connect(&[cluster.addresses().parse().unwrap()], Default::default()).unwrap();
+    let length = client.space().unwrap().available as usize * 6 / 10;
+    let put = |seed| cluster.dfs_input(&["put", "-", "/file"], &random_bytes(seed, length)).ok();
+    put(0);
+    // This session stays, like that of a hung or killed save.
+    let top = client.snapshot(b"/", Name::new(".dfs-save-0").unwrap()).unwrap();
+    cluster.dfs_ok(&["rm", "/file"]);
+    assert_eq!(client.totals_at(top.ino).unwrap().bytes, length as u64);
+    put(1);
+    // This one ends.
+    cluster.dfs_ok(&["snapshot", "/", ".dfs-save-1"]);
+    cluster.dfs_ok(&["rm", "/file"]);
+    put(2);
 }
 
 /// Hard links are restored as hard links, but files shared through a fork are not.
@@ -178,6 +200,26 @@ fn skipped_file_is_retried_by_next_save() {
     cluster.dfs_ok(&["rm", "-r", "/"]);
     cluster.dfs_ok(&["restore", target]);
     assert_eq!(cluster.dfs_ok(&["cat", "/d/deep/lost"]), bytes);
+}
+
+#[test]
+fn damaged_save_does_not_displace_the_last_complete_one() {
+    let options = Options { extra: vec!["--debug-faults"], ..Options::default() };
+    let (saves, cluster) = (TempDir::new(), Cluster::start_with(1, options));
+    let target = text(saves.path());
+    wait_for_fork_support(&cluster);
+    let [intact, damaged] = [1, 2].map(|seed| {
+        cluster.dfs_input(&["put", "-", "/file"], &random_bytes(seed, 100_000)).ok();
+        cluster.dfs_json(&["save", target])["save"].as_str().unwrap().to_string()
+    });
+    let manifest = fs::read(saves.path().join("saves").join(damaged)).unwrap();
+    let manifest: serde_json::Value = serde_json::from_slice(&manifest).unwrap();
+    let pack = manifest["packs"][0].as_str().unwrap();
+    fs::remove_file(saves.path().join(format!("packs/{}/{pack}.pack", &pack[..2]))).unwrap();
+    let located = cluster.dfs_json(&["locate", "/file"]);
+    cluster.dfs_ok(&["debug", "drop", located["extents"][0]["chunk"].as_str().unwrap()]);
+    cluster.dfs(&["--op-timeout", "2s", "save", target, "--partial", "--keep", "1"]).ok();
+    cluster.dfs_ok(&["restore", "--check", target, "--save", &intact]);
 }
 
 #[test]

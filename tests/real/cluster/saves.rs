@@ -470,6 +470,31 @@ fn either_disk_brings_the_files_back_and_refills_the_other() {
 }
 
 #[test]
+fn a_copy_keeps_the_files_that_a_restore_by_hand_left_out() {
+    let mut fleet = Fleet::start(["--saves $/a", "", ""]);
+    fleet.put("damaged", 1 << 20);
+    fleet.put("urgent", 10);
+    fleet.put("later", 10);
+    fleet.stop(&ALL);
+    damage(&fleet.path("a"));
+    // `$/b` stands for a standby's directory, whose task would race with the saver's first save.
+    let copied = std::process::Command::new("cp").args(fleet.words("-aT $/a $/b")).status();
+    assert!(copied.unwrap().success());
+    let name = names(&fleet.path("b/saves")).into_iter().max().unwrap();
+    fleet.boot(&ALL);
+    fleet.await_problem("RESTORE_FAILED", "damaged");
+    wait_until(TIMEOUT, "the restore", || fleet.dfs("restore $/a /urgent").code() == 0);
+    let status = fleet.await_status("a healthy cluster", |status| status["health"] == "healthy");
+    let id = u128::from_str_radix(status["cluster"].as_str().unwrap(), 16).unwrap();
+    let task = format!(r#"{{"Copy":{{"name":"{name}","cluster":{id},"series":{id}}}}}"#);
+    let order = format!(r#"{{"task":{task},"cluster":{id},"version":0,"index":0,"wanted":0}}"#);
+    let output = fleet.dfs(&format!("save-task $/b {order}")).stdout();
+    assert!(output.contains(r#""is_copy":true"#), "{output}");
+    fleet.dfs("restore $/b /later").ok();
+    fleet.assert_files(&["later", "urgent"]);
+}
+
+#[test]
 fn a_disk_that_is_mounted_late_is_restored() {
     let mut fleet = Fleet::start(["--saves $/a", "", ""]);
     fleet.put("file", 100_000);

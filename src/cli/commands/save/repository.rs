@@ -239,6 +239,7 @@ impl Repository {
         let mut time = self.next_time(&save.time)?;
         let name = loop {
             if let Some(name) = name.filter(|name| is_save_name(name)) {
+                self.preserve(disk, work, name, save)?;
                 disk.rename(&file.path, &self.saves_path().join(name))?;
                 break name.to_string();
             }
@@ -258,6 +259,41 @@ impl Repository {
             return Err(error);
         }
         Ok(name)
+    }
+
+    /// Gives the save `name` an earlier name too, if it may have files that `replacement` lacks.
+    /// Even a damaged save can be the only source of what a partial restore has left out.
+    fn preserve(
+        &self,
+        disk: &Disk,
+        work: &WorkDir,
+        name: &str,
+        replacement: &Manifest,
+    ) -> io::Result<()> {
+        let Ok(old) = self.read(name) else { return Ok(()) };
+        if old.series() == replacement.series() && old.quality() <= replacement.quality() {
+            return Ok(());
+        }
+        let text = fs::read(self.saves_path().join(name))?;
+        let file = disk.write_file(work.path.join("replaced"), &text)?;
+        let _ = fs::set_permissions(&file.path, fs::Permissions::from_mode(0o644));
+        let mut time = DateTime::strptime(NAME_FORMAT, name).map_err(io::Error::other)?;
+        loop {
+            time = time.checked_sub(SECOND).map_err(io::Error::other)?;
+            let path = self.saves_path().join(time.strftime(NAME_FORMAT).to_string());
+            match move_no_replace(disk, &file.path, &path) {
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+                moved => return moved.and_then(|()| disk.sync_directory(&self.saves_path())),
+            }
+        }
+    }
+
+    /// Whether none of the save's packs is missing or marked as damaged.
+    fn seems_intact(&self, save: &Manifest) -> bool {
+        save.packs.iter().all(|&pack| {
+            let has = |extension| packs::path_in(&self.packs_path(), pack, extension).exists();
+            has("list") && has("pack") && !has(packs::DAMAGED)
+        })
     }
 
     /// Fails if any pack of the save is missing.
@@ -291,7 +327,8 @@ impl Repository {
 
     /// Removes the manifests of older saves of `path`. `count` gives the number to keep in a
     /// series. Series are counted apart, so that a new, nearly empty cluster cannot displace the
-    /// saves of a lost one. A save also stays if it is better than all later ones.
+    /// saves of a lost one. A save also stays if it is better than all later ones, and a damaged
+    /// one is no substitute for an intact one.
     pub fn remove_saves(
         &self,
         disk: &Disk,
@@ -301,16 +338,19 @@ impl Repository {
         if self.pruning_obstacle().is_some() {
             return Ok(());
         }
-        let mut later = BTreeMap::<String, (usize, Option<Quality>)>::new();
+        let mut later = BTreeMap::<String, Vec<(Quality, bool)>>::new();
         for name in self.saves()?.iter().rev() {
             let Ok(save) = self.read(name) else { continue }; // Pruned concurrently.
             if save.path().is_ok_and(|saved| saved == path) {
-                let (seen, best) = later.entry(save.series().into()).or_default();
-                let quality = Some(save.quality());
-                if *seen >= count(save.series()) && quality <= *best {
+                let later = later.entry(save.series().into()).or_default();
+                let (quality, is_intact) = (save.quality(), self.seems_intact(&save));
+                let is_superseded = later.iter().any(|&(other, is_other_intact)| {
+                    other >= quality && (is_other_intact || !is_intact)
+                });
+                if later.len() >= count(save.series()) && is_superseded {
                     disk.remove(&self.saves_path().join(name))?;
                 }
-                (*seen, *best) = (*seen + 1, quality.max(*best));
+                later.push((quality, is_intact));
             }
         }
         disk.sync_directory(&self.saves_path())
