@@ -140,7 +140,10 @@ impl Namespace {
             return Err(Status::ReadOnly);
         }
         let outdates_save = self.outdates_save(op);
-        let outcome = self.execute(id, op, now);
+        let outcome = match self.is_part_of_healing(id, op) {
+            true => self.while_healing(|this| this.execute(id, op, now)),
+            false => self.execute(id, op, now),
+        };
         if !outcome.as_ref().is_err_and(|status| is_transient(*status)) {
             self.store.put_outcome(id, number, Some(Outcome::of(&outcome)));
             self.change_session(id, |session| session.outcomes += 1);

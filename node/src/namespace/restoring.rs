@@ -2,10 +2,11 @@
 //!
 //! Whatever the cluster held must fit again. But overwrites and buffered writes can fill it beyond
 //! the limits for new data, and rebuilding forks takes extra metadata for a moment. A restore
-//! therefore gets the highest limits that any other operation has.
+//! therefore gets the highest limits that any other operation has. So does a saver that puts lost
+//! chunks back: they are still charged, and it only needs room for a scratch file's metadata.
 
 use dfs_proto::level::Level;
-use dfs_proto::types::{InodeId, ROOT, Timestamp};
+use dfs_proto::types::{InodeId, ROOT, SessionId, Timestamp};
 use dfs_proto::wire::namespace::{Op, SetAttributes, SetTime};
 
 use super::state::Namespace;
@@ -14,6 +15,8 @@ use super::tables::Inode;
 const RESTORE_RULES_SINCE: Level = Level::new(27);
 /// The directory in which `dfs restore` builds the tree.
 const STAGING_NAME: &[u8] = b".dfs-restore";
+/// The directory that a saver creates and locks while it puts lost chunks back.
+const HEALING_NAME: &[u8] = b".dfs-put-heal";
 /// Covers what operations demand beyond their final size: a compressed chunk is first charged in
 /// full, and a fork needs room for a whole log entry's work.
 const MARGIN_BYTES: u64 = 2 << 20;
@@ -27,7 +30,40 @@ impl Namespace {
             Some(self.store.directory(staging.ino)?.uid == 0)
         };
         self.level() >= RESTORE_RULES_SINCE
-            && (self.saves().is_closed || is_by_hand() == Some(true))
+            && (self.is_healing || self.saves().is_closed || is_by_hand() == Some(true))
+    }
+
+    /// Whether the request creates the directory for healing, or its session has locked that.
+    pub(super) fn is_part_of_healing(&self, session: SessionId, op: &Op) -> bool {
+        if self.level() < RESTORE_RULES_SINCE
+            || self.saves().savers.is_empty()
+            || self.session(session).is_none_or(|it| it.is_caching)
+        {
+            return false;
+        }
+        match (self.store.entry(ROOT, HEALING_NAME), op) {
+            (None, Op::Create { parent: ROOT, name, .. }) => name.as_bytes() == HEALING_NAME,
+            (None, _) => false,
+            (Some(entry), Op::SetLock { ino, .. }) => *ino == entry.ino,
+            // No session has the ID 0.
+            (Some(entry), _) => {
+                self.is_locked_by_other(SessionId(0), entry.ino)
+                    && !self.is_locked_by_other(session, entry.ino)
+            }
+        }
+    }
+
+    /// Applies such a request with a restore's limits. The root keeps its mtime, because no user
+    /// has changed it.
+    pub(super) fn while_healing<T>(&mut self, apply: impl FnOnce(&mut Self) -> T) -> T {
+        let mtime = self.store.directory(ROOT).map(|root| root.mtime);
+        self.is_healing = true;
+        let outcome = apply(self);
+        self.is_healing = false;
+        if let Some(mtime) = mtime {
+            self.store.change_inode(ROOT, |root| root.mtime = mtime);
+        }
+        outcome
     }
 
     /// The free capacity for a restore, if one is running.

@@ -6,12 +6,13 @@
 //! parts that panic. The other parts are kept, because one entry may batch changes that a client
 //! has already acknowledged to many applications.
 
+use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
 use dfs_proto::cluster::placement::PlacementTable;
 use dfs_proto::cluster::replicas::Replicas;
 use dfs_proto::status::Status;
-use dfs_proto::types::{Name, Timestamp};
+use dfs_proto::types::{InodeId, Name, SessionId, Timestamp};
 use dfs_proto::wire::namespace::OpReply;
 
 use super::command::{Command, LogEntry};
@@ -37,6 +38,8 @@ enum OldHeader {
         last_range: u32,
         last_frozen: u64,
         replicas_max: Replicas,
+        last_change: u64,
+        save_snapshots: BTreeMap<SessionId, InodeId>,
     },
     Whole(Box<Header>),
 }
@@ -62,6 +65,8 @@ impl OldHeader {
                 last_range: header.last_range,
                 last_frozen: header.last_frozen.0,
                 replicas_max: header.replicas_max.0,
+                last_change: header.last_change.0,
+                save_snapshots: header.save_snapshots.0.clone(),
             },
             _ => OldHeader::Whole(Box::new(header.clone())),
         }
@@ -146,11 +151,14 @@ impl Namespace {
                 last_range,
                 last_frozen,
                 replicas_max,
+                last_change,
+                save_snapshots,
             } => {
                 let header = &mut self.header;
                 (header.applied, header.time) = (applied, time);
                 (header.last_inode, header.last_range) = (last_inode, last_range);
                 (header.last_frozen.0, header.replicas_max.0) = (last_frozen, replicas_max);
+                (header.last_change.0, header.save_snapshots.0) = (last_change, save_snapshots);
             }
             OldHeader::Whole(header) => {
                 if self.header.map != header.map {
@@ -161,6 +169,7 @@ impl Namespace {
             }
         }
         self.effects.truncate(effects);
+        self.is_healing = false;
         self.copied_bytes = copied_bytes;
         outcome.map_err(|panic| {
             let text = panic.downcast_ref::<&str>().map(|text| text.to_string());

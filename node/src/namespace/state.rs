@@ -191,6 +191,8 @@ pub struct Namespace {
     pub(crate) quarantine: Quarantine,
     /// Time of the last fork. Not replicated.
     pub(super) last_fork_at: Timestamp,
+    /// Set only while a request is applied. See [`Namespace::is_part_of_healing`].
+    pub(super) is_healing: bool,
     /// On a node that has discarded its namespace to make room for a Raft snapshot: what is left of
     /// the old one. Not replicated.
     pub(crate) discarded: Discarded,
@@ -247,6 +249,7 @@ impl Namespace {
             parts: EntryParts::default(),
             quarantine: Quarantine::default(),
             last_fork_at: Timestamp::default(),
+            is_healing: false,
             discarded: Discarded::default(),
             budget_divisor: 1,
         }

@@ -164,7 +164,7 @@ fn save(
         is_copy,
     };
     let mut snapshots = 0;
-    let saved = loop {
+    let mut saved = loop {
         match create::run(&store, &TreePath::root(), &options) {
             // The leader ends the session when writers need the snapshot's space.
             Err(_) if store.is_over() && !options.live => {
@@ -178,6 +178,7 @@ fn save(
     };
     let unhealed = heal_failure.filter(|_| options.partial);
     let unhealed = unhealed.map(|why| format!("could not be used to put lost data back: {why}"));
-    let notes = SaveNotes { warning: saved.warning().or(unhealed), is_copy, is_damaged: false };
+    saved.warnings.extend(unhealed);
+    let notes = SaveNotes { warning: saved.warning(), is_copy, is_damaged: false };
     Ok(Newest { id: SaveId { name: saved.name, cluster, series }, notes })
 }
