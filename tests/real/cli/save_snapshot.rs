@@ -268,6 +268,21 @@ fn snapshots_and_extended_forks_share_their_metadata_again() {
 }
 
 #[test]
+fn the_fit_estimate_counts_inline_data_and_renamed_directories() {
+    let (saves, files) = (TempDir::new(), TempDir::new());
+    let cluster =
+        Cluster::start_with(1, Options { memory: "32MiB", unix: true, ..Options::default() });
+    (100..1100).for_each(|name| _ = files.file(&format!("{name:04}"), &random_bytes(name, 900)));
+    cluster.dfs_ok(&["put", "-r", text(files.path()), "/100"]);
+    for round in 100..116 {
+        cluster.dfs_ok(&["rm", &format!("/{round}/{round:04}")]);
+        cluster.dfs_ok(&["mv", &format!("/{round}"), &format!("/{}", round + 1)]);
+        cluster.dfs_ok(&["snapshot", "/", &round.to_string()]);
+    }
+    assert!(cluster.dfs(&["save", text(saves.path())]).text().contains("may not fit"));
+}
+
+#[test]
 fn a_save_that_may_not_fit_again_warns() {
     let (saves, files) = (TempDir::new(), TempDir::new());
     let cluster =

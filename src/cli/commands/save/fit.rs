@@ -30,14 +30,18 @@ pub fn warning(
     saving: u64,
     map: &ClusterMap,
 ) -> Option<String> {
-    let inodes_max = space.inodes + space.inodes_available.min(space.available / INODE_BYTES);
     let (mut packs, _) = repository.packs_of(save);
     let snapshots = check::snapshots(&mut packs, save, &[]);
     let files = snapshots.entries.iter().chain([&save.top]).filter_map(|top| top.files);
-    if save.flaw.is_none() && files.sum::<u64>() <= inodes_max {
+    if save.flaw.is_none() && files.sum::<u64>() <= space.inodes {
         return None; // It fits even without shared metadata.
     }
-    let inodes = Forks::find(&mut packs, &save.top, &snapshots.entries).inodes();
+    let forks = Forks::find(&mut packs, &save.top, &snapshots.entries);
+    let inodes = forks.inodes();
+    // Metadata usually has three replicas, and capacity is counted for two.
+    let inode_bytes = INODE_BYTES + forks.repeated_payload() * 3 / 2;
+    let free = space.available.min(space.inodes_available.saturating_mul(INODE_BYTES));
+    let inodes_max = space.inodes + free / inode_bytes;
     let summary = save
         .flaw
         .as_ref()
@@ -46,7 +50,7 @@ pub fn warning(
         data_bytes(&summary.unwrap_or_default(), Replicas::default(), map).saturating_sub(saving);
     let (needed, room) = if bytes > space.capacity {
         (size_text(bytes), size_text(space.capacity))
-    } else if inodes > inodes_max + overwrite_headroom(space.capacity) / INODE_BYTES {
+    } else if inodes > inodes_max + overwrite_headroom(space.capacity) / inode_bytes {
         (format!("{inodes} inodes"), inodes_max.to_string())
     } else {
         return None;

@@ -17,6 +17,8 @@ use super::packs::Packs;
 const HEIGHT_MAX: u32 = 128;
 /// A base that is only part of a directory is not worth a fork with fewer entries.
 const PARTIAL_BASE_MIN: usize = 8;
+/// The memory that a reference to a chunk typically takes.
+const EXTENT_BYTES: u64 = 64;
 
 /// A truncated BLAKE3 hash.
 pub type Digest = [u8; 16];
@@ -44,6 +46,8 @@ struct Contents {
     entries: Vec<Digest>,
     /// The number of entries with hard links.
     links: usize,
+    /// The total [`payload`] of the entries.
+    payload: u64,
     places: Places,
     /// Whether these occur outside of snapshots.
     is_live: bool,
@@ -51,7 +55,7 @@ struct Contents {
 }
 
 /// The paths at which something occurs. A snapshot has the path of its directory.
-#[derive(Clone, Copy, Default, PartialEq)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 enum Places {
     #[default]
     None,
@@ -74,6 +78,7 @@ struct Visit {
     unread: Vec<Entry>,
     entries: Vec<(Timestamp, Digest)>,
     links: usize,
+    payload: u64,
     /// The contents and path of each subdirectory.
     children: Vec<(Digest, Digest)>,
     listing: Listing,
@@ -136,17 +141,31 @@ impl Forks {
     /// A low estimate of the inodes that a restore creates.
     pub fn inodes(&self) -> u64 {
         let mut bases = HashSet::new();
-        let mut frozen = HashSet::<&Digest>::new();
+        // Snapshots share an entry only while its directory keeps its path.
+        let mut frozen = HashSet::new();
         let mut live = 1;
-        for Contents { entries, links, is_live, base, .. } in self.contents.values() {
+        for Contents { entries, links, is_live, base, places, .. } in self.contents.values() {
             bases.extend(*base);
             let own = &entries[base.map_or(0, |base| base.length)..];
             match is_live {
                 true => live += own.len().saturating_sub(*links),
-                false => frozen.extend(own),
+                false => frozen.extend(own.iter().map(|entry| (places, entry))),
             }
         }
         (live + frozen.len() + bases.iter().map(|base| base.length).sum::<usize>()) as u64
+    }
+
+    /// The mean [`payload`] of the entries that occur in several different directories, which are
+    /// those that a restore may duplicate.
+    pub fn repeated_payload(&self) -> u64 {
+        let mut seen = HashSet::new();
+        let (mut count, mut bytes) = (0, 0);
+        for Contents { entries, payload, .. } in self.contents.values() {
+            let repeated = entries.iter().filter(|entry| !seen.insert(*entry)).count() as u64;
+            count += repeated;
+            bytes += repeated * (payload / entries.len().max(1) as u64);
+        }
+        bytes / count.max(1)
     }
 
     fn listing(&self, entry: &Entry) -> Listing {
@@ -174,6 +193,7 @@ impl Forks {
                     visit.listing.height = visit.listing.height.max(child.height + 1);
                     visit.children.push((child.digest, path));
                 }
+                visit.payload += payload(entry);
                 visit.links += usize::from(entry.link.is_some());
                 visit.listing.has_links |= self.has_links(entry);
                 visit.entries.push((entry.ctime.0, self.digest(entry)));
@@ -196,8 +216,15 @@ impl Forks {
         // own.
         if !self.contents.contains_key(&digest) {
             visit.children.into_iter().for_each(|(child, path)| self.add_place(child, path));
-            self.contents
-                .insert(digest, Contents { entries, links: visit.links, ..Contents::default() });
+            self.contents.insert(
+                digest,
+                Contents {
+                    entries,
+                    links: visit.links,
+                    payload: visit.payload,
+                    ..Contents::default()
+                },
+            );
         }
     }
 
@@ -232,6 +259,15 @@ impl Forks {
             contents.base.take_if(|base| users[base] != Places::Several);
         }
     }
+}
+
+/// The bytes of variable length that an entry adds to the metadata.
+fn payload(entry: &Entry) -> u64 {
+    let strings = [entry.name().ok(), entry.target().ok(), entry.inline_data().ok().flatten()];
+    let xattrs = entry.attributes.iter().filter_map(|xattr| xattr.bytes().ok());
+    let strings = strings.into_iter().flatten().chain(xattrs.flat_map(<[_; 2]>::from));
+    let extents = entry.data.iter().map(|it| if it.inline { it.length } else { EXTENT_BYTES });
+    strings.map(|bytes| bytes.len() as u64).chain(extents).sum()
 }
 
 fn hash(bytes: &[u8]) -> Digest {
