@@ -430,6 +430,53 @@ fn lost_data_heals_from_the_save_after_a_recovery() {
 }
 
 #[test]
+fn a_full_cluster_heals() {
+    let mut fleet = Fleet::new(["--bootstrap --saves $/a --memory 32MiB --debug-faults", "", ""]);
+    fleet.boot(&[0]);
+    fleet.await_saved();
+    fleet.put("file", 100_000);
+    let mut seeds = 100..;
+    for length in [1 << 20, 128 << 10, 16 << 10, 2 << 10, 0] {
+        seeds.find(|seed| {
+            fleet.temp.file("filler", &random_bytes(*seed, length));
+            fleet.dfs(&format!("put $/filler /{seed}")).code() != 0
+        });
+    }
+    (0..100).find(|name| fleet.dfs(&format!("mkdir /{name}")).code() != 0).unwrap();
+    fleet.dfs("save --now").ok();
+    let located: Value = serde_json::from_str(&fleet.dfs("--json locate /file").text()).unwrap();
+    fleet.dfs(&format!("debug drop {}", located["extents"][0]["chunk"].as_str().unwrap())).ok();
+    wait_until(TIMEOUT, "healing", || fleet.dfs("--op-timeout 2s cat /file").code() == 0);
+}
+
+#[test]
+fn a_save_that_a_restore_passed_over_is_kept_and_reported() {
+    let mut fleet = Fleet::start(["--saves $/a --save-keep 2", "", ""]);
+    fleet.put("file", 10);
+    fleet.dfs("save --now").ok();
+    let copy = |fleet: &Fleet, line| {
+        assert!(
+            std::process::Command::new("cp").args(fleet.words(line)).status().unwrap().success()
+        );
+    };
+    copy(&fleet, "-aT $/a $/b");
+    fleet.put("precious", 10);
+    fleet.dfs("save --now").ok();
+    fleet.cut_power();
+    fleet.options[0] = "--saves $/b --save-keep 1".into();
+    fleet.boot(&ALL);
+    fleet.put("new", 10);
+    let newest = |directory| names(&fleet.path(directory)).into_iter().max();
+    while newest("b/saves") <= newest("a/saves") {
+        fleet.dfs("save --now").ok();
+    }
+    copy(&fleet, "-aT $/a $/b");
+    fleet.dfs("save --now").ok();
+    fleet.dfs("restore --check $/b /precious").ok();
+    fleet.await_problem("SAVE_LATE", "never restored");
+}
+
+#[test]
 fn saves_on_request_are_scrubbed_and_pruned() {
     let mut fleet = Fleet::start(["--saves $/a --save-keep 2", "", ""]);
     assert!(fleet.dfs("status").text().contains("restored nothing"));
@@ -475,7 +522,8 @@ fn a_copy_keeps_the_files_that_a_restore_by_hand_left_out() {
     fleet.put("damaged", 1 << 20);
     fleet.put("urgent", 10);
     fleet.put("later", 10);
-    fleet.stop(&ALL);
+    fleet.dfs("save --now").ok();
+    fleet.cut_power();
     damage(&fleet.path("a"));
     // `$/b` stands for a standby's directory, whose task would race with the saver's first save.
     let copied = std::process::Command::new("cp").args(fleet.words("-aT $/a $/b")).status();

@@ -207,6 +207,12 @@ impl Job<'_> {
             })?;
             let obstacle = repository.pruning_obstacle();
             saved.warnings.extend(obstacle.map(|it| format!("is written, but {it}")));
+            for name in repository.bypassed_saves().map_err(failed)? {
+                saved.warnings.push(format!(
+                    "may lack files of save {name}, which was never restored; get them with `dfs \
+                     restore --save`, then delete or rename that save"
+                ));
+            }
         }
         drop(work);
         saved.warnings.extend(fit::warning(repository, &save, space, saving, &map));

@@ -325,6 +325,29 @@ impl Repository {
         Some(format!("no old saves are removed until this file is readable or gone: {failure}"))
     }
 
+    /// Returns the last save of each cluster whose series went on from an earlier save, for example
+    /// because this disk was absent at the restore. No later save has its changes.
+    pub fn bypassed_saves(&self) -> io::Result<Vec<String>> {
+        let mut inherited = BTreeMap::new();
+        let mut bypassed = Vec::new();
+        for name in self.saves()?.into_iter().rev() {
+            let Ok(save) = self.read(&name) else { continue };
+            let Some(own) = save.includes.first() else { continue };
+            let versions = inherited
+                .entry(save.series().to_string())
+                .or_insert_with(|| save.includes[1..].to_vec());
+            // A copy is always a little ahead of its original.
+            if !save.copy
+                && let Some(version) = versions.iter_mut().find(|it| it.cluster == own.cluster)
+                && version.index < own.index
+            {
+                version.index = own.index;
+                bypassed.push(name);
+            }
+        }
+        Ok(bypassed)
+    }
+
     /// Removes the manifests of older saves of `path`. `count` gives the number to keep in a
     /// series. Series are counted apart, so that a new, nearly empty cluster cannot displace the
     /// saves of a lost one. A save also stays if it is better than all later ones, and a damaged
@@ -339,7 +362,8 @@ impl Repository {
             return Ok(());
         }
         let mut later = BTreeMap::<String, Vec<(Quality, bool)>>::new();
-        for name in self.saves()?.iter().rev() {
+        let bypassed = self.bypassed_saves()?;
+        for name in self.saves()?.iter().rev().filter(|name| !bypassed.contains(name)) {
             let Ok(save) = self.read(name) else { continue }; // Pruned concurrently.
             if save.path().is_ok_and(|saved| saved == path) {
                 let later = later.entry(save.series().into()).or_default();
