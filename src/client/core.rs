@@ -763,6 +763,14 @@ pub fn submit_with_next(core: &mut Core, now: Time, token: u64, call: Call) {
     core.start(now, token, call);
 }
 
+/// Like [`Core::submit`], for a query that leaves out an unresponsive writer's buffered changes
+/// instead of revoking them. The leader grants no delegation with such a reply.
+pub fn submit_inspection(core: &mut Core, now: Time, token: u64, call: Call) {
+    core.calls.inspection = Some(Token(token));
+    core.submit(now, token, call);
+    core.calls.inspection = None;
+}
+
 /// Submits a write within one slot that changes only the bytes in which it differs from `twin`.
 /// See `calls/merges.rs` for its errors.
 pub fn submit_merge(core: &mut Core, now: Time, token: u64, call: Call, twin: Bytes) {

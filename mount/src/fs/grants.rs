@@ -16,14 +16,14 @@
 //!
 //! Step 2 recalls the delegation of the file's writer. For a file without pages, it only serves to
 //! update the size. A lock that cannot have come from another mount therefore skips such a file if
-//! nobody has used it since the last time.
+//! nobody has used it since the last time, and no lock costs a paused writer its data for it.
 //!
 //! A delayed read keeps its pages locked, so two of them would block each other's refreshes. Only
 //! one is therefore delayed at a time. The others are held, and repeated after it. In their files,
 //! step 3 drops just the remaining pages.
 
 use dfs_client::Call;
-use dfs_client::internal::{acquisitions, data_lifetime, has_lease};
+use dfs_client::internal::{acquisitions, data_lifetime, has_lease, submit_inspection};
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
@@ -128,11 +128,12 @@ impl Fs {
             }
             grant.unknown.insert(ino);
             grant.queries += 1;
-            self.core.submit(
-                now,
-                CallOwner::Grant { request: token }.token(),
-                Call::Query(Query::Attributes { ino }),
-            );
+            let owner = CallOwner::Grant { request: token }.token();
+            let call = Call::Query(Query::Attributes { ino });
+            match ino == grant.locked || self.kernel_cache.has_pages(ino) {
+                true => self.core.submit(now, owner, call),
+                false => submit_inspection(&mut self.core, now, owner, call),
+            }
         }
         self.refresh_for_grant(now, token);
     }

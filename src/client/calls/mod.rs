@@ -70,6 +70,8 @@ pub(crate) struct Calls {
     /// A journal batch reply that is waiting for kernel invalidations; see
     /// [`Cluster::on_batch_applied`].
     batch_reply: Option<Response>,
+    /// The call that is being submitted as an inspection.
+    pub(crate) inspection: Option<Token>,
 }
 
 impl Calls {
@@ -88,7 +90,7 @@ impl Calls {
             session_end: None,
             last_call: Time(0),
         };
-        Calls { data, batch_reply: None }
+        Calls { data, batch_reply: None, inspection: None }
     }
 
     /// Number of application calls in progress.
@@ -359,6 +361,13 @@ impl Calls {
         }
         self.data.register_call(cluster, Caller::application(id, token), Work::Request);
         cluster.io.counters.metadata_misses += 1;
+        if self.inspection == Some(token) {
+            return cluster.requests.send_inspection(
+                &mut cluster.io,
+                query,
+                RequestPurpose::Call(id),
+            );
+        }
         cluster.query(query.clone(), RequestPurpose::Call(id));
         prefetch_listings(cluster, &query, false);
     }

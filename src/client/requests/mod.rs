@@ -173,8 +173,8 @@ struct Pending {
     attempts: u32,
     /// Number of `NotLeader` redirects.
     redirects: u32,
-    /// Whether the leader is too old for `Request::Inspect`.
-    cannot_inspect: bool,
+    /// Whether a query is sent as `Request::Inspect`. Cleared if the leader is too old for that.
+    inspects: bool,
     /// Number of `Busy` replies.
     busy: u32,
     /// Whether an unanswered attempt may have been executed.
@@ -276,6 +276,14 @@ impl Requests {
         self.start(io, pending, self.journal.last_entry_of(child));
     }
 
+    /// Sends a query that revokes nothing from an unresponsive session.
+    pub(crate) fn send_inspection(&mut self, io: &mut Io, query: Query, purpose: RequestPurpose) {
+        let request = Request::Query(query);
+        let after_entry = self.journal.last_before_request(&request);
+        let pending = Pending::new(Body::Plain(request), Target::Leader, purpose, io.op_deadline());
+        self.start(io, Pending { inspects: true, ..pending }, after_entry);
+    }
+
     fn add(
         &mut self,
         io: &mut Io,
@@ -290,7 +298,9 @@ impl Requests {
             Body::Op(op) => self.journal.last_before_op(op, write_set.as_ref()),
             Body::Plain(request) => self.journal.last_before_request(request),
         };
-        let pending = Pending { write_set, ..Pending::new(body, target, purpose, deadline) };
+        let inspects = io.environment.inspects && matches!(body, Body::Plain(Request::Query(_)));
+        let pending =
+            Pending { write_set, inspects, ..Pending::new(body, target, purpose, deadline) };
         self.start(io, pending, after_entry);
     }
 
@@ -513,8 +523,8 @@ impl Requests {
                     self.retire_number(io, number);
                 }
             }
-            Status::NotSupported if pending.inspects(io) => {
-                pending.cannot_inspect = true;
+            Status::NotSupported if pending.inspects => {
+                pending.inspects = false;
                 self.send(io, id);
                 return Ok(None);
             }
@@ -571,7 +581,7 @@ impl Requests {
             Body::Plain(Request::Renew { .. }) => {
                 self.session.renewal(self.committing_recalls.clone())
             }
-            Body::Plain(Request::Query(query)) if pending.inspects(io) => {
+            Body::Plain(Request::Query(query)) if pending.inspects => {
                 Request::Inspect(Needs(query.clone()))
             }
             Body::Plain(request) => request.clone(),
@@ -831,7 +841,7 @@ impl Pending {
             sent: None,
             attempts: 0,
             redirects: 0,
-            cannot_inspect: false,
+            inspects: false,
             busy: 0,
             uncertain: false,
             route: 0,
@@ -875,11 +885,6 @@ impl Pending {
     fn may_fail_with_busy(&self) -> bool {
         let may_run_twice = matches!(self.body, Body::Op(Op::Compact { .. }));
         self.writes_data() && (!self.uncertain || may_run_twice && self.busy >= BUSY_REPLIES_MAX)
-    }
-
-    fn inspects(&self, io: &Io) -> bool {
-        let is_query = matches!(self.body, Body::Plain(Request::Query(_)));
-        is_query && io.environment.inspects && !self.cannot_inspect
     }
 
     fn opens_file(&self) -> bool {

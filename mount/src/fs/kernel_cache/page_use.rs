@@ -7,8 +7,10 @@
 
 /// A visit takes about as long as reading this many pages.
 const PAGES_PER_VISIT: u64 = 16;
-/// The visits that a file gets if it is read again after another file's lock has dropped it.
-const VISITS_AFTER_REREAD: u64 = 256;
+/// The visits that a file gets if it is read again after another file's lock has dropped it. Such a
+/// file is in use, so each of the first pages that are read earns it another.
+const VISITS_AFTER_REREAD: u64 = 16;
+const BONUS_PAGES: u64 = 240;
 
 /// How an unlock writes a file back.
 #[derive(Clone, Copy, Debug, Default)]
@@ -21,6 +23,8 @@ pub(crate) struct FlushPlan {
 #[derive(Debug, Default)]
 pub(crate) struct PageUse {
     visits_left: u64,
+    /// How many more pages earn a visit each.
+    bonus_pages: u64,
     /// Whether the file has been written since the last flush began.
     is_written: bool,
     /// Number of flushes for other files' locks.
@@ -31,7 +35,9 @@ pub(crate) struct PageUse {
 
 impl PageUse {
     pub(super) fn on_read(&mut self, pages: u64) {
-        self.visits_left += pages / PAGES_PER_VISIT;
+        let bonus = pages.min(self.bonus_pages);
+        self.bonus_pages -= bonus;
+        self.visits_left += bonus + pages / PAGES_PER_VISIT;
         self.is_idle = false;
     }
 
@@ -47,7 +53,7 @@ impl PageUse {
         if keeps_pages {
             self.visits_left -= 1;
         } else if is_bystander {
-            self.visits_left = VISITS_AFTER_REREAD;
+            (self.visits_left, self.bonus_pages) = (VISITS_AFTER_REREAD, BONUS_PAGES);
         }
         self.flushes += u64::from(is_bystander);
         // Only once, because another mount's next access would recall it and drop the pages.
@@ -71,7 +77,7 @@ mod tests {
         file.on_read(PAGES_PER_VISIT - 1);
         assert_eq!(visits_before_drop(&mut file, true), 0);
         file.on_read(1);
-        assert_eq!(visits_before_drop(&mut file, true), VISITS_AFTER_REREAD);
+        assert_eq!(visits_before_drop(&mut file, true), VISITS_AFTER_REREAD + 1);
         file.on_write();
         assert_eq!(visits_before_drop(&mut file, true), 0);
     }

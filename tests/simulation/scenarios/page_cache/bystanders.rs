@@ -11,6 +11,7 @@ use super::{for_seeds, start};
 use crate::calls::create_file;
 use crate::kernel::{Linux, Load, PAGE};
 use crate::run::Run;
+use crate::world::SECOND;
 use crate::world::network::Pid;
 
 /// A seed with which mounts cache and buffer.
@@ -95,6 +96,24 @@ fn idle_file_is_checked_only_when_a_lock_changes_mounts() {
         locked(&kernel, lock, kernel.load(mapping, 24_000..24_006)).await
     });
     assert_eq!(last, b"record");
+}
+
+#[test]
+fn lock_takes_nothing_from_the_paused_writer_of_an_idle_file() {
+    let (mut run, [writer, reader]) = start(CACHING_SEED, Linux::V6_18);
+    let ino = create_with(&mut run, writer, "log", b"header");
+    create_with(&mut run, writer, "lock", b"-");
+    let lock = run_job(&mut run, reader, async |kernel| {
+        kernel.read(open(&kernel, "log", O_RDONLY).await?, 0..PAGE).await?;
+        open(&kernel, "lock", O_RDONLY).await
+    });
+    start_logging(&mut run, writer).join(&mut run);
+    run.world.pause(writer);
+    run_job(&mut run, reader, async move |kernel| locked(&kernel, lock, async { Ok(()) }).await);
+    run.world.resume(writer);
+    run.run_for(SECOND);
+    let found = run_job(&mut run, reader, async move |kernel| kernel.getattr(ino).await);
+    assert_eq!(found.size, 24_006);
 }
 
 #[test]
