@@ -310,7 +310,9 @@ fn write(device: &std::fs::File, invalidation: &KernelInvalidation) -> io::Resul
         KernelInvalidation::Entry { parent, name } => (INVAL_ENTRY, entry(*parent, name, 0)),
         KernelInvalidation::Inode { ino } => (INVAL_INODE, inode(*ino, 0, 0)),
         KernelInvalidation::Pages { ino, first, end } => {
-            let [from, to] = [first, end].map(|page| page.saturating_mul(PAGE_BYTES) as i64);
+            // A rejected write can have touched the page that ends just past the largest offset.
+            let offset = |page: &u64| page.saturating_mul(PAGE_BYTES).min(i64::MAX as u64) as i64;
+            let [from, to] = [first, end].map(offset);
             (INVAL_INODE, inode(*ino, from, to - from))
         }
         // A negative offset skips the pages, so no page locks are needed.

@@ -150,6 +150,11 @@ fn open_flags_and_offsets_follow_posix() {
     );
 
     assert_eq!(errno(sparse.write_at(b"x", i64::MAX as u64 - 1)), libc::EFBIG);
+    // These wait until the mount has dropped the page of that write.
+    for _ in 0..2 {
+        assert_eq!(File::open(&path).unwrap().metadata().unwrap().len(), 3_000_000);
+        assert_eq!(errno(sparse.write_at(b"x", i64::MAX as u64 - 1)), libc::EFBIG);
+    }
     assert_eq!(errno(OpenOptions::new().write(true).open(a.path())), libc::EISDIR);
     assert_eq!(errno(File::open(path.join("below"))), libc::ENOTDIR);
 }
