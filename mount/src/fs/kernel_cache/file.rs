@@ -52,6 +52,8 @@ pub(super) struct File {
     /// Whether such a reply has become outdated, and can undo a refresh, or even a truncation.
     may_revert: bool,
     may_regrow: bool,
+    /// Whether such a reply, unlike that to a write, can also lower the size.
+    may_shrink: bool,
     /// Set until the first attributes arrive if an earlier process gave the kernel its size.
     is_inherited: bool,
     pub is_under_quota: bool,
@@ -211,6 +213,7 @@ impl File {
     pub fn on_size_set(&mut self, thread: u32, size: u64, truncates: bool) {
         (self.kernel_size, self.has_set_size) = (size, true);
         self.is_oversized &= !truncates;
+        self.may_shrink = true;
         self.resizing_thread = Some(thread);
         if size != self.size {
             self.on_foreign_size(self.size);
@@ -267,7 +270,14 @@ impl File {
         self.is_oversized = false;
     }
 
+    /// Like [`File::take_may_revert`], if the outdated reply can hide data from a read.
+    pub fn take_may_shrink(&mut self) -> bool {
+        self.may_shrink && self.take_may_revert()
+    }
+
+    /// If this returns `true`, the caller must wait for the inode lock.
     pub fn take_may_revert(&mut self) -> bool {
+        self.may_shrink &= !self.may_revert;
         std::mem::take(&mut self.may_revert)
     }
 

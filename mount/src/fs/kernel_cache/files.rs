@@ -282,7 +282,9 @@ impl Files {
             file.on_thread_seen(thread);
         }
         if let InFlight::Visit(_) = request {
-            self.refreshes.entry(ino).and_modify(Refresh::on_visit_arrived);
+            let visits = self.sent.iter().filter(|(_, it)| it.ino == ino && it.dropped.is_none());
+            let visits = visits.map(|(id, _)| *id);
+            self.refreshes.entry(ino).and_modify(|refresh| refresh.on_visit_arrived(visits));
         }
         let Some(open) = self.open.get_mut(&ino) else { return };
         match *request {
@@ -363,6 +365,15 @@ impl Files {
         match (request, reply) {
             (InFlight::Revalidate { .. }, Reply::Attributes(_)) => {
                 open.revalidated_at = Some(now);
+                // This request may hold the inode lock, so it cannot wait until an outdated reply
+                // is applied. It sets the size again instead.
+                if file.take_may_shrink() {
+                    let id = notifications.send(Notification::Visit(ino, Visit::Lock));
+                    self.lock_waits.insert(id, (ino, Vec::new()));
+                }
+                if self.lock_waits.values().any(|(awaited, _)| *awaited == ino) {
+                    file.mark_resized();
+                }
                 // The refresh, if any, does the work of the check.
                 self.cancel_check(ino);
                 self.schedule_check(now, ino);

@@ -46,8 +46,7 @@ enum Step {
 /// How far a visit has come.
 #[derive(Clone, Copy, Debug, Default)]
 enum Progress {
-    Sent(Countdown),
-    Arrived,
+    Sent,
     Answered,
     #[default]
     Complete,
@@ -62,6 +61,8 @@ pub(super) struct Refresh {
     /// When the step stops waiting for the file to become quiet.
     postponed_until: Option<Time>,
     visit: Progress,
+    /// Runs until the visit is known to have reached the mount.
+    arrival: Option<Countdown>,
     /// When to release the requests that may block a visit.
     unblock_at: Option<Time>,
     /// The writes whose replies would supersede a visit.
@@ -71,6 +72,8 @@ pub(super) struct Refresh {
     /// The size to give the kernel, and whether it may have another.
     size: u64,
     is_resized: bool,
+    /// The size when the last request joined. This mount's writes may have raised it beyond `size`.
+    joined_size: u64,
     /// The requests that wait for this refresh.
     waiters: Vec<Token>,
     /// Set if another refresh follows, to the requests that wait for it.
@@ -108,11 +111,13 @@ impl Refresh {
             self.next.get_or_insert_default().extend(waiter);
         } else {
             self.waiters.extend(waiter);
+            self.joined_size = file.size();
         }
     }
 
     /// Keeps the refresh from undoing a truncation to `size`.
     pub fn limit(&mut self, size: u64) {
+        self.joined_size = self.joined_size.min(size);
         if !self.is_extending() {
             self.size = self.size.min(size);
         }
@@ -124,9 +129,10 @@ impl Refresh {
         self.step == Step::Lower
     }
 
-    pub fn on_visit_arrived(&mut self) {
-        if let Progress::Sent(_) = self.visit {
-            self.visit = Progress::Arrived;
+    /// Called for the lookup of one of the file's `visits`, which does not say of which.
+    pub fn on_visit_arrived(&mut self, mut visits: impl Iterator<Item = u64>) {
+        if visits.all(|id| Some(id) == self.sent) {
+            self.arrival = None;
         }
     }
 
@@ -155,7 +161,7 @@ impl Refresh {
         }
         self.unblock_at = Some(now + limits::RECALL_WAIT_MAX);
         let mut released = std::mem::take(&mut self.writes);
-        if let Progress::Sent(countdown) = &mut self.visit {
+        if let Some(countdown) = &mut self.arrival {
             let is_late = countdown.is_over(now);
             let may_block = |token: &mut Token| match requests.get(*token) {
                 Some((
@@ -175,6 +181,7 @@ impl Refresh {
         if self.sent.take_if(|sent| *sent == id).is_none() {
             return;
         }
+        self.arrival = None;
         self.step = match self.step {
             Step::DropStale if self.is_resized => Step::Extend,
             Step::Extend => {
@@ -221,11 +228,13 @@ impl Refresh {
         if is_done {
             let next = self.next.take().map(|waiters| Refresh { waiters, ..Refresh::default() });
             self.waiters.append(&mut self.writes);
+            let size = size.max(self.joined_size);
             return Some(Refreshed { waiters: std::mem::take(&mut self.waiters), size, next });
         }
         if self.step == Step::Lower {
             self.sent = Some(notifications.send(Notification::Visit(ino, Visit::Size)));
-            self.visit = Progress::Sent(Countdown::new(now, VISIT_DELAY_MAX));
+            self.visit = Progress::Sent;
+            self.arrival = Some(Countdown::new(now, VISIT_DELAY_MAX));
             self.unblock_at.get_or_insert(now + limits::RECALL_WAIT_MAX);
             return None;
         }

@@ -111,7 +111,8 @@ fn check(count: u64, workload: Workload) {
 
 /// Runs `count` seeds. Any 20 consecutive seeds cover all kernels and loads.
 fn for_seeds(count: u64, test: impl Fn(u64, Linux, Load) -> Verdict) {
-    let all = 0..env_number("DFS_SEEDS").unwrap_or(count);
+    let first = env_number("DFS_SEEDS_FROM").unwrap_or(0);
+    let all = first..first + env_number("DFS_SEEDS").unwrap_or(count);
     let seeds = env_number("DFS_SEED").map_or(all, |seed| seed..seed + 1);
     let (mut failures, mut excused) = (Vec::new(), Vec::new());
     for seed in seeds.clone() {

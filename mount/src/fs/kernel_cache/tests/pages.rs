@@ -297,6 +297,50 @@ fn reply_with_a_smaller_size_waits_until_a_visit_has_applied_it() {
 }
 
 #[test]
+fn held_reply_keeps_the_size_of_a_write_during_the_refresh() {
+    let mut harness = Harness::with_page(true);
+    harness.thread = 2; // The page may have been reread, so the write starts a refresh.
+    harness.finish_write(&write(100, WriteKind::At), 100, sized(2, 103));
+    harness.expect_reply();
+    let id = harness.expect(FIRST_PAGE);
+    harness.finish_write(&write(103, WriteKind::At), 103, sized(3, 106));
+    harness.expect_reply();
+    harness.answer(&set_attributes(None), Reply::Attributes(sized(3, 106)));
+    harness.invalidated(id);
+    assert_eq!(harness.expect_reply().1, Reply::Attributes(sized(3, 106)));
+}
+
+#[test]
+fn lookup_of_another_visit_does_not_hide_a_blocked_one() {
+    let (mut harness, _) = lowering(&lookup(), Reply::Entry(sized(2, 50)));
+    harness.kernel_cache.notifications.send(Notification::Visit(INO, Visit::Flush));
+    harness.wait(Duration::ZERO);
+    harness.expect_visit(Visit::Flush);
+    harness.answer_visit(sized(2, 50));
+    harness.wait(limits::RECALL_WAIT_MAX);
+    assert_eq!(harness.expect_reply().1, Reply::Entry(sized(2, 50)), "it holds the root's lock");
+}
+
+#[test]
+fn reads_restore_the_size_until_an_outdated_reply_is_applied() {
+    let mut harness = Harness::with_page(false);
+    harness.cache_policy(&set_attributes(None), Reply::Attributes(sized(1, 100)));
+    harness.thread = 2;
+    let mut is_refreshed = || {
+        harness.answer(&REVALIDATE, Reply::Attributes(sized(2, 200)));
+        let is_refreshed = harness.kernel_cache.files.is_refreshing();
+        assert_eq!(harness.settle().len(), 1);
+        is_refreshed
+    };
+    assert!(is_refreshed() && is_refreshed());
+    let id = harness.expect_visit(Visit::Lock);
+    harness.invalidated(id);
+    harness.answer(&REVALIDATE, Reply::Attributes(sized(2, 200)));
+    assert_eq!(harness.settle().len(), 1);
+    harness.cache_policy(&REVALIDATE, Reply::Attributes(sized(2, 200)));
+}
+
+#[test]
 fn visit_delays_writes_briefly_and_truncations_until_it_is_complete() {
     let (mut harness, id) = lowering(&STAT, Reply::Attributes(sized(2, 50)));
     harness.answer_visit(sized(2, 50));
