@@ -40,8 +40,9 @@ use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Address, ByteRange, ClusterId, Delegation, FileKind, InodeId, Name};
 use dfs_proto::wire::check;
+use dfs_proto::wire::internal::Freshness;
 use dfs_proto::wire::message::{Failure, Notice, Response};
-use dfs_proto::wire::namespace::{Op, QueryReply};
+use dfs_proto::wire::namespace::{Op, Query, QueryReply};
 
 use crate::calls::Calls;
 use crate::calls::prefetch::{on_layouts_prefetched, on_listing, on_shuffled_prefetched};
@@ -763,12 +764,21 @@ pub fn submit_with_next(core: &mut Core, now: Time, token: u64, call: Call) {
     core.start(now, token, call);
 }
 
-/// Like [`Core::submit`], for a query that leaves out an unresponsive writer's buffered changes
-/// instead of revoking them. The leader grants no delegation with such a reply.
-pub fn submit_inspection(core: &mut Core, now: Time, token: u64, call: Call) {
-    core.calls.inspection = Some(Token(token));
-    core.submit(now, token, call);
-    core.calls.inspection = None;
+/// Submits a query for the file's attributes that revokes nothing. If the reply leaves out another
+/// session's buffered changes, it comes without a delegation.
+pub fn inspect_attributes(
+    core: &mut Core,
+    now: Time,
+    token: u64,
+    ino: InodeId,
+    freshness: Freshness,
+) {
+    if core.cluster.io.is_terminated() {
+        return core.submit(now, token, Call::Query(Query::Attributes { ino }));
+    }
+    core.set_time(now);
+    core.calls.inspect_attributes(&mut core.cluster, Token(token), ino, freshness);
+    core.pump();
 }
 
 /// Submits a write within one slot that changes only the bytes in which it differs from `twin`.

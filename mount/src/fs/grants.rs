@@ -15,18 +15,20 @@
 //! 3. Refresh the files that have.
 //!
 //! Step 2 recalls the delegation of the file's writer. For a file without pages, it only serves to
-//! update the size. A lock that cannot have come from another mount therefore skips such a file if
-//! nobody has used it since the last time, and no lock costs a paused writer its data for it.
+//! update the size, and never costs a paused writer its data. Such a file is *idle* if nobody has
+//! used it since the last time. It is then recalled only if its writer may have released the lock,
+//! and a lock that cannot have come from another mount skips it.
 //!
 //! A delayed read keeps its pages locked, so two of them would block each other's refreshes. Only
 //! one is therefore delayed at a time. The others are held, and repeated after it. In their files,
 //! step 3 drops just the remaining pages.
 
 use dfs_client::Call;
-use dfs_client::internal::{acquisitions, data_lifetime, has_lease, submit_inspection};
+use dfs_client::internal::{acquisitions, data_lifetime, has_lease, inspect_attributes};
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
+use dfs_proto::wire::internal::Freshness;
 use dfs_proto::wire::namespace::{Query, QueryReply};
 
 use super::call_owner::CallOwner;
@@ -120,19 +122,22 @@ impl Fs {
             if self.kernel_cache.is_version_known(now, ino) {
                 continue;
             }
+            let mut freshness = Freshness::Current;
             if data_lifetime(&self.core, ino).is_none()
                 && let Some(page_use) = self.kernel_cache.page_use(ino)
             {
                 tracing::debug!(token, %ino, "a grant queries a file that has no delegation");
+                if page_use.is_idle {
+                    freshness = Freshness::Released;
+                }
                 page_use.is_idle = true;
             }
             grant.unknown.insert(ino);
             grant.queries += 1;
             let owner = CallOwner::Grant { request: token }.token();
-            let call = Call::Query(Query::Attributes { ino });
             match ino == grant.locked || self.kernel_cache.has_pages(ino) {
-                true => self.core.submit(now, owner, call),
-                false => submit_inspection(&mut self.core, now, owner, call),
+                true => self.core.submit(now, owner, Call::Query(Query::Attributes { ino })),
+                false => inspect_attributes(&mut self.core, now, owner, ino, freshness),
             }
         }
         self.refresh_for_grant(now, token);

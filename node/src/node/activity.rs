@@ -119,7 +119,7 @@ impl Activity {
 pub fn operation_of(request: &Request) -> Operation {
     match request {
         Request::Namespace { op, .. } => operation_of_change(op),
-        Request::Query(query) | Request::Inspect(Needs(query)) => operation_of_query(query),
+        Request::Query(query) | Request::Inspect(Needs((query, _))) => operation_of_query(query),
         Request::Put { .. } | Request::PutExisting { .. } | Request::PutCompressed(_) => {
             Operation::Store
         }

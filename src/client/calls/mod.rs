@@ -38,6 +38,7 @@ use dfs_proto::posix::locks::LockMode;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Address, ByteRange, Epoch, FileKind, InodeId, NodeId};
+use dfs_proto::wire::internal::Freshness;
 use dfs_proto::wire::message::{Request, Response, StatusReport};
 use dfs_proto::wire::namespace::{NewKind, Op, OpReply, Query, QueryReply, SetLock, WriteAt};
 
@@ -70,8 +71,6 @@ pub(crate) struct Calls {
     /// A journal batch reply that is waiting for kernel invalidations; see
     /// [`Cluster::on_batch_applied`].
     batch_reply: Option<Response>,
-    /// The call that is being submitted as an inspection.
-    pub(crate) inspection: Option<Token>,
 }
 
 impl Calls {
@@ -90,7 +89,7 @@ impl Calls {
             session_end: None,
             last_call: Time(0),
         };
-        Calls { data, batch_reply: None, inspection: None }
+        Calls { data, batch_reply: None }
     }
 
     /// Number of application calls in progress.
@@ -143,6 +142,29 @@ impl Calls {
         let id = cluster.io.next_id();
         self.data.merges.add(id, twin);
         self.begin_write(cluster, Submitted { id, token, call });
+    }
+
+    /// See [`crate::core::inspect_attributes`].
+    pub(crate) fn inspect_attributes(
+        &mut self,
+        cluster: &mut Cluster,
+        token: Token,
+        ino: InodeId,
+        freshness: Freshness,
+    ) {
+        let query = Query::Attributes { ino };
+        let call = Call::Query(query.clone());
+        // This session's own buffered writes need the ordering of an ordinary query.
+        if self.is_full_for(&call) || cluster.write_state(ino).may_be_gone() {
+            return self.submit(cluster, token, call);
+        }
+        if let Some(result) = self.serve_from_cache(cluster, &query) {
+            return cluster.complete_call(token, result);
+        }
+        let id = cluster.io.next_id();
+        self.data.register_call(cluster, Caller::application(id, token), Work::Request);
+        cluster.io.counters.metadata_misses += 1;
+        cluster.inspect(query, freshness, id);
     }
 
     /// Whether too many calls are in progress to start this one.
@@ -361,13 +383,6 @@ impl Calls {
         }
         self.data.register_call(cluster, Caller::application(id, token), Work::Request);
         cluster.io.counters.metadata_misses += 1;
-        if self.inspection == Some(token) {
-            return cluster.requests.send_inspection(
-                &mut cluster.io,
-                query,
-                RequestPurpose::Call(id),
-            );
-        }
         cluster.query(query.clone(), RequestPurpose::Call(id));
         prefetch_listings(cluster, &query, false);
     }

@@ -14,6 +14,7 @@ use bytes::{Bytes, BytesMut};
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{ByteRange, ChunkHash, InodeId};
+use dfs_proto::wire::internal::Freshness;
 use dfs_proto::wire::namespace::{ChunkLocation, Extent, LayoutVersion, QueryReply, Source};
 
 use super::compaction::CompactionPlanner;
@@ -130,7 +131,12 @@ impl Read {
     ) {
         let length_min = if self.for_application { self.query_length(cluster) } else { 0 };
         let query = self.map.next_query(cached_layout, length_min);
-        cluster.query(query, RequestPurpose::Call(id));
+        if self.for_application || self.is_whole_chunk {
+            cluster.query(query, RequestPurpose::Call(id));
+        } else {
+            // Rewriting a slot needs only its committed data.
+            cluster.inspect(query, Freshness::Current, id);
+        }
     }
 
     /// Whether the application will probably read the following bytes too.

@@ -17,12 +17,13 @@ use dfs_proto::level::{Level, Since};
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, Delegation, FileKind, InodeId, ROOT};
+use dfs_proto::wire::internal::Freshness;
 use dfs_proto::wire::message::{Request, Response};
 use dfs_proto::wire::namespace::{Op, OpReply, Query, QueryReply};
 
 use crate::config::InjectedBug;
 use crate::delegation_policy::DelegationPolicy;
-use crate::ids::Token;
+use crate::ids::{CallId, Token};
 use crate::interface::{Call, LossScope, Output, Reply};
 use crate::io::Io;
 use crate::metadata::allowance::Allowance;
@@ -128,6 +129,11 @@ impl Cluster {
         }
         let query = self.with_layout(query);
         self.requests.send_request(&mut self.io, Request::Query(query), Target::Leader, purpose);
+    }
+
+    /// Like [`Self::query`], for a call that is not worth an unresponsive writer's buffered changes.
+    pub(crate) fn inspect(&mut self, query: Query, freshness: Freshness, call: CallId) {
+        self.requests.send_inspection(&mut self.io, query, freshness, RequestPurpose::Call(call));
     }
 
     /// Sends a request to the leader or to a specific node.

@@ -32,6 +32,7 @@ use dfs_proto::time::Time;
 use dfs_proto::types::{
     Address, Attributes, Epoch, InodeId, RequestNumber, SessionId, Term, Timestamp,
 };
+use dfs_proto::wire::internal::{Freshness, INSPECTIONS_SINCE};
 use dfs_proto::wire::message::{Failure, Request, Response};
 use dfs_proto::wire::namespace::{Op, Query};
 
@@ -173,8 +174,8 @@ struct Pending {
     attempts: u32,
     /// Number of `NotLeader` redirects.
     redirects: u32,
-    /// Whether a query is sent as `Request::Inspect`. Cleared if the leader is too old for that.
-    inspects: bool,
+    /// Set if a query is sent as `Request::Inspect`, provided that the cluster knows that.
+    inspection: Option<Freshness>,
     /// Number of `Busy` replies.
     busy: u32,
     /// Whether an unanswered attempt may have been executed.
@@ -277,11 +278,17 @@ impl Requests {
     }
 
     /// Sends a query that revokes nothing from an unresponsive session.
-    pub(crate) fn send_inspection(&mut self, io: &mut Io, query: Query, purpose: RequestPurpose) {
+    pub(crate) fn send_inspection(
+        &mut self,
+        io: &mut Io,
+        query: Query,
+        freshness: Freshness,
+        purpose: RequestPurpose,
+    ) {
         let request = Request::Query(query);
         let after_entry = self.journal.last_before_request(&request);
         let pending = Pending::new(Body::Plain(request), Target::Leader, purpose, io.op_deadline());
-        self.start(io, Pending { inspects: true, ..pending }, after_entry);
+        self.start(io, Pending { inspection: Some(freshness), ..pending }, after_entry);
     }
 
     fn add(
@@ -298,9 +305,11 @@ impl Requests {
             Body::Op(op) => self.journal.last_before_op(op, write_set.as_ref()),
             Body::Plain(request) => self.journal.last_before_request(request),
         };
-        let inspects = io.environment.inspects && matches!(body, Body::Plain(Request::Query(_)));
+        // The other prefetches recall nothing.
+        let inspects = io.environment.inspects || purpose == RequestPurpose::PrefetchListing;
+        let inspection = inspects.then_some(Freshness::Current);
         let pending =
-            Pending { write_set, inspects, ..Pending::new(body, target, purpose, deadline) };
+            Pending { write_set, inspection, ..Pending::new(body, target, purpose, deadline) };
         self.start(io, pending, after_entry);
     }
 
@@ -523,11 +532,6 @@ impl Requests {
                     self.retire_number(io, number);
                 }
             }
-            Status::NotSupported if pending.inspects => {
-                pending.inspects = false;
-                self.send(io, id);
-                return Ok(None);
-            }
             // Retry, because the unresponsive delegation holder may recover before the deadline.
             Status::SilentWriter => {}
             Status::SessionGone if pending.needs_session() => {
@@ -581,8 +585,12 @@ impl Requests {
             Body::Plain(Request::Renew { .. }) => {
                 self.session.renewal(self.committing_recalls.clone())
             }
-            Body::Plain(Request::Query(query)) if pending.inspects => {
-                Request::Inspect(Needs(query.clone()))
+            Body::Plain(Request::Query(query)) => {
+                let is_known = io.map.as_ref().is_some_and(|map| map.level.0 >= INSPECTIONS_SINCE);
+                match pending.inspection.filter(|_| is_known) {
+                    Some(freshness) => Request::Inspect(Needs((query.clone(), freshness))),
+                    None => Request::Query(query.clone()),
+                }
             }
             Body::Plain(request) => request.clone(),
             Body::Op(op) => {
@@ -841,7 +849,7 @@ impl Pending {
             sent: None,
             attempts: 0,
             redirects: 0,
-            inspects: false,
+            inspection: None,
             busy: 0,
             uncertain: false,
             route: 0,

@@ -191,7 +191,7 @@ fn times(set: &SetAttributes) -> Result<(), Status> {
 fn request(request: &Request) -> Result<(), Status> {
     match request {
         Request::Namespace { op, .. } => self::op(op),
-        Request::Query(query) | Request::Inspect(Needs(query)) => self::query(query),
+        Request::Query(query) | Request::Inspect(Needs((query, _))) => self::query(query),
         Request::SetRevokeDelay(Needs(millis)) => {
             require(u128::from(*millis) <= limits::SESSION_EXPIRY_DELAY.as_millis())
         }

@@ -38,6 +38,17 @@ pub const FILE_QUERIES_SINCE: Level = Level::new(25);
 pub const PRESSURE_SINCE: Level = Level::new(26);
 /// First protocol level with `Op::CompactFiles`.
 pub const COMPACT_FILES_SINCE: Level = Level::new(26);
+/// First protocol level with `Request::Inspect`.
+pub const INSPECTIONS_SINCE: Level = Level::new(27);
+
+/// Which of a responsive session's buffered changes a `Request::Inspect` must show.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Freshness {
+    /// All of them.
+    Current,
+    /// Those that it made before it last released a lock, or a name that may serve as one.
+    Released,
+}
 
 /// Clients cache ACLs of up to this size, which is 63 entries.
 pub const CACHED_ACL_BYTES_MAX: usize = 512;

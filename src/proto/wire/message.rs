@@ -23,7 +23,8 @@ use crate::wire::fsck::{Check, Checked};
 use crate::wire::internal::saves::{Order, SaverReport, SavesReport};
 use crate::wire::internal::sessions::{ClientDescription, SessionReport};
 use crate::wire::internal::{
-    AddressClaim, CompressedPart, CompressedUpload, MemoryPressure, SizedReplica, Suspension,
+    AddressClaim, CompressedPart, CompressedUpload, Freshness, MemoryPressure, SizedReplica,
+    Suspension,
 };
 use crate::wire::namespace::{Op, OpReply, Query, QueryReply, Space};
 
@@ -262,7 +263,7 @@ pub enum Request {
     Sessions(Needs<26, Option<InodeId>>),
     /// Like `Query`, but revokes nothing. What an unresponsive session has buffered is left out.
     #[doc(hidden)]
-    Inspect(Needs<27, Query>),
+    Inspect(Needs<27, (Query, Freshness)>),
     /// Sets for how many milliseconds the sender may be silent before it loses locks or write
     /// delegations. Idempotent.
     #[doc(hidden)]

@@ -233,6 +233,23 @@ fn inspection_recalls_from_a_live_client_and_spares_a_silent_one() {
     }
 }
 
+/// A reader is asked to move the file's inline data into a chunk, and does so seconds later.
+#[test]
+fn background_compaction_spares_a_silent_writer() {
+    for mut scene in scenes() {
+        let Scene { paused, other, needed, .. } = scene;
+        scene.run.call(paused, write(needed, &vec![1; 6000].into())).unwrap();
+        read(&mut scene.run, other, needed);
+        while scene.run.namespace().writer(needed).is_none() {
+            scene.write(paused, needed, "written");
+        }
+        scene.run.run_for(SECOND / 10);
+        scene.write(paused, needed, "buffered");
+        assert_eq!(scene.pause(|scene| scene.run.run_for(30 * SECOND)), Session::Resumed);
+        assert!(read(&mut scene.run, other, needed).starts_with(b"buffered"));
+    }
+}
+
 #[test]
 fn revoke_delay_protects_writes_and_locks_across_a_failover() {
     for mut scene in scenes() {

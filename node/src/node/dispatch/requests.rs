@@ -38,7 +38,7 @@ use crate::node::core::Node;
 use crate::node::data::repair::free_bytes;
 use crate::node::data::repair::propose_pressure;
 use crate::node::io::{Purpose, ReplyTo, Stage};
-use crate::node::leader::{self, IfSilent, Read};
+use crate::node::leader::{self, IfDelegated, Read};
 use crate::node::replication::snapshots::Slice;
 
 impl Node {
@@ -283,8 +283,9 @@ impl Node {
             }
             Request::Query(Query::SaveNow(Needs(index))) => self.on_save_request(reply_to, index),
             Request::Query(query) => self.on_read(reply_to, Read::query(session, query)),
-            Request::Inspect(Needs(query)) => {
-                self.on_read(reply_to, Read::Query { session, query, if_silent: IfSilent::Spare })
+            Request::Inspect(Needs((query, freshness))) => {
+                let if_delegated = IfDelegated::Recall(freshness);
+                self.on_read(reply_to, Read::Query { session, query, if_delegated })
             }
             Request::SetRevokeDelay(Needs(millis)) => {
                 self.propose_for(reply_to, Command::SetRevokeDelay(Needs((session, millis))))

@@ -21,11 +21,11 @@ use dfs_proto::posix::locks::LockOwner;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Delegation, InodeId, SessionId, Term};
-use dfs_proto::wire::internal::DATA_DELEGATION;
+use dfs_proto::wire::internal::{DATA_DELEGATION, Freshness};
 use dfs_proto::wire::message::{Recall, Response};
 use dfs_proto::wire::namespace::{Op, OpReply, Query, QueryReply, SyncStage};
 
-use super::IfSilent;
+use super::IfDelegated;
 use super::clients::locks::LockQueues;
 use super::clients::open_files::OpenFiles;
 use super::cluster::absences::Absences;
@@ -143,8 +143,8 @@ impl Admission {
                 Waiter::Op(id) | Waiter::NonEvictingOp(id) => self.advance_op(io, metadata, id),
                 Waiter::Read(number) | Waiter::NonEvictingRead(number) => {
                     if let Some(read) = self.caching.queue.take_blocked_read(number) {
-                        let BlockedRead { reply_to, session, query, if_silent, .. } = read;
-                        self.answer_query(io, metadata, reply_to, session, query, if_silent);
+                        let BlockedRead { reply_to, session, query, if_delegated, .. } = read;
+                        self.answer_query(io, metadata, reply_to, session, query, if_delegated);
                     }
                 }
             }
@@ -487,7 +487,7 @@ impl Admission {
         reply_to: ReplyTo,
         session: SessionId,
         query: Query,
-        if_silent: IfSilent,
+        if_delegated: IfDelegated,
     ) {
         if metadata.namespace.session(session).is_none() {
             return metadata.fail(io, reply_to, Status::SessionGone);
@@ -498,8 +498,20 @@ impl Admission {
         if self.locks.delays_query(io, metadata, &mut self.caching.leases, session, &query) {
             return metadata.fail(io, reply_to, Status::Busy);
         }
-        let is_spared =
-            |writer| if_silent == IfSilent::Spare && self.caching.leases.is_expired(io.now, writer);
+        let Caching { leases, releases, .. } = &mut self.caching;
+        if let (IfDelegated::Recall(_), &Query::Attributes { ino }) = (if_delegated, &query)
+            && metadata.namespace.writer(ino).is_none()
+        {
+            releases.on_committed(ino);
+        }
+        let is_spared = |writer| match (if_delegated, &query) {
+            (IfDelegated::Revoke, _) => false,
+            _ if leases.is_expired(io.now, writer) => true,
+            (IfDelegated::Recall(Freshness::Released), &Query::Attributes { ino }) => {
+                !releases.may_cover_writes(writer, ino)
+            }
+            (IfDelegated::Recall(_), _) => false,
+        };
         let recall = lock_set::recall_for_query(&metadata.namespace, session, &query, is_spared);
         let may_wait = recall.is_some() || matches!(query, Query::Sync(_));
         if may_wait && !self.caching.queue.admits_read(session, &query) {
@@ -511,7 +523,7 @@ impl Admission {
             return;
         }
         if let Some(recall) = recall.filter(|_| !io.has_injected_bug(InjectedBug::RecallIgnored)) {
-            let read = BlockedRead { reply_to, session, query, if_silent, since: io.now };
+            let read = BlockedRead { reply_to, session, query, if_delegated, since: io.now };
             let waiter = self.caching.queue.add_blocked_read(read);
             self.caching.request_recalls(io, metadata, waiter, vec![recall]);
             return;
@@ -585,8 +597,13 @@ impl Admission {
             return true;
         }
         let query = Query::Sync(next);
-        let read =
-            BlockedRead { reply_to, session, query, if_silent: IfSilent::Spare, since: io.now };
+        let read = BlockedRead {
+            reply_to,
+            session,
+            query,
+            if_delegated: IfDelegated::Recall(Freshness::Current),
+            since: io.now,
+        };
         let waiter = queue.add_blocked_read(read);
         self.caching.request_recalls(io, metadata, waiter, items);
         true

@@ -62,7 +62,7 @@ pub(crate) use cluster::drain::on_drain;
 pub use cluster::members::Load;
 pub use cluster::saves::{Saves, is_founding};
 pub use gc::deletions::DeletionRequest;
-pub use reads::{IfSilent, Read};
+pub use reads::{IfDelegated, Read};
 
 /// A status report names at most this many quarantined items; the node logs all of them. A
 /// quarantined item is background work that was suspended because it causes a panic.
@@ -390,8 +390,15 @@ impl Leader {
                 Read::Query { .. } if io.now.since(received) > limits::ATTEMPT_TIMEOUT / 2 => {
                     Err(Status::Busy)
                 }
-                Read::Query { session, query, if_silent } => {
-                    self.admission.answer_query(io, metadata, reply_to, session, query, if_silent);
+                Read::Query { session, query, if_delegated } => {
+                    self.admission.answer_query(
+                        io,
+                        metadata,
+                        reply_to,
+                        session,
+                        query,
+                        if_delegated,
+                    );
                     continue;
                 }
                 Read::Renew {
@@ -585,6 +592,7 @@ impl Leader {
                 if term == self.term || caching.queue.op(OpId::new(*session, *number)).is_some() {
                     record_opens(open_files, &metadata.namespace, *session, op, result);
                 }
+                caching.releases.on_applied(*session, op);
                 locks.on_applied(io.now, *session, op, result);
                 if result.is_ok() {
                     uncounted.waste.on_applied(&metadata.namespace, op);

@@ -17,6 +17,7 @@ use dfs_proto::link::LinkId;
 use dfs_proto::time::Time;
 use dfs_proto::types::{ChunkHash, InodeId, NodeId, RequestNumber, SessionId, Term, UploadId};
 use dfs_proto::wire::fsck::Check;
+use dfs_proto::wire::internal::Freshness;
 use dfs_proto::wire::namespace::Query;
 
 use crate::node::config::InjectedBug;
@@ -41,7 +42,7 @@ pub enum Read {
     Query {
         session: SessionId,
         query: Query,
-        if_silent: IfSilent,
+        if_delegated: IfDelegated,
     },
     /// See `Request::Renew`.
     Renew {
@@ -65,22 +66,23 @@ pub enum Read {
     },
 }
 
-/// What a query does to an unresponsive session whose write delegation is in its way.
+/// What a query does to a session whose write delegation is in its way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum IfSilent {
+pub enum IfDelegated {
+    /// It recalls the delegation, and revokes it if the session is unresponsive.
     Revoke,
-    /// The query sees only what the session has committed. A `Sync` fails instead.
-    Spare,
+    /// It sees only what an unresponsive session has committed. A `Sync` fails instead.
+    Recall(Freshness),
 }
 
 impl Read {
     /// See `Request::Query`.
     pub fn query(session: SessionId, query: Query) -> Read {
-        let if_silent = match query {
-            Query::Sync(_) | Query::Find(_) => IfSilent::Spare,
-            _ => IfSilent::Revoke,
+        let if_delegated = match query {
+            Query::Sync(_) | Query::Find(_) => IfDelegated::Recall(Freshness::Current),
+            _ => IfDelegated::Revoke,
         };
-        Read::Query { session, query, if_silent }
+        Read::Query { session, query, if_delegated }
     }
 
     fn is_file_page(&self) -> bool {

@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
+use dfs_proto::types::ROOT;
 use dfs_proto::wire::namespace::WriteAt;
 use libc::{O_APPEND, O_DIRECT, O_RDONLY, O_RDWR, O_WRONLY};
 
 use super::jobs::{Job, create_with, locked, log_entries, open, run_job};
 use super::verdict::Verdict;
 use super::{for_seeds, start};
-use crate::calls::create_file;
-use crate::kernel::{Linux, Load, PAGE};
+use crate::calls::{create_file, name};
+use crate::kernel::{Kernel, Linux, Load, PAGE};
 use crate::run::Run;
 use crate::world::SECOND;
 use crate::world::network::Pid;
@@ -96,6 +97,73 @@ fn idle_file_is_checked_only_when_a_lock_changes_mounts() {
         locked(&kernel, lock, kernel.load(mapping, 24_000..24_006)).await
     });
     assert_eq!(last, b"record");
+}
+
+/// The ways in which a lock can pass from the writer of two idle files to their reader.
+#[derive(Clone, Copy, Debug)]
+enum Handover {
+    AtTheLeader,
+    UnderADelegation,
+    /// The lock is on the other idle file, whose delegation was returned before.
+    OnAnIdleFile,
+    ByRemovingAName,
+}
+
+#[test]
+fn idle_files_are_recalled_only_after_their_writer_has_released_something() {
+    use Handover::*;
+    for handover in [AtTheLeader, UnderADelegation, OnAnIdleFile, ByRemovingAName] {
+        let (mut run, [writer, reader]) = start(CACHING_SEED, Linux::V6_18);
+        let [log, _] = ["log", "index"].map(|text| create_with(&mut run, writer, text, b"header"));
+        create_file(&mut run, reader, "lock");
+        create_file(&mut run, writer, "held");
+        let target = create_file(&mut run, reader, "target");
+        let mapping = run_job(&mut run, reader, async |kernel| {
+            open(&kernel, "index", O_RDONLY).await?;
+            Ok(kernel.map(open(&kernel, "log", O_RDWR).await?).await.expect("a mapping"))
+        });
+        // The root directory is never delegated, so each link goes through the leader.
+        let link = move |run: &mut Run, text: String| {
+            run_job(run, reader, async move |kernel| kernel.link(target, ROOT, &name(&text)).await)
+        };
+        for round in 0..6 {
+            ["log", "index"].into_iter().for_each(|text| append(&mut run, writer, text));
+            assert!(run.namespace().writer(log).is_some(), "the appends are not buffered");
+            link(&mut run, format!("link{round}"));
+            assert!(round < 3 || run.namespace().writer(log).is_some(), "recall in round {round}");
+        }
+        let lock = if let OnAnIdleFile = handover { "index" } else { "lock" };
+        if let UnderADelegation = handover {
+            append(&mut run, writer, lock);
+        }
+        append(&mut run, writer, "log");
+        let cycle = async move |kernel: Kernel| {
+            locked(&kernel, open(&kernel, lock, O_RDONLY).await?, async { Ok(()) }).await
+        };
+        if let ByRemovingAName = handover {
+            run_job(&mut run, writer, async |kernel| kernel.unlink(ROOT, &name("held")).await);
+            link(&mut run, "held".into());
+        } else {
+            [writer, reader].into_iter().for_each(|mount| run_job(&mut run, mount, cycle));
+        }
+        let end = 6 + 7 * APPENDED_BYTES;
+        let load = async move |kernel: Kernel| kernel.load(mapping, end - 6..end).await;
+        assert_eq!(run_job(&mut run, reader, load), b"xxxxxx", "{handover:?}");
+    }
+}
+
+const APPENDED_BYTES: u64 = 100 * 100;
+
+/// Appends enough records to get the write delegation, and leaves the last ones in the buffer.
+fn append(run: &mut Run, mount: Pid, text: &'static str) {
+    run_job(run, mount, async move |kernel| {
+        let file = open(&kernel, text, O_WRONLY | O_APPEND).await?;
+        for _ in 0..100 {
+            kernel.write(file, WriteAt::End, vec![b'x'; 100].into()).await?;
+            kernel.sleep(Duration::from_micros(1500)).await;
+        }
+        Ok(())
+    })
 }
 
 #[test]

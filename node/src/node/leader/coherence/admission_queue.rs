@@ -29,7 +29,7 @@ use super::reclaims::PendingReclaims;
 use super::subtrees::SubtreeOps;
 use crate::namespace::Command;
 use crate::node::io::ReplyTo;
-use crate::node::leader::IfSilent;
+use crate::node::leader::IfDelegated;
 
 /// A path counts as long above this size in memory. The longest paths take a megabyte.
 const SHORT_PATH_BYTES_MAX: usize = 1 << 10;
@@ -73,7 +73,7 @@ pub struct BlockedRead {
     pub reply_to: ReplyTo,
     pub session: SessionId,
     pub query: Query,
-    pub if_silent: IfSilent,
+    pub if_delegated: IfDelegated,
     pub since: Time,
 }
 
@@ -362,7 +362,7 @@ impl AdmissionQueue {
     pub fn add_blocked_read(&mut self, read: BlockedRead) -> Waiter {
         let number = self.recalls.next_number();
         *self.reads_by_session.entry(read.session).or_default() += 1;
-        let is_non_evicting = read.if_silent == IfSilent::Spare;
+        let is_non_evicting = read.if_delegated != IfDelegated::Revoke;
         self.blocked_reads.insert(number, read);
         if is_non_evicting { Waiter::NonEvictingRead(number) } else { Waiter::Read(number) }
     }
@@ -686,8 +686,14 @@ mod tests {
             let session = A.session;
             let query = resolve(1000);
             assert!(queue.admits_read(session, &query));
-            let if_silent = IfSilent::Revoke;
-            queue.add_blocked_read(BlockedRead { reply_to, session, query, if_silent, since: NOW });
+            let if_delegated = IfDelegated::Revoke;
+            queue.add_blocked_read(BlockedRead {
+                reply_to,
+                session,
+                query,
+                if_delegated,
+                since: NOW,
+            });
         }
         assert!(
             !queue.admits_read(B.session, &resolve(1000))

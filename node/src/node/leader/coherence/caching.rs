@@ -25,6 +25,7 @@ use super::lock_set;
 use super::reaping::Reaping;
 use super::recalls::{OpId, PendingRecall, Waiter};
 use super::reclaims::PendingReclaims;
+use super::releases::Releases;
 use crate::namespace::{Command, Namespace, SUSPENSION_SINCE, Session, SessionState};
 use crate::node::config::InjectedBug;
 use crate::node::io::Io;
@@ -49,6 +50,7 @@ pub struct Caching {
     covered_files: CoveredFiles,
     pub queue: AdmissionQueue,
     pub(crate) reaping: Reaping,
+    pub(crate) releases: Releases,
     /// Whether all entries of earlier terms have been applied.
     pub is_log_applied: bool,
     /// Sessions that switched links in this event loop iteration.
@@ -68,6 +70,7 @@ impl Caching {
             covered_files: CoveredFiles::default(),
             queue: AdmissionQueue::default(),
             reaping: Reaping::default(),
+            releases: Releases::default(),
             is_log_applied: false,
             relinked: BTreeSet::new(),
         };

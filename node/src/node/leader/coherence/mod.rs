@@ -11,4 +11,5 @@ pub(crate) mod lock_set;
 pub(crate) mod reaping;
 pub(crate) mod recalls;
 pub(crate) mod reclaims;
+pub(crate) mod releases;
 pub(crate) mod subtrees;
