@@ -192,7 +192,7 @@ impl Server {
         }
     }
 
-    fn write_ledger(&mut self) {
+    pub(crate) fn write_ledger(&mut self) {
         while let Some((offset, bytes)) = self.fs.poll_ledger_write() {
             if let Some(Err(error)) =
                 self.ledger_file.as_mut().map(|it| it.write(offset, bytes.as_ref()))

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use crossbeam_channel::Receiver;
-use dfs_proto::types::ClusterId;
+use dfs_proto::types::{ChunkHash, ClusterId};
 use dfs_runtime::mountinfo::MountEntry;
 use dfs_runtime::secret::SecretFile;
 use dfs_runtime::timeout::Timeout;
@@ -67,6 +67,7 @@ pub(super) struct Attachment<'a> {
     pub extra: &'a ExtraArgs,
     pub remote: &'a Remote,
     pub cluster: ClusterId,
+    pub has_saves: bool,
     pub signals: &'a Receiver<Signal>,
     pub guard_log: GuardLog,
 }
@@ -194,7 +195,7 @@ impl Attachment<'_> {
         if let Some(user) = entry.user().filter(|user| *user != geteuid().as_raw()) {
             return Err(Failure::Mismatch(format!("it belongs to user {user}")));
         }
-        let connection = handover::find(socket, &self.header(&entry.device()))?;
+        let connection = handover::find(socket, &self.header(&entry.device()), self.has_saves)?;
         let kept_options = self.compare_options(entry, &connection)?;
         // The other process may have no path to the mount, with which to notice its own pause.
         let _waker = (!connection.is_orphaned).then(|| wake_reader(entry.point.clone()));
@@ -218,7 +219,7 @@ impl Attachment<'_> {
         if !self.signals.is_empty() {
             return Err(Failure::Temporary("interrupted".into()));
         }
-        let predecessor = shared.take_over(&offer)?;
+        let predecessor = shared.take_over(&offer, self.cluster)?;
         let mut mounted = prepared.take().expect("just prepared");
         mounted.predecessor = Some(predecessor);
         offer.report_serving();
@@ -261,8 +262,13 @@ impl Attachment<'_> {
     }
 
     fn header(&self, device_number: &str) -> Header {
+        let nodes = match &self.args.cluster {
+            Cluster::Nodes(nodes) => Vec::from_iter(nodes.iter().map(ToString::to_string)),
+            Cluster::Embedded { .. } => Vec::new(),
+        };
         Header {
             cluster: self.cluster.to_string(),
+            nodes: ChunkHash::of(nodes.join(",").as_bytes()).to_string(),
             device_number: device_number.into(),
             options: self.fixed_options(),
             ..Header::default()

@@ -86,6 +86,8 @@ pub(super) struct Header {
     pub socket: String,
     /// See `fuse/node_ids.rs`.
     pub switches: u16,
+    /// A hash of the nodes' addresses as they were given. Empty below protocol level 27.
+    pub nodes: String,
 }
 
 /// An flock(2) on the memfd. It moves with its descriptor, and the kernel releases it when the
@@ -344,7 +346,8 @@ impl Header {
 
     /// Each field follows its length. Zeros fill the rest, so added fields read as empty.
     fn encode(&self) -> io::Result<Vec<u8>> {
-        let Header { cluster, device_number, options, init, init_reply, socket, switches } = self;
+        let Header { cluster, device_number, options, init, init_reply, socket, switches, nodes } =
+            self;
         let texts = [cluster, device_number, options, socket].map(String::as_bytes);
         let mut bytes = Vec::new();
         let switches = switches.to_le_bytes();
@@ -352,7 +355,8 @@ impl Header {
             [0, 0] => (VERSION, &[][..]),
             _ => (VERSION_WITH_SWITCHES, &switches[..]),
         };
-        for field in [version].into_iter().chain(texts).chain([&init[..], init_reply, switches]) {
+        let rest = [&init[..], init_reply, switches, nodes.as_bytes()];
+        for field in [version].into_iter().chain(texts).chain(rest) {
             bytes.extend((field.len() as u32).to_le_bytes().iter().chain(field));
         }
         if bytes.len() > HEADER_BYTES {
@@ -380,6 +384,7 @@ impl Header {
             init: field()?,
             init_reply: field()?,
             switches: field()?.try_into().map_or(0, u16::from_le_bytes),
+            nodes: String::from_utf8(field()?).ok()?,
         })
     }
 }
@@ -448,7 +453,7 @@ mod tests {
         let header = Header::decode(&bytes).unwrap();
         assert_eq!((&*header.device_number, &*header.init_reply), ("d", &b"r"[..]));
         assert_eq!(header.encode().unwrap(), bytes);
-        let switched = Header { switches: 300, ..header };
+        let switched = Header { switches: 300, nodes: "n".into(), ..header };
         assert_eq!(Header::decode(&switched.encode().unwrap()), Some(switched));
         bytes[14] = b'3';
         assert_eq!(Header::decode(&bytes), None);

@@ -21,7 +21,7 @@ use std::thread;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, bounded};
-use dfs_client::Call;
+use dfs_client::{Call, LossScope};
 use dfs_proto::health::count;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
@@ -36,6 +36,7 @@ use super::connection::{
 use super::guard::{GuardLog, OwnGuard};
 use super::mounting::{Mount, error_message, print_notice};
 use crate::fs::handover::Predecessor;
+use crate::fs::ledger::Record;
 use crate::fs::recorder::CACHE_TIME_MAX;
 use crate::fuse::descriptors;
 use crate::fuse::node_ids;
@@ -101,8 +102,13 @@ impl From<io::Error> for Failure {
     }
 }
 
-/// Finds the connection of the mount with the device number and the cluster of `expected`.
-pub(super) fn find(supervised: Option<&Path>, expected: &Header) -> Result<Connection, Failure> {
+/// Finds the connection of the mount with the device number and the cluster of `expected`. If that
+/// cluster `has_saves`, a crashed mount that would have switched to it will do too.
+pub(super) fn find(
+    supervised: Option<&Path>,
+    expected: &Header,
+    has_saves: bool,
+) -> Result<Connection, Failure> {
     let connection = match supervised {
         Some(socket) => Connection::fetch(socket),
         None => at_default_socket(expected, Connection::fetch),
@@ -111,8 +117,13 @@ pub(super) fn find(supervised: Option<&Path>, expected: &Header) -> Result<Conne
     if found.device_number != expected.device_number {
         return Err(Failure::Incompatible("the socket belongs to another mount".into()));
     }
-    if found.cluster != expected.cluster {
-        let reason = format!("it serves cluster {}, not {}", found.cluster, expected.cluster);
+    let may_switch = has_saves && connection.is_orphaned && found.nodes == expected.nodes;
+    // A supervisor gets a new mount instead.
+    if found.cluster != expected.cluster && (!may_switch || supervised.is_some()) {
+        let reason = format!(
+            "it serves cluster {}, not {}; if that one is gone, unmount it with `umount -l`",
+            found.cluster, expected.cluster
+        );
         return Err(Failure::foreign(supervised, reason));
     }
     Ok(connection)
@@ -193,17 +204,34 @@ impl Shared {
     }
 
     /// Takes the token, and resumes from the ledger.
-    pub fn take_over(&mut self, offer: &Offer) -> io::Result<Predecessor> {
+    pub fn take_over(&mut self, offer: &Offer, cluster: ClusterId) -> io::Result<Predecessor> {
         let file = self.connection.ledger_file()?;
         let (token, predecessor) = offer.accept()?;
-        let ledger = file.load()?;
+        let mut ledger = file.load()?;
+        let Header { cluster: served, switches, .. } = self.connection.read_header()?;
+        let is_switch = served != cluster.to_string();
+        if is_switch {
+            // Only a loss still means something in the new cluster. See `next_cluster.rs`.
+            let records = Vec::from_iter(ledger.records());
+            records.iter().for_each(|record| ledger.remove(record.key()));
+            if records.iter().any(|it| matches!(it, Record::Unflushed(..) | Record::Loss { .. })) {
+                let scope = LossScope::Unknown;
+                ledger.insert(Record::Loss { scope, is_reported_outside: false });
+            }
+        }
         self.token = Some(Arc::new(token));
-        node_ids::set_switches(self.connection.header.switches);
+        node_ids::set_switches(switches.wrapping_add(is_switch.into()));
         let lost = self.remote.run(move |server, now| {
             server.fs.skip_handles(node_ids::base());
             server.ledger_file = Some(file);
             server.fs.inherit(now, ledger, predecessor)
         });
+        if is_switch {
+            // The new header must not describe the old records.
+            self.remote.run(|server, _| server.write_ledger());
+            self.on_switched(cluster);
+            print_notice("switched to a cluster that starts from the last save; reopen all files");
+        }
         if let Some(lost @ 1..) = lost {
             let lost = count(lost as u64, "file or directory", "files or directories");
             print_notice(&format!("the latest changes to {lost} may be lost; see the log"));

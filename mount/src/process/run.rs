@@ -515,7 +515,7 @@ impl MountProcess {
         }
         let (signals, guard_log) = (&self.signals, GuardLog::open(args));
         let attachment =
-            Attachment { args, extra, remote, cluster: map.cluster, signals, guard_log };
+            Attachment { args, extra, remote, cluster: map.cluster, has_saves, signals, guard_log };
         let mounted = self.mounted.insert(attachment.run()?);
         let point = args.point.display();
         if let Err(reason) = mounted.resume(remote, secret.clone()) {
