@@ -1,5 +1,6 @@
-//! Tests that only a restore into an empty cluster is exempt from the usual limits.
+//! Tests of what the namespace does for saves and restores.
 
+use dfs_proto::wire::internal::saves::SavesState;
 use dfs_proto::wire::namespace::{Fork, SetTime};
 
 use super::*;
@@ -29,4 +30,40 @@ fn exemptions_need_roots_staging_directory_and_nothing_else() {
     assert_eq!(exemptions(&mut world), [true; 2]);
     world.file("other");
     assert_eq!(exemptions(&mut world), [false; 2]);
+}
+
+#[test]
+fn a_panic_rolls_back_what_the_header_records_for_saves() {
+    const SAVER: SessionId = SessionId(77);
+    let mut world = World::new();
+    world.raise_level();
+    let savers = vec![member(1, 1).address];
+    let state = SavesState { version: 1, savers, ..SavesState::default() };
+    world.apply(Command::SetSaves(Needs(state))).unwrap();
+    world.apply(Command::OpenSession { session: SAVER, is_caching: false }).unwrap();
+    let snapshots = world.op(Op::OpenSnapshots(Needs(ROOT))).unwrap().attributes().unwrap().ino;
+    let recorded = |it: &Namespace| (it.last_change(), it.header.save_snapshots.0.clone());
+    for text in ["monday", ".dfs-save-1"] {
+        let op = Op::Fork(Needs(Fork::new(ROOT, (snapshots, name(text)), None)));
+        let command = Command::Request {
+            session: SAVER,
+            number: RequestNumber(world.namespace.applied()),
+            answered_below: RequestNumber(1),
+            oldest_open_upload: 1,
+            op,
+        };
+        let entry = LogEntry { command, ..LogEntry::empty() };
+        let before = recorded(&world.namespace);
+        let mut outcome = Err(Status::Unfinished);
+        while outcome == Err(Status::Unfinished) {
+            let namespace = &mut world.namespace;
+            let hash = namespace.state_hash();
+            namespace.inject_panic(Some(|_| true));
+            assert!(namespace.try_apply(namespace.applied() + 1, &entry, false).is_err());
+            namespace.inject_panic(None);
+            assert_eq!(namespace.state_hash(), hash, "{text}");
+            outcome = world.apply(entry.command.clone());
+        }
+        assert_ne!(recorded(&world.namespace), before, "{outcome:?}");
+    }
 }
