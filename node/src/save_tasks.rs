@@ -84,8 +84,8 @@ impl SaveTasks {
         let due = order.map(|order| (order, known_hosts(net, &Vec::from_iter(members))));
         let Some(saver) = &mut node.saver else { return Time::NEVER };
         if let Some((order, hosts)) = due {
-            let settings =
-                TaskSettings { keep: Some(self.keep), scrubs: saver.should_scrub(), hosts };
+            let (scrubs, heals) = (saver.should_scrub(), saver.should_heal());
+            let settings = TaskSettings { keep: Some(self.keep), scrubs, heals, hosts };
             match self.spawn(&order, settings, net.secret()) {
                 Ok(running) => self.running = Some(running),
                 Err(error) => {

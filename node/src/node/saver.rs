@@ -36,6 +36,8 @@ pub struct Saver {
     save_at: Time,
     inspect_at: Time,
     scrub_at: Time,
+    /// When the first of the current run of attempts to heal has failed.
+    unhealed_since: Option<Time>,
     has_met_old_leader: bool,
 }
 
@@ -54,6 +56,7 @@ impl Saver {
             save_at: Time(0),
             inspect_at: Time(0),
             scrub_at: Time(0),
+            unhealed_since: None,
             has_met_old_leader: false,
         }
     }
@@ -155,6 +158,11 @@ impl Saver {
         running.is_some_and(|(order, start)| order.task != Task::Inspect || *start >= self.scrub_at)
     }
 
+    /// Whether an inspection should retry the healing. More saves would displace older ones.
+    pub fn should_heal(&self) -> bool {
+        self.report.notes.0.needs_healing
+    }
+
     pub(crate) fn on_progress(&mut self, progress: TaskProgress) {
         self.report.progress = Some(progress);
     }
@@ -180,6 +188,11 @@ impl Saver {
                 Task::Save(_) | Task::Copy(_) => "save the files",
             };
             tracing::error!("cannot {action}, retrying: {text}");
+        }
+        self.unhealed_since = self.should_heal().then(|| self.unhealed_since.unwrap_or(now));
+        if let Some(since) = self.unhealed_since {
+            // Exponential backoff.
+            self.inspect_at = self.inspect_at.min(self.retry_at + now.since(since));
         }
         self.report.error = error;
         (self.report.last, self.report.progress) = (Some(order), None);

@@ -13,8 +13,9 @@ use std::time::{Duration, Instant};
 use dfs_test_support::mapping::{MapMode, Mapping};
 use dfs_test_support::{
     CommandResult, Mount, Node, StartingNode, TempDir, command, compressible_bytes, dfs_with,
-    free_port, http, names, random_bytes, require, wait_until,
+    free_port, http, names, random_bytes, require, run, wait_until, with_private_descriptors,
 };
+use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use serde_json::Value;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -150,6 +151,30 @@ impl Fleet {
         for name in names {
             assert!(self.dfs(&format!("cat /{name}")).ok() == fs::read(self.path(name)).unwrap());
         }
+    }
+
+    /// Exchanges `$/a` and `$/b`, as if a disk were mounted or unmounted at `$/a`.
+    fn swap_disk(&self) {
+        let [a, b] = ["a", "b"].map(|name| self.path(name));
+        renameat2(AT_FDCWD, &a, AT_FDCWD, &b, RenameFlags::RENAME_EXCHANGE).unwrap();
+    }
+
+    fn newest_manifest(&self, directory: &str) -> PathBuf {
+        let saves = self.path(directory).join("saves");
+        saves.join(names(&saves).into_iter().max().unwrap())
+    }
+
+    /// Saves until `$/a` has a later name than `$/b`. Quick saves have names ahead of the clock.
+    fn save_past_other_disk(&self) {
+        wait_until(TIMEOUT, "a later save", || {
+            self.dfs("save --now").ok();
+            self.newest_manifest("a").file_name() > self.newest_manifest("b").file_name()
+        });
+    }
+
+    fn reboot(&mut self) {
+        self.cut_power();
+        self.boot(&ALL);
     }
 
     fn assert_closed(&mut self, reason: &str) {
@@ -548,18 +573,153 @@ fn a_disk_that_is_mounted_late_is_restored() {
     fleet.put("file", 100_000);
     fleet.dfs("save --now").ok();
     fleet.cut_power();
-    let swap = |fleet: &Fleet| {
-        for (from, to) in [("a", "away"), ("b", "a"), ("away", "b")] {
-            fs::rename(fleet.path(from), fleet.path(to)).unwrap();
-        }
-    };
-    swap(&fleet);
+    fleet.swap_disk();
     fleet.boot(&ALL);
+    fleet.await_problem("RESTORE_FAILED", "has had saves, but is empty");
+    fs::remove_file(fleet.path(".a.dfs-saves")).unwrap();
     fleet.put("new", 10);
-    fleet.dfs("save --now").ok();
-    swap(&fleet);
+    fleet.save_past_other_disk();
+    fleet.swap_disk();
     fleet.dfs("save --now").ok();
     fleet.assert_files(&["file", "new"]);
+}
+
+#[test]
+fn a_disk_that_missed_two_boots_is_reported_and_keeps_its_save() {
+    for has_old_save_beneath in [false, true] {
+        let mut fleet = Fleet::start(["--saves $/a --save-keep 1", "", ""]);
+        if has_old_save_beneath {
+            fleet.stop(&ALL);
+            let copied = std::process::Command::new("cp").args(fleet.words("-aT $/a $/b")).status();
+            assert!(copied.unwrap().success());
+            fleet.boot(&ALL);
+        }
+        fleet.put("precious", 100_000);
+        fleet.stop(&ALL);
+        fleet.swap_disk();
+        fs::remove_file(fleet.path(".a.dfs-saves")).unwrap();
+        fleet.boot(&ALL);
+        fleet.put("new", 10);
+        fleet.save_past_other_disk();
+        fleet.reboot();
+        fleet.await_healthy();
+        fleet.swap_disk();
+        assert!(fleet.dfs("save --now").text().contains("never restored"));
+        fleet.reboot();
+        fleet.await_problem("SAVE_LATE", "never restored");
+        fleet.dfs("restore $/a /precious").ok();
+        fleet.assert_files(&["new", "precious"]);
+        let saves = fleet.path("a/saves");
+        let marked = names(&saves).into_iter().find(|name| name.ends_with(".unrestored"));
+        fs::remove_file(saves.join(marked.unwrap())).unwrap();
+        fleet.dfs("save --now").ok();
+        fleet.await_healthy();
+    }
+}
+
+#[test]
+fn a_late_disk_with_a_newer_save_is_reported_without_any_change() {
+    let mut fleet = Fleet::start(["--saves $/a --save-every 1s", "", ""]);
+    fleet.stop(&ALL);
+    let copied = std::process::Command::new("cp").args(fleet.words("-aT $/a $/b")).status();
+    assert!(copied.unwrap().success());
+    fleet.boot(&ALL);
+    fleet.put("file", 10);
+    fleet.stop(&ALL);
+    fleet.swap_disk();
+    fleet.boot(&ALL);
+    fleet.await_healthy();
+    fleet.swap_disk();
+    fleet.await_status("a warning", |it| it["problems"].to_string().contains("mounted late"));
+    fleet.dfs("shutdown --no-save").ok();
+    fleet.await_exit(&ALL);
+    fleet.boot(&ALL);
+    fleet.assert_files(&["file"]);
+}
+
+#[test]
+fn a_truncated_manifest_is_restored_from_the_other_disk() {
+    let mut fleet = Fleet::start(["--saves $/a", "--saves $/b", ""]);
+    fleet.put("file", 100_000);
+    fleet.dfs("shutdown").ok();
+    fleet.await_exit(&ALL);
+    fs::write(fleet.newest_manifest("a"), "{").unwrap();
+    fleet.boot(&ALL);
+    fleet.assert_files(&["file"]);
+    wait_until(TIMEOUT, "a copy", || fleet.dfs("restore --check $/a").code() == 0);
+}
+
+#[test]
+fn the_last_complete_save_outlives_the_restore_of_a_flawed_one() {
+    for flaw in [r#""flaw":"was read from the live tree""#, r#""flaw":"lacks","left_out":1"#] {
+        let mut fleet = Fleet::start(["--saves $/a --save-keep 2", "", ""]);
+        fleet.put("missed", 100_000);
+        fleet.dfs("save --now").ok();
+        fleet.dfs("rm /missed").ok();
+        fleet.dfs("save --now").ok();
+        fleet.cut_power();
+        let manifest = fleet.newest_manifest("a");
+        let text = fs::read_to_string(&manifest).unwrap();
+        fs::write(manifest, format!("{{{flaw},{}", &text[1..])).unwrap();
+        fleet.boot(&ALL);
+        fleet.assert_files(&[]);
+        (0..3).for_each(|_| _ = fleet.dfs("save --now").ok());
+        fleet.dfs("restore $/a /missed").ok();
+    }
+}
+
+#[test]
+fn a_failed_heal_is_retried_before_the_next_save() {
+    let mut fleet = Fleet::new(["--bootstrap --saves $/a --debug-faults", "", ""]);
+    fleet.boot(&[0]);
+    fleet.put("file", 100_000);
+    fleet.dfs("save --now").ok();
+    // The saver needs this name.
+    fleet.dfs("mkdir /.dfs-put-heal").ok();
+    let located: Value = serde_json::from_str(&fleet.dfs("--json locate /file").text()).unwrap();
+    fleet.dfs(&format!("debug drop {}", located["extents"][0]["chunk"].as_str().unwrap())).ok();
+    // Only a read notices the loss.
+    fleet.dfs("--op-timeout 2s cat /file").failed();
+    fleet.await_log(&[0], "could not be used to put lost data back");
+    fleet.dfs("rm -r /.dfs-put-heal").ok();
+    fleet.await_status("healing", |status| status["repair"]["lost_chunks"] == 0);
+    fleet.assert_files(&["file"]);
+}
+
+#[test]
+fn a_mount_that_crashed_before_the_restore_can_be_replaced() {
+    require!(Fuse);
+    with_private_descriptors(|| {
+        let mut fleet = Fleet::start(["--saves $/a", "", ""]);
+        let nodes = fleet.addresses.join(",");
+        let words = fleet.words(&format!("--replace --secret-file $/secret --nodes {nodes}"));
+        let arguments = Vec::from_iter(words.iter().map(String::as_str));
+        let mut crashed = Mount::with(&arguments);
+        let root = crashed.path().to_path_buf();
+        let open = |name| File::options().read(true).write(true).open(root.join(name)).unwrap();
+        let all = ["z", "y", "x"];
+        all.iter().for_each(|name| fs::write(root.join(name), name).unwrap());
+        let stale = all.map(open);
+        stale.iter().for_each(|file| file.sync_all().unwrap());
+        fleet.dfs("save --now").ok();
+        crashed.signal(libc::SIGKILL);
+        crashed.wait(TIMEOUT);
+        fleet.reboot();
+        fleet.await_healthy();
+        // Other addresses may be a mistake.
+        let other = [&arguments[..4], &[&fleet.addresses[0], root.to_str().unwrap()]].concat();
+        assert!(run("dfs-mount", &other, None).failed().contains("umount -l"));
+        let mut successors = Vec::new();
+        for _ in 0..2 {
+            successors.push(Mount::at(&root, &arguments));
+            let fresh = all.map(open);
+            for file in &stale {
+                assert!(file.write_all_at(b"!", 0).is_err() && file.set_len(0).is_err());
+            }
+            assert_eq!(fresh.map(|file| std::io::read_to_string(file).unwrap()), all);
+            assert_eq!(names(&root), ["x", "y", "z"]);
+        }
+    });
 }
 
 #[test]

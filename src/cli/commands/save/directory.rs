@@ -1,9 +1,9 @@
 //! The directory of a node with `--saves`: whether it is there, and which save a restore would use.
 
 use std::fs::{self, DirBuilder, DirEntry, File};
-use std::io;
+use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use dfs_proto::types::ClusterId;
@@ -34,7 +34,8 @@ impl Newest {
             cluster: parse(&save.cluster),
             series: parse(save.series()),
         };
-        let notes = SaveNotes { warning: save.flaw.clone(), is_copy: save.copy, is_damaged: false };
+        let notes =
+            SaveNotes { warning: save.flaw.clone(), is_copy: save.copy, ..Default::default() };
         Newest { id, notes }
     }
 }
@@ -49,24 +50,53 @@ pub enum Depth {
 
 /// Finds the newest save, and checks it for damage.
 pub fn inspect(directory: &Path, depth: Depth) -> Result<Newest, Failure> {
-    let Some((name, save)) = newest_save(directory)? else { return Ok(Newest::default()) };
-    let share = SCRUB_BYTES_MIN.max(save.top.bytes.unwrap_or(0) / SCRUB_DIVISOR);
-    let bytes = if depth == Depth::Scrub { share } else { 0 };
-    let mut newest = Newest::of(&name, &save);
-    if let Err(why) = scrub(&Repository::open(directory)?, &save, bytes) {
+    let mut newest = Newest::default();
+    let Some((name, save)) = find_newest(directory)? else {
+        newest.notes.is_damaged = check_no_save_is_missing(directory).is_err();
+        return Ok(newest);
+    };
+    let repository = Repository::open(directory)?;
+    // The name of an unreadable save is enough for the leader to find another copy.
+    newest.id.name = name;
+    let checked = save.map_err(|failure| failure.to_string()).and_then(|save| {
+        newest = Newest::of(&newest.id.name, &save);
+        let share = SCRUB_BYTES_MIN.max(save.top.bytes.unwrap_or(0) / SCRUB_DIVISOR);
+        scrub(&repository, &save, if depth == Depth::Scrub { share } else { 0 })
+    });
+    if let Err(why) = checked {
         newest.notes.is_damaged = true;
         newest.notes.warning = Some(format!("cannot be restored: {why}"));
+    } else if let Some(name) = repository.bypassed_saves().unwrap_or_default().first() {
+        newest.notes.warning.get_or_insert(format!(
+            "may lack files of save {name}, which was never restored; get them with `dfs restore \
+             --save`, then delete or rename that save"
+        ));
     }
     Ok(newest)
+}
+
+/// A file beside the directory, which shows that it has existed. It is empty until the first save.
+fn marker_of(directory: &Path) -> Option<PathBuf> {
+    Some(directory.with_file_name(format!(".{}.dfs-saves", directory.file_name()?.display())))
+}
+
+/// Records in the marker, if there is one, that the directory has a save.
+pub fn mark_as_used(directory: &Path) {
+    if let Some(marker) = marker_of(directory)
+        && marker.symlink_metadata().is_ok_and(|file| file.is_file() && file.len() == 0)
+        && let Ok(mut file) = File::options().write(true).open(marker)
+    {
+        // The next task tries again.
+        let _ = file.write_all(b"has saves\n").and_then(|()| file.sync_all());
+    }
 }
 
 /// Creates the directory on a first start, but not if it may be unreachable: a marker beside it
 /// shows that it has existed, and an empty parent may be the mount point of an unmounted disk.
 pub fn find_or_create(directory: &Path) -> io::Result<()> {
-    let (Some(parent), Some(name)) = (directory.parent(), directory.file_name()) else {
+    let (Some(parent), Some(marker)) = (directory.parent(), marker_of(directory)) else {
         return fs::read_dir(directory).map(drop);
     };
-    let marker = parent.join(format!(".{}.dfs-saves", name.display()));
     if !directory.try_exists()? && !marker.try_exists()? {
         let is_mounted = fs::metadata(parent)?.dev() != fs::metadata(parent.join(".."))?.dev();
         if is_mounted || fs::read_dir(parent)?.flatten().any(|entry| !is_placeholder(&entry)) {
@@ -88,25 +118,40 @@ fn is_placeholder(entry: &DirEntry) -> bool {
 /// The name and manifest of the newest save of the whole tree. Fails rather than pass over a save
 /// that it cannot read.
 pub fn newest_save(directory: &Path) -> Result<Option<(String, Manifest)>, Failure> {
+    let Some((name, save)) = find_newest(directory)? else { return Ok(None) };
+    let save = save.map_err(|failure| advise(failure, directory, &name))?;
+    Ok(Some((name, save)))
+}
+
+/// A save's name, and the result of reading its manifest.
+type Found = (String, Result<Manifest, Failure>);
+
+fn find_newest(directory: &Path) -> Result<Option<Found>, Failure> {
     if Repository::is_unused(directory)? {
         return Ok(None);
     }
     let repository = Repository::open(directory)?;
     let failed = |error| Failure::local(directory.join(SAVES).display(), &error);
     for name in repository.saves().map_err(failed)?.into_iter().rev() {
-        let save = repository.read(&name).map_err(|failure| advise(failure, directory, &name))?;
-        if save.path().map_err(Failure::new)?.is_empty() {
-            return Ok(Some((name, save)));
+        match repository.read(&name) {
+            Ok(save) if !save.path().map_err(Failure::new)?.is_empty() => {}
+            save => return Ok(Some((name, save))),
         }
     }
     Ok(None)
 }
 
-/// Fails if the directory has saved data but no save to restore it from. Starting empty would let
-/// the next save prune that data.
+/// For a directory without a save to restore: fails if it has had one. Its disk may be absent, or
+/// the next save would prune the data that is left.
 pub fn check_no_save_is_missing(directory: &Path) -> Result<(), Failure> {
     if Repository::is_unused(directory)? {
-        return Ok(());
+        let marker = marker_of(directory).filter(|it| it.metadata().is_ok_and(|it| it.len() > 0));
+        let Some(marker) = marker else { return Ok(()) };
+        return Err(Failure::new(format!(
+            "{} has had saves, but is empty; mount its disk, or delete {} to start without them",
+            directory.display(),
+            marker.display()
+        )));
     }
     let repository = Repository::open(directory)?;
     let failed = |error| Failure::local(directory.display(), &error);

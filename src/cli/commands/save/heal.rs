@@ -33,19 +33,22 @@ pub fn run(store: &Store, directory: &Path) -> Result<(), Failure> {
         return Ok(());
     }
     let client = store.client();
-    let lost = lost_chunks(client).map_err(|status| Failure::status("fsck", status))?;
+    let mut lost = lost_chunks(client).map_err(|status| Failure::status("fsck", status))?;
     if lost.is_empty() || Repository::is_unused(directory)? {
         return Ok(());
     }
     let mut packs = Packs::new(Repository::open(directory)?.packs_path());
     packs.load_all().map_err(|error| Failure::local(directory.display(), &error))?;
-    let saved = lost.into_iter().filter_map(|hash| packs.read(ObjectName(hash)).ok());
-    let mut saved = saved.map(Bytes::from).peekable();
-    if saved.peek().is_none() {
+    lost.retain(|&hash| packs.length(ObjectName(hash)).is_some());
+    if lost.is_empty() {
         return Ok(());
     }
+    let mut result = Ok(());
+    let read = |hash| packs.read(ObjectName(hash)).map_err(|why| result = Err(why)).ok();
+    let saved = lost.into_iter().filter_map(read).map(Bytes::from);
     client.set_compression(report.findings.0.compression_saving.0 > 0);
-    upload(client, saved).map_err(|status| Failure::status("upload", status))
+    upload(client, saved).map_err(|status| Failure::status("upload", status))?;
+    result.map_err(Failure::new)
 }
 
 fn lost_chunks(client: &Client) -> Result<Vec<ChunkHash>, Status> {

@@ -40,6 +40,8 @@ const SECOND: SignedDuration = SignedDuration::from_secs(1);
 const README_NAME: &str = "README.txt";
 /// The subdirectory with one manifest per save.
 pub const SAVES: &str = "saves";
+/// Ends the name of the copy that [`Repository::mark_as_bypassed`] makes of a manifest.
+const BYPASSED_SUFFIX: &str = ".unrestored";
 /// Our own entries, which a partly initialized repository may contain without [`SAVES`].
 const OWN_ENTRIES: [&str; 3] = [README_NAME, "packs", "work"];
 /// Names of entries that operating systems create automatically.
@@ -274,18 +276,33 @@ impl Repository {
         if old.series() == replacement.series() && old.quality() <= replacement.quality() {
             return Ok(());
         }
-        let text = fs::read(self.saves_path().join(name))?;
-        let file = disk.write_file(work.path.join("replaced"), &text)?;
-        let _ = fs::set_permissions(&file.path, fs::Permissions::from_mode(0o644));
+        let file = self.copy_manifest(disk, work, name)?;
         let mut time = DateTime::strptime(NAME_FORMAT, name).map_err(io::Error::other)?;
         loop {
             time = time.checked_sub(SECOND).map_err(io::Error::other)?;
             let path = self.saves_path().join(time.strftime(NAME_FORMAT).to_string());
-            match move_no_replace(disk, &file.path, &path) {
+            match move_no_replace(disk, &file, &path) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
                 moved => return moved.and_then(|()| disk.sync_directory(&self.saves_path())),
             }
         }
+    }
+
+    /// Copies a manifest into the work directory.
+    fn copy_manifest(&self, disk: &Disk, work: &WorkDir, name: &str) -> io::Result<PathBuf> {
+        let text = fs::read(self.saves_path().join(name))?;
+        let file = disk.write_file(work.path.join("copy"), &text)?;
+        let _ = fs::set_permissions(&file.path, fs::Permissions::from_mode(0o644));
+        Ok(file.path)
+    }
+
+    /// Whether another save of its series may have files that this one lacks.
+    pub fn has_better(&self, save: &Manifest) -> bool {
+        let is_no_better = |name: &String| {
+            let other = self.read(name);
+            other.is_ok_and(|it| it.series() != save.series() || it.quality() <= save.quality())
+        };
+        save.flaw.is_some() && !self.saves().is_ok_and(|names| names.iter().all(is_no_better))
     }
 
     /// Whether none of the save's packs is missing or marked as damaged.
@@ -325,11 +342,24 @@ impl Repository {
         Some(format!("no old saves are removed until this file is readable or gone: {failure}"))
     }
 
-    /// Returns the last save of each cluster whose series went on from an earlier save, for example
-    /// because this disk was absent at the restore. No later save has its changes.
+    /// Adds a save to [`Self::bypassed_saves`], under a name that no release prunes.
+    pub fn mark_as_bypassed(&self, name: &str) -> io::Result<()> {
+        let disk = Disk::new(|_| Ok(()));
+        let marked = self.saves_path().join(format!("{name}{BYPASSED_SUFFIX}"));
+        // A link fits on a full disk, but some file systems have none.
+        if !marked.exists() && fs::hard_link(self.saves_path().join(name), &marked).is_err() {
+            let work = WorkDir::create(self, &disk)?;
+            disk.rename(&self.copy_manifest(&disk, &work, name)?, &marked)?;
+        }
+        disk.sync_directory(&self.saves_path())
+    }
+
+    /// Returns the saves whose changes no later save has, for example because this disk was absent
+    /// at a restore: the marked ones, and the last of each cluster whose series went on from an
+    /// earlier save.
     pub fn bypassed_saves(&self) -> io::Result<Vec<String>> {
         let mut inherited = BTreeMap::new();
-        let mut bypassed = Vec::new();
+        let mut bypassed = self.files_in_saves(|name| name.ends_with(BYPASSED_SUFFIX))?;
         for name in self.saves()?.into_iter().rev() {
             let Ok(save) = self.read(&name) else { continue };
             let Some(own) = save.includes.first() else { continue };

@@ -13,8 +13,11 @@ use nix::sys::prctl;
 use nix::sys::signal::Signal;
 
 use super::directory::{
-    Depth, Newest, advise, check_no_save_is_missing, find_or_create, inspect, newest_save,
+    Depth, Newest, advise, check_no_save_is_missing, find_or_create, inspect, mark_as_used,
+    newest_save,
 };
+use super::format::{Manifest, Version};
+use super::repository::Repository;
 use super::{create, heal, history, restore};
 use crate::args::Global;
 use crate::failure::{Failure, error_text};
@@ -32,7 +35,8 @@ pub fn run(global: &Global, directory: &Path, order: &str) -> Result<(), Failure
     let mismatch = |_| Failure::new("dfs and dfs-node are of different releases");
     let order: Order = Level::OWN.on_link(|| serde_json::from_str(order)).map_err(mismatch)?;
     let settings = std::env::var(SETTINGS_VARIABLE).unwrap_or("{}".into());
-    let TaskSettings { keep, scrubs, hosts } = serde_json::from_str(&settings).map_err(mismatch)?;
+    let TaskSettings { keep, scrubs, heals, hosts } =
+        serde_json::from_str(&settings).map_err(mismatch)?;
     dfs_runtime::internal::inherit_hosts(hosts);
     progress::report_to_node();
     // Nodes run as an ordinary user, who could not take a snapshot of other users' files.
@@ -45,12 +49,23 @@ pub fn run(global: &Global, directory: &Path, order: &str) -> Result<(), Failure
         )));
     }
     let newest = match &order.task {
-        Task::Inspect => inspect(directory, if scrubs { Depth::Scrub } else { Depth::Packs })?,
+        Task::Inspect => {
+            if keep.is_none() {
+                newest_save(directory)?; // Such a node ignores the notes on an unreadable save.
+            }
+            let mut newest = inspect(directory, if scrubs { Depth::Scrub } else { Depth::Packs })?;
+            let heal = || heal::run(&Store::early_opener(global)?()?, directory);
+            newest.notes.needs_healing = heals && heal().is_err();
+            newest
+        }
         Task::Restore => restore(&Store::early_opener(global)?()?, directory, &order)?,
         Task::Save(previous) | Task::Copy(Needs(previous)) => {
             save(global, directory, &order, previous, keep.unwrap_or(KEEP))?
         }
     };
+    if !newest.id.name.is_empty() {
+        mark_as_used(directory);
+    }
     Level::OWN.on_link(|| progress::print_for_node(&TaskOutput::Notes(Needs(newest.notes))));
     progress::print_for_node(&TaskOutput::Done(newest.id));
     Ok(())
@@ -78,7 +93,14 @@ fn restore(store: &Store, directory: &Path, order: &Order) -> Result<Newest, Fai
     let sources = history::restores(store).map_err(|status| Failure::status("/", status))?;
     if sources.iter().any(|source| is_closed || *source == location) {
         // A restore by hand may have left files out. Start a new series, which keeps the old saves.
-        let newest = newest.ok().flatten().map(|(name, save)| Newest::of(&name, &save));
+        let newest = newest.ok().flatten();
+        // In an open cluster, that restore may have read what was beneath this disk's mount point.
+        if let Some((name, save)) = newest.as_ref().filter(|_| !is_closed)
+            && save.includes.first().is_some_and(|it| !is_own(it, &own) && !it.is_inherited(store))
+        {
+            mark_as_bypassed(directory, name)?;
+        }
+        let newest = newest.map(|(name, save)| Newest::of(&name, &save));
         let id = SaveId { series: order.cluster, ..newest.unwrap_or_default().id };
         let warning = Some("may differ from the files that `dfs restore` has put in place".into());
         return Ok(Newest { id, notes: SaveNotes { warning, ..SaveNotes::default() } });
@@ -90,7 +112,7 @@ fn restore(store: &Store, directory: &Path, order: &Order) -> Result<Newest, Fai
     if own.contains(&newest.id.cluster) {
         return Ok(newest);
     }
-    if save.left_out > 0 {
+    if save.left_out > 0 || Repository::open(directory)?.has_better(&save) {
         // Likewise, or the last save that has those files would be pruned.
         newest.id.series = order.cluster;
     }
@@ -110,12 +132,35 @@ fn restore(store: &Store, directory: &Path, order: &Order) -> Result<Newest, Fai
     match restore::run(store, None, &options) {
         Ok(_) => Ok(newest),
         Err(failure) if is_closed => Err(advise(failure, directory, &name)),
-        Err(failure) => Err(Failure::new(format!("{failure}. {}", adoption_advice(directory)))),
+        Err(failure) => Err(Failure::new(format!(
+            "{failure}. To keep this cluster's files instead, run `dfs save {}` once",
+            directory.display()
+        ))),
     }
 }
 
-fn adoption_advice(directory: &Path) -> String {
-    format!("To keep this cluster's files instead, run `dfs save {}` once", directory.display())
+fn is_own(version: &Version, own: &[ClusterId]) -> bool {
+    own.iter().any(|id| id.to_string() == version.cluster)
+}
+
+fn mark_as_bypassed(directory: &Path, name: &str) -> Result<(), Failure> {
+    let marked = Repository::open(directory)?.mark_as_bypassed(name);
+    marked.map_err(|error| Failure::local(directory.display(), &error))
+}
+
+/// Whether the cluster has the files of another cluster's save, or else the repository can tell
+/// from the next manifest that it does not.
+fn is_accounted_for(store: &Store, state: &SavesState, name: &str, save: &Manifest) -> bool {
+    let base = state.base.as_deref().unwrap_or_default();
+    let is_inherited = |index| Version { cluster: save.cluster.clone(), index }.is_inherited(store);
+    let is_in_series = save.series() == state.newest.series.to_string();
+    match save.includes.first() {
+        _ if name == base => true,
+        Some(version) if !is_in_series => is_inherited(version.index),
+        Some(_) if !save.copy => is_inherited(0),
+        // A copy is ahead of its original, and earlier releases recorded no versions.
+        _ => is_in_series && name < base && (save.copy || !save.chunks),
+    }
 }
 
 /// Writes the successor or a copy of `previous`.
@@ -128,7 +173,8 @@ fn save(
 ) -> Result<Newest, Failure> {
     let is_copy = matches!(order.task, Task::Copy(_));
     // An unreadable save is a reason to write another.
-    let newest = inspect(directory, Depth::Scrub).unwrap_or_default();
+    let newest = inspect(directory, Depth::Scrub).ok().filter(|it| it.id.cluster.0 != 0);
+    let newest = newest.unwrap_or_default();
     let has_previous = newest.id.name == previous.name && !newest.notes.is_damaged;
     if is_copy && (has_previous || newest.id.name > previous.name) {
         return Ok(newest);
@@ -144,11 +190,15 @@ fn save(
         if is_copy || state.came_too_late(&newest.id) {
             return Ok(newest); // The leader has it restored.
         }
-        return Err(Failure::new(format!(
-            "another cluster has written save {}; give each cluster its own directory. {}",
-            newest.id.name,
-            adoption_advice(directory)
-        )));
+        return Err(Failure::new(newest.id.describe_as_missed(&directory.to_string_lossy())));
+    }
+    // This disk may have been absent while the cluster, or one before it, was restored.
+    if !own.contains(&newest.id.cluster)
+        && let Ok(Some((name, last))) = newest_save(directory)
+        && !last.includes.iter().any(|version| is_own(version, &own))
+        && !is_accounted_for(&store, &state, &name, &last)
+    {
+        mark_as_bypassed(directory, &name)?;
     }
     // The files that are intact must be saved in any case.
     let heal_failure = heal::run(&store, directory).err();
@@ -178,7 +228,8 @@ fn save(
     };
     let unhealed = heal_failure.filter(|_| options.partial);
     let unhealed = unhealed.map(|why| format!("could not be used to put lost data back: {why}"));
+    let needs_healing = unhealed.is_some();
     saved.warnings.extend(unhealed);
-    let notes = SaveNotes { warning: saved.warning(), is_copy, is_damaged: false };
+    let notes = SaveNotes { warning: saved.warning(), is_copy, is_damaged: false, needs_healing };
     Ok(Newest { id: SaveId { name: saved.name, cluster, series }, notes })
 }

@@ -28,10 +28,22 @@ pub const HISTORY_ATTRIBUTE: &[u8] = b"trusted.dfs.saves";
 pub struct SaveId {
     /// Names sort in the order of saving, even across the directories of several savers.
     pub name: String,
-    /// The cluster that was saved.
+    /// The cluster that was saved, or 0 if the manifest cannot be read.
     pub cluster: ClusterId,
     /// The first in a line of clusters that were each restored from the one before.
     pub series: ClusterId,
+}
+
+impl SaveId {
+    /// Tells the operator that [`SavesState::has_missed`] this save.
+    pub fn describe_as_missed(&self, directory: &str) -> String {
+        format!(
+            "save {} was never restored: its disk was mounted late, or a second cluster uses \
+             {directory}. To start from it, run `dfs shutdown --no-save` and start the nodes; to \
+             keep this cluster's files instead, run `dfs save {directory}` once",
+            self.name
+        )
+    }
 }
 
 /// What a task has found out about the newest save in its directory.
@@ -39,10 +51,12 @@ pub struct SaveId {
 pub struct SaveNotes {
     /// Why a restore would not bring everything back, as a phrase that follows "save NAME".
     pub warning: Option<String>,
-    /// Whether it has to be written again.
+    /// Whether it has to be written again. Without a save: whether the directory has had one.
     pub is_damaged: bool,
     /// Whether [`Task::Copy`] wrote it.
     pub is_copy: bool,
+    /// Whether an attempt to put lost chunks back has failed.
+    pub needs_healing: bool,
 }
 
 /// What a cluster remembers about its saves. Replicated.
@@ -71,7 +85,7 @@ impl SavesState {
         // Nodes that were cut off may have restored one of this cluster's saves, and copied it.
         let is_known =
             notes.is_copy && save.series == self.newest.series && save.name <= self.newest.name;
-        self.base.as_ref().is_some_and(|base| save.name > *base) && !is_known
+        self.base.as_ref().is_some_and(|base| save.name > *base) && !is_known && save.cluster.0 != 0
     }
 
     /// Whether such a save is on a disk that was mounted after the cluster had started empty. A
@@ -105,6 +119,8 @@ pub struct TaskSettings {
     pub scrubs: bool,
     /// The members' addresses by host name, in case the name service has stopped.
     pub hosts: BTreeMap<String, Vec<SocketAddr>>,
+    /// Whether an inspection puts lost chunks back, as every save does.
+    pub heals: bool,
 }
 
 /// The leader's reply to a [`SaverReport`].

@@ -10,20 +10,22 @@ use bytes::Bytes;
 use dfs_client::{Call, Reply};
 use dfs_proto::health;
 use dfs_proto::level::Needs;
+use dfs_proto::posix::locks::{LockKind, LockMode, LockRange};
 use dfs_proto::status::Status;
 use dfs_proto::types::{ByteRange, ChunkHash, Cookie, InodeId, ROOT};
 use dfs_proto::wire::fsck::{Check, Checked};
 use dfs_proto::wire::internal::saves::{Order, SNAPSHOT_PREFIX, SaveId, SavesState, Task};
 use dfs_proto::wire::message::StatusReport;
-use dfs_proto::wire::namespace::{NewKind, Op, OpReply, Query, QueryReply};
+use dfs_proto::wire::namespace::{LockWait, NewKind, Op, OpReply, Query, QueryReply, SetLock};
 
-use super::disk::{Condition, Disk, Files, Save};
+use super::disk::{Condition, Disk, Save};
 use crate::calls::{create, fork, name, remove_tree, unlink, write};
 use crate::world::SECOND;
 
 pub struct Child {
     pub order: Order,
     pub scrubs: bool,
+    pub heals: bool,
     /// [`Disk::mounts`] at the start.
     pub mounts: u64,
     pub disk: Rc<RefCell<Disk>>,
@@ -68,8 +70,14 @@ impl Child {
         if self.scrubs {
             self.disk.borrow_mut().scrub();
         }
-        let newest = self.disk.borrow().newest()?;
+        let mut newest = self.disk.borrow().newest()?;
         match &self.order.task {
+            Task::Inspect if self.heals => {
+                newest.notes.needs_healing = self.heal(&newest).await.is_err();
+                _ = self.call(Call::EndSession).await;
+                return Ok(newest);
+            }
+            Task::Save(_) | Task::Copy(_) if newest.id.cluster.0 == 0 => newest = Save::default(),
             Task::Inspect => return Ok(newest),
             Task::Copy(Needs(save)) if newest.id.name > save.name => return Ok(newest),
             Task::Copy(Needs(save)) if newest.id.name == save.name && !newest.notes.is_damaged => {
@@ -109,8 +117,8 @@ impl Child {
         }
     }
 
-    async fn put(&self, name: &str, bytes: &Bytes) -> Result<(), String> {
-        let ino = created(self.call(create(ROOT, name, NewKind::File, 0)).await?);
+    async fn put(&self, parent: InodeId, name: &str, bytes: &Bytes) -> Result<(), String> {
+        let ino = created(self.call(create(parent, name, NewKind::File, 0)).await?);
         if !bytes.is_empty() {
             self.call(write(ino, bytes)).await?;
         }
@@ -128,29 +136,42 @@ impl Child {
             }
         }
         for (name, bytes) in &save.files {
-            self.put(name, bytes).await?;
+            self.put(ROOT, name, bytes).await?;
         }
         Ok(save)
     }
 
-    async fn heal(&self, files: &Files) -> Result<(), String> {
+    async fn heal(&self, save: &Save) -> Result<(), String> {
+        const SCRATCH: &str = ".dfs-put-heal";
+        let files = &save.files;
         let check = Check::Weak { hashes: files.values().map(|it| ChunkHash::of(it)).collect() };
         let reply = self.call(Call::Fsck { node: None, check }).await?;
         let Reply::Fsck(Checked::Weak { unreadable, .. }) = reply else { panic!("{reply:?}") };
-        for bytes in files.values().filter(|it| unreadable.contains(&ChunkHash::of(it))) {
-            let name = format!(".heal-{}", self.now.get());
-            self.put(&name, bytes).await?;
-            self.call(unlink(&name)).await?;
+        if unreadable.is_empty() || save.has_rotted {
+            return Ok(());
         }
-        Ok(())
+        if self.disk.borrow().condition == Condition::Flaky {
+            return Err("cannot read a pack".into());
+        }
+        let left = entries(self.call(list(ROOT)).await?).into_iter().find(|it| it.0 == SCRATCH);
+        let ino = match left {
+            Some((_, ino)) => ino,
+            None => created(self.call(create(ROOT, SCRATCH, NewKind::Directory, 0)).await?),
+        };
+        let (kind, range, mode) = (LockKind::Flock, LockRange::WHOLE, Some(LockMode::Exclusive));
+        let lock = SetLock { kind, key: 1, range, mode, wait: LockWait::Never, pid: 1 };
+        self.call(Call::Lock { ino, lock }).await?;
+        let mut result = Ok(());
+        for (name, bytes) in files.iter().filter(|it| unreadable.contains(&ChunkHash::of(it.1))) {
+            result = result.and(self.put(ino, name, bytes).await);
+        }
+        for (file, _) in entries(self.call(list(ino)).await?) {
+            self.call(Call::Op(Op::Unlink { parent: ino, name: name(&file) })).await?;
+        }
+        self.call(Call::Op(Op::Rmdir { parent: ROOT, name: name(SCRATCH) })).await.and(result)
     }
 
-    async fn save(&self, previous: &SaveId, newest: Save) -> Result<Save, String> {
-        let started = self.now.get();
-        if !newest.has_rotted {
-            _ = self.heal(&newest.files).await;
-        }
-        let is_partial = health::lost_chunks(&*self.status().await?) > 0;
+    async fn take_snapshot(&self, started: u64) -> Result<InodeId, String> {
         let snapshots = created(self.call(Call::Op(Op::OpenSnapshots(Needs(ROOT)))).await?);
         for (other, _) in entries(self.call(list(snapshots)).await?) {
             if other[SNAPSHOT_PREFIX.len()..]
@@ -168,12 +189,26 @@ impl Child {
         self.call(Call::Open { ino: root }).await?;
         self.call(Call::Op(Op::Measure(Needs(root)))).await?;
         _ = self.call(remove_tree(snapshots, temporary)).await;
+        Ok(root)
+    }
+
+    async fn save(&self, previous: &SaveId, newest: Save) -> Result<Save, String> {
+        let started = self.now.get();
+        let has_healed = self.heal(&newest).await.is_ok();
+        let is_partial = health::lost_chunks(&*self.status().await?) > 0;
+        let mut save = Save::default();
+        let root = match self.take_snapshot(started).await {
+            Err(why) if why == Status::NoSpace.to_string() => {
+                save.notes.warning = Some("was read from the live tree".into());
+                ROOT
+            }
+            root => root?,
+        };
         until(|| match self.disk.borrow().condition {
             Condition::Slow => self.now.get() > started + 4 * SECOND,
             condition => condition != Condition::Hung,
         })
         .await;
-        let mut save = Save::default();
         for (name, ino) in listed(self.call(list(root)).await?) {
             match self.call(read(ino)).await {
                 Ok(Reply::Bytes(bytes)) => _ = save.files.insert(name, bytes),
@@ -196,6 +231,8 @@ impl Child {
         if let Task::Copy(_) = self.order.task {
             (save.id.name, save.notes.is_copy) = (previous.name.clone(), true);
         }
-        disk.publish(save.clone()).map(|()| save)
+        disk.publish(save.clone())?;
+        save.notes.needs_healing = is_partial && !has_healed;
+        Ok(save)
     }
 }

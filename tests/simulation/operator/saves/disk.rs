@@ -27,6 +27,8 @@ pub enum Condition {
     Hung,
     /// Writes fail.
     Full,
+    /// The reads for healing fail.
+    Flaky,
     Unmounted,
 }
 
@@ -38,6 +40,8 @@ pub struct Disk {
     pub written: u64,
     /// Counts the mounts, each of which hides the work directories of running saves.
     pub mounts: u64,
+    /// Whether a marker outside the disk shows that it has had saves.
+    pub has_marker: bool,
 }
 
 impl Disk {
@@ -46,7 +50,9 @@ impl Disk {
         if self.condition == Condition::Unmounted {
             return Err("not mounted".into());
         }
-        Ok(self.saves.values().next_back().cloned().unwrap_or_default())
+        let mut none = Save { has_rotted: self.has_marker, ..Save::default() };
+        none.notes.is_damaged = self.has_marker;
+        Ok(self.saves.values().next_back().cloned().unwrap_or(none))
     }
 
     /// Whether a restore from this disk gives these files.
@@ -61,6 +67,15 @@ impl Disk {
 
     pub fn rot(&mut self) {
         self.saves.values_mut().for_each(|save| save.has_rotted = true);
+    }
+
+    /// Leaves only the name of the newest save.
+    pub fn truncate_manifest(&mut self) {
+        if let Some((name, save)) = self.saves.iter_mut().next_back() {
+            *save = Save { has_rotted: true, ..Save::default() };
+            save.id.name = name.clone();
+        }
+        self.scrub();
     }
 
     pub fn scrub(&mut self) {

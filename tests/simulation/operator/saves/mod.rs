@@ -4,6 +4,7 @@
 //! - A new cluster has the files as they were at one moment, no earlier than the status last called
 //!   them saved, and it names their save. A clean stop loses nothing.
 //! - Saved data that the cluster has lost comes back.
+//! - Both hold for a full cluster too.
 //! - No write fails because of a save.
 //! - Saves go on while one listed saver has a working disk.
 

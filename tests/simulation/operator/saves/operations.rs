@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_client::{Call, Reply};
-use dfs_node::node::Start;
-use dfs_proto::health::recovery;
+use dfs_node::node::{Node, Start};
+use dfs_proto::health::{self, recovery};
 use dfs_proto::level::{Level, Needs};
 use dfs_proto::limits::INLINE_WRITE_BYTES_MAX;
 use dfs_proto::random::Random;
+use dfs_proto::status::Status;
 use dfs_proto::types::ROOT;
 use dfs_proto::wire::internal::saves::SavesReport;
 use dfs_proto::wire::namespace::{NewKind, Query};
@@ -34,10 +35,13 @@ const MEMORY: u64 = 8 << 20;
 /// Returns `None` if the operation does not apply to the cluster.
 type Operation = fn(&mut Operator) -> Option<()>;
 
-pub const OPERATIONS: [(&str, Operation); 10] = [
+pub const OPERATIONS: [(&str, Operation); 13] = [
     ("cut all power", Operator::cut_all_power),
     ("lose a disk with the power", Operator::lose_disk_with_power),
     ("mount the disks late", Operator::mount_late),
+    ("lose a disk at any moment", Operator::lose_disk_at_any_moment),
+    ("boot without any disk", Operator::boot_without_disks),
+    ("lose a full cluster's data", Operator::lose_data_while_full),
     ("stop all", Operator::stop_all),
     ("lose one machine", Operator::lose_one_machine),
     ("lose two machines", Operator::lose_two_machines),
@@ -52,6 +56,8 @@ pub struct Operator {
     random: Random,
     /// The states of the files since the status last called them saved.
     history: Vec<Files>,
+    /// All earlier states, each with the time at which it ended.
+    past: Vec<(u64, Files)>,
 }
 
 fn status(site: &Site) -> Option<Box<SavesReport>> {
@@ -105,7 +111,7 @@ impl Operator {
             }
             site.machines.insert(number, machine);
         }
-        Operator { site, random, history: vec![Files::new()] }
+        Operator { site, random, history: vec![Files::new()], past: Vec::new() }
     }
 
     pub fn run(mut self) -> Coverage {
@@ -155,6 +161,74 @@ impl Operator {
         self.destroy_saves(&disk);
         self.boot();
         self.check_restore();
+        Some(())
+    }
+
+    /// The operator trusts the status, and does not look at the other disks.
+    fn lose_disk_at_any_moment(&mut self) -> Option<()> {
+        // A saver with `--join` could bring a newer copy after the cluster has opened.
+        let are_listed = self.site.savers.by_machine.keys().all(|machine| *machine < LISTED);
+        let disk = Some(self.any_disk()).filter(|disk| are_listed && self.has_other_disk(disk))?;
+        self.site.expect("a healthy status", |site| site.leader().is_some_and(is_healthy));
+        let since = self.site.world.now.saturating_sub(self.site.savers.lag_max());
+        let recent = self.past.iter().filter(|(end, _)| *end >= since).map(|it| it.1.clone());
+        self.history = recent.chain([self.site.savers.files.clone()]).collect();
+        self.cut_power(usize::MAX);
+        disk.borrow_mut().saves.clear();
+        self.boot();
+        self.check_restore();
+        assert!(status(&self.site)?.state.base != Some(String::new()), "nothing was restored");
+        Some(())
+    }
+
+    /// All mount points are empty, and one saver knows that it has had saves.
+    fn boot_without_disks(&mut self) -> Option<()> {
+        self.settle();
+        self.cut_power(usize::MAX);
+        let disks = Vec::from_iter(self.site.savers.by_machine.values().map(|it| it.disk.clone()));
+        let saves = Vec::from_iter(disks.iter().map(|disk| disk.borrow().saves.clone()));
+        disks.iter().for_each(|disk| disk.borrow_mut().saves.clear());
+        disks[0].borrow_mut().has_marker = true;
+        self.boot();
+        self.site.expect("a failed restore", |site| {
+            assert!(!is_open(site), "the cluster has opened empty");
+            status(site).and_then(|saves| saves.report?.error).is_some()
+        });
+        disks.iter().zip(saves).for_each(|(disk, saves)| disk.borrow_mut().mount(saves));
+        disks[0].borrow_mut().has_marker = false;
+        self.check_restore();
+        Some(())
+    }
+
+    /// Overwrites of shared data fill the cluster beyond the limit for new data.
+    fn lose_data_while_full(&mut self) -> Option<()> {
+        const SHARED_BYTES: usize = 2 * INLINE_WRITE_BYTES_MAX;
+        self.settle();
+        self.site.open_console();
+        let shared = Vec::from_iter((0..16).map(|number| format!("fill-shared{number}")));
+        for name in &shared {
+            self.try_put(name, random_bytes(0, SHARED_BYTES).into()).expect("there is space");
+        }
+        let mut fits = |name: &str, length| {
+            let bytes = random_bytes(self.random.next(), length);
+            let result = self.try_put(name, bytes.into());
+            result.inspect_err(|status| assert_eq!(*status, Status::NoSpace)).is_ok()
+        };
+        for length in [256 << 10, SHARED_BYTES] {
+            _ = (0..100).all(|number| fits(&format!("fill{length}-{number}"), length));
+        }
+        _ = shared.iter().all(|name| fits(name, SHARED_BYTES));
+        self.await_copies(|_| true);
+        if self.random.chance(1, 2) {
+            self.cut_power(usize::MAX);
+            self.boot();
+            self.check_restore();
+        } else {
+            self.lose_chunks();
+        }
+        let names = self.site.savers.files.clone().into_keys();
+        names.filter(|name| name.starts_with("fill")).for_each(|name| self.remove(&name));
+        self.settle_after_loss();
         Some(())
     }
 
@@ -210,9 +284,19 @@ impl Operator {
         Some(())
     }
 
-    /// That loses chunks, and often the quorum.
     fn lose_two_machines(&mut self) -> Option<()> {
         self.settle();
+        self.lose_chunks();
+        self.settle_after_loss();
+        Some(())
+    }
+
+    /// Two machines fail, often with the quorum. The first attempts to heal may fail.
+    fn lose_chunks(&mut self) {
+        if self.random.chance(1, 3) {
+            let savers = self.site.savers.by_machine.values();
+            savers.for_each(|saver| saver.disk.borrow_mut().condition = Condition::Flaky);
+        }
         self.cut_power(2);
         self.pause(5 * SECOND);
         self.boot();
@@ -221,14 +305,19 @@ impl Operator {
         if needs_recovery {
             self.recover();
         }
-        let is_whole = |site: &Site| site.leader().is_some_and(is_healthy);
         self.site.run_for(5 * SECOND);
-        self.site.wait(30, is_whole);
+        self.site.savers.repair_disks(self.site.world.now);
+        self.site.wait(30, |site| {
+            let report = site.leader().map(|leader| leader.report());
+            report.is_some_and(|it| it.repair.known && health::lost_chunks(&it) == 0)
+        });
         assert!(self.read_files() == self.site.savers.files, "saved files have not healed");
+    }
+
+    fn settle_after_loss(&mut self) {
         // A killed save's snapshot may refer to other lost chunks until its session is evicted.
-        self.site.wait(700, is_whole);
+        self.site.wait(700, |site| site.leader().is_some_and(is_healthy));
         self.settle();
-        Some(())
     }
 
     fn lose_saves(&mut self) -> Option<()> {
@@ -312,10 +401,10 @@ impl Operator {
     }
 
     fn destroy_saves(&mut self, disk: &RefCell<Disk>) {
-        if self.random.chance(1, 2) {
-            disk.borrow_mut().saves.clear()
-        } else {
-            disk.borrow_mut().rot()
+        match self.random.below(3) {
+            0 => disk.borrow_mut().saves.clear(),
+            1 => disk.borrow_mut().rot(),
+            _ => disk.borrow_mut().truncate_manifest(),
         }
     }
 
@@ -369,13 +458,17 @@ impl Operator {
 
     /// Waits until the cluster is healthy, and every disk has its files.
     fn settle(&mut self) {
+        self.await_copies(is_healthy);
+    }
+
+    fn await_copies(&mut self, is_ready: fn(&Node) -> bool) {
         self.site.expect("a current save on every disk", |site| {
             let newest = status(site).unwrap_or_default().state.newest.name;
             let mut disks = site.savers.by_machine.values().map(|saver| saver.disk.borrow());
             disks.all(|disk| {
                 disk.has(&site.savers.files) && disk.saves.keys().last() == Some(&newest)
             }) && is_saved(site)
-                && site.leader().is_some_and(is_healthy)
+                && site.leader().is_some_and(is_ready)
         });
         self.history = vec![self.site.savers.files.clone()];
     }
@@ -414,23 +507,35 @@ impl Operator {
     }
 
     fn put(&mut self, name: &str, length: usize) {
+        let bytes = random_bytes(self.random.next(), length);
+        let result = self.try_put(name, bytes.into());
+        result.unwrap_or_else(|status| panic!("a call failed: {status:?}{}", self.site.describe()))
+    }
+
+    fn try_put(&mut self, name: &str, bytes: Bytes) -> Result<(), Status> {
         let existing = listed(self.call(list(ROOT))).into_iter().find(|(other, _)| other == name);
-        let ino = existing.map(|(_, ino)| ino).unwrap_or_else(|| {
-            self.expect_content(name, Bytes::new());
-            created(self.call(create(ROOT, name, NewKind::File, 0)))
-        });
-        let bytes = Bytes::from(random_bytes(self.random.next(), length));
-        self.call(write(ino, &bytes));
+        let ino = match existing {
+            Some((_, ino)) => ino,
+            None => {
+                let reply = self.site.call(create(ROOT, name, NewKind::File, 0))?;
+                self.expect_content(name, Bytes::new());
+                created(reply)
+            }
+        };
+        self.site.call(write(ino, &bytes))?;
         self.expect_content(name, bytes);
+        Ok(())
     }
 
     fn expect_content(&mut self, name: &str, bytes: Bytes) {
+        self.past.push((self.site.world.now, self.site.savers.files.clone()));
         self.site.savers.files.insert(name.into(), bytes);
         self.history.push(self.site.savers.files.clone());
     }
 
     fn remove(&mut self, name: &str) {
         self.call(unlink(name));
+        self.past.push((self.site.world.now, self.site.savers.files.clone()));
         self.site.savers.files.remove(name);
         self.history.push(self.site.savers.files.clone());
     }

@@ -66,19 +66,24 @@ impl Savers {
         }
     }
 
+    /// For how long a disk may lack a change while the status is "Healthy".
+    pub fn lag_max(&self) -> u64 {
+        2 * self.every + 15 * SECOND
+    }
+
     /// Checks that a healthy cluster's files reach the disk of every saver in time.
     pub fn check(&mut self, world: &World, leader: Option<&Node>) -> Result<(), String> {
         let is_hung =
             self.by_machine.values().any(|it| it.disk.borrow().condition == Condition::Hung);
         let leader = leader.filter(|leader| !self.by_machine.is_empty() && is_healthy(leader));
+        let due = world.now + self.lag_max();
         for (&machine, saver) in &mut self.by_machine {
             let disk = saver.disk.borrow();
             let is_promised = leader
                 .zip(world.node_on(hosts(machine).start))
                 .is_some_and(|(leader, node)| leader.map().is_live(node.id()));
             if !is_promised || disk.has(&self.files) || disk.written != saver.written {
-                (saver.due, saver.written) =
-                    (world.now + 2 * self.every + 15 * SECOND, disk.written);
+                (saver.due, saver.written) = (due, disk.written);
             }
             // A hung save looks like a large one until it is overdue.
             if world.now > saver.due + if is_hung { self.every + 60 * SECOND } else { 0 } {
@@ -119,6 +124,7 @@ impl Saver {
             let child = Rc::new(Child {
                 order,
                 scrubs: tasks.should_scrub(),
+                heals: tasks.should_heal(),
                 mounts: self.disk.borrow().mounts,
                 disk: self.disk.clone(),
                 now: Cell::default(),

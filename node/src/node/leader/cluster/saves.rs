@@ -64,6 +64,16 @@ fn inspection<'a>(namespace: &Namespace, report: &'a SaverReport) -> Option<&'a 
     report.newest.as_ref().filter(|_| (order.cluster, order.version) == current)
 }
 
+/// The newest save in a saver's directory, if the cluster should have restored it.
+fn missed_save<'a>(
+    namespace: &Namespace,
+    state: &SavesState,
+    report: &'a SaverReport,
+) -> Option<&'a SaveId> {
+    let foreign = report.newest.as_ref().filter(|save| !namespace.has_written(save));
+    foreign.filter(|save| state.has_missed(save, &report.notes.0))
+}
+
 fn wants_copies(namespace: &Namespace) -> bool {
     let state = namespace.saves();
     namespace.level() >= COPIES_SINCE && state.base.is_some() && !state.newest.name.is_empty()
@@ -305,7 +315,15 @@ impl Saves {
                 let is_known = |address| inspected().any(|(known, ..)| known == address);
                 let newest = inspected().max_by_key(|(_, report, save)| {
                     let notes = &report.notes.0;
-                    (&save.name, report.is_listed, notes.warning.is_none(), notes.is_copy)
+                    // If none has a save, one that has lost its saves keeps the cluster closed.
+                    let is_preferred = notes.is_damaged == save.name.is_empty();
+                    (
+                        &save.name,
+                        is_preferred,
+                        report.is_listed,
+                        notes.warning.is_none(),
+                        notes.is_copy,
+                    )
                 });
                 newest.filter(|_| all.iter().all(is_known)).map(|(address, ..)| address.clone())
             }
@@ -333,8 +351,7 @@ impl Saves {
     /// The saver that has the newest of the saves that the cluster should have restored.
     fn newest_missed(&self, namespace: &Namespace, state: &SavesState) -> Option<Address> {
         let missed = self.inspected(namespace).filter(|(address, report, save)| {
-            !namespace.has_written(save)
-                && state.has_missed(save, &report.notes.0)
+            missed_save(namespace, state, report).is_some()
                 && (!state.savers.contains(address) || state.came_too_late(save))
         });
         missed.max_by_key(|(.., save)| &save.name).map(|(address, ..)| address.clone())
@@ -398,7 +415,7 @@ impl Saves {
                 Some((address.clone(), report.error.clone().filter(|_| address != saver)?))
             }),
             shortfall: Since(self.savers(map).find_map(|(address, report)| {
-                Some((address.clone(), self.shortfall(state, address, report)?))
+                Some((address.clone(), self.shortfall(namespace, address, report)?))
             })),
         })
     }
@@ -406,11 +423,11 @@ impl Saves {
     /// See [`SavesReport::shortfall`].
     fn shortfall(
         &self,
-        state: &SavesState,
+        namespace: &Namespace,
         saver: &Address,
         report: &SaverReport,
     ) -> Option<String> {
-        let directory = &report.directory;
+        let (state, directory) = (namespace.saves(), &report.directory);
         let is_in_charge = state.savers.contains(saver);
         if self.has_given_way && report.progress.is_some() {
             Some(
@@ -420,6 +437,8 @@ impl Saves {
             )
         } else if report.is_overdue {
             Some(format!("is slow to save; check the disk of {directory}"))
+        } else if let Some(save) = missed_save(namespace, state, report) {
+            Some(format!("reports that {}", save.describe_as_missed(directory)))
         } else if let Some((save, warning)) =
             report.newest.as_ref().zip(report.notes.0.warning.as_ref())
         {
