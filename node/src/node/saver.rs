@@ -71,9 +71,12 @@ impl Saver {
             return None;
         }
         self.report_at = now + REPORT_INTERVAL;
+        Some(SaverReport { is_overdue: self.is_overdue(now), ..self.report.clone() })
+    }
+
+    fn is_overdue(&self, now: Time) -> bool {
         let limit = 2 * self.every + OVERDUE_MARGIN;
-        let is_overdue = self.running.as_ref().is_some_and(|(_, start)| now.since(*start) > limit);
-        Some(SaverReport { is_overdue, ..self.report.clone() })
+        self.running.as_ref().is_some_and(|(_, start)| now.since(*start) > limit)
     }
 
     pub(crate) fn on_order(&mut self, order: Option<Order>) {
@@ -172,6 +175,7 @@ impl Saver {
         if self.should_scrub() {
             self.scrub_at = now + self.every;
         }
+        let was_overdue = self.is_overdue(now);
         let Some((order, start)) = self.running.take() else { return };
         // Pause for as long as the attempt took, which leaves room for a restore by hand.
         self.retry_at = now + RETRY_DELAY.max(now.since(start));
@@ -188,6 +192,10 @@ impl Saver {
                 Task::Save(_) | Task::Copy(_) => "save the files",
             };
             tracing::error!("cannot {action}, retrying: {text}");
+        }
+        if was_overdue {
+            // Other savers may have gone on meanwhile. The next order shows that.
+            (self.was_current, self.report.is_behind) = (false, Since(true));
         }
         self.unhealed_since = self.should_heal().then(|| self.unhealed_since.unwrap_or(now));
         if let Some(since) = self.unhealed_since {

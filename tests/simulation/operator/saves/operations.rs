@@ -341,6 +341,9 @@ impl Operator {
         }
         self.pause(5 * SECOND);
         self.site.savers.repair_disks(self.site.world.now);
+        if self.random.chance(1, 2) {
+            self.lose_disk_at_any_moment();
+        }
         Some(())
     }
 

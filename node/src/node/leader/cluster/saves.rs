@@ -445,7 +445,10 @@ impl Saves {
             Some(format!("reports that save {} {warning}", save.name))
         } else {
             let is_pending = is_in_charge && (state.saved.is_none() || !self.replaced.is_empty());
-            (report.is_behind.0 || is_pending)
+            // A standby learns that it is behind only from its next order.
+            let name = report.newest.as_ref().map(|save| &save.name).filter(|it| !it.is_empty());
+            let lacks_base = wants_copies(namespace) && name < state.base.as_ref();
+            (report.is_behind.0 || is_pending || lacks_base)
                 .then(|| format!("has no current save in {directory} yet, and is writing one"))
         }
     }
