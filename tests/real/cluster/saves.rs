@@ -924,6 +924,8 @@ fn a_download_is_updated_after_reboots_unless_it_has_lost_changes() {
     }
     fleet.dfs("mkdir /other").ok();
     reboot(&mut fleet);
+    // Otherwise the first change after a restore is saved at once.
+    fleet.dfs("save --now").ok();
     fleet.dfs("mkdir /tree/unsaved").ok();
     fleet.dfs(download).ok();
     fleet.cut_power();
