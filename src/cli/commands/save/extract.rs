@@ -17,6 +17,7 @@ use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, Name, Replicas};
 use dfs_proto::wire::namespace::{NewKind, Op, RemoveTree};
 
+use super::bases::Plan;
 use super::check::{child_path, read_list, snapshot_directory, snapshot_path};
 use super::data::DataWriter;
 use super::forks::{Base, Digest, Forks};
@@ -277,16 +278,16 @@ impl<'a> Extractor<'a> {
         if is_directory && self.pass.is_live {
             old = self.replay_snapshots(&place, old)?;
         }
-        let base = self.forks.base(&new.entry).filter(|_| new.only.is_none());
+        let base = self.forks.base(&new.entry, self.pass.is_live).filter(|_| new.only.is_none());
         if let Some(old) = old {
-            if is_directory && (base.is_none() || base == self.forks.base(&old.entry)) {
+            if is_directory && (base.is_none() || base == self.forks.base(&old.entry, false)) {
                 return self.enter(self.look_up(&place)?, place.path, old, new);
             }
             self.pass.removals.push(place.removal(old.entry.kind));
         }
         match base {
             Some(base) => {
-                self.build_base(base, &place.path, &new)?;
+                self.build_family([(base, place.path.clone(), new.entry.clone())])?;
                 self.pass.forks.push((place, new, base));
             }
             None => self.pass.creations.push((place, new)),
@@ -297,12 +298,29 @@ impl<'a> Extractor<'a> {
         Ok(())
     }
 
-    fn build_base(&mut self, base: Base, path: &str, fork: &Version) -> Result<(), Failure> {
-        if !self.bases.contains_key(&base) {
-            let version = Version { only: Some(base), ..fork.clone() };
-            let place = self.temporary_place(path);
-            let ino = self.capture(place.clone(), None, version.clone())?;
-            self.bases.insert(base, (ino, version));
+    /// Builds the bases before any other files, because each needs a temporary copy.
+    pub fn build_bases(&mut self, plan: Plan) -> Result<(), Failure> {
+        plan.families.into_iter().try_for_each(|family| {
+            self.build_family(family.into_iter().map(|it| (it.base, it.path, it.entry.into())))
+        })
+    }
+
+    /// Takes a temporary directory through those of the bases that are still missing.
+    fn build_family(
+        &mut self,
+        members: impl IntoIterator<Item = (Base, String, Rc<Entry>)>,
+    ) -> Result<(), Failure> {
+        let place = self.temporary_place("");
+        let mut old = None;
+        for (base, path, entry) in members {
+            if !self.bases.contains_key(&base) {
+                let (place, new) =
+                    (Place { path, ..place.clone() }, Version { entry, only: Some(base) });
+                let ino = self.capture(place, old.replace(new.clone()), new.clone())?;
+                self.bases.insert(base, (ino, new));
+            }
+        }
+        if old.is_some() {
             self.pass.removals.push(place.removal(Kind::Directory));
         }
         Ok(())

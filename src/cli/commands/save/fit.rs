@@ -5,6 +5,7 @@ use dfs_proto::cluster::capacity::overwrite_headroom;
 use dfs_proto::cluster::map::ClusterMap;
 use dfs_proto::types::Replicas;
 
+use super::bases::Plan;
 use super::check::{self, Depth, Summary};
 use super::forks::Forks;
 use super::format::Manifest;
@@ -37,7 +38,7 @@ pub fn warning(
         return None; // It fits even without shared metadata.
     }
     let forks = Forks::find(&mut packs, &save.top, &snapshots.entries);
-    let inodes = forks.inodes();
+    let inodes = Plan::new(&mut packs, &forks, "", &save.top, &snapshots.entries).inodes;
     // Metadata usually has three replicas, and capacity is counted for two.
     let inode_bytes = INODE_BYTES + forks.repeated_payload() * 3 / 2;
     let free = space.available.min(space.inodes_available.saturating_mul(INODE_BYTES));

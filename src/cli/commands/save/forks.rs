@@ -17,6 +17,7 @@ use super::packs::Packs;
 const HEIGHT_MAX: u32 = 128;
 /// A base that is only part of a directory is not worth a fork with fewer entries.
 const PARTIAL_BASE_MIN: usize = 8;
+const PARTITIONS: u8 = 16;
 /// The memory that a reference to a chunk typically takes.
 const EXTENT_BYTES: u64 = 64;
 
@@ -44,13 +45,9 @@ struct Listing {
 struct Contents {
     /// The [`Forks::digest`] of each entry, oldest first.
     entries: Vec<Digest>,
-    /// The number of entries with hard links.
-    links: usize,
     /// The total [`payload`] of the entries.
     payload: u64,
     places: Places,
-    /// Whether these occur outside of snapshots.
-    is_live: bool,
     base: Option<Base>,
 }
 
@@ -77,7 +74,6 @@ struct Visit {
     lists: Vec<ObjectName>,
     unread: Vec<Entry>,
     entries: Vec<(Timestamp, Digest)>,
-    links: usize,
     payload: u64,
     /// The contents and path of each subdirectory.
     children: Vec<(Digest, Digest)>,
@@ -95,7 +91,6 @@ impl Forks {
     pub fn find(packs: &mut Packs, top: &Entry, snapshots: &[Entry]) -> Self {
         let mut forks = Forks::default();
         forks.read(packs, top, Digest::default());
-        forks.contents.values_mut().for_each(|contents| contents.is_live = true);
         for snapshot in snapshots {
             let names = snapshot.snapshot_of().unwrap_or_default();
             let path =
@@ -103,6 +98,7 @@ impl Forks {
             forks.read(packs, snapshot, path);
         }
         forks.choose_bases();
+        forks.add_versions();
         forks
     }
 
@@ -123,10 +119,10 @@ impl Forks {
         entry.link.is_some() || self.listing(entry).has_links
     }
 
-    /// The base to fork a directory from. One with hard links is no fork, since forks split them.
-    pub fn base(&self, directory: &Entry) -> Option<Base> {
+    /// The base to fork a directory from. A live one with hard links has none, as forks split them.
+    pub fn base(&self, directory: &Entry, is_live: bool) -> Option<Base> {
         let Listing { digest, height, has_links } = self.listing(directory);
-        self.contents.get(&digest)?.base.filter(|_| height <= HEIGHT_MAX && !has_links)
+        self.contents.get(&digest)?.base.filter(|_| height <= HEIGHT_MAX && !(has_links && is_live))
     }
 
     pub fn has_bases(&self) -> bool {
@@ -138,21 +134,17 @@ impl Forks {
         self.contents.values_mut().for_each(|contents| contents.base = None);
     }
 
-    /// A low estimate of the inodes that a restore creates.
-    pub fn inodes(&self) -> u64 {
-        let mut bases = HashSet::new();
-        // Snapshots share an entry only while its directory keeps its path.
-        let mut frozen = HashSet::new();
-        let mut live = 1;
-        for Contents { entries, links, is_live, base, places, .. } in self.contents.values() {
-            bases.extend(*base);
-            let own = &entries[base.map_or(0, |base| base.length)..];
-            match is_live {
-                true => live += own.len().saturating_sub(*links),
-                false => frozen.extend(own.iter().map(|entry| (places, entry))),
-            }
+    pub fn height(&self, directory: &Entry) -> u32 {
+        self.listing(directory).height
+    }
+
+    /// Identifies the directory's path, or its contents if they occur at several.
+    pub fn place(&self, directory: &Entry) -> u64 {
+        let digest = self.listing(directory).digest;
+        match self.contents.get(&digest).map(|contents| contents.places) {
+            Some(Places::One(path)) => short(&path),
+            _ => short(&digest),
         }
-        (live + frozen.len() + bases.iter().map(|base| base.length).sum::<usize>()) as u64
     }
 
     /// The mean [`payload`] of the entries that occur in several different directories, which are
@@ -194,7 +186,6 @@ impl Forks {
                     visit.children.push((child.digest, path));
                 }
                 visit.payload += payload(entry);
-                visit.links += usize::from(entry.link.is_some());
                 visit.listing.has_links |= self.has_links(entry);
                 visit.entries.push((entry.ctime.0, self.digest(entry)));
                 visit.unread.pop();
@@ -218,12 +209,7 @@ impl Forks {
             visit.children.into_iter().for_each(|(child, path)| self.add_place(child, path));
             self.contents.insert(
                 digest,
-                Contents {
-                    entries,
-                    links: visit.links,
-                    payload: visit.payload,
-                    ..Contents::default()
-                },
+                Contents { entries, payload: visit.payload, ..Contents::default() },
             );
         }
     }
@@ -259,6 +245,34 @@ impl Forks {
             contents.base.take_if(|base| users[base] != Places::Several);
         }
     }
+
+    /// Makes a directory a base of its own if it would otherwise copy many entries that also occur
+    /// at another path. It can then share them with the other versions; see [`super::bases`].
+    fn add_versions(&mut self) {
+        let mut all = Vec::from_iter(&mut self.contents);
+        let mut copies = vec![0; all.len()];
+        // Partitioning by digest keeps the table small.
+        for part in 0..PARTITIONS {
+            let is_in_part = |entry: &&Digest| entry[0] % PARTITIONS == part;
+            let mut places = HashMap::<&Digest, Places>::new();
+            for (_, contents) in &all {
+                for entry in contents.entries.iter().filter(is_in_part) {
+                    let known = places.entry(entry).or_default();
+                    *known = known.and(contents.places);
+                }
+            }
+            for ((_, contents), copies) in all.iter().zip(&mut copies) {
+                let own = contents.entries[contents.base.map_or(0, |base| base.length)..].iter();
+                *copies +=
+                    own.filter(is_in_part).filter(|it| places[it] == Places::Several).count();
+            }
+        }
+        for ((digest, contents), copies) in all.iter_mut().zip(copies) {
+            if copies >= PARTIAL_BASE_MIN {
+                contents.base = Some(Base { digest: **digest, length: contents.entries.len() });
+            }
+        }
+    }
 }
 
 /// The bytes of variable length that an entry adds to the metadata.
@@ -275,11 +289,16 @@ fn hash(bytes: &[u8]) -> Digest {
     std::array::from_fn(|at| hash[at])
 }
 
+/// Enough of a digest for estimates and heuristics.
+pub fn short(digest: &Digest) -> u64 {
+    u128::from_le_bytes(*digest) as u64
+}
+
 fn join(digest: Digest, bytes: &[u8]) -> Digest {
     hash(&[&digest, bytes].concat())
 }
 
 /// Identifies a directory's list objects.
-fn key(directory: &Entry) -> Digest {
+pub fn key(directory: &Entry) -> Digest {
     directory.names.iter().fold(Digest::default(), |key, list| join(key, &list.0.0))
 }

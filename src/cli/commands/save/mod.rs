@@ -7,6 +7,7 @@
 //! short script.
 
 mod ancestry;
+mod bases;
 mod check;
 #[cfg(test)]
 mod crash_test;

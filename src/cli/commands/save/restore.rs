@@ -19,6 +19,7 @@ use dfs_proto::level::Level;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId, Name, ROOT};
 
+use super::bases::Plan;
 use super::check::{self, Depth, Summary};
 use super::extract::{self, Extracted, Extractor, Target};
 use super::forks::Forks;
@@ -147,7 +148,8 @@ fn restore(
         forks.forget_bases();
     }
     let (nearest, replicas) = inherited_policy(store, &path, save)?;
-    let inodes = forks.inodes();
+    let plan = Plan::new(&mut packs, &forks, path.display(), &saved_entry, &snapshots.entries);
+    let inodes = plan.inodes;
     let stored = fit::data_bytes(&summary, replicas, &store.map()?);
     check_space(store, save, stored, inodes, options)?;
     interrupt::defer_exit().map_err(|error| Failure::local("cannot handle signals", &error))?;
@@ -160,7 +162,7 @@ fn restore(
     let progress = Progress::on_terminal(Some(summary.bytes.max(summary.stored)));
     let mut extractor = Extractor::new(client, packs, forks, target, progress);
     extractor.add_snapshots(path.display(), snapshots.entries);
-    let staged = match destination {
+    let staged = extractor.build_bases(plan).and_then(|()| match destination {
         // Missing ancestors are staged too, so that they are never visible with looser permissions
         // than they were saved with.
         Destination::New => {
@@ -172,7 +174,7 @@ fn restore(
             extractor.extract_nested(named.collect())
         }
         Destination::Into { .. } => extractor.extract_contents(path.display(), saved_entry.clone()),
-    };
+    });
     let restored = staged.and_then(|mut extracted| {
         if !extracted.damaged.is_empty() && !options.partial {
             return Err(damaged_error(&name, &extracted.damaged, &[]));
