@@ -110,6 +110,7 @@ impl Level {
     ///   Diagnostic queries revoke nothing, and a session can have its revocations delayed.
     ///   A write can be conditional on the extents that it replaces.
     ///   Standby savers keep copies, saves give way to writers, and clients can request a save.
+    ///   A save announces itself, and pins only the chunks that it has yet to write.
     ///   A restore into an empty cluster may exceed the space limits, and backdate snapshots.
     pub const OWN: Level = Level(27);
 

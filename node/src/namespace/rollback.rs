@@ -6,7 +6,7 @@
 //! parts that panic. The other parts are kept, because one entry may batch changes that a client
 //! has already acknowledged to many applications.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
 use dfs_proto::cluster::placement::PlacementTable;
@@ -39,7 +39,7 @@ enum OldHeader {
         last_frozen: u64,
         replicas_max: Replicas,
         last_change: u64,
-        save_snapshots: BTreeMap<SessionId, InodeId>,
+        save_snapshots: BTreeSet<(SessionId, InodeId)>,
     },
     Whole(Box<Header>),
 }

@@ -83,7 +83,7 @@ pub(super) struct Header {
     /// See [`Namespace::revoke_delay`]. In milliseconds.
     pub(super) revoke_delays: Since<27, BTreeMap<SessionId, u32>>,
     /// See [`Namespace::save_snapshots`].
-    pub(super) save_snapshots: Since<27, BTreeMap<SessionId, InodeId>>,
+    pub(super) save_snapshots: Since<27, BTreeSet<(SessionId, InodeId)>>,
 }
 
 impl Header {

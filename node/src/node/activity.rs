@@ -162,6 +162,7 @@ fn operation_of_change(op: &Op) -> Operation {
         | Op::AcquireWrites(_)
         | Op::ReturnWrite { .. }
         | Op::SetReservation { .. }
+        | Op::BeginSave(_)
         | Op::AdjustCredit(_) => Operation::Session,
     }
 }

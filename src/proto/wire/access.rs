@@ -108,6 +108,8 @@ fn required_for_op(op: &Op) -> Access {
         // rejects all operations that the client abandoned earlier. Allowing the fence is harmless,
         // because such clients hold no write delegation to return.
         Op::ReturnWrite { .. } => Access::Reader,
+        // This adds one empty, unlinked file per session, to which a reader cannot write.
+        Op::BeginSave(_) => Access::Reader,
         // This only computes usage.
         Op::Measure(_) => Access::Reader,
         // A client cancels a pending operation by sending a no-op under the same request number.

@@ -85,6 +85,7 @@ pub fn op(op: &Op) -> Result<(), Status> {
         Op::AcquireWrite { .. }
         | Op::ReturnWrite { .. }
         | Op::SetReservation { .. }
+        | Op::BeginSave(_)
         | Op::AdjustCredit(_) => Ok(()),
         Op::AcquireWrites(Needs(inos)) => {
             require((1..=limits::ACQUIRED_INODES_MAX).contains(&inos.len()))

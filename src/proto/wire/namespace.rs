@@ -228,6 +228,10 @@ pub enum Op {
     /// that they replace have this digest.
     #[doc(hidden)]
     WriteIf(Needs<27, WriteIf>),
+    /// Marks the session as a save, which gives way to writers. Returns its *pin file*, an open,
+    /// unlinked file in which it can hold references to chunks ([`OpReply::Entry`]).
+    #[doc(hidden)]
+    BeginSave(Needs<27, ()>),
 }
 
 /// The arguments of `Op::WriteIf`. Not offered to users.

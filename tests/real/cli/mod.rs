@@ -12,6 +12,7 @@ mod policy;
 mod recursive_copy;
 mod save;
 mod save_snapshot;
+mod save_space;
 mod sessions;
 mod snapshot_list;
 mod subtrees;

@@ -7,8 +7,10 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use dfs_client::Client;
+use dfs_client::{Call, Client};
+use dfs_proto::level::Needs;
 use dfs_proto::types::Name;
+use dfs_proto::wire::namespace::Op;
 use dfs_test_support::{
     Cluster, Mount, Options, TempDir, program, random_bytes, require, wait_until,
 };
@@ -79,14 +81,11 @@ fn save_that_stops_right_after_its_snapshot_gives_way() {
     let put = |seed| cluster.dfs_input(&["put", "-", "/file"], &random_bytes(seed, length)).ok();
     put(0);
     // This session stays, like that of a hung or killed save.
+    client.call(Call::Op(Op::BeginSave(Needs(())))).unwrap();
     let top = client.snapshot(b"/", Name::new(".dfs-save-0").unwrap()).unwrap();
     cluster.dfs_ok(&["rm", "/file"]);
     assert_eq!(client.totals_at(top.ino).unwrap().bytes, length as u64);
     put(1);
-    // This one ends.
-    cluster.dfs_ok(&["snapshot", "/", ".dfs-save-1"]);
-    cluster.dfs_ok(&["rm", "/file"]);
-    put(2);
 }
 
 /// Hard links are restored as hard links, but files shared through a fork are not.
@@ -268,10 +267,10 @@ fn snapshots_and_extended_forks_share_their_metadata_again() {
 }
 
 #[test]
-fn the_fit_estimate_counts_inline_data_and_renamed_directories() {
+fn snapshots_across_renames_fit_into_a_full_cluster_again() {
     let (saves, files) = (TempDir::new(), TempDir::new());
-    let cluster =
-        Cluster::start_with(1, Options { memory: "32MiB", unix: true, ..Options::default() });
+    let options = || Options { memory: "32MiB", unix: true, ..Options::default() };
+    let [cluster, other] = [(); 2].map(|()| Cluster::start_with(1, options()));
     (100..1100).for_each(|name| _ = files.file(&format!("{name:04}"), &random_bytes(name, 900)));
     cluster.dfs_ok(&["put", "-r", text(files.path()), "/100"]);
     for round in 100..116 {
@@ -279,27 +278,9 @@ fn the_fit_estimate_counts_inline_data_and_renamed_directories() {
         cluster.dfs_ok(&["mv", &format!("/{round}"), &format!("/{}", round + 1)]);
         cluster.dfs_ok(&["snapshot", "/", &round.to_string()]);
     }
-    assert!(cluster.dfs(&["save", text(saves.path())]).text().contains("may not fit"));
-}
-
-#[test]
-fn a_save_that_may_not_fit_again_warns() {
-    let (saves, files) = (TempDir::new(), TempDir::new());
-    let cluster =
-        Cluster::start_with(1, Options { memory: "32MiB", unix: true, ..Options::default() });
-    (0..600).for_each(|name| _ = files.file(&name.to_string(), b""));
-    cluster.dfs_ok(&["put", "-r", text(files.path()), "/base"]);
-    // Each version lacks the oldest file of the one before, so a restore finds no common base.
-    let mut names = dfs_test_support::names(files.path());
-    names.sort();
-    for name in &names[..12] {
-        cluster.dfs_ok(&["rm", &format!("/base/{name}")]);
-        cluster.dfs_ok(&["fork", "/base", &format!("/{name}")]);
-    }
-    let warns = || cluster.dfs(&["save", text(saves.path())]).text().contains("may not fit");
-    assert!(!warns());
     let put =
         |seed| cluster.dfs_input(&["put", "-", &format!("/f{seed}")], &random_bytes(seed, 1 << 20));
     assert!((0..32).any(|seed| put(seed).code() != 0));
-    assert!(warns());
+    assert!(!cluster.dfs(&["save", text(saves.path())]).text().contains("may not fit"));
+    other.dfs_ok(&["restore", text(saves.path())]);
 }

@@ -15,5 +15,6 @@ mod quotas;
 mod recovery;
 mod replicas;
 mod revocation;
+mod save_pins;
 mod shedding;
 pub mod workers;

@@ -86,6 +86,7 @@ impl Namespace {
             | Op::AcquireWrites(_)
             | Op::ReturnWrite { .. }
             | Op::SetReservation { .. }
+            | Op::BeginSave(_)
             | Op::AdjustCredit(_)
             | Op::SetLock { .. }
             | Op::Measure(_) => Ok(()),

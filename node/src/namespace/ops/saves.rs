@@ -3,14 +3,15 @@
 use dfs_proto::level::{Needs, Since};
 use dfs_proto::limits;
 use dfs_proto::status::Status;
-use dfs_proto::types::{Address, InodeId, Name, ROOT, SessionId, Timestamp};
+use dfs_proto::types::{Address, InodeId, Name, ROOT, Replicas, SessionId, Timestamp};
 use dfs_proto::wire::batch::Change;
 use dfs_proto::wire::internal::saves::{
     COPIES_SINCE, HISTORY_ATTRIBUTE, SNAPSHOT_PREFIX, SaveId, SavesState,
 };
-use dfs_proto::wire::namespace::{Op, OpReply, RemoveTree};
+use dfs_proto::wire::namespace::{NewKind, Op, OpReply, RemoveTree};
 
 use crate::namespace::state::Namespace;
+use crate::namespace::tables::Inode;
 
 impl Namespace {
     pub(crate) fn saves(&self) -> &SavesState {
@@ -59,14 +60,38 @@ impl Namespace {
         Ok(OpReply::Done)
     }
 
-    /// The sessions that have taken a temporary snapshot for a save, and the snapshot's root.
+    /// The temporary snapshot and the pin file of each session that saves.
     pub(crate) fn save_snapshots(&self) -> impl Iterator<Item = (SessionId, InodeId)> {
-        let all = self.header.save_snapshots.0.iter().map(|(session, root)| (*session, *root));
+        let all = self.header.save_snapshots.0.iter().copied();
         all.filter(|(session, root)| self.session(*session).is_some() && self.exists(*root))
     }
 
     pub(crate) fn is_save_snapshot(&self, ino: InodeId) -> bool {
         self.save_snapshots().any(|(_, root)| root == ino)
+    }
+
+    fn pin_file(&self, session: SessionId) -> Option<InodeId> {
+        let mut own = self.save_snapshots().filter(|it| it.0 == session).map(|(_, ino)| ino);
+        own.find(|ino| !self.is_directory(*ino))
+    }
+
+    /// Returns the session's pin file. Creates it even in a full cluster, which needs saves too.
+    pub(in crate::namespace) fn begin_save(
+        &mut self,
+        session: SessionId,
+        now: Timestamp,
+    ) -> Result<OpReply, Status> {
+        let existing = self.pin_file(session);
+        let ino = existing.map_or_else(|| self.header.assign_inode(), Ok)?;
+        if existing.is_none() {
+            let mut inode = Inode::new(NewKind::File, ROOT, 0o600, 0, 0, now);
+            // A chunk keeps the highest replica count of any file that has referred to it.
+            (inode.links, inode.replicas) = (0, Since(Replicas::parse(b"1")?));
+            self.store.put_inode(ino, inode);
+            self.header.save_snapshots.0.insert((session, ino));
+        }
+        let attributes = self.attributes(ino)?;
+        Ok(OpReply::Entry { attributes, created: existing.is_none(), write_granted: false })
     }
 
     /// Records the temporary snapshot that a successful operation has taken, if any. Also unlinks
@@ -83,8 +108,9 @@ impl Namespace {
             && self.is_part_of_saving(op)
             && self.session(session).is_some_and(|record| !record.is_caching)
         {
-            let all = self.save_snapshots().chain([(session, attributes.ino)]).collect();
-            self.header.save_snapshots = Since(all);
+            let kept =
+                self.save_snapshots().filter(|it| it.0 != session || !self.is_directory(it.1));
+            self.header.save_snapshots = Since(kept.chain([(session, attributes.ino)]).collect());
             let removal =
                 RemoveTree { parent: fork.parent, name: fork.name.clone(), required_owner: None };
             // If this fails, the client's own removal reports why.
@@ -94,7 +120,7 @@ impl Namespace {
         }
     }
 
-    /// Whether `dfs save` sends such operations: they manage or measure its temporary snapshot, or
+    /// Whether `dfs save` sends such operations: they manage its temporary snapshot or its pins, or
     /// record the history.
     pub(crate) fn is_part_of_saving(&self, op: &Op) -> bool {
         // Earlier releases saved no snapshots.
@@ -102,7 +128,10 @@ impl Namespace {
             self.level() < COPIES_SINCE || name.as_bytes().starts_with(SNAPSHOT_PREFIX.as_bytes())
         };
         match op {
-            Op::OpenSnapshots(_) | Op::Measure(_) => true,
+            Op::OpenSnapshots(_) | Op::Measure(_) | Op::BeginSave(_) => true,
+            Op::Write { ino, .. } | Op::SetAttributes { ino, .. } => {
+                self.is_save_snapshot(*ino) && self.is_orphan(*ino)
+            }
             Op::Fork(Needs(fork)) => self.is_snap_dir(fork.parent) && is_temporary(&fork.name),
             Op::RemoveTree(Needs(removed)) => {
                 self.is_snap_dir(removed.parent) && is_temporary(&removed.name)

@@ -45,7 +45,7 @@ impl Namespace {
     /// Computes the totals of a subtree. Errors: `NotFound`, `NotDirectory`, `Unfinished`,
     /// `NoSpace`, `Loop` if it is too deep.
     pub(in crate::namespace) fn measure(&mut self, ino: InodeId) -> Result<Totals, Status> {
-        if !self.is_save_snapshot(ino) {
+        if !(self.is_save_snapshot(ino) && self.is_directory(ino)) {
             self.live_directory(ino)?;
         }
         // Cached totals use memory in every directory.

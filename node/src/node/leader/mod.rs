@@ -783,7 +783,11 @@ impl Leader {
                     self.shortage.ask_for_reserved_space(io, namespace, *session, op);
                     // Writes can do without a reservation, but stores into a mapping cannot.
                     if bytes < limits::CHUNK_BYTES_MAX as u64
-                        && !self.save_snapshots.on_refusal(namespace, command)
+                        && !self.save_snapshots.on_refusal(
+                            namespace,
+                            &self.admission.open_files,
+                            command,
+                        )
                     {
                         self.evict_for(io.now, namespace, *session, op);
                     }
@@ -807,14 +811,16 @@ impl Leader {
     /// Returns the status of an operation that was refused with `NoSpace`, see
     /// [`Self::check_space`].
     fn check_refusal(&mut self, io: &mut Io, namespace: &Namespace, command: &Command) -> Status {
+        // A save gives way before any mount is evicted.
+        let gives_way =
+            self.save_snapshots.on_refusal(namespace, &self.admission.open_files, command);
         // The fork's own unfinished image is about to be freed, and a retry would only rebuild it.
         if let Command::Request { op: Op::Fork(Needs(fork)), .. } = command
             && namespace.image(fork.source).is_some()
+            && !gives_way
         {
             return Status::NoSpace;
         }
-        // A save gives way before any mount is evicted.
-        let gives_way = self.save_snapshots.on_refusal(namespace, command);
         let mut expects_space = self.admission.absences.expects_space(io.now, namespace);
         // Ask for reserved space even if there is garbage, because a busy cluster always has some.
         if !expects_space && let Command::Request { session, op, .. } = command {
@@ -848,8 +854,9 @@ fn record_opens(
             }
             vec![(attributes.ino, 0)]
         }
-        (Op::Fork(_), Ok(OpReply::Entry { attributes, .. }))
-            if namespace.is_save_snapshot(attributes.ino) =>
+        (Op::Fork(_) | Op::BeginSave(_), Ok(OpReply::Entry { attributes, .. }))
+            if namespace.is_save_snapshot(attributes.ino)
+                && namespace.is_orphan(attributes.ino) =>
         {
             vec![(attributes.ino, 0)]
         }

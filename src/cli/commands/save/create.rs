@@ -7,14 +7,16 @@ use std::path::Path;
 use std::time::Duration;
 
 use dfs_client::StatusReport;
+use dfs_proto::health;
 use dfs_proto::status::Status;
-use dfs_proto::types::{Attributes, FileKind, ROOT};
+use dfs_proto::types::{Attributes, FileKind, InodeId, ROOT};
 use dfs_proto::wire::internal::saves::SaveId;
 
 use super::disk::{self, ActingUser, Disk};
 use super::format::Manifest;
 use super::incremental::EarlierVersions;
 use super::packs::{PackWriter, Packs};
+use super::pins::{self, Pins};
 use super::report::Saved;
 use super::repository::{self, Repository, SAVES, WorkDir};
 use super::snapshot::TempSnapshot;
@@ -70,7 +72,18 @@ pub fn run(store: &Store, path: &TreePath, options: &Options) -> Result<Saved, F
         Some(_) => Repository::prepare_existing(options.target, &disk)?,
         None => Repository::prepare(options.target, &disk)?,
     };
-    let job = Job { store, path, top, options, repository, report, is_disk_full: Cell::new(false) };
+    let expects_loss = options.partial && health::lost_chunks(&report) > 0;
+    let pin_file = Cell::new(pins::begin_save(store)?.filter(|_| !expects_loss));
+    let job = Job {
+        store,
+        path,
+        top,
+        options,
+        repository,
+        report,
+        pin_file,
+        is_disk_full: Cell::new(false),
+    };
     let saved = job.save_making_room(&disk)?;
     if let Err(status) = history::record(store, path.absolute().display(), &location, options.every)
         && options.every.is_some()
@@ -99,6 +112,9 @@ struct Job<'a> {
     repository: Repository,
     /// The state of the cluster before the save.
     report: StatusReport,
+    /// Given up if a chunk cannot be pinned or read, because only a walk that reads the data itself
+    /// can tell which files are affected.
+    pin_file: Cell<Option<InodeId>>,
     /// Whether the current attempt has run out of disk space.
     is_disk_full: Cell<bool>,
 }
@@ -156,14 +172,21 @@ impl Job<'_> {
         packs.load_all().map_err(failed)?;
         let last = repository.last_save(&path.bytes()).map_err(failed)?;
         let mut writer = PackWriter::new(packs, disk, work.path.clone());
+        let pin_file = self.pin_file.get();
         let (mut save, mut saved) =
             match self.walk(&mut writer, &work, snapshot, snapshots, last.as_ref()) {
                 Err(failure) if store.is_over() && !self.is_disk_full.get() => {
                     let _ = writer.finish(); // The next save need not copy this data again.
                     return Err(Failure::new(format!(
                         "{failure}. The save may have given way to writers that needed \
-                         its snapshot's space"
+                         the space of replaced files"
                     )));
+                }
+                Err(failure) if self.pin_file.get() != pin_file => {
+                    tracing::debug!(%failure, "saving again without pins");
+                    writer.finish().map_err(failed)?;
+                    drop((writer, work));
+                    return self.save();
                 }
                 walked => walked?,
             };
@@ -252,8 +275,16 @@ impl Job<'_> {
                 .map(|last| EarlierVersions::new(&last.top));
             saver.report.snapshot_error = snapshot.as_ref().err().copied();
             saver.report.is_partial = snapshot.as_ref().is_ok_and(|snapshot| snapshot.is_partial);
+            if let Some(ino) = self.pin_file.get().filter(|_| snapshot.is_ok()) {
+                saver.pins = Some(Pins::new(store.client(), ino, store.space()?));
+            }
             let entry = saver.save_root(path, source, previous.map(|last| last.top.clone()))?;
-            drop(snapshot);
+            if let Err(status) = saver.copy_deferred(snapshot.ok())? {
+                if status != Status::Interrupted && store.lookup(&TreePath::root()).is_ok() {
+                    self.pin_file.set(None);
+                }
+                return Err(Failure::status(format!("cannot read {}", path.display()), status));
+            }
             let mut save = Manifest::new(String::new(), cluster, &path.bytes(), entry);
             save.snapshots =
                 saver.save_snapshots(snapshots, previous_snapshots.unwrap_or_default())?;

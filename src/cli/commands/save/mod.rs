@@ -23,6 +23,7 @@ mod heal;
 pub mod history;
 mod incremental;
 mod packs;
+mod pins;
 mod quotas;
 mod report;
 pub mod repository;

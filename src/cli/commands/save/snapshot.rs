@@ -102,6 +102,12 @@ impl Drop for TempSnapshot<'_> {
     }
 }
 
+/// Whether a save could have chosen this name for its snapshot.
+pub fn is_temporary(name: &Name) -> bool {
+    let number = name.as_bytes().strip_prefix(SNAPSHOT_PREFIX.as_bytes());
+    number.is_some_and(|digits| digits.len() == 16 && digits.iter().all(u8::is_ascii_hexdigit))
+}
+
 /// Looks up the `.snap` of `directory`.
 pub fn snapshots_of(client: &Client, directory: InodeId) -> Result<Option<InodeId>, Status> {
     match client.query(Query::Lookup { parent: directory, name: Name::snapshots() }) {
@@ -130,8 +136,7 @@ fn remove_abandoned(store: &Store, snapshots: InodeId) -> Result<(), Status> {
         return Err(Status::Malformed);
     };
     for entry in store.entries(snapshots)? {
-        let is_temporary = entry.name.as_bytes().starts_with(SNAPSHOT_PREFIX.as_bytes());
-        if is_temporary && entry.attributes.ctime.after(GRACE_PERIOD) < now {
+        if is_temporary(&entry.name) && entry.attributes.ctime.after(GRACE_PERIOD) < now {
             match client.remove_tree_at(snapshots, entry.name) {
                 // Already removed, or owned by another user.
                 Err(Status::NotFound | Status::Stale | Status::NotPermitted) => {}

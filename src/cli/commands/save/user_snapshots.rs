@@ -7,12 +7,12 @@ use dfs_client::{Call, Client, ReadDir};
 use dfs_proto::level::Needs;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, InodeId, Name, ROOT};
-use dfs_proto::wire::internal::saves::SNAPSHOT_PREFIX;
 use dfs_proto::wire::namespace::{
     NewKind, Op, Query, QueryReply, SetAttributes, SetTime, WithSnapshots,
 };
 
 use super::format::Entry;
+use super::snapshot::is_temporary;
 use crate::failure::Failure;
 use crate::store::{Store, TreePath, subtrees};
 use crate::tree::{read, staging, write};
@@ -68,7 +68,7 @@ fn list_directory(
         return Ok(Vec::new());
     };
     let mut entries = store.entries(item.snapshots)?;
-    entries.retain(|entry| !entry.name.as_bytes().starts_with(SNAPSHOT_PREFIX.as_bytes()));
+    entries.retain(|entry| !is_temporary(&entry.name));
     let snapshots = entries.into_iter().map(|entry| UserSnapshot {
         path: directory.join(&Name::snapshots()).join(&entry.name),
         of: of.to_vec(),

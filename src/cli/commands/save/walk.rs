@@ -23,8 +23,10 @@ use dfs_proto::wire::namespace::{DirectoryEntry, Query, QueryReply};
 use super::format::{Entry, Extent, ObjectName, Xattr};
 use super::incremental::{EarlierVersions, EntryKey, PreviousEntries, is_compact, mark_all_used};
 use super::packs::PackWriter;
+use super::pins::Pins;
 use super::report::Saved;
 use super::repository::WorkDir;
+use super::snapshot::TempSnapshot;
 use super::user_snapshots::UserSnapshot;
 use super::{quotas, restore};
 use crate::failure::Failure;
@@ -72,6 +74,8 @@ pub struct Saver<'a> {
     pub is_snapshot: bool,
     /// Whether live files are held open, which keeps the space of replaced ones from writers.
     pub holds_files: bool,
+    /// Takes the chunks that can be copied after the walk.
+    pub pins: Option<Pins<'a>>,
     /// What to save in place of unreadable files.
     pub earlier: Option<EarlierVersions>,
     /// The names that lead from the top to the current directory.
@@ -193,10 +197,33 @@ impl<'a> Saver<'a> {
             marked: HashSet::new(),
             is_snapshot: false,
             holds_files: true,
+            pins: None,
             earlier: None,
             position: Vec::new(),
             root: ROOT,
         }
+    }
+
+    /// Releases the snapshot and copies the deferred chunks. After an inner error, the entries
+    /// saved so far refer to missing data.
+    pub fn copy_deferred(
+        &mut self,
+        snapshot: Option<TempSnapshot>,
+    ) -> Result<Result<(), Status>, Failure> {
+        let Some(mut pins) = self.pins.take() else { return Ok(Ok(())) };
+        if let Err(status) = pins.pin() {
+            return Ok(Err(status));
+        }
+        drop(snapshot);
+        for read in pins.take() {
+            let Ok((chunk, bytes)) = read else { return Ok(read.map(drop)) };
+            self.work.heartbeat().map_err(self.failed)?;
+            self.progress.add(0, bytes.len() as u64);
+            if self.writer.put(&bytes).map_err(self.failed)? != chunk {
+                return Ok(Err(Status::Damaged));
+            }
+        }
+        Ok(Ok(()))
     }
 
     /// Saves users' snapshots, and returns the list objects with their entries. `previous` has
@@ -810,6 +837,9 @@ impl<'a> Saver<'a> {
                 };
                 entry.data.push(Extent { at, length, object, skip: skip.into(), inline: false });
                 let is_stored = self.writer.mark_used(object);
+                if !is_stored && self.pins.as_mut().is_some_and(|pins| pins.defer(object, total)) {
+                    continue;
+                }
                 is_complete &= is_stored;
                 if is_stored || plan.chunks.insert(object, None).is_some() {
                     self.progress.add(0, length);

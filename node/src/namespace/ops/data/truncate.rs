@@ -94,7 +94,7 @@ impl Namespace {
         for &ino in inos.iter().take(limits::COMMAND_VISITS_MAX) {
             let orphan = self.store.inode(ino).filter(|inode| inode.links == 0);
             let Some(is_directory) = orphan.map(|inode| inode.is_directory()) else { continue };
-            self.header.save_snapshots.0.retain(|_, root| *root != ino);
+            self.header.save_snapshots.0.retain(|(_, root)| *root != ino);
             if is_directory && !self.free_directory_in_quota(ino, &mut visits) {
                 break;
             }

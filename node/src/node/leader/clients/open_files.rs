@@ -202,6 +202,11 @@ impl OpenFiles {
             .map(|&(_, session)| session)
     }
 
+    /// The inodes that the session is recorded to have open.
+    pub(crate) fn opened_by(&self, session: SessionId) -> impl Iterator<Item = InodeId> {
+        self.sessions.get(&session).into_iter().flat_map(|files| files.open.keys().copied())
+    }
+
     /// Whether any session has the inode open.
     pub fn is_open(&self, ino: InodeId) -> bool {
         self.unrecorded.contains(&ino) || self.sessions_with(ino).next().is_some()

@@ -47,6 +47,7 @@ pub fn needs_no_recall(op: &Op) -> bool {
                 | Op::CompactFiles(_)
                 | Op::ReturnWrite { .. }
                 | Op::SetReservation { .. }
+                | Op::BeginSave(_)
                 | Op::AdjustCredit(_)
                 | Op::Commit(_)
                 | Op::Batch(_)
@@ -149,6 +150,7 @@ pub fn compute(namespace: &Namespace, op: &Op) -> LockSet {
         | Op::CompactFiles(_)
         | Op::ReturnWrite { .. }
         | Op::SetReservation { .. }
+        | Op::BeginSave(_)
         | Op::AdjustCredit(_)
         | Op::Batch(_) => {}
     }

@@ -1,0 +1,134 @@
+//! The space that `dfs save` keeps from writers, and the metadata that a restore needs.
+
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::time::Duration;
+
+use dfs_client::{Call, Client, Reply};
+use dfs_proto::level::Level;
+use dfs_test_support::{Cluster, Mount, Options, TempDir, random_bytes, require, wait_until};
+use nix::sys::stat::Mode;
+use nix::unistd::mkfifo;
+
+use super::fixtures::{describe, text};
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+fn start(memory: &'static str) -> (Cluster, Client) {
+    let cluster = Cluster::start_with(1, Options { memory, unix: true, ..Options::default() });
+    let address = cluster.addresses().parse().unwrap();
+    let client = Client::connect(&[address], Default::default()).unwrap();
+    wait_until(
+        TIMEOUT,
+        "the level",
+        || matches!(client.call(Call::Map), Ok(Reply::Map(map)) if map.level.0 == Level::OWN),
+    );
+    (cluster, client)
+}
+
+/// Replaces a file that fills 60 % of the cluster, while a save hangs after writing `percent` of
+/// it. Returns whether the save had to give way.
+fn gives_way(percent: u64, is_live: bool) -> bool {
+    let (saves, (cluster, client)) = (TempDir::new(), start("96MiB"));
+    let save = || cluster.dfs(&["--json", "save", text(saves.path())]);
+    if is_live {
+        cluster.dfs_input(&["put", "-", "/.snap"], b"in the way").ok();
+    }
+    assert!(save().text().contains(&format!("\"instant\":{}", !is_live)));
+    let length = client.space().unwrap().available * 6 / 10;
+    let put = |seed| cluster.dfs_input(&["put", "-", "/f"], &random_bytes(seed, length as usize));
+    put(0).ok();
+    // The save waits for this index until its pack is a pipe too.
+    let index = saves.path().join(format!("packs/00/{:064}.list", 0));
+    fs::create_dir_all(index.parent().unwrap()).unwrap();
+    mkfifo(&index, Mode::S_IRWXU).unwrap();
+    std::thread::scope(|scope| {
+        let save = scope.spawn(save);
+        let stall = File::options().write(true).open(&index).unwrap();
+        fs::remove_file(&index).unwrap();
+        let work = fs::read_dir(saves.path().join("work")).unwrap().next().unwrap().unwrap().path();
+        mkfifo(&work.join("pack"), Mode::S_IRWXU).unwrap();
+        drop(stall);
+        let pack = File::open(work.join("pack")).unwrap();
+        let read = |limit| io::copy(&mut (&pack).take(limit), &mut io::sink()).unwrap();
+        let first = read(length * percent / 100);
+        cluster.dfs_ok(&["rm", "/f"]);
+        wait_until(TIMEOUT, "the release", || {
+            percent < 50 || client.space().unwrap().available > length * 4 / 3
+        });
+        put(1).ok();
+        let is_complete = first + read(u64::MAX) >= length;
+        // The save fails in any case, because a pipe cannot be synced.
+        let has_given_way = save.join().unwrap().stderr().contains("given way");
+        assert!(is_complete || has_given_way);
+        has_given_way
+    })
+}
+
+#[test]
+fn save_releases_what_it_has_written() {
+    assert!(!gives_way(85, false));
+}
+
+#[test]
+fn hung_save_gives_up_its_pins() {
+    assert!(gives_way(1, false));
+}
+
+#[test]
+fn hung_save_of_the_live_tree_gives_up_its_open_files() {
+    assert!(gives_way(1, true));
+}
+
+#[test]
+fn versions_of_a_directory_share_their_metadata_again() {
+    require!(Fuse);
+    const FILES: u64 = 100;
+    let (saves, [(cluster, before), (other, after)]) = (TempDir::new(), ["64MiB"; 2].map(start));
+    let (mount, copy) = (Mount::new(&cluster), Mount::new(&other));
+    let at = |name: &str| mount.path().join(name);
+    for directory in ["base", "base/deep", "home/0"] {
+        fs::create_dir_all(at(directory)).unwrap();
+        (0..FILES).for_each(|file| fs::write(at(&format!("{directory}/{file}")), "old").unwrap());
+        fs::hard_link(at(directory).join("99"), at(directory).join("link")).unwrap();
+    }
+    for round in 0..12 {
+        fs::remove_file(at(&format!("base/{round}"))).unwrap();
+        fs::write(at(&format!("base/deep/{}", round * 7)), random_bytes(round, 5000)).unwrap();
+        cluster.dfs_ok(&["fork", "/base", &format!("/{round}")]);
+        fs::write(at(&format!("{round}/output")), "added").unwrap();
+        fs::write(at(&format!("home/{round}/{round}")), "new").unwrap();
+        fs::rename(at(&format!("home/{round}")), at(&format!("home/{}", round + 1))).unwrap();
+        cluster.dfs_ok(&["snapshot", "/home", &round.to_string()]);
+    }
+    let inodes_max = before.space().unwrap().inodes + FILES;
+    cluster.dfs_ok(&["save", text(saves.path())]);
+    other.dfs_ok(&["restore", text(saves.path())]);
+    wait_until(TIMEOUT, "shared inodes", || after.space().unwrap().inodes < inodes_max);
+    for path in (0..12).map(|round| format!("home/.snap/{round}")).chain([String::new()]) {
+        assert_eq!(describe(&at(&path)), describe(&copy.path().join(&path)));
+    }
+}
+
+#[test]
+fn save_that_may_not_fit_again_warns() {
+    require!(Fuse);
+    let (saves, (cluster, _)) = (TempDir::new(), start("32MiB"));
+    let mount = Mount::new(&cluster);
+    // These directories are too small for a restore to share their files.
+    for round in 0..12 {
+        for directory in (0..40).map(|name| mount.path().join(format!("base/{name}"))) {
+            fs::create_dir_all(&directory).unwrap();
+            for file in 0..if round == 0 { 8 } else { 1 } {
+                fs::write(directory.join(file.to_string()), random_bytes(round, 900)).unwrap();
+            }
+        }
+        cluster.dfs_ok(&["fork", "/base", &format!("/{round}")]);
+    }
+    let warns = || cluster.dfs(&["save", text(saves.path())]).text().contains("may not fit");
+    assert!(!warns());
+    let put =
+        |seed| cluster.dfs_input(&["put", "-", &format!("/f{seed}")], &random_bytes(seed, 1 << 20));
+    assert!((0..32).any(|seed| put(seed).code() != 0));
+    assert!(warns());
+}
