@@ -88,6 +88,19 @@ fn save_that_stops_right_after_its_snapshot_gives_way() {
     put(1);
 }
 
+#[test]
+fn users_snapshot_may_be_named_like_a_saves() {
+    let (saves, [cluster, other]) = (TempDir::new(), [(); 2].map(|()| Cluster::start(1)));
+    wait_for_fork_support(&cluster);
+    cluster.dfs_input(&["put", "-", "/file"], b"kept").ok();
+    cluster.dfs_ok(&["snapshot", "/", ".dfs-save-1"]);
+    cluster.dfs_ok(&["save", text(saves.path())]);
+    other.dfs_ok(&["restore", text(saves.path())]);
+    for cluster in [cluster, other] {
+        assert_eq!(cluster.dfs_ok(&["cat", "/.snap/.dfs-save-1/file"]), b"kept");
+    }
+}
+
 /// Hard links are restored as hard links, but files shared through a fork are not.
 #[test]
 fn distinguishes_hard_links_from_forks() {

@@ -113,8 +113,11 @@ impl Namespace {
             self.header.save_snapshots = Since(kept.chain([(session, attributes.ino)]).collect());
             let removal =
                 RemoveTree { parent: fork.parent, name: fork.name.clone(), required_owner: None };
-            // If this fails, the client's own removal reports why.
-            let _ = self.remove_tree(&removal, now);
+            // Otherwise this may be a user's snapshot. An older `dfs save` unlinks its own.
+            if self.pin_file(session).is_some() {
+                // If this fails, the client's own removal reports why.
+                let _ = self.remove_tree(&removal, now);
+            }
             // Free the image together with the snapshot, since writers may be waiting for that.
             self.last_fork_at = Timestamp::default();
         }

@@ -172,6 +172,8 @@ impl Child {
     }
 
     async fn take_snapshot(&self, started: u64) -> Result<InodeId, String> {
+        let ino = created(self.call(Call::Op(Op::BeginSave(Needs(())))).await?);
+        self.call(Call::Open { ino }).await?;
         let snapshots = created(self.call(Call::Op(Op::OpenSnapshots(Needs(ROOT)))).await?);
         for (other, _) in entries(self.call(list(snapshots)).await?) {
             if other[SNAPSHOT_PREFIX.len()..]
