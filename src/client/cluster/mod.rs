@@ -131,7 +131,7 @@ impl Cluster {
         self.requests.send_request(&mut self.io, Request::Query(query), Target::Leader, purpose);
     }
 
-    /// Like [`Self::query`], for a call that is not worth an unresponsive writer's buffered changes.
+    /// Like [`Self::query`], for a call that is not worth an unresponsive writer's buffered data.
     pub(crate) fn inspect(&mut self, query: Query, freshness: Freshness, call: CallId) {
         self.requests.send_inspection(&mut self.io, query, freshness, RequestPurpose::Call(call));
     }

@@ -21,7 +21,7 @@ struct InspectedFile {
     /// When the file was last found without buffered writes.
     committed: u64,
     /// The last holder of its write delegation. That return counts as a release only once another
-    /// session may lock the file. Otherwise, inspecting two files would recall them in turn forever.
+    /// session may lock the file. Otherwise two inspected files would be recalled in turn forever.
     returned_by: Option<SessionId>,
 }
 
