@@ -568,6 +568,20 @@ fn a_copy_keeps_the_files_that_a_restore_by_hand_left_out() {
 }
 
 #[test]
+fn emptying_the_directory_starts_an_empty_cluster() {
+    let mut fleet = Fleet::start(["--saves $/a", "", ""]);
+    fleet.put("old", 10);
+    fleet.stop(&ALL);
+    for entry in fs::read_dir(fleet.path("a")).unwrap() {
+        let path = entry.unwrap().path();
+        fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path)).unwrap();
+    }
+    fleet.boot(&ALL);
+    fleet.put("new", 10);
+    fleet.assert_files(&["new"]);
+}
+
+#[test]
 fn a_disk_that_is_mounted_late_is_restored() {
     let mut fleet = Fleet::start(["--saves $/a", "", ""]);
     fleet.put("file", 100_000);

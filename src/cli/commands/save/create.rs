@@ -12,6 +12,7 @@ use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId, ROOT};
 use dfs_proto::wire::internal::saves::SaveId;
 
+use super::directory::warn_of_bypassed;
 use super::disk::{self, ActingUser, Disk};
 use super::format::Manifest;
 use super::incremental::EarlierVersions;
@@ -231,10 +232,7 @@ impl Job<'_> {
             let obstacle = repository.pruning_obstacle();
             saved.warnings.extend(obstacle.map(|it| format!("is written, but {it}")));
             for name in repository.bypassed_saves().map_err(failed)? {
-                saved.warnings.push(format!(
-                    "may lack files of save {name}, which was never restored; get them with `dfs \
-                     restore --save`, then delete or rename that save"
-                ));
+                saved.warnings.push(warn_of_bypassed(&name));
             }
         }
         drop(work);

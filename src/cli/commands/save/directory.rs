@@ -4,7 +4,7 @@ use std::fs::{self, DirBuilder, DirEntry, File};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use dfs_proto::types::ClusterId;
 use dfs_proto::wire::internal::saves::{SaveId, SaveNotes};
@@ -67,12 +67,17 @@ pub fn inspect(directory: &Path, depth: Depth) -> Result<Newest, Failure> {
         newest.notes.is_damaged = true;
         newest.notes.warning = Some(format!("cannot be restored: {why}"));
     } else if let Some(name) = repository.bypassed_saves().unwrap_or_default().first() {
-        newest.notes.warning.get_or_insert(format!(
-            "may lack files of save {name}, which was never restored; get them with `dfs restore \
-             --save`, then delete or rename that save"
-        ));
+        newest.notes.warning.get_or_insert(warn_of_bypassed(name));
     }
     Ok(newest)
+}
+
+/// What to say of a later save, if a restore has passed over the save `name`.
+pub fn warn_of_bypassed(name: &str) -> String {
+    format!(
+        "may lack files of save {name}, which was never restored; get them with `dfs restore \
+         --save`, then delete or rename that save"
+    )
 }
 
 /// A file beside the directory, which shows that it has existed. It is empty until the first save.
@@ -80,14 +85,24 @@ fn marker_of(directory: &Path) -> Option<PathBuf> {
     Some(directory.with_file_name(format!(".{}.dfs-saves", directory.file_name()?.display())))
 }
 
-/// Records in the marker, if there is one, that the directory has a save.
+/// Tells the directory from others at its path, such as the mount point beneath its disk. The
+/// device number is left out, because it can change with a reboot.
+fn identity_of(directory: &Path) -> io::Result<String> {
+    let metadata = fs::metadata(directory)?;
+    let born = metadata.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+    Ok(format!("inode {}, created at {}\n", metadata.ino(), born.unwrap_or_default().as_nanos()))
+}
+
+/// Records in the marker, if there is one, which directory has the saves.
 pub fn mark_as_used(directory: &Path) {
     if let Some(marker) = marker_of(directory)
-        && marker.symlink_metadata().is_ok_and(|file| file.is_file() && file.len() == 0)
-        && let Ok(mut file) = File::options().write(true).open(marker)
+        && marker.symlink_metadata().is_ok_and(|file| file.is_file())
+        && let Ok(identity) = identity_of(directory)
+        && fs::read(&marker).is_ok_and(|recorded| recorded != identity.as_bytes())
+        && let Ok(mut file) = File::create(marker)
     {
         // The next task tries again.
-        let _ = file.write_all(b"has saves\n").and_then(|()| file.sync_all());
+        let _ = file.write_all(identity.as_bytes()).and_then(|()| file.sync_all());
     }
 }
 
@@ -145,8 +160,12 @@ fn find_newest(directory: &Path) -> Result<Option<Found>, Failure> {
 /// the next save would prune the data that is left.
 pub fn check_no_save_is_missing(directory: &Path) -> Result<(), Failure> {
     if Repository::is_unused(directory)? {
-        let marker = marker_of(directory).filter(|it| it.metadata().is_ok_and(|it| it.len() > 0));
-        let Some(marker) = marker else { return Ok(()) };
+        let Some(marker) = marker_of(directory) else { return Ok(()) };
+        let recorded = fs::read_to_string(&marker).unwrap_or_default();
+        // Emptying the directory itself is how an operator asks for an empty cluster.
+        if recorded.is_empty() || identity_of(directory).is_ok_and(|found| found == recorded) {
+            return Ok(());
+        }
         return Err(Failure::new(format!(
             "{} has had saves, but is empty; mount its disk, or delete {} to start without them",
             directory.display(),
