@@ -765,7 +765,7 @@ pub fn submit_with_next(core: &mut Core, now: Time, token: u64, call: Call) {
 }
 
 /// Submits a query for the file's attributes that revokes nothing. If the reply leaves out another
-/// session's buffered changes, it comes without a delegation.
+/// session's buffered changes, it comes without a delegation. See also `QueryReply::Incomplete`.
 pub fn inspect_attributes(
     core: &mut Core,
     now: Time,

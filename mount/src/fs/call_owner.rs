@@ -17,6 +17,8 @@ pub(super) enum CallOwner {
     Grant { request: u64 },
     /// The reply that waits to learn whether a dentry is stale.
     NameCheck { request: u64 },
+    /// The poll for a size that a grant could not learn.
+    LateSize,
 }
 
 impl CallOwner {
@@ -29,6 +31,7 @@ impl CallOwner {
             CallOwner::Reservation { request } => (3, request),
             CallOwner::Grant { request } => (4, request),
             CallOwner::NameCheck { request } => (5, request),
+            CallOwner::LateSize => (6, 0),
         };
         assert!(number >> NUMBER_BITS == 0, "the upper bits of the token are reserved");
         kind << NUMBER_BITS | number
@@ -43,6 +46,7 @@ impl CallOwner {
             3 => CallOwner::Reservation { request: number },
             4 => CallOwner::Grant { request: number },
             5 => CallOwner::NameCheck { request: number },
+            6 => CallOwner::LateSize,
             _ => unreachable!("the client returns only the tokens that it was given"),
         }
     }
@@ -59,6 +63,7 @@ mod tests {
                 CallOwner::Translator { id: number },
                 CallOwner::Process { token: number },
                 CallOwner::Probe,
+                CallOwner::LateSize,
                 CallOwner::Reservation { request: number },
                 CallOwner::Grant { request: number },
                 CallOwner::NameCheck { request: number },

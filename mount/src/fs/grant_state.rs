@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use dfs_proto::status::Status;
 use dfs_proto::types::InodeId;
 
+use super::late_sizes::LateSizes;
 use super::requests::{Reply, Request};
 
 #[derive(Debug)]
@@ -59,6 +60,7 @@ pub(super) struct Grants {
     /// The client's count of acquisitions when the last successful grant began. While that stays
     /// the same, no lock has come from another mount.
     pub checked: Option<u64>,
+    pub late_sizes: LateSizes,
 }
 
 impl Grants {

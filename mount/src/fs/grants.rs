@@ -25,6 +25,7 @@
 
 use dfs_client::Call;
 use dfs_client::internal::{acquisitions, data_lifetime, has_lease, inspect_attributes};
+use dfs_proto::level::Needs;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
@@ -149,7 +150,12 @@ impl Fs {
         token: u64,
         result: Result<dfs_client::Reply, Status>,
     ) {
-        if let Ok(dfs_client::Reply::Query(QueryReply::Attributes(found))) = &result {
+        if let Ok(dfs_client::Reply::Query(reply)) = &result
+            && let QueryReply::Attributes(found) | QueryReply::Incomplete(Needs(found)) = reply
+        {
+            if let QueryReply::Incomplete(_) = reply {
+                self.grants.late_sizes.add(found.ino);
+            }
             with_leases(&self.core, now, |leases| {
                 self.kernel_cache.observe(now, token, found, leases)
             });
@@ -159,6 +165,28 @@ impl Fs {
         grant.queries -= 1;
         grant.error = result.err().or(grant.error);
         self.refresh_for_grant(now, token);
+    }
+
+    pub(super) fn poll_late_size(&mut self, now: Time) {
+        if let Some(ino) = self.grants.late_sizes.take_due(now) {
+            let owner = CallOwner::LateSize.token();
+            inspect_attributes(&mut self.core, now, owner, ino, Freshness::Current);
+        }
+    }
+
+    pub(super) fn on_late_size(&mut self, now: Time, result: Result<dfs_client::Reply, Status>) {
+        let Ok(dfs_client::Reply::Query(QueryReply::Attributes(found))) = result else {
+            let exists = !matches!(result, Err(Status::NotFound | Status::Stale));
+            let is_late = |ino| exists && self.kernel_cache.is_open(ino);
+            return self.grants.late_sizes.on_reply(now, is_late);
+        };
+        self.grants.late_sizes.on_reply(now, |_| false);
+        if self.kernel_cache.is_open(found.ino) {
+            with_leases(&self.core, now, |leases| {
+                self.kernel_cache.on_attributes(now, &found, leases)
+            });
+            self.kernel_cache.refresh_file(now, found.ino);
+        }
     }
 
     /// Starts step 3 once all queries are answered.

@@ -17,6 +17,7 @@ mod grant_state;
 mod grants;
 pub(crate) mod handover;
 pub mod kernel_cache;
+mod late_sizes;
 pub(crate) mod ledger;
 mod max_replicas;
 pub mod mmap;
@@ -430,6 +431,7 @@ impl Fs {
         if self.core.next_deadline() <= now {
             self.core.on_deadline(now);
         }
+        self.poll_late_size(now);
         self.mapped_space.on_deadline(now);
         while let Some((token, probed)) = self.mapped_space.poll_probe(now) {
             match probed {
@@ -456,7 +458,7 @@ impl Fs {
 
     /// When to call [`Fs::on_deadline`].
     pub fn next_deadline(&self) -> Time {
-        let probe = self.mapped_space.next_probe();
+        let probe = self.mapped_space.next_probe().min(self.grants.late_sizes.next_deadline());
         let others = self.core.next_deadline().min(self.kernel_cache.next_deadline()).min(probe);
         self.name_checks.values().map(|check| check.deadline).fold(others, Time::min)
     }

@@ -177,6 +177,7 @@ impl Fs {
             }
             CallOwner::Reservation { request } => self.on_reservation(now, request, result),
             CallOwner::Grant { request } => self.on_grant_attributes(now, request, result),
+            CallOwner::LateSize => self.on_late_size(now, result),
             CallOwner::NameCheck { request } => self.on_name_verified(now, request, result),
         }
     }

@@ -470,6 +470,7 @@ fn query_reply(answer: &QueryReply) -> Result<(), Status> {
         QueryReply::Done
         | QueryReply::Absent
         | QueryReply::Attributes(_)
+        | QueryReply::Incomplete(_)
         | QueryReply::Unchanged { .. }
         | QueryReply::Space(_)
         | QueryReply::Quota(_)

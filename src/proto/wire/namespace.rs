@@ -801,4 +801,7 @@ pub enum QueryReply {
     File(Needs<25, (Attributes, FileLayout)>),
     #[doc(hidden)]
     Files(Needs<25, FilePage>),
+    /// Replaces `Attributes` for a mount's inspection, if the file's writer is unresponsive.
+    #[doc(hidden)]
+    Incomplete(Needs<27, Attributes>),
 }

@@ -20,6 +20,16 @@ impl KernelCache {
         self.files.page_use(ino)
     }
 
+    pub(crate) fn is_open(&self, ino: InodeId) -> bool {
+        self.files.is_open(ino)
+    }
+
+    /// Starts a refresh that nothing waits for, if the file needs one.
+    pub(crate) fn refresh_file(&mut self, now: Time, ino: InodeId) {
+        self.files.refresh(ino, None);
+        self.advance(now);
+    }
+
     /// Refreshes each file as for a lock on it. If that takes time, returns `true`, and later emits
     /// a reply with the token `id`. The grant may hold the lock of a `directory`.
     pub(crate) fn refresh_files(

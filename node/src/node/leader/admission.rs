@@ -537,6 +537,15 @@ impl Admission {
                 let namespace = &metadata.namespace;
                 let grants =
                     self.caching.grant_for_query(io, namespace, link, session, &query, &mut answer);
+                if let (Query::Attributes { ino }, &QueryReply::Attributes(found)) =
+                    (&query, &answer)
+                    && if_delegated != IfDelegated::Revoke
+                    && namespace.session(session).is_some_and(|record| record.is_caching)
+                    && let Some(writer) = namespace.writer(*ino).filter(|it| *it != session)
+                    && self.caching.leases.is_expired(io.now, writer)
+                {
+                    answer = QueryReply::Incomplete(Needs(found));
+                }
                 (answer, grants)
             })
         };

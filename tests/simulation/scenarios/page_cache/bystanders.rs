@@ -167,21 +167,24 @@ fn append(run: &mut Run, mount: Pid, text: &'static str) {
 }
 
 #[test]
-fn lock_takes_nothing_from_the_paused_writer_of_an_idle_file() {
+fn lock_takes_nothing_from_a_paused_writer_and_its_size_follows() {
     let (mut run, [writer, reader]) = start(CACHING_SEED, Linux::V6_18);
-    let ino = create_with(&mut run, writer, "log", b"header");
+    create_with(&mut run, writer, "log", b"header");
     create_with(&mut run, writer, "lock", b"-");
-    let lock = run_job(&mut run, reader, async |kernel| {
-        kernel.read(open(&kernel, "log", O_RDONLY).await?, 0..PAGE).await?;
-        open(&kernel, "lock", O_RDONLY).await
+    let (log, lock) = run_job(&mut run, reader, async |kernel| {
+        let log = open(&kernel, "log", O_RDONLY).await?;
+        kernel.read(log, 0..PAGE).await?;
+        Ok((log, open(&kernel, "lock", O_RDONLY).await?))
     });
-    start_logging(&mut run, writer).join(&mut run);
+    append(&mut run, writer, "log");
     run.world.pause(writer);
     run_job(&mut run, reader, async move |kernel| locked(&kernel, lock, async { Ok(()) }).await);
+    run.run_for(30 * SECOND);
     run.world.resume(writer);
     run.run_for(SECOND);
-    let found = run_job(&mut run, reader, async move |kernel| kernel.getattr(ino).await);
-    assert_eq!(found.size, 24_006);
+    // This call does not ask for the size.
+    let sent = run_job(&mut run, reader, async move |it| it.send_file(log, 0..1 << 20).await);
+    assert_eq!(sent.bytes.len() as u64, 6 + APPENDED_BYTES);
 }
 
 #[test]
