@@ -14,6 +14,8 @@ pub(super) struct NameCheck {
     /// The dentry that the cluster was last asked about.
     pub queried: DentryId,
     pub is_querying: bool,
+    /// Whether the wait for a moved directory's old dentry has begun.
+    pub awaits_alias: bool,
     /// When to stop waiting for a directory's lock.
     pub lock_deadline: Time,
     /// When to reconsider the reply at the latest.
@@ -27,6 +29,7 @@ impl NameCheck {
             verified: DentryId::MIN,
             queried: DentryId::MIN,
             is_querying: false,
+            awaits_alias: false,
             lock_deadline: now + limits::RECALL_WAIT_MAX,
             deadline: now,
         }

@@ -6,6 +6,8 @@
 //!
 //! Each may hold the directory lock that it waits for, so every wait has a deadline.
 
+use std::time::Duration;
+
 use dfs_client::Call;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
@@ -19,6 +21,10 @@ use super::kernel_cache::DentryId;
 use super::name_check_state::NameCheck;
 use super::rename_race::Lookup;
 use super::requests::Reply;
+
+/// How long the thread that drops an old dentry is given to get the lock. This covers a default
+/// period of CPU throttling. A rename back into the old parent has that lock, and waits in vain.
+const ALIAS_WAIT: Duration = Duration::from_millis(100);
 
 enum Verdict {
     Send,
@@ -123,9 +129,8 @@ impl Fs {
         });
         let is_directory = found.kind == FileKind::Directory;
         let Some((id, old)) = source else {
-            let waits = is_directory && self.kernel_cache.drop_alias(found.ino, lookup.parent());
-            return match waits && now < check.lock_deadline {
-                true => Verdict::WaitUntil(check.lock_deadline),
+            return match is_directory {
+                true => self.check_alias(now, check, lookup, found.ino),
                 false => Verdict::Send,
             };
         };
@@ -134,8 +139,8 @@ impl Fs {
         if !has_links && !old.dentry.had_links && lookup.overlaps_move_of(old) {
             return Verdict::Decoy;
         }
-        let deadline =
-            check.lock_deadline.max(names.unleased.delayed_until(id) + limits::RECALL_WAIT_MAX);
+        let deadline = Self::lock_deadline(check, lookup)
+            .max(names.unleased.delayed_until(id) + limits::RECALL_WAIT_MAX);
         self.kernel_cache.names.unleased.hurry(now, id.directory);
         if has_links && self.verify(now, token, check, id) {
             return Verdict::WaitUntil(Time::NEVER);
@@ -143,10 +148,44 @@ impl Fs {
         self.kernel_cache.names.unleased.on_changed(now, id);
         if now < deadline {
             Verdict::WaitUntil(deadline)
-        } else if self.rename_races.try_refuse(now, lookup) {
+        } else if !lookup.may_be_repeated {
+            self.rename_races.on_refused(now, lookup);
             Verdict::Refuse
         } else {
             Verdict::Decoy
+        }
+    }
+
+    /// Waits until the directory's dentry under its old parent is gone; see `names/aliases.rs`.
+    fn check_alias(
+        &mut self,
+        now: Time,
+        check: &mut NameCheck,
+        lookup: &Lookup,
+        directory: InodeId,
+    ) -> Verdict {
+        let Some(old_parent) = self.kernel_cache.drop_alias(directory, lookup.parent()) else {
+            return Verdict::Send;
+        };
+        // A change that has reached the mount has all its locks, so it does not wait for this call.
+        if !check.awaits_alias || self.kernel_cache.names.is_changing(old_parent) {
+            (check.awaits_alias, check.lock_deadline) = (true, now + ALIAS_WAIT);
+        }
+        let deadline = Self::lock_deadline(check, lookup);
+        if now < deadline {
+            return Verdict::WaitUntil(deadline);
+        }
+        tracing::debug!(%directory, "the old dentry remains, so the kernel may refuse this one");
+        self.rename_races.on_refused(now, lookup);
+        Verdict::Send
+    }
+
+    /// When a lookup assumes that it is blocking the removal that it waits for. The first attempt
+    /// of a call gives up early. That releases its locks, so the last attempt can wait longer.
+    fn lock_deadline(check: &NameCheck, lookup: &Lookup) -> Time {
+        match lookup.may_be_repeated {
+            true => check.lock_deadline + limits::KERNEL_NAMES_TTL,
+            false => check.lock_deadline,
         }
     }
 

@@ -82,6 +82,9 @@ pub(super) struct Lookup {
     previous: Option<Step>,
     /// The latest time at which the call can have got the directory's attributes.
     checked: Time,
+    /// Whether a lookup of this name has recently failed with `ESTALE`. This one may then belong to
+    /// the repeated call, which Linux will not repeat again.
+    pub may_be_repeated: bool,
 }
 
 impl Lookup {
@@ -155,7 +158,11 @@ impl RenameRaces {
                 // A repeated call takes nothing from the cache.
                 previous = previous.map(|step| Step { at: Time::NEVER, ..step });
             }
-            self.lookups.insert(token, Lookup { link, previous, checked });
+            while self.refusals.back().is_some_and(|(_, until)| *until <= now) {
+                self.refusals.pop_back();
+            }
+            let may_be_repeated = self.refusals.iter().any(|(refused, _)| *refused == link);
+            self.lookups.insert(token, Lookup { link, previous, checked, may_be_repeated });
         } else if let Request::Create { .. } = request {
             self.creates.insert(token, id);
         }
@@ -165,15 +172,10 @@ impl RenameRaces {
         self.lookups.get(&token).copied()
     }
 
-    /// Returns whether the lookup may fail with `ESTALE`, and assumes that it then does. After a
-    /// recent one for the same name, it may belong to the repeated call.
-    pub fn try_refuse(&mut self, now: Time, lookup: &Lookup) -> bool {
-        if self.refusals.iter().any(|(link, until)| *link == lookup.link && now < *until) {
-            return false;
-        }
+    /// Records that the lookup fails with `ESTALE`.
+    pub fn on_refused(&mut self, now: Time, lookup: &Lookup) {
         self.refusals.truncate(REFUSALS_MAX - 1);
         self.refusals.push_front((lookup.link, now + 2 * limits::KERNEL_NAMES_TTL));
-        true
     }
 
     /// Returns the number of a new decoy.

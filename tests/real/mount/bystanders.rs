@@ -204,3 +204,29 @@ fn bystanders_in_another_pid_namespace_get_local_results() {
     require!(Fuse);
     run_on_dfs(Mount::blind);
 }
+
+/// Linux cannot move the directory's dentry while its old parent is locked.
+#[test]
+fn moved_directory_is_found_during_a_slow_change_of_its_old_parent() {
+    require!(Fuse);
+    let cluster = Cluster::start(1);
+    let [mover, user, paused] = [(); 3].map(|()| Mount::new(&cluster));
+    for directory in ["old/moved", "new"] {
+        fs::create_dir_all(mover.path().join(directory)).unwrap();
+    }
+    let old = user.path().join("old");
+    fs::metadata(old.join("moved")).unwrap();
+    fs::rename(mover.path().join("old/moved"), mover.path().join("new/moved")).unwrap();
+    // The next change there waits until this mount's lease has expired.
+    assert_eq!(fs::read_dir(paused.path().join("old")).unwrap().count(), 0);
+    paused.signal(libc::SIGSTOP);
+    let change = std::thread::spawn(move || fs::create_dir(old.join("other")));
+    // These round trips give the change a head start. The result must not depend on it.
+    for number in 0..20 {
+        assert!(!user.path().join(number.to_string()).exists());
+    }
+    let found = fs::metadata(user.path().join("new/moved"));
+    paused.signal(libc::SIGCONT);
+    change.join().unwrap().unwrap();
+    assert!(found.unwrap().is_dir());
+}

@@ -83,9 +83,9 @@ impl KernelCache {
         }
     }
 
-    /// Drops the dentry that a directory has under another parent. Returns whether that is still in
-    /// progress.
-    pub(crate) fn drop_alias(&mut self, ino: InodeId, parent: InodeId) -> bool {
+    /// Drops the dentry that a directory has under another parent. Returns that parent until the
+    /// dentry is gone.
+    pub(crate) fn drop_alias(&mut self, ino: InodeId, parent: InodeId) -> Option<InodeId> {
         self.names.drop_alias(ino, parent, &mut self.notifications)
     }
 

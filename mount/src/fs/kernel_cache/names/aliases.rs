@@ -16,8 +16,8 @@ pub(super) struct Aliases {
     /// The parent and name under which the kernel has each directory, and the reverse.
     places: IdMap<InodeId, (InodeId, Vec<u8>)>,
     directories: BTreeMap<(InodeId, Vec<u8>), InodeId>,
-    /// The directory of each notification in flight.
-    dropping: BTreeMap<u64, InodeId>,
+    /// The directory and its old parent, for each notification in flight.
+    dropping: BTreeMap<u64, (InodeId, InodeId)>,
 }
 
 impl Aliases {
@@ -35,16 +35,21 @@ impl Aliases {
         false
     }
 
-    /// Drops the directory's dentry if it is not under `new_parent`. Returns whether a drop is in
-    /// progress.
-    pub fn drop_old(&mut self, ino: InodeId, new_parent: InodeId, out: &mut Notifications) -> bool {
+    /// Drops the directory's dentry if it is not under `new_parent`. Returns the old parent while
+    /// a drop is in progress.
+    pub fn drop_old(
+        &mut self,
+        ino: InodeId,
+        new_parent: InodeId,
+        out: &mut Notifications,
+    ) -> Option<InodeId> {
         if self.places.get(&ino).is_some_and(|(parent, _)| *parent != new_parent)
             && let Some((parent, name)) = self.forget(ino)
         {
             let drop = Notification::Invalidate(KernelInvalidation::Entry { parent, name });
-            self.dropping.insert(out.send(drop), ino);
+            self.dropping.insert(out.send(drop), (ino, parent));
         }
-        self.dropping.values().any(|other| *other == ino)
+        self.dropping.values().find(|(other, _)| *other == ino).map(|(_, parent)| *parent)
     }
 
     pub fn on_notified(&mut self, id: u64) {

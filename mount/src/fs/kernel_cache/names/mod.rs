@@ -340,7 +340,7 @@ impl Names {
         ino: InodeId,
         to: InodeId,
         out: &mut Notifications,
-    ) -> bool {
+    ) -> Option<InodeId> {
         self.aliases.drop_old(ino, to, out)
     }
 
