@@ -26,6 +26,7 @@ use jiff::civil::DateTime;
 use jiff::{SignedDuration, Timestamp};
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
+use nix::unistd::{AccessFlags, access};
 
 use super::disk::{self, Disk};
 use super::format::{FORMAT, Manifest, ObjectName, Quality, README};
@@ -136,6 +137,10 @@ impl Repository {
     }
 
     fn initialize(&self, disk: &Disk) -> io::Result<()> {
+        // Root may have created it to start over. This removes only an empty directory.
+        if access(&self.saves_path(), AccessFlags::W_OK).is_err() {
+            let _ = fs::remove_dir(self.saves_path());
+        }
         for name in ["work", "packs", SAVES] {
             disk.make_directory(&self.root.join(name))?;
         }
