@@ -166,7 +166,12 @@ impl Running {
             let line = String::from_utf8_lossy(&std::mem::take(&mut self.line)).into_owned();
             match Level::OWN.on_link(|| serde_json::from_str(&line)) {
                 Ok(TaskOutput::Progress(progress)) => saver.on_progress(progress),
-                Ok(TaskOutput::Notes(notes)) => self.notes = notes.0,
+                Ok(TaskOutput::Notes(notes)) => {
+                    // A save that finds its predecessor damaged reports that first.
+                    if let Some(why) = std::mem::replace(&mut self.notes, notes.0).warning {
+                        tracing::warn!("the previous save {why}");
+                    }
+                }
                 Ok(TaskOutput::Done(save)) => self.result = Some(Ok(save)),
                 Err(_) if matches!(self.result, Some(Ok(_))) => {}
                 Err(_) => self.result = Some(Err(line.trim_start_matches("dfs: ").into())),

@@ -523,6 +523,45 @@ fn saves_on_request_are_scrubbed_and_pruned() {
 }
 
 #[test]
+fn one_save_repairs_all_damaged_packs() {
+    let mut fleet = Fleet::start(["--saves $/a", "", ""]);
+    let files = ["f", "ff", "fff", "ffff"]; // The length of a name selects the content.
+    for file in files {
+        fleet.put(file, 200_000);
+        fleet.dfs("save --now").ok();
+    }
+    let entries = |path: PathBuf| fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path());
+    for path in entries(fleet.path("a/packs")).flat_map(entries) {
+        let file = File::options().write(true).open(path).unwrap();
+        if file.metadata().unwrap().len() >= 200_000 {
+            file.write_all_at(b"rot!", 100_000).unwrap();
+        }
+    }
+    fleet.dfs("save --now").ok();
+    fleet.dfs("restore --check $/a").ok();
+    fleet.reboot();
+    fleet.assert_files(&files);
+}
+
+#[test]
+fn a_manifest_that_names_a_wrong_list_is_replaced() {
+    let mut fleet = Fleet::start(["--saves $/a", "", ""]);
+    fleet.put("file", 100_000);
+    fleet.dfs("save --now").ok();
+    let path = fleet.newest_manifest("a");
+    let mut manifest: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+    manifest["names"][0] = "0".repeat(64).into();
+    fs::write(&path, manifest.to_string()).unwrap();
+    // The saver does this once a minute.
+    let order = r#"{"task":"Inspect","cluster":1,"version":1,"index":1,"wanted":0}"#;
+    let output = fleet.dfs(&format!("save-task $/a {order}")).text();
+    assert!(output.contains(r#""is_damaged":true"#), "{output}");
+    fleet.dfs("save --now").ok();
+    fleet.reboot();
+    fleet.assert_files(&["file"]);
+}
+
+#[test]
 fn either_disk_brings_the_files_back_and_refills_the_other() {
     let mut fleet = Fleet::start(["--saves $/a", "--saves $/b", ""]);
     fleet.put("file", 1 << 20);

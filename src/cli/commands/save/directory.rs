@@ -43,7 +43,7 @@ impl Newest {
 /// How much of a save an inspection reads.
 #[derive(PartialEq)]
 pub enum Depth {
-    /// Only checks that its packs exist.
+    /// Only checks that its packs and top-level lists exist.
     Packs,
     Scrub,
 }

@@ -66,7 +66,7 @@ pub fn run(global: &Global, directory: &Path, order: &str) -> Result<(), Failure
     if !newest.id.name.is_empty() {
         mark_as_used(directory);
     }
-    Level::OWN.on_link(|| progress::print_for_node(&TaskOutput::Notes(Needs(newest.notes))));
+    report(newest.notes);
     progress::print_for_node(&TaskOutput::Done(newest.id));
     Ok(())
 }
@@ -163,6 +163,10 @@ fn is_accounted_for(store: &Store, state: &SavesState, name: &str, save: &Manife
     }
 }
 
+fn report(notes: SaveNotes) {
+    Level::OWN.on_link(|| progress::print_for_node(&TaskOutput::Notes(Needs(notes))));
+}
+
 /// Writes the successor or a copy of `previous`.
 fn save(
     global: &Global,
@@ -178,6 +182,9 @@ fn save(
     let has_previous = newest.id.name == previous.name && !newest.notes.is_damaged;
     if is_copy && (has_previous || newest.id.name > previous.name) {
         return Ok(newest);
+    }
+    if newest.notes.is_damaged {
+        report(newest.notes.clone());
     }
     let cluster = order.cluster;
     let open = Store::early_opener(global)?;
