@@ -19,7 +19,7 @@ use super::Fs;
 use super::call_owner::CallOwner;
 use super::kernel_cache::DentryId;
 use super::name_check_state::NameCheck;
-use super::rename_race::Lookup;
+use super::rename_race::{Link, Lookup};
 use super::requests::Reply;
 
 /// How long the thread that drops an old dentry is given to get the lock. This covers a default
@@ -139,8 +139,9 @@ impl Fs {
         if !has_links && !old.dentry.had_links && lookup.overlaps_move_of(old) {
             return Verdict::Decoy;
         }
-        let deadline = Self::lock_deadline(check, lookup)
-            .max(names.unleased.delayed_until(id) + limits::RECALL_WAIT_MAX);
+        let deadline =
+            check.lock_deadline.max(names.unleased.delayed_until(id) + limits::RECALL_WAIT_MAX);
+        let source = Link::new(id.directory, old.name.as_bytes());
         self.kernel_cache.names.unleased.hurry(now, id.directory);
         if has_links && self.verify(now, token, check, id) {
             return Verdict::WaitUntil(Time::NEVER);
@@ -149,7 +150,9 @@ impl Fs {
         if now < deadline {
             Verdict::WaitUntil(deadline)
         } else if !lookup.may_be_repeated {
-            self.rename_races.on_refused(now, lookup);
+            self.rename_races.on_refused(now, lookup.link);
+            // A repeated exchange can be in doubt about either name.
+            self.rename_races.on_refused(now, source);
             Verdict::Refuse
         } else {
             Verdict::Decoy
@@ -171,22 +174,18 @@ impl Fs {
         if !check.awaits_alias || self.kernel_cache.names.is_changing(old_parent) {
             (check.awaits_alias, check.lock_deadline) = (true, now + ALIAS_WAIT);
         }
-        let deadline = Self::lock_deadline(check, lookup);
+        // The first attempt of a call gives up early, in case it blocks the drop. That releases its
+        // locks, so the last attempt can wait longer.
+        let deadline = match lookup.may_be_repeated {
+            true => check.lock_deadline + limits::KERNEL_NAMES_TTL,
+            false => check.lock_deadline,
+        };
         if now < deadline {
             return Verdict::WaitUntil(deadline);
         }
         tracing::debug!(%directory, "the old dentry remains, so the kernel may refuse this one");
-        self.rename_races.on_refused(now, lookup);
+        self.rename_races.on_refused(now, lookup.link);
         Verdict::Send
-    }
-
-    /// When a lookup assumes that it is blocking the removal that it waits for. The first attempt
-    /// of a call gives up early. That releases its locks, so the last attempt can wait longer.
-    fn lock_deadline(check: &NameCheck, lookup: &Lookup) -> Time {
-        match lookup.may_be_repeated {
-            true => check.lock_deadline + limits::KERNEL_NAMES_TTL,
-            false => check.lock_deadline,
-        }
     }
 
     /// Asks the cluster once whether the dentry is still correct. Returns whether an answer is

@@ -41,10 +41,10 @@ const REFUSALS_MAX: usize = 256;
 
 /// A directory, and the hash of a name in it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Link(InodeId, u64);
+pub(super) struct Link(InodeId, u64);
 
 impl Link {
-    fn new(parent: InodeId, name: &[u8]) -> Self {
+    pub fn new(parent: InodeId, name: &[u8]) -> Self {
         let mut hasher = DefaultHasher::new();
         name.hash(&mut hasher);
         Link(parent, hasher.finish())
@@ -77,7 +77,7 @@ struct Checks {
 /// What the mount knew when a lookup arrived.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Lookup {
-    link: Link,
+    pub link: Link,
     /// `None` for a thread without an ID.
     previous: Option<Step>,
     /// The latest time at which the call can have got the directory's attributes.
@@ -172,10 +172,10 @@ impl RenameRaces {
         self.lookups.get(&token).copied()
     }
 
-    /// Records that the lookup fails with `ESTALE`.
-    pub fn on_refused(&mut self, now: Time, lookup: &Lookup) {
+    /// Records that a call on this name fails with `ESTALE`.
+    pub fn on_refused(&mut self, now: Time, link: Link) {
         self.refusals.truncate(REFUSALS_MAX - 1);
-        self.refusals.push_front((lookup.link, now + 2 * limits::KERNEL_NAMES_TTL));
+        self.refusals.push_front((link, now + 2 * limits::KERNEL_NAMES_TTL));
     }
 
     /// Returns the number of a new decoy.
