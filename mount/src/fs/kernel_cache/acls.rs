@@ -3,6 +3,9 @@
 //! Linux caches an ACL, or its absence, without a timeout. It drops it when the inode is
 //! invalidated, and before it refreshes expired attributes. But the lookup of a new dentry renews
 //! the attributes and keeps the ACL. The attributes therefore get no TTL until such an ACL is gone.
+//!
+//! An invalidation would be quicker, but it can make the kernel ignore the reply that is on its
+//! way, and check permissions with the old mode.
 
 use dfs_proto::internal::IdMap;
 use dfs_proto::types::InodeId;
@@ -14,6 +17,7 @@ enum Acl {
     /// A recall will drop it before it changes.
     Leased,
     Unleased,
+    /// The attributes have a lease again, but no TTL, so the kernel is about to refresh them.
     Dropping,
 }
 
@@ -39,17 +43,17 @@ impl Acls {
     }
 
     /// Whether the inode's attributes may get a TTL. If not, starts to drop its ACL.
-    pub(super) fn allow_ttl(&mut self, ino: InodeId, invalidations: &mut Invalidations) -> bool {
+    pub(super) fn allow_ttl(&mut self, ino: InodeId) -> bool {
         let Some(acl) = self.0.get_mut(&ino) else { return true };
         if *acl == Acl::Unleased {
             tracing::debug!(%ino, "dropping an ACL that was cached without a lease");
-            invalidations.invalidate_attributes(ino);
             *acl = Acl::Dropping;
         }
         *acl == Acl::Leased
     }
 
-    pub(super) fn on_attributes_invalidated(&mut self, ino: InodeId) {
+    /// Called when the kernel asks for the attributes, before which it has dropped the ACL.
+    pub(super) fn on_refresh(&mut self, ino: InodeId) {
         if let Some(acl @ Acl::Dropping) = self.0.get_mut(&ino) {
             *acl = Acl::Leased;
         }

@@ -215,6 +215,9 @@ impl KernelCache {
         self.names.on_request(now, token, thread, request);
         match (request, directory) {
             (Request::Lookup { parent, .. }, _) => self.listings.on_lookup(now, *parent),
+            (Request::GetAttributes { ino } | Request::Revalidate { ino }, _) => {
+                self.acls.on_refresh(*ino)
+            }
             (Request::Release { handle }, _) => self.files.on_closed(*handle),
             (Request::ReleaseDirectory { handle }, Some(ino)) => self.listings.close(ino, *handle),
             (Request::ReadDirectory { handle, .. }, Some(ino))
@@ -675,7 +678,6 @@ impl KernelCache {
             }
             InvalidationOutput::Done { id } => self.files.on_notified(id.0),
             InvalidationOutput::Settled(KernelInvalidation::Attributes { ino }) => {
-                self.acls.on_attributes_invalidated(ino);
                 for (token, reply) in
                     self.awaiting_mode_invalidation.remove(&ino).unwrap_or_default()
                 {

@@ -275,7 +275,7 @@ impl KernelCache {
     fn may_cache_permissions(&mut self, now: Time, found: &Attributes) -> bool {
         let has_unleased_dentries =
             found.kind == FileKind::Directory && self.names.unleased.hurry(now, found.ino);
-        self.acls.allow_ttl(found.ino, &mut self.invalidations) && !has_unleased_dentries
+        self.acls.allow_ttl(found.ino) && !has_unleased_dentries
     }
 
     /// Restarts the timeouts of whatever waits for the file's dirty pages.

@@ -200,11 +200,11 @@ fn attributes_get_no_ttl_until_an_unleased_acl_is_dropped() {
     assert!(!harness.stat(1).attributes.is_zero());
     harness.kernel_cache.acls.on_request(INO, false);
     assert!(harness.stat(1).attributes.is_zero());
-    let first = harness.expect(KernelInvalidation::Attributes { ino: INO });
+    harness.expect_nothing(); // An invalidation could supersede that reply.
     harness.kernel_cache.acls.on_request(INO, false);
-    harness.invalidated(first);
     assert!(harness.stat(1).attributes.is_zero(), "the second ACL may have come later");
-    harness.complete_invalidation(KernelInvalidation::Attributes { ino: INO });
+    let found = harness.cache_policy(&lookup(), Reply::Entry(attributes(1)));
+    assert!(found.attributes.is_zero(), "a lookup keeps the ACL");
     assert!(!harness.stat(1).attributes.is_zero());
 }
 
