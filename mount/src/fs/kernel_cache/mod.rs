@@ -296,6 +296,8 @@ impl KernelCache {
         self.names.sees_permission_checks = true;
         self.names.unleased.keeps_invalid_names = kernel.keeps_invalid_names;
         self.names.can_expire = kernel.can_expire_dentries;
+        // No flag shows this, and stable kernels get features of that time as backports.
+        self.names.drops_missing_sources = !kernel.queues_writebacks;
         self.can_map_uncached = kernel.can_map_uncached;
         self.can_visit = kernel.can_visit;
         self.files.is_old_kernel = !kernel.copies_raise_size;

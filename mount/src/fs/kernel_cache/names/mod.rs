@@ -85,6 +85,8 @@ pub(super) struct SentReply<'a> {
 pub(crate) struct Names {
     /// Whether the kernel can expire a dentry without removing it (FUSE_EXPIRE_ONLY).
     pub(super) can_expire: bool,
+    /// Whether the kernel is certain to drop the source of a rename that fails with `ENOENT`.
+    pub(super) drops_missing_sources: bool,
     /// Whether this process sees the kernel's permission checks.
     pub sees_permission_checks: bool,
     pub(super) is_relaxed: bool,
@@ -248,8 +250,7 @@ impl Names {
                     _ => self.on_unlinked(now, sent.thread, directories[1], target),
                 }
             }
-            // Kernels that are new enough to expire dentries drop the source themselves.
-            Reply::Error(Status::NotFound) if self.can_expire => {
+            Reply::Error(Status::NotFound) if self.drops_missing_sources => {
                 self.unleased.replace(now, from.directory, &from.name);
             }
             _ => {}
