@@ -847,8 +847,10 @@ pub fn request_write_delegation(core: &mut Core, now: Time, ino: InodeId) {
     core.pump();
 }
 
-/// Lets the write that follows at once be buffered without a reservation, if nodes are full.
+/// Makes the write that follows at once fit into preallocated space. If nodes are full, it may be
+/// buffered without a reservation.
 pub fn announce_preallocated_write(core: &mut Core, now: Time, offset: u64, length: usize) {
+    core.calls.data.writeback.preallocated_until = now + core.cluster.io.config.op_timeout;
     if core.calls.data.planner.are_nodes_full(now) {
         core.calls.data.writeback.on_preallocated(offset, length);
     }

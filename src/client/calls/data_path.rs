@@ -20,7 +20,7 @@ use dfs_proto::wire::namespace::{Op, OpReply, Query, QueryReply, WriteAt};
 use super::compaction::{CompactionPlanner, small_chunk_max};
 use super::extents::ExtentMap;
 use super::merges::Merges;
-use super::patches::{Piece, plan, plan_compaction, plan_segments, plan_small};
+use super::patches::{Piece, avoid_padding, plan, plan_compaction, plan_segments, plan_small};
 use super::range::RangeStep;
 use super::read::{Read, ReadStep};
 use super::read_ahead::{ReadAhead, prefetch_chunks};
@@ -382,7 +382,7 @@ impl DataPath {
             WriteAt::Offset(0) => self.planner.new_file_inline_max(now),
             _ => self.planner.inline_max(now),
         };
-        let (pieces, original) = match at {
+        let (mut pieces, original) = match at {
             WriteAt::Offset(offset)
                 if length > inline_max && chunk_max < limits::CHUNK_BYTES_MAX =>
             {
@@ -393,6 +393,9 @@ impl DataPath {
             }
             _ => (plan(at, &bytes, inline_max), None),
         };
+        if self.writeback.may_rely_on_preallocation(cluster, ino, at, length) {
+            pieces = avoid_padding(pieces);
+        }
         let finished = self.write(cluster, caller, ino, purpose, pieces, length);
         if let Some(write) = self.table.write_mut(id) {
             write.original = original;

@@ -19,6 +19,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
+use dfs_proto::cluster::capacity::allocation;
 use dfs_proto::limits;
 use dfs_proto::posix::pages;
 use dfs_proto::types::{ChunkHash, UploadId};
@@ -29,6 +30,9 @@ use crate::writeback::dirty::{Segment, freeze_trimmed};
 
 /// Shortest run of zeros that becomes a hole in a large write.
 const HOLE_BYTES_MIN: usize = 64 << 10;
+
+/// Padding up to this size costs less than the records of another chunk.
+const PADDING_BYTES_MAX: u64 = limits::WRITEBACK_RUN_CHARGE;
 
 /// Granularity of zero detection.
 const ZERO_BLOCK_BYTES: usize = 4 << 10;
@@ -349,6 +353,31 @@ pub(crate) fn plan(at: WriteAt, bytes: &Bytes, inline_max: usize) -> Vec<Piece> 
     pieces
 }
 
+/// Splits chunks so that their lengths match the size classes of the nodes' allocator. Padding adds
+/// up to 25% to a chunk, and `fallocate` sets no space aside for that.
+pub(crate) fn avoid_padding(pieces: Vec<Piece>) -> Vec<Piece> {
+    let mut exact = Vec::new();
+    for piece in pieces {
+        let (WriteAt::Offset(offset), Content::Chunk(bytes)) = (piece.at, &piece.content) else {
+            exact.push(piece);
+            continue;
+        };
+        let mut start = 0;
+        while start < piece.length {
+            let mut length = piece.length - start;
+            if allocation(length) - length > PADDING_BYTES_MAX {
+                // There are four size classes per doubling.
+                length -= length % (length.next_power_of_two() / 8);
+            }
+            let part = bytes.slice(start as usize..(start + length) as usize);
+            let content = Content::Chunk(chunk_bytes(bytes, part));
+            exact.push(Piece { at: WriteAt::Offset(offset + start), length, content });
+            start += length;
+        }
+    }
+    exact
+}
+
 /// Splits data at long runs of zeros. Returns each range and whether it is a hole. An all-zero
 /// buffer is one hole regardless of its length.
 fn split_at_holes(position: u64, bytes: &[u8]) -> Vec<(Range<usize>, bool)> {
@@ -432,6 +461,23 @@ mod tests {
         let pieces = plan(WriteAt::End, &bytes.slice(..(1 << 20) + inline + 1), inline);
         assert_eq!(lengths(&pieces), [(1 << 20, 'c'), (inline as u64 + 1, 'c')]);
         assert!(pieces.iter().all(|piece| piece.at == WriteAt::End));
+    }
+
+    #[test]
+    fn avoiding_padding_keeps_the_data() {
+        let data: Bytes = (0..1 << 20).map(|at| (at % 251 + 1) as u8).collect();
+        for length in (20_000..data.len()).step_by(9973) {
+            let pieces = avoid_padding(plan(WriteAt::Offset(7), &data.slice(..length), 0));
+            assert!(pieces.len() <= 4, "{:?}", lengths(&pieces));
+            let (mut joined, mut allocated) = (Vec::new(), 0);
+            for piece in pieces {
+                let Content::Chunk(bytes) = piece.content else { panic!("not a chunk") };
+                assert_eq!(piece.at, WriteAt::Offset(7 + joined.len() as u64));
+                allocated += allocation(piece.length);
+                joined.extend(bytes);
+            }
+            assert!(joined == data[..length] && allocated <= length as u64 + PADDING_BYTES_MAX);
+        }
     }
 
     #[test]

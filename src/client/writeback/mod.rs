@@ -113,6 +113,8 @@ pub(crate) struct Writeback {
     /// time, because a steady stream of writes could starve it.
     pub(crate) waited_for_all: BTreeSet<CallId>,
     reservation: Reservation,
+    /// Until then, a writeback of preallocated mapped pages may still be waiting to start.
+    pub(crate) preallocated_until: Time,
     credits: Credits,
     /// Number of commits in progress.
     commits: usize,
@@ -331,6 +333,23 @@ impl Writeback {
     pub(crate) fn on_preallocated(&mut self, offset: u64, length: usize) {
         self.reservation.inherited = dirty::charge(WriteAt::Offset(offset), length);
         self.reservation.is_mapped = true;
+    }
+
+    /// Whether a write-through may have no other space than what `fallocate` has set aside.
+    pub(crate) fn may_rely_on_preallocation(
+        &self,
+        cluster: &Cluster,
+        ino: InodeId,
+        at: WriteAt,
+        length: usize,
+    ) -> bool {
+        let WriteAt::Offset(offset) = at else { return false };
+        let is_inside = |file: &Attributes| {
+            offset + length as u64 <= file.size.max(file.blocks.saturating_mul(512))
+        };
+        cluster.now() < self.preallocated_until
+            || self.reservation.is_short(cluster.now())
+                && cluster.cache.delegations.cached_attributes(ino).is_some_and(is_inside)
     }
 
     /// Deducts the `charge` of applied journal entries from the reservation.

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use dfs_test_support::mapping::{MapMode, Mapping};
 use dfs_test_support::posix::{checked, copy_range, errno, fallocate, statvfs};
 use dfs_test_support::{Cluster, Mount, Options, random_bytes, require, two_mounts, wait_until};
 
@@ -155,6 +156,36 @@ fn p7_preallocated_range_is_writable_when_full() {
     reserved.sync_all().unwrap();
     let other = Mount::new(&cluster);
     assert!(fs::read(other.path().join("reserved")).unwrap() == content);
+}
+
+#[test]
+fn p7_odd_sized_writes_fit_into_preallocated_space() {
+    require!(Fuse);
+    fill_preallocated_cluster(|file, _, offset, bytes| file.write_all_at(bytes, offset as u64));
+}
+
+#[test]
+fn p7_odd_sized_writebacks_fit_into_preallocated_space() {
+    require!(Fuse);
+    fill_preallocated_cluster(|_, map, offset, bytes| map.store(offset, bytes).and(map.sync()));
+}
+
+/// Preallocates all the space of two nodes, which keep no repair reserve, and fills it in parts
+/// that are just larger than a size class of the nodes' allocator.
+fn fill_preallocated_cluster(write: impl Fn(&File, &Mapping, usize, &[u8]) -> io::Result<()>) {
+    const PART: usize = (512 + 4) << 10;
+    let cluster = Cluster::start_with(2, Options { memory: "64MiB", ..Options::default() });
+    let mount = Mount::new(&cluster);
+    let file = open(&mount.path().join("file"));
+    let length = free(mount.path()) / MIB * MIB;
+    fallocate(&file, 0, 0, length).unwrap();
+    let map = Mapping::new(&file, length as usize, MapMode::SharedWrite).unwrap();
+    let content = random_bytes(7, length as usize);
+    for (offset, part) in (0..).step_by(PART).zip(content.chunks(PART)) {
+        write(&file, &map, offset, part).unwrap_or_else(|error| panic!("at {offset}: {error}"));
+    }
+    file.sync_all().unwrap();
+    assert!(fs::read(Mount::new(&cluster).path().join("file")).unwrap() == content);
 }
 
 /// In a full cluster, a write to a mapped page raises SIGBUS, as on tmpfs. Reporting the error
