@@ -132,3 +132,28 @@ fn refused_writes_do_not_starve_reserved_ones() {
         assert!(reserved.cluster.read(fillers[0].client, ino, 0, bytes.len()) == bytes);
     });
 }
+
+/// Nodes round each chunk up to a size class, for which `fallocate` sets no space aside.
+#[test]
+fn large_odd_sized_writes_fit_into_preallocated_space() {
+    for (nodes, part) in [(1, 528_384), (2, 528_384), (2, 1_000_000), (2, 131_073)] {
+        let mut cluster = Cluster::with_memory(1, vec![""; nodes], 32 << 20);
+        let writer = cluster.writeback_client();
+        let (ino, _) = cluster.create_for_writeback(writer);
+        let length = cluster.leader().namespace().space().available as usize;
+        let range = ByteRange { offset: 0, length: length as u64 };
+        let mode = AllocateMode::Reserve { keep_size: false };
+        cluster.call(writer, Call::Allocate { ino, range, mode, kill_privileges: false });
+        let data = content(1, length);
+        for offset in (0..length).step_by(part) {
+            let call = write_call(ino, offset, data.slice(offset..length.min(offset + part)));
+            let written = cluster.run.call(writer, call);
+            assert_eq!(written.err(), None, "{part} bytes at {offset}, on {nodes} nodes");
+        }
+        cluster.call(writer, Call::Sync { ino });
+        let reader = cluster.client();
+        for (index, expected) in data.chunks(MIB).enumerate() {
+            assert!(cluster.read(reader, ino, (index * MIB) as u64, expected.len()) == expected);
+        }
+    }
+}
