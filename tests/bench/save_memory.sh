@@ -31,6 +31,7 @@ measure "first save" save "$scratch/saves" --keep 6
 dfs snapshot /files/0 before
 dfs rm /files/0/0/0
 measure "save after a snapshot and a change" save "$scratch/saves" --keep 6
-dfs shutdown --yes
+kill -9 "${pids[0]}"
+wait "${pids[0]}" 2>/dev/null || true
 node
 measure restore restore "$scratch/saves"
