@@ -18,7 +18,16 @@ pub(super) struct NameCheck {
     pub awaits_alias: bool,
     /// When to stop waiting for a directory's lock.
     pub lock_deadline: Time,
+    pub marker: Option<Marker>,
     /// When to reconsider the reply at the latest.
+    pub deadline: Time,
+}
+
+/// The latest removal marker that was sent for a reply.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Marker {
+    pub id: u64,
+    pub is_last: bool,
     pub deadline: Time,
 }
 
@@ -31,6 +40,7 @@ impl NameCheck {
             is_querying: false,
             awaits_alias: false,
             lock_deadline: now + limits::RECALL_WAIT_MAX,
+            marker: None,
             deadline: now,
         }
     }

@@ -1,6 +1,7 @@
 //! Holds the replies after which the kernel could act on an outdated name:
 //!
-//! - a directory's attributes, while a guarded dentry is stale (see `kernel_cache/names`);
+//! - a directory's attributes, while a guarded dentry is stale (see `kernel_cache/names`), or
+//!   while a repeated call could overtake the removal of old ones;
 //! - a file's attributes, while one of its names is being unlinked;
 //! - a lookup that finds an inode which the kernel has under an old name (see `rename_race`).
 //!
@@ -17,12 +18,12 @@ use dfs_proto::wire::namespace::{Query, QueryReply};
 
 use super::Fs;
 use super::call_owner::CallOwner;
-use super::kernel_cache::DentryId;
-use super::name_check_state::NameCheck;
+use super::kernel_cache::{DentryId, REMOVAL_MARKER_WAIT_MAX};
+use super::name_check_state::{Marker, NameCheck};
 use super::rename_race::{Link, Lookup};
 use super::requests::Reply;
 
-/// How long the thread that drops an old dentry is given to get the lock. This covers a default
+/// How long the holder of the old parent's lock is given to release it. This covers a default
 /// period of CPU throttling. A rename back into the old parent has that lock, and waits in vain.
 const ALIAS_WAIT: Duration = Duration::from_millis(100);
 
@@ -60,7 +61,7 @@ impl Fs {
             Some(lookup) => self.check_lookup(now, token, &mut check, &lookup, &found),
             None if !self.kernel_cache.is_getattr(token) => Verdict::Send,
             None if found.kind == FileKind::Directory => {
-                self.check_guarded(now, token, &mut check, found.ino)
+                self.check_directory(now, token, &mut check, found.ino)
             }
             None if now < check.lock_deadline
                 && self.kernel_cache.awaits_unlink(now, token, &found) =>
@@ -98,19 +99,44 @@ impl Fs {
         self.on_forget(ino, 1);
     }
 
-    fn check_guarded(
+    fn check_directory(
         &mut self,
         now: Time,
         token: u64,
         check: &mut NameCheck,
         directory: InodeId,
     ) -> Verdict {
-        let unleased = &self.kernel_cache.names.unleased;
-        let Some((id, expiry)) = unleased.next_guarded(now, directory, check.verified) else {
-            return Verdict::Send;
-        };
-        self.verify(now, token, check, id);
-        Verdict::WaitUntil(expiry)
+        let unleased = &mut self.kernel_cache.names.unleased;
+        if let Some((id, expiry)) = unleased.next_guarded(now, directory, check.verified) {
+            self.verify(now, token, check, id);
+            Verdict::WaitUntil(expiry)
+        } else if let Some(refused) = self.rename_races.last_refusal(now)
+            && unleased.hurry(now, directory)
+        {
+            match unleased.last_renewal(now, directory, refused.min(check.lock_deadline)) {
+                Some(until) => Verdict::WaitUntil(until),
+                None => self.await_removals(now, check).unwrap_or(Verdict::Send),
+            }
+        } else {
+            Verdict::Send
+        }
+    }
+
+    /// Waits for the dentry removals that are only late, not blocked. Returns `None` afterward.
+    fn await_removals(&mut self, now: Time, check: &mut NameCheck) -> Option<Verdict> {
+        let names = &self.kernel_cache.names;
+        let deadline = check.marker.map_or(now + REMOVAL_MARKER_WAIT_MAX, |it| it.deadline);
+        match check.marker {
+            _ if deadline <= now || !names.may_guard() => return None,
+            Some(marker) if names.is_marker_pending(marker.id) => {}
+            Some(Marker { is_last: true, .. }) => return None,
+            // Some removals are sent only when the previous one completes, so it takes two markers.
+            previous => {
+                let id = self.kernel_cache.mark_removals(now);
+                check.marker = Some(Marker { id, is_last: previous.is_some(), deadline });
+            }
+        }
+        Some(Verdict::WaitUntil(deadline))
     }
 
     fn check_lookup(
@@ -149,6 +175,8 @@ impl Fs {
         self.kernel_cache.names.unleased.on_changed(now, id);
         if now < deadline {
             Verdict::WaitUntil(deadline)
+        } else if let Some(wait) = self.await_removals(now, check) {
+            wait
         } else if !lookup.may_be_repeated {
             self.rename_races.on_refused(now, lookup.link);
             // A repeated exchange can be in doubt about either name.
@@ -173,6 +201,7 @@ impl Fs {
         // A change that has reached the mount has all its locks, so it does not wait for this call.
         if !check.awaits_alias || self.kernel_cache.names.is_changing(old_parent) {
             (check.awaits_alias, check.lock_deadline) = (true, now + ALIAS_WAIT);
+            check.marker = None;
         }
         // The first attempt of a call gives up early, in case it blocks the drop. That releases its
         // locks, so the last attempt can wait longer.
@@ -182,6 +211,9 @@ impl Fs {
         };
         if now < deadline {
             return Verdict::WaitUntil(deadline);
+        }
+        if let Some(wait) = self.await_removals(now, check) {
+            return wait;
         }
         tracing::debug!(%directory, "the old dentry remains, so the kernel may refuse this one");
         self.rename_races.on_refused(now, lookup.link);

@@ -20,10 +20,12 @@
 //!   directory, to check permissions. If the kernel has got none, the call overlaps the rename.
 //!
 //! If none of them decides in time, the lookup fails with `ESTALE`. That releases the lock, and
-//! Linux repeats any path walk or rename, but only once.
+//! Linux repeats any path walk or rename, but only once. So the repeated call waits for the
+//! old dentries in each directory's permission check, where it does not yet hold that lock.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::time::Duration;
 
 use dfs_proto::internal::IdMap;
 use dfs_proto::limits;
@@ -38,6 +40,7 @@ use super::requests::{CachePolicy, Reply, Request};
 const DECOY_BIT: u64 = 1 << 63;
 /// How many names with a recent `ESTALE` are remembered. Repeating a call takes milliseconds.
 const REFUSALS_MAX: usize = 256;
+const REFUSAL_RETENTION: Duration = limits::KERNEL_NAMES_TTL.saturating_mul(2);
 
 /// A directory, and the hash of a name in it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -158,7 +161,7 @@ impl RenameRaces {
                 // A repeated call takes nothing from the cache.
                 previous = previous.map(|step| Step { at: Time::NEVER, ..step });
             }
-            while self.refusals.back().is_some_and(|(_, until)| *until <= now) {
+            while self.refusals.back().is_some_and(|(_, at)| *at + REFUSAL_RETENTION <= now) {
                 self.refusals.pop_back();
             }
             let may_be_repeated = self.refusals.iter().any(|(refused, _)| *refused == link);
@@ -175,7 +178,12 @@ impl RenameRaces {
     /// Records that a call on this name fails with `ESTALE`.
     pub fn on_refused(&mut self, now: Time, link: Link) {
         self.refusals.truncate(REFUSALS_MAX - 1);
-        self.refusals.push_front((link, now + 2 * limits::KERNEL_NAMES_TTL));
+        self.refusals.push_front((link, now));
+    }
+
+    /// When the last call failed with `ESTALE`, if Linux may still be repeating it.
+    pub fn last_refusal(&self, now: Time) -> Option<Time> {
+        self.refusals.front().map(|(_, at)| *at).filter(|at| now < *at + REFUSAL_RETENTION)
     }
 
     /// Returns the number of a new decoy.

@@ -22,6 +22,7 @@ pub(crate) mod own_mount;
 pub(crate) mod queue_watch;
 pub(crate) mod read_turns;
 pub(crate) mod remote;
+mod removal_watch;
 pub mod replies;
 pub mod request_limit;
 pub mod server;

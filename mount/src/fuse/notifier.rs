@@ -24,6 +24,7 @@ use crate::fuse::descriptors;
 use crate::fuse::node_ids::node_id;
 use crate::fuse::own_mount::OwnMount;
 use crate::fuse::queue_watch::QueueWatch;
+use crate::fuse::removal_watch::RemovalWatch;
 
 /// Maximum size of each pool. A pool grows whenever all its threads are in the kernel, so that
 /// blocked notifications do not delay those for other files.
@@ -47,6 +48,7 @@ enum Notification {
     Flush { mount: Arc<OwnMount>, ino: InodeId, sizes: Sender<KernelSize> },
     WriteBack(Arc<OwnMount>),
     Marker(Arc<QueueWatch>),
+    RemovalMarker(Arc<RemovalWatch>),
 }
 
 /// The size that the visit `id` has found. For a flush, it only signals success.
@@ -67,8 +69,9 @@ pub struct Notifier {
     pages: Sender<(u64, Notification)>,
     /// Invalidations that never block.
     nonblocking: Sender<(u64, Notification)>,
-    /// Waits for the request queue.
+    /// Waits for the request queue, and for dentry removals.
     waits: Sender<(u64, Notification)>,
+    removals: Arc<RemovalWatch>,
     sizes: (Sender<KernelSize>, Receiver<KernelSize>),
     pub(crate) features: Features,
     pub(crate) own_mount: Option<Arc<OwnMount>>,
@@ -100,6 +103,7 @@ struct Pool {
     name: &'static str,
     device: Arc<std::fs::File>,
     queue: Receiver<(u64, Notification)>,
+    removals: Arc<RemovalWatch>,
     threads_max: usize,
     threads: AtomicUsize,
     busy: AtomicUsize,
@@ -117,7 +121,7 @@ impl Pool {
                 let busy = pool.busy.fetch_add(1, SeqCst) + 1;
                 let is_full = (pool.threads.load(SeqCst)..pool.threads_max).contains(&busy);
                 let spawn_error = is_full.then(|| pool.grow(|_| {}).err()).flatten();
-                let result = notify(&pool.device, id, &notification);
+                let result = pool.removals.send(id, || notify(&pool.device, id, &notification));
                 pool.busy.fetch_sub(1, SeqCst);
                 if !(pool.complete)(Completion { id, notification, result, spawn_error }) {
                     return;
@@ -163,6 +167,7 @@ fn notify(device: &std::fs::File, id: u64, notification: &Notification) -> io::R
         }
         Notification::WriteBack(mount) => return mount.write_back(),
         Notification::Marker(queue) => queue.wait(device),
+        Notification::RemovalMarker(removals) => removals.wait(),
     }
     Ok(())
 }
@@ -208,11 +213,15 @@ impl Notifier {
         report: impl Fn(u64, bool) -> bool + Clone + Send + 'static,
     ) -> io::Result<Self> {
         let device = Arc::new(std::fs::File::from(device));
+        let removals = Arc::new(RemovalWatch::default());
         let reporter = || {
+            let removals = removals.clone();
             let (device, report) = (device.clone(), Mutex::new(report.clone()));
             move |done: Completion| {
                 let (id, is_known) = (done.id, done.check(&device));
-                report.lock().is_ok_and(|report| report(id, is_known))
+                let goes_on = report.lock().is_ok_and(|report| report(id, is_known));
+                removals.on_reported(id);
+                goes_on
             }
         };
         let (completed, completions) = unbounded();
@@ -228,8 +237,8 @@ impl Notifier {
                 false => Box::new(reporter()),
             };
             let prepare = if can_block { Pool::unshare_descriptors } else { |_: &Pool| {} };
-            let device = device.clone();
-            let pool = Pool { name, device, queue, threads_max, threads, busy, complete };
+            let (device, removals) = (device.clone(), removals.clone());
+            let pool = Pool { name, device, queue, removals, threads_max, threads, busy, complete };
             Arc::new(pool).grow(prepare).map(|()| sender)
         };
         Ok(Notifier {
@@ -237,6 +246,7 @@ impl Notifier {
             pages: start("notify-pages", THREADS_MAX, true)?,
             nonblocking: start("notify-attrs", 1, false)?,
             waits: start("notify-waits", THREADS_MAX, false)?,
+            removals,
             sizes: unbounded(),
             features: Features::default(),
             own_mount: None,
@@ -245,6 +255,7 @@ impl Notifier {
 
     /// Makes the kernel look up these names again before it uses their dentries.
     pub(super) fn expire(&self, id: u64, parent: InodeId, names: Vec<Name>) {
+        self.removals.on_queued(id);
         let _ = self.dentries.send((id, Notification::Expire { parent, names }));
     }
 
@@ -272,10 +283,18 @@ impl Notifier {
         }
     }
 
+    /// Reports `id` after the earlier dentry removals, except those that are blocked.
+    pub(super) fn mark_removals(&self, id: u64) {
+        let _ = self.waits.send((id, Notification::RemovalMarker(self.removals.clone())));
+    }
+
     /// Queues an invalidation without blocking.
     pub fn send(&self, id: u64, invalidation: KernelInvalidation) {
         let sender = match &invalidation {
-            KernelInvalidation::Entry { .. } => &self.dentries,
+            KernelInvalidation::Entry { .. } => {
+                self.removals.on_queued(id);
+                &self.dentries
+            }
             KernelInvalidation::Inode { .. } | KernelInvalidation::Pages { .. } => &self.pages,
             KernelInvalidation::Attributes { .. } | KernelInvalidation::AllNames => {
                 &self.nonblocking
@@ -414,8 +433,16 @@ mod tests {
         let (pages, pages_queue) = unbounded();
         let (nonblocking, _nonblocking_queue) = unbounded();
         let (waits, sizes, features) = (nonblocking.clone(), unbounded(), Features::default());
-        let notifier =
-            Notifier { dentries, pages, nonblocking, waits, sizes, features, own_mount: None };
+        let notifier = Notifier {
+            dentries,
+            pages,
+            nonblocking,
+            waits,
+            removals: Arc::default(),
+            sizes,
+            features,
+            own_mount: None,
+        };
         for id in 0..=THREADS_MAX as u64 {
             let name = id.to_string().into_bytes();
             notifier.send(id, KernelInvalidation::Entry { parent: ROOT, name });

@@ -81,10 +81,15 @@ impl QueueWatch {
 
 /// Whether the thread is in an interruptible sleep, or has exited.
 fn is_asleep(stat: &File) -> bool {
+    is_in_state(stat, b'S')
+}
+
+/// Whether the thread's /proc/TID/stat shows this state, or the thread has exited.
+pub(super) fn is_in_state(stat: &File, state: u8) -> bool {
     // The line begins with "TID (NAME) STATE", and only numbers follow.
     let mut line = [0; 64];
     stat.read_at(&mut line, 0).is_err()
-        || line.rsplit(|byte| *byte == b')').next().is_some_and(|rest| rest.starts_with(b" S"))
+        || line.rsplit(|byte| *byte == b')').next().is_some_and(|rest| rest.get(1) == Some(&state))
 }
 
 /// The number of threads on this machine.

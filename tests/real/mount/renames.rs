@@ -8,12 +8,15 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Barrier;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::SeqCst};
+use std::time::Duration;
 
 use dfs_proto::random::Random;
 use dfs_test_support::posix::rename2;
 use dfs_test_support::{Cluster, Mount, SetOnDrop, require};
 use nix::fcntl::{OFlag, open, openat};
 use nix::sys::stat::Mode;
+use nix::sys::wait::{WaitPidFlag, waitpid};
+use nix::unistd::Pid;
 
 const JOBS: usize = 15;
 
@@ -190,32 +193,70 @@ const CALLS: [(&str, Call); 11] = [
     ("rename", |path| fs::rename(path, path.with_file_name("other2"))),
 ];
 
+fn call_after_remote_renames(mounts: &Mounts) {
+    for (name, call) in CALLS {
+        let [remote, local, _] = mounts.directory(name);
+        fs::create_dir_all(remote.join("a0/b0")).unwrap();
+        for file in ["a0/b0/file0", "a0/b0/other0"] {
+            fs::write(remote.join(file), "data").unwrap();
+            fs::read(local.join(file)).unwrap();
+        }
+        for next in 1..=2 {
+            let mut directory = remote.clone();
+            for part in ["a", "b", "file", "other"] {
+                let path = |number| directory.join(format!("{part}{number}"));
+                fs::rename(path(next - 1), path(next)).unwrap();
+                directory = if path(next).is_dir() { path(next) } else { directory };
+            }
+            // The first path has been looked up completely when the second one is used.
+            let path = local.join(format!("a{next}/b{next}/file{next}"));
+            let result = if next == 1 { File::open(path).map(drop) } else { call(&path) };
+            result.unwrap_or_else(|error| panic!("{name} {next}: {error}"));
+        }
+    }
+}
+
 #[test]
 fn calls_succeed_after_remote_renames() {
     require!(Fuse);
     for mount in [Mount::with, Mount::blind] {
-        let mounts = Mounts::new(mount);
-        for (name, call) in CALLS {
-            let [remote, local, _] = mounts.directory(name);
-            fs::create_dir_all(remote.join("a0/b0")).unwrap();
-            for file in ["a0/b0/file0", "a0/b0/other0"] {
-                fs::write(remote.join(file), "data").unwrap();
-                fs::read(local.join(file)).unwrap();
-            }
-            for next in 1..=2 {
-                let mut directory = remote.clone();
-                for part in ["a", "b", "file", "other"] {
-                    let path = |number| directory.join(format!("{part}{number}"));
-                    fs::rename(path(next - 1), path(next)).unwrap();
-                    directory = if path(next).is_dir() { path(next) } else { directory };
-                }
-                // The first path has been looked up completely when the second one is used.
-                let path = local.join(format!("a{next}/b{next}/file{next}"));
-                let result = if next == 1 { File::open(path).map(drop) } else { call(&path) };
-                result.unwrap_or_else(|error| panic!("{name} {next}: {error}"));
-            }
-        }
+        call_after_remote_renames(&Mounts::new(mount));
     }
+}
+
+/// Stops the threads that remove dentries for a while. A signal would stop all threads.
+fn starve_notifiers(mount: &Mount) {
+    let ptrace = |request, thread: i32| {
+        // SAFETY: these requests take no pointers.
+        assert_eq!(unsafe { libc::ptrace(request, thread, 0usize, 0usize) }, 0);
+    };
+    let threads = fs::read_dir(format!("/proc/{}/task", mount.pid())).unwrap().flatten();
+    let notifiers: Vec<i32> = threads
+        .filter(|it| fs::read(it.path().join("comm")).is_ok_and(|name| name == b"notify-names\n"))
+        .map(|it| it.file_name().to_str().unwrap().parse().unwrap())
+        .collect();
+    for thread in &notifiers {
+        ptrace(libc::PTRACE_SEIZE, *thread);
+        ptrace(libc::PTRACE_INTERRUPT, *thread);
+    }
+    std::thread::sleep(Duration::from_millis(80));
+    for thread in notifiers {
+        waitpid(Pid::from_raw(thread), Some(WaitPidFlag::__WALL)).unwrap();
+        ptrace(libc::PTRACE_DETACH, thread);
+    }
+}
+
+#[test]
+fn calls_succeed_after_remote_renames_while_notifiers_starve() {
+    require!(Fuse);
+    let mounts = Mounts::new(Mount::blind);
+    std::thread::scope(|scope| {
+        let calls = scope.spawn(|| call_after_remote_renames(&mounts));
+        while !calls.is_finished() {
+            starve_notifiers(&mounts.mounts[1]);
+            std::thread::sleep(Duration::from_millis(10));
+        }
+    });
 }
 
 #[test]

@@ -174,6 +174,11 @@ impl Mount {
         self.kernel.state(|state| state.hides_threads = true);
     }
 
+    /// Starves the threads that remove dentries for up to this long, before and after each removal.
+    pub fn delay_removals(&mut self, longest: std::time::Duration) {
+        self.kernel.state(|state| state.removal_delay = longest);
+    }
+
     /// Applies the `nocache` option. Must precede the first call.
     pub fn disable_caches(&mut self) {
         internal::disable_kernel_caches(&mut self.fs);
@@ -335,6 +340,7 @@ impl Mount {
             self.kernel.0.borrow_mut().thread = id as u32;
             let Poll::Ready(outcome) = task.as_mut().poll(&mut poller) else { continue };
             self.tasks.remove(&id);
+            self.kernel.state(|state| state.removals.remove(&state.thread));
             self.kernel.0.borrow_mut().changes += 1;
             match outcome {
                 Outcome::Call { token, result } => {
@@ -393,6 +399,12 @@ impl Mount {
                 FsOutput::Done { token, result } => {
                     self.outputs.push_back(ProcessOutput::Done { token, result })
                 }
+                FsOutput::Invalidate {
+                    id,
+                    invalidation: entry @ KernelInvalidation::Entry { .. },
+                } => {
+                    self.remove_dentries(id, async move |kernel| _ = kernel.invalidate(entry).await)
+                }
                 FsOutput::Invalidate { id, invalidation } => {
                     let drops_pages = matches!(invalidation, KernelInvalidation::Inode { .. });
                     self.early_invalidations += usize::from(drops_pages && self.unsent_replies > 0);
@@ -424,11 +436,14 @@ impl Mount {
                 kernel.wait_for_pending_requests().await;
                 true
             }),
-            KernelTask::Expire { parent, names } => self.notify(id, async move |kernel| {
+            KernelTask::RemovalMarker => self.notify(id, async |kernel| {
+                kernel.wait_for_removals().await;
+                true
+            }),
+            KernelTask::Expire { parent, names } => self.remove_dentries(id, async move |kernel| {
                 for name in names {
                     kernel.expire(parent, name.as_bytes()).await;
                 }
-                true
             }),
             KernelTask::Visit(ino, visit) => {
                 let kernel = self.kernel.clone();
@@ -462,6 +477,17 @@ impl Mount {
             self.fs.on_listing_taken(listing, listing.iter().count());
         }
         self.kernel.state(|state| state.on_reply(token, reply, policy));
+    }
+
+    /// Like [`Mount::notify`], for a thread that removal markers wait for.
+    fn remove_dentries(&mut self, id: u64, send: impl AsyncFnOnce(&Kernel) + 'static) {
+        self.kernel.state(|state| state.removals.insert(self.next_task as u32, None));
+        self.notify(id, async |kernel| {
+            kernel.delay_removal().await;
+            send(kernel).await;
+            kernel.delay_removal().await;
+            true
+        });
     }
 
     /// Runs a notifier thread of the daemon. `send` returns whether the kernel knew the inode.

@@ -48,6 +48,16 @@ impl Kernel {
         }
     }
 
+    /// Blocks until each of the current dentry removals has been reported or is blocked.
+    pub(super) async fn wait_for_removals(&self) {
+        let marker = self.state(|state| state.thread);
+        self.wait_until(|state| {
+            let mut earlier = state.removals.range(..marker);
+            earlier.all(|(_, lock)| lock.is_some_and(|ino| state.is_locked(ino)))
+        })
+        .await
+    }
+
     /// The first part of `fuse_reverse_inval_entry`. Returns `None` if it finds no dentry.
     async fn lock_dentry(&self, parent: InodeId, name: &[u8]) -> Option<Guard> {
         let find = || self.state(|state| Some(state.dentries.get(&(parent, name.to_vec()))?.ino));
@@ -55,7 +65,9 @@ impl Kernel {
             find().flatten()?;
         }
         // Lookups and directory changes hold the lock until they have applied their reply.
+        self.state(|state| state.removals.insert(state.thread, Some(parent)));
         let lock = self.lock(parent, Mode::Exclusive).await;
+        self.state(|state| state.removals.insert(state.thread, None));
         find()?;
         self.state(|state| state.inode(parent).keep_only(Fields::None));
         Some(lock)

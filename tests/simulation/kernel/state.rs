@@ -203,6 +203,10 @@ pub struct State {
     /// The running task. Each task represents a thread, and 0 the daemon.
     pub thread: u32,
     pub hides_threads: bool,
+    /// The threads that are removing dentries, and the lock that each is queued for.
+    pub removals: BTreeMap<u32, Option<InodeId>>,
+    /// How long those threads may lack a CPU, whatever the load.
+    pub removal_delay: std::time::Duration,
     pub acls: BTreeMap<InodeId, CachedAcl>,
     pub dentries: BTreeMap<(InodeId, Vec<u8>), Dentry>,
     pub inodes: BTreeMap<InodeId, Inode>,
@@ -240,6 +244,8 @@ impl State {
             now,
             thread: 0,
             hides_threads: false,
+            removals: BTreeMap::new(),
+            removal_delay: Default::default(),
             acls: BTreeMap::new(),
             dentries: BTreeMap::new(),
             inodes: BTreeMap::new(),
@@ -305,6 +311,10 @@ impl State {
         lock.holders.push((number, mode));
         self.changes += 1;
         true
+    }
+
+    pub fn is_locked(&self, ino: InodeId) -> bool {
+        self.locks.get(&ino).is_some_and(|lock| !lock.holders.is_empty())
     }
 
     pub fn unlock(&mut self, ino: InodeId, number: u64) {

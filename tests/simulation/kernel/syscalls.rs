@@ -134,6 +134,18 @@ impl Kernel {
         retry_stale(async || self.lookup(parent, name.as_bytes()).await).await
     }
 
+    /// Like [`Kernel::open_path`], for a whole path, which gets only one retry.
+    pub async fn walk(&self, start: InodeId, path: &[Name]) -> Result<InodeId, Status> {
+        retry_stale(async || {
+            let mut ino = start;
+            for name in path {
+                ino = require_present(self.lookup(ino, name.as_bytes()).await)?;
+            }
+            Ok(ino)
+        })
+        .await
+    }
+
     /// Identifies the name's dentry.
     pub fn hashed_dentry(&self, parent: InodeId, name: &Name) -> Option<u64> {
         self.state(|state| Some(state.dentries.get(&(parent, name.as_bytes().to_vec()))?.serial))

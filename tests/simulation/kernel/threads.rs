@@ -80,6 +80,15 @@ impl Kernel {
         }))
     }
 
+    /// See [`Mount::delay_removals`](super::Mount::delay_removals).
+    pub(super) async fn delay_removal(&self) {
+        let delay = self.state(|state| match state.removal_delay.as_nanos() as u64 {
+            0 => 0,
+            longest => state.random.below(longest) >> state.random.below(8),
+        });
+        self.sleep(Duration::from_nanos(delay)).await
+    }
+
     /// Holds a directory's lock, like a call that waits for an unresponsive mount.
     pub async fn block_directory(&self, ino: InodeId, length: Duration) {
         let _lock = self.lock(ino, Mode::Exclusive).await;

@@ -181,6 +181,43 @@ fn calls_after_a_change_see_it() {
 }
 
 #[test]
+fn renamed_paths_are_found_while_removals_are_late() {
+    for_sites(|mut site| {
+        for pid in site.mounts {
+            site.run.world.mount(pid).delay_removals(Duration::from_millis(300));
+        }
+        let (inodes, turns) = (RefCell::new(vec![ROOT]), Cell::new(0));
+        let processes = Cell::new(0);
+        // One process renames all parts of a path, and then the other one walks it.
+        site.run(2, async move |Process { kernel, .. }| {
+            let first = processes.replace(1);
+            for turn in (first..24).step_by(2) {
+                while turns.get() != turn {
+                    kernel.sleep(Duration::from_millis(1)).await;
+                }
+                let [old, new] = [turn / 2, turn / 2 + 1].map(|it| name(&it.to_string()));
+                if first == 1 {
+                    let found = kernel.walk(ROOT, &vec![new; 3]).await;
+                    assert_eq!(found, Ok(inodes.borrow()[3]), "turn {turn}");
+                } else {
+                    for depth in 0..3 {
+                        let parent = inodes.borrow()[depth];
+                        if turn == 0 {
+                            let ino = kernel.make(parent, &old, NewKind::Directory).await;
+                            inodes.borrow_mut().push(ino);
+                        }
+                        let renamed =
+                            kernel.rename(parent, &old, parent, &new, RenameMode::Replace);
+                        renamed.await.expect("a rename");
+                    }
+                }
+                turns.set(turn + 1);
+            }
+        });
+    });
+}
+
+#[test]
 fn racing_renames_have_one_winner() {
     for_sites(|mut site| {
         for (round, target) in ["a", "b", "a", "b"].into_iter().enumerate() {

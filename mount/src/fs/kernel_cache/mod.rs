@@ -74,7 +74,7 @@ use span::Span;
 use ttl::Ttls;
 
 pub(crate) use drains::{BACKGROUND_MAX, DrainScope};
-pub(crate) use names::{DentryId, Unleased};
+pub(crate) use names::{DentryId, REMOVAL_MARKER_WAIT_MAX, Unleased};
 pub use notifications::SizeExtension;
 pub(crate) use notifications::Visit;
 pub use ttl::Leases;
@@ -711,6 +711,7 @@ impl KernelCache {
                 self.tasks.push_back((id, KernelTask::Expire { parent, names }))
             }
             Notification::QueueMarker => self.tasks.push_back((id, KernelTask::QueueMarker)),
+            Notification::RemovalMarker => self.tasks.push_back((id, KernelTask::RemovalMarker)),
         }
     }
 }

@@ -89,6 +89,11 @@ impl KernelCache {
         self.names.drop_alias(ino, parent, &mut self.notifications)
     }
 
+    /// Sends the dentry removals that are due, and then a marker. Returns the marker's ID.
+    pub(crate) fn mark_removals(&mut self, now: Time) -> u64 {
+        self.names.mark_removals(now, &mut self.notifications)
+    }
+
     /// Records the handle that a reply opens, and chooses its cache mode.
     fn open_handle(
         &mut self,

@@ -29,7 +29,7 @@ use dfs_proto::types::{Attributes, FileKind, InodeId, Name};
 use dfs_proto::wire::namespace::RenameMode;
 
 use super::in_flight::InFlight;
-use super::notifications::Notifications;
+use super::notifications::{Notification, Notifications};
 use super::ttl::Leases;
 use crate::fs::requests::{CachePolicy, Reply, Request, Token};
 use aliases::Aliases;
@@ -42,6 +42,8 @@ pub(crate) use unleased::{DentryId, Unleased};
 /// How long a thread is given to apply a reply, where no lock and no later request shows that it
 /// has. This covers a default period of CPU throttling.
 pub(super) const UNLOCKED_REPLY_WAIT: Duration = Duration::from_millis(100);
+/// How long a reply waits for notifier threads that get no CPU.
+pub(crate) const REMOVAL_MARKER_WAIT_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub(super) enum NameEvent {
@@ -95,6 +97,8 @@ pub(crate) struct Names {
     pub unleased: UnleasedDentries,
     pub unlinks: Unlinks,
     aliases: Aliases,
+    /// The removal markers in flight.
+    markers: BTreeSet<u64>,
     requests: IdMap<Token, Effect>,
     /// The waiting recalls, by directory and ID.
     recalls: BTreeMap<(InodeId, u64), Recall>,
@@ -326,7 +330,7 @@ impl Names {
         Renewal { thread, until }
     }
 
-    fn may_guard(&self) -> bool {
+    pub fn may_guard(&self) -> bool {
         self.sees_permission_checks && !self.is_retired
     }
 
@@ -345,7 +349,19 @@ impl Names {
         self.aliases.drop_old(ino, to, out)
     }
 
+    pub(super) fn mark_removals(&mut self, now: Time, out: &mut Notifications) -> u64 {
+        self.advance(now, out);
+        let id = out.send(Notification::RemovalMarker);
+        self.markers.insert(id);
+        id
+    }
+
+    pub fn is_marker_pending(&self, id: u64) -> bool {
+        self.markers.contains(&id)
+    }
+
     pub(super) fn on_notified(&mut self, now: Time, id: u64) {
+        self.markers.remove(&id);
         self.aliases.on_notified(id);
         self.unlinks.on_notified(id);
         if let Some(directory) = self.unleased.on_notified(now, id) {

@@ -226,6 +226,12 @@ impl UnleasedDentries {
         (is_affected && !is_applied).then_some(renewal.until)
     }
 
+    /// The latest such time among the directory's dentries that were unleased at `time`.
+    pub fn last_renewal(&self, now: Time, directory: InodeId, time: Time) -> Option<Time> {
+        let old = self.in_directory(directory).filter(|(_, it)| it.since <= time);
+        old.filter_map(|(_, it)| self.renewed_until(now, it)).max()
+    }
+
     /// Until when something other than a rename is known to delay the removal. The holder of the
     /// lock may be waiting for a guarded dentry to expire.
     pub fn delayed_until(&self, id: DentryId) -> Time {
@@ -252,10 +258,11 @@ impl UnleasedDentries {
         let (mut to_drop, mut to_expire, mut expired) = (Vec::new(), Vec::new(), Vec::new());
         let (mut next, mut lock_at) = (Time::NEVER, Time::NEVER);
         for (id, it) in self.in_directory(parent).filter(|(_, it)| !it.is_sent) {
+            if let Some(until) = self.renewed_until(now, it) {
+                next = next.min(until).min(now + RENEWAL_CHECK_INTERVAL);
+                continue;
+            }
             match (it.removal, it.dentry.expiry) {
-                _ if self.renewed_until(now, it).is_some() => {
-                    next = next.min(now + RENEWAL_CHECK_INTERVAL)
-                }
                 (Removal::Drop, _) => to_drop.push(id),
                 (Removal::Expire, _) => to_expire.push(id),
                 (Removal::Lock(at), Some(expiry)) if now < expiry => {
