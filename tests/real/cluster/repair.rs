@@ -250,6 +250,9 @@ fn double_failure_loses_only_affected_files() {
     });
     cluster.dfs_ok(&["sync"]);
     wait_until_recovered(&cluster, 5);
+    wait_until(RECOVERY_TIMEOUT, "no surplus replicas", || {
+        super::is_placed_by_hash(&cluster.dfs_json(&["status"]))
+    });
     let holders: Vec<Vec<String>> =
         (0..FILES).map(|number| cluster.holders(&format!("/f{number}"))).collect();
     let pair = holders.iter().find(|nodes| nodes.len() == 2).expect("a file with two holders");
@@ -273,10 +276,10 @@ fn double_failure_loses_only_affected_files() {
     for (number, reader) in (0..FILES).zip(readers) {
         let (read, took) = reader.join().expect("the read does not hang");
         match read {
-            Ok(bytes) => assert!(
-                bytes == content(number) && !lost.contains(&format!("f{number}")),
-                "f{number}"
-            ),
+            Ok(bytes) => {
+                assert!(bytes == content(number), "f{number} has wrong data");
+                assert!(!lost.contains(&format!("f{number}")), "f{number} had a third replica");
+            }
             Err(error) => {
                 assert!(lost.contains(&format!("f{number}")), "f{number}: {error} after {took:?}");
                 assert_eq!(error.raw_os_error(), Some(libc::EIO), "f{number}: {error}");

@@ -444,6 +444,7 @@ fn lost_data_heals_from_the_save_after_a_recovery() {
     let mut fleet = Fleet::start(["--saves $/a", "", ""]);
     fleet.put("file", (24 << 20) + 5);
     fleet.dfs("save --now").ok();
+    fleet.await_status("no surplus replicas", super::is_placed_by_hash);
     [0, 1].iter().for_each(|&machine| fleet.node(machine).kill());
     fleet.await_problem("NO_LEADER", "old), from which it puts lost data back");
     wait_until(TIMEOUT, "the recovery", || fleet.dfs("recover --yes").code() == 0);
