@@ -1,7 +1,7 @@
 //! Holds the replies after which the kernel could act on an outdated name:
 //!
 //! - a directory's attributes, while a guarded dentry is stale (see `kernel_cache/names`), or
-//!   while a repeated call could overtake the removal of old ones;
+//!   while a thread without an ID could overtake the removal of old ones;
 //! - a file's attributes, while one of its names is being unlinked;
 //! - a lookup that finds an inode which the kernel has under an old name (see `rename_race`).
 //!
@@ -106,20 +106,23 @@ impl Fs {
         check: &mut NameCheck,
         directory: InodeId,
     ) -> Verdict {
+        let is_hidden = self.kernel_cache.is_from_hidden_thread(token);
         let unleased = &mut self.kernel_cache.names.unleased;
         if let Some((id, expiry)) = unleased.next_guarded(now, directory, check.verified) {
             self.verify(now, token, check, id);
-            Verdict::WaitUntil(expiry)
-        } else if let Some(refused) = self.rename_races.last_refusal(now)
-            && unleased.hurry(now, directory)
-        {
-            match unleased.last_renewal(now, directory, refused.min(check.lock_deadline)) {
-                Some(until) => Verdict::WaitUntil(until),
-                None => self.await_removals(now, check).unwrap_or(Verdict::Send),
-            }
-        } else {
-            Verdict::Send
+            return Verdict::WaitUntil(expiry);
         }
+        if !is_hidden || !unleased.hurry(now, directory) {
+            return Verdict::Send;
+        }
+        // Renewals take long, so only a call that may have used up its retry waits for them.
+        if let Some(refused) = self.rename_races.last_refusal(now)
+            && let Some(until) =
+                unleased.last_renewal(now, directory, refused.min(check.lock_deadline))
+        {
+            return Verdict::WaitUntil(until);
+        }
+        self.await_removals(now, check).unwrap_or(Verdict::Send)
     }
 
     /// Waits for the dentry removals that are only late, not blocked. Returns `None` afterward.
@@ -129,8 +132,8 @@ impl Fs {
         match check.marker {
             _ if deadline <= now || !names.may_guard() => return None,
             Some(marker) if names.is_marker_pending(marker.id) => {}
-            Some(Marker { is_last: true, .. }) => return None,
-            // Some removals are sent only when the previous one completes, so it takes two markers.
+            Some(it) if it.is_last || !names.unleased.has_sent_after(it.id) => return None,
+            // Removals that had to wait for the previous one need a second marker.
             previous => {
                 let id = self.kernel_cache.mark_removals(now);
                 check.marker = Some(Marker { id, is_last: previous.is_some(), deadline });

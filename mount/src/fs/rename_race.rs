@@ -15,13 +15,13 @@
 //!   dentries (see `kernel_cache/names`). If that dentry goes while the lookup waits, it is no
 //!   rename.
 //! - A rename sends no other request between its lookups. Threads outside the mount's PID namespace
-//!   all have ID 0, so this says nothing about them.
+//!   all have ID 0, so this says nothing about them. Their permission checks, which precede the
+//!   lock, therefore wait for the removal of the directory's unleased dentries.
 //! - A call that begins after the other mount's rename needs new attributes of the target's
 //!   directory, to check permissions. If the kernel has got none, the call overlaps the rename.
 //!
 //! If none of them decides in time, the lookup fails with `ESTALE`. That releases the lock, and
-//! Linux repeats any path walk or rename, but only once. So the repeated call waits for the
-//! old dentries in each directory's permission check, where it does not yet hold that lock.
+//! Linux repeats any path walk or rename, but only once. It never repeats a mkdir(2) or link(2).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};

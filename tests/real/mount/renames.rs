@@ -246,15 +246,35 @@ fn starve_notifiers(mount: &Mount) {
     }
 }
 
-#[test]
-fn calls_succeed_after_remote_renames_while_notifiers_starve() {
-    require!(Fuse);
+/// Runs `calls` on mounts in other PID namespaces, of which the second is slow to remove dentries.
+fn with_starved_notifiers(calls: fn(&Mounts)) {
     let mounts = Mounts::new(Mount::blind);
     std::thread::scope(|scope| {
-        let calls = scope.spawn(|| call_after_remote_renames(&mounts));
+        let calls = scope.spawn(|| calls(&mounts));
         while !calls.is_finished() {
             starve_notifiers(&mounts.mounts[1]);
             std::thread::sleep(Duration::from_millis(10));
+        }
+    });
+}
+
+#[test]
+fn calls_succeed_after_remote_renames_while_notifiers_starve() {
+    require!(Fuse);
+    with_starved_notifiers(call_after_remote_renames);
+}
+
+/// Linux does not repeat this call, so not even its first lookup may fail.
+#[test]
+fn mkdir_finds_a_renamed_file_while_notifiers_starve() {
+    require!(Fuse);
+    with_starved_notifiers(|mounts| {
+        let [remote, local, _] = mounts.directory("shared");
+        fs::write(remote.join("0"), "data").unwrap();
+        for job in 0..3 * JOBS {
+            let [old, new] = [job, job + 1].map(|name| name.to_string());
+            fs::rename(remote.join(old), remote.join(&new)).unwrap();
+            exists(fs::create_dir(local.join(new))).unwrap();
         }
     });
 }

@@ -68,6 +68,11 @@ impl KernelCache {
         matches!(self.requests.get(Token(token)), Some((_, InFlight::Attributes)))
     }
 
+    /// Whether the request's thread is outside the mount's PID namespace.
+    pub(crate) fn is_from_hidden_thread(&self, token: u64) -> bool {
+        matches!(self.requests.get(Token(token)), Some((0, _)))
+    }
+
     /// Whether an unlinking thread may lower the link count in this reply again.
     pub(crate) fn awaits_unlink(&mut self, now: Time, token: u64, file: &Attributes) -> bool {
         match self.requests.get(Token(token)) {

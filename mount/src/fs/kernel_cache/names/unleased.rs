@@ -56,12 +56,13 @@ pub(crate) struct Unleased {
     /// Whether this mount's own change has replaced the dentry.
     is_replaced: bool,
     is_sent: bool,
+    is_resent: bool,
 }
 
 impl Unleased {
     pub(super) fn new(name: Name, dentry: Dentry, since: Time, removal: Removal) -> Self {
-        let (is_guarded, is_replaced, is_sent) = (false, false, false);
-        Unleased { name, dentry, since, removal, is_guarded, is_replaced, is_sent }
+        let (is_guarded, is_replaced, is_sent, is_resent) = Default::default();
+        Unleased { name, dentry, since, removal, is_guarded, is_replaced, is_sent, is_resent }
     }
 }
 
@@ -166,8 +167,14 @@ impl UnleasedDentries {
             && it.dentry.expiry.is_some()
             && !it.is_replaced
             && it.removal != Removal::Drop
+            && !it.is_resent
         {
-            it.removal = Removal::Drop;
+            if it.is_sent && it.removal == Removal::Expire {
+                // Its batch needs the lock once per name, which takes long in a busy directory.
+                (it.is_sent, it.is_resent) = (false, true);
+            } else {
+                it.removal = Removal::Drop;
+            }
             self.wake_at(now, id.directory);
         }
     }
@@ -203,6 +210,11 @@ impl UnleasedDentries {
     pub(super) fn remove_if(&mut self, directory: InodeId, is_gone: impl Fn(&Unleased) -> bool) {
         let gone = self.in_directory(directory).filter(|(_, it)| is_gone(it));
         Vec::from_iter(gone.map(|(id, _)| id)).into_iter().for_each(|id| self.remove(id));
+    }
+
+    /// Whether a removal that is newer than the notification `id` is in flight.
+    pub fn has_sent_after(&self, id: u64) -> bool {
+        self.sent.range(id..).next().is_some()
     }
 
     /// Completes a notification. Returns its directory if it was a removal.

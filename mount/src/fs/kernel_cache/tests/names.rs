@@ -225,3 +225,19 @@ fn new_directories_start_slowly_after_contention() {
     harness.settle();
     assert_eq!([21, 22].map(|parent| ttl(&mut harness, parent)), [1000, 1000]);
 }
+
+#[test]
+fn changed_dentry_does_not_wait_for_its_batch() {
+    let mut harness = new_kernel();
+    harness.cache_files(5);
+    harness.recall(1, ALL);
+    let _batch = harness.kernel_cache.poll_task().unwrap();
+    let (id, _) = harness.kernel_cache.names.unleased.in_directory(ROOT).last().unwrap();
+    for _ in 0..2 {
+        harness.kernel_cache.names.unleased.on_changed(harness.now, id);
+        harness.kernel_cache.advance(harness.now);
+    }
+    harness.expire(1);
+    assert!(harness.kernel_cache.names.unleased.get(id).is_none());
+    assert_eq!(harness.kernel_cache.poll_task(), None);
+}
