@@ -38,7 +38,8 @@ fn check_metrics(text: &str) {
 #[test]
 fn serves_metrics_and_status() {
     require!(Fuse);
-    let extra = vec!["--http", "127.0.0.1:0"];
+    // With a spare node, a short delay would make the mount upload an additional replica.
+    let extra = vec!["--http", "127.0.0.1:0", "--replicas", "3"];
     let cluster = Cluster::start_with(3, Options { extra, ..Options::default() });
     let http = format!("127.0.0.1:{}", free_port());
     let mount = Mount::with(&["--nodes", &cluster.addresses(), "--http", &http]);
@@ -53,9 +54,9 @@ fn serves_metrics_and_status() {
     let sum = |name: &str| texts.iter().map(|text| metric(text, name)).sum::<f64>();
     assert_eq!(sum("dfs_node_leader "), 1.0);
     let written = sum("dfs_node_written_bytes_total ");
-    let two_copies = 2.0 * f64::from(3 << 20);
-    // If a node is slow, the mount uploads an additional replica.
-    assert!(written == two_copies || !was_fast && written > two_copies, "{written}");
+    let all_copies = 3.0 * f64::from(3 << 20);
+    // After a timeout, the mount uploads again.
+    assert!(written == all_copies || !was_fast && written > all_copies, "{written}");
     let leader = texts.iter().find(|text| metric(text, "dfs_node_leader ") > 0.0).unwrap();
     assert!(metric(leader, "dfs_cluster_capacity_bytes ") > f64::from(100 << 20));
     assert!(metric(leader, "dfs_node_busy_seconds_total ") > 0.0);
