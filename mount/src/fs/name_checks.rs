@@ -115,27 +115,36 @@ impl Fs {
         if !is_hidden || !unleased.hurry(now, directory) {
             return Verdict::Send;
         }
-        // Renewals take long, so only a call that may have used up its retry waits for them.
+        // Renewals take long, so wait for them only while some call may be using its retry.
         if let Some(refused) = self.rename_races.last_refusal(now)
             && let Some(until) =
                 unleased.last_renewal(now, directory, refused.min(check.lock_deadline))
         {
             return Verdict::WaitUntil(until);
         }
-        self.await_removals(now, check).unwrap_or(Verdict::Send)
+        self.await_removals(now, check, directory).unwrap_or(Verdict::Send)
     }
 
     /// Waits for the dentry removals that are only late, not blocked. Returns `None` afterward.
-    fn await_removals(&mut self, now: Time, check: &mut NameCheck) -> Option<Verdict> {
+    fn await_removals(
+        &mut self,
+        now: Time,
+        check: &mut NameCheck,
+        directory: InodeId,
+    ) -> Option<Verdict> {
         let names = &self.kernel_cache.names;
         let deadline = check.marker.map_or(now + REMOVAL_MARKER_WAIT_MAX, |it| it.deadline);
         match check.marker {
-            _ if deadline <= now || !names.may_guard() => return None,
+            _ if deadline <= now || !names.may_guard() || names.is_changing(directory) => {
+                return None;
+            }
             Some(marker) if names.is_marker_pending(marker.id) => {}
-            Some(it) if it.is_last || !names.unleased.has_sent_after(it.id) => return None,
+            Some(it) if it.is_last || !names.unleased.has_sent_after(directory, it.id) => {
+                return None;
+            }
             // Removals that had to wait for the previous one need a second marker.
             previous => {
-                let id = self.kernel_cache.mark_removals(now);
+                let id = self.kernel_cache.mark_removals(now, directory);
                 check.marker = Some(Marker { id, is_last: previous.is_some(), deadline });
             }
         }
@@ -178,7 +187,7 @@ impl Fs {
         self.kernel_cache.names.unleased.on_changed(now, id);
         if now < deadline {
             Verdict::WaitUntil(deadline)
-        } else if let Some(wait) = self.await_removals(now, check) {
+        } else if let Some(wait) = self.await_removals(now, check, id.directory) {
             wait
         } else if !lookup.may_be_repeated {
             self.rename_races.on_refused(now, lookup.link);
@@ -215,7 +224,7 @@ impl Fs {
         if now < deadline {
             return Verdict::WaitUntil(deadline);
         }
-        if let Some(wait) = self.await_removals(now, check) {
+        if let Some(wait) = self.await_removals(now, check, old_parent) {
             return wait;
         }
         tracing::debug!(%directory, "the old dentry remains, so the kernel may refuse this one");

@@ -48,7 +48,7 @@ enum Notification {
     Flush { mount: Arc<OwnMount>, ino: InodeId, sizes: Sender<KernelSize> },
     WriteBack(Arc<OwnMount>),
     Marker(Arc<QueueWatch>),
-    RemovalMarker(Arc<RemovalWatch>),
+    RemovalMarker(Arc<RemovalWatch>, InodeId),
 }
 
 /// The size that the visit `id` has found. For a flush, it only signals success.
@@ -103,7 +103,7 @@ struct Pool {
     name: &'static str,
     device: Arc<std::fs::File>,
     queue: Receiver<(u64, Notification)>,
-    removals: Arc<RemovalWatch>,
+    removals: Option<Arc<RemovalWatch>>,
     threads_max: usize,
     threads: AtomicUsize,
     busy: AtomicUsize,
@@ -121,7 +121,13 @@ impl Pool {
                 let busy = pool.busy.fetch_add(1, SeqCst) + 1;
                 let is_full = (pool.threads.load(SeqCst)..pool.threads_max).contains(&busy);
                 let spawn_error = is_full.then(|| pool.grow(|_| {}).err()).flatten();
-                let result = pool.removals.send(id, || notify(&pool.device, id, &notification));
+                if let Some(removals) = &pool.removals {
+                    removals.on_sending(id, pool.threads.load(SeqCst).saturating_sub(busy));
+                }
+                let result = notify(&pool.device, id, &notification);
+                if let Some(removals) = &pool.removals {
+                    removals.on_sent(id);
+                }
                 pool.busy.fetch_sub(1, SeqCst);
                 if !(pool.complete)(Completion { id, notification, result, spawn_error }) {
                     return;
@@ -167,7 +173,7 @@ fn notify(device: &std::fs::File, id: u64, notification: &Notification) -> io::R
         }
         Notification::WriteBack(mount) => return mount.write_back(),
         Notification::Marker(queue) => queue.wait(device),
-        Notification::RemovalMarker(removals) => removals.wait(),
+        Notification::RemovalMarker(removals, directory) => removals.wait(*directory),
     }
     Ok(())
 }
@@ -228,7 +234,7 @@ impl Notifier {
         let relay = reporter();
         let relay = move || completions.iter().all(relay);
         std::thread::Builder::new().name("notify-report".into()).spawn(relay)?;
-        let start = |name, threads_max, can_block| {
+        let start = |name, threads_max, can_block, removals| {
             let (sender, queue) = unbounded();
             let (threads, busy) = Default::default();
             let completed = completed.clone();
@@ -237,15 +243,15 @@ impl Notifier {
                 false => Box::new(reporter()),
             };
             let prepare = if can_block { Pool::unshare_descriptors } else { |_: &Pool| {} };
-            let (device, removals) = (device.clone(), removals.clone());
+            let device = device.clone();
             let pool = Pool { name, device, queue, removals, threads_max, threads, busy, complete };
             Arc::new(pool).grow(prepare).map(|()| sender)
         };
         Ok(Notifier {
-            dentries: start("notify-names", THREADS_MAX, true)?,
-            pages: start("notify-pages", THREADS_MAX, true)?,
-            nonblocking: start("notify-attrs", 1, false)?,
-            waits: start("notify-waits", THREADS_MAX, false)?,
+            dentries: start("notify-names", THREADS_MAX, true, Some(removals.clone()))?,
+            pages: start("notify-pages", THREADS_MAX, true, None)?,
+            nonblocking: start("notify-attrs", 1, false, None)?,
+            waits: start("notify-waits", THREADS_MAX, false, None)?,
             removals,
             sizes: unbounded(),
             features: Features::default(),
@@ -255,7 +261,7 @@ impl Notifier {
 
     /// Makes the kernel look up these names again before it uses their dentries.
     pub(super) fn expire(&self, id: u64, parent: InodeId, names: Vec<Name>) {
-        self.removals.on_queued(id);
+        self.removals.on_queued(id, parent);
         let _ = self.dentries.send((id, Notification::Expire { parent, names }));
     }
 
@@ -283,16 +289,17 @@ impl Notifier {
         }
     }
 
-    /// Reports `id` after the earlier dentry removals, except those that are blocked.
-    pub(super) fn mark_removals(&self, id: u64) {
-        let _ = self.waits.send((id, Notification::RemovalMarker(self.removals.clone())));
+    /// Reports `id` after the directory's earlier dentry removals, except those that are blocked.
+    pub(super) fn mark_removals(&self, id: u64, directory: InodeId) {
+        let _ =
+            self.waits.send((id, Notification::RemovalMarker(self.removals.clone(), directory)));
     }
 
     /// Queues an invalidation without blocking.
     pub fn send(&self, id: u64, invalidation: KernelInvalidation) {
         let sender = match &invalidation {
-            KernelInvalidation::Entry { .. } => {
-                self.removals.on_queued(id);
+            KernelInvalidation::Entry { parent, .. } => {
+                self.removals.on_queued(id, *parent);
                 &self.dentries
             }
             KernelInvalidation::Inode { .. } | KernelInvalidation::Pages { .. } => &self.pages,

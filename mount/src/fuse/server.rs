@@ -479,7 +479,7 @@ impl Machine for Server {
                 match task {
                     KernelTask::Expire { parent, names } => notifier.expire(id, parent, names),
                     KernelTask::QueueMarker => notifier.mark_queue(id),
-                    KernelTask::RemovalMarker => notifier.mark_removals(id),
+                    KernelTask::RemovalMarker(directory) => notifier.mark_removals(id, directory),
                     KernelTask::Visit(ino, visit) => {
                         self.visits.insert(id, ino);
                         notifier.visit(id, ino, visit);

@@ -401,10 +401,10 @@ impl Mount {
                 }
                 FsOutput::Invalidate {
                     id,
-                    invalidation: entry @ KernelInvalidation::Entry { .. },
-                } => {
-                    self.remove_dentries(id, async move |kernel| _ = kernel.invalidate(entry).await)
-                }
+                    invalidation: entry @ KernelInvalidation::Entry { parent, .. },
+                } => self.remove_dentries(id, parent, async move |kernel| {
+                    _ = kernel.invalidate(entry).await
+                }),
                 FsOutput::Invalidate { id, invalidation } => {
                     let drops_pages = matches!(invalidation, KernelInvalidation::Inode { .. });
                     self.early_invalidations += usize::from(drops_pages && self.unsent_replies > 0);
@@ -436,15 +436,17 @@ impl Mount {
                 kernel.wait_for_pending_requests().await;
                 true
             }),
-            KernelTask::RemovalMarker => self.notify(id, async |kernel| {
-                kernel.wait_for_removals().await;
+            KernelTask::RemovalMarker(directory) => self.notify(id, async move |kernel| {
+                kernel.wait_for_removals(directory).await;
                 true
             }),
-            KernelTask::Expire { parent, names } => self.remove_dentries(id, async move |kernel| {
-                for name in names {
-                    kernel.expire(parent, name.as_bytes()).await;
-                }
-            }),
+            KernelTask::Expire { parent, names } => {
+                self.remove_dentries(id, parent, async move |kernel| {
+                    for name in names {
+                        kernel.expire(parent, name.as_bytes()).await;
+                    }
+                })
+            }
             KernelTask::Visit(ino, visit) => {
                 let kernel = self.kernel.clone();
                 self.spawn(Box::pin(async move {
@@ -480,8 +482,13 @@ impl Mount {
     }
 
     /// Like [`Mount::notify`], for a thread that removal markers wait for.
-    fn remove_dentries(&mut self, id: u64, send: impl AsyncFnOnce(&Kernel) + 'static) {
-        self.kernel.state(|state| state.removals.insert(self.next_task as u32, None));
+    fn remove_dentries(
+        &mut self,
+        id: u64,
+        parent: InodeId,
+        send: impl AsyncFnOnce(&Kernel) + 'static,
+    ) {
+        self.kernel.state(|state| state.removals.insert(self.next_task as u32, (parent, false)));
         self.notify(id, async |kernel| {
             kernel.delay_removal().await;
             send(kernel).await;

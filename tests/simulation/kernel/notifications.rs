@@ -48,12 +48,12 @@ impl Kernel {
         }
     }
 
-    /// Blocks until each of the current dentry removals has been reported or is blocked.
-    pub(super) async fn wait_for_removals(&self) {
+    /// Blocks until each of the directory's dentry removals has been reported or is blocked.
+    pub(super) async fn wait_for_removals(&self, directory: InodeId) {
         let marker = self.state(|state| state.thread);
         self.wait_until(|state| {
             let mut earlier = state.removals.range(..marker);
-            earlier.all(|(_, lock)| lock.is_some_and(|ino| state.is_locked(ino)))
+            earlier.all(|(_, &(ino, waits))| ino != directory || (waits && state.is_locked(ino)))
         })
         .await
     }
@@ -65,9 +65,9 @@ impl Kernel {
             find().flatten()?;
         }
         // Lookups and directory changes hold the lock until they have applied their reply.
-        self.state(|state| state.removals.insert(state.thread, Some(parent)));
+        self.state(|state| state.removals.insert(state.thread, (parent, true)));
         let lock = self.lock(parent, Mode::Exclusive).await;
-        self.state(|state| state.removals.insert(state.thread, None));
+        self.state(|state| state.removals.insert(state.thread, (parent, false)));
         find()?;
         self.state(|state| state.inode(parent).keep_only(Fields::None));
         Some(lock)

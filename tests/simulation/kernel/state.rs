@@ -203,8 +203,8 @@ pub struct State {
     /// The running task. Each task represents a thread, and 0 the daemon.
     pub thread: u32,
     pub hides_threads: bool,
-    /// The threads that are removing dentries, and the lock that each is queued for.
-    pub removals: BTreeMap<u32, Option<InodeId>>,
+    /// The threads that are removing dentries, their directory, and whether they await its lock.
+    pub removals: BTreeMap<u32, (InodeId, bool)>,
     /// How long those threads may lack a CPU, whatever the load.
     pub removal_delay: std::time::Duration,
     pub acls: BTreeMap<InodeId, CachedAcl>,

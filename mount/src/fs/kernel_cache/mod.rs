@@ -711,7 +711,9 @@ impl KernelCache {
                 self.tasks.push_back((id, KernelTask::Expire { parent, names }))
             }
             Notification::QueueMarker => self.tasks.push_back((id, KernelTask::QueueMarker)),
-            Notification::RemovalMarker => self.tasks.push_back((id, KernelTask::RemovalMarker)),
+            Notification::RemovalMarker(directory) => {
+                self.tasks.push_back((id, KernelTask::RemovalMarker(directory)))
+            }
         }
     }
 }

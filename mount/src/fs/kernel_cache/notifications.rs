@@ -38,9 +38,9 @@ pub enum Visit {
 pub enum KernelTask {
     /// Completes once the mount has received all requests that are now in the kernel's queue.
     QueueMarker,
-    /// Completes once each earlier removal or expiry of a dentry has completed, or is blocked on a
-    /// lock.
-    RemovalMarker,
+    /// Completes once each earlier removal or expiry of a dentry in this directory has completed,
+    /// or is blocked.
+    RemovalMarker(InodeId),
     Visit(InodeId, Visit),
     /// Makes the kernel revalidate these dentries before their next use. May block on the
     /// directory's lock.
@@ -55,7 +55,7 @@ pub(crate) enum Notification {
     Invalidate(KernelInvalidation),
     Extend { ino: InodeId, size: u64 },
     QueueMarker,
-    RemovalMarker,
+    RemovalMarker(InodeId),
     Visit(InodeId, Visit),
     Expire { parent: InodeId, names: Vec<Name> },
 }

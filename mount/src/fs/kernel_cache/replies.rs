@@ -95,8 +95,8 @@ impl KernelCache {
     }
 
     /// Sends the dentry removals that are due, and then a marker. Returns the marker's ID.
-    pub(crate) fn mark_removals(&mut self, now: Time) -> u64 {
-        self.names.mark_removals(now, &mut self.notifications)
+    pub(crate) fn mark_removals(&mut self, now: Time, directory: InodeId) -> u64 {
+        self.names.mark_removals(now, directory, &mut self.notifications)
     }
 
     /// Records the handle that a reply opens, and chooses its cache mode.

@@ -349,9 +349,14 @@ impl Names {
         self.aliases.drop_old(ino, to, out)
     }
 
-    pub(super) fn mark_removals(&mut self, now: Time, out: &mut Notifications) -> u64 {
+    pub(super) fn mark_removals(
+        &mut self,
+        now: Time,
+        directory: InodeId,
+        out: &mut Notifications,
+    ) -> u64 {
         self.advance(now, out);
-        let id = out.send(Notification::RemovalMarker);
+        let id = out.send(Notification::RemovalMarker(directory));
         self.markers.insert(id);
         id
     }

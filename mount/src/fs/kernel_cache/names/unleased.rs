@@ -212,9 +212,9 @@ impl UnleasedDentries {
         Vec::from_iter(gone.map(|(id, _)| id)).into_iter().for_each(|id| self.remove(id));
     }
 
-    /// Whether a removal that is newer than the notification `id` is in flight.
-    pub fn has_sent_after(&self, id: u64) -> bool {
-        self.sent.range(id..).next().is_some()
+    /// Whether the directory has a removal in flight that is newer than the notification `id`.
+    pub fn has_sent_after(&self, directory: InodeId, id: u64) -> bool {
+        self.sent.range(id..).any(|(_, dentries)| dentries[0].directory == directory)
     }
 
     /// Completes a notification. Returns its directory if it was a removal.
