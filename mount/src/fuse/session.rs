@@ -3,6 +3,9 @@
 //! fuser supports neither. The session therefore starts on a socket, over which it is sent the
 //! kernel's INIT request or a recording of it. Once its threads are paused, the FUSE device takes
 //! the place of that socket in the descriptor table.
+//!
+//! Threads run wherever Linux puts them. Binding the reader to its caller's CPU gains nothing on an
+//! idle two-CPU machine, but a third for cached reads while both CPUs are busy.
 #![allow(clippy::disallowed_methods)] // Driver code may use threads and sleep.
 
 use std::fs::File;

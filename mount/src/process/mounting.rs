@@ -43,7 +43,8 @@ const DEVICE: &str = "/dev/fuse";
 const HELPER: &str = "fusermount3";
 /// The mount's read-ahead size. The kernel's default of 128 KiB results in small reads for mapped
 /// files. A much larger value would slow down short reads: to read a file's first two pages, the
-/// kernel would request 80 KiB instead of 48 KiB.
+/// kernel would request 80 KiB instead of 48 KiB. For a read of just over 1 MiB at a new offset,
+/// Linux 7.3 requests 3 MiB regardless, which `O_DIRECT` or `POSIX_FADV_RANDOM` avoids.
 const READ_AHEAD_KIB: u32 = 256;
 /// How long to wait for a concurrent mount at the same path, which normally takes milliseconds.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);

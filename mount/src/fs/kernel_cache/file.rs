@@ -5,6 +5,13 @@
 //! refresh; see [`super::refresh`].
 //!
 //! Request tokens increase, so they serve as a logical clock.
+//!
+//! A file that grows loses all its pages. With `EXPLICIT_INVAL_DATA` they would stay, but `read`
+//! would use them after the lease has expired. With `AUTO_INVAL_DATA`, only a `SETATTR` reply
+//! changes the mtime without dropping them; that needs a writable mount and the inode lock, which
+//! waiting writes and `lseek` hold. Rereading 64 MiB thus takes 257 requests and about 55 ms
+//! instead of 15 ms, or 140 ms if the chunks have left the cache. Reading only the new part takes
+//! one read and two `GETATTR`s at any size.
 
 use dfs_proto::posix::pages::blocks_of;
 use dfs_proto::time::Time;

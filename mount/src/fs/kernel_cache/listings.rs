@@ -4,6 +4,10 @@
 //! The cached listing outlives the dentries and attributes that came with it. `du` would then look
 //! up every entry, so a valid listing is dropped too once they have expired, and READDIRPLUS renews
 //! them in bulk. That would be wasted on `git status`, which lists after it has looked up.
+//!
+//! The cost is two more requests for a plain `ls` after a pause. Linux fetches attributes only with
+//! the first buffer, about 25 entries on older kernels and 200 on recent ones. Without
+//! `READDIRPLUS_AUTO`, listing a data set would load all its inodes.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
