@@ -11,6 +11,9 @@
 //! own list names no address that the cluster does not know. A returning node that lists a live
 //! member needs no claim, because it finds the cluster there.
 //!
+//! A cluster remembers only 16 retired addresses, and claims a listed one again after that. Two
+//! clusters without files merge too, unless both have clients.
+//!
 //! Each node decides from its own log and chunks, with no agreement protocol. This is safe while
 //! the first file is being created: an acknowledged change is in the logs of a quorum, and those
 //! nodes stay. Members relay claims through their leader, so that all of them yield or report the
