@@ -41,6 +41,7 @@ use dfs_proto::time::Time;
 use dfs_proto::types::{Address, ByteRange, ClusterId, Delegation, FileKind, InodeId, Name};
 use dfs_proto::wire::check;
 use dfs_proto::wire::internal::Freshness;
+use dfs_proto::wire::internal::library::TOO_MANY_SESSIONS;
 use dfs_proto::wire::message::{Failure, Notice, Response};
 use dfs_proto::wire::namespace::{Op, Query, QueryReply};
 
@@ -51,6 +52,7 @@ use crate::calls::whole_chunks::DataCall;
 use crate::chunks::{Chunks, FetchReply};
 use crate::cluster::Cluster;
 use crate::config::{Config, TABLE_SHARE};
+use crate::environment::SessionKind;
 use crate::ids::{InvalidationId, Token};
 use crate::interface::{Call, Counters, Event, LossScope, Output, Reply};
 use crate::io::{Io, Phase, Timer, Waiter};
@@ -373,7 +375,7 @@ impl Core {
         io.now = now;
         if pause >= PAUSE_MIN && now.since(io.next_deadline()) >= PAUSE_MIN {
             io.on_pause(pause);
-            self.cluster.requests.on_pause(pause);
+            self.cluster.requests.on_pause(io, pause);
             self.calls.data.on_pause(pause);
             if let Some(salvage) = &mut self.salvage {
                 salvage.deadline = salvage.deadline + pause;
@@ -546,6 +548,7 @@ impl Core {
             RequestPurpose::OpenSession => self.on_session_opened(result),
             RequestPurpose::RenewSession => self.on_session_renewed(result),
             RequestPurpose::SetRevokeDelay => cluster.requests.on_revoke_delay_set(result),
+            RequestPurpose::SetReconnecting => cluster.requests.on_reconnecting_set(result),
             RequestPurpose::Describe => cluster.requests.on_described(result),
             RequestPurpose::Map => self.on_map_reply(result),
             RequestPurpose::Reclaim => cluster.on_reclaimed(result),
@@ -637,6 +640,7 @@ impl Core {
 
     fn on_session_opened(&mut self, result: Result<Response, Status>) {
         let Cluster { io, requests, .. } = &mut self.cluster;
+        requests.is_over_limit = matches!(result, Err(TOO_MANY_SESSIONS));
         match result {
             Ok(_) => {
                 io.phase = Phase::Ready;
@@ -646,6 +650,7 @@ impl Core {
                 // the session then reclaims its delegations (none so far).
                 requests.renew_session(io);
                 requests.set_revoke_delay(io);
+                requests.set_reconnecting(io);
                 requests.on_session(io);
                 self.calls.data.chunks.on_session(io);
             }
@@ -677,6 +682,10 @@ impl Core {
             Ok(_) => {
                 cluster.requests.describe(&mut cluster.io);
                 cluster.requests.set_revoke_delay(&mut cluster.io);
+                cluster.requests.set_reconnecting(&mut cluster.io);
+                if std::mem::take(&mut cluster.requests.may_be_evicted) {
+                    cluster.requests.on_session(&mut cluster.io);
+                }
             }
             Err(status) => tracing::warn!(%status, "cannot renew the session; retrying"),
         }
@@ -737,6 +746,12 @@ impl Core {
             return;
         }
         io.phase = Phase::Terminated(status);
+        if status == Status::SessionGone && io.environment.kind == SessionKind::Reconnecting {
+            for call in requests.calls_in_doubt() {
+                self.calls.finish(&mut self.cluster, call, Err(Status::Disconnected));
+            }
+        }
+        let Cluster { io, requests, .. } = &mut self.cluster;
         io.cancel_all();
         requests.end(io);
         for timer in [

@@ -27,6 +27,18 @@ pub struct Environment {
     pub inspects: bool,
     /// For how long this client may be silent before it loses locks and buffered writes to others.
     pub revoke_after: Option<Duration>,
+    pub kind: SessionKind,
+}
+
+/// Decides when the leader admits a session, and when it evicts it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum SessionKind {
+    /// A mount or a command. Some sessions are reserved for these.
+    #[default]
+    System,
+    Library,
+    /// Like `Library`, for a client that replaces a lost session.
+    Reconnecting,
 }
 
 /// How far a node is from this client, nearest first.

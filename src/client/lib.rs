@@ -59,6 +59,12 @@ pub mod internal {
     use dfs_proto::status::Status;
     use dfs_proto::types::Address;
 
+    pub use crate::blocking::bindings::{
+        Settings, connect, errno, remove_all, rename_new, temporary_path, touch,
+    };
+    pub use crate::blocking::interruption::interruptible;
+    pub use crate::blocking::links::{LastLink, real_path};
+    pub use crate::blocking::writer::{into_file, writer};
     use crate::blocking::{Opening, Pending};
     pub use crate::calls::whole_chunks::DataCall;
     pub use crate::core::{
@@ -67,7 +73,7 @@ pub mod internal {
         request_write_delegation, request_write_if_unshared, submit_merge, submit_with_next,
         surviving_data,
     };
-    pub use crate::environment::Environment;
+    pub use crate::environment::{Environment, SessionKind};
     pub use crate::metadata::revocations::SurvivingData;
     pub use crate::succession::{are_open_files_reported, end_session, report_open_files};
     pub use crate::unflushed::{
@@ -75,7 +81,20 @@ pub mod internal {
     };
     use crate::{Client, Error, Options};
 
-    /// Like `Client::connect`, but does not wait until a new cluster has restored its files.
+    /// Like `Client::connect`, but may take a session that is reserved for mounts and commands.
+    pub fn connect_reserved(nodes: &[Address], options: Options) -> Result<Client, Error> {
+        Client::connect_as(nodes, options, Opening::Command)
+    }
+
+    /// Combines [`connect_reserved`] and `Client::connect_in_background`.
+    pub fn connect_reserved_in_background(
+        nodes: &[Address],
+        options: Options,
+    ) -> Result<Client, Error> {
+        Client::start(nodes, options, Opening::Command)
+    }
+
+    /// Like [`connect_reserved`], but does not wait until a new cluster has restored its files.
     pub fn connect_early(nodes: &[Address], options: Options) -> Result<Client, Error> {
         Client::connect_as(nodes, options, Opening::Early)
     }
@@ -85,18 +104,12 @@ pub mod internal {
         nodes: &[Address],
         options: Options,
     ) -> Result<Client, Error> {
-        Client::start(nodes, options, Opening::Early).map(|(client, _)| client)
+        Client::start(nodes, options, Opening::Early)
     }
 
     /// Like [`connect_early`], for a client without a driver. Call this before its first input.
     pub fn open_early(core: &mut crate::Core) {
         core.cluster.requests.may_open_early = true;
-    }
-
-    /// Makes the client upload chunks instead of inline data that it would have to compact later.
-    /// For commands, which exit too soon to do that.
-    pub fn stop_inlining(client: &Client) {
-        client.stop_inlining();
     }
 
     /// Like `Client::submit`.

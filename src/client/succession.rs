@@ -27,8 +27,8 @@ pub fn are_open_files_reported(core: &Core) -> bool {
 /// session's own client, so it works at every protocol level, and only for the token's holder.
 /// Blocks for up to the operation timeout.
 pub fn end_session(config: Config, secret: Option<SecretFile>) -> Result<(), Status> {
-    let (client, _) =
-        Client::start_session(config, secret, Opening::Ordinary).map_err(|error| error.status)?;
+    let client =
+        Client::start_session(config, secret, Opening::Command).map_err(|error| error.status)?;
     match client.call(Call::EndSession) {
         Ok(_) | Err(Status::SessionGone) => Ok(()),
         Err(status) => Err(status),

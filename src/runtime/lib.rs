@@ -29,6 +29,7 @@ pub mod internal {
     pub use crate::discovery::published::published_by;
     pub use crate::discovery::running::may_be_running;
     pub use crate::monitor_key::{monitor_key, write_monitor_key};
+    pub use crate::net::fork::{Process, close_sockets_in_children};
     pub use crate::net::inherited::known_hosts;
     pub use crate::net::resolver::inherit_hosts;
     #[cfg(feature = "programs")]

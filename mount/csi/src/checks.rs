@@ -66,7 +66,8 @@ pub fn uninstall(cluster: &Cluster, timeout: Duration) -> Result<(), String> {
 fn connect(cluster: &Cluster, op_timeout: Duration) -> Result<Client, String> {
     let secret = cluster.secret_file.as_deref().map(SecretFile::open).transpose()?;
     let options = Options { secret, op_timeout, cache_bytes: 0 };
-    Client::connect(&cluster.nodes, options).map_err(|error| error.to_string())
+    dfs::client::internal::connect_reserved(&cluster.nodes, options)
+        .map_err(|error| error.to_string())
 }
 
 fn unverifiable(claim: &str, cause: &str) -> String {

@@ -395,6 +395,7 @@ fn new_fs(
         compresses: extra.compress,
         cluster_has_saves: false,
         inspects: false,
+        kind: dfs_client::internal::SessionKind::System,
         revoke_after: extra.revoke_after,
         description: Some(dfs_runtime::internal::own_description(Some(&args.point))),
     };

@@ -61,6 +61,7 @@ impl Namespace {
             Command::ExpireSession { session } => self.expire_session(*session),
             Command::EvictSession { session } => self.evict_session(*session),
             Command::Revoke(Needs((session, inos))) => self.revoke(*session, inos),
+            Command::SetReconnecting(Needs(session)) => self.set_reconnecting(*session),
             Command::SetRevokeDelay(Needs((session, millis))) => {
                 self.set_revoke_delay(*session, *millis)
             }

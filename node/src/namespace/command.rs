@@ -184,6 +184,9 @@ pub enum Command {
     /// See `Request::SetRevokeDelay`.
     #[doc(hidden)]
     SetRevokeDelay(Needs<27, (SessionId, u32)>),
+    /// See `Request::SetReconnecting`.
+    #[doc(hidden)]
+    SetReconnecting(Needs<27, SessionId>),
 }
 
 impl Command {

@@ -75,6 +75,7 @@ fn items_of(command: &Command) -> Vec<WorkItem> {
         Command::EvictSession { session } => vec![Evict(*session)],
         Command::EndSession { session } => vec![Session("ending", *session)],
         Command::Revoke(revoke) => vec![Session("suspending", revoke.0.0)],
+        Command::SetReconnecting(session) => vec![Session("configuring", session.0)],
         Command::SetRevokeDelay(set) => vec![Session("configuring", set.0.0)],
         Command::Resume(resume) => vec![Session("resuming", resume.0.0)],
         Command::SetMember(member) => vec![Member("updating", member.id)],

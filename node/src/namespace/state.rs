@@ -84,6 +84,8 @@ pub(super) struct Header {
     pub(super) revoke_delays: Since<27, BTreeMap<SessionId, u32>>,
     /// See [`Namespace::save_snapshots`].
     pub(super) save_snapshots: Since<27, BTreeSet<(SessionId, InodeId)>>,
+    /// See [`Namespace::is_reconnecting`].
+    pub(super) reconnecting: Since<27, BTreeSet<SessionId>>,
 }
 
 impl Header {
@@ -223,6 +225,7 @@ impl Namespace {
             shutdown: Since(None),
             pressure: Since::default(),
             revoke_delays: Since::default(),
+            reconnecting: Since::default(),
             saves: Since::default(),
             last_change: Since(0),
             save_snapshots: Since::default(),

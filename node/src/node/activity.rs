@@ -126,6 +126,8 @@ pub fn operation_of(request: &Request) -> Operation {
         Request::Get { .. } => Operation::Fetch,
         Request::OpenSession { .. }
         | Request::OpenEarlySession(_)
+        | Request::OpenLibrarySession(_)
+        | Request::SetReconnecting(_)
         | Request::Renew { .. }
         | Request::EndSession
         | Request::Resume(_)

@@ -283,6 +283,32 @@ fn dead_sessions_do_not_block_new_ones() {
     world.call(Request::OpenSession { is_caching: false }).unwrap();
 }
 
+#[test]
+fn workers_leave_sessions_for_mounts_and_commands() {
+    use dfs_proto::level::{Level, Needs};
+    use dfs_proto::wire::internal::library::{LIBRARY_SESSIONS_MAX, TOO_MANY_SESSIONS};
+    let mut world = World::three_nodes(77);
+    let leader = world.leader().unwrap();
+    let open = Request::OpenLibrarySession(Needs(false));
+    for number in 0..limits::SESSIONS_MAX as u64 {
+        let link = LinkId(number);
+        let hello = Hello { level: Level::OWN, ..hello(&world, 1_000_000 + number, Lane::Control) };
+        world.connect(IMPOSTOR, link, leader, hello);
+        let frame = Frame { request: 1, body: Body::Request(open.clone()), payload: Bytes::new() };
+        world.execute(IMPOSTOR, LinkAction::Send { link, frame });
+        if number % 100 == 0 {
+            world.run(Duration::from_millis(10));
+        }
+    }
+    world.run(Duration::from_millis(500));
+    assert_eq!(world.node(leader).namespace().sessions().len(), LIBRARY_SESSIONS_MAX);
+    world.call(open.clone()).expect("a duplicate for an existing session");
+    world.current_client = OTHER;
+    assert_eq!(world.call(open), Err(TOO_MANY_SESSIONS));
+    world.call(Request::OpenSession { is_caching: true }).unwrap();
+    assert_eq!(world.node(leader).namespace().sessions().len(), LIBRARY_SESSIONS_MAX + 1);
+}
+
 /// A member resends its report of new replicas after a timeout.
 #[test]
 fn duplicate_replica_report_gets_its_own_index() {

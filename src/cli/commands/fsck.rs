@@ -11,7 +11,7 @@ use crate::output::format::put_name;
 ///
 /// Paths are not escaped, so a path that contains a newline spans several lines. Scripts that must
 /// handle such paths should use the [`json`] output.
-pub fn text(report: &Report) -> Vec<u8> {
+pub fn text(report: &Report, temporary_files: &[Vec<u8>]) -> Vec<u8> {
     let Report { inodes, names, chunks, copies, uploads, nodes, .. } = report;
     let mut out = format!(
         "checked   {inodes} inodes, {names} names, {chunks} chunks; {copies} copies and {uploads} \
@@ -33,6 +33,10 @@ pub fn text(report: &Report) -> Vec<u8> {
             still be committed\n",
             report.orphans, report.pending
         );
+    }
+    for path in temporary_files {
+        let path = String::from_utf8_lossy(path).replace(char::is_control, "?");
+        out += &format!("note      unfinished write; remove it if its writer is gone: {path}\n");
     }
     out += &repairs(report);
     for flaw in &report.flaws {
@@ -99,12 +103,12 @@ fn repairs(report: &Report) -> String {
 }
 
 /// The output of `fsck --json`.
-pub fn json(report: &Report) -> Value {
-    let lost = report.lost_files.iter().map(|path| {
+pub fn json(report: &Report, temporary_files: &[Vec<u8>]) -> Value {
+    let file = |path: &Vec<u8>| {
         let mut value = json!({});
         put_name(&mut value, "path", path);
         value
-    });
+    };
     let flaws = report.flaws.iter().map(|flaw| json!({ "about": flaw.about, "what": flaw.what }));
     let silent = report
         .silent
@@ -131,7 +135,8 @@ pub fn json(report: &Report) -> Value {
         "unreferenced_uploads": report.unreferenced,
         "unreferenced_uploads_left": report.unreferenced_left,
         "unreadable_chunks": report.unreadable_chunks,
-        "lost_files": lost.collect::<Value>(),
+        "lost_files": report.lost_files.iter().map(file).collect::<Value>(),
+        "temporary_files": temporary_files.iter().map(file).collect::<Value>(),
         "lost_orphans": report.lost_orphans,
         "silent": silent.collect::<Value>(),
     })
@@ -195,18 +200,18 @@ mod tests {
             about: "inode 3".into(),
             what: "+1 names against its own count".into(),
         });
-        let text = text(&report);
+        let text = text(&report, &[]);
         let slashes: Vec<&[u8]> =
             text.split(|&byte| byte == b'\n').filter(|line| line.starts_with(b"/")).collect();
         assert_eq!(slashes, [&b"/a"[..], b"/b\xff"]);
         assert!(verdict(&report).is_err_and(|failure| !failure.to_string().contains('\n')));
-        assert_eq!(json(&report)["lost_files"][1]["path_hex"], "2f62ff");
+        assert_eq!(json(&report, &[])["lost_files"][1]["path_hex"], "2f62ff");
     }
 
     #[test]
     fn repaired_report_is_clean() {
         let report = Report { missing: 2, ..Report::default() };
-        let text = String::from_utf8(text(&report)).unwrap();
+        let text = String::from_utf8(text(&report, &[])).unwrap();
         assert!(
             text.ends_with("clean\n") && text.contains("repaired  2 missing replicas"),
             "{text}"

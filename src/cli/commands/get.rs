@@ -71,7 +71,7 @@ fn fetch_sparse(
 /// Returns the destination of `get`: `dst`, or the source's file name inside `dst` if that is a
 /// directory.
 fn local_target(path: &TreePath, dst: &Path) -> PathBuf {
-    match path.name() {
+    match path.written_name() {
         Some(name) if dst.is_dir() => dst.join(OsStr::from_bytes(name.as_bytes())),
         _ => dst.to_path_buf(),
     }

@@ -38,6 +38,7 @@ pub(crate) mod unmount;
 use std::ffi::OsString;
 use std::path::Path;
 
+use dfs_client::internal::LastLink::{Follow, FollowIfSlash, Keep};
 use dfs_client::internal::set_inspecting;
 use dfs_proto::status::Status;
 
@@ -113,9 +114,9 @@ fn name_shortage(
         ClusterCommand::Snapshot { dir: Some(dir), .. } => (Some(dir), dir),
         _ => return failure,
     };
-    let Ok(target) = cwd.resolve(target) else { return failure };
+    let Ok(target) = store.resolve(cwd, target, Follow) else { return failure };
     let entries_below = |source: &OsString| {
-        let found = store.lookup(&cwd.resolve(source).ok()?).ok()?;
+        let found = store.lookup(&store.resolve(cwd, source, FollowIfSlash).ok()?).ok()?;
         Some(store.client().totals_at(found.ino).ok()?.names)
     };
     shortage::name_limit(store, failure, &target, || {
@@ -130,10 +131,10 @@ fn dispatch(
     command: &ClusterCommand,
 ) -> Result<(), Failure> {
     let json = global.json;
-    let each = |paths: &[OsString], action: &dyn Fn(&TreePath) -> Result<(), Failure>| {
-        paths.iter().try_for_each(|path| action(&cwd.resolve(path)?))
+    let resolve = |path: &OsString, last| store.resolve(cwd, path, last);
+    let each = |paths: &[OsString], last, action: &dyn Fn(&TreePath) -> Result<(), Failure>| {
+        paths.iter().try_for_each(|path| action(&resolve(path, last)?))
     };
-    dfs_client::internal::stop_inlining(store.client());
     // Set for every command, because those of a shell share the session.
     store.client().set_compression(matches!(
         command,
@@ -141,7 +142,8 @@ fn dispatch(
     ));
     match command {
         ClusterCommand::Put { src, path, options, .. } if options.recursive => {
-            let report = copy::put::run(store, src, &cwd.resolve(path)?, options)?;
+            let last = if options.delete { Keep } else { FollowIfSlash };
+            let report = copy::put::run(store, src, &resolve(path, last)?, options)?;
             print_either(json, || report.json(), || report.text())?;
             report.verdict()
         }
@@ -149,13 +151,13 @@ fn dispatch(
             let [archive] = &src[..] else {
                 return Err(Failure::Usage("--tar takes one archive and one PATH".to_string()));
             };
-            let report = copy::archive::unpack::run(store, archive, &cwd.resolve(path)?)?;
+            let report = copy::archive::unpack::run(store, archive, &resolve(path, Follow)?)?;
             print_either(json, || report.json(), || report.text())?;
             report.verdict()
         }
-        ClusterCommand::Put { src, path, .. } => put::run(store, src, &cwd.resolve(path)?),
+        ClusterCommand::Put { src, path, .. } => put::run(store, src, &resolve(path, Follow)?),
         ClusterCommand::Get { path, dst, options, .. } if options.recursive => {
-            let report = copy::get::run(store, &cwd.resolve(path)?, dst, options)?;
+            let report = copy::get::run(store, &resolve(path, FollowIfSlash)?, dst, options)?;
             print_either(json, || report.json(), || report.text())?;
             report.verdict()
         }
@@ -165,65 +167,79 @@ fn dispatch(
                 (_, true) => Holes::Zeros,
                 _ => Holes::Auto,
             };
-            copy::archive::pack::run(store, &cwd.resolve(path)?, dst, holes)
+            copy::archive::pack::run(store, &resolve(path, FollowIfSlash)?, dst, holes)
         }
-        ClusterCommand::Get { path, dst, .. } => get::run(store, &cwd.resolve(path)?, dst),
-        ClusterCommand::Cat { paths } => each(paths, &|path| get::run(store, path, Path::new("-"))),
+        ClusterCommand::Get { path, dst, .. } => get::run(store, &resolve(path, Follow)?, dst),
+        ClusterCommand::Cat { paths } => {
+            each(paths, Follow, &|path| get::run(store, path, Path::new("-")))
+        }
         ClusterCommand::Ls { holders, long, path, .. } => {
-            let path = path.as_ref().map_or(Ok(cwd.absolute()), |path| cwd.resolve(path))?;
+            let path =
+                path.as_ref().map_or(Ok(cwd.absolute()), |path| resolve(path, FollowIfSlash))?;
             ls::run(store, &path, *holders, *long, json)
         }
-        ClusterCommand::Mkdir { parents, paths } => each(paths, &|path| {
-            let created = if *parents {
-                mkdir::with_parents(store, path)
-            } else {
-                store.make_directory(path)
-            };
-            created.map_err(|failure| shortage::name_limit(store, failure, path, || 1))
-        }),
+        ClusterCommand::Mkdir { parents, paths } => {
+            each(paths, if *parents { Follow } else { Keep }, &|path| {
+                let created = if *parents {
+                    mkdir::with_parents(store, path)
+                } else {
+                    store.make_directory(path)
+                };
+                created.map_err(|failure| shortage::name_limit(store, failure, path, || 1))
+            })
+        }
         ClusterCommand::Rm { recursive, force, paths, .. } => {
-            each(paths, &|path| remove(store, path, *recursive, *force))
+            each(paths, Keep, &|path| remove(store, path, *recursive, *force))
         }
         ClusterCommand::Fork { src, dst } => {
-            fork::fork(store, &cwd.resolve(src)?, &cwd.resolve(dst)?)
+            fork::fork(store, &resolve(src, Follow)?, &resolve(dst, Keep)?)
         }
         ClusterCommand::Snapshot { dir: Some(dir), name: Some(name) } => {
-            fork::snapshot(store, &cwd.resolve(dir)?, name)
+            fork::snapshot(store, &resolve(dir, Follow)?, name)
         }
         ClusterCommand::Snapshot { dir, .. } => {
-            let below = dir.as_ref().map(|dir| cwd.resolve(dir)).transpose()?;
+            let below = dir.as_ref().map(|dir| resolve(dir, Follow)).transpose()?;
             let all = snapshots::list(store, below.as_ref())?;
             print_either(json, || snapshots::json(&all), || snapshots::text(&all))
         }
         ClusterCommand::Diff { old, new } => {
-            let changes = diff::run(store, &cwd.resolve(old)?, &cwd.resolve(new)?)?;
+            let changes = diff::run(store, &resolve(old, Follow)?, &resolve(new, Follow)?)?;
             print_either(json, || diff::json(&changes), || diff::text(&changes))?;
             if changes.is_empty() { Ok(()) } else { Err(Failure::Reported(1)) }
         }
         ClusterCommand::Du { depth, paths } => {
             let paths: Result<Vec<TreePath>, Failure> =
-                paths.iter().map(|path| cwd.resolve(path)).collect();
+                paths.iter().map(|path| resolve(path, FollowIfSlash)).collect();
             let usage = du::usage(store, &paths?, *depth)?;
             print_either(json, || du::json(&usage), || du::text(&usage))
         }
         ClusterCommand::Quota { dir, size: None, files: None } => {
-            let found = quota::find(store, &cwd.resolve(dir)?)?;
+            let found = quota::find(store, &resolve(dir, Follow)?)?;
             print_either(json, || quota::json(&found), || quota::text(&found))
         }
         ClusterCommand::Quota { dir, size, files } => {
-            let set = quota::set(store, &cwd.resolve(dir)?, size.as_deref(), *files)?;
+            let set = quota::set(store, &resolve(dir, Follow)?, size.as_deref(), *files)?;
             print_either(json, || quota::json(&set), || quota::text(&set))
         }
-        ClusterCommand::Mv { from, to } => mv::run(store, &cwd.resolve(from)?, &cwd.resolve(to)?),
-        ClusterCommand::Stat { paths } => each(paths, &|path| stat::run(store, path, json)),
-        ClusterCommand::Locate { path } => locate::run(store, &cwd.resolve(path)?, json),
+        ClusterCommand::Mv { from, to } => {
+            mv::run(store, &resolve(from, Keep)?, &resolve(to, FollowIfSlash)?)
+        }
+        ClusterCommand::Stat { paths } => {
+            each(paths, FollowIfSlash, &|path| stat::run(store, path, json))
+        }
+        ClusterCommand::Locate { path } => locate::run(store, &resolve(path, Follow)?, json),
         ClusterCommand::Df => df::run(store, json),
         ClusterCommand::Status { watch } => status::run(global, store, *watch),
         ClusterCommand::Sessions => sessions::run(store, json),
         ClusterCommand::Top => top::run(global, store),
         ClusterCommand::Fsck => {
             let report = store.fsck(global.op_timeout)?;
-            print_either(json, || fsck::json(&report), || fsck::text(&report))?;
+            let temporary = store.temporary_files()?;
+            print_either(
+                json,
+                || fsck::json(&report, &temporary),
+                || fsck::text(&report, &temporary),
+            )?;
             fsck::verdict(&report)
         }
         ClusterCommand::Sync => sync::run(store, global.op_timeout),
@@ -237,7 +253,7 @@ fn dispatch(
             path,
             ..
         } => {
-            let path = path.as_ref().map_or(Ok(TreePath::root()), |path| cwd.resolve(path))?;
+            let path = path.as_ref().map_or(Ok(TreePath::root()), |path| resolve(path, Follow))?;
             let keep = keep.map(|count| count as usize);
             let options = save::create::Options {
                 target,
@@ -253,6 +269,7 @@ fn dispatch(
             print_either(json, || saved.json(), || saved.text())
         }
         ClusterCommand::Restore { save, partial, check, compress, target, path } => {
+            // This is a path in the save.
             let path = path.as_ref().map(|path| cwd.resolve(path)).transpose()?;
             let options = save::restore::Options {
                 target,

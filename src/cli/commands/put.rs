@@ -1,14 +1,16 @@
 //! `dfs put`: uploads individual files. `put -r` and `put --tar` are in [`super::copy`].
 
 use std::collections::BTreeSet;
+use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use dfs_client::Call;
 use dfs_client::blocking::NEW_FILE_MODE;
+use dfs_client::internal::LastLink;
 use dfs_proto::status::Status;
-use dfs_proto::types::{FileKind, Name};
+use dfs_proto::types::FileKind;
 use dfs_proto::wire::namespace::{Op, SetAttributes, SetTime, WriteAt};
 
 use super::copy::local;
@@ -113,8 +115,12 @@ fn put_target(store: &Store, path: &TreePath, src: &Path) -> Result<TreePath, Fa
                     path.display()
                 ))
             })?;
-            let name = Name::new(name.as_bytes());
-            Ok(path.join(&name.map_err(|status| Failure::status(path.display(), status))?))
+            let entry = Path::new(OsStr::from_bytes(&path.bytes())).join(name);
+            store.resolve(
+                &TreePath::root(),
+                Path::new("/").join(entry).as_os_str(),
+                LastLink::Follow,
+            )
         }
         // A trailing slash requires a directory. If this created a file, repeated uploads to that
         // path would overwrite each other.

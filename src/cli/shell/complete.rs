@@ -4,6 +4,7 @@ use std::ffi::OsStr;
 use std::rc::Rc;
 
 use clap::{Command, CommandFactory, ValueHint};
+use dfs_client::internal::LastLink;
 use dfs_proto::types::FileKind;
 use rustyline::completion::{Completer, FilenameCompleter, Pair};
 use rustyline::highlight::Highlighter;
@@ -32,8 +33,8 @@ impl Completion {
     fn paths(&self, text: &str) -> Vec<Pair> {
         let (directory, prefix) = text.split_at(text.rfind('/').map_or(0, |slash| slash + 1));
         let found = || {
-            let at = self.session.directory.borrow().resolve(OsStr::new(directory)).ok()?;
-            let store = self.session.store().ok()?;
+            let (store, cwd) = (self.session.store().ok()?, self.session.directory.borrow());
+            let at = store.resolve(&cwd, OsStr::new(directory), LastLink::Follow).ok()?;
             store.first_entries(store.lookup(&at).ok()?.ino, ENTRIES_MAX).ok()
         };
         let pair = |name: &str, kind: FileKind| {

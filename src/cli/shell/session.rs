@@ -7,6 +7,7 @@ use std::process;
 use std::rc::Rc;
 
 use clap::{Parser, Subcommand};
+use dfs_client::internal::LastLink;
 use dfs_proto::status::Status;
 use dfs_proto::types::FileKind;
 use dfs_runtime::options::LogFormat;
@@ -136,7 +137,9 @@ impl Session {
 
     fn change_directory(&self, path: Option<OsString>) -> Result<(), Failure> {
         let path = match path {
-            Some(path) => self.directory.borrow().resolve(&path)?,
+            Some(path) => {
+                self.store()?.resolve(&self.directory.borrow(), &path, LastLink::Follow)?
+            }
             None => TreePath::root(),
         };
         if self.store()?.find(&path)?.kind != FileKind::Directory {

@@ -14,7 +14,19 @@ use super::Store;
 use crate::failure::Failure;
 use crate::interrupt;
 
+/// Maximum number of temporary files that are listed.
+const TEMPORARY_FILES_MAX: usize = 10_000;
+
 impl Store {
+    /// The paths of the files that atomic writes are preparing, or have left behind.
+    pub fn temporary_files(&self) -> Result<Vec<Vec<u8>>, Failure> {
+        dfs_proto::internal::temporary_files(
+            |check| self.client.check(None, check),
+            TEMPORARY_FILES_MAX,
+        )
+        .map_err(|status| Failure::status("fsck", status))
+    }
+
     /// Checks the whole cluster. Waits for repair until there is no progress for `timeout`.
     pub fn fsck(&self, timeout: Duration) -> Result<dfs_proto::fsck::Report, Failure> {
         dfs_proto::fsck::run(&mut ClientProbe(&self.client), timeout)

@@ -1,7 +1,7 @@
 //! The commands' connection to the cluster: a wrapper around the blocking client that adds Ctrl-C
 //! handling and user-facing error messages.
 //!
-//! The leader resolves each path. Symbolic links are never followed.
+//! Only [`Store::resolve`] follows symbolic links. The other methods take its result.
 
 mod connect;
 mod fsck;
@@ -47,9 +47,11 @@ impl Store {
     /// any address.
     pub fn open(global: &Global) -> Result<Self, Failure> {
         check_listeners(global)?;
-        Client::connect(&global.nodes, connect::options(global)?).map(Store::new).map_err(|error| {
-            connect::restoring(global, &error).unwrap_or(unreachable(global, error))
-        })
+        dfs_client::internal::connect_reserved(&global.nodes, connect::options(global)?)
+            .map(Store::new)
+            .map_err(|error| {
+                connect::restoring(global, &error).unwrap_or(unreachable(global, error))
+            })
     }
 
     /// Like [`Store::open`], but does not wait until a new cluster has restored its files.

@@ -3,8 +3,11 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
+use dfs_client::internal::{LastLink, real_path};
+use dfs_proto::status::Status;
 use dfs_proto::types::Name;
 
+use super::Store;
 use crate::failure::Failure;
 
 /// A path in the cluster: its components from the root, and its spelling for messages.
@@ -12,39 +15,75 @@ use crate::failure::Failure;
 pub struct TreePath {
     pub(super) names: Vec<Name>,
     display_path: String,
+    /// The last component as it was written, if links have been followed.
+    written_name: Option<Name>,
+}
+
+impl Store {
+    /// Resolves `text` relative to `cwd` as POSIX does. The result need not exist.
+    pub fn resolve(
+        &self,
+        cwd: &TreePath,
+        text: &OsStr,
+        last: LastLink,
+    ) -> Result<TreePath, Failure> {
+        let written = cwd.resolve(text)?;
+        let parts = Vec::from_iter(parts(text));
+        let has_parent_of_name = parts.iter().skip_while(|it| **it == b"..").any(|it| *it == b"..");
+        if has_parent_of_name && last == LastLink::Keep && parts.ends_with(&[b".."]) {
+            return Err(Failure::new(format!(
+                "{}: write this path without a final `..`",
+                written.display()
+            )));
+        }
+        let path = match has_parent_of_name {
+            true if text.as_bytes().starts_with(b"/") => parts.join(&b'/'),
+            true => [cwd.bytes(), parts.join(&b'/')].join(&b'/'),
+            false => written.bytes(),
+        };
+        let last = match last {
+            LastLink::FollowIfSlash if written.means_directory() => LastLink::Follow,
+            last => last,
+        };
+        match real_path(self.client(), &path, last) {
+            Ok(real) => {
+                let names = cwd.resolve(OsStr::from_bytes(&real))?.names;
+                Ok(TreePath { names, written_name: written.name().cloned(), ..written })
+            }
+            // The command meets this error too, and explains it in its own terms.
+            Err(error) if error.status == Status::NotDirectory && !has_parent_of_name => {
+                Ok(written)
+            }
+            Err(error) if error.status == Status::NotSupported => {
+                Err(Failure::new(error.to_string()))
+            }
+            Err(error) => Err(Failure::status(written.display(), error.status)),
+        }
+    }
+}
+
+fn parts(text: &OsStr) -> impl Iterator<Item = &[u8]> {
+    text.as_bytes().split(|&byte| byte == b'/').filter(|part| !part.is_empty() && *part != b".")
 }
 
 impl TreePath {
     pub fn root() -> Self {
-        TreePath { names: Vec::new(), display_path: "/".to_string() }
+        TreePath { names: Vec::new(), display_path: "/".to_string(), written_name: None }
     }
 
-    /// Resolves `text` relative to this directory, skipping empty components and `.`. Rejects
-    /// `name/..`, which cannot be resolved lexically because `name` may be a symlink.
+    /// Resolves `text` relative to this directory, as if there were no symbolic links.
     pub fn resolve(&self, text: &OsStr) -> Result<Self, Failure> {
         let display_path = text.to_string_lossy().into_owned();
         let mut names =
             if text.as_bytes().first() == Some(&b'/') { Vec::new() } else { self.names.clone() };
-        // Components of `self` are known not to be symlinks, so `..` may remove them.
-        let mut inherited = names.len();
-        for part in text
-            .as_bytes()
-            .split(|&byte| byte == b'/')
-            .filter(|part| !part.is_empty() && *part != b".")
-        {
-            if part == b".." && names.len() == inherited {
-                names.pop();
-                inherited = names.len();
-                continue;
-            }
+        for part in parts(text) {
             if part == b".." {
-                return Err(Failure::new(format!(
-                    "{display_path}: `..` after a name is not supported; write the path without it"
-                )));
+                names.pop();
+                continue;
             }
             names.push(Name::new(part).map_err(|status| Failure::status(&display_path, status))?);
         }
-        Ok(TreePath { names, display_path })
+        Ok(TreePath { names, display_path, written_name: None })
     }
 
     /// Returns the same path, displayed in absolute form.
@@ -67,6 +106,11 @@ impl TreePath {
         self.names.last()
     }
 
+    /// The name for a copy. It is that of a final link, not of its target.
+    pub fn written_name(&self) -> Option<&Name> {
+        self.written_name.as_ref().or(self.name())
+    }
+
     /// Returns the absolute path in the form that the client expects. Empty for the root.
     pub fn bytes(&self) -> Vec<u8> {
         self.names.iter().flat_map(|name| [b"/", name.as_bytes()].concat()).collect()
@@ -77,6 +121,7 @@ impl TreePath {
         names.push(name.clone());
         TreePath {
             names,
+            written_name: None,
             display_path: format!("{}/{name}", self.display_path.trim_end_matches('/')),
         }
     }
@@ -97,6 +142,7 @@ impl TreePath {
         let display_path = names.iter().map(|name| format!("/{name}")).collect::<String>();
         TreePath {
             names,
+            written_name: None,
             display_path: if display_path.is_empty() { "/".to_string() } else { display_path },
         }
     }
@@ -118,7 +164,7 @@ mod tests {
         assert_eq!(parse("/a").parent().display(), "/");
         assert_eq!(parse("/").join(&Name::new("x").unwrap()).display(), "/x");
         assert!(parse("/a/").means_directory() && !parse("/a").means_directory());
-        assert!(TreePath::root().resolve(OsStr::new("/a/../b")).is_err());
+        assert_eq!(parse("/a/../b").names, parse("/b").names);
         assert!(TreePath::root().resolve(OsStr::new(&"x".repeat(256))).is_err());
         assert!(TreePath::root().resolve(OsStr::from_bytes(b"/\xff\n")).is_ok());
     }
@@ -133,6 +179,6 @@ mod tests {
         {
             assert_eq!(from(text).unwrap(), path, "{text}");
         }
-        assert!(from("c/..").is_err() && from("../c/..").is_err());
+        assert_eq!(from("../c/..").unwrap(), "/a");
     }
 }

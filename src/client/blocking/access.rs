@@ -1,11 +1,14 @@
 //! Ownership and permissions of the file that `put` creates. A file that replaces another inherits
 //! the old file's permissions before any data is written to it.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use bytes::Bytes;
 use dfs_proto::posix::xattr::{ACCESS_ACL, XattrCondition, XattrFlags, XattrName};
 use dfs_proto::status::Status;
-use dfs_proto::types::{Attributes, FileKind};
-use dfs_proto::wire::namespace::{Op, SetAttributes};
+use dfs_proto::types::{Attributes, FileKind, InodeId, Name};
+use dfs_proto::wire::namespace::{NewKind, Op, SetAttributes};
+use dfs_runtime::text::read_lossy;
 
 /// The owner, mode and ACL that a new file should get.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,6 +24,28 @@ pub(super) struct Access {
 }
 
 impl Access {
+    pub(super) fn of_new_file(mode: u16) -> Access {
+        Access { mode: mode & 0o777, umask: umask(), owner: effective_ids(), acl: None }
+    }
+
+    /// Like [`Access::for_put`], but only if the create alone can set these permissions.
+    pub(super) fn at_creation(
+        parent: &Attributes,
+        old: Result<Attributes, Status>,
+        new: &Access,
+    ) -> Option<Access> {
+        let Ok(old) = old else { return (old == Err(Status::NotFound)).then(|| new.clone()) };
+        let has_acl =
+            old.xattrs.has(XattrFlags::ACCESS_ACL) || parent.xattrs.has(XattrFlags::DEFAULT_ACL);
+        let inherits_other_group = parent.mode & 0o2000 != 0 && parent.gid != old.gid;
+        let access = Access::for_put(Ok((old, Bytes::new())), new.clone()).ok()?;
+        (!has_acl && !inherits_other_group).then_some(Access { acl: None, ..access })
+    }
+
+    pub(super) fn create(&self, parent: InodeId, name: &Name) -> Op {
+        Op::create((parent, name.clone()), NewKind::File, self.initial_mode(), self.owner)
+    }
+
     /// Chooses the permissions for a `put`. `old` is the result of looking up the existing file and
     /// its ACL. `new` applies if there is no such file.
     pub(super) fn for_put(
@@ -82,11 +107,29 @@ impl Access {
     }
 }
 
+/// See [`crate::internal::act_as_root`].
+pub(crate) static ACTS_AS_ROOT: AtomicBool = AtomicBool::new(false);
+
+/// Returns the effective user and group of this process.
+pub(super) fn effective_ids() -> (u32, u32) {
+    if ACTS_AS_ROOT.load(Ordering::Relaxed) {
+        return (0, 0);
+    }
+    (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw())
+}
+
+/// Returns the process's umask, read from `/proc`. The umask(2) call cannot read the mask without
+/// changing it, which would race with other threads.
+pub(super) fn umask() -> u16 {
+    let status = read_lossy("/proc/self/status").unwrap_or_default();
+    let bits = status.lines().find_map(|line| line.strip_prefix("Umask:"));
+    bits.and_then(|bits| u16::from_str_radix(bits.trim(), 8).ok()).unwrap_or(0o022)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::metadata::delegations::blank_for_test;
-    use dfs_proto::types::InodeId;
 
     /// The permissions of a file that replaces nothing.
     fn new() -> Access {

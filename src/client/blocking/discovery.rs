@@ -1,34 +1,62 @@
 //! Connects to the cluster that the `dfs` command would use.
 
+use std::path::PathBuf;
+
 use dfs_proto::status::Status;
+use dfs_proto::types::Address;
 use dfs_runtime::discovery::probe;
 use dfs_runtime::internal::choose_from_here;
 use dfs_runtime::options::parse_addresses;
 use dfs_runtime::secret::SecretFile;
 
-use super::error::Error;
-use super::{Client, Options};
+use super::error::{Error, failure};
+use super::{Client, Opening, Options, interruption};
 
 impl Client {
     /// Connects as the `dfs` command does without options: to the nodes in `DFS_NODES`, or else to
     /// the cluster of the mount that holds the working directory, or else to the one that runs or
     /// is mounted on this machine. Unless `options` has a secret, uses `DFS_SECRET_FILE` or that
     /// cluster's secret.
-    pub fn discover(mut options: Options) -> Result<Client, Error> {
-        let invalid = |context| Error { status: Status::InvalidArgument, context };
-        let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
-        let nodes = variable("DFS_NODES").map(|list| parse_addresses(&list.to_string_lossy()));
-        let nodes = nodes.transpose().map_err(|why| invalid(format!("DFS_NODES: {why}")))?;
-        let secret = variable("DFS_SECRET_FILE").map(Into::into);
-        let (nodes, secret) =
-            choose_from_here(nodes.unwrap_or_default(), secret).map_err(invalid)?;
-        if options.secret.is_none() {
-            options.secret =
-                secret.as_deref().map(SecretFile::open).transpose().map_err(invalid)?;
-        }
-        match probe::why_unreachable(&nodes, options.op_timeout) {
-            Some(found) => Err(Error { status: Status::Unavailable, context: found.why }),
-            None => Client::connect(&nodes, options),
-        }
+    pub fn discover(options: Options) -> Result<Client, Error> {
+        Client::discover_as(None, None, options, Opening::Ordinary)
+    }
+
+    /// `nodes` and `secret` take precedence over the environment.
+    pub(super) fn discover_as(
+        nodes: Option<String>,
+        secret: Option<PathBuf>,
+        options: Options,
+        opening: Opening,
+    ) -> Result<Client, Error> {
+        // The search can block for seconds. On another thread, it can be abandoned.
+        let (sender, found) = crossbeam_channel::bounded(1);
+        std::thread::Builder::new()
+            .spawn(move || _ = sender.send(search(nodes, secret, options)))
+            .map_err(|error| failure(&format!("start a thread: {error}"))(Status::Internal))?;
+        let (nodes, options) =
+            interruption::receive(&found, None).map_err(failure("connect"))??;
+        Client::connect_as(&nodes, options, opening)
+    }
+}
+
+fn search(
+    nodes: Option<String>,
+    secret: Option<PathBuf>,
+    mut options: Options,
+) -> Result<(Vec<Address>, Options), Error> {
+    let invalid = |context| Error { status: Status::InvalidArgument, context };
+    let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
+    let source = if nodes.is_some() { "nodes" } else { "DFS_NODES" };
+    let nodes = nodes.or_else(|| Some(variable("DFS_NODES")?.to_string_lossy().into()));
+    let nodes = nodes.as_deref().map(parse_addresses);
+    let nodes = nodes.transpose().map_err(|why| invalid(format!("{source}: {why}")))?;
+    let secret = secret.or_else(|| variable("DFS_SECRET_FILE").map(Into::into));
+    let (nodes, secret) = choose_from_here(nodes.unwrap_or_default(), secret).map_err(invalid)?;
+    if options.secret.is_none() {
+        options.secret = secret.as_deref().map(SecretFile::open).transpose().map_err(invalid)?;
+    }
+    match probe::why_unreachable(&nodes, options.op_timeout) {
+        Some(found) => Err(Error { status: Status::Unavailable, context: found.why }),
+        None => Ok((nodes, options)),
     }
 }

@@ -2,7 +2,9 @@
 
 use std::{fmt, io};
 
+use dfs_proto::limits::SESSIONS_MAX;
 use dfs_proto::status::Status;
+use dfs_proto::wire::internal::library::{LIBRARY_SESSIONS_MAX, TOO_MANY_SESSIONS};
 
 /// A status code, together with the operation that failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,6 +36,12 @@ pub(super) enum StreamError {
     Local(io::Error),
 }
 
+impl From<Status> for StreamError {
+    fn from(status: Status) -> Self {
+        StreamError::Cluster(status)
+    }
+}
+
 impl StreamError {
     /// Converts to the public error type. No status code describes a local I/O error, so it becomes
     /// `Internal`, with its message appended to the context.
@@ -50,10 +58,23 @@ impl StreamError {
 
 /// Returns a `map_err` adapter that adds the operation and path to a status.
 pub(super) fn context<'a>(verb: &'a str, path: &'a [u8]) -> impl Fn(Status) -> Error + use<'a> {
-    move |status| Error { status, context: format!("{verb} {}", String::from_utf8_lossy(path)) }
+    move |status| failure(&format!("{verb} {}", String::from_utf8_lossy(path)))(status)
 }
 
 /// Like [`context`], for a call without a path.
 pub(super) fn failure(verb: &str) -> impl Fn(Status) -> Error {
-    move |status| Error { status, context: verb.into() }
+    move |status| match status {
+        TOO_MANY_SESSIONS => Error {
+            status: Status::Busy,
+            context: format!(
+                "{verb}: the cluster has {LIBRARY_SESSIONS_MAX} sessions, and the rest of its \
+                 limit of {SESSIONS_MAX} is reserved for mounts and commands"
+            ),
+        },
+        status => Error { status, context: verb.into() },
+    }
+}
+
+pub(super) fn no_entropy(error: io::Error) -> Error {
+    Error { status: Status::Internal, context: format!("get random numbers: {error}") }
 }

@@ -3,7 +3,7 @@
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::ops::Deref;
 use std::os::unix::fs::FileExt;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
@@ -12,8 +12,12 @@ use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, ByteRange, FileKind, InodeId};
 use dfs_proto::wire::namespace::{NewKind, Op, OpReply, Query, QueryReply, SetAttributes, WriteAt};
 
+use super::connection::FileHandle;
 use super::error::{Error, context};
+use super::links::LastLink;
 use super::lookup::{requires_directory, retry_if_stale};
+use super::machine::FileUse;
+use super::process::PerProcess;
 use super::{Client, NEW_FILE_MODE, Pending, STREAM_PIECE_BYTES, effective_ids, umask};
 use crate::interface::{Call, Reply};
 
@@ -90,13 +94,18 @@ impl OpenOptions {
     /// Opens a regular file. Symbolic links are not followed anywhere in the path, and `..` is
     /// refused.
     pub fn open<'a>(&self, client: &'a Client, path: &[u8]) -> Result<File<'a>, Error> {
-        self.open_on(ClientRef::Borrowed(client), path)
+        self.open_on(ClientRef::Borrowed(client), path, NEW_FILE_MODE)
+    }
+
+    pub(super) fn last_link(&self) -> LastLink {
+        if self.create_new { LastLink::Keep } else { LastLink::Follow }
     }
 
     pub(super) fn open_on<'a>(
         &self,
         client: ClientRef<'a>,
         path: &[u8],
+        default_mode: u16,
     ) -> Result<File<'a>, Error> {
         let context = context("open", path);
         let can_write = self.write || self.append;
@@ -106,7 +115,8 @@ impl OpenOptions {
             return Err(context(Status::InvalidArgument));
         }
         let open = || {
-            let found = self.find(&client, path)?;
+            let handle = client.connection.new_handle();
+            let (found, is_new) = self.find(&client, &handle, path, default_mode)?;
             if found.kind == FileKind::Symlink {
                 return Err(Status::Loop);
             }
@@ -115,9 +125,13 @@ impl OpenOptions {
             if can_write && is_in_snapshot && found.kind == FileKind::File {
                 return Err(Status::ReadOnly);
             }
-            client.open_inode(&found)
+            // A create opens an existing file too, but an earlier close may overtake it.
+            if !is_new {
+                handle.open_inode(&found)?;
+            }
+            Ok((handle, found.ino, is_new))
         };
-        let ino = retry_if_stale(open).map_err(&context)?;
+        let (handle, ino, is_new) = retry_if_stale(open).map_err(&context)?;
         let file = File {
             client,
             ino,
@@ -125,33 +139,57 @@ impl OpenOptions {
             can_read: self.read,
             can_write,
             appends: self.append,
-            position: Mutex::new(0),
+            handle,
+            position: AtomicU64::new(0),
+            turn: PerProcess::default(),
             timeouts: AtomicU32::new(0),
         };
-        if self.truncate && !self.create_new {
+        if self.truncate && !is_new {
             file.set_len(0)?;
         }
         Ok(file)
     }
 
-    /// Looks up or creates the file.
-    fn find(&self, client: &Client, path: &[u8]) -> Result<Attributes, Status> {
+    /// Looks up the file, or creates and opens it. Also returns whether it is new.
+    fn find(
+        &self,
+        client: &Client,
+        handle: &FileHandle,
+        path: &[u8],
+        default_mode: u16,
+    ) -> Result<(Attributes, bool), Status> {
         if (self.create || self.create_new) && requires_directory(path) {
             return Err(Status::IsDirectory);
         }
-        if !self.create_new {
-            match client.resolve_strictly(path) {
-                Err(Status::NotFound) if self.create => {}
-                found => return found,
+        let look_up = || client.resolve_strictly(path).map(|found| (found, false));
+        let create = || {
+            let (parent, name) = client.parent_of(path)?;
+            let mode = (self.mode.unwrap_or(default_mode) & 0o7777, umask());
+            let mut op = Op::create((parent.ino, name), NewKind::File, mode, effective_ids());
+            if let Op::Create { exclusive, keep_open, .. } = &mut op {
+                (*exclusive, *keep_open) = (self.create_new, true);
+            }
+            match handle.open(Call::Op(op))? {
+                Reply::Op(OpReply::Entry { attributes, created, .. }) => Ok((attributes, created)),
+                _ => Err(Status::Malformed),
+            }
+        };
+        if self.create_new {
+            create()
+        } else if self.create && self.truncate {
+            // The file is probably new. If not, it may be usable where none can be created.
+            create().or_else(|status| match status {
+                Status::TimedOut | Status::Unavailable | Status::Interrupted | Status::NotFound => {
+                    Err(status)
+                }
+                _ => look_up().map_err(|_| status),
+            })
+        } else {
+            match look_up() {
+                Err(Status::NotFound) if self.create => create(),
+                found => found,
             }
         }
-        let (parent, name) = client.parent_of(path)?;
-        let mode = (self.mode.unwrap_or(NEW_FILE_MODE) & 0o7777, umask());
-        let mut op = Op::create((parent.ino, name), NewKind::File, mode, effective_ids());
-        if let Op::Create { exclusive, .. } = &mut op {
-            *exclusive = self.create_new;
-        }
-        client.create_inode(op)
     }
 }
 
@@ -203,7 +241,10 @@ pub struct File<'a> {
     can_read: bool,
     can_write: bool,
     appends: bool,
-    position: Mutex<u64>,
+    handle: FileHandle,
+    position: AtomicU64,
+    /// Held by the call that uses `position`.
+    turn: PerProcess<Mutex<()>>,
     /// How many calls on this file have timed out; see [`File::wait_for_turn`].
     timeouts: AtomicU32,
 }
@@ -246,16 +287,17 @@ impl File<'_> {
     fn write_piece(&self, bytes: &[u8], offset: u64) -> Result<ByteRange, Error> {
         let bytes = &bytes[..bytes.len().min(STREAM_PIECE_BYTES)];
         let length = bytes.len() as u64;
-        if !self.can_write {
+        if !self.can_write || self.is_inherited_writer() {
             return Err(self.error("write", Status::BadHandle));
         } else if length == 0 {
             return Ok(ByteRange { offset, length });
         }
-        let permit = self.wait_for_turn("write", || self.client.write_permit())?;
+        let permit = self.wait_for_turn("write", || self.client.permit())?;
         let bytes = Bytes::copy_from_slice(bytes);
         let at = if self.appends { WriteAt::End } else { WriteAt::Offset(offset) };
         let write = Call::Write { ino: self.ino, at, bytes, kill_privileges: false };
-        let written = self.client.submit_with(permit, write).and_then(Pending::wait);
+        let submit = |permit| self.client.connection.submit(self.usage().with(write), Some(permit));
+        let written = permit.and_then(submit).and_then(Pending::wait);
         match written.map_err(|status| self.error("write", status))? {
             Reply::Op(OpReply::Written { offset, .. }) => Ok(ByteRange { offset, length }),
             _ => Err(self.error("write", Status::Malformed)),
@@ -263,8 +305,21 @@ impl File<'_> {
     }
 
     fn call(&self, verb: &str, is_allowed: bool, call: Call) -> Result<Reply, Error> {
-        let result = if is_allowed { self.client.call(call) } else { Err(Status::BadHandle) };
-        result.map_err(|status| self.error(verb, status))
+        if !is_allowed || self.is_inherited_writer() {
+            return Err(self.error(verb, Status::BadHandle));
+        }
+        let pending = self.client.connection.submit(self.usage().with(call), None);
+        pending.and_then(Pending::wait).map_err(|status| self.error(verb, status))
+    }
+
+    pub(super) fn usage(&self) -> FileUse {
+        FileUse::Needs(self.handle.id, self.ino)
+    }
+
+    /// The child of a fork has copies of the position and of any buffers above this file. It would
+    /// overwrite or duplicate its parent's data.
+    pub(super) fn is_inherited_writer(&self) -> bool {
+        self.can_write && self.turn.is_inherited()
     }
 
     pub(super) fn error(&self, verb: &str, status: Status) -> Error {
@@ -285,8 +340,13 @@ impl File<'_> {
         }
     }
 
-    fn position(&self, verb: &str) -> Result<MutexGuard<'_, u64>, Error> {
-        self.wait_for_turn(verb, || self.position.lock().unwrap_or_else(PoisonError::into_inner))
+    fn lock_position(&self, verb: &str) -> Result<(MutexGuard<'_, ()>, u64), Error> {
+        let lock = || self.turn.get().lock().unwrap_or_else(PoisonError::into_inner);
+        Ok((self.wait_for_turn(verb, lock)?, self.position.load(Ordering::Relaxed)))
+    }
+
+    pub(super) fn set_position(&self, position: u64) {
+        self.position.store(position, Ordering::Relaxed);
     }
 }
 
@@ -307,16 +367,35 @@ impl FileExt for File<'_> {
 
 impl Read for &File<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let mut position = self.position("read")?;
-        self.read_at(buffer, *position).inspect(|length| *position += *length as u64)
+        let (_turn, position) = self.lock_position("read")?;
+        self.read_at(buffer, position)
+            .inspect(|length| self.set_position(position + *length as u64))
+    }
+
+    /// The default would take a round trip for each of its small, growing reads.
+    fn read_to_end(&mut self, buffer: &mut Vec<u8>) -> io::Result<usize> {
+        if !self.can_read || self.is_inherited_writer() {
+            return Err(self.error("read", Status::BadHandle).into());
+        }
+        let (_turn, position) = self.lock_position("read")?;
+        let before = buffer.len();
+        let read = self.client.read_stream(&self.handle, self.ino, position..u64::MAX, buffer);
+        self.set_position(position + (buffer.len() - before) as u64);
+        Ok(read.map_err(|error| error.into_error(|status| self.error("read", status)))? as usize)
+    }
+
+    fn read_to_string(&mut self, text: &mut String) -> io::Result<usize> {
+        let mut bytes = Vec::new();
+        let read = self.read_to_end(&mut bytes);
+        read.and(bytes.as_slice().read_to_string(text))
     }
 }
 
 impl Write for &File<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let mut position = self.position("write")?;
-        let written = self.write_piece(bytes, *position)?;
-        *position = written.end();
+        let (_turn, position) = self.lock_position("write")?;
+        let written = self.write_piece(bytes, position)?;
+        self.set_position(written.end());
         Ok(written.length as usize)
     }
 
@@ -327,21 +406,30 @@ impl Write for &File<'_> {
 
 impl Seek for &File<'_> {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
-        let mut position = self.position("seek")?;
+        let (_turn, position) = self.lock_position("seek")?;
         let target = match to {
             SeekFrom::Start(offset) => Some(offset),
             SeekFrom::Current(delta) => position.checked_add_signed(delta),
             SeekFrom::End(delta) => self.metadata()?.size.checked_add_signed(delta),
         };
         let target = target.filter(|offset| i64::try_from(*offset).is_ok());
-        *position = target.ok_or_else(|| self.error("seek", Status::InvalidArgument))?;
-        Ok(*position)
+        let target = target.ok_or_else(|| self.error("seek", Status::InvalidArgument))?;
+        self.set_position(target);
+        Ok(target)
     }
 }
 
 impl Read for File<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         (&*self).read(buffer)
+    }
+
+    fn read_to_end(&mut self, buffer: &mut Vec<u8>) -> io::Result<usize> {
+        (&*self).read_to_end(buffer)
+    }
+
+    fn read_to_string(&mut self, text: &mut String) -> io::Result<usize> {
+        (&*self).read_to_string(text)
     }
 }
 
@@ -365,11 +453,5 @@ impl std::fmt::Debug for File<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let path = String::from_utf8_lossy(&self.path);
         f.debug_struct("File").field("path", &path).field("ino", &self.ino).finish_non_exhaustive()
-    }
-}
-
-impl Drop for File<'_> {
-    fn drop(&mut self) {
-        self.client.close(self.ino);
     }
 }

@@ -2,24 +2,81 @@
 //! [`Core`] and routes each result back to its caller.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 
 use crossbeam_channel::{Receiver, Sender};
 use dfs_proto::link::{LinkAction, LinkEvent};
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
+use dfs_proto::types::{Address, ClusterId, Epoch, InodeId};
+use dfs_proto::wire::internal::library::TOO_MANY_SESSIONS;
+use dfs_proto::wire::namespace::OpReply;
+use once_cell::race::OnceBox;
 
+use super::open_files::{HandleId, OpenFiles};
 use crate::calls::whole_chunks::DataCall;
 use crate::core::Core;
 use crate::driver::{Machine, Task};
+use crate::environment::SessionKind;
 use crate::interface::{Call, Event, Output, Reply};
+use crate::io::Phase;
 use crate::jobs::Job;
 
-/// Delivers the result of a call to its caller.
-type ReplySender = Sender<Result<Reply, Status>>;
+/// The token of calls that nobody waits for.
+const NO_CALLER: u64 = 0;
 
-/// A semaphore permit for one in-flight write, released on drop.
+/// What a call has to do with an open file.
+#[derive(Clone, Copy)]
+pub(super) enum FileUse {
+    None,
+    Opens(HandleId),
+    /// The call must not run until the handle has this inode open in the current session.
+    Needs(HandleId, InodeId),
+}
+
+impl FileUse {
+    pub(super) fn with(self, call: Call) -> Request {
+        Request { call: call.into(), file: self }
+    }
+}
+
+pub(super) struct Request {
+    call: DataCall,
+    pub(super) file: FileUse,
+}
+
+impl Request {
+    pub(super) fn new(call: impl Into<DataCall>) -> Self {
+        Request { call: call.into(), file: FileUse::None }
+    }
+}
+
+pub(super) enum Outcome {
+    Done(Result<Reply, Status>),
+    /// The call has had no effect. It needs a new session, or its file must be reopened.
+    Repeat(Request),
+}
+
+/// What the application's threads can see of a session.
+#[derive(Default)]
+pub(super) struct SessionState {
+    pub(super) is_over: AtomicBool,
+    /// The session is over, but its cluster is not.
+    pub(super) is_lost: AtomicBool,
+    pub(super) is_over_limit: AtomicBool,
+    pub(super) is_leader_responsive: AtomicBool,
+}
+
+/// How later sessions find the cluster, whose seed nodes may be gone by then.
+#[derive(Default)]
+pub(super) struct KnownCluster {
+    pub(super) id: OnceBox<ClusterId>,
+    /// Never wait for this lock. In the child of a fork, it may be held forever.
+    pub(super) voters: Mutex<Vec<Address>>,
+}
+
+/// A semaphore permit for one piece in flight, released on drop.
 pub(super) struct Permit(pub(super) Receiver<()>);
 
 impl Drop for Permit {
@@ -28,24 +85,30 @@ impl Drop for Permit {
     }
 }
 
+/// Keep this small: the driver allocates a queue of thousands.
 pub(super) enum Input {
-    Call {
-        call: DataCall,
-        reply: ReplySender,
-        permit: Option<Permit>,
-    },
+    Calls(Vec<(Request, Sender<Outcome>)>, Option<Arc<Permit>>),
+    Release(HandleId),
     /// Fails all waiting calls with `Interrupted`.
     Interrupt,
     SetCompression(bool),
     SetInspecting(bool),
-    StopInlining,
+    SetReconnecting,
+}
+
+/// A call in progress.
+struct Waiting {
+    request: Request,
+    reply: Sender<Outcome>,
+    _permit: Option<Arc<Permit>>,
 }
 
 /// The state of the network thread: the client state machine and the callers waiting for it.
 pub(super) struct ClientMachine {
     core: Core,
-    /// The reply channel and permit of each call in progress, by token.
-    waiting: BTreeMap<u64, (ReplySender, Option<Permit>)>,
+    /// By token.
+    waiting: BTreeMap<u64, Waiting>,
+    open_files: OpenFiles,
     /// Reports to `Client::connect` whether the session was opened. Used once.
     ready: Option<Sender<Result<(), Status>>>,
     actions: VecDeque<LinkAction>,
@@ -54,15 +117,18 @@ pub(super) struct ClientMachine {
     end_session: Option<u64>,
     /// Whether the network thread may exit.
     done: bool,
-    /// Set when the session ends; shared with the `Client`.
-    session_ended: Arc<AtomicBool>,
+    state: Arc<SessionState>,
+    cluster: Arc<KnownCluster>,
+    /// The epoch of the map that `cluster` reflects.
+    published: Epoch,
 }
 
 impl ClientMachine {
     pub(super) fn new(
         core: Core,
         ready: Sender<Result<(), Status>>,
-        session_ended: Arc<AtomicBool>,
+        state: Arc<SessionState>,
+        cluster: Arc<KnownCluster>,
     ) -> Self {
         ClientMachine {
             core,
@@ -72,23 +138,20 @@ impl ClientMachine {
             next_token: 1,
             end_session: None,
             done: false,
-            session_ended,
+            open_files: OpenFiles::default(),
+            state,
+            cluster,
+            published: Epoch(0),
         }
     }
 
     /// Drains the state machine's outputs: queues network actions and delivers results to callers.
     fn handle_outputs(&mut self) {
+        self.publish_state();
         while let Some(output) = self.core.poll_output() {
             match output {
                 Output::Link(action) => self.actions.push_back(action),
-                Output::Done { token, result } => {
-                    self.done |= self.end_session == Some(token);
-                    if let Some((reply, _permit)) = self.waiting.remove(&token) {
-                        // Ignore send errors: the caller may have dropped its `Pending`, or been
-                        // interrupted.
-                        let _ = reply.try_send(result);
-                    }
-                }
+                Output::Done { token, result } => self.on_done(token, result),
                 Output::Event(event) => self.on_event(event),
                 // No delegations are granted while `Config::caches` is off. This is a recall for a
                 // dead mount, whose session the client has joined in order to end it.
@@ -97,20 +160,94 @@ impl ClientMachine {
         }
     }
 
+    /// Must precede the results, because their callers act on this state.
+    fn publish_state(&mut self) {
+        let (io, requests) = (&self.core.cluster.io, &self.core.cluster.requests);
+        let set = |flag: &AtomicBool, value| flag.store(value, Ordering::Release);
+        set(&self.state.is_lost, io.phase == Phase::Terminated(Status::SessionGone));
+        set(&self.state.is_over, io.is_terminated());
+        set(&self.state.is_over_limit, requests.is_over_limit);
+        set(&self.state.is_leader_responsive, requests.is_leader_responsive);
+        let Some(map) = io.map.as_ref().filter(|map| map.epoch != self.published) else { return };
+        self.cluster.id.get_or_init(|| map.cluster.into());
+        if let Ok(mut voters) = self.cluster.voters.try_lock() {
+            let members = map.voters.iter().filter_map(|voter| map.member(*voter));
+            *voters = members.map(|member| member.address.clone()).collect();
+            self.published = map.epoch;
+        }
+    }
+
+    fn begin(&mut self, now: Time, waiting: Waiting) {
+        let call = waiting.request.call.clone();
+        match waiting.request.file {
+            FileUse::Needs(handle, _) if !self.open_files.is_open(handle) => {
+                _ = waiting.reply.try_send(Outcome::Repeat(waiting.request));
+                return;
+            }
+            FileUse::Opens(handle) => {
+                self.open_files.begin_open(handle);
+                if let DataCall::Plain(Call::Open { ino }) = call {
+                    self.open_files.add_user(ino);
+                }
+            }
+            _ => {}
+        }
+        let token = self.next_token;
+        self.next_token += 1;
+        if matches!(call, DataCall::Plain(Call::EndSession)) {
+            // A second `EndSession` means that the caller gave up waiting for the first.
+            self.done |= self.end_session.is_some();
+            self.end_session = Some(token);
+        }
+        self.waiting.insert(token, waiting);
+        self.core.submit_data(now, token, call);
+    }
+
+    fn on_done(&mut self, token: u64, result: Result<Reply, Status>) {
+        self.done |= self.end_session == Some(token);
+        let Some(Waiting { request, reply, .. }) = self.waiting.remove(&token) else { return };
+        if let FileUse::Opens(handle) = request.file {
+            let files = &mut self.open_files;
+            let unused = match (&request.call, &result) {
+                (DataCall::Plain(Call::Open { ino }), Ok(_)) => files.end_open(handle, *ino),
+                (DataCall::Plain(Call::Open { ino }), Err(_)) => files.remove_user(*ino),
+                (_, Ok(Reply::Op(OpReply::Entry { attributes, .. }))) => {
+                    files.add_user(attributes.ino);
+                    files.end_open(handle, attributes.ino)
+                }
+                _ => None,
+            };
+            self.close(self.core.cluster.io.now, unused);
+        }
+        let reconnects = self.core.cluster.io.environment.kind == SessionKind::Reconnecting;
+        let outcome = match result {
+            Err(Status::SessionGone) if reconnects => Outcome::Repeat(request),
+            Err(Status::Unavailable) if self.core.cluster.requests.is_over_limit => {
+                Outcome::Done(Err(TOO_MANY_SESSIONS))
+            }
+            result => Outcome::Done(result),
+        };
+        // Ignore send errors: the caller may have dropped its `Pending`, or been interrupted.
+        _ = reply.try_send(outcome);
+    }
+
+    fn close(&mut self, now: Time, unused: Option<InodeId>) {
+        if let Some(ino) = unused {
+            self.core.submit(now, NO_CALLER, Call::Close { ino });
+        }
+    }
+
     /// Fails all waiting callers. Their permits stay held, because the state machine holds a
     /// write's data until the call completes.
     fn fail_waiting(&mut self, reason: Status) {
-        for (reply, _permit) in self.waiting.values() {
+        for Waiting { reply, .. } in self.waiting.values() {
             // Ignore send errors: the caller may have dropped its `Pending`, or already have a
             // result.
-            let _ = reply.try_send(Err(reason));
+            let _ = reply.try_send(Outcome::Done(Err(reason)));
         }
     }
 
     fn on_event(&mut self, event: Event) {
-        if matches!(event, Event::SessionLost | Event::WrongCluster | Event::Stopping) {
-            self.session_ended.store(true, Ordering::Relaxed);
-        }
         let outcome = match event {
             Event::Ready { .. } | Event::DataLost(_) => Ok(()),
             Event::SessionLost => Err(Status::SessionGone),
@@ -133,28 +270,27 @@ impl Machine for ClientMachine {
     type Input = Input;
 
     fn on_input(&mut self, now: Time, input: Input) {
-        let (call, reply, permit) = match input {
-            Input::Call { call, reply, permit } => (call, reply, permit),
-            Input::Interrupt => return self.fail_waiting(Status::Interrupted),
-            Input::StopInlining => return self.core.calls.data.planner.stop_inlining(),
-            Input::SetInspecting(is_on) => {
-                self.core.cluster.io.environment.inspects = is_on;
-                return;
+        let environment = &mut self.core.cluster.io.environment;
+        match input {
+            Input::Calls(calls, permit) => {
+                for (request, reply) in calls {
+                    self.begin(now, Waiting { request, reply, _permit: permit.clone() });
+                }
             }
-            Input::SetCompression(is_on) => {
-                self.core.cluster.io.environment.compresses = is_on;
-                return;
+            Input::Release(handle) => {
+                let unused = self.open_files.release(handle);
+                self.close(now, unused);
             }
-        };
-        let token = self.next_token;
-        self.next_token += 1;
-        if matches!(call, DataCall::Plain(Call::EndSession)) {
-            // A second `EndSession` means that the caller gave up waiting for the first.
-            self.done |= self.end_session.is_some();
-            self.end_session = Some(token);
+            Input::Interrupt => self.fail_waiting(Status::Interrupted),
+            Input::SetInspecting(is_on) => environment.inspects = is_on,
+            Input::SetCompression(is_on) => environment.compresses = is_on,
+            Input::SetReconnecting => {
+                environment.kind = SessionKind::Reconnecting;
+                self.core.set_time(now);
+                self.core.cluster.requests.set_reconnecting(&mut self.core.cluster.io);
+                self.core.pump();
+            }
         }
-        self.waiting.insert(token, (reply, permit));
-        self.core.submit_data(now, token, call);
         self.handle_outputs();
     }
 
@@ -209,14 +345,14 @@ mod tests {
         let now = Time(1 << 40);
         let nodes = vec!["n:1".parse().unwrap()];
         let core = Core::new(Config::new(nodes, SessionId(1)), now, 1);
-        let mut machine = ClientMachine::new(core, bounded(1).0, Arc::default());
+        let mut machine = ClientMachine::new(core, bounded(1).0, Arc::default(), Arc::default());
         let ((taken, permits), (reply, replies)) = (bounded(1), bounded(1));
         taken.send(()).unwrap();
-        let call = Call::Query(Query::Space).into();
-        let permit = Some(Permit(permits.clone()));
-        machine.on_input(now, Input::Call { call, reply, permit });
+        let call = Request::new(Call::Query(Query::Space));
+        let permit = Some(Arc::new(Permit(permits.clone())));
+        machine.on_input(now, Input::Calls(vec![(call, reply)], permit));
         machine.on_input(now, Input::Interrupt);
-        assert_eq!(replies.try_recv().unwrap().err(), Some(Status::Interrupted));
+        assert!(matches!(replies.try_recv(), Ok(Outcome::Done(Err(Status::Interrupted)))));
         assert_eq!(permits.len(), 1);
         while machine.next_deadline() <= now + limits::OP_TIMEOUT {
             machine.on_deadline(machine.next_deadline());

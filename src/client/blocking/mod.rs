@@ -4,67 +4,70 @@
 //! channel.
 
 mod access;
+mod batches;
+pub(crate) mod bindings;
+mod connection;
 mod discovery;
 pub(crate) mod error;
 pub(crate) mod file;
 pub(crate) mod file_system;
+pub(crate) mod interruption;
+pub(crate) mod links;
 mod lookup;
 mod machine;
+mod open_files;
 mod permissions;
+mod process;
 mod quotas;
 mod read_dir;
+mod reading;
+mod session;
 mod subtrees;
 pub(crate) mod writer;
 
-use std::collections::{BTreeMap, VecDeque};
-use std::io::{Read, Write};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::thread::JoinHandle;
+use std::collections::VecDeque;
+use std::io::Read;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use crossbeam_channel::{Receiver, Sender, bounded};
 use dfs_proto::limits;
 use dfs_proto::posix::xattr::{ACCESS_ACL, XattrFlags, XattrName};
-use dfs_proto::random::Random;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Address, Attributes, ByteRange, FileKind, InodeId, Name, NodeId};
 use dfs_proto::wire::fsck::{Check, Checked};
+use dfs_proto::wire::internal::library::{TOO_MANY_SESSIONS, temporary_name};
 use dfs_proto::wire::message::{ClusterActivity, DebugAction, StatusReport};
 use dfs_proto::wire::namespace::{
     NewKind, Op, OpReply, Query, QueryReply, RenameMode, Space, SyncStage, WriteAt,
 };
-use dfs_runtime::clock;
 use dfs_runtime::entropy;
 use dfs_runtime::secret::SecretFile;
-use dfs_runtime::text::read_lossy;
-use dfs_runtime::timeout::Timeout;
 
-use self::access::Access;
-use self::error::{Error, StreamError, context, failure};
+pub(crate) use self::access::ACTS_AS_ROOT;
+use self::access::{Access, effective_ids, umask};
+use self::connection::Connection;
+pub(crate) use self::connection::Opening;
+#[doc(hidden)]
+pub use self::connection::Pending;
+use self::error::{Error, StreamError, context, failure, no_entropy};
 use self::lookup::{path_components, requires_directory, retry_if_stale};
-use self::machine::{ClientMachine, Input, Permit};
+use self::machine::{FileUse, Input, Permit, Request};
 pub use self::read_dir::{ReadDir, Walk, WalkEntry};
 use crate::calls::whole_chunks::DataCall;
 use crate::config::Config;
-use crate::core::Core;
-use crate::driver::{self, Handle};
+use crate::driver;
 use crate::interface::{Call, Located, Reply};
 
 /// Default permission bits of a new file, before the umask is applied.
 pub const NEW_FILE_MODE: u16 = 0o644;
 /// `put` and `get` transfer a stream in pieces of this size, one call each.
 const STREAM_PIECE_BYTES: usize = limits::CHUNK_BYTES_MAX;
-/// Maximum number of pieces in flight per `get`. Read-ahead fetches further ones.
-const GET_WINDOW_PIECES: usize = 8;
 /// Maximum number of pieces in flight per `put`. A piece takes one round trip to upload and another
 /// to commit, so only half of the window is uploading at a time. The window is therefore twice the
 /// client's upload limit.
 const PUT_WINDOW_PIECES: usize = 2 * limits::CLIENT_UPLOAD_BYTES_MAX / STREAM_PIECE_BYTES;
-/// Maximum number of pieces in flight across all `put`s and open files. [`Core`] rejects writes
-/// beyond `CLIENT_WRITE_BYTES_MAX`; half of that budget is left for raw calls.
-const PIECES_IN_FLIGHT: usize = limits::CLIENT_WRITE_BYTES_MAX / STREAM_PIECE_BYTES / 2;
 
 /// Settings for [`Client::connect`].
 #[derive(Clone, Debug)]
@@ -83,25 +86,17 @@ impl Default for Options {
     }
 }
 
-/// A session with a cluster, run by a background thread. The client can be used from any thread. It
-/// cannot be used after fork(2), because the child does not inherit the background thread.
+/// A session with a cluster, run by a background thread. The client can be used from any thread.
+///
+/// After fork(2), the child opens a session of its own on first use. It can go on reading inherited
+/// files, but those that are open for writing fail there with `BadHandle`.
+///
+/// A cluster has at most 4,096 sessions. The last 512 are reserved for mounts and commands.
 ///
 /// With four or more cores, the client also starts up to eight worker threads for hashing,
 /// encryption and copies. The environment variable `DFS_THREADS` sets their number.
 pub struct Client {
-    handle: Handle<Input>,
-    thread: Option<JoinHandle<()>>,
-    /// The number of users of each open file.
-    open_files: Mutex<BTreeMap<InodeId, u32>>,
-    /// A counting semaphore for the written pieces in flight: the channel holds one item per
-    /// [`Permit`].
-    permits: (Sender<()>, Receiver<()>),
-    /// Counter for temporary file names.
-    sequence: AtomicU64,
-    /// Random value that makes temporary file names unique across clients.
-    salt: u64,
-    /// See [`Client::is_over`].
-    session_ended: Arc<AtomicBool>,
+    connection: Arc<Connection>,
 }
 
 impl std::fmt::Debug for Client {
@@ -110,20 +105,10 @@ impl std::fmt::Debug for Client {
     }
 }
 
-/// A submitted call whose reply has not been read yet.
-#[doc(hidden)]
-pub struct Pending(Receiver<Result<Reply, Status>>);
-
-impl Pending {
-    /// Waits for the reply. Fails if there is no progress within the operation timeout.
-    pub fn wait(self) -> Result<Reply, Status> {
-        self.0.recv().unwrap_or(Err(Status::ShuttingDown))
-    }
-}
-
 /// Sequential writes to a file from offset 0, several of which are in flight at a time.
 struct WritePipeline {
     ino: InodeId,
+    file: FileUse,
     /// Where the next piece starts.
     offset: u64,
     in_flight: VecDeque<Pending>,
@@ -131,7 +116,7 @@ struct WritePipeline {
 
 impl WritePipeline {
     fn new(ino: InodeId) -> Self {
-        WritePipeline { ino, offset: 0, in_flight: VecDeque::new() }
+        WritePipeline { ino, file: FileUse::None, offset: 0, in_flight: VecDeque::new() }
     }
 
     /// Submits a piece, and waits until the window has room for another.
@@ -141,7 +126,8 @@ impl WritePipeline {
             self.offset += piece.len() as u64;
             let bytes = Bytes::from(piece);
             let call = Call::Write { ino: self.ino, at, bytes, kill_privileges: false };
-            self.in_flight.push_back(client.submit_with(client.write_permit(), call)?);
+            let permit = Some(client.permit()?);
+            self.in_flight.push_back(client.connection.submit(self.file.with(call), permit)?);
         }
         self.drain_to(PUT_WINDOW_PIECES - 1)
     }
@@ -151,13 +137,6 @@ impl WritePipeline {
         let excess = self.in_flight.len().saturating_sub(pieces);
         self.in_flight.drain(..excess).try_for_each(|pending| pending.wait().map(drop))
     }
-}
-
-/// Whether a client waits until a new cluster has restored its files.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Opening {
-    Ordinary,
-    Early,
 }
 
 impl Client {
@@ -173,28 +152,31 @@ impl Client {
         opening: Opening,
     ) -> Result<Client, Error> {
         let op_timeout = options.op_timeout;
-        let (client, ready) = Client::start(nodes, options, opening)?;
+        let client = Client::start(nodes, options, opening)?;
         let list = nodes.iter().map(Address::to_string).collect::<Vec<_>>().join(",");
-        let context = || format!("connect to {list}");
+        let context = context("connect to", list.as_bytes());
+        let session = client.connection.session().map_err(&context)?;
         // This also times out if nodes respond but have no leader.
-        match Timeout::new(op_timeout).receive(&ready) {
-            Some(Ok(())) => Ok(client),
-            Some(Err(status)) => Err(Error { status, context: context() }),
-            None => Err(Error { status: Status::Unavailable, context: context() }),
+        match interruption::receive(&session.ready, Some(op_timeout)) {
+            Ok(Ok(())) => Ok(client),
+            Err(Status::Unavailable) if session.state.is_over_limit.load(Ordering::SeqCst) => {
+                Err(context(TOO_MANY_SESSIONS))
+            }
+            Ok(Err(status)) | Err(status) => Err(context(status)),
         }
     }
 
     /// Starts connecting and returns immediately; each call then waits for the session. Useful for
     /// inspecting a cluster that has no leader.
     pub fn connect_in_background(nodes: &[Address], options: Options) -> Result<Client, Error> {
-        Client::start(nodes, options, Opening::Ordinary).map(|(client, _)| client)
+        Client::start(nodes, options, Opening::Ordinary)
     }
 
     pub(crate) fn start(
         nodes: &[Address],
         options: Options,
         opening: Opening,
-    ) -> Result<(Client, Receiver<Result<(), Status>>), Error> {
+    ) -> Result<Client, Error> {
         let session_token = driver::draw_token().map_err(no_entropy)?;
         let mut config = Config::with_token(nodes.to_vec(), session_token);
         config.op_timeout = options.op_timeout;
@@ -206,34 +188,8 @@ impl Client {
         config: Config,
         secret: Option<SecretFile>,
         opening: Opening,
-    ) -> Result<(Client, Receiver<Result<(), Status>>), Error> {
-        let mut random = Random::new(u64::from_ne_bytes(entropy::draw().map_err(no_entropy)?));
-        let (sender, ready) = bounded(1);
-        let session_ended = Arc::new(AtomicBool::new(false));
-        let mut core = Core::new(config, clock::now(), random.next());
-        core.cluster.io.environment.hosts = dfs_runtime::internal::own_hosts();
-        core.cluster.io.environment.description =
-            Some(dfs_runtime::internal::own_description(None));
-        core.cluster.requests.may_open_early = opening == Opening::Early;
-        let machine = ClientMachine::new(core, sender, session_ended.clone());
-        let threads = driver::default_threads(std::env::var(driver::THREADS_VARIABLE).ok())
-            .map_err(|context| Error { status: Status::InvalidArgument, context })?;
-        let driver_options = driver::Options { threads, ..driver::Options::default() };
-        let spawned = driver::spawn_with("dfs-client", machine, secret, driver_options);
-        let (handle, thread) = spawned.map_err(|error| Error {
-            status: Status::Internal,
-            context: format!("start the client: {error}"),
-        })?;
-        let client = Client {
-            handle,
-            thread: Some(thread),
-            open_files: Mutex::default(),
-            permits: bounded(PIECES_IN_FLIGHT),
-            sequence: AtomicU64::new(1),
-            salt: random.next(),
-            session_ended,
-        };
-        Ok((client, ready))
+    ) -> Result<Client, Error> {
+        Ok(Client { connection: Connection::new(config, secret, opening)?.into() })
     }
 
     /// Submits a call and waits for its reply.
@@ -245,27 +201,16 @@ impl Client {
     /// Submits a call without waiting for its reply. Many calls may be in flight concurrently.
     #[doc(hidden)]
     pub fn submit(&self, call: Call) -> Result<Pending, Status> {
-        self.submit_with(None, call)
+        self.connection.submit(Request::new(call), None)
     }
 
-    /// Blocks until another piece may be written.
-    fn write_permit(&self) -> Option<Permit> {
-        self.permits.0.send(()).is_ok().then(|| Permit(self.permits.1.clone()))
+    fn permit(&self) -> Result<Permit, Status> {
+        self.connection.session()?.permit()
     }
 
     /// See [`crate::internal::submit_data`].
     pub(crate) fn submit_data(&self, call: DataCall) -> Result<Pending, Status> {
-        self.submit_with(None, call)
-    }
-
-    fn submit_with(
-        &self,
-        permit: Option<Permit>,
-        call: impl Into<DataCall>,
-    ) -> Result<Pending, Status> {
-        let (reply, receiver) = bounded(1);
-        self.handle.send_blocking(Input::Call { call: call.into(), reply, permit })?;
-        Ok(Pending(receiver))
+        self.connection.submit(Request::new(call), None)
     }
 
     /// Sets whether the data that this client writes from now on is stored compressed (LZ4). It is
@@ -274,33 +219,26 @@ impl Client {
     /// Data that does not shrink is stored as it is. So is all data until every node runs release
     /// 0.2 or later.
     pub fn set_compression(&self, is_on: bool) {
-        // If the network thread has exited, every write fails anyway.
-        let _ = self.handle.send_blocking(Input::SetCompression(is_on));
+        self.connection.compresses.store(is_on, Ordering::SeqCst);
+        self.connection.notify(Input::SetCompression(is_on));
     }
 
     /// See [`crate::internal::set_inspecting`].
     pub(crate) fn set_inspecting(&self, is_on: bool) {
-        // If the network thread has exited, every query fails anyway.
-        let _ = self.handle.send_blocking(Input::SetInspecting(is_on));
-    }
-
-    /// See [`crate::internal::stop_inlining`].
-    pub(crate) fn stop_inlining(&self) {
-        // If the network thread has exited, every write fails anyway.
-        let _ = self.handle.send_blocking(Input::StopInlining);
+        self.connection.notify(Input::SetInspecting(is_on));
     }
 
     /// Fails all waiting calls with `Interrupted`, typically from a thread that handles Ctrl-C. The
     /// interrupted operations may still take effect.
     pub fn interrupt(&self) {
-        // If the network thread has exited, there are no calls to interrupt.
-        let _ = self.handle.send_blocking(Input::Interrupt);
+        self.connection.notify(Input::Interrupt);
     }
 
     /// Whether the session has ended. Every call fails from then on; connect again for a new
-    /// session.
+    /// session. The client of a [`FileSystem`](crate::FileSystem) does that by itself, and ends
+    /// only with its cluster.
     pub fn is_over(&self) -> bool {
-        self.session_ended.load(Ordering::Relaxed)
+        self.connection.is_over()
     }
 
     /// Atomically stores a stream as the file at `path`. On return, the file is replicated and
@@ -349,13 +287,12 @@ impl Client {
             return Err(context(Status::IsDirectory));
         }
         let (parent, name) = self.parent_of(path).map_err(&context)?;
-        let temporary = self.temporary_name(&name).map_err(&context)?;
+        let temporary = temporary_name(&name, unique_number().map_err(&context)?);
         let old = retry_if_stale(|| {
             let old = self.resolve(path)?;
             Ok((old, self.acl_of(&old)?))
         });
-        let new = Access { mode: mode & 0o777, umask: umask(), owner: effective_ids(), acl: None };
-        let access = Access::for_put(old, new).map_err(&context)?;
+        let access = Access::for_put(old, Access::of_new_file(mode)).map_err(&context)?;
         self.write_and_rename(parent.ino, &temporary, name, &access, fill).map_err(|error| {
             self.remove_temporary(parent.ino, temporary);
             error.into_error(&context)
@@ -371,17 +308,9 @@ impl Client {
         access: &Access,
         fill: impl FnOnce(InodeId) -> Result<u64, StreamError>,
     ) -> Result<Attributes, StreamError> {
-        let created = self.create_file(parent, temporary.clone(), access);
-        let created = created.map_err(StreamError::Cluster)?;
+        let created = self.create_file(parent, temporary, access)?;
         let size = fill(created.ino)?;
-        let rename = Op::Rename {
-            from_parent: parent,
-            from_name: temporary.clone(),
-            to_parent: parent,
-            to_name: name,
-            mode: RenameMode::Replace,
-        };
-        self.call(Call::Op(rename)).map_err(StreamError::Cluster)?;
+        self.call(Call::Op(rename_within(parent, temporary, &name)))?;
         Ok(Attributes { size, ..created })
     }
 
@@ -400,48 +329,6 @@ impl Client {
             && !matches!(status, Status::NotFound | Status::RoleTooLow)
         {
             tracing::warn!(%status, "could not remove the temporary file of a failed put");
-        }
-    }
-
-    /// Writes the contents of the file to `target` and returns the number of bytes.
-    ///
-    /// An error of `target`, or of the source of a [`Client::put`], has the status `Internal`. To
-    /// get the original error, use [`std::io::copy`] with an [open file](Client::open).
-    pub fn get(&self, path: &[u8], target: &mut impl Write) -> Result<u64, Error> {
-        let context = context("get", path);
-        let ino = retry_if_stale(|| self.open_inode(&self.resolve(path)?)).map_err(&context)?;
-        let read = self.read_stream(ino, target);
-        self.close(ino);
-        read.map_err(|error| error.into_error(&context))
-    }
-
-    /// Opens the file, so that it stays readable even if another client unlinks it.
-    fn open_inode(&self, &Attributes { ino, kind, .. }: &Attributes) -> Result<InodeId, Status> {
-        match kind {
-            FileKind::File => {}
-            FileKind::Directory => return Err(Status::IsDirectory),
-            _ => return Err(Status::InvalidArgument),
-        }
-        let opened = {
-            // Submit under the lock, so that opens and releases are sent in order.
-            let mut files = self.open_files.lock().unwrap_or_else(PoisonError::into_inner);
-            *files.entry(ino).or_default() += 1;
-            self.submit(Call::Open { ino })
-        };
-        match opened.and_then(Pending::wait) {
-            Ok(_) => Ok(ino),
-            Err(status) => {
-                self.close(ino);
-                Err(status)
-            }
-        }
-    }
-
-    fn close(&self, ino: InodeId) {
-        let mut files = self.open_files.lock().unwrap_or_else(PoisonError::into_inner);
-        match files.remove(&ino) {
-            Some(users @ 2..) => _ = files.insert(ino, users - 1),
-            _ => _ = self.submit(Call::Close { ino }),
         }
     }
 
@@ -469,6 +356,10 @@ impl Client {
 
     /// Renames a file or directory. Replaces an existing target if POSIX allows it.
     pub fn rename(&self, from: &[u8], to: &[u8]) -> Result<(), Error> {
+        self.rename_with(from, to, RenameMode::Replace)
+    }
+
+    fn rename_with(&self, from: &[u8], to: &[u8], mode: RenameMode) -> Result<(), Error> {
         let context = context("rename", from);
         if (requires_directory(from) || requires_directory(to))
             && self.resolve(from).map_err(&context)?.kind != FileKind::Directory
@@ -479,8 +370,7 @@ impl Client {
         let (to_parent, to_name) = self.parent_of(to).map_err(&context)?;
         let from_parent = from_parent.ino;
         let to_parent = to_parent.ino;
-        let op =
-            Op::Rename { from_parent, from_name, to_parent, to_name, mode: RenameMode::Replace };
+        let op = Op::Rename { from_parent, from_name, to_parent, to_name, mode };
         self.call(Call::Op(op)).map(|_| ()).map_err(&context)
     }
 
@@ -616,11 +506,10 @@ impl Client {
     fn create_file(
         &self,
         parent: InodeId,
-        name: Name,
+        name: &Name,
         access: &Access,
     ) -> Result<Attributes, Status> {
-        let op = Op::create((parent, name), NewKind::File, access.initial_mode(), access.owner);
-        let mut created = self.create_inode(op)?;
+        let mut created = self.create_inode(access.create(parent, name))?;
         for change in access.remaining_ops(&created) {
             let Reply::Op(OpReply::Attributes(changed)) = self.call(Call::Op(change))? else {
                 return Err(Status::Malformed);
@@ -646,16 +535,6 @@ impl Client {
         }
     }
 
-    fn temporary_name(&self, name: &Name) -> Result<Name, Status> {
-        let unique = self.salt ^ self.sequence.fetch_add(1, Ordering::Relaxed);
-        let suffix = format!(".put-{unique:016x}");
-        let mut bytes = vec![b'.'];
-        bytes.extend_from_slice(name.as_bytes());
-        bytes.truncate(limits::NAME_BYTES_MAX - suffix.len());
-        bytes.extend_from_slice(suffix.as_bytes());
-        Name::new(bytes)
-    }
-
     /// Writes a stream to the file from offset 0, with pipelined writes. Returns its length.
     fn write_stream(&self, ino: InodeId, source: &mut impl Read) -> Result<u64, StreamError> {
         let mut pipeline = WritePipeline::new(ino);
@@ -667,83 +546,23 @@ impl Client {
                 .read_to_end(&mut piece)
                 .map_err(StreamError::Local)?;
             let is_last = piece.len() < STREAM_PIECE_BYTES;
-            pipeline.push(self, piece).map_err(StreamError::Cluster)?;
+            pipeline.push(self, piece)?;
             if is_last {
-                pipeline.drain_to(0).map_err(StreamError::Cluster)?;
+                pipeline.drain_to(0)?;
                 return Ok(pipeline.offset);
             }
         }
     }
-
-    fn read_stream(&self, ino: InodeId, target: &mut impl Write) -> Result<u64, StreamError> {
-        let mut written = 0;
-        let mut offset = 0;
-        let mut in_flight: VecDeque<Pending> = VecDeque::new();
-        loop {
-            while in_flight.len() < GET_WINDOW_PIECES {
-                let range = ByteRange { offset, length: STREAM_PIECE_BYTES as u64 };
-                in_flight.push_back(
-                    self.submit(Call::Read { ino, range }).map_err(StreamError::Cluster)?,
-                );
-                offset += STREAM_PIECE_BYTES as u64;
-                // Read the first piece alone, so that a small file costs only one read.
-                if offset == STREAM_PIECE_BYTES as u64 {
-                    break;
-                }
-            }
-            let Some(oldest) = in_flight.pop_front() else { return Ok(written) };
-            let Reply::Bytes(bytes) = oldest.wait().map_err(StreamError::Cluster)? else {
-                return Err(StreamError::Cluster(Status::Malformed));
-            };
-            target.write_all(&bytes).map_err(StreamError::Local)?;
-            written += bytes.len() as u64;
-            if bytes.len() < STREAM_PIECE_BYTES {
-                return Ok(written);
-            }
-        }
-    }
 }
 
-impl Drop for Client {
-    fn drop(&mut self) {
-        // Ending the session releases its open files and locks immediately. If no node responds,
-        // they are released when the session expires.
-        if let Ok(pending) = self.submit(Call::EndSession) {
-            let _ = Timeout::new(limits::ATTEMPT_TIMEOUT).receive(&pending.0);
-        }
-        if let Some(thread) = self.thread.take() {
-            // A second `EndSession` stops the thread without waiting for a reply.
-            let (reply, _) = bounded(1);
-            let end = Input::Call { call: Call::EndSession.into(), reply, permit: None };
-            let sent = self.handle.send_blocking(end);
-            if sent.is_err() || thread.join().is_err() {
-                tracing::debug!("the client thread had already exited");
-            }
-        }
-    }
+fn rename_within(parent: InodeId, from: &Name, to: &Name) -> Op {
+    let (from_name, to_name, mode) = (from.clone(), to.clone(), RenameMode::Replace);
+    Op::Rename { from_parent: parent, from_name, to_parent: parent, to_name, mode }
 }
 
-fn no_entropy(error: std::io::Error) -> Error {
-    Error { status: Status::Internal, context: format!("get random numbers: {error}") }
-}
-
-/// See [`crate::internal::act_as_root`].
-pub(crate) static ACTS_AS_ROOT: AtomicBool = AtomicBool::new(false);
-
-/// Returns the effective user and group of this process.
-pub(super) fn effective_ids() -> (u32, u32) {
-    if ACTS_AS_ROOT.load(Ordering::Relaxed) {
-        return (0, 0);
-    }
-    (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw())
-}
-
-/// Returns the process's umask, read from `/proc`. The umask(2) call cannot read the mask without
-/// changing it, which would race with other threads.
-fn umask() -> u16 {
-    let status = read_lossy("/proc/self/status").unwrap_or_default();
-    let bits = status.lines().find_map(|line| line.strip_prefix("Umask:"));
-    bits.and_then(|bits| u16::from_str_radix(bits.trim(), 8).ok()).unwrap_or(0o022)
+/// For temporary names. The children of a fork would all continue a counter in the same way.
+fn unique_number() -> Result<u64, Status> {
+    entropy::draw().map(u64::from_ne_bytes).map_err(|_| Status::Internal)
 }
 
 #[cfg(test)]

@@ -23,6 +23,8 @@ use crate::interface::{Call, Reply};
 
 /// A prefetched page older than this is discarded and requested again.
 const PREFETCH_AGE_MAX: Duration = Duration::from_secs(1);
+/// Maximum number of lookups in flight for one listing.
+const REFRESHES_MAX: usize = 64;
 
 impl Client {
     /// Returns all entries of a directory, in cookie order. [`ReadDir`] streams them instead.
@@ -38,6 +40,8 @@ impl Client {
 /// Entries created after the first page was read are omitted, so the listing terminates even if
 /// the directory keeps growing. A removed directory yields `Stale` or `NotFound`. The iterator ends
 /// after any error.
+///
+/// Attributes are current: they include what mounts have buffered.
 pub struct ReadDir<'a> {
     client: &'a Client,
     ino: InodeId,
@@ -110,7 +114,7 @@ impl<'a> ReadDir<'a> {
         if self.is_done {
             return Ok(None);
         }
-        let pending = match self.prefetched.take() {
+        let pending = match self.prefetched.take().filter(|(_, it)| !it.is_inherited()) {
             Some((sent, pending)) if clock::now().since(sent) < PREFETCH_AGE_MAX => pending,
             _ => self.request()?,
         };
@@ -122,6 +126,11 @@ impl<'a> ReadDir<'a> {
         if attributes.links == 0 && !self.allow_unlinked {
             return Err(Status::Stale);
         }
+        // Commands refresh only the entries that they need, and report each failure by itself.
+        let is_command = self.client.connection.opening.is_command();
+        if !is_command {
+            self.refresh(&mut entries)?;
+        }
         let received = entries.len();
         self.is_done = self.bound.cut(&mut entries, newest_cookie, end);
         self.after = entries.last().map_or(self.after, |last| last.cookie);
@@ -130,7 +139,30 @@ impl<'a> ReadDir<'a> {
             self.bound = ListingBound::default();
             self.is_done = false;
         }
+        entries.retain(|entry| is_command || entry.attributes_valid);
         Ok(Some(entries))
+    }
+
+    /// Looks up the entries that mounts may have changed. Those that are gone stay invalid.
+    fn refresh(&self, entries: &mut [DirectoryEntry]) -> Result<(), Status> {
+        let mut outdated = Vec::from_iter(entries.iter_mut().filter(|it| !it.attributes_valid));
+        for group in outdated.chunks_mut(REFRESHES_MAX) {
+            let lookups = Vec::from_iter(group.iter().map(|entry| {
+                let lookup = Query::Lookup { parent: self.ino, name: entry.name.clone() };
+                self.client.submit(Call::Query(lookup))
+            }));
+            for (entry, lookup) in group.iter_mut().zip(lookups) {
+                match lookup?.wait() {
+                    Ok(Reply::Query(QueryReply::Attributes(current))) => {
+                        (entry.attributes, entry.attributes_valid) = (current, true);
+                    }
+                    Ok(_) => return Err(Status::Malformed),
+                    Err(Status::NotFound | Status::Stale) => {}
+                    Err(status) => return Err(status),
+                }
+            }
+        }
+        Ok(())
     }
 
     fn request(&self) -> Result<Pending, Status> {

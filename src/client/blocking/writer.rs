@@ -1,6 +1,7 @@
 //! Buffered, pipelined writing of a file from start to end.
 
 use std::io::{self, Write};
+use std::sync::Arc;
 use std::{fmt, mem};
 
 use dfs_proto::status::Status;
@@ -14,21 +15,36 @@ use super::{STREAM_PIECE_BYTES, WritePipeline};
 /// **Call [`flush`](Write::flush) at the end.** It returns once everything is replicated. Until
 /// then, readers may see any part of the data, and an error may be reported by a later call than
 /// the one that caused it. After an error, every call fails. Dropping the writer flushes it too,
-/// but can only log an error.
+/// but can only log an error. In the child of a fork(2), it writes nothing, and flushing fails.
 pub struct Writer {
-    file: File<'static>,
+    /// Shared only within [`into_file`].
+    file: Arc<File<'static>>,
     pipeline: WritePipeline,
     /// The start of the next piece.
     buffer: Vec<u8>,
     failure: Option<Status>,
 }
 
-impl Writer {
-    pub(super) fn new(file: File<'static>) -> Self {
-        Writer { pipeline: WritePipeline::new(file.ino), file, buffer: Vec::new(), failure: None }
-    }
+/// Returns a writer for an empty file that is open for writing.
+pub fn writer(file: File<'static>) -> Writer {
+    let pipeline = WritePipeline { file: file.usage(), ..WritePipeline::new(file.ino) };
+    Writer { pipeline, file: Arc::new(file), buffer: Vec::new(), failure: None }
+}
 
+/// Flushes the writer and returns its file, positioned after the written data.
+pub fn into_file(mut writer: Writer) -> io::Result<File<'static>> {
+    writer.flush()?;
+    let file = writer.file.clone();
+    file.set_position(writer.pipeline.offset);
+    drop(writer);
+    Ok(Arc::into_inner(file).expect("the writer had the only other reference"))
+}
+
+impl Writer {
     fn submit_buffer(&mut self) -> Result<(), Status> {
+        if self.file.is_inherited_writer() {
+            return Err(Status::BadHandle);
+        }
         self.pipeline.push(&self.file.client, mem::take(&mut self.buffer))
     }
 
@@ -73,6 +89,7 @@ impl fmt::Debug for Writer {
 impl Drop for Writer {
     fn drop(&mut self) {
         if self.failure.is_none()
+            && !self.file.is_inherited_writer()
             && let Err(error) = self.flush()
         {
             tracing::error!(%error, "a writer was dropped without a flush, and lost data");

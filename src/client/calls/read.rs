@@ -68,6 +68,8 @@ pub(crate) struct Read {
     for_application: bool,
     /// Whether to return entire chunks, including the bytes that the range does not use.
     is_whole_chunk: bool,
+    /// Whether the read fails if the file is unlinked.
+    pub(super) requires_link: bool,
     /// How many bytes were read sequentially before this read.
     stream_bytes: u64,
     /// See [`ReadAhead::ahead_max`].
@@ -251,6 +253,9 @@ impl Read {
         let Some(attributes) = self.map.attributes else {
             return ReadStep::Done(Err(Status::Malformed));
         };
+        if self.requires_link && attributes.links == 0 {
+            return ReadStep::Done(Err(Status::Stale));
+        }
         let range = self.map.range;
         let length = range.end().min(attributes.size).saturating_sub(range.offset);
         let wanted = ByteRange { offset: range.offset, length };

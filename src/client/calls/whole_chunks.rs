@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use dfs_proto::limits;
-use dfs_proto::types::InodeId;
+use dfs_proto::types::{ByteRange, InodeId};
 use dfs_proto::wire::namespace::{Patch, Source};
 
 use super::Calls;
@@ -17,9 +17,15 @@ use crate::interface::Call;
 use crate::io::Phase;
 
 /// Extends [`Call`], which is public and cannot grow. The caller bounds the calls in flight.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub enum DataCall {
     Plain(Call),
+    /// Reads a file that is not open. Fails with `Stale` if it is unlinked, because parts of it may
+    /// then have been freed, and would read as zeros.
+    ReadLinked {
+        ino: InodeId,
+        range: ByteRange,
+    },
     /// Reads all of the chunk that holds the file's byte at `offset`. The caller must check the
     /// hash of the result, because the file may have changed.
     ReadChunk {
@@ -49,6 +55,13 @@ impl Calls {
         let caller = Caller::application(cluster.io.next_id(), token);
         match call {
             DataCall::Plain(call) => self.submit(cluster, token, call),
+            DataCall::ReadLinked { ino, range } => {
+                let finished = self.data.read(cluster, caller.id, token, ino, range);
+                if let Some(read) = self.data.table.read_mut(caller.id) {
+                    read.requires_link = true;
+                }
+                self.finish_if_done(cluster, finished);
+            }
             DataCall::ReadChunk { ino, offset } => {
                 let mut read = Box::new(Read::whole_chunk(ino, offset));
                 read.query_extents(cluster, caller.id, None);

@@ -198,6 +198,7 @@ struct DriverThread<M: Machine + 'static> {
 
 impl<M: Machine> DriverThread<M> {
     fn run(self) {
+        dfs_runtime::internal::close_sockets_in_children();
         let result = match self.index {
             NETWORK_THREAD => self.shared.run_network_thread(),
             index => self.shared.run_worker(index),
@@ -225,11 +226,12 @@ mod tests {
     use super::*;
     use crate::Client;
     use dfs_proto::cluster::map::ClusterMap;
-    use dfs_proto::level::Level;
+    use dfs_proto::level::{Level, Since};
     use dfs_proto::link::{Frame, Hello, Lane, LinkAction, LinkEvent, ProcessKind};
     use dfs_proto::time::Time;
     use dfs_proto::types::{Address, ClusterId, Epoch, NodeId, Term};
-    use dfs_proto::wire::message::{Body, Request, Response};
+    use dfs_proto::wire::internal::library::TOO_MANY_SESSIONS;
+    use dfs_proto::wire::message::{Body, Failure, Request, Response};
     use dfs_proto::wire::namespace::{QueryReply, Space};
     use dfs_runtime::clock;
 
@@ -324,13 +326,15 @@ mod tests {
         );
     }
 
-    /// Answers requests on the control lane as a node would, until `stop` is set.
+    /// Answers requests on the control lane as a node would, until `stop` is set. It has room only
+    /// for mounts and commands.
     fn serve(mut net: Net, stop: Arc<AtomicBool>) {
         let map = ClusterMap {
             cluster: ClusterId(3),
             epoch: Epoch(1),
             replicas: 1,
             voters: vec![NodeId(8)],
+            level: Since(Level::OWN),
             ..ClusterMap::default()
         };
         let mut events = Vec::new();
@@ -339,6 +343,7 @@ mod tests {
             for event in events.drain(..) {
                 let LinkEvent::Received { link, frame } = event else { continue };
                 let Body::Request(request) = frame.body else { continue };
+                let is_refused = matches!(request, Request::OpenLibrarySession(_));
                 let response = match request {
                     Request::Map { .. } => Response::Map(Some(map.clone())),
                     Request::Renew { .. } => Response::Renewed {
@@ -359,7 +364,8 @@ mod tests {
                     }
                     _ => Response::Done,
                 };
-                let body = Body::Response(Ok(response));
+                let refusal = Failure { status: TOO_MANY_SESSIONS, leader: None, epoch: Epoch(1) };
+                let body = Body::Response(if is_refused { Err(refusal) } else { Ok(response) });
                 net.act(LinkAction::Send {
                     link,
                     frame: Frame { request: frame.request, body, payload: bytes::Bytes::new() },
@@ -379,14 +385,21 @@ mod tests {
             lane: Lane::Control,
             expect: None,
             token: SessionToken::default(),
-            level: Level::FIRST,
+            level: Level::OWN,
         });
         let stop = Arc::new(AtomicBool::new(false));
         let node = std::thread::spawn({
             let stop = stop.clone();
             move || serve(net, stop)
         });
-        let client = Client::connect(&[address], crate::Options::default()).unwrap();
+        let nodes = [address];
+        let options = crate::Options { op_timeout: Duration::from_secs(2), ..Default::default() };
+        let waiting = Client::connect_in_background(&nodes, options.clone()).unwrap();
+        let waiting = std::thread::spawn(move || waiting.space().unwrap_err());
+        for error in [Client::connect(&nodes, options).unwrap_err(), waiting.join().unwrap()] {
+            assert!(error.status == Status::Busy && error.context.contains("4096"), "{error}");
+        }
+        let client = crate::internal::connect_reserved(&nodes, Default::default()).unwrap();
         let started = clock::now();
         for _ in 0..100 {
             assert_eq!(client.space().unwrap().capacity, 42);

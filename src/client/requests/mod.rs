@@ -13,6 +13,7 @@
 
 mod cancel;
 pub(crate) mod journal;
+mod reconnecting;
 mod revoke_delay;
 mod router;
 pub(crate) mod session;
@@ -41,6 +42,7 @@ use self::router::Router;
 use self::session::Session;
 use self::write_set::WriteSet;
 use crate::config::InjectedBug;
+use crate::environment::SessionKind;
 use crate::ids::{CallId, RequestId, RevocationId};
 use crate::interface::Event;
 use crate::io::{Io, Phase, Timer, Waiter};
@@ -70,6 +72,7 @@ pub(crate) enum RequestPurpose {
     RenewSession,
     Describe,
     SetRevokeDelay,
+    SetReconnecting,
     Map,
     /// Reclaims the session's delegations and open inodes from a new leader.
     Reclaim,
@@ -200,6 +203,15 @@ pub(crate) struct Requests {
     /// Whether `SetRevokeDelay` is in flight or has succeeded.
     is_revoke_delay_sent: bool,
     was_revoke_delay_refused: bool,
+    /// Whether `SetReconnecting` is in flight or has succeeded.
+    is_reconnecting_sent: bool,
+    /// Set from a long pause of a reconnecting client until the next renewal. Operations wait
+    /// meanwhile, because one that was never sent can be repeated in a new session.
+    pub(crate) may_be_evicted: bool,
+    /// Whether the last attempt to open the session met the limit on sessions.
+    pub(crate) is_over_limit: bool,
+    /// Whether the leader has replied since an attempt to renew the session last failed.
+    pub(crate) is_leader_responsive: bool,
     pending: BTreeMap<RequestId, Pending>,
     /// Operations queued because the window of request numbers is full.
     window_queue: VecDeque<RequestId>,
@@ -377,9 +389,13 @@ impl Requests {
     // --- attempts
 
     /// Extends all deadlines by the time for which this process was paused.
-    pub(crate) fn on_pause(&mut self, pause: Duration) {
+    pub(crate) fn on_pause(&mut self, io: &mut Io, pause: Duration) {
         self.pending.values_mut().for_each(|pending| pending.deadline = pending.deadline + pause);
         self.journal.on_pause(pause);
+        if pause >= limits::SESSION_LEASE && io.environment.kind == SessionKind::Reconnecting {
+            self.may_be_evicted = true;
+            io.advance_timer(io.now, Timer::RenewSession);
+        }
     }
 
     /// Called when an attempt is due or the request's deadline has passed.
@@ -438,6 +454,7 @@ impl Requests {
             self.router.on_failure(&peer, io.map.as_ref());
         } else if is_for_leader {
             self.router.on_leader(io.now, &peer);
+            self.is_leader_responsive = true;
         }
         if let Response::QueryReply { grants, .. } = &mut response {
             self.journal.withhold_grants(grants);
@@ -475,6 +492,7 @@ impl Requests {
         let status = router::disconnect_as_timeout(io.now.since(sent), failure.status);
         let for_leader = matches!(pending.target, Target::Leader);
         let writes_data = pending.writes_data();
+        self.is_leader_responsive &= pending.purpose != RequestPurpose::RenewSession;
         // A disconnect after a timeout adds no information.
         if (pending.last_failure, status) != (Status::TimedOut, Status::Disconnected) {
             pending.last_failure = status;
@@ -558,7 +576,8 @@ impl Requests {
         if pending.sent.is_some() {
             return; // An attempt is still in flight.
         }
-        if pending.needs_session() && !io.is_ready() {
+        let is_held = self.may_be_evicted && matches!(pending.body, Body::Op(_));
+        if is_held || pending.needs_session() && !io.is_ready() {
             return; // `on_session` sends it once the session is open.
         }
         if let Some(step) = pending.after_entry.filter(|step| !self.journal.is_applied(*step)) {
@@ -717,7 +736,10 @@ impl Requests {
 
     pub(crate) fn open_session(&mut self, io: &mut Io) {
         if io.phase == Phase::Opening {
-            let request = Request::OpenSession { is_caching: io.config.caches };
+            let request = match Self::negotiated_kind(io) {
+                SessionKind::System => Request::OpenSession { is_caching: io.config.caches },
+                kind => Request::OpenLibrarySession(Needs(kind == SessionKind::Reconnecting)),
+            };
             self.send_request(io, request, Target::Leader, RequestPurpose::OpenSession);
         }
     }
@@ -830,6 +852,7 @@ impl Requests {
         self.router.on_map(&map);
         self.latest_epoch = self.latest_epoch.max(map.epoch);
         io.map = Some(map);
+        self.set_reconnecting(io);
         true
     }
 }
@@ -917,6 +940,7 @@ impl Pending {
                     | Request::Status
                     | Request::OpenSession { .. }
                     | Request::OpenEarlySession(_)
+                    | Request::OpenLibrarySession(_)
                     | Request::Shutdown
                     | Request::ShutdownUnsaved(_)
                     | Request::Recover { .. }

@@ -9,7 +9,7 @@
 
 mod garbage;
 mod ledger;
-mod paths;
+pub(crate) mod paths;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,8 +18,8 @@ use crate::cluster::map::ClusterMap;
 use crate::level::Needs;
 use crate::limits::{COMMAND_VISITS_MAX, FSCK_GARBAGE_AFTER};
 use crate::status::Status;
-use crate::types::{ChunkHash, InodeId, Name, NodeId};
-use crate::wire::fsck::{Check, Checked, FoundName, InodeCounts, Position, Sums, Upload};
+use crate::types::{ChunkHash, InodeId, NodeId};
+use crate::wire::fsck::{Check, Checked, InodeCounts, Position, Sums, Upload};
 use crate::wire::message::StatusReport;
 use ledger::{Ledger, ScanResult, Undecided};
 
@@ -525,10 +525,11 @@ impl<P: Probe> Checker<'_, P> {
     /// Adds the paths of the wanted files to the report.
     fn resolve_paths(&mut self, wanted: &[InodeId]) -> Result<(), Status> {
         let visible = |after| Check::VisibleNames(Needs((after, wanted.to_vec())));
-        let entries = match self.scan_names(visible) {
-            Err(Status::NotSupported) => {
-                self.scan_names(|after| Check::Names { after, wanted: wanted.to_vec() })?
-            }
+        let entries = match paths::scan_names(|check| self.query_leader(check), visible) {
+            Err(Status::NotSupported) => paths::scan_names(
+                |check| self.query_leader(check),
+                |after| Check::Names { after, wanted: wanted.to_vec() },
+            )?,
             entries => entries?,
         };
         let max = ITEMS_MAX - self.report.lost_files.len();
@@ -536,25 +537,6 @@ impl<P: Probe> Checker<'_, P> {
         self.report.lost_files.extend(paths);
         self.report.lost_orphans += unlinked as u64;
         Ok(())
-    }
-
-    /// Collects all pages of a scan for directory entries.
-    fn scan_names(
-        &mut self,
-        page: impl Fn(Option<(InodeId, Name)>) -> Check,
-    ) -> Result<Vec<FoundName>, Status> {
-        let mut entries = Vec::new();
-        let mut after = None;
-        loop {
-            let Checked::Names { names, next } = self.query_leader(page(after))? else {
-                return Err(Status::Malformed);
-            };
-            entries.extend(names);
-            if next.is_none() {
-                return Ok(entries);
-            }
-            after = next;
-        }
     }
 }
 

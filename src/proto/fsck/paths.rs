@@ -3,8 +3,48 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::types::{InodeId, ROOT};
-use crate::wire::fsck::FoundName;
+use crate::level::Needs;
+use crate::status::Status;
+use crate::types::{InodeId, Name, ROOT};
+use crate::wire::fsck::{Check, Checked, FoundName};
+use crate::wire::internal::library::is_temporary_name;
+
+/// Collects all pages of a scan for directory entries.
+pub(super) fn scan_names(
+    mut leader: impl FnMut(Check) -> Result<Checked, Status>,
+    page: impl Fn(Option<(InodeId, Name)>) -> Check,
+) -> Result<Vec<FoundName>, Status> {
+    let mut entries = Vec::new();
+    let mut after = None;
+    loop {
+        let Checked::Names { names, next } = leader(page(after))? else {
+            return Err(Status::Malformed);
+        };
+        entries.extend(names);
+        if next.is_none() {
+            return Ok(entries);
+        }
+        after = next;
+    }
+}
+
+/// Returns up to `max` paths of the temporary files of atomic writes, outside snapshots. The leader
+/// of an earlier release reports none.
+pub fn temporary_files(
+    leader: impl FnMut(Check) -> Result<Checked, Status>,
+    max: usize,
+) -> Result<Vec<Vec<u8>>, Status> {
+    let mut entries = match scan_names(leader, |after| Check::VisibleNames(Needs((after, vec![]))))
+    {
+        Err(Status::NotSupported) => Vec::new(),
+        entries => entries?,
+    };
+    entries.retain(|entry| entry.name != Name::snapshots());
+    let files = entries.iter().filter(|entry| is_temporary_name(entry.name.as_bytes()));
+    let mut files = Vec::from_iter(files.map(|entry| entry.ino));
+    files.sort();
+    Ok(resolve(&entries, &files, max).0)
+}
 
 /// Returns up to `max` paths of the sorted `files`, and the number of files that have no path.
 pub fn resolve(entries: &[FoundName], files: &[InodeId], max: usize) -> (Vec<Vec<u8>>, usize) {
@@ -54,7 +94,6 @@ fn reachable(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::Name;
 
     #[test]
     fn follows_shared_directories_but_not_cycles() {

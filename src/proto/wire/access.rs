@@ -57,6 +57,8 @@ pub fn needed(request: &Request) -> Access {
         | Request::Identify
         | Request::OpenSession { .. }
         | Request::OpenEarlySession(_)
+        | Request::OpenLibrarySession(_)
+        | Request::SetReconnecting(_)
         | Request::Renew { .. }
         | Request::EndSession
         | Request::Resume(_)

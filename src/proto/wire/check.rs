@@ -230,6 +230,8 @@ fn request(request: &Request) -> Result<(), Status> {
         | Request::Sessions(_)
         | Request::OpenSession { .. }
         | Request::OpenEarlySession(_)
+        | Request::OpenLibrarySession(_)
+        | Request::SetReconnecting(_)
         | Request::Saver(_)
         | Request::Recalled { .. }
         | Request::EndSession

@@ -1,6 +1,7 @@
 //! Parts of messages that only the dfs crates handle. They are not offered to users, and their Rust
 //! names may change in any release.
 
+pub mod library;
 pub mod saves;
 pub mod sessions;
 

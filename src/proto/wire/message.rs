@@ -268,6 +268,13 @@ pub enum Request {
     /// delegations. Idempotent.
     #[doc(hidden)]
     SetRevokeDelay(Needs<27, u32>),
+    /// Like `OpenSession` without caching, but leaves room for mounts and commands. If the argument
+    /// is true, `SetReconnecting` will follow.
+    #[doc(hidden)]
+    OpenLibrarySession(Needs<27, bool>),
+    /// Declares that the sender replaces a lost session, which may therefore be evicted early.
+    #[doc(hidden)]
+    SetReconnecting(Needs<27, ()>),
 }
 
 /// An instruction to a data node to create a replica.

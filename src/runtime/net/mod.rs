@@ -20,6 +20,7 @@ mod connect;
 mod connection;
 mod counters;
 mod encryption;
+pub(crate) mod fork;
 pub(crate) mod inherited;
 pub mod name_service;
 pub mod private_socket;

@@ -15,7 +15,7 @@ use mio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use mio::{Interest, Registry, Token};
 use nix::sys::socket::{self, Backlog, setsockopt, sockopt};
 
-use crate::net::private_socket;
+use crate::net::{fork, private_socket};
 
 /// Buffer size for Unix sockets. TCP buffers are left alone, because setting a size disables
 /// autotuning.
@@ -67,6 +67,7 @@ impl Stream {
                 Stream::Unix(stream)
             }
         };
+        fork::on_connect(stream.as_raw_fd());
         stream.tune();
         Ok(stream)
     }

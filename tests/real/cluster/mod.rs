@@ -5,6 +5,7 @@ mod faults;
 mod files;
 mod groups;
 mod http;
+mod library;
 mod listing;
 mod maintenance;
 mod memory;
@@ -13,6 +14,7 @@ mod quotas;
 mod repair;
 mod replicas;
 mod saves;
+mod workers;
 
 /// Whether the status shows just two replicas of each chunk, on its placement targets. An upload
 /// that meets a slow node leaves others for a while, which keep a test from losing data on purpose.

@@ -7,6 +7,7 @@ pub mod failover;
 pub mod forks;
 mod formation;
 pub mod kept_pages;
+mod library_sessions;
 pub mod locks;
 mod names;
 mod page_cache;

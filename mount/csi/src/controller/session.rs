@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use dfs::Client;
+use dfs::client::internal::connect_reserved_in_background;
 use dfs::client::{Error, Options};
 use dfs::secret::SecretFile;
 use dfs::status::Status;
@@ -26,7 +27,7 @@ impl Session {
         let client = match &mut *current() {
             Some(client) if !client.is_over() => client.clone(),
             slot => {
-                let client = Client::connect_in_background(&self.nodes, self.options.clone())?;
+                let client = connect_reserved_in_background(&self.nodes, self.options.clone())?;
                 slot.insert(Arc::new(client)).clone()
             }
         };

@@ -3,6 +3,7 @@
 use dfs_proto::limits::COMMAND_VISITS_MAX;
 use dfs_proto::types::{InodeId, Name};
 use dfs_proto::wire::fsck::{Checked, FoundName};
+use dfs_proto::wire::internal::library::is_temporary_name;
 
 use crate::namespace::state::Namespace;
 
@@ -10,6 +11,8 @@ impl Namespace {
     /// Returns the next batch of entries that refer to a directory or to an inode in `wanted`,
     /// which must be sorted. Forks (copy-on-write clones) share their unmodified directories. A
     /// shared directory is listed only once, however many forks contain it.
+    ///
+    /// Also returns the temporary files of atomic writes.
     pub(super) fn visible_names(
         &self,
         after: Option<&(InodeId, Name)>,
@@ -26,7 +29,10 @@ impl Namespace {
         for (visits, (directory, dirent)) in entries.enumerate() {
             let Ok(name) = Name::new(dirent.name.to_vec()) else { continue };
             let ino = dirent.backing_ino;
-            if wanted.binary_search(&ino).is_ok() || self.is_directory(ino) {
+            if wanted.binary_search(&ino).is_ok()
+                || self.is_directory(ino)
+                || is_temporary_name(name.as_bytes())
+            {
                 names.push(FoundName { directory, name: name.clone(), ino });
             }
             if visits + 1 >= self.work_budget(COMMAND_VISITS_MAX) {

@@ -64,6 +64,21 @@ impl Namespace {
         self.header.ended_sessions.contains(&id)
     }
 
+    /// Whether the client opens a new session if it loses this one. That is in the log, because a
+    /// client that has exited cannot tell a new leader.
+    pub(crate) fn is_reconnecting(&self, id: SessionId) -> bool {
+        self.header.reconnecting.0.contains(&id)
+    }
+
+    pub(in crate::namespace) fn set_reconnecting(
+        &mut self,
+        id: SessionId,
+    ) -> Result<OpReply, Status> {
+        self.store.session(id).ok_or(Status::SessionGone)?;
+        self.header.reconnecting.0.insert(id);
+        Ok(OpReply::Done)
+    }
+
     /// Whether a client has ever opened a session.
     pub(crate) fn has_had_sessions(&self) -> bool {
         self.sessions().len() > 0 || !self.header.ended_sessions.is_empty()
@@ -99,6 +114,7 @@ impl Namespace {
         self.release_credit(id);
         self.clear_revocations(id);
         self.header.revoke_delays.0.remove(&id);
+        self.header.reconnecting.0.remove(&id);
         self.store.put_session(id, None);
         self.drop_locks(id);
         if self.header.ended_sessions.len() >= limits::ENDED_IDS_MAX {

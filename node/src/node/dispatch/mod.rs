@@ -11,3 +11,4 @@ mod requests;
 mod responses;
 mod role;
 mod saves;
+mod sessions;

@@ -101,11 +101,11 @@ impl Node {
         }
     }
 
-    fn fail(&mut self, reply_to: ReplyTo, status: Status) {
+    pub(super) fn fail(&mut self, reply_to: ReplyTo, status: Status) {
         self.metadata.fail(&mut self.io, reply_to, status);
     }
 
-    fn propose_for(&mut self, reply_to: ReplyTo, command: Command) {
+    pub(super) fn propose_for(&mut self, reply_to: ReplyTo, command: Command) {
         _ = self.metadata.propose_for(&mut self.io, reply_to, command);
     }
 
@@ -235,22 +235,10 @@ impl Node {
         }
         self.on_session_link(session, reply_to.link, reply_to.request);
         match request {
-            Request::OpenSession { .. } if self.refuses_session(session) => {
-                self.fail(reply_to, Status::Restoring)
-            }
-            Request::OpenSession { .. } | Request::OpenEarlySession(_) => {
-                let is_caching = request == Request::OpenSession { is_caching: true };
-                // A session would keep the new cluster from being closed.
-                if self.is_recording_savers() {
-                    return self.fail(reply_to, Status::Busy);
-                }
-                let Some(leader) = &mut self.leading else {
-                    return self.fail(reply_to, Status::NotLeader);
-                };
-                let io = &mut self.io;
-                let metadata = &mut self.metadata;
-                leader.first_clients.open_session(io, metadata, reply_to, session, is_caching);
-            }
+            Request::OpenSession { .. }
+            | Request::OpenEarlySession(_)
+            | Request::OpenLibrarySession(_) => self.on_open_session(reply_to, session, request),
+            Request::SetReconnecting(_) => self.on_set_reconnecting(reply_to, session),
             Request::EndSession => self.propose_for(reply_to, Command::EndSession { session }),
             Request::Resume(Needs(index)) => {
                 self.propose_for(reply_to, Command::Resume(Needs((session, index))))

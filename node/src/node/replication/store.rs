@@ -39,6 +39,7 @@ enum ProposalKey {
     EndSession(SessionId),
     Resume(SessionId),
     SetRevokeDelay(SessionId),
+    SetReconnecting(SessionId),
     SetMember(NodeId),
     MarkDead(NodeId),
     Retire(NodeId),
@@ -54,6 +55,7 @@ impl ProposalKey {
             Command::Request { session, number, .. } => Some(Self::Request(*session, *number)),
             Command::OpenSession { session, .. } => Some(Self::OpenSession(*session)),
             Command::EndSession { session } => Some(Self::EndSession(*session)),
+            Command::SetReconnecting(session) => Some(Self::SetReconnecting(session.0)),
             Command::SetRevokeDelay(set) => Some(Self::SetRevokeDelay(set.0.0)),
             Command::Resume(resume) => Some(Self::Resume(resume.0.0)),
             Command::SetMember(member) => Some(Self::SetMember(member.id)),
@@ -76,6 +78,7 @@ impl ProposalKey {
                 | Self::EndSession(_)
                 | Self::Resume(_)
                 | Self::SetRevokeDelay(_)
+                | Self::SetReconnecting(_)
         )
     }
 }
@@ -288,6 +291,12 @@ impl MetadataStore {
     /// Whether a client's request to open this session is in the log but not yet applied.
     pub fn is_opening(&self, session: SessionId) -> bool {
         self.replies.contains_key(&ProposalKey::OpenSession(session))
+    }
+
+    /// The number of sessions, including those that are proposed.
+    pub fn session_count(&self) -> usize {
+        let key = |id| ProposalKey::OpenSession(SessionId(id));
+        self.namespace.sessions().len() + self.replies.range(key(0)..=key(u64::MAX)).count()
     }
 
     /// Whether a requested membership change is in the log but not yet applied.

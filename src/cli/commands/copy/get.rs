@@ -181,7 +181,7 @@ impl Download<'_> {
         if contents_only && !is_tree {
             return Err(failed(Status::NotDirectory));
         }
-        let name = path.name().filter(|_| !contents_only);
+        let name = path.written_name().filter(|_| !contents_only);
         if !is_tree && self.filter.excludes_file(Path::new(OsStr::from_bytes(&path.bytes()))) {
             return Ok(());
         }

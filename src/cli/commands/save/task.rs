@@ -119,7 +119,6 @@ fn restore(store: &Store, directory: &Path, order: &Order) -> Result<Newest, Fai
     if is_closed {
         restore::remove_leftovers(store)?;
     }
-    dfs_client::internal::stop_inlining(store.client());
     store.client().set_compression(save.compressed);
     let options = restore::Options {
         target: directory,

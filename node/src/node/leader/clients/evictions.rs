@@ -4,7 +4,7 @@
 //! reservation, the unlinked files that it may have open, and its uncommitted uploads. A full
 //! cluster is therefore no reason by itself: a request must keep being refused, and the evictions
 //! must free enough for it. Only a client with no buffers or locks, typically a killed command, is
-//! evicted as a precaution.
+//! evicted as a precaution. If such a client can reconnect, it is evicted even without a shortage.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -122,7 +122,7 @@ impl Evictions {
             let is_wanted = is_clogged
                 || is_crowded
                 || in_the_way.contains(session)
-                || may_hold_space && is_stateless();
+                || (may_hold_space || namespace.is_reconnecting(*session)) && is_stateless();
             is_wanted
                 && leases.silence(now, *session) > SILENCE_MIN
                 && leases.may_revoke(now, namespace, *session)

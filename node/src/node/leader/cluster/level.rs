@@ -59,6 +59,10 @@ impl FirstClients {
         self.held.insert(session, (reply_to, command));
     }
 
+    pub fn count(&self) -> usize {
+        self.held.len()
+    }
+
     /// Whether requests to open a session are being held. No node may join meanwhile: a steady
     /// stream of new members would delay the raise again and again.
     pub fn are_held(&self) -> bool {

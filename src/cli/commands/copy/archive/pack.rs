@@ -106,7 +106,8 @@ fn pack<W: Write>(
     let details = details.map_err(|status| Failure::status(path.display(), status))?;
     // Like `tar -C PATH -c .`, omit the directory's own name from the member paths.
     let is_tree = root.kind == FileKind::Directory;
-    let name = path.name().filter(|_| !is_tree).map(|name| OsStr::from_bytes(name.as_bytes()));
+    let name =
+        path.written_name().filter(|_| !is_tree).map(|name| OsStr::from_bytes(name.as_bytes()));
     let name = PathBuf::from(name.unwrap_or(OsStr::new(".")));
     let packed = packer.add_tree(name, details, &failed);
     if packed.is_err() && !packer.is_truncated {

@@ -1,0 +1,45 @@
+//! Opens sessions. Applications cannot take those that are reserved for mounts and commands.
+
+use dfs_proto::level::Needs;
+use dfs_proto::status::Status;
+use dfs_proto::types::SessionId;
+use dfs_proto::wire::internal::library::{LIBRARY_SESSIONS_MAX, TOO_MANY_SESSIONS};
+use dfs_proto::wire::message::Request;
+
+use crate::namespace::Command;
+use crate::node::core::Node;
+use crate::node::io::ReplyTo;
+
+impl Node {
+    pub(super) fn on_open_session(&mut self, reply_to: ReplyTo, id: SessionId, request: Request) {
+        if !matches!(request, Request::OpenEarlySession(_)) && self.refuses_session(id) {
+            return self.fail(reply_to, Status::Restoring);
+        }
+        // A session would keep the new cluster from being closed.
+        if self.is_recording_savers() {
+            return self.fail(reply_to, Status::Busy);
+        }
+        let Node { io, metadata, leading: Some(leader), .. } = self else {
+            return self.fail(reply_to, Status::NotLeader);
+        };
+        if matches!(request, Request::OpenLibrarySession(_))
+            && metadata.namespace.session(id).is_none()
+            && metadata.session_count() + leader.first_clients.count() >= LIBRARY_SESSIONS_MAX
+        {
+            return self.fail(reply_to, TOO_MANY_SESSIONS);
+        }
+        let is_caching = request == Request::OpenSession { is_caching: true };
+        leader.first_clients.open_session(io, metadata, reply_to, id, is_caching);
+        if request == Request::OpenLibrarySession(Needs(true)) {
+            // The client asks for this too, but may exit first.
+            _ = metadata.propose(io, Command::SetReconnecting(Needs(id)));
+        }
+    }
+
+    pub(super) fn on_set_reconnecting(&mut self, reply_to: ReplyTo, id: SessionId) {
+        if self.leading.is_some() && self.metadata.namespace.is_reconnecting(id) {
+            return self.io.reply_done(reply_to);
+        }
+        self.propose_for(reply_to, Command::SetReconnecting(Needs(id)));
+    }
+}
