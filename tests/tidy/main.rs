@@ -7,6 +7,7 @@ mod encoded;
 mod frozen;
 mod imports;
 mod macros;
+mod packaged_manual;
 
 use std::collections::BTreeSet;
 use std::fs;
