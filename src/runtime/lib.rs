@@ -8,6 +8,7 @@ pub mod config_file;
 pub mod discovery;
 pub mod entropy;
 pub mod http;
+mod job_secret;
 #[cfg(feature = "programs")]
 pub mod man_pages;
 mod monitor_key;
@@ -25,6 +26,7 @@ mod version;
 #[doc(hidden)]
 pub mod internal {
     pub use crate::discovery::fuse_server::{resolve_parent, serves};
+    pub use crate::discovery::host_name::{loopback_warning, resolve_name};
     pub use crate::discovery::mounted::{CLUSTER_ATTRIBUTE, choose_from_here, cluster_of};
     pub use crate::discovery::published::published_by;
     pub use crate::discovery::running::may_be_running;
@@ -32,8 +34,14 @@ pub mod internal {
     pub use crate::net::fork::{Process, close_sockets_in_children};
     pub use crate::net::inherited::known_hosts;
     pub use crate::net::resolver::inherit_hosts;
+    pub use crate::net::unreachable::unreachable_nodes;
     #[cfg(feature = "programs")]
-    pub use crate::options::logging::init_syslog;
+    pub use crate::options::{
+        log_file::LogLocation,
+        log_level::log_warning,
+        logging::init_syslog,
+        unused::{UnusedOptions, means_off},
+    };
     pub use crate::own_description::own_description;
     pub use crate::own_hosts::own_hosts;
     pub use crate::version::{expose_version, version_text};

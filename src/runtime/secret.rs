@@ -258,6 +258,7 @@ impl SecretFile {
     /// Reads the file. An error is a one-line message for the user.
     pub fn open(path: &Path) -> Result<SecretFile, String> {
         let path = std::path::absolute(path).unwrap_or_else(|_| path.to_path_buf());
+        let path = crate::job_secret::local_copy(&path).unwrap_or(path);
         let (secret, file_version) = read(&path)?;
         Ok(SecretFile { path, secret: Arc::new(secret), file_version, check_at: Time(0) })
     }

@@ -18,6 +18,7 @@ use mio::net::UnixStream;
 use super::cluster_record::NODE_START_TIMEOUT;
 use crate::entropy;
 use crate::net::Net;
+use crate::options::error_text;
 use crate::secret::SecretFile;
 use crate::timeout::Timeout;
 
@@ -72,34 +73,41 @@ pub fn why_unreachable(addresses: &[Address], op_timeout: Duration) -> Option<Un
     let (sender, receiver) = unbounded();
     for (index, address) in addresses.iter().cloned().enumerate() {
         let sender = sender.clone();
+        let is_named = has_name(&address);
         // Use threads so that a dead host or a hanging DNS lookup does not delay the other probes.
         std::thread::spawn(move || match targets(&address) {
             Ok(targets) => {
                 for target in targets {
                     let sender = sender.clone();
                     std::thread::spawn(move || {
-                        sender.send((index, probe_target(&target, startup_timeout, silence_max)))
+                        let (outcome, error) = probe_target(&target, startup_timeout, silence_max);
+                        let resolved = is_named.then(|| target.to_string());
+                        let detail = Vec::from_iter(resolved.into_iter().chain(error)).join(": ");
+                        sender.send((index, outcome, detail))
                     });
                 }
             }
             // The receiver is gone if another probe has already succeeded.
-            Err(_) => _ = sender.send((index, Outcome::Unresolved)),
+            Err(_) => _ = sender.send((index, Outcome::Unresolved, String::new())),
         });
     }
     drop(sender);
     let mut timeout = Timeout::new(silence_max.max(startup_timeout) + CONNECT_TIMEOUT);
     let mut outcomes = vec![Outcome::NoResponse; addresses.len()];
+    let mut details = vec![String::new(); addresses.len()];
     // Runs until all threads finish or the timeout expires.
-    while let Some((index, outcome)) = timeout.receive(&receiver) {
+    while let Some((index, outcome, detail)) = timeout.receive(&receiver) {
         if outcome == Outcome::Listening {
             return None;
         }
         outcomes[index] = outcomes[index].max(outcome);
+        if !detail.is_empty() {
+            details[index] += &format!(" ({detail})");
+        }
     }
     let list_with = |kind: Outcome| {
-        let matching =
-            addresses.iter().zip(&outcomes).filter(move |(_, outcome)| **outcome == kind);
-        matching.map(|(address, _)| address.to_string()).collect::<Vec<_>>().join(",")
+        let matching = (0..addresses.len()).filter(|&at| outcomes[at] == kind);
+        Vec::from_iter(matching.map(|at| format!("{}{}", addresses[at], details[at]))).join(",")
     };
     let refused = list_with(Outcome::Refused);
     let silent = list_with(Outcome::NoResponse);
@@ -136,8 +144,12 @@ enum Outcome {
 
 /// Tries to connect until it succeeds or times out. Refusals are retried for `startup_timeout`,
 /// since the node may still be starting. Other errors are retried for `silence_max`, since the
-/// local network may still be coming up.
-fn probe_target(target: &Address, startup_timeout: Duration, silence_max: Duration) -> Outcome {
+/// local network may still be coming up. Also returns the last error, if it says more.
+fn probe_target(
+    target: &Address,
+    startup_timeout: Duration,
+    silence_max: Duration,
+) -> (Outcome, Option<String>) {
     let mut start = Timeout::new(startup_timeout);
     let mut silence = Timeout::new(silence_max);
     loop {
@@ -145,17 +157,18 @@ fn probe_target(target: &Address, startup_timeout: Duration, silence_max: Durati
         let startup_expired = start.is_over();
         let is_silent = silence.is_over();
         match connected {
-            Ok(()) => return Outcome::Listening,
+            Ok(()) => return (Outcome::Listening, None),
             Err(error) if is_refusal(&error) => {
                 if startup_expired {
-                    return Outcome::Refused;
+                    return (Outcome::Refused, None);
                 }
             }
             // `TimedOut` is final even if this process was stalled meanwhile, because the kernel
             // kept trying to connect for the whole of `silence_max`.
-            Err(error) if is_silent || error.kind() == io::ErrorKind::TimedOut => {
-                return Outcome::NoResponse;
+            Err(error) if error.kind() == io::ErrorKind::TimedOut => {
+                return (Outcome::NoResponse, None);
             }
+            Err(error) if is_silent => return (Outcome::NoResponse, Some(error_text(&error))),
             Err(_) => {}
         }
         std::thread::sleep(RETRY_INTERVAL);

@@ -6,14 +6,16 @@ use std::io;
 use std::time::Duration;
 
 use dfs_proto::limits;
-use dfs_proto::link::{Hello, LinkId, NO_LISTENER};
+use dfs_proto::link::{Hello, LinkEvent, LinkId, NO_LISTENER};
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Address, NodeId};
 use mio::{Registry, Token};
 use nix::sys::resource::{Resource, getrlimit};
 
-use super::{ACCEPT_RETRY, ACCEPTS_PER_POLL_MAX, CONNECTIONS_MAX, DIAL_ERRORS_MAX, Net};
+use super::{
+    ACCEPT_RETRY, ACCEPTS_PER_POLL_MAX, CONNECTIONS_MAX, DIAL_ERRORS_MAX, Net, unreachable,
+};
 use crate::net::connection::{Connection, Fault, Phase, connect_timeout};
 use crate::net::resolver::Resolving;
 use crate::net::stream::{Stream, Target};
@@ -26,6 +28,10 @@ const SHORTAGE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 fn refusal_marker(error: &io::Error) -> Option<NodeId> {
     matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound)
         .then_some(NO_LISTENER)
+}
+
+fn is_shortage(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE))
 }
 
 impl Net {
@@ -62,6 +68,7 @@ impl Net {
         let late: Vec<Resolving> = self.resolving.extract_if(.., is_late).collect();
         for Resolving { link, address, .. } in late {
             tracing::debug!(%address, "name resolution timed out");
+            self.note_unreachable(&address.to_string(), "name resolution timed out");
             self.report_down(link, Status::TimedOut, None);
         }
         let next = self.resolving.iter().map(|waiting| waiting.since).min();
@@ -97,8 +104,6 @@ impl Net {
     /// Logs an error if a dial failed for lack of file descriptors. To the state machines, that
     /// looks like an unreachable node.
     fn log_descriptor_shortage(&mut self, address: &Address, error: &io::Error) {
-        let is_shortage =
-            |error: &io::Error| matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE));
         // A failed name lookup does not say why, so also try to get a descriptor.
         if self.now >= self.shortage_log_at
             && (is_shortage(error)
@@ -115,7 +120,41 @@ impl Net {
         if self.dial_errors.len() >= DIAL_ERRORS_MAX {
             self.dial_errors.clear();
         }
+        if !is_shortage(error) {
+            self.note_unreachable(&address, &error_text(error));
+        }
         self.dial_errors.insert(address, error_text(error));
+    }
+
+    /// Records why a connection ends, if it is an outgoing one that was never established.
+    pub(super) fn note_failed_setup(&self, token: Token, reason: Status) {
+        let Some(connection) = self.connections.get(&token) else { return };
+        let error = match (&connection.phase, reason) {
+            (Phase::Connecting { .. }, Status::TimedOut) => "connection timed out",
+            (Phase::AwaitingReply { .. }, Status::TimedOut) => "connected, but no response",
+            (Phase::AwaitingReply { .. }, Status::Disconnected) => "closed during the handshake",
+            (Phase::AwaitingReply { .. }, Status::Malformed) => "not a dfs node",
+            (Phase::AwaitingReply { .. }, reason) => reason.text(),
+            _ => return,
+        };
+        self.note_unreachable(&connection.peer, error);
+    }
+
+    fn note_unreachable(&self, address: &str, error: &str) {
+        let targets = self.resolver.describe(address).map(|targets| targets + ": ");
+        unreachable::record(address, &(targets.unwrap_or_default() + error));
+    }
+
+    /// Forgets the failures of the addresses that have just answered.
+    pub(super) fn note_established(&self) {
+        for report in &self.reports {
+            if let LinkEvent::Up { link, .. } = report
+                && let Some(connection) =
+                    self.links.get(link).and_then(|it| self.connections.get(it))
+            {
+                unreachable::forget(&connection.peer);
+            }
+        }
     }
 
     pub(super) fn on_connecting(&mut self, token: Token) {

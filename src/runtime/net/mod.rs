@@ -32,6 +32,7 @@ mod secret_watch;
 mod send;
 pub(crate) mod stream;
 mod transfer;
+pub(crate) mod unreachable;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -368,6 +369,7 @@ impl Net {
             self.sweep();
         }
         self.write_unsent();
+        self.note_established();
         reports.append(&mut self.reports);
     }
 
@@ -592,6 +594,7 @@ impl Net {
             Fault::Down { reason, wrong_node } => (reason, wrong_node),
             Fault::Refused(reason) => (reason, None),
         };
+        self.note_failed_setup(token, reason);
         if fault == Fault::Refused(Status::WrongNode)
             && !connection.is_client
             && let Ok(peer) = connection.peer.parse::<SocketAddr>()

@@ -90,6 +90,13 @@ impl Resolver {
         self.known_hosts.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
+    /// The cached IP addresses of the host in `host:port`, for messages.
+    pub(super) fn describe(&self, address: &str) -> Option<String> {
+        let known_hosts = self.known_hosts.lock().unwrap_or_else(PoisonError::into_inner);
+        let targets = known_hosts.get(address.rsplit_once(':')?.0)?;
+        Some(Vec::from_iter(targets.iter().map(|target| target.ip().to_string())).join(", "))
+    }
+
     pub fn share_known_hosts(&mut self, other: &Resolver) {
         self.known_hosts = other.known_hosts.clone();
     }

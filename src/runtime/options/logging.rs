@@ -6,7 +6,7 @@ use std::str::FromStr;
 use tracing_subscriber::fmt::writer::{BoxMakeWriter, MakeWriterExt};
 
 #[cfg(feature = "programs")]
-use super::syslog::Syslog;
+use super::{log_file::LogFile, log_level, syslog::Syslog};
 
 /// The format of log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -40,8 +40,7 @@ pub fn init_logging(
 ) -> Result<(), String> {
     let writer = match file {
         Some(path) => {
-            let open = std::fs::OpenOptions::new().create(true).append(true).open(path);
-            let file = open.map_err(|error| {
+            let file = LogFile::open(path).map_err(|error| {
                 format!("cannot write the log file {}: {error}", path.display())
             })?;
             BoxMakeWriter::new(std::sync::Mutex::new(file))
@@ -73,12 +72,12 @@ pub fn init_syslog(
 fn install(level: &str, format: LogFormat, writer: BoxMakeWriter) -> Result<(), String> {
     use tracing_subscriber::EnvFilter;
 
-    let parse = |text: &str| EnvFilter::try_new(crate::compat::log_filter::translate(text));
-    let filter = match std::env::var("RUST_LOG") {
-        Ok(text) if !text.is_empty() => {
-            parse(&text).map_err(|error| format!("RUST_LOG='{text}': {error}"))?
-        }
-        _ => parse(level).map_err(|error| {
+    let parse = |text: &str| {
+        EnvFilter::try_new(crate::compat::log_filter::translate(&log_level::normalize(text)))
+    };
+    let filter = match log_level::from_environment() {
+        Some(text) => parse(&text).map_err(|error| format!("RUST_LOG='{text}': {error}"))?,
+        None => parse(level).map_err(|error| {
             format!("--log '{level}': {error}; expected a level such as info or debug")
         })?,
     };

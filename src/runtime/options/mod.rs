@@ -3,10 +3,16 @@
 //!
 //! Parse errors show the expected syntax.
 
+#[cfg(feature = "programs")]
+pub(crate) mod log_file;
+#[cfg(feature = "programs")]
+pub(crate) mod log_level;
 pub(crate) mod logging;
 mod memory;
 #[cfg(feature = "programs")]
 mod syslog;
+#[cfg(feature = "programs")]
+pub(crate) mod unused;
 
 use std::io;
 use std::str::FromStr;
