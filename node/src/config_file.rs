@@ -12,6 +12,7 @@ use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Command, FromArgMatches};
 use dfs_runtime::config_file::{Setting, settings};
+use dfs_runtime::internal::{UnusedOptions, means_off};
 use dfs_runtime::options::without_empty_variables;
 use dfs_runtime::secret::without_keys;
 use dfs_runtime::text;
@@ -37,10 +38,22 @@ pub fn parse_with_count(words: Vec<OsString>) -> Result<(Args, u16), clap::Error
 /// Like [`parse`], but also returns the options that are not fields of [`Args`].
 pub(crate) fn parse_with_extras(words: Vec<OsString>) -> Result<(Args, Extras), clap::Error> {
     let matches = matches(words)?;
+    let mut unused = UnusedOptions::new(&matches);
+    let mut saves = matches.get_one::<PathBuf>("saves");
+    // An existing directory may hold the saves of an earlier release, which took `off` as a path.
+    if saves.take_if(|path| means_off(path) && !path.exists()).is_some() {
+        unused.add(&["saves"], "unless it names a directory; nothing is saved");
+    }
+    match saves {
+        Some(_) => unused.check_path("saves"),
+        None => unused.add(&["save-every", "save-keep"], "without --saves; nothing is saved"),
+    }
     let extras = Extras {
+        replicas: matches.get_one("replicas").copied().filter(|_| unused.is_given("replicas")),
+        warnings: unused.warnings,
         count: *matches.get_one("count").expect("--count has a default"),
         linger: matches.get_one("linger").copied(),
-        saves: matches.get_one::<PathBuf>("saves").map(|directory| SaveOptions {
+        saves: saves.map(|directory| SaveOptions {
             directory: directory.clone(),
             every: *matches.get_one("save-every").expect("--save-every has a default"),
             keep: *matches.get_one("save-keep").expect("--save-keep has a default"),

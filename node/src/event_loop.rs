@@ -215,6 +215,7 @@ pub(crate) fn serve_with_extras(
         saves: saves.transpose()?,
         http,
         record,
+        replicas: extras.replicas,
     };
     run(net, node, stop, housekeeping, |cluster, node| ready(&listen, cluster, node))
 }
@@ -261,6 +262,8 @@ struct Housekeeping<'a> {
     http: Option<HttpServer>,
     /// Lets other processes of this account discover the cluster.
     record: io::Result<ClusterRecord>,
+    /// See [`Extras::replicas`].
+    replicas: Option<u8>,
 }
 
 impl Housekeeping<'_> {
@@ -398,6 +401,10 @@ fn run(
                         .map_err(|error| format!("network failed: {error}"));
                 }
             }
+        }
+        let replicas = node.map().replicas;
+        if ready.is_none() && housekeeping.replicas.take().is_some_and(|given| given != replicas) {
+            tracing::warn!("--replicas has no effect: the cluster was formed with {replicas}");
         }
         if let Some(why) = node.explain_join_failures(now, |address| net.dial_error(address)) {
             tracing::warn!("no cluster yet, trying again: {why}");

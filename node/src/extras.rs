@@ -12,6 +12,10 @@ pub struct Extras {
     pub count: u16,
     pub linger: Option<Duration>,
     pub saves: Option<SaveOptions>,
+    /// `--replicas`, if it was given.
+    pub replicas: Option<u8>,
+    /// About settings that have no effect.
+    pub warnings: Vec<String>,
 }
 
 impl Extras {

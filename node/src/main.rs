@@ -6,6 +6,8 @@ use std::process::ExitCode;
 use dfs_node::args::{self, Args, Options};
 use dfs_node::event_loop::{self, Stop};
 use dfs_node::internal::{self, Extras};
+use dfs_proto::types::Address;
+use dfs_runtime::internal::loopback_warning;
 use sd_notify::NotifyState;
 
 mod allocator;
@@ -59,6 +61,8 @@ fn run(args: &Args, extras: &Extras) -> Result<(), String> {
         on_progress: Some(notify::progress),
         ..args.options()?
     };
+    extras.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+    warn_about_loopback(&options);
     notify::systemd(NotifyState::Status("waiting to become a member of a cluster"));
     if extras.count > 1 {
         return group::run(&options, extras);
@@ -66,4 +70,21 @@ fn run(args: &Args, extras: &Extras) -> Result<(), String> {
     let stop = Stop::default();
     event_loop::stop_on_signals(&stop);
     internal::serve(&options, extras, &stop, notify::ready, None)
+}
+
+/// These are not errors, because all nodes may be on this machine, or behind a tunnel.
+fn warn_about_loopback(Options { listen, advertise, http, .. }: &Options) {
+    if let Address::Tcp { port, .. } = listen {
+        let public = advertise.as_ref().unwrap_or(listen);
+        let is_hidden = listen.is_local() && !public.is_local();
+        let hidden = is_hidden.then(|| format!("other machines cannot connect to {listen}"));
+        if let Some(warning) = hidden.or_else(|| loopback_warning(listen)) {
+            tracing::warn!("{warning}; use --listen 0.0.0.0:{port} --advertise {public}");
+        }
+    }
+    if let Some(http @ Address::Tcp { port, .. }) = http
+        && let Some(warning) = loopback_warning(http)
+    {
+        tracing::warn!("{warning}; use --http 0.0.0.0:{port}");
+    }
 }

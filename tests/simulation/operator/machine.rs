@@ -143,7 +143,7 @@ impl Machine {
                 let every = self.save_every.filter(|_| index == 0);
                 let saves =
                     every.map(|every| SaveOptions { directory: "/saves".into(), every, keep: 6 });
-                let extras = Extras { count: count as u16, linger, saves };
+                let extras = Extras { count: count as u16, linger, saves, ..Extras::default() };
                 world.start_rejoining_node(hosts(self.number).start + index, config, &extras);
             } else {
                 self.pending.push(Pending { index, at, config });
