@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::error::ErrorKind;
-use clap::{CommandFactory, Parser};
+use clap::{ArgMatches, CommandFactory, Parser};
 use dfs_client::driver;
 use dfs_proto::limits;
 use dfs_proto::types::{Address, Name};
@@ -287,7 +287,7 @@ pub fn parse(
     words: impl IntoIterator<Item = OsString>,
     environment: impl Fn(&str) -> Option<String>,
 ) -> Result<Args, clap::Error> {
-    let raw = with_long_options(words.into_iter().collect())?;
+    let (raw, _) = with_long_options(words.into_iter().collect())?;
     let environment = |name: &str| environment(name).filter(|value| !value.is_empty());
     let failover_time =
         2 * (limits::SESSION_LEASE + limits::SESSION_MARGIN) + limits::ELECTION_TIMEOUT;
@@ -324,7 +324,8 @@ pub fn parse(
             }
             let text = source_addresses.or(raw.nodes).or_else(|| environment("DFS_NODES"));
             Cluster::Nodes(match text {
-                Some(text) => parse_addresses(&text).or_else(usage_error)?,
+                Some(text) => parse_addresses(&text)
+                    .or_else(|error| usage_error(subdirectory_hint(&text).unwrap_or(error)))?,
                 None => Vec::new(),
             })
         }
@@ -368,6 +369,8 @@ pub(crate) struct ExtraArgs {
     pub break_locks_after: Option<Duration>,
     pub guard: Option<PathBuf>,
     pub revoke_after: Option<Duration>,
+    /// Tells the options that were given from defaults.
+    pub matches: ArgMatches,
 }
 
 /// Like [`parse`], for the options in [`ExtraArgs`].
@@ -375,7 +378,7 @@ pub(crate) fn parse_extra(
     words: &[OsString],
     environment: impl Fn(&str) -> Option<String>,
 ) -> Result<ExtraArgs, clap::Error> {
-    let raw = with_long_options(words.to_vec())?;
+    let (raw, matches) = with_long_options(words.to_vec())?;
     let default = || driver::default_threads(environment(driver::THREADS_VARIABLE));
     Ok(ExtraArgs {
         max_replicas: raw.max_replicas,
@@ -389,11 +392,12 @@ pub(crate) fn parse_extra(
         break_locks_after: raw.break_locks_after,
         guard: raw.guard,
         revoke_after: raw.revoke_after,
+        matches,
     })
 }
 
 /// Parses the command line, treating long options inside `-o` as regular arguments.
-fn with_long_options(mut words: Vec<OsString>) -> Result<RawArgs, clap::Error> {
+fn with_long_options(mut words: Vec<OsString>) -> Result<(RawArgs, ArgMatches), clap::Error> {
     let mut raw = RawArgs::try_parse_from(&words)?;
     let list = raw.options.join(",");
     let (long, short): (Vec<_>, Vec<_>) =
@@ -405,7 +409,19 @@ fn with_long_options(mut words: Vec<OsString>) -> Result<RawArgs, clap::Error> {
         raw = RawArgs::try_parse_from(&words)?;
     }
     raw.options = vec![short.join(",")];
-    Ok(raw)
+    Ok((raw, definition().try_get_matches_from(words)?))
+}
+
+/// Explains an invalid source in the style of NFS: `host:/dir`.
+fn subdirectory_hint(source: &str) -> Option<String> {
+    let (hosts, directory) = source.split_once('/').filter(|_| !source.contains("unix:"))?;
+    let hosts = hosts.trim_end_matches(':');
+    (parse_addresses(hosts).is_ok() && !directory.starts_with('/')).then(|| {
+        format!(
+            "invalid address '{source}': dfs mounts the whole tree. Mount {hosts} at /mnt/dfs, for \
+             example, and add a bind mount: mount --bind /mnt/dfs/{directory} MOUNTPOINT"
+        )
+    })
 }
 
 fn parse_revoke_after(text: &str) -> Result<Duration, String> {

@@ -24,6 +24,7 @@ use std::time::Duration;
 
 use crossbeam_channel::Receiver;
 use dfs_client::LossScope;
+use dfs_runtime::internal::LogLocation;
 use dfs_runtime::options::LogFormat;
 use dfs_runtime::timeout::Timeout;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
@@ -53,6 +54,9 @@ const UNMOUNT_CHECK_MILLIS: u16 = 1000;
 pub(super) struct GuardLog {
     point: PathBuf,
     format: LogFormat,
+    /// A regular file is opened only when it is needed, because it may be rotated until then.
+    location: Option<Arc<LogLocation>>,
+    /// Any other kind of file.
     file: Option<Arc<File>>,
 }
 
@@ -60,8 +64,9 @@ impl GuardLog {
     /// Must precede mounting, which may hide the file.
     pub fn open(args: &Args) -> GuardLog {
         let open = |path| File::options().append(true).open(path).ok().map(Arc::new);
-        let file = args.log_file.as_ref().and_then(open);
-        GuardLog { point: args.point.clone(), format: args.log_format, file }
+        let location = args.log_file.as_deref().and_then(LogLocation::of).map(Arc::new);
+        let file = args.log_file.as_ref().filter(|_| location.is_none()).and_then(open);
+        GuardLog { point: args.point.clone(), format: args.log_format, location, file }
     }
 }
 
@@ -78,13 +83,15 @@ impl OwnGuard {
         let (ours, theirs) = UnixStream::pair()?;
         connection.send(&ours, Predecessor::Retired)?;
         let file = log.file.as_deref().map(File::try_clone).transpose()?;
+        let directory = log.location.as_ref().map(|it| it.directory.try_clone()).transpose()?;
         let child = Command::new("/proc/self/exe")
             .arg0(&*NAME.to_string_lossy())
             .args([&connection.socket, &log.point])
             .arg(if log.format == LogFormat::Json { "json" } else { "text" })
+            .args(log.location.as_ref().map(|location| &location.name))
             .current_dir("/")
             .stdin(OwnedFd::from(theirs))
-            .stdout(Stdio::null())
+            .stdout(directory.map_or_else(Stdio::null, Stdio::from))
             .stderr(file.map_or_else(Stdio::null, Stdio::from))
             .spawn()?;
         Ok(OwnGuard { child, _alive: ours, log: log.clone() })
@@ -131,6 +138,12 @@ pub(super) fn run_for_parent() -> io::Result<()> {
     while poll(&mut exit, UNMOUNT_CHECK_MILLIS) != Ok(1)
         && !connection.is_closed_within(Duration::ZERO)
     {}
+    if let Some(name) = std::env::args_os().nth(4)
+        && let Ok(directory) = io::stdout().as_fd().try_clone_to_owned()
+        && let Ok(file) = (LogLocation { directory, name }).open()
+    {
+        let _ = nix::unistd::dup2_stderr(file);
+    }
     // A signal from before the crash, such as that of `killall dfs-guard`, is obsolete.
     signals.try_iter().for_each(drop);
     let guard = Guard { connection, signals: &signals, wait: Duration::ZERO };

@@ -25,3 +25,4 @@ mod next_cluster;
 pub mod remount;
 pub mod run;
 pub mod signals;
+mod unused;

@@ -26,16 +26,18 @@ use dfs_proto::random::Random;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Address, ClusterId, ROOT};
 use dfs_proto::wire::message::StatusReport;
-use dfs_proto::wire::namespace::Query;
+use dfs_proto::wire::namespace::{Op, Query, SetAttributes};
 use dfs_runtime::clock;
 use dfs_runtime::discovery::cluster_record::ClusterRecord;
 use dfs_runtime::discovery::local_node;
 use dfs_runtime::discovery::probe::{self, Unreachable};
 use dfs_runtime::entropy;
 use dfs_runtime::http::server::HttpServer;
+use dfs_runtime::internal::{loopback_warning, unreachable_nodes};
 use dfs_runtime::secret::SecretFile;
 use dfs_runtime::timeout::Timeout;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nix::unistd::{getegid, geteuid};
 
 use crate::fs::Fs;
 use crate::fs::mmap::reservations::UsesMapping;
@@ -60,6 +62,7 @@ use crate::process::mounting::{self, MountPoint, Unmounted};
 use crate::process::next_cluster::{self, NextCluster};
 use crate::process::remount;
 use crate::process::signals::{self, Signal, Signals};
+use crate::process::unused;
 
 /// Timeout for closing the session. The process must exit within 2 s of `umount`.
 const CLOSE_SESSION_TIMEOUT: Duration = Duration::from_millis(1200);
@@ -104,6 +107,9 @@ pub fn main() -> ExitCode {
     let environment = |name: &str| Some(std::env::var_os(name)?.to_string_lossy().into_owned());
     let extra = args::parse_extra(&request.words, environment).unwrap_or_else(|error| error.exit());
     let args = args::parse(request.words, environment).unwrap_or_else(|error| error.exit());
+    for warning in unused::warnings(&extra.matches, &args.options) {
+        mounting::print_notice(&format!("warning: {warning}"));
+    }
     if request.fake {
         // `mount -f` only checks the command line.
         return ExitCode::SUCCESS;
@@ -122,20 +128,6 @@ fn fail(message: &str) -> ExitCode {
 
 fn start(mut args: Args, extra: ExtraArgs) -> Result<(), String> {
     if args.options.remount {
-        let fixed = [
-            ("max_replicas=", extra.max_replicas.is_some()),
-            ("keep_submounts", extra.keep_submounts),
-            ("compress", extra.compress),
-            ("nocache", extra.nocache),
-            ("noacl", extra.noacl),
-            ("revoke_after=", extra.revoke_after.is_some()),
-        ];
-        for (option, _) in fixed.iter().filter(|(_, is_set)| *is_set) {
-            let point = args.point.display();
-            mounting::print_notice(&format!(
-                "{point}: {option} is ignored on a remount; it applies to the next mount"
-            ));
-        }
         return remount::change(&args.point, &args.options);
     }
     if let Some(socket) = &extra.guard {
@@ -339,7 +331,12 @@ fn why_not_serving(report: &StatusReport) -> String {
     let problems = health::problems(report, None);
     let worst = problems.first().filter(|worst| worst.code.severity() > Severity::Note);
     let why = worst.map_or("see `dfs status`", |worst| &worst.text);
-    format!("a node responds, but does not serve files: {why}")
+    format!("a node responds, but does not serve files: {why}{}", network_errors())
+}
+
+/// Names the nodes that cannot be reached, if any, as the end of a message.
+fn network_errors() -> String {
+    unreachable_nodes().map_or(String::new(), |nodes| format!("; {nodes}"))
 }
 
 fn listen_when_free(http: &Address) -> HttpServer {
@@ -359,6 +356,7 @@ fn listen(http: &Address) -> Result<HttpServer, String> {
     let (http_server, actual) = HttpServer::bind(http)
         .map_err(|error| format!("cannot listen on --http {http}: {error}; use another address"))?;
     tracing::info!(http = %actual, "serving the status page and metrics");
+    loopback_warning(http).inspect(|warning| tracing::warn!("--http {warning}; use 0.0.0.0"));
     Ok(http_server)
 }
 
@@ -499,6 +497,9 @@ impl MountProcess {
         };
         let map = self.join_cluster(nodes, start_over)?;
         self.has_session = true;
+        if self.embedded.is_some() && !geteuid().is_root() {
+            self.own_root().map_err(|status| format!("cannot set the owner of /: {status}"))?;
+        }
         let live = map.members.iter().filter(|member| map.is_live(member.id));
         let addresses = nodes.iter().chain(live.map(|member| &member.address));
         let addresses = Vec::from_iter(addresses.cloned());
@@ -605,6 +606,14 @@ impl MountProcess {
         }
     }
 
+    /// Gives the root directory to this user, as git and snapshots require.
+    fn own_root(&self) -> CallResult {
+        let (uid, gid) = (Some(geteuid().as_raw()), Some(getegid().as_raw()));
+        let set = SetAttributes { uid, gid, ..SetAttributes::default() };
+        let op = Op::SetAttributes { ino: ROOT, set, required_owner: None };
+        self.call_client(dfs_client::Call::Op(op), self.op_timeout + SCHEDULING_DELAY)
+    }
+
     /// Tries to continue with a cluster that restores the files of the lost one.
     fn switch_to(&mut self, cluster: ClusterId, mut fs: Fs, remote: &Remote) -> bool {
         fs.set_cluster_has_saves();
@@ -669,7 +678,8 @@ impl MountProcess {
                 one with --nodes",
                 self.op_timeout.max(self.wait),
                 tried(),
-                probe::unknown_hosts(nodes).map_or(String::new(), |hosts| format!("; {hosts}"))
+                probe::unknown_hosts(nodes)
+                    .map_or_else(network_errors, |hosts| format!("; {hosts}"))
             ),
             // Also suggest `-o secret=`, because `--secret-file` is not available through mount(8)
             // or fstab.
@@ -724,7 +734,7 @@ impl MountProcess {
                 _ => {}
             }
             if !mem::replace(&mut warned, true) {
-                let tried = tried();
+                let tried = tried() + &network_errors();
                 let wait = self.wait;
                 mounting::print_notice(&format!(
                     "waiting for a node at {tried}; retrying for up to {wait:?}"

@@ -75,3 +75,38 @@ fn descriptor_shortage_is_logged_once() {
     set_limit(1024);
     assert!(fs::read(mount.path().join("file")).unwrap() == bytes);
 }
+
+#[test]
+fn log_file_is_rotated_without_a_signal() {
+    require!(Fuse);
+    let cluster = Cluster::start(1);
+    let [log, rotated] = ["mount.log", "mount.log.1"].map(|name| cluster.temp.path().join(name));
+    let mount = Mount::with(&["--log-file", log.to_str().unwrap(), &cluster.addresses()]);
+    let text = || fs::read_to_string(&log).unwrap_or_default();
+    for creates in [false, true] {
+        fs::rename(&log, &rotated).unwrap();
+        if creates {
+            fs::write(&log, "").unwrap();
+        }
+        mount.signal(libc::SIGUSR1); // Logs the statistics.
+        wait_until(TIMEOUT, "the new file has a line", || !text().is_empty());
+    }
+    fs::remove_file(&log).unwrap();
+    mount.signal(libc::SIGKILL);
+    wait_until(TIMEOUT, "the guard logs", || text().contains("the mount process is gone"));
+}
+
+#[test]
+fn log_file_may_be_hidden_by_its_mount() {
+    require!(Fuse);
+    let cluster = Cluster::start(1);
+    let point = TempDir::new();
+    let log = point.file("log", b"");
+    let hidden = fs::File::open(&log).unwrap();
+    let mount =
+        Mount::at(point.path(), &["--log-file", log.to_str().unwrap(), &cluster.addresses()]);
+    let before = hidden.metadata().unwrap().len();
+    mount.signal(libc::SIGUSR1);
+    wait_until(TIMEOUT, "the file grows", || hidden.metadata().unwrap().len() > before);
+    assert!(!log.exists());
+}

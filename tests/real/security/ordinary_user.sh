@@ -9,7 +9,9 @@ trap 'kill $(jobs -p) 2>/dev/null || true; fusermount3 -uqz "$HOME/x" || true' E
 mkdir "$HOME/x"
 dfs-mount --embedded "$HOME/x" >"$HOME/ready"
 cd "$HOME/x"
-[[ $(stat -c '%A %u' .) == 'drwxrwxrwt 0' ]] || fail "the root is $(stat -c '%A %u' .)"
+[[ $(stat -c '%A %u' .) == "drwxrwxrwt $UID" ]] || fail "the root is $(stat -c '%A %u' .)"
+dfs snapshot / first
+dfs rm -r /.snap/first
 touch empty
 echo hello >f
 cp -a /etc/fuse.conf copied
