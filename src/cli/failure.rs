@@ -5,8 +5,11 @@ use std::fmt;
 use std::io::{self, Write};
 
 use dfs_proto::status::Status;
+use dfs_runtime::internal::unreachable_nodes;
 
 pub use dfs_runtime::options::error_text;
+
+use crate::names::printable;
 
 /// Maximum number of names listed in one message.
 const NAMES_MAX: usize = 5;
@@ -75,7 +78,10 @@ impl Failure {
 
     /// Creates a failure for a cluster operation. `cause` replaces the usual advice for `status`.
     pub fn explained(what: impl fmt::Display, status: Status, cause: Option<&str>) -> Self {
-        Failure::Message(match cause.or(advice(status)) {
+        let is_outage =
+            matches!(status, Status::Unavailable | Status::TimedOut | Status::Disconnected);
+        let network = is_outage.then(network_advice).flatten();
+        Failure::Message(match cause.or(network.as_deref()).or(advice(status)) {
             Some(advice) => format!("{what}: {status}; {advice}"),
             None => format!("{what}: {status}"),
         })
@@ -94,9 +100,7 @@ impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             // Replace control characters, because the message may contain untrusted file names.
-            Failure::Message(line) | Failure::Usage(line) => {
-                f.write_str(&line.replace(char::is_control, "?"))
-            }
+            Failure::Message(line) | Failure::Usage(line) => f.write_str(&printable(line)),
             Failure::NoSpace(what) => Failure::explained(what, Status::NoSpace, None).fmt(f),
             Failure::OverQuota(what) => {
                 Failure::explained(what, Status::QuotaExceeded, None).fmt(f)
@@ -115,6 +119,11 @@ pub fn short_list(names: &[String]) -> String {
         0 => shown,
         more => format!("{shown}, and {more} more"),
     }
+}
+
+/// Names the nodes that this command could not connect to, if any.
+pub fn network_advice() -> Option<String> {
+    unreachable_nodes().map(|nodes| format!("{nodes}; see `dfs status` and `dfs doctor`"))
 }
 
 /// Returns advice for an error, unless the remedy is obvious.

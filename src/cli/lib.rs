@@ -9,6 +9,7 @@ mod commands;
 mod failure;
 mod host;
 mod interrupt;
+mod names;
 mod output;
 mod pipelined;
 mod prompt;
@@ -50,7 +51,7 @@ pub fn main() -> ExitCode {
 }
 
 /// Discovers the seed nodes and the secret file if the user did not specify them.
-fn find_cluster(Cli { global, command }: &mut Cli) -> Result<(), Failure> {
+fn find_cluster(Cli { global, command, .. }: &mut Cli) -> Result<(), Failure> {
     if let Command::Cluster(command) = &command {
         // Report usage errors first, even if there is no cluster.
         commands::check_json(global, command.supports_json())?;
@@ -69,7 +70,7 @@ fn find_cluster(Cli { global, command }: &mut Cli) -> Result<(), Failure> {
     Ok(())
 }
 
-fn run(Cli { global, command }: &Cli) -> Result<(), Failure> {
+fn run(Cli { global, command, .. }: &Cli) -> Result<(), Failure> {
     dfs_runtime::options::init_logging(&global.log, global.log_format, global.log_file.as_deref())
         .map_err(Failure::new)?;
     match command {

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use crate::failure::Failure;
 use crate::interrupt::Input;
+use crate::names::printable;
 
 /// Returns whether to continue. Asks only if standard input and standard error are terminals, so
 /// that scripts never wait for an answer. EOF means no.
@@ -13,7 +14,7 @@ pub fn confirm(warning: &str) -> Result<bool, Failure> {
         return Ok(true);
     }
     let failed = |error| Failure::local("cannot prompt for confirmation", &error);
-    write!(io::stderr(), "{warning} Continue? [y/N] ").map_err(failed)?;
+    write!(io::stderr(), "{} Continue? [y/N] ", printable(warning)).map_err(failed)?;
     let mut answer = String::new();
     // Unlike `io::stdin`, this can be interrupted by Ctrl-C in `dfs shell`.
     let input = Input::open(Path::new("-")).map_err(failed)?;

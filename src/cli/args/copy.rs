@@ -50,3 +50,17 @@ pub struct Options {
     #[arg(long, requires = "recursive", value_name = "PATTERN")]
     pub exclude: Vec<OsString>,
 }
+
+impl Options {
+    /// clap waives `requires = "recursive"` with `--tar`, because those two conflict.
+    pub fn warn_if_unused(&self) {
+        let excludes = !self.exclude.is_empty();
+        for (name, is_given) in
+            [("delete", self.delete), ("dry-run", self.dry_run), ("exclude", excludes)]
+        {
+            if is_given && self.tar {
+                crate::output::warn(format!("--{name} has no effect with --tar"));
+            }
+        }
+    }
+}

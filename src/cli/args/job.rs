@@ -5,9 +5,12 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueHint, value_parser};
+use dfs_runtime::entropy;
+use dfs_runtime::internal::log_warning;
 use dfs_runtime::options::{self, Size};
 
 use crate::failure::Failure;
+use crate::output::warn;
 
 /// The options of `dfs-node` that `--node-option` passes on.
 const NODE_OPTIONS: [&str; 6] = ["http", "log", "log-file", "log-format", "rate", "replicas"];
@@ -43,6 +46,9 @@ pub struct Start {
     #[arg(long, value_name = "K", default_value_t = 1)]
     #[arg(value_parser = value_parser!(u16).range(1..=64))]
     pub count: u16,
+    /// Start only the nodes, which needs no FUSE. Use the files through `dfs`, Python or Rust
+    #[arg(long)]
+    pub no_mount: bool,
     /// Store the data compressed (LZ4), as with `dfs-mount -o compress`
     #[arg(long)]
     pub compress: bool,
@@ -72,9 +78,21 @@ pub struct Start {
 pub struct Up {
     #[command(flatten)]
     pub start: Start,
-    /// Mount point; must be empty, and is created if missing
-    #[arg(value_name = "DIR", help_heading = None)]
-    pub directory: PathBuf,
+    /// Mount point; must be empty, and is created if missing. With --no-mount, only an optional
+    /// name for the job
+    #[arg(value_name = "DIR", help_heading = None, required_unless_present = "no_mount")]
+    directory: Option<PathBuf>,
+}
+
+impl Up {
+    /// The path that identifies the job. Without DIR, each call invents a new one.
+    pub fn choose_directory(&self) -> Result<PathBuf, Failure> {
+        if let Some(directory) = &self.directory {
+            return absolute(directory);
+        }
+        let random = entropy::draw().map_err(|error| Failure::new(error.to_string()))?;
+        Ok(format!("/job-{:08x}", u32::from_ne_bytes(random)).into())
+    }
 }
 
 /// Arguments of `dfs run`.
@@ -108,11 +126,17 @@ impl Start {
     /// Refuses the mount and node options that cannot work in a job at `directory`. The programs
     /// check the values themselves.
     pub fn check_options(&self, directory: &Path) -> Result<(), Failure> {
+        if self.no_mount && !self.mount_arguments().is_empty() {
+            warn("-o and --compress have no effect with --no-mount".into());
+        }
+        let point = (!self.no_mount).then_some(directory);
         let check = |flag: &str, option: &str, refusal: fn(&str) -> Option<String>| {
             let (name, value) = split_option(option);
+            if flag != "-o" && name == "log" {
+                log_warning(value).into_iter().for_each(warn);
+            }
             let is_log_file = name == "log-file";
-            let reason =
-                if is_log_file { log_file_refusal(value, directory) } else { refusal(&name) };
+            let reason = if is_log_file { log_file_refusal(value, point) } else { refusal(&name) };
             // The value is left out, because it may be a key.
             let typed = &option[..name.len()];
             reason.map_or(Ok(()), |reason| Err(Failure::Usage(format!("{flag} {typed}: {reason}"))))
@@ -176,7 +200,7 @@ fn node_refusal(name: &str) -> Option<String> {
         "listen" | "advertise" => "each host has its own address; use --network and --port",
         "bootstrap" | "join" | "peers" => "a job always forms a new cluster from its hosts",
         "zone" => "each host is its own zone, so that replicas are on different hosts",
-        "saves" | "save-every" | "linger" => {
+        "saves" | "save-every" | "save-keep" | "linger" => {
             "a job's nodes are killed when it ends; use --save of `dfs run` or `dfs down`"
         }
         _ => return Some(format!("expected one of {}", NODE_OPTIONS.join(", "))),
@@ -184,13 +208,13 @@ fn node_refusal(name: &str) -> Option<String> {
     Some(reason.into())
 }
 
-/// Why the processes of a job at `directory` cannot log to this file.
-fn log_file_refusal(file: &str, directory: &Path) -> Option<String> {
+/// Why the processes of a job that is mounted at `point` cannot log to this file.
+fn log_file_refusal(file: &str, point: Option<&Path>) -> Option<String> {
     if !Path::new(file).is_absolute() {
         return Some("expected an absolute path, because each host opens the file".into());
     }
-    let is_hidden = Path::new(file).starts_with(directory);
-    is_hidden.then(|| format!("the mount at {} would hide this file", directory.display()))
+    let point = point.filter(|point| Path::new(file).starts_with(point))?;
+    Some(format!("the mount at {} would hide this file", point.display()))
 }
 
 impl HostOptions {

@@ -12,6 +12,7 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, Args, CommandFactory, FromArgMatches, Parser, Subcommand, ValueHint};
 use dfs_proto::types::{Address, ChunkHash};
 use dfs_proto::wire::access::Access;
+use dfs_runtime::internal::UnusedOptions;
 use dfs_runtime::options::{self, LogFormat};
 use dfs_runtime::secret::Encryption;
 
@@ -71,7 +72,8 @@ client has not reached the current leader.";
 const UP_HELP: &str = "\
 Root is not required if users can mount FUSE file systems (package fuse3). The dfs binaries are \
 copied to hosts that lack them. ssh must be able to log in without prompting. If the command is \
-interrupted, it cleans up on all hosts. To stop the cluster, run `dfs down DIR` on any host.";
+interrupted, it cleans up on all hosts. To stop the cluster, run `dfs down DIR` on any host. \
+With --no-mount, it prints DFS_NODES and DFS_SECRET_FILE for the shell's `eval`.";
 
 const RUN_HELP: &str = "\
 The command runs on this machine, where DIR is also mounted, and `dfs run` exits with its exit \
@@ -94,6 +96,9 @@ pub struct Cli {
     pub global: Global,
     #[command(subcommand)]
     pub command: Command,
+    /// Set by `dfs shell`, which passes on all its global options
+    #[arg(long, hide = true)]
+    from_shell: bool,
 }
 
 /// Options that are accepted before or after the subcommand.
@@ -148,15 +153,32 @@ pub struct Global {
 }
 
 impl Cli {
-    /// Parses this process's arguments.
+    /// Parses this process's arguments, and warns about global options that have no effect.
     pub fn from_process() -> Result<Cli, clap::Error> {
-        let mut matches = get_matches(Cli::command(), std::env::args_os().collect())?;
+        let matches = get_matches(Cli::command(), std::env::args_os().collect())?;
         let inherited = ["named", "secret_file"]
             .map(|id| matches.value_source(id) == Some(ValueSource::EnvVariable));
-        let mut cli = Cli::from_arg_matches_mut(&mut matches)?;
+        let mut cli = Cli::from_arg_matches(&matches)?;
+        if !cli.from_shell {
+            unused_options(&matches).into_iter().for_each(crate::output::warn);
+        }
         [cli.global.are_nodes_inherited, cli.global.is_secret_inherited] = inherited;
         Ok(cli)
     }
+}
+
+fn unused_options(matches: &clap::ArgMatches) -> Vec<String> {
+    let mut unused = UnusedOptions::new(matches);
+    if let Some(name @ ("up" | "run" | "down" | "bench")) = matches.subcommand_name() {
+        let when = format!("with `dfs {name}`");
+        unused.add(&["secret_file", "insecure", "op_timeout"], &when);
+        if unused.is_given("named") {
+            unused.warnings.push(format!("--nodes has no effect {when}"));
+        }
+    } else if unused.is_given("insecure") {
+        unused.add(&["secret_file"], "with --insecure");
+    }
+    unused.warnings
 }
 
 /// The subcommand.

@@ -2,6 +2,7 @@
 
 use super::results::{Results, Target, WorkloadResult};
 use super::workloads::Unit;
+use crate::names::shown;
 use crate::output::format::aligned_table;
 
 /// Background load, in CPUs, above which the output includes a warning.
@@ -19,8 +20,11 @@ pub fn text(results: &Results) -> String {
         true => ". The kernel's caches (but no others) were dropped before reading.\n\n",
     };
     for (index, Target { path, file_system, also }) in results.targets.iter().enumerate() {
-        text += &format!("{} = {} ({file_system})", letter(index), path.display());
-        text += &also.iter().map(|also| format!(" and {}", also.display())).collect::<String>();
+        text += &format!("{} = {} ({file_system})", letter(index), shown(&path.to_string_lossy()));
+        text += &also
+            .iter()
+            .map(|also| format!(" and {}", shown(&also.to_string_lossy())))
+            .collect::<String>();
         text.push('\n');
     }
     for (unit, speed, cpu) in

@@ -1,9 +1,10 @@
 //! `dfs doctor`: checks this machine for setup problems that affect nodes or mounts, and suggests a
 //! shell command to fix each one.
 //!
-//! It changes nothing and needs no cluster. If nodes respond, it also checks their protocol levels
-//! and the skew between the local clock and cluster time.
+//! It changes nothing and needs no cluster. If nodes respond, it also probes every member, and
+//! checks their protocol levels and the skew between the local clock and cluster time.
 
+use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream, ToSocketAddrs};
 use std::os::unix::net::UnixStream;
@@ -16,19 +17,20 @@ use dfs_proto::limits::PROTOCOL_VERSION;
 use dfs_proto::types::{Address, ClusterId};
 use dfs_proto::wire::frame::{Endpoints, FrameKind, Header};
 use dfs_proto::wire::message::{MemberReport, StatusReport};
-use dfs_runtime::internal::version_text;
+use dfs_runtime::internal::{loopback_warning, resolve_name, version_text};
 use dfs_runtime::options;
 use dfs_runtime::text::read_lossy;
 use nix::sys::resource::{Resource, getrlimit};
 
 use crate::args::Global;
-use crate::commands::clock_skew;
+use crate::commands::job::parallel::{UNLIMITED, parallel};
+use crate::commands::{clock_skew, recover};
 use crate::failure::{Failure, error_text, short_list};
 use crate::host::kernel;
 use crate::host::mount_requirements::{
     Finding, check_fuse_device, check_fusermount, note, problem,
 };
-use crate::store::Store;
+use crate::store::{self, Store};
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Recommended minimum for the open file limit. A node keeps two connections to each mount and to
@@ -49,10 +51,22 @@ pub fn run(global: &Global) -> (String, usize) {
         check_memory(),
     ];
     findings.extend(check_updatedb(&read_lossy(UPDATEDB).unwrap_or_default()));
-    let responses: Vec<_> =
-        global.nodes.iter().map(|address| (address, query_version(address))).collect();
+    let probe = |address: Address| {
+        let response = query_version(&address);
+        (address, response)
+    };
+    let mut responses = parallel(global.nodes.clone(), UNLIMITED, probe);
     let any_compatible = responses.iter().any(|(_, response)| is_same_version(response));
-    findings.extend(responses.into_iter().map(|(address, response)| check_node(address, response)));
+    let members = if any_compatible { members(global) } else { BTreeMap::new() };
+    let others = members.keys().filter(|address| !global.nodes.contains(address));
+    responses.extend(parallel(others.cloned(), UNLIMITED, probe));
+    for (address, response) in responses {
+        findings.push(match (members.get(&address), response) {
+            (Some(&state), Err(error)) => unreachable_member(&address, state, error),
+            (_, response) => check_node(&address, response),
+        });
+        findings.extend(check_loopback(&address));
+    }
     let open = || Store::open(&Global { op_timeout: RESPONSE_TIMEOUT, ..global.clone() }).ok();
     if let Some(store) = any_compatible.then(open).flatten() {
         findings.extend(store.report().ok().as_ref().map(check_levels));
@@ -63,6 +77,41 @@ pub fn run(global: &Global) -> (String, usize) {
     report += &kernel_text(read_lossy(KERNEL_RELEASE).unwrap_or_default().trim());
     report.extend(findings.iter().map(text));
     (report, problems)
+}
+
+/// Lists the members without a session, because the leader may be the one that is unreachable.
+fn members(global: &Global) -> BTreeMap<Address, MemberState> {
+    let secret = store::secret(global).ok().flatten();
+    let reports = recover::survey(&global.nodes, secret.as_ref(), RESPONSE_TIMEOUT);
+    let newest = reports.into_iter().map(|(_, report)| report).max_by_key(|report| report.epoch);
+    let mut members = newest.map(|report| report.members).unwrap_or_default();
+    // A restarted node replaces the dead member at its address.
+    members.sort_by_key(|it| it.member.state != MemberState::Dead);
+    members.into_iter().map(|it| (it.member.address, it.member.state)).collect()
+}
+
+fn unreachable_member(address: &Address, state: MemberState, error: io::Error) -> Finding {
+    match state {
+        // The cluster cannot reach it either, so this machine is not at fault.
+        MemberState::Dead => {
+            note(format!("the node at {} is down", resolved(address)), "dfs status")
+        }
+        _ if error.kind() == io::ErrorKind::WouldBlock => check_node(address, Err(error)),
+        _ => cannot_reach(address, &error_text(&error)),
+    }
+}
+
+fn check_loopback(address: &Address) -> Option<Finding> {
+    let Address::Tcp { port, .. } = address else { return None };
+    // A node that listens on all addresses is fine. It occupies every loopback address.
+    let other = Address::Tcp { host: "127.0.0.254".into(), port: *port };
+    let warning = loopback_warning(address).filter(|_| is_free(&other))?;
+    Some(note(warning, format!("dfs-node --listen 0.0.0.0:{port} --advertise {address} ...")))
+}
+
+/// The address, followed by what its host name stands for.
+fn resolved(address: &Address) -> String {
+    resolve_name(address).iter().fold(address.to_string(), |text, ip| format!("{text} ({ip})"))
 }
 
 /// Fails if any problems were found.
@@ -227,7 +276,7 @@ fn check_node(address: &Address, response: io::Result<Option<u16>>) -> Finding {
                 ));
             }
             problem(
-                format!("no node is running at {address}"),
+                format!("no node is running at {}", resolved(address)),
                 "systemctl start dfs-node # on that host",
             )
         }
@@ -239,8 +288,9 @@ fn cannot_reach(address: &Address, reason: &str) -> Finding {
     match address {
         Address::Tcp { port, .. } => problem(
             format!(
-                "{address} cannot be reached ({reason}): is the machine up, and does its firewall \
-                allow port {port}?"
+                "{} cannot be reached ({reason}): is the machine up, and does its firewall \
+                allow port {port}?",
+                resolved(address)
             ),
             format!("sudo nft add rule inet filter input tcp dport {port} accept"),
         ),

@@ -2,7 +2,6 @@
 //! directory.
 
 use std::ffi::OsStr;
-use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 
 use dfs_client::Error;
@@ -12,6 +11,7 @@ use dfs_proto::types::{Attributes, Name};
 
 use crate::failure::Failure;
 use crate::interrupt;
+use crate::output;
 use crate::store::{Store, TreePath, subtrees};
 
 /// Creates a fork: a writable copy-on-write clone of a directory.
@@ -65,8 +65,7 @@ pub fn snapshot(store: &Store, directory: &TreePath, name: &OsStr) -> Result<(),
 fn warn_if_partial(display_path: &str, copy: &Attributes) {
     if copy.xattrs.has(XattrFlags::PARTIAL) {
         let why = "a mount is unreachable, so its unflushed changes are missing";
-        // A closed stderr must not fail the command.
-        let _ = writeln!(io::stderr(), "dfs: {display_path}: {why}; try again when it reconnects");
+        output::note(format!("{display_path}: {why}; try again when it reconnects"));
     }
 }
 

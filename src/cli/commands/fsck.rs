@@ -3,7 +3,8 @@
 use dfs_proto::fsck::Report;
 use serde_json::{Value, json};
 
-use crate::failure::Failure;
+use crate::failure::{Failure, network_advice};
+use crate::names::{shown, shown_bytes};
 use crate::output::format::put_name;
 
 /// Formats the report as text. The path of each lost file is printed on its own line. No other line
@@ -40,7 +41,7 @@ pub fn text(report: &Report, temporary_files: &[Vec<u8>]) -> Vec<u8> {
     }
     out += &repairs(report);
     for flaw in &report.flaws {
-        out += &format!("flaw      {}: {}\n", flaw.about, flaw.what);
+        out += &format!("flaw      {}: {}\n", shown(&flaw.about.to_string()), shown(&flaw.what));
     }
     if report.flaws_more > 0 {
         out += &format!("flaw      and {} more\n", report.flaws_more);
@@ -59,7 +60,7 @@ pub fn text(report: &Report, temporary_files: &[Vec<u8>]) -> Vec<u8> {
     }
     let mut out = out.into_bytes();
     for path in &report.lost_files {
-        out.extend_from_slice(path);
+        out.extend(shown_bytes(path));
         out.push(b'\n');
     }
     if report.is_clean() {
@@ -167,9 +168,9 @@ pub fn verdict(report: &Report) -> Result<(), Failure> {
             )
         } else if let Some((node, status)) = report.silent.first() {
             format!(
-                "fsck: {} nodes were not checked (node {node}: {status}); see `dfs status`, and \
-                run it again",
-                report.silent.len()
+                "fsck: {} nodes were not checked (node {node}: {status}); {}, and run it again",
+                report.silent.len(),
+                network_advice().unwrap_or("see `dfs status`".into())
             )
         } else if report.weak_left + report.missing_left > 0 {
             format!(

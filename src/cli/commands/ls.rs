@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use crate::failure::Failure;
 use crate::host::accounts::Accounts;
+use crate::names::shown_bytes;
 use crate::output::format::{attributes_json, mode_text, put_name, short_size_text};
 use crate::output::locations::{Holder, Locations};
 use crate::output::{date, print_either};
@@ -89,7 +90,7 @@ fn listing_text(entries: &[Entry]) -> Vec<u8> {
 }
 
 fn write_entry(out: &mut Vec<u8>, entry: &Entry) {
-    out.extend_from_slice(&entry.name);
+    out.extend(shown_bytes(&entry.name));
     if let Some(locations) = &entry.locations {
         out.push(b'\t');
         out.extend_from_slice(locations.text().as_bytes());

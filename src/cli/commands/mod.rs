@@ -86,6 +86,9 @@ pub fn run_in_session(
     command: &ClusterCommand,
 ) -> Result<(), Failure> {
     check_json(global, command.supports_json())?;
+    if let ClusterCommand::Put { options, .. } | ClusterCommand::Get { options, .. } = command {
+        options.warn_if_unused();
+    }
     operands::refuse_implied_root(cwd, command)?;
     operands::refuse_local_paths(store, command, Path::is_absolute)?;
     operands::confirm_emptying_root(store, cwd, command)?;
@@ -307,7 +310,7 @@ pub fn run_local(global: &Global, command: &LocalCommand) -> Result<(), Failure>
         LocalCommand::Bench(options) => print(bench::run(options, global.json)?.as_bytes()),
         LocalCommand::Doctor => {
             let (text, problems) = doctor::run(global);
-            print(text.as_bytes())?;
+            print_text(text.as_bytes())?;
             doctor::verdict(problems)
         }
         LocalCommand::Keygen { role, encryption, file } => {

@@ -1,6 +1,5 @@
 //! `dfs quota`: sets, removes or shows a directory's limits on space and number of files.
 
-use std::io::{self, Write};
 use std::iter;
 
 use dfs_client::{Error, Quota, QuotaLimits};
@@ -12,7 +11,8 @@ use dfs_runtime::options::parse_size;
 use serde_json::{Value, json};
 
 use crate::failure::Failure;
-use crate::output::format;
+use crate::names::shown;
+use crate::output::{self, format};
 use crate::store::{Store, TreePath, subtrees};
 
 /// The quota that applies to a directory.
@@ -51,7 +51,7 @@ pub fn set(
     });
     if is_exceeded {
         let text = "already over quota; nothing can be added until usage drops below the limit";
-        _ = writeln!(io::stderr(), "dfs: {}: {text}", path.display());
+        output::note(format!("{}: {text}", path.display()));
     } else {
         warn_of_implied_limit(store, &info);
     }
@@ -81,7 +81,7 @@ fn warn_of_implied_limit(store: &Store, QuotaInfo { quota_root, quota, .. }: &Qu
         && store.space().is_ok_and(|cluster| cluster.inodes_available > 0)
     {
         let text = "a quota of this size allows no more files; raise that limit with --files";
-        _ = writeln!(io::stderr(), "dfs: {quota_root}: {text}");
+        output::note(format!("{quota_root}: {text}"));
     }
 }
 
@@ -144,7 +144,7 @@ fn explain(what: &str, path: &TreePath, Error { status, .. }: Error) -> Failure 
 /// The output of `dfs quota DIR`.
 pub fn text(QuotaInfo { path, quota_root, quota, .. }: &QuotaInfo) -> String {
     let Some(quota @ Quota { limits, counted, .. }) = quota else {
-        return format!("{path} has no quota\n");
+        return format!("{} has no quota\n", shown(path));
     };
     let part = |used: String, limit: Option<String>| match limit {
         Some(limit) => format!("{used} of {limit}"),

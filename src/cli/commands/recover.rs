@@ -237,7 +237,11 @@ fn fetch_report(
 
 /// Returns the reports of all nodes that respond in time. Starts with the given addresses, and
 /// follows the cluster maps in the replies to discover the rest.
-fn survey(start: &[Address], secret: Option<&SecretFile>, timeout: Duration) -> Vec<Seen> {
+pub(super) fn survey(
+    start: &[Address],
+    secret: Option<&SecretFile>,
+    timeout: Duration,
+) -> Vec<Seen> {
     let mut queried: BTreeSet<Address> = BTreeSet::new();
     let mut next: BTreeSet<Address> = start.iter().cloned().collect();
     let mut reports: Vec<Seen> = Vec::new();

@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 
 use crate::failure::Failure;
 use crate::interrupt;
+use crate::names::printable;
 use crate::output::format;
 use crate::store::{Store, TreePath};
 use crate::tree::compare::{self, Pair, Side};
@@ -244,7 +245,7 @@ pub fn text(all: &[Snapshot]) -> String {
         cells.push(format::duration_text(*age));
         cells.extend(has_column.then(|| metadata.map_or("-".to_string(), format::size_text)));
         // Any user can name a snapshot, and must not be able to forge rows.
-        cells.push(path.replace(char::is_control, "?") + note);
+        cells.push(printable(path) + note);
         cells
     };
     format::table(&[vec![head], all.iter().map(row).collect()].concat())

@@ -6,6 +6,7 @@ use serde_json::Value;
 use crate::commands::sessions::{holder_text, lock_json, session_json};
 use crate::failure::Failure;
 use crate::host::accounts::Accounts;
+use crate::names::shown;
 use crate::output::format::{attributes_json, kind_text, mode_text, size_text, time_text};
 use crate::output::{date, print_either};
 use crate::store::{Store, TreePath};
@@ -33,7 +34,7 @@ pub fn run(store: &Store, path: &TreePath, json: bool) -> Result<(), Failure> {
         value
     };
     let as_text = || {
-        let mut text = stat_text(path.display(), &found, &mut Accounts::default());
+        let mut text = stat_text(&shown(path.display()), &found, &mut Accounts::default());
         for (holder, lock) in &locks {
             text += &format!("lock   {}\n", holder_text(holder, lock));
         }

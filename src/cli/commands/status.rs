@@ -18,6 +18,7 @@ use crate::commands::save::directory::describe_save;
 use crate::commands::save::history::{self, LastSave};
 use crate::failure::Failure;
 use crate::interrupt;
+use crate::names::printable;
 use crate::output::format::{duration_text, size_text, table};
 use crate::output::{print, print_text};
 use crate::shortage;
@@ -85,7 +86,7 @@ fn redraw(text: &str) -> Result<(), Failure> {
 /// rest of each line, then clear everything below. Clearing the screen first would flicker. Control
 /// characters in the text, for example in a zone name, are replaced with `?`.
 fn screen(text: &str) -> String {
-    let lines = text.lines().map(|line| line.replace(char::is_control, "?"));
+    let lines = text.lines().map(printable);
     let lines: String = lines.map(|line| format!("{line}\x1b[K\n")).collect();
     format!("\x1b[H{lines}\x1b[J")
 }
@@ -127,7 +128,11 @@ fn status_text(
     out += &format!("space    {}\n", shortage::summary(report));
     for save in saves {
         let age = duration_text(save.age(now));
-        out += &format!("saved    {} {age} ago, to {}\n", save.path, save.target);
+        out += &format!(
+            "saved    {} {age} ago, to {}\n",
+            printable(&save.path),
+            printable(&save.target)
+        );
     }
     out.extend(report.findings.0.saves.0.as_deref().and_then(restored_text));
     if !report.from_leader {
@@ -145,13 +150,15 @@ fn restored_text(saves: &SavesReport) -> Option<String> {
     Some(match (saves.state.base.as_deref()?, &saves.state.base_warning.0) {
         ("", _) => "restored nothing, because no save was found\n".to_string(),
         (name, None) => format!("restored {}\n", describe_save(name)),
-        (name, Some(warning)) => format!("restored {}, which {warning}\n", describe_save(name)),
+        (name, Some(warning)) => {
+            format!("restored {}, which {}\n", describe_save(name), printable(warning))
+        }
     })
 }
 
 /// Formats the health verdict, then the remaining problems. Each problem ends with its code.
 fn problems_text(report: &StatusReport, problems: &[Problem]) -> String {
-    let sentence = health::sentence(report, problems);
+    let sentence = printable(&health::sentence(report, problems));
     // Skip the worst problem in the list if the verdict already states it. The verdict covers only
     // problems that are more severe than a note.
     let in_verdict = usize::from(health::severity(problems) > Severity::Note);
@@ -161,7 +168,7 @@ fn problems_text(report: &StatusReport, problems: &[Problem]) -> String {
     };
     for Problem { code, text } in &problems[in_verdict..] {
         let label = if code.severity() > Severity::Note { "also" } else { "note" };
-        out += &format!("{label:<9}{text} [{code}]\n");
+        out += &format!("{label:<9}{} [{code}]\n", printable(text));
     }
     out
 }

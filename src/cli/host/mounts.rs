@@ -25,6 +25,11 @@ pub fn cluster_at(path: &Path) -> Option<ClusterId> {
 
 /// Whether `path` would be created inside a dfs mount, after following symbolic links and `..`.
 pub fn leads_into_cluster(path: &Path) -> bool {
+    mountinfo::read().is_ok_and(|mounts| inside(&mounts, &real_path(path)).is_some())
+}
+
+/// Like [`fs::canonicalize`], for a path that need not exist.
+pub fn real_path(path: &Path) -> PathBuf {
     let mut real = PathBuf::new();
     for part in std::path::absolute(path).unwrap_or_default().components() {
         match part {
@@ -33,7 +38,7 @@ pub fn leads_into_cluster(path: &Path) -> bool {
         }
         real = fs::canonicalize(&real).unwrap_or(real);
     }
-    mountinfo::read().is_ok_and(|mounts| inside(&mounts, &real).is_some())
+    real
 }
 
 /// A local path that leads into a dfs mount.

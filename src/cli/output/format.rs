@@ -138,6 +138,7 @@ pub fn aligned_table(rows: &[Vec<String>], right_aligned: Range<usize>) -> Strin
     for row in rows {
         let mut line = String::new();
         for (column, (cell, width)) in row.iter().zip(&widths).enumerate() {
+            let cell = crate::names::shown(cell);
             if right_aligned.contains(&column) {
                 line += &format!("{cell:>width$}  ");
             } else {

@@ -13,6 +13,7 @@ use rustyline::validate::Validator;
 use rustyline::{Context, Helper};
 
 use super::session::{Line, Session};
+use crate::names::is_unsafe;
 
 /// Maximum number of directory entries to read for one completion. A directory can have millions.
 const ENTRIES_MAX: usize = 10_000;
@@ -52,8 +53,7 @@ impl Completion {
                 // Offer dotfiles only after a dot was typed, and never names with control
                 // characters.
                 let hidden = name.starts_with('.') && prefix.is_empty();
-                let is_offered =
-                    name.starts_with(prefix) && !hidden && !name.contains(char::is_control);
+                let is_offered = name.starts_with(prefix) && !hidden && !name.contains(is_unsafe);
                 is_offered.then(|| pair(name, entry.attributes.kind)).flatten()
             })
             .collect();

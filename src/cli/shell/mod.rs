@@ -19,6 +19,7 @@ use rustyline::{CompletionType, Config, Editor};
 use crate::args::Global;
 use crate::failure::Failure;
 use crate::interrupt::{self, Input};
+use crate::names::printable;
 
 use complete::Completion;
 use session::{Next, Session};
@@ -77,7 +78,7 @@ fn run_interactive(session: &Rc<Session>) -> Result<(), Failure> {
         if interrupt::has_deferred_signal() {
             return Ok(());
         }
-        let prompt = format!("dfs:{}> ", session.directory.borrow().display());
+        let prompt = format!("dfs:{}> ", printable(session.directory.borrow().display()));
         let line = match editor.readline(&prompt) {
             Ok(line) => line,
             // `Signal` is left over from the Ctrl-C that canceled the previous command.

@@ -15,6 +15,7 @@ use dfs_runtime::options::LogFormat;
 use crate::args::{self, ClusterCommand, Global, LocalCommand};
 use crate::commands;
 use crate::failure::Failure;
+use crate::names::shown;
 use crate::output::print;
 use crate::store::{Store, TreePath};
 
@@ -113,7 +114,7 @@ impl Session {
         match command {
             ShellCommand::Exit => return Ok(Next::Exit),
             ShellCommand::Pwd => {
-                print(format!("{}\n", self.directory.borrow().display()).as_bytes())?
+                print(format!("{}\n", shown(self.directory.borrow().display())).as_bytes())?
             }
             ShellCommand::Cd { path } => self.change_directory(path)?,
             ShellCommand::Cluster(command) => {
@@ -161,7 +162,7 @@ fn local_command(global: &Global, adds_json: bool, words: &[String]) -> process:
         LogFormat::Json => "json",
     };
     let mut command = process::Command::new("/proc/self/exe");
-    command.args(["--nodes", &nodes, "--log", log, "--log-format", log_format]);
+    command.args(["--from-shell", "--nodes", &nodes, "--log", log, "--log-format", log_format]);
     command.arg("--op-timeout").arg(format!("{}ms", op_timeout.as_millis()));
     for (option, file) in [("--log-file", log_file), ("--secret-file", secret_file)] {
         if let Some(file) = file {

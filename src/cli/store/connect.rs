@@ -8,6 +8,7 @@ use dfs_proto::health::{self, Code};
 use dfs_proto::status::Status;
 use dfs_proto::types::Address;
 use dfs_runtime::discovery::{local_node, probe};
+use dfs_runtime::internal::unreachable_nodes;
 use dfs_runtime::secret::SecretFile;
 
 use crate::args::Global;
@@ -43,7 +44,7 @@ pub fn unreachable(global: &Global, error: Error) -> Failure {
     let list = list(&global.nodes);
     match error.status {
         Status::Unavailable | Status::TimedOut | Status::Disconnected | Status::NotMember => {
-            let why = probe::unknown_hosts(&global.nodes);
+            let why = probe::unknown_hosts(&global.nodes).or_else(unreachable_nodes);
             Failure::new(format!(
                 "no cluster answers at {list} ({}); run `dfs status` for details, or specify \
                  other nodes with --nodes or DFS_NODES",

@@ -326,7 +326,14 @@ fn run_and_down_save_before_the_end() {
     let check = "dfs run --memory 64MiB --hosts b --save /tmp/ann";
     let script = "sh -c 'echo 1 >/tmp/job/result; exit 7'";
     hosts.fails(0, &format!("{check}/first /tmp/job -- {script}"), 7);
+    hosts.ok(0, "ln -s /tmp /tmp/ann/link; cp -r ~/first ~/locked; chmod 500 ~/locked/packs");
+    for target in ["", "/no/disk", "/.ssh/known_hosts", "/locked", "/link/job", "/../job/saves"] {
+        let stderr = hosts.fails(0, &format!("{check}{target} /tmp/job -- {script}"), 1);
+        assert_eq!(stderr.lines().count(), 1, "nothing may start: {stderr}");
+    }
     // The cluster outlives a failed save.
+    hosts.ok(0, "mkdir /tmp/ann/no");
+    let script = "sh -c 'echo 1 >/tmp/job/result; rm -r /tmp/ann/no'";
     let stderr = hosts.fails(0, &format!("{check}/no/disk /tmp/job -- {script}"), 1);
     assert!(stderr.contains("dfs down --save DIR /tmp/job"), "{stderr}");
     hosts.fails(0, "dfs down --save /tmp/ann/no/disk", 1);
@@ -341,6 +348,60 @@ fn run_and_down_save_before_the_end() {
         assert!(manifest.contains(r#""files":1,"#), "{manifest}");
     }
     hosts.assert_nothing_left();
+}
+
+#[test]
+fn jobs_work_without_fuse() {
+    require!(Fuse, NetworkNamespaces, Ip, Procps, Sshd, UtilLinux);
+    let hosts = Hosts::start(2);
+    (0..2).for_each(|host| run("nsenter", &format!("-t {} -a chmod 0 /run/fuse", hosts.pid(host))));
+    assert!(hosts.fails(0, &format!("{UP} a /tmp/job"), 1).contains("--no-mount"));
+    let exports = hosts.ok(0, &format!("{UP} a,b --no-mount"));
+    assert!(exports.contains("DFS_NODES=") && exports.contains("DFS_SECRET_FILE="), "{exports}");
+    // A launcher passes the same variables to every host.
+    hosts.ok(1, &format!("true; {exports}; echo 1 | dfs put - /input && dfs snapshot / first"));
+    // A second job runs beside the first.
+    let job = "dfs run --no-mount --memory 64MiB --hosts b";
+    assert_eq!(hosts.ok(0, &format!("{job} -- dfs ls /")), "");
+    hosts.ok(0, "dfs down --save ~/input");
+    // DIR is only a name, so it may hold files, and the save.
+    let script = "sh -c 'dfs restore ~/input && dfs mv /input /output; exit 7'";
+    let stderr = hosts.fails(0, &format!("{job} --compress --save ~/output ~ -- {script}"), 7);
+    assert!(stderr.contains("no effect") && stderr.contains("saved 1 file"), "{stderr}");
+    assert!(!stderr.contains("without a snapshot"), "{stderr}");
+    hosts.assert_nothing_left();
+}
+
+#[test]
+fn own_host_name_on_loopback_is_explained() {
+    require!(Fuse, NetworkNamespaces, Ip, Procps, Sshd, UtilLinux);
+    let hosts = Hosts::start(2);
+    fs::write(hosts.temp.path().join("hosts"), "127.0.1.1 a\n10.0.0.2 b\n").unwrap();
+    let node = "dfs-node --insecure --memory 64MiB --listen a --peers a,b 2>~/log";
+    let _node = KillOnDrop(hosts.command(0, node).spawn().unwrap());
+    let advice = "--listen 0.0.0.0:7400 --advertise a:7400";
+    for text in [advice, "cannot reach b:7400 (10.0.0.2: connection refused)"] {
+        wait_until(TIMEOUT, text, || hosts.ok(0, "touch ~/log; cat ~/log").contains(text));
+    }
+    assert!(hosts.ok(0, "dfs --nodes a doctor || true").contains(advice));
+    let stderr = hosts.fails(0, "dfs --nodes b --op-timeout 1s ls", 1);
+    assert!(stderr.contains("b:7400 (10.0.0.2:7400)"), "{stderr}");
+}
+
+#[test]
+fn members_that_only_the_client_cannot_reach_are_named() {
+    require!(Fuse, NetworkNamespaces, Ip, Procps, Sshd, UtilLinux);
+    let hosts = Hosts::start(3);
+    let exports = hosts.ok(2, &format!("{UP} a,b --no-mount --port 7400"));
+    run("nsenter", &format!("-t {} -n ip route add unreachable 10.0.0.2", hosts.pid(2)));
+    let setup = format!("true; {exports}; DFS_NODES=a;");
+    for command in ["head -c 1M /dev/urandom | dfs --op-timeout 4s put - /f", "dfs doctor >&2"] {
+        let stderr = hosts.fails(2, &format!("{setup} {command}"), 1);
+        assert!(
+            stderr.contains("10.0.0.2:7400") && stderr.contains("no route to host"),
+            "{stderr}"
+        );
+    }
 }
 
 #[test]

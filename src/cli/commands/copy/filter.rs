@@ -5,9 +5,10 @@
 //! files that the user meant to exclude.
 
 use std::ffi::OsString;
-use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
+
+use crate::output;
 
 pub struct Filter(Vec<Pattern>);
 
@@ -17,7 +18,7 @@ impl Filter {
             let parsed = Pattern::parse(pattern.as_bytes());
             if parsed.is_none() {
                 let reason = "malformed, so it matches nothing; escape `[` and `\\` with `\\`";
-                let _ = writeln!(io::stderr(), "dfs: --exclude {}: {reason}", pattern.display());
+                output::note(format!("--exclude {}: {reason}", pattern.display()));
             }
             parsed
         };

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use super::local::Unset;
 use super::plan::Action;
 use crate::failure::{Failure, error_text, short_list};
+use crate::names::shown;
 use crate::output::format::files_text;
 use crate::tree::metadata::EntryMetadata;
 
@@ -119,7 +120,7 @@ impl Report {
     pub fn text(&self) -> String {
         let Report { copied, bytes, unchanged, updated, removed, .. } = self;
         let plan = self.plan.iter().flatten();
-        let plan = plan.map(|(change, path)| format!("{change:<11}{path}\n"));
+        let plan = plan.map(|(change, path)| format!("{change:<11}{}\n", shown(path)));
         let done = if self.plan.is_some() { "would copy" } else { "copied" };
         let mut last = format!("{done} {}", files_text(*copied, *bytes));
         last += &format!(", {unchanged} unchanged");
@@ -128,9 +129,9 @@ impl Report {
                 last += &format!(", {count} {what}");
             }
         }
-        let skipped = self.skipped.iter().map(|name| format!("skipped: {name}\n"));
-        let torn = self.torn.iter().map(|name| format!("written meanwhile: {name}\n"));
-        let failed = self.failed.iter().map(|name| format!("not copied: {name}\n"));
+        let skipped = self.skipped.iter().map(|name| format!("skipped: {}\n", shown(name)));
+        let torn = self.torn.iter().map(|name| format!("written meanwhile: {}\n", shown(name)));
+        let failed = self.failed.iter().map(|name| format!("not copied: {}\n", shown(name)));
         plan.chain(skipped).chain(torn).chain(failed).collect::<String>() + &last + "\n"
     }
 

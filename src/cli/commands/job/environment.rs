@@ -1,4 +1,4 @@
-//! The variables through which the command of `dfs run` finds the job's cluster.
+//! The variables through which programs find a job's cluster.
 
 use std::env;
 use std::path::{Path, PathBuf};
@@ -12,12 +12,16 @@ const SECRET: &str = "DFS_SECRET_FILE";
 /// The value that [`SECRET`] had outside the job, which may be empty.
 const OUTER_SECRET: &str = "DFS_OUTER_SECRET_FILE";
 
-/// Points `command` to the job at `directory`. Returns `None` if the job's record is gone.
-pub(super) fn export(command: &mut Command, directory: &Path) -> Option<()> {
+/// The variables for the job at `directory`. Returns `None` if the job's record is gone.
+pub(super) fn variables(directory: &Path) -> Option<[(&'static str, String); 2]> {
     let record = state_dir::records().into_iter().find(|it| it.job.directory == directory)?;
     let nodes = Vec::from_iter(record.nodes.iter().map(Address::to_string));
-    command.env("DFS_NODES", nodes.join(","));
-    command.env(SECRET, record.secret_file);
+    Some([("DFS_NODES", nodes.join(",")), (SECRET, record.secret_file.display().to_string())])
+}
+
+/// Points `command` to the job at `directory`.
+pub(super) fn export(command: &mut Command, directory: &Path) -> Option<()> {
+    command.envs(variables(directory)?);
     command.env(OUTER_SECRET, env::var_os(SECRET).unwrap_or_default());
     Some(())
 }

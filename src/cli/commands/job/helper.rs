@@ -17,12 +17,16 @@ use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, TryRecvError};
 use std::time::Duration;
 
-use dfs_proto::types::Address;
+use dfs_client::{Call, Client, Options};
+use dfs_proto::types::{Address, ROOT};
+use dfs_proto::wire::namespace::{Op, SetAttributes};
 use dfs_runtime::mountinfo;
+use dfs_runtime::secret::SecretFile;
 use dfs_runtime::text::read_lossy;
 use dfs_runtime::timeout::Timeout;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::unistd::{getegid, geteuid};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 use super::network;
@@ -157,9 +161,15 @@ impl Helper {
                 let address = network::listen_address(network.as_deref(), peer)?;
                 return self.start_node(join, &arguments, address, port).map(Reply::Lends);
             }
+            Request::Connect { nodes, owns_root } => {
+                network::check_reachable(&nodes)?;
+                if owns_root && !geteuid().is_root() {
+                    self.own_root(&nodes)?;
+                }
+            }
             Request::Mount { nodes, arguments, has_log } => {
                 let log = (!has_log).then(|| self.state_dir.mount_log());
-                self.mount(&nodes, &arguments, log)?
+                return self.mount(&nodes, &arguments, log).map(Reply::Mounted);
             }
             Request::Attach { pbs_job } => {
                 for pid in self.state_dir.all_processes() {
@@ -201,12 +211,13 @@ impl Helper {
         self.unmount(ABORT_TIMEOUT)?;
         self.remove_created_directories();
         self.state_dir.clear();
-        unmount::detach_dead(&job.directory).map_err(|failure| failure.to_string())?;
         let (made, point) = match mounts {
             true => {
-                mount_requirements::check().and_then(|()| prepare_mount_point(&job.directory))?
+                unmount::detach_dead(&job.directory).map_err(|failure| failure.to_string())?;
+                mount_requirements::check().map_err(|why| why + "; or add --no-mount")?;
+                prepare_mount_point(&job.directory)?
             }
-            false => (Vec::new(), job.directory.clone()),
+            false => (Vec::new(), PathBuf::new()),
         };
         let record = Record {
             job,
@@ -301,13 +312,22 @@ impl Helper {
         }
     }
 
+    fn own_root(&self, nodes: &[Address]) -> Result<(), String> {
+        let secret = Some(SecretFile::open(&self.state_dir.secret())?);
+        let (uid, gid) = (Some(geteuid().as_raw()), Some(getegid().as_raw()));
+        let set = SetAttributes { uid, gid, ..SetAttributes::default() };
+        let call = Call::Op(Op::SetAttributes { ino: ROOT, set, required_owner: None });
+        let client = Client::connect(nodes, Options { secret, ..Options::default() });
+        let done = client.map_err(|error| error.status).and_then(|client| client.call(call));
+        done.map(drop).map_err(|status| format!("cannot set the owner of /: {status}"))
+    }
+
     fn mount(
         &self,
         nodes: &[Address],
         arguments: &[String],
         log: Option<PathBuf>,
-    ) -> Result<(), String> {
-        network::check_reachable(nodes)?;
+    ) -> Result<Vec<String>, String> {
         let record = self.state_dir.record().ok_or("the job's state directory is missing")?;
         let list = nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
         let mut command = Command::new(program("dfs-mount"));
@@ -320,10 +340,11 @@ impl Helper {
         let output = command
             .output()
             .map_err(|error| format!("cannot start dfs-mount: {}", error_text(&error)))?;
-        if output.status.success() {
-            return Ok(());
-        }
         let stderr = String::from_utf8_lossy(&output.stderr);
+        if output.status.success() {
+            let warnings = stderr.lines().filter_map(|line| line.strip_prefix("dfs-mount: "));
+            return Ok(warnings.map(String::from).collect());
+        }
         let line = error_line(&stderr).unwrap_or("dfs-mount failed");
         Err(line.trim_start_matches("dfs-mount: ").to_string())
     }

@@ -13,7 +13,7 @@ pub mod helper;
 pub mod host_list;
 mod hosts;
 mod network;
-mod parallel;
+pub mod parallel;
 mod protocol;
 pub mod run;
 mod save;

@@ -4,6 +4,8 @@ use std::io::{self, Write};
 use std::sync::{Mutex, PoisonError};
 use std::thread;
 
+use crate::names::printable;
+
 /// Maximum number of concurrent connection attempts. By default, sshd starts dropping connections
 /// when ten are unauthenticated, and all connections may pass through one jump host.
 pub const CONNECTIONS_MAX: usize = 10;
@@ -37,7 +39,7 @@ fn run_workers(threads: usize, worker: &(dyn Fn() + Sync)) {
 
 /// Prints `host: message` to stderr, ignoring write errors.
 pub fn print_status(host: &str, what: &str) {
-    let line = format!("{host}: {what}").replace(char::is_control, "?");
+    let line = printable(&format!("{host}: {what}"));
     let _ = writeln!(io::stderr(), "{line}");
 }
 

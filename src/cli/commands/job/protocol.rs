@@ -20,7 +20,7 @@ pub const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The information needed to stop a job's cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Job {
-    /// The mount point on every host.
+    /// The mount point on every host. With `--no-mount`, it only names the job.
     pub directory: PathBuf,
     pub hosts: Vec<Host>,
     #[serde(flatten)]
@@ -50,6 +50,12 @@ pub enum Request {
         /// Another host's address, used to choose a local address that routes to it.
         peer: Option<IpAddr>,
     },
+    /// Check that clients on this machine can reach these nodes.
+    Connect {
+        nodes: Vec<Address>,
+        /// Also give the root directory to this machine's user, as git and snapshots require.
+        owns_root: bool,
+    },
     /// Mount the cluster of these nodes.
     Mount {
         nodes: Vec<Address>,
@@ -74,6 +80,8 @@ pub enum Reply {
     Done,
     /// The nodes have started, and the first listens on this address.
     Lends(Address),
+    /// The cluster is mounted. Holds the warnings about the options.
+    Mounted(Vec<String>),
     Failed(String),
     /// Final message: cleanup succeeded.
     Gone,

@@ -17,7 +17,7 @@ const EXIT_NOT_EXECUTABLE: u8 = 126;
 
 /// Runs the user's command and propagates its exit code.
 pub fn run(options: &Run) -> Result<(), Failure> {
-    let job = up::start(&options.up, true)?;
+    let job = up::start(&options.up, true, options.save.as_deref())?;
     let code = match execute(options, &job.directory) {
         Ok(status) => exit_code(status),
         Err(error) => {

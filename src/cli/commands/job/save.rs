@@ -8,6 +8,17 @@ use super::parallel::print_status;
 use super::state_dir::{self, Record};
 use crate::commands::save::repository::Repository;
 use crate::failure::{Failure, error_text};
+use crate::host::mounts::{leads_into_cluster, real_path};
+
+/// Makes sure that a job that will be mounted at `point` can be saved into `target`.
+pub fn prepare(target: &Path, point: Option<&Path>) -> Result<(), Failure> {
+    let is_in_job = point.is_some_and(|point| real_path(target).starts_with(real_path(point)));
+    if is_in_job || leads_into_cluster(target) {
+        let reason = "would be on a dfs mount, which is in memory; choose a directory on a disk";
+        return Err(Failure::new(format!("--save {}: {reason}", target.display())));
+    }
+    Repository::prepare_ahead(target)
+}
 
 /// Saves the job at `directory` into `target`. After a failure, the cluster must keep running.
 pub fn run(directory: &Path, target: &Path) -> Result<(), Failure> {

@@ -4,6 +4,7 @@
 //!
 //! Its name is derived from the mount point, so the mount point is enough to find the job on any
 //! host. The job's processes are recognized by the path of the secret file on their command lines.
+//! `dfs_runtime::job_secret` parses that path too.
 //! There are no PID files, which would be stale after a reboot.
 #![allow(clippy::disallowed_methods)] // Waits for processes.
 
@@ -55,7 +56,8 @@ pub struct Record {
     pub job: Job,
     /// This machine's index in `job.hosts`, if it is one of the hosts.
     pub own: Option<usize>,
-    /// The mount point on this host: the job's directory with symlinks resolved.
+    /// The mount point on this host: the job's directory with symlinks resolved. Empty if the job
+    /// is not mounted here.
     pub point: PathBuf,
     /// Directories that were created for the mount point, outermost first.
     pub made: Vec<PathBuf>,

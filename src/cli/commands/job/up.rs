@@ -6,7 +6,7 @@
 //! helpers to leave the cluster running.
 
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use dfs_proto::health::count;
 use dfs_proto::types::Address;
@@ -15,26 +15,36 @@ use dfs_runtime::secret::{Encryption, Key};
 use super::allocation;
 use super::binaries::{Binaries, Purpose};
 use super::down;
+use super::environment;
 use super::helper;
 use super::hosts::Host;
 use super::network;
 use super::parallel::{CONNECTIONS_MAX, UNLIMITED, parallel, print_status};
 use super::protocol::{Job, Reply, Request};
+use super::save;
 use super::scheduler;
 use super::session::{Session, Setup};
 use super::ssh::Ssh;
 use super::state_dir;
-use crate::args::job::{Start, Up, absolute};
+use crate::args::job::{Start, Up};
 use crate::failure::Failure;
 use crate::host::identity;
 use crate::interrupt;
+use crate::output::print;
 
 const INTERRUPTED: &str = "interrupted; cleaning up";
 
 pub fn run(options: &Up) -> Result<(), Failure> {
-    let job = start(options, false)?;
+    let job = start(options, false, None)?;
     let display_path = job.directory.display();
-    let hosts = count(job.hosts.len() as u64, "host has", "hosts share");
+    let mut hosts = count(job.hosts.len() as u64, "host has", "hosts share");
+    if options.start.no_mount {
+        hosts = count(job.hosts.len() as u64, "host runs the job", "hosts run the job");
+        for (name, value) in environment::variables(&job.directory).into_iter().flatten() {
+            let value = shlex::try_quote(&value).unwrap_or_default();
+            print(format!("export {name}={value}\n").as_bytes())?;
+        }
+    }
     print_status(
         "dfs",
         &format!("{hosts} {display_path}; to stop the cluster: dfs down {display_path}"),
@@ -63,16 +73,19 @@ struct Startup<'a> {
     total: usize,
 }
 
-/// Starts a cluster on all hosts. With `mounts_here`, also mounts the cluster on this machine, even
-/// if this machine is not one of the hosts.
-pub fn start(options: &Up, mounts_here: bool) -> Result<Job, Failure> {
+/// Starts a cluster on all hosts. With `runs_here`, this machine uses the cluster too, even if it
+/// is not one of the hosts. `save_target` is checked before anything starts.
+pub fn start(options: &Up, runs_here: bool, save_target: Option<&Path>) -> Result<Job, Failure> {
     let hosts = allocation::hosts(&options.start.hosts)?.ok_or_else(|| {
         let message = "no hosts specified; use --hosts a,b,c or --hosts-file FILE, or run this in \
             a Slurm, PBS, LSF or Grid Engine job";
         Failure::Usage(message.into())
     })?;
-    let directory = absolute(&options.directory)?;
+    let directory = options.choose_directory()?;
     options.start.check_options(&directory)?;
+    if let Some(target) = save_target {
+        save::prepare(target, (!options.start.no_mount).then_some(&directory))?;
+    }
     let setup = Setup {
         ssh: Ssh::new(options.start.hosts.ssh(), &directory),
         binaries: Binaries::local().map_err(Failure::new)?,
@@ -87,7 +100,7 @@ pub fn start(options: &Up, mounts_here: bool) -> Result<Job, Failure> {
         missing: 0,
         total: hosts.len(),
     };
-    let started = startup.run(hosts, &setup, mounts_here);
+    let started = startup.run(hosts, &setup, runs_here);
     let close_results =
         parallel(startup.members, UNLIMITED, |member| (member.name, member.session.close()));
     if started.is_err() {
@@ -114,7 +127,7 @@ pub fn start(options: &Up, mounts_here: bool) -> Result<Job, Failure> {
 }
 
 impl Startup<'_> {
-    fn run(&mut self, hosts: Vec<Host>, setup: &Setup, mounts_here: bool) -> Result<Job, Failure> {
+    fn run(&mut self, hosts: Vec<Host>, setup: &Setup, runs_here: bool) -> Result<Job, Failure> {
         self.connect(hosts, setup)?;
         let names = self.members.iter().map(advertised_host);
         let directory = self.directory.clone();
@@ -127,8 +140,9 @@ impl Startup<'_> {
         }
         let key = Key::generate(Encryption::Secure).map_err(Failure::new)?;
         let secret = key.line();
+        let has_clients = |member: &Member| member.host_index.is_some() || runs_here;
         self.on_all_members(&|member| {
-            let mounts = member.host_index.is_some() || mounts_here;
+            let mounts = has_clients(member) && !self.options.no_mount;
             let claim = Request::Claim {
                 job: job.clone(),
                 own: member.host_index,
@@ -145,8 +159,25 @@ impl Startup<'_> {
             1 => "node".to_string(),
             count => format!("{count} nodes, the first"),
         };
+        // User IDs may differ between the machines. Prefer that of the user who starts the job.
+        let clients = self.members.iter().filter(|member| has_clients(member));
+        let owner = clients.min_by_key(|member| member.session.greeting.machine != local_machine);
+        let owner = owner.map(|member| member.host_index);
         self.on_all_members(&|member| {
-            if member.host_index.is_none() && !mounts_here {
+            let connect = Request::Connect {
+                nodes: nodes.clone(),
+                owns_root: owner == Some(member.host_index),
+            };
+            if has_clients(member) { member.session.request(&connect).map(drop) } else { Ok(()) }
+        })?;
+        self.on_all_members(&|member| {
+            if !has_clients(member) {
+                return Ok(());
+            }
+            let node = member.node.as_ref();
+            let node_text = node.map_or("no node".into(), |node| format!("{role} at {node}"));
+            if self.options.no_mount {
+                print_status(&member.name, &node_text);
                 return Ok(());
             }
             // A mount contacts the first node in its list, so put the local node first.
@@ -154,9 +185,10 @@ impl Startup<'_> {
             nodes.sort_by_key(|node| Some(node) != member.node.as_ref());
             let arguments = self.options.mount_arguments();
             let has_log = self.options.has_mount_log();
-            member.session.request(&Request::Mount { nodes, arguments, has_log })?;
-            let node = member.node.as_ref();
-            let node_text = node.map_or("no node".into(), |node| format!("{role} at {node}"));
+            let reply = member.session.request(&Request::Mount { nodes, arguments, has_log })?;
+            if let Reply::Mounted(warnings) = reply {
+                warnings.iter().for_each(|warning| print_status(&member.name, warning));
+            }
             print_status(&member.name, &format!("{node_text}, mounted {display_path}"));
             Ok(())
         })?;

@@ -4,6 +4,7 @@ use dfs_proto::status::Status;
 use serde_json::{Value, json};
 
 use crate::failure::short_list;
+use crate::names::shown;
 use crate::output::format::{files_text, size_text};
 
 /// The result of `dfs save`.
@@ -73,14 +74,14 @@ impl Saved {
         let files = files_text(*files, *bytes);
         let new = size_text(*bytes_written);
         let head = format!("saved {files} as {name}, and wrote {new}\n");
-        let torn = self.torn.iter().map(|file| format!("written meanwhile: {file}\n"));
-        let unreadable = self.unreadable.iter().map(|file| format!("left out: {file}\n"));
+        let torn = self.torn.iter().map(|file| format!("written meanwhile: {}\n", shown(file)));
+        let unreadable = self.unreadable.iter().map(|file| format!("left out: {}\n", shown(file)));
         let why = "missing: unflushed changes of an unreachable mount\n";
         let partial = self.is_partial.then(|| why.to_string());
         let changed = self
             .snapshot_error
             .map(|why| format!("saved while it was in use, without a snapshot: {why}\n"));
-        let warnings = self.warnings.iter().map(|it| format!("warning: this save {it}\n"));
+        let warnings = self.warnings.iter().map(|it| format!("warning: this save {}\n", shown(it)));
         head + &torn
             .chain(unreadable)
             .chain(partial)
@@ -108,11 +109,16 @@ impl Restored {
     pub fn text(&self) -> String {
         let Restored { save, path, files, bytes, .. } = self;
         let files = files_text(*files, *bytes);
+        let (save, path) = (shown(save), shown(path));
         if self.is_check {
             return format!("whole: {files} of {path} in {save}\n");
         }
         let head = format!("restored {files} at {path} from {save}\n");
-        head + &self.damaged.iter().map(|file| format!("left out: {file}\n")).collect::<String>()
+        head + &self
+            .damaged
+            .iter()
+            .map(|file| format!("left out: {}\n", shown(file)))
+            .collect::<String>()
     }
 
     pub fn json(&self) -> Value {

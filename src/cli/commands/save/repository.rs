@@ -113,6 +113,18 @@ impl Repository {
         Repository::prepare_existing(root, disk)
     }
 
+    /// Like [`Self::prepare`], for a save that comes much later. Also tries to write.
+    pub fn prepare_ahead(root: &Path) -> Result<(), Failure> {
+        let disk = Disk::new(|_| Ok(()));
+        let _user = disk::ActingUser::owner_of(&root.join(SAVES));
+        let repository = Repository::prepare(root, &disk)?;
+        let failed = |error| Failure::local(format!("cannot save into {}", root.display()), &error);
+        for path in [repository.saves_path(), repository.packs_path()] {
+            access(&path, AccessFlags::W_OK).map_err(|errno| failed(errno.into()))?;
+        }
+        WorkDir::create(&repository, &disk).map(drop).map_err(failed)
+    }
+
     /// Like [`Self::prepare`], but fails if the directory is missing.
     pub fn prepare_existing(root: &Path, disk: &Disk) -> Result<Self, Failure> {
         let repository = Repository { root: root.to_path_buf() };

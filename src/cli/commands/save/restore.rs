@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::time::Duration;
@@ -33,6 +33,7 @@ use super::{fit, history, snapshot};
 use crate::failure::{Failure, short_list};
 use crate::host::mounts;
 use crate::interrupt;
+use crate::output;
 use crate::output::format::size_text;
 use crate::output::progress::Progress;
 use crate::shortage;
@@ -87,7 +88,7 @@ pub fn run(store: &Store, path: Option<&TreePath>, options: &Options) -> Result<
     let restored = restore(store, path, options, &repository, name, &save, &mut notes)?;
     // Print these only on success, because a failing command prints exactly one line.
     for note in notes {
-        let _ = writeln!(io::stderr(), "dfs: {note}");
+        output::note(note);
     }
     Ok(restored)
 }
@@ -453,7 +454,7 @@ fn check_space(
     if smallest <= bytes_max && (options.ignores_inodes || inodes <= inodes_max) {
         if compresses && stored > available {
             let warning = format!("the save fits only if its {needed} compress to {free}");
-            let _ = writeln!(io::stderr(), "dfs: warning: {warning}");
+            output::warn(warning);
         }
         return Ok(());
     }

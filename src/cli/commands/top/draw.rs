@@ -1,7 +1,7 @@
 //! Renders the `dfs top` screen from the data in [`Stats`] and the UI state in [`View`].
 //!
 //! Columns and tables are ordered by importance. On a small terminal, the rightmost columns and the
-//! bottom tables are omitted.
+//! bottom tables are omitted. Long labels are shortened first.
 
 use std::time::Duration;
 
@@ -15,6 +15,7 @@ use ratatui::text::{Line, Text};
 use ratatui::widgets::{Cell, Paragraph, Row, Table, Wrap};
 
 use super::stats::{ClientRow, Rates, SortOrder, Stats};
+use crate::names::printable;
 use crate::output::format::{short_size_text, size_text};
 
 const HELP: &str = "\
@@ -30,6 +31,9 @@ const KEYS: &str = " q quit  ? help  o w r n sort  Up Down Enter follow a client
 
 /// Each table gets this many rows, including its header, before any table gets more.
 const TABLE_ROWS_MIN: u16 = 3;
+
+/// Labels are shortened to this width before a column is omitted.
+const LABEL_WIDTH_MIN: u16 = 24;
 
 /// UI state that the user controls with the keyboard.
 #[derive(Clone, Debug, Default)]
@@ -93,7 +97,7 @@ fn draw_header(frame: &mut Frame, area: Rect, stats: &Stats) {
         size_text(*written as u64),
         size_text(*read as u64),
     );
-    let sentence = Paragraph::new(stats.sentence.as_str()).style(Style::new().fg(color));
+    let sentence = Paragraph::new(printable(&stats.sentence)).style(Style::new().fg(color));
     let [first, second] =
         Layout::vertical([Constraint::Fill(1), Constraint::Length(1)]).areas(area);
     frame.render_widget(sentence.wrap(Wrap { trim: true }), first);
@@ -110,10 +114,13 @@ struct NumericTable {
 impl NumericTable {
     fn render(&self, frame: &mut Frame, area: Rect) {
         let width = |column: usize| {
-            let cells = self.rows.iter().map(|row| row[column].cell_width());
+            let cells = self.rows.iter().map(|row| printable(&row[column]).cell_width());
             cells.max().unwrap_or(0).max(self.header[column].cell_width())
         };
-        let widths: Vec<u16> = (0..self.header.len()).map(width).collect();
+        let mut widths: Vec<u16> = (0..self.header.len()).map(width).collect();
+        let numbers: u16 = widths[1..].iter().map(|width| width + 2).sum();
+        let label_min = LABEL_WIDTH_MIN.min(area.width / 2);
+        widths[0] = widths[0].min(area.width.saturating_sub(numbers).max(label_min));
         let fits = |columns: usize| {
             widths[..columns].iter().map(|width| width + 2).sum::<u16>() <= area.width + 2
         };
@@ -121,7 +128,9 @@ impl NumericTable {
         let align = |column| if column == 0 { Alignment::Left } else { Alignment::Right };
         let cells = |texts: Vec<&str>| {
             let cell = |(column, text): (usize, &str)| {
-                Cell::from(Text::from(text.to_string()).alignment(align(column)))
+                Cell::from(
+                    Text::from(shorten(printable(text), widths[column])).alignment(align(column)),
+                )
             };
             Row::new(texts.into_iter().take(shown).enumerate().map(cell).collect::<Vec<_>>())
         };
@@ -135,6 +144,19 @@ impl NumericTable {
             .column_spacing(2);
         frame.render_widget(table, area);
     }
+}
+
+/// Replaces the middle of `text` with an ellipsis if it is wider than `width`.
+fn shorten(text: String, width: u16) -> String {
+    let letters = Vec::from_iter(text.chars());
+    let mut kept = letters.len().min(width.into());
+    let mut short = text;
+    while short.cell_width() > width && kept > 0 {
+        kept -= 1;
+        let (start, end) = (&letters[..kept / 2], &letters[letters.len() - kept.div_ceil(2)..]);
+        short = start.iter().chain(&['\u{2026}']).chain(end).collect();
+    }
+    short
 }
 
 fn nodes(stats: &Stats) -> NumericTable {

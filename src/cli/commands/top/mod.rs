@@ -17,7 +17,7 @@ use ratatui::buffer::{Cell, CellWidth};
 use crate::args::Global;
 use crate::failure::Failure;
 use crate::interrupt;
-use crate::output::print;
+use crate::output::{print, print_json};
 use crate::store::Store;
 use draw::View;
 use stats::{INTERVAL, Stats};
@@ -39,7 +39,7 @@ pub fn run(global: &Global, store: &Store) -> Result<(), Failure> {
     let mut stats = Stats::between(&earlier, &*fetch_activity(store)?);
     stats.sort(View::default().order);
     if global.json {
-        return print(format!("{}\n", stats.json()).as_bytes());
+        return print_json(stats.json());
     }
     print(render_text(&stats, PRINTED_WIDTH, PRINTED_HEIGHT).as_bytes())
 }

@@ -164,3 +164,18 @@ fn help_replaces_tables() {
     let help = screen(100, 30, &View { shows_help: true, ..View::default() });
     assert!(help.contains("follow it") && !help.contains("OPS/S"));
 }
+
+#[test]
+fn long_paths_keep_their_counts() {
+    let mut stats = stats();
+    let long = |letter: &str| format!("/start{}/end", letter.repeat(150));
+    stats.contended = Vec::from(["x", "\u{6f22}", "\u{202e}"].map(|letter| (long(letter), 4711)));
+    for width in [40, 80, 120] {
+        let text = render_text(&stats, width, 60);
+        let is_whole = |row: &&str| {
+            row.starts_with("/start") && row.contains("/end ") && row.ends_with("4711")
+        };
+        assert_eq!(text.lines().filter(is_whole).count(), 3, "{text}");
+        assert!(!text.contains('\u{202e}'));
+    }
+}

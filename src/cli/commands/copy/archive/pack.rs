@@ -16,6 +16,7 @@ use super::header::{BLOCK, padding};
 use crate::failure::Failure;
 use crate::host::local_file::LocalFile;
 use crate::interrupt;
+use crate::output;
 use crate::output::progress::Progress;
 use crate::pipelined::{CtrlC, pipelined};
 use crate::store::{Store, TreePath};
@@ -122,7 +123,7 @@ fn pack<W: Write>(
         notes.push("the archive has sparse files; use --no-sparse for BusyBox or npm".to_string());
     }
     for note in &notes {
-        let _ = writeln!(io::stderr(), "dfs: {note}");
+        output::note(note.to_string());
     }
     Ok(out)
 }
