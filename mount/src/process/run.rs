@@ -33,7 +33,7 @@ use dfs_runtime::discovery::local_node;
 use dfs_runtime::discovery::probe::{self, Unreachable};
 use dfs_runtime::entropy;
 use dfs_runtime::http::server::HttpServer;
-use dfs_runtime::internal::{loopback_warning, unreachable_nodes};
+use dfs_runtime::internal::{log_unreachable_nodes, loopback_warning, unreachable_nodes};
 use dfs_runtime::secret::SecretFile;
 use dfs_runtime::timeout::Timeout;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
@@ -495,7 +495,9 @@ impl MountProcess {
             remote.run(move |server, now| server.replace_fs(now, fs));
             Ok(())
         };
+        log_unreachable_nodes(false); // A failed start prints only one line.
         let map = self.join_cluster(nodes, start_over)?;
+        log_unreachable_nodes(true);
         self.has_session = true;
         if self.embedded.is_some() && !geteuid().is_root() {
             self.own_root().map_err(|status| format!("cannot set the owner of /: {status}"))?;

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use dfs_proto::time::Time;
@@ -25,11 +26,17 @@ const LOCK_TIMEOUT: Duration = Duration::from_millis(200);
 const LISTED: usize = 5;
 
 static FAILURES: Mutex<BTreeMap<String, Failure>> = Mutex::new(BTreeMap::new());
+static IS_LOGGED: AtomicBool = AtomicBool::new(true);
 
 struct Failure {
     detail: String,
     forget_at: Time,
     log_at: Time,
+}
+
+/// Turns the log lines off, while the program reports the failures itself, or on again.
+pub fn log_unreachable_nodes(is_on: bool) {
+    IS_LOGGED.store(is_on, Ordering::Relaxed);
 }
 
 /// Records a failed attempt. `detail` has the resolved addresses and the error.
@@ -38,7 +45,7 @@ pub(super) fn record(address: &str, detail: &str) {
     let Ok(mut failures) = FAILURES.try_lock() else { return };
     let earlier = failures.remove(address).filter(|earlier| now < earlier.forget_at);
     let mut log_at = earlier.map_or(now + LOG_AFTER, |earlier| earlier.log_at);
-    if now >= log_at {
+    if now >= log_at && IS_LOGGED.load(Ordering::Relaxed) {
         log_at = now + LOG_INTERVAL;
         tracing::warn!("cannot reach {address} ({detail})");
     }
