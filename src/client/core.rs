@@ -594,6 +594,7 @@ impl Core {
                     calls.resume(cluster, call);
                 }
             }
+            RequestPurpose::MarkRead => cluster.on_reads_reported(body, result.err()),
             RequestPurpose::Barrier => cluster.barrier = false,
             RequestPurpose::Journal => calls.on_batch_reply(cluster, result),
             RequestPurpose::Commits(ids) => calls.on_group_commit_reply(cluster, ids, result),
@@ -825,6 +826,13 @@ pub fn surviving_data(core: &Core, id: u64) -> Option<SurvivingData> {
 /// Announces a read whose result the kernel will cache, so that the client need not.
 pub fn on_paged_read(core: &mut Core, ino: InodeId, range: ByteRange) {
     core.calls.data.drop_behind(&core.cluster, ino, range);
+}
+
+/// Notes that an application reads the open file. If its access time is outdated and `counts`
+/// agrees, the time is updated within seconds.
+pub fn note_read(core: &mut Core, now: Time, ino: InodeId, counts: impl FnOnce() -> bool) {
+    core.set_time(now);
+    core.cluster.note_read(ino, counts);
 }
 
 /// Requests the file's write delegation, unless another session has the file open.

@@ -25,6 +25,8 @@ pub struct Environment {
     /// Whether queries leave out what unresponsive sessions have buffered, instead of revoking
     /// their delegations. Only for clients without a cache.
     pub inspects: bool,
+    /// Whether reads and copies count for the access time. Mounts use `note_read` instead.
+    pub counts_reads: bool,
     /// For how long this client may be silent before it loses locks and buffered writes to others.
     pub revoke_after: Option<Duration>,
     pub kind: SessionKind,

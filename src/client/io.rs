@@ -270,7 +270,7 @@ impl Io {
         waiter: Waiter,
     ) -> Ticket {
         match request {
-            Request::Renew { .. } => self.counters.renewals += 1,
+            Request::Renew { .. } | Request::RenewAfter(_) => self.counters.renewals += 1,
             Request::Identify if waiter == Waiter::Ignored => {} // Keepalives are not counted.
             // No call causes this.
             Request::Describe(_) => {}

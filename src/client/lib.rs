@@ -69,7 +69,7 @@ pub mod internal {
     pub use crate::calls::whole_chunks::DataCall;
     pub use crate::core::{
         acquisitions, announce_preallocated_write, data_lifetime, has_lease,
-        holds_write_delegation, inspect_attributes, is_page_unwritten, on_paged_read,
+        holds_write_delegation, inspect_attributes, is_page_unwritten, note_read, on_paged_read,
         request_write_delegation, request_write_if_unshared, submit_merge, submit_with_next,
         surviving_data,
     };

@@ -112,6 +112,7 @@ impl Level {
     ///   Standby savers keep copies, saves give way to writers, and clients can request a save.
     ///   A save announces itself, and pins only the chunks that it has yet to write.
     ///   A restore into an empty cluster may exceed the space limits, and backdate snapshots.
+    ///   Reads update access times. The leader reports what holds the space, and refused writes.
     pub const OWN: Level = Level(27);
 
     /// Returns the level with this number, or [`Level::FIRST`] if the number is lower.

@@ -50,7 +50,7 @@ impl Access {
                 "ro" => access.read_only = true,
                 "noexec" => access.noexec = true,
                 "" | "defaults" | "rw" | "exec" | "async" | "nosuid" | "nodev" => {}
-                // As in `dfs-mount`, these have no effect, because reads never update access times.
+                // These have no effect, because FUSE does not say which bind mount a reader uses.
                 "atime" | "noatime" | "nodiratime" | "relatime" | "strictatime" => {}
                 _ => {
                     // Omit the option's value, which may be a secret.

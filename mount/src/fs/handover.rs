@@ -75,6 +75,9 @@ impl Fs {
         self.translator.inherit_handles(&handles);
         for open in &handles {
             open.mode.inspect(|mode| self.shadow_pages.open(open.handle, Some(open.ino), *mode));
+            if open.mode.is_some_and(|mode| mode.read) {
+                self.readers.add(open.ino, open.handle);
+            }
         }
         self.translator.on_inodes_lost(&unflushed, &lost, |handle| {
             self.shadow_pages.is_open_for_writing(handle)

@@ -25,6 +25,7 @@ mod name_check_state;
 mod name_checks;
 mod ordering;
 pub(crate) mod profile;
+mod readers;
 pub(crate) mod recorder;
 mod rename_race;
 pub(crate) mod request_state;
@@ -103,6 +104,7 @@ pub struct Fs {
     newly_blocked: Vec<u64>,
     failed_writes: FailedWrites,
     rename_races: RenameRaces,
+    pub(crate) readers: readers::Readers,
     /// The held replies, by token.
     name_checks: BTreeMap<u64, NameCheck>,
     outputs: VecDeque<FsOutput>,
@@ -153,6 +155,7 @@ impl Fs {
             newly_blocked: Vec::new(),
             failed_writes: FailedWrites::default(),
             rename_races: RenameRaces::default(),
+            readers: readers::Readers::default(),
             name_checks: BTreeMap::new(),
             outputs: VecDeque::new(),
             config,
@@ -194,6 +197,7 @@ impl Fs {
     /// Starts a kernel request. Exactly one reply with `token` follows.
     pub fn on_request(&mut self, now: Time, token: u64, context: Context, mut request: Request) {
         self.newly_blocked.clear();
+        self.readers.on_request(&mut self.core, now, token, &request);
         self.kernel_cache.clamp_copy(&mut request);
         if self.kernel_cache.names.sees_permission_checks {
             self.rename_races.on_request(now, token, context.pid, &request);
@@ -431,6 +435,7 @@ impl Fs {
         if self.core.next_deadline() <= now {
             self.core.on_deadline(now);
         }
+        self.readers.sweep_if_due(&mut self.core, now);
         self.poll_late_size(now);
         self.mapped_space.on_deadline(now);
         while let Some((token, probed)) = self.mapped_space.poll_probe(now) {
@@ -668,6 +673,7 @@ impl Fs {
     }
 
     fn send_checked_reply(&mut self, now: Time, token: u64, reply: Reply) {
+        self.readers.on_reply(&mut self.core, now, token, &reply);
         self.shadow_pages.locks.on_reply(token, &reply);
         self.mapped_space.preallocated.on_reply(token);
         if let Some(state) = self.request_states.remove(&token) {

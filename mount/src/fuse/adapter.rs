@@ -114,6 +114,13 @@ impl FuseHandler {
         self.turns.iter().for_each(ReadTurns::keep);
     }
 
+    fn submit_open(&self, req: &Request, flags: i32, request: FsRequest, pending: PendingReply) {
+        let mut permit = Permit::acquire(&self.limit, 0);
+        permit.is_noatime = flags & libc::O_NOATIME != 0;
+        self.submit_with_permit(permit, req, request, pending);
+        self.turns.iter().for_each(ReadTurns::keep);
+    }
+
     fn submit_with_permit(
         &self,
         permit: Permit,
@@ -377,8 +384,9 @@ impl Filesystem for FuseHandler {
     }
 
     fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
-        self.submit(
+        self.submit_open(
             req,
+            flags.0,
             FsRequest::Open { ino: inode(ino), mode: OpenMode::from_flags(flags.0) },
             PendingReply::Open { object: reply, directory: false },
         );
@@ -404,7 +412,7 @@ impl Filesystem for FuseHandler {
             umask,
             mode: OpenMode::from_flags(flags),
         };
-        self.submit(req, request, PendingReply::Create(reply));
+        self.submit_open(req, flags, request, PendingReply::Create(reply));
     }
 
     fn read(

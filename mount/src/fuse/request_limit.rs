@@ -33,13 +33,16 @@ pub struct Permit {
     limit: Arc<RequestLimit>,
     requests: usize,
     bytes: usize,
+    /// Whether the request is an open with `O_NOATIME`. The other parts of `Input::Request` are
+    /// released types that cannot grow.
+    pub(super) is_noatime: bool,
 }
 
 impl Permit {
     /// Returns a permit that is exempt from the limit, for a request that may wait for later
     /// requests. If such waiters held all permits, the later requests could never be admitted.
     pub fn unlimited(limit: &Arc<RequestLimit>) -> Self {
-        Permit { limit: limit.clone(), requests: 0, bytes: 0 }
+        Permit { limit: limit.clone(), requests: 0, bytes: 0, is_noatime: false }
     }
 
     /// Exempts a request that has begun to wait for later ones.
@@ -59,7 +62,7 @@ impl Permit {
         }
         used.requests += 1;
         used.bytes += bytes;
-        Permit { limit: limit.clone(), requests: 1, bytes }
+        Permit { limit: limit.clone(), requests: 1, bytes, is_noatime: false }
     }
 }
 

@@ -350,6 +350,10 @@ impl Machine for Server {
                     request = lookup;
                 }
                 let token = self.token();
+                // The mount itself opens files to flush them.
+                let is_visit = matches!(request, Request::Open { ino, .. }
+                    if self.visits.values().any(|visited| *visited == ino));
+                self.fs.readers.ignores_next = permit.is_noatime || is_visit;
                 let kind = operation_name(&request);
                 let is_watched = match &request {
                     Request::SetLock { lock, .. } => lock.wait != LockWait::Never,

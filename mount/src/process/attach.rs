@@ -305,7 +305,7 @@ impl Attachment<'_> {
 /// Lists the kernel flags that are set, followed by the `fixed` options.
 fn list_options(fixed: &str, is_set: impl Fn(&str, libc::c_ulong) -> bool) -> String {
     let flags = KERNEL_FLAGS.iter().filter_map(|&(on, off, flag)| match is_set(on, flag) {
-        // The atime options have no effect.
+        // The kernel adds `relatime` by itself, and these are not worth refusing a replacement.
         _ if on.ends_with("time") => None,
         true => Some(on),
         false => (on == "ro").then_some(off),

@@ -555,8 +555,8 @@ fn helper_options(options: &MountOptions) -> OsString {
     if options.allow_other == Some(true) {
         list.push("allow_other".into());
     }
-    // Older helpers reject the other atime options. Omitting them is harmless, because reads never
-    // update the atime.
+    // Older helpers reject the other atime options. Omitting them is harmless, because they all
+    // act as `relatime`.
     let supported_flags = ["ro", "noexec", "nosymfollow", "sync", "dirsync", "noatime"];
     let wanted = KERNEL_FLAGS.iter().filter(|(_, _, flag)| options.flags & flag != 0);
     list.extend(

@@ -7,12 +7,15 @@
 
 use std::fs::File;
 use std::io;
-use std::path::Path;
+use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
 
+use dfs_runtime::mountinfo;
 use dfs_runtime::timeout::Timeout;
 use nix::mount::{MsFlags, mount};
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use crate::process::args::MountOptions;
 use crate::process::mounting::{error_message, mounts, print_notice, resolve};
@@ -82,6 +85,26 @@ pub(crate) fn is_read_only(point: &Path) -> Option<bool> {
         mounts().ok()?.into_iter().rfind(|mount| mount.point == point && mount.is_fuse())?;
     // Ignore the per-mount flag, because a request may come through a writable bind mount.
     Some(mounted.has_option("ro"))
+}
+
+/// Returns a function that tells whether the mount at `point` is neither `ro` nor `noatime`. It
+/// reads the mount table only after a change, which poll(2) reports; see proc_pid_mounts(5).
+pub(crate) fn watch_atime_flags(point: PathBuf) -> impl FnMut() -> bool {
+    let mut table: Option<File> = None;
+    let mut allows_updates = true;
+    move || {
+        let has_changed = table.as_ref().is_none_or(|table| {
+            poll(&mut [PollFd::new(table.as_fd(), PollFlags::POLLPRI)], PollTimeout::ZERO) != Ok(0)
+        });
+        if has_changed {
+            table = table.take().or_else(|| File::open(mountinfo::PATH).ok());
+            let mounts = mounts().unwrap_or_default();
+            if let Some(own) = mounts.iter().rfind(|it| it.point == point && it.is_fuse()) {
+                allows_updates = !own.is_read_only() && !own.has_mount_flag("noatime");
+            }
+        }
+        allows_updates
+    }
 }
 
 fn set_flags(path: &Path, flags: libc::c_ulong) -> io::Result<()> {

@@ -394,6 +394,7 @@ fn new_fs(
         cluster_has_saves: false,
         inspects: false,
         kind: dfs_client::internal::SessionKind::System,
+        counts_reads: false,
         revoke_after: extra.revoke_after,
         description: Some(dfs_runtime::internal::own_description(Some(&args.point))),
     };
@@ -404,6 +405,7 @@ fn new_fs(
             is_read_only: remount::is_read_only,
         });
     fs.set_environment(environment);
+    fs.readers.allows_updates = Some(Box::new(remount::watch_atime_flags(args.point.clone())));
     if extra.nocache {
         crate::internal::disable_kernel_caches(&mut fs);
     }

@@ -294,6 +294,7 @@ impl Namespace {
             Op::OpenSnapshots(Needs(ino)) => self
                 .open_snap_dir(*ino, now)
                 .inspect(|_| self.revoke_directory_delegations(&[*ino])),
+            Op::MarkRead(Needs(reads)) => Ok(self.mark_read(reads, now)),
             Op::BeginSave(_) => self.begin_save(session, now),
             Op::SetQuota(Needs(set)) => self.set_quota(set, now),
             Op::AdjustCredit(Needs(adjust)) => Ok(self.adjust_credit(session, adjust)),

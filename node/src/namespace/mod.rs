@@ -12,7 +12,9 @@
 //! - `state` defines [`Namespace`] and its shared helpers.
 //! - `tables` stores the records.
 
+mod access_updates;
 mod apply;
+mod breakdown;
 mod capacity;
 mod check;
 mod command;
@@ -33,6 +35,7 @@ mod waste;
 #[cfg(test)]
 pub(crate) mod tests;
 
+pub(crate) use breakdown::{BreakdownScan, Holder};
 pub(crate) use command::{Shutdown, ShutdownStep};
 pub(crate) use ops::locks::owner_of;
 pub(crate) use ops::suspension::{SUSPENDED, SUSPENSION_SINCE};

@@ -132,6 +132,7 @@ impl Namespace {
             | Query::Reclaim { .. }
             | Query::Files(_)
             | Query::SaveNow(_)
+            | Query::Breakdown(_)
             | Query::Space
             | Query::SpaceIn(_)
             | Query::Sync(_)

@@ -39,6 +39,7 @@ enum OldHeader {
         last_frozen: u64,
         replicas_max: Replicas,
         last_change: u64,
+        last_access_update: u64,
         save_snapshots: BTreeSet<(SessionId, InodeId)>,
     },
     Whole(Box<Header>),
@@ -66,6 +67,7 @@ impl OldHeader {
                 last_frozen: header.last_frozen.0,
                 replicas_max: header.replicas_max.0,
                 last_change: header.last_change.0,
+                last_access_update: header.last_access_update.0,
                 save_snapshots: header.save_snapshots.0.clone(),
             },
             _ => OldHeader::Whole(Box::new(header.clone())),
@@ -152,6 +154,7 @@ impl Namespace {
                 last_frozen,
                 replicas_max,
                 last_change,
+                last_access_update,
                 save_snapshots,
             } => {
                 let header = &mut self.header;
@@ -159,6 +162,8 @@ impl Namespace {
                 (header.last_inode, header.last_range) = (last_inode, last_range);
                 (header.last_frozen.0, header.replicas_max.0) = (last_frozen, replicas_max);
                 (header.last_change.0, header.save_snapshots.0) = (last_change, save_snapshots);
+                header.last_access_update.0 = last_access_update;
+                self.access_updates.truncate(last_access_update);
             }
             OldHeader::Whole(header) => {
                 if self.header.map != header.map {

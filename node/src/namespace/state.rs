@@ -20,6 +20,7 @@ use dfs_proto::wire::internal::saves::SavesState;
 use dfs_proto::wire::namespace::{NewKind, Space};
 use serde::{Deserialize, Serialize};
 
+use super::access_updates::RecentUpdates;
 use super::capacity::Capacity;
 use super::command::{Command, Effect, Shutdown, SpaceLimits};
 use super::quarantine::Quarantine;
@@ -86,6 +87,8 @@ pub(super) struct Header {
     pub(super) save_snapshots: Since<27, BTreeSet<(SessionId, InodeId)>>,
     /// See [`Namespace::is_reconnecting`].
     pub(super) reconnecting: Since<27, BTreeSet<SessionId>>,
+    /// The index of the last log entry that updated access times for readers.
+    pub(super) last_access_update: Since<27, u64>,
 }
 
 impl Header {
@@ -181,6 +184,7 @@ pub struct Namespace {
     /// The Raft snapshot that is being sent, if any.
     pub(super) outgoing: Option<OutgoingSnapshot>,
     pub(super) touched_chunks: TouchedChunks,
+    pub(super) access_updates: RecentUpdates,
     /// See [`Namespace::take_overcharged`]. Not replicated.
     pub(super) overcharged: Vec<ChunkHash>,
     pub(super) capacity: Capacity,
@@ -229,6 +233,7 @@ impl Namespace {
             saves: Since::default(),
             last_change: Since(0),
             save_snapshots: Since::default(),
+            last_access_update: Since(0),
         };
         let mut namespace = Namespace::from_header(header);
         // As on /dev/shm: everybody may create files, and only their owner may remove them.
@@ -246,6 +251,7 @@ impl Namespace {
             effects: Vec::new(),
             outgoing: None,
             touched_chunks: TouchedChunks::default(),
+            access_updates: RecentUpdates::default(),
             placement: PlacementTable::new(),
             copied_bytes: 0,
             overcharged: Vec::new(),

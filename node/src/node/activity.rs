@@ -129,6 +129,7 @@ pub fn operation_of(request: &Request) -> Operation {
         | Request::OpenLibrarySession(_)
         | Request::SetReconnecting(_)
         | Request::Renew { .. }
+        | Request::RenewAfter(_)
         | Request::EndSession
         | Request::Resume(_)
         | Request::SetRevokeDelay(_)
@@ -150,6 +151,7 @@ fn operation_of_change(op: &Op) -> Operation {
         Op::SetAttributes { .. }
         | Op::SetXattr { .. }
         | Op::RemoveXattr { .. }
+        | Op::MarkRead(_)
         | Op::SetQuota(_) => Operation::SetAttributes,
         Op::Write { .. }
         | Op::WriteIf(_)
@@ -193,7 +195,7 @@ fn operation_of_query(query: &Query) -> Operation {
         Query::Reclaim { .. } => Operation::Session,
         // Count `Sync` as `Other`, because its latency is mostly time spent waiting for other
         // clients to commit their writes.
-        Query::Sync(_) | Query::SaveNow(_) => Operation::Other,
+        Query::Sync(_) | Query::SaveNow(_) | Query::Breakdown(_) => Operation::Other,
     }
 }
 

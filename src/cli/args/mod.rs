@@ -288,6 +288,12 @@ pub enum ClusterCommand {
         /// Also show each subdirectory, down to N levels below PATH
         #[arg(short, long, alias = "max-depth", value_name = "N", default_value_t = 0)]
         depth: u32,
+        /// Add a column with the allocated size, which excludes holes and includes preallocation
+        #[arg(long)]
+        allocated: bool,
+        /// Show one row per owner, with allocated sizes; lists every directory
+        #[arg(long)]
+        by_owner: bool,
         #[arg(required = true, value_name = "PATH")]
         paths: Vec<OsString>,
     },
@@ -312,7 +318,12 @@ pub enum ClusterCommand {
     Locate { path: OsString },
     /// Show size and free space after replication
     #[command(disable_help_flag = true, args = human_readable_flags())]
-    Df,
+    Df {
+        /// Split the used space into files, snapshots, saves, removed files that are still open,
+        /// reservations and metadata
+        #[arg(long)]
+        breakdown: bool,
+    },
     /// Show health, nodes, voters, leader and memory
     #[command(after_help = STATUS_HELP)]
     Status {
@@ -320,7 +331,7 @@ pub enum ClusterCommand {
         #[arg(short, long)]
         watch: bool,
     },
-    /// List mounts and other clients: host, mount point, release, reachability and locks
+    /// List mounts and other clients: host, mount point, release, state, locks and removed files
     #[command(after_help = SESSIONS_HELP)]
     Sessions,
     /// Wait until everything written so far is committed
@@ -598,7 +609,7 @@ impl ClusterCommand {
             ClusterCommand::Ls { .. }
                 | ClusterCommand::Stat { .. }
                 | ClusterCommand::Locate { .. }
-                | ClusterCommand::Df
+                | ClusterCommand::Df { .. }
                 | ClusterCommand::Du { .. }
                 | ClusterCommand::Diff { .. }
                 | ClusterCommand::Snapshot { name: None, .. }
@@ -633,14 +644,17 @@ impl ClusterCommand {
     /// Likewise, for the commands that are not about the current files.
     pub fn ignores_files(&self) -> bool {
         use ClusterCommand::*;
-        matches!(self, Df | Status { .. } | Sessions | Top | CanStop { .. } | Drain { .. })
+        matches!(self, Df { .. } | Status { .. } | Sessions | Top | CanStop { .. } | Drain { .. })
             || matches!(self, Restore { check: true, .. })
     }
 
     /// Whether the command works before a new cluster has restored its files.
     pub fn works_before_restore(&self) -> bool {
         use ClusterCommand::{CanStop, Df, Drain, Restore, Shutdown, Top};
-        matches!(self, Restore { .. } | Shutdown { .. } | Drain { .. } | CanStop { .. } | Top | Df)
+        matches!(
+            self,
+            Restore { .. } | Shutdown { .. } | Drain { .. } | CanStop { .. } | Top | Df { .. }
+        )
     }
 
     /// Whether the command requires the cluster to have a leader.

@@ -1,20 +1,61 @@
 //! `dfs df`: shows the usage of the two resources that can run out: space and metadata memory.
 
+use std::time::Duration;
+
 use dfs_proto::health::{metadata_limit, percent_of_metadata};
+use dfs_proto::level::Needs;
+use dfs_proto::status::Status;
+use dfs_proto::wire::internal::breakdown::Breakdown;
 use dfs_proto::wire::message::StatusReport;
-use dfs_proto::wire::namespace::Space;
+use dfs_proto::wire::namespace::{Query, QueryReply, Space};
 use serde_json::{Value, json};
 
 use crate::failure::Failure;
+use crate::interrupt;
 use crate::output::format::{size_text, table};
 use crate::output::print_either;
 use crate::shortage::percent_used;
 use crate::store::Store;
 
-pub fn run(store: &Store, json: bool) -> Result<(), Failure> {
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+pub fn run(store: &Store, with_breakdown: bool, json: bool) -> Result<(), Failure> {
     let space = store.space()?;
     let report = store.report().map_err(|error| Failure::status("df", error.status))?;
-    print_either(json, || space_json(&space, &report), || space_text(&space, &report))
+    if !with_breakdown {
+        return print_either(json, || space_json(&space, &report), || space_text(&space, &report));
+    }
+    let breakdown = breakdown(store, report.applied).map_err(|status| match status {
+        Status::NotSupported => Failure::new("--breakdown needs a newer release on the nodes"),
+        status => Failure::status("df", status),
+    })?;
+    let space = Space { used: breakdown.used(), ..store.space()? };
+    let mut value = space_json(&space, &report);
+    value["reserved_for_writes"] = breakdown.write_buffers.into();
+    let mut rows = vec![vec!["USED".to_string(), "HELD BY".to_string()]];
+    for (key, text, bytes) in breakdown.parts() {
+        value["breakdown"][key] = bytes.into();
+        rows.push(vec![size_text(bytes), text.to_string()]);
+    }
+    let text = format!(
+        "{}\n{}\nMounts have reserved {} of the available space for writes.\n",
+        space_text(&space, &report),
+        table(&rows),
+        size_text(breakdown.write_buffers)
+    );
+    print_either(json, || value, || text)
+}
+
+/// Waits for the leader to scan the namespace as of the log index `applied`.
+#[allow(clippy::disallowed_methods)] // A command waits in real time.
+fn breakdown(store: &Store, applied: u64) -> Result<Breakdown, Status> {
+    loop {
+        interrupt::check()?;
+        match store.client().query(Query::Breakdown(Needs(applied)))? {
+            QueryReply::Breakdown(Needs(breakdown)) => return Ok(breakdown),
+            _ => std::thread::sleep(POLL_INTERVAL),
+        }
+    }
 }
 
 /// Sizes are logical: each chunk counts once, regardless of replication. `SAVED` appears only if

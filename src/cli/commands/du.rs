@@ -1,5 +1,8 @@
 //! `dfs du`: reports the size and file count of subtrees. The cluster computes the totals. The
-//! command walks the tree only if the cluster is too full for that.
+//! command walks the tree only for totals by owner, or if the cluster is too full.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 use dfs_client::Totals;
 use dfs_proto::status::Status;
@@ -7,34 +10,50 @@ use dfs_proto::types::{Attributes, FileKind, InodeId};
 use serde_json::{Value, json};
 
 use crate::failure::Failure;
+use crate::host::accounts::Accounts;
 use crate::output::format;
 use crate::store::{Store, TreePath, subtrees};
 
 /// The disk usage of one path.
 pub struct Usage {
     path: String,
+    /// The ID and name of the user, if only their files are counted.
+    owner: Option<(u32, String)>,
     totals: Totals,
 }
 
+/// Totals by user ID, or under `None` for all users.
+type Groups = BTreeMap<Option<u32>, Totals>;
+
 /// Measures each path, which may be a directory or a file. A directory is followed by its
 /// subdirectories down to `depth` levels, sorted by name.
-pub fn usage(store: &Store, paths: &[TreePath], depth: u32) -> Result<Vec<Usage>, Failure> {
+pub fn usage(
+    store: &Store,
+    paths: &[TreePath],
+    depth: u32,
+    by_owner: bool,
+) -> Result<Vec<Usage>, Failure> {
     let mut rows = Vec::new();
+    let mut accounts = Accounts::default();
     let mut unvisited: Vec<(TreePath, u32)> =
         paths.iter().rev().map(|path| (path.clone(), 0)).collect();
     while let Some((path, level)) = unvisited.pop() {
         let measured = store.find_source(&path).and_then(|found| {
             let is_listed = found.kind == FileKind::Directory && level < depth;
-            let totals = measure(store, &path, &found)?;
+            let groups = Vec::from_iter(measure(store, &path, &found, by_owner)?);
             let entries = if is_listed { store.entries(found.ino) } else { Ok(Vec::new()) };
-            Ok((totals, entries.map_err(|status| Failure::status(path.display(), status))?))
+            Ok((groups, entries.map_err(|status| Failure::status(path.display(), status))?))
         });
         let is_gone = || matches!(store.lookup(&path), Err(Status::NotFound));
         if measured.is_err() && level > 0 && is_gone() {
             continue;
         }
-        let (totals, mut entries) = measured?;
-        rows.push(Usage { path: path.display().to_string(), totals });
+        let (mut groups, mut entries) = measured?;
+        groups.sort_by_key(|(_, totals)| Reverse(totals.blocks));
+        for (uid, totals) in groups {
+            let owner = uid.map(|uid| (uid, accounts.user(uid)));
+            rows.push(Usage { path: path.display().to_string(), owner, totals });
+        }
         entries.retain(|entry| entry.attributes.kind == FileKind::Directory);
         entries.sort_by(|a, b| a.name.cmp(&b.name));
         unvisited.extend(entries.iter().rev().map(|entry| (path.join(&entry.name), level + 1)));
@@ -42,14 +61,26 @@ pub fn usage(store: &Store, paths: &[TreePath], depth: u32) -> Result<Vec<Usage>
     Ok(rows)
 }
 
-fn measure(store: &Store, path: &TreePath, found: &Attributes) -> Result<Totals, Failure> {
+fn measure(
+    store: &Store,
+    path: &TreePath,
+    found: &Attributes,
+    by_owner: bool,
+) -> Result<Groups, Failure> {
+    let group_of = |entry: &Attributes| by_owner.then_some(entry.uid);
     if found.kind != FileKind::Directory {
-        return Ok(with_entry(Totals::default(), found));
+        return Ok([(group_of(found), with_entry(Totals::default(), found))].into());
     }
-    match subtrees::totals(store, path, found.ino)? {
-        Some(totals) => Ok(totals),
-        None => walk(store, found.ino).map_err(|status| Failure::status(path.display(), status)),
+    if !by_owner && let Some(totals) = subtrees::totals(store, path, found.ino)? {
+        return Ok([(None, totals)].into());
     }
+    let mut groups = Groups::from([(group_of(found), Totals::default())]);
+    let count = |entry: &Attributes| {
+        let totals = groups.entry(group_of(entry)).or_default();
+        *totals = with_entry(*totals, entry);
+    };
+    walk(store, found.ino, count).map_err(|status| Failure::status(path.display(), status))?;
+    Ok(groups)
 }
 
 /// Adds one directory entry, excluding anything below it.
@@ -62,9 +93,8 @@ fn with_entry(mut totals: Totals, entry: &Attributes) -> Totals {
     totals
 }
 
-/// Computes a subtree's totals by listing all its directories.
-fn walk(store: &Store, root: InodeId) -> Result<Totals, Status> {
-    let mut totals = Totals::default();
+/// Visits all entries of a subtree.
+fn walk(store: &Store, root: InodeId, mut visit: impl FnMut(&Attributes)) -> Result<(), Status> {
     let mut unvisited = vec![root];
     while let Some(directory) = unvisited.pop() {
         let entries = match store.entries(directory) {
@@ -72,39 +102,50 @@ fn walk(store: &Store, root: InodeId) -> Result<Totals, Status> {
             entries => entries?,
         };
         for entry in entries {
-            totals = with_entry(totals, &entry.attributes);
+            visit(&entry.attributes);
             if entry.attributes.kind == FileKind::Directory {
                 unvisited.push(entry.attributes.ino);
             }
         }
     }
-    Ok(totals)
+    Ok(())
 }
 
-/// Formats a table with one row per path.
-pub fn text(usage: &[Usage]) -> String {
-    let head = ["SIZE", "FILES", "DIRECTORIES", "PATH"].map(str::to_string).to_vec();
-    let row = |Usage { path, totals }: &Usage| {
-        vec![
+/// Formats a table with one row per path and owner.
+pub fn text(usage: &[Usage], allocated: bool, by_owner: bool) -> String {
+    let is_shown = [true, true, true, allocated || by_owner, by_owner, true];
+    let select = |cells: [String; 6]| -> Vec<String> {
+        cells.into_iter().zip(is_shown).filter_map(|(cell, shown)| shown.then_some(cell)).collect()
+    };
+    let head =
+        select(["SIZE", "FILES", "DIRECTORIES", "ALLOCATED", "OWNER", "PATH"].map(String::from));
+    let row = |Usage { path, owner, totals }: &Usage| {
+        select([
             format::size_text(totals.bytes),
             (totals.names - totals.directories).to_string(),
             totals.directories.to_string(),
+            format::size_text(totals.blocks.saturating_mul(512)),
+            owner.as_ref().map(|(_, name)| name.clone()).unwrap_or_default(),
             path.clone(),
-        ]
+        ])
     };
     format::table(&[vec![head], usage.iter().map(row).collect()].concat())
 }
 
 /// `dfs du --json`.
 pub fn json(usage: &[Usage]) -> Value {
-    let row = |Usage { path, totals }: &Usage| {
-        json!({
+    let row = |Usage { path, owner, totals }: &Usage| {
+        let mut row = json!({
             "path": path,
             "bytes": totals.bytes,
             "allocated": 512 * totals.blocks,
             "files": totals.names - totals.directories,
             "directories": totals.directories,
-        })
+        });
+        if let Some((uid, name)) = owner {
+            (row["uid"], row["owner"]) = (json!(uid), json!(name));
+        }
+        row
     };
     usage.iter().map(row).collect()
 }

@@ -210,11 +210,11 @@ fn dispatch(
             print_either(json, || diff::json(&changes), || diff::text(&changes))?;
             if changes.is_empty() { Ok(()) } else { Err(Failure::Reported(1)) }
         }
-        ClusterCommand::Du { depth, paths } => {
+        ClusterCommand::Du { depth, allocated, by_owner, paths } => {
             let paths: Result<Vec<TreePath>, Failure> =
                 paths.iter().map(|path| resolve(path, FollowIfSlash)).collect();
-            let usage = du::usage(store, &paths?, *depth)?;
-            print_either(json, || du::json(&usage), || du::text(&usage))
+            let usage = du::usage(store, &paths?, *depth, *by_owner)?;
+            print_either(json, || du::json(&usage), || du::text(&usage, *allocated, *by_owner))
         }
         ClusterCommand::Quota { dir, size: None, files: None } => {
             let found = quota::find(store, &resolve(dir, Follow)?)?;
@@ -231,7 +231,7 @@ fn dispatch(
             each(paths, FollowIfSlash, &|path| stat::run(store, path, json))
         }
         ClusterCommand::Locate { path } => locate::run(store, &resolve(path, Follow)?, json),
-        ClusterCommand::Df => df::run(store, json),
+        ClusterCommand::Df { breakdown } => df::run(store, *breakdown, json),
         ClusterCommand::Status { watch } => status::run(global, store, *watch),
         ClusterCommand::Sessions => sessions::run(store, json),
         ClusterCommand::Top => top::run(global, store),

@@ -75,7 +75,7 @@ fn operands(command: &ClusterCommand) -> Vec<(&OsString, Role)> {
         C::Quota { dir, .. } => all([dir], Change),
         C::Restore { path, check: true, .. } => all(path, Read),
         C::Restore { path, .. } => all(path, CreateWithParents),
-        C::Df
+        C::Df { .. }
         | C::Status { .. }
         | C::Sync
         | C::Shutdown { .. }

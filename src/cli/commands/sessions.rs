@@ -1,7 +1,8 @@
-//! `dfs sessions`: lists the mounts and other clients, and their locks.
+//! `dfs sessions`: lists the mounts and other clients, their locks and the removed files they hold.
 
 use std::time::Duration;
 
+use dfs_proto::health::count;
 use dfs_proto::level::Level;
 use dfs_proto::posix::locks::{LockKind, LockMode, LockRange};
 use dfs_proto::types::ROOT;
@@ -11,7 +12,7 @@ use dfs_proto::wire::internal::sessions::{
 use serde_json::{Value, json};
 
 use crate::failure::{Failure, short_list};
-use crate::output::format::{duration_text, table};
+use crate::output::format::{duration_text, size_text, table};
 use crate::output::{print_either, warn};
 use crate::store::Store;
 
@@ -28,6 +29,11 @@ pub fn run(store: &Store, json: bool) -> Result<(), Failure> {
         let mut value = session_json(session);
         value["lock_count"] = session.lock_count.into();
         value["locks"] = session.locks.iter().map(lock_json).collect();
+        let removed = session.removed.0;
+        value["removed_files"] = json!(removed.map(|it| it.count));
+        value["removed_bytes"] = json!(removed.map(|it| it.bytes));
+        let largest = removed.filter(|it| it.count > 0).map(|it| it.largest);
+        value["largest_removed_ino"] = json!(largest.map(|(_, ino)| ino.0));
         value
     };
     print_either(json, || sessions.iter().map(with_locks).collect(), || text(&sessions))
@@ -71,11 +77,13 @@ fn state_text(session: &SessionReport) -> String {
     }
 }
 
-/// A table of the sessions, and one of their locks if there are any.
+/// A table of the sessions, and tables of their locks and removed files if there are any.
 fn text(sessions: &[SessionReport]) -> String {
     let head = ["CLIENT", "HOST", "ADDRESS", "PROGRAM", "RELEASE", "STATE", "LOCKS", "MOUNT"];
     let mut rows = vec![head.map(str::to_string).to_vec()];
     let mut locks = vec![["CLIENT", "LOCK", "PATH"].map(str::to_string).to_vec()];
+    let head = ["CLIENT", "HOST", "REMOVED BUT OPEN", "ALLOCATED", "LARGEST"];
+    let mut removed = vec![head.map(str::to_string).to_vec()];
     for session in sessions {
         let known = |text: Option<&str>| text.unwrap_or("?").to_string();
         let program = description(session).map(|it| format!("{}[{}]", it.program, it.pid));
@@ -93,6 +101,16 @@ fn text(sessions: &[SessionReport]) -> String {
             session.lock_count.to_string(),
             known(if session.is_mount { mount_point(session) } else { Some("-") }),
         ]);
+        if let Some(files) = session.removed.0.filter(|files| files.count > 0) {
+            let (bytes, ino) = files.largest;
+            removed.push(vec![
+                id(session),
+                known(host(session)),
+                count(files.count, "file", "files"),
+                size_text(files.bytes),
+                format!("inode {} ({})", ino.0, size_text(bytes)),
+            ]);
+        }
         for lock in &session.locks {
             let path = match lock.path.starts_with('/') {
                 true => lock.path.clone(),
@@ -105,7 +123,8 @@ fn text(sessions: &[SessionReport]) -> String {
             locks.push(vec![id(session), format!("{unlisted} more"), String::new()]);
         }
     }
-    if locks.len() > 1 { table(&rows) + "\n" + &table(&locks) } else { table(&rows) }
+    let details = [locks, removed].into_iter().filter(|rows| rows.len() > 1);
+    details.fold(table(&rows), |text, rows| text + "\n" + &table(&rows))
 }
 
 fn kind_word(kind: LockKind) -> &'static str {
@@ -212,6 +231,7 @@ mod tests {
             silent_ms: 90_000,
             origin: Some(origin),
             lock_count: 3,
+            removed: Default::default(),
             locks: vec![lock],
         };
         let shown = text(&[session]).split_whitespace().collect::<Vec<_>>().join(" ");

@@ -94,6 +94,7 @@ impl Connection {
             hosts: own_hosts(),
             description: Some(own_description(None)),
             compresses: self.compresses.load(SeqCst),
+            counts_reads: !self.opening.is_command(),
             kind: match self.reconnects.load(SeqCst) {
                 true => SessionKind::Reconnecting,
                 false if self.opening.is_command() => SessionKind::System,

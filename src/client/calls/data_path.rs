@@ -867,6 +867,7 @@ impl DataPath {
         self.register_call(cluster, Caller::application(id, token), Work::EndSession);
         let is_mount = cluster.io.config.writeback;
         let until = cluster.now() + if is_mount { FINAL_COMPACTION_TIME } else { Duration::ZERO };
+        cluster.report_reads();
         self.planner.begin_shutdown();
         self.session_end = Some((id, until));
         cluster.io.arm(until, Timer::Call(id));

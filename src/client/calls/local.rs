@@ -338,9 +338,10 @@ impl DataPath {
             FileKind::Directory => 0,
             _ => attrs.map_or(0, |attrs| attrs.links.saturating_sub(1)),
         };
-        // Reads do not update atime, so it serves as the creation time.
-        let is_short_lived = attrs
-            .is_some_and(|attrs| attrs.blocks == 0 && time < attrs.atime.after(SHORT_LIVED_AGE));
+        // Inodes have no creation time, but all times of a new one are recent.
+        let is_short_lived = attrs.is_some_and(|attrs| {
+            attrs.blocks == 0 && time < attrs.atime.min(attrs.mtime).after(SHORT_LIVED_AGE)
+        });
         cluster.cache.update_links(ino, time, Some(links));
         if links > 0 {
             return (links, None);
@@ -431,13 +432,13 @@ impl DataPath {
         // Normally the commit of buffered writes updates the timestamps and clears setuid. Those
         // updates would overwrite the values set here, so `on_attributes_set` below removes them
         // from the commit. The journal entry must make the updates instead, and therefore carries
-        // all attributes.
+        // all attributes. The exception is the access time, which readers update without a recall.
         let full_update = SetAttributes {
             mode: Some(new_attrs.mode),
             uid: Some(new_attrs.uid),
             gid: Some(new_attrs.gid),
             size: set.size,
-            atime: Some(SetTime::At(new_attrs.atime)),
+            atime: set.atime.and(Some(SetTime::At(new_attrs.atime))),
             mtime: Some(SetTime::At(new_attrs.mtime)),
             ctime: Some(SetTime::At(new_attrs.ctime)),
             ..SetAttributes::default()

@@ -61,6 +61,7 @@ use crate::io::Timer;
 use crate::jobs::JobOutcome;
 use crate::locks::{LocalOutcome, LockEvent, Locks};
 use crate::metadata::open_inodes::ReportedToLeader;
+use crate::metadata::read_times::FileTimes;
 use crate::requests::{RequestPurpose, Target};
 use crate::writeback::dirty::{CommitScope, DirtySnapshot};
 use crate::writeback::{Admission, JOURNAL, ReserveOutcome, WaitPurpose, Writeback};
@@ -187,6 +188,7 @@ impl Calls {
     /// Starts a new call, or restarts a deferred one.
     fn begin(&mut self, cluster: &mut Cluster, mut new: Submitted) {
         let Call::Op(op) = &mut new.call else { return self.begin_remote(cluster, new) };
+        cluster.cancel_read(op);
         // A write delegation on the new directory is useless without writeback.
         if let Op::Create { kind: NewKind::Directory, acquire_write, .. } = op {
             *acquire_write &= cluster.io.config.writeback;
@@ -281,6 +283,11 @@ impl Calls {
             }
             Call::Write { .. } => self.begin_write(cluster, Submitted { id, token, call }),
             Call::Allocate { .. } | Call::Copy { .. } | Call::Seek { .. } => {
+                if let Call::Copy { from, .. } = call
+                    && cluster.io.environment.counts_reads
+                {
+                    cluster.note_read(from, || true);
+                }
                 let changed = Changed::of(&call);
                 match RangeWork::new(call) {
                     Ok(work) => {
@@ -587,6 +594,17 @@ impl Calls {
         cluster.io.disarm(Timer::Call(id));
         let result = result.map(|reply| self.with_dirty(cluster, reply));
         let outcome = result.as_ref().map(|_| ()).map_err(|status| *status);
+        if let (Work::Read(read), Some(_)) = (&running.work, running.token)
+            && let Some(file) = &read.map.attributes
+            && cluster.io.environment.counts_reads
+        {
+            cluster.note_read_with(file.ino, FileTimes::of(file), || true);
+        }
+        let is_application_write = running.token.is_some()
+            && matches!(running.work, Work::Write(_) | Work::Flush | Work::Deferred(..));
+        if is_application_write && outcome == Err(Status::NoSpace) {
+            cluster.report_refused_write();
+        }
         let mut compaction = None;
         let mut filled = None;
         match running.work {

@@ -2,10 +2,6 @@
 //! delegation, and then takes the data from the chunk cache or fetches it from replica holders.
 //!
 //! [`Read`] is a state machine: it is fed replies and fetched data, and returns the next step.
-//!
-//! Reads never update the access time, because that would need a quorum write. As with `noatime`,
-//! only creation and `utimensat` set it, so programs that compare access times (such as old mail
-//! readers) see no reads.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -2,6 +2,7 @@
 //! cache coherent as replies and recalls arrive. [`crate::Core`] passes it to the components that
 //! read, write and lock files.
 
+mod access_times;
 mod acquire;
 mod covered_files;
 mod losses;
@@ -13,7 +14,7 @@ mod scans;
 use std::collections::{BTreeMap, VecDeque};
 
 use dfs_proto::cluster::replicas::{REPLICAS_ATTRIBUTE, REPLICAS_SINCE};
-use dfs_proto::level::{Level, Since};
+use dfs_proto::level::{Level, Needs, Since};
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, Delegation, FileKind, InodeId, ROOT};
@@ -35,6 +36,7 @@ use crate::metadata::in_flight::unlinked_by;
 use crate::metadata::large_files::LargeFiles;
 use crate::metadata::layouts::Layouts;
 use crate::metadata::open_inodes::{AwaitingReports, OpenInodes};
+use crate::metadata::read_times::Reads;
 use crate::metadata::reclaim::Reclaim;
 use crate::metadata::revocations::Revocations;
 use crate::metadata::scans::Scans;
@@ -55,6 +57,9 @@ pub(crate) struct Cluster {
     pub(crate) revocations: Revocations,
     reclaim: Reclaim,
     scans: Scans,
+    reads: Reads,
+    /// When the leader may next be told of a refused write.
+    next_refusal_report: Time,
     large_files: LargeFiles,
     /// Decides when to request and return write delegations.
     pub(crate) policy: DelegationPolicy,
@@ -89,6 +94,8 @@ impl Cluster {
             revocations: Revocations::default(),
             reclaim: Reclaim::default(),
             scans: Scans::default(),
+            reads: Reads::default(),
+            next_refusal_report: Time(0),
             large_files: LargeFiles::default(),
             policy: DelegationPolicy::default(),
             awaiting_open_reports: Vec::new(),
@@ -156,6 +163,15 @@ impl Cluster {
         }
     }
 
+    /// Tells the leader that an application's write has failed with `NoSpace`.
+    pub(crate) fn report_refused_write(&mut self) {
+        if self.level() >= Level::new(27) && self.io.now >= self.next_refusal_report {
+            self.next_refusal_report = self.io.now + self.io.config.timing.renew;
+            let request = Request::WriteRefused(Needs(()));
+            self.send_request(request, Target::Leader, RequestPurpose::Ignored);
+        }
+    }
+
     /// How many inode numbers to request now.
     pub(crate) fn inode_numbers_needed(&self) -> u32 {
         self.requests.journal.inode_numbers_needed(self.level())
@@ -206,16 +222,22 @@ impl Cluster {
         self.note_opened(completed);
         self.cache.record_replicas(completed);
         if !self.io.config.caches {
+            let seen = completed.result.iter_mut().flat_map(attributes_in);
+            seen.for_each(|attributes| self.open_inodes.observe(attributes));
             return Vec::new();
         }
         if let Ok(response) = &mut completed.result {
             for attributes in attributes_in(response) {
                 self.overlay_unflushed(attributes);
                 self.large_files.observe(attributes);
+                self.open_inodes.observe(attributes);
             }
         }
         match &completed.result {
-            Ok(Response::Renewed { term, era, rights_max, .. }) if completed.is_current => {
+            Ok(Response::Renewed { term, era, rights_max, time, .. }) if completed.is_current => {
+                if let Some(updates) = completed.access_updates.take() {
+                    self.apply_access_updates(updates, *time);
+                }
                 self.cache.delegations.set_inodes_max(*rights_max);
                 if self.cache.delegations.on_renewed(completed.sent, *term, *era) {
                     self.void_delegations();
@@ -292,6 +314,7 @@ impl Cluster {
     /// extended. That happens while the leader waits for this session to acknowledge a recall, or
     /// to report its delegations after a leader change.
     pub(crate) fn on_renewed(&mut self) -> bool {
+        self.report_due_reads();
         self.cache.allowance.refill();
         self.data_allowance.refill();
         // This bucket is too large to refill while a data set that does not fit is being read.

@@ -744,6 +744,7 @@ mod tests {
             sent: NOW,
             is_current: true,
             is_first_attempt: true,
+            access_updates: None,
             write_set: None,
             number: Some((RequestNumber(number), RequestNumber(number))),
         }

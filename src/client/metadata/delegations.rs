@@ -32,7 +32,7 @@ use dfs_proto::internal::IdMap;
 use dfs_proto::limits;
 use dfs_proto::posix::xattr::{ACCESS_ACL, DEFAULT_ACL, XattrFlags};
 use dfs_proto::time::Time;
-use dfs_proto::types::{Attributes, Delegation, InodeId, Term};
+use dfs_proto::types::{Attributes, Delegation, FileKind, InodeId, Term};
 use dfs_proto::wire::internal::{CACHED_ACL_BYTES_MAX, DATA_DELEGATION};
 use dfs_proto::wire::message::Grant;
 
@@ -607,6 +607,12 @@ impl DelegationTable {
         }
     }
 
+    pub(crate) fn invalidate_files_if(&mut self, is_stale: impl Fn(&Attributes) -> bool) {
+        for held in self.held.values_mut() {
+            held.attributes.take_if(|cached| cached.kind == FileKind::File && is_stale(cached));
+        }
+    }
+
     pub(crate) fn invalidate_all_attributes(&mut self) {
         self.held.values_mut().for_each(|held| held.attributes = None);
     }
@@ -656,7 +662,7 @@ pub(crate) fn blank_for_test(ino: InodeId) -> Attributes {
     let zero = dfs_proto::types::Timestamp::default();
     Attributes {
         ino,
-        kind: dfs_proto::types::FileKind::File,
+        kind: FileKind::File,
         mode: 0,
         uid: 0,
         gid: 0,

@@ -10,11 +10,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use bytes::Bytes;
-use dfs_proto::types::{Cookie, InodeId, Name};
+use dfs_proto::types::{Cookie, InodeId, Name, Timestamp};
 use dfs_proto::wire::file_page::{FilePage, Row};
 use dfs_proto::wire::internal::acl_of_row;
 
 use super::allowance::{Allowance, QUERY_BYTES};
+use super::read_times::{FileTimes, ReadTimes};
 use crate::config::{CACHE_BYTES_DEFAULT, TABLE_SHARE};
 use crate::lru::Lru;
 
@@ -26,7 +27,7 @@ pub(crate) const TABLES: usize = 3;
 const INDEX_BYTES: usize = 24;
 const VOIDED_BYTES: usize = 32;
 const OVERHEAD_BYTES: usize = 256;
-/// Voided inodes may take a quarter of the cache, after which it starts over.
+/// Voided inodes and access times may each take a quarter of the cache, after which it starts over.
 const VOIDED_SHARE: usize = 4;
 /// A directory is fetched again after one miss per this many entries, which costs about the same.
 const ENTRIES_PER_MISS: usize = 4;
@@ -72,6 +73,8 @@ pub(crate) struct FilePages {
     index: BTreeSet<(u32, PageId, u16)>,
     /// The newest page in which each inode's row is void.
     voided: BTreeMap<InodeId, PageId>,
+    /// Access times that may be newer than the rows.
+    reads: ReadTimes,
     page_bytes: usize,
     bytes_max: usize,
     has_evicted: bool,
@@ -86,7 +89,7 @@ impl FilePages {
 
     /// Current memory use.
     pub(crate) fn bytes(&self) -> usize {
-        self.page_bytes + self.voided.len() * VOIDED_BYTES
+        self.page_bytes + self.voided.len() * VOIDED_BYTES + self.reads.bytes()
     }
 
     /// The valid row with this name.
@@ -104,7 +107,9 @@ impl FilePages {
         let candidates = self.index.range((hash, 0, 0)..=(hash, PageId::MAX, u16::MAX));
         let (id, found) = candidates.rev().find_map(|&(_, id, offset)| {
             let page = self.pages.get(&id).filter(|page| page.directory == directory)?;
-            let row = page.page.row(offset).filter(|row| row.name == *name)?;
+            let mut row = page.page.row(offset).filter(|row| row.name == *name)?;
+            let file = &mut row.attributes;
+            file.atime = self.reads.atime(file.ino, FileTimes::of(file));
             let is_valid = self.voided.get(&row.attributes.ino).is_none_or(|last| id > *last);
             is_valid.then(|| (id, (row, acl_of_row(&page.page, offset).cloned())))
         })?;
@@ -122,6 +127,17 @@ impl FilePages {
             self.clear();
         }
         self.shrink();
+    }
+
+    /// Called when the inode's access time has been updated.
+    pub(crate) fn on_read(&mut self, ino: InodeId, time: Timestamp) {
+        if !self.index.is_empty() {
+            self.reads.insert(ino, time);
+            if self.reads.bytes() > self.bytes_max / VOIDED_SHARE {
+                self.clear();
+            }
+            self.shrink();
+        }
     }
 
     /// Records a lookup of a small file that had no valid row.

@@ -16,6 +16,7 @@ pub(crate) mod large_files;
 pub(crate) mod layouts;
 pub(crate) mod open_inodes;
 pub(crate) mod predictor;
+pub(crate) mod read_times;
 pub(crate) mod reclaim;
 pub(crate) mod revocations;
 pub(crate) mod scans;

@@ -12,10 +12,11 @@
 use std::collections::BTreeSet;
 
 use dfs_proto::internal::IdMap;
-use dfs_proto::types::InodeId;
+use dfs_proto::types::{Attributes, InodeId};
 use dfs_proto::wire::namespace::{Op, Query};
 
 use crate::ids::CallId;
+use crate::metadata::read_times::FileTimes;
 
 /// Whether the leader knows that an inode is open here.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -37,6 +38,8 @@ struct Open {
     /// False after the last close, until the client reports the close.
     is_open: bool,
     reported: ReportedToLeader,
+    /// As last seen, with or without a delegation.
+    times: Option<FileTimes>,
 }
 
 /// The inodes that are open here, or that the leader may believe to be open here.
@@ -101,6 +104,16 @@ impl OpenInodes {
 
     pub(crate) fn reported(&self, ino: InodeId) -> ReportedToLeader {
         self.inodes.get(&ino).map_or(ReportedToLeader::No, |open| open.reported)
+    }
+
+    pub(crate) fn observe(&mut self, file: &Attributes) {
+        if let Some(open) = self.inodes.get_mut(&file.ino) {
+            open.times = Some(FileTimes::of(file));
+        }
+    }
+
+    pub(crate) fn times(&self, ino: InodeId) -> Option<FileTimes> {
+        self.inodes.get(&ino)?.times
     }
 
     pub(crate) fn is_open(&self, ino: InodeId) -> bool {

@@ -33,6 +33,7 @@ use dfs_proto::time::Time;
 use dfs_proto::types::{
     Address, Attributes, Epoch, InodeId, RequestNumber, SessionId, Term, Timestamp,
 };
+use dfs_proto::wire::internal::access_times::{AccessUpdates, RenewedLease};
 use dfs_proto::wire::internal::{Freshness, INSPECTIONS_SINCE};
 use dfs_proto::wire::message::{Failure, Request, Response};
 use dfs_proto::wire::namespace::{Op, Query};
@@ -115,6 +116,8 @@ pub(crate) enum RequestPurpose {
     Writes(Vec<CallId>),
     /// Compacts small files. Lists the call behind each, in request order.
     SmallFiles(Vec<CallId>),
+    /// Reports reads, for their access times.
+    MarkRead,
     /// The result is ignored.
     Ignored,
 }
@@ -147,6 +150,8 @@ pub(crate) struct Completed {
     pub(crate) write_set: Option<WriteSet>,
     /// The operation's request number and its [`Pending::refused_below`].
     pub(crate) number: Option<(RequestNumber, RequestNumber)>,
+    /// From a `Response::RenewedWith`, which `result` shows as `Renewed`.
+    pub(crate) access_updates: Option<AccessUpdates>,
 }
 
 /// A fatal session error: the status for pending calls, and the event for the application.
@@ -426,6 +431,12 @@ impl Requests {
         let pending = self.pending.get_mut(&id)?;
         let (_, peer, sent) = pending.sent.take()?;
         let is_for_leader = matches!(pending.target, Target::Leader) && pending.needs_leader();
+        let mut access_updates = None;
+        if let Response::RenewedWith(Needs((lease, updates))) = response {
+            let RenewedLease { term, epoch, time, era, rights_max } = lease;
+            response = Response::Renewed { term, epoch, time, era, rights_max };
+            access_updates = Some(updates);
+        }
         let mut is_outdated = false;
         let mut is_current = match &pending.body {
             // Do not cache a commit's attributes while the journal entry that it depends on is
@@ -463,7 +474,7 @@ impl Requests {
             return None;
         }
         let completed = self.complete(io, id, Ok(response))?;
-        Some(Completed { sent, is_current, ..completed })
+        Some(Completed { sent, is_current, access_updates, ..completed })
     }
 
     /// Resends an open that a deposed leader replied to. Returns false for other requests.
@@ -601,7 +612,7 @@ impl Requests {
         }
         let request = match &pending.body {
             // Each attempt must report the current state, not that of the first attempt.
-            Body::Plain(Request::Renew { .. }) => {
+            Body::Plain(Request::Renew { .. } | Request::RenewAfter(_)) => {
                 self.session.renewal(self.committing_recalls.clone())
             }
             Body::Plain(Request::Query(query)) => {
@@ -668,6 +679,7 @@ impl Requests {
             is_first_attempt: pending.attempts == 0,
             write_set: pending.write_set,
             number: pending.number.map(|number| (number, pending.refused_below)),
+            access_updates: None,
         })
     }
 

@@ -4,8 +4,10 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
+use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::types::{RequestNumber, SessionId, Term, UploadId};
+use dfs_proto::wire::internal::access_times::RenewAfter;
 use dfs_proto::wire::message::Request;
 
 /// The counters of a session. The cluster relies on them being exact.
@@ -24,6 +26,8 @@ pub(crate) struct Session {
     uploads: BTreeSet<u64>,
     /// Highest term seen.
     pub(crate) term: Term,
+    /// See [`RenewAfter::known_updates`].
+    pub(crate) known_updates: u64,
 }
 
 impl Session {
@@ -94,12 +98,19 @@ impl Session {
     /// Builds a renewal request. `committing_recalls` lists this term's recalls that are waiting
     /// for commits.
     pub(crate) fn renewal(&self, committing_recalls: Vec<u64>) -> Request {
-        Request::Renew {
-            answered_below: self.answered_below(),
-            oldest_open_upload: self.oldest_open_upload(),
-            term: self.term,
-            committing_recalls,
+        let Session { term, known_updates, .. } = *self;
+        let answered_below = self.answered_below();
+        let oldest_open_upload = self.oldest_open_upload();
+        if known_updates == 0 {
+            return Request::Renew { answered_below, oldest_open_upload, term, committing_recalls };
         }
+        Request::RenewAfter(Needs(RenewAfter {
+            answered_below,
+            oldest_open_upload,
+            term,
+            committing_recalls,
+            known_updates,
+        }))
     }
 }
 

@@ -283,9 +283,10 @@ fn check_cluster(code: Code, report: &StatusReport, leaderless: Option<&str>) ->
             snapshots, or start nodes with more --memory"
                 .to_string(),
         ),
-        Code::Full => (percent_used(space) >= 100).then(|| {
+        Code::Full => (percent_used(space) >= 100 || findings.refuses_writes.0).then(|| {
             "the cluster is full and writes fail; remove files or start more nodes".to_string()
         }),
+        Code::NearlyFull if findings.refuses_writes.0 => None,
         Code::NearlyFull => {
             let bytes = percent_used(space);
             let metadata = percent_of_metadata(report);

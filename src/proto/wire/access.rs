@@ -60,6 +60,7 @@ pub fn needed(request: &Request) -> Access {
         | Request::OpenLibrarySession(_)
         | Request::SetReconnecting(_)
         | Request::Renew { .. }
+        | Request::RenewAfter(_)
         | Request::EndSession
         | Request::Resume(_)
         | Request::Query(_)
@@ -70,6 +71,7 @@ pub fn needed(request: &Request) -> Access {
         | Request::Get { .. }
         | Request::SlowNode(_)
         | Request::Suspect { .. } => Access::Reader,
+        Request::WriteRefused(_) => Access::Client,
         Request::Namespace { op, .. } => required_for_op(op),
         Request::Put { .. } | Request::PutExisting { .. } | Request::PutCompressed(_) => {
             Access::Client
@@ -141,6 +143,7 @@ fn required_for_op(op: &Op) -> Access {
         | Op::RemoveTree(_)
         | Op::OpenSnapshots(_)
         | Op::SetQuota(_)
+        | Op::MarkRead(_)
         | Op::Batch(_) => Access::Client,
     }
 }

@@ -15,6 +15,7 @@ use crate::wire::batch::{Change, JournalEntry, NewContent, NewName, StoredName};
 use crate::wire::conditional_write::replaced_range;
 use crate::wire::fsck::{Check, Checked, Position};
 use crate::wire::internal::CompressedPart;
+use crate::wire::internal::access_times::{MARKED_FILES_MAX, RenewAfter};
 use crate::wire::message::{
     Body, ClusterState, Failure, Grant, Notice, RaftMessage, Recall, Relay, Request, Response,
     StatusReport,
@@ -76,6 +77,7 @@ pub fn op(op: &Op) -> Result<(), Status> {
                 content(&file.patches, &file.chunks, limits::WRITE_PATCHES_MAX)
             })
         }
+        Op::MarkRead(Needs(files)) => require(files.len() <= MARKED_FILES_MAX),
         Op::Commit(commits) => self::commits(commits),
         Op::SetXattr { name, value, .. } => {
             require(value.len() <= limits::XATTR_VALUE_BYTES_MAX)?;
@@ -219,7 +221,8 @@ fn request(request: &Request) -> Result<(), Status> {
         ),
         Request::Ping { low_on_space, .. } => require(low_on_space.len() <= limits::NODES_MAX),
         Request::ReturnRights { rights } => self::delegations(rights),
-        Request::Renew { committing_recalls, .. } => {
+        Request::Renew { committing_recalls, .. }
+        | Request::RenewAfter(Needs(RenewAfter { committing_recalls, .. })) => {
             require(committing_recalls.len() <= limits::CLIENT_RECALLS_MAX)
         }
         Request::Fsck(check) => self::check(check),
@@ -228,6 +231,7 @@ fn request(request: &Request) -> Result<(), Status> {
         | Request::Status
         | Request::Activity
         | Request::Sessions(_)
+        | Request::WriteRefused(_)
         | Request::OpenSession { .. }
         | Request::OpenEarlySession(_)
         | Request::OpenLibrarySession(_)
@@ -286,6 +290,7 @@ pub fn query(query: &Query) -> Result<(), Status> {
         | Query::Snapshots(_)
         | Query::Files(_)
         | Query::SaveNow(_)
+        | Query::Breakdown(_)
         | Query::Xattrs { .. }
         | Query::Quota(_)
         | Query::SpaceIn(_) => Ok(()),
@@ -332,6 +337,10 @@ fn response(response: &Response) -> Result<(), Status> {
             self::grants(grants)
         }
         Response::Renewed { time, .. } => timestamp(time),
+        Response::RenewedWith(Needs((lease, updates))) => {
+            timestamp(&lease.time)?;
+            updates.batches.iter().flatten().try_for_each(|batch| timestamp(&batch.time))
+        }
         Response::Suspended(Needs(suspension)) => {
             require(suspension.revoked.len() <= limits::SESSION_WRITERS_MAX)
         }
@@ -473,6 +482,7 @@ fn query_reply(answer: &QueryReply) -> Result<(), Status> {
         | QueryReply::Absent
         | QueryReply::Attributes(_)
         | QueryReply::Incomplete(_)
+        | QueryReply::Breakdown(_)
         | QueryReply::Unchanged { .. }
         | QueryReply::Space(_)
         | QueryReply::Quota(_)

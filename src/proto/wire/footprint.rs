@@ -138,7 +138,7 @@ impl Op {
             Op::AcquireWrite { ino } => Footprint { acquired: std::slice::from_ref(ino), ..empty },
             Op::AcquireWrites(Needs(inos)) => Footprint { acquired: inos, ..empty },
             // Nothing that a session has cached becomes invalid.
-            Op::CompactFiles(_) | Op::BeginSave(_) => empty,
+            Op::CompactFiles(_) | Op::BeginSave(_) | Op::MarkRead(_) => empty,
             // `Commit` and `Batch` need no footprint, because they flush changes made under write
             // delegations. The session already knows the result, and no other session has those
             // inodes cached.

@@ -1,6 +1,8 @@
 //! Parts of messages that only the dfs crates handle. They are not offered to users, and their Rust
 //! names may change in any release.
 
+pub mod access_times;
+pub mod breakdown;
 pub mod library;
 pub mod saves;
 pub mod sessions;

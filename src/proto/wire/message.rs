@@ -20,6 +20,8 @@ use crate::types::{
 };
 use crate::wire::activity::{DirectoryActivity, NodeActivity};
 use crate::wire::fsck::{Check, Checked};
+use crate::wire::internal::access_times::{AccessUpdates, RenewAfter, RenewedLease};
+use crate::wire::internal::breakdown::Breakdown;
 use crate::wire::internal::saves::{Order, SaverReport, SavesReport};
 use crate::wire::internal::sessions::{ClientDescription, SessionReport};
 use crate::wire::internal::{
@@ -275,6 +277,13 @@ pub enum Request {
     /// Declares that the sender replaces a lost session, which may therefore be evicted early.
     #[doc(hidden)]
     SetReconnecting(Needs<27, ()>),
+    /// Like `Renew`, from a client that has received updates of access times.
+    #[doc(hidden)]
+    RenewAfter(Needs<27, RenewAfter>),
+    /// Reports that an application's write has failed with `NoSpace`. If storage nodes refused its
+    /// chunks, the leader has not seen it.
+    #[doc(hidden)]
+    WriteRefused(Needs<27, ()>),
 }
 
 /// An instruction to a data node to create a replica.
@@ -462,6 +471,9 @@ pub enum Response {
     SaverOrder(Needs<26, Option<Order>>),
     #[doc(hidden)]
     Sessions(Needs<26, Vec<SessionReport>>),
+    /// Replaces `Renewed` for a caching session, if access times have changed.
+    #[doc(hidden)]
+    RenewedWith(Needs<27, (RenewedLease, AccessUpdates)>),
 }
 
 /// The state of a member's namespace replica, as reported to the leader.
@@ -789,6 +801,13 @@ pub struct Findings {
     /// leader knows them.
     #[doc(hidden)]
     pub contended: Since<26, Vec<DirectoryActivity>>,
+    /// Whether a write has just failed for lack of space, and none has been freed since. Only the
+    /// leader knows it.
+    #[doc(hidden)]
+    pub refuses_writes: Since<27, bool>,
+    /// The leader's last breakdown of the used space, which is old unless someone is watching.
+    #[doc(hidden)]
+    pub breakdown: Since<27, Option<Breakdown>>,
 }
 
 /// The cluster-wide state of namespace replication.

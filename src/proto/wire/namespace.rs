@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::batch::Batch;
 use super::internal::FilePage;
+use super::internal::breakdown::Breakdown;
 use super::quota::{AdjustCredit, Quota, QuotaPolicy, QuotaUsage, SetQuota};
 use super::snapshots::{Compared, Comparison};
 use crate::level::{Needs, Since};
@@ -232,6 +233,10 @@ pub enum Op {
     /// unlinked file in which it can hold references to chunks ([`OpReply::Entry`]).
     #[doc(hidden)]
     BeginSave(Needs<27, ()>),
+    /// Updates the access times of files that were read. Each comes with the access time that the
+    /// reader saw ([`OpReply::Done`]).
+    #[doc(hidden)]
+    MarkRead(Needs<27, Vec<(InodeId, Timestamp)>>),
 }
 
 /// The arguments of `Op::WriteIf`. Not offered to users.
@@ -631,6 +636,10 @@ pub enum Query {
     /// Asks the saver to save the changes up to this log index now. A new leader forgets that.
     #[doc(hidden)]
     SaveNow(Needs<27, u64>),
+    /// Asks what holds the space, as of this log index or later. The reply is `Done` until the
+    /// leader has found out.
+    #[doc(hidden)]
+    Breakdown(Needs<27, u64>),
 }
 
 /// An identity that allows comparing forks with each other and with their source without reading
@@ -804,4 +813,6 @@ pub enum QueryReply {
     /// Replaces `Attributes` for a mount's inspection, if the file's writer is unresponsive.
     #[doc(hidden)]
     Incomplete(Needs<27, Attributes>),
+    #[doc(hidden)]
+    Breakdown(Needs<27, Breakdown>),
 }

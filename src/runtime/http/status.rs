@@ -22,6 +22,8 @@ pub fn json(cluster: &ClusterActivity) -> Value {
     let responder = status.members.iter().find(|member| member.member.id == status.node);
     let answered_by = responder
         .map_or_else(|| status.node.to_string(), |member| member.member.address.to_string());
+    let parts = status.findings.0.breakdown.0.iter().flat_map(|breakdown| breakdown.parts());
+    let parts = parts.map(|(key, text, bytes)| json!({ "key": key, "text": text, "bytes": bytes }));
     let repair = &status.repair;
     json!({
         "cluster": status.cluster.to_string(),
@@ -43,6 +45,7 @@ pub fn json(cluster: &ClusterActivity) -> Value {
             "seconds_left": repair.seconds_left,
         },
         "used": status.space.used,
+        "breakdown": parts.collect::<Value>(),
         "compression_saving": status.findings.0.compression_saving.0,
         "sample_seconds": limits::ACTIVITY_SAMPLE_TIME.as_secs(),
         "nodes": status

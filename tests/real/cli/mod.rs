@@ -16,6 +16,7 @@ mod save_snapshot;
 mod save_space;
 mod sessions;
 mod snapshot_list;
+mod space_holders;
 mod subtrees;
 mod tar_archives;
 mod tar_differential;

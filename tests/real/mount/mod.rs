@@ -1,5 +1,6 @@
 //! The FUSE daemon: lifecycle, options, caching and coherence between mounts.
 
+mod access_times;
 mod bystanders;
 mod caches;
 mod daemon;

@@ -4,6 +4,7 @@
 //! Bulk requests transfer chunks; all others are control requests. Small writes are stored inline
 //! in the metadata, until a client compacts them into a chunk.
 
+mod access_times;
 mod batching;
 mod compression;
 mod contention;
@@ -23,6 +24,7 @@ mod scattered_changes;
 mod shared_reads;
 mod short_lived;
 mod shuffled;
+mod space_holders;
 mod speculation;
 mod unlinked;
 mod writeback;

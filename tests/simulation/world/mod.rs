@@ -165,7 +165,7 @@ pub struct Sent {
 fn kind(body: &Body) -> &'static str {
     match body {
         Body::Request(Request::Map { .. }) => "Map",
-        Body::Request(Request::Renew { .. }) => "Renew",
+        Body::Request(Request::Renew { .. } | Request::RenewAfter(_)) => "Renew",
         Body::Request(Request::Namespace { .. }) => "Namespace",
         Body::Request(Request::Query(Query::Files(_))) => "Files",
         Body::Request(Request::Query(_) | Request::Inspect(_)) => "Query",

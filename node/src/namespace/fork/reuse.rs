@@ -47,6 +47,7 @@ impl Namespace {
 
     /// Whether freezing the file `ino` would duplicate `frozen`. Comparing the inodes is enough,
     /// because every change to data or extended attributes increments a version in the inode.
+    /// A read changes only the access time, which is not worth a copy.
     ///
     /// Returns false for hard-linked files. `freeze_entries` assumes that an already frozen file
     /// comes from a fork, where each link has become a separate file. It would therefore lose the
@@ -57,6 +58,12 @@ impl Namespace {
         };
         !inode.is_directory()
             && copy.backref.0.source() == Some((ino, false))
-            && *inode == Inode { links: 1, backref: inode.backref, ..copy.into_owned() }
+            && *inode
+                == Inode {
+                    links: 1,
+                    backref: inode.backref,
+                    atime: inode.atime,
+                    ..copy.into_owned()
+                }
     }
 }

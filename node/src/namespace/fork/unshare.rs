@@ -87,6 +87,7 @@ impl Namespace {
             | Op::ReturnWrite { .. }
             | Op::SetReservation { .. }
             | Op::BeginSave(_)
+            | Op::MarkRead(_)
             | Op::AdjustCredit(_)
             | Op::SetLock { .. }
             | Op::Measure(_) => Ok(()),

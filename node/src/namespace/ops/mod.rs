@@ -1,6 +1,7 @@
 //! The operations of the namespace state machine, one module per subject. Each module adds methods
 //! to `Namespace`, which `apply` and `query` dispatch to.
 
+mod access_times;
 pub(super) mod acl;
 mod ancestry;
 mod chunks;

@@ -155,6 +155,7 @@ impl Namespace {
             | Op::SetReservation { .. }
             | Op::AdjustCredit(_)
             | Op::SetLock { .. }
+            | Op::MarkRead(_)
             | Op::CompactFiles(_)
             | Op::Compact { .. } => false,
             Op::Batch(batch) => {

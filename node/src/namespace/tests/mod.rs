@@ -13,6 +13,7 @@ use dfs_proto::wire::namespace::*;
 
 use super::*;
 
+mod access_times;
 mod arbitrary_commands;
 mod capacity;
 mod chunks;

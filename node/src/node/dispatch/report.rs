@@ -178,6 +178,9 @@ impl Node {
     pub fn overview(&mut self) -> ClusterActivity {
         let now = self.io.now;
         self.overview.on_request(now);
+        if let Some(leader) = &mut self.leading {
+            leader.space_holders().refresh(now, &self.metadata.namespace);
+        }
         let others = self.overview.nodes(now);
         let others = others
             .filter(|activity| activity.node != self.io.id && self.io.map.is_live(activity.node));

@@ -26,6 +26,7 @@ use dfs_proto::types::{Address, ClusterId, Epoch, NodeId, SessionId};
 use dfs_proto::wire::activity::Operation;
 use dfs_proto::wire::fsck::Check;
 use dfs_proto::wire::internal::CompressedUpload;
+use dfs_proto::wire::internal::access_times::RenewAfter;
 use dfs_proto::wire::internal::saves::SAVES_SINCE;
 use dfs_proto::wire::message::{Body, Notice, RaftKind, Relay, Request, Response};
 use dfs_proto::wire::namespace::Query;
@@ -244,14 +245,24 @@ impl Node {
                 self.propose_for(reply_to, Command::Resume(Needs((session, index))))
             }
             Request::Renew { answered_below, oldest_open_upload, term, committing_recalls } => {
-                let read = Read::Renew {
-                    session,
+                let renewal = RenewAfter {
                     answered_below,
                     oldest_open_upload,
                     term,
                     committing_recalls,
+                    known_updates: 0,
                 };
-                self.on_read(reply_to, read);
+                self.on_read(reply_to, Read::Renew(session, renewal));
+            }
+            Request::RenewAfter(Needs(renewal)) => {
+                self.on_read(reply_to, Read::Renew(session, renewal))
+            }
+            Request::WriteRefused(_) => {
+                let Some(leader) = &mut self.leading else {
+                    return self.fail(reply_to, Status::NotLeader);
+                };
+                leader.refusals.record(self.io.now, &self.metadata.namespace);
+                self.io.reply_done(reply_to);
             }
             Request::Namespace { number, answered_below, oldest_open_upload, op } => {
                 let Some(leader) = &mut self.leading else {
@@ -366,6 +377,10 @@ impl Node {
         let now = self.io.now;
         if let Some(leader) = &mut self.leading {
             leader.members.on_message(now, node);
+            // Other nodes poll this for their status pages.
+            if matches!(request, Request::Status) {
+                leader.space_holders().refresh(now, &self.metadata.namespace);
+            }
         }
         match request {
             Request::Identify | Request::Survey | Request::Map { .. } | Request::Status => {

@@ -35,6 +35,7 @@ use super::coherence::lock_set;
 use super::coherence::recalls::{OpId, Waiter};
 use super::coherence::subtrees::{LogState, SubtreeAction, SubtreeOp};
 use super::gc::orphans::is_any_open;
+use super::space_holders::SpaceHolders;
 use super::uncounted::UncountedSpace;
 use crate::namespace::{Command, Namespace, SUSPENDED, SessionInodeNumbers};
 use crate::node::config::InjectedBug;
@@ -70,6 +71,7 @@ pub struct Admission {
     pub open_files: OpenFiles,
     pub locks: LockQueues,
     pub uncounted: UncountedSpace,
+    pub space_holders: SpaceHolders,
     /// The quotas that a refused subtree operation needs, and until when its retry is expected.
     pub(super) quotas_awaiting_retry: BTreeMap<InodeId, Time>,
 }
@@ -83,6 +85,7 @@ impl Admission {
             open_files: OpenFiles::new(table_max(&metadata.namespace)),
             locks: LockQueues::default(),
             uncounted: UncountedSpace::default(),
+            space_holders: SpaceHolders::default(),
             quotas_awaiting_retry: BTreeMap::new(),
         }
     }
@@ -652,6 +655,10 @@ impl Admission {
             Query::SpaceIn(Needs(ino)) => {
                 let space = self.absences.space(io.now, namespace);
                 Ok(QueryReply::Space(namespace.limit_by_quota(*ino, space)))
+            }
+            Query::Breakdown(Needs(index)) => {
+                let known = self.space_holders.request(io.now, namespace, *index);
+                Ok(known.map(Needs).map_or(QueryReply::Done, QueryReply::Breakdown))
             }
             Query::Sync(_) => Ok(QueryReply::Done),
             Query::TestLock { ino, kind, key, range, mode } => {

@@ -12,6 +12,7 @@ pub(crate) mod gc;
 mod hot_inodes;
 mod quotas;
 mod reads;
+mod space_holders;
 mod uncounted;
 
 use std::collections::BTreeSet;
@@ -28,6 +29,7 @@ use dfs_proto::time::Time;
 use dfs_proto::types::{Address, Attributes, Delegation, Epoch, InodeId, NodeId, SessionId, Term};
 use dfs_proto::wire::activity::Waiting;
 use dfs_proto::wire::internal::MemoryPressure;
+use dfs_proto::wire::internal::access_times::{ACCESS_TIMES_SINCE, RenewAfter, RenewedLease};
 use dfs_proto::wire::message::{Findings, Grant, Notice, Request, Response};
 use dfs_proto::wire::namespace::{Op, OpReply, Query, Space};
 
@@ -42,6 +44,7 @@ use admission::Admission;
 use clients::evictions::Evictions;
 use clients::hot_directories::HotDirectories;
 use clients::open_files::OpenFiles;
+use clients::refusals::Refusals;
 use clients::roster::Roster;
 use clients::save_snapshots::SaveSnapshots;
 use clients::sessions::Renewal;
@@ -56,6 +59,7 @@ use gc::leak_check::LeakCheck;
 use gc::orphans::Orphans;
 use gc::removals::Removals;
 use reads::{PendingRead, Reads};
+use space_holders::{SpaceHolders, removed_files};
 
 pub use cluster::absences::has_space_without;
 pub(crate) use cluster::drain::on_drain;
@@ -85,6 +89,7 @@ pub struct Leader {
     evictions: Evictions,
     reads: Reads,
     pub roster: Roster,
+    pub refusals: Refusals,
     /// The directories that clients use most, for `dfs top`.
     pub hot_directories: HotDirectories,
     /// Epoch of the cluster map that was last sent to all members.
@@ -124,6 +129,7 @@ impl Leader {
             evictions: Evictions::default(),
             reads: Reads::default(),
             roster: Roster::default(),
+            refusals: Refusals::default(),
             hot_directories: HotDirectories::default(),
             sent_epoch: Epoch(0),
             map_clients: None,
@@ -148,6 +154,7 @@ impl Leader {
             return Time(0);
         }
         let next_scan = self.admission.uncounted.waste.next_deadline();
+        let next_scan = next_scan.min(self.admission.space_holders.next_deadline());
         self.deletions.next_deadline().min(next_scan).min(metadata.tasks.next_round())
     }
 
@@ -163,6 +170,8 @@ impl Leader {
         let Some(group) = &metadata.group else { return };
         let next_heartbeat = group.next_heartbeat();
         self.admission.advance_uncounted(io, metadata);
+        let Admission { space_holders, open_files, .. } = &mut self.admission;
+        space_holders.advance(io.now, &metadata.namespace, open_files);
         let deletions = self.deletions.take_due(io.now);
         let is_round = metadata.tasks.begin_round(io.now, next_heartbeat);
         for request in deletions {
@@ -240,7 +249,13 @@ impl Leader {
         findings.old_mounts = Since(self.roster.old_mounts(&metadata.namespace));
         let contention = &self.admission.caching.queue.recalls.contention;
         findings.contended = Since(contention.report(io.now, &metadata.namespace));
+        findings.refuses_writes = Since(self.refusals.is_full(io.now, &metadata.namespace));
+        findings.breakdown = Since(self.admission.space_holders.latest());
         findings
+    }
+
+    pub fn space_holders(&mut self) -> &mut SpaceHolders {
+        &mut self.admission.space_holders
     }
 
     /// The space as `df` shows it.
@@ -401,30 +416,27 @@ impl Leader {
                     );
                     continue;
                 }
-                Read::Renew {
-                    session,
-                    answered_below,
-                    oldest_open_upload,
-                    term,
-                    committing_recalls,
-                } => {
+                Read::Renew(session, request) => {
+                    let RenewAfter { answered_below, oldest_open_upload, term, .. } = request;
                     // Recalls for which the client is still committing get more time.
                     if term == self.term {
                         let caching = &mut self.admission.caching;
                         caching.on_writeback_running(
                             &metadata.namespace,
                             session,
-                            &committing_recalls,
+                            &request.committing_recalls,
                             received,
                         );
                     }
                     let renewal = Renewal { session, answered_below, oldest_open_upload, received };
-                    self.renew(io, metadata, reply_to.link, &renewal)
+                    self.renew(io, metadata, reply_to.link, &renewal, request.known_updates)
                 }
                 Read::Fsck(check) => metadata.namespace.check(&check).map(Response::Fsck),
                 Read::Sessions { session, ino } => {
-                    let leases = &self.admission.caching.leases;
-                    let list = self.roster.list(io.now, &metadata.namespace, leases, session, ino);
+                    let Admission { caching, open_files, .. } = &self.admission;
+                    let (namespace, leases) = (&metadata.namespace, &caching.leases);
+                    let removed = ino.is_none().then(|| removed_files(namespace, open_files));
+                    let list = self.roster.list(io.now, namespace, leases, removed, session, ino);
                     Ok(Response::Sessions(Needs(list)))
                 }
                 Read::Audit { node, items } => {
@@ -446,6 +458,7 @@ impl Leader {
         metadata: &mut MetadataStore,
         link: LinkId,
         renewal: &Renewal,
+        known_updates: u64,
     ) -> Result<Response, Status> {
         let term = metadata.leader_term().unwrap_or_default();
         let epoch = io.map.epoch;
@@ -463,6 +476,13 @@ impl Leader {
         }
         let time = metadata.cluster_time(io);
         let rights_max = self.delegations_max();
+        if io.level_of(link) >= ACCESS_TIMES_SINCE
+            && metadata.namespace.session(renewal.session).is_some_and(|record| record.is_caching)
+            && let Some(updates) = metadata.namespace.access_updates(known_updates)
+        {
+            let lease = RenewedLease { term, epoch, time, era, rights_max };
+            return Ok(Response::RenewedWith(Needs((lease, updates))));
+        }
         Ok(Response::Renewed { term, epoch, time, era, rights_max })
     }
 
@@ -591,6 +611,10 @@ impl Leader {
                 // reclaim cannot list the file.
                 if term == self.term || caching.queue.op(OpId::new(*session, *number)).is_some() {
                     record_opens(open_files, &metadata.namespace, *session, op, result);
+                }
+                if let Op::MarkRead(Needs(reads)) = op {
+                    let files = reads.iter().map(|(ino, _)| *ino);
+                    caching.covered_files.discard_changed_pages(&metadata.namespace, files);
                 }
                 caching.releases.on_applied(*session, op);
                 locks.on_applied(io.now, *session, op, result);
@@ -832,6 +856,9 @@ impl Leader {
         expects_space |= gives_way;
         expects_space |= self.shortage.expects_savings(io.now);
         expects_space |= namespace.pressure() == MemoryPressure::Critical;
+        if !expects_space {
+            self.refusals.on_refused(io.now, namespace, command);
+        }
         if expects_space { Status::FreeingSpace } else { Status::NoSpace }
     }
 }

@@ -15,9 +15,10 @@ use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::link::LinkId;
 use dfs_proto::time::Time;
-use dfs_proto::types::{ChunkHash, InodeId, NodeId, RequestNumber, SessionId, Term, UploadId};
+use dfs_proto::types::{ChunkHash, InodeId, NodeId, SessionId, UploadId};
 use dfs_proto::wire::fsck::Check;
 use dfs_proto::wire::internal::Freshness;
+use dfs_proto::wire::internal::access_times::RenewAfter;
 use dfs_proto::wire::namespace::Query;
 
 use crate::node::config::InjectedBug;
@@ -45,15 +46,7 @@ pub enum Read {
         if_delegated: IfDelegated,
     },
     /// See `Request::Renew`.
-    Renew {
-        session: SessionId,
-        answered_below: RequestNumber,
-        oldest_open_upload: u64,
-        /// The Raft term in which the `committing_recalls` were issued. These are the delegation
-        /// recalls for which the session is still writing back dirty data.
-        term: Term,
-        committing_recalls: Vec<u64>,
-    },
+    Renew(SessionId, RenewAfter),
     Audit {
         node: NodeId,
         items: Vec<(ChunkHash, UploadId)>,
@@ -111,7 +104,7 @@ impl Read {
             Read::Query { query: Query::Reclaim { open, rights, .. }, .. } => {
                 5 + (open.len() + rights.len()) as u32
             }
-            Read::Query { .. } | Read::Renew { .. } => 5,
+            Read::Query { .. } | Read::Renew(..) => 5,
         }
     }
 }
@@ -158,7 +151,7 @@ impl Reads {
     pub fn admits(&self, link: LinkId, read: &Read) -> bool {
         let link_reads = self.by_link.get(&link).copied().unwrap_or_default();
         let is_half_full = self.len() >= limits::NODE_READS_MAX / 2;
-        let limit = LINK_SHARE - usize::from(!matches!(read, Read::Renew { .. }));
+        let limit = LINK_SHARE - usize::from(!matches!(read, Read::Renew(..)));
         self.len() < limits::NODE_READS_MAX
             && (!is_half_full || link_reads < limit)
             && (!read.is_file_page() || self.file_pages < FILE_PAGES_MAX)
@@ -234,6 +227,8 @@ impl Reads {
 
 #[cfg(test)]
 mod tests {
+    use dfs_proto::types::Term;
+
     use dfs_proto::types::{Delegation, InodeId};
     use dfs_proto::wire::activity::Operation;
 

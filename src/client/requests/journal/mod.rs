@@ -527,6 +527,9 @@ impl Journal {
         {
             return self.last_before_write(*ino);
         }
+        if let Op::MarkRead(Needs(reads)) = op {
+            return reads.iter().filter_map(|(ino, _)| self.last_entry_of(*ino)).max();
+        }
         // A commit need not wait here. It carries the number of the entry that it depends on, and
         // the cluster refuses the commit if that entry has not been applied.
         if let Op::Commit(_) = op {
@@ -575,6 +578,7 @@ impl Journal {
                 | Query::SpaceIn(_)
                 | Query::LeaveLockQueue { .. }
                 | Query::SaveNow(_)
+                | Query::Breakdown(_)
                 | Query::Layouts { .. } => None,
             },
             Request::EndSession => self.last_entry(),

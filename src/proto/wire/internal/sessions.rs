@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::level::Level;
+use crate::level::{Level, Since};
 use crate::limits::{ACTIVITY_HOST_BYTES_MAX, BUSY_PATH_BYTES_MAX};
 use crate::posix::locks::{LockKind, LockMode, LockRange};
 use crate::types::InodeId;
@@ -60,6 +60,18 @@ pub struct SessionReport {
     /// The number of its locks in the log, of which `locks` may list only some.
     pub lock_count: u64,
     pub locks: Vec<HeldLock>,
+    /// `None` if the list is for one inode.
+    pub removed: Since<27, Option<RemovedFiles>>,
+}
+
+/// The removed files that a session has open.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RemovedFiles {
+    pub count: u64,
+    /// Their allocated size, including data that they share with others.
+    pub bytes: u64,
+    /// The allocated size and the number of the largest.
+    pub largest: (u64, InodeId),
 }
 
 /// A lock in the log.
@@ -115,9 +127,11 @@ mod tests {
             silent_ms: 0,
             origin: Some(origin),
             lock_count: 1,
+            removed: Since(Some(RemovedFiles::default())),
             locks: vec![lock; LOCKS_PER_INODE_MAX.div_ceil(SESSIONS_MAX)],
         };
         let list = vec![session; SESSIONS_MAX];
-        assert!(crate::wire::codec::encode(&list, CONTROL_BODY_BYTES_MAX - 100).is_ok());
+        let encode = || crate::wire::codec::encode(&list, CONTROL_BODY_BYTES_MAX - 100);
+        assert!(Level::OWN.on_link(encode).is_ok());
     }
 }

@@ -5,6 +5,7 @@ pub(crate) mod evictions;
 pub(crate) mod hot_directories;
 pub(crate) mod locks;
 pub(crate) mod open_files;
+pub(crate) mod refusals;
 pub(crate) mod roster;
 pub(crate) mod save_snapshots;
 pub(crate) mod sessions;

@@ -5,13 +5,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_proto::level::Level;
+use dfs_proto::level::{Level, Since};
 use dfs_proto::limits;
 use dfs_proto::link::LinkId;
 use dfs_proto::time::Time;
 use dfs_proto::types::{InodeId, SessionId};
 use dfs_proto::wire::internal::sessions::{
-    ClientDescription, ClientOrigin, HeldLock, SessionReport,
+    ClientDescription, ClientOrigin, HeldLock, RemovedFiles, SessionReport,
 };
 
 use crate::namespace::{Namespace, SessionState};
@@ -65,6 +65,7 @@ impl Roster {
         now: Time,
         namespace: &Namespace,
         leases: &Leases,
+        removed: Option<BTreeMap<SessionId, RemovedFiles>>,
         requester: SessionId,
         ino: Option<InodeId>,
     ) -> Vec<SessionReport> {
@@ -89,6 +90,9 @@ impl Roster {
                 origin: self.origins.get(&session).cloned(),
                 lock_count: namespace.lock_count(session),
                 locks,
+                removed: Since(
+                    removed.as_ref().map(|all| all.get(&session).copied().unwrap_or_default()),
+                ),
             })
         });
         reports.collect()

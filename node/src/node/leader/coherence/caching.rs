@@ -47,7 +47,7 @@ pub struct Caching {
     term: Term,
     pub leases: Leases,
     pub delegations: DelegationTable,
-    covered_files: CoveredFiles,
+    pub(crate) covered_files: CoveredFiles,
     pub queue: AdmissionQueue,
     pub(crate) reaping: Reaping,
     pub(crate) releases: Releases,
@@ -114,7 +114,8 @@ impl Caching {
         let Caching { delegations, covered_files, .. } = self;
         let mut recalls = lock_set.conflicts(id.session, &op.invalidated, delegations, namespace);
         if !io.has_injected_bug(InjectedBug::StalePageServed) {
-            covered_files.discard_changed_pages(namespace, lock_set);
+            covered_files
+                .discard_changed_pages(namespace, lock_set.changes.iter().map(|(ino, _)| *ino));
         }
         if !io.has_injected_bug(InjectedBug::DirectoryHoldersForgotten) {
             let (by, done) = (id.session, &op.invalidated);

@@ -94,11 +94,14 @@ impl CoveredFiles {
         }
     }
 
-    /// Called before an operation with this lock set is proposed.
-    pub fn discard_changed_pages(&mut self, namespace: &Namespace, lock_set: &LockSet) {
+    /// Discards the pages that may have rows for these inodes.
+    pub fn discard_changed_pages(
+        &mut self,
+        namespace: &Namespace,
+        inos: impl Iterator<Item = InodeId>,
+    ) {
         if !self.pages.is_empty() {
-            let directories =
-                lock_set.changes.iter().filter_map(|(ino, _)| covering_directory(namespace, *ino));
+            let directories = inos.filter_map(|ino| covering_directory(namespace, ino));
             directories.for_each(|directory| self.discard_pages(directory));
         }
     }
@@ -218,7 +221,7 @@ mod tests {
         assert!(request(covered, &world, 0) && request(covered, &world, usize::MAX));
         assert!(!request(covered, &world, usize::MAX));
         let lock_set = LockSet { changes: vec![(file, Delegation::NAMES)], ..LockSet::default() };
-        covered.discard_changed_pages(&world.namespace, &lock_set);
+        covered.discard_changed_pages(&world.namespace, lock_set.changes.iter().map(|it| it.0));
         assert!(request(covered, &world, usize::MAX));
         world.file("new");
         assert!(request(covered, &world, usize::MAX));

@@ -48,6 +48,7 @@ pub fn needs_no_recall(op: &Op) -> bool {
                 | Op::ReturnWrite { .. }
                 | Op::SetReservation { .. }
                 | Op::BeginSave(_)
+                | Op::MarkRead(_)
                 | Op::AdjustCredit(_)
                 | Op::Commit(_)
                 | Op::Batch(_)
@@ -151,6 +152,7 @@ pub fn compute(namespace: &Namespace, op: &Op) -> LockSet {
         | Op::ReturnWrite { .. }
         | Op::SetReservation { .. }
         | Op::BeginSave(_)
+        | Op::MarkRead(_)
         | Op::AdjustCredit(_)
         | Op::Batch(_) => {}
     }

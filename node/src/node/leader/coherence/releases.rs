@@ -55,6 +55,7 @@ impl Releases {
             | Op::WriteIf(_)
             | Op::Compact { .. }
             | Op::CompactFiles(_)
+            | Op::MarkRead(_)
             | Op::SetReservation { .. }
             | Op::AdjustCredit(_) => {}
             Op::ReturnWrite { ino } => self.on_returned(session, *ino),

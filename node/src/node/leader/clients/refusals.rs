@@ -1,0 +1,50 @@
+//! Decides whether the cluster counts as `FULL`. The free space does not tell, because writes fail
+//! well before it reaches zero.
+
+use std::time::Duration;
+
+use dfs_proto::level::Needs;
+use dfs_proto::limits;
+use dfs_proto::time::Time;
+use dfs_proto::wire::namespace::{Op, WriteIf};
+
+use crate::namespace::{Command, Namespace};
+
+/// How long a refusal counts, unless space is freed.
+const REPORT_TIME: Duration = Duration::from_secs(60);
+/// Less than this comes and goes with sessions and their cached replies.
+const FREED_BYTES_MIN: u64 = 256 << 10;
+
+#[derive(Default)]
+pub struct Refusals {
+    until: Time,
+    /// The available space at the last refusal.
+    available: u64,
+}
+
+impl Refusals {
+    /// Called when a command has finally failed with `NoSpace`.
+    pub fn on_refused(&mut self, now: Time, namespace: &Namespace, command: &Command) {
+        let Command::Request { op, .. } = command else { return };
+        let is_ordinary_write = match op {
+            // Clients send refused inline data again, in a chunk.
+            Op::Write { chunks, .. } | Op::WriteIf(Needs(WriteIf { chunks, .. })) => {
+                !chunks.is_empty()
+            }
+            // A large allocation, like a fork, can fail in a cluster with plenty of space.
+            Op::Allocate { range, .. } => range.length <= limits::SLOT_BYTES,
+            _ => matches!(op, Op::Create { .. } | Op::Link { .. }),
+        };
+        if is_ordinary_write {
+            self.record(now, namespace);
+        }
+    }
+
+    pub fn record(&mut self, now: Time, namespace: &Namespace) {
+        *self = Refusals { until: now + REPORT_TIME, available: namespace.space().available };
+    }
+
+    pub fn is_full(&self, now: Time, namespace: &Namespace) -> bool {
+        now < self.until && namespace.space().available < self.available + FREED_BYTES_MIN
+    }
+}
