@@ -146,7 +146,7 @@ fn advice(status: Status) -> Option<&'static str> {
         Status::SessionGone => "run the command again",
         Status::IsDirectory => "specify a file",
         Status::NotEmpty => "use `dfs rm -r`",
-        Status::Loop => "symbolic links are not followed; specify the link's target",
+        Status::Loop => "a link may lead back to itself; specify the link's target",
         Status::Internal => "please report it with the log of `--log debug`",
         _ => return None,
     })

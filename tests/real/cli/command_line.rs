@@ -474,7 +474,11 @@ fn put_and_mv_refuse_accidental_overwrite() {
     assert_eq!(cluster.dfs_ok(&["cat", "/b/local"]), b"content");
     let mount = Mount::new(&cluster);
     symlink("b", mount.path().join("link")).unwrap();
-    assert!(refused(&["put", local, "/link"], "specify the link's target"));
+    cluster.dfs_ok(&["put", &other, "/link"]);
+    assert_eq!(cluster.dfs_ok(&["cat", "/b/local"]), b"other content");
+    assert!(mount.path().join("link").is_symlink());
+    symlink("loop", mount.path().join("loop")).unwrap();
+    assert!(refused(&["put", local, "/loop"], "specify the link's target"));
 }
 
 #[test]
