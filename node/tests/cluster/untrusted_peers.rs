@@ -260,53 +260,45 @@ fn idle_connections_are_closed() {
     world.lookup("anything").unwrap_err();
 }
 
-#[test]
-fn dead_sessions_do_not_block_new_ones() {
-    let mut world = World::three_nodes(76);
+/// Sends the request from each of these new clients.
+fn open_sessions(world: &mut World, clients: std::ops::Range<usize>, request: &Request) {
     let leader = world.leader().unwrap();
-    for number in 0..limits::SESSIONS_MAX as u64 {
+    for number in clients.map(|number| number as u64) {
         let link = LinkId(number);
-        let hello = hello(&world, 1_000_000 + number, Lane::Control);
+        let mut hello = hello(world, 1_000_000 + number, Lane::Control);
+        hello.level = dfs_proto::level::Level::OWN;
         world.connect(IMPOSTOR, link, leader, hello);
-        let body = Body::Request(Request::OpenSession { is_caching: false });
+        let body = Body::Request(request.clone());
         let frame = Frame { request: 1, body, payload: Bytes::new() };
-        world.execute(IMPOSTOR, LinkAction::Send { link, frame });
-        if number % 64 == 0 {
-            world.run(Duration::from_millis(10));
-        }
-    }
-    world.run_until("no more sessions fit", |world| {
-        world.node(leader).namespace().sessions().len() == limits::SESSIONS_MAX
-    });
-    world.current_client = OTHER;
-    // `call` retries until the leader has made space by evicting a dead session.
-    world.call(Request::OpenSession { is_caching: false }).unwrap();
-}
-
-#[test]
-fn workers_leave_sessions_for_mounts_and_commands() {
-    use dfs_proto::level::{Level, Needs};
-    use dfs_proto::wire::internal::library::{LIBRARY_SESSIONS_MAX, TOO_MANY_SESSIONS};
-    let mut world = World::three_nodes(77);
-    let leader = world.leader().unwrap();
-    let open = Request::OpenLibrarySession(Needs(false));
-    for number in 0..limits::SESSIONS_MAX as u64 {
-        let link = LinkId(number);
-        let hello = Hello { level: Level::OWN, ..hello(&world, 1_000_000 + number, Lane::Control) };
-        world.connect(IMPOSTOR, link, leader, hello);
-        let frame = Frame { request: 1, body: Body::Request(open.clone()), payload: Bytes::new() };
         world.execute(IMPOSTOR, LinkAction::Send { link, frame });
         if number % 100 == 0 {
             world.run(Duration::from_millis(10));
         }
     }
-    world.run(Duration::from_millis(500));
+    world.run(Duration::from_millis(100));
+}
+
+/// Nor can the library take the sessions that mounts and commands need.
+#[test]
+fn dead_sessions_do_not_block_new_ones() {
+    use dfs_proto::wire::internal::library::{LIBRARY_SESSIONS_MAX, TOO_MANY_SESSIONS};
+    let mut world = World::three_nodes(76);
+    let leader = world.leader().unwrap();
+    let open = Request::OpenLibrarySession(dfs_proto::level::Needs(false));
+    let workers = LIBRARY_SESSIONS_MAX + 20;
+    open_sessions(&mut world, 0..workers, &open);
     assert_eq!(world.node(leader).namespace().sessions().len(), LIBRARY_SESSIONS_MAX);
     world.call(open.clone()).expect("a duplicate for an existing session");
     world.current_client = OTHER;
     assert_eq!(world.call(open), Err(TOO_MANY_SESSIONS));
-    world.call(Request::OpenSession { is_caching: true }).unwrap();
-    assert_eq!(world.node(leader).namespace().sessions().len(), LIBRARY_SESSIONS_MAX + 1);
+
+    let commands = workers..limits::SESSIONS_MAX + 21;
+    open_sessions(&mut world, commands, &Request::OpenSession { is_caching: false });
+    world.run_until("no more sessions fit", |world| {
+        world.node(leader).namespace().sessions().len() == limits::SESSIONS_MAX
+    });
+    // `call` retries until the leader has made space by evicting a dead session.
+    world.call(Request::OpenSession { is_caching: false }).unwrap();
 }
 
 /// A member resends its report of new replicas after a timeout.
