@@ -22,6 +22,7 @@ const DRIVERS: &[&str] = &[
     "src/cli/",
     "src/client/blocking/",
     "src/client/driver/",
+    "src/python/",
     "src/runtime/",
     "node/src/args.rs",
     "node/src/config_file.rs",
@@ -208,6 +209,7 @@ fn module_of(path: &str) -> Option<imports::Module> {
         ("src/runtime/", "dfs_runtime"),
         ("src/client/", "dfs_client"),
         ("src/cli/", "dfs_cli"),
+        ("src/python/", "dfs_python"),
         ("node/src/", "dfs_node"),
         ("mount/src/", "dfs_mount"),
     ];

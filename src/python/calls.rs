@@ -1,0 +1,73 @@
+//! Runs blocking calls without the GIL, and turns their errors and signals into exceptions.
+
+use std::cell::Cell;
+use std::io;
+use std::path::Path;
+use std::rc::Rc;
+
+use dfs_client::internal::{errno, interruptible};
+use dfs_proto::status::Status;
+use pyo3::exceptions::PyOSError;
+use pyo3::prelude::*;
+
+/// Runs `work` without the GIL. Python's signal handlers run meanwhile, and one that raises an
+/// exception abandons the work.
+pub fn wait<T: Send>(py: Python<'_>, work: impl FnOnce() -> T + Send) -> PyResult<T> {
+    py.detach(|| {
+        let raised = Rc::new(Cell::new(None));
+        let slot = raised.clone();
+        let should_stop = move || match Python::try_attach(|py| py.check_signals()) {
+            Some(Err(exception)) => {
+                slot.set(Some(exception));
+                true
+            }
+            _ => false,
+        };
+        let result = interruptible(should_stop, work);
+        raised.take().map_or(Ok(result), Err)
+    })
+}
+
+/// Like [`wait`], for work on one path.
+pub fn call<T: Send>(
+    py: Python<'_>,
+    path: &Path,
+    work: impl FnOnce() -> io::Result<T> + Send,
+) -> PyResult<T> {
+    wait(py, work)?.map_err(|error| exception(&error, path))
+}
+
+/// Python chooses the subclass of `OSError` from the errno.
+pub fn exception(error: &io::Error, path: &Path) -> PyErr {
+    PyOSError::new_err((errno(error), error.to_string(), path.as_os_str().to_owned()))
+}
+
+/// A value that shares a session. The last one to be dropped ends the session, which is a wait.
+pub struct Held<T: Send>(Option<T>);
+
+impl<T: Send> Held<T> {
+    pub fn new(value: T) -> Self {
+        Held(Some(value))
+    }
+
+    pub fn get(&self) -> io::Result<&T> {
+        Ok(self.0.as_ref().ok_or(Status::BadHandle)?)
+    }
+
+    pub fn get_mut(&mut self) -> io::Result<&mut T> {
+        Ok(self.0.as_mut().ok_or(Status::BadHandle)?)
+    }
+
+    pub fn take(&mut self) -> io::Result<T> {
+        Ok(self.0.take().ok_or(Status::BadHandle)?)
+    }
+}
+
+impl<T: Send> Drop for Held<T> {
+    /// A destructor cannot raise `KeyboardInterrupt`, so it gives up at the first check. No data
+    /// depends on it: the package flushes first, and the leader evicts a silent session.
+    fn drop(&mut self) {
+        let value = self.0.take();
+        Python::try_attach(|py| py.detach(|| interruptible(|| true, || drop(value))));
+    }
+}

@@ -1,0 +1,277 @@
+"""Buffered file objects.
+
+`io.BufferedWriter` does not fit: it splits appends, and repeats a write whose outcome is unknown.
+"""
+
+from __future__ import annotations
+
+import atexit
+import errno
+import gc
+import io
+import operator
+import os
+import sys
+import threading
+import weakref
+from typing import TYPE_CHECKING, Any
+
+from ._native import Handle, Writer
+
+if TYPE_CHECKING:
+    from typing_extensions import Buffer
+
+    from ._file_system import FileSystem
+
+_BLOCK_BYTES = 64 << 10
+# The longest append that is atomic.
+_UNSENT_BYTES_MAX = 1 << 20
+
+# Unlike a WeakSet, this can be copied while other threads open files.
+_files: set[weakref.ref[File]] = set()
+
+
+class File(io.BufferedIOBase):
+    """An open file, from `FileSystem.open`. `flush` and `close` return once it is replicated."""
+
+    def __init__(
+        self, fs: FileSystem, path: str, mode: str, handle: Handle, temporary: str | None
+    ) -> None:
+        self.fs, self.path, self.mode = fs, path, mode
+        self.blocksize = _BLOCK_BYTES
+        self._temporary = temporary
+        self._lock = threading.RLock()
+        self._position = 0
+        self._block, self._block_start = b"", 0
+        self._unsent = bytearray()  # Ends at the position.
+        self._failure: BaseException | None = None
+        self._is_inherited = self._writes_through = False
+        self._target: Handle | Writer | None = handle.start_stream() if mode[0] in "wx" else handle
+        if "a" in mode:
+            self._position = handle.size()
+        _files.add(weakref.ref(self, _files.discard))
+
+    def readable(self) -> bool:
+        return "r" in self.mode or "+" in self.mode
+
+    def writable(self) -> bool:
+        return self.mode != "rb"
+
+    def seekable(self) -> bool:
+        return True
+
+    @property
+    def closed(self) -> bool:
+        return self._target is None
+
+    @property
+    def size(self) -> int:
+        with self._lock:
+            return self._position if isinstance(self._target, Writer) else self._handle().size()
+
+    def _check(self, is_allowed: bool = True) -> Handle | Writer:
+        if self._target is None:
+            raise ValueError("I/O operation on closed file")
+        if not is_allowed:
+            raise io.UnsupportedOperation(f"{self.path} is open in mode {self.mode}")
+        self._check_writes()
+        return self._target
+
+    def _check_writes(self) -> None:
+        if self._is_inherited:
+            raise OSError(errno.EBADF, "opened for writing before a fork", self.path)
+        if self._failure is None:
+            return
+        # Leaving a `with` block must not turn KeyboardInterrupt into another exception.
+        if self._failure is sys.exception():
+            raise self._failure
+        code = getattr(self._failure, "errno", None) or errno.EIO
+        raise OSError(code, "an earlier write failed", self.path) from self._failure
+
+    def _send(self, data: Buffer = b"", *, wait: bool = False) -> None:
+        """Writes the buffer and then `data`. A failure may leave a gap, so it is final."""
+        target = self._check()
+        try:
+            offset = self._position - len(self._unsent)
+            for piece in filter(None, (self._unsent, data)):
+                if isinstance(target, Writer):
+                    target.write(piece)
+                    offset += memoryview(piece).nbytes
+                else:
+                    offset = target.write(offset, piece)
+            self._position, self._unsent = offset, bytearray()
+            if wait and isinstance(target, Writer):
+                target.flush()
+        except BaseException as failure:
+            self._failure = failure
+            raise
+
+    def _handle(self, is_allowed: bool = True) -> Handle:
+        """Prepares for anything other than a sequential write."""
+        target = self._check(is_allowed)
+        if self.writable():
+            self._send(wait=True)
+        if isinstance(target, Writer):
+            target = self._target = target.end_stream()
+        return target
+
+    def _read(self, size: int | None, *, line: bool = False) -> bytes:
+        left = sys.maxsize if size is None or size < 0 else operator.index(size)
+        with self._lock:
+            handle = self._handle(self.readable())
+            # The position changes only at the end, so that a failed read can be repeated.
+            position, parts = self._position, []
+            while left:
+                start = position - self._block_start
+                is_buffered = 0 <= start < len(self._block)
+                if not line and left > self.blocksize:
+                    parts.append(handle.read(position, left))
+                    break
+                if not is_buffered:
+                    self._block, self._block_start = handle.read(position, self.blocksize), position
+                    start = 0
+                line_end = self._block.find(b"\n", start, start + left) + 1 if line else 0
+                parts.append(self._block[start : line_end or start + left])
+                position, left = position + len(parts[-1]), left - len(parts[-1])
+                if line_end or (not is_buffered and len(self._block) < self.blocksize):
+                    break
+            data = b"".join(parts)
+            self._position += len(data)
+            return data
+
+    def read(self, size: int | None = -1, /) -> bytes:
+        return self._read(size)
+
+    def read1(self, size: int = -1, /) -> bytes:
+        return self._read(self.blocksize if size < 0 else size)
+
+    def readline(self, size: int | None = -1, /) -> bytes:
+        return self._read(size, line=True)
+
+    def readinto(self, buffer: Buffer, /) -> int:
+        if memoryview(buffer).nbytes < self.blocksize:
+            return super().readinto(buffer)
+        with self._lock:
+            length = self._handle(self.readable()).read_into(self._position, memoryview(buffer))
+            self._position += length
+            return length
+
+    def write(self, data: Buffer, /) -> int:
+        with self._lock, memoryview(data) as view:
+            if not view.c_contiguous:
+                raise BufferError("the buffer is not C-contiguous")
+            # A Writer has a buffer of its own.
+            is_stream = isinstance(self._check(self.writable()), Writer)
+            room = _BLOCK_BYTES if is_stream else _UNSENT_BYTES_MAX
+            self._block = b""
+            if len(self._unsent) + view.nbytes > room:
+                self._send()
+            if view.nbytes >= room:
+                self._send(view)
+            else:
+                self._unsent += view
+                self._position += view.nbytes
+            if self._writes_through:
+                self.flush()
+            return view.nbytes
+
+    def tell(self) -> int:
+        self._check()
+        return self._position
+
+    def seek(self, offset: int, whence: int = os.SEEK_SET, /) -> int:
+        with self._lock:
+            position = operator.index(offset)
+            if whence == os.SEEK_CUR:
+                position += self._position
+            elif whence == os.SEEK_END:
+                position += self.size
+            elif whence != os.SEEK_SET:
+                raise ValueError(f"whence value {whence} unsupported")
+            if not 0 <= position <= sys.maxsize:
+                raise OSError(errno.EINVAL, "position out of range", self.path)
+            # As with `open`, rewinding after the buffer is used up shows the current contents.
+            if not 0 <= self._position - self._block_start < len(self._block):
+                self._block = b""
+            if position != self.tell() or "a" in self.mode:
+                self._handle()
+                self._position = position
+            return position
+
+    def truncate(self, size: int | None = None, /) -> int:
+        with self._lock:
+            handle = self._handle(self.writable())
+            size = self._position if size is None else size
+            self._block = b""
+            handle.truncate(size)
+            return size
+
+    def flush(self) -> None:
+        with self._lock:
+            self._send(wait=True)
+
+    def close(self) -> None:
+        with self._lock:
+            try:
+                if not self.closed and not self._is_inherited:
+                    self.flush()
+            finally:
+                self._target, self._block = None, b""
+
+    def commit(self) -> None:
+        """Closes a file that was opened with `autocommit=False`, and gives it its name."""
+        self.close()
+        self._check_writes()
+        if self._temporary:
+            session = self.fs._session
+            rename = session.rename_new if "x" in self.mode else session.rename
+            rename(self._temporary, self.path)
+            self._temporary = None
+
+    def discard(self) -> None:
+        """Closes and removes a file that was opened with `autocommit=False`."""
+        if self._temporary and not self._is_inherited:
+            temporary, self._temporary, self._target = self._temporary, None, None
+            self.fs._session.remove(temporary)
+
+    def _needs_flush(self) -> bool:
+        return self.writable() and not (self.closed or self._is_inherited or self._failure)
+
+    def __del__(self) -> None:
+        # The garbage collector may finalize a text or gzip wrapper after its file, so the file must
+        # stay open. Unlike `IOBase.__del__`, this also lets Python print a failure.
+        self._writes_through = True
+        if self._needs_flush():
+            self.flush()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        if self.writable():
+            raise TypeError("cannot pickle a file that is open for writing")
+        return self.fs.open, (self.path,), {"_position": self.tell()}
+
+
+def _all_files() -> list[File]:
+    return [file for reference in _files.copy() if (file := reference())]
+
+
+def _after_fork() -> None:
+    for file in _all_files():
+        file._lock = threading.RLock()
+        file._is_inherited = file.writable()
+
+
+@atexit.register
+def _flush_all() -> None:
+    """Python does not finalize every object at exit, and hides the errors of text files."""
+    files = {file for file in _all_files() if file._needs_flush()}
+    referrers = gc.get_referrers(*files) if files else []
+    texts = {text.buffer: text for text in referrers if isinstance(text, io.TextIOWrapper)}
+    for file in files:
+        file._writes_through = True
+        try:
+            texts.get(file, file).flush()
+        except (OSError, ValueError) as error:
+            print(f"dfs: could not flush {file.path} at exit: {error}", file=sys.stderr)
+
+
+os.register_at_fork(after_in_child=_after_fork)

@@ -1,0 +1,418 @@
+"""The fsspec file system for `dfs://`."""
+
+from __future__ import annotations
+
+import errno
+import os
+import posixpath
+import sys
+import warnings
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from datetime import UTC, datetime
+from glob import has_magic
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from fsspec import AbstractFileSystem
+from fsspec.config import apply_config
+from fsspec.utils import stringify_path
+
+from . import _sessions
+from ._file import File
+from ._native import Session, parse_size
+
+if TYPE_CHECKING:
+    from typing_extensions import Buffer
+
+T = TypeVar("T")
+Path = str | os.PathLike[str]
+Paths = Path | Sequence[Path]
+Info = dict[str, Any]
+Offsets = Iterable[int | None] | int | None
+
+# fsspec takes any error to mean "absent". In an outage, a job would conclude that it has no
+# checkpoint. So every method in which fsspec swallows errors is overridden.
+_ABSENT = (errno.ENOENT, errno.ENOTDIR)
+# Errors that describe a path, and not the state of the cluster.
+_BAD_PATH = (*_ABSENT, errno.EISDIR, errno.ELOOP, errno.EOPNOTSUPP, errno.ENAMETOOLONG)
+# Options that libraries add by themselves.
+_IMPLICIT_OPTIONS = {"_default_secret_file", "asynchronous", "auto_mkdir", "use_listings_cache"}
+
+
+def _error(code: int, path: object) -> OSError:
+    return OSError(code, os.strerror(code), path)
+
+
+def _or_none(call: Callable[[str], T], path: str, codes: Sequence[int] = _ABSENT) -> T | None:
+    try:
+        return call(path)
+    except OSError as error:
+        if error.errno not in codes:
+            raise
+        return None
+
+
+def _raise_unless_absent(error: OSError) -> None:
+    if error.errno not in _ABSENT:
+        raise error
+
+
+def _unwrap(result: bytes | OSError) -> bytes:
+    if isinstance(result, OSError):
+        raise result
+    return result
+
+
+class _WithEnvironment(type(AbstractFileSystem)):  # type: ignore[misc]
+    """Adds the environment to the arguments, by which fsspec caches and pickles instances."""
+
+    def __call__(cls, nodes: str | Sequence[str] | None = None, **options: Any) -> Any:
+        options = apply_config(cls, options)
+        options["nodes"] = nodes or options.get("nodes") or os.environ.get("DFS_NODES") or None
+        if key := options.get("secret_file"):
+            options["secret_file"] = os.path.abspath(key)
+        elif key := os.environ.get("DFS_SECRET_FILE"):
+            options.setdefault("_default_secret_file", os.path.abspath(key))
+        return super().__call__(**options)
+
+
+class FileSystem(AbstractFileSystem, metaclass=_WithEnvironment):  # type: ignore[misc]
+    """The files of a cluster. It connects on first use, and survives forks and pickling.
+
+    `nodes` and `secret_file` have the defaults of the `dfs` command. `cache` is the memory for
+    cached data. A call fails after `timeout` seconds without progress. `compress` stores new data
+    with LZ4.
+    """
+
+    protocol = "dfs"
+    root_marker = "/"
+
+    def __init__(
+        self,
+        nodes: str | Sequence[str] | None = None,
+        *,
+        secret_file: Path | None = None,
+        cache: str | int = "64MiB",
+        timeout: float = 10,
+        compress: bool = False,
+        **kwargs: Any,
+    ) -> None:
+        super().__init__(**kwargs)
+        for name in kwargs.keys() - _IMPLICIT_OPTIONS:
+            warnings.warn(f"dfs ignores the option {name!r}", stacklevel=4)
+        if not 0 < float(timeout) <= 86400:
+            raise ValueError("timeout must be above 0 and at most 86400 seconds")
+        # A worker on another machine may keep its key elsewhere, and then uses its own default.
+        if not secret_file and os.path.exists(default := kwargs.get("_default_secret_file", "")):
+            secret_file = default
+        nodes = nodes if nodes is None or isinstance(nodes, str) else ",".join(nodes)
+        key = os.fspath(secret_file) if secret_file else None
+        cache = parse_size(str(cache))
+        self._options = _sessions.Options(nodes, key, cache, float(timeout), compress)
+        self._is_used = False
+
+    @property
+    def _session(self) -> Session:
+        # If a LocalCluster has started since `__init__`, its session must not become the default.
+        if not self._is_used and not self._options.nodes:
+            self._options = self._options._replace(nodes=os.environ.get("DFS_NODES") or None)
+        session = _sessions.get(self._options)
+        self._is_used = True
+        return session
+
+    @classmethod
+    def _strip_protocol(cls, path: Any) -> Any:
+        if isinstance(path, list):
+            return [cls._strip_protocol(each) for each in path]
+        return "/" + stringify_path(path).removeprefix("dfs://").strip("/")
+
+    def _expand(self, paths: Paths) -> list[str]:
+        """Expands patterns. An existing name such as `a[1]` means itself, and never `a1`."""
+        found = []
+        patterns = [paths] if isinstance(paths, str | os.PathLike) else list(paths)
+        for pattern in map(stringify_path, patterns):
+            if has_magic(pattern) and not self.lexists(pattern):
+                found += self.glob(pattern)
+            else:
+                found.append(self._strip_protocol(pattern))
+        if patterns and not found:
+            raise _error(errno.ENOENT, patterns[0])
+        return list(dict.fromkeys(found))
+
+    def _create(self, path: Path, create: Callable[[str], T], source: str | None = None) -> T:
+        """Calls `create`, and creates the parents if it is they that are missing."""
+        name = self._strip_protocol(path)
+        try:
+            return create(name)
+        except FileNotFoundError:
+            if source and not self.lexists(source):
+                raise
+        self._session.makedirs(self._parent(name))
+        return create(name)
+
+    def _transfer(self, call: Callable[[str, str], None], source: Path, target: Path) -> None:
+        name = self._strip_protocol(source)
+        self._create(target, lambda to: call(name, to), name)
+
+    def info(self, path: Path, **kwargs: Any) -> Info:
+        name = self._strip_protocol(path)
+        found = self._session.lstat(name)
+        if found["islink"]:
+            found = self._session.stat(name)
+            found.update(islink=True, destination=self._session.read_link(name))
+        return found
+
+    def ls(self, path: Path, detail: bool = False, **kwargs: Any) -> list[Any]:
+        entries = _or_none(self._session.read_dir, self._strip_protocol(path), [errno.ENOTDIR])
+        if entries is None:
+            entries = [self.info(path)]
+        entries.sort(key=lambda entry: entry["name"])
+        if not detail:
+            return [entry["name"] for entry in entries]
+        for entry in entries:
+            target = entry["islink"] and _or_none(self.info, entry["name"], _BAD_PATH)
+            # A link to a directory keeps the type "other", so that `walk` does not enter it.
+            if target and target["type"] == "file":
+                entry.update(target)
+        return entries
+
+    def _type(self, path: Path) -> str | None:
+        found = _or_none(self._session.stat, self._strip_protocol(path))
+        return found["type"] if found else None
+
+    def exists(self, path: Path, **kwargs: Any) -> bool:
+        return self._type(path) is not None
+
+    def isdir(self, path: Path) -> bool:
+        return self._type(path) == "directory"
+
+    def isfile(self, path: Path) -> bool:
+        return self._type(path) == "file"
+
+    def lexists(self, path: Path, **kwargs: Any) -> bool:
+        return _or_none(self._session.lstat, self._strip_protocol(path)) is not None
+
+    def islink(self, path: Path) -> bool:
+        found = _or_none(self._session.lstat, self._strip_protocol(path))
+        return bool(found and found["islink"])
+
+    def walk(
+        self,
+        path: Path,
+        maxdepth: int | None = None,
+        topdown: bool = True,
+        on_error: str | Callable[[OSError], object] = "omit",
+        **kwargs: Any,
+    ) -> Iterator[tuple[str, Any, Any]]:
+        on_error = _raise_unless_absent if on_error == "omit" else on_error
+        yield from super().walk(path, maxdepth, topdown, on_error, **kwargs)
+
+    def du(self, path: Path, total: bool = True, *args: Any, **kwargs: Any) -> Any:
+        if total and not any((*args, *kwargs.values())) and self.isdir(path):
+            # A reader key, or a full cluster, cannot have the totals computed.
+            refusals = (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOSPC)
+            size = _or_none(self._session.total_bytes, self._strip_protocol(path), refusals)
+            if size is not None:
+                return size
+        return super().du(path, total, *args, **kwargs)
+
+    def modified(self, path: Path) -> datetime:
+        return datetime.fromtimestamp(self.info(path)["mtime"], UTC)
+
+    def created(self, path: Path) -> datetime:
+        """The time of the last change to the inode, as with `LocalFileSystem` on Linux."""
+        return datetime.fromtimestamp(self.info(path)["created"], UTC)
+
+    def _open(self, path: str, mode: str = "rb", autocommit: bool = True, **kwargs: Any) -> File:
+        kind = mode.replace("b", "", 1).replace("+", "", 1)
+        if kind not in ("r", "w", "a", "x"):
+            raise ValueError(f"invalid mode: {mode!r}")
+        mode = kind + ("b+" if "+" in mode else "b")
+        session, temporary = self._session, None
+        if not autocommit and mode != "rb":
+            if kind in "ra":
+                raise ValueError("a transaction can only write whole files, in mode w or x")
+            if kind == "x" and self.lexists(path):
+                raise _error(errno.EEXIST, path)
+            temporary = session.temporary_path(path)
+        if kind == "r":
+            handle = session.open(path, mode)
+        else:
+            handle = self._create(temporary or path, lambda name: session.open(name, mode))
+        return File(self, path, mode, handle, temporary)
+
+    def cat_file(
+        self, path: Path, start: int | None = None, end: int | None = None, **kwargs: Any
+    ) -> bytes:
+        if start is None and end is None:
+            return _unwrap(self._session.read_many([self._strip_protocol(path)])[0])
+        if (start or 0) >= 0 and (end or 0) >= 0:
+            return _unwrap(self.cat_ranges([path], [start], [end])[0])
+        # The size and the data must be those of one file, even if it is being replaced.
+        handle = self._session.open(self._strip_protocol(path), "rb")
+        wanted = range(handle.size())[start:end]
+        return handle.read(wanted.start, len(wanted))
+
+    def cat_ranges(
+        self,
+        paths: Sequence[Path],
+        starts: Offsets,
+        ends: Offsets,
+        max_gap: int | None = None,
+        on_error: str = "return",
+        **kwargs: Any,
+    ) -> list[bytes | OSError]:
+        """Reads ranges in one batch. Those with negative offsets are read singly."""
+        starts = starts if isinstance(starts, Iterable) else [starts] * len(paths)
+        ends = ends if isinstance(ends, Iterable) else [ends] * len(paths)
+        ranges = [
+            (self._strip_protocol(path), start or 0, sys.maxsize if end is None else end)
+            for path, start, end in zip(paths, starts, ends, strict=True)
+        ]
+        batch = iter(self._session.read_ranges([each for each in ranges if min(each[1:]) >= 0]))
+        results: list[bytes | OSError] = []
+        for each in ranges:
+            try:
+                results.append(_unwrap(next(batch)) if min(each[1:]) >= 0 else self.cat_file(*each))
+            except OSError as error:
+                if on_error != "return" or error.errno not in _BAD_PATH:
+                    raise
+                results.append(error)
+        return results
+
+    def cat(
+        self, path: Paths, recursive: bool = False, on_error: str = "raise", **kwargs: Any
+    ) -> Any:
+        """Reads files in one batch. An outage is raised whatever `on_error` says."""
+        paths = self._expand(path)
+        if recursive:
+            depth = kwargs.get("maxdepth")
+            paths = [
+                name
+                for top in paths
+                for name in (self.find(top, depth) if self.isdir(top) else [top])
+            ]
+        if isinstance(path, str | os.PathLike) and paths == [self._strip_protocol(path)]:
+            return self.cat_file(path, **kwargs)
+        errors = "raise" if on_error == "raise" else "return"
+        results = self.cat_ranges(paths, kwargs.get("start"), kwargs.get("end"), on_error=errors)
+        found = zip(paths, results, strict=True)
+        return {name: data for name, data in found if on_error != "omit" or isinstance(data, bytes)}
+
+    def pipe_file(self, path: Path, value: Buffer, mode: str = "overwrite", **kwargs: Any) -> None:
+        self.pipe({path: value}, mode=mode)
+
+    def pipe(self, path: Path | Mapping[Any, Buffer], value: Any = None, **kwargs: Any) -> None:
+        """Writes files in one batch. Each appears atomically."""
+        values = path if isinstance(path, Mapping) else {path: value}
+        files = {self._strip_protocol(name): memoryview(data) for name, data in values.items()}
+        is_exclusive = kwargs.get("mode") == "create"
+        if self._intrans or is_exclusive:
+            for name, data in files.items():
+                self._stage(name, data, "xb" if is_exclusive else "wb")
+            return
+        errors = self._session.write_many(list(files.items()))
+        for error in errors:
+            if error.errno != errno.ENOENT:
+                raise error
+        if missing := [error.filename for error in errors]:
+            for parent in set(map(self._parent, missing)):
+                self._session.makedirs(parent)
+            if errors := self._session.write_many([(name, files[name]) for name in missing]):
+                raise errors[0]
+
+    def _stage(self, path: str, data: Buffer, mode: str) -> None:
+        file = self._open(path, mode, autocommit=False)
+        try:
+            with file:
+                file.write(data)
+            if self._intrans:
+                self.transaction.files.append(file)
+            else:
+                file.commit()
+        except Exception:
+            file.discard()
+            raise
+
+    def touch(self, path: Path, truncate: bool = True, **kwargs: Any) -> None:
+        if not truncate and self.exists(path):
+            self._session.touch(self._strip_protocol(path))
+        else:
+            self.open(path, "wb" if truncate or self._intrans else "ab").close()
+
+    def mkdir(self, path: Path, create_parents: bool = True, **kwargs: Any) -> None:
+        if create_parents:
+            self._create(path, self._session.mkdir)
+        else:
+            self._session.mkdir(self._strip_protocol(path))
+
+    def makedirs(self, path: Path, exist_ok: bool = False) -> None:
+        self._create(path, self._session.makedirs if exist_ok else self._session.mkdir)
+
+    def _is_real_directory(self, path: Path) -> bool:
+        return bool(self._session.lstat(self._strip_protocol(path))["type"] == "directory")
+
+    def rmdir(self, path: Path) -> None:
+        if not self._is_real_directory(path):
+            raise _error(errno.ENOTDIR, path)
+        self._session.remove(self._strip_protocol(path))
+
+    def rm_file(self, path: Path) -> None:
+        if self._is_real_directory(path):
+            raise _error(errno.EISDIR, path)
+        self._session.remove(self._strip_protocol(path))
+
+    def rm(self, path: Paths, recursive: bool = False, maxdepth: int | None = None) -> None:
+        """Removes files or trees. It never follows a final link, and refuses the root."""
+        names = self._expand(path)
+        for name in names:
+            if posixpath.basename(name) in ("", ".", ".."):
+                raise OSError(errno.EINVAL, "refusing to remove the root, '.' or '..'", name)
+        for name in sorted(names, reverse=True):
+            if recursive and maxdepth is None:
+                self._session.remove_all(name)
+            elif recursive and self._is_real_directory(name):
+                for below in reversed(self.find(name, maxdepth, withdirs=True)):
+                    _or_none(self._session.remove, below, [errno.ENOTEMPTY])
+            else:
+                self.rm_file(name)
+
+    def cp_file(self, path1: Path, path2: Path, **kwargs: Any) -> None:
+        if self.isdir(path1):
+            self.makedirs(path2, exist_ok=True)
+        else:
+            self._transfer(self._session.copy, path1, path2)
+
+    def mv(self, path1: Paths, path2: Paths, recursive: bool = True, **kwargs: Any) -> None:
+        """Renames atomically. Like `shutil.move`, it moves into a directory that exists."""
+        if kwargs.get("maxdepth") is not None:
+            raise ValueError("mv moves whole directories, and takes no maxdepth")
+        sources = self._expand(path1)
+        if not isinstance(path2, str | os.PathLike):
+            targets = list(path2)
+        elif sources == [self._strip_protocol(path2)]:
+            targets = [path2]
+        elif len(sources) > 1 or os.fspath(path2).endswith("/") or self.isdir(path2):
+            targets = [posixpath.join(path2, posixpath.basename(name)) for name in sources]
+        else:
+            targets = [path2]
+        if len(targets) != len(sources) or len(set(targets)) != len(sources):
+            raise ValueError("mv needs a different target for each source")
+        for source, target in zip(sources, targets, strict=True):
+            self._transfer(self._session.rename, source, target)
+
+    def symlink(self, target: Path, path: Path) -> None:
+        """Creates a link at `path`. Only a mount can follow one whose target is absolute."""
+        self._create(path, lambda name: self._session.symlink(os.fspath(target), name))
+
+    def chmod(self, path: Path, mode: int) -> None:
+        self._session.chmod(self._strip_protocol(path), mode)
+
+    def fork(self, source: Path, target: Path) -> None:
+        """Creates a writable copy-on-write clone of a directory. `target` must not exist."""
+        self._transfer(self._session.fork, source, target)
+
+    def snapshot(self, directory: Path, name: str) -> str:
+        """Creates a read-only snapshot, and returns its path: `directory/.snap/name`."""
+        path: str = self._strip_protocol(directory)
+        self._session.snapshot(path, name)
+        return posixpath.join(path, ".snap", name)
