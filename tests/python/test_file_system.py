@@ -1,0 +1,223 @@
+"""What the comparisons with fsspec and a local file system do not cover."""
+
+import array
+import errno
+import io
+import os
+import pickle
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import fsspec
+import pytest
+
+import dfs
+from support import MIB, command, run_script
+
+
+def test_urls_and_names(fs: dfs.FileSystem) -> None:
+    name = os.fsdecode(b"/a/\xff %20#")
+    fs.pipe({"dfs://a/b": b"1", name: array.array("H", [257])})
+    assert fs.cat("dfs:///a/b") == fs.cat(Path("a/b")) == b"1"
+    assert fs.cat("/a/*") == fs.cat("/", recursive=True) == {"/a/b": b"1", name: b"\1\1"}
+    with pytest.raises(FileNotFoundError) as caught:
+        fs.open("dfs:///missing")
+    assert (caught.value.errno, caught.value.filename) == (errno.ENOENT, "/missing")
+
+
+def test_existing_name_is_not_a_pattern(fs: dfs.FileSystem) -> None:
+    fs.pipe({"/a[1]": b"literal", "/a1": b"match"})
+    assert fs.cat("/a[1]") == b"literal"
+    fs.rm("/a[1]")
+    assert fs.ls("/") == ["/a1"]
+
+
+def test_batches(fs: dfs.FileSystem) -> None:
+    files = {f"/{size % 7}/{size}": os.urandom(size) for size in [*range(300), 3 * MIB + 1]}
+    fs.pipe(files)
+    assert list(fs.cat(list(files)).items()) == list(files.items())
+    assert fs.cat(["/0/0", "/none"], on_error="omit") == {"/0/0": b""}
+    assert isinstance(fs.cat(["/none"], on_error="return")["/none"], FileNotFoundError)
+    offsets = [None, -999, -3, 0, 5, 999]
+    for start in offsets:
+        expected = [files["/0/70"][start:end] for end in offsets]
+        assert fs.cat_ranges(["/0/70"] * len(offsets), start, offsets) == expected
+
+
+def test_forks_and_snapshots(fs: dfs.FileSystem) -> None:
+    fs.pipe("/base/file", b"old")
+    fs.symlink("base", "/link")
+    fs.fork("/link", "/trials/1")
+    snapshot = fs.snapshot("/base", "v1")
+    fs.pipe("/base/file", b"new")
+    assert fs.cat("/trials/1/file") == fs.cat(f"{snapshot}/file") == b"old"
+    assert fs.du("/base") == 3
+    with pytest.raises(OSError, match="read-only"):
+        fs.pipe(f"{snapshot}/file", b"")
+    with pytest.raises(FileExistsError):
+        fs.fork("/base", "/trials/1")
+    fs.rm(snapshot, recursive=True)
+    assert not fs.exists(snapshot)
+
+
+@pytest.mark.parametrize("root", ["", "/", "dfs://", "//", "/.", "/a/.."])
+def test_root_is_not_removed(fs: dfs.FileSystem, root: str) -> None:
+    fs.touch("/a/file")
+    for maxdepth in (None, 5):
+        with pytest.raises(OSError, match="refusing"):
+            fs.rm(root, recursive=True, maxdepth=maxdepth)
+    assert fs.exists("/a/file")
+
+
+def test_move_several(fs: dfs.FileSystem) -> None:
+    fs.pipe({"/a/1": b"", "/a/2": b"", "/b/1": b""})
+    with pytest.raises(ValueError):
+        fs.mv("/*/1", "/c")
+    with pytest.raises(FileNotFoundError):
+        fs.mv("/missing", "/d/e")
+    fs.mv("/a/*", "/c")
+    assert fs.find("/", withdirs=True) == ["/", "/a", "/b", "/b/1", "/c", "/c/1", "/c/2"]
+
+
+def test_symbolic_links(fs: dfs.FileSystem) -> None:
+    fs.pipe("/blobs/1", b"weights")
+    fs.symlink("../../blobs/1", "/models/v1/file")
+    fs.symlink("v1", "/models/latest")
+    fs.symlink("/etc/hosts", "/absolute")
+    fs.symlink("missing", "/dangling")
+    fs.symlink(".", "/cycle")
+    assert fs.cat("/models/latest/file") == b"weights"
+    assert [(e["type"], e["size"]) for e in fs.ls("/models/latest", True)] == [("file", 7)]
+    assert fs.lexists("/dangling") and fs.islink("/dangling") and not fs.exists("/dangling")
+    assert len(fs.find("/")) == 6
+    with pytest.raises(OSError, match="/etc/hosts"):
+        fs.cat("/absolute")
+    fs.rm("/models/latest/", recursive=True)
+    fs.rm("/cycle", recursive=True, maxdepth=3)
+    fs.rm(["/models/v1/file", "/absolute", "/dangling"])
+    assert fs.find("/") == ["/blobs/1"]
+
+
+def test_umask(fs: dfs.FileSystem) -> None:
+    run_script("""
+        for umask in (0o002, 0o077):
+            os.umask(umask)
+            fs.pipe(f"/{umask}/piped", b"")
+            fs.open(f"/{umask}/opened", "wb").close()
+            modes = [e["mode"] & 0o777 for e in fs.find(f"/{umask}", 1, True, True).values()]
+            assert modes == [0o777 & ~umask, 0o666 & ~umask, 0o666 & ~umask], modes
+    """)
+
+
+def test_reader_key_reads_everything_and_writes_nothing(fs: dfs.FileSystem, tmp_path: Path) -> None:
+    fs.pipe("/a/private", b"data")
+    fs.chmod("/a/private", 0)
+    command("keygen", "--role=reader", tmp_path / "key")
+    reader = dfs.FileSystem(secret_file=tmp_path / "key")
+    assert reader.cat("/a/private") == reader.open("/a/private").read() == b"data"
+    assert reader.du("/a") == 4
+    with pytest.raises(OSError, match="key"):
+        reader.pipe("/a/private", b"")
+    assert fs.cat("/a/private") == b"data"
+
+
+def test_pickles_hold_no_key(fs: dfs.FileSystem, shared_cluster: dfs.LocalCluster) -> None:
+    fs.pipe("/file", b"12345")
+    file = fs.open("/file")
+    file.read(2)
+    pickled = pickle.dumps((fs, file))
+    lines = Path(shared_cluster.secret_file).read_bytes().splitlines()
+    key = max((word for line in lines for word in line.split()), key=len)
+    assert key not in pickled and key not in fs.to_json().encode()
+    run_script(f"""
+        import pickle
+        with dfs.LocalCluster("128MiB"):
+            fs, file = pickle.loads({pickled!r})
+            assert (fs.cat("/file"), file.read()) == (b"12345", b"345")
+    """)
+    with fs.open("/file", "wb") as writer, pytest.raises(TypeError):
+        pickle.dumps(writer)
+
+
+def test_calls_of_torch_checkpoints(fs: dfs.FileSystem) -> None:
+    with fs.open("/kept", "wb", autocommit=False) as kept:
+        assert kept.write(b"data") == kept.tell() == 4
+        with pytest.raises(io.UnsupportedOperation):
+            kept.fileno()
+    assert not fs.exists("/kept")
+    kept.commit()
+    fs.open("/kept", "wb", autocommit=False).discard()
+    fs.rename("dfs:///kept", "dfs:///renamed")
+    assert fs.cat(fs.ls("/")) == {"/renamed": b"data"}
+
+
+def test_transactions(fs: dfs.FileSystem) -> None:
+    with fs.transaction:
+        fs.pipe("/a", b"1")
+        with fsspec.open("dfs:///b", "w") as file:
+            file.write("2")
+        assert not fs.exists("/a") and not fs.exists("/b")
+    with pytest.raises(KeyError), fs.transaction:
+        fs.pipe("/a", b"changed")
+        raise KeyError
+    assert fs.cat(fs.ls("/")) == {"/a": b"1", "/b": b"2"}
+
+
+def test_one_exclusive_create_wins(fs: dfs.FileSystem) -> None:
+    with ThreadPoolExecutor(8) as pool:
+        tries = [pool.submit(fs.pipe_file, "/a", bytes([n]), mode="create") for n in range(8)]
+    (winner,) = (n for n in range(8) if not isinstance(tries[n].exception(), FileExistsError))
+    assert fs.cat(fs.ls("/")) == {"/a": bytes([winner])}
+
+
+def test_concurrent_appends_stay_whole(fs: dfs.FileSystem) -> None:
+    lines = [letter * 100_000 + b"\n" for letter in (b"a", b"b", b"c")]
+
+    def append(line: bytes) -> None:
+        with fs.open("/log", "ab") as file:
+            file.writelines([line] * 30)
+
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(append, lines))
+    assert sorted(fs.open("/log")) == sorted(lines * 30)
+
+
+def test_rewinding_shows_changes(fs: dfs.FileSystem) -> None:
+    fs.write_text("/file", "old")
+    with fs.open("/file") as file:
+        assert file.read(100) == b"old"
+        fs.write_text("/file", "changed")
+        file.seek(0)
+        assert file.read(100) == b"changed"
+
+
+def test_mistaken_options() -> None:
+    with pytest.warns(UserWarning, match="'secret'"):
+        dfs.FileSystem(secret="client.secret")
+    with pytest.raises(ValueError):
+        dfs.FileSystem(cache="plenty")
+    with pytest.raises(ValueError):
+        dfs.FileSystem(timeout=0)
+
+
+def test_open_file_outlives_its_name(fs: dfs.FileSystem) -> None:
+    fs.pipe("/file", data := os.urandom(MIB))
+    with fs.open("/file") as file:
+        fs.pipe("/file", b"new")
+        assert file.read(1 << 50) == data
+    with pytest.raises(ValueError):
+        file.read()
+
+
+def test_failed_write_is_never_committed(cluster: dfs.LocalCluster) -> None:
+    fs = dfs.FileSystem()
+    fs.pipe("/small/file", b"old")
+    command("quota", "/small", "1MiB")
+    file = fs.open("/small/file", "wb", autocommit=False)
+    with pytest.raises(OSError) as caught, file:
+        file.write(os.urandom(16 * MIB))
+    assert caught.value.errno == errno.EDQUOT
+    with pytest.raises(OSError, match="earlier write"):
+        file.commit()
+    file.discard()
+    assert fs.cat(fs.ls("/small")) == {"/small/file": b"old"}
