@@ -18,7 +18,9 @@ use std::thread;
 use std::time::Duration;
 
 use dfs_proto::cluster::capacity;
+use dfs_proto::internal::MachineKey;
 use dfs_proto::link::LinkEvent;
+use dfs_proto::random::Random;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Address, ClusterId, NodeId, Timestamp};
 use dfs_runtime::clock;
@@ -173,6 +175,8 @@ pub(crate) fn serve_with_extras(
     }
     // The node derives its ID and all its random choices from this seed.
     let seed = entropy::draw().map(u64::from_ne_bytes).map_err(|error| error.to_string())?;
+    let machine = dfs_runtime::internal::own_machine().map(|name| MachineKey::of(&name));
+    config.id = machine.map(|machine| machine.node_id(Random::new(seed).next()));
     let secret = options.secret.as_ref().map(SecretFile::path);
     let record = ClusterRecord::create(ClusterId(0), [&config.address], secret);
     // A node waits briefly for its previous cluster before it forms a new one. A single local
@@ -186,6 +190,7 @@ pub(crate) fn serve_with_extras(
     let create = if waits { Node::new_or_rejoining } else { Node::new };
     let mut node = create(config, clock::now(), clock::wall(), seed);
     node.has_ephemeral_port = has_ephemeral_port;
+    node.machine = machine;
     extras.configure(&mut node);
     let saves = extras.saves.as_ref().map(|saves| SaveTasks::new(saves, address));
     if options.debug_faults {

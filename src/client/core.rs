@@ -60,7 +60,7 @@ use crate::jobs::{Job, JobResult};
 use crate::locks::{Locks, OwnerKey};
 use crate::metadata::delegations::PAGES;
 use crate::metadata::revocations::SurvivingData;
-use crate::requests::{Body, Completed, RequestPurpose, Terminated};
+use crate::requests::{Body, Completed, RequestPurpose, Target, Terminated};
 use crate::writeback::Writeback;
 
 /// Dirty data may use 1/4 of the cache memory.
@@ -397,6 +397,9 @@ impl Core {
                 calls.resume(cluster, call);
             } else if let Some(transfer) = calls.data.chunks.poll() {
                 calls.on_transfer(cluster, transfer);
+            } else if let Some(query) = calls.data.chunks.local_replicas().take_query(cluster.now())
+            {
+                cluster.send_request(query, Target::Leader, RequestPurpose::Crowded);
             } else if let Some(output) = cluster.io.links.poll_output() {
                 self.on_message(output);
             } else if !calls.finish_batch(cluster)
@@ -417,7 +420,7 @@ impl Core {
         self.update_committing_recalls();
         let Cluster { io, requests, .. } = &mut self.cluster;
         match output {
-            PeersOutput::Answered { ticket, from, response, payload } => {
+            PeersOutput::Answered { ticket, response, payload, .. } => {
                 io.counters.bulk_bytes_received += payload.len() as u64;
                 match io.take_waiter(ticket) {
                     Waiter::Probe(address) => self.on_probe(address, Ok(response)),
@@ -427,7 +430,7 @@ impl Core {
                         }
                     }
                     Waiter::Fetch(id) => {
-                        let reply = FetchReply { ticket, from, response, payload };
+                        let reply = FetchReply { ticket, response, payload };
                         self.calls.data.chunks.on_fetch_reply(io, id, reply)
                     }
                     Waiter::Upload(id) => {
@@ -550,6 +553,7 @@ impl Core {
             RequestPurpose::SetRevokeDelay => cluster.requests.on_revoke_delay_set(result),
             RequestPurpose::SetReconnecting => cluster.requests.on_reconnecting_set(result),
             RequestPurpose::Describe => cluster.requests.on_described(result),
+            RequestPurpose::Crowded => calls.data.chunks.local_replicas().on_reply(result),
             RequestPurpose::Map => self.on_map_reply(result),
             RequestPurpose::Reclaim => cluster.on_reclaimed(result),
             RequestPurpose::ReportOpen(ino) => {

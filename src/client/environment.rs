@@ -5,14 +5,17 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use dfs_proto::cluster::map::Member;
+use dfs_proto::internal::MachineKey;
 use dfs_proto::types::NodeId;
 use dfs_proto::wire::internal::sessions::ClientDescription;
 
 /// Settings that are not part of the public `Config`. The default is right for any client.
 #[derive(Clone, Debug, Default)]
 pub struct Environment {
-    /// The IP addresses and the name of this machine, spelled as by [`Member::host`].
+    /// The IP addresses and names of this machine, for [`Member::host`] and [`MachineKey`].
     pub hosts: Vec<String>,
+    /// By default, only chunks with several replicas keep one on this machine.
+    pub placement: Option<Placement>,
     /// Whether the client leaves the compaction of files that it reads to others.
     pub is_read_only: bool,
     /// Whether the client compresses the chunks that it uploads.
@@ -43,6 +46,16 @@ pub enum SessionKind {
     Reconnecting,
 }
 
+/// Where a client stores the chunks that it writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Placement {
+    /// One replica stays on this machine, while its node is not much fuller than the others.
+    Local,
+    /// The chunk's hash decides on all replicas.
+    Spread,
+}
+
 /// How far a node is from this client, nearest first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Distance {
@@ -56,7 +69,10 @@ pub(crate) enum Distance {
 impl Environment {
     /// The members that are nearer than [`Distance::Other`].
     pub(crate) fn near_members(&self, members: &[Member]) -> BTreeMap<NodeId, Distance> {
-        let is_here = |member: &Member| self.is_own_host(&member.host());
+        let keys = Vec::from_iter(self.hosts.iter().map(|name| MachineKey::of(name)));
+        let is_here = |member: &Member| {
+            keys.iter().any(|key| key.runs(member.id)) || self.is_own_host(&member.host())
+        };
         let zones = members.iter().filter(|member| !member.zone.is_empty() && is_here(member));
         let zones: BTreeSet<&str> = zones.map(|member| member.zone.as_str()).collect();
         let near = |member: &Member| match is_here(member) {

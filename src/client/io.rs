@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_proto::cluster::map::ClusterMap;
-use dfs_proto::internal::IdMap;
+use dfs_proto::internal::{Channel, IdMap, request_on};
 use dfs_proto::link::ProcessKind;
 use dfs_proto::peers::{Peer, Peers, Ticket};
 use dfs_proto::random::Random;
@@ -269,6 +269,18 @@ impl Io {
         timeout: Duration,
         waiter: Waiter,
     ) -> Ticket {
+        self.send_on(Channel::Main, to, request, payload, timeout, waiter)
+    }
+
+    pub(crate) fn send_on(
+        &mut self,
+        channel: Channel,
+        to: &Peer,
+        request: Request,
+        payload: Bytes,
+        timeout: Duration,
+        waiter: Waiter,
+    ) -> Ticket {
         match request {
             Request::Renew { .. } | Request::RenewAfter(_) => self.counters.renewals += 1,
             Request::Identify if waiter == Waiter::Ignored => {} // Keepalives are not counted.
@@ -284,7 +296,7 @@ impl Io {
             }
             _ => self.counters.control_requests += 1,
         }
-        let ticket = self.links.request(self.now, to, request, payload, timeout);
+        let ticket = request_on(&mut self.links, channel, self.now, to, request, payload, timeout);
         self.waiters.insert(ticket, waiter);
         ticket
     }

@@ -73,7 +73,7 @@ pub mod internal {
         request_write_delegation, request_write_if_unshared, submit_merge, submit_with_next,
         surviving_data,
     };
-    pub use crate::environment::{Environment, SessionKind};
+    pub use crate::environment::{Environment, Placement, SessionKind};
     pub use crate::metadata::revocations::SurvivingData;
     pub use crate::succession::{are_open_files_reported, end_session, report_open_files};
     pub use crate::unflushed::{

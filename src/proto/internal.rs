@@ -1,11 +1,36 @@
 //! For this project's other crates and tests. Not offered to users: it may change in any release.
 
+use std::time::Duration;
+
+use bytes::Bytes;
+
+pub use crate::cluster::locality::{
+    LOCALITY_SINCE, displaced_target, order_with_local, split_receipts,
+};
 pub use crate::fsck::paths::temporary_files;
 pub use crate::id_map::{IdHasher, IdMap};
+pub use crate::machine::MachineKey;
+pub use crate::peers::channel::Channel;
+use crate::peers::{Peer, Peers, Ticket};
+use crate::time::Time;
 pub use crate::wire::conditional_write::{WRITE_IF_SINCE, extents_digest, replaced_range};
 use crate::wire::handshake::SessionToken;
+use crate::wire::message::Request;
 
 /// The inverse of [`SessionToken::new`].
 pub fn token_bits(token: SessionToken) -> u128 {
     token.0
+}
+
+/// Like [`Peers::request`], which uses [`Channel::Main`].
+pub fn request_on(
+    peers: &mut Peers,
+    channel: Channel,
+    now: Time,
+    to: &Peer,
+    request: Request,
+    payload: Bytes,
+    timeout: Duration,
+) -> Ticket {
+    peers.request_on(channel, now, to, request, payload, timeout)
 }

@@ -108,6 +108,7 @@ impl Level {
     ///   A compressed chunk regains its saving once no preallocated slot refers to it.
     /// - 27 (not released yet):
     ///   Diagnostic queries revoke nothing, and a session can have its revocations delayed.
+    ///   A chunk can keep a replica on its writer's machine, and rebalancing yields to clients.
     ///   A write can be conditional on the extents that it replaces.
     ///   Standby savers keep copies, saves give way to writers, and clients can request a save.
     ///   A save announces itself, and pins only the chunks that it has yet to write.

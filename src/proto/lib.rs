@@ -19,6 +19,7 @@ pub mod internal;
 pub mod level;
 pub mod limits;
 pub mod link;
+mod machine;
 mod metadata;
 pub mod peers;
 pub mod posix;

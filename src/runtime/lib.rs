@@ -43,6 +43,6 @@ pub mod internal {
         unused::{UnusedOptions, means_off},
     };
     pub use crate::own_description::own_description;
-    pub use crate::own_hosts::own_hosts;
+    pub use crate::own_hosts::{own_hosts, own_machine};
     pub use crate::version::{expose_version, version_text};
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use clap::error::ErrorKind;
 use clap::{ArgMatches, CommandFactory, Parser};
 use dfs_client::driver;
+use dfs_client::internal::Placement;
 use dfs_proto::limits;
 use dfs_proto::types::{Address, Name};
 use dfs_runtime::options::{
@@ -54,6 +55,10 @@ struct RawArgs {
     /// locks and discard its buffered writes, from 4s to 10m [default: 4s]
     #[arg(long, value_name = "TIME", value_parser = parse_revoke_after)]
     revoke_after: Option<Duration>,
+    /// Where new data is stored: local keeps one replica on this machine while its node has room,
+    /// and spread uses all nodes evenly [default: local, but spread for files with one replica]
+    #[arg(long, value_name = "MODE", value_parser = parse_placement)]
+    placement: Option<Placement>,
     /// How long to keep retrying at startup if no node responds
     #[arg(long, value_name = "TIME", default_value = "0s", value_parser = parse_duration)]
     wait: Duration,
@@ -180,7 +185,7 @@ const IGNORED_OPTIONS: [&str; 20] = [
 ];
 
 /// Long options that are also accepted in `-o` (spelled with `_` or `-`), for use in fstab.
-const LONG_OPTIONS: [&str; 11] = [
+const LONG_OPTIONS: [&str; 12] = [
     "break-locks-after",
     "cache",
     "http",
@@ -189,6 +194,7 @@ const LONG_OPTIONS: [&str; 11] = [
     "log-format",
     "max-replicas",
     "op-timeout",
+    "placement",
     "revoke-after",
     "threads",
     "wait",
@@ -371,6 +377,7 @@ pub(crate) struct ExtraArgs {
     pub revoke_after: Option<Duration>,
     /// Tells the options that were given from defaults.
     pub matches: ArgMatches,
+    pub placement: Option<Placement>,
 }
 
 /// Like [`parse`], for the options in [`ExtraArgs`].
@@ -393,6 +400,7 @@ pub(crate) fn parse_extra(
         guard: raw.guard,
         revoke_after: raw.revoke_after,
         matches,
+        placement: raw.placement,
     })
 }
 
@@ -422,6 +430,14 @@ fn subdirectory_hint(source: &str) -> Option<String> {
              example, and add a bind mount: mount --bind /mnt/dfs/{directory} MOUNTPOINT"
         )
     })
+}
+
+fn parse_placement(text: &str) -> Result<Placement, String> {
+    match text {
+        "local" => Ok(Placement::Local),
+        "spread" => Ok(Placement::Spread),
+        _ => Err("expected local or spread".into()),
+    }
 }
 
 fn parse_revoke_after(text: &str) -> Result<Duration, String> {

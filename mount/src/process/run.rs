@@ -396,6 +396,7 @@ fn new_fs(
         kind: dfs_client::internal::SessionKind::System,
         counts_reads: false,
         revoke_after: extra.revoke_after,
+        placement: extra.placement,
         description: Some(dfs_runtime::internal::own_description(Some(&args.point))),
     };
     let mut fs = Fs::new(config, options, clock::now(), random.next())

@@ -10,7 +10,7 @@ const PROCESS: [&str; 4] = ["log", "log_file", "log_format", "op_timeout"];
 /// Options that only the process that serves the mount uses.
 const SERVING: [&str; 7] =
     ["cache", "http", "keep_submounts", "noacl", "nocache", "revoke_after", "threads"];
-const WRITING: [&str; 2] = ["compress", "max_replicas"];
+const WRITING: [&str; 3] = ["compress", "max_replicas", "placement"];
 
 pub(super) fn warnings(matches: &ArgMatches, options: &MountOptions) -> Vec<String> {
     let mut unused = UnusedOptions::new(matches);

@@ -113,7 +113,7 @@ pub struct NodeConfig {
     /// repair uses only part of this rate.
     pub rate: Option<u64>,
     pub start: Start,
-    /// ID of this incarnation. `None` draws a random one; only tests may set it.
+    /// ID of this incarnation. It must never have been used. `None` draws a random one.
     pub id: Option<NodeId>,
     pub sabotage: Option<InjectedBug>,
     /// The highest protocol level that this node supports. Tests lower it to emulate an older

@@ -8,6 +8,7 @@
 use std::collections::BTreeSet;
 
 use dfs_proto::cluster::map::ClusterMap;
+use dfs_proto::internal::MachineKey;
 use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::link::{LinkEvent, LinkId};
@@ -58,6 +59,8 @@ pub struct Node {
     pub(super) rival: Rival,
     /// Whether the OS chose this node's port. A claim to its address is then a coincidence.
     pub(crate) has_ephemeral_port: bool,
+    /// The machine that new IDs refer to, if the driver knows it.
+    pub(crate) machine: Option<MachineKey>,
     pub(super) snapshots: SnapshotTransfers,
     pub(super) overview: Overview,
     pub(super) probes: Probes,
@@ -110,6 +113,7 @@ impl Node {
             claim_sender: ClaimSender::new(&io),
             rival: Rival::default(),
             has_ephemeral_port: false,
+            machine: None,
             snapshots: SnapshotTransfers::default(),
             overview: Overview::default(),
             probes: Probes::default(),

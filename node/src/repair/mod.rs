@@ -11,8 +11,10 @@
 //! This module does no I/O; the node sends the messages.
 
 mod announcements;
+mod balance;
 mod budget;
 mod overdue;
+mod pacing;
 mod planner;
 mod risks;
 mod shedding;
@@ -21,6 +23,8 @@ mod shedding;
 mod tests;
 
 pub use announcements::Announcements;
+pub(crate) use balance::crowded_among;
 pub use budget::Budget;
+pub(crate) use pacing::Pacing;
 pub use planner::{Backlog, LocalNode, Planner, Task, space_needed};
 pub(crate) use shedding::upload_limit;

@@ -15,6 +15,9 @@
 //! - A *misplaced* chunk has enough replicas, but a placement target has no replica. That target
 //!   fetches the chunk, and the log entry that records the new replica releases a surplus one.
 //!
+//! A *local replica*, on the machine that wrote the chunk, takes the place of one placement target
+//! until its node is much fuller than that target.
+//!
 //! Data nodes have no chunk records, so the leader plans for them and sends them *replication
 //! orders*. The leader does not track the orders, because the next scan finds whatever is still
 //! missing. It also sends *reminders*, which list replicas that a data node should have. A data
@@ -29,11 +32,13 @@ use dfs_proto::cluster::capacity::chunk_charge;
 use dfs_proto::cluster::map::{ClusterMap, MemberState};
 use dfs_proto::cluster::placement::{self, PlacementTable};
 use dfs_proto::cluster::replicas::Replicas;
+use dfs_proto::internal::{displaced_target, order_with_local};
 use dfs_proto::limits::{REPAIR_MARGIN_SHARE, REPAIR_WALK_VISITS};
 use dfs_proto::time::Time;
 use dfs_proto::types::{ChunkHash, Epoch, NodeId, UploadId};
 use dfs_proto::wire::message::{HeldReplica, ReplicationOrder};
 
+use super::balance::PlannedMoves;
 use super::overdue::Overdue;
 use super::risks::{Risks, is_colocated, is_unavailable, may_colocate};
 use super::shedding::Shedding;
@@ -126,6 +131,7 @@ pub struct Planner {
     last_risks: Risks,
     may_colocate: bool,
     pub(crate) shedding: Shedding,
+    moves: PlannedMoves,
     /// Dead members whose data is known to be gone.
     pub(crate) gone: BTreeSet<NodeId>,
     /// `Findings::only_on` of the last complete scan. `None` unless this node was leader
@@ -275,6 +281,11 @@ impl Planner {
         self.tasks.first_key_value().is_some_and(|((rank, _), _)| *rank <= self.rank_max())
     }
 
+    /// Whether even the most urgent task only moves a replica.
+    pub(crate) fn is_only_rebalancing(&self) -> bool {
+        self.tasks.first_key_value().is_some_and(|((rank, _), _)| *rank == MISPLACED)
+    }
+
     /// Removes and returns the most urgent task.
     pub fn pop(&mut self, now: Time) -> Option<Task> {
         if self.overflowed && self.tasks.len() < TASKS_MAX / 4 && self.position.is_none() {
@@ -383,6 +394,7 @@ impl Planner {
             self.to_remind = rejoined.map(|(node, _)| *node).collect();
             self.findings.overdue.begin_scan(now);
             self.shedding.begin_scan();
+            self.moves = PlannedMoves::default();
         }
         self.was_leader_throughout &= local.is_leader;
         let step: Vec<PlacedChunk> =
@@ -414,14 +426,28 @@ impl Planner {
             let group = placement::group_in(map, &chunk.hash);
             let needed = chunk.replicas.needed(map);
             let targets = self.placement.first(map, group, needed);
-            if (targets.len(), chunk.holders.len()) == (needed, needed)
-                && targets.iter().all(|target| chunk.holders.contains(target))
-            {
+            let is_complete = (targets.len(), chunk.holders.len()) == (needed, needed);
+            let lacking = || targets.iter().filter(|target| !chunk.holders.contains(target));
+            if is_complete && lacking().next().is_none() {
                 continue;
+            }
+            let mut local_holder = namespace.local_holder(&chunk.hash);
+            if let Some(holder) = local_holder.filter(|_| is_complete)
+                && let Some(displaced) = displaced_target(map, targets, holder, chunk.holders)
+                && lacking().eq([&displaced])
+            {
+                // The writer may have skipped a busy target, and used the spare one instead.
+                let spare = displaced_target(map, targets, holder, &[]).unwrap_or(displaced);
+                if self.moves.try_local(namespace, &chunk, holder, displaced) {
+                    local_holder = None;
+                } else if !self.moves.try_hashed(namespace, &chunk, spare, displaced) {
+                    continue;
+                }
             }
             self.findings.risks.unavailable +=
                 u64::from(is_unavailable(map, &self.gone, chunk.holders));
             let order = self.placement.order(map, group);
+            let order = &order_with_local(map, order, needed, local_holder, &[]);
             let saving = namespace.saving_of(&chunk.hash);
             if let Some((rank, task)) =
                 plan_chunk(now, map, order, &chunk, saving, local, &mut self.findings)

@@ -382,6 +382,13 @@ impl DataPath {
             WriteAt::Offset(0) => self.planner.new_file_inline_max(now),
             _ => self.planner.inline_max(now),
         };
+        // Nothing is reserved for an overwrite, and a full cluster may accept it only inline.
+        let is_append = match at {
+            WriteAt::Offset(offset) => self.planner.size(ino).is_some_and(|size| offset >= size),
+            WriteAt::End => true,
+        };
+        let inline_max =
+            if is_append { self.within_budget(cluster, inline_max) } else { inline_max };
         let (mut pieces, original) = match at {
             WriteAt::Offset(offset)
                 if length > inline_max && chunk_max < limits::CHUNK_BYTES_MAX =>
@@ -453,6 +460,7 @@ impl DataPath {
         } else {
             limits::INLINE_KEPT_BYTES_MAX
         };
+        let inline_max = self.within_budget(cluster, inline_max);
         let pieces = plan_segments(&commit.segments, total <= inline_max, commit.options.chunk_max);
         let id = cluster.io.next_id();
         self.write(
@@ -463,6 +471,16 @@ impl DataPath {
             pieces,
             0,
         )
+    }
+
+    /// Lowers a limit on inline data while the leader is congested, provided that chunks fit.
+    pub(super) fn within_budget(&self, cluster: &Cluster, inline_max: usize) -> usize {
+        let now = cluster.now();
+        let may_inline =
+            cluster.requests.inline_budget.allows(now, cluster.requests.journal.inline_bytes)
+                || self.planner.are_nodes_full(now)
+                || self.writeback.is_space_short(now);
+        if may_inline { inline_max } else { limits::INLINE_KEPT_BYTES_MAX }
     }
 
     /// Uploads and commits pieces of a file.
@@ -538,9 +556,8 @@ impl DataPath {
         chunks: Vec<NewChunk>,
     ) -> Finished {
         let write = self.table.write_mut(id)?;
-        for chunk in chunks {
-            let replicas = cluster.cache.replicas(write.ino);
-            self.chunks.upload(&mut cluster.io, id, chunk, replicas);
+        if !chunks.is_empty() {
+            self.chunks.upload_all(&mut cluster.io, id, chunks, cluster.cache.replicas(write.ino));
         }
         let now = cluster.now();
         if write.is_throttled(now, &self.planner) {

@@ -29,6 +29,7 @@ impl DataPath {
         }
         let level = cluster.level();
         let Cluster { io, requests, .. } = &mut *cluster;
+        requests.journal.keep_within(requests.inline_budget.window());
         match requests.journal.take(io.now, level) {
             Some(batch) => {
                 requests.send_op(io, Op::Batch(batch), None, RequestPurpose::Journal);

@@ -44,14 +44,11 @@ impl DataPath {
         if cluster.level() < JOURNALED_LINKS_SINCE || !is_empty {
             return Err(WaitReason::Commit(ino));
         }
+        let inline_max =
+            self.within_budget(cluster, self.planner.new_file_inline_max(cluster.now()));
         let staged = self.staged.as_ref().filter(|staged| staged.ino == ino);
         match staged.map(|staged| staged.result.as_ref().err()) {
-            _ if dirty
-                .single_segment(ino, self.planner.new_file_inline_max(cluster.now()))
-                .is_some() =>
-            {
-                Ok(())
-            }
+            _ if dirty.single_segment(ino, inline_max).is_some() => Ok(()),
             // The upload timed out.
             Some(Some(Status::Unavailable)) => Err(Status::TimedOut.into()),
             Some(None) if self.is_staged_chunk_current(ino) => Ok(()),

@@ -90,6 +90,7 @@ pub(super) fn prefetch_listings(cluster: &mut Cluster, query: &Query, was_cached
         return;
     }
     if let Query::ReadDirectory { ino, after: Cookie(0), .. } = *query {
+        cache.shuffle_prefetch.on_traversal(cluster.io.now);
         let next = &mut cache.directory_prefetch;
         let first = || cache.listings.after(next.last, Some(ListedKind::Directory)).next();
         let is_predicted = next.window.contains(&ino) || !was_cached && first() == Some(ino);
@@ -135,6 +136,9 @@ fn list_after_miss(cluster: &mut Cluster, directory: InodeId) {
             && !cache.delegated_dirs.contains(ino)
             && (ino != directory || due.is_none())
     });
+    if !siblings.is_empty() {
+        cache.shuffle_prefetch.on_traversal(now);
+    }
     due.into_iter().for_each(|after| _ = cluster.prefetch_listing(directory, after));
     siblings.into_iter().for_each(|ino| _ = cluster.prefetch_listing(ino, Cookie(0)));
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_proto::chunk_tree;
+use dfs_proto::cluster::placement::{self, PlacementTable};
 use dfs_proto::level::Needs;
 use dfs_proto::peers::Ticket;
 use dfs_proto::status::Status;
@@ -19,7 +20,7 @@ use dfs_proto::wire::message::{Request, Response};
 use dfs_proto::wire::namespace::ChunkLocation;
 
 use super::cache::ChunkCache;
-use super::loads::NodeLoads;
+use super::loads::{NodeLoads, Sent, TransferKind};
 use crate::ids::{CallId, TransferId};
 use crate::io::{Io, Timer, Waiter};
 use crate::jobs::{JobKind, Unverified, Verdict};
@@ -38,7 +39,6 @@ pub(crate) struct Fetched {
 /// A holder's reply to one request of a fetch.
 pub(crate) struct FetchReply {
     pub(crate) ticket: Ticket,
-    pub(crate) from: NodeId,
     pub(crate) response: Response,
     pub(crate) payload: Bytes,
 }
@@ -51,8 +51,8 @@ struct Fetch {
     range: ByteRange,
     holders: Vec<NodeId>,
     tried: BTreeSet<NodeId>,
-    /// Requests in flight, with their holder and send time.
-    pending: BTreeMap<Ticket, (NodeId, Time)>,
+    /// Requests in flight.
+    pending: BTreeMap<Ticket, Sent>,
     /// Number of replies that are being verified.
     verifying: u64,
     /// Whether every failure so far was an explicit refusal, as opposed to a missing reply.
@@ -66,6 +66,7 @@ struct Fetch {
 #[derive(Default)]
 pub(super) struct Fetches {
     in_progress: BTreeMap<TransferId, Fetch>,
+    placement: PlacementTable,
     pub(super) finished: VecDeque<Fetched>,
 }
 
@@ -123,20 +124,17 @@ impl Fetches {
         self.in_progress.values().map(|fetch| fetch.range.length * replies(fetch)).sum()
     }
 
-    /// The send time of a request in flight.
-    pub(super) fn sent_at(&self, id: TransferId, ticket: Ticket) -> Option<Time> {
-        self.in_progress.get(&id)?.pending.get(&ticket).map(|(_, sent)| *sent)
-    }
-
     pub(super) fn on_reply(
         &mut self,
         io: &mut Io,
         loads: &mut NodeLoads,
         cache: &mut ChunkCache,
         id: TransferId,
-        FetchReply { ticket, response, payload, .. }: FetchReply,
+        FetchReply { ticket, response, payload }: FetchReply,
     ) {
-        let Some((node, fetch)) = self.take_pending(io.now, loads, id, ticket) else { return };
+        let Some((sent, fetch)) = self.take_pending(io.now, loads, id, ticket) else { return };
+        let node = sent.node;
+        loads.on_reply(io.now, sent);
         fetch.verifying += 1;
         let is_compressed = matches!(response, Response::Compressed(_));
         let verdict = if let Response::Bytes { range, total, proof }
@@ -194,12 +192,11 @@ impl Fetches {
         ticket: Ticket,
         status: Status,
     ) {
-        let sent = self.sent_at(id, ticket).unwrap_or(io.now);
-        let Some((node, fetch)) = self.take_pending(io.now, loads, id, ticket) else { return };
+        let Some((sent, fetch)) = self.take_pending(io.now, loads, id, ticket) else { return };
         match status {
-            Status::UnknownChunk | Status::Corrupt => loads.on_reply(io.now, node, sent),
+            Status::UnknownChunk | Status::Corrupt => loads.on_reply(io.now, sent),
             _ => {
-                loads.mark_unresponsive(io, node);
+                loads.mark_unresponsive(io, sent.node);
                 fetch.definitive = false;
             }
         }
@@ -214,7 +211,7 @@ impl Fetches {
             return; // `on_verdict` continues the fetch.
         }
         if loads.count_progressing(io, fetch.pending.values().copied()) == 0 {
-            fetch.try_next_holder(io, loads, id);
+            fetch.try_next_holder(io, loads, &mut self.placement, id);
         }
         if fetch.pending.is_empty() {
             // The remaining untried holders are not live in the cluster map. Such a holder may only
@@ -243,7 +240,7 @@ impl Fetches {
     pub(super) fn on_pause(&mut self, pause: Duration) {
         for fetch in self.in_progress.values_mut() {
             fetch.deadline = fetch.deadline + pause;
-            fetch.pending.values_mut().for_each(|(_, sent)| *sent = *sent + pause);
+            fetch.pending.values_mut().for_each(|sent| sent.at = sent.at + pause);
         }
     }
 
@@ -254,11 +251,11 @@ impl Fetches {
         loads: &mut NodeLoads,
         id: TransferId,
         ticket: Ticket,
-    ) -> Option<(NodeId, &mut Fetch)> {
+    ) -> Option<(Sent, &mut Fetch)> {
         let fetch = self.in_progress.get_mut(&id)?;
-        let (node, _) = fetch.pending.remove(&ticket)?;
-        loads.remove(now, node, fetch.range.length);
-        Some((node, fetch))
+        let sent = fetch.pending.remove(&ticket)?;
+        loads.remove(now, sent);
+        Some((sent, fetch))
     }
 
     fn end(
@@ -294,23 +291,40 @@ impl Fetches {
     fn remove(&mut self, io: &mut Io, loads: &mut NodeLoads, id: TransferId) -> Option<Fetch> {
         let fetch = self.in_progress.remove(&id)?;
         io.disarm(Timer::Fetch(id));
-        for (ticket, (node, _)) in &fetch.pending {
+        for (ticket, sent) in &fetch.pending {
             io.cancel(*ticket);
-            loads.remove(io.now, *node, fetch.range.length);
+            loads.remove(io.now, *sent);
         }
         Some(fetch)
     }
 }
 
 impl Fetch {
-    fn try_next_holder(&mut self, io: &mut Io, loads: &mut NodeLoads, id: TransferId) {
+    fn try_next_holder(
+        &mut self,
+        io: &mut Io,
+        loads: &mut NodeLoads,
+        table: &mut PlacementTable,
+        id: TransferId,
+    ) {
+        // A holder other than the hashed targets is usually on the writer's machine. It has the
+        // whole file, so all readers would meet on its link. It is used only while the others
+        // have more of this client's requests.
+        let targets = io.map.as_ref().map_or(&[][..], |map| {
+            table.first(map, placement::group_in(map, &self.hash), self.holders.len())
+        });
         let mut candidates = Vec::new();
         let mut has_unknown_holder = false;
         for node in self.holders.iter().copied().filter(|node| !self.tried.contains(node)) {
             has_unknown_holder |= io.map.as_ref().is_none_or(|map| map.member(node).is_none());
             if io.peer(node).is_some() {
                 let is_avoided = loads.is_unresponsive(io.now, node) || loads.is_slow(io.now, node);
-                let rank = (is_avoided, loads.distance(node), loads.outstanding(node));
+                let rank = (
+                    is_avoided,
+                    loads.distance(node),
+                    loads.outstanding(node),
+                    !targets.contains(&node),
+                );
                 candidates.push((rank, io.random.next(), node));
             }
         }
@@ -324,8 +338,9 @@ impl Fetch {
         self.tried.insert(node);
         let request = Request::Get { hash: self.hash, range: self.range };
         let timeout = self.deadline.since(io.now);
-        let ticket = io.send(&peer, request, Bytes::new(), timeout, Waiter::Fetch(id));
-        loads.add(io, node, self.range.length);
-        self.pending.insert(ticket, (node, io.now));
+        let sent = loads.add(io, node, self.range.length, TransferKind::Fetch);
+        let ticket =
+            io.send_on(sent.channel, &peer, request, Bytes::new(), timeout, Waiter::Fetch(id));
+        self.pending.insert(ticket, sent);
     }
 }

@@ -5,10 +5,14 @@
 //! another node once the first has been quiet for much longer than any recent reply took. It waits
 //! longer if much data is in flight and no node replies, because its own connection may be the
 //! bottleneck.
+//!
+//! While a node receives large uploads, reads and small uploads use a second connection to it. So
+//! do small reads that would wait behind read-ahead.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use dfs_proto::internal::Channel;
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::NodeId;
@@ -25,15 +29,35 @@ const HEDGE_DELAY_MIN: Duration = Duration::from_millis(300);
 const LIGHT_LOAD_BYTES: u64 = 2 * limits::CHUNK_BYTES_MAX as u64;
 /// A reply signals congestion if its latency exceeds twice the node's minimum plus this delay.
 const QUEUE_DELAY_MAX: Duration = Duration::from_millis(10);
+/// A read overtakes others if they amount to a whole chunk, and it is at most this long.
+const SMALL_FETCH_BYTES: u64 = 256 << 10;
 /// How long a reply counts as recent.
 const RECENT: Duration = Duration::from_secs(10);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum TransferKind {
+    Fetch,
+    SmallUpload,
+    LargeUpload,
+}
+
+/// A request in flight.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Sent {
+    pub(super) node: NodeId,
+    pub(super) channel: Channel,
+    pub(super) at: Time,
+    bytes: u64,
+    kind: TransferKind,
+}
 
 #[derive(Clone, Copy, Debug, Default)]
 struct NodeLoad {
     /// Bytes in flight to or from the node.
     outstanding: u64,
-    /// Time of the node's last reply to a chunk request.
-    last_reply: Time,
+    large_uploads: u32,
+    /// Time of the node's last reply on each channel. One may be stuck while the other works.
+    last_reply: [Time; 2],
     /// Until this time the node counts as unresponsive, and other nodes are preferred.
     unresponsive_until: Time,
     latency_min: Option<Duration>,
@@ -45,6 +69,8 @@ pub(super) struct NodeLoads {
     nodes: BTreeMap<NodeId, NodeLoad>,
     /// The nodes on this machine or in its zone.
     near: BTreeMap<NodeId, Distance>,
+    /// Those on this machine, unless all are. They reveal nothing about the network.
+    off_network: Vec<NodeId>,
     /// The longest recent wait for a reply, and when that reply arrived.
     slowest: Option<(Duration, Time)>,
     /// Time of the last reply from any node.
@@ -57,18 +83,36 @@ pub(super) struct NodeLoads {
 }
 
 impl NodeLoads {
-    pub(super) fn add(&mut self, io: &mut Io, node: NodeId, bytes: u64) {
+    /// Records a request, and chooses its channel.
+    pub(super) fn add(
+        &mut self,
+        io: &mut Io,
+        node: NodeId,
+        bytes: u64,
+        kind: TransferKind,
+    ) -> Sent {
         self.outliers.on_request(io.now, node, bytes);
         io.arm_once(io.now + REVIEW_INTERVAL, Timer::Outliers);
-        self.nodes.entry(node).or_default().outstanding += bytes;
+        let load = self.nodes.entry(node).or_default();
+        let is_behind_reads = bytes <= SMALL_FETCH_BYTES && load.outstanding >= limits::SLOT_BYTES;
+        let overtakes = match kind {
+            TransferKind::Fetch => load.large_uploads > 0 || is_behind_reads,
+            TransferKind::SmallUpload => load.large_uploads > 0,
+            TransferKind::LargeUpload => false,
+        };
+        let channel = if overtakes { Channel::Express } else { Channel::Main };
+        load.large_uploads += u32::from(kind == TransferKind::LargeUpload);
+        load.outstanding += bytes;
         self.total += bytes;
+        Sent { node, channel, at: io.now, bytes, kind }
     }
 
-    pub(super) fn remove(&mut self, now: Time, node: NodeId, bytes: u64) {
+    pub(super) fn remove(&mut self, now: Time, Sent { node, bytes, kind, .. }: Sent) {
         self.outliers.on_end(now, node);
         if let Some(load) = self.nodes.get_mut(&node) {
             assert!(load.outstanding >= bytes, "outstanding bytes of {node} underflow");
             load.outstanding -= bytes;
+            load.large_uploads -= u32::from(kind == TransferKind::LargeUpload);
             self.total -= bytes;
         }
     }
@@ -99,28 +143,43 @@ impl NodeLoads {
     pub(super) fn on_map(&mut self, io: &Io) {
         self.nodes.retain(|node, load| load.outstanding > 0 || io.is_cluster_member(*node));
         self.near = io.environment.near_members(io.map.as_ref().map_or(&[], |map| &map.members));
+        let nodes = io.map.iter().flat_map(|map| map.storage_nodes()).map(|member| member.id);
+        let (here, elsewhere): (Vec<_>, Vec<_>) =
+            nodes.partition(|node| self.distance(*node) == Distance::Host);
+        self.off_network = if elsewhere.is_empty() { Vec::new() } else { here };
     }
 
-    /// Records a reply to a request sent at `sent`.
-    pub(super) fn on_reply(&mut self, now: Time, node: NodeId, sent: Time) {
-        let load = self.nodes.entry(node).or_default();
-        let waited = now.since(sent.max(load.last_reply));
+    /// Returns the nodes that have just turned out to be slow.
+    pub(super) fn review(&mut self, now: Time) -> Vec<NodeId> {
+        self.outliers.review(now, &self.off_network)
+    }
+
+    pub(super) fn on_reply(&mut self, now: Time, sent: Sent) {
+        let load = self.nodes.entry(sent.node).or_default();
+        let previous = std::mem::replace(&mut load.last_reply[sent.channel as usize], now);
+        load.unresponsive_until = Time(0);
+        if self.off_network.contains(&sent.node) {
+            return;
+        }
+        let latency = now.since(sent.at);
+        let latency_min =
+            *load.latency_min.insert(load.latency_min.unwrap_or(latency).min(latency));
+        self.is_congested = latency > 2 * latency_min + QUEUE_DELAY_MAX;
+        // A request that overtook others does not show how long those take.
+        if sent.channel == Channel::Express {
+            return;
+        }
+        let waited = now.since(sent.at.max(previous));
         if self.slowest.is_none_or(|(longest, at)| waited >= longest || now.since(at) > RECENT) {
             self.slowest = Some((waited, now));
         }
-        let latency = now.since(sent);
-        let latency_min = load.latency_min.unwrap_or(latency).min(latency);
-        // The latency is zero if the send time is unknown.
-        if !latency.is_zero() {
-            load.latency_min = Some(latency_min);
-            self.is_congested = latency > 2 * latency_min + QUEUE_DELAY_MAX;
-        }
-        load.last_reply = now;
         self.last_reply = now;
-        load.unresponsive_until = Time(0);
     }
 
     pub(super) fn mark_unresponsive(&mut self, io: &Io, node: NodeId) {
+        if !self.is_unresponsive(io.now, node) {
+            tracing::debug!(%node, "avoiding an unresponsive node");
+        }
         let until = io.now + 2 * io.config.timing.attempt;
         self.nodes.entry(node).or_default().unresponsive_until = until;
     }
@@ -133,14 +192,14 @@ impl NodeLoads {
     pub(super) fn count_progressing(
         &mut self,
         io: &Io,
-        requests: impl Iterator<Item = (NodeId, Time)>,
+        requests: impl Iterator<Item = Sent>,
     ) -> usize {
         let mut progressing = 0;
         let mut late = Vec::new();
-        for (node, sent) in requests {
-            if io.now >= self.overdue_at(io, node, sent) {
+        for sent @ Sent { node, at, .. } in requests {
+            if io.now >= self.overdue_at(io, sent) {
                 late.push(node);
-            } else if self.outliers.avoided_since(io.now, node).is_none_or(|since| since <= sent) {
+            } else if self.outliers.avoided_since(io.now, node).is_none_or(|since| since <= at) {
                 progressing += 1;
             }
         }
@@ -149,24 +208,26 @@ impl NodeLoads {
     }
 
     /// When to check the progress of these requests again.
-    pub(super) fn next_check(
-        &self,
-        io: &Io,
-        requests: impl Iterator<Item = (NodeId, Time)>,
-    ) -> Time {
-        let overdue_at = requests.map(|(node, sent)| self.overdue_at(io, node, sent));
+    pub(super) fn next_check(&self, io: &Io, requests: impl Iterator<Item = Sent>) -> Time {
+        let overdue_at = requests.map(|sent| self.overdue_at(io, sent));
         overdue_at.filter(|at| *at > io.now).fold(io.now + io.config.timing.attempt / 2, Time::min)
     }
 
     /// When a request becomes overdue if its node sends no reply at all.
-    fn overdue_at(&self, io: &Io, node: NodeId, sent: Time) -> Time {
-        let last_reply = self.nodes.get(&node).map_or(Time(0), |load| load.last_reply);
-        let limit = io.config.timing.attempt;
+    fn overdue_at(&self, io: &Io, Sent { node, channel, at: sent, .. }: Sent) -> Time {
+        let last_reply =
+            self.nodes.get(&node).map_or(Time(0), |load| load.last_reply[channel as usize]);
+        // Transfers to many nodes share the link, and on a slow one they all finish late.
+        let is_shared = self.total - self.outstanding(node) > LIGHT_LOAD_BYTES;
+        let limit = io.config.timing.attempt * if is_shared { 2 } else { 1 };
         // If much data is in flight and no node has replied since the request was sent, this
         // client's own connection may be the bottleneck. Wait for the full `limit` in that case.
         let slowest =
             self.slowest.filter(|_| self.last_reply > sent || self.total <= LIGHT_LOAD_BYTES);
         let usual = slowest.map_or(limit, |(longest, _)| longest * HEDGE_DELAY_FACTOR);
-        sent.max(last_reply) + usual.max(HEDGE_DELAY_MIN).min(limit)
+        // TCP may starve one connection for seconds while the others keep a slow link busy.
+        let silent_since = sent.max(last_reply);
+        let starved = self.last_reply.since(silent_since).min(io.config.op_timeout / 4);
+        silent_since + usual.max(HEDGE_DELAY_MIN).min(limit + starved)
     }
 }

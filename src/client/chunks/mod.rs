@@ -8,6 +8,7 @@ pub(crate) mod cache;
 mod compressor;
 mod fetch;
 mod loads;
+mod local_replicas;
 mod outliers;
 mod upload;
 
@@ -26,6 +27,7 @@ use self::cache::ChunkCache;
 use self::fetch::Fetches;
 pub(crate) use self::fetch::{FetchReply, Fetched};
 use self::loads::NodeLoads;
+use self::local_replicas::LocalReplicas;
 use self::upload::Uploads;
 pub(crate) use self::upload::{NewChunk, Uploaded};
 use crate::ids::{CallId, TransferId};
@@ -33,7 +35,7 @@ use crate::io::{Io, Timer, Waiter};
 use crate::jobs::Verdict;
 
 /// The prefetch budget while replies signal congestion. Prefetching more would delay other reads.
-const CONGESTED_PREFETCH_BYTES: u64 = 6 << 20;
+const CONGESTED_PREFETCH_BYTES: u64 = 12 << 20;
 
 /// A finished transfer.
 #[derive(Debug)]
@@ -96,7 +98,25 @@ impl Chunks {
         chunk: NewChunk,
         replicas: Replicas,
     ) {
-        self.uploads.begin(io, &mut self.loads, call, chunk, replicas);
+        self.upload_all(io, call, vec![chunk], replicas);
+    }
+
+    /// Uploads the next chunks of a call.
+    pub(crate) fn upload_all(
+        &mut self,
+        io: &mut Io,
+        call: CallId,
+        chunks: Vec<NewChunk>,
+        replicas: Replicas,
+    ) {
+        let is_small = self.uploads.is_small(call, &chunks);
+        for chunk in chunks {
+            self.uploads.begin(io, &mut self.loads, call, chunk, replicas, is_small);
+        }
+    }
+
+    pub(crate) fn local_replicas(&mut self) -> &mut LocalReplicas {
+        &mut self.uploads.local
     }
 
     /// Takes the result of a compression job.
@@ -116,8 +136,6 @@ impl Chunks {
     }
 
     pub(crate) fn on_fetch_reply(&mut self, io: &mut Io, id: TransferId, reply: FetchReply) {
-        let sent = self.fetches.sent_at(id, reply.ticket).unwrap_or(io.now);
-        self.loads.on_reply(io.now, reply.from, sent);
         self.fetches.on_reply(io, &mut self.loads, &mut self.cache, id, reply);
     }
 
@@ -155,7 +173,7 @@ impl Chunks {
 
     /// Looks for slow nodes, and hedges the transfers that wait for them.
     pub(crate) fn on_outliers_timer(&mut self, io: &mut Io) {
-        for node in self.loads.outliers.review(io.now) {
+        for node in self.loads.review(io.now) {
             report_slow(io, node);
             self.fetches.advance_all(io, &mut self.loads);
             self.uploads.advance_all(io, &mut self.loads);

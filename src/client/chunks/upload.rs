@@ -2,6 +2,8 @@
 //! standing in for full or unreachable ones. An upload completes when enough nodes have
 //! acknowledged it with a `Receipt`. They must span two zones (by default, hosts), unless all nodes
 //! in the other zones are full or have been declared dead.
+//!
+//! Uploads start in order, as a window allows. Those of small calls may overtake the others.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -10,7 +12,7 @@ use bytes::Bytes;
 use dfs_proto::cluster::map::{ClusterMap, Member};
 use dfs_proto::cluster::placement::{self, PlacementTable};
 use dfs_proto::cluster::replicas::Replicas;
-use dfs_proto::internal::IdMap;
+use dfs_proto::internal::{IdMap, order_with_local};
 use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::peers::Ticket;
@@ -22,7 +24,8 @@ use dfs_proto::wire::message::{Request, Response};
 use dfs_proto::wire::namespace::ChunkClaim;
 
 use super::compressor::{Compressor, Form};
-use super::loads::NodeLoads;
+use super::loads::{NodeLoads, Sent, TransferKind};
+use super::local_replicas::LocalReplicas;
 use crate::ids::{CallId, TransferId};
 use crate::io::{Io, Timer, Waiter};
 
@@ -33,6 +36,14 @@ const RECENT_MAX: usize = 4096;
 /// operation timeout. On a slow network all nodes look unresponsive, and sending the chunk to every
 /// node would add to the congestion. Requests to dead nodes do not count.
 const REQUESTS_PER_REPLICA_MAX: usize = 2;
+/// The window shrinks while uploads take longer than this. On a slow link, TCP would otherwise
+/// starve some of the connections, and later chunks cannot be committed before theirs.
+const LATENCY_TARGET: Duration = Duration::from_millis(100);
+const WINDOW_BYTES_MIN: usize = 6 << 20;
+/// A call that uploads at most this much is small.
+const SMALL_CALL_BYTES: usize = 512 << 10;
+/// Small calls may exceed the window as long as they have no more than this in flight.
+const SMALL_WINDOW_BYTES: usize = 2 << 20;
 
 /// A chunk to upload.
 #[derive(Clone, Debug)]
@@ -61,10 +72,9 @@ pub(crate) struct Uploaded {
 
 /// A request in flight to one node.
 struct Attempt {
-    node: NodeId,
     /// Version of the cluster map with which the node was chosen.
     epoch: Epoch,
-    sent: Time,
+    sent: Sent,
     /// Whether the request contains only the hash.
     hash_only: bool,
 }
@@ -78,6 +88,9 @@ struct Upload {
     upload_id: UploadId,
     replicas: Replicas,
     receipts: BTreeSet<NodeId>,
+    /// The node on this machine that was chosen in place of a placement target.
+    local: Option<NodeId>,
+    is_small: bool,
     /// Nodes tried in this round.
     tried: BTreeSet<NodeId>,
     pending: BTreeMap<Ticket, Attempt>,
@@ -103,10 +116,16 @@ pub(super) struct Uploads {
     in_progress: IdMap<TransferId, Box<Upload>>,
     /// Index of `in_progress`. A flush may start thousands of uploads.
     by_call: BTreeSet<(CallId, TransferId)>,
-    /// The uploads in `in_progress` that have not started yet.
-    queue: VecDeque<TransferId>,
-    /// Sum of [`Upload::window_bytes`] over all uploads that have started.
+    /// The uploads in `in_progress` that have not started yet, and the small ones among them.
+    queue: BTreeSet<TransferId>,
+    small_queue: BTreeSet<TransferId>,
+    /// Whether [`Self::start_queued`] is running.
+    is_starting: bool,
+    /// Sum of [`Upload::window_bytes`] over all uploads that have started, and over small ones.
     bytes: usize,
+    small_bytes: usize,
+    /// By how much the window is below its maximum.
+    window_cut: usize,
     /// Uploads that a node refused because the node holds too much uncommitted data from this
     /// session. No new upload starts until this set is empty. Later chunks cannot be committed
     /// before a refused chunk, so they could otherwise keep the node at its limit forever.
@@ -119,19 +138,31 @@ pub(super) struct Uploads {
     /// of space is not final.
     outage_until: Time,
     placement: PlacementTable,
+    pub(super) local: LocalReplicas,
     recent: RecentHashes,
     compressor: Compressor,
     pub(super) finished: VecDeque<Uploaded>,
 }
 
-/// Hashes of recently uploaded chunks, oldest first.
+/// Hashes of recently uploaded chunks, oldest first, and where they went.
 #[derive(Default)]
 struct RecentHashes {
-    hashes: BTreeSet<ChunkHash>,
+    holders: BTreeMap<ChunkHash, Vec<NodeId>>,
     order: VecDeque<ChunkHash>,
 }
 
 impl Uploads {
+    /// Whether these chunks may overtake others. Those of a large call may not, because nodes would
+    /// fill up with chunks that cannot be committed yet.
+    pub(super) fn is_small(&self, call: CallId, chunks: &[NewChunk]) -> bool {
+        chunks.iter().map(|chunk| chunk.bytes.len()).sum::<usize>() <= SMALL_CALL_BYTES
+            && self.of_call(call).next().is_none()
+    }
+
+    fn of_call(&self, call: CallId) -> impl Iterator<Item = TransferId> {
+        self.by_call.range((call, TransferId(0))..=(call, TransferId(u64::MAX))).map(|(_, id)| *id)
+    }
+
     pub(super) fn begin(
         &mut self,
         io: &mut Io,
@@ -139,6 +170,7 @@ impl Uploads {
         call: CallId,
         chunk: NewChunk,
         replicas: Replicas,
+        is_small: bool,
     ) {
         let NewChunk { hash, bytes, upload_id, receipts } = chunk;
         let id = io.next_id();
@@ -150,9 +182,11 @@ impl Uploads {
             upload_id,
             replicas,
             receipts: receipts.into_iter().collect(),
+            local: None,
+            is_small,
             tried: BTreeSet::new(),
             pending: BTreeMap::new(),
-            hash_only: self.recent.hashes.contains(&hash),
+            hash_only: self.recent.holders.contains_key(&hash),
             full: BTreeSet::new(),
             any_failed: false,
             rounds: 0,
@@ -163,7 +197,10 @@ impl Uploads {
         };
         self.in_progress.insert(id, Box::new(upload));
         self.by_call.insert((call, id));
-        self.queue.push_back(id);
+        self.queue.insert(id);
+        if is_small {
+            self.small_queue.insert(id);
+        }
         self.start_queued(io, loads);
     }
 
@@ -171,20 +208,15 @@ impl Uploads {
     /// have their deadlines extended only while others make progress, so in an outage they all time
     /// out together.
     fn start_queued(&mut self, io: &mut Io, loads: &mut NodeLoads) {
-        // An upload may finish immediately, which reenters this function. Taking the queue prevents
-        // thousands of nested calls from overflowing the stack.
-        let mut queue = std::mem::take(&mut self.queue);
-        while let Some(&id) = queue.front() {
-            let Some(upload) = self.in_progress.get_mut(&id) else {
-                queue.pop_front();
-                continue;
-            };
-            let length = upload.window_bytes();
-            let is_full = self.bytes + length > limits::CLIENT_UPLOAD_BYTES_MAX;
-            if self.bytes > 0 && (is_full || !self.refused.is_empty()) {
-                break;
-            }
-            queue.pop_front();
+        // An upload may finish immediately, which reenters this function. Thousands of nested calls
+        // would overflow the stack.
+        if std::mem::replace(&mut self.is_starting, true) {
+            return;
+        }
+        while let Some(id) = self.next_to_start() {
+            self.queue.remove(&id);
+            self.small_queue.remove(&id);
+            let upload = self.in_progress.get_mut(&id).expect("`remove` also dequeues");
             upload.deadline = upload.deadline.max(self.progress_at + io.config.op_timeout);
             if io.now >= upload.deadline {
                 self.finish(io, loads, id, Err(Status::Unavailable));
@@ -192,10 +224,21 @@ impl Uploads {
             }
             upload.started = true;
             upload.started_at = io.now;
-            self.bytes += length;
+            self.bytes += upload.window_bytes();
+            self.small_bytes += upload.small_bytes();
             self.advance(io, loads, id);
         }
-        self.queue = queue;
+        self.is_starting = false;
+    }
+
+    fn next_to_start(&self) -> Option<TransferId> {
+        let first_within = |queue: &BTreeSet<TransferId>, used: usize, window: usize| {
+            let id = *queue.first()?;
+            (used + self.in_progress.get(&id)?.window_bytes() <= window).then_some(id)
+        };
+        first_within(&self.queue, self.bytes, limits::CLIENT_UPLOAD_BYTES_MAX - self.window_cut)
+            .or_else(|| first_within(&self.small_queue, self.small_bytes, SMALL_WINDOW_BYTES))
+            .filter(|_| self.refused.is_empty())
     }
 
     pub(super) fn on_reply(
@@ -208,7 +251,7 @@ impl Uploads {
     ) {
         let Some(upload) = self.in_progress.get_mut(&id) else { return };
         let Some(attempt) = upload.pending.remove(&ticket) else { return };
-        let node = attempt.node;
+        let node = attempt.sent.node;
         match result {
             // Check the node ID: a node that restarted at the same address has a new one.
             Ok(Response::Receipt { node: responder }) if responder == node => {
@@ -237,9 +280,9 @@ impl Uploads {
         }
         match result {
             Err(Status::TimedOut | Status::Disconnected) => loads.mark_unresponsive(io, node),
-            _ => loads.on_reply(io.now, node, attempt.sent),
+            _ => loads.on_reply(io.now, attempt.sent),
         }
-        loads.remove(io.now, node, upload.bytes.len() as u64);
+        loads.remove(io.now, attempt.sent);
         if let Err(status @ Status::RoleTooLow) = result {
             // The client has one key for all nodes, so the others would refuse the chunk, too.
             return self.end(io, loads, id, Err(status));
@@ -295,7 +338,8 @@ impl Uploads {
         let progressing = loads.count_progressing(io, upload.attempts());
         let mut missing = needed.saturating_sub(valid + progressing);
         if io.now < upload.started_at + io.config.op_timeout / 2 {
-            let in_progress = upload.pending.values().filter(|attempt| map.is_live(attempt.node));
+            let in_progress =
+                upload.pending.values().filter(|attempt| map.is_live(attempt.sent.node));
             let limit = needed * REQUESTS_PER_REPLICA_MAX;
             missing = missing.min(limit.saturating_sub(in_progress.count()));
         }
@@ -305,14 +349,25 @@ impl Uploads {
             // The first nodes usually suffice, and the full placement order is costly in a large
             // cluster.
             let group = placement::group_in(map, &upload.hash);
-            let first = self.placement.first(map, group, missing);
-            let first_nodes_suffice = upload.tried.is_empty()
-                && upload.receipts.is_empty()
+            let first = self.placement.first(map, group, needed);
+            let is_new = upload.tried.is_empty() && upload.receipts.is_empty();
+            if is_new {
+                upload.local = self.local.choose(io, &upload.hash, upload.bytes.len(), first);
+            }
+            let first_nodes_suffice = is_new
                 && !first.iter().any(|&node| {
                     loads.is_unresponsive(io.now, node) || loads.is_slow(io.now, node)
                 });
             let order = if first_nodes_suffice { first } else { self.placement.order(map, group) };
-            for node in upload.choose(io.now, map, order, loads, missing) {
+            let local = upload.local.filter(|it| map.member(*it).is_some_and(Member::takes_chunks));
+            // The local replica replaces the busiest target, unless that already has the chunk.
+            let mut order = order.to_vec();
+            if local.is_some() {
+                order[..needed].sort_by_key(|node| loads.outstanding(*node));
+            }
+            let holders = self.recent.holders.get(&upload.hash).map_or(&[][..], Vec::as_slice);
+            let order = order_with_local(map, &order, needed, local, holders);
+            for node in upload.choose(io.now, map, &order, loads, missing) {
                 upload.send(io, loads, id, node);
             }
         }
@@ -359,6 +414,7 @@ impl Uploads {
 
     /// Called when there is a new cluster map, which may contain other nodes.
     pub(super) fn on_map(&mut self, io: &mut Io, loads: &mut NodeLoads) {
+        self.local.on_map(io, loads);
         let count = io.map.as_ref().map_or(0, |map| map.storage_nodes().count());
         if count < std::mem::replace(&mut self.storage_nodes, count) {
             self.outage_until = io.op_deadline();
@@ -369,7 +425,7 @@ impl Uploads {
     pub(super) fn on_pause(&mut self, pause: Duration) {
         self.progress_at = self.progress_at + pause;
         for upload in self.in_progress.values_mut() {
-            let sent = upload.pending.values_mut().map(|attempt| &mut attempt.sent);
+            let sent = upload.pending.values_mut().map(|attempt| &mut attempt.sent.at);
             let ends = [&mut upload.deadline, &mut upload.started_at];
             sent.chain(ends).for_each(|time| *time = *time + pause);
         }
@@ -416,9 +472,16 @@ impl Uploads {
     ) {
         let Some(upload) = self.remove(io, loads, id) else { return };
         if result.is_ok() {
-            self.recent.insert(upload.hash);
+            self.recent.insert(upload.hash, upload.receipts.iter().copied().collect());
+            let cut = match io.now.since(upload.started_at) > LATENCY_TARGET {
+                true => self.window_cut + upload.window_bytes(),
+                false => self.window_cut.saturating_sub(upload.window_bytes()),
+            };
+            self.window_cut = cut.min(limits::CLIENT_UPLOAD_BYTES_MAX - WINDOW_BYTES_MIN);
         }
-        let live = upload.receipts.into_iter().filter(|node| io.peer(*node).is_some());
+        // Repeating the local node names it; see `split_receipts`.
+        let local = upload.local.filter(|node| upload.receipts.contains(node));
+        let live = upload.receipts.into_iter().chain(local).filter(|node| io.peer(*node).is_some());
         let claim = ChunkClaim {
             hash: upload.hash,
             length: upload.bytes.len() as u32,
@@ -434,8 +497,7 @@ impl Uploads {
     /// Cancels the uploads of a finished or restarting call, and discards their results.
     pub(super) fn cancel_call(&mut self, io: &mut Io, loads: &mut NodeLoads, call: CallId) {
         self.finished.retain(|finished| finished.call != call);
-        let ids = self.by_call.range((call, TransferId(0))..=(call, TransferId(u64::MAX)));
-        let ids: Vec<TransferId> = ids.map(|(_, id)| *id).collect();
+        let ids: Vec<TransferId> = self.of_call(call).collect();
         if ids.is_empty() {
             return;
         }
@@ -458,10 +520,14 @@ impl Uploads {
         io.disarm(Timer::Upload(id));
         for (ticket, attempt) in &upload.pending {
             io.cancel(*ticket);
-            loads.remove(io.now, attempt.node, upload.bytes.len() as u64);
+            loads.remove(io.now, attempt.sent);
         }
         if upload.started {
             self.bytes -= upload.window_bytes();
+            self.small_bytes -= upload.small_bytes();
+        } else {
+            self.queue.remove(&id);
+            self.small_queue.remove(&id);
         }
         Some(upload)
     }
@@ -476,8 +542,10 @@ impl Uploads {
 
     pub(super) fn check_invariants(&self) {
         assert_eq!(self.by_call.len(), self.in_progress.len());
-        let started = self.in_progress.values().filter(|upload| upload.started);
-        assert_eq!(started.map(|upload| upload.window_bytes()).sum::<usize>(), self.bytes);
+        let started = || self.in_progress.values().filter(|upload| upload.started);
+        assert_eq!(started().count() + self.queue.len(), self.in_progress.len());
+        assert_eq!(started().map(|upload| upload.small_bytes()).sum::<usize>(), self.small_bytes);
+        assert_eq!(started().map(|upload| upload.window_bytes()).sum::<usize>(), self.bytes);
         assert!(self.refused.iter().all(|id| self.in_progress.contains_key(id)));
     }
 }
@@ -489,9 +557,13 @@ impl Upload {
         self.bytes.len().max(limits::INLINE_WRITE_BYTES_MAX)
     }
 
-    /// The node and send time of each request in flight.
-    fn attempts(&self) -> impl Iterator<Item = (NodeId, Time)> {
-        self.pending.values().map(|attempt| (attempt.node, attempt.sent))
+    fn small_bytes(&self) -> usize {
+        if self.is_small { self.window_bytes() } else { 0 }
+    }
+
+    /// The requests in flight.
+    fn attempts(&self) -> impl Iterator<Item = Sent> {
+        self.pending.values().map(|attempt| attempt.sent)
     }
 
     /// The nodes whose acknowledgments count. The cluster ignores dead and draining nodes.
@@ -555,7 +627,7 @@ impl Upload {
         let progressing = self
             .pending
             .values()
-            .map(|attempt| attempt.node)
+            .map(|attempt| attempt.sent.node)
             .filter(|node| !is_unresponsive(node) && !loads.is_slow(now, *node));
         let mut holders: Vec<NodeId> = self.holders(map).chain(progressing).collect();
         let before = holders.len();
@@ -590,22 +662,24 @@ impl Upload {
             _ => (Request::Put { epoch, hash, upload_id }, self.bytes.clone()),
         };
         let timeout = io.config.op_timeout;
-        let ticket = io.send(&peer, request, payload, timeout, Waiter::Upload(id));
-        loads.add(io, node, self.bytes.len() as u64);
-        self.pending.insert(ticket, Attempt { node, epoch, sent: io.now, hash_only });
+        let kind =
+            if self.is_small { TransferKind::SmallUpload } else { TransferKind::LargeUpload };
+        let sent = loads.add(io, node, self.bytes.len() as u64, kind);
+        let ticket = io.send_on(sent.channel, &peer, request, payload, timeout, Waiter::Upload(id));
+        self.pending.insert(ticket, Attempt { epoch, sent, hash_only });
     }
 }
 
 impl RecentHashes {
-    fn insert(&mut self, hash: ChunkHash) {
-        if !self.hashes.insert(hash) {
+    fn insert(&mut self, hash: ChunkHash, holders: Vec<NodeId>) {
+        if self.holders.insert(hash, holders).is_some() {
             return;
         }
         self.order.push_back(hash);
         if self.order.len() > RECENT_MAX
             && let Some(oldest) = self.order.pop_front()
         {
-            self.hashes.remove(&oldest);
+            self.holders.remove(&oldest);
         }
     }
 }

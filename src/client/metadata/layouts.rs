@@ -15,6 +15,7 @@
 
 use std::sync::Arc;
 
+use dfs_proto::internal::split_receipts;
 use dfs_proto::limits;
 use dfs_proto::types::{Attributes, ByteRange, ChunkHash, InodeId};
 use dfs_proto::wire::message::Response;
@@ -228,7 +229,7 @@ impl Layouts {
             hash: claim.hash,
             length: claim.length,
             upload_id: claim.upload_id,
-            holders: claim.receipts.clone(),
+            holders: split_receipts(&claim.receipts).0.to_vec(),
         };
         let mut chunks: Vec<ChunkLocation> = chunks.iter().map(location).collect();
         chunks.sort_by_key(|location| location.hash);

@@ -6,6 +6,10 @@
 //! Files from 64 KiB to 1 MiB are swept from the first miss, because a batch of layouts is smaller
 //! than one such file. Smaller files are swept after a few dozen misses.
 //!
+//! A reader that skips through the files in order, or that knows its names in a single directory,
+//! is probably one rank of a job and reads only its share. It gets three small files for every two
+//! that it has read.
+//!
 //! A file is swept at most once per listing, and sweeping stops when the misses do.
 
 use std::collections::BTreeMap;
@@ -25,6 +29,8 @@ const IDLE_AFTER: Duration = Duration::from_secs(10);
 
 /// Small files are swept after this many misses.
 const MISSES_MIN: usize = 32;
+/// A loader starts to read within this time after it has traversed its directories.
+const TRAVERSAL_VALID_FOR: Duration = Duration::from_secs(60);
 /// Minimum `read_score` at which a lookup is expected to be followed by a read.
 const READ_SCORE_MIN: u32 = 32;
 
@@ -86,6 +92,13 @@ impl Unread {
 #[derive(Debug, Default)]
 struct Sweep {
     small_misses: usize,
+    /// The last small file that was missed, and how often one was older than the one before.
+    last_small: InodeId,
+    descents: usize,
+    follows_traversal: bool,
+    /// The numbers of files read, and of small files prefetched.
+    reads: usize,
+    prefetched: usize,
     /// Size of the last batch of medium files (64 KiB to 1 MiB).
     medium_batch: usize,
 }
@@ -97,6 +110,7 @@ pub(crate) struct ShufflePrefetch {
     medium: Unread,
     sweep: Sweep,
     last_miss: Time,
+    traversal_valid_until: Time,
     /// Rises with each file that is read, and falls with each lookup miss.
     read_score: u32,
     pub(crate) requests_in_flight: usize,
@@ -112,8 +126,14 @@ impl ShufflePrefetch {
         self.medium.add(medium);
     }
 
+    /// Called when an application lists a directory, or looks into many.
+    pub(crate) fn on_traversal(&mut self, now: Time) {
+        self.traversal_valid_until = now + TRAVERSAL_VALID_FOR;
+    }
+
     /// Excludes small files that are being prefetched in listing order.
     pub(crate) fn exclude(&mut self, files: &[InodeId]) {
+        self.sweep.prefetched += files.len();
         files.iter().for_each(|ino| _ = self.small.page_of.remove(ino));
     }
 
@@ -129,11 +149,22 @@ impl ShufflePrefetch {
         }
         let Some(page) = self.small.page_of.remove(&ino) else { return Vec::new() };
         sweep.small_misses += 1;
-        self.small.take(page, if sweep.small_misses >= MISSES_MIN { BATCH_MAX } else { 0 })
+        sweep.descents += usize::from(ino < std::mem::replace(&mut sweep.last_small, ino));
+        sweep.follows_traversal |= now < self.traversal_valid_until;
+        let is_loader = sweep.follows_traversal && sweep.descents >= sweep.small_misses / 4;
+        let earned = (sweep.reads * 3 / 2).saturating_sub(sweep.prefetched);
+        let count = if is_loader { BATCH_MAX } else { earned.min(BATCH_MAX) };
+        if sweep.small_misses < MISSES_MIN || count < BATCH_MIN {
+            return Vec::new();
+        }
+        let files = self.small.take(page, count);
+        sweep.prefetched += files.len();
+        files
     }
 
     /// Records a read at the start of a file.
     pub(crate) fn on_file_read(&mut self) {
+        self.sweep.reads += 1;
         self.read_score = (self.read_score + 2).min(2 * READ_SCORE_MIN);
     }
 
@@ -154,6 +185,7 @@ mod tests {
 
     fn listed(files: u64, per_page: u64, size: u64) -> ShufflePrefetch {
         let mut prefetch = ShufflePrefetch::default();
+        prefetch.on_traversal(Time(0));
         for first in (0..files).step_by(per_page as usize) {
             let page = first..files.min(first + per_page);
             prefetch.on_listed(page.map(|number| ListedFile { ino: InodeId(number), size }));

@@ -12,6 +12,7 @@
 //! Every request carries a [`RequestPurpose`], by which its result is dispatched.
 
 mod cancel;
+mod inline_budget;
 pub(crate) mod journal;
 mod reconnecting;
 mod revoke_delay;
@@ -38,6 +39,7 @@ use dfs_proto::wire::internal::{Freshness, INSPECTIONS_SINCE};
 use dfs_proto::wire::message::{Failure, Request, Response};
 use dfs_proto::wire::namespace::{Op, Query};
 
+use self::inline_budget::InlineBudget;
 use self::journal::Journal;
 use self::router::Router;
 use self::session::Session;
@@ -75,6 +77,8 @@ pub(crate) enum RequestPurpose {
     SetRevokeDelay,
     SetReconnecting,
     Map,
+    /// Asks whether the nodes on this machine have room for local replicas.
+    Crowded,
     /// Reclaims the session's delegations and open inodes from a new leader.
     Reclaim,
     /// Reports an open that a call or a recall is waiting for.
@@ -198,6 +202,7 @@ struct Pending {
 pub(crate) struct Requests {
     pub(crate) session: Session,
     pub(crate) journal: Journal,
+    pub(crate) inline_budget: InlineBudget,
     /// Requests held back until a journal entry is applied, ordered by entry number.
     behind_journal: BTreeSet<(u64, RequestId)>,
     router: Router,
@@ -453,6 +458,10 @@ impl Requests {
         {
             is_outdated = *term < self.session.term;
             is_current &= !is_outdated && self.router.is_current(pending.route);
+            if *term > self.session.term {
+                // The new leader may be farther away.
+                self.inline_budget = InlineBudget::default();
+            }
             self.session.term = self.session.term.max(*term);
             if let Response::Renewed { time, .. } = &response
                 && is_current
@@ -474,6 +483,10 @@ impl Requests {
             return None;
         }
         let completed = self.complete(io, id, Ok(response))?;
+        if is_for_leader {
+            let op = if let Body::Op(op) = &completed.body { Some(op) } else { None };
+            self.inline_budget.on_reply(io.now, sent, op);
+        }
         Some(Completed { sent, is_current, access_updates, ..completed })
     }
 

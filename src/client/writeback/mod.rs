@@ -352,6 +352,11 @@ impl Writeback {
                 && cluster.cache.delegations.cached_attributes(ino).is_some_and(is_inside)
     }
 
+    /// Whether the cluster was short of space a moment ago.
+    pub(crate) fn is_space_short(&self, now: Time) -> bool {
+        self.reservation.is_short(now)
+    }
+
     /// Deducts the `charge` of applied journal entries from the reservation.
     pub(crate) fn on_journal_applied(&mut self, charge: u64) {
         self.reservation.on_committed(charge);

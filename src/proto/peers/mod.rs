@@ -7,11 +7,14 @@
 //! request. During the backoff after a failed dial, requests fail immediately so that the caller
 //! can try another node.
 
+pub(crate) mod channel;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
 
+use self::channel::Channel;
 use crate::id_map::IdMap;
 use crate::level::Level;
 use crate::limits;
@@ -118,6 +121,7 @@ enum Queued {
 struct Connection {
     peer: Peer,
     lane: Lane,
+    channel: Channel,
     state: State,
     /// Dials that have failed since the last frame from the peer.
     failures: u32,
@@ -212,9 +216,21 @@ impl Peers {
         payload: Bytes,
         timeout: Duration,
     ) -> Ticket {
+        self.request_on(Channel::Main, now, to, request, payload, timeout)
+    }
+
+    pub(crate) fn request_on(
+        &mut self,
+        channel: Channel,
+        now: Time,
+        to: &Peer,
+        request: Request,
+        payload: Bytes,
+        timeout: Duration,
+    ) -> Ticket {
         let ticket = Ticket(self.next_ticket);
         self.next_ticket += 1;
-        let id = self.connection_to(to, request.lane());
+        let id = self.connection_to(to, request.lane(), channel);
         let connection = self.connections.get_mut(&id).expect("`connection_to` returns a valid ID");
         if connection.waiting.len().max(connection.queue.len()) >= REQUESTS_PER_LINK_MAX {
             return self.reject(ticket, Status::Busy);
@@ -235,7 +251,7 @@ impl Peers {
     /// Sends a best-effort notice. It is dropped if the peer is unreachable or the queue overflows
     /// before the handshake completes.
     pub fn notify(&mut self, now: Time, to: &Peer, notice: Notice, payload: Bytes) {
-        let id = self.connection_to(to, notice.lane());
+        let id = self.connection_to(to, notice.lane(), Channel::Main);
         let connection = self.connections.get_mut(&id).expect("`connection_to` returns a valid ID");
         match connection.state {
             State::Down { redial_at } if now < redial_at => return,
@@ -352,14 +368,15 @@ impl Peers {
     /// Whether the peer is neither connected nor being dialed. If so, recent notices may have been
     /// lost.
     pub fn is_down(&self, to: &Peer, lane: Lane) -> bool {
-        let state = self.find_connection(to, lane).map(|id| &self.connections[&id].state);
+        let state =
+            self.find_connection(to, lane, Channel::Main).map(|id| &self.connections[&id].state);
         state.is_none_or(|state| matches!(state, State::Down { .. }))
     }
 
     /// Whether the peer's process is known to have exited, as opposed to being stalled or
     /// partitioned. Dials a disconnected peer to refresh the result for later calls.
     pub fn has_exited(&mut self, now: Time, peer: &Peer) -> bool {
-        let id = self.connection_to(peer, Lane::Bulk);
+        let id = self.connection_to(peer, Lane::Bulk, Channel::Main);
         if matches!(self.connections[&id].state, State::Down { redial_at } if now >= redial_at) {
             self.dial(now, id);
         }
@@ -413,15 +430,16 @@ impl Peers {
         assert_eq!(waiting, self.pending.len());
     }
 
-    fn find_connection(&self, to: &Peer, lane: Lane) -> Option<ConnectionId> {
-        let mut candidates = self.by_address.get(&to.address)?.iter();
+    fn find_connection(&self, to: &Peer, lane: Lane, channel: Channel) -> Option<ConnectionId> {
+        let candidates = self.by_address.get(&to.address)?.iter();
         candidates
-            .find(|(node, other_lane, _)| *node == to.node && *other_lane == lane)
+            .filter(|(node, other_lane, _)| *node == to.node && *other_lane == lane)
             .map(|&(_, _, id)| id)
+            .find(|id| self.connections[id].channel == channel)
     }
 
-    fn connection_to(&mut self, to: &Peer, lane: Lane) -> ConnectionId {
-        if let Some(id) = self.find_connection(to, lane) {
+    fn connection_to(&mut self, to: &Peer, lane: Lane, channel: Channel) -> ConnectionId {
+        if let Some(id) = self.find_connection(to, lane, channel) {
             return id;
         }
         if self.connections.len() >= PEERS_MAX {
@@ -434,6 +452,7 @@ impl Peers {
         let connection = Connection {
             peer: to.clone(),
             lane,
+            channel,
             state,
             failures: 0,
             has_exited: false,

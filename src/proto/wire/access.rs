@@ -70,6 +70,7 @@ pub fn needed(request: &Request) -> Access {
         | Request::ReturnRights { .. }
         | Request::Get { .. }
         | Request::SlowNode(_)
+        | Request::Crowded(_)
         | Request::Suspect { .. } => Access::Reader,
         Request::WriteRefused(_) => Access::Client,
         Request::Namespace { op, .. } => required_for_op(op),
@@ -92,6 +93,7 @@ pub fn needed(request: &Request) -> Access {
         | Request::Stored(_)
         | Request::Compress(_)
         | Request::Pressure(_)
+        | Request::PaceRebalancing(_)
         | Request::Leave
         | Request::Keep(_)
         | Request::Copy(_)

@@ -219,6 +219,7 @@ fn request(request: &Request) -> Result<(), Status> {
             orders.len() <= limits::CHUNK_ITEMS_MAX
                 && orders.iter().all(|order| order.holders.len() <= limits::HOLDERS_MAX),
         ),
+        Request::Crowded(Needs(nodes)) => require(nodes.len() <= limits::NODES_MAX),
         Request::Ping { low_on_space, .. } => require(low_on_space.len() <= limits::NODES_MAX),
         Request::ReturnRights { rights } => self::delegations(rights),
         Request::Renew { committing_recalls, .. }
@@ -249,6 +250,7 @@ fn request(request: &Request) -> Result<(), Status> {
         | Request::Probe(_)
         | Request::SlowNode(_)
         | Request::Pressure(_)
+        | Request::PaceRebalancing(_)
         | Request::Identify
         | Request::Leave
         | Request::Recover { .. }
@@ -354,6 +356,7 @@ fn response(response: &Response) -> Result<(), Status> {
             )
         }
         Response::Identity { address, .. } => self::address(address),
+        Response::Crowded(Needs(nodes)) => require(nodes.len() <= limits::NODES_MAX),
         Response::Counterclaim(Needs(claim)) => address(&claim.join_at),
         Response::Sessions(Needs(sessions)) => require(sessions.len() <= limits::SESSIONS_MAX),
         Response::Fsck(checked) => self::fsck_reply(checked),

@@ -284,6 +284,12 @@ pub enum Request {
     /// chunks, the leader has not seen it.
     #[doc(hidden)]
     WriteRefused(Needs<27, ()>),
+    /// Asks which of these nodes are too full to keep replicas for writers on their machine.
+    #[doc(hidden)]
+    Crowded(Needs<27, Vec<NodeId>>),
+    /// Node to a node that pulls chunks from it: the sender also serves clients.
+    #[doc(hidden)]
+    PaceRebalancing(Needs<27, ()>),
 }
 
 /// An instruction to a data node to create a replica.
@@ -474,6 +480,8 @@ pub enum Response {
     /// Replaces `Renewed` for a caching session, if access times have changed.
     #[doc(hidden)]
     RenewedWith(Needs<27, (RenewedLease, AccessUpdates)>),
+    #[doc(hidden)]
+    Crowded(Needs<27, Vec<NodeId>>),
 }
 
 /// The state of a member's namespace replica, as reported to the leader.

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use dfs_proto::cluster::capacity::{chunk_charge, overwrite_headroom};
 use dfs_proto::cluster::map::{ClusterMap, Member};
 use dfs_proto::cluster::replicas::Replicas;
+use dfs_proto::internal::{LOCALITY_SINCE, split_receipts};
 use dfs_proto::level::{Level, Since};
 use dfs_proto::limits;
 use dfs_proto::status::Status;
@@ -321,6 +322,9 @@ impl Namespace {
                 }
                 (record.references, record.replicas) = (count as u64, Since(replicas));
                 record.set_holders(holders);
+                if old.is_none() && map.level.0 >= LOCALITY_SINCE {
+                    record.set_local_holder(claim.and_then(|it| split_receipts(&it.receipts).1));
+                }
                 self.store.put_chunk(hash, Some(record));
                 if change < 0 && self.is_overcharged(&hash) {
                     self.overcharged.push(hash);

@@ -9,6 +9,7 @@
 use dfs_proto::cluster::map::{ClusterMap, DATA_NODES_SINCE, MemberState};
 use dfs_proto::cluster::placement::{self, PlacementTable};
 use dfs_proto::cluster::replicas::Replicas;
+use dfs_proto::internal::{displaced_target, order_with_local};
 use dfs_proto::level::{Level, Needs};
 use dfs_proto::limits;
 use dfs_proto::types::{ChunkHash, NodeId, UploadId};
@@ -59,16 +60,22 @@ impl PlacedChunk<'_> {
         !self.holders.contains(&to) && (is_covered(from) || !is_covered(to))
     }
 
-    /// Whether a new replica on `node` is worth recording.
+    /// Whether a new replica on `node` is worth recording. `local` has the local replica.
     fn wants_replica_on(
         &self,
         map: &ClusterMap,
         placement: &mut PlacementTable,
         node: NodeId,
+        local: Option<NodeId>,
     ) -> bool {
         let needed = self.replicas.needed(map);
+        let mut is_target = || {
+            let targets = placement.first(map, placement::group_in(map, &self.hash), needed);
+            let displaced = local.and_then(|local| displaced_target(map, targets, local, &[]));
+            targets.contains(&node) && displaced != Some(node)
+        };
         count_replicas(map, self.holders) < needed
-            || placement.first(map, placement::group_in(map, &self.hash), needed).contains(&node)
+            || is_target()
             || map.level.0 >= ANY_SECOND_ZONE_SINCE && self.gains_zone_on(map, node)
     }
 }
@@ -114,9 +121,26 @@ impl Namespace {
         self.store.chunk(hash).map(|record| placed(*hash, record))
     }
 
+    /// The node that keeps the chunk in place of a placement target, because it was written there.
+    pub(crate) fn local_holder(&self, hash: &ChunkHash) -> Option<NodeId> {
+        let takes_chunks =
+            |node: &NodeId| self.map().member(*node).is_some_and(|it| it.takes_chunks());
+        self.store.chunk(hash)?.local_holder().filter(takes_chunks)
+    }
+
     /// Number of chunks for which the node is a recorded holder.
     pub fn chunks_on(&self, node: NodeId) -> u64 {
         self.store.held_by(node).chunks
+    }
+
+    /// The memory charged for those chunks.
+    pub(crate) fn bytes_on(&self, node: NodeId) -> u64 {
+        self.store.held_by(node).bytes
+    }
+
+    /// The sum of [`Self::bytes_on`] over all nodes.
+    pub(crate) fn replica_bytes(&self) -> u64 {
+        self.store.held_bytes()
     }
 
     /// Number of the node's chunks whose directory sets a replication factor of 1.
@@ -196,14 +220,19 @@ impl Namespace {
             chunk.holders.iter().copied().filter(|&holder| map.is_live(holder)).collect();
         let is_recorded = holders.contains(&node);
         let needed = chunk.replicas.0.needed(map);
+        let local = self.local_holder(hash);
         let mut shed = None;
         if !is_recorded {
             let placed = placed(*hash, chunk);
-            if !placed.wants_replica_on(map, &mut self.placement, node) {
-                // The replica is of use only in place of one on a node that is over its budget.
-                let movable = holders.iter().filter(|&&from| placed.can_move(map, from, node));
-                let pressed = movable.map(|&from| (self.pressure_on(from), from)).max();
-                let Some((_, from)) = pressed.filter(|it| it.0 != MemoryPressure::None) else {
+            if !placed.wants_replica_on(map, &mut self.placement, node, local) {
+                // The replica is of use only in place of one on a node that is over its budget, or
+                // of the local replica that had displaced it.
+                let can_move = |from: &NodeId| placed.can_move(map, *from, node);
+                let movable = holders.iter().copied().filter(can_move);
+                let pressed = movable.map(|from| (self.pressure_on(from), from)).max();
+                let pressed = pressed.filter(|it| it.0 != MemoryPressure::None).map(|it| it.1);
+                let is_displaced = self.placement.first(map, group, needed).contains(&node);
+                let Some(from) = pressed.or(local.filter(|it| is_displaced && can_move(it))) else {
                     return;
                 };
                 holders.retain(|holder| *holder != from);
@@ -214,7 +243,9 @@ impl Namespace {
         // Compute the full placement order only if there are too many holders. It is expensive in a
         // large cluster, and replacing a lost replica does not need it.
         let mut surplus = if holders.len() > needed.min(limits::HOLDERS_MAX) {
-            surplus(map, self.placement.order(map, group), &holders, needed)
+            let local = local.filter(|local| holders.contains(local));
+            let order = order_with_local(map, self.placement.order(map, group), needed, local, &[]);
+            surplus(map, &order, &holders, needed)
         } else {
             Vec::new()
         };
@@ -261,10 +292,11 @@ impl Namespace {
     pub(super) fn is_replica_wanted(&mut self, node: NodeId, hash: &ChunkHash) -> bool {
         let map = &self.header.map;
         let Some(chunk) = self.store.chunk(hash) else { return false };
+        let local = self.local_holder(hash);
         // A node that was declared dead may ask before it has rejoined, and its replicas may be
         // needed afterwards.
         !map.member(node).is_some_and(|member| member.takes_chunks())
-            || placed(*hash, chunk).wants_replica_on(map, &mut self.placement, node)
+            || placed(*hash, chunk).wants_replica_on(map, &mut self.placement, node, local)
     }
 }
 

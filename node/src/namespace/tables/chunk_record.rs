@@ -19,7 +19,7 @@ use super::digest::{Digest, DigestKind};
 const SIZE_UNIT: u32 = 16;
 /// The `compressed_size` of a chunk that is charged in full, whatever its holders report.
 const NEVER_DISCOUNTED: u16 = u16::MAX;
-const _: () = assert!(size_of::<ChunkRecord>() <= 48 && limits::HOLDERS_MAX <= u8::BITS as usize);
+const _: () = assert!(size_of::<ChunkRecord>() <= 56 && limits::HOLDERS_MAX <= u8::BITS as usize);
 
 /// A chunk that at least one extent refers to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,6 +41,8 @@ pub struct ChunkRecord {
     compressed_size: Since<25, u16>,
     /// One bit for each of `holders`, set if it has reported a compressed replica.
     compressed_on: Since<25, u8>,
+    /// Likewise, set for the holder on the machine that wrote the chunk, if it replaces a target.
+    local_on: Since<27, u8>,
 }
 
 impl ChunkRecord {
@@ -54,6 +56,7 @@ impl ChunkRecord {
             replicas: Since(replicas),
             compressed_size: Since(0),
             compressed_on: Since(0),
+            local_on: Since(0),
         }
     }
 
@@ -61,7 +64,17 @@ impl ChunkRecord {
         let compressed_on = self.compressed_on.0;
         let kept = holders.iter().filter(|node| compressed_on & bit(&self.holders, **node) != 0);
         self.compressed_on.0 = kept.map(|node| bit(&holders, *node)).fold(0, |all, bit| all | bit);
+        let local = self.local_holder();
         self.holders = holders.into();
+        self.set_local_holder(local);
+    }
+
+    pub fn local_holder(&self) -> Option<NodeId> {
+        self.holders.get(self.local_on.0.checked_ilog2()? as usize).copied()
+    }
+
+    pub fn set_local_holder(&mut self, node: Option<NodeId>) {
+        self.local_on.0 = node.map_or(0, |node| bit(&self.holders, node));
     }
 
     /// Records the size of a holder's replica, which is the chunk's length if it is not compressed.
@@ -125,7 +138,8 @@ impl ChunkRecord {
             .word(self.upload_id.session.0)
             .word(self.upload_id.counter);
         // Older levels hash only the length.
-        let sizes = u64::from(self.compressed_on.0) << 48
+        let sizes = u64::from(self.local_on.0) << 56
+            | u64::from(self.compressed_on.0) << 48
             | u64::from(self.compressed_size.0) << 32
             | u64::from(self.length);
         let digest = digest.word(sizes).word(self.references).replicas(self.replicas.0);

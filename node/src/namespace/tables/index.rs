@@ -60,38 +60,51 @@ impl LockIndex {
 
 /// The number of chunk records that list each node as a holder.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct HolderIndex(BTreeMap<NodeId, HolderCounts>);
+pub struct HolderIndex {
+    by_node: BTreeMap<NodeId, HolderCounts>,
+    /// The sum over all nodes.
+    pub bytes: u64,
+}
 
 /// Chunk counts of one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HolderCounts {
     pub chunks: u64,
+    /// The memory charged for them.
+    pub bytes: u64,
     /// Chunks whose directory sets a replication factor of 1.
     pub unreplicated: u64,
 }
 
 impl HolderIndex {
     pub fn add(&mut self, record: &ChunkRecord) {
+        let charge = record.charge();
         for holder in &record.holders {
-            let held = self.0.entry(*holder).or_default();
+            let held = self.by_node.entry(*holder).or_default();
             held.chunks += 1;
+            held.bytes += charge;
+            self.bytes += charge;
             held.unreplicated += u64::from(record.replicas.0.chosen() == Some(1));
         }
     }
 
     pub fn subtract(&mut self, record: &ChunkRecord) {
+        let charge = record.charge();
         for holder in &record.holders {
-            let held = self.0.get_mut(holder).expect("`add` counted every holder of this record");
+            let held =
+                self.by_node.get_mut(holder).expect("`add` counted every holder of this record");
             held.chunks -= 1;
+            held.bytes -= charge;
+            self.bytes -= charge;
             held.unreplicated -= u64::from(record.replicas.0.chosen() == Some(1));
             if held.chunks == 0 {
-                self.0.remove(holder);
+                self.by_node.remove(holder);
             }
         }
     }
 
     pub fn of(&self, node: NodeId) -> HolderCounts {
-        self.0.get(&node).copied().unwrap_or_default()
+        self.by_node.get(&node).copied().unwrap_or_default()
     }
 }
 

@@ -626,6 +626,11 @@ impl Store {
         self.holders.of(node)
     }
 
+    /// The memory charged for all recorded replicas.
+    pub fn held_bytes(&self) -> u64 {
+        self.holders.bytes
+    }
+
     /// Slots of all files, after the given one.
     pub fn all_slots_after(
         &self,

@@ -17,6 +17,7 @@ use dfs_proto::cluster::capacity::chunk_charge;
 use dfs_proto::cluster::map::{ClusterMap, MemberState};
 use dfs_proto::cluster::placement;
 use dfs_proto::compression::{COMPRESSION_SINCE, RATIO_MAX, StoredChunk};
+use dfs_proto::internal::{LOCALITY_SINCE, split_receipts};
 use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
@@ -24,6 +25,7 @@ use dfs_proto::time::Time;
 use dfs_proto::types::{ByteRange, ChunkHash, Epoch, NodeId, UploadId};
 use dfs_proto::wire::internal::{MemoryPressure, PRESSURE_SINCE, SizedReplica};
 use dfs_proto::wire::message::{Failure, Findings, RepairReport, ReplicationOrder, Request};
+use dfs_proto::wire::namespace::ChunkClaim;
 
 use crate::chunk::ChunkStore;
 use crate::namespace::{Command, Namespace, PlacedChunk, can_be_under_pressure, count_replicas};
@@ -31,7 +33,9 @@ use crate::node::config::{InjectedBug, LOGGED_SHUTDOWN_SINCE};
 use crate::node::io::{Io, Purpose, Stage};
 use crate::node::replication::store::MetadataStore;
 use crate::node::replication::tasks::LeaderTask;
-use crate::repair::{Announcements, Backlog, Budget, LocalNode, Planner, Task, space_needed};
+use crate::repair::{
+    Announcements, Backlog, Budget, LocalNode, Pacing, Planner, Task, space_needed,
+};
 
 /// Limits on the number and total size of concurrent pulls. The last pull may exceed the size
 /// limit.
@@ -61,6 +65,7 @@ pub(crate) struct Repair {
     planner: Planner,
     announcements: Announcements,
     pub budget: Budget,
+    pub pacing: Pacing,
     /// Pulls in flight.
     pulls: BTreeMap<ChunkHash, Pull>,
     /// Memory that the chunks in `pulls` will take.
@@ -123,6 +128,7 @@ impl Repair {
             planner: Planner::default(),
             announcements: Announcements::default(),
             budget: Budget::new(rate),
+            pacing: Pacing::default(),
             pulls: BTreeMap::new(),
             bytes_in_flight: 0,
             window: PULL_BYTES_FIRST,
@@ -144,8 +150,11 @@ impl Repair {
         if self.snapshot_check_cursor.is_some() {
             return Time(0);
         }
-        let pull =
-            if self.planner.has_tasks() && self.may_pull() { self.pull_after } else { Time::NEVER };
+        let pull = if self.planner.has_tasks() && self.may_pull() {
+            self.next_pull()
+        } else {
+            Time::NEVER
+        };
         let walk =
             if metadata.has_namespace(io) { self.planner.next_deadline() } else { Time::NEVER };
         walk.min(self.announcements.next_deadline()).min(pull)
@@ -154,6 +163,23 @@ impl Repair {
     /// Starts no pull before `until`.
     pub fn delay_pulls(&mut self, until: Time) {
         self.pull_after = self.pull_after.max(until);
+    }
+
+    /// When the most urgent task may start.
+    fn next_pull(&self) -> Time {
+        match self.planner.is_only_rebalancing() {
+            true => self.pull_after.max(self.pacing.next_pull(self.bytes_in_flight)),
+            false => self.pull_after,
+        }
+    }
+
+    /// Whether another node may pull `length` bytes now. Also tells it of client traffic here.
+    pub fn admit_pull(&mut self, io: &mut Io, puller: NodeId, length: u64) -> bool {
+        if io.map.level.0 >= LOCALITY_SINCE && self.pacing.should_notify(io.now, puller) {
+            let request = Request::PaceRebalancing(Needs(()));
+            io.request(puller, request, Purpose::Ignored, limits::ATTEMPT_TIMEOUT);
+        }
+        self.budget.admit(io.now, length)
     }
 
     fn may_pull(&self) -> bool {
@@ -210,7 +236,7 @@ impl Repair {
         // Limit the tasks per iteration. Obsolete tasks cost little each, but there may be very
         // many.
         for _ in 0..limits::REPAIR_WALK_VISITS {
-            if now < self.pull_after || !self.may_pull() {
+            if now < self.next_pull() || !self.may_pull() {
                 break;
             }
             let Some(task) = self.planner.pop(now) else { break };
@@ -403,6 +429,7 @@ impl Repair {
             return;
         };
         let took = io.now.since(requested_at);
+        self.pacing.on_pulled(io.now, took);
         self.window = if took < PULL_TIME / 2 {
             // A small chunk may have overtaken the others, so grow the window only by its size.
             (self.window + chunk_charge(u64::from(length))).min(PULL_BYTES_MAX)
@@ -573,9 +600,14 @@ impl Repair {
     }
 
     /// Called for each chunk in a client's commit.
-    pub fn on_committed(&mut self, now: Time, namespace: &Namespace, hash: &ChunkHash) {
-        if let Some(chunk) = namespace.placed_chunk(hash) {
-            self.planner.on_committed(now, namespace.map(), &chunk);
+    pub fn on_committed(&mut self, now: Time, namespace: &Namespace, claim: &ChunkClaim) {
+        let Some(chunk) = namespace.placed_chunk(&claim.hash) else { return };
+        self.planner.on_committed(now, namespace.map(), &chunk);
+        // Each machine that writes the same data adds a replica, for which no space is charged.
+        if chunk.holders.len() > chunk.replicas.needed(namespace.map())
+            && split_receipts(&claim.receipts).1.or(namespace.local_holder(&claim.hash)).is_some()
+        {
+            self.planner.schedule_rescan(now);
         }
     }
 

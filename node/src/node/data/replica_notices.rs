@@ -11,6 +11,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use dfs_proto::internal::split_receipts;
 use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::time::Time;
@@ -55,7 +56,8 @@ impl ReplicaNotices {
     /// Called when a claim was applied, whether it was accepted or refused.
     pub fn add_claim(&mut self, now: Time, namespace: &Namespace, claim: &ChunkClaim) {
         let map = namespace.map();
-        let nodes = claim.receipts.iter().copied().filter(|&node| !map.is_metadata_node(node));
+        let (receipts, _) = split_receipts(&claim.receipts);
+        let nodes = receipts.iter().copied().filter(|&node| !map.is_metadata_node(node));
         let nodes: Vec<NodeId> = nodes.collect();
         if !nodes.is_empty() {
             let placed = namespace.placed_chunk(&claim.hash);

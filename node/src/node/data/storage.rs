@@ -670,7 +670,7 @@ impl Storage {
         for claim in claims_of(command) {
             self.notices.add_claim(io.now, namespace, claim);
             self.check_claim(io, namespace, &claim.hash);
-            self.repair.on_committed(io.now, namespace, &claim.hash);
+            self.repair.on_committed(io.now, namespace, claim);
             let Some(placed) = held_here(&claim.hash) else { continue };
             if placed.upload_id == claim.upload_id {
                 self.chunks.end_charge(&claim.hash, claim.upload_id);

@@ -267,7 +267,8 @@ impl Node {
     /// over them.
     fn take_new_id(&mut self) {
         let old = self.io.id;
-        self.io.id = NodeId(self.io.random.next_id());
+        let random = self.io.random.next_id();
+        self.io.id = self.machine.map_or(NodeId(random), |machine| machine.node_id(random));
         tracing::warn!(%old, new = %self.io.id, "this node continues as a new incarnation");
         self.stop_leading();
         self.io.on_new_id();

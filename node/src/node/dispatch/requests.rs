@@ -41,6 +41,7 @@ use crate::node::data::repair::propose_pressure;
 use crate::node::io::{Purpose, ReplyTo, Stage};
 use crate::node::leader::{self, IfDelegated, Read};
 use crate::node::replication::snapshots::Slice;
+use crate::repair::crowded_among;
 
 impl Node {
     pub(crate) fn on_frame(&mut self, link: LinkId, frame: Frame) {
@@ -208,6 +209,7 @@ impl Node {
             }
             request => {
                 self.storage.repair.budget.on_client_transfer(self.io.now);
+                self.storage.repair.pacing.on_client_transfer(self.io.now);
                 self.on_bulk_request(reply_to, request, payload);
             }
         }
@@ -311,6 +313,11 @@ impl Node {
             }
             Request::Sessions(Needs(ino)) => {
                 self.on_read(reply_to, Read::Sessions { session, ino })
+            }
+            Request::Crowded(_) if self.leading.is_none() => self.fail(reply_to, Status::NotLeader),
+            Request::Crowded(Needs(nodes)) => {
+                let crowded = crowded_among(&self.metadata.namespace, nodes);
+                self.io.reply(reply_to, Ok(Response::Crowded(Needs(crowded))), Bytes::new());
             }
             Request::Shutdown => self.on_shutdown(reply_to),
             Request::ShutdownUnsaved(_) => {
@@ -429,6 +436,10 @@ impl Node {
                 }
                 self.io.reply_done(reply_to);
             }
+            Request::PaceRebalancing(_) => {
+                self.storage.repair.pacing.on_notice(now);
+                self.io.reply_done(reply_to);
+            }
             Request::Pressure(Needs(pressure)) => {
                 propose_pressure(&self.io, &mut self.metadata, node, pressure);
                 self.io.reply_done(reply_to);
@@ -500,7 +511,7 @@ impl Node {
             // budget, because clients have priority unless this node is about to go.
             Request::Get { range, .. }
                 if !self.leaving.is_leaving()
-                    && !self.storage.repair.budget.admit(now, range.length) =>
+                    && !self.storage.repair.admit_pull(&mut self.io, node, range.length) =>
             {
                 self.fail(reply_to, Status::Busy)
             }

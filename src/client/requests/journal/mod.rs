@@ -119,6 +119,12 @@ fn data_of(change: &Change) -> Option<(InodeId, &NewContent, u64)> {
     Some((name.ino, content, change.chunk().map_or(inline, |chunk| u64::from(chunk.length))))
 }
 
+/// The entry's inline data, unless it is too small for a chunk.
+pub(super) fn inline_bytes_of(change: &Change) -> usize {
+    let bytes = data_of(change).map(|(_, content, _)| content.bytes.len());
+    bytes.filter(|bytes| *bytes > limits::INLINE_KEPT_BYTES_MAX).unwrap_or(0)
+}
+
 /// An inode that loses its last link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Removed {
@@ -169,6 +175,8 @@ pub(crate) struct Journal {
     in_flight: usize,
     by_inode: IdMap<InodeId, InodeEntries>,
     charge: u64,
+    /// The sum of [`inline_bytes_of`] over all entries.
+    pub(crate) inline_bytes: usize,
     /// Entries that may increase quota usage, as (entry number, bytes). `quota_growth` is their
     /// sum.
     quota_entries: VecDeque<(u64, u64)>,
@@ -320,6 +328,7 @@ impl Journal {
         }
         self.record_unflushed(&step, number, link_changes);
         self.charge += charge;
+        self.inline_bytes += inline_bytes_of(&step.change);
         let is_holding = now < self.holds_until;
         // Some entries must not be held for coalescing. A removal or truncation frees space that
         // other sessions may need. If an entry references a chunk, the cluster does not replace
@@ -596,6 +605,11 @@ impl Journal {
         }
     }
 
+    /// Sends the next batch early if its inline data would otherwise soon fill `window`.
+    pub(crate) fn keep_within(&mut self, window: usize) {
+        self.has_full_batch |= self.in_flight == 0 && self.inline_bytes >= window / 2;
+    }
+
     fn send_by(&mut self, at: Time) {
         self.due = Some(self.due.map_or(at, |due| due.min(at)));
     }
@@ -801,6 +815,7 @@ impl Journal {
         }
         self.first += 1;
         self.charge -= entry.charge;
+        self.inline_bytes -= inline_bytes_of(&entry.step.change);
         Some(entry)
     }
 
