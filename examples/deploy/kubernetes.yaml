@@ -112,6 +112,11 @@ spec:
             # For the node, and for `dfs` in `kubectl exec`.
             - name: DFS_SECRET_FILE
               value: /etc/dfs/secret
+            # Lets a mount recognize the node on its machine.
+            - name: DFS_MACHINE
+              valueFrom:
+                fieldRef:
+                  fieldPath: spec.nodeName
           args:
             - --listen=0.0.0.0:7400
             - --advertise=$(POD).dfs:7400
@@ -225,6 +230,12 @@ spec:
         - name: mount
           image: dfs:0.3.0
           command: [dfs-mount]
+          env:
+            # Lets a mount recognize the node on its machine.
+            - name: DFS_MACHINE
+              valueFrom:
+                fieldRef:
+                  fieldPath: spec.nodeName
           args:
             - --foreground
             - --wait=1h

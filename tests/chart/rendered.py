@@ -122,6 +122,11 @@ class Commands(unittest.TestCase):
 
 
 class Objects(unittest.TestCase):
+    def test_nodes_and_mounts_know_their_machine(self) -> None:
+        source = {"fieldRef": {"fieldPath": "spec.nodeName"}}
+        for _, _, container in [*workloads("dfs-node"), *workloads("dfs-mount")]:
+            self.assertIn({"name": "DFS_MACHINE", "valueFrom": source}, container["env"])
+
     def test_peers_are_the_pods_of_the_stateful_set(self) -> None:
         for spec, _, container in workloads("dfs-node"):
             name = spec["serviceName"]

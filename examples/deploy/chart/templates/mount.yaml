@@ -63,6 +63,12 @@ spec:
         - name: mount
           {{- include "dfs.image" . | nindent 10 }}
           command: [dfs-mount]
+          env:
+            # Lets a mount recognize the node on its machine.
+            - name: DFS_MACHINE
+              valueFrom:
+                fieldRef:
+                  fieldPath: spec.nodeName
           args:
             - --foreground
             - --supervised=/var/lib/dfs/mount.sock

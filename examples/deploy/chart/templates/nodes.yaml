@@ -106,6 +106,11 @@ spec:
             # For the node, and for `dfs` in `kubectl exec`.
             - name: DFS_SECRET_FILE
               value: /etc/dfs/secret
+            # Lets a mount recognize the node on its machine.
+            - name: DFS_MACHINE
+              valueFrom:
+                fieldRef:
+                  fieldPath: spec.nodeName
           ports:
             - name: dfs
               containerPort: 7400
