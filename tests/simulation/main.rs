@@ -121,7 +121,9 @@ fn check_seeds(
 fn check_coverage(coverage: &Coverage) {
     let newest = coverage.percent("faults by level", Level::OWN.number());
     assert!(newest >= 75.0, "only {newest:.0} % of the faults came at the newest level");
-    for topic in ["seeds 70 to 95 % full", "seeds with several nodes per host"] {
+    for topic in
+        ["seeds 70 to 95 % full", "seeds with several nodes per host", "seeds with local placement"]
+    {
         assert!(coverage.percent(topic, true) >= 5.0, "too few {topic}");
     }
     for case in ["fork", "snapshot", "quota exceeded", "removal", "large directory"] {

@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::process::{ExitStatus, Stdio};
+use std::process::{Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::mpsc;
 use std::time::Duration;
@@ -149,11 +149,22 @@ pub struct StartingNode {
 impl StartingNode {
     /// Starts `dfs-node` with stderr redirected to `log`.
     pub fn spawn(arguments: &[&str], log: &Path) -> Self {
-        Self::with_stderr(arguments, File::create(log).expect("log file").into(), log)
+        Self::with_stderr(
+            command("dfs-node"),
+            arguments,
+            File::create(log).expect("log file").into(),
+            log,
+        )
     }
 
-    fn with_stderr(arguments: &[&str], stderr: Stdio, log: &Path) -> Self {
+    /// Like [`Self::spawn`], for a node that claims to run on this machine.
+    pub fn spawn_on(machine: &str, arguments: &[&str], log: &Path) -> Self {
         let mut command = command("dfs-node");
+        command.env("DFS_MACHINE", machine);
+        Self::with_stderr(command, arguments, File::create(log).expect("log file").into(), log)
+    }
+
+    fn with_stderr(mut command: Command, arguments: &[&str], stderr: Stdio, log: &Path) -> Self {
         command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(stderr);
         let mut child = KillOnDrop(command.spawn().expect("dfs-node starts"));
         let lines = stdout_lines(&mut child);
@@ -207,7 +218,13 @@ pub struct Node {
 impl Node {
     /// Starts a node that logs to our stderr instead of a file, and waits until it is ready.
     pub fn start(arguments: &[&str]) -> Self {
-        StartingNode::with_stderr(arguments, Stdio::inherit(), Path::new("/dev/null")).ready()
+        StartingNode::with_stderr(
+            command("dfs-node"),
+            arguments,
+            Stdio::inherit(),
+            Path::new("/dev/null"),
+        )
+        .ready()
     }
 
     pub fn pid(&self) -> u32 {

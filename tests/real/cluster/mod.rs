@@ -9,6 +9,7 @@ mod library;
 mod listing;
 mod maintenance;
 mod memory;
+mod placement;
 mod processes;
 mod quotas;
 mod repair;

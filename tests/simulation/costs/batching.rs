@@ -99,7 +99,7 @@ fn write_throughs_that_do_not_fit_together_fail_separately() {
 /// the bytes so far. Returns the uploads as a percentage of the replicas, and the remaining
 /// extents.
 fn write_together(record: usize, rounds: usize, at: fn(u64) -> WriteAt) -> (u64, usize) {
-    let mut cluster = Cluster::new(134, 3);
+    let mut cluster = Cluster::new(5, 3);
     let writers = Vec::from_iter((0..12).map(|_| cluster.client()));
     let (ino, _) = cluster.create(writers[0]);
     let mut records = Vec::new();

@@ -12,6 +12,8 @@ mod data_sets;
 mod degraded;
 mod delegated;
 mod foreign_files;
+mod links;
+mod local_replicas;
 mod locks;
 mod overwrites;
 mod prefetch;

@@ -154,3 +154,20 @@ fn a_few_files_of_a_listed_tree_prefetch_little() {
     let cost = set.visit(20, Some(4096));
     assert!(cost.queries <= 210 && cost.fetches <= 220, "{cost:?}");
 }
+
+#[test]
+fn a_rank_fetches_little_more_than_its_share_of_a_directory() {
+    for (is_strided, is_listed) in [(true, false), (true, true), (false, false)] {
+        let mut set = DataSet::new(1200, 1, 4000, Writer::Unmounts);
+        if is_strided {
+            set.paths = (0..100).map(|index| ["d0".into(), format!("f{}", 12 * index)]).collect();
+        }
+        if is_listed {
+            let directory = prefetch::list(&mut set.cluster, set.reader, set.top)[0];
+            set.cluster.run.list(set.reader, directory).expect("a listing");
+        }
+        set.visit(100, None);
+        let cost = set.visit(100, Some(4096));
+        assert!(cost.fetches <= 300, "strided: {is_strided}, listed: {is_listed}, {cost:?}");
+    }
+}

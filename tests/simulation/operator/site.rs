@@ -257,6 +257,7 @@ impl Site {
         for &number in self.machines.keys().take(3) {
             let host = machine::client_host(number);
             if self.world.pid_on(host).is_none() {
+                self.world.local_nodes.insert(host, machine::address(number, 0));
                 self.writers.push(Writer::new(self.world.start_client(host, self.addresses())));
             }
         }

@@ -147,6 +147,13 @@ impl Run {
         world.batches = plan.batches;
         if plan.scenario.is_some() {
             world.compression = crate::world::Compression::Half;
+            // Three of four clients share a machine with a node.
+            for client in (0..plan.clients).filter(|client| client % 4 != 3) {
+                let node = plan.address(client % plan.nodes.len());
+                world.local_nodes.insert(plan.client_host(client), node);
+            }
+            world.placement =
+                plan.seed.is_multiple_of(5).then_some(dfs_client::internal::Placement::Local);
         }
         world.workers = plan.workers;
         world.drift_ppm = plan.drift_ppm;
@@ -689,6 +696,8 @@ impl Run {
         self.work();
         self.heal();
         self.audit();
+        let has_asked = self.world.traffic.keys().any(|(_, kind)| *kind == "Crowded");
+        self.coverage.count("seeds with local placement", has_asked);
         Report {
             coverage: std::mem::take(&mut self.coverage),
             trace: self.world.trace,

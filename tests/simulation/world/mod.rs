@@ -1,6 +1,7 @@
 //! The discrete-event simulator: all processes, the network, and one event queue ordered by virtual
 //! time and sequence number.
 
+pub mod links;
 pub mod network;
 pub mod process;
 pub mod workers;
@@ -8,7 +9,7 @@ pub mod workers;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{DefaultHasher, Hasher};
 
-use dfs_client::internal::Environment;
+use dfs_client::internal::{Environment, Placement};
 use dfs_client::{Call, Config, Event as ClientEvent, InjectedBug, Reply};
 use dfs_node::internal::Extras;
 use dfs_node::node::{Node, NodeConfig};
@@ -121,6 +122,10 @@ pub struct World {
     pub compression: Compression,
     /// The `-o revoke_after` of new clients.
     pub revoke_after: Option<std::time::Duration>,
+    /// The `-o placement` of new clients.
+    pub placement: Option<Placement>,
+    /// For hosts of clients, the address of a node on the same machine.
+    pub local_nodes: BTreeMap<Host, Address>,
     /// The cache size of new clients, instead of the default.
     pub cache_bytes: Option<usize>,
     /// Lowers the delegation limit that lease renewals announce, so that few files exceed it.
@@ -175,6 +180,7 @@ fn kind(body: &Body) -> &'static str {
         Body::Request(Request::Suspect { .. }) => "Suspect",
         Body::Request(Request::DeleteUploads { .. }) => "DeleteUploads",
         Body::Request(Request::Compress(_)) => "Compress",
+        Body::Request(Request::Crowded(_)) => "Crowded",
         Body::Request(Request::Identify) => "Identify",
         Body::Request(Request::Ping { .. }) => "Ping",
         Body::Request(_) => "other request",
@@ -217,6 +223,8 @@ impl World {
             delegations_max: u32::MAX,
             workers: None,
             revoke_after: None,
+            placement: None,
+            local_nodes: BTreeMap::new(),
             injected_bug: None,
             older_clients: BTreeMap::new(),
             busy: BTreeMap::new(),
@@ -317,8 +325,18 @@ impl World {
         // The low bits of the seed select the kernel.
         let compresses = self.compression == Compression::All
             || self.compression == Compression::Half && seed >> 63 == 1;
-        let revoke_after = self.revoke_after;
-        process.set_environment(Environment { compresses, revoke_after, ..Environment::default() });
+        let hosts = match self.local_nodes.get(&host) {
+            Some(Address::Tcp { host, .. }) => vec![host.clone()],
+            _ => Vec::new(),
+        };
+        let World { revoke_after, placement, .. } = *self;
+        process.set_environment(Environment {
+            hosts,
+            placement,
+            compresses,
+            revoke_after,
+            ..Environment::default()
+        });
         if let Some(options) = self.workers {
             process.start_workers(options, seed);
         }

@@ -10,6 +10,8 @@ use dfs_proto::random::Random;
 use dfs_proto::status::Status;
 use dfs_proto::types::NodeId;
 
+use super::links::Links;
+
 /// A machine. Its number stays the same across process restarts.
 pub type Host = usize;
 /// A process. A restarted process gets a new number.
@@ -90,6 +92,8 @@ pub struct Network {
     /// Hosts whose links pass only frames that fit into one small packet.
     pub small_frames_only: BTreeSet<Host>,
     pub speed: Speed,
+    /// Set if the connections of a machine share its bandwidth.
+    pub shared: Option<Links>,
     random: Random,
 }
 
@@ -104,6 +108,7 @@ impl Network {
             slow: BTreeMap::new(),
             small_frames_only: BTreeSet::new(),
             speed,
+            shared: None,
             random,
         }
     }
@@ -150,7 +155,9 @@ impl Network {
     pub fn arrival_time(&mut self, now: u64, id: ConnectionId, to: usize, size: usize) -> u64 {
         let base = self.latency(id, size);
         let Some(connection) = self.connections.get_mut(&id) else { return now };
-        let at = (now + base).max(connection.ends[to].last_arrival + 1);
+        let hosts = [1 - to, to].map(|end| connection.ends[end].host);
+        let sent = self.shared.as_mut().map_or(now, |links| links.carry(now, hosts, size as u64));
+        let at = (sent + base).max(connection.ends[to].last_arrival + 1);
         connection.ends[to].last_arrival = at;
         at
     }

@@ -1,0 +1,199 @@
+//! Bytes and delays on machines that each have a node, clients, and a link of limited speed.
+
+use super::*;
+use crate::calls;
+use crate::world::links::Links;
+use crate::world::network::Host;
+
+impl Cluster {
+    /// Gives each machine a link with this many Mbit/s.
+    pub(super) fn linked(mut self, mbit: u64) -> Cluster {
+        self.run.world.network.shared =
+            Some(Links { ns_per_byte: 8000 / mbit, ..Links::default() });
+        self
+    }
+
+    fn links(&mut self) -> &mut Links {
+        self.run.world.network.shared.as_mut().expect("a linked cluster")
+    }
+
+    /// Makes the next client run on the machine of this node.
+    pub(super) fn beside(&mut self, node: Host) -> &mut Cluster {
+        let host = self.run.plan.client_host(self.clients + 1);
+        self.run.world.local_nodes.insert(host, address(node));
+        self.links().guests.insert(host, node);
+        self
+    }
+
+    /// Runs `work`. Returns what each machine sent meanwhile, as a percentage of `bytes`.
+    pub(super) fn percent_sent(
+        &mut self,
+        bytes: usize,
+        work: impl FnOnce(&mut Cluster),
+    ) -> Vec<u64> {
+        self.links().outgoing.values_mut().for_each(|wire| wire.bytes = 0);
+        work(self);
+        self.links().outgoing.values().map(|wire| 100 * wire.bytes / bytes as u64).collect()
+    }
+
+    pub(super) fn put(&mut self, client: Pid, bytes: &Bytes) -> InodeId {
+        let (ino, _) = self.create(client);
+        self.write(client, ino, 0, bytes);
+        ino
+    }
+
+    pub(super) fn time_of(&mut self, work: impl FnOnce(&mut Cluster)) -> u64 {
+        let began = self.run.world.now;
+        work(self);
+        self.run.world.now - began
+    }
+
+    pub(super) fn add_node(&mut self) {
+        let host = self.run.plan.nodes.len();
+        self.run.plan.nodes.push(self.run.plan.nodes[0]);
+        self.run.start_node(host, Start::Join(vec![address(0)]));
+        self.run_until(|cluster| cluster.leader().map().members.len() > host);
+    }
+
+    pub(super) fn run_until(&mut self, is_done: impl Fn(&Cluster) -> bool) {
+        let deadline = self.run.world.now + 60 * SECOND;
+        while !is_done(self) {
+            assert!(self.run.world.now < deadline, "{:?}", self.leader().report().repair);
+            self.run.run_for(10 * MILLISECOND);
+        }
+    }
+
+    /// Waits for repair and rebalancing.
+    pub(super) fn until_placed(&mut self) {
+        self.run_until(|cluster| {
+            let repair = cluster.leader().report().repair;
+            repair.known && repair.weak_chunks + repair.misplaced_chunks == 0
+        });
+    }
+
+    /// Has each client write, close and rename files, about one per millisecond.
+    fn publish_files(&mut self, clients: &[Pid], count: usize, size: usize) {
+        let mut mkdir = |client: Pid| {
+            let op = create_op(ROOT, &format!("d{client}"), NewKind::Directory, true);
+            (client, self.add_inode(client, op))
+        };
+        let directories = Vec::from_iter(clients.iter().map(|client| mkdir(*client)));
+        for number in 0..count {
+            let mut renames = Vec::new();
+            for &(client, directory) in &directories {
+                let ino = self.add_inode(client, create_op(directory, "new", NewKind::File, true));
+                self.write(client, ino, 0, &content(ino.0, size));
+                self.close(client, ino);
+                let rename = calls::rename(directory, name("new"), name(&number.to_string()));
+                renames.push(self.run.send(client, rename));
+            }
+            renames.into_iter().for_each(|call| _ = self.run.wait(call).expect("a rename"));
+            self.run.run_for(MILLISECOND);
+        }
+        clients.iter().for_each(|client| _ = self.call(*client, Call::Flush));
+    }
+}
+
+#[test]
+fn small_files_of_many_machines_bypass_the_leader() {
+    let mut cluster = Cluster::new(1, 8).linked(200);
+    let clients = Vec::from_iter((0..8).map(|node| cluster.beside(node).writeback_client()));
+    let sent = cluster.percent_sent(8 * 150 * 16_000, |cluster| {
+        cluster.publish_files(&clients, 150, 16_000);
+        cluster.run.run_for(5 * SECOND);
+    });
+    assert!(sent.iter().all(|percent| *percent <= 150), "{sent:?}");
+}
+
+#[test]
+fn small_writes_stay_inline_in_an_idle_cluster() {
+    let mut cluster = Cluster::new(2, 3).linked(1000);
+    let client = cluster.beside(1).writeback_client();
+    let (_, uploads, _) = cluster.costs(client, |cluster| {
+        cluster.publish_files(&[client], 100, 8000);
+        let (database, _) = cluster.create_for_writeback(client);
+        for transaction in 0..20 {
+            cluster.write(client, database, 0, &content(transaction, 12_288));
+            cluster.call(client, Call::Sync { ino: database });
+        }
+    });
+    assert_eq!(uploads, 0);
+}
+
+#[test]
+fn unreserved_overwrites_stay_inline_when_commits_are_slow() {
+    let mut cluster = Cluster::new(3, 3).linked(10);
+    let client = cluster.client();
+    let (ino, _) = cluster.create(client);
+    let mut uploads_of_pass = |pass: u64| {
+        let write_all = |cluster: &mut Cluster| {
+            (0..8)
+                .for_each(|at| cluster.write(client, ino, at * 16_000, &content(pass + at, 16_000)))
+        };
+        cluster.costs(client, write_all).1
+    };
+    assert!(uploads_of_pass(100) > 0, "appends become chunks");
+    assert_eq!(uploads_of_pass(200), 0);
+}
+
+#[test]
+fn small_transfers_overtake_a_large_write() {
+    let mut cluster = Cluster::new(4, 4).linked(400);
+    let other = cluster.client();
+    let samples = Vec::from_iter((0..8).map(|seed| cluster.put(other, &content(seed, 100_000))));
+    let client = cluster.beside(3).client();
+    let (ino, _) = cluster.create(client);
+    let checkpoint = cluster.run.send(client, calls::write(ino, &content(10, 32 * MIB)));
+    let time = cluster.time_of(|cluster| {
+        for sample in samples {
+            cluster.read(client, sample, 0, 100_000);
+            cluster.put(client, &content(100 + sample.0, 65_536));
+        }
+    });
+    assert!(time / 8 < 25 * MILLISECOND, "{time} ns");
+    assert!(!cluster.run.is_complete(checkpoint));
+    cluster.run.wait(checkpoint).expect("the large write succeeds");
+}
+
+#[test]
+fn equally_slow_links_cause_few_duplicates() {
+    let mut cluster = Cluster::new(5, 12).linked(100);
+    let client = cluster.beside(11).client();
+    let sent =
+        cluster.percent_sent(32 * MIB, |cluster| _ = cluster.put(client, &content(1, 32 * MIB)));
+    assert!(sent.iter().sum::<u64>() <= 150, "{sent:?}");
+}
+
+#[test]
+fn a_slow_node_is_avoided_even_on_the_writers_machine() {
+    for slow in [3, 4] {
+        let mut cluster = Cluster::new(6, 5).linked(1000);
+        let client = cluster.beside(4).client();
+        (0..20).for_each(|seed| _ = cluster.put(client, &content(seed, 100_000)));
+        cluster.run.world.network.slow.insert(slow, 200 * MILLISECOND);
+        let time = cluster.time_of(|cluster| {
+            (20..70).for_each(|seed| _ = cluster.put(client, &content(seed, 100_000)));
+        });
+        assert!(time < 800 * MILLISECOND, "{time} ns with node {slow} slow");
+    }
+}
+
+#[test]
+fn rebalancing_leaves_a_reader_most_of_its_link() {
+    let mut cluster = Cluster::new(7, 4).linked(200);
+    let writer = cluster.client();
+    let files = Vec::from_iter((0..5).map(|seed| cluster.put(writer, &content(seed, 16 * MIB))));
+    let reader = cluster.beside(4).client();
+    let read = |cluster: &mut Cluster, ino| {
+        cluster.time_of(|cluster| {
+            (0..16).for_each(|at| _ = cluster.read(reader, ino, at << 20, MIB));
+        })
+    };
+    let before = read(&mut cluster, files[0]);
+    cluster.add_node();
+    let during = read(&mut cluster, files[1]);
+    assert!(7 * during <= 10 * before, "{before} ns, then {during} ns");
+    assert!(cluster.leader().report().repair.misplaced_chunks > 0);
+    let rest = cluster.time_of(Cluster::until_placed);
+    assert!(rest < 5 * SECOND, "rebalancing took {rest} ns more without the reader");
+}
