@@ -35,10 +35,10 @@ use dfs_proto::limits;
 use dfs_proto::link::LinkEvent;
 use dfs_proto::peers::PeersOutput;
 use dfs_proto::posix::locks::LockKind;
-use dfs_proto::posix::pages::{PAGE_BYTES, blocks_of};
+use dfs_proto::posix::pages::blocks_of;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
-use dfs_proto::types::{Address, ByteRange, ClusterId, Delegation, FileKind, InodeId, Name};
+use dfs_proto::types::{Address, ByteRange, ClusterId, Delegation, InodeId, Name};
 use dfs_proto::wire::check;
 use dfs_proto::wire::internal::Freshness;
 use dfs_proto::wire::internal::library::TOO_MANY_SESSIONS;
@@ -865,27 +865,6 @@ fn is_acquisition(op: &Op) -> bool {
         }
         _ => false,
     }
-}
-
-/// Requests the file's write delegation, without waiting for repeated writes.
-pub fn request_write_delegation(core: &mut Core, now: Time, ino: InodeId) {
-    core.set_time(now);
-    core.cluster.request_write(ino, FileKind::File);
-    core.pump();
-}
-
-/// Makes the write that follows at once fit into preallocated space. If nodes are full, it may be
-/// buffered without a reservation.
-pub fn announce_preallocated_write(core: &mut Core, now: Time, offset: u64, length: usize) {
-    core.calls.data.writeback.preallocated_until = now + core.cluster.io.config.op_timeout;
-    if core.calls.data.planner.are_nodes_full(now) {
-        core.calls.data.writeback.on_preallocated(offset, length);
-    }
-}
-
-/// Whether the file's cached layout shows that no data is stored in the page.
-pub fn is_page_unwritten(core: &Core, ino: InodeId, page: u64) -> bool {
-    core.cluster.layouts.is_hole(ino, ByteRange { offset: page * PAGE_BYTES, length: PAGE_BYTES })
 }
 
 /// Whether a node would accept the call's request. A node closes the connection on a malformed

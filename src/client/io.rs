@@ -289,6 +289,7 @@ impl Io {
             Request::Put { .. }
             | Request::PutExisting { .. }
             | Request::PutCompressed(_)
+            | Request::PutGranted(_)
             | Request::Get { .. }
             | Request::Suspect { .. } => {
                 self.counters.bulk_requests += 1;

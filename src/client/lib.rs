@@ -68,9 +68,8 @@ pub mod internal {
     use crate::blocking::{Opening, Pending};
     pub use crate::calls::whole_chunks::DataCall;
     pub use crate::core::{
-        acquisitions, announce_preallocated_write, data_lifetime, has_lease,
-        holds_write_delegation, inspect_attributes, is_page_unwritten, note_read, on_paged_read,
-        request_write_delegation, request_write_if_unshared, submit_merge, submit_with_next,
+        acquisitions, data_lifetime, has_lease, holds_write_delegation, inspect_attributes,
+        note_read, on_paged_read, request_write_if_unshared, submit_merge, submit_with_next,
         surviving_data,
     };
     pub use crate::environment::{Environment, Placement, SessionKind};

@@ -13,9 +13,12 @@ pub use crate::machine::MachineKey;
 pub use crate::peers::channel::Channel;
 use crate::peers::{Peer, Peers, Ticket};
 use crate::time::Time;
-pub use crate::wire::conditional_write::{WRITE_IF_SINCE, extents_digest, replaced_range};
+pub use crate::wire::conditional_write::{
+    REWRITES_SINCE, WRITE_IF_SINCE, extents_digest, replaced_range,
+};
 use crate::wire::handshake::SessionToken;
 use crate::wire::message::Request;
+pub use crate::wire::namespace::WriteCondition;
 
 /// The inverse of [`SessionToken::new`].
 pub fn token_bits(token: SessionToken) -> u128 {

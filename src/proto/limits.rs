@@ -415,8 +415,8 @@ pub const COMMIT_PATCHES_MAX: usize = 256;
 pub const COMMIT_BYTES_MAX: usize = 128 << 10;
 /// Dirty ranges up to this size are packed into a shared chunk.
 pub const WRITEBACK_PACK_BYTES_MAX: usize = 64 << 10;
-/// If too few nodes have space for a chunk, the client divides its largest chunk size by
-/// `SMALL_CHUNK_SHARE` and tries again, down to `SMALL_CHUNK_BYTES_MIN`.
+/// If too few nodes have space for a chunk, clients before 0.4.0 divide their largest chunk size by
+/// `SMALL_CHUNK_SHARE` and try again, down to `SMALL_CHUNK_BYTES_MIN`.
 pub const SMALL_CHUNK_SHARE: usize = 8;
 pub const SMALL_CHUNK_BYTES_MIN: usize = 16 << 10;
 /// Initial amount of space that a client reserves beyond the needs of its dirty data.

@@ -35,10 +35,7 @@ pub mod translate;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use dfs_client::internal::{
-    Environment, announce_preallocated_write, data_lifetime, files_with_lost_data,
-    is_page_unwritten, request_write_delegation, set_environment,
-};
+use dfs_client::internal::{Environment, data_lifetime, files_with_lost_data, set_environment};
 use dfs_client::{Call, Job, JobResult};
 use dfs_proto::internal::IdMap;
 use dfs_proto::limits;
@@ -271,7 +268,6 @@ impl Fs {
         }
         let is_mappable = |ino| self.shadow_pages.is_mappable(ino);
         self.core.free_mapped(self.mapped_space.on_request(&mut state, &request, is_mappable));
-        self.mapped_space.preallocated.on_request(token, &request, is_mappable);
         state.locked = grant_state::locked_inode(&request);
         if state != blank() {
             self.request_states.insert(token, state);
@@ -575,35 +571,19 @@ impl Fs {
             return self.grant_pages(now, token, reread, reply);
         }
         let may_have_holes = |ino| self.core.may_have_holes(ino);
-        let is_unwritten = |ino, page| is_page_unwritten(&self.core, ino, page);
-        if let Some(hold) =
-            self.mapped_space.hold_reply(now, token, state, &reply, may_have_holes, is_unwritten)
+        if let Some(hold) = self.mapped_space.hold_reply(now, token, state, &reply, may_have_holes)
         {
             return self.on_hold(now, token, hold);
         }
         self.send_reply(now, token, reply);
     }
 
-    /// If the call is a write, lets it use the space reserved or preallocated for its pages.
+    /// If the call is a write, lets it use the space reserved for its pages.
     /// The call must be submitted next.
-    fn pass_on_space(&mut self, now: Time, id: u64, call: &Call) {
+    fn pass_on_space(&mut self, call: &Call) {
         let Call::Write { ino, at: WriteAt::Offset(offset), ref bytes, .. } = *call else { return };
         let freed = self.mapped_space.on_write(&self.request_states, ino, offset, bytes.len());
         self.core.free_mapped(freed);
-        if self.mapped_space.preallocated.covers(ino, offset, bytes.len()) {
-            announce_preallocated_write(&mut self.core, now, offset, bytes.len());
-            self.mapped_space.preallocated.on_call(id, call);
-        }
-    }
-
-    /// Submits a finished call again if it is a refused writeback of preallocated pages. Returns
-    /// whether it did.
-    fn retry_writeback(&mut self, now: Time, id: u64, lacked_space: bool) -> bool {
-        let retry = self.mapped_space.preallocated.on_done(id, lacked_space);
-        let Some(call @ Call::Write { ino, .. }) = retry else { return false };
-        request_write_delegation(&mut self.core, now, ino);
-        self.call_for_translator(now, id, call);
-        true
     }
 
     fn on_hold(&mut self, now: Time, token: u64, hold: Hold) {
@@ -675,7 +655,6 @@ impl Fs {
     fn send_checked_reply(&mut self, now: Time, token: u64, reply: Reply) {
         self.readers.on_reply(&mut self.core, now, token, &reply);
         self.shadow_pages.locks.on_reply(token, &reply);
-        self.mapped_space.preallocated.on_reply(token);
         if let Some(state) = self.request_states.remove(&token) {
             self.failed_writes.on_reply(&state, &reply);
             let (read, opened) = match state.pages {

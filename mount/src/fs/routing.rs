@@ -26,7 +26,7 @@ impl Fs {
     }
 
     pub(super) fn call_for_translator(&mut self, now: Time, id: u64, call: Call) {
-        self.pass_on_space(now, id, &call);
+        self.pass_on_space(&call);
         let token = CallOwner::Translator { id }.token();
         match self.translator.twin(id) {
             Some(twin) => submit_merge(&mut self.core, now, token, call, twin),
@@ -164,7 +164,7 @@ impl Fs {
     fn on_call_done(&mut self, now: Time, owner: CallOwner, result: CallResult) {
         tracing::trace!(?owner, error = ?result.as_ref().err(), "a client call has finished");
         match owner {
-            CallOwner::Translator { id } => self.on_translator_result(now, id, result),
+            CallOwner::Translator { id } => self.on_translator_result(id, result),
             CallOwner::Process { token } => {
                 self.outputs.push_back(FsOutput::Done { token, result })
             }
@@ -182,14 +182,11 @@ impl Fs {
         }
     }
 
-    fn on_translator_result(&mut self, now: Time, id: u64, result: CallResult) {
+    fn on_translator_result(&mut self, id: u64, result: CallResult) {
         if let Some(recorder) = &mut self.recorder
             && let Ok(dfs_client::Reply::Op(OpReply::Written { attributes, .. })) = &result
         {
             recorder.touched.push(attributes.ino);
-        }
-        if self.retry_writeback(now, id, matches!(result, Err(Status::NoSpace))) {
-            return;
         }
         match (self.retryable_calls.remove(&id), &result) {
             (Some(call), Err(Status::SessionGone)) => self.calls_to_retry.push((id, call)),

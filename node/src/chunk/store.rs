@@ -42,6 +42,12 @@ const LOST_REPORTS_MAX: usize = 65_536;
 const LARGE_ALLOCATION_BYTES: usize =
     if cfg!(target_arch = "aarch64") { 256 << 10 } else { 16 << 10 };
 
+/// Uploads that the leader has granted may exceed the budget by 1/16, and by at least one rewrite
+/// of two slots. They replace data that is freed by their commit, or wait for memory that refused
+/// uploads occupy.
+const GRANTED_SHARE: u64 = 16;
+const GRANTED_BYTES_MIN: u64 = 3 << 20;
+
 /// What happens to a chunk's other uploads when one upload is deleted. `Kept` is the correct
 /// behavior. `Ignored` is an injected bug that deletes the whole chunk, to verify that tests detect
 /// the data loss.
@@ -70,7 +76,8 @@ pub struct Part {
 pub struct Usage {
     /// Bytes of chunks, after compression.
     pub stored: u64,
-    /// Memory that the chunks take, with their hashes and table entries. At most `budget`.
+    /// Memory that the chunks take, with their hashes and table entries. Only granted uploads take
+    /// it beyond `budget`.
     pub charged: u64,
     pub chunks: u64,
     pub uploads: u64,
@@ -146,16 +153,23 @@ impl ChunkStore {
         upload_id: UploadId,
         bytes: Option<Bytes>,
     ) -> Result<(), Status> {
-        self.upload_stored(now, hash, upload_id, bytes.map(StoredChunk::uncompressed))
+        let stored = bytes.map(StoredChunk::uncompressed);
+        self.upload_stored(now, hash, upload_id, stored, self.usage.budget)
     }
 
-    /// Like [`Self::upload`], for a chunk that may be compressed.
+    /// The usage up to which granted uploads are accepted.
+    pub(crate) fn granted_limit(budget: u64) -> u64 {
+        budget.saturating_add((budget / GRANTED_SHARE).max(GRANTED_BYTES_MIN))
+    }
+
+    /// Like [`Self::upload`], for a chunk that may be compressed. `limit` replaces the budget.
     pub(crate) fn upload_stored(
         &mut self,
         now: Time,
         hash: ChunkHash,
         upload_id: UploadId,
         stored: Option<StoredChunk>,
+        limit: u64,
     ) -> Result<(), Status> {
         // Charge a duplicate upload in full, because it pins the chunk even after the other uploads
         // are deleted.
@@ -165,7 +179,7 @@ impl ChunkStore {
             self.uncommitted.check(upload_id.session, charge)?;
         }
         match stored {
-            Some(stored) => self.put_stored(now, hash, upload_id, stored)?,
+            Some(stored) => self.put_stored(now, hash, upload_id, stored, limit)?,
             None => self.put_existing(now, hash, upload_id)?,
         }
         if !is_duplicate {
@@ -198,16 +212,17 @@ impl ChunkStore {
         upload_id: UploadId,
         bytes: Bytes,
     ) -> Result<(), Status> {
-        self.put_stored(now, hash, upload_id, StoredChunk::uncompressed(bytes))
+        self.put_stored(now, hash, upload_id, StoredChunk::uncompressed(bytes), self.usage.budget)
     }
 
-    /// Like [`Self::put`], for a chunk that may be compressed.
+    /// Like [`Self::put`], for a chunk that may be compressed. `limit` replaces the budget.
     pub(crate) fn put_stored(
         &mut self,
         now: Time,
         hash: ChunkHash,
         upload_id: UploadId,
         stored: StoredChunk,
+        limit: u64,
     ) -> Result<(), Status> {
         if !stored.is_well_formed() {
             return Err(Status::InvalidArgument);
@@ -215,24 +230,24 @@ impl ChunkStore {
         // Comparing with the stored replica is cheaper than hashing. If they differ, the hash shows
         // which one is corrupt.
         if self.stored(&hash) == Some(&stored) {
-            return self.put_existing(now, hash, upload_id);
+            return self.add_upload(now, hash, upload_id, limit);
         }
         let groups = verify(&hash, &stored)?;
         if let Some(chunk) = self.chunks.get_mut(&hash) {
             let (size, old_size) = (stored.bytes.len() as u64, chunk.size());
             if size < old_size || !chunk.verify(&hash) {
                 let charged = self.usage.charged + allocation(size) - allocation(old_size);
-                if charged > self.usage.budget {
+                if charged > limit {
                     return Err(Status::Full);
                 }
                 self.usage.charged = charged;
                 self.usage.stored = self.usage.stored + size - old_size;
                 chunk.stored = StoredChunk { bytes: owned(stored.bytes), ..stored };
             }
-            return self.put_existing(now, hash, upload_id);
+            return self.add_upload(now, hash, upload_id, limit);
         }
         let mut chunk = Chunk { stored, groups, uploads: UploadIds::of(upload_id) };
-        if self.usage.charged + chunk.charge() > self.usage.budget {
+        if self.usage.charged + chunk.charge() > limit {
             return Err(Status::Full);
         }
         chunk.stored.bytes = owned(std::mem::take(&mut chunk.stored.bytes));
@@ -254,6 +269,16 @@ impl ChunkStore {
         hash: ChunkHash,
         upload_id: UploadId,
     ) -> Result<(), Status> {
+        self.add_upload(now, hash, upload_id, self.usage.budget)
+    }
+
+    fn add_upload(
+        &mut self,
+        now: Time,
+        hash: ChunkHash,
+        upload_id: UploadId,
+        limit: u64,
+    ) -> Result<(), Status> {
         let chunk = self.chunks.get_mut(&hash).ok_or(Status::UnknownChunk)?;
         if chunk.uploads.contains(&upload_id) {
             return Ok(());
@@ -263,7 +288,7 @@ impl ChunkStore {
             // uploads too.
             return Err(Status::Conflict);
         }
-        if self.usage.charged + UPLOAD_OVERHEAD_BYTES > self.usage.budget {
+        if self.usage.charged + UPLOAD_OVERHEAD_BYTES > limit {
             return Err(Status::Full);
         }
         chunk.uploads.insert(upload_id);
@@ -584,7 +609,10 @@ impl ChunkStore {
             "uploads are counted"
         );
         assert_eq!(self.usage.chunks, self.chunks.len() as u64, "chunks are counted");
-        assert!(self.usage.charged <= self.usage.budget, "usage is within the budget");
+        assert!(
+            self.usage.charged <= Self::granted_limit(self.usage.budget),
+            "usage is within the limit"
+        );
         assert!(
             self.chunks.iter().all(|(_, chunk)| !chunk.uploads.is_empty()),
             "every chunk has at least one upload"

@@ -7,10 +7,10 @@ use dfs_proto::level::{Needs, Since};
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{ROOT, SessionId, Timestamp};
-use dfs_proto::wire::namespace::{Op, OpReply, WriteIf};
+use dfs_proto::wire::namespace::{Op, OpReply};
 
 use super::command::{Command, LogEntry};
-use super::ops::data::{CopyRange, SlotVersion, WriteContext};
+use super::ops::data::{CopyRange, Purpose, SlotVersion, WriteContext};
 use super::ops::directory::NewInode;
 use super::ops::suspension::SUSPENDED;
 use super::ops::xattr::NewXattr;
@@ -230,16 +230,15 @@ impl Namespace {
                 self.check_owner(*ino, *required_owner)?;
                 self.set_attributes(*ino, set, now).inspect(|_| self.sync_snap_dir(op, now))
             }
-            Op::WriteIf(Needs(WriteIf { ino, patches, digest, .. }))
-                if self.replaced_digest(*ino, patches)? != *digest =>
-            {
-                Err(Status::Conflict)
-            }
-            Op::Write { ino, patches, chunks, .. }
-            | Op::WriteIf(Needs(WriteIf { ino, patches, chunks, .. })) => {
-                let kill_privileges = matches!(op, Op::Write { kill_privileges: true, .. });
-                let context =
-                    WriteContext { kill_privileges, writeback: None, is_journaled: false, now };
+            Op::WriteIf(Needs(write)) => self.write_if(session, write, now),
+            Op::Write { ino, patches, chunks, kill_privileges } => {
+                let context = WriteContext {
+                    purpose: Purpose::Write,
+                    kill_privileges: *kill_privileges,
+                    writeback: None,
+                    is_journaled: false,
+                    now,
+                };
                 let written = self.write(session, *ino, patches, chunks, context);
                 written.map(|(offset, attributes)| OpReply::Written { offset, attributes })
             }

@@ -1,7 +1,7 @@
 //! Decides which slots (1 MiB sections of a file) the leader suggests for compaction. Clients
 //! compact no others. Applying the log does not depend on this module.
 
-use dfs_proto::cluster::capacity::chunk_charge;
+use dfs_proto::cluster::capacity::{chunk_charge, overwrite_headroom};
 use dfs_proto::limits;
 use dfs_proto::types::InodeId;
 
@@ -11,28 +11,40 @@ use super::tables::{ChunkRecord, Content, References, Slot, SlotExtent};
 /// Waste that `wastes_chunks` always tolerates. A slot may pin twice the chunk bytes that it uses,
 /// plus this amount, before it needs compaction.
 const UNUSED_BYTES_MIN: u64 = 64 << 10;
+/// While overwrites are running out of headroom, a compaction is worthwhile if it frees this much.
+const FREED_BYTES_MIN: i64 = 4000;
 
 impl Namespace {
     pub(super) fn should_compact(&self, ino: InodeId, slot: &Slot) -> bool {
         // A call may be waiting for a slot with many extents, and must get the compaction's error.
         // fallocate adds the most: one for each hole.
         let is_full = 2 * slot.extents().len() >= limits::SLOT_EXTENTS_MAX;
-        let is_useful = slot.needs_compaction() || self.has_waste(slot);
+        let is_useful =
+            slot.needs_compaction() || self.has_waste(slot) || self.frees_headroom(slot);
         is_useful && (is_full || self.has_space_to_compact(ino, slot)) || self.wastes_chunks(slot)
     }
 
     /// Estimates whether the compaction would pass the capacity check. Its chunk is uploaded before
     /// that check, and would meanwhile take memory that is reserved for buffered writes.
     fn has_space_to_compact(&self, ino: InodeId, slot: &Slot) -> bool {
+        let growth = self.growth_by_compaction(slot).max(0) as u64;
+        self.replicas_of(ino).charge(growth, self.nominal_map()) <= self.spare()
+    }
+
+    fn frees_headroom(&self, slot: &Slot) -> bool {
+        slot.extents().len() > 1
+            && self.growth_by_compaction(slot) <= -FREED_BYTES_MIN
+            && self.spare() < overwrite_headroom(self.capacity()) / 4 * 3
+    }
+
+    fn growth_by_compaction(&self, slot: &Slot) -> i64 {
         let data = slot.extents().iter().filter(|extent| !extent.is_reserved());
         let added = match data.map(|extent| u64::from(extent.length)).sum() {
-            0 => return true, // Preallocated extents are merged without an upload.
-            length => chunk_charge(length),
+            0 => return 0, // Preallocated extents are merged without an upload.
+            length => chunk_charge(length) + ChunkRecord::memory_bytes_with(1),
         };
-        let chunks = self.exclusive_chunks(slot);
-        let freed = slot.inline_bytes() + chunks.map(|chunk| chunk.charge()).sum::<u64>();
-        let growth = added.saturating_sub(freed);
-        self.replicas_of(ino).charge(growth, self.nominal_map()) <= self.spare()
+        let chunks = self.exclusive_chunks(slot).map(|chunk| chunk.charge() + chunk.memory_bytes());
+        added as i64 - (slot.inline_bytes() + chunks.sum::<u64>()) as i64
     }
 
     /// Whether the slot uses so little of its chunks that compaction would free most of their
@@ -46,7 +58,7 @@ impl Namespace {
     }
 
     /// The chunks that compacting the slot would free, because nothing else refers to them.
-    fn exclusive_chunks(&self, slot: &Slot) -> impl Iterator<Item = &ChunkRecord> {
+    pub(super) fn exclusive_chunks(&self, slot: &Slot) -> impl Iterator<Item = &ChunkRecord> {
         let mut references = References::new();
         slot.unreference(&mut references);
         references.into_iter().filter_map(|(hash, change)| {

@@ -120,9 +120,10 @@ pub fn operation_of(request: &Request) -> Operation {
     match request {
         Request::Namespace { op, .. } => operation_of_change(op),
         Request::Query(query) | Request::Inspect(Needs((query, _))) => operation_of_query(query),
-        Request::Put { .. } | Request::PutExisting { .. } | Request::PutCompressed(_) => {
-            Operation::Store
-        }
+        Request::Put { .. }
+        | Request::PutExisting { .. }
+        | Request::PutCompressed(_)
+        | Request::PutGranted(_) => Operation::Store,
         Request::Get { .. } => Operation::Fetch,
         Request::OpenSession { .. }
         | Request::OpenEarlySession(_)

@@ -10,6 +10,7 @@ use dfs_proto::cluster::capacity::chunk_charge;
 use dfs_proto::types::NodeId;
 use dfs_proto::wire::internal::MemoryPressure;
 
+use crate::chunk::ChunkStore;
 use crate::namespace::{Namespace, PlacedChunk, count_replicas};
 
 /// A node accepts uploads until it exceeds its memory by 1/128. It must honor space reservations
@@ -47,7 +48,8 @@ impl Shedding {
         let is_recorded = recorded != MemoryPressure::None;
         self.excess = if is_recorded { used.saturating_sub(upload_limit(memory)) } else { 0 };
         self.is_blocked &= self.is_active();
-        if used > memory + memory / CRITICAL_SHARE + CRITICAL_BYTES {
+        let critical = memory + memory / CRITICAL_SHARE + CRITICAL_BYTES;
+        if used > critical.max(ChunkStore::granted_limit(memory)) {
             if self.is_blocked { MemoryPressure::Stuck } else { MemoryPressure::Critical }
         } else if used > memory + memory / SHEDDING_SHARE || self.is_active() {
             MemoryPressure::Shedding

@@ -183,6 +183,16 @@ impl CompactionPlanner {
         self.overwrites.on_committed(now, file, &parts, self.shared_delay(file.ino));
     }
 
+    /// Has the leader check the slots of a commit's inline patches later, however small these are.
+    /// In a full cluster, they use up the headroom for overwrites.
+    pub(crate) fn note_borrowed(&mut self, now: Time, ino: InodeId, patches: &[Patch]) {
+        for patch in patches {
+            if let (WriteAt::Offset(at), Source::Inline(_)) = (patch.at, &patch.source) {
+                self.schedule_idle((ino, at / limits::SLOT_BYTES), Priority::Low, now + IDLE_AFTER);
+            }
+        }
+    }
+
     /// Counts the inline patches of a commit whose first patch went to `offset`. `size` is the new
     /// size of the file.
     pub(crate) fn note_written(
@@ -345,11 +355,6 @@ impl CompactionPlanner {
     /// Whether nodes have recently had no space for a chunk.
     pub(crate) fn are_nodes_full(&self, now: Time) -> bool {
         now < self.hints_ignored_until
-    }
-
-    /// Maximum chunk size for a write-through of `length` bytes.
-    pub(crate) fn chunk_max(&self, now: Time, length: usize) -> usize {
-        if self.are_nodes_full(now) { small_chunk_max(length) } else { limits::CHUNK_BYTES_MAX }
     }
 
     /// Maximum size of a write that is sent inline in its commit.
@@ -555,15 +560,6 @@ fn evict_if_full<K: Ord, V>(table: &mut BTreeMap<K, V>, key: &K) {
     if table.len() >= SLOTS_MAX && !table.contains_key(key) {
         table.pop_first();
     }
-}
-
-/// Maximum chunk size for a write of `length` bytes when nodes are full. Small chunks are
-/// preferred, because the allocator's rounding of a large chunk could exceed the reserved space.
-/// However, the write must fit into one commit to stay atomic.
-pub(crate) fn small_chunk_max(length: usize) -> usize {
-    // Leave two chunks spare, because the write may be split at two slot boundaries.
-    let shortest = length.div_ceil(limits::WRITE_CHUNKS_MAX - 2).next_power_of_two();
-    shortest.clamp(limits::SMALL_CHUNK_BYTES_MIN, limits::CHUNK_BYTES_MAX)
 }
 
 #[cfg(test)]

@@ -8,8 +8,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use bytes::Bytes;
-use dfs_proto::internal::WRITE_IF_SINCE;
+use dfs_proto::internal::{REWRITES_SINCE, WRITE_IF_SINCE};
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
@@ -17,15 +16,17 @@ use dfs_proto::types::{ByteRange, Delegation, FileKind, InodeId, UploadId};
 use dfs_proto::wire::message::{Request, Response};
 use dfs_proto::wire::namespace::{Op, OpReply, Query, QueryReply, WriteAt};
 
-use super::compaction::{CompactionPlanner, small_chunk_max};
+use super::compaction::CompactionPlanner;
 use super::extents::ExtentMap;
 use super::merges::Merges;
-use super::patches::{Piece, avoid_padding, plan, plan_compaction, plan_segments, plan_small};
+use super::patches::{Piece, avoid_padding, plan, plan_compaction, plan_segments};
 use super::range::RangeStep;
 use super::read::{Read, ReadStep};
 use super::read_ahead::{ReadAhead, prefetch_chunks};
+use super::rewrite_queue::Rewrites;
+use super::space_waits::SpaceWaits;
 use super::table::{CallTable, Changed, Compaction, Running, StagedChunk, Submitted, Work};
-use super::write::{Write, WritePurpose, WriteStep};
+use super::write::{Original, Write, WritePurpose, WriteStep, with_condition};
 use super::write_groups::HeldCommits;
 use crate::calls::prefetch::{prefetch_on_miss, prefetch_on_read};
 use crate::chunks::{Chunks, Fetched, NewChunk, Transfer, Uploaded};
@@ -67,6 +68,8 @@ pub(crate) struct DataPath {
     pub(super) table: CallTable,
     pub(super) held: HeldCommits,
     pub(super) merges: Merges,
+    pub(super) rewrites: Rewrites,
+    pub(super) space_waits: SpaceWaits,
     /// The just-uploaded data of a file that is about to be renamed or linked. Set only while the
     /// rename or link call is being resumed.
     pub(super) staged: Option<StagedChunk>,
@@ -342,7 +345,7 @@ impl DataPath {
                 // `on_extents_reply` has checked that there is a version.
                 let version = read.map.compactable_version(slot).unwrap_or(0);
                 let purpose = WritePurpose::Compaction { slot, version, waiting_call };
-                self.write(cluster, Caller::internal(id), ino, purpose, pieces, 0)
+                self.write(cluster, Caller::internal(id), ino, purpose, pieces)
             }
             _ => None,
         }
@@ -354,6 +357,8 @@ impl DataPath {
     pub(super) fn write_through(&mut self, cluster: &mut Cluster, new: Submitted) -> Finished {
         let Submitted { id, token, call } = new;
         let Call::Write { ino, at, bytes, kill_privileges } = call else { return None };
+        let original =
+            Original { at, bytes: bytes.clone(), kill_privileges, committed: 0, failures: 0 };
         let bytes = self.merges.merged(id, &bytes, &DirtySnapshot::default()).unwrap_or(bytes);
         let length = bytes.len();
         let beyond = matches!(at, WriteAt::Offset(offset)
@@ -376,64 +381,51 @@ impl DataPath {
         self.table.write_bytes += length;
         let now = cluster.now();
         let caller = Caller::application(id, token);
-        let chunk_max = self.planner.chunk_max(now, length);
-        let purpose = WritePurpose::WriteThrough { kill_privileges, chunk_max };
         let inline_max = match at {
             WriteAt::Offset(0) => self.planner.new_file_inline_max(now),
             _ => self.planner.inline_max(now),
         };
-        // Nothing is reserved for an overwrite, and a full cluster may accept it only inline.
-        let is_append = match at {
-            WriteAt::Offset(offset) => self.planner.size(ino).is_some_and(|size| offset >= size),
-            WriteAt::End => true,
-        };
+        // Without rewrites, a full cluster may accept an overwrite only inline.
+        let can_rewrite = cluster.level() >= REWRITES_SINCE;
         let inline_max =
-            if is_append { self.within_budget(cluster, inline_max) } else { inline_max };
-        let (mut pieces, original) = match at {
-            WriteAt::Offset(offset)
-                if length > inline_max && chunk_max < limits::CHUNK_BYTES_MAX =>
-            {
-                (plan_small(offset, &bytes, chunk_max), None)
-            }
-            WriteAt::Offset(offset) if small_chunk_max(length) < chunk_max.min(length) => {
-                (plan(at, &bytes, inline_max), Some((offset, bytes)))
-            }
-            _ => (plan(at, &bytes, inline_max), None),
-        };
-        if self.writeback.may_rely_on_preallocation(cluster, ino, at, length) {
-            pieces = avoid_padding(pieces);
-        }
-        let finished = self.write(cluster, caller, ino, purpose, pieces, length);
-        if let Some(write) = self.table.write_mut(id) {
-            write.original = original;
-        }
-        finished
+            if can_rewrite { self.within_budget(cluster, inline_max) } else { inline_max };
+        let mut write = Write::new(ino, WritePurpose::WriteThrough { kill_privileges });
+        write.bytes_counted = length;
+        write.original = can_rewrite.then_some(original);
+        self.start_write(cluster, caller, write, plan(at, &bytes, inline_max))
     }
 
-    /// Restarts a write with smaller chunks, because the nodes have no space for large ones.
-    fn restart_write(
+    /// Starts the rest of a write-through again instead of [rewriting](super::rewrites) its slots.
+    /// Unless it `may_rewrite` later, this is its last attempt.
+    pub(super) fn repeat_write(
         &mut self,
         cluster: &mut Cluster,
         id: CallId,
-        offset: u64,
-        bytes: Bytes,
+        original: Original,
+        may_rewrite: bool,
     ) -> Finished {
-        let Running { token, work: Work::Write(write), .. } = self.table.remove(id)? else {
-            return None;
+        let merged = self.merges.merged(id, &original.bytes, &DirtySnapshot::default());
+        let rest = merged.as_ref().unwrap_or(&original.bytes).slice(original.committed..);
+        let at = match original.at {
+            WriteAt::Offset(offset) => WriteAt::Offset(offset + original.committed as u64),
+            WriteAt::End => WriteAt::End,
         };
-        let WritePurpose::WriteThrough { kill_privileges, .. } = write.purpose else { return None };
-        self.chunks.cancel_uploads(&mut cluster.io, id);
-        write.uploads().for_each(|upload| cluster.requests.session.close_upload(upload));
-        let chunk_max = self.planner.chunk_max(cluster.now(), bytes.len());
-        let purpose = WritePurpose::WriteThrough { kill_privileges, chunk_max };
-        let pieces = plan_small(offset, &bytes, chunk_max);
-        self.write(cluster, Caller { id, token }, write.ino, purpose, pieces, write.bytes_counted)
+        let pieces = avoid_padding(plan(at, &rest, self.planner.inline_max(cluster.now())));
+        self.table.get_mut(id)?.deadline = cluster.io.op_deadline();
+        let write = self.table.write_mut(id)?;
+        write.original = may_rewrite.then_some(original);
+        let pieces = write.hashing.push(&mut cluster.io.jobs, id, pieces)?;
+        self.add_pieces(cluster, id, pieces)
     }
 
     /// If a slot has many short dirty ranges, starts reading its committed data to fill the gaps
     /// between them, so that the commit creates fewer extents. Returns whether a read was started.
     /// See [`crate::writeback::dirty::DirtyFiles::begin_fill`].
     pub(super) fn start_gap_fill(&mut self, cluster: &mut Cluster, ino: InodeId) -> bool {
+        // Committing the bytes that were read would undo a write-through into one of the gaps.
+        if self.table.write_bytes > 0 && self.table.is_changing(ino) {
+            return false;
+        }
         let Some(slot) = self.writeback.begin_fill(cluster, ino) else { return false };
         let id = cluster.io.next_id();
         let mut read = Box::new(Read::whole_slot(ino, slot));
@@ -461,7 +453,7 @@ impl DataPath {
             limits::INLINE_KEPT_BYTES_MAX
         };
         let inline_max = self.within_budget(cluster, inline_max);
-        let pieces = plan_segments(&commit.segments, total <= inline_max, commit.options.chunk_max);
+        let pieces = plan_segments(&commit.segments, total <= inline_max);
         let id = cluster.io.next_id();
         self.write(
             cluster,
@@ -469,7 +461,6 @@ impl DataPath {
             ino,
             WritePurpose::Writeback(commit.options),
             pieces,
-            0,
         )
     }
 
@@ -491,16 +482,23 @@ impl DataPath {
         ino: InodeId,
         purpose: WritePurpose,
         pieces: Vec<Piece>,
-        bytes_counted: usize,
     ) -> Finished {
-        let mut write = Write::new(ino, purpose);
-        write.bytes_counted = bytes_counted;
+        self.start_write(cluster, caller, Write::new(ino, purpose), pieces)
+    }
+
+    fn start_write(
+        &mut self,
+        cluster: &mut Cluster,
+        caller: Caller,
+        mut write: Write,
+        pieces: Vec<Piece>,
+    ) -> Finished {
         if !self.merges.contains(caller.id) {
             write.join_group(&pieces);
         }
         let pieces = write.hashing.push(&mut cluster.io.jobs, caller.id, pieces);
-        let changed = match purpose {
-            WritePurpose::WriteThrough { .. } => Changed::Inode(ino),
+        let changed = match write.purpose {
+            WritePurpose::WriteThrough { .. } => Changed::Inode(write.ino),
             _ => Changed::Nothing,
         };
         self.register_change(cluster, caller, changed, Work::Write(Box::new(write)));
@@ -522,7 +520,7 @@ impl DataPath {
         let data = self.writeback.dirty.extend_commit(ino)?;
         options.written_at = data.written_at;
         options.kill_privileges |= data.kill_privileges;
-        let pieces = plan_segments(&data.segments, false, options.chunk_max);
+        let pieces = plan_segments(&data.segments, false);
         let pieces = write.hashing.push(&mut cluster.io.jobs, id, pieces)?;
         self.add_pieces(cluster, id, pieces)
     }
@@ -641,7 +639,9 @@ impl DataPath {
                 .delegations
                 .update_write_state(ino, |state| state.is_return_in_commit = true);
         }
-        Some(self.merges.guard(id, op))
+        let Op::Write { patches, .. } = &op else { return Some(op) };
+        let condition = self.merges.condition(id, patches);
+        Some(with_condition(op, condition, write.can_rewrite()))
     }
 
     /// Injected bug: sends the commit and continues as if it had been acknowledged.
@@ -666,7 +666,6 @@ impl DataPath {
         if let Work::StageChunk(staged) = &mut running.work {
             if let Err(Status::NoSpace) = uploaded.result {
                 self.planner.on_no_space(cluster.now());
-                self.writeback.dirty.on_no_space(staged.ino);
             }
             staged.result = uploaded.result;
             return Some((id, Ok(Reply::Done)));
@@ -674,17 +673,7 @@ impl DataPath {
         let Work::Write(write) = &mut running.work else { return None };
         match uploaded.result {
             Ok(_) => running.deadline = cluster.io.op_deadline(),
-            Err(Status::NoSpace) => {
-                self.planner.on_no_space(cluster.now());
-                if let WritePurpose::Writeback(_) = write.purpose {
-                    self.writeback.dirty.on_no_space(write.ino);
-                }
-                if !write.is_committing()
-                    && let Some((offset, bytes)) = write.original.take()
-                {
-                    return self.restart_write(cluster, id, offset, bytes);
-                }
-            }
+            Err(Status::NoSpace) => self.planner.on_no_space(cluster.now()),
             Err(_) => {}
         }
         let step = write.on_uploaded(uploaded);
@@ -719,11 +708,11 @@ impl DataPath {
         id: CallId,
         result: Result<OpReply, Status>,
     ) -> Finished {
+        let Write { ino, purpose, .. } = *self.table.write(id)?;
+        let now = cluster.now();
+        let may_wait = self.space_waits.may_wait(now, ino, || self.table.changes(Some(ino)).len());
         let running = self.table.get_mut(id)?;
         let Work::Write(write) = &mut running.work else { return None };
-        let ino = write.ino;
-        let purpose = write.purpose;
-        let now = cluster.now();
         let replied = match result {
             Ok(replied) => replied,
             Err(Status::Conflict) if self.merges.contains(id) => {
@@ -734,13 +723,17 @@ impl DataPath {
             Err(status) => {
                 let planner = &mut self.planner;
                 let session = &mut cluster.requests.session;
-                // Space may be short only because of what this client has overwritten.
-                let is_reclaiming = matches!(status, Status::NoSpace | Status::FreeingSpace)
-                    && !matches!(purpose, WritePurpose::Compaction { .. })
-                    && planner.overwrites.reclaim();
-                let status = if is_reclaiming { Status::FreeingSpace } else { status };
+                let status = match status {
+                    _ if matches!(purpose, WritePurpose::Compaction { .. }) => status,
+                    Status::NoSpace | Status::FreeingSpace if !may_wait => Status::NoSpace,
+                    // Space may be short only because of what this client has overwritten.
+                    Status::NoSpace | Status::FreeingSpace if planner.overwrites.reclaim() => {
+                        Status::FreeingSpace
+                    }
+                    _ => status,
+                };
                 if matches!(status, Status::Busy | Status::FreeingSpace)
-                    && running.token.is_some()
+                    && (running.token.is_some() || matches!(purpose, WritePurpose::Rewrite { .. }))
                     && now < running.deadline
                 {
                     write.allow_retry(status);
@@ -765,6 +758,9 @@ impl DataPath {
             let is_delegated = matches!(purpose, WritePurpose::Writeback(_));
             self.planner.note_version(&mut cluster.io, attributes, is_delegated);
             self.planner.note_overwritten(now, attributes, &part.patches);
+            if !is_delegated && self.writeback.is_short(now) {
+                self.planner.note_borrowed(now, ino, &part.patches);
+            }
             self.planner.note_written(now, ino, *offset, &part.patches, attributes.size);
         }
         match purpose {
@@ -781,7 +777,8 @@ impl DataPath {
     }
 
     fn on_write_step(&mut self, cluster: &mut Cluster, id: CallId, step: WriteStep) -> Finished {
-        let ino = self.table.write_mut(id)?.ino;
+        // A write without commits waits for a rewrite, and ignores late results.
+        let ino = self.table.write(id).filter(|write| !write.is_complete())?.ino;
         match step {
             WriteStep::Store(chunks) => return self.store(cluster, id, chunks),
             WriteStep::AwaitMap => cluster.requests.await_cluster_map(&mut cluster.io, id),
@@ -791,7 +788,7 @@ impl DataPath {
             }
             WriteStep::Compact(Some(slot)) if self.planner.demand(ino, slot, id) => {}
             WriteStep::Compact(_) => return Some((id, Err(Status::Busy))),
-            WriteStep::Fail(status) => return Some((id, Err(status))),
+            WriteStep::Fail(status) => return self.on_write_failed(cluster, id, status),
         }
         None
     }

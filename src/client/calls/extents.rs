@@ -30,6 +30,8 @@ pub(crate) struct ExtentMap {
     known_until: u64,
     pub(crate) attributes: Option<Attributes>,
     pub(crate) version: LayoutVersion,
+    /// The file's layout counter in the first reply. None of the extents is older.
+    pub(crate) first_layout: u64,
     /// Index and version of each slot (a 1 MiB section of the file) that the leader suggests
     /// compacting, that is, rewriting with fewer extents.
     compactable: Vec<(u64, u64)>,
@@ -104,6 +106,9 @@ impl ExtentMap {
                 chunks.sort_by_key(|location| location.hash);
                 self.attributes = Some(attributes);
                 self.version = version;
+                if start == self.range.offset {
+                    self.first_layout = version.layout;
+                }
                 self.known_until = covered_end;
                 // A slot's version must not be newer than the first reply with its extents, or a
                 // compaction could undo a write that came between two replies.

@@ -9,6 +9,7 @@
 //! - Small write-throughs form a group if they are submitted together, like the modified parts of
 //!   a mapped page.
 
+use dfs_proto::internal::WriteCondition;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
@@ -17,6 +18,7 @@ use dfs_proto::wire::namespace::{Op, Source};
 
 use super::Calls;
 use super::data_path::DataPath;
+use super::write::{Write, with_condition};
 use super::write_groups::Group;
 use crate::cluster::Cluster;
 use crate::ids::CallId;
@@ -87,6 +89,9 @@ impl DataPath {
             }
         }
         for (op, ids) in requests {
+            let can_rewrite =
+                ids.iter().all(|id| self.table.write(*id).is_some_and(Write::can_rewrite));
+            let op = with_condition(op, WriteCondition::None, can_rewrite);
             let purpose = match ids[..] {
                 [id] => RequestPurpose::Call(id),
                 _ => RequestPurpose::Writes(ids),

@@ -11,6 +11,7 @@
 
 use bytes::Bytes;
 use dfs_proto::cluster::map::Member;
+use dfs_proto::internal::REWRITES_SINCE;
 use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
@@ -65,10 +66,9 @@ impl DataPath {
     fn may_stage_chunk(&self, cluster: &Cluster, ino: InodeId) -> bool {
         let replicas = cluster.cache.replicas(ino);
         let is_replicated = cluster.io.map.as_ref().is_some_and(|map| replicas.required(map) > 1);
-        let bytes_max = self.planner.chunk_max(cluster.now(), 0);
         is_replicated
-            && bytes_max == limits::CHUNK_BYTES_MAX
-            && self.writeback.dirty.single_segment(ino, bytes_max).is_some()
+            && !self.planner.are_nodes_full(cluster.now())
+            && self.writeback.dirty.single_segment(ino, limits::CHUNK_BYTES_MAX).is_some()
     }
 
     /// Whether the staged chunk still contains all of the file's dirty data.
@@ -87,7 +87,7 @@ impl DataPath {
     pub(super) fn stage_chunk(&mut self, cluster: &mut Cluster, ino: InodeId) -> Option<CallId> {
         let dirty = &self.writeback.dirty;
         let bytes = Bytes::copy_from_slice(dirty.single_segment(ino, limits::CHUNK_BYTES_MAX)?);
-        if plan_segments(&[(0, bytes.clone())], false, limits::CHUNK_BYTES_MAX).len() > 1 {
+        if plan_segments(&[(0, bytes.clone())], false).len() > 1 {
             return None;
         }
         let id = cluster.io.next_id();
@@ -116,7 +116,10 @@ impl DataPath {
             }
             let range = ByteRange { offset: 0, length: length.into() };
             if let Some((_, bytes)) = self.writeback.dirty.within(ino, range).into_iter().next() {
-                chunks.push((ino, NewChunk::new(hash, bytes, upload_id)));
+                // The session's reservation covers the chunk.
+                let is_granted = map.level.0 >= REWRITES_SINCE;
+                chunks
+                    .push((ino, NewChunk { is_granted, ..NewChunk::new(hash, bytes, upload_id) }));
             }
         }
         for (ino, chunk) in chunks {

@@ -12,13 +12,12 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use dfs_proto::internal::{WRITE_IF_SINCE, extents_digest, replaced_range};
-use dfs_proto::level::Needs;
+use dfs_proto::internal::{WRITE_IF_SINCE, WriteCondition, extents_digest, replaced_range};
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{FileKind, InodeId};
-use dfs_proto::wire::namespace::{Op, Query, WriteIf};
+use dfs_proto::wire::namespace::{Patch, Query};
 
 use super::extents::ExtentMap;
 use crate::cluster::Cluster;
@@ -84,18 +83,22 @@ impl Merges {
     }
 
     /// `is_changing` tells whether other calls are changing the file without using the buffer.
-    /// Buffering the bytes that were read could then undo their changes.
+    /// Buffering the bytes that were read could then undo their changes. `has_space` tells whether
+    /// the buffer can get a reservation.
     pub(super) fn next_step(
         &mut self,
         cluster: &mut Cluster,
         id: CallId,
         ino: InodeId,
         is_changing: bool,
+        has_space: bool,
     ) -> MergeStep {
         let merge = self.by_call.get_mut(&id).expect("the call is a merge");
         let is_delegated = cluster.has_write_delegation(ino);
         let must_buffer = cluster.level() < WRITE_IF_SINCE;
-        let may_buffer = merge.attempts < ATTEMPTS_MAX && cluster.io.config.writeback;
+        let may_buffer = merge.attempts < ATTEMPTS_MAX
+            && cluster.io.config.writeback
+            && (has_space || must_buffer);
         if must_buffer && !may_buffer {
             self.refused_until = cluster.now() + limits::OP_TIMEOUT;
         }
@@ -163,26 +166,41 @@ impl Merges {
         let mut bytes = base.bytes.to_vec();
         bytes.resize(new.len(), 0);
         copy_over(&mut bytes, base.map.range.offset, &dirty.segments);
-        for ((byte, new), old) in bytes.iter_mut().zip(&new[..]).zip(&twin[..]) {
-            *byte = if new == old { *byte } else { *new };
-        }
-        // Unchanged bytes must not extend a file that has been truncated.
-        let last_change = new.iter().zip(&twin[..]).rposition(|(new, old)| new != old);
-        bytes.truncate(last_change.map_or(0, |last| last + 1).max(base.bytes.len()));
-        Some(bytes.into())
+        Some(apply_changes(bytes, base.bytes.len(), new, twin))
     }
 
-    /// Makes a commit conditional if it is part of a merge.
-    pub(super) fn guard(&self, id: CallId, op: Op) -> Op {
-        match (self.by_call.get(&id), op) {
-            (Some(Merge { base: Some(base), .. }), Op::Write { ino, patches, chunks, .. }) => {
-                let range = replaced_range(&patches).expect("a merge lies within one slot");
-                let digest = extents_digest(&base.map.extents, range);
-                Op::WriteIf(Needs(WriteIf { digest, ino, patches, chunks }))
-            }
-            (_, op) => op,
-        }
+    /// Applies the changes in `new` to `current`. Both begin `skipped` bytes into the merge.
+    pub(super) fn merged_into(
+        &self,
+        id: CallId,
+        current: &[u8],
+        new: &[u8],
+        skipped: usize,
+    ) -> Option<Bytes> {
+        let twin = &self.by_call.get(&id)?.twin[skipped..];
+        Some(apply_changes(current.to_vec(), current.len(), new, twin))
     }
+
+    /// The condition for a commit of the call.
+    pub(super) fn condition(&self, id: CallId, patches: &[Patch]) -> WriteCondition {
+        let Some(Merge { base: Some(base), .. }) = self.by_call.get(&id) else {
+            return WriteCondition::None;
+        };
+        let range = replaced_range(patches).expect("a merge lies within one slot");
+        WriteCondition::Digest(extents_digest(&base.map.extents, range))
+    }
+}
+
+/// Copies what differs between `new` and `twin` into `bytes`, of which the file has `existing`.
+fn apply_changes(mut bytes: Vec<u8>, existing: usize, new: &[u8], twin: &[u8]) -> Bytes {
+    bytes.resize(new.len(), 0);
+    for ((byte, new), old) in bytes.iter_mut().zip(new).zip(twin) {
+        *byte = if new == old { *byte } else { *new };
+    }
+    // Unchanged bytes must not extend a file that has been truncated.
+    let last_change = new.iter().zip(twin).rposition(|(new, old)| new != old);
+    bytes.truncate(last_change.map_or(0, |last| last + 1).max(existing));
+    bytes.into()
 }
 
 impl Base {

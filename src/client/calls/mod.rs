@@ -22,7 +22,10 @@ pub(crate) mod prefetch;
 mod range;
 pub(crate) mod read;
 mod read_ahead;
+mod rewrite_queue;
+mod rewrites;
 mod small_files;
+mod space_waits;
 pub(crate) mod suspension;
 mod table;
 mod waiting;
@@ -85,6 +88,8 @@ impl Calls {
             read_ahead: Default::default(),
             held: Default::default(),
             merges: Default::default(),
+            rewrites: Default::default(),
+            space_waits: Default::default(),
             staged: None,
             restoring: Default::default(),
             session_end: None,
@@ -613,6 +618,9 @@ impl Calls {
                     self.finish(cluster, merge, Err(status));
                 }
             }
+            Work::Read(read) if self.data.rewrites.is_running(read.map.ino, id) => {
+                return self.on_slots_read(cluster, &read.map, result);
+            }
             // This internal read fetched a file's existing data, to fill the gaps between short
             // dirty ranges before writeback.
             Work::Read(read) if running.token.is_none() => {
@@ -630,6 +638,9 @@ impl Calls {
                 write.uploads().for_each(|upload| cluster.requests.session.close_upload(upload));
                 match write.purpose {
                     WritePurpose::WriteThrough { .. } => {}
+                    WritePurpose::Rewrite { .. } => {
+                        self.on_slots_written(cluster, &write, result.clone())
+                    }
                     WritePurpose::SmallFile(_) => {
                         self.data.planner.on_small_file_finished(cluster.now(), write.ino, outcome)
                     }
@@ -713,7 +724,8 @@ impl Calls {
         {
             let range = ByteRange { offset, length: length as u64 };
             let is_changing = self.data.table.is_changing(ino);
-            match self.data.merges.next_step(cluster, id, ino, is_changing) {
+            let has_space = self.data.writeback.may_have_space(cluster.now());
+            match self.data.merges.next_step(cluster, id, ino, is_changing, has_space) {
                 MergeStep::Buffer => {
                     let dirty = self.data.writeback.dirty.snapshot(ino, range);
                     merged = self.data.merges.merged(id, bytes, &dirty);

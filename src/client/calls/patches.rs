@@ -31,6 +31,9 @@ use crate::writeback::dirty::{Segment, freeze_trimmed};
 /// Shortest run of zeros that becomes a hole in a large write.
 const HOLE_BYTES_MIN: usize = 64 << 10;
 
+/// Maximum number of slots in one rewrite. Nodes hold them twice until the commit.
+pub(super) const REWRITE_SLOTS_MAX: u64 = 2;
+
 /// Padding up to this size costs less than the records of another chunk.
 const PADDING_BYTES_MAX: u64 = limits::WRITEBACK_RUN_CHARGE;
 
@@ -70,6 +73,8 @@ pub(crate) struct Chunk {
     /// The chunk's length and holders, as the commit reports them to the leader. `None` until
     /// enough nodes have stored the chunk.
     pub(crate) claim: Option<ChunkClaim>,
+    /// Whether `claim` lacks receipts because the nodes were full.
+    pub(crate) needs_grant: bool,
 }
 
 /// The part of a write that one commit contains.
@@ -117,7 +122,13 @@ impl WritePart {
 
     fn add_hashed(&mut self, hash: ChunkHash, bytes: Bytes, session: &mut Session) -> ChunkHash {
         if !self.chunks.iter().any(|chunk| chunk.hash == hash) {
-            self.chunks.push(Chunk { hash, bytes, upload_id: session.open_upload(), claim: None });
+            self.chunks.push(Chunk {
+                hash,
+                bytes,
+                upload_id: session.open_upload(),
+                claim: None,
+                needs_grant: false,
+            });
         }
         hash
     }
@@ -130,7 +141,6 @@ impl WritePart {
 pub(crate) fn extend_parts(
     parts: &mut VecDeque<WritePart>,
     pieces: Vec<Piece>,
-    chunk_max: usize,
     patches_max: usize,
     session: &mut Session,
 ) {
@@ -141,7 +151,7 @@ pub(crate) fn extend_parts(
     let mut inline_bytes = 0;
     for piece in pieces {
         if let Content::Pack(bytes) = &piece.content
-            && pack.bytes.len() + bytes.len() > chunk_max
+            && pack.bytes.len() + bytes.len() > limits::CHUNK_BYTES_MAX
         {
             pack.finish(&mut part, session);
         }
@@ -213,13 +223,10 @@ impl Pack {
 /// Splits the segments (dirty byte ranges) of a commit into pieces. The segments must be sorted and
 /// must not cross slot boundaries. If `inline` is set, all data goes into the commit instead of
 /// chunks.
-pub(crate) fn plan_segments(segments: &[Segment], inline: bool, chunk_max: usize) -> Vec<Piece> {
+pub(crate) fn plan_segments(segments: &[Segment], inline: bool) -> Vec<Piece> {
     let mut pieces = Vec::new();
     for (offset, bytes) in segments {
-        for (part, hole) in split_at_holes(*offset, bytes)
-            .into_iter()
-            .flat_map(|(range, hole)| divide(range, hole, chunk_max))
-        {
+        for (part, hole) in split_at_holes(*offset, bytes) {
             let at = WriteAt::Offset(offset + part.start as u64);
             let length = part.len() as u64;
             let part = bytes.slice(part);
@@ -289,28 +296,6 @@ fn chunk_bytes(written: &Bytes, part: Bytes) -> Bytes {
     if is_cached && is_short { Bytes::copy_from_slice(&part) } else { part }
 }
 
-/// Splits a range into parts of at most `length` bytes, unless it is a hole.
-fn divide(
-    range: Range<usize>,
-    hole: bool,
-    length: usize,
-) -> impl Iterator<Item = (Range<usize>, bool)> {
-    let step = if hole { range.len() } else { length };
-    range.clone().step_by(step).map(move |from| (from..range.end.min(from + step), hole))
-}
-
-/// Splits a write into pieces for small chunks; see [`plan_segments`].
-pub(crate) fn plan_small(offset: u64, bytes: &Bytes, chunk_max: usize) -> Vec<Piece> {
-    let mut segments = Vec::new();
-    let mut rest = bytes.clone();
-    while !rest.is_empty() {
-        let at = offset + (bytes.len() - rest.len()) as u64;
-        let remaining = limits::SLOT_BYTES - at % limits::SLOT_BYTES;
-        segments.push((at, rest.split_to(rest.len().min(remaining as usize))));
-    }
-    plan_segments(&segments, false, chunk_max)
-}
-
 /// Splits a write into inline data, holes, and chunks that end at slot boundaries. An append of up
 /// to one slot fits into a single commit.
 pub(crate) fn plan(at: WriteAt, bytes: &Bytes, inline_max: usize) -> Vec<Piece> {
@@ -353,29 +338,89 @@ pub(crate) fn plan(at: WriteAt, bytes: &Bytes, inline_max: usize) -> Vec<Piece> 
     pieces
 }
 
-/// Splits chunks so that their lengths match the size classes of the nodes' allocator. Padding adds
-/// up to 25% to a chunk, and `fallocate` sets no space aside for that.
-pub(crate) fn avoid_padding(pieces: Vec<Piece>) -> Vec<Piece> {
-    let mut exact = Vec::new();
-    for piece in pieces {
-        let (WriteAt::Offset(offset), Content::Chunk(bytes)) = (piece.at, &piece.content) else {
-            exact.push(piece);
-            continue;
-        };
-        let mut start = 0;
-        while start < piece.length {
-            let mut length = piece.length - start;
-            if allocation(length) - length > PADDING_BYTES_MAX {
-                // There are four size classes per doubling.
-                length -= length % (length.next_power_of_two() / 8);
+/// Plans the [rewrite](super::rewrites) of the slots that begin at `offset`. Their data is in these
+/// `ranges` of `bytes`, which may overlap. Holes are preserved as in a compaction.
+pub(crate) fn plan_rewrite(offset: u64, bytes: &[u8], mut ranges: Vec<Range<usize>>) -> Vec<Piece> {
+    const SLOT: usize = limits::SLOT_BYTES as usize;
+    ranges.sort_unstable_by_key(|range| range.start);
+    let mut pieces = Vec::new();
+    for base in (0..bytes.len()).step_by(SLOT) {
+        let mut runs: Vec<Range<usize>> = Vec::new();
+        for range in ranges.iter().map(|range| range.start.max(base)..range.end.min(base + SLOT)) {
+            match runs.last_mut() {
+                _ if range.is_empty() => {}
+                Some(last) if !pages::contains_whole_page(last.end as u64, range.start as u64) => {
+                    last.end = last.end.max(range.end)
+                }
+                _ => runs.push(range),
             }
-            let part = bytes.slice(start as usize..(start + length) as usize);
-            let content = Content::Chunk(chunk_bytes(bytes, part));
-            exact.push(Piece { at: WriteAt::Offset(offset + start), length, content });
-            start += length;
+        }
+        let data = Bytes::from(Vec::from_iter(runs.iter().map(|run| &bytes[run.clone()])).concat());
+        // At the limit for inline data, each run would become a chunk of its own.
+        let is_inline =
+            data.len() <= limits::INLINE_KEPT_BYTES_MAX && runs.len() <= limits::WRITE_CHUNKS_MAX;
+        let mut runs = VecDeque::from(runs);
+        for chunk in split_at_size_classes(&data) {
+            let hash = ChunkHash::of(&chunk);
+            // A chunk of zeros would be shared with others, and so lose its preallocation.
+            let is_hole = chunk.chunks(ZERO_BLOCK_BYTES).all(is_zero);
+            let mut used = 0;
+            while used < chunk.len() {
+                let run = runs.pop_front().expect("the chunks consist of the runs");
+                let length = run.len().min(chunk.len() - used);
+                let content = if is_hole {
+                    Content::Hole
+                } else if is_inline {
+                    Content::Inline(chunk.slice(used..used + length))
+                } else {
+                    Content::Part(hash, chunk.clone(), used as u32)
+                };
+                let at = WriteAt::Offset(offset + run.start as u64);
+                pieces.push(Piece { at, length: length as u64, content });
+                used += length;
+                if length < run.len() {
+                    runs.push_front(run.start + length..run.end);
+                }
+            }
         }
     }
-    exact
+    pieces
+}
+
+/// Applies [`split_at_size_classes`] to a write, unless it would then need more than one commit.
+pub(crate) fn avoid_padding(pieces: Vec<Piece>) -> Vec<Piece> {
+    let mut exact = Vec::new();
+    for piece in &pieces {
+        let Content::Chunk(bytes) = &piece.content else {
+            exact.push(piece.clone());
+            continue;
+        };
+        let mut at = piece.at;
+        for chunk in split_at_size_classes(bytes) {
+            let length = chunk.len() as u64;
+            exact.push(Piece { at, length, content: Content::Chunk(chunk) });
+            if let WriteAt::Offset(offset) = &mut at {
+                *offset += length;
+            }
+        }
+    }
+    if exact.len() <= limits::WRITE_CHUNKS_MAX { exact } else { pieces }
+}
+
+/// Splits data into up to four chunks that fill the size classes of the nodes' allocator. Padding
+/// would add up to 25%, which neither `fallocate` nor the replaced data provides.
+fn split_at_size_classes(bytes: &Bytes) -> Vec<Bytes> {
+    let mut chunks = Vec::new();
+    let mut rest = bytes.clone();
+    while !rest.is_empty() {
+        let mut length = rest.len() as u64;
+        if allocation(length) - length > PADDING_BYTES_MAX {
+            // There are four size classes per doubling.
+            length -= length % (length.next_power_of_two() / 8);
+        }
+        chunks.push(chunk_bytes(bytes, rest.split_to(length as usize)));
+    }
+    chunks
 }
 
 /// Splits data at long runs of zeros. Returns each range and whether it is a hole. An all-zero
@@ -424,12 +469,11 @@ mod tests {
 
     fn into_parts(
         pieces: Vec<Piece>,
-        chunk_max: usize,
         patches_max: usize,
         session: &mut Session,
     ) -> VecDeque<WritePart> {
         let mut parts = VecDeque::new();
-        extend_parts(&mut parts, pieces, chunk_max, patches_max, session);
+        extend_parts(&mut parts, pieces, patches_max, session);
         parts
     }
 
@@ -503,7 +547,7 @@ mod tests {
         let pieces = plan(WriteAt::End, &bytes.into(), limits::INLINE_WRITE_BYTES_MAX);
         assert!(pieces.len() > 20);
         let limit = limits::WRITE_PATCHES_MAX;
-        let parts = into_parts(pieces, limits::CHUNK_BYTES_MAX, limit, &mut session);
+        let parts = into_parts(pieces, limit, &mut session);
         assert_eq!(parts.len(), 1);
     }
 
@@ -516,7 +560,7 @@ mod tests {
         let extents = [Extent { offset: 0, length: 100_000, source }];
         for pieces in [
             plan(WriteAt::Offset(0), &bytes, 0),
-            plan_segments(&[(0, bytes.clone())], false, limits::CHUNK_BYTES_MAX),
+            plan_segments(&[(0, bytes.clone())], false),
             plan_compaction(0, &bytes, &extents, &BTreeSet::new()),
         ] {
             let Content::Chunk(chunk) = &pieces[0].content else { panic!("not a chunk") };
@@ -530,7 +574,7 @@ mod tests {
         let bytes = Bytes::from(vec![7u8; 40 << 20]);
         let pieces = plan(WriteAt::Offset(0), &bytes, 0);
         let limit = limits::WRITE_PATCHES_MAX;
-        let parts = into_parts(pieces, limits::CHUNK_BYTES_MAX, limit, &mut session);
+        let parts = into_parts(pieces, limit, &mut session);
         assert!(
             parts
                 .iter()
@@ -544,26 +588,43 @@ mod tests {
     }
 
     #[test]
-    fn chunks_respect_reduced_size_limit() {
-        let mut session = Session::new(dfs_proto::types::SessionId(1));
-        let segments = [
-            (5, (0..100_000u32).map(|at| (at / 1000) as u8 + 1).collect()),
-            (200_000, Bytes::from(vec![0; 100_000])),
-            (400_000, Bytes::from(vec![8; 9_000])),
-        ];
-        let small = limits::SMALL_CHUNK_BYTES_MIN;
-        let parts = into_parts(plan_segments(&segments, false, small), small, 64, &mut session);
-        let chunks = parts.iter().flat_map(|part| &part.chunks);
-        assert!(chunks.clone().all(|chunk| chunk.bytes.len() <= small) && chunks.count() > 4);
-        let mut ends =
-            parts.iter().flat_map(|part| &part.patches).map(|patch| (patch.at, patch.length));
-        let mut end = 0;
-        assert!(ends.all(|(at, length)| matches!(at, WriteAt::Offset(at)
-            if at >= std::mem::replace(&mut end, at + length))));
-        assert_eq!(
-            parts.iter().flat_map(|part| &part.patches).map(|patch| patch.length).sum::<u64>(),
-            209_000
-        );
+    fn rewrite_keeps_data_and_holes_and_avoids_padding() {
+        let mut random = dfs_proto::random::Random::new(1);
+        let data = random.bytes(2 << 20);
+        for count in [1, 2, 10, 100, 1000] {
+            let mut expected = vec![0; data.len()];
+            let mut ranges = Vec::new();
+            for _ in 0..count {
+                let start = random.below(data.len() as u64) as usize;
+                let end = data.len().min(start + 1 + random.below((2 << 20) / count) as usize);
+                expected[start..end].copy_from_slice(&data[start..end]);
+                ranges.push(start..end);
+            }
+            let mut session = Session::new(dfs_proto::types::SessionId(1));
+            let pieces = plan_rewrite(0, &expected, ranges);
+            let mut parts = into_parts(pieces, limits::SLOT_EXTENTS_MAX, &mut session);
+            let WritePart { patches, chunks, .. } = parts.pop_front().unwrap();
+            assert!(parts.is_empty(), "a rewrite is one commit");
+            let mut written = vec![0; data.len()];
+            for Patch { at, length, source } in patches {
+                let WriteAt::Offset(at) = at else { panic!("an append") };
+                let bytes = match source {
+                    Source::Chunk { hash, offset } => {
+                        let chunk = chunks.iter().find(|chunk| chunk.hash == hash).unwrap();
+                        chunk.bytes.slice(offset as usize..).slice(..length as usize)
+                    }
+                    Source::Inline(bytes) => bytes,
+                    Source::Hole => continue,
+                };
+                let skipped = (at.next_multiple_of(4096) - at).min(length) as usize;
+                assert!(!bytes[skipped..].chunks_exact(4096).any(is_zero), "a hole was filled");
+                written[at as usize..][..bytes.len()].copy_from_slice(&bytes);
+            }
+            assert!(written == expected);
+            for length in chunks.iter().map(|chunk| chunk.bytes.len() as u64) {
+                assert!(allocation(length) - length <= PADDING_BYTES_MAX);
+            }
+        }
     }
 
     #[test]

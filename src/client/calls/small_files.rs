@@ -79,7 +79,7 @@ impl Calls {
                 };
                 let caller = Caller::internal(cluster.io.next_id());
                 let purpose = WritePurpose::SmallFile(layout.version);
-                let finished = self.data.write(cluster, caller, layout.ino, purpose, pieces, 0);
+                let finished = self.data.write(cluster, caller, layout.ino, purpose, pieces);
                 self.finish_if_done(cluster, finished);
             }
         }

@@ -2,7 +2,6 @@
 //! were saved share it again after a restore. Only for clients that do not buffer writes.
 
 use bytes::Bytes;
-use dfs_proto::limits;
 use dfs_proto::types::{ByteRange, InodeId};
 use dfs_proto::wire::namespace::{Patch, Source};
 
@@ -69,10 +68,9 @@ impl Calls {
             }
             DataCall::WriteExtents { ino, patches, chunk } => {
                 let pieces = patches.into_iter().map(|it| piece(it, chunk.clone())).collect();
-                let chunk_max = limits::CHUNK_BYTES_MAX;
-                let purpose = WritePurpose::WriteThrough { kill_privileges: false, chunk_max };
+                let purpose = WritePurpose::WriteThrough { kill_privileges: false };
                 let id = caller.id;
-                let finished = self.data.write(cluster, caller, ino, purpose, pieces, 0);
+                let finished = self.data.write(cluster, caller, ino, purpose, pieces);
                 if let Some(write) = self.data.table.write_mut(id) {
                     write.keeps_layout = true;
                 }

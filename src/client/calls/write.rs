@@ -5,18 +5,19 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
+use dfs_proto::internal::WriteCondition;
 use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, ChunkHash, InodeId, UploadId};
 use dfs_proto::wire::namespace::{
-    CompactedFile, LayoutVersion, Op, OpReply, Patch, Source, WriteAt, WritebackCommit,
+    CompactedFile, LayoutVersion, Op, OpReply, Patch, Source, WriteAt, WriteIf, WritebackCommit,
 };
 
 use super::compaction::CompactionPlanner;
 use super::hashing::HashQueue;
-use super::patches::{Content, Piece, WritePart, extend_parts};
+use super::patches::{Content, Piece, REWRITE_SLOTS_MAX, WritePart, extend_parts};
 use super::write_groups::Group;
 use crate::chunks::{NewChunk, Uploaded};
 use crate::ids::CallId;
@@ -31,7 +32,9 @@ const THROTTLE_MAX: Duration = Duration::from_millis(250);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WritePurpose {
     /// The application waits for the commit.
-    WriteThrough { kill_privileges: bool, chunk_max: usize },
+    WriteThrough { kill_privileges: bool },
+    /// Replaces slots as they were at this layout counter. See [`super::rewrites`].
+    Rewrite { layout: u64, kill_privileges: bool },
     /// Commits buffered writes.
     Writeback(CommitOptions),
     /// Rewrites a slot (a 1 MiB section of the file) with fewer extents, possibly to unblock
@@ -81,6 +84,18 @@ pub(crate) struct Committed {
     pub(crate) reply: Option<Result<OpReply, Status>>,
 }
 
+/// What is needed to start a write-through again.
+#[derive(Debug)]
+pub(super) struct Original {
+    pub(super) at: WriteAt,
+    pub(super) bytes: Bytes,
+    pub(super) kill_privileges: bool,
+    /// Length of the prefix of `bytes` that has been committed.
+    pub(super) committed: usize,
+    /// Number of rewrites that have failed.
+    pub(super) failures: u32,
+}
+
 /// A write in progress.
 #[derive(Debug)]
 pub(crate) struct Write {
@@ -93,9 +108,10 @@ pub(crate) struct Write {
     parts: VecDeque<WritePart>,
     retry: Retry,
     pub(crate) retries: u32,
-    /// The original offset and data, kept until the first commit so that the write can restart with
-    /// smaller chunks if nodes are full. `None` if the write cannot restart.
-    pub(crate) original: Option<(u64, Bytes)>,
+    /// Set if the write can turn into a [rewrite](super::rewrites).
+    pub(super) original: Option<Original>,
+    /// Whether an upload has failed for lack of space, even with a grant.
+    pub(super) found_nodes_full: bool,
     /// The offset of the first patch.
     offset: Option<u64>,
     /// The bytes that this write counts toward the client's limit on write-throughs in progress.
@@ -128,15 +144,41 @@ impl Write {
             retry: Retry::Commit,
             retries: 0,
             original: None,
+            found_nodes_full: false,
             offset: None,
             bytes_counted: 0,
             returned: false,
-            keeps_layout: false,
+            keeps_layout: matches!(purpose, WritePurpose::Rewrite { .. }),
             no_space_to_compact: false,
             slots_to_compact: Vec::new(),
             failed: None,
             throttled_since: None,
         }
+    }
+
+    /// Whether the leader should ask for a rewrite instead of using its last headroom.
+    pub(super) fn can_rewrite(&self) -> bool {
+        self.original.as_ref().is_some_and(|original| original.failures == 0)
+    }
+
+    /// Abandons the remaining commits if a rewrite may overcome this failure. The write is then
+    /// idle until it is finished or gets new pieces.
+    pub(super) fn take_for_rewrite(
+        &mut self,
+        failure: Status,
+        session: &mut Session,
+    ) -> Option<Original> {
+        let is_growth = self.can_rewrite() && !self.found_nodes_full && !self.no_space_to_compact;
+        let may_help = failure == Status::Full || failure == Status::NoSpace && !is_growth;
+        let original = self.original.take_if(|_| may_help)?;
+        self.uploads().for_each(|upload| session.close_upload(upload));
+        let offset = if let WriteAt::Offset(at) = original.at { Some(at) } else { self.offset };
+        *self = Write {
+            offset,
+            bytes_counted: self.bytes_counted,
+            ..Write::new(self.ino, self.purpose)
+        };
+        Some(original)
     }
 
     /// Joins the [`Group`] that suits a write of just these pieces, if any.
@@ -160,15 +202,14 @@ impl Write {
 
     /// Groups more pieces into commits. Returns the chunks to be stored.
     pub(crate) fn add(&mut self, pieces: Vec<Piece>, session: &mut Session) -> Vec<NewChunk> {
-        let (chunk_max, patches_max) = match self.purpose {
-            WritePurpose::WriteThrough { chunk_max, .. } => (chunk_max, limits::WRITE_PATCHES_MAX),
-            WritePurpose::Writeback(options) => (options.chunk_max, limits::WRITE_PATCHES_MAX),
-            WritePurpose::Compaction { .. } | WritePurpose::SmallFile(_) => {
-                (limits::CHUNK_BYTES_MAX, limits::SLOT_EXTENTS_MAX)
+        let patches_max = match self.purpose {
+            WritePurpose::WriteThrough { .. } | WritePurpose::Writeback(_) => {
+                limits::WRITE_PATCHES_MAX
             }
+            _ => limits::SLOT_EXTENTS_MAX,
         };
         let known = self.uploads().count();
-        extend_parts(&mut self.parts, pieces, chunk_max, patches_max, session);
+        extend_parts(&mut self.parts, pieces, patches_max, session);
         let chunks = self.parts.iter().flat_map(|part| &part.chunks).skip(known);
         let chunks =
             chunks.map(|chunk| NewChunk::new(chunk.hash, chunk.bytes.clone(), chunk.upload_id));
@@ -199,7 +240,7 @@ impl Write {
         self.parts.iter_mut().for_each(|part| part.committing = false);
     }
 
-    fn is_complete(&self) -> bool {
+    pub(super) fn is_complete(&self) -> bool {
         self.parts.is_empty() && self.hashing.is_empty()
     }
 
@@ -210,16 +251,19 @@ impl Write {
 
     /// Handles the result of a chunk upload.
     pub(crate) fn on_uploaded(&mut self, uploaded: Uploaded) -> WriteStep {
-        match uploaded.result {
+        let needs_grant = uploaded.incomplete.is_some();
+        match uploaded.incomplete.map_or(uploaded.result, Ok) {
             Ok(claim) => {
                 let chunks = self.parts.iter_mut().flat_map(|part| &mut part.chunks);
                 for chunk in chunks.filter(|chunk| chunk.upload_id == claim.upload_id) {
                     chunk.claim = Some(claim.clone());
+                    chunk.needs_grant = needs_grant;
                 }
                 WriteStep::Store(Vec::new())
             }
             Err(status) => {
                 tracing::debug!(hash = ?uploaded.hash, %status, "cannot upload a chunk");
+                self.found_nodes_full |= status == Status::NoSpace;
                 if self.is_committing() {
                     self.failed = Some(status);
                     return WriteStep::Store(Vec::new());
@@ -255,7 +299,7 @@ impl Write {
     /// Backpressure: whether the next commit is ready but should wait, so that the file's wasted
     /// space is reclaimed as fast as overwrites add to it.
     pub(crate) fn is_throttled(&mut self, now: Time, planner: &CompactionPlanner) -> bool {
-        !matches!(self.purpose, WritePurpose::Compaction { .. } | WritePurpose::SmallFile(_))
+        matches!(self.purpose, WritePurpose::WriteThrough { .. } | WritePurpose::Writeback(_))
             && self.retries == 0
             && self.is_ready()
             && planner.overwrites.is_behind(self.ino)
@@ -275,8 +319,12 @@ impl Write {
         let patches = part.patches.clone();
         let chunks = part.chunks.iter().filter_map(|chunk| chunk.claim.clone()).collect();
         Some(match self.purpose {
-            WritePurpose::WriteThrough { kill_privileges, .. } => {
+            WritePurpose::WriteThrough { kill_privileges } => {
                 Op::Write { ino, patches, chunks, kill_privileges }
+            }
+            WritePurpose::Rewrite { layout, kill_privileges } => {
+                let op = Op::Write { ino, patches, chunks, kill_privileges };
+                with_condition(op, WriteCondition::Rewrite(layout), false)
             }
             WritePurpose::Writeback(CommitOptions { written_at, kill_privileges, .. }) => {
                 Op::Commit(vec![WritebackCommit {
@@ -309,7 +357,9 @@ impl Write {
             session.close_upload(chunk.upload_id);
         }
         (self.retries, self.retry, self.throttled_since) = (0, Retry::Commit, None);
-        self.original = None;
+        if let Some(original) = &mut self.original {
+            original.committed += part.patches.iter().map(|it| it.length as usize).sum::<usize>();
+        }
         // Success supersedes the uncertain outcomes of earlier attempts.
         self.returned = part.returns_right;
         let (written, replied) = match replied {
@@ -381,6 +431,18 @@ impl Write {
         }
         let has_inline = part.patches.iter().any(|patch| matches!(patch.source, Source::Inline(_)));
         match status {
+            Status::MissingReceipts if part.chunks.iter().any(|chunk| chunk.needs_grant) => {
+                let bytes: u64 = part.chunks.iter().map(|chunk| chunk.bytes.len() as u64).sum();
+                // Full nodes cannot hold a large overwrite beside the old data.
+                if bytes > REWRITE_SLOTS_MAX * limits::SLOT_BYTES && self.original.is_some() {
+                    return WriteStep::Fail(Status::Full);
+                }
+                self.retry = Retry::MissingReplicas;
+                WriteStep::Store(self.retry(session))
+            }
+            Status::Conflict if matches!(self.purpose, WritePurpose::Rewrite { .. }) => {
+                WriteStep::Fail(status)
+            }
             Status::MissingReceipts | Status::StaleMap => {
                 self.retry = Retry::MissingReplicas;
                 WriteStep::AwaitMap
@@ -455,7 +517,8 @@ impl Write {
             let hash = chunk.hash;
             let bytes = chunk.bytes.clone();
             let upload_id = chunk.upload_id;
-            chunks.push(NewChunk { receipts, ..NewChunk::new(hash, bytes, upload_id) });
+            let is_granted = chunk.needs_grant && self.retry == Retry::MissingReplicas;
+            chunks.push(NewChunk { receipts, is_granted, ..NewChunk::new(hash, bytes, upload_id) });
         }
         chunks
     }
@@ -463,6 +526,19 @@ impl Write {
     /// The upload IDs of the remaining commits. The caller closes them when the write finishes.
     pub(crate) fn uploads(&self) -> impl Iterator<Item = UploadId> {
         self.parts.iter().flat_map(|part| &part.chunks).map(|chunk| chunk.upload_id)
+    }
+}
+
+/// Turns an `Op::Write` into an `Op::WriteIf`, if that makes a difference.
+pub(super) fn with_condition(op: Op, condition: WriteCondition, can_rewrite: bool) -> Op {
+    match op {
+        Op::Write { ino, patches, chunks, kill_privileges }
+            if can_rewrite || condition != WriteCondition::None =>
+        {
+            let write = WriteIf { ino, condition, patches, chunks, kill_privileges, can_rewrite };
+            Op::WriteIf(Needs(write))
+        }
+        op => op,
     }
 }
 
@@ -496,8 +572,7 @@ mod tests {
     fn write(length: usize, session: &mut Session) -> (Write, Vec<NewChunk>) {
         let bytes = Bytes::from(vec![1; length]);
         let pieces = plan(WriteAt::Offset(0), &bytes, limits::INLINE_WRITE_BYTES_MAX);
-        let chunk_max = limits::CHUNK_BYTES_MAX;
-        let purpose = WritePurpose::WriteThrough { kill_privileges: false, chunk_max };
+        let purpose = WritePurpose::WriteThrough { kill_privileges: false };
         let mut write = Write::new(FILE, purpose);
         let chunks = write.add(pieces, session);
         (write, chunks)
@@ -509,7 +584,7 @@ mod tests {
         let upload_id = chunk.upload_id;
         let receipts = vec![NodeId(1), NodeId(2)];
         let claim = ChunkClaim { hash, length, upload_id, receipts };
-        Uploaded { call: CallId(1), hash, result: Ok(claim) }
+        Uploaded { call: CallId(1), hash, result: Ok(claim), incomplete: None }
     }
 
     #[test]
@@ -570,8 +645,7 @@ mod tests {
         let at = WriteAt::Offset(limits::SLOT_BYTES - 5);
         let bytes = Bytes::from(vec![1; 10]);
         let pieces = plan(at, &bytes, limits::INLINE_WRITE_BYTES_MAX);
-        let chunk_max = limits::CHUNK_BYTES_MAX;
-        let purpose = WritePurpose::WriteThrough { kill_privileges: false, chunk_max };
+        let purpose = WritePurpose::WriteThrough { kill_privileges: false };
         let mut write = Write::new(FILE, purpose);
         write.add(pieces, &mut session);
         write.next_commit(false).unwrap();

@@ -10,6 +10,7 @@ mod fetch;
 mod loads;
 mod local_replicas;
 mod outliers;
+mod shortage;
 mod upload;
 
 use std::time::Duration;
@@ -28,6 +29,7 @@ use self::fetch::Fetches;
 pub(crate) use self::fetch::{FetchReply, Fetched};
 use self::loads::NodeLoads;
 use self::local_replicas::LocalReplicas;
+pub(crate) use self::shortage::Shortage;
 use self::upload::Uploads;
 pub(crate) use self::upload::{NewChunk, Uploaded};
 use crate::ids::{CallId, TransferId};

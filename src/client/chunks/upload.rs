@@ -4,6 +4,10 @@
 //! in the other zones are full or have been declared dead.
 //!
 //! Uploads start in order, as a window allows. Those of small calls may overtake the others.
+//!
+//! If the nodes are full, only the leader knows whether waiting helps. The upload therefore ends
+//! at once, and the write commits with the receipts that it has. If nothing else is wrong with that
+//! commit, the upload is repeated as a *granted* one, for which nodes keep extra memory.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -12,7 +16,7 @@ use bytes::Bytes;
 use dfs_proto::cluster::map::{ClusterMap, Member};
 use dfs_proto::cluster::placement::{self, PlacementTable};
 use dfs_proto::cluster::replicas::Replicas;
-use dfs_proto::internal::{IdMap, order_with_local};
+use dfs_proto::internal::{IdMap, REWRITES_SINCE, order_with_local};
 use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::peers::Ticket;
@@ -26,6 +30,7 @@ use dfs_proto::wire::namespace::ChunkClaim;
 use super::compressor::{Compressor, Form};
 use super::loads::{NodeLoads, Sent, TransferKind};
 use super::local_replicas::LocalReplicas;
+use super::shortage::Shortage;
 use crate::ids::{CallId, TransferId};
 use crate::io::{Io, Timer, Waiter};
 
@@ -44,6 +49,9 @@ const WINDOW_BYTES_MIN: usize = 6 << 20;
 const SMALL_CALL_BYTES: usize = 512 << 10;
 /// Small calls may exceed the window as long as they have no more than this in flight.
 const SMALL_WINDOW_BYTES: usize = 2 << 20;
+/// A granted upload counts this many times toward the bytes in flight. Many at once could each get
+/// the extra memory of one node, and wait for that of another.
+const GRANTED_WEIGHT: usize = 8;
 
 /// A chunk to upload.
 #[derive(Clone, Debug)]
@@ -53,11 +61,13 @@ pub(crate) struct NewChunk {
     pub(crate) upload_id: UploadId,
     /// Nodes that have already acknowledged this upload.
     pub(crate) receipts: Vec<NodeId>,
+    /// Whether the leader has confirmed that the cluster has space for the chunk.
+    pub(crate) is_granted: bool,
 }
 
 impl NewChunk {
     pub(crate) fn new(hash: ChunkHash, bytes: Bytes, upload_id: UploadId) -> Self {
-        NewChunk { hash, bytes, upload_id, receipts: Vec::new() }
+        NewChunk { hash, bytes, upload_id, receipts: Vec::new(), is_granted: false }
     }
 }
 
@@ -68,6 +78,8 @@ pub(crate) struct Uploaded {
     pub(crate) call: CallId,
     pub(crate) hash: ChunkHash,
     pub(crate) result: Result<ChunkClaim, Status>,
+    /// Set with `NoSpace` if a grant may help: the claim to commit in order to get one.
+    pub(crate) incomplete: Option<ChunkClaim>,
 }
 
 /// A request in flight to one node.
@@ -96,6 +108,7 @@ struct Upload {
     pending: BTreeMap<Ticket, Attempt>,
     /// Whether requests contain only the hash, because the nodes should have the bytes.
     hash_only: bool,
+    is_granted: bool,
     /// Nodes that have reported in this round that they are full.
     full: BTreeSet<NodeId>,
     /// Whether a request of this round has failed for another reason.
@@ -137,6 +150,7 @@ pub(super) struct Uploads {
     /// Until this time, a node that just dropped out of the map may only be stalled, so running out
     /// of space is not final.
     outage_until: Time,
+    shortage: Shortage,
     placement: PlacementTable,
     pub(super) local: LocalReplicas,
     recent: RecentHashes,
@@ -172,7 +186,7 @@ impl Uploads {
         replicas: Replicas,
         is_small: bool,
     ) {
-        let NewChunk { hash, bytes, upload_id, receipts } = chunk;
+        let NewChunk { hash, bytes, upload_id, receipts, is_granted } = chunk;
         let id = io.next_id();
         let upload = Upload {
             call,
@@ -186,7 +200,8 @@ impl Uploads {
             is_small,
             tried: BTreeSet::new(),
             pending: BTreeMap::new(),
-            hash_only: self.recent.holders.contains_key(&hash),
+            hash_only: self.recent.holders.contains_key(&hash) && !is_granted,
+            is_granted,
             full: BTreeSet::new(),
             any_failed: false,
             rounds: 0,
@@ -319,6 +334,7 @@ impl Uploads {
             }
             return io.arm(upload.deadline, Timer::Upload(id));
         };
+        let may_ask_leader = !upload.is_granted && map.level.0 >= REWRITES_SINCE;
         let needed = upload.replicas.needed(map);
         let required = upload.replicas.required(map);
         if needed == 0 {
@@ -384,6 +400,9 @@ impl Uploads {
         if has_required && (is_full || io.now >= upload.deadline) {
             return self.end(io, loads, id, Ok(()));
         }
+        if is_full && may_ask_leader {
+            return self.end(io, loads, id, Err(Status::Full));
+        }
         if io.now >= upload.deadline {
             let full = any_full && upload.pending.is_empty();
             let status = if full { Status::NoSpace } else { Status::Unavailable };
@@ -395,7 +414,11 @@ impl Uploads {
             // fail before the deadline turns the error into a timeout.
             let latest = upload.deadline.min(upload.started_at + io.config.op_timeout);
             let outage_until = self.outage_until.min(latest - io.config.timing.attempt);
-            let full_until = outage_until.max(upload.started_at + limits::FULL_WAIT_MAX);
+            let full_since = match is_full && upload.is_granted {
+                true => self.shortage.on_refused(io.now),
+                false => upload.started_at,
+            };
+            let full_until = outage_until.max(full_since + limits::FULL_WAIT_MAX);
             if any_full && !upload.any_failed && io.now >= full_until {
                 return self.end(io, loads, id, Err(Status::NoSpace));
             }
@@ -478,6 +501,7 @@ impl Uploads {
                 false => self.window_cut.saturating_sub(upload.window_bytes()),
             };
             self.window_cut = cut.min(limits::CLIENT_UPLOAD_BYTES_MAX - WINDOW_BYTES_MIN);
+            self.shortage.end();
         }
         // Repeating the local node names it; see `split_receipts`.
         let local = upload.local.filter(|node| upload.receipts.contains(node));
@@ -490,8 +514,11 @@ impl Uploads {
         };
         let call = upload.call;
         let hash = upload.hash;
-        let result = result.map(|()| claim);
-        self.finished.push_back(Uploaded { call, hash, result });
+        let (result, incomplete) = match result {
+            Err(Status::Full) => (Err(Status::NoSpace), Some(claim)),
+            result => (result.map(|()| claim), None),
+        };
+        self.finished.push_back(Uploaded { call, hash, result, incomplete });
     }
 
     /// Cancels the uploads of a finished or restarting call, and discards their results.
@@ -554,7 +581,8 @@ impl Upload {
     /// The upload's share of the limit on bytes in flight. Small chunks are rounded up, which also
     /// limits the number of requests.
     fn window_bytes(&self) -> usize {
-        self.bytes.len().max(limits::INLINE_WRITE_BYTES_MAX)
+        let weight = if self.is_granted { GRANTED_WEIGHT } else { 1 };
+        weight * self.bytes.len().max(limits::INLINE_WRITE_BYTES_MAX)
     }
 
     fn small_bytes(&self) -> usize {
@@ -652,13 +680,14 @@ impl Upload {
         let upload_id = self.upload_id;
         let hash_only = self.hash_only;
         self.tried.insert(node);
+        let upload = CompressedUpload { epoch, hash, upload_id, length: self.bytes.len() as u32 };
         let (request, payload) = match &self.form {
             _ if hash_only => (Request::PutExisting { epoch, hash, upload_id }, Bytes::new()),
-            Form::Compressed(bytes) => {
-                let length = self.bytes.len() as u32;
-                let upload = CompressedUpload { epoch, hash, upload_id, length };
-                (Request::PutCompressed(Needs(upload)), bytes.clone())
+            Form::Compressed(bytes) if self.is_granted => {
+                (Request::PutGranted(Needs(upload)), bytes.clone())
             }
+            Form::Compressed(bytes) => (Request::PutCompressed(Needs(upload)), bytes.clone()),
+            _ if self.is_granted => (Request::PutGranted(Needs(upload)), self.bytes.clone()),
             _ => (Request::Put { epoch, hash, upload_id }, self.bytes.clone()),
         };
         let timeout = io.config.op_timeout;

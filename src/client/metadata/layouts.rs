@@ -137,12 +137,6 @@ impl Layouts {
         cached.layouts.iter().rev().find(|layout| layout.covers(range)).cloned()
     }
 
-    /// Whether the range is known to contain no data. Layouts show preallocated space as holes.
-    pub(crate) fn is_hole(&self, ino: InodeId, range: ByteRange) -> bool {
-        self.find(ino, range)
-            .is_some_and(|layout| layout.within(range).all(|extent| extent.source == Source::Hole))
-    }
-
     /// The length of the file's longest layout, from which the next query's length is computed.
     ///
     /// Returns 0 if `data_version` shows that the file has changed. Queries for such a file stay

@@ -438,24 +438,6 @@ fn write_skips_full_nodes_until_too_few_remain() {
     world.write(WriteAt::Offset(0), random_bytes(1 << 20, 2)).unwrap();
 }
 
-/// An allocation may be a quarter larger than its chunk. On a fully reserved node, the data may
-/// therefore fit as several small chunks but not as one.
-#[test]
-fn write_retries_with_smaller_chunks_on_full_nodes() {
-    let mut world = World::new();
-    world.nodes.iter_mut().for_each(|node| node.length_max = Some(limits::SMALL_CHUNK_BYTES_MIN));
-    let offset = limits::SLOT_BYTES - 5;
-    let bytes = random_bytes(200_000, 1);
-    for _ in 0..2 {
-        let started = world.now;
-        let commits = world.count(is_operation);
-        world.write(WriteAt::Offset(offset), &bytes).unwrap();
-        assert!(world.now.since(started) < 2 * limits::FULL_WAIT_MAX);
-        assert_eq!(world.count(is_operation) - commits, 1, "the write stays atomic");
-        assert_eq!(world.read(offset, bytes.len() as u64).unwrap(), bytes);
-    }
-}
-
 #[test]
 fn failed_upload_waits_for_commit_in_flight() {
     let mut world = World::new();

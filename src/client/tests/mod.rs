@@ -50,8 +50,6 @@ struct Node {
     unresponsive: bool,
     /// Has no space for new chunks.
     full: bool,
-    /// Has no space for chunks larger than this.
-    length_max: Option<usize>,
     /// Refuses uploads, and releases of inodes, with `Busy`.
     busy: bool,
     /// Belongs to a different cluster.
@@ -357,10 +355,7 @@ impl World {
                 Response::Map((known < epoch).then(|| ClusterMap { cluster, ..self.map.clone() }))
             }
             Request::Put { .. } if node.busy => return fail(Status::Busy),
-            Request::Put { hash, .. }
-                if (node.full || node.length_max.is_some_and(|max| payload.len() > max))
-                    && !node.chunks.contains_key(&hash) =>
-            {
+            Request::Put { hash, .. } if node.full && !node.chunks.contains_key(&hash) => {
                 return fail(Status::Full);
             }
             Request::Put { hash, .. } => {

@@ -98,8 +98,6 @@ pub(crate) struct CommitOptions {
     /// The last part of the commit also returns the write delegation, if nothing is written
     /// meanwhile.
     pub(crate) returns_right: bool,
-    /// Maximum length of a chunk.
-    pub(crate) chunk_max: usize,
 }
 
 /// The writeback state of one session.
@@ -113,8 +111,6 @@ pub(crate) struct Writeback {
     /// time, because a steady stream of writes could starve it.
     pub(crate) waited_for_all: BTreeSet<CallId>,
     reservation: Reservation,
-    /// Until then, a writeback of preallocated mapped pages may still be waiting to start.
-    pub(crate) preallocated_until: Time,
     credits: Credits,
     /// Number of commits in progress.
     commits: usize,
@@ -329,27 +325,14 @@ impl Writeback {
         reservation.inherited = reservation::mapped_charge(bytes);
     }
 
-    /// Like [`Self::free_mapped`], for mapped pages whose space is preallocated in the file.
-    pub(crate) fn on_preallocated(&mut self, offset: u64, length: usize) {
-        self.reservation.inherited = dirty::charge(WriteAt::Offset(offset), length);
-        self.reservation.is_mapped = true;
+    /// Whether the cluster was short of space a moment ago.
+    pub(crate) fn is_short(&self, now: Time) -> bool {
+        self.reservation.is_short(now)
     }
 
-    /// Whether a write-through may have no other space than what `fallocate` has set aside.
-    pub(crate) fn may_rely_on_preallocation(
-        &self,
-        cluster: &Cluster,
-        ino: InodeId,
-        at: WriteAt,
-        length: usize,
-    ) -> bool {
-        let WriteAt::Offset(offset) = at else { return false };
-        let is_inside = |file: &Attributes| {
-            offset + length as u64 <= file.size.max(file.blocks.saturating_mul(512))
-        };
-        cluster.now() < self.preallocated_until
-            || self.reservation.is_short(cluster.now())
-                && cluster.cache.delegations.cached_attributes(ino).is_some_and(is_inside)
+    /// Whether the next write has a reservation, or may get one.
+    pub(crate) fn may_have_space(&self, now: Time) -> bool {
+        !self.is_short(now) || self.reservation.inherited > 0
     }
 
     /// Whether the cluster was short of space a moment ago.
@@ -581,7 +564,6 @@ impl Writeback {
             kill_privileges: taken.kill_privileges,
             returns_right: scope == CommitScope::All
                 && (cluster.write_state(ino).is_returning || is_idle),
-            chunk_max: taken.chunk_max,
         };
         Some(Commit {
             segments: taken.segments,

@@ -83,8 +83,7 @@ pub fn reservation_charge(length: u64) -> u64 {
 /// Upper bound on the space needed to commit `bytes` bytes in `runs` contiguous ranges. A client
 /// reserves this before it buffers a write, so the commit cannot fail for lack of space.
 pub fn writeback_charge(bytes: u64, runs: u64) -> u64 {
-    // The extra quarter covers either size class rounding or additional chunk records: when nodes
-    // are nearly full, the client splits the data into smaller chunks.
+    // The extra quarter covers size class rounding.
     bytes + bytes / 4 + group_hashes(bytes) + runs * limits::WRITEBACK_RUN_CHARGE
 }
 

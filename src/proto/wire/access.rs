@@ -74,9 +74,10 @@ pub fn needed(request: &Request) -> Access {
         | Request::Suspect { .. } => Access::Reader,
         Request::WriteRefused(_) => Access::Client,
         Request::Namespace { op, .. } => required_for_op(op),
-        Request::Put { .. } | Request::PutExisting { .. } | Request::PutCompressed(_) => {
-            Access::Client
-        }
+        Request::Put { .. }
+        | Request::PutExisting { .. }
+        | Request::PutCompressed(_)
+        | Request::PutGranted(_) => Access::Client,
         Request::Shutdown
         | Request::ShutdownUnsaved(_)
         | Request::Drain { .. }

@@ -22,7 +22,7 @@ use crate::wire::message::{
 };
 use crate::wire::namespace::{
     ChunkClaim, ChunkLocation, Extent, FileLayout, Fork, NewKind, Op, Patch, Query, QueryReply,
-    RemoveTree, SetAttributes, SetTime, Source, WriteAt, WriteIf, WritebackCommit,
+    RemoveTree, SetAttributes, SetTime, Source, WriteAt, WriteCondition, WriteIf, WritebackCommit,
 };
 use crate::wire::snapshots::SNAPSHOT_BATCH_MAX;
 
@@ -61,10 +61,17 @@ pub fn op(op: &Op) -> Result<(), Status> {
         }
         Op::SetAttributes { set, .. } => times(set),
         Op::Write { patches, chunks, .. } => content(patches, chunks, limits::WRITE_PATCHES_MAX),
-        Op::WriteIf(Needs(WriteIf { patches, chunks, .. })) => {
-            content(patches, chunks, limits::WRITE_PATCHES_MAX)?;
-            require(replaced_range(patches).is_some())
-        }
+        Op::WriteIf(Needs(WriteIf { patches, chunks, condition, .. })) => match condition {
+            WriteCondition::None => content(patches, chunks, limits::WRITE_PATCHES_MAX),
+            WriteCondition::Digest(_) => {
+                content(patches, chunks, limits::WRITE_PATCHES_MAX)?;
+                require(replaced_range(patches).is_some())
+            }
+            WriteCondition::Rewrite(_) => {
+                content(patches, chunks, limits::SLOT_EXTENTS_MAX)?;
+                require(patches.iter().all(|patch| patch.at != WriteAt::End))
+            }
+        },
         Op::Compact { patches, chunks, .. } => content(patches, chunks, limits::SLOT_EXTENTS_MAX),
         Op::CompactFiles(Needs(files)) => {
             let patches: usize = files.iter().map(|file| file.patches.len()).sum();
@@ -212,7 +219,7 @@ fn request(request: &Request) -> Result<(), Status> {
         | Request::Keep(Needs(copies))
         | Request::Compress(Needs(copies)) => require(copies.len() <= limits::CHUNK_ITEMS_MAX),
         Request::Stored(Needs(copies)) => require(copies.len() <= limits::CHUNK_ITEMS_MAX),
-        Request::PutCompressed(Needs(upload)) => {
+        Request::PutCompressed(Needs(upload)) | Request::PutGranted(Needs(upload)) => {
             require(upload.length as usize <= limits::CHUNK_BYTES_MAX)
         }
         Request::Copy(Needs(orders)) => require(

@@ -10,6 +10,9 @@ use crate::wire::namespace::{Extent, Patch, Source, WriteAt};
 
 /// First protocol level with `Op::WriteIf`.
 pub const WRITE_IF_SINCE: Level = Level::new(27);
+/// First protocol level at which a full cluster refuses only permanent growth, and clients use
+/// `WriteCondition::Rewrite` and `Request::PutGranted` for the rest.
+pub const REWRITES_SINCE: Level = Level::new(27);
 
 /// The range that the patches cover. `None` unless they are adjacent and within one slot.
 pub fn replaced_range(patches: &[Patch]) -> Option<ByteRange> {

@@ -50,7 +50,7 @@ impl Body {
     pub fn payload_is_hashed(&self) -> bool {
         matches!(
             self,
-            Body::Request(Request::Put { .. } | Request::PutCompressed(_))
+            Body::Request(Request::Put { .. } | Request::PutCompressed(_) | Request::PutGranted(_))
                 | Body::Response(Ok(Response::Bytes { .. } | Response::Compressed(_)))
         )
     }
@@ -290,6 +290,10 @@ pub enum Request {
     /// Node to a node that pulls chunks from it: the sender also serves clients.
     #[doc(hidden)]
     PaceRebalancing(Needs<27, ()>),
+    /// Client to node: like `Put` or `PutCompressed`, for a commit that the leader has found to
+    /// lack nothing but receipts. A full node keeps some memory for these.
+    #[doc(hidden)]
+    PutGranted(Needs<27, CompressedUpload>),
 }
 
 /// An instruction to a data node to create a replica.
@@ -346,6 +350,7 @@ impl Request {
             Request::Put { .. }
             | Request::PutExisting { .. }
             | Request::PutCompressed(_)
+            | Request::PutGranted(_)
             | Request::Get { .. }
             | Request::Probe(_)
             | Request::Suspect { .. } => Lane::Bulk,

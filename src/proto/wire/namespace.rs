@@ -225,8 +225,7 @@ pub enum Op {
     /// ([`OpReply::Committed`], without attributes).
     #[doc(hidden)]
     CompactFiles(Needs<26, Vec<CompactedFile>>),
-    /// Like `Write`, for adjacent patches within one slot. Fails with `Conflict` unless the extents
-    /// that they replace have this digest.
+    /// Like `Write`, but fails with `Conflict` unless the condition holds.
     #[doc(hidden)]
     WriteIf(Needs<27, WriteIf>),
     /// Marks the session as a save, which gives way to writers. Returns its *pin file*, an open,
@@ -244,9 +243,25 @@ pub enum Op {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriteIf {
     pub ino: InodeId,
-    pub digest: ChunkHash,
+    pub condition: WriteCondition,
     pub patches: Vec<Patch>,
     pub chunks: Vec<ChunkClaim>,
+    pub kill_privileges: bool,
+    /// Asks for `Full` if space is short, and rewriting the slots would take none.
+    pub can_rewrite: bool,
+}
+
+/// The condition of `Op::WriteIf`. Not offered to users.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum WriteCondition {
+    None,
+    /// The extents in the `replaced_range` have this `extents_digest`.
+    Digest(ChunkHash),
+    /// The patches replace all data of their slots, which have not changed since the file had this
+    /// `LayoutVersion::layout`. Fails with `Full` if that takes space which the cluster lacks.
+    Rewrite(u64),
 }
 
 /// One file's part of `Op::CompactFiles`: a compaction of its first slot. Not offered to users.

@@ -204,11 +204,14 @@ impl Net {
 
 /// The bytes that the node has to decode and hash for a compressed upload.
 fn decoded_bytes(event: &LinkEvent) -> usize {
-    match event {
-        LinkEvent::Received {
-            frame: Frame { body: Body::Request(Request::PutCompressed(Needs(upload))), .. },
-            ..
-        } => upload.length as usize,
+    let LinkEvent::Received { frame: Frame { body: Body::Request(request), .. }, .. } = event
+    else {
+        return 0;
+    };
+    match request {
+        Request::PutCompressed(Needs(upload)) | Request::PutGranted(Needs(upload)) => {
+            upload.length as usize
+        }
         _ => 0,
     }
 }

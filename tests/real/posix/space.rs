@@ -159,6 +159,33 @@ fn p7_preallocated_range_is_writable_when_full() {
 }
 
 #[test]
+fn p7_overwrites_succeed_after_a_copy_has_taken_all_space() {
+    require!(Fuse);
+    const ROW: usize = 64 << 10;
+    let cluster = Cluster::start_with(2, Options { memory: "48MiB", ..Options::default() });
+    let [mount, other] = [(); 2].map(|()| Mount::new(&cluster));
+    let mut expected = random_bytes(1, 4 * MIB as usize);
+    let array = open(&mount.path().join("array"));
+    array.write_all_at(&expected, 0).and(array.sync_all()).unwrap();
+    fs::write(other.path().join("template"), random_bytes(2, 4 * MIB as usize)).unwrap();
+    fs::copy(other.path().join("template"), other.path().join("copy")).unwrap();
+    for (name, length) in [("log", MIB as usize), ("copy", ROW)] {
+        let file = open(&other.path().join(name));
+        let write =
+            |n| file.write_all_at(&random_bytes(n + length as u64, length), n * length as u64);
+        assert_eq!(errno((0..1000).try_for_each(write)), libc::ENOSPC);
+    }
+    let map = Mapping::new(&array, expected.len(), MapMode::SharedWrite).unwrap();
+    for offset in (0..expected.len()).step_by(4 * ROW) {
+        let row = random_bytes(offset as u64 + 3_000_000, ROW);
+        map.store(offset, &row).unwrap();
+        expected[offset..][..ROW].copy_from_slice(&row);
+    }
+    map.sync().unwrap();
+    assert!(fs::read(other.path().join("array")).unwrap() == expected);
+}
+
+#[test]
 fn p7_odd_sized_writes_fit_into_preallocated_space() {
     require!(Fuse);
     fill_preallocated_cluster(|file, _, offset, bytes| file.write_all_at(bytes, offset as u64));

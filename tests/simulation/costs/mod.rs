@@ -21,6 +21,7 @@ mod quotas;
 mod ranges;
 mod read_ahead;
 mod reserved_space;
+mod rewrites;
 mod scale;
 mod scattered_changes;
 mod shared_reads;

@@ -118,7 +118,8 @@ fn refused_writes_do_not_starve_reserved_ones() {
         };
         let bytes = content(1, ROUNDS * ROUND_BYTES);
         for at in (0..bytes.len()).step_by(ROUND_BYTES) {
-            (0..40).for_each(|_| step(&mut reserved.cluster.run));
+            reserved.cluster.run.run_for(700 * MILLISECOND);
+            (0..5).for_each(|_| step(&mut reserved.cluster.run));
             reserved.core().free_mapped(ROUND_BYTES as u64);
             let cluster = &mut reserved.cluster;
             cluster.write(writer, ino, at as u64, &bytes.slice(at..at + ROUND_BYTES));
@@ -136,7 +137,7 @@ fn refused_writes_do_not_starve_reserved_ones() {
 /// Nodes round each chunk up to a size class, for which `fallocate` sets no space aside.
 #[test]
 fn large_odd_sized_writes_fit_into_preallocated_space() {
-    for (nodes, part) in [(1, 528_384), (2, 528_384), (2, 1_000_000), (2, 131_073)] {
+    for (nodes, part) in [(1, 528_384), (2, 528_384), (2, 1_000_000), (2, 131_073), (2, 70_000)] {
         let mut cluster = Cluster::with_memory(1, vec![""; nodes], 32 << 20);
         let writer = cluster.writeback_client();
         let (ino, _) = cluster.create_for_writeback(writer);

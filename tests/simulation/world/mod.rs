@@ -174,7 +174,9 @@ fn kind(body: &Body) -> &'static str {
         Body::Request(Request::Namespace { .. }) => "Namespace",
         Body::Request(Request::Query(Query::Files(_))) => "Files",
         Body::Request(Request::Query(_) | Request::Inspect(_)) => "Query",
-        Body::Request(Request::Put { .. } | Request::PutCompressed(_)) => "Put",
+        Body::Request(Request::Put { .. } | Request::PutCompressed(_) | Request::PutGranted(_)) => {
+            "Put"
+        }
         Body::Request(Request::PutExisting { .. }) => "PutExisting",
         Body::Request(Request::Get { .. }) => "Get",
         Body::Request(Request::Suspect { .. }) => "Suspect",

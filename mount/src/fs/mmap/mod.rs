@@ -4,7 +4,7 @@
 //! four problems:
 //!
 //! - [`shadow_pages`]: the page may overwrite bytes that another mount has changed.
-//! - [`reservations`] and `preallocated`: the cluster may be full by the time of the writeback.
+//! - [`reservations`]: the cluster may be full by the time of the writeback.
 //! - `barriers`: the lock or session that protected the store may be gone by then.
 //! - `block_counts`: until then, the file may seem to have no data.
 
@@ -13,6 +13,5 @@ pub(super) mod block_counts;
 pub(crate) mod diff;
 mod lock_edges;
 mod page_bitmap;
-mod preallocated;
 pub mod reservations;
 pub mod shadow_pages;

@@ -30,7 +30,6 @@ use dfs_proto::types::{ByteRange, InodeId};
 use crate::fs::mmap::barriers::parts_around;
 use crate::fs::mmap::diff::Diff;
 use crate::fs::mmap::page_bitmap::{GROUP_PAGES, Pages, contains, set};
-use crate::fs::mmap::preallocated::Preallocated;
 use crate::fs::request_state::{RequestState, RequestStates};
 use crate::fs::requests::{KernelInvalidation, Reply, Request, WriteKind};
 
@@ -57,8 +56,6 @@ struct Delayed {
     ino: InodeId,
     /// The all-zero pages in the range, any of which may be a hole.
     pages: Vec<u64>,
-    /// Those that are known to have no stored data.
-    unwritten: Vec<u64>,
     range: ByteRange,
     reply: Reply,
     attempt: Attempt,
@@ -116,8 +113,6 @@ pub struct MappedSpace {
     mapped: BTreeMap<InodeId, bool>,
     /// Reserved pages: holes that were read for a mapping and have not been written back since.
     pages: Pages,
-    /// The pages that need no reservation.
-    pub(crate) preallocated: Preallocated,
     /// For each read that waits for space, by token: the reserved pages that are being invalidated
     /// to free that space, and the invalidation's timeout. A page is removed from here if the
     /// kernel rereads it.
@@ -179,30 +174,29 @@ impl MappedSpace {
         self.pages.range((ino, 0)..=(ino, u64::MAX)).next().is_some()
     }
 
-    /// Splits writeback ranges into reserved, preallocated and other parts, the others last. A
-    /// mixed write could fail for lack of space despite the reservation.
+    /// Splits writeback ranges into reserved and other parts, the others last. A mixed write could
+    /// fail for lack of space despite the reservation.
     pub fn divide(&self, ino: InodeId, parts: Vec<(u64, Bytes)>) -> Vec<(u64, Bytes)> {
         let diffs = self.divide_diffs(ino, parts.into_iter().map(Diff::plain).collect());
         diffs.into_iter().map(|diff| (diff.offset, diff.bytes)).collect()
     }
 
     pub(crate) fn divide_diffs(&self, ino: InodeId, parts: Vec<Diff>) -> Vec<Diff> {
-        if !self.has_pages(ino) && !self.preallocated.has_pages(ino) {
+        if !self.has_pages(ino) {
             return parts;
         }
-        let space_of = |page| [self.is_reserved(ino, page), self.preallocated.contains(ino, page)];
         let mut reserved = Vec::new();
         let mut others = Vec::new();
         for mut rest in parts {
             while !rest.bytes.is_empty() {
                 let Diff { offset, ref bytes, .. } = rest;
                 let (first, end) = touched(offset, offset + bytes.len() as u64);
-                let space = space_of(first);
-                let next = (first..end).find(|page| space_of(*page) != space);
+                let is_reserved = self.is_reserved(ino, first);
+                let next = (first..end).find(|page| self.is_reserved(ino, *page) != is_reserved);
                 let length = next.map_or(bytes.len(), |page| (page * PAGE_BYTES - offset) as usize);
                 let part = rest.slice(0..length);
                 rest = rest.slice(length..bytes.len());
-                if space.contains(&true) { reserved.push(part) } else { others.push(part) }
+                if is_reserved { reserved.push(part) } else { others.push(part) }
             }
         }
         reserved.extend(others);
@@ -239,9 +233,8 @@ impl MappedSpace {
         state: &mut RequestState,
         reply: &Reply,
         may_have_holes: impl Fn(InodeId) -> bool,
-        is_unwritten: impl Fn(InodeId, u64) -> bool,
     ) -> Option<Hold> {
-        self.delay_holes(token, state, reply, may_have_holes, is_unwritten)?;
+        self.delay_holes(token, state, reply, may_have_holes)?;
         self.probe(now, token, 0).ok()
     }
 
@@ -253,7 +246,7 @@ impl MappedSpace {
         reply: &Reply,
         may_have_holes: impl Fn(InodeId) -> bool,
     ) -> Option<u64> {
-        self.delay_holes(token, state, reply, may_have_holes, |_, _| false)?;
+        self.delay_holes(token, state, reply, may_have_holes)?;
         self.probe(Time(0), token, PROBES_MAX).ok().and(self.needed(token))
     }
 
@@ -264,7 +257,6 @@ impl MappedSpace {
         state: &mut RequestState,
         reply: &Reply,
         may_have_holes: impl Fn(InodeId) -> bool,
-        is_unwritten: impl Fn(InodeId, u64) -> bool,
     ) -> Option<()> {
         if let (Some(ino), Reply::Error(status)) = (state.written_back.take(), reply) {
             self.on_lost(ino, *status);
@@ -273,20 +265,12 @@ impl MappedSpace {
         let thread = state.thread;
         let Reply::Bytes(bytes) = reply else { return None };
         let pages = zero_pages(range.offset, bytes);
-        if pages.is_empty() {
-            return None;
-        }
-        let unwritten =
-            Vec::from_iter(pages.iter().copied().filter(|page| is_unwritten(ino, *page)));
-        if !may_have_holes(ino) {
-            self.preallocated.add(ino, &unwritten);
+        if pages.is_empty() || !may_have_holes(ino) {
             return None;
         }
         let reply = reply.clone();
-        self.delayed.insert(
-            token,
-            Delayed { thread, ino, pages, unwritten, range, reply, attempt: Attempt::Session },
-        );
+        self.delayed
+            .insert(token, Delayed { thread, ino, pages, range, reply, attempt: Attempt::Session });
         Some(())
     }
 
@@ -368,7 +352,7 @@ impl MappedSpace {
             }
             _ => {}
         }
-        let Delayed { pages, unwritten, reply, attempt, .. } = self.delayed.remove(&token)?;
+        let Delayed { pages, reply, attempt, .. } = self.delayed.remove(&token)?;
         let mut unused = 0;
         let reply = match result {
             Err(status) if must_reserve => {
@@ -383,11 +367,7 @@ impl MappedSpace {
                 unused -= (self.count - before) * PAGE_BYTES;
                 reply
             }
-            Ok(_) => {
-                self.preallocated.add(ino, &unwritten);
-                reply
-            }
-            Err(_) => reply,
+            _ => reply,
         };
         Some(SpaceOutcome::Reply { reply, unused })
     }
@@ -532,7 +512,7 @@ mod tests {
             let range = ByteRange { offset: page * PAGE_BYTES, length: PAGE_BYTES };
             let mut state = RequestState { read: Some((InodeId(5), range)), ..Default::default() };
             let reply = Reply::Bytes(Bytes::from(vec![0; PAGE_BYTES as usize]));
-            space.hold_reply(now, page, &mut state, &reply, |_| true, |_, _| true)
+            space.hold_reply(now, page, &mut state, &reply, |_| true)
         };
         assert_eq!(read(&mut space, now, 1), Some(Hold::Probe));
         for count in 1..=PROBES_MAX {
@@ -561,7 +541,7 @@ mod tests {
             let mut state = RequestState::default();
             space.on_request(&mut state, &request, |_| true);
             let reply = Reply::Bytes(Bytes::from(vec![0; 2 * page as usize]));
-            let hold = space.hold_reply(now, token, &mut state, &reply, |_| true, |_, _| true);
+            let hold = space.hold_reply(now, token, &mut state, &reply, |_| true);
             assert_eq!(hold, Some(Hold::Reserve(2 * page)));
         };
         let granted = || Ok(dfs_client::Reply::Done);

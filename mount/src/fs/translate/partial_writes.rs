@@ -66,10 +66,6 @@ impl Progress {
             (Status::NotSupported, None) if may_retry => {
                 diff.runs().for_each(|run| parts.push_front(run))
             }
-            // A few bytes may fit where their pages do not.
-            (Status::NoSpace, _) if may_retry && !diff.has_more_runs_than(WRITE_PATCHES_MAX) => {
-                parts.extend(diff.runs())
-            }
             _ => {
                 self.failed.get_or_insert(status);
                 parts.clear();

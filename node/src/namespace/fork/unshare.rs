@@ -13,10 +13,11 @@
 
 use std::borrow::Cow;
 
+use dfs_proto::internal::REWRITES_SINCE;
 use dfs_proto::level::{Needs, Since};
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, Name};
-use dfs_proto::wire::namespace::{Op, WriteIf};
+use dfs_proto::wire::namespace::{AllocateMode, Op, WriteIf};
 use dfs_proto::wire::quota::SetQuota;
 
 use crate::namespace::headroom::Purpose;
@@ -43,6 +44,10 @@ impl Namespace {
         let purpose = match op {
             Op::Unlink { .. } | Op::Rmdir { .. } | Op::RemoveTree(_) => Purpose::Deletion,
             Op::SetAttributes { set, .. } if set.size == Some(0) => Purpose::Deletion,
+            _ if self.level() < REWRITES_SINCE => Purpose::Change,
+            // Cleaners also shorten files, and move them aside before removing them.
+            Op::SetAttributes { set, .. } if set.size.is_some() => Purpose::Deletion,
+            Op::Allocate { mode: AllocateMode::Punch, .. } | Op::Rename { .. } => Purpose::Deletion,
             _ => Purpose::Change,
         };
         match op {

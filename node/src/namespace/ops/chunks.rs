@@ -1,4 +1,4 @@
-//! Chunk reference counting, space checks for writes, and garbage collection verdicts.
+//! Chunk reference counting, the cost of writes, and garbage collection verdicts.
 //!
 //! The same chunk may be uploaded several times, each time under a new upload ID. Its record lists
 //! the nodes that hold a replica, the one upload ID under which they keep it (the *live* upload),
@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_proto::cluster::capacity::{chunk_charge, overwrite_headroom};
+use dfs_proto::cluster::capacity::chunk_charge;
 use dfs_proto::cluster::map::{ClusterMap, Member};
 use dfs_proto::cluster::replicas::Replicas;
 use dfs_proto::internal::{LOCALITY_SINCE, split_receipts};
@@ -33,19 +33,21 @@ const SAVING_RETURNS_SINCE: Level = Level::new(26);
 /// The chunk claims of one operation, by hash.
 pub(super) type Claims<'a> = BTreeMap<ChunkHash, &'a ChunkClaim>;
 
-/// Why an operation needs space. This determines which limit applies.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum SpaceReason {
-    /// The session reserved the space when it buffered the write.
-    Writeback,
-    /// Buffered writes wait for this compaction, and their session has `reserved` bytes.
-    AwaitedCompaction { reserved: u64 },
-    /// The file's block count does not grow: data is overwritten, moved or freed.
-    Change,
-    /// Like `Change`, but of compressed data. A compaction may not give back what this takes.
-    Expansion,
-    /// The file's block count grows.
-    New,
+/// The space that an operation takes, including its chunks.
+#[derive(Clone, Copy)]
+pub(super) struct Cost {
+    /// Growth of the charged capacity.
+    pub growth: u64,
+    /// Growth of the metadata.
+    pub record_growth: i64,
+    /// Growth of the stored and preallocated bytes, without records and padding.
+    pub data_growth: i64,
+    /// Length of the chunks that are new, or that are charged more than before.
+    pub claimed_bytes: u64,
+    /// What compression saved on the freed chunks.
+    pub freed_saving: u64,
+    /// Whether the operation fills preallocated space, which covers its chunks.
+    pub is_preallocated: bool,
 }
 
 /// The change in charged capacity that an operation causes, excluding chunks. "Reserved" here means
@@ -58,6 +60,8 @@ pub(super) struct ChargeChange {
     pub freed: u64,
     /// Growth of these slots' records, including inline data.
     pub record_growth: i64,
+    /// Growth of the inline and reserved bytes.
+    pub data_growth: i64,
     /// Reserved bytes that the operation fills or frees.
     pub unreserved: u64,
     /// Whether the operation adds inline bytes, reserved bytes, or references to chunks of another
@@ -177,25 +181,19 @@ impl Namespace {
         Ok(())
     }
 
-    /// Returns the space that the operation consumes. Errors: `NoSpace` if it exceeds the
-    /// unreserved free space.
-    ///
-    /// Writeback within a reservation is never rejected. Such writeback can consume more than was
-    /// reserved if nearly full nodes forced the client to use smaller chunks. An operation that
-    /// adds no data is rejected only if there is no memory for its records: punching a hole adds a
-    /// record, but its purpose is to free space. The `preallocated` chunks are charged in full.
-    pub(super) fn check_capacity(
+    /// The `preallocated` chunks are charged in full.
+    pub(super) fn cost(
         &self,
         claims: &Claims,
         references: &References,
         preallocated: &BTreeSet<ChunkHash>,
         replicas: Replicas,
         charge_change: ChargeChange,
-        reason: SpaceReason,
-    ) -> Result<u64, Status> {
+    ) -> Cost {
         let mut added = charge_change.added;
         let mut freed = charge_change.freed;
         let mut freed_saving = 0;
+        let mut freed_bytes = 0;
         let mut claimed_bytes = 0;
         let mut record_growth = charge_change.record_growth;
         let charge = |bytes: u64, replicas: Replicas| replicas.charge(bytes, self.nominal_map());
@@ -210,6 +208,7 @@ impl Namespace {
                 (Some(chunk), _) if chunk.references as i64 + change == 0 => {
                     freed += charge(chunk.charge(), chunk.replicas.0) + chunk.memory_bytes();
                     freed_saving += charge(chunk.saving(), chunk.replicas.0);
+                    freed_bytes += u64::from(chunk.length).saturating_sub(chunk.saving());
                     record_growth -= chunk.memory_bytes() as i64;
                 }
                 (Some(chunk), claim) => {
@@ -229,44 +228,15 @@ impl Namespace {
                 _ => {}
             }
         }
-        let is_reserved =
-            matches!(reason, SpaceReason::Writeback | SpaceReason::AwaitedCompaction { .. });
-        if record_growth > 0 && !is_reserved {
-            self.check_change_limit()?;
+        let ChargeChange { data_growth, unreserved, .. } = charge_change;
+        Cost {
+            growth: added.saturating_sub(freed),
+            record_growth,
+            data_growth: data_growth + claimed_bytes as i64 - freed_bytes as i64,
+            claimed_bytes,
+            freed_saving,
+            is_preallocated: unreserved > 0 && claimed_bytes <= unreserved,
         }
-        // A write into preallocated space always fits, and only its records count as growth. Many
-        // small chunks cost more than the preallocated range did, but the extent limit per slot
-        // bounds the excess, and the next compaction removes it.
-        if charge_change.unreserved > 0 && claimed_bytes <= charge_change.unreserved {
-            return Ok(record_growth.max(0) as u64);
-        }
-        let growth = added.saturating_sub(freed);
-        let available = match reason {
-            SpaceReason::Writeback => u64::MAX,
-            // The saving returns once the holders have compressed the new chunk. Growth beyond it
-            // is permanent: another file or a snapshot still uses the old chunk.
-            SpaceReason::AwaitedCompaction { reserved } => {
-                freed_saving + self.spare_with_overdraft(reserved)
-            }
-            // An overwrite with inline data skips the capacity check, because inline data has its
-            // own limit. The application may have preallocated this range and so expects the write
-            // to succeed, even if a compaction has since merged the range into a chunk.
-            SpaceReason::Change if claimed_bytes == 0 && !charge_change.adds_reservation => {
-                u64::MAX
-            }
-            // Half of the headroom stays for the overwrites that only borrow it, such as those of
-            // preallocated files.
-            SpaceReason::Expansion => {
-                self.spare().saturating_sub(overwrite_headroom(self.capacity()) / 2)
-            }
-            SpaceReason::Change => self.spare(),
-            SpaceReason::New => self.spare_for_new(),
-        };
-        let fits = growth <= available || Some(growth) <= self.spare_for_restore();
-        if (charge_change.adds_bytes || claimed_bytes > 0) && !fits {
-            return Err(Status::NoSpace);
-        }
-        Ok(growth)
     }
 
     pub(in crate::namespace) fn drop_references(&mut self, references: References) {
@@ -334,6 +304,17 @@ impl Namespace {
                 self.store.put_chunk(hash, None);
                 self.record_deleted_upload(upload_id);
                 let holders = live_holders(&self.header.map, &holders, &[]);
+                self.effects.push(Effect::Deleted { hash, upload_id, holders });
+            }
+        }
+    }
+
+    /// Deletes the uploads of a refused operation, without waiting for their audit.
+    pub(super) fn discard_uploads(&mut self, session: SessionId, claims: &[ChunkClaim]) {
+        for &ChunkClaim { hash, upload_id, ref receipts, .. } in claims {
+            if upload_id.session == session && self.store.chunk(&hash).is_none() {
+                self.record_deleted_upload(upload_id);
+                let holders = live_holders(&self.header.map, receipts, &[]);
                 self.effects.push(Effect::Deleted { hash, upload_id, holders });
             }
         }

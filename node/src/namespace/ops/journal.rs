@@ -19,7 +19,7 @@ use dfs_proto::wire::namespace::{
     WritebackCommit,
 };
 
-use super::data::WriteContext;
+use super::data::{Purpose, WriteContext};
 use super::directory::NewInode;
 use super::inode_allocator::SessionInodeNumbers;
 use crate::namespace::state::{DirName, Namespace};
@@ -276,6 +276,7 @@ impl Namespace {
             returns_right: false,
         };
         let context = WriteContext {
+            purpose: Purpose::Write,
             kill_privileges: *kill_privileges,
             writeback: Some(&commit),
             is_journaled: true,

@@ -72,8 +72,7 @@ impl Namespace {
             // that the delegation holder has already granted locally.
             let needs_space =
                 lock.mode.is_some() && self.store.writer(ino) != Some(session) && !has_delegation;
-            // Clients do not retry `NoLocks`, so ignore pressure that is about to pass.
-            let is_at_limit = self.usage().namespace_bytes >= self.reported_metadata_limit();
+            let is_at_limit = self.usage().namespace_bytes >= self.lock_limit();
             if full || (needs_space && is_at_limit) {
                 return Err(Status::NoLocks);
             }

@@ -342,6 +342,13 @@ impl Slot {
         }
     }
 
+    /// Like [`Self::zero`], but data becomes reserved space.
+    pub fn zero_keeping_space(&mut self, start: u32, end: u32, references: &mut References) {
+        let holes = self.outside(start, end, |_| true);
+        self.splice(start, end, Some(Content::Reserved), references);
+        holes.into_iter().for_each(|(start, end)| self.splice(start, end, None, references));
+    }
+
     /// Reserves the holes in `start..end`.
     pub fn reserve(&mut self, start: u32, end: u32, references: &mut References) {
         for (start, end) in self.outside(start, end, |_| true) {

@@ -1,6 +1,6 @@
 //! `Op::WriteIf`.
 
-use dfs_proto::internal::extents_digest;
+use dfs_proto::internal::{WriteCondition, extents_digest};
 use dfs_proto::level::Needs;
 use dfs_proto::limits::SLOT_BYTES;
 use dfs_proto::types::ByteRange;
@@ -16,7 +16,15 @@ fn write_if(world: &World, ino: InodeId, offset: u64) -> Op {
     let Ok(QueryReply::Extents { extents, .. }) = found else { panic!("{found:?}") };
     let digest = extents_digest(&extents, ByteRange { offset, length: 100 });
     let patches = vec![inline_patch(WriteAt::Offset(offset), &[9; 100])];
-    Op::WriteIf(Needs(WriteIf { digest, ino, patches, chunks: Vec::new() }))
+    let condition = WriteCondition::Digest(digest);
+    Op::WriteIf(Needs(WriteIf {
+        condition,
+        ino,
+        patches,
+        chunks: Vec::new(),
+        kill_privileges: false,
+        can_rewrite: false,
+    }))
 }
 
 #[test]
@@ -52,5 +60,30 @@ fn range_must_lie_within_a_slot() {
     for (end, is_valid) in [(SLOT_BYTES - 1, true), (SLOT_BYTES, true), (SLOT_BYTES + 1, false)] {
         let op = write_if(&world, ino, end - 100);
         assert_eq!(check::op(&op).is_ok(), is_valid);
+    }
+}
+
+#[test]
+fn rewrite_conflicts_with_any_change_to_its_slot() {
+    for (changed, truncates) in [(0, true), (999, true), (5000, false), (SLOT_BYTES, false)] {
+        let mut world = World::new();
+        let ino = world.file("a");
+        world.write_chunk(ino, 0, claim(1, 1, &[1, 2])).unwrap();
+        let condition = WriteCondition::Rewrite(world.namespace.file(ino).unwrap().layout);
+        match truncates {
+            true => world.truncate(ino, changed).unwrap(),
+            false => world.write(ino, WriteAt::Offset(changed), &[2]).unwrap(),
+        };
+        let new = claim(2, 2, &[1, 2]);
+        let source = Source::Chunk { hash: new.hash, offset: 0 };
+        let patches = vec![Patch { at: WriteAt::Offset(0), length: 1000, source }];
+        let chunks = vec![new.clone()];
+        let write =
+            WriteIf { ino, condition, patches, chunks, kill_privileges: false, can_rewrite: false };
+        let expected = (changed < SLOT_BYTES).then_some(Status::Conflict);
+        assert_eq!(world.op(Op::WriteIf(Needs(write))).err(), expected, "{changed}");
+        // The holders delete the refused upload, so it must not be committed later.
+        assert_eq!(world.write_chunk(ino, 0, new).err(), expected);
+        world.namespace.check_invariants();
     }
 }

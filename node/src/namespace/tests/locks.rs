@@ -150,6 +150,26 @@ fn locks_are_freed_with_session_or_inode() {
 }
 
 #[test]
+fn locks_have_a_higher_metadata_limit_than_files() {
+    let mut world = World::new();
+    world.raise_level();
+    let ino = world.file("f");
+    for n in 0..100 {
+        world.file(&format!("f{n}"));
+    }
+    let used = world.namespace.usage().namespace_bytes;
+    for (namespace_bytes_max, expected) in
+        [(used / 2, Err(Status::NoLocks)), (used / 25 * 16, GRANTED)]
+    {
+        let limits = SpaceLimits { namespace_bytes_max, ..SpaceLimits::default() };
+        world.apply(Command::SetLimits(limits)).unwrap();
+        assert_eq!(world.namespace.check_change_limit(), Err(Status::NoSpace));
+        let lock = lock(LockKind::Flock, 1, WHOLE, SHARED);
+        assert_eq!(world.op(Op::SetLock { ino, lock }), expected);
+    }
+}
+
+#[test]
 fn locks_per_inode_are_limited() {
     let mut world = World::new();
     let ino = world.file("f");

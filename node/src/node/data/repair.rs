@@ -447,7 +447,7 @@ impl Repair {
             return;
         }
         let stored = if pulled.charge() <= free_bytes(io, chunks, namespace) {
-            chunks.put_stored(io.now, hash, upload_id, pulled)
+            chunks.put_stored(io.now, hash, upload_id, pulled, io.config.memory)
         } else {
             Err(Status::Full)
         };

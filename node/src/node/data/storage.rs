@@ -35,6 +35,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use dfs_proto::cluster::placement::{self, PlacementTable};
 use dfs_proto::compression::{COMPRESSION_SINCE, StoredChunk};
+use dfs_proto::internal::REWRITES_SINCE;
 use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
@@ -60,10 +61,6 @@ const AUDIT_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between audit requests while more uploads are due than fit into one request, or
 /// while the node refuses uploads for lack of space.
 const AUDIT_INTERVAL_MIN: Duration = Duration::from_millis(100);
-
-/// How long a refused upload with a reservation keeps its priority: until the client has retried.
-const RESERVED_ONLY_TIME: Duration =
-    limits::WRITEBACK_RETRY.saturating_add(limits::CLIENT_BACKOFF_MAX);
 
 /// When a read asks a data node for a chunk that it lacks, the node audits the chunk to learn
 /// whether it should have a replica. This limits the number of such chunks per audit.
@@ -91,8 +88,6 @@ pub(crate) struct Storage {
     reports: Reports,
     decoding: DecodeQueue,
     to_compress: VecDeque<(ChunkHash, UploadId)>,
-    /// Until then, only uploads that a reservation covers are accepted.
-    reserved_only_until: Time,
     /// Whether clients may corrupt chunks on this node, for end-to-end tests.
     pub faults_permitted: bool,
     /// Number of costly requests in this event loop iteration.
@@ -127,7 +122,6 @@ impl Storage {
             reports: Reports::default(),
             decoding: DecodeQueue::default(),
             to_compress: VecDeque::new(),
-            reserved_only_until: Time(0),
             faults_permitted: false,
             costly_requests: 0,
         }
@@ -149,15 +143,22 @@ impl Storage {
         request: Request,
         payload: Bytes,
     ) {
+        let namespace = &metadata.namespace;
+        // Where clients cannot ask for a grant, a reservation counts as one.
+        let lacks_grants = io.level_of(reply_to.link).min(io.map.level.0) < REWRITES_SINCE;
+        let is_reserved = |upload: &CompressedUpload| {
+            lacks_grants && namespace.reserved(upload.upload_id.session) >= upload.length.into()
+        };
         let uploaded = match request {
             Request::Put { epoch, hash, upload_id } => {
-                let stored = StoredChunk::uncompressed(payload);
-                self.put(io, &metadata.namespace, epoch, hash, upload_id, stored).map(|()| hash)
+                let upload =
+                    CompressedUpload { epoch, hash, upload_id, length: payload.len() as u32 };
+                self.put(io, namespace, &upload, payload, is_reserved(&upload))
             }
-            Request::PutCompressed(Needs(CompressedUpload { epoch, hash, upload_id, length })) => {
-                let stored = StoredChunk { bytes: payload, length };
-                self.put(io, &metadata.namespace, epoch, hash, upload_id, stored).map(|()| hash)
+            Request::PutCompressed(Needs(upload)) => {
+                self.put(io, namespace, &upload, payload, is_reserved(&upload))
             }
+            Request::PutGranted(Needs(upload)) => self.put(io, namespace, &upload, payload, true),
             Request::PutExisting { epoch, hash, upload_id } => self
                 .check_placement(io, epoch, &hash)
                 .and_then(|()| self.chunks.upload(io.now, hash, upload_id, None))
@@ -285,34 +286,27 @@ impl Storage {
         }
     }
 
-    /// Stores an upload. While the node is too full for uploads that a reservation covers, it
-    /// refuses all others. Clients that keep writing to a full cluster would otherwise take the
-    /// space again as soon as it is freed.
+    /// Stores an upload. Granted ones have a higher limit, so clients that keep writing to a full
+    /// cluster cannot take their space.
     fn put(
         &mut self,
         io: &Io,
         namespace: &Namespace,
-        epoch: Epoch,
-        hash: ChunkHash,
-        upload_id: UploadId,
-        stored: StoredChunk,
-    ) -> Result<(), Status> {
+        &CompressedUpload { epoch, hash, upload_id, length }: &CompressedUpload,
+        bytes: Bytes,
+        is_granted: bool,
+    ) -> Result<ChunkHash, Status> {
         self.check_placement(io, epoch, &hash)?;
+        let stored = StoredChunk { bytes, length };
+        let memory = io.config.memory;
+        let limit = if is_granted { ChunkStore::granted_limit(memory) } else { memory };
         // The namespace shares this memory. Allow some overcommit, because the client may have
         // reserved space for the chunk.
-        let memory = io.config.memory;
         let needed = used_bytes(&self.chunks, namespace).saturating_add(stored.charge());
-        let is_reserved = namespace.reserved(upload_id.session) >= stored.length.into();
-        let must_yield = !is_reserved && io.now < self.reserved_only_until;
-        let is_full = needed > upload_limit(memory) || must_yield;
-        let result = match is_full && !self.chunks.contains(&hash) {
-            true => Err(Status::Full),
-            false => self.chunks.upload_stored(io.now, hash, upload_id, Some(stored)),
-        };
-        if result == Err(Status::Full) && is_reserved {
-            self.reserved_only_until = io.now + RESERVED_ONLY_TIME;
+        if needed > limit.max(upload_limit(memory)) && !self.chunks.contains(&hash) {
+            return Err(Status::Full);
         }
-        result
+        self.chunks.upload_stored(io.now, hash, upload_id, Some(stored), limit).map(|()| hash)
     }
 
     /// Rejects an upload if the client's cluster map is stale and this node is not among the

@@ -203,6 +203,7 @@ impl Node {
             Request::Put { upload_id, .. }
             | Request::PutExisting { upload_id, .. }
             | Request::PutCompressed(Needs(CompressedUpload { upload_id, .. }))
+            | Request::PutGranted(Needs(CompressedUpload { upload_id, .. }))
                 if upload_id.session != session =>
             {
                 self.fail(reply_to, Status::InvalidArgument);

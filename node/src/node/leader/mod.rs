@@ -788,6 +788,10 @@ impl Leader {
         let refused = Err(Status::NoSpace);
         match result {
             Err(Status::NoSpace) => Err(self.check_refusal(io, namespace, command)),
+            Err(Status::MissingReceipts) => {
+                self.deletions.hurry(io.now);
+                result
+            }
             Err(Status::QuotaExceeded) => {
                 let Admission { caching, open_files, .. } = &self.admission;
                 let is_coming = matches!(command, Command::Request { op, .. }

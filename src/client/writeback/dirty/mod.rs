@@ -51,8 +51,6 @@ pub(crate) struct CommitData {
     /// The time of the last write. `None` if the application has set the timestamps since.
     pub(crate) written_at: Option<Timestamp>,
     pub(crate) kill_privileges: bool,
-    /// Maximum length of a chunk in this commit.
-    pub(crate) chunk_max: usize,
 }
 
 /// A file's dirty data at the start of a read. Writeback may commit this data at any point during
@@ -108,9 +106,6 @@ struct DirtyFile {
     /// when the file becomes dirty and whenever a part is committed. A value is never reused, even
     /// if the file becomes clean in between.
     last_commit: u64,
-    /// Maximum length of a chunk. It shrinks when too few nodes have space for a longer one, and is
-    /// reset when the file is clean.
-    chunk_max: usize,
     /// The file is unlinked and closed. Unless it is reopened, its data is dropped when it becomes
     /// due, and flushes do not wait for it.
     is_abandoned: bool,
@@ -297,7 +292,6 @@ impl DirtyFiles {
                 last_commit: number,
                 committed: number - 1,
                 due: due_after_write(now),
-                chunk_max: limits::CHUNK_BYTES_MAX,
                 ..DirtyFile::default()
             })
         });
@@ -363,13 +357,8 @@ impl DirtyFiles {
         dirty.is_abandoned = false;
         self.due.remove(&(dirty.due, ino));
         let after = dirty.size();
-        let DirtyFile { written_at, kill_privileges, chunk_max, .. } = **dirty;
-        let taken = CommitData {
-            segments: dirty.in_flight.clone(),
-            written_at,
-            kill_privileges,
-            chunk_max,
-        };
+        let DirtyFile { written_at, kill_privileges, .. } = **dirty;
+        let taken = CommitData { segments: dirty.in_flight.clone(), written_at, kill_privileges };
         self.update_totals(before, after);
         Some(taken)
     }
@@ -396,9 +385,9 @@ impl DirtyFiles {
             dirty.in_flight_to = dirty.newest;
         }
         dirty.note_taken_early(known);
-        let DirtyFile { written_at, kill_privileges, chunk_max, .. } = **dirty;
+        let DirtyFile { written_at, kill_privileges, .. } = **dirty;
         let segments = dirty.in_flight[known..].to_vec();
-        Some(CommitData { segments, written_at, kill_privileges, chunk_max })
+        Some(CommitData { segments, written_at, kill_privileges })
     }
 
     /// When the first in-flight bytes are due, if they were taken before that time.
@@ -471,15 +460,6 @@ impl DirtyFiles {
         self.update_totals(before, after);
         self.reschedule(ino);
         in_flight
-    }
-
-    /// Called when too few nodes have space for a chunk of the file. Reduces the maximum chunk
-    /// length: the cluster has reserved enough space, so smaller chunks may fit.
-    pub(crate) fn on_no_space(&mut self, ino: InodeId) {
-        if let Some(dirty) = self.files.get_mut(&ino) {
-            dirty.chunk_max =
-                (dirty.chunk_max / limits::SMALL_CHUNK_SHARE).max(limits::SMALL_CHUNK_BYTES_MIN);
-        }
     }
 
     /// The error of the last commit of any of these files, if one failed.

@@ -33,6 +33,10 @@ impl<T: 'static> Job<T> {
         job
     }
 
+    pub fn is_running(&self) -> bool {
+        self.0.borrow().is_none()
+    }
+
     pub fn join(self, run: &mut Run) -> T {
         run.run_until(600 * SECOND, "a job", |_| {
             self.0.borrow().is_none().then(|| "it hangs".into())

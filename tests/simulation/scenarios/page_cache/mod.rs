@@ -3,6 +3,7 @@
 
 mod arrays;
 mod bystanders;
+mod full;
 mod history;
 mod jobs;
 mod processes;

@@ -3,8 +3,8 @@
 //!
 //! Preallocated space must stay writable when the cluster is full. It is stored as a *reserved*
 //! extent, which reads as zeros and is charged like a chunk of the same length; a write into it
-//! takes over that charge. If the range is written in odd-sized pieces, it may use up to 25% more
-//! space until it is compacted.
+//! takes over that charge. Odd-sized pieces take up to 25% more, which is temporary growth (see
+//! [`super::admission`]).
 
 use dfs_proto::limits;
 use dfs_proto::posix::pages;

@@ -4,13 +4,16 @@
 //! Each change is first planned on copies of the slots (1 MiB file ranges) that it touches, and is
 //! stored only if the whole plan passes validation.
 
+mod admission;
 mod allocate;
+mod conditional;
 mod copy;
 mod plan;
 mod seek;
 mod truncate;
 
 pub(in crate::namespace) use copy::CopyRange;
+pub(in crate::namespace) use plan::Purpose;
 
 use dfs_proto::cluster::capacity::writeback_charge;
 use dfs_proto::level::Level;
@@ -41,6 +44,7 @@ pub(in crate::namespace) struct SlotVersion {
 /// Parameters of a write other than its data.
 #[derive(Clone, Copy)]
 pub(in crate::namespace) struct WriteContext<'a> {
+    pub purpose: Purpose,
     pub kill_privileges: bool,
     /// The commit if this is writeback, or `None` for a synchronous write.
     pub writeback: Option<&'a WritebackCommit>,
@@ -67,7 +71,13 @@ impl Namespace {
             let WritebackCommit { ino, after_step, patches, chunks, kill_privileges, .. } = commit;
             let kill_privileges = *kill_privileges;
             let writeback = Some(commit);
-            let context = WriteContext { kill_privileges, writeback, is_journaled: false, now };
+            let context = WriteContext {
+                purpose: Purpose::Write,
+                kill_privileges,
+                writeback,
+                is_journaled: false,
+                now,
+            };
             // The commit depends on the client's journal up to entry `after_step`. Check that
             // before looking up the file: an unapplied entry may be the one that creates it, and
             // `Stale` would make the client treat the file as deleted.
@@ -94,7 +104,12 @@ impl Namespace {
         context: WriteContext,
     ) -> Result<(u64, Attributes), Status> {
         let mut plan = Plan::new(ino, &self.file(ino)?);
-        if patches.is_empty() || patches.len() > limits::WRITE_PATCHES_MAX {
+        plan.purpose = context.purpose;
+        let patches_max = match plan.purpose {
+            Purpose::Rewrite => limits::SLOT_EXTENTS_MAX,
+            _ => limits::WRITE_PATCHES_MAX,
+        };
+        if patches.is_empty() || patches.len() > patches_max {
             return Err(Status::InvalidArgument);
         }
         if context.writeback.is_some() && self.store.writer(ino) != Some(session) {
@@ -123,7 +138,8 @@ impl Namespace {
         // space, and overwrites whose new data is in chunks. Applications do not expect these
         // writes to fail, especially through mmap.
         let charge_change = plan.charge_change(|bytes| bytes);
-        let is_new = plan.adds_blocks() || charge_change.adds_bytes;
+        let keeps_zeroed_space = charge_change.adds_reservation;
+        let is_new = plan.adds_blocks() || charge_change.adds_bytes && !keeps_zeroed_space;
         if is_new && charge_change.unreserved == 0 && !plan.reserved_by_session {
             self.check_namespace_limit()?;
         }
@@ -147,6 +163,8 @@ impl Namespace {
         // Deduct no more than the client had to reserve for this write, even if the per-chunk
         // overhead made the write use more space. The rest of the reservation is for the client's
         // other dirty data.
+        let bytes =
+            if keeps_zeroed_space { patches.iter().map(|it| it.length).sum() } else { bytes };
         let charge = added.min(writeback_charge(bytes, patches.len() as u64));
         self.settle_writeback(session, ino, context.writeback, charge);
         self.remove_capability_xattr(ino);
@@ -177,6 +195,7 @@ impl Namespace {
         }
         let claims = collect_claims(claims, session)?;
         let mut plan = Plan::new(at.ino, &file);
+        plan.purpose = Purpose::Compaction;
         self.plan_slot(&mut plan, at.index);
         plan.change_slot(at.index, |slot, references| {
             slot.splice(0, limits::SLOT_BYTES as u32, None, references)

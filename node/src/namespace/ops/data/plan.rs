@@ -5,23 +5,38 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::cluster::replicas::Replicas;
 use dfs_proto::compression::COMPRESSION_SINCE;
+use dfs_proto::internal::REWRITES_SINCE;
 use dfs_proto::level::Since;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{ChunkHash, InodeId};
 use dfs_proto::wire::namespace::{Patch, Source, WriteAt};
 
-use crate::namespace::ops::chunks::{ChargeChange, Claims, SpaceReason};
+use crate::namespace::ops::chunks::{ChargeChange, Claims};
 use crate::namespace::state::Namespace;
 use crate::namespace::tables::{Content, File, References, Reservations, Slot};
 
 /// Maximum number of slots that one command may touch.
 const SLOTS_TOUCHED_MAX: usize = 2 * limits::WRITE_PATCHES_MAX;
 
+/// The kind of change, which determines how much space it may take in a full cluster.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(in crate::namespace) enum Purpose {
+    Write,
+    /// A write whose client can rewrite the slots instead.
+    FirstAttempt,
+    /// A write that replaces all data of its slots.
+    Rewrite,
+    Compaction,
+    #[default]
+    Other,
+}
+
 /// The planned state of a file.
 #[derive(Default)]
 pub(super) struct Plan {
     pub ino: InodeId,
+    pub purpose: Purpose,
     pub file: File,
     pub slots: BTreeMap<u64, Slot>,
     pub references: References,
@@ -82,6 +97,8 @@ impl Plan {
             added: charge(reserved.charge) + memory,
             freed: charge(self.old_reserved.charge) + self.old_memory,
             record_growth: memory as i64 - self.old_memory as i64,
+            data_growth: (inline + reserved.bytes) as i64
+                - (self.old_inline + self.old_reserved.bytes) as i64,
             unreserved: self.old_reserved.bytes.saturating_sub(reserved.bytes),
             adds_bytes: inline > self.old_inline || adds_reservation || self.shares_chunks,
             adds_reservation,
@@ -174,6 +191,9 @@ impl Namespace {
             plan.change_slot(index, |slot, references| match content {
                 // Zeros written into preallocated space leave it preallocated, so that a later
                 // write there cannot run out of space.
+                None if slot.is_preallocated.0 && self.level() >= REWRITES_SINCE => {
+                    slot.zero_keeping_space(start, end, references)
+                }
                 None => slot.zero(start, end, references),
                 content => slot.splice(start, end, content, references),
             });
@@ -229,26 +249,17 @@ impl Namespace {
             }
         }
         let replicas = self.replicas_of(plan.ino);
-        self.check_claims(claims, &plan.references, replicas, plan.is_journaled)?;
-        let reason = match plan.reserved_by_session {
-            true => SpaceReason::Writeback,
-            false if plan.waiting_reservation > 0 => {
-                SpaceReason::AwaitedCompaction { reserved: plan.waiting_reservation }
-            }
-            false if plan.adds_blocks() => SpaceReason::New,
-            false if self.changes_compressed_data(plan) => SpaceReason::Expansion,
-            false => SpaceReason::Change,
-        };
+        let claimed = self.check_claims(claims, &plan.references, replicas, plan.is_journaled);
+        // A client that finds the nodes full commits without receipts. Checking those last tells it
+        // whether the change fits, so `MissingReceipts` is its grant for `Request::PutGranted`.
+        if claimed != Err(Status::MissingReceipts) || self.level() < REWRITES_SINCE {
+            claimed?;
+        }
         let change = plan.charge_change(|bytes| replicas.charge(bytes, self.map()));
-        let preallocated = plan.preallocated_chunks();
-        self.check_capacity(claims, &plan.references, &preallocated, replicas, change, reason)
-    }
-
-    /// Whether the plan's slots have or had a chunk that is charged less than its length.
-    fn changes_compressed_data(&self, plan: &Plan) -> bool {
-        let kept = plan.slots.values().flat_map(Slot::chunks);
-        let mut chunks = plan.references.keys().copied().chain(kept);
-        self.compression_saving() > 0 && chunks.any(|hash| self.saving_of(&hash) > 0)
+        let cost =
+            self.cost(claims, &plan.references, &plan.preallocated_chunks(), replicas, change);
+        let growth = self.admit(plan, change, cost)?;
+        claimed.map(|()| growth)
     }
 
     /// Stores the slots and references of a plan. The caller stores the inode.

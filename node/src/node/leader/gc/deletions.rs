@@ -4,6 +4,7 @@
 //! *audit*, in which it asks the leader which of its uploads are still needed.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use dfs_proto::limits;
 use dfs_proto::time::Time;
@@ -13,6 +14,8 @@ use dfs_proto::types::{ChunkHash, NodeId, UploadId};
 const DELETIONS_MAX: usize = 1 << 20;
 /// Maximum number of times a deletion is sent before it is left to the audit.
 const ATTEMPTS_MAX: u32 = 3;
+/// The grace period while writers wait for the memory. A late reader reloads the file's layout.
+const HURRIED_GRACE: Duration = Duration::from_millis(10);
 
 struct Deletion {
     holder: NodeId,
@@ -34,12 +37,20 @@ pub struct Deletions {
     /// Ordered by due time; the number distinguishes deletions with equal times.
     queue: BTreeMap<(Time, u64), Deletion>,
     last_number: u64,
+    hurried_until: Time,
 }
 
 impl Deletions {
     /// Schedules a deletion after a grace period that lets current readers finish.
     pub fn add(&mut self, now: Time, holder: NodeId, item: (ChunkHash, UploadId)) {
-        self.insert(now + limits::DELETE_GRACE, Deletion { holder, item, attempts: 0 });
+        let grace = if now < self.hurried_until { HURRIED_GRACE } else { limits::DELETE_GRACE };
+        self.insert(now + grace, Deletion { holder, item, attempts: 0 });
+    }
+
+    /// Called when a writer may have found the nodes full. Overwrites then proceed only as fast as
+    /// the old data is deleted.
+    pub fn hurry(&mut self, now: Time) {
+        self.hurried_until = now + limits::FULL_WAIT_MAX;
     }
 
     /// Called when the holder did not confirm these deletions. Schedules them again if they have

@@ -1,0 +1,169 @@
+//! Overwrites in a full cluster without a repair reserve, by clients that do not buffer.
+
+use super::*;
+
+fn write_call(ino: InodeId, at: WriteAt, bytes: Bytes) -> Call {
+    Call::Write { ino, at, bytes, kill_privileges: false }
+}
+
+/// A full cluster, and a file in it.
+struct Full {
+    cluster: Cluster,
+    writer: Pid,
+    ino: InodeId,
+    expected: Vec<u8>,
+}
+
+impl Full {
+    /// `prepare` returns the file's content.
+    fn new(prepare: impl FnOnce(&mut Cluster, Pid, InodeId) -> Bytes) -> Self {
+        let mut cluster = Cluster::with_memory(1, vec![""; 2], 32 << 20);
+        let writer = cluster.client();
+        let [ino, ballast] = [(); 2].map(|()| cluster.create(writer).0);
+        let expected = prepare(&mut cluster, writer, ino).to_vec();
+        for length in [MIB, MIB / 32] {
+            loop {
+                let bytes = content(cluster.run.world.random.next(), length);
+                if let Err(status) =
+                    cluster.run.call(writer, write_call(ballast, WriteAt::End, bytes))
+                {
+                    assert_eq!(status, Status::NoSpace);
+                    break;
+                }
+            }
+        }
+        Full { cluster, writer, ino, expected }
+    }
+
+    fn with_data(length: usize) -> Self {
+        Full::new(|cluster, writer, ino| {
+            let bytes = content(1, length);
+            cluster.write(writer, ino, 0, &bytes);
+            bytes
+        })
+    }
+
+    fn send(&mut self, client: Pid, offset: usize, length: usize) -> u64 {
+        let bytes = content(self.cluster.run.world.random.next(), length);
+        self.expected[offset..][..length].copy_from_slice(&bytes);
+        self.cluster.run.send(client, write_call(self.ino, WriteAt::Offset(offset as u64), bytes))
+    }
+
+    fn wait(&mut self, tokens: impl IntoIterator<Item = u64>) {
+        tokens.into_iter().for_each(|token| assert_eq!(self.cluster.run.wait(token).err(), None));
+    }
+
+    fn check(mut self) {
+        let reader = self.cluster.client();
+        assert!(self.cluster.read(reader, self.ino, 0, 32 * MIB) == self.expected);
+    }
+}
+
+#[test]
+fn overwrite_may_be_larger_than_all_free_memory() {
+    let mut full = Full::with_data(20 * MIB);
+    let token = full.send(full.writer, 12_345, 19 * MIB);
+    full.wait([token]);
+    full.check();
+}
+
+#[test]
+fn concurrent_small_writes_share_a_rewrite() {
+    let mut full = Full::with_data(4 * MIB);
+    let before = full.cluster.sent(full.writer, "Put").bytes;
+    let tokens = Vec::from_iter((0..512).map(|n| full.send(full.writer, n * 8192, 4096)));
+    full.wait(tokens);
+    // Each of two replicas is sent before and after its grant, and a slot may take two rewrites.
+    let sent = full.cluster.sent(full.writer, "Put").bytes - before;
+    assert!(sent <= 8 * 4 * MIB as u64, "{sent}");
+    full.check();
+}
+
+/// They compete for each slot, and for the memory that nodes keep for granted uploads.
+#[test]
+fn many_clients_overwrite_at_once() {
+    for length in [100_000, MIB] {
+        let mut full = Full::with_data(10 * MIB);
+        let clients = [(); 8].map(|()| full.cluster.client());
+        let sends = clients.into_iter().enumerate();
+        let tokens =
+            Vec::from_iter(sends.map(|(n, client)| full.send(client, 777 + n * length, length)));
+        full.wait(tokens);
+        full.check();
+    }
+}
+
+/// The chunks of odd-sized appends reach into the next slot.
+#[test]
+fn appended_data_can_be_overwritten() {
+    let mut full = Full::new(|cluster, writer, ino| {
+        let bytes = content(1, 8 * MIB);
+        for part in bytes.chunks(320 << 10) {
+            cluster.call(writer, write_call(ino, WriteAt::End, bytes.slice_ref(part)));
+        }
+        bytes
+    });
+    for offset in (0..8 * MIB).step_by(MIB / 4) {
+        let token = full.send(full.writer, offset, MIB / 8);
+        full.wait([token]);
+    }
+    full.check();
+}
+
+/// Buffered pieces of distant slots share a chunk. Beyond `admission::SEARCH_VISITS_MAX`, the leader
+/// cannot tell that from sharing with another file.
+#[test]
+fn pieces_of_a_packed_chunk_can_be_overwritten() {
+    const PIECE: usize = 64 << 10;
+    for (slot, expected) in [(1000, None), (100_000, Some(Status::NoSpace))] {
+        let mut full = Full::new(|cluster, _, ino| {
+            let mount = cluster.writeback_client();
+            // Repeated writes get the delegation.
+            for seed in 0..8 {
+                cluster.write(mount, ino, 0, &content(seed, PIECE));
+            }
+            cluster.write(mount, ino, slot << 20, &content(8, PIECE));
+            cluster.call(mount, Call::Sync { ino });
+            cluster.call(mount, Call::EndSession);
+            vec![0; PIECE].into()
+        });
+        let token = full.send(full.writer, 0, PIECE);
+        assert_eq!(full.cluster.run.wait(token).err(), expected);
+    }
+}
+
+#[test]
+fn appends_fill_space_beyond_the_end() {
+    let mut full = Full::new(|cluster, writer, ino| {
+        let range = ByteRange { offset: 0, length: 24 * MIB as u64 };
+        let mode = AllocateMode::Reserve { keep_size: true };
+        cluster.call(writer, Call::Allocate { ino, range, mode, kill_privileges: false });
+        content(1, 24 * MIB)
+    });
+    for part in full.expected.chunks(528_384) {
+        full.cluster.call(full.writer, write_call(full.ino, WriteAt::End, part.to_vec().into()));
+    }
+    full.check();
+}
+
+#[test]
+fn overwrite_of_a_copy_is_refused_at_once_and_takes_no_headroom() {
+    let mut full = Full::new(|cluster, writer, to| {
+        let (from, _) = cluster.create(writer);
+        let bytes = content(1, 2 * MIB);
+        cluster.write(writer, from, 0, &bytes);
+        let (length, kill_privileges) = (bytes.len() as u64, false);
+        cluster.call(
+            writer,
+            Call::Copy { from, from_offset: 0, to, to_offset: 0, length, kill_privileges },
+        );
+        bytes
+    });
+    let began = full.cluster.run.world.now;
+    for length in [MIB / 16, MIB] {
+        let call = write_call(full.ino, WriteAt::Offset(0), content(2, length));
+        assert_eq!(full.cluster.run.call(full.writer, call).err(), Some(Status::NoSpace));
+    }
+    assert!(full.cluster.run.world.now - began < SECOND);
+    full.check();
+}

@@ -1,0 +1,188 @@
+//! Clusters that one user keeps at `ENOSPC`. The others can still overwrite their data and fill
+//! their preallocated space, and read, lock and delete without delay.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::time::Duration;
+
+use dfs_proto::random::Random;
+use dfs_proto::status::Status;
+use dfs_proto::types::{ByteRange, ROOT};
+use dfs_proto::wire::namespace::WriteAt;
+use libc::{O_DIRECT, O_RDONLY, O_RDWR};
+
+use super::jobs::{Job, create_with, locked, open, run_job};
+use crate::calls::{create_file, name};
+use crate::kernel::{Kernel, Linux, PAGE};
+use crate::plan::Plan;
+use crate::run::Run;
+use crate::with_seeds;
+use crate::world::network::{Pid, Speed};
+use crate::world::{Compression, Death, SECOND};
+
+const MIB: u64 = 1 << 20;
+/// Neither a whole number of slots nor a size class.
+const SIZE: u64 = 2 * MIB + 530_000;
+const SAMPLES: usize = 8;
+
+/// Writes every second stripe of a file. A writer on the other mount has the rest.
+#[derive(Clone)]
+struct Writer {
+    file: &'static str,
+    expected: Rc<RefCell<Vec<u8>>>,
+    stripe: u64,
+    rank: u64,
+    is_mapped: bool,
+}
+
+impl Writer {
+    async fn run(self, kernel: Kernel, mut random: Random) -> Result<(), Status> {
+        let file = open(&kernel, self.file, O_RDWR).await?;
+        let mapping = if self.is_mapped { kernel.map(file).await } else { None };
+        for _ in 0..2 {
+            let starts = (self.rank * self.stripe..SIZE).step_by(2 * self.stripe as usize);
+            let mut starts = Vec::from_iter(starts);
+            starts.sort_by_cached_key(|_| random.next());
+            starts.truncate(if self.is_mapped { 200 } else { 12 });
+            for start in starts {
+                let mut bytes = random.bytes(self.stripe.min(SIZE - start) as usize);
+                if self.file == "preallocated" && random.below(8) == 0 {
+                    bytes.fill(0);
+                }
+                self.expected.borrow_mut()[start as usize..][..bytes.len()].copy_from_slice(&bytes);
+                match mapping {
+                    Some(mapping) => kernel.store(mapping, start, &bytes).await?,
+                    None => kernel.write(file, WriteAt::Offset(start), bytes.into()).await?,
+                }
+            }
+            kernel.sync(file).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether the call was refused for lack of space.
+fn is_refused(result: Result<(), Status>) -> Result<bool, Status> {
+    if result == Err(Status::NoSpace) { Ok(true) } else { result.map(|()| false) }
+}
+
+/// Takes all space that it can get, by appending and by overwriting a copy.
+async fn take_all_space(kernel: &Kernel, random: &mut Random) -> Result<(), Status> {
+    let log = open(kernel, "log", O_RDWR).await?;
+    for length in [MIB as usize, 64 << 10] {
+        loop {
+            let end = WriteAt::Offset(kernel.seek_end(log).await?);
+            if is_refused(kernel.write(log, end, random.bytes(length).into()).await)? {
+                break;
+            }
+        }
+    }
+    kernel.close(log).await?;
+    let copy = open(kernel, "copy", O_RDWR).await?;
+    for start in (0..MIB).step_by(64 << 10) {
+        is_refused(kernel.write(copy, WriteAt::Offset(start), random.bytes(60_000).into()).await)?;
+    }
+    let mapping = kernel.map(copy).await.expect("a mapping");
+    for start in (MIB..SIZE - PAGE).step_by(2 * PAGE as usize) {
+        kernel.store(mapping, start, &random.bytes(PAGE as usize)).await?;
+    }
+    is_refused(kernel.sync(copy).await)?;
+    kernel.unmap(mapping).await;
+    is_refused(kernel.close(copy).await).map(drop)
+}
+
+fn start(seed: u64, count: usize) -> (Run, [Pid; 2]) {
+    let speed = Speed { latency_ns: 20_000, jitter_ns: 100_000, ns_per_byte: 1 };
+    let (nodes, zones) = (vec![16 * MIB; count], vec![""; count]);
+    let plan = Plan::basic(seed).without_faults();
+    let plan =
+        Plan { nodes, zones, replicas: 2, clients: 2, mounts: true, older_nodes: 0, speed, ..plan };
+    let mut run = Run::new(if seed % 3 == 1 { plan.with_workers() } else { plan }, None);
+    run.world.compression = Compression::Half;
+    run.form();
+    let mounts = [run.start_client(0), run.start_client(1)];
+    let linux = Linux::ALL[(seed / 2) as usize % Linux::ALL.len()];
+    mounts.iter().for_each(|mount| run.world.mount(*mount).set_linux(linux));
+    (run, mounts)
+}
+
+#[test]
+fn only_growth_is_refused() {
+    with_seeds(5, |seed| {
+        let nodes = 1 + seed as usize % 5;
+        let (mut run, mounts) = start(seed, nodes);
+        let mut random = Random::new(seed);
+        let data = random.bytes(SIZE as usize);
+        create_with(&mut run, mounts[0], "data", &data);
+        create_with(&mut run, mounts[0], "template", &random.bytes(SIZE as usize));
+        for n in 0..SAMPLES {
+            create_with(&mut run, mounts[0], &format!("sample{n}"), &random.bytes(20_000));
+        }
+        for file in ["preallocated", "copy", "log"] {
+            create_file(&mut run, mounts[0], file);
+        }
+        run_job(&mut run, mounts[0], async |kernel| {
+            let file = open(&kernel, "preallocated", O_RDWR).await?;
+            kernel.allocate(file, ByteRange { offset: 0, length: SIZE }).await
+        });
+        let mut greedy = random.fork();
+        let mut greedy = run_job(&mut run, mounts[1], async move |kernel| {
+            let template = open(&kernel, "template", O_RDONLY).await?;
+            kernel.copy(template, open(&kernel, "copy", O_RDWR).await?, SIZE).await?;
+            take_all_space(&kernel, &mut greedy).await.map(|()| greedy)
+        });
+        assert!(run.namespace().space().available < MIB / 4);
+        if nodes >= 3 {
+            let victim = run.world.pid_on(random.below(nodes as u64) as usize).expect("a node");
+            run.world.kill(victim, Death::Killed);
+            run.run_for(6 * SECOND);
+        }
+
+        let is_over = Rc::new(Cell::new(false));
+        let stop = is_over.clone();
+        let greedy = Job::start(&mut run, mounts[1], async move |kernel| {
+            while !stop.get() {
+                take_all_space(&kernel, &mut greedy).await?;
+                kernel.sleep(Duration::from_millis(500)).await;
+            }
+            Ok(())
+        });
+        let files = [("data", data), ("preallocated", vec![0; SIZE as usize])];
+        let files = files.map(|(file, bytes)| (file, Rc::new(RefCell::new(bytes))));
+        let mut jobs = Vec::new();
+        for (file, expected) in &files {
+            let stripe = [3000, PAGE, 70_000, 528_384, MIB][random.below(5) as usize];
+            for (rank, mount) in (0..).zip(mounts) {
+                let is_mapped = random.below(2) == 0;
+                let writer = Writer { file, expected: expected.clone(), stripe, rank, is_mapped };
+                let random = random.fork();
+                jobs.push(Job::start(&mut run, mount, async |kernel| {
+                    writer.run(kernel, random).await
+                }));
+            }
+        }
+        for n in 0..SAMPLES {
+            let began = run.world.now;
+            run_job(&mut run, mounts[1], async move |kernel| {
+                let text = format!("sample{n}");
+                let file = open(&kernel, &text, O_RDONLY).await?;
+                locked(&kernel, file, kernel.read(file, 0..MIB)).await?;
+                kernel.close(file).await?;
+                kernel.unlink(ROOT, &name(&text)).await
+            });
+            let waited = run.world.now - began;
+            assert!(waited < 5 * SECOND, "a bystander waited for {waited} ns");
+            run.run_for(SECOND / 20 * u64::from(jobs.iter().any(Job::is_running)));
+        }
+        jobs.into_iter().for_each(|job| job.join(&mut run));
+        is_over.set(true);
+        greedy.join(&mut run);
+        for (file, expected) in files {
+            let found = run_job(&mut run, mounts[0], async move |kernel| {
+                let file = open(&kernel, file, O_RDONLY | O_DIRECT).await?;
+                Ok(kernel.read(file, 0..2 * SIZE).await?.bytes)
+            });
+            assert!(found == *expected.borrow(), "{file} has the wrong content");
+        }
+    });
+}
