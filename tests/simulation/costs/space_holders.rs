@@ -108,7 +108,7 @@ fn the_cluster_is_full_from_a_refused_write_until_space_is_freed() {
             cluster.run.call(user, write(ino, &content(number, MIB))).err()
         });
         assert_eq!(failure, Some(Status::NoSpace));
-        cluster.run.run_for(5 * SECOND);
+        cluster.run.run_for(65 * SECOND);
         assert!(cluster.is_full() && cluster.run.namespace().space().available > 0);
         cluster.call(user, unlink("0"));
         cluster.run.run_for(SECOND);

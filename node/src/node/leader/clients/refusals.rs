@@ -12,14 +12,15 @@ use crate::namespace::{Command, Namespace};
 
 /// How long a refusal counts, unless space is freed.
 const REPORT_TIME: Duration = Duration::from_secs(60);
+/// With less space than this, the next write would fail too, so a refusal does not expire.
+const WRITABLE_BYTES_MIN: u64 = 2 * limits::SLOT_BYTES;
 /// Less than this comes and goes with sessions and their cached replies.
 const FREED_BYTES_MIN: u64 = 256 << 10;
 
 #[derive(Default)]
 pub struct Refusals {
-    until: Time,
-    /// The available space at the last refusal.
-    available: u64,
+    /// The time of the last refusal, and the space that was available then.
+    last: Option<(Time, u64)>,
 }
 
 impl Refusals {
@@ -41,10 +42,13 @@ impl Refusals {
     }
 
     pub fn record(&mut self, now: Time, namespace: &Namespace) {
-        *self = Refusals { until: now + REPORT_TIME, available: namespace.space().available };
+        self.last = Some((now, namespace.space().available));
     }
 
     pub fn is_full(&self, now: Time, namespace: &Namespace) -> bool {
-        now < self.until && namespace.space().available < self.available + FREED_BYTES_MIN
+        let Some((refused_at, available_then)) = self.last else { return false };
+        let available = namespace.space().available;
+        let is_expired = now >= refused_at + REPORT_TIME && available_then >= WRITABLE_BYTES_MIN;
+        !is_expired && available < available_then + FREED_BYTES_MIN
     }
 }
