@@ -150,28 +150,40 @@ impl BreakdownScan {
     }
 
     fn result(&self, namespace: &Namespace) -> Breakdown {
-        let content = namespace.content_charge(namespace.nominal_map());
+        let held = |holder| self.held.get(&holder).copied().unwrap_or(0);
+        namespace.fit_breakdown(Breakdown {
+            reservations: self.preallocated,
+            snapshots: held(Holder::Snapshots),
+            removed_open: held(Holder::OpenFiles),
+            saves: held(Holder::Saves),
+            freeing: held(Holder::Nobody),
+            ..Breakdown::default()
+        })
+    }
+}
+
+impl Namespace {
+    /// Makes the parts that a scan has found add up to the space that is used now.
+    pub(crate) fn fit_breakdown(&self, scanned: Breakdown) -> Breakdown {
+        let content = self.content_charge(self.nominal_map());
         let mut left = content;
         let mut take = |bytes: u64| {
             let taken = bytes.min(left);
             left -= taken;
             taken
         };
-        let held = |holder| self.held.get(&holder).copied().unwrap_or(0);
         Breakdown {
-            reservations: take(self.preallocated),
-            snapshots: take(held(Holder::Snapshots)),
-            removed_open: take(held(Holder::OpenFiles)),
-            saves: take(held(Holder::Saves)),
-            freeing: take(held(Holder::Nobody)),
+            reservations: take(scanned.reservations),
+            snapshots: take(scanned.snapshots),
+            removed_open: take(scanned.removed_open),
+            saves: take(scanned.saves),
+            freeing: take(scanned.freeing),
             files: left,
-            metadata: namespace.space().used.saturating_sub(content),
-            write_buffers: namespace.reserved_charge(),
+            metadata: self.space().used.saturating_sub(content),
+            write_buffers: self.reserved_charge(),
         }
     }
-}
 
-impl Namespace {
     /// The allocated size of a file, or of a subtree whose totals are known.
     pub(crate) fn allocated_bytes(&self, ino: InodeId) -> u64 {
         let totals = self.snapshot_size(ino).totals;

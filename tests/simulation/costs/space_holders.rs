@@ -78,6 +78,11 @@ fn each_chunk_counts_for_its_first_holder() {
     cluster.call(saver, Call::EndSession);
     cluster.call(user, remove_tree(snapshots, name("old")));
     assert_eq!(cluster.breakdown(user), [0, 0, 4, 0, 0, 5]);
+
+    // The parts on the status page also add up between scans.
+    cluster.put_units(user, ROOT, "new", &[10]);
+    let report = cluster.leader().report();
+    assert_eq!(report.findings.0.breakdown.0.unwrap().used(), report.space.used);
 }
 
 /// The scan takes several steps, but would miss its deadline if it walked each fork.

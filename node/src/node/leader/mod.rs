@@ -250,7 +250,7 @@ impl Leader {
         let contention = &self.admission.caching.queue.recalls.contention;
         findings.contended = Since(contention.report(io.now, &metadata.namespace));
         findings.refuses_writes = Since(self.refusals.is_full(io.now, &metadata.namespace));
-        findings.breakdown = Since(self.admission.space_holders.latest());
+        findings.breakdown = Since(self.admission.space_holders.latest(&metadata.namespace));
         findings
     }
 

@@ -51,8 +51,8 @@ impl SpaceHolders {
         }
     }
 
-    pub fn latest(&self) -> Option<Breakdown> {
-        self.result.map(|(_, breakdown)| breakdown)
+    pub fn latest(&self, namespace: &Namespace) -> Option<Breakdown> {
+        self.result.map(|(_, breakdown)| namespace.fit_breakdown(breakdown))
     }
 
     pub fn next_deadline(&self) -> Time {
