@@ -194,7 +194,7 @@ impl Fs {
     /// Starts a kernel request. Exactly one reply with `token` follows.
     pub fn on_request(&mut self, now: Time, token: u64, context: Context, mut request: Request) {
         self.newly_blocked.clear();
-        self.readers.on_request(&mut self.core, now, token, &request);
+        self.readers.on_request(token, &request);
         self.kernel_cache.clamp_copy(&mut request);
         if self.kernel_cache.names.sees_permission_checks {
             self.rename_races.on_request(now, token, context.pid, &request);

@@ -31,7 +31,7 @@ pub(crate) struct Readers {
 }
 
 impl Readers {
-    pub fn on_request(&mut self, core: &mut Core, now: Time, token: u64, request: &Request) {
+    pub fn on_request(&mut self, token: u64, request: &Request) {
         let counts = !std::mem::take(&mut self.ignores_next);
         match *request {
             Request::Open { ino, mode } if mode.read && counts => {
@@ -40,12 +40,12 @@ impl Readers {
             Request::Create { mode, .. } if mode.read && counts => {
                 self.awaited.insert(token, None);
             }
+            // Only the reply shows a time that another mount has set.
             Request::Read { ino, handle, .. } | Request::Copy { from: (ino, handle), .. }
                 if self.files.contains_key(&handle) =>
             {
-                self.note(core, now, ino)
+                self.awaited.insert(token, Some(ino));
             }
-            // Only the reply shows a time that another mount has set.
             Request::Revalidate { ino } if self.has_reader(ino) => {
                 self.awaited.insert(token, Some(ino));
             }
@@ -65,7 +65,9 @@ impl Readers {
                 self.note(core, now, ino);
             }
             (Some(_), Reply::Created(handle, file)) => self.add(file.ino, *handle),
-            (Some(_), Reply::Attributes(file)) => self.note(core, now, file.ino),
+            (Some(Some(ino)), Reply::Attributes(_) | Reply::Bytes(_) | Reply::Written(_)) => {
+                self.note(core, now, ino)
+            }
             _ => {}
         }
     }
