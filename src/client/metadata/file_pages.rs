@@ -29,6 +29,9 @@ const VOIDED_BYTES: usize = 32;
 const OVERHEAD_BYTES: usize = 256;
 /// Voided inodes and access times may each take a quarter of the cache, after which it starts over.
 const VOIDED_SHARE: usize = 4;
+/// Access times are kept only for inodes near those of a row, so that other users' data sets do not
+/// evict this one.
+const BLOCK_INODES: u64 = 1024;
 /// A directory is fetched again after one miss per this many entries, which costs about the same.
 const ENTRIES_PER_MISS: usize = 4;
 const REFETCH_MISSES_MIN: usize = 8;
@@ -75,6 +78,8 @@ pub(crate) struct FilePages {
     voided: BTreeMap<InodeId, PageId>,
     /// Access times that may be newer than the rows.
     reads: ReadTimes,
+    /// The number of rows in each block of [`BLOCK_INODES`] inode numbers.
+    blocks: BTreeMap<u64, u32>,
     page_bytes: usize,
     bytes_max: usize,
     has_evicted: bool,
@@ -131,7 +136,7 @@ impl FilePages {
 
     /// Called when the inode's access time has been updated.
     pub(crate) fn on_read(&mut self, ino: InodeId, time: Timestamp) {
-        if !self.index.is_empty() {
+        if self.blocks.contains_key(&(ino.0 / BLOCK_INODES)) {
             self.reads.insert(ino, time);
             if self.reads.bytes() > self.bytes_max / VOIDED_SHARE {
                 self.clear();
@@ -195,6 +200,7 @@ impl FilePages {
         let mut bytes = page.bytes() + OVERHEAD_BYTES;
         for (offset, row) in page.rows() {
             self.index.insert((hash_of(directory, &row.name), id, offset));
+            *self.blocks.entry(row.attributes.ino.0 / BLOCK_INODES).or_default() += 1;
             bytes += INDEX_BYTES;
         }
         let cached = self.directories.entry(directory).or_default();
@@ -224,6 +230,10 @@ impl FilePages {
         self.page_bytes -= bytes;
         for (offset, row) in page.rows() {
             self.index.remove(&(hash_of(directory, &row.name), id, offset));
+            let block = row.attributes.ino.0 / BLOCK_INODES;
+            if let Some(rows @ 2..) = self.blocks.remove(&block) {
+                self.blocks.insert(block, rows - 1);
+            }
         }
         let Some(cached) = self.directories.get_mut(&directory) else { return };
         cached.entries -= page.entries as usize;
@@ -320,6 +330,15 @@ mod tests {
         assert_eq!(pages.next_page(DIRECTORY), Some(Cookie(0)));
         insert(&mut pages, DIRECTORY, 0, false);
         assert!(pages.bytes() == bytes && pages.find(DIRECTORY, &name(200)).is_some());
+    }
+
+    #[test]
+    fn reads_of_other_files_evict_nothing() {
+        let mut pages = FilePages::new(32 << 10);
+        insert(&mut pages, DIRECTORY, 0, true);
+        let time = Timestamp { seconds: 1, nanos: 0 };
+        (10_000..20_000).chain([1]).for_each(|ino| pages.on_read(InodeId(ino), time));
+        assert_eq!(pages.find(DIRECTORY, &name(1)).map(|row| row.attributes.atime), Some(time));
     }
 
     #[test]
