@@ -43,7 +43,7 @@ pub struct Options {
     #[arg(long, requires = "delete")]
     pub yes: bool,
     /// With -r: only show what would be done
-    #[arg(short = 'n', long, requires = "recursive")]
+    #[arg(short = 'n', long, requires = "recursive", conflicts_with = "tar")]
     pub dry_run: bool,
     /// With -r: neither copy nor delete matching paths. Uses .gitignore syntax: `*.o` matches
     /// anywhere, `/build` only at the top level, `cache/` only directories
@@ -55,9 +55,7 @@ impl Options {
     /// clap waives `requires = "recursive"` with `--tar`, because those two conflict.
     pub fn warn_if_unused(&self) {
         let excludes = !self.exclude.is_empty();
-        for (name, is_given) in
-            [("delete", self.delete), ("dry-run", self.dry_run), ("exclude", excludes)]
-        {
+        for (name, is_given) in [("delete", self.delete), ("exclude", excludes)] {
             if is_given && self.tar {
                 crate::output::warn(format!("--{name} has no effect with --tar"));
             }

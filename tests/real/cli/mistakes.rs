@@ -88,6 +88,20 @@ fn command_warns_about_unused_options() {
 }
 
 #[test]
+fn dry_run_with_tar_changes_nothing() {
+    let cluster = Cluster::start(1);
+    let path = cluster.temp.path().join("empty.tar");
+    fs::write(&path, [0u8; 1024]).unwrap();
+    let archive = path.to_str().unwrap();
+    for [verb, from, to] in [["put", archive, "/new"], ["get", "/", archive]] {
+        let result = cluster.dfs(&[verb, "--tar", "--dry-run", from, to]);
+        assert_eq!(result.code(), 2, "{verb}: {}", result.stderr());
+    }
+    assert_eq!(cluster.dfs(&["ls", "/"]).text(), "");
+    assert_eq!(fs::read(&path).unwrap(), [0u8; 1024]);
+}
+
+#[test]
 fn names_cannot_forge_rows_on_a_terminal() {
     const NAME: &str = "/a\n\t\u{202e}\u{2028}b";
     let cluster = Cluster::start(1);
