@@ -363,7 +363,7 @@ fn jobs_work_without_fuse() {
     // A second job runs beside the first.
     let job = "dfs run --no-mount --memory 64MiB --hosts b";
     assert_eq!(hosts.ok(0, &format!("{job} -- dfs ls /")), "");
-    hosts.ok(0, "dfs down --save ~/input");
+    hosts.ok(0, "env HOME=/tmp dfs down --save ~/input");
     // DIR is only a name, so it may hold files, and the save.
     let script = "sh -c 'dfs restore ~/input && dfs mv /input /output; exit 7'";
     let stderr = hosts.fails(0, &format!("{job} --compress --save ~/output ~ -- {script}"), 7);

@@ -100,7 +100,10 @@ fn parse_name(path: &Path) -> Option<(String, String)> {
 
 /// Returns the records of this user's jobs on this machine, including any from before a reboot.
 pub fn records() -> Vec<Record> {
-    let bases = BASES.iter().map(PathBuf::from).chain(std::env::var_os("HOME").map(PathBuf::from));
+    let mut bases = Vec::from_iter(BASES.iter().map(PathBuf::from));
+    // Containers often have HOME=/tmp, which must not list each job twice.
+    let home = std::env::var_os("HOME").map(PathBuf::from).filter(|home| !bases.contains(home));
+    bases.extend(home);
     let own_record = |path: PathBuf| {
         let (host, _) = parse_name(&path)?;
         read_record(&path)
