@@ -352,7 +352,8 @@ impl Machine for Server {
                 let token = self.token();
                 // The mount itself opens files to flush them.
                 let is_visit = matches!(request, Request::Open { ino, .. }
-                    if self.visits.values().any(|visited| *visited == ino));
+                    if self.visits.values().any(|visited| *visited == ino))
+                    && std::fs::exists(format!("/proc/self/task/{}", context.pid)).unwrap_or(false);
                 self.fs.readers.ignores_next = permit.is_noatime || is_visit;
                 let kind = operation_name(&request);
                 let is_watched = match &request {
