@@ -41,6 +41,7 @@ enum OldHeader {
         last_change: u64,
         last_access_update: u64,
         save_snapshots: BTreeSet<(SessionId, InodeId)>,
+        partly_freed: BTreeSet<InodeId>,
     },
     Whole(Box<Header>),
 }
@@ -69,6 +70,7 @@ impl OldHeader {
                 last_change: header.last_change.0,
                 last_access_update: header.last_access_update.0,
                 save_snapshots: header.save_snapshots.0.clone(),
+                partly_freed: header.partly_freed.0.clone(),
             },
             _ => OldHeader::Whole(Box::new(header.clone())),
         }
@@ -156,6 +158,7 @@ impl Namespace {
                 last_change,
                 last_access_update,
                 save_snapshots,
+                partly_freed,
             } => {
                 let header = &mut self.header;
                 (header.applied, header.time) = (applied, time);
@@ -163,6 +166,7 @@ impl Namespace {
                 (header.last_frozen.0, header.replicas_max.0) = (last_frozen, replicas_max);
                 (header.last_change.0, header.save_snapshots.0) = (last_change, save_snapshots);
                 header.last_access_update.0 = last_access_update;
+                header.partly_freed.0 = partly_freed;
                 self.access_updates.truncate(last_access_update);
             }
             OldHeader::Whole(header) => {

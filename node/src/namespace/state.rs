@@ -89,6 +89,8 @@ pub(super) struct Header {
     pub(super) reconnecting: Since<27, BTreeSet<SessionId>>,
     /// The index of the last log entry that updated access times for readers.
     pub(super) last_access_update: Since<27, u64>,
+    /// See [`Namespace::is_partly_freed`].
+    pub(super) partly_freed: Since<27, BTreeSet<InodeId>>,
 }
 
 impl Header {
@@ -234,6 +236,7 @@ impl Namespace {
             last_change: Since(0),
             save_snapshots: Since::default(),
             last_access_update: Since(0),
+            partly_freed: Since::default(),
         };
         let mut namespace = Namespace::from_header(header);
         // As on /dev/shm: everybody may create files, and only their owner may remove them.

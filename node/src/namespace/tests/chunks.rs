@@ -406,3 +406,25 @@ fn only_first_scan_after_node_failure_is_unpaced() {
     let weak = world.namespace.chunks_on(NodeId(9));
     assert_eq!([walk(&world), walk(&world)], [(0, weak, 0), (2, weak, 0)]);
 }
+
+#[test]
+fn partly_freed_file_is_recorded_until_it_is_gone() {
+    for is_raised in [false, true] {
+        let mut world = World::new();
+        if is_raised {
+            world.raise_level();
+        }
+        let ino = world.file("large");
+        // A slot and its extent take one visit each.
+        for slot in 0..=limits::COMMAND_VISITS_MAX as u64 / 2 {
+            world.write(ino, WriteAt::Offset(slot * SLOT), b"x").unwrap();
+        }
+        world.unlink("large").unwrap();
+        assert!(!world.namespace.is_partly_freed(ino));
+        world.apply(Command::Reap { inos: vec![ino] }).unwrap();
+        assert!(world.namespace.exists(ino));
+        assert_eq!(world.namespace.is_partly_freed(ino), is_raised);
+        world.apply(Command::Reap { inos: vec![ino] }).unwrap();
+        assert!(!world.namespace.exists(ino) && !world.namespace.is_partly_freed(ino));
+    }
+}

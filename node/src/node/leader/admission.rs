@@ -633,6 +633,7 @@ impl Admission {
             Query::Open { ino, sequence } => {
                 // An inode that is being freed cannot be opened any more.
                 if self.open_files.is_being_freed(namespace.enclosing_fork(*ino))
+                    || namespace.is_partly_freed(*ino)
                     || !namespace.exists(*ino)
                 {
                     return Err(Status::Stale);

@@ -10,6 +10,7 @@ use std::borrow::Cow;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::InodeId;
+use dfs_proto::wire::internal::library::LIBRARY_SESSIONS_SINCE;
 use dfs_proto::wire::namespace::OpReply;
 
 use super::plan::Plan;
@@ -87,6 +88,12 @@ impl Namespace {
         true
     }
 
+    /// Whether freeing the inode has begun, so that parts of it would read as zeros. This is
+    /// replicated, because an evicted client may try to reopen the file under a later leader.
+    pub(crate) fn is_partly_freed(&self, ino: InodeId) -> bool {
+        self.header.partly_freed.0.contains(&ino)
+    }
+
     /// Frees unlinked inodes, doing a bounded amount of work. The leader has checked that no client
     /// has them open, and repeats the command until they are gone.
     pub(in crate::namespace) fn reap(&mut self, inos: &[InodeId]) -> Result<OpReply, Status> {
@@ -100,6 +107,9 @@ impl Namespace {
             }
             let (blocks, next) = self.free_slots(ino, 0, &mut visits, |_| true);
             if next.is_some() || !self.free_xattrs(ino, &mut visits) {
+                if self.level() >= LIBRARY_SESSIONS_SINCE {
+                    self.header.partly_freed.0.insert(ino);
+                }
                 self.store.update_inode(ino, |inode| {
                     if let Some(file) = inode.file_mut() {
                         file.blocks -= blocks;
@@ -108,6 +118,7 @@ impl Namespace {
                 break;
             }
             self.store.put(Key::Inode(ino), None);
+            self.header.partly_freed.0.remove(&ino);
             self.store.put_writer(ino, None);
             self.store.put_locks(ino, None);
             visits += 1;
