@@ -5,6 +5,7 @@ use std::{fmt, io};
 use dfs_proto::limits::SESSIONS_MAX;
 use dfs_proto::status::Status;
 use dfs_proto::wire::internal::library::{LIBRARY_SESSIONS_MAX, TOO_MANY_SESSIONS};
+use dfs_runtime::internal::unreachable_nodes;
 
 /// A status code, together with the operation that failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,6 +72,10 @@ pub(super) fn failure(verb: &str) -> impl Fn(Status) -> Error {
                  limit of {SESSIONS_MAX} is reserved for mounts and commands"
             ),
         },
+        Status::Unavailable | Status::TimedOut | Status::Disconnected => {
+            let cause = unreachable_nodes().map_or(String::new(), |nodes| format!(" ({nodes})"));
+            Error { status, context: format!("{verb}{cause}") }
+        }
         status => Error { status, context: verb.into() },
     }
 }

@@ -210,6 +210,7 @@ fn an_outage_is_not_a_missing_file() -> io::Result<()> {
         for call in calls.map(|call| scope.spawn(call)) {
             let error = call.join().unwrap().unwrap();
             assert!(matches!(errno(&error), libc::EIO | libc::ETIMEDOUT), "{error}");
+            assert!(error.to_string().contains("cannot reach"), "{error}");
         }
     });
     let without_key = Settings { secret_file: Some(cluster.temp.path().join("key")), ..settings };
