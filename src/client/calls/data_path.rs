@@ -470,7 +470,7 @@ impl DataPath {
         let may_inline =
             cluster.requests.inline_budget.allows(now, cluster.requests.journal.inline_bytes)
                 || self.planner.are_nodes_full(now)
-                || self.writeback.is_space_short(now);
+                || self.writeback.is_short(now);
         if may_inline { inline_max } else { limits::INLINE_KEPT_BYTES_MAX }
     }
 

@@ -335,11 +335,6 @@ impl Writeback {
         !self.is_short(now) || self.reservation.inherited > 0
     }
 
-    /// Whether the cluster was short of space a moment ago.
-    pub(crate) fn is_space_short(&self, now: Time) -> bool {
-        self.reservation.is_short(now)
-    }
-
     /// Deducts the `charge` of applied journal entries from the reservation.
     pub(crate) fn on_journal_applied(&mut self, charge: u64) {
         self.reservation.on_committed(charge);

@@ -200,7 +200,11 @@ impl Namespace {
         for (hash, &change) in references {
             match (self.store.chunk(hash), claims.get(hash)) {
                 (None, Some(claim)) if change > 0 => {
-                    let record = ChunkRecord::memory_bytes_with(claim.receipts.len());
+                    let holders = match self.level() >= LOCALITY_SINCE {
+                        true => split_receipts(&claim.receipts).0,
+                        false => &claim.receipts[..],
+                    };
+                    let record = ChunkRecord::memory_bytes_with(holders.len());
                     added += charge(chunk_charge(claim.length.into()), replicas) + record;
                     record_growth += record as i64;
                     claimed_bytes += u64::from(claim.length);
