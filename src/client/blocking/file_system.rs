@@ -205,10 +205,14 @@ impl FileSystem {
         self.create_entry("symlink", bytes(&link), kind, 0)
     }
 
-    /// Returns whether the path exists, and an error if that cannot be determined. Follows links.
+    /// Returns whether the path exists, and an error if that cannot be determined. Follows links,
+    /// but a link to an absolute path exists whatever it points to.
     pub fn exists(&self, path: impl AsRef<Path>) -> io::Result<bool> {
-        match self.target_metadata(path) {
+        match self.target_metadata(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+            Err(error) if error.kind() == io::ErrorKind::Unsupported => {
+                self.metadata(path).map(|_| true)
+            }
             found => found.map(|_| true),
         }
     }
