@@ -496,7 +496,7 @@ impl Uploads {
         let Some(upload) = self.remove(io, loads, id) else { return };
         if result.is_ok() {
             self.recent.insert(upload.hash, upload.receipts.iter().copied().collect());
-            let cut = match io.now.since(upload.started_at) > LATENCY_TARGET {
+            let cut = match upload.rounds == 0 && io.now.since(upload.started_at) > LATENCY_TARGET {
                 true => self.window_cut + upload.window_bytes(),
                 false => self.window_cut.saturating_sub(upload.window_bytes()),
             };

@@ -313,12 +313,16 @@ fn calls_do_not_time_out_while_journal_progresses() {
         .map(|n| world.create_delegated(directory, &n.to_string(), NewKind::File))
         .collect();
     world.settle(1);
+    // With full nodes, all data goes into the journal, however slow that is.
+    world.core.calls.data.planner.on_no_space(world.now);
     for (n, ino) in (0..).zip(&files) {
         put(&mut world, *ino, random_bytes(15_000, n));
+    }
+    world.held_replies = Some(Vec::new());
+    for n in 0..files.len() {
         world.call(rename(directory, &n.to_string(), &format!("new{n}"))).unwrap();
     }
     let last = files[199];
-    world.held_replies = Some(Vec::new());
     let started = world.now;
     let calls = [Call::Sync { ino: last }, touch(last)].map(|call| world.submit(call));
     for result in wait_slowly(&mut world, Duration::from_millis(800), &calls) {

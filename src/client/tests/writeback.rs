@@ -388,7 +388,8 @@ fn sync_times_out_without_losing_data() {
 #[test]
 fn sync_does_not_time_out_while_uploads_progress() {
     let (mut world, ino) = World::with_file();
-    world.put(ino, 0, random_bytes(20_000, 1));
+    // Too much to overtake other uploads.
+    world.put(ino, 0, random_bytes(600_000, 1));
     world.held_replies = Some(Vec::new());
     // Write 64 MiB to another file, four times as much as the client uploads at once.
     for slot in 0..64u8 {
