@@ -383,6 +383,27 @@ mod tests {
     }
 
     #[test]
+    fn granted_upload_starts_after_slow_uploads() {
+        let mut io = io_with(2);
+        let mut chunks = Chunks::new(0);
+        let chunk = new_chunk(Bytes::from(vec![0; limits::CHUNK_BYTES_MAX]));
+        let count = limits::CLIENT_UPLOAD_BYTES_MAX / limits::CHUNK_BYTES_MAX;
+        chunks.upload_all(&mut io, CALL, vec![chunk.clone(); count], Replicas::default());
+        let nodes = contacted_nodes(&mut io);
+        // Late receipts shrink the window to its minimum.
+        io.now = io.now + std::time::Duration::from_millis(200);
+        for (index, (ticket, waiter)) in io.unanswered().into_iter().enumerate() {
+            let Waiter::Upload(id) = waiter else { panic!("{waiter:?}") };
+            let receipt = Response::Receipt { node: nodes[index % 2] };
+            io.take_waiter(ticket);
+            chunks.on_upload_reply(&mut io, id, ticket, Ok(receipt));
+        }
+        assert_eq!(std::iter::from_fn(|| chunks.poll()).count(), count);
+        chunks.upload(&mut io, CALL, NewChunk { is_granted: true, ..chunk }, Replicas::default());
+        assert_eq!(io.unanswered().len(), 2);
+    }
+
+    #[test]
     fn upload_times_out_without_cluster_map() {
         let mut io = io();
         let mut chunks = Chunks::new(0);

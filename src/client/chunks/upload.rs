@@ -247,13 +247,22 @@ impl Uploads {
     }
 
     fn next_to_start(&self) -> Option<TransferId> {
-        let first_within = |queue: &BTreeSet<TransferId>, used: usize, window: usize| {
+        if !self.refused.is_empty() {
+            return None;
+        }
+        let first_of = |queue: &BTreeSet<TransferId>| {
             let id = *queue.first()?;
-            (used + self.in_progress.get(&id)?.window_bytes() <= window).then_some(id)
+            Some((id, self.in_progress.get(&id)?.window_bytes()))
         };
-        first_within(&self.queue, self.bytes, limits::CLIENT_UPLOAD_BYTES_MAX - self.window_cut)
-            .or_else(|| first_within(&self.small_queue, self.small_bytes, SMALL_WINDOW_BYTES))
-            .filter(|_| self.refused.is_empty())
+        let (id, length) = first_of(&self.queue)?;
+        // A granted upload can outweigh a shrunken window. It must still start, even while small
+        // uploads keep overtaking it.
+        let window = limits::CLIENT_UPLOAD_BYTES_MAX - self.window_cut;
+        if self.bytes + length <= window || self.bytes <= SMALL_WINDOW_BYTES {
+            return Some(id);
+        }
+        let (id, length) = first_of(&self.small_queue)?;
+        (self.small_bytes + length <= SMALL_WINDOW_BYTES).then_some(id)
     }
 
     pub(super) fn on_reply(
