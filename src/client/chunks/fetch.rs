@@ -21,6 +21,7 @@ use dfs_proto::wire::namespace::ChunkLocation;
 
 use super::cache::ChunkCache;
 use super::loads::{NodeLoads, Sent, TransferKind};
+use crate::environment::Distance;
 use crate::ids::{CallId, TransferId};
 use crate::io::{Io, Timer, Waiter};
 use crate::jobs::{JobKind, Unverified, Verdict};
@@ -310,7 +311,9 @@ impl Fetch {
         // A holder other than the hashed targets is usually on the writer's machine. It has the
         // whole file, so all readers would meet on its link. It is used only while the others
         // have more of this client's requests.
-        let targets = io.map.as_ref().map_or(&[][..], |map| {
+        let is_remote = |node: &NodeId| loads.distance(*node) != Distance::Host;
+        let has_choice = self.holders.len() > 1 && self.holders.iter().all(is_remote);
+        let targets = io.map.as_ref().filter(|_| has_choice).map_or(&[][..], |map| {
             table.first(map, placement::group_in(map, &self.hash), self.holders.len())
         });
         let mut candidates = Vec::new();
