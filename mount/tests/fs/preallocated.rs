@@ -59,20 +59,20 @@ impl Mapping {
 
 /// The kernel does not repeat a failed writeback.
 #[test]
-fn stores_are_kept_until_nodes_have_space() {
+fn stores_wait_until_nodes_have_space() {
     // After two writes, the mount holds the write delegation.
     for (first_refused, stride) in [(0, 1), (2, 1), (0, 8), (2, 8)] {
         let mut mapping = Mapping { stride, ..Mapping::new() };
         for slot in 0..4 {
-            mapping.world.refuses_uploads = slot >= first_refused;
+            if slot >= first_refused {
+                mapping.world.refuses_uploads_until = mapping.world.now + Duration::from_secs(10);
+            }
             mapping.fault(slot);
             let reply = mapping.write(slot, slot as u8 + 1, WriteKind::Mapped);
             assert_eq!(reply, Reply::Written(MIB as u32), "slot {slot}");
         }
         let Mapping { mut world, ino, handle, .. } = mapping;
         let sync = Request::Sync { ino, handle: Some(handle), directory: false };
-        assert_eq!(world.call(sync.clone()), Reply::Error(Status::NoSpace));
-        world.refuses_uploads = false;
         assert_eq!(world.call(sync), Reply::Done);
         let handle = world.open_on(1, ino, false);
         for slot in 0..4 {
@@ -83,32 +83,16 @@ fn stores_are_kept_until_nodes_have_space() {
     }
 }
 
-/// `write` can report the error itself, and the space of a page covers only its first writeback.
+/// Reads are queued behind the writebacks, so these must not each wait in turn.
 #[test]
-fn other_writes_are_refused() {
-    for (slot, kind) in [(2, WriteKind::At), (0, WriteKind::Mapped)] {
-        let mut mapping = Mapping::new();
-        (0..3).for_each(|slot| mapping.fault(slot));
-        for slot in 0..2 {
-            assert_eq!(mapping.write(slot, 1, WriteKind::Mapped), Reply::Written(MIB as u32));
-        }
-        mapping.world.refuses_uploads = true;
-        assert_eq!(mapping.write(slot, 2, kind), Reply::Error(Status::NoSpace));
-    }
-}
-
-/// Overwriting them takes new space, so a buffered write might never be committed.
-#[test]
-fn stored_zeros_are_not_preallocated() {
-    const PAGE: usize = 4096;
+fn writes_share_one_deadline_if_nodes_stay_full() {
     let mut mapping = Mapping::new();
-    let Mapping { ino, handle, .. } = mapping;
-    let mut data = vec![1; MIB as usize];
-    data[4 * PAGE..16 * PAGE].fill(0);
-    mapping.world.write(ino, handle, 0, &data, WriteKind::At);
-    mapping.fault(0);
-    mapping.world.refuses_uploads = true;
-    let (offset, bytes) = (4 * PAGE as u64, vec![2; 12 * PAGE].into());
-    let store = Request::Write { ino, handle, offset, bytes, kind: WriteKind::Mapped, sync: false };
-    assert_eq!(mapping.world.call(store), Reply::Error(Status::NoSpace));
+    mapping.world.refuses_uploads_until = Time::NEVER;
+    assert_eq!(mapping.write(0, 1, WriteKind::At), Reply::Error(Status::NoSpace));
+    let began = mapping.world.now;
+    for slot in 1..4 {
+        mapping.fault(slot);
+        assert_eq!(mapping.write(slot, 2, WriteKind::Mapped), Reply::Error(Status::NoSpace));
+    }
+    assert!(mapping.world.now.since(began) < Duration::from_secs(1));
 }

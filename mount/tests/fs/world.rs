@@ -32,8 +32,8 @@ pub struct World {
     pub unreachable_address: Option<Address>,
     /// If set, replies to commits are rewritten to fail with this status.
     pub commit_error: Option<Status>,
-    /// If set, replies to uploads are rewritten to say that the node is full.
-    pub refuses_uploads: bool,
+    /// Until then, the node seems too full for any chunk.
+    pub refuses_uploads_until: Time,
     /// Messages on their way to the node.
     pub to_node: VecDeque<LinkEvent>,
     /// Replies that the test has not taken yet, by token.
@@ -91,7 +91,7 @@ impl World {
             identity: None,
             unreachable_address: None,
             commit_error: None,
-            refuses_uploads: false,
+            refuses_uploads_until: Time(0),
             to_node: VecDeque::new(),
             replies: BTreeMap::new(),
             events: Vec::new(),
@@ -240,7 +240,7 @@ impl World {
                         outcomes.fill(Err(status));
                         attributes.clear();
                     }
-                    if self.refuses_uploads
+                    if self.now < self.refuses_uploads_until
                         && matches!(frame.body, Body::Response(Ok(Response::Receipt { .. })))
                     {
                         frame.body = Body::Response(Err(Status::Full.into()));

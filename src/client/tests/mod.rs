@@ -23,7 +23,7 @@ use dfs_proto::wire::batch::{Change, NewName, StoredName};
 use dfs_proto::wire::message::{Body, Failure, Grant, Notice, Request, Response};
 use dfs_proto::wire::namespace::{
     ChunkClaim, ChunkLocation, DirectoryEntry, Extent, FileLayout, InodeBlock, LayoutVersion,
-    LockOutcome, Op, OpReply, Patch, Query, QueryReply, SetAttributes, Source, WriteAt,
+    LockOutcome, Op, OpReply, Patch, Query, QueryReply, SetAttributes, Source, WriteAt, WriteIf,
     WritebackCommit,
 };
 
@@ -462,7 +462,8 @@ impl World {
         match op {
             Op::Write { .. } if self.space_available == 0 => Err(Status::NoSpace),
             Op::Write { .. } if self.is_slot_full => Err(Status::Busy),
-            Op::Write { ino, patches, chunks, .. } => {
+            Op::Write { ino, patches, chunks, .. }
+            | Op::WriteIf(Needs(WriteIf { ino, patches, chunks, .. })) => {
                 self.take_chunks(&chunks)?;
                 let (offset, attributes) = self.write_patches(ino, patches);
                 Ok(OpReply::Written { offset, attributes })

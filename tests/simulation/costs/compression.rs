@@ -244,6 +244,7 @@ fn scattered_writes_to_shared_data_reserve_space_for_compaction() {
 fn buffered_writes_to_full_slots_may_use_half_of_the_repair_reserve() {
     for (slots, fits) in [(8, true), (20, false)] {
         let mut file = SharedFile::in_full_cluster(slots, false);
+        file.free(3 * MIB / 4); // Enough for the extents, but not for a compaction.
         file.scatter(file.clients[0], 0..250);
         file.cluster.run.run_for(5 * SECOND);
         file.free(3 * MIB);

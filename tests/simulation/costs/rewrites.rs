@@ -110,8 +110,8 @@ fn appended_data_can_be_overwritten() {
     full.check();
 }
 
-/// Buffered pieces of distant slots share a chunk. Beyond `admission::SEARCH_VISITS_MAX`, the leader
-/// cannot tell that from sharing with another file.
+/// Buffered pieces of distant slots share a chunk. Beyond `admission::SEARCH_VISITS_MAX`, the
+/// leader cannot tell that from sharing with another file.
 #[test]
 fn pieces_of_a_packed_chunk_can_be_overwritten() {
     const PIECE: usize = 64 << 10;

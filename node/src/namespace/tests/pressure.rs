@@ -41,7 +41,7 @@ fn new_replica_replaces_a_shedding_one_unless_that_costs_a_zone() {
 }
 
 #[test]
-fn pressure_stops_growth_but_not_deletions() {
+fn pressure_stops_growth_but_not_deletions_or_locks() {
     let mut world = World::new();
     world.raise_level();
     let ino = world.file("kept");
@@ -54,7 +54,7 @@ fn pressure_stops_growth_but_not_deletions() {
         assert_eq!(world.namespace.space().available == 0, is_final);
         let (kind, range, mode) = (LockKind::Flock, LockRange::WHOLE, Some(LockMode::Shared));
         let lock = SetLock { kind, key, range, mode, wait: LockWait::Never, pid: 1 };
-        assert_eq!(world.op(Op::SetLock { ino, lock }).is_err(), is_final);
+        world.op(Op::SetLock { ino, lock }).unwrap();
         report(&mut world, 1, MemoryPressure::Shedding);
     }
     report(&mut world, 1, MemoryPressure::Stuck);
