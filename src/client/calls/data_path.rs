@@ -738,6 +738,9 @@ impl DataPath {
                 {
                     write.allow_retry(status);
                 }
+                if status == Status::TooEarly {
+                    running.deadline = cluster.io.op_deadline();
+                }
                 let step = write.on_refused(now, status, planner, session);
                 // A refused commit did not return the delegation. Clear the flag so that other
                 // calls on the file need not wait through the retries.

@@ -412,6 +412,11 @@ impl Write {
         if let Some(status) = self.failed {
             return WriteStep::Fail(status);
         }
+        // Other clients have the grants. The leader serves them in order, which bounds the wait.
+        if status == Status::TooEarly && !matches!(self.purpose, WritePurpose::Writeback(_)) {
+            (self.retries, self.retry) = (1, Retry::Commit);
+            return WriteStep::Retry;
+        }
         self.retries += 1;
         let compacts = matches!(self.purpose, WritePurpose::Compaction { .. });
         if self.retries > RETRIES_MAX || compacts && status != Status::MissingReceipts {

@@ -82,7 +82,7 @@ fn concurrent_small_writes_share_a_rewrite() {
 /// They compete for each slot, and for the memory that nodes keep for granted uploads.
 #[test]
 fn many_clients_overwrite_at_once() {
-    for length in [100_000, MIB] {
+    for length in [100_000, 400_000, 700_000, MIB] {
         let mut full = Full::with_data(10 * MIB);
         let clients = [(); 8].map(|()| full.cluster.client());
         let sends = clients.into_iter().enumerate();

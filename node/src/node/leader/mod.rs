@@ -42,6 +42,7 @@ use super::replication::tasks::{LeaderTask, LeaderTasks};
 use crate::namespace::{Command, Effect, Namespace, owner_of};
 use admission::Admission;
 use clients::evictions::Evictions;
+use clients::grants::Grants;
 use clients::hot_directories::HotDirectories;
 use clients::open_files::OpenFiles;
 use clients::refusals::Refusals;
@@ -85,6 +86,7 @@ pub struct Leader {
     pub removals: Removals,
     leak_check: LeakCheck,
     deletions: Deletions,
+    grants: Grants,
     shortage: Shortage,
     evictions: Evictions,
     reads: Reads,
@@ -125,6 +127,7 @@ impl Leader {
             removals: Removals::default(),
             leak_check: LeakCheck::default(),
             deletions: Deletions::default(),
+            grants: Grants::default(),
             shortage: Shortage::default(),
             evictions: Evictions::default(),
             reads: Reads::default(),
@@ -785,6 +788,13 @@ impl Leader {
         command: &Command,
         result: Result<OpReply, Status>,
     ) -> Result<OpReply, Status> {
+        if let Command::Request { op: Op::WriteIf(Needs(write)), .. } = command {
+            if result != Err(Status::MissingReceipts) {
+                self.grants.release(write);
+            } else if !self.grants.acquire(io.now, namespace, write) {
+                return Err(Status::TooEarly);
+            }
+        }
         let refused = Err(Status::NoSpace);
         match result {
             Err(Status::NoSpace) => Err(self.check_refusal(io, namespace, command)),

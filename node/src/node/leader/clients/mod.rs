@@ -2,6 +2,7 @@
 //! directories.
 
 pub(crate) mod evictions;
+pub(crate) mod grants;
 pub(crate) mod hot_directories;
 pub(crate) mod locks;
 pub(crate) mod open_files;
