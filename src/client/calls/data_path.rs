@@ -357,8 +357,14 @@ impl DataPath {
     pub(super) fn write_through(&mut self, cluster: &mut Cluster, new: Submitted) -> Finished {
         let Submitted { id, token, call } = new;
         let Call::Write { ino, at, bytes, kill_privileges } = call else { return None };
-        let original =
-            Original { at, bytes: bytes.clone(), kill_privileges, committed: 0, failures: 0 };
+        let original = Original {
+            at,
+            bytes: bytes.clone(),
+            kill_privileges,
+            committed: 0,
+            failures: 0,
+            is_beside_shared: false,
+        };
         let bytes = self.merges.merged(id, &bytes, &DirtySnapshot::default()).unwrap_or(bytes);
         let length = bytes.len();
         let beyond = matches!(at, WriteAt::Offset(offset)

@@ -1,19 +1,21 @@
 //! Overwrites in a full cluster. A partial overwrite normally adds a chunk and keeps the old one
 //! until a compaction. If there is no space for that, the leader refuses it with `Full`, and the
 //! client *rewrites* the slot: it reads it, applies all writes that wait for it, and commits the
-//! result on condition that the slot is unchanged. That frees as much space as it takes.
+//! result on condition that the slot is unchanged. That frees as much space as it takes. If
+//! the slot also has shared data, a second attempt rewrites only the chunks that are overwritten.
 //!
 //! A rewrite covers up to two slots, so that writes of up to 1 MiB stay atomic. Each file has one
 //! at a time. A write that cannot be rewritten is repeated as it is, and the leader then admits it
-//! if at all possible: an append, a write next to shared or lost data, or one that keeps losing
+//! if at all possible: an append, a write next to lost data, or one that keeps losing
 //! the race for its slot.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use bytes::Bytes;
 use dfs_proto::limits::SLOT_BYTES;
 use dfs_proto::status::Status;
-use dfs_proto::wire::namespace::{OpReply, Source, WriteAt};
+use dfs_proto::wire::namespace::{Extent, OpReply, Source, WriteAt};
 
 use super::Calls;
 use super::data_path::{DataPath, Finished};
@@ -97,7 +99,21 @@ impl DataPath {
             let Range { start, end } = member.next_range();
             member.ino == map.ino && start >= base && end <= map.range.end()
         });
-        let data = map.extents.iter().filter(|extent| extent.source != Source::Hole);
+        let is_overwritten = |extent: &&Extent| {
+            let mut ranges = members.iter().map(Member::next_range);
+            ranges.any(|it| it.start < extent.offset + extent.length && extent.offset < it.end)
+        };
+        let chunk_of = |extent: &Extent| match extent.source {
+            Source::Chunk { hash, .. } => Some(hash),
+            _ => None,
+        };
+        let overwritten =
+            BTreeSet::from_iter(map.extents.iter().filter(is_overwritten).filter_map(chunk_of));
+        let takes_all = !members.iter().any(|member| member.original.is_beside_shared);
+        let data = map.extents.iter().filter(|extent| match chunk_of(extent) {
+            Some(hash) => takes_all || overwritten.contains(&hash),
+            None => extent.source != Source::Hole,
+        });
         let mut ranges = Vec::from_iter(data.map(|it| within(it.offset..it.offset + it.length)));
         let mut bytes = old.to_vec();
         for member in &members {
@@ -166,6 +182,10 @@ impl Calls {
                     }
                 }
                 return self.continue_rewrites(cluster);
+            }
+            Err(Status::Full) if !members.iter().any(|it| it.original.is_beside_shared) => {
+                members.iter_mut().for_each(|member| member.original.is_beside_shared = true);
+                true
             }
             Err(Status::Conflict | Status::MissingReceipts) => true,
             // Other clients may be using the memory that nodes keep for this.

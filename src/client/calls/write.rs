@@ -94,6 +94,8 @@ pub(super) struct Original {
     pub(super) committed: usize,
     /// Number of rewrites that have failed.
     pub(super) failures: u32,
+    /// Whether the slots have shared data, so that only the overwritten chunks may be rewritten.
+    pub(super) is_beside_shared: bool,
 }
 
 /// A write in progress.

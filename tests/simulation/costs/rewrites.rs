@@ -133,6 +133,27 @@ fn pieces_of_a_packed_chunk_can_be_overwritten() {
 }
 
 #[test]
+fn own_data_beside_shared_data_can_be_overwritten() {
+    let mut full = Full::new(|cluster, writer, ino| {
+        let mut bytes = content(1, 8 * MIB).to_vec();
+        for file in [ino, cluster.create(writer).0] {
+            cluster.write(writer, file, 0, &bytes.clone().into());
+        }
+        for offset in (0..8 * MIB).step_by(MIB) {
+            let own = content(2 + offset as u64, MIB / 2);
+            cluster.write(writer, ino, offset as u64, &own);
+            bytes[offset..][..own.len()].copy_from_slice(&own);
+        }
+        bytes.into()
+    });
+    for offset in (0..8 * MIB).step_by(MIB) {
+        let token = full.send(full.writer, offset, MIB / 4);
+        full.wait([token]);
+    }
+    full.check();
+}
+
+#[test]
 fn appends_fill_space_beyond_the_end() {
     let mut full = Full::new(|cluster, writer, ino| {
         let range = ByteRange { offset: 0, length: 24 * MIB as u64 };
