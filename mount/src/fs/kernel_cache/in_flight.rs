@@ -242,6 +242,13 @@ impl InFlightRequests {
         self.background
     }
 
+    /// Whether at least this many writebacks of mapped pages are in flight.
+    pub fn has_writebacks(&self, count: usize) -> bool {
+        let is_writeback =
+            |it: &&(u32, InFlight)| matches!(it.1, InFlight::Write { mapped: true, .. });
+        self.background >= count && self.requests.values().filter(is_writeback).count() >= count
+    }
+
     /// The writebacks of the file's mapped pages, oldest first.
     pub fn writebacks(&self, file: InodeId) -> impl Iterator<Item = Token> {
         let writebacks = self.requests.select(move |_, (_, request)| {

@@ -130,7 +130,16 @@ impl KernelCache {
         let is_current = self.files.is_leased(now, ino)
             && !self.files.has_stale_pages(ino)
             && (is_visit || !self.files.may_have_stores_in_holes(ino));
-        let content = if mode.direct || self.is_disabled || is_changing && self.can_map_uncached {
+        // Reads into the page cache would wait behind all queued writebacks, which a full cluster
+        // may take minutes to store.
+        let is_congested = !mode.write
+            && !is_visit
+            && self.requests.has_writebacks(usize::from(super::drains::BACKGROUND_MAX) / 4)
+            && self.requests.writebacks(ino).next().is_none();
+        let content = if mode.direct
+            || self.is_disabled
+            || (is_changing || is_congested) && self.can_map_uncached
+        {
             ContentCache::Bypass
         } else if is_current && self.has_pages(ino) && !mode.truncate {
             ContentCache::Keep
