@@ -121,7 +121,7 @@ fn small_writes_stay_inline_in_an_idle_cluster() {
 }
 
 #[test]
-fn unreserved_overwrites_stay_inline_when_commits_are_slow() {
+fn write_throughs_become_chunks_when_commits_are_slow() {
     let mut cluster = Cluster::new(3, 3).linked(10);
     let client = cluster.client();
     let (ino, _) = cluster.create(client);
@@ -133,7 +133,7 @@ fn unreserved_overwrites_stay_inline_when_commits_are_slow() {
         cluster.costs(client, write_all).1
     };
     assert!(uploads_of_pass(100) > 0, "appends become chunks");
-    assert_eq!(uploads_of_pass(200), 0);
+    assert!(uploads_of_pass(200) > 0, "so do overwrites");
 }
 
 #[test]
