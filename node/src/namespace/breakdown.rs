@@ -152,7 +152,7 @@ impl BreakdownScan {
     fn result(&self, namespace: &Namespace) -> Breakdown {
         let held = |holder| self.held.get(&holder).copied().unwrap_or(0);
         namespace.fit_breakdown(Breakdown {
-            reservations: self.preallocated,
+            reservations: self.preallocated + namespace.repeated_charge(),
             snapshots: held(Holder::Snapshots),
             removed_open: held(Holder::OpenFiles),
             saves: held(Holder::Saves),

@@ -154,6 +154,25 @@ fn own_data_beside_shared_data_can_be_overwritten() {
 }
 
 #[test]
+fn preallocated_array_keeps_its_space_when_filled_with_a_constant() {
+    for length in [MIB, 300_000] {
+        let mut full = Full::new(|cluster, writer, ino| {
+            let range = ByteRange { offset: 0, length: 8 * MIB as u64 };
+            let mode = AllocateMode::Reserve { keep_size: false };
+            cluster.call(writer, Call::Allocate { ino, range, mode, kill_privileges: false });
+            let ones = Bytes::from(vec![1; 8 * MIB]);
+            cluster.write(writer, ino, 0, &ones);
+            ones
+        });
+        for offset in (0..8 * MIB).step_by(length) {
+            let token = full.send(full.writer, offset, length.min(8 * MIB - offset));
+            full.wait([token]);
+        }
+        full.check();
+    }
+}
+
+#[test]
 fn appends_fill_space_beyond_the_end() {
     let mut full = Full::new(|cluster, writer, ino| {
         let range = ByteRange { offset: 0, length: 24 * MIB as u64 };

@@ -60,7 +60,8 @@ impl Namespace {
 
     /// The capacity that chunks and preallocated space consume in a cluster with this map.
     pub fn content_charge(&self, map: &ClusterMap) -> u64 {
-        let usage = self.usage();
+        let mut usage = self.usage();
+        usage.charged_bytes += self.repeated_charge();
         let nodes = || map.storage_nodes().count() as u64;
         // `chosen_bytes` counts the data whose replication factor was set by a directory. As in
         // `Replicas::charge`, its charge is scaled by that factor divided by the default factor.

@@ -108,32 +108,44 @@ impl HolderIndex {
     }
 }
 
-/// For each chunk that preallocated slots refer to, the number of their extents that do.
+/// How preallocated slots use chunks. Data that they *repeat* is stored once, but keeps its space,
+/// so that an array can be overwritten after it was initialized with a constant.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct PreallocatedIndex(BTreeMap<ChunkHash, u64>);
+pub struct PreallocatedIndex {
+    /// The total length of their extents, by chunk.
+    used: BTreeMap<ChunkHash, u64>,
+    /// The sum of [`repeated`] over all chunks.
+    pub repeated_bytes: u64,
+}
+
+/// By how much `used` exceeds the length of a chunk, if that has a record.
+fn repeated(used: u64, length: Option<u32>) -> u64 {
+    length.map_or(0, |length| used.saturating_sub(length.into()))
+}
 
 impl PreallocatedIndex {
-    pub fn add(&mut self, slot: &Slot) {
-        if slot.is_preallocated.0 {
-            slot.chunks().for_each(|hash| *self.0.entry(hash).or_default() += 1);
-        }
-    }
-
-    pub fn subtract(&mut self, slot: &Slot) {
-        if !slot.is_preallocated.0 {
-            return;
-        }
-        for hash in slot.chunks() {
-            let count = self.0.get_mut(&hash).expect("`add` counted every chunk of this slot");
-            *count -= 1;
-            if *count == 0 {
-                self.0.remove(&hash);
+    /// Adds or subtracts a slot, as `sign` is 1 or -1.
+    pub fn count(&mut self, slot: &Slot, sign: i64, length_of: impl Fn(&ChunkHash) -> Option<u32>) {
+        for (hash, bytes) in slot.preallocated_chunk_bytes() {
+            let length = length_of(&hash);
+            let before = self.used.remove(&hash).unwrap_or(0);
+            let after = before.checked_add_signed(sign * bytes).expect("the slot was added");
+            self.repeated_bytes += repeated(after, length);
+            self.repeated_bytes -= repeated(before, length);
+            if after > 0 {
+                self.used.insert(hash, after);
             }
         }
     }
 
-    pub fn contains(&self, hash: &ChunkHash) -> bool {
-        self.0.contains_key(hash)
+    /// Called when a chunk's record is added, changed or removed.
+    pub fn on_length(&mut self, hash: &ChunkHash, before: Option<u32>, after: Option<u32>) {
+        let used = self.used(hash);
+        self.repeated_bytes = self.repeated_bytes + repeated(used, after) - repeated(used, before);
+    }
+
+    pub fn used(&self, hash: &ChunkHash) -> u64 {
+        self.used.get(hash).copied().unwrap_or(0)
     }
 }
 

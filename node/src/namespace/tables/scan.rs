@@ -246,7 +246,9 @@ impl Store {
                     assert!(self.inode(ino).is_some(), "locks are freed with their inode");
                     lock_index.add(ino, Some(&table));
                 }
-                (Key::Slot(..), Record::Slot(slot)) => preallocated.add(&slot),
+                (Key::Slot(..), Record::Slot(slot)) => {
+                    preallocated.count(&slot, 1, |hash| Some(self.chunk(hash)?.length))
+                }
                 (Key::Chunk(_), Record::Chunk(chunk)) => holders.add(&chunk),
                 (Key::Xattr(ino, name), Record::Xattr(value)) => xattr_sums.add(ino, &name, &value),
                 _ => {}

@@ -334,6 +334,15 @@ impl Slot {
         })
     }
 
+    /// The chunk and length of each extent that has one, if the slot is preallocated.
+    pub fn preallocated_chunk_bytes(&self) -> impl Iterator<Item = (ChunkHash, i64)> {
+        let extents = if self.is_preallocated.0 { &self.extents[..] } else { &[] };
+        extents.iter().filter_map(|extent| match extent.content {
+            Content::Chunk { hash, .. } => Some((hash, extent.length.into())),
+            _ => None,
+        })
+    }
+
     /// Makes `start..end` read as zeros: reserved space stays reserved, and the rest becomes a
     /// hole.
     pub fn zero(&mut self, start: u32, end: u32, references: &mut References) {

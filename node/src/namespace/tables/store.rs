@@ -220,6 +220,11 @@ impl Store {
                     }
                 });
                 chunk.iter().for_each(|chunk| self.holders.add(chunk));
+                if self.is_preallocated(&hash) {
+                    let [before, after] =
+                        [self.chunk(&hash), chunk.as_ref()].map(|it| Some(it?.length));
+                    self.preallocated.on_length(&hash, before, after);
+                }
                 self.compression_saving += chunk.as_ref().map_or(0, ChunkRecord::saving);
                 let old = if let Some(chunk) = chunk {
                     self.chunks.insert(hash, chunk)
@@ -307,9 +312,10 @@ impl Store {
         index: u64,
         slot: Option<Box<Slot>>,
     ) -> Option<Record> {
-        slot.iter().for_each(|slot| self.preallocated.add(slot));
+        let length_of = |hash: &ChunkHash| Some(self.chunks.get(hash)?.length);
+        slot.iter().for_each(|slot| self.preallocated.count(slot, 1, length_of));
         let old = self.slots.replace(ino, index, slot)?;
-        self.preallocated.subtract(&old);
+        self.preallocated.count(&old, -1, length_of);
         Some(Record::Slot(old))
     }
 
@@ -610,7 +616,11 @@ impl Store {
 
     /// Whether a preallocated slot refers to the chunk.
     pub fn is_preallocated(&self, hash: &ChunkHash) -> bool {
-        self.preallocated.contains(hash)
+        self.preallocated.used(hash) > 0
+    }
+
+    pub fn preallocated(&self) -> &PreallocatedIndex {
+        &self.preallocated
     }
 
     /// Chunks after the given one, sorted by hash.

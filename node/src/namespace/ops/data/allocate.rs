@@ -6,14 +6,17 @@
 //! takes over that charge. Odd-sized pieces take up to 25% more, which is temporary growth (see
 //! [`super::admission`]).
 
+use std::collections::BTreeMap;
+
+use dfs_proto::internal::REWRITES_SINCE;
 use dfs_proto::limits;
 use dfs_proto::posix::pages;
 use dfs_proto::status::Status;
-use dfs_proto::types::{ByteRange, InodeId, Timestamp};
+use dfs_proto::types::{ByteRange, ChunkHash, InodeId, Timestamp};
 use dfs_proto::wire::namespace::{AllocateMode, OpReply};
 
 use super::plan::{Plan, by_slot};
-use crate::namespace::ops::chunks::Claims;
+use crate::namespace::ops::chunks::{ChargeChange, Claims};
 use crate::namespace::state::Namespace;
 use crate::namespace::tables::{Content, File, References};
 
@@ -100,6 +103,39 @@ impl Namespace {
             inode.set_file(file);
         });
         self.remove_capability_xattr(ino);
+    }
+
+    /// The space that preallocated slots keep for their deduplicated data.
+    pub(in crate::namespace) fn repeated_charge(&self) -> u64 {
+        if self.level() >= REWRITES_SINCE { self.store.preallocated().repeated_bytes } else { 0 }
+    }
+
+    /// Adds the plan's effect on [`Self::repeated_charge`], which acts like reserved extents.
+    pub(super) fn add_repeated(&self, plan: &Plan, claims: &Claims, change: &mut ChargeChange) {
+        let mut growths: BTreeMap<ChunkHash, i64> = BTreeMap::new();
+        for (index, new) in &plan.slots {
+            if new.is_preallocated.0 && self.level() >= REWRITES_SINCE {
+                let old = self.store.slot(plan.ino, *index).unwrap_or_default();
+                let old = old.preallocated_chunk_bytes().map(|(hash, bytes)| (hash, -bytes));
+                for (hash, bytes) in old.chain(new.preallocated_chunk_bytes()) {
+                    *growths.entry(hash).or_default() += bytes;
+                }
+            }
+        }
+        for (hash, growth) in growths.into_iter().filter(|(_, growth)| *growth != 0) {
+            let Ok(length) = self.chunk_length(&hash, claims) else { continue };
+            let used = self.store.preallocated().used(&hash);
+            let [before, after] = [used, used.saturating_add_signed(growth)]
+                .map(|used| used.saturating_sub(length.into()));
+            change.added += after;
+            change.freed += before;
+            change.data_growth += after as i64 - before as i64;
+            if after > before {
+                (change.adds_bytes, change.adds_reservation) = (true, true);
+            } else if after < before {
+                change.unreserved += growth.unsigned_abs();
+            }
+        }
     }
 
     /// Checks that `missing` more bytes can fit at all, so that an oversized request fails

@@ -255,7 +255,8 @@ impl Namespace {
         if claimed != Err(Status::MissingReceipts) || self.level() < REWRITES_SINCE {
             claimed?;
         }
-        let change = plan.charge_change(|bytes| replicas.charge(bytes, self.map()));
+        let mut change = plan.charge_change(|bytes| replicas.charge(bytes, self.map()));
+        self.add_repeated(plan, claims, &mut change);
         let cost =
             self.cost(claims, &plan.references, &plan.preallocated_chunks(), replicas, change);
         let growth = self.admit(plan, change, cost)?;
