@@ -1,5 +1,7 @@
 //! Stores through a mapping of a preallocated file, while the nodes have no space for its chunks.
 
+use dfs_proto::time::Time;
+
 use super::*;
 
 const MIB: u64 = 1 << 20;
