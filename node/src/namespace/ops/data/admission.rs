@@ -106,7 +106,15 @@ impl Namespace {
         if plan.adds_blocks() {
             return false;
         }
-        let uses = self.overwritten_chunks(plan);
+        let mut uses = self.overwritten_chunks(plan);
+        // Data that preallocated slots repeat has space of its own.
+        if change.unreserved > 0 {
+            let is_repeated = |hash: &ChunkHash| {
+                let used = self.store.preallocated().used(hash);
+                self.store.chunk(hash).is_some_and(|chunk| used > chunk.length.into())
+            };
+            uses.retain(|hash, _| !is_repeated(hash));
+        }
         // The holders compress the result of a compaction again.
         if plan.purpose != Purpose::Compaction && uses.keys().any(|hash| self.saving_of(hash) > 0) {
             return false;
