@@ -60,18 +60,20 @@ impl PlacedChunk<'_> {
         !self.holders.contains(&to) && (is_covered(from) || !is_covered(to))
     }
 
-    /// Whether a new replica on `node` is worth recording. `local` has the local replica.
+    /// Whether a new replica on `node` is worth recording. `local` has the local replica, which
+    /// displaces a target that is not among the `kept` ones, if possible.
     fn wants_replica_on(
         &self,
         map: &ClusterMap,
         placement: &mut PlacementTable,
         node: NodeId,
         local: Option<NodeId>,
+        kept: &[NodeId],
     ) -> bool {
         let needed = self.replicas.needed(map);
         let mut is_target = || {
             let targets = placement.first(map, placement::group_in(map, &self.hash), needed);
-            let displaced = local.and_then(|local| displaced_target(map, targets, local, &[]));
+            let displaced = local.and_then(|local| displaced_target(map, targets, local, kept));
             targets.contains(&node) && displaced != Some(node)
         };
         count_replicas(map, self.holders) < needed
@@ -224,7 +226,7 @@ impl Namespace {
         let mut shed = None;
         if !is_recorded {
             let placed = placed(*hash, chunk);
-            if !placed.wants_replica_on(map, &mut self.placement, node, local) {
+            if !placed.wants_replica_on(map, &mut self.placement, node, local, &[]) {
                 // The replica is of use only in place of one on a node that is over its budget, or
                 // of the local replica that had displaced it.
                 let can_move = |from: &NodeId| placed.can_move(map, *from, node);
@@ -296,7 +298,13 @@ impl Namespace {
         // A node that was declared dead may ask before it has rejoined, and its replicas may be
         // needed afterwards.
         !map.member(node).is_some_and(|member| member.takes_chunks())
-            || placed(*hash, chunk).wants_replica_on(map, &mut self.placement, node, local)
+            || placed(*hash, chunk).wants_replica_on(
+                map,
+                &mut self.placement,
+                node,
+                local,
+                &chunk.holders,
+            )
     }
 }
 
