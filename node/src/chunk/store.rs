@@ -42,9 +42,9 @@ const LOST_REPORTS_MAX: usize = 65_536;
 const LARGE_ALLOCATION_BYTES: usize =
     if cfg!(target_arch = "aarch64") { 256 << 10 } else { 16 << 10 };
 
-/// Uploads that the leader has granted may exceed the budget by 1/16, and by at least one rewrite
-/// of two slots. They replace data that is freed by their commit, or wait for memory that refused
-/// uploads occupy.
+/// Uploads that the leader has granted may exceed the budget by 1/16, or on a small node by up to
+/// 3/16, to fit a rewrite of two slots. They replace data that is freed by their commit, or wait
+/// for memory that refused uploads occupy.
 const GRANTED_SHARE: u64 = 16;
 const GRANTED_BYTES_MIN: u64 = 3 << 20;
 
@@ -159,7 +159,8 @@ impl ChunkStore {
 
     /// The usage up to which granted uploads are accepted.
     pub(crate) fn granted_limit(budget: u64) -> u64 {
-        budget.saturating_add((budget / GRANTED_SHARE).max(GRANTED_BYTES_MIN))
+        let share = budget / GRANTED_SHARE;
+        budget.saturating_add(GRANTED_BYTES_MIN.clamp(share, 3 * share))
     }
 
     /// Like [`Self::upload`], for a chunk that may be compressed. `limit` replaces the budget.

@@ -45,7 +45,7 @@ impl Grants {
         let memory = map.storage_nodes().map(|node| node.memory).min().unwrap_or(0);
         let sessions_max = (ChunkStore::granted_limit(memory) - memory) / SESSION_BYTES;
         let others = self.granted.keys().map(|it| it.session).filter(|it| *it != upload.session);
-        let has_room = (BTreeSet::from_iter(others).len() as u64) < sessions_max;
+        let has_room = (BTreeSet::from_iter(others).len() as u64) < sessions_max.max(1);
         let place = self.waiting.iter().position(|(session, _)| *session == upload.session);
         if has_room && (self.waiting.is_empty() || place == Some(0)) {
             self.waiting.pop_front();
