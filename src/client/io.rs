@@ -98,6 +98,8 @@ pub(crate) struct Io {
     pub(crate) map: Option<ClusterMap>,
     /// Whether to request the cluster map, because there may be a newer one.
     pub(crate) needs_map_refresh: bool,
+    /// How long the leader's last reply took.
+    pub(crate) round_trip: Duration,
     pub(crate) random: Random,
     pub(crate) counters: Counters,
     pub(crate) jobs: Jobs,
@@ -123,6 +125,7 @@ impl Io {
             links,
             map: None,
             needs_map_refresh: false,
+            round_trip: Duration::ZERO,
             random,
             counters: Counters::default(),
             jobs: Jobs::default(),

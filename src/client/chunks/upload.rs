@@ -41,8 +41,8 @@ const RECENT_MAX: usize = 4096;
 /// operation timeout. On a slow network all nodes look unresponsive, and sending the chunk to every
 /// node would add to the congestion. Requests to dead nodes do not count.
 const REQUESTS_PER_REPLICA_MAX: usize = 2;
-/// The window shrinks while uploads take longer than this. On a slow link, TCP would otherwise
-/// starve some of the connections, and later chunks cannot be committed before theirs.
+/// The window shrinks while uploads take this much longer than a round trip. On a slow link, TCP
+/// would otherwise starve some connections, and later chunks cannot be committed before theirs.
 const LATENCY_TARGET: Duration = Duration::from_millis(100);
 const WINDOW_BYTES_MIN: usize = 6 << 20;
 /// A call that uploads at most this much is small.
@@ -505,7 +505,8 @@ impl Uploads {
         let Some(upload) = self.remove(io, loads, id) else { return };
         if result.is_ok() {
             self.recent.insert(upload.hash, upload.receipts.iter().copied().collect());
-            let cut = match upload.rounds == 0 && io.now.since(upload.started_at) > LATENCY_TARGET {
+            let is_late = io.now.since(upload.started_at) > io.round_trip + LATENCY_TARGET;
+            let cut = match upload.rounds == 0 && is_late {
                 true => self.window_cut + upload.window_bytes(),
                 false => self.window_cut.saturating_sub(upload.window_bytes()),
             };

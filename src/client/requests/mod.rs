@@ -486,6 +486,7 @@ impl Requests {
         if is_for_leader {
             let op = if let Body::Op(op) = &completed.body { Some(op) } else { None };
             self.inline_budget.on_reply(io.now, sent, op);
+            io.round_trip = io.now.since(sent);
         }
         Some(Completed { sent, is_current, access_updates, ..completed })
     }
