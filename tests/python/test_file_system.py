@@ -32,6 +32,60 @@ def test_existing_name_is_not_a_pattern(fs: dfs.FileSystem) -> None:
     assert fs.ls("/") == ["/a1"]
 
 
+def test_existing_parent_is_not_a_pattern(fs: dfs.FileSystem) -> None:
+    fs.pipe({"/t[K]/0": b"literal", "/tK/1": b"match"})
+    # zarr removes empty chunks, whether or not they exist.
+    with pytest.raises(FileNotFoundError):
+        fs.rm("/t[K]/1")
+    fs.rm("/t[K]/*")
+    assert fs.find("/") == ["/tK/1"]
+
+
+def test_batch_reports_a_missing_name_with_brackets(fs: dfs.FileSystem) -> None:
+    fs.touch("/a")
+    with pytest.raises(FileNotFoundError):
+        fs.cat(["/a", "/b[1]"])
+    assert fs.cat(["/a", "/b[1]"], on_error="omit") == fs.cat(["/a", "/b*"]) == {"/a": b""}
+
+
+def test_copy_names_with_brackets(fs: dfs.FileSystem, tmp_path: Path) -> None:
+    fs.pipe({"/a[1]/f": b"literal", "/a1/f": b"match"})
+    for copy, top in ((fs.cp, "/out"), (fs.get, str(tmp_path))):
+        copy("/a[1]/f", f"{top}/file")
+        copy(["/a[1]/f"], f"{top}/list/")
+        copy("/a[1]", f"{top}/tree", recursive=True)
+        copy("/a[1]", top, recursive=True)
+    for name in ("file", "list/f", "tree/f", "a[1]/f"):
+        assert fs.cat_file(f"/out/{name}") == (tmp_path / name).read_bytes() == b"literal"
+
+
+@pytest.mark.parametrize("pattern", ["dfs:///a//*.csv", Path("dfs:///a/*.csv")])
+def test_number_of_slashes(fs: dfs.FileSystem, pattern: str | Path) -> None:
+    fs.touch("/a/1.csv")
+    assert fs.cat(pattern) == {"/a/1.csv": b""}
+
+
+@pytest.mark.parametrize("source", ["/a/*", ["/a/1"]])
+def test_move_a_single_match(fs: dfs.FileSystem, source: str | list[str]) -> None:
+    fs.touch("/a/1")
+    fs.mv(source, "/done")
+    assert fs.find("/") == ["/done/1"]
+
+
+@pytest.mark.parametrize("path", ["/blobs/1", "/model/link"])
+def test_transaction_keeps_links_and_modes(fs: dfs.FileSystem, path: str) -> None:
+    fs.pipe("/blobs/1", b"old")
+    fs.chmod("/blobs/1", 0o600)
+    fs.symlink("../blobs/1", "/model/link")
+    fs.symlink("cycle", "/cycle")
+    with fs.transaction:
+        fs.pipe(path, b"new")
+        with pytest.raises(OSError):
+            fs.pipe("/cycle", b"")
+    assert fs.islink("/model/link") and fs.cat("/blobs/1") == b"new"
+    assert fs.info("/blobs/1")["mode"] & 0o777 == 0o600
+
+
 def test_batches(fs: dfs.FileSystem) -> None:
     files = {f"/{size % 7}/{size}": os.urandom(size) for size in [*range(300), 3 * MIB + 1]}
     fs.pipe(files)
@@ -221,3 +275,13 @@ def test_failed_write_is_never_committed(cluster: dfs.LocalCluster) -> None:
         file.commit()
     file.discard()
     assert fs.cat(fs.ls("/small")) == {"/small/file": b"old"}
+
+
+def test_transaction_with_a_failed_write_commits_nothing(cluster: dfs.LocalCluster) -> None:
+    fs = dfs.FileSystem()
+    fs.mkdir("/small")
+    command("quota", "/small", "1MiB")
+    with pytest.raises(OSError), fs.transaction:
+        fs.pipe("/index", b"new")
+        fs.open("/small/data", "wb").write(os.urandom(16 * MIB))
+    assert fs.find("/") == []

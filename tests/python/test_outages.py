@@ -116,3 +116,22 @@ def test_failed_flush_at_exit_is_reported(cluster: dfs.LocalCluster) -> None:
         script.paused()
         with stopped(*cluster.processes):
             assert "could not flush /file" in script.communicate(timeout=60)[1]
+
+
+@pytest.mark.parametrize("action", ["text.close()", "fs.ls('/')"])
+def test_cleanup_keeps_ctrl_c(cluster: dfs.LocalCluster, action: str) -> None:
+    code = f"""
+        try:
+            with fs.transaction:
+                text = fs.open("/text", "w")
+                text.write("data")
+                pause()
+                threading.Timer(0.3, os.kill, (os.getpid(), signal.SIGINT)).start()
+                {action}
+        except KeyboardInterrupt:
+            print("interrupted")
+    """
+    with Script(code) as script:
+        script.paused()
+        with stopped(*cluster.processes):
+            assert script.finish() == "interrupted"

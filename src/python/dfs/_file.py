@@ -14,7 +14,10 @@ import os
 import sys
 import threading
 import weakref
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
+
+import fsspec.transaction
 
 from ._native import Handle, Writer
 
@@ -26,6 +29,8 @@ if TYPE_CHECKING:
 _BLOCK_BYTES = 64 << 10
 # The longest append that is atomic.
 _UNSENT_BYTES_MAX = 1 << 20
+# How long Ctrl-C waits for a transaction's files to be removed.
+_DISCARD_SECONDS_MAX = 0.3
 
 # Unlike a WeakSet, this can be copied while other threads open files.
 _files: set[weakref.ref[File]] = set()
@@ -82,8 +87,10 @@ class File(io.BufferedIOBase):
             raise OSError(errno.EBADF, "opened for writing before a fork", self.path)
         if self._failure is None:
             return
-        # Leaving a `with` block must not turn KeyboardInterrupt into another exception.
-        if self._failure is sys.exception():
+        # Leaving a `with` block must not turn KeyboardInterrupt into another exception. Nor must
+        # a text wrapper's `close`, which holds it back before it has reached the caller's frame.
+        trace = self._failure.__traceback__
+        if self._failure is sys.exception() or (trace and trace.tb_frame.f_globals is globals()):
             raise self._failure
         code = getattr(self._failure, "errno", None) or errno.EIO
         raise OSError(code, "an earlier write failed", self.path) from self._failure
@@ -248,6 +255,37 @@ class File(io.BufferedIOBase):
         if self.writable():
             raise TypeError("cannot pickle a file that is open for writing")
         return self.fs.open, (self.path,), {"_position": self.tell()}
+
+
+class Transaction(fsspec.transaction.Transaction):  # type: ignore[misc]
+    """Commits nothing if a write failed. Its cleanup neither delays nor replaces Ctrl-C."""
+
+    def complete(self, commit: bool = True) -> None:
+        files = list(self.files)
+        self.files.clear()
+        super().complete(commit)
+        try:
+            if commit:
+                for file in files:
+                    file.close()
+                    file._check_writes()
+                for file in files:
+                    file.commit()
+        finally:
+            if isinstance(sys.exception(), KeyboardInterrupt):
+                cleanup = threading.Thread(target=_discard_all, args=[files], daemon=True)
+                cleanup.start()
+                cleanup.join(_DISCARD_SECONDS_MAX)
+            else:
+                _discard_all(files)
+
+
+def _discard_all(files: list[File]) -> None:
+    # In an outage, each further file would take another timeout.
+    with suppress(OSError):
+        for file in files:
+            with suppress(FileNotFoundError):
+                file.discard()
 
 
 def _all_files() -> list[File]:

@@ -8,16 +8,18 @@ import posixpath
 import sys
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
-from glob import has_magic
+from glob import escape, has_magic
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from fsspec import AbstractFileSystem
 from fsspec.config import apply_config
-from fsspec.utils import stringify_path
+from fsspec.implementations.local import make_path_posix
+from fsspec.utils import other_paths, stringify_path
 
 from . import _sessions
-from ._file import File
+from ._file import File, Transaction
 from ._native import Session, parse_size
 
 if TYPE_CHECKING:
@@ -85,6 +87,7 @@ class FileSystem(AbstractFileSystem, metaclass=_WithEnvironment):  # type: ignor
 
     protocol = "dfs"
     root_marker = "/"
+    transaction_type = Transaction
 
     def __init__(
         self,
@@ -123,17 +126,28 @@ class FileSystem(AbstractFileSystem, metaclass=_WithEnvironment):  # type: ignor
     def _strip_protocol(cls, path: Any) -> Any:
         if isinstance(path, list):
             return [cls._strip_protocol(each) for each in path]
-        return "/" + stringify_path(path).removeprefix("dfs://").strip("/")
+        # pathlib and `normpath` shorten "dfs:///a" to "dfs:/a".
+        return "/" + "/".join(filter(None, stringify_path(path).removeprefix("dfs:/").split("/")))
+
+    def _pattern(self, path: Path) -> str | None:
+        """Returns None for a plain name. An existing `a[1]` never means `a1`, even as a parent."""
+        name = literal = self._strip_protocol(path)
+        while has_magic(literal) and not self.lexists(literal):
+            literal = posixpath.dirname(literal)
+        if not has_magic(rest := name.removeprefix(literal)):
+            return None
+        return f"{escape(literal)}{rest}{'/' if stringify_path(path).endswith('/') else ''}"
 
     def _expand(self, paths: Paths) -> list[str]:
-        """Expands patterns. An existing name such as `a[1]` means itself, and never `a1`."""
+        """Expands patterns. One with neither a match nor a `*` is the name of a missing file."""
         found = []
         patterns = [paths] if isinstance(paths, str | os.PathLike) else list(paths)
-        for pattern in map(stringify_path, patterns):
-            if has_magic(pattern) and not self.lexists(pattern):
-                found += self.glob(pattern)
+        for path in patterns:
+            pattern = self._pattern(path)
+            if pattern and ((matches := self.glob(pattern)) or "*" in pattern):
+                found += matches
             else:
-                found.append(self._strip_protocol(pattern))
+                found.append(self._strip_protocol(path))
         if patterns and not found:
             raise _error(errno.ENOENT, patterns[0])
         return list(dict.fromkeys(found))
@@ -227,17 +241,23 @@ class FileSystem(AbstractFileSystem, metaclass=_WithEnvironment):  # type: ignor
         if kind not in ("r", "w", "a", "x"):
             raise ValueError(f"invalid mode: {mode!r}")
         mode = kind + ("b+" if "+" in mode else "b")
-        session, temporary = self._session, None
+        session, temporary, replaced = self._session, None, None
         if not autocommit and mode != "rb":
             if kind in "ra":
                 raise ValueError("a transaction can only write whole files, in mode w or x")
             if kind == "x" and self.lexists(path):
                 raise _error(errno.EEXIST, path)
+            # Like other writes, this follows links and keeps the mode. `stat` rejects a cycle.
+            replaced = _or_none(session.stat, path)
+            while self.islink(path):
+                path = posixpath.join(posixpath.dirname(path), session.read_link(path))
             temporary = session.temporary_path(path)
         if kind == "r":
             handle = session.open(path, mode)
         else:
             handle = self._create(temporary or path, lambda name: session.open(name, mode))
+        if temporary and replaced:
+            session.chmod(temporary, replaced["mode"] & 0o777)
         return File(self, path, mode, handle, temporary)
 
     def cat_file(
@@ -376,22 +396,68 @@ class FileSystem(AbstractFileSystem, metaclass=_WithEnvironment):  # type: ignor
             else:
                 self.rm_file(name)
 
+    def _pairs(
+        self, source: Any, target: Any, isdir: Callable[[str], bool], recursive: bool, depth: Any
+    ) -> tuple[Any, Any]:
+        """fsspec would choose the targets for a name such as `a[1]` as it does for a pattern."""
+        are_names = isinstance(source, str) and isinstance(target, str)
+        if not are_names or not has_magic(source) or self._pattern(source):
+            return source, target
+        names = self.expand_path(source, recursive, depth)
+        is_into = (target.endswith("/") or isdir(target)) and not source.endswith("/")
+        return names, other_paths(names, target, exists=is_into)
+
+    def copy(
+        self, path1: Paths, path2: Paths, recursive: bool = False, *args: Any, **kwargs: Any
+    ) -> None:
+        depth = args[0] if args else kwargs.get("maxdepth")
+        pairs = self._pairs(path1, path2, self.isdir, recursive, depth)
+        super().copy(*pairs, recursive, *args, **kwargs)
+
+    def get(
+        self, rpath: Paths, lpath: Any, recursive: bool = False, *args: Any, **kwargs: Any
+    ) -> None:
+        depth = args[1] if args[1:] else kwargs.get("maxdepth")
+        lpath = make_path_posix(lpath) if isinstance(lpath, str) else lpath
+        pairs = self._pairs(rpath, lpath, os.path.isdir, recursive, depth)
+        super().get(*pairs, recursive, *args, **kwargs)
+
     def cp_file(self, path1: Path, path2: Path, **kwargs: Any) -> None:
         if self.isdir(path1):
             self.makedirs(path2, exist_ok=True)
         else:
             self._transfer(self._session.copy, path1, path2)
 
+    def expand_path(
+        self, path: Paths, recursive: bool = False, maxdepth: int | None = None, **kwargs: Any
+    ) -> list[str]:
+        if maxdepth is not None and maxdepth < 1:
+            raise ValueError("maxdepth must be at least 1")
+        found: set[str] = set()
+        for each in [path] if isinstance(path, str | os.PathLike) else path:
+            if not kwargs.get("assume_literal") and (pattern := self._pattern(each)):
+                with suppress(FileNotFoundError):
+                    found.update(super().expand_path([pattern], recursive, maxdepth, **kwargs))
+            elif recursive and not self.isfile(each):
+                found.update(self.find(each, maxdepth, withdirs=True))
+            else:
+                found.add(self._strip_protocol(each))
+        if not found:
+            raise _error(errno.ENOENT, path)
+        return sorted(found)
+
     def mv(self, path1: Paths, path2: Paths, recursive: bool = True, **kwargs: Any) -> None:
         """Renames atomically. Like `shutil.move`, it moves into a directory that exists."""
         if kwargs.get("maxdepth") is not None:
             raise ValueError("mv moves whole directories, and takes no maxdepth")
         sources = self._expand(path1)
+        # The meaning of the target must not depend on how many files match.
+        is_one_name = isinstance(path1, str | os.PathLike) and not self._pattern(path1)
         if not isinstance(path2, str | os.PathLike):
             targets = list(path2)
         elif sources == [self._strip_protocol(path2)]:
             targets = [path2]
-        elif len(sources) > 1 or os.fspath(path2).endswith("/") or self.isdir(path2):
+        elif not is_one_name or os.fspath(path2).endswith("/") or self.isdir(path2):
             targets = [posixpath.join(path2, posixpath.basename(name)) for name in sources]
         else:
             targets = [path2]
