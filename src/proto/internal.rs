@@ -14,11 +14,11 @@ pub use crate::peers::channel::Channel;
 use crate::peers::{Peer, Peers, Ticket};
 use crate::time::Time;
 pub use crate::wire::conditional_write::{
-    REWRITES_SINCE, WRITE_IF_SINCE, extents_digest, replaced_range,
+    REWRITES_SINCE, WRITE_IF_SINCE, extents_digest, replaced_range, scattered_digest,
 };
 use crate::wire::handshake::SessionToken;
 use crate::wire::message::Request;
-pub use crate::wire::namespace::WriteCondition;
+pub use crate::wire::namespace::{ChunkExtents, WriteCondition};
 
 /// The inverse of [`SessionToken::new`].
 pub fn token_bits(token: SessionToken) -> u128 {

@@ -594,15 +594,7 @@ const _: () = assert!(
             + 2 * RESERVATION_OVERHEAD_BYTES
             + 3 * GROUP_HASH_BYTES
 );
-// When nodes are full, a client retries with smaller chunks. Two such reductions must reach the
-// minimum chunk size, and must fit within the operation timeout. Chunks from the first reduction do
-// not trigger compaction.
-const _: () =
-    assert!(CHUNK_BYTES_MAX / SMALL_CHUNK_SHARE / SMALL_CHUNK_SHARE <= SMALL_CHUNK_BYTES_MIN);
-const _: () = assert!(
-    SMALL_CHUNK_SHARE <= COMPACTION_EXTENTS_MIN
-        && SLOT_BYTES as usize / SMALL_CHUNK_BYTES_MIN < SLOT_EXTENTS_MAX / 4
-);
+// Two attempts to upload to full nodes must fit within the operation timeout.
 const _: () =
     assert!(2 * (FULL_WAIT_MAX.as_millis() + WRITEBACK_RETRY.as_millis()) < OP_TIMEOUT.as_millis());
 // A single session can neither fill half of the admission queue nor lock out another session.

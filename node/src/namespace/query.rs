@@ -104,6 +104,9 @@ impl Namespace {
             Query::Extents { ino, range, known_version } => {
                 self.extents(*ino, *range, *known_version)
             }
+            Query::ChunkExtents(Needs((ino, hash, slot))) => {
+                Ok(QueryReply::ChunkExtents(Needs(self.chunk_extents(*ino, hash, *slot)?)))
+            }
             Query::Layouts { files } => Ok(QueryReply::Layouts(self.layouts(files))),
             Query::Seek { ino, offset, what } => self.seek(*ino, *offset, *what),
             Query::Xattr { ino, name } => self.xattr(*ino, name),

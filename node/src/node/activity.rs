@@ -190,7 +190,10 @@ fn operation_of_query(query: &Query) -> Operation {
         Query::ReadDirectory { .. } | Query::Files(_) | Query::Snapshots(_) | Query::Compare(_) => {
             Operation::List
         }
-        Query::Extents { .. } | Query::Layouts { .. } | Query::Seek { .. } => Operation::Layout,
+        Query::Extents { .. }
+        | Query::Layouts { .. }
+        | Query::Seek { .. }
+        | Query::ChunkExtents(_) => Operation::Layout,
         Query::Open { .. } | Query::Release { .. } => Operation::Open,
         Query::TestLock { .. } | Query::LeaveLockQueue { .. } => Operation::Lock,
         Query::Reclaim { .. } => Operation::Session,

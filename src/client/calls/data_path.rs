@@ -19,10 +19,11 @@ use dfs_proto::wire::namespace::{Op, OpReply, Query, QueryReply, WriteAt};
 use super::compaction::CompactionPlanner;
 use super::extents::ExtentMap;
 use super::merges::Merges;
-use super::patches::{Piece, avoid_padding, plan, plan_compaction, plan_segments};
+use super::patches::{Piece, plan, plan_compaction, plan_segments};
 use super::range::RangeStep;
 use super::read::{Read, ReadStep};
 use super::read_ahead::{ReadAhead, prefetch_chunks};
+use super::rewrite_plan::{Scope, avoid_padding};
 use super::rewrite_queue::Rewrites;
 use super::space_waits::SpaceWaits;
 use super::table::{CallTable, Changed, Compaction, Running, StagedChunk, Submitted, Work};
@@ -363,7 +364,7 @@ impl DataPath {
             kill_privileges,
             committed: 0,
             failures: 0,
-            is_beside_shared: false,
+            scope: Scope::All,
         };
         let bytes = self.merges.merged(id, &bytes, &DirtySnapshot::default()).unwrap_or(bytes);
         let length = bytes.len();
@@ -536,10 +537,13 @@ impl DataPath {
         let total: u64 = pieces.iter().map(|piece| piece.length).sum();
         let write = self.table.write_mut(id)?;
         let chunks = write.add(pieces, &mut cluster.requests.session);
-        // A compaction must be a single commit. The first of two would change the slot, and the
-        // second would then conflict with that change.
-        if matches!(write.purpose, WritePurpose::Compaction { .. }) && !write.is_last_part() {
-            return Some((id, Err(Status::NotSupported)));
+        // A compaction or rewrite must be a single commit. The first of two would change the slot,
+        // and the second would then conflict with that change.
+        match write.purpose {
+            _ if write.is_last_part() => {}
+            WritePurpose::Compaction { .. } => return Some((id, Err(Status::NotSupported))),
+            WritePurpose::Rewrite { .. } => return Some((id, Err(Status::Full))),
+            _ => {}
         }
         // Cache the chunks of small writes only. A large write would evict too much.
         if total <= limits::SLOT_BYTES {

@@ -22,10 +22,12 @@ pub(crate) mod prefetch;
 mod range;
 pub(crate) mod read;
 mod read_ahead;
+mod rewrite_plan;
 mod rewrite_queue;
 mod rewrites;
 mod small_files;
 mod space_waits;
+mod splits;
 pub(crate) mod suspension;
 mod table;
 mod waiting;
@@ -618,8 +620,11 @@ impl Calls {
                     self.finish(cluster, merge, Err(status));
                 }
             }
-            Work::Read(read) if self.data.rewrites.is_running(read.map.ino, id) => {
+            Work::Read(read) if self.data.rewrites.is_reading_slots(read.map.ino, id) => {
                 return self.on_slots_read(cluster, &read.map, result);
+            }
+            Work::Read(_) | Work::Request if self.data.rewrites.file_of(id).is_some() => {
+                return self.on_rewrite_result(cluster, id, result);
             }
             // This internal read fetched a file's existing data, to fill the gaps between short
             // dirty ranges before writeback.
@@ -639,7 +644,7 @@ impl Calls {
                 match write.purpose {
                     WritePurpose::WriteThrough { .. } => {}
                     WritePurpose::Rewrite { .. } => {
-                        self.on_slots_written(cluster, &write, result.clone())
+                        self.on_rewrite_committed(cluster, id, &write, result.clone())
                     }
                     WritePurpose::SmallFile(_) => {
                         self.data.planner.on_small_file_finished(cluster.now(), write.ino, outcome)

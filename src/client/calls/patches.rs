@@ -19,7 +19,6 @@ use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
-use dfs_proto::cluster::capacity::allocation;
 use dfs_proto::limits;
 use dfs_proto::posix::pages;
 use dfs_proto::types::{ChunkHash, UploadId};
@@ -30,12 +29,6 @@ use crate::writeback::dirty::{Segment, freeze_trimmed};
 
 /// Shortest run of zeros that becomes a hole in a large write.
 const HOLE_BYTES_MIN: usize = 64 << 10;
-
-/// Maximum number of slots in one rewrite. Nodes hold them twice until the commit.
-pub(super) const REWRITE_SLOTS_MAX: u64 = 2;
-
-/// Padding up to this size costs less than the records of another chunk.
-const PADDING_BYTES_MAX: u64 = limits::WRITEBACK_RUN_CHARGE;
 
 /// Granularity of zero detection.
 const ZERO_BLOCK_BYTES: usize = 4 << 10;
@@ -290,7 +283,7 @@ pub(crate) fn plan_compaction(
 /// Returns `part` of the `written` buffer for use as a chunk. A short part is copied, because a
 /// slice would pin the whole buffer while the chunk cache accounts only for the part. Writes larger
 /// than a slot need no copy, because their chunks are not cached.
-fn chunk_bytes(written: &Bytes, part: Bytes) -> Bytes {
+pub(super) fn chunk_bytes(written: &Bytes, part: Bytes) -> Bytes {
     let is_cached = written.len() as u64 <= limits::SLOT_BYTES;
     let is_short = part.len() < written.len() / 2;
     if is_cached && is_short { Bytes::copy_from_slice(&part) } else { part }
@@ -338,91 +331,6 @@ pub(crate) fn plan(at: WriteAt, bytes: &Bytes, inline_max: usize) -> Vec<Piece> 
     pieces
 }
 
-/// Plans the [rewrite](super::rewrites) of the slots that begin at `offset`. Their data is in these
-/// `ranges` of `bytes`, which may overlap. Holes are preserved as in a compaction.
-pub(crate) fn plan_rewrite(offset: u64, bytes: &[u8], mut ranges: Vec<Range<usize>>) -> Vec<Piece> {
-    const SLOT: usize = limits::SLOT_BYTES as usize;
-    ranges.sort_unstable_by_key(|range| range.start);
-    let mut pieces = Vec::new();
-    for base in (0..bytes.len()).step_by(SLOT) {
-        let mut runs: Vec<Range<usize>> = Vec::new();
-        for range in ranges.iter().map(|range| range.start.max(base)..range.end.min(base + SLOT)) {
-            match runs.last_mut() {
-                _ if range.is_empty() => {}
-                Some(last) if !pages::contains_whole_page(last.end as u64, range.start as u64) => {
-                    last.end = last.end.max(range.end)
-                }
-                _ => runs.push(range),
-            }
-        }
-        let data = Bytes::from(Vec::from_iter(runs.iter().map(|run| &bytes[run.clone()])).concat());
-        // At the limit for inline data, each run would become a chunk of its own.
-        let is_inline =
-            data.len() <= limits::INLINE_KEPT_BYTES_MAX && runs.len() <= limits::WRITE_CHUNKS_MAX;
-        let mut runs = VecDeque::from(runs);
-        for chunk in split_at_size_classes(&data) {
-            let hash = ChunkHash::of(&chunk);
-            // A chunk of zeros would be shared with others, and so lose its preallocation.
-            let is_hole = chunk.chunks(ZERO_BLOCK_BYTES).all(is_zero);
-            let mut used = 0;
-            while used < chunk.len() {
-                let run = runs.pop_front().expect("the chunks consist of the runs");
-                let length = run.len().min(chunk.len() - used);
-                let content = if is_hole {
-                    Content::Hole
-                } else if is_inline {
-                    Content::Inline(chunk.slice(used..used + length))
-                } else {
-                    Content::Part(hash, chunk.clone(), used as u32)
-                };
-                let at = WriteAt::Offset(offset + run.start as u64);
-                pieces.push(Piece { at, length: length as u64, content });
-                used += length;
-                if length < run.len() {
-                    runs.push_front(run.start + length..run.end);
-                }
-            }
-        }
-    }
-    pieces
-}
-
-/// Applies [`split_at_size_classes`] to a write, unless it would then need more than one commit.
-pub(crate) fn avoid_padding(pieces: Vec<Piece>) -> Vec<Piece> {
-    let mut exact = Vec::new();
-    for piece in &pieces {
-        let Content::Chunk(bytes) = &piece.content else {
-            exact.push(piece.clone());
-            continue;
-        };
-        let mut at = piece.at;
-        for chunk in split_at_size_classes(bytes) {
-            let length = chunk.len() as u64;
-            exact.push(Piece { at, length, content: Content::Chunk(chunk) });
-            if let WriteAt::Offset(offset) = &mut at {
-                *offset += length;
-            }
-        }
-    }
-    if exact.len() <= limits::WRITE_CHUNKS_MAX { exact } else { pieces }
-}
-
-/// Splits data into up to four chunks that fill the size classes of the nodes' allocator. Padding
-/// would add up to 25%, which neither `fallocate` nor the replaced data provides.
-fn split_at_size_classes(bytes: &Bytes) -> Vec<Bytes> {
-    let mut chunks = Vec::new();
-    let mut rest = bytes.clone();
-    while !rest.is_empty() {
-        let mut length = rest.len() as u64;
-        if allocation(length) - length > PADDING_BYTES_MAX {
-            // There are four size classes per doubling.
-            length -= length % (length.next_power_of_two() / 8);
-        }
-        chunks.push(chunk_bytes(bytes, rest.split_to(length as usize)));
-    }
-    chunks
-}
-
 /// Splits data at long runs of zeros. Returns each range and whether it is a hole. An all-zero
 /// buffer is one hole regardless of its length.
 fn split_at_holes(position: u64, bytes: &[u8]) -> Vec<(Range<usize>, bool)> {
@@ -459,8 +367,9 @@ fn split_at_holes(position: u64, bytes: &[u8]) -> Vec<(Range<usize>, bool)> {
     merged
 }
 
-fn is_zero(bytes: &[u8]) -> bool {
-    bytes.first() == Some(&0) && *bytes == ZEROS[..bytes.len()]
+pub(super) fn is_zero(bytes: &[u8]) -> bool {
+    bytes.first() == Some(&0)
+        && bytes.chunks(ZERO_BLOCK_BYTES).all(|block| *block == ZEROS[..block.len()])
 }
 
 #[cfg(test)]
@@ -585,46 +494,6 @@ mod tests {
             parts.iter().flat_map(|part| &part.patches).map(|patch| patch.length).sum::<u64>(),
             40 << 20
         );
-    }
-
-    #[test]
-    fn rewrite_keeps_data_and_holes_and_avoids_padding() {
-        let mut random = dfs_proto::random::Random::new(1);
-        let data = random.bytes(2 << 20);
-        for count in [1, 2, 10, 100, 1000] {
-            let mut expected = vec![0; data.len()];
-            let mut ranges = Vec::new();
-            for _ in 0..count {
-                let start = random.below(data.len() as u64) as usize;
-                let end = data.len().min(start + 1 + random.below((2 << 20) / count) as usize);
-                expected[start..end].copy_from_slice(&data[start..end]);
-                ranges.push(start..end);
-            }
-            let mut session = Session::new(dfs_proto::types::SessionId(1));
-            let pieces = plan_rewrite(0, &expected, ranges);
-            let mut parts = into_parts(pieces, limits::SLOT_EXTENTS_MAX, &mut session);
-            let WritePart { patches, chunks, .. } = parts.pop_front().unwrap();
-            assert!(parts.is_empty(), "a rewrite is one commit");
-            let mut written = vec![0; data.len()];
-            for Patch { at, length, source } in patches {
-                let WriteAt::Offset(at) = at else { panic!("an append") };
-                let bytes = match source {
-                    Source::Chunk { hash, offset } => {
-                        let chunk = chunks.iter().find(|chunk| chunk.hash == hash).unwrap();
-                        chunk.bytes.slice(offset as usize..).slice(..length as usize)
-                    }
-                    Source::Inline(bytes) => bytes,
-                    Source::Hole => continue,
-                };
-                let skipped = (at.next_multiple_of(4096) - at).min(length) as usize;
-                assert!(!bytes[skipped..].chunks_exact(4096).any(is_zero), "a hole was filled");
-                written[at as usize..][..bytes.len()].copy_from_slice(&bytes);
-            }
-            assert!(written == expected);
-            for length in chunks.iter().map(|chunk| chunk.bytes.len() as u64) {
-                assert!(allocation(length) - length <= PADDING_BYTES_MAX);
-            }
-        }
     }
 
     #[test]

@@ -6,7 +6,8 @@ use std::ops::Range;
 use dfs_proto::limits::SLOT_BYTES;
 use dfs_proto::types::InodeId;
 
-use super::patches::REWRITE_SLOTS_MAX;
+use super::rewrite_plan::REWRITE_SLOTS_MAX;
+use super::splits::Splits;
 use super::write::Original;
 use crate::chunks::Shortage;
 use crate::ids::CallId;
@@ -32,10 +33,11 @@ impl Member {
 }
 
 pub(super) struct Rewrite {
-    /// The internal call that reads the slots, and then writes them.
+    /// The internal call that performs the current step.
     pub(super) call: CallId,
     /// Empty until the slots have been read.
     pub(super) members: Vec<Member>,
+    pub(super) splits: Splits,
 }
 
 #[derive(Default)]
@@ -46,11 +48,19 @@ pub(super) struct Rewrites {
 }
 
 impl Rewrites {
-    pub(super) fn is_running(&self, ino: InodeId, call: CallId) -> bool {
-        self.running.get(&ino).is_some_and(|rewrite| rewrite.call == call)
+    pub(super) fn is_reading_slots(&self, ino: InodeId, call: CallId) -> bool {
+        self.running.get(&ino).is_some_and(|it| it.call == call && it.members.is_empty())
     }
 
-    pub(super) fn take_waiting(&mut self, is_taken: impl Fn(&Member) -> bool) -> VecDeque<Member> {
+    /// The file whose rewrite waits for this internal call.
+    pub(super) fn file_of(&self, call: CallId) -> Option<InodeId> {
+        self.running.iter().find(|(_, rewrite)| rewrite.call == call).map(|(ino, _)| *ino)
+    }
+
+    pub(super) fn take_waiting(
+        &mut self,
+        is_taken: impl FnMut(&Member) -> bool,
+    ) -> VecDeque<Member> {
         let (taken, rest) = std::mem::take(&mut self.waiting).into_iter().partition(is_taken);
         self.waiting = rest;
         taken

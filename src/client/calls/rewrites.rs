@@ -1,8 +1,9 @@
 //! Overwrites in a full cluster. A partial overwrite normally adds a chunk and keeps the old one
 //! until a compaction. If there is no space for that, the leader refuses it with `Full`, and the
 //! client *rewrites* the slot: it reads it, applies all writes that wait for it, and commits the
-//! result on condition that the slot is unchanged. That frees as much space as it takes. If
-//! the slot also has shared data, a second attempt rewrites only the chunks that are overwritten.
+//! result on condition that the slot is unchanged. That frees as much space as it takes, unless
+//! a chunk stays in use elsewhere. In that case, the client [splits](super::splits) the overwritten
+//! chunks that other slots use, and tries again with a smaller [`Scope`].
 //!
 //! A rewrite covers up to two slots, so that writes of up to 1 MiB stay atomic. Each file has one
 //! at a time. A write that cannot be rewritten is repeated as it is, and the leader then admits it
@@ -13,22 +14,26 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use bytes::Bytes;
+use dfs_proto::internal::WriteCondition;
 use dfs_proto::limits::SLOT_BYTES;
 use dfs_proto::status::Status;
-use dfs_proto::wire::namespace::{Extent, OpReply, Source, WriteAt};
+use dfs_proto::types::InodeId;
+use dfs_proto::wire::namespace::{OpReply, Source, WriteAt};
 
 use super::Calls;
 use super::data_path::{DataPath, Finished};
 use super::extents::ExtentMap;
-use super::patches::plan_rewrite;
 use super::read::Read;
+use super::rewrite_plan::{Scope, Selection, plan_rewrite, select_chunks};
 use super::rewrite_queue::{Member, Rewrite, Rewrites};
+use super::splits::{SplitStep, Splits};
 use super::table::Work;
 use super::write::{Write, WritePurpose};
 use crate::cluster::Cluster;
 use crate::ids::{CallId, Caller};
 use crate::interface::Reply;
 use crate::io::Timer;
+use crate::requests::RequestPurpose;
 
 /// Maximum number of concurrent rewrites.
 const RUNNING_MAX: usize = 8;
@@ -86,7 +91,8 @@ impl DataPath {
                     cluster.io.arm(due, Timer::Call(call));
                 }
             }
-            running.insert(next.ino, Rewrite { call, members: Vec::new() });
+            running
+                .insert(next.ino, Rewrite { call, members: Vec::new(), splits: Splits::default() });
             self.register_call(cluster, Caller::internal(call), Work::Read(Box::new(read)));
         }
     }
@@ -95,26 +101,32 @@ impl DataPath {
     fn write_slots(&mut self, cluster: &mut Cluster, map: &ExtentMap, old: &Bytes) -> Finished {
         let base = map.range.offset;
         let within = |range: Range<u64>| (range.start - base) as usize..(range.end - base) as usize;
+        let mut first_scope = None;
         let members = self.rewrites.take_waiting(|member| {
             let Range { start, end } = member.next_range();
-            member.ino == map.ino && start >= base && end <= map.range.end()
+            if member.ino != map.ino || start < base || end > map.range.end() {
+                return false;
+            }
+            let scope = member.original.scope;
+            let is_taken = first_scope.is_none_or(|first| scope.max(first) < Scope::Alone);
+            first_scope.get_or_insert(scope);
+            is_taken
         });
-        let is_overwritten = |extent: &&Extent| {
-            let mut ranges = members.iter().map(Member::next_range);
-            ranges.any(|it| it.start < extent.offset + extent.length && extent.offset < it.end)
-        };
-        let chunk_of = |extent: &Extent| match extent.source {
-            Source::Chunk { hash, .. } => Some(hash),
-            _ => None,
-        };
-        let overwritten =
-            BTreeSet::from_iter(map.extents.iter().filter(is_overwritten).filter_map(chunk_of));
-        let takes_all = !members.iter().any(|member| member.original.is_beside_shared);
-        let data = map.extents.iter().filter(|extent| match chunk_of(extent) {
-            Some(hash) => takes_all || overwritten.contains(&hash),
-            None => extent.source != Source::Hole,
-        });
-        let mut ranges = Vec::from_iter(data.map(|it| within(it.offset..it.offset + it.length)));
+        let written = Vec::from_iter(members.iter().map(Member::next_range));
+        let scope = members.iter().map(|member| member.original.scope).max().unwrap_or_default();
+        let Selection { kept, to_split } = select_chunks(map, &written, scope);
+        let mut ranges = Vec::new();
+        let mut kept_starts = BTreeSet::new();
+        for extent in &map.extents {
+            let range = within(extent.offset..extent.offset + extent.length);
+            match &extent.source {
+                Source::Hole => {}
+                Source::Chunk { hash, .. } if kept.contains(hash) => {
+                    kept_starts.insert(range.start);
+                }
+                _ => ranges.push(range),
+            }
+        }
         let mut bytes = old.to_vec();
         for member in &members {
             let range = within(member.next_range());
@@ -128,11 +140,13 @@ impl DataPath {
             ranges.push(range);
         }
         bytes.resize(map.range.length as usize, 0);
-        let pieces = plan_rewrite(base, &bytes, ranges);
+        let pieces = plan_rewrite(base, &bytes, ranges, &kept_starts);
         let kill_privileges = members.iter().any(|member| member.original.kill_privileges);
-        let purpose = WritePurpose::Rewrite { layout: map.first_layout, kill_privileges };
+        let condition = WriteCondition::Rewrite(map.first_layout);
+        let purpose = WritePurpose::Rewrite { condition, kill_privileges };
         let call = cluster.io.next_id();
-        self.rewrites.running.insert(map.ino, Rewrite { call, members: members.into() });
+        let splits = Splits::new(map.ino, base..map.range.end(), to_split);
+        self.rewrites.running.insert(map.ino, Rewrite { call, members: members.into(), splits });
         self.write(cluster, Caller::internal(call), map.ino, purpose, pieces)
     }
 }
@@ -159,21 +173,80 @@ impl Calls {
         self.continue_rewrites(cluster);
     }
 
-    pub(super) fn on_slots_written(
+    /// Handles the end of a write of slots, or of a split.
+    pub(super) fn on_rewrite_committed(
         &mut self,
         cluster: &mut Cluster,
+        call: CallId,
         write: &Write,
-        result: Result<Reply, Status>,
+        mut result: Result<Reply, Status>,
     ) {
         let now = cluster.now();
+        let shortage = &mut self.data.rewrites.shortage;
+        match result {
+            Ok(_) => shortage.end(),
+            // Other clients may be using the memory that nodes keep for this, so try again.
+            Err(Status::NoSpace)
+                if write.found_nodes_full
+                    && now < shortage.on_refused(now) + cluster.io.config.op_timeout =>
+            {
+                result = Err(Status::MissingReceipts)
+            }
+            Err(_) => {}
+        }
+        self.on_rewrite_result(cluster, call, result);
+    }
+
+    /// Handles the result of any step after the slots were read, and starts the next.
+    pub(super) fn on_rewrite_result(
+        &mut self,
+        cluster: &mut Cluster,
+        call: CallId,
+        result: Result<Reply, Status>,
+    ) {
+        let Some(ino) = self.data.rewrites.file_of(call) else { return };
+        let rewrite = self.data.rewrites.running.get_mut(&ino).expect("it was just found");
+        let step = match result {
+            _ if rewrite.splits.is_running() => rewrite.splits.on_result(result),
+            Err(Status::Full) => rewrite.splits.next_chunk(),
+            _ => return self.end_rewrite(cluster, ino, result),
+        };
+        rewrite.call = cluster.io.next_id();
+        let caller = Caller::internal(rewrite.call);
+        match step {
+            SplitStep::Query(query) => {
+                cluster.query(query, RequestPurpose::Call(caller.id));
+                self.data.register_call(cluster, caller, Work::Request);
+            }
+            SplitStep::Read(offset) => {
+                let mut read = Box::new(Read::whole_chunk(ino, offset));
+                read.query_extents(cluster, caller.id, None);
+                self.data.register_call(cluster, caller, Work::Read(read));
+            }
+            SplitStep::Write(condition, pieces) => {
+                let purpose = WritePurpose::Rewrite { condition, kill_privileges: false };
+                let finished = self.data.write(cluster, caller, ino, purpose, pieces);
+                self.finish_if_done(cluster, finished);
+            }
+            SplitStep::Done(status) => self.end_rewrite(cluster, ino, Err(status)),
+        }
+    }
+
+    fn end_rewrite(&mut self, cluster: &mut Cluster, ino: InodeId, result: Result<Reply, Status>) {
         let rewrites = &mut self.data.rewrites;
-        let Some(Rewrite { mut members, .. }) = rewrites.running.remove(&write.ino) else { return };
+        let Some(Rewrite { mut members, splits, .. }) = rewrites.running.remove(&ino) else {
+            return;
+        };
+        if splits.has_changed() {
+            members.iter_mut().for_each(|member| member.original.scope = Scope::WholeChunks);
+        }
         let may_succeed = match result {
             Ok(Reply::Op(OpReply::Written { attributes, .. })) => {
-                rewrites.shortage.end();
                 for mut member in members {
                     let Member { call, offset, .. } = member;
                     member.original.committed = (member.next_range().end - offset) as usize;
+                    // The next slots of a long write get their own attempts.
+                    (member.original.failures, member.original.scope) = (0, Scope::All);
                     if member.next_range().is_empty() {
                         let written = OpReply::Written { offset, attributes };
                         self.finish(cluster, call, Ok(Reply::Op(written)));
@@ -183,21 +256,20 @@ impl Calls {
                 }
                 return self.continue_rewrites(cluster);
             }
-            Err(Status::Full) if !members.iter().any(|it| it.original.is_beside_shared) => {
-                members.iter_mut().for_each(|member| member.original.is_beside_shared = true);
+            Err(Status::Full) if members.iter().all(|it| it.original.scope < Scope::Alone) => {
+                for Member { original, .. } in &mut members {
+                    let is_narrow = original.scope == Scope::Overwritten;
+                    original.scope = if is_narrow { Scope::Alone } else { Scope::Overwritten };
+                }
                 true
             }
             Err(Status::Conflict | Status::MissingReceipts) => true,
-            // Other clients may be using the memory that nodes keep for this.
-            Err(Status::NoSpace) if write.found_nodes_full => {
-                now < rewrites.shortage.on_refused(now) + cluster.io.config.op_timeout
-            }
             Err(Status::Full | Status::NoSpace | Status::QuotaExceeded | Status::Damaged) => false,
             // The commit may have been applied, so its writes must not be repeated. The file's
             // other writes would time out one after the other.
             _ => {
                 let status = result.err().unwrap_or(Status::Malformed);
-                members.extend(rewrites.take_waiting(|member| member.ino == write.ino));
+                members.extend(rewrites.take_waiting(|member| member.ino == ino));
                 members.iter().for_each(|member| self.finish(cluster, member.call, Err(status)));
                 return self.continue_rewrites(cluster);
             }

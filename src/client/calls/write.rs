@@ -17,7 +17,8 @@ use dfs_proto::wire::namespace::{
 
 use super::compaction::CompactionPlanner;
 use super::hashing::HashQueue;
-use super::patches::{Content, Piece, REWRITE_SLOTS_MAX, WritePart, extend_parts};
+use super::patches::{Content, Piece, WritePart, extend_parts};
+use super::rewrite_plan::{REWRITE_SLOTS_MAX, Scope};
 use super::write_groups::Group;
 use crate::chunks::{NewChunk, Uploaded};
 use crate::ids::CallId;
@@ -33,8 +34,8 @@ const THROTTLE_MAX: Duration = Duration::from_millis(250);
 pub(crate) enum WritePurpose {
     /// The application waits for the commit.
     WriteThrough { kill_privileges: bool },
-    /// Replaces slots as they were at this layout counter. See [`super::rewrites`].
-    Rewrite { layout: u64, kill_privileges: bool },
+    /// Replaces chunks in a full cluster. See [`super::rewrites`].
+    Rewrite { condition: WriteCondition, kill_privileges: bool },
     /// Commits buffered writes.
     Writeback(CommitOptions),
     /// Rewrites a slot (a 1 MiB section of the file) with fewer extents, possibly to unblock
@@ -94,8 +95,7 @@ pub(super) struct Original {
     pub(super) committed: usize,
     /// Number of rewrites that have failed.
     pub(super) failures: u32,
-    /// Whether the slots have shared data, so that only the overwritten chunks may be rewritten.
-    pub(super) is_beside_shared: bool,
+    pub(super) scope: Scope,
 }
 
 /// A write in progress.
@@ -324,9 +324,9 @@ impl Write {
             WritePurpose::WriteThrough { kill_privileges } => {
                 Op::Write { ino, patches, chunks, kill_privileges }
             }
-            WritePurpose::Rewrite { layout, kill_privileges } => {
+            WritePurpose::Rewrite { condition, kill_privileges } => {
                 let op = Op::Write { ino, patches, chunks, kill_privileges };
-                with_condition(op, WriteCondition::Rewrite(layout), false)
+                with_condition(op, condition, false)
             }
             WritePurpose::Writeback(CommitOptions { written_at, kill_privileges, .. }) => {
                 Op::Commit(vec![WritebackCommit {

@@ -67,7 +67,7 @@ pub fn op(op: &Op) -> Result<(), Status> {
                 content(patches, chunks, limits::WRITE_PATCHES_MAX)?;
                 require(replaced_range(patches).is_some())
             }
-            WriteCondition::Rewrite(_) => {
+            WriteCondition::Rewrite(_) | WriteCondition::Split(_) => {
                 content(patches, chunks, limits::SLOT_EXTENTS_MAX)?;
                 require(patches.iter().all(|patch| patch.at != WriteAt::End))
             }
@@ -300,6 +300,7 @@ pub fn query(query: &Query) -> Result<(), Status> {
         | Query::Files(_)
         | Query::SaveNow(_)
         | Query::Breakdown(_)
+        | Query::ChunkExtents(_)
         | Query::Xattrs { .. }
         | Query::Quota(_)
         | Query::SpaceIn(_) => Ok(()),
@@ -474,6 +475,10 @@ fn query_reply(answer: &QueryReply) -> Result<(), Status> {
             require(extents.len() <= max && chunks.len() <= max && compactable.len() <= max)?;
             extents.iter().try_for_each(extent)?;
             chunks.iter().try_for_each(chunk_location)
+        }
+        QueryReply::ChunkExtents(Needs(page)) => {
+            require(page.extents.len() <= 2 * limits::SLOT_EXTENTS_MAX)?;
+            page.extents.iter().try_for_each(extent)
         }
         QueryReply::Layouts(files) => {
             require(files.len() <= limits::LAYOUTS_ANSWER_MAX)?;

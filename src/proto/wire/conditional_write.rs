@@ -24,6 +24,11 @@ pub fn replaced_range(patches: &[Patch]) -> Option<ByteRange> {
     (length <= SLOT_BYTES - offset % SLOT_BYTES).then_some(ByteRange { offset, length })
 }
 
+/// Combines the [`extents_digest`] of several ranges.
+pub fn scattered_digest(digests: impl Iterator<Item = ChunkHash>) -> ChunkHash {
+    ChunkHash::of(&Vec::from_iter(digests.flat_map(|digest| digest.0)))
+}
+
 /// Hashes the parts of a file's extents that lie in `range`. Nodes use this to apply log entries,
 /// so the result must never change.
 pub fn extents_digest(extents: &[Extent], range: ByteRange) -> ChunkHash {

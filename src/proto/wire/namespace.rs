@@ -262,6 +262,20 @@ pub enum WriteCondition {
     /// The patches replace all data of their slots, which have not changed since the file had this
     /// `LayoutVersion::layout`. Fails with `Full` if that takes space which the cluster lacks.
     Rewrite(u64),
+    /// Like `Rewrite`, for patches that move extents out of one chunk. Each lies within a slot,
+    /// and their ranges have this `scattered_digest`.
+    Split(ChunkHash),
+}
+
+/// One page of the reply to `Query::ChunkExtents`. Not offered to users.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChunkExtents {
+    /// How many extents of all files use the chunk.
+    pub references: u64,
+    pub extents: Vec<Extent>,
+    /// Where to continue, unless the file ends here.
+    pub next_slot: Option<u64>,
 }
 
 /// One file's part of `Op::CompactFiles`: a compaction of its first slot. Not offered to users.
@@ -655,6 +669,9 @@ pub enum Query {
     /// leader has found out.
     #[doc(hidden)]
     Breakdown(Needs<27, u64>),
+    /// Finds the file's extents that use this chunk, from this slot on. Recalls nothing.
+    #[doc(hidden)]
+    ChunkExtents(Needs<27, (InodeId, ChunkHash, u64)>),
 }
 
 /// An identity that allows comparing forks with each other and with their source without reading
@@ -830,4 +847,6 @@ pub enum QueryReply {
     Incomplete(Needs<27, Attributes>),
     #[doc(hidden)]
     Breakdown(Needs<27, Breakdown>),
+    #[doc(hidden)]
+    ChunkExtents(Needs<27, ChunkExtents>),
 }

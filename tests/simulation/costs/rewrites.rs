@@ -110,25 +110,92 @@ fn appended_data_can_be_overwritten() {
     full.check();
 }
 
-/// Buffered pieces of distant slots share a chunk. Beyond `admission::SEARCH_VISITS_MAX`, the
-/// leader cannot tell that from sharing with another file.
+/// Buffered pieces of distant slots share a chunk. Beyond `admission::SEARCH_VISITS_MAX`, only the
+/// client's search can tell that from sharing with another file.
 #[test]
 fn pieces_of_a_packed_chunk_can_be_overwritten() {
     const PIECE: usize = 64 << 10;
-    for (slot, expected) in [(1000, None), (100_000, Some(Status::NoSpace))] {
-        let mut full = Full::new(|cluster, _, ino| {
+    for (slot, overwritten) in [(1000, 0), (100_000, 0), (100_000, 1)] {
+        let offsets = [0, slot << 20];
+        let mut pieces = [content(7, PIECE), content(8, PIECE)];
+        let Full { mut cluster, writer, ino, .. } = Full::new(|cluster, _, ino| {
             let mount = cluster.writeback_client();
             // Repeated writes get the delegation.
             for seed in 0..8 {
                 cluster.write(mount, ino, 0, &content(seed, PIECE));
             }
-            cluster.write(mount, ino, slot << 20, &content(8, PIECE));
+            cluster.write(mount, ino, offsets[1], &pieces[1]);
             cluster.call(mount, Call::Sync { ino });
             cluster.call(mount, Call::EndSession);
-            vec![0; PIECE].into()
+            Bytes::new()
         });
-        let token = full.send(full.writer, 0, PIECE);
-        assert_eq!(full.cluster.run.wait(token).err(), expected);
+        pieces[overwritten] = content(9, PIECE);
+        cluster.write(writer, ino, offsets[overwritten], &pieces[overwritten]);
+        for (offset, piece) in offsets.into_iter().zip(pieces) {
+            assert!(cluster.read(writer, ino, offset, PIECE) == piece);
+        }
+    }
+}
+
+/// Each chunk has a piece of every slot, and the file is much larger than all headroom.
+#[test]
+fn file_that_was_written_by_columns_can_be_overwritten() {
+    const SLOTS: usize = 12;
+    crate::with_seeds(3, |seed| {
+        let piece = [64 << 10, 50_001, 20_000][seed as usize % 3];
+        let mut full = Full::new(|cluster, _, ino| {
+            let mount = cluster.writeback_client();
+            let bytes = content(1, SLOTS * MIB);
+            for column in (0..MIB).step_by(piece) {
+                for at in (column..bytes.len()).step_by(MIB) {
+                    let end = at + piece.min(MIB - column);
+                    cluster.write(mount, ino, at as u64, &bytes.slice(at..end));
+                }
+                cluster.call(mount, Call::Sync { ino });
+            }
+            cluster.run.world.kill(mount, crate::world::Death::Killed);
+            cluster.run.run_for(15 * SECOND);
+            bytes
+        });
+        let mut random = dfs_proto::random::Random::new(seed);
+        let length = [100_000, 300_000, MIB][random.below(3) as usize];
+        let clients = [(); 3].map(|()| full.cluster.client());
+        let mut offsets = Vec::from_iter((0..=SLOTS * MIB - length).step_by(length));
+        offsets.sort_by_cached_key(|_| random.next());
+        offsets.truncate(offsets.len() / 2);
+        for offsets in offsets.chunks(clients.len()) {
+            let sends = clients.into_iter().zip(offsets);
+            let tokens = Vec::from_iter(sends.map(|(client, at)| full.send(client, *at, length)));
+            full.wait(tokens);
+        }
+        full.check();
+    });
+}
+
+/// With 600 pieces, a split takes several commits. `splits::REFERENCES_MAX` is far beyond that.
+#[test]
+fn scattered_copy_of_a_removed_file_can_be_overwritten() {
+    const PIECE: usize = 1500;
+    for count in [200, 600] {
+        let bytes = content(1, count * PIECE);
+        let Full { mut cluster, writer, ino, .. } = Full::new(|cluster, writer, to| {
+            let (from, _) = cluster.create(writer);
+            cluster.write(writer, from, 0, &bytes);
+            let (length, kill_privileges) = (PIECE as u64, false);
+            for n in 0..count as u64 {
+                let (from_offset, to_offset) = (n * length, n << 20);
+                let copy = Call::Copy { from, from_offset, to, to_offset, length, kill_privileges };
+                cluster.call(writer, copy);
+            }
+            cluster.write(writer, from, 0, &vec![0; bytes.len()].into());
+            Bytes::new()
+        });
+        let new = |n| content(2 + n, PIECE);
+        (0..count as u64).step_by(2).for_each(|n| cluster.write(writer, ino, n << 20, &new(n)));
+        for (n, old) in (0..).zip(bytes.chunks(PIECE)) {
+            let found = cluster.read(writer, ino, n << 20, PIECE);
+            assert!(if n % 2 == 0 { found == new(n) } else { found == old }, "piece {n}");
+        }
     }
 }
 

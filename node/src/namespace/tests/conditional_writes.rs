@@ -1,6 +1,6 @@
 //! `Op::WriteIf`.
 
-use dfs_proto::internal::{WriteCondition, extents_digest};
+use dfs_proto::internal::{WriteCondition, extents_digest, scattered_digest};
 use dfs_proto::level::Needs;
 use dfs_proto::limits::SLOT_BYTES;
 use dfs_proto::types::ByteRange;
@@ -84,6 +84,32 @@ fn rewrite_conflicts_with_any_change_to_its_slot() {
         assert_eq!(world.op(Op::WriteIf(Needs(write))).err(), expected, "{changed}");
         // The holders delete the refused upload, so it must not be committed later.
         assert_eq!(world.write_chunk(ino, 0, new).err(), expected);
+        world.namespace.check_invariants();
+    }
+}
+
+#[test]
+fn split_conflicts_only_with_changes_to_its_ranges() {
+    for (changed, truncates) in [(0, true), (999, true), (999, false), (1000, false)] {
+        let mut world = World::new();
+        let ino = world.file("a");
+        let old = claim(1, 1, &[1, 2]);
+        world.write_chunk(ino, 0, old.clone()).unwrap();
+        let found = world.namespace.chunk_extents(ino, &old.hash, 0).unwrap();
+        assert_eq!((found.references, found.extents.len(), found.next_slot), (1, 1, None));
+        let digest = extents_digest(&found.extents, ByteRange { offset: 0, length: 1000 });
+        let condition = WriteCondition::Split(scattered_digest([digest].into_iter()));
+        match truncates {
+            true => world.truncate(ino, changed).unwrap(),
+            false => world.write(ino, WriteAt::Offset(changed), &[2]).unwrap(),
+        };
+        let chunks = vec![claim(2, 2, &[1, 2])];
+        let source = Source::Chunk { hash: chunks[0].hash, offset: 0 };
+        let patches = vec![Patch { at: WriteAt::Offset(0), length: 1000, source }];
+        let write =
+            WriteIf { ino, condition, patches, chunks, kill_privileges: false, can_rewrite: false };
+        let expected = (changed < 1000).then_some(Status::Conflict);
+        assert_eq!(world.op(Op::WriteIf(Needs(write))).err(), expected, "{changed}");
         world.namespace.check_invariants();
     }
 }

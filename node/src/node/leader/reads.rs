@@ -85,7 +85,10 @@ impl Read {
     /// Approximate CPU time of the read, in microseconds.
     fn cost(&self) -> u32 {
         match self {
-            Read::Query { query: Query::ReadDirectory { .. } | Query::Extents { .. }, .. } => 100,
+            Read::Query {
+                query: Query::ReadDirectory { .. } | Query::Extents { .. } | Query::ChunkExtents(_),
+                ..
+            } => 100,
             Read::Query { query: Query::Layouts { files }, .. } => 5 + 2 * files.len() as u32,
             Read::Query {
                 query:

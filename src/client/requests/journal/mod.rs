@@ -571,6 +571,7 @@ impl Journal {
                 | Query::Release { ino, .. }
                 | Query::TestLock { ino, .. }
                 | Query::Seek { ino, .. }
+                | Query::ChunkExtents(Needs((ino, ..)))
                 | Query::Xattr { ino, .. }
                 | Query::Xattrs { ino } => self.last_entry_of(*ino),
                 Query::Resolve { .. }

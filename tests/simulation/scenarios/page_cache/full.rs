@@ -61,6 +61,19 @@ impl Writer {
     }
 }
 
+async fn write_columns(kernel: &Kernel, data: &[u8]) -> Result<(), Status> {
+    const WIDTH: usize = 64 << 10;
+    let file = open(kernel, "data", O_RDWR).await?;
+    for column in (0..MIB as usize).step_by(WIDTH) {
+        for at in (column..data.len()).step_by(MIB as usize) {
+            let piece = data[at..data.len().min(at + WIDTH)].to_vec();
+            kernel.write(file, WriteAt::Offset(at as u64), piece.into()).await?;
+        }
+        kernel.sync(file).await?;
+    }
+    kernel.close(file).await
+}
+
 /// Returns whether the call was refused for lack of space.
 fn is_refused(result: Result<(), Status>) -> Result<bool, Status> {
     if result == Err(Status::NoSpace) { Ok(true) } else { result.map(|()| false) }
@@ -113,7 +126,9 @@ fn only_growth_is_refused() {
         let (mut run, mounts) = start(seed, nodes);
         let mut random = Random::new(seed);
         let data = random.bytes(SIZE as usize);
-        create_with(&mut run, mounts[0], "data", &data);
+        // Writing by columns makes each chunk span all slots.
+        let by_columns = seed % 2 == 1;
+        create_with(&mut run, mounts[0], "data", if by_columns { &data[..1] } else { &data });
         create_with(&mut run, mounts[0], "template", &random.bytes(SIZE as usize));
         for n in 0..SAMPLES {
             create_with(&mut run, mounts[0], &format!("sample{n}"), &random.bytes(20_000));
@@ -125,6 +140,10 @@ fn only_growth_is_refused() {
             let file = open(&kernel, "preallocated", O_RDWR).await?;
             kernel.allocate(file, ByteRange { offset: 0, length: SIZE }).await
         });
+        if by_columns {
+            let data = data.clone();
+            run_job(&mut run, mounts[0], async move |kernel| write_columns(&kernel, &data).await);
+        }
         let mut greedy = random.fork();
         let mut greedy = run_job(&mut run, mounts[1], async move |kernel| {
             let template = open(&kernel, "template", O_RDONLY).await?;

@@ -22,10 +22,18 @@ use crate::namespace::tables::{Content, Slot};
 
 /// Small writes to several slots share a chunk. The search for its other references ends after this
 /// many slots and extents.
-const SEARCH_VISITS_MAX: usize = 16 * limits::COMMAND_VISITS_MAX;
+pub(super) const SEARCH_VISITS_MAX: usize = 16 * limits::COMMAND_VISITS_MAX;
 
 /// Rewrites may exceed the capacity by 1/32, which is half of what nodes keep for granted uploads.
 const OVERCOMMIT_SHARE: u64 = 32;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Growth {
+    Temporary,
+    Permanent,
+    /// The search for a chunk's references took too long. A client that splits it will find out.
+    Unknown,
+}
 
 /// How some slots use a chunk.
 #[derive(Clone, Copy, Default)]
@@ -63,7 +71,8 @@ impl Namespace {
         let growth = cost.growth;
         // Punching a hole adds a record, but its purpose is to free space.
         let adds_data = change.adds_bytes || cost.claimed_bytes > 0;
-        let is_neutral = plan.purpose == Purpose::Rewrite && cost.data_growth <= 0;
+        let is_rewrite = matches!(plan.purpose, Purpose::Rewrite | Purpose::Split);
+        let is_neutral = is_rewrite && cost.data_growth <= 0;
         let records_fit = cost.record_growth <= 0 || self.check_change_limit().is_ok();
         if records_fit && (!adds_data || is_neutral || growth <= self.spare_for_new()) {
             return Ok(growth);
@@ -71,13 +80,13 @@ impl Namespace {
         // A mapping writes whole pages, and those at the ends may have older data.
         let is_fill =
             change.unreserved > 0 && cost.claimed_bytes < change.unreserved + 2 * PAGE_BYTES;
-        let is_temporary = is_fill || self.is_growth_temporary(plan, change, cost);
+        let kind = if is_fill { Growth::Temporary } else { self.classify(plan, change, cost) };
         let available = match plan.purpose {
             Purpose::FirstAttempt => {
                 self.spare().saturating_sub(overwrite_headroom(self.capacity()) / 2)
             }
-            // A chunk with pieces of several slots is freed only when the last one is rewritten.
-            Purpose::Rewrite => self.spare_with_overdraft(self.capacity() / OVERCOMMIT_SHARE),
+            // It may fill the holes within pages, or split a chunk in several steps.
+            _ if is_rewrite => self.spare_with_overdraft(self.capacity() / OVERCOMMIT_SHARE),
             // The client has no other way. Inline data has its own limit, and so do the extents
             // that fill a slot.
             Purpose::Write if cost.claimed_bytes == 0 => u64::MAX,
@@ -86,25 +95,25 @@ impl Namespace {
             _ => self.spare(),
         };
         match plan.purpose {
-            _ if is_temporary && records_fit && growth <= available => Ok(growth),
-            Purpose::FirstAttempt if is_temporary => Err(Status::Full),
-            Purpose::Rewrite => Err(Status::Full),
+            _ if kind == Growth::Temporary && records_fit && growth <= available => Ok(growth),
+            Purpose::FirstAttempt if kind != Growth::Permanent => Err(Status::Full),
+            _ if is_rewrite => Err(Status::Full),
             _ => Err(Status::NoSpace),
         }
     }
 
-    fn is_growth_temporary(&self, plan: &Plan, change: ChargeChange, cost: Cost) -> bool {
+    fn classify(&self, plan: &Plan, change: ChargeChange, cost: Cost) -> Growth {
         let extends_file = self.file(plan.ino).is_ok_and(|old| old.size < plan.file.size);
         // fallocate uploads nothing, but ends the saving of compressed chunks.
         let loses_saving = plan.purpose == Purpose::Other && cost.claimed_bytes > 0;
         if extends_file && change.unreserved == 0 || loses_saving {
-            return false;
+            return Growth::Permanent;
         }
         if plan.purpose != Purpose::Other && self.would_rewrite_free_enough(plan) {
-            return true;
+            return Growth::Temporary;
         }
         if plan.adds_blocks() {
-            return false;
+            return Growth::Permanent;
         }
         let mut uses = self.overwritten_chunks(plan);
         // Data that preallocated slots repeat has space of its own.
@@ -117,9 +126,9 @@ impl Namespace {
         }
         // The holders compress the result of a compaction again.
         if plan.purpose != Purpose::Compaction && uses.keys().any(|hash| self.saving_of(hash) > 0) {
-            return false;
+            return Growth::Permanent;
         }
-        self.belong_to_file(plan, uses)
+        self.search_references(plan, uses)
     }
 
     /// Whether the planned slots have no more data than rewriting the old ones would free.
@@ -133,9 +142,10 @@ impl Namespace {
         extents.map(|extent| u64::from(extent.length)).sum::<u64>() <= freed
     }
 
-    /// Whether only the plan's file uses these chunks, and none of their bytes twice. `uses` has
-    /// the references of the planned slots. The nearest other slots are searched for the rest.
-    fn belong_to_file(&self, plan: &Plan, mut uses: ChunkUses) -> bool {
+    /// Growth is temporary if only the plan's file uses these chunks, and none of their bytes
+    /// twice. `uses` has the references of the planned slots. The nearest other slots are searched
+    /// for the rest, except for a rewrite, whose client must split such chunks first.
+    fn search_references(&self, plan: &Plan, mut uses: ChunkUses) -> Growth {
         let first = plan.slots.keys().next().copied().unwrap_or(0);
         let distances = 1..=plan.file.size / limits::SLOT_BYTES;
         let nearest =
@@ -151,16 +161,18 @@ impl Namespace {
                 missing > 0
             });
             if is_shared || uses.is_empty() {
-                return !is_shared;
+                return if is_shared { Growth::Permanent } else { Growth::Temporary };
             }
-            let Some(index) = others.next() else { break };
+            let Some(index) = others.next().filter(|_| plan.purpose != Purpose::Rewrite) else {
+                return Growth::Permanent;
+            };
             visits += uses.len();
             if let Some(slot) = self.store.slot(plan.ino, index) {
                 add_uses(&mut uses, &slot, ChunkUses::contains_key);
                 visits += slot.extents().len();
             }
         }
-        false
+        Growth::Unknown
     }
 
     /// The chunks of which the plan's slots use fewer bytes than before, and their use before.

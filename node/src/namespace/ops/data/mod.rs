@@ -106,7 +106,7 @@ impl Namespace {
         let mut plan = Plan::new(ino, &self.file(ino)?);
         plan.purpose = context.purpose;
         let patches_max = match plan.purpose {
-            Purpose::Rewrite => limits::SLOT_EXTENTS_MAX,
+            Purpose::Rewrite | Purpose::Split => limits::SLOT_EXTENTS_MAX,
             _ => limits::WRITE_PATCHES_MAX,
         };
         if patches.is_empty() || patches.len() > patches_max {
@@ -143,6 +143,7 @@ impl Namespace {
         if is_new && charge_change.unreserved == 0 && !plan.reserved_by_session {
             self.check_namespace_limit()?;
         }
+        let changes_data = plan.purpose != Purpose::Split;
         plan.file.data_version += 1;
         let file = self.store_plan(plan, &claims);
         let written_at = context.writeback.and_then(|commit| commit.written_at);
@@ -153,6 +154,7 @@ impl Namespace {
                 // The application set the timestamps explicitly after its last write, so keep those
                 // timestamps.
                 Some(WritebackCommit { written_at: None, .. }) => {}
+                _ if !changes_data => {}
                 _ => inode.set_write_times(written_at, context.now),
             }
             if context.kill_privileges {
@@ -167,7 +169,9 @@ impl Namespace {
             if keeps_zeroed_space { patches.iter().map(|it| it.length).sum() } else { bytes };
         let charge = added.min(writeback_charge(bytes, patches.len() as u64));
         self.settle_writeback(session, ino, context.writeback, charge);
-        self.remove_capability_xattr(ino);
+        if changes_data {
+            self.remove_capability_xattr(ino);
+        }
         Ok((first.unwrap_or(0), self.attributes(ino)?))
     }
 

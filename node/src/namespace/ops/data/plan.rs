@@ -25,8 +25,10 @@ pub(in crate::namespace) enum Purpose {
     Write,
     /// A write whose client can rewrite the slots instead.
     FirstAttempt,
-    /// A write that replaces all data of its slots.
+    /// A write that frees the chunks that it overwrites.
     Rewrite,
+    /// A write that moves the data of one chunk into smaller ones.
+    Split,
     Compaction,
     #[default]
     Other,
@@ -197,7 +199,8 @@ impl Namespace {
                 None => slot.zero(start, end, references),
                 content => slot.splice(start, end, content, references),
             });
-            if plan.slots.len() > SLOTS_TOUCHED_MAX {
+            // A split has at most one slot per patch.
+            if plan.slots.len() > SLOTS_TOUCHED_MAX && plan.purpose != Purpose::Split {
                 return Err(Status::InvalidArgument);
             }
         }
