@@ -71,6 +71,8 @@ pub(super) struct NodeLoads {
     near: BTreeMap<NodeId, Distance>,
     /// Those on this machine, unless all are. They reveal nothing about the network.
     off_network: Vec<NodeId>,
+    /// The number of storage nodes on other machines.
+    pub(super) remote_nodes: u64,
     /// The longest recent wait for a reply, and when that reply arrived.
     slowest: Option<(Duration, Time)>,
     /// Time of the last reply from any node.
@@ -146,6 +148,7 @@ impl NodeLoads {
         let nodes = io.map.iter().flat_map(|map| map.storage_nodes()).map(|member| member.id);
         let (here, elsewhere): (Vec<_>, Vec<_>) =
             nodes.partition(|node| self.distance(*node) == Distance::Host);
+        self.remote_nodes = elsewhere.len() as u64;
         self.off_network = if elsewhere.is_empty() { Vec::new() } else { here };
     }
 

@@ -13,6 +13,7 @@ mod outliers;
 mod shortage;
 mod upload;
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -37,7 +38,9 @@ use crate::io::{Io, Timer, Waiter};
 use crate::jobs::Verdict;
 
 /// The prefetch budget while replies signal congestion. Prefetching more would delay other reads.
-const CONGESTED_PREFETCH_BYTES: u64 = 12 << 20;
+/// But chunks are placed at random, so it takes a few per node to keep all links busy.
+const CONGESTED_PREFETCH_BYTES: RangeInclusive<u64> = 12 << 20..=32 << 20;
+const CONGESTED_PREFETCH_BYTES_PER_NODE: u64 = 3 << 20;
 
 /// A finished transfer.
 #[derive(Debug)]
@@ -89,7 +92,11 @@ impl Chunks {
     /// earlier chunks may use one third of the cache, and prefetches of later chunks another third.
     pub(crate) fn prefetch_budget(&self) -> u64 {
         let budget = self.cache.capacity() / 3;
-        if self.loads.is_congested { budget.min(CONGESTED_PREFETCH_BYTES) } else { budget }
+        if !self.loads.is_congested {
+            return budget;
+        }
+        let (min, max) = CONGESTED_PREFETCH_BYTES.into_inner();
+        budget.min((self.loads.remote_nodes * CONGESTED_PREFETCH_BYTES_PER_NODE).clamp(min, max))
     }
 
     /// Uploads a chunk with the given number of replicas.
