@@ -346,6 +346,15 @@ impl Planner {
         }
     }
 
+    /// Like [`Self::schedule_rescan`], but keeps the pause between scans. Writers can add surplus
+    /// replicas all the time.
+    pub fn on_surplus(&mut self, now: Time) {
+        self.retry = true;
+        if self.position.is_none() {
+            self.next = self.next.min(self.cooldown_until.max(now + RESCAN_INTERVAL));
+        }
+    }
+
     /// Called with the current value of `Namespace::copied_bytes`. Once as many bytes have been
     /// replicated as the last scan found missing, repair is probably complete. An early scan then
     /// confirms that, because operators and scripts wait for the result.

@@ -607,7 +607,7 @@ impl Repair {
         if chunk.holders.len() > chunk.replicas.needed(namespace.map())
             && split_receipts(&claim.receipts).1.or(namespace.local_holder(&claim.hash)).is_some()
         {
-            self.planner.schedule_rescan(now);
+            self.planner.on_surplus(now);
         }
     }
 
