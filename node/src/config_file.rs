@@ -12,7 +12,7 @@ use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Command, FromArgMatches};
 use dfs_runtime::config_file::{Setting, settings};
-use dfs_runtime::internal::{UnusedOptions, means_off};
+use dfs_runtime::internal::{UnusedOptions, means_off, secret_for};
 use dfs_runtime::options::without_empty_variables;
 use dfs_runtime::secret::without_keys;
 use dfs_runtime::text;
@@ -59,7 +59,11 @@ pub(crate) fn parse_with_extras(words: Vec<OsString>) -> Result<(Args, Extras), 
             keep: *matches.get_one("save-keep").expect("--save-keep has a default"),
         }),
     };
-    Ok((Args::from_arg_matches(&matches)?, extras))
+    let mut args = Args::from_arg_matches(&matches)?;
+    if matches.value_source("secret_file") == Some(ValueSource::EnvVariable) {
+        args.secret_file = args.secret_file.and_then(|file| secret_for(&args.join.concat(), file));
+    }
+    Ok((args, extras))
 }
 
 fn matches(mut words: Vec<OsString>) -> Result<ArgMatches, clap::Error> {

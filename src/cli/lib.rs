@@ -22,7 +22,7 @@ use std::process::ExitCode;
 
 use clap::CommandFactory;
 use dfs_runtime::discovery::local_node;
-use dfs_runtime::internal::choose_from_here;
+use dfs_runtime::internal::{choose_from_here, secret_for};
 
 use crate::args::{Cli, ClusterCommand, Command};
 #[doc(hidden)] // For tests/fuzz.
@@ -59,7 +59,7 @@ fn find_cluster(Cli { global, command, .. }: &mut Cli) -> Result<(), Failure> {
     let nodes = global.named.concat();
     let mut secret = global.secret_file.take();
     if global.is_secret_inherited {
-        secret = secret.and_then(|file| commands::job::environment::secret_for(&nodes, file));
+        secret = secret.and_then(|file| secret_for(&nodes, file));
     }
     let secret = secret.filter(|_| !global.insecure);
     (global.nodes, global.secret_file) = match command {

@@ -11,6 +11,7 @@ use dfs_client::driver;
 use dfs_client::internal::Placement;
 use dfs_proto::limits;
 use dfs_proto::types::{Address, Name};
+use dfs_runtime::internal::secret_for;
 use dfs_runtime::options::{
     LogFormat, Size, parse_addresses, parse_cache, parse_duration, parse_http_address,
     parse_node_memory,
@@ -336,10 +337,11 @@ pub fn parse(
             })
         }
     };
+    let nodes = if let Cluster::Nodes(nodes) = &cluster { &nodes[..] } else { &[] };
     let secret_file = raw
         .secret_file
         .or_else(|| options.secret_file.clone())
-        .or_else(|| environment("DFS_SECRET_FILE").map(PathBuf::from))
+        .or_else(|| secret_for(nodes, environment("DFS_SECRET_FILE")?.into()))
         .filter(|_| !raw.insecure);
     let RawArgs { foreground, insecure, op_timeout, wait, log, log_format, log_file, .. } = raw;
     Ok(Args {

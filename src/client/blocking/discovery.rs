@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use dfs_proto::status::Status;
 use dfs_proto::types::Address;
 use dfs_runtime::discovery::probe;
-use dfs_runtime::internal::choose_from_here;
+use dfs_runtime::internal::{choose_from_here, secret_for};
 use dfs_runtime::options::parse_addresses;
 use dfs_runtime::secret::SecretFile;
 
@@ -51,7 +51,9 @@ fn search(
     let nodes = nodes.as_deref().map(parse_addresses);
     let nodes = nodes.transpose().map_err(|why| invalid(format!("{source}: {why}")))?;
     let secret = secret.or_else(|| variable("DFS_SECRET_FILE").map(Into::into));
-    let (nodes, secret) = choose_from_here(nodes.unwrap_or_default(), secret).map_err(invalid)?;
+    let nodes = nodes.unwrap_or_default();
+    let secret = secret.and_then(|file| secret_for(&nodes, file));
+    let (nodes, secret) = choose_from_here(nodes, secret).map_err(invalid)?;
     if options.secret.is_none() {
         options.secret = secret.as_deref().map(SecretFile::open).transpose().map_err(invalid)?;
     }

@@ -360,7 +360,11 @@ fn jobs_work_without_fuse() {
     assert!(exports.contains("DFS_NODES=") && exports.contains("DFS_SECRET_FILE="), "{exports}");
     // A launcher passes the same variables to every host.
     hosts.ok(1, &format!("true; {exports}; echo 1 | dfs put - /input && dfs snapshot / first"));
-    // A second job runs beside the first.
+    // A second job runs beside the first, whose key stays in use for its nodes.
+    let second = format!("{UP} b --no-mount second");
+    let switch = format!("true; {exports}; first=$DFS_NODES; eval \"$({second})\"");
+    assert_eq!(hosts.ok(0, &format!("{switch}; dfs --nodes $first cat /input")), "1");
+    hosts.ok(0, "dfs down second");
     let job = "dfs run --no-mount --memory 64MiB --hosts b";
     assert_eq!(hosts.ok(0, &format!("{job} -- dfs ls /")), "");
     hosts.ok(0, "env HOME=/tmp dfs down --save ~/input");
@@ -550,6 +554,7 @@ fn commands_of_a_job_use_its_cluster_beside_a_standing_one() {
     wait_until(TIMEOUT, "the node serves", || hosts.run(0, &create).status.success());
     let script = format!(
         "dfs mkdir /build /input; {standing} mkdir /results; \
+         mkdir /tmp/other; dfs-mount 127.0.0.1 /tmp/other; dfs umount /tmp/other; \
          cd /tmp/job; unset DFS_NODES DFS_SECRET_FILE; dfs rm -r build; ls"
     );
     let job = format!("dfs run --memory 64MiB --hosts a /tmp/job -- sh -ec '{script}'");

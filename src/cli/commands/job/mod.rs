@@ -8,7 +8,7 @@
 mod allocation;
 mod binaries;
 pub mod down;
-pub mod environment;
+mod environment;
 pub mod helper;
 pub mod host_list;
 mod hosts;
