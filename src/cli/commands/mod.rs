@@ -67,15 +67,23 @@ pub fn run(global: &Global, command: &ClusterCommand) -> Result<(), Failure> {
         Store::open_in_background(global)?
     };
     set_inspecting(store.client(), true); // The checks of the paths must not revoke anything.
-    if let Some(here) = mounts::WorkingDirectory::current() {
-        if global.are_nodes_inherited {
-            operands::refuse_other_cluster(&store, &here, command)?;
-        }
-        operands::refuse_ambiguous(&store, &here, command)?;
-    } else {
-        operands::refuse_local_paths(&store, command, Path::is_relative)?;
-    }
+    check_relative_paths(global, &store, command)?;
     run_in_session(global, &store, &TreePath::root(), command)
+}
+
+/// Refuses relative paths that the user may have meant to start at the local working directory.
+pub fn check_relative_paths(
+    global: &Global,
+    store: &Store,
+    command: &ClusterCommand,
+) -> Result<(), Failure> {
+    let Some(here) = mounts::WorkingDirectory::current() else {
+        return operands::refuse_local_paths(store, command, Path::is_relative);
+    };
+    if global.are_nodes_inherited {
+        operands::refuse_other_cluster(store, &here, command)?;
+    }
+    operands::refuse_ambiguous(store, &here, command)
 }
 
 /// Runs a command in an open session. Relative paths are resolved against `cwd`.

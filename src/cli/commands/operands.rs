@@ -170,8 +170,11 @@ pub fn refuse_other_cluster(
     command: &ClusterCommand,
 ) -> Result<(), Failure> {
     for (text, role) in operands(command) {
+        // Replacing a file is a change, unless the local one is the source.
+        let is_replaced = matches!(command, ClusterCommand::Put { src, .. }
+            if Path::new(text).is_file() && !src.iter().any(|source| source.ends_with(text)));
         if !is_absolute(text)
-            && has_local_namesake(text, role)
+            && (is_replaced || has_local_namesake(text, role))
             && serves_other_cluster(store, here.mount())?
         {
             return Err(Failure::new(format!(
@@ -256,8 +259,13 @@ pub fn confirm_emptying_root(
         {
             format!("of cluster {} that the source lacks", store.map()?.cluster)
         }
-        Get { path, dst, .. } if selects_contents(path) && is_local_root(dst) => {
-            format!("in {} that the source lacks", dst.display())
+        Get { path, dst, .. } => {
+            let name = Path::new(path).file_name().filter(|_| !selects_contents(path));
+            let target = name.map_or(dst.clone(), |name| dst.join(name));
+            if !is_local_root(&target) {
+                return Ok(());
+            }
+            format!("in {} that the source lacks", target.display())
         }
         _ => return Ok(()),
     };

@@ -102,7 +102,7 @@ pub struct WorkingDirectory {
 pub enum Destination {
     /// To this path in the cluster.
     Cluster(PathBuf),
-    /// To this local path, which is in no dfs mount.
+    /// To this local path, which is not in the file system of the working directory.
     Outside(PathBuf),
 }
 
@@ -130,7 +130,9 @@ impl WorkingDirectory {
                 part => local.push(part),
             }
         }
-        inside(&self.mounts, &local).map_or(Destination::Outside(local), Destination::Cluster)
+        let device = mountinfo::containing(&self.mounts, &local).map(|mount| mount.minor);
+        let path = inside(&self.mounts, &local).filter(|_| device == Some(self.mount().minor));
+        path.map_or(Destination::Outside(local), Destination::Cluster)
     }
 }
 

@@ -1,6 +1,6 @@
 //! Parses and runs one line of `dfs shell`, and holds the state shared between lines.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::ffi::OsString;
 use std::io::{self, IsTerminal};
 use std::process;
@@ -64,6 +64,8 @@ pub struct Session {
     store: RefCell<Rc<Store>>,
     /// The current directory in the cluster.
     pub directory: RefCell<TreePath>,
+    /// Whether `cd` has made clear where relative paths start.
+    has_changed_directory: Cell<bool>,
 }
 
 impl Session {
@@ -73,6 +75,7 @@ impl Session {
             global: global.clone(),
             store: RefCell::new(Rc::new(Store::open(global)?)),
             directory: RefCell::new(TreePath::root()),
+            has_changed_directory: Cell::new(false),
         })
     }
 
@@ -125,7 +128,11 @@ impl Session {
                 let json = json || self.global.json && command.supports_json();
                 let global = Global { json, ..self.global.clone() };
                 let directory = self.directory.borrow().clone();
-                commands::run_in_session(&global, &*self.store()?, &directory, &command)?
+                let store = self.store()?;
+                if !self.has_changed_directory.get() {
+                    commands::check_relative_paths(&global, &store, &command)?;
+                }
+                commands::run_in_session(&global, &store, &directory, &command)?
             }
             ShellCommand::Local(command) => {
                 // Add `--json` only if the line lacks it, because clap rejects a repeated flag.
@@ -147,6 +154,7 @@ impl Session {
             return Err(Failure::status(path.display(), Status::NotDirectory));
         }
         *self.directory.borrow_mut() = path.absolute();
+        self.has_changed_directory.set(true);
         Ok(())
     }
 }

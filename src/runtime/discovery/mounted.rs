@@ -7,6 +7,8 @@ use std::{fs, io, slice, thread};
 
 use dfs_proto::limits;
 use dfs_proto::types::{Address, ClusterId};
+use nix::errno::Errno;
+use nix::sys::statfs::{FUSE_SUPER_MAGIC, statfs};
 
 use super::cluster_record::{LocalClusters, own_dfs_processes};
 use super::fuse_server::serves;
@@ -27,6 +29,10 @@ const PROBE_ROUNDS: usize = 3;
 /// Like [`local_node::choose`], but unless `nodes` names a cluster, the mount that holds the
 /// working directory decides. Fails rather than fall back to another cluster.
 pub fn choose_from_here(nodes: Vec<Address>, secret: Option<PathBuf>) -> Result<Seeds, String> {
+    if nodes.is_empty() && is_in_detached_mount() {
+        let advice = "change the directory, or name a cluster with --nodes";
+        return Err(format!("the current directory is in a mount that has ended; {advice}"));
+    }
     let Some(mount) = nodes.is_empty().then(current_mount).flatten() else {
         return local_node::choose(nodes, secret);
     };
@@ -48,7 +54,27 @@ pub fn choose_from_here(nodes: Vec<Address>, secret: Option<PathBuf>) -> Result<
 fn current_mount() -> Option<MountEntry> {
     // Unlike getcwd(3), this also works in a directory that has been removed.
     let path = fs::read_link("/proc/self/cwd").ok()?;
-    mountinfo::containing(&mountinfo::read().ok()?, &path).filter(|mount| mount.is_dfs()).cloned()
+    let mounts = mountinfo::read().ok()?;
+    let mut enclosing = path.ancestors().filter_map(|path| mountinfo::containing(&mounts, path));
+    enclosing.find(|mount| mount.is_dfs()).cloned()
+}
+
+/// Whether the working directory is in a FUSE mount that has left the mount table, as after
+/// `dfs down` or `umount -l`. Its type is then unknown.
+fn is_in_detached_mount() -> bool {
+    let is_listed = || {
+        let path = fs::read_link("/proc/self/cwd").ok()?;
+        let is_removed = path.as_os_str().as_bytes().ends_with(b" (deleted)");
+        let mounts = mountinfo::read().ok()?;
+        Some(is_removed && mountinfo::containing(&mounts, &path)?.is_dfs())
+    };
+    // getcwd(3) fails only in a directory that is removed or unreachable.
+    std::env::current_dir().is_err()
+        && is_listed() != Some(true)
+        && match statfs(".") {
+            Ok(found) => found.filesystem_type() == FUSE_SUPER_MAGIC,
+            Err(error) => error != Errno::ESTALE,
+        }
 }
 
 /// The cluster that a mount serves. `None` if its process is out of sight, and of a release without

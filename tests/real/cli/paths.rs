@@ -183,3 +183,29 @@ fn the_mount_of_the_working_directory_selects_the_cluster() {
     dfs_in(mount.path(), &other, &["rm", "-r", "build"]).ok();
     assert!(local.exists() && other.dfs_ok(&["ls"]).is_empty());
 }
+
+#[test]
+fn relative_paths_are_checked_in_the_shell_and_across_mounts() {
+    require!(Fuse, UtilLinux);
+    let [meant, other] = [(); 2].map(|()| Cluster::start(1));
+    let [mount, neighbor] = [&meant, &other].map(Mount::new);
+    meant.dfs_ok(&["mkdir", "-p", "/build", "/sub/build"]);
+    let run = |script: &str| {
+        let mut shell = Command::new("sh");
+        shell.args(["-c", script]).arg(program("dfs")).arg(neighbor.path()).arg(other.addresses());
+        let output = shell.env_remove("DFS_NODES").current_dir(mount.path()).output().unwrap();
+        CommandResult { line: script.into(), output }
+    };
+    for (script, message) in [
+        ("cd sub; echo rm -r build | $0 shell", "ambiguous"),
+        ("$0 rm -r $(realpath --relative-to . $1)/build", "outside the cluster"),
+        ("touch old new; DFS_NODES=$2 $0 put new old", "another cluster"),
+        ("unshare --mount sh -c 'umount -i -l $PWD && $0 rm -r build' $0", "has ended"),
+    ] {
+        let result = run(script);
+        assert!(result.failed().contains(message), "{script}: {}", result.stderr());
+    }
+    assert!(mount.path().join("build").exists() && other.dfs_ok(&["ls"]).is_empty());
+    run("DFS_NODES=$2 $0 put new new && cd sub && printf 'cd /\nrm -r build' | $0 shell").ok();
+    assert!(!mount.path().join("build").exists() && neighbor.path().join("new").exists());
+}
