@@ -18,6 +18,8 @@ use crate::shortage::percent_used;
 use crate::store::Store;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Each new leader starts the scan again, so it might never finish.
+const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 
 pub fn run(store: &Store, with_breakdown: bool, json: bool) -> Result<(), Failure> {
     let space = store.space()?;
@@ -49,13 +51,14 @@ pub fn run(store: &Store, with_breakdown: bool, json: bool) -> Result<(), Failur
 /// Waits for the leader to scan the namespace as of the log index `applied`.
 #[allow(clippy::disallowed_methods)] // A command waits in real time.
 fn breakdown(store: &Store, applied: u64) -> Result<Breakdown, Status> {
-    loop {
+    for _ in 0..SCAN_TIMEOUT.as_millis() / POLL_INTERVAL.as_millis() {
         interrupt::check()?;
         match store.client().query(Query::Breakdown(Needs(applied)))? {
             QueryReply::Breakdown(Needs(breakdown)) => return Ok(breakdown),
             _ => std::thread::sleep(POLL_INTERVAL),
         }
     }
+    Err(Status::TimedOut)
 }
 
 /// Sizes are logical: each chunk counts once, regardless of replication. `SAVED` appears only if

@@ -67,6 +67,10 @@ pub fn run(global: &Global) -> (String, usize) {
         });
         findings.extend(check_loopback(&address));
     }
+    if any_compatible && members.is_empty() {
+        let cause = "the key is missing or wrong, or no cluster has formed";
+        findings.push(note(format!("no other members were probed: {cause}"), "dfs status"));
+    }
     let open = || Store::open(&Global { op_timeout: RESPONSE_TIMEOUT, ..global.clone() }).ok();
     if let Some(store) = any_compatible.then(open).flatten() {
         findings.extend(store.report().ok().as_ref().map(check_levels));

@@ -17,7 +17,7 @@ use super::local::Unset;
 use super::report::Report;
 use super::sparse;
 use super::temporary::TempFile;
-use crate::failure::Failure;
+use crate::failure::{Failure, network_advice};
 use crate::output::progress::Progress;
 use crate::pipelined::{CtrlC, pipelined};
 use crate::tree::content::{SMALL_FILE_BYTES_MAX, batch_weight, data_ranges, read_files};
@@ -231,7 +231,8 @@ impl<'a> Fetcher<'a> {
             match reply {
                 Ok(Reply::Query(QueryReply::Attributes(now))) if now.links > 0 => {
                     if let Some(status) = file.read_error.filter(|_| is_last) {
-                        let reason = format!("cannot read file data ({status}); see `dfs fsck`");
+                        let advice = network_advice().unwrap_or("see `dfs fsck`".into());
+                        let reason = format!("cannot read file data ({status}); {advice}");
                         report.failed.push(format!("{display_path}: {reason}"));
                         self.links.remove(&now.ino);
                     } else if is_last {

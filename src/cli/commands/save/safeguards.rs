@@ -13,7 +13,7 @@ use super::format::Manifest;
 use super::history::{self, LastSave};
 use super::repository::SAVES;
 use super::restore::{self, STAGING_PATH};
-use crate::failure::{Failure, short_list};
+use crate::failure::{Failure, network_advice, short_list};
 use crate::store::{Store, TreePath};
 use crate::tree::staging;
 
@@ -76,8 +76,9 @@ pub fn check_unreadable(
     if allow_partial || unreadable.is_empty() {
         return Ok(());
     }
+    let cause = network_advice().map(|advice| format!(" ({advice})")).unwrap_or_default();
     Err(Failure::new(format!(
-        "{} was not saved, because some files cannot be read; --partial leaves them out: {}",
+        "{} was not saved, because some files cannot be read{cause}; --partial leaves them out: {}",
         path.display(),
         short_list(unreadable)
     )))
