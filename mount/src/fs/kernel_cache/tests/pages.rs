@@ -489,3 +489,14 @@ fn drain_waits_while_the_background_queue_may_hold_writebacks() {
         assert_eq!(harness.poll(), Some(CacheOutput::RecallDone { id: 7 }));
     }
 }
+
+#[test]
+fn new_readers_bypass_the_writebacks_of_other_files() {
+    for (count, expected) in [(15, ContentCache::Refill), (16, ContentCache::Bypass)] {
+        let mut harness = Harness::new();
+        harness.kernel_cache.can_map_uncached = true;
+        (0..count).for_each(|page| _ = harness.submit(&write(page << 12, WriteKind::Mapped)));
+        let open = Request::Open { ino: InodeId(10), mode: OpenMode::default() };
+        assert_eq!(harness.cache_policy(&open, Reply::Opened(Handle(2))).content, expected);
+    }
+}
