@@ -67,7 +67,7 @@ impl FileSystem {
     /// Like [`FileSystem::write`] for each file, with the bounds of [`FileSystem::read_many`].
     ///
     /// Each file is atomic, and they appear in any order. If a path is repeated, its last contents
-    /// win.
+    /// win. That does not hold for different paths to one file, through symbolic links.
     pub fn write_many(
         &self,
         files: &[(impl AsRef<Path>, impl AsRef<[u8]>)],
