@@ -98,6 +98,25 @@ def test_batches(fs: dfs.FileSystem) -> None:
         assert fs.cat_ranges(["/0/70"] * len(offsets), start, offsets) == expected
 
 
+def test_mapper_hides_only_missing_keys(fs: dfs.FileSystem) -> None:
+    mapper = fs.get_mapper("/map")
+    mapper.clear()
+    mapper.update({"a": b"", "b/c": b""})
+    del mapper["a"]
+    for key in ("a", "b", "b/c/d"):
+        with pytest.raises(KeyError):
+            del mapper[key]
+    with pytest.raises(OSError, match="refusing"):
+        fs.get_mapper().clear()
+    mapper.clear()
+    assert fs.ls("/map") == []
+    mapper["a"] = b""
+    snapshot = fs.snapshot("/map", "v1")
+    with pytest.raises(OSError, match="read-only"):
+        fs.get_mapper(snapshot).pop("a")
+    fs.rm(snapshot, recursive=True)
+
+
 def test_forks_and_snapshots(fs: dfs.FileSystem) -> None:
     fs.pipe("/base/file", b"old")
     fs.symlink("base", "/link")

@@ -1,6 +1,7 @@
 """An outage is an error, and a call that waits for the cluster blocks nothing else."""
 
 import errno
+import pickle
 import signal
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -23,6 +24,8 @@ def assert_nothing_seems_absent(fs: dfs.FileSystem) -> None:
         lambda path: fs.cat([path], on_error="omit"),
         lambda path: fs.cat_ranges([path], 0, 1),
         lambda path: fs.copy(path, "/copy", recursive=True),
+        lambda path: fs.get_mapper(path).clear(),
+        lambda path: pickle.loads(pickle.dumps(fs.get_mapper(path))).__delitem__("file"),
         lambda path: fs.get_mapper(path).get("file"),
         lambda path: fs.get_mapper(path).getitems(["file"], on_error="omit"),
     ]

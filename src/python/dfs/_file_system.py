@@ -13,7 +13,7 @@ from datetime import UTC, datetime
 from glob import escape, has_magic
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from fsspec import AbstractFileSystem
+from fsspec import AbstractFileSystem, FSMap
 from fsspec.config import apply_config
 from fsspec.implementations.local import make_path_posix
 from fsspec.utils import other_paths, stringify_path
@@ -62,6 +62,24 @@ def _unwrap(result: bytes | OSError) -> bytes:
     if isinstance(result, OSError):
         raise result
     return result
+
+
+class _Mapper(FSMap):  # type: ignore[misc]
+    """Raises the errors that `FSMap` hides when it removes keys."""
+
+    def clear(self) -> None:
+        with suppress(FileNotFoundError):
+            self.fs.rm(self.root, recursive=True)
+            self.fs.makedirs(self.root, exist_ok=True)
+
+    def __delitem__(self, key: str) -> None:
+        try:
+            self.fs.rm(self._key_to_str(key))
+        except (FileNotFoundError, IsADirectoryError, NotADirectoryError) as error:
+            raise KeyError(key) from error
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _Mapper, super().__reduce__()[1]
 
 
 class _WithEnvironment(type(AbstractFileSystem)):  # type: ignore[misc]
@@ -228,6 +246,9 @@ class FileSystem(AbstractFileSystem, metaclass=_WithEnvironment):  # type: ignor
             if size is not None:
                 return size
         return super().du(path, total, *args, **kwargs)
+
+    def get_mapper(self, root: Path = "", *args: Any, **kwargs: Any) -> FSMap:
+        return _Mapper(root, self, *args, **kwargs)
 
     def modified(self, path: Path) -> datetime:
         return datetime.fromtimestamp(self.info(path)["mtime"], UTC)
