@@ -7,6 +7,7 @@ import os
 import pickle
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import fsspec
 import pytest
@@ -169,6 +170,24 @@ def test_symbolic_links(fs: dfs.FileSystem) -> None:
     fs.rm("/cycle", recursive=True, maxdepth=3)
     fs.rm(["/models/v1/file", "/absolute", "/dangling"])
     assert fs.find("/") == ["/blobs/1"]
+
+
+@pytest.mark.parametrize("source", ["d", "d/", "d/*", "d/**", "d/link", "d/link/", "d/link/*"])
+def test_copy_directory_links(fs: dfs.FileSystem, tmp_path: Path, source: str) -> None:
+    local = fsspec.filesystem("file", auto_mkdir=True)
+
+    def tree(system: Any, top: str) -> dict[str, str]:
+        found = system.find(top, withdirs=True, detail=True)
+        return {name.removeprefix(top): info["type"] for name, info in found.items()}
+
+    for system, top in ((fs, ""), (local, str(tmp_path))):
+        system.pipe({f"{top}/{name}": b"" for name in ("d/a", "real/b", "real/sub/c")})
+    fs.symlink("../real", "/d/link")
+    (tmp_path / "d/link").symlink_to("../real")
+    local.cp(f"{tmp_path}/{source}", f"{tmp_path}/local", recursive=True)
+    fs.cp(source, "/copy", recursive=True)
+    fs.get(source, f"{tmp_path}/got", recursive=True)
+    assert tree(fs, "/copy") == tree(local, f"{tmp_path}/got") == tree(local, f"{tmp_path}/local")
 
 
 def test_umask(fs: dfs.FileSystem) -> None:
