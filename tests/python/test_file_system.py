@@ -153,6 +153,14 @@ def test_move_several(fs: dfs.FileSystem) -> None:
     assert fs.find("/", withdirs=True) == ["/", "/a", "/b", "/b/1", "/c", "/c/1", "/c/2"]
 
 
+@pytest.mark.parametrize("source", ["/d/**", "/d/**/*", ["dfs://d/**"], ["/d/*", "/d/s/t/b"]])
+@pytest.mark.parametrize("name", ["a", "c"])
+def test_move_nested_matches(fs: dfs.FileSystem, source: str | list[str], name: str) -> None:
+    fs.pipe({"/d/a": b"", f"/d/s/{name}": b"", "/d/s/t/b": b""})
+    fs.mv(source, "/e")
+    assert fs.find("/") == ["/e/a", f"/e/s/{name}", "/e/s/t/b"]
+
+
 def test_symbolic_links(fs: dfs.FileSystem) -> None:
     fs.pipe("/blobs/1", b"weights")
     fs.symlink("../../blobs/1", "/models/v1/file")

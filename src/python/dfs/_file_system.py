@@ -11,6 +11,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from glob import escape, has_magic
+from itertools import takewhile
+from pathlib import PurePosixPath
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from fsspec import AbstractFileSystem, FSMap
@@ -467,6 +469,19 @@ class FileSystem(AbstractFileSystem, metaclass=_WithEnvironment):  # type: ignor
             raise _error(errno.ENOENT, path)
         return sorted(found)
 
+    def _outermost(self, names: list[str], paths: Paths) -> list[str]:
+        """Omits names that move with an earlier one, and the `d` that `d/**` matches."""
+        given = [paths] if isinstance(paths, str | os.PathLike) else paths
+        patterns = set(map(self._strip_protocol, given))
+        kept: dict[PurePosixPath, str] = {}
+        for name in names:
+            path = PurePosixPath(name)
+            is_base = name not in patterns and posixpath.join(name, "**") in patterns
+            parents = takewhile(lambda each: each.name != "..", (path, *path.parents))
+            if not is_base and not any(each in kept for each in parents):
+                kept[path] = name
+        return list(kept.values())
+
     def mv(self, path1: Paths, path2: Paths, recursive: bool = True, **kwargs: Any) -> None:
         """Renames atomically. Like `shutil.move`, it moves into a directory that exists."""
         if kwargs.get("maxdepth") is not None:
@@ -479,6 +494,7 @@ class FileSystem(AbstractFileSystem, metaclass=_WithEnvironment):  # type: ignor
         elif sources == [self._strip_protocol(path2)]:
             targets = [path2]
         elif not is_one_name or os.fspath(path2).endswith("/") or self.isdir(path2):
+            sources = self._outermost(sources, path1)
             targets = [posixpath.join(path2, posixpath.basename(name)) for name in sources]
         else:
             targets = [path2]
