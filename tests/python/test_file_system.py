@@ -291,6 +291,17 @@ def test_rewinding_shows_changes(fs: dfs.FileSystem) -> None:
         assert file.read(100) == b"changed"
 
 
+@pytest.mark.parametrize("cache", ["blockcache", "filecache", "simplecache"])
+@pytest.mark.parametrize("size", [0, 6 * MIB])
+def test_local_caches(fs: dfs.FileSystem, tmp_path: Path, cache: str, size: int) -> None:
+    url, options = f"{cache}::dfs:///file", {cache: {"cache_storage": str(tmp_path)}}
+    with fsspec.open(url, "wb", **options) as file:
+        file.write(data := os.urandom(size))
+    for length in (10, size, size):
+        with fsspec.open(url, **options) as file:
+            assert file.read(length) == data[:length]
+
+
 def test_mistaken_options() -> None:
     with pytest.warns(UserWarning, match="'secret'"):
         dfs.FileSystem(secret="client.secret")
@@ -302,7 +313,7 @@ def test_mistaken_options() -> None:
 
 def test_open_file_outlives_its_name(fs: dfs.FileSystem) -> None:
     fs.pipe("/file", data := os.urandom(MIB))
-    with fs.open("/file") as file:
+    with fs.open("/file", cache_type="none") as file:
         fs.pipe("/file", b"new")
         assert file.read(1 << 50) == data
     with pytest.raises(ValueError):

@@ -9,6 +9,7 @@ from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
+import fsspec
 import pytest
 
 import dfs
@@ -51,6 +52,15 @@ def test_outage_is_an_error(cluster: dfs.LocalCluster, is_killed: bool) -> None:
         assert_nothing_seems_absent(fs)
         assert isinstance(rest_of_walk.exception(), OSError)
     assert is_killed or fs.cat("/checkpoint/file") == b"data"
+
+
+def test_block_cache_forgets_a_failed_read(cluster: dfs.LocalCluster, tmp_path: Path) -> None:
+    fs = dfs.FileSystem(timeout=3)
+    fs.pipe("/file", b"data")
+    with fsspec.filesystem("blockcache", fs=fs, cache_storage=str(tmp_path)).open("/file") as file:
+        with stopped(*cluster.processes), pytest.raises(OSError):
+            file.read()
+        assert file.read() == b"data"
 
 
 def test_missing_socket_or_key_is_not_a_missing_file(tmp_path: Path) -> None:

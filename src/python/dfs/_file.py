@@ -17,6 +17,7 @@ import weakref
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+import fsspec.spec
 import fsspec.transaction
 
 from ._native import Handle, Writer
@@ -255,6 +256,21 @@ class File(io.BufferedIOBase):
         if self.writable():
             raise TypeError("cannot pickle a file that is open for writing")
         return self.fs.open, (self.path,), {"_position": self.tell()}
+
+
+class BlockCacheFile(fsspec.spec.AbstractBufferedFile):  # type: ignore[misc]
+    """A reader for `blockcache::`, which replaces its `cache` and fetches blocks by path."""
+
+    def _fetch_range(self, start: int, end: int) -> Any:
+        return self.fs.cat_file(self.path, start, end)
+
+    def read(self, length: int | None = -1) -> Any:
+        try:
+            return super().read(length)
+        except BaseException:
+            # fsspec marks blocks as cached before it fetches them, so a retry would read zeros.
+            getattr(self.cache, "blocks", set()).clear()
+            raise
 
 
 class Transaction(fsspec.transaction.Transaction):  # type: ignore[misc]

@@ -21,7 +21,7 @@ from fsspec.implementations.local import make_path_posix
 from fsspec.utils import other_paths, stringify_path
 
 from . import _sessions
-from ._file import File, Transaction
+from ._file import BlockCacheFile, File, Transaction
 from ._native import Session, parse_size
 
 if TYPE_CHECKING:
@@ -259,7 +259,12 @@ class FileSystem(AbstractFileSystem, metaclass=_WithEnvironment):  # type: ignor
         """The time of the last change to the inode, as with `LocalFileSystem` on Linux."""
         return datetime.fromtimestamp(self.info(path)["created"], UTC)
 
-    def _open(self, path: str, mode: str = "rb", autocommit: bool = True, **kwargs: Any) -> File:
+    def open(self, *args: Any, **kwargs: Any) -> Any:
+        # Only the block cache, which calls `_open` directly, may get a file that reads by path.
+        kwargs.pop("cache_type", None)
+        return super().open(*args, **kwargs)
+
+    def _open(self, path: str, mode: str = "rb", autocommit: bool = True, **kwargs: Any) -> Any:
         kind = mode.replace("b", "", 1).replace("+", "", 1)
         if kind not in ("r", "w", "a", "x"):
             raise ValueError(f"invalid mode: {mode!r}")
@@ -281,6 +286,10 @@ class FileSystem(AbstractFileSystem, metaclass=_WithEnvironment):  # type: ignor
             handle = self._create(temporary or path, lambda name: session.open(name, mode))
         if temporary and replaced:
             session.chmod(temporary, replaced["mode"] & 0o777)
+        # fsspec's block cache asks for this cache type, and then installs its own.
+        if mode == "rb" and kwargs.get("cache_type") == "none":
+            block_size = kwargs.get("block_size")
+            return BlockCacheFile(self, path, mode, block_size, cache_type="none")
         return File(self, path, mode, handle, temporary)
 
     def cat_file(
