@@ -26,6 +26,13 @@ def test_urls_and_names(fs: dfs.FileSystem) -> None:
     assert (caught.value.errno, caught.value.filename) == (errno.ENOENT, "/missing")
 
 
+@pytest.mark.parametrize("mode", ["rb", "r", "wb", "a"])
+def test_file_name_is_its_url(fs: dfs.FileSystem, mode: str) -> None:
+    fs.touch("/a/b")
+    with fs.open("a/b", mode) as file:
+        assert file.name == "dfs:///a/b"
+
+
 def test_existing_name_is_not_a_pattern(fs: dfs.FileSystem) -> None:
     fs.pipe({"/a[1]": b"literal", "/a1": b"match"})
     assert fs.cat("/a[1]") == b"literal"

@@ -44,6 +44,8 @@ class File(io.BufferedIOBase):
         self, fs: FileSystem, path: str, mode: str, handle: Handle, temporary: str | None
     ) -> None:
         self.fs, self.path, self.mode = fs, path, mode
+        # Libraries that reopen a file by its name would take a plain path for a local one.
+        self.name = f"dfs://{path}"
         self.blocksize = _BLOCK_BYTES
         self._temporary = temporary
         self._lock = threading.RLock()
