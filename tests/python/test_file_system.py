@@ -150,6 +150,15 @@ def test_root_is_not_removed(fs: dfs.FileSystem, root: str) -> None:
     assert fs.exists("/a/file")
 
 
+def test_errors_name_source_and_target(fs: dfs.FileSystem) -> None:
+    fs.pipe({"/a/file": b"", "/b/file": b""})
+    with pytest.raises(FileExistsError, match="'/a' -> '/b'"):
+        fs.fork("/a", "dfs://b")
+    for call, source in ((fs.fork, "/a"), (fs.mv, "/a"), (fs.cp, "/a/file")):
+        with pytest.raises(NotADirectoryError, match=f"'{source}' -> '/b/file/c'"):
+            call(source, "/b/file/c")
+
+
 def test_move_several(fs: dfs.FileSystem) -> None:
     fs.pipe({"/a/1": b"", "/a/2": b"", "/b/1": b""})
     with pytest.raises(ValueError):

@@ -185,7 +185,11 @@ class FileSystem(AbstractFileSystem, metaclass=_WithEnvironment):  # type: ignor
 
     def _transfer(self, call: Callable[[str, str], None], source: Path, target: Path) -> None:
         name = self._strip_protocol(source)
-        self._create(target, lambda to: call(name, to), name)
+        try:
+            self._create(target, lambda to: call(name, to), name)
+        except OSError as error:
+            error.filename, error.filename2 = name, self._strip_protocol(target)
+            raise
 
     def info(self, path: Path, **kwargs: Any) -> Info:
         name = self._strip_protocol(path)
