@@ -134,11 +134,12 @@ def measure(workload: Workload, fs: Any, stored: dict[str, bytes], pids: list[in
 
 def compare(workload: Workload, rounds: int) -> None:
     mount_times, client_times = [], []
-    with dfs.LocalCluster(f"{2 + rounds}GiB", 3) as cluster, tempfile.TemporaryDirectory() as root:
-        pids = [os.getpid(), *(node.pid for node in cluster.processes)]
-        stored = {} if workload.run in (create, write_batches) else generate(workload, "/in")
-        dfs.FileSystem().pipe(stored)
-        for _ in range(rounds):
+    for _ in range(rounds):
+        # A new cluster, so that the files of earlier rounds take no space.
+        with dfs.LocalCluster("5GiB", 3) as cluster, tempfile.TemporaryDirectory() as root:
+            pids = [os.getpid(), *(node.pid for node in cluster.processes)]
+            stored = {} if workload.run in (create, write_batches) else generate(workload, "/in")
+            dfs.FileSystem().pipe(stored)
             with mounted(Path(root)) as mount:
                 mount_times.append(measure(workload, Mount(root), stored, [*pids, mount]))
             fs = dfs.FileSystem(timeout=next(timeouts))
