@@ -11,7 +11,7 @@ use dfs_proto::types::Address;
 use nix::unistd::geteuid;
 
 const SECRET: &str = "DFS_SECRET_FILE";
-/// `ID;NODES;FILE`, where `FILE` is the value that [`SECRET`] had outside the job, and may be empty.
+/// `ID;NODES;FILE`, where `FILE` is the value that [`SECRET`] had outside the job, if any.
 const JOB: &str = "DFS_JOB";
 
 /// The variables through which programs find a job's cluster.
