@@ -109,6 +109,8 @@ struct Reports {
     /// On a data node: missing replicas, most already reported as lost. The next audit checks
     /// whether the log still records them here.
     missing: BTreeSet<(ChunkHash, UploadId)>,
+    /// Delete requests that may have overtaken their log entry.
+    early_deletions: BTreeSet<(ChunkHash, UploadId)>,
 }
 
 /// Chunk requests.
@@ -637,9 +639,22 @@ impl Storage {
         for (hash, upload_id) in items {
             if self.must_keep(io.id, namespace, hash, *upload_id) {
                 self.chunks.audit_soon(io.now, hash, *upload_id);
+                let early = &mut self.reports.early_deletions;
+                if early.len() >= limits::CHUNK_ITEMS_MAX {
+                    early.clear();
+                }
+                early.insert((*hash, *upload_id));
             } else {
                 self.chunks.delete(hash, *upload_id, other_uploads(io));
             }
+        }
+    }
+
+    /// Called when the log has freed an upload. If its delete request came first, overwrites in a
+    /// full cluster would otherwise wait for the audit.
+    pub fn on_freed(&mut self, io: &Io, namespace: &Namespace, item: (ChunkHash, UploadId)) {
+        if self.reports.early_deletions.remove(&item) {
+            self.delete_uploads(io, namespace, &[item]);
         }
     }
 

@@ -215,6 +215,9 @@ impl Node {
                 let group = self.metadata.group.as_mut().filter(|group| group.is_leader());
                 group.into_iter().for_each(|group| group.confirm(now));
             }
+            if let Effect::Deleted { hash, upload_id, .. } = effect {
+                self.storage.on_freed(&self.io, &self.metadata.namespace, (hash, upload_id));
+            }
             if let Effect::WrongReplicas { is_weak } = effect {
                 self.storage.repair.on_replicas_lost(self.io.now, u64::from(is_weak));
             }
