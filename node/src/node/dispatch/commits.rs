@@ -117,7 +117,8 @@ impl Node {
             return true;
         }
         let leader = self.leading.as_mut();
-        let retry_reply_to = leader.and_then(|leader| leader.on_op_finished(&self.io, &applied));
+        let retry_reply_to = leader
+            .and_then(|leader| leader.on_op_finished(&self.io, &self.metadata.namespace, &applied));
         if let Some(reply_to) = self.metadata.take_reply(command).or(retry_reply_to) {
             self.reply_to_applied(reply_to, &applied);
         }

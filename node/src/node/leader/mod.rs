@@ -31,7 +31,7 @@ use dfs_proto::wire::activity::Waiting;
 use dfs_proto::wire::internal::MemoryPressure;
 use dfs_proto::wire::internal::access_times::{ACCESS_TIMES_SINCE, RenewAfter, RenewedLease};
 use dfs_proto::wire::message::{Findings, Grant, Notice, Request, Response};
-use dfs_proto::wire::namespace::{Op, OpReply, Query, Space};
+use dfs_proto::wire::namespace::{Op, OpReply, Query, Space, WriteIf};
 
 use super::config::InjectedBug;
 use super::data::storage::Storage;
@@ -713,14 +713,27 @@ impl Leader {
     ///
     /// If an earlier leader proposed the operation and its retry is still queued here, returns
     /// where to send the result.
-    pub fn on_op_finished(&mut self, io: &Io, applied: &Applied) -> Option<ReplyTo> {
+    pub fn on_op_finished(
+        &mut self,
+        io: &Io,
+        namespace: &Namespace,
+        applied: &Applied,
+    ) -> Option<ReplyTo> {
         let Command::Request { session, number, op, .. } = applied.command else { return None };
-        let Caching { queue, delegations, .. } = &mut self.admission.caching;
+        let caching = &mut self.admission.caching;
         let committed: BTreeSet<InodeId> = match (op, applied.result) {
             _ if applied.is_duplicate => BTreeSet::new(),
             (Op::Commit(commits), Ok(OpReply::Committed { outcomes, .. })) => {
                 let files = commits.iter().zip(outcomes).filter(|(_, outcome)| outcome.is_ok());
                 files.map(|(commit, _)| commit.ino).collect()
+            }
+            // Without a reservation, a mount writes mapped pages through. Those of a recalled file
+            // may be queued behind another file's.
+            (Op::Write { ino, .. } | Op::WriteIf(Needs(WriteIf { ino, .. })), Ok(_)) => {
+                let recalls = caching.queue.recalls.of_session(*session);
+                caching.on_writeback_running(namespace, *session, &recalls, io.now);
+                let is_recalled = !recalls.is_empty() && namespace.writer(*ino) == Some(*session);
+                if is_recalled { BTreeSet::from([*ino]) } else { BTreeSet::new() }
             }
             // The session committed changes to its delegated directories.
             (Op::Batch(batch), Ok(_)) => {
@@ -729,6 +742,7 @@ impl Leader {
             }
             _ => BTreeSet::new(),
         };
+        let Caching { queue, delegations, .. } = caching;
         for ino in committed {
             queue.recalls.on_writeback_committed(io.now, *session, ino);
         }
