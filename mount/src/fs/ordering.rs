@@ -227,6 +227,12 @@ impl Fs {
                     self.resume(now, recall);
                 }
             }
+            Timeout::BlockedDrain { id, ino } => {
+                let mut locked = self.barriers.locked_pages(ino);
+                let grants = self.grants.by_token.values().filter(|grant| grant.locked == ino);
+                locked.extend(grants.filter_map(|grant| grant.pages));
+                self.kernel_cache.skip_pages(now, id, locked);
+            }
             // The kernel will never release the handle or the lookup that it was to get.
             Timeout::Reply { thread, ino, reply } => {
                 if let Reply::Opened(handle) | Reply::Created(handle, _) = reply {

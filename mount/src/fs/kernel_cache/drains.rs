@@ -12,7 +12,7 @@
 //! A drain that is to keep the pages makes a [`Visit::Flush`] instead. It falls back on the steps
 //! above if that fails or is slow.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use dfs_proto::countdown::Countdown;
@@ -38,6 +38,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(1);
 const LOCK_CHECK_DELAY: Duration = Duration::from_millis(50);
 /// How long a write under a quota may be in flight before it is taken to wait for a recall.
 const QUOTA_WAIT: Duration = Duration::from_millis(200);
+/// How long a recall's invalidation may write nothing back before it is checked for a deadlock.
+const LOCKED_PAGE_WAIT: Duration = Duration::from_millis(100);
 /// Linux chains at most two writebacks of a page to the one in flight. Further rounds would only
 /// wait for stores that came after the drain began.
 const ROUNDS_MAX: u32 = 3;
@@ -96,6 +98,11 @@ pub(super) struct Drain {
     countdown: Option<Countdown>,
     /// See [`Drains::watch_quota`]: when to check next, and the oldest write at the last check.
     quota_check: Option<(Time, Option<Token>)>,
+    /// See [`Drains::skip_pages`]: when to check next, the ranges that are skipped, and those that
+    /// are still to be invalidated.
+    page_check: Option<Time>,
+    skipped: BTreeSet<(u64, u64)>,
+    spans: Vec<Span>,
 }
 
 #[derive(Debug, Default)]
@@ -137,6 +144,9 @@ impl Drains {
             has_written: false,
             countdown: Some(countdown),
             quota_check: None,
+            page_check: None,
+            skipped: BTreeSet::new(),
+            spans: Vec::new(),
         };
         self.drains.insert(id, drain);
     }
@@ -158,6 +168,44 @@ impl Drains {
             is_deadlocked.then_some(*id)
         };
         self.drains.iter_mut().filter_map(check).collect()
+    }
+
+    /// Makes [`Drains::take_blocked`] report the drain.
+    pub fn watch_pages(&mut self, now: Time, id: u64) {
+        self.drains.entry(id).and_modify(|drain| drain.page_check = Some(now + LOCKED_PAGE_WAIT));
+    }
+
+    /// Returns the watched drains whose invalidation makes no progress, and their files.
+    pub fn take_blocked(&mut self, now: Time) -> impl Iterator<Item = (u64, InodeId)> {
+        self.drains.iter_mut().filter_map(move |(id, drain)| {
+            drain.page_check.take_if(|at| *at <= now)?;
+            let Wait::Pages(_) = drain.wait else { return None };
+            drain.page_check = Some(now + LOCKED_PAGE_WAIT);
+            (!std::mem::take(&mut drain.has_written)).then_some((*id, drain.ino))
+        })
+    }
+
+    /// Repeats the invalidation around pages that reads have `locked`, and that therefore have no
+    /// stores. Those reads may be waiting for a mount that waits for this drain.
+    pub fn skip_pages(
+        &mut self,
+        id: u64,
+        locked: BTreeSet<(u64, u64)>,
+        notifications: &mut Notifications,
+    ) {
+        let Some(drain) = self.drains.get_mut(&id) else { return };
+        if !matches!(drain.wait, Wait::Pages(_)) || locked.is_subset(&drain.skipped) {
+            return;
+        }
+        tracing::debug!(ino = %drain.ino, ?locked, "a drain skips locked pages");
+        drain.spans.clear();
+        let mut first = 0;
+        for &(end, next) in &locked {
+            drain.spans.push(Span { first, end });
+            first = first.max(next);
+        }
+        let last = Notification::drop_pages(drain.ino, Span { first, ..Span::ALL });
+        (drain.wait, drain.skipped) = (Wait::Pages(notifications.send(last)), locked);
     }
 
     pub fn is_empty(&self) -> bool {
@@ -192,10 +240,12 @@ impl Drains {
         }
     }
 
-    /// Called when a writeback of the file completes, which restarts the timeout.
-    pub fn on_written_back(&mut self, ino: InodeId, countdown: Countdown) {
-        for drain in self.drains.values_mut().filter(|drain| drain.ino == ino) {
-            drain.has_written = true;
+    /// Called when a writeback of the file completes, which restarts the timeout. If the background
+    /// queue was full, the drains of other files have come closer to its front too.
+    pub fn on_written_back(&mut self, ino: InodeId, background: usize, countdown: Countdown) {
+        let was_full = background + 1 >= self.background_max.unwrap_or(BACKGROUND_MAX).into();
+        for drain in self.drains.values_mut().filter(|drain| drain.ino == ino || was_full) {
+            drain.has_written |= drain.ino == ino;
             drain.countdown = drain.countdown.and(Some(countdown));
         }
     }
@@ -241,7 +291,10 @@ impl Drains {
                     requests.writebacks(drain.ino).next().is_none_or(|first| first > last)
                 }
             };
-            if is_ready {
+            if is_ready && let Some(span) = drain.spans.pop() {
+                drain.wait =
+                    Wait::Pages(notifications.send(Notification::drop_pages(drain.ino, span)));
+            } else if is_ready {
                 let is_simple =
                     !self.uses_markers || matches!(drain.scope, DrainScope::Bytes { .. });
                 let max = self.background_max.unwrap_or(BACKGROUND_MAX);
@@ -279,7 +332,8 @@ impl Drains {
             _ => drain.countdown.map(|countdown| countdown.next_check()),
         };
         let quota_checks = self.drains.values().filter_map(|drain| Some(drain.quota_check?.0));
-        self.drains.values().filter_map(deadline).chain(quota_checks).min().unwrap_or(Time::NEVER)
+        let checks = quota_checks.chain(self.drains.values().filter_map(|drain| drain.page_check));
+        self.drains.values().filter_map(deadline).chain(checks).min().unwrap_or(Time::NEVER)
     }
 }
 

@@ -86,6 +86,8 @@ pub(super) enum Timeout {
     Drain { id: u64 },
     /// The drain waits for a write that waits for the recall. It continues nevertheless.
     QuotaDeadlock { id: u64 },
+    /// The drain for a recall may be waiting for a page that a read has locked.
+    BlockedDrain { id: u64, ino: InodeId },
     /// `thread` was sent an error instead of `reply`.
     Reply { thread: u32, ino: Option<InodeId>, reply: Reply },
 }
@@ -449,9 +451,16 @@ impl KernelCache {
 
     /// Declares that the drain `id` delays a recall. See [`Drains::watch_quota`].
     pub(super) fn on_recall_delayed(&mut self, now: Time, id: u64, ino: InodeId) {
+        self.drains.watch_pages(now, id);
         if self.files.get(ino).is_some_and(|file| file.is_under_quota) {
             self.drains.watch_quota(now, id);
         }
+    }
+
+    /// See [`Drains::skip_pages`].
+    pub(super) fn skip_pages(&mut self, now: Time, id: u64, locked: BTreeSet<(u64, u64)>) {
+        self.drains.skip_pages(id, locked, &mut self.notifications);
+        self.advance(now);
     }
 
     pub(super) fn can_visit(&self) -> bool {
@@ -587,6 +596,8 @@ impl KernelCache {
         self.names.sweep(now);
         self.files.on_deadline(now);
         self.timeouts.extend(self.drains.take_stalled(now).map(|id| Timeout::Drain { id }));
+        let blocked = self.drains.take_blocked(now);
+        self.timeouts.extend(blocked.map(|(id, ino)| Timeout::BlockedDrain { id, ino }));
         let deadlocked = self.drains.take_deadlocked(now, &self.requests);
         self.timeouts.extend(deadlocked.into_iter().map(|id| Timeout::QuotaDeadlock { id }));
         self.expire_held_replies(now);

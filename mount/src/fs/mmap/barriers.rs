@@ -76,6 +76,16 @@ pub fn parts_around(ino: InodeId, locked: BTreeSet<(u64, u64)>) -> Vec<KernelInv
     parts
 }
 
+/// The range of a file's pages that the request keeps locked, if it is a read.
+pub(crate) fn pages_of_read(request: &Request, file: InodeId) -> Option<(u64, u64)> {
+    match *request {
+        Request::Read { ino, range, paged: true, .. } if ino == file => {
+            Some(touched(range.offset, range.end()))
+        }
+        _ => None,
+    }
+}
+
 /// The active barriers.
 #[derive(Debug, Default)]
 pub struct Barriers {
@@ -116,13 +126,7 @@ impl Barriers {
 
     /// The ranges of a file's pages that held reads keep locked.
     pub fn locked_pages(&self, file: InodeId) -> BTreeSet<(u64, u64)> {
-        let pages = |pending: &Pending| match pending.request {
-            Request::Read { ino, range, paged: true, .. } if ino == file => {
-                Some(touched(range.offset, range.end()))
-            }
-            _ => None,
-        };
-        self.requests().filter_map(pages).collect()
+        self.requests().filter_map(|pending| pages_of_read(&pending.request, file)).collect()
     }
 
     /// Rejects the file's writebacks until the barrier `id` completes.
