@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use dfs_proto::internal::REWRITES_SINCE;
 use dfs_proto::level::{Needs, Since};
 use dfs_proto::limits;
 use dfs_proto::status::Status;
@@ -247,7 +248,12 @@ impl Namespace {
             }
             Op::Compact { ino, slot, slot_version, patches, chunks } => {
                 let at = SlotVersion { ino: *ino, index: *slot, version: *slot_version };
-                self.compact(session, at, patches, chunks)
+                let result = self.compact(session, at, patches, chunks);
+                // The uploads may occupy the memory that full nodes keep for rewrites.
+                if result == Err(Status::Conflict) && self.level() >= REWRITES_SINCE {
+                    self.discard_uploads(session, chunks);
+                }
+                result
             }
             Op::CompactFiles(Needs(files)) => Ok(self.compact_files(session, files)),
             Op::AcquireWrite { ino } => self.acquire(session, *ino),

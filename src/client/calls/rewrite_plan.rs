@@ -23,6 +23,7 @@ const PADDING_BYTES_MAX: u64 = limits::WRITEBACK_RUN_CHARGE;
 /// refused if one of them stays in use elsewhere.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Scope {
+    /// Also fills the holes within pages, as a compaction does.
     #[default]
     All,
     /// Those that are overwritten, and those of which the slots use every byte.
@@ -75,21 +76,46 @@ pub(super) fn select_chunks(map: &ExtentMap, written: &[Range<u64>], scope: Scop
     selection
 }
 
+/// The ranges of `bytes` to commit: the old data that is not `kept`, and the `written` ranges.
+/// Mappings write whole pages, so zeros that were written into holes are left out.
+pub(super) fn select_ranges(
+    map: &ExtentMap,
+    kept: &BTreeSet<ChunkHash>,
+    bytes: &[u8],
+    written: Vec<Range<usize>>,
+) -> Vec<Range<usize>> {
+    let mut ranges = Vec::new();
+    let mut end = 0;
+    for extent in &map.extents {
+        let start = (extent.offset - map.range.offset) as usize;
+        end = start + extent.length as usize;
+        match &extent.source {
+            Source::Hole => {
+                let parts = written.iter().map(|it| it.start.max(start)..it.end.min(end));
+                ranges.extend(parts.filter(|it| !it.is_empty() && !is_zero(&bytes[it.clone()])));
+            }
+            Source::Chunk { hash, .. } if kept.contains(hash) => {}
+            _ => ranges.push(start..end),
+        }
+    }
+    ranges.extend(written.iter().filter(|it| it.end > end).map(|it| it.start.max(end)..it.end));
+    // A commit needs at least one patch.
+    if ranges.is_empty() { written } else { ranges }
+}
+
 /// Plans the rewrite of the slots that begin at `offset`. Their new data is in these `ranges` of
-/// `bytes`, which may overlap. Holes are preserved as in a compaction, and so are the extents that
-/// begin at the positions in `kept`.
+/// `bytes`, which may overlap.
 pub(super) fn plan_rewrite(
     offset: u64,
     bytes: &[u8],
     mut ranges: Vec<Range<usize>>,
-    kept: &BTreeSet<usize>,
+    scope: Scope,
 ) -> Vec<Piece> {
     const SLOT: usize = limits::SLOT_BYTES as usize;
     ranges.sort_unstable_by_key(|range| range.start);
     let may_fill = |gap: Range<usize>| {
         gap.is_empty()
-            || !pages::contains_whole_page(gap.start as u64, gap.end as u64)
-                && kept.range(gap).next().is_none()
+            || !pages::contains_whole_page(gap.start as u64, gap.end as u64) && scope == Scope::All
     };
     let mut pieces = Vec::new();
     for base in (0..bytes.len()).step_by(SLOT) {
@@ -198,7 +224,7 @@ mod tests {
                 ranges.push(start..end);
             }
             let mut session = Session::new(dfs_proto::types::SessionId(1));
-            let pieces = plan_rewrite(0, &expected, ranges, &BTreeSet::new());
+            let pieces = plan_rewrite(0, &expected, ranges, Scope::All);
             let mut parts = VecDeque::new();
             extend_parts(&mut parts, pieces, limits::SLOT_EXTENTS_MAX, &mut session);
             let WritePart { patches, chunks, .. } = parts.pop_front().unwrap();

@@ -10,7 +10,6 @@
 //! if at all possible: an append, a write next to lost data, or one that keeps losing
 //! the race for its slot.
 
-use std::collections::BTreeSet;
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -18,13 +17,13 @@ use dfs_proto::internal::WriteCondition;
 use dfs_proto::limits::SLOT_BYTES;
 use dfs_proto::status::Status;
 use dfs_proto::types::InodeId;
-use dfs_proto::wire::namespace::{OpReply, Source, WriteAt};
+use dfs_proto::wire::namespace::{OpReply, WriteAt};
 
 use super::Calls;
 use super::data_path::{DataPath, Finished};
 use super::extents::ExtentMap;
 use super::read::Read;
-use super::rewrite_plan::{Scope, Selection, plan_rewrite, select_chunks};
+use super::rewrite_plan::{Scope, Selection, plan_rewrite, select_chunks, select_ranges};
 use super::rewrite_queue::{Member, Rewrite, Rewrites};
 use super::splits::{SplitStep, Splits};
 use super::table::Work;
@@ -115,18 +114,7 @@ impl DataPath {
         let written = Vec::from_iter(members.iter().map(Member::next_range));
         let scope = members.iter().map(|member| member.original.scope).max().unwrap_or_default();
         let Selection { kept, to_split } = select_chunks(map, &written, scope);
-        let mut ranges = Vec::new();
-        let mut kept_starts = BTreeSet::new();
-        for extent in &map.extents {
-            let range = within(extent.offset..extent.offset + extent.length);
-            match &extent.source {
-                Source::Hole => {}
-                Source::Chunk { hash, .. } if kept.contains(hash) => {
-                    kept_starts.insert(range.start);
-                }
-                _ => ranges.push(range),
-            }
-        }
+        let mut changed = Vec::new();
         let mut bytes = old.to_vec();
         for member in &members {
             let range = within(member.next_range());
@@ -137,10 +125,10 @@ impl DataPath {
             let range = range.start..range.start + new.len();
             bytes.resize(bytes.len().max(range.end), 0);
             bytes[range.clone()].copy_from_slice(&new);
-            ranges.push(range);
+            changed.push(range);
         }
         bytes.resize(map.range.length as usize, 0);
-        let pieces = plan_rewrite(base, &bytes, ranges, &kept_starts);
+        let pieces = plan_rewrite(base, &bytes, select_ranges(map, &kept, &bytes, changed), scope);
         let kill_privileges = members.iter().any(|member| member.original.kill_privileges);
         let condition = WriteCondition::Rewrite(map.first_layout);
         let purpose = WritePurpose::Rewrite { condition, kill_privileges };

@@ -473,6 +473,10 @@ impl Write {
                 planner.on_inline_full(now);
                 WriteStep::Store(inline_to_chunks(part, session))
             }
+            // One rewrite serves all writes that wait for the slot, and they drop their uploads.
+            Status::Busy if self.original.is_some() && planner.are_nodes_full(now) => {
+                WriteStep::Fail(Status::Full)
+            }
             Status::Busy => {
                 self.retry = Retry::Commit;
                 // The leader does not say which slot has too many extents, so compact each in turn.

@@ -172,11 +172,11 @@ fn file_that_was_written_by_columns_can_be_overwritten() {
     });
 }
 
-/// With 600 pieces, a split takes several commits. `splits::REFERENCES_MAX` is far beyond that.
+/// With 690 pieces, a split takes several commits.
 #[test]
 fn scattered_copy_of_a_removed_file_can_be_overwritten() {
     const PIECE: usize = 1500;
-    for count in [200, 600] {
+    for count in [400, 690] {
         let bytes = content(1, count * PIECE);
         let Full { mut cluster, writer, ino, .. } = Full::new(|cluster, writer, to| {
             let (from, _) = cluster.create(writer);
@@ -192,11 +192,39 @@ fn scattered_copy_of_a_removed_file_can_be_overwritten() {
         });
         let new = |n| content(2 + n, PIECE);
         (0..count as u64).step_by(2).for_each(|n| cluster.write(writer, ino, n << 20, &new(n)));
+        let source = dfs_proto::types::ChunkHash::of(&bytes);
+        assert!(cluster.run.namespace().chunk_locations().all(|chunk| chunk.hash != source));
         for (n, old) in (0..).zip(bytes.chunks(PIECE)) {
             let found = cluster.read(writer, ino, n << 20, PIECE);
             assert!(if n % 2 == 0 { found == new(n) } else { found == old }, "piece {n}");
         }
     }
+}
+
+/// A mapping writes whole pages, which must not fill the holes beside a narrow column.
+#[test]
+fn zeros_around_overwritten_bytes_take_no_space() {
+    let column = |seed: u64| {
+        let mut bytes = content(seed, 12 * MIB).to_vec();
+        bytes.chunks_mut(8192).for_each(|row| row[8..].fill(0));
+        bytes.truncate(12 * MIB - 8184);
+        bytes
+    };
+    let mut full = Full::new(|cluster, writer, ino| {
+        for (n, row) in (0..).zip(column(1).chunks(8192)) {
+            cluster.write(writer, ino, n * 8192, &row[..8].to_vec().into());
+        }
+        column(2).into()
+    });
+    let mut tokens = Vec::new();
+    for (n, row) in (0..).zip(full.expected.chunks(8192)) {
+        let page = row[..row.len().min(4096)].to_vec().into();
+        let call = write_call(full.ino, WriteAt::Offset(n * 8192), page);
+        tokens.push(full.cluster.run.send(full.writer, call));
+    }
+    full.wait(tokens);
+    assert!(full.cluster.run.namespace().spare() > 0);
+    full.check();
 }
 
 #[test]

@@ -314,7 +314,11 @@ impl Namespace {
     }
 
     /// Deletes the uploads of a refused operation, without waiting for their audit.
-    pub(super) fn discard_uploads(&mut self, session: SessionId, claims: &[ChunkClaim]) {
+    pub(in crate::namespace) fn discard_uploads(
+        &mut self,
+        session: SessionId,
+        claims: &[ChunkClaim],
+    ) {
         for &ChunkClaim { hash, upload_id, ref receipts, .. } in claims {
             if upload_id.session == session && self.store.chunk(&hash).is_none() {
                 self.record_deleted_upload(upload_id);

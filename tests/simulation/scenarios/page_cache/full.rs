@@ -104,6 +104,16 @@ async fn take_all_space(kernel: &Kernel, random: &mut Random) -> Result<(), Stat
     is_refused(kernel.close(copy).await).map(drop)
 }
 
+fn check_contents(run: &mut Run, mount: Pid, files: [(&'static str, Rc<RefCell<Vec<u8>>>); 2]) {
+    for (file, expected) in files {
+        let found = run_job(run, mount, async move |kernel| {
+            let file = open(&kernel, file, O_RDONLY | O_DIRECT).await?;
+            Ok(kernel.read(file, 0..2 * SIZE).await?.bytes)
+        });
+        assert!(found == *expected.borrow(), "{file} has the wrong content");
+    }
+}
+
 fn start(seed: u64, count: usize) -> (Run, [Pid; 2]) {
     let speed = Speed { latency_ns: 20_000, jitter_ns: 100_000, ns_per_byte: 1 };
     let (nodes, zones) = (vec![16 * MIB; count], vec![""; count]);
@@ -121,7 +131,7 @@ fn start(seed: u64, count: usize) -> (Run, [Pid; 2]) {
 
 #[test]
 fn only_growth_is_refused() {
-    with_seeds(5, |seed| {
+    with_seeds(11, |seed| {
         let nodes = 1 + seed as usize % 5;
         let (mut run, mounts) = start(seed, nodes);
         let mut random = Random::new(seed);
@@ -196,12 +206,51 @@ fn only_growth_is_refused() {
         jobs.into_iter().for_each(|job| job.join(&mut run));
         is_over.set(true);
         greedy.join(&mut run);
-        for (file, expected) in files {
-            let found = run_job(&mut run, mounts[0], async move |kernel| {
-                let file = open(&kernel, file, O_RDONLY | O_DIRECT).await?;
-                Ok(kernel.read(file, 0..2 * SIZE).await?.bytes)
-            });
-            assert!(found == *expected.borrow(), "{file} has the wrong content");
-        }
+        check_contents(&mut run, mounts[0], files);
+    });
+}
+
+/// The pages take several rewrites on a slow link, so the recall lasts much longer than a lease.
+#[test]
+fn reader_does_not_revoke_a_mount_that_is_writing_back() {
+    const LENGTH: u64 = 10 * MIB;
+    with_seeds(2, |seed| {
+        let (mut run, mounts) = start(seed * 6 + 2, 3);
+        let mut random = Random::new(seed);
+        let mut data = random.bytes(LENGTH as usize);
+        create_with(&mut run, mounts[0], "data", &data);
+        create_with(&mut run, mounts[1], "copy", &random.bytes(SIZE as usize));
+        create_file(&mut run, mounts[1], "log");
+        data.chunks_mut(2 * PAGE as usize).for_each(|row| row[0] ^= 1);
+        let stored = data.clone();
+        let file = run_job(&mut run, mounts[0], async move |kernel| {
+            let file = open(&kernel, "data", O_RDWR).await?;
+            // Repeated writes get the delegation.
+            for _ in 0..8 {
+                kernel.write(file, WriteAt::Offset(0), stored[..1].to_vec().into()).await?;
+            }
+            let mapping = kernel.map(file).await.expect("a mapping");
+            for at in (0..LENGTH).step_by(2 * PAGE as usize) {
+                kernel.store(mapping, at, &stored[at as usize..][..1]).await?;
+            }
+            Ok(file)
+        });
+        run_job(&mut run, mounts[1], async move |kernel| {
+            take_all_space(&kernel, &mut random).await
+        });
+        run.world.network.speed.ns_per_byte = 600;
+        let ino = file.ino;
+        // The reader itself may time out.
+        run.send(
+            mounts[1],
+            dfs_client::Call::Read { ino, range: ByteRange { offset: 0, length: 1 } },
+        );
+        let found = run_job(&mut run, mounts[0], async move |kernel| {
+            kernel.sleep(Duration::from_secs(1)).await;
+            kernel.sync(file).await?;
+            let file = open(&kernel, "data", O_RDONLY | O_DIRECT).await?;
+            Ok(kernel.read(file, 0..LENGTH).await?.bytes)
+        });
+        assert!(found == data);
     });
 }

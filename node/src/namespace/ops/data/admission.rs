@@ -81,12 +81,17 @@ impl Namespace {
         let is_fill =
             change.unreserved > 0 && cost.claimed_bytes < change.unreserved + 2 * PAGE_BYTES;
         let kind = if is_fill { Growth::Temporary } else { self.classify(plan, change, cost) };
+        let overdraft = self.spare_with_overdraft(self.capacity() / OVERCOMMIT_SHARE);
+        // Holes within pages count as allocated, but filling them takes space for good.
+        let fills_holes = !is_fill && self.fills_holes(plan);
         let available = match plan.purpose {
             Purpose::FirstAttempt => {
                 self.spare().saturating_sub(overwrite_headroom(self.capacity()) / 2)
             }
-            // It may fill the holes within pages, or split a chunk in several steps.
-            _ if is_rewrite => self.spare_with_overdraft(self.capacity() / OVERCOMMIT_SHARE),
+            Purpose::Rewrite if fills_holes => 0,
+            Purpose::Write if fills_holes => overdraft,
+            // A chunk that is split in several steps is freed by the last.
+            _ if is_rewrite => overdraft,
             // The client has no other way. Inline data has its own limit, and so do the extents
             // that fill a slot.
             Purpose::Write if cost.claimed_bytes == 0 => u64::MAX,
@@ -129,6 +134,12 @@ impl Namespace {
             return Growth::Permanent;
         }
         self.search_references(plan, uses)
+    }
+
+    fn fills_holes(&self, plan: &Plan) -> bool {
+        let bytes = |slot: &Slot| slot.extents().iter().map(|it| u64::from(it.length)).sum::<u64>();
+        let old = plan.slots.keys().filter_map(|index| self.store.slot(plan.ino, *index));
+        plan.slots.values().map(bytes).sum::<u64>() > old.map(|slot| bytes(&slot)).sum()
     }
 
     /// Whether the planned slots have no more data than rewriting the old ones would free.
