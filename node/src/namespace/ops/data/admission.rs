@@ -81,7 +81,6 @@ impl Namespace {
         let is_fill =
             change.unreserved > 0 && cost.claimed_bytes < change.unreserved + 2 * PAGE_BYTES;
         let kind = if is_fill { Growth::Temporary } else { self.classify(plan, change, cost) };
-        let overdraft = self.spare_with_overdraft(self.capacity() / OVERCOMMIT_SHARE);
         // Holes within pages count as allocated, but filling them takes space for good.
         let fills_holes = !is_fill && self.fills_holes(plan);
         let available = match plan.purpose {
@@ -89,9 +88,9 @@ impl Namespace {
                 self.spare().saturating_sub(overwrite_headroom(self.capacity()) / 2)
             }
             Purpose::Rewrite if fills_holes => 0,
-            Purpose::Write if fills_holes => overdraft,
+            Purpose::Write if fills_holes => self.spare(),
             // A chunk that is split in several steps is freed by the last.
-            _ if is_rewrite => overdraft,
+            _ if is_rewrite => self.spare_with_overdraft(self.capacity() / OVERCOMMIT_SHARE),
             // The client has no other way. Inline data has its own limit, and so do the extents
             // that fill a slot.
             Purpose::Write if cost.claimed_bytes == 0 => u64::MAX,
