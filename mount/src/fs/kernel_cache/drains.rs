@@ -40,6 +40,8 @@ const LOCK_CHECK_DELAY: Duration = Duration::from_millis(50);
 const QUOTA_WAIT: Duration = Duration::from_millis(200);
 /// How long a recall's invalidation may write nothing back before it is checked for a deadlock.
 const LOCKED_PAGE_WAIT: Duration = Duration::from_millis(100);
+/// How long the writebacks of other files count as progress. They may never end.
+const QUEUE_WAIT: Duration = Duration::from_secs(90);
 /// Linux chains at most two writebacks of a page to the one in flight. Further rounds would only
 /// wait for stores that came after the drain began.
 const ROUNDS_MAX: u32 = 3;
@@ -94,6 +96,8 @@ pub(super) struct Drain {
     transfers_in_a_row: usize,
     /// Whether a writeback of the file has completed since the marker was sent.
     has_written: bool,
+    /// Since when only other files have been written back.
+    queued_since: Option<Time>,
     /// `None` once the stall was reported.
     countdown: Option<Countdown>,
     /// See [`Drains::watch_quota`]: when to check next, and the oldest write at the last check.
@@ -142,6 +146,7 @@ impl Drains {
             background: 0,
             transfers_in_a_row: 0,
             has_written: false,
+            queued_since: None,
             countdown: Some(countdown),
             quota_check: None,
             page_check: None,
@@ -242,10 +247,20 @@ impl Drains {
 
     /// Called when a writeback of the file completes, which restarts the timeout. If the background
     /// queue was full, the drains of other files have come closer to its front too.
-    pub fn on_written_back(&mut self, ino: InodeId, background: usize, countdown: Countdown) {
+    pub fn on_written_back(
+        &mut self,
+        now: Time,
+        ino: InodeId,
+        background: usize,
+        countdown: Countdown,
+    ) {
         let was_full = background + 1 >= self.background_max.unwrap_or(BACKGROUND_MAX).into();
         for drain in self.drains.values_mut().filter(|drain| drain.ino == ino || was_full) {
-            drain.has_written |= drain.ino == ino;
+            if drain.ino == ino {
+                (drain.has_written, drain.queued_since) = (true, None);
+            } else if now >= *drain.queued_since.get_or_insert(now) + QUEUE_WAIT {
+                continue;
+            }
             drain.countdown = drain.countdown.and(Some(countdown));
         }
     }

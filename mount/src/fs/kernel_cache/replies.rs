@@ -300,7 +300,7 @@ impl KernelCache {
     /// Restarts the timeouts of whatever waits for the file's dirty pages.
     fn on_written_back(&mut self, now: Time, ino: InodeId) {
         let countdown = self.countdown(now);
-        self.drains.on_written_back(ino, self.requests.background(), countdown);
+        self.drains.on_written_back(now, ino, self.requests.background(), countdown);
         self.files.on_written_back(ino, &mut self.notifications);
         for (token, held) in self.held.iter_mut() {
             let file = match self.requests.get(*token) {

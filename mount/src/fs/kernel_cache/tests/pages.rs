@@ -518,3 +518,17 @@ fn drain_for_a_recall_goes_around_the_pages_of_delayed_reads() {
     }
     assert_eq!(harness.poll(), Some(CacheOutput::RecallDone { id: 7 }));
 }
+
+#[test]
+fn writebacks_in_a_full_queue_extend_other_drains_for_a_while() {
+    let mut harness = Harness::new();
+    harness.with(|kernel_cache, now, _| kernel_cache.drain(now, 7, InodeId(10), DrainScope::File));
+    (1..BACKGROUND_MAX).for_each(|_| _ = harness.submit(&write(0, WriteKind::Mapped)));
+    let waited = (1..120).find(|_| {
+        let writeback = harness.submit(&write(0, WriteKind::Mapped));
+        harness.complete(writeback, Reply::Written(3));
+        harness.run_for(Duration::from_secs(1));
+        harness.kernel_cache.poll_timeout() == Some(Timeout::Drain { id: 7 })
+    });
+    assert!(waited > Some(90), "{waited:?}");
+}
