@@ -66,14 +66,17 @@ fn is_in_detached_mount() -> bool {
         let path = fs::read_link("/proc/self/cwd").ok()?;
         let is_removed = path.as_os_str().as_bytes().ends_with(b" (deleted)");
         let mounts = mountinfo::read().ok()?;
-        Some(is_removed && mountinfo::containing(&mounts, &path)?.is_dfs())
+        Some(is_removed && mountinfo::containing(&mounts, &path)?.fs_type.starts_with("fuse"))
     };
     // getcwd(3) fails only in a directory that is removed or unreachable.
     std::env::current_dir().is_err()
         && is_listed() != Some(true)
         && match statfs(".") {
             Ok(found) => found.filesystem_type() == FUSE_SUPER_MAGIC,
-            Err(error) => error != Errno::ESTALE,
+            Err(error) => matches!(
+                error,
+                Errno::ENOTCONN | Errno::ECONNABORTED | Errno::ETIMEDOUT | Errno::EIO
+            ),
         }
 }
 
