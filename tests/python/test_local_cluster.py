@@ -20,6 +20,7 @@ def test_programs_are_installed(name: str) -> None:
 
 def test_job_without_a_mount() -> None:
     code = "import dfs; fs = dfs.FileSystem(); fs.touch('/job'); print(fs.ls('/'))"
+    code += f"; dfs.FileSystem({os.environ['DFS_NODES']!r}).ls('/')"
     options = ["--no-mount", "--hosts=localhost", "--network=lo", "--memory=128MiB"]
     assert "['/job']" in command("run", *options, "--", sys.executable, "-c", code)
     assert not dfs.FileSystem().exists("/job")

@@ -50,9 +50,8 @@ fn search(
     let nodes = nodes.or_else(|| Some(variable("DFS_NODES")?.to_string_lossy().into()));
     let nodes = nodes.as_deref().map(parse_addresses);
     let nodes = nodes.transpose().map_err(|why| invalid(format!("{source}: {why}")))?;
-    let secret = secret.or_else(|| variable("DFS_SECRET_FILE").map(Into::into));
     let nodes = nodes.unwrap_or_default();
-    let secret = secret.and_then(|file| secret_for(&nodes, file));
+    let secret = secret.or_else(|| secret_for(&nodes, variable("DFS_SECRET_FILE")?.into()));
     let (nodes, secret) = choose_from_here(nodes, secret).map_err(invalid)?;
     if options.secret.is_none() {
         options.secret = secret.as_deref().map(SecretFile::open).transpose().map_err(invalid)?;

@@ -92,6 +92,8 @@ class _WithEnvironment(type(AbstractFileSystem)):  # type: ignore[misc]
         options["nodes"] = nodes or options.get("nodes") or os.environ.get("DFS_NODES") or None
         if key := options.get("secret_file"):
             options["secret_file"] = os.path.abspath(key)
+        elif "DFS_JOB" in os.environ and options["nodes"] != os.environ.get("DFS_NODES"):
+            pass  # The job's key may not fit these nodes. The client chooses when it connects.
         elif key := os.environ.get("DFS_SECRET_FILE"):
             options.setdefault("_default_secret_file", os.path.abspath(key))
         return super().__call__(**options)
