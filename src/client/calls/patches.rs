@@ -417,23 +417,6 @@ mod tests {
     }
 
     #[test]
-    fn avoiding_padding_keeps_the_data() {
-        let data: Bytes = (0..1 << 20).map(|at| (at % 251 + 1) as u8).collect();
-        for length in (20_000..data.len()).step_by(9973) {
-            let pieces = avoid_padding(plan(WriteAt::Offset(7), &data.slice(..length), 0));
-            assert!(pieces.len() <= 4, "{:?}", lengths(&pieces));
-            let (mut joined, mut allocated) = (Vec::new(), 0);
-            for piece in pieces {
-                let Content::Chunk(bytes) = piece.content else { panic!("not a chunk") };
-                assert_eq!(piece.at, WriteAt::Offset(7 + joined.len() as u64));
-                allocated += allocation(piece.length);
-                joined.extend(bytes);
-            }
-            assert!(joined == data[..length] && allocated <= length as u64 + PADDING_BYTES_MAX);
-        }
-    }
-
-    #[test]
     fn long_zero_runs_become_holes() {
         let inline = limits::INLINE_WRITE_BYTES_MAX;
         assert_eq!(

@@ -207,7 +207,7 @@ mod tests {
     use dfs_proto::wire::namespace::Patch;
 
     use super::*;
-    use crate::calls::patches::{WritePart, extend_parts};
+    use crate::calls::patches::{WritePart, extend_parts, plan};
     use crate::requests::session::Session;
 
     #[test]
@@ -248,6 +248,23 @@ mod tests {
             for length in chunks.iter().map(|chunk| chunk.bytes.len() as u64) {
                 assert!(allocation(length) - length <= PADDING_BYTES_MAX);
             }
+        }
+    }
+
+    #[test]
+    fn avoiding_padding_keeps_the_data() {
+        let data: Bytes = (0..1 << 20).map(|at| (at % 251 + 1) as u8).collect();
+        for length in (20_000..data.len()).step_by(9973) {
+            let pieces = avoid_padding(plan(WriteAt::Offset(7), &data.slice(..length), 0));
+            assert!(pieces.len() <= 4, "{length}");
+            let (mut joined, mut allocated) = (Vec::new(), 0);
+            for piece in pieces {
+                let Content::Chunk(bytes) = piece.content else { panic!("not a chunk") };
+                assert_eq!(piece.at, WriteAt::Offset(7 + joined.len() as u64));
+                allocated += allocation(piece.length);
+                joined.extend(bytes);
+            }
+            assert!(joined == data[..length] && allocated <= length as u64 + PADDING_BYTES_MAX);
         }
     }
 }
