@@ -2,15 +2,15 @@
 //! release supports all levels from the first up to its own. Peers exchange their levels in the
 //! handshake, and the connection uses the lower one.
 //!
-//! All format changes between two releases share one level. To add level 27, raise [`Level::OWN`]
+//! All format changes between two releases share one level. To add level 28, raise [`Level::OWN`]
 //! and describe the level there. Released encodings never change. Types are only extended at the
 //! end, in one of these ways:
 //!
-//! - `field: Since<27, T>`, if an older peer can do without the field.
-//! - `Variant(Needs<27, T>)` for anything else. On a connection with a lower level, such a request
+//! - `field: Since<28, T>`, if an older peer can do without the field.
+//! - `Variant(Needs<28, T>)` for anything else. On a connection with a lower level, such a request
 //!   fails with `NotSupported`, so keep a fallback.
 //! - A new [`Status`](crate::status::Status) or operation kind, paired with an older one that is
-//!   sent to peers below level 27. The enum's `newer()` lists these pairs.
+//!   sent to peers below level 28. The enum's `newer()` lists these pairs.
 //!
 //! At lower levels, an extended type encodes exactly as it did before.
 //!
@@ -106,10 +106,10 @@ impl Level {
     ///   Clients describe themselves to the leader, which lists sessions and their locks.
     ///   Status reports count old mounts, and list the most contended paths.
     ///   A compressed chunk regains its saving once no preallocated slot refers to it.
-    /// - 27 (not released yet):
-    ///   Diagnostic queries revoke nothing, and a session can have its revocations delayed.
+    /// - 27: diagnostic queries revoke nothing, and a session can have its revocations delayed.
     ///   A chunk can keep a replica on its writer's machine, and rebalancing yields to clients.
-    ///   A write can be conditional on the extents that it replaces.
+    ///   A write can be conditional on the extents that it replaces. A full cluster refuses only
+    ///   growth: clients rewrite slots and split chunks, with uploads that the leader grants.
     ///   Standby savers keep copies, saves give way to writers, and clients can request a save.
     ///   A save announces itself, and pins only the chunks that it has yet to write.
     ///   A restore into an empty cluster may exceed the space limits, and backdate snapshots.
