@@ -7,16 +7,20 @@
 
 use std::time::Duration;
 
+use dfs_proto::cluster::map::Member;
 use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::wire::namespace::{Op, Patch, Source, WriteIf};
 
 use super::journal::inline_bytes_of;
+use crate::environment::{Distance, Environment};
 
 /// A commit is late if it takes this many of the shortest round trips, plus the allowance.
 const ROUND_TRIPS: u32 = 4;
 const ALLOWANCE: Duration = Duration::from_millis(5);
+/// The nodes' CPU time for a large batch is not congestion.
+const ALLOWANCE_PER_BYTE: Duration = Duration::from_nanos(50);
 /// Inlining pauses once commits with this much data were late in a row.
 const LATE_BYTES: usize = 48 << 10;
 /// The pause is this many times as long as those commits took.
@@ -28,6 +32,9 @@ const GROWTH_BYTES_MAX: usize = 7 * WINDOW_BYTES_MIN;
 
 #[derive(Debug, Default)]
 pub(crate) struct InlineBudget {
+    /// Whether all nodes run on this machine. Late commits then mean that its CPUs are busy, and
+    /// chunks would cost them more.
+    is_one_machine: bool,
     round_trip: Option<Duration>,
     /// The data and the total latency of the late commits since the last prompt one.
     late_bytes: usize,
@@ -39,11 +46,21 @@ pub(crate) struct InlineBudget {
 impl InlineBudget {
     /// Whether more data may be inlined, if the journal holds `journaled` bytes of it.
     pub(crate) fn allows(&self, now: Time, journaled: usize) -> bool {
-        now >= self.paused_until && journaled < self.window()
+        self.is_one_machine || now >= self.paused_until && journaled < self.window()
     }
 
     pub(crate) fn window(&self) -> usize {
-        WINDOW_BYTES_MIN + self.growth
+        WINDOW_BYTES_MIN + if self.is_one_machine { GROWTH_BYTES_MAX } else { self.growth }
+    }
+
+    pub(crate) fn on_map(&mut self, environment: &Environment, members: &[Member]) {
+        let near = environment.near_members(members);
+        self.is_one_machine = members.iter().all(|it| near.get(&it.id) == Some(&Distance::Host));
+    }
+
+    /// Forgets all measurements.
+    pub(super) fn reset(&mut self) {
+        *self = InlineBudget { is_one_machine: self.is_one_machine, ..InlineBudget::default() };
     }
 
     /// Called for each reply from the leader.
@@ -51,10 +68,10 @@ impl InlineBudget {
         let latency = now.since(sent);
         let round_trip = *self.round_trip.insert(self.round_trip.unwrap_or(latency).min(latency));
         let bytes = op.map_or(0, inline_bytes);
-        if bytes <= limits::INLINE_KEPT_BYTES_MAX {
+        if self.is_one_machine || bytes <= limits::INLINE_KEPT_BYTES_MAX {
             return;
         }
-        if latency <= ROUND_TRIPS * round_trip + ALLOWANCE {
+        if latency <= ROUND_TRIPS * round_trip + ALLOWANCE + ALLOWANCE_PER_BYTE * bytes as u32 {
             self.growth = (self.growth + bytes).min(GROWTH_BYTES_MAX);
         } else {
             self.late_bytes += bytes;

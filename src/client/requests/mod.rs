@@ -460,7 +460,7 @@ impl Requests {
             is_current &= !is_outdated && self.router.is_current(pending.route);
             if *term > self.session.term {
                 // The new leader may be farther away.
-                self.inline_budget = InlineBudget::default();
+                self.inline_budget.reset();
             }
             self.session.term = self.session.term.max(*term);
             if let Response::Renewed { time, .. } = &response

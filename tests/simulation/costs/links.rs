@@ -121,6 +121,20 @@ fn small_writes_stay_inline_in_an_idle_cluster() {
 }
 
 #[test]
+fn slow_commits_within_one_machine_stay_inline() {
+    for is_local in [true, false] {
+        let mut cluster = Cluster::new(2, 1).linked(1000);
+        let client = if is_local { cluster.beside(0).client() } else { cluster.client() };
+        let (ino, _) = cluster.create(client);
+        cluster.run.world.network.speed.latency_ns = 8 * MILLISECOND;
+        let (_, uploads, _) = cluster.costs(client, |cluster| {
+            (0..8).for_each(|at| cluster.write(client, ino, at * 16_000, &content(at, 16_000)))
+        });
+        assert_eq!(uploads == 0, is_local);
+    }
+}
+
+#[test]
 fn write_throughs_become_chunks_when_commits_are_slow() {
     let mut cluster = Cluster::new(3, 3).linked(10);
     let client = cluster.client();
