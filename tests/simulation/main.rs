@@ -215,8 +215,7 @@ fn soak() {
 
 /// Runs a scenario with [`seed_count`] seeds. The seed determines network speed and timing.
 fn with_seeds(count: u64, mut script: impl FnMut(u64)) {
-    let all = 0..seed_count(count);
-    for seed in env_number("DFS_SEED").map_or(all, |seed| seed..seed + 1) {
+    for seed in dfs_test_support::seeds(0..seed_count(count)) {
         catch_panic(|| script(seed)).unwrap_or_else(|why| panic!("seed {seed}: {why}"));
     }
 }

@@ -31,6 +31,16 @@ pub use prerequisites::*;
 pub use process::*;
 pub use wait::*;
 
+/// The seeds of a randomized test: only `DFS_SEED` if that is set, and otherwise `default`, whose
+/// start `DFS_SEEDS_FROM` replaces, and whose length `DFS_SEEDS`.
+pub fn seeds(default: std::ops::Range<u64>) -> std::ops::Range<u64> {
+    if let Some(seed) = env_number("DFS_SEED") {
+        return seed..seed + 1;
+    }
+    let first = env_number("DFS_SEEDS_FROM").unwrap_or(default.start);
+    first..first + env_number("DFS_SEEDS").unwrap_or(default.end - default.start)
+}
+
 /// How many seeds a randomized test runs: `DFS_SEEDS` if that is set, `wide` with `DFS_SWEEP=1` as
 /// in CI, and otherwise a sample.
 pub fn seed_count(wide: u64) -> u64 {
