@@ -8,7 +8,7 @@ use dfs_proto::types::{Address, ClusterId, NodeId};
 use sd_notify::NotifyState;
 
 /// Number of notifications sent per systemd watchdog timeout.
-pub const PER_WATCHDOG_TIMEOUT: u32 = 4;
+const PER_WATCHDOG_TIMEOUT: u32 = 4;
 
 /// A stopping node asks for more time than this only because of `--linger`.
 const ROUTINE_EXTENSION_MAX: Duration = Duration::from_secs(20);

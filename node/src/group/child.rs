@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 /// delay in between.
 pub const STOP_NOW: Signal = Signal::SIGUSR1;
 
-/// An unchanged report is repeated at this interval, as a heartbeat and in case it was dropped.
+/// An unchanged report is repeated at this interval, in case it was dropped.
 pub const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
 static STOP: LazyLock<Stop> = LazyLock::new(Stop::default);

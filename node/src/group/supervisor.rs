@@ -1,5 +1,5 @@
 //! Starts a group's nodes, restarts those that crash, and forwards stop signals. Toward scripts and
-//! systemd, the group behaves like one node.
+//! systemd, the group behaves like one node. A stalled node is left alone: a restart erases it.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -10,7 +10,6 @@ use dfs_node::args::{Options, Progress};
 use dfs_node::event_loop::SAME_SIGNAL_WITHIN;
 use dfs_node::internal::Extras;
 use dfs_node::node::Start;
-use dfs_proto::countdown::Countdown;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Address, ClusterId};
 use dfs_runtime::clock;
@@ -41,9 +40,6 @@ struct Slot {
     pid: Option<Pid>,
     start_at: Time,
     report: Report,
-    /// Runs out if the node sends no report. The nodes share the supervisor's pauses, such as a
-    /// suspend of the machine, so those must not count.
-    watchdog: Countdown,
 }
 
 impl Slot {
@@ -61,8 +57,6 @@ impl Slot {
 struct Supervisor {
     slots: Vec<Slot>,
     extras: Extras,
-    /// systemd's watchdog timeout, or `Duration::MAX` without one.
-    watchdog_timeout: Duration,
     signals: SignalFd,
     reports: UnixDatagram,
     /// The other end of `reports`, which all nodes share.
@@ -90,9 +84,8 @@ pub fn run(group: &Options, extras: &Extras) -> Result<(), String> {
         supervisor.wait(interval);
         let now = clock::now();
         supervisor.read_signals(now);
-        supervisor.read_reports(now);
+        supervisor.read_reports();
         supervisor.reap(now);
-        supervisor.kill_unresponsive(now);
         if supervisor.stopping_since.is_none() {
             supervisor.announce_readiness();
         }
@@ -107,10 +100,6 @@ pub fn run(group: &Options, extras: &Extras) -> Result<(), String> {
     supervisor.failure.map_or(Ok(()), Err)
 }
 
-fn start_watchdog(now: Time, timeout: Duration) -> Countdown {
-    Countdown::new(now, timeout.saturating_add(REPORT_INTERVAL)).with_step(REPORT_INTERVAL)
-}
-
 impl Supervisor {
     fn new(group: &Options, extras: &Extras) -> io::Result<Self> {
         let count = extras.count;
@@ -122,21 +111,16 @@ impl Supervisor {
         let (reports, report_sender) = UnixDatagram::pair()?;
         reports.set_nonblocking(true)?;
         report_sender.set_nonblocking(true)?;
-        let watchdog_timeout = group
-            .watchdog
-            .map_or(Duration::MAX, |watchdog| watchdog.interval * notify::PER_WATCHDOG_TIMEOUT);
         let slot = |index| Slot {
             number: usize::from(index) + 1,
             options: options::of_node(group, count, index),
             pid: None,
             start_at: Time(0),
             report: Report::default(),
-            watchdog: start_watchdog(Time(0), watchdog_timeout),
         };
         Ok(Supervisor {
             slots: (0..count).map(slot).collect(),
             extras: extras.clone(),
-            watchdog_timeout,
             signals: SignalFd::with_flags(&signals, SfdFlags::SFD_NONBLOCK)?,
             reports,
             report_sender,
@@ -168,7 +152,6 @@ impl Supervisor {
                 Ok(pid) => {
                     tracing::info!(number = slot.number, %pid, "started a node");
                     self.slots[index].pid = Some(pid);
-                    self.slots[index].watchdog = start_watchdog(now, self.watchdog_timeout);
                 }
                 Err(error) => return self.on_exit(now, index, Some(format!("fork: {error}"))),
             }
@@ -192,14 +175,13 @@ impl Supervisor {
         }
     }
 
-    fn read_reports(&mut self, now: Time) {
+    fn read_reports(&mut self) {
         let mut buffer = [0; REPORT_BYTES_MAX];
         while let Ok(length) = self.reports.recv(&mut buffer) {
             let Ok(report) = serde_json::from_slice::<Report>(&buffer[..length]) else { continue };
             let pid = Some(Pid::from_raw(report.pid));
             if let Some(slot) = self.slots.iter_mut().find(|slot| slot.pid == pid) {
                 slot.report = report;
-                slot.watchdog = start_watchdog(now, self.watchdog_timeout);
             }
         }
     }
@@ -209,7 +191,7 @@ impl Supervisor {
             && status != WaitStatus::StillAlive
         {
             // The node's last report may explain its exit.
-            self.read_reports(now);
+            self.read_reports();
             let error = match status {
                 WaitStatus::Exited(_, code @ 1..) => Some(format!("exited with code {code}")),
                 WaitStatus::Signaled(_, signal, _) => Some(format!("killed by {signal}")),
@@ -250,20 +232,6 @@ impl Supervisor {
         self.slots.retain(|slot| slot.pid.is_some());
         for pid in self.slots.iter().filter_map(|slot| slot.pid) {
             let _ = kill(pid, signal).and_then(|()| kill(pid, Signal::SIGCONT));
-        }
-    }
-
-    /// Applies systemd's watchdog to each node, so that one hung node does not take down the rest.
-    fn kill_unresponsive(&mut self, now: Time) {
-        let timeout = self.watchdog_timeout;
-        for slot in &mut self.slots {
-            if let Some(pid) = slot.pid
-                && slot.watchdog.is_over(now)
-            {
-                tracing::error!("node {}: unresponsive for {timeout:?}; killing it", slot.number);
-                let _ = kill(pid, Signal::SIGKILL);
-                slot.watchdog = start_watchdog(now, timeout);
-            }
         }
     }
 

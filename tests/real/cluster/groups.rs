@@ -169,26 +169,12 @@ fn group_is_one_systemd_service() {
         buffer.starts_with(start.as_bytes())
     };
     wait_until(TIMEOUT, "readiness", || receives("READY=1"));
-    // Pause the whole group for longer than the timeout, and let the supervisor run first.
+    // Stall one node for longer than the watchdog's timeout. Heartbeats come twice a second.
     let nodes = children(group.0.id());
-    nodes.iter().for_each(|&node| send_signal(node, libc::SIGSTOP));
-    socket.set_nonblocking(true).unwrap();
-    while socket.recv(&mut []).is_ok() {}
-    socket.set_nonblocking(false).unwrap();
-    let await_heartbeat = || wait_until(TIMEOUT, "a heartbeat", || receives("WATCHDOG=1"));
-    await_heartbeat();
-    send_signal(group.0.id(), libc::SIGSTOP);
-    std::thread::sleep(Duration::from_secs(5));
-    send_signal(group.0.id(), libc::SIGCONT);
-    (0..2).for_each(|_| await_heartbeat());
-    assert_eq!(children(group.0.id()), nodes, "the supervisor counted its own pause");
-    nodes.iter().for_each(|&node| send_signal(node, libc::SIGCONT));
-
-    let hung = children(group.0.id())[2];
-    send_signal(hung, libc::SIGSTOP);
-    wait_until(TIMEOUT, "the hung node is killed", || {
-        receives("WATCHDOG=1") && !children(group.0.id()).contains(&hung)
-    });
+    send_signal(nodes[2], libc::SIGSTOP);
+    (0..14).for_each(|_| wait_until(TIMEOUT, "a heartbeat", || receives("WATCHDOG=1")));
+    assert_eq!(children(group.0.id()), nodes, "a stalled node must keep its data");
+    send_signal(nodes[2], libc::SIGCONT);
     drop(socket);
     send_signal(group.0.id(), libc::SIGTERM);
     assert!(wait_child(&mut group.0, TIMEOUT, "the group exits").success());
