@@ -34,6 +34,7 @@ pub mod internal {
     pub use crate::monitor_key::{monitor_key, write_monitor_key};
     pub use crate::net::fork::{Process, close_sockets_in_children};
     pub use crate::net::inherited::known_hosts;
+    pub use crate::net::liveness::{Liveness, TcpState, Verdict};
     pub use crate::net::resolver::inherit_hosts;
     pub use crate::net::unreachable::{log_unreachable_nodes, unreachable_nodes};
     #[cfg(feature = "programs")]

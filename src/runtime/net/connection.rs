@@ -22,6 +22,7 @@ use dfs_proto::wire::message::Body;
 
 use crate::net::counters::Counters;
 use crate::net::encryption::{Handshake, LinkKeys};
+use crate::net::liveness::Liveness;
 use crate::net::receive::{RawFrame, Receiver};
 use crate::net::send::Sender;
 use crate::net::stream::{Stream, Target};
@@ -126,6 +127,9 @@ pub struct Connection {
     pub since: Time,
     pub read_progress: Time,
     pub write_progress: Time,
+    pub liveness: Liveness,
+    /// The last value passed to [`Stream::set_probing`].
+    is_probing: bool,
 }
 
 impl Connection {
@@ -159,7 +163,14 @@ impl Connection {
             since: now,
             read_progress: now,
             write_progress: now,
+            liveness: Liveness::default(),
+            is_probing: false,
         }
+    }
+
+    /// Whether [`Liveness`] applies. Only the dialer can replace a connection.
+    pub fn is_watched(&self) -> bool {
+        self.is_up() && !self.link.is_incoming() && matches!(self.stream, Stream::Tcp(_))
     }
 
     /// Whether the state machine knows about this link and must be told when it goes down.
@@ -442,6 +453,7 @@ impl Connection {
         let lane = context.counters.lane_mut(self.lane);
         lane.frames_in += 1;
         lane.bytes_in += (HEADER_BYTES + frame.body().len() + frame.payload.len()) as u64;
+        self.liveness.on_received(context.now, &body);
         let request = frame.header.request;
         if let Body::Request(received) = &body
             && access::needed(received) > self.access
@@ -604,13 +616,17 @@ impl Connection {
         if self.throttled || self.paused || self.readable {
             self.read_progress = now;
         }
+        if self.is_probing != self.liveness.needs_probes() {
+            self.is_probing = !self.is_probing;
+            self.stream.set_probing(self.is_probing);
+        }
         let mut deadline = match &self.phase {
             Phase::Connecting { others, .. } => self.since + connect_timeout(others),
             Phase::AwaitingReply { .. } | Phase::AwaitingHello | Phase::Authenticating { .. } => {
                 self.since + limits::HANDSHAKE_TIMEOUT
             }
             Phase::Closing { .. } => self.since + limits::CLOSE_LINGER,
-            Phase::Up { .. } => Time::NEVER,
+            Phase::Up { .. } => self.liveness.next_deadline(),
         };
         if self.is_up() && self.receiver.is_amid_frame() {
             deadline = deadline.min(self.read_progress + limits::FRAME_TIMEOUT);

@@ -22,6 +22,7 @@ mod counters;
 mod encryption;
 pub(crate) mod fork;
 pub(crate) mod inherited;
+pub(crate) mod liveness;
 pub mod name_service;
 pub mod private_socket;
 mod rate_limit;
@@ -52,6 +53,7 @@ use mio::{Events, Poll, Registry, Token, Waker};
 
 use crate::net::connection::{Connection, Fault, Phase};
 use crate::net::counters::Counters;
+use crate::net::liveness::Verdict;
 use crate::net::rate_limit::TokenBucket;
 use crate::net::refusal_log::RefusalLog;
 use crate::net::resolver::{Resolver, Resolving};
@@ -496,6 +498,10 @@ impl Net {
         let waiting = Waiter::of(&frame.body);
         match connection.send(frame, &mut self.counters, self.now) {
             Ok(()) => {
+                if connection.is_watched() {
+                    connection.liveness.on_sent(self.now, matches!(waiting, Waiter::StateMachine));
+                    self.sweep_at = self.sweep_at.min(connection.liveness.next_deadline());
+                }
                 connection.update_reply_bytes(&mut self.reply_bytes);
                 // Disconnect this client if the clients' send queues together exceed twice their
                 // limit. The total may already have been too high before this send, because
@@ -560,6 +566,7 @@ impl Net {
     /// Checks the deadlines of all connections. This runs only when `sweep_at` is reached. Progress
     /// on a connection can only extend its deadline, so it never requires an earlier sweep.
     fn sweep(&mut self) {
+        self.close_dead();
         let now = self.now;
         let congested = self.is_congested();
         let mut timed_out = Vec::new();
@@ -579,6 +586,24 @@ impl Net {
             } else {
                 self.disconnect(token, Status::TimedOut.into());
             }
+        }
+    }
+
+    /// Closes the connections that have died silently.
+    fn close_dead(&mut self) {
+        let (mut dead, mut any_silent) = (Vec::new(), false);
+        for (&token, connection) in &mut self.connections {
+            let verdict = connection.liveness.check(self.now, || connection.stream.tcp_state());
+            any_silent |= verdict != Verdict::Alive;
+            if verdict == Verdict::Dead {
+                tracing::info!(peer = %connection.peer, "closing a dead connection");
+                dead.push(token);
+            }
+        }
+        dead.into_iter().for_each(|token| self.disconnect(token, Status::Disconnected.into()));
+        if any_silent {
+            let watched = self.connections.values_mut().filter(|it| it.is_watched());
+            watched.for_each(|connection| connection.liveness.suspect(self.now));
         }
     }
 

@@ -7,6 +7,7 @@ use std::net::{Shutdown, SocketAddr, ToSocketAddrs};
 use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use dfs_proto::limits;
 use dfs_proto::types::Address;
@@ -15,6 +16,7 @@ use mio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use mio::{Interest, Registry, Token};
 use nix::sys::socket::{self, Backlog, setsockopt, sockopt};
 
+use crate::net::liveness::{CHECK_INTERVAL, TcpState};
 use crate::net::{fork, private_socket};
 
 /// Buffer size for Unix sockets. TCP buffers are left alone, because setting a size disables
@@ -30,6 +32,10 @@ const BACKLOG: i32 = 1024;
 /// This is longer than `SEND_STALL_TIMEOUT`, which handles peers that are reachable but not
 /// reading.
 const USER_TIMEOUT_MILLIS: u32 = limits::SEND_STALL_TIMEOUT.as_millis() as u32 + 2000;
+
+/// How often an idle outgoing connection is probed, so that firewalls do not forget it. This leaves
+/// time for a second probe within the user timeout.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A resolved address. A host name may resolve to several.
 #[derive(Clone, Debug)]
@@ -69,7 +75,36 @@ impl Stream {
         };
         fork::on_connect(stream.as_raw_fd());
         stream.tune();
+        stream.set_probing(false);
         Ok(stream)
+    }
+
+    /// Enables TCP keepalives: frequent ones while `is_probing`, and otherwise rare ones.
+    pub fn set_probing(&self, is_probing: bool) {
+        let Stream::Tcp(stream) = self else { return };
+        let idle = if is_probing { CHECK_INTERVAL } else { KEEPALIVE_INTERVAL };
+        _ = setsockopt(stream, sockopt::TcpKeepIdle, &(idle.as_secs() as u32));
+        _ = setsockopt(stream, sockopt::TcpKeepInterval, &(CHECK_INTERVAL.as_secs() as u32));
+        _ = setsockopt(stream, sockopt::KeepAlive, &true);
+    }
+
+    /// Reads `TCP_INFO`. If that fails, the connection looks healthy.
+    #[expect(unsafe_code, reason = "nix lacks this socket option")]
+    pub fn tcp_state(&self) -> TcpState {
+        let mut info = MaybeUninit::<libc::tcp_info>::zeroed();
+        let mut length = size_of_val(&info) as libc::socklen_t;
+        // SAFETY: the kernel writes at most `length` bytes, and the structure has only integers.
+        let info = unsafe {
+            let buffer = info.as_mut_ptr().cast();
+            libc::getsockopt(self.as_raw_fd(), libc::SOL_TCP, libc::TCP_INFO, buffer, &mut length);
+            info.assume_init()
+        };
+        let silent_millis = info.tcpi_last_ack_recv.min(info.tcpi_last_data_recv);
+        TcpState {
+            silence: Duration::from_millis(silent_millis.into()),
+            unanswered: info.tcpi_retransmits.max(info.tcpi_probes),
+            has_data_in_flight: info.tcpi_unacked > 0,
+        }
     }
 
     /// Returns whether the connection is established, or an error if it failed.

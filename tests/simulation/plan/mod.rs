@@ -51,6 +51,8 @@ pub enum Fault {
     Slow { host: usize, by: u64, length: u64 },
     /// Resets random connections.
     Resets { count: u64 },
+    /// Silently drops this share of the host's connections. New ones work.
+    DeadConnections { host: usize, percent: u64 },
     /// Blocks messages from the host to `towards`, then kills the host or pauses it for `stop`. The
     /// blocked messages are lost, including replies to requests that it already executed.
     Mute { host: usize, towards: Vec<usize>, length: u64, stop: Option<u64> },

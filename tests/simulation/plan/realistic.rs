@@ -150,6 +150,14 @@ impl Plan {
         self.faults.push((at, fault));
     }
 
+    /// Drops the connections of a node or client. A node may be declared dead until it reconnects.
+    pub fn add_dead_connections(&mut self, random: &mut Random) {
+        self.victims = usize::MAX;
+        let host = random.below(self.client_host(self.clients) as u64) as usize;
+        let fault = Fault::DeadConnections { host, percent: pick(random, &[30, 100]) };
+        self.faults.push((SECOND + random.below(self.length * 2 / 3), fault));
+    }
+
     fn add_panics(&mut self, random: &mut Random, at: u64) {
         self.victims = usize::MAX;
         let all = (0..self.nodes.len()).collect();

@@ -3,6 +3,7 @@
 mod budgets;
 pub mod consistency;
 pub mod covered_files;
+mod dead_connections;
 pub mod failover;
 pub mod forks;
 mod formation;

@@ -1,6 +1,7 @@
 //! The discrete-event simulator: all processes, the network, and one event queue ordered by virtual
 //! time and sequence number.
 
+mod dead_connections;
 pub mod links;
 pub mod network;
 pub mod process;
@@ -53,6 +54,8 @@ enum Event {
     Arrive(ConnectionId, usize, Arrival),
     /// If a partition still delays messages to this end, the connection is lost.
     StallCheck(ConnectionId, usize),
+    /// The dialer may notice that the connection is dead.
+    LivenessCheck(ConnectionId),
     /// A duplicate of a request arrives, long after the first.
     Duplicate(ConnectionId, usize, Frame),
     /// A timer set by [`World::set_timer`] fires.
@@ -600,6 +603,7 @@ impl World {
                     self.deliver(id, 1 - end, Arrival::Down(Status::TimedOut, None));
                 }
             }
+            Event::LivenessCheck(id) => self.check_liveness(id),
             Event::Duplicate(id, end, frame) => self.deliver(id, end, Arrival::Frame(frame)),
             Event::Timer(token) => self.notifications.push_back(Notification::Timer(token)),
         }
@@ -613,7 +617,7 @@ impl World {
         match event {
             Event::Wake(_) | Event::Timer(_) | Event::DialAgain(_) => None,
             Event::Dial(id) => end(id, 1),
-            Event::DialTimeout(id) => end(id, 0),
+            Event::DialTimeout(id) | Event::LivenessCheck(id) => end(id, 0),
             Event::Arrive(id, to, _) | Event::Duplicate(id, to, _) => end(id, *to),
             Event::StallCheck(id, to) => end(id, 1 - to),
         }
@@ -836,6 +840,9 @@ impl World {
         let kind = kind(&body);
         let sent = self.traffic.entry((pid, kind)).or_default();
         (sent.frames, sent.bytes) = (sent.frames + 1, sent.bytes + (size + HEADER_BYTES) as u64);
+        if end == 0 {
+            self.on_dialer_sent(id, matches!(body, Body::Request(_)));
+        }
         if self.dropped_kind == Some(kind) {
             return;
         }
@@ -866,7 +873,8 @@ impl World {
             );
         }
         let is_first = there.stalled.is_empty();
-        if runs && is_first && self.network.passes(here.host, there.host, size) {
+        let passes = connection.dead.is_none() && self.network.passes(here.host, there.host, size);
+        if runs && is_first && passes {
             let at = self.network.arrival_time(self.now, id, to, size);
             return self.schedule(at, Event::Arrive(id, to, arrival));
         }
@@ -891,7 +899,12 @@ impl World {
             return;
         }
         let event = match arrival {
-            Arrival::Frame(frame) if state == EndState::Up => LinkEvent::Received { link, frame },
+            Arrival::Frame(frame) if state == EndState::Up && connection.dead.is_none() => {
+                if end == 0 {
+                    connection.liveness.on_received(Time(self.now), &frame.body);
+                }
+                LinkEvent::Received { link, frame }
+            }
             Arrival::Frame(_) => return,
             Arrival::Up(answer) => match handshake::check_accepter(&hello, &answer) {
                 Ok(()) => {

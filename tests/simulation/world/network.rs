@@ -9,7 +9,9 @@ use dfs_proto::link::{Frame, Hello, Lane, LinkId};
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
 use dfs_proto::types::NodeId;
+use dfs_runtime::internal::Liveness;
 
+use super::dead_connections::DeadPath;
 use super::links::Links;
 
 /// A machine. Its number stays the same across process restarts.
@@ -61,6 +63,10 @@ pub struct Connection {
     pub hello: Hello,
     /// The negotiated protocol level, set when the acceptor responds.
     pub level: Level,
+    /// The dialer's view of the connection.
+    pub liveness: Liveness,
+    /// Set once all its packets are dropped.
+    pub dead: Option<DeadPath>,
 }
 
 impl Connection {
@@ -134,7 +140,16 @@ impl Network {
         let ends = [end(dialer.0, dialer.1, dialer.2), end(acceptor.0, acceptor.1, incoming)];
         self.links.insert((dialer.0, dialer.2), (id, 0));
         self.links.insert((acceptor.0, incoming), (id, 1));
-        self.connections.insert(id, Connection { ends, hello, level: Level::FIRST });
+        self.connections.insert(
+            id,
+            Connection {
+                ends,
+                hello,
+                level: Level::FIRST,
+                liveness: Liveness::default(),
+                dead: None,
+            },
+        );
         id
     }
 

@@ -24,6 +24,9 @@ impl Run {
             }
             Fault::Slow { host, by, length } => Fault::Slow { host: one(host)?, by, length },
             Fault::Resets { count } => Fault::Resets { count },
+            Fault::DeadConnections { host, percent } => {
+                Fault::DeadConnections { host: one(host)?, percent }
+            }
             Fault::Mute { host, towards, length, stop } => {
                 Fault::Mute { host: one(host)?, towards, length, stop }
             }
@@ -130,6 +133,9 @@ impl Run {
                 self.end_after(length + later, &fault);
                 self.inject(Fault::Pause { host: *client, length: *length });
                 self.inject(Fault::Pause { host: *host, length: *length });
+            }
+            Fault::DeadConnections { host, percent } => {
+                self.world.drop_connections(*host, *percent)
             }
             Fault::Resets { count } => {
                 for _ in 0..*count {

@@ -1,0 +1,93 @@
+//! Connections whose packets are dropped without notice, while new ones work.
+//!
+//! The product's `Liveness` decides when the dialer gives up. This models the kernel beneath it.
+
+use std::time::Duration;
+
+use dfs_proto::status::Status;
+use dfs_proto::time::Time;
+use dfs_runtime::internal::{TcpState, Verdict};
+
+use super::network::{Arrival, ConnectionId, EndState, Host, Pid};
+use super::{Event, MILLISECOND, SECOND, World};
+
+/// TCP's first retransmission timeout, which doubles each time.
+const RETRANSMIT_AFTER: u64 = 200 * MILLISECOND;
+
+/// The dialer's kernel on a dead connection.
+#[derive(Debug, Default)]
+pub struct DeadPath {
+    since: u64,
+    sending_since: Option<u64>,
+    probing_since: Option<u64>,
+}
+
+impl DeadPath {
+    fn state(&self, now: u64) -> TcpState {
+        let unanswered = match (self.sending_since, self.probing_since) {
+            (Some(since), _) => u64::from(((now - since) / RETRANSMIT_AFTER + 1).ilog2()),
+            (None, Some(since)) => (now - since).div_ceil(SECOND),
+            (None, None) => 0,
+        };
+        TcpState {
+            silence: Duration::from_nanos(now - self.since),
+            unanswered: unanswered.min(u8::MAX.into()) as u8,
+            has_data_in_flight: self.sending_since.is_some(),
+        }
+    }
+}
+
+impl World {
+    /// Silently drops each connection of the host with this probability.
+    pub fn drop_connections(&mut self, host: Host, percent: u64) {
+        self.record("drop connections", host as u64, percent);
+        let ends = self.pid_on(host).map(|pid| self.network.ends_of(pid));
+        for (id, _) in ends.unwrap_or_default() {
+            if self.random.chance(percent, 100) {
+                let connection = self.network.connections.get_mut(&id).expect("just listed");
+                connection.dead.get_or_insert(DeadPath { since: self.now, ..DeadPath::default() });
+                self.schedule(self.now, Event::LivenessCheck(id));
+            }
+        }
+    }
+
+    pub(super) fn on_dialer_sent(&mut self, id: ConnectionId, is_request: bool) {
+        let Some(connection) = self.network.connections.get_mut(&id) else { return };
+        connection.liveness.on_sent(Time(self.now), is_request);
+        if let Some(path) = connection.dead.as_mut().filter(|path| path.sending_since.is_none()) {
+            path.sending_since = Some(self.now);
+            self.schedule(self.now, Event::LivenessCheck(id));
+        }
+    }
+
+    pub(super) fn check_liveness(&mut self, id: ConnectionId) {
+        let now = self.now;
+        let Some(connection) = self.network.connections.get_mut(&id) else { return };
+        let is_up = connection.ends[0].state == EndState::Up;
+        let Some(path) = connection.dead.as_mut().filter(|_| is_up) else { return };
+        let verdict = connection.liveness.check(Time(now), || path.state(now));
+        if connection.liveness.needs_probes() {
+            path.probing_since.get_or_insert(now);
+        }
+        let (dialer, next) = (connection.ends[0].pid, connection.liveness.next_deadline());
+        if verdict == Verdict::Dead {
+            self.deliver(id, 0, Arrival::Down(Status::Disconnected, None));
+        } else if next != Time::NEVER {
+            self.schedule(next.0, Event::LivenessCheck(id));
+        }
+        if verdict != Verdict::Alive {
+            self.suspect_connections(dialer);
+        }
+    }
+
+    /// Skips the connections that work, whose probes would be answered.
+    fn suspect_connections(&mut self, dialer: Pid) {
+        for (id, end) in self.network.ends_of(dialer) {
+            let connection = self.network.connections.get_mut(&id).expect("just listed");
+            if end == 0 && connection.dead.is_some() && !connection.liveness.needs_probes() {
+                connection.liveness.suspect(Time(self.now));
+                self.schedule(self.now, Event::LivenessCheck(id));
+            }
+        }
+    }
+}
