@@ -27,6 +27,7 @@ mod version;
 pub mod internal {
     pub use crate::discovery::fuse_server::{resolve_parent, serves};
     pub use crate::discovery::host_name::{loopback_warning, resolve_name};
+    pub use crate::discovery::large_packets::drops_large_packets;
     pub use crate::discovery::mounted::{CLUSTER_ATTRIBUTE, choose_from_here, cluster_of};
     pub use crate::discovery::published::published_by;
     pub use crate::discovery::running::may_be_running;

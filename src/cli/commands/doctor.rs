@@ -17,7 +17,7 @@ use dfs_proto::limits::PROTOCOL_VERSION;
 use dfs_proto::types::{Address, ClusterId};
 use dfs_proto::wire::frame::{Endpoints, FrameKind, Header};
 use dfs_proto::wire::message::{MemberReport, StatusReport};
-use dfs_runtime::internal::{loopback_warning, resolve_name, version_text};
+use dfs_runtime::internal::{drops_large_packets, loopback_warning, resolve_name, version_text};
 use dfs_runtime::options;
 use dfs_runtime::text::read_lossy;
 use nix::sys::resource::{Resource, getrlimit};
@@ -26,16 +26,18 @@ use crate::args::Global;
 use crate::commands::job::parallel::{UNLIMITED, parallel};
 use crate::commands::{clock_skew, recover};
 use crate::failure::{Failure, error_text, short_list};
-use crate::host::kernel;
 use crate::host::mount_requirements::{
     Finding, check_fuse_device, check_fusermount, note, problem,
 };
+use crate::host::{fstab, kernel};
 use crate::store::{self, Store};
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Recommended minimum for the open file limit. A node keeps two connections to each mount and to
 /// each other node.
 const OPEN_FILES_MIN: u64 = 4096;
+/// Number of paths that are tested at once. Each test needs several descriptors.
+const PATH_CHECKS_MAX: usize = 32;
 
 const KERNEL_RELEASE: &str = "/proc/sys/kernel/osrelease";
 const UPDATEDB: &str = "/etc/updatedb.conf";
@@ -51,6 +53,7 @@ pub fn run(global: &Global) -> (String, usize) {
         check_memory(),
     ];
     findings.extend(check_updatedb(&read_lossy(UPDATEDB).unwrap_or_default()));
+    findings.extend(fstab::check());
     let probe = |address: Address| {
         let response = query_version(&address);
         (address, response)
@@ -60,6 +63,8 @@ pub fn run(global: &Global) -> (String, usize) {
     let members = if any_compatible { members(global) } else { BTreeMap::new() };
     let others = members.keys().filter(|address| !global.nodes.contains(address));
     responses.extend(parallel(others.cloned(), UNLIMITED, probe));
+    let responding = responses.iter().filter(|(_, response)| is_same_version(response));
+    findings.extend(check_paths(global, responding.map(|(address, _)| address).collect()));
     for (address, response) in responses {
         findings.push(match (members.get(&address), response) {
             (Some(&state), Err(error)) => unreachable_member(&address, state, error),
@@ -92,6 +97,20 @@ fn members(global: &Global) -> BTreeMap<Address, MemberState> {
     // A restarted node replaces the dead member at its address.
     members.sort_by_key(|it| it.member.state != MemberState::Dead);
     members.into_iter().map(|it| (it.member.address, it.member.state)).collect()
+}
+
+fn check_paths(global: &Global, nodes: Vec<&Address>) -> Vec<Finding> {
+    let secret = store::secret(global).ok().flatten();
+    let check = |address: &Address| {
+        let Address::Tcp { host, .. } = address else { return None };
+        let message = format!(
+            "the path to {address} drops large packets, so reads and writes fail; lower this \
+             machine's MTU to that of the path"
+        );
+        let fix = format!("tracepath {host} # then: sudo ip link set DEVICE mtu BYTES");
+        drops_large_packets(address, secret.clone()).ok()?.then(|| problem(message, fix))
+    };
+    parallel(nodes, PATH_CHECKS_MAX, check).into_iter().flatten().collect()
 }
 
 fn unreachable_member(address: &Address, state: MemberState, error: io::Error) -> Finding {

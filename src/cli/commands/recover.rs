@@ -88,7 +88,7 @@ pub fn run(global: &Global, yes: bool) -> Result<String, Failure> {
     let last = if yes {
         let new = execute(&plan, secret.as_ref())?;
         format!(
-            "done     cluster {new}; unmount the old one, mount this one, and see dfs fsck for the \
+            "done     cluster {new}; mount again unless it has --saves, and see dfs fsck for the \
             files whose data is lost\n"
         )
     } else {

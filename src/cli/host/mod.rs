@@ -1,6 +1,7 @@
 //! Access to the local machine: accounts, mounts, processes and files.
 
 pub(crate) mod accounts;
+pub(crate) mod fstab;
 pub(crate) mod identity;
 pub(crate) mod kernel;
 pub(crate) mod local_file;

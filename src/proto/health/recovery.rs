@@ -250,6 +250,12 @@ pub fn explain(seen: &[Seen], cluster: ClusterId) -> Option<String> {
     let voter_counts = voter_counts(seen, cluster);
     let lacking = voter_counts.iter().find(|count| !count.is_quorum());
     let Some(&VoterCount { reachable, voters }) = lacking else {
+        let is_unseen = |leader| members().all(|(_, report)| report.node != leader);
+        if seconds == 0 && members().any(|(_, report)| report.leader.is_some_and(is_unseen)) {
+            let text = "no leader responds to this machine, but other nodes have just heard from \
+                        one; if this persists, run `dfs doctor`";
+            return Some(text.into());
+        }
         return (!voter_counts.is_empty())
             .then(|| format!("no leader for {seconds} s: an election is in progress"));
     };
@@ -312,6 +318,15 @@ mod tests {
     /// A joiner that must receive the namespace.
     fn metadata_joiner(id: u16, cluster: ClusterId) -> Joiner {
         Joiner { copies_tree: true, ..joiner(id, cluster) }
+    }
+
+    #[test]
+    fn unreachable_leader_is_not_called_an_election() {
+        let mut nodes = [1, 2].map(|id| seen(id, OLD, (2, 30)));
+        nodes[0].1.leader = Some(NodeId(3));
+        assert!(explain(&nodes, OLD).unwrap().contains("an election"));
+        nodes[0].1.recovery.leaderless_ms = 200;
+        assert!(explain(&nodes, OLD).unwrap().contains("dfs doctor"));
     }
 
     #[test]

@@ -31,7 +31,7 @@ pub(super) type Seeds = (Vec<Address>, Option<PathBuf>);
 /// Returns the seed nodes and the absolute path of the secret file. Uses the first of:
 ///
 /// 1. the values given by the user;
-/// 2. the result of [`find`], if a node is listening there;
+/// 2. the result of [`find`], if a node that the user may use is listening there;
 /// 3. a cluster in which the current user runs a node or mount;
 /// 4. a cluster mounted by root.
 ///
@@ -44,7 +44,7 @@ pub fn choose(nodes: Vec<Address>, secret: Option<PathBuf>) -> Result<Seeds, Str
     let mut timeout = Timeout::new(PUBLISH_TIMEOUT);
     loop {
         let default = find(Vec::new(), secret.clone());
-        if default.0.iter().any(probe::is_listening) {
+        if default.0.iter().any(probe::is_listening) && !yields_to_own_cluster(&default) {
             return Ok(default);
         }
         let LocalClusters { mut clusters, is_node_starting } = LocalClusters::find();
@@ -54,7 +54,7 @@ pub fn choose(nodes: Vec<Address>, secret: Option<PathBuf>) -> Result<Seeds, Str
             continue;
         }
         // The node may have started while we were reading the records.
-        if default.0.iter().any(probe::is_listening) {
+        if default.0.iter().any(probe::is_listening) && !yields_to_own_cluster(&default) {
             continue;
         }
         clusters.retain(|_, local| secret.is_none() || !local.secrets.is_empty());
@@ -74,6 +74,13 @@ pub fn choose(nodes: Vec<Address>, secret: Option<PathBuf>) -> Result<Seeds, Str
         }
         return Ok(choose_cluster(candidates, secret)?.unwrap_or(default));
     }
+}
+
+/// Whether the seeds are those of a system-wide node for which the user has no key, while the user
+/// runs a node or mount.
+fn yields_to_own_cluster((nodes, secret): &Seeds) -> bool {
+    let is_locked = secret.is_none() && unreadable_secret().is_some();
+    is_locked && *nodes != [private_socket::node()] && !LocalClusters::find().clusters.is_empty()
 }
 
 /// Regroups the nodes by their current cluster ID, as returned by `identify`. A mount's record can

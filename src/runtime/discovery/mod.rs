@@ -3,6 +3,7 @@
 pub mod cluster_record;
 pub(crate) mod fuse_server;
 pub(crate) mod host_name;
+pub(crate) mod large_packets;
 pub mod local_node;
 pub(crate) mod mounted;
 pub mod probe;

@@ -215,18 +215,8 @@ pub(super) fn greet(
     secret: Option<SecretFile>,
 ) -> BTreeMap<Address, Option<ClusterId>> {
     let mut found = BTreeMap::new();
-    let (Ok(mut net), Ok(random)) = (Net::new(), entropy::draw()) else { return found };
+    let (Ok(mut net), Ok(hello)) = (Net::new(), client_hello()) else { return found };
     net.set_secret(secret);
-    let token = SessionToken::new(u128::from_ne_bytes(random));
-    let hello = Hello {
-        cluster: ClusterId(0),
-        kind: ProcessKind::Client,
-        sender: token.session().0,
-        lane: Lane::Control,
-        expect: None,
-        token,
-        level: Level::OWN,
-    };
     let mut pending: BTreeMap<LinkId, Address> = (1..).map(LinkId).zip(nodes.to_vec()).collect();
     for (&link, address) in &pending {
         net.act(LinkAction::Connect { link, address: address.clone(), hello });
@@ -250,6 +240,20 @@ pub(super) fn greet(
         }
     }
     found
+}
+
+/// The handshake of a new client that accepts any cluster.
+pub(super) fn client_hello() -> io::Result<Hello> {
+    let token = SessionToken::new(u128::from_ne_bytes(entropy::draw()?));
+    Ok(Hello {
+        cluster: ClusterId(0),
+        kind: ProcessKind::Client,
+        sender: token.session().0,
+        lane: Lane::Control,
+        expect: None,
+        token,
+        level: Level::OWN,
+    })
 }
 
 fn refuses(address: &Address) -> bool {

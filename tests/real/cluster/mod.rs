@@ -3,6 +3,7 @@
 mod compression;
 mod faults;
 mod files;
+mod firewalls;
 mod groups;
 mod http;
 mod library;

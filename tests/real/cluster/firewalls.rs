@@ -1,0 +1,113 @@
+//! Real TCP behind a firewall that drops packets silently.
+
+use std::fs::File;
+use std::io::Write;
+use std::process::Command;
+use std::thread;
+use std::time::Duration;
+
+use bytes::Bytes;
+use dfs_proto::limits::OP_TIMEOUT;
+use dfs_proto::link::{ProcessKind, SessionToken};
+use dfs_proto::peers::{Peer, Peers};
+use dfs_proto::random::Random;
+use dfs_proto::time::Time;
+use dfs_proto::wire::message::Request;
+use dfs_runtime::net::Net;
+use dfs_runtime::timeout::Timeout;
+use dfs_test_support::{Cluster, Mount, require};
+use nix::sched::{CloneFlags, unshare};
+
+fn shell(script: &str) -> String {
+    let script = format!("PATH=$PATH:/usr/sbin; {script}");
+    let output = Command::new("sh").args(["-ec", &script]).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// Runs the test in a new network namespace, with one node and its port.
+fn behind_firewall(test: fn(&Cluster, &str)) {
+    let isolated = move || {
+        unshare(CloneFlags::CLONE_NEWNET).unwrap();
+        shell(
+            "ip link set lo mtu 1500 up
+            nft 'add table wall; add chain wall in { type filter hook input priority 0; }'",
+        );
+        let cluster = Cluster::start(1);
+        test(&cluster, cluster.addresses().rsplit(':').next().unwrap());
+    };
+    thread::spawn(isolated).join().unwrap();
+}
+
+/// Drops all further packets of the connections to `port` that exist now.
+fn forget_connections(port: &str) {
+    let list = shell(&format!("ss -Htn state established dport = :{port}"));
+    let ports = list.lines().filter_map(|line| line.split_whitespace().nth(2)?.split_once(':'));
+    let ports = Vec::from_iter(ports.map(|(_, port)| port)).join(",");
+    let rule = |end| format!("add rule wall in tcp {end} {{ {ports} }} drop");
+    shell(&format!("nft '{}; {}'", rule("sport"), rule("dport")));
+}
+
+fn checkpoint(mount: &Mount, number: u8, length: usize) {
+    let path = mount.path().join("checkpoint");
+    let mut file = File::options().create(true).append(true).open(path).unwrap();
+    file.write_all(&vec![number; length]).unwrap();
+    file.sync_all().unwrap();
+}
+
+#[test]
+fn fsync_survives_forgotten_connections() {
+    require!(Fuse, NetworkNamespaces, Ip, Nft);
+    behind_firewall(|cluster, port| {
+        let mount = Mount::new(cluster);
+        checkpoint(&mount, 1, 1 << 20);
+        forget_connections(port);
+        checkpoint(&mount, 2, 1 << 20);
+        let stored = cluster.dfs_ok(&["cat", "/checkpoint"]);
+        assert!(stored == [1, 2].map(|number| vec![number; 1 << 20]).concat());
+    });
+}
+
+/// With the request acknowledged, only keepalive probes can find out.
+#[test]
+fn connection_that_dies_before_the_response_is_closed() {
+    require!(NetworkNamespaces, Ip, Nft);
+    behind_firewall(|cluster, port| {
+        let (mut net, mut events) = (Net::new().unwrap(), Vec::new());
+        let token = SessionToken::new(1);
+        let mut peers = Peers::new(ProcessKind::Client, token.session().0, Random::new(1));
+        peers.set_token(token);
+        let node = Peer { address: cluster.addresses().parse().unwrap(), node: None };
+        // `Peers` sees no time pass, so that only the transport can end a request.
+        let mut is_completed_within = |seconds, request: Option<Request>| {
+            request.map(|it| peers.request(Time(0), &node, it, Bytes::new(), OP_TIMEOUT));
+            let mut timeout = Timeout::new(Duration::from_secs(seconds));
+            while peers.waiting() > 0 && !timeout.is_over() {
+                std::iter::from_fn(|| peers.poll_action()).for_each(|action| net.act(action));
+                net.poll(Some(timeout.next_wait()), &mut events).unwrap();
+                events.drain(..).for_each(|event| peers.on_event(Time(0), event));
+            }
+            peers.waiting() == 0
+        };
+        assert!(is_completed_within(30, Some(Request::Identify)));
+        cluster.nodes[0].pause();
+        assert!(!is_completed_within(5, Some(Request::Identify)), "a slow node was disconnected");
+        forget_connections(port);
+        assert!(is_completed_within(OP_TIMEOUT.as_secs(), None));
+    });
+}
+
+#[test]
+fn doctor_finds_a_path_that_drops_large_packets() {
+    require!(NetworkNamespaces, Ip, Nft);
+    behind_firewall(|cluster, port| {
+        assert!(!cluster.dfs(&["doctor"]).stdout().contains("large packets"));
+        for direction in ["sport", "dport"] {
+            let rule = format!("tcp {direction} {port} meta length > 1400 drop");
+            shell(&format!("nft 'flush chain wall in; add rule wall in {rule}'"));
+            let doctor = cluster.dfs(&["doctor"]);
+            assert!(doctor.stdout().contains("large packets"), "{direction}: {}", doctor.stdout());
+            assert_eq!(doctor.code(), 1);
+        }
+    });
+}
