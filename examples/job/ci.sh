@@ -5,5 +5,6 @@ set -eu
 export dir=/tmp/ci-$$
 dfs run --hosts "$HOSTS" "$dir" -- bash -euc '
     cp -r . "$dir/source"
-    tr , "\n" <<<"$HOSTS" | xargs -P 0 -I HOST ssh HOST "cd $dir/source && ./test HOST"
+    tr , "\n" <<<"$HOSTS" |
+        xargs -P 0 -I HOST ssh HOST "cd $dir/source && choom -n 1000 -- ./test HOST"
 '

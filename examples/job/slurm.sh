@@ -9,6 +9,7 @@ dfs up "$dir"
 # Fails if tasks have a private /tmp that ssh logins do not share. See README.md.
 srun --ntasks-per-node=1 mountpoint "$dir"
 
-cp -r input "$dir"                     # Your data goes in,
-srun --ntasks-per-node=1 ./task "$dir" # your program runs on all nodes,
-cp -r "$dir/output" .                  # and the results come out.
+# With choom, a job that runs out of memory loses a task, and not its files.
+cp -r input "$dir"                                      # Your data goes in,
+srun --ntasks-per-node=1 choom -n 1000 -- ./task "$dir" # your program runs on all nodes,
+cp -r "$dir/output" .                                   # and the results come out.

@@ -63,6 +63,7 @@ fn run(args: &Args, extras: &Extras) -> Result<(), String> {
     };
     extras.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     warn_about_loopback(&options);
+    dfs_runtime::internal::avoid_oom_killer();
     notify::systemd(NotifyState::Status("waiting to become a member of a cluster"));
     if extras.count > 1 {
         return group::run(&options, extras);

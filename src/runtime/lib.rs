@@ -14,6 +14,7 @@ pub mod man_pages;
 mod monitor_key;
 pub mod mountinfo;
 pub mod net;
+mod oom;
 pub mod options;
 mod own_description;
 mod own_hosts;
@@ -38,6 +39,7 @@ pub mod internal {
     pub use crate::net::liveness::{Liveness, TcpState, Verdict};
     pub use crate::net::resolver::inherit_hosts;
     pub use crate::net::unreachable::{log_unreachable_nodes, unreachable_nodes};
+    pub use crate::oom::{attract_oom_killer, avoid_oom_killer};
     #[cfg(feature = "programs")]
     pub use crate::options::{
         log_file::LogLocation,

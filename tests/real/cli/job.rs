@@ -302,6 +302,8 @@ fn run_mounts_locally_and_forwards_exit_code() {
         hosts.run(0, &format!("{run} sh -c 'ssh b touch /tmp/job/b; ls /tmp/job; exit 7'"));
     assert_eq!((output.status.code(), &output.stdout[..]), (Some(7), &b"b\n"[..]), "{output:?}");
     hosts.assert_nothing_left();
+    let score = hosts.ok(0, &format!("{run} cat /proc/self/oom_score_adj"));
+    assert_eq!(score.trim(), "1000", "the OOM killer must prefer the command");
     // Signals are forwarded to the command, which chooses the exit code.
     for signal in ["TERM", "USR1"] {
         let script =

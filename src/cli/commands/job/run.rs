@@ -1,7 +1,7 @@
 //! `dfs run`: starts a cluster like `dfs up`, runs one command, and stops the cluster.
 
 use std::io;
-use std::os::unix::process::ExitStatusExt;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::Path;
 use std::process::{Command, ExitStatus};
 
@@ -38,10 +38,18 @@ pub fn run(options: &Run) -> Result<(), Failure> {
 }
 
 /// Runs the command, forwarding signals to it.
+#[expect(unsafe_code, reason = "runs code between fork and exec")]
 fn execute(options: &Run, directory: &Path) -> io::Result<ExitStatus> {
     let mut command = Command::new(&options.command[0]);
     environment::export(&mut command, directory)
         .ok_or_else(|| io::Error::other("the job's state directory is missing"))?;
+    // Without root, the node and the mount cannot protect themselves.
+    let die_first = || {
+        dfs_runtime::internal::attract_oom_killer();
+        Ok(())
+    };
+    // SAFETY: the closure is async-signal-safe.
+    unsafe { command.pre_exec(die_first) };
     let mut child = command.args(&options.command[1..]).spawn()?;
     let _forwarding = interrupt::forward_signals(child.id());
     child.wait()
