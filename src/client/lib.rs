@@ -133,6 +133,9 @@ pub mod internal {
 
     /// Call this before the client's first input.
     pub fn set_environment(core: &mut crate::Core, environment: Environment) {
+        if core.cluster.io.environment.description != environment.description {
+            core.cluster.requests.describe_again();
+        }
         core.cluster.io.environment = environment;
     }
 }

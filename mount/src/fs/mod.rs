@@ -45,6 +45,7 @@ use dfs_proto::random::Random;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{ClusterId, FileKind, InodeId, Name, ROOT, SessionId};
+use dfs_proto::wire::internal::sessions::ClientDescription;
 use dfs_proto::wire::namespace::{AllocateMode, Query, WriteAt};
 
 use crate::fs::kernel_cache::{DrainScope, KernelCache, Leases, SizeExtension};
@@ -179,6 +180,12 @@ impl Fs {
     /// See [`Environment::cluster_has_saves`].
     pub(crate) fn set_cluster_has_saves(&mut self) {
         self.set_environment(Environment { cluster_has_saves: true, ..self.environment.clone() });
+    }
+
+    /// Changes what `dfs sessions` shows for this mount.
+    pub(crate) fn set_description(&mut self, description: ClientDescription) {
+        let description = Some(description);
+        self.set_environment(Environment { description, ..self.environment.clone() });
     }
 
     /// Limits the replica count that applications may set.

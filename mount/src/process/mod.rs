@@ -25,4 +25,5 @@ mod next_cluster;
 pub mod remount;
 pub mod run;
 pub mod signals;
+mod systemd;
 mod unused;

@@ -62,6 +62,7 @@ use crate::process::mounting::{self, MountPoint, Unmounted};
 use crate::process::next_cluster::{self, NextCluster};
 use crate::process::remount;
 use crate::process::signals::{self, Signal, Signals};
+use crate::process::systemd;
 use crate::process::unused;
 
 /// Timeout for closing the session. The process must exit within 2 s of `umount`.
@@ -130,6 +131,7 @@ fn start(mut args: Args, extra: ExtraArgs) -> Result<(), String> {
     if args.options.remount {
         return remount::change(&args.point, &args.options);
     }
+    dfs_runtime::internal::avoid_oom_killer();
     if let Some(socket) = &extra.guard {
         start_logging(&Args { foreground: true, ..args.clone() })?;
         return guard::run_service(socket, &args.point, args.op_timeout)
@@ -246,6 +248,9 @@ fn run(
     announce: impl FnOnce(&str) -> Result<(), String>,
 ) -> Result<(), String> {
     start_logging(args)?;
+    if !args.foreground {
+        systemd::join_mount_unit(&args.point);
+    }
     // A mount has up to two connections per node, which can exceed the usual soft limit of 1,024.
     if let Ok((_, hard)) = getrlimit(Resource::RLIMIT_NOFILE) {
         let _ = setrlimit(Resource::RLIMIT_NOFILE, hard, hard);
@@ -546,6 +551,7 @@ impl MountProcess {
             announced => announced?,
         }
         let mut next_cluster_check = never();
+        let mut is_shutting_down = false;
         loop {
             let ActiveMount { mount, session, shared, .. } =
                 self.mounted.as_mut().expect("mounted");
@@ -563,6 +569,10 @@ impl MountProcess {
                 }
                 recv(decay) -> _ => {
                     return_idle_memory();
+                    if is_shutting_down != systemd::is_shutting_down() {
+                        is_shutting_down = !is_shutting_down;
+                        systemd::report_shutdown(remote, &args.point, is_shutting_down);
+                    }
                     continue;
                 }
                 recv(self.cluster_lost) -> reason => {

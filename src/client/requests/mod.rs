@@ -804,8 +804,12 @@ impl Requests {
     /// Lets the next renewal repeat a description that did not reach the leader.
     pub(crate) fn on_described(&mut self, result: Result<Response, Status>) {
         if result.is_err_and(|status| status != Status::NotSupported) {
-            self.described = Term(0);
+            self.describe_again();
         }
+    }
+
+    pub(crate) fn describe_again(&mut self) {
+        self.described = Term(0);
     }
 
     /// Sends `Resume` or `EndSession` in place of the next renewal. It bypasses the journal, which
