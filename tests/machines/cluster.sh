@@ -71,6 +71,7 @@ await_shutdown() {
 }
 
 await_node() { await on "$1" 'systemctl is-active dfs-node'; }
+await_redundancy() { await on "$1" "dfs can-stop 10.0.0.$1"; }
 
 # Boots guests, and continues their jobs once all nodes are ready.
 bring_back() {
@@ -83,7 +84,7 @@ compare_files() { on "$1" "md5sum --check --quiet /host/expected-$serial"; }
 
 # Waits until the cluster can lose another machine. Each guest must then have every synced file.
 check() {
-    await on 1 'dfs status | grep -q Healthy && dfs can-stop 10.0.0.1'
+    in_parallel await_redundancy 1 2 3
     # A new name, because the guests cache the host's files.
     serial=$((serial + 1))
     cat "$shared"/*.sums >"$shared/expected-$serial"
@@ -121,7 +122,7 @@ upgrade() {
     in_parallel install_package 1 2 3
     for guest in 1 2 3; do
         on "$guest" "cmp /host/node$guest.conf /etc/dfs/node.conf; sync"
-        await on "$guest" "dfs can-stop 10.0.0.$guest"
+        await_redundancy "$guest"
         on "$guest" 'systemctl restart dfs-node'
         replace_mount "$guest"
     done
