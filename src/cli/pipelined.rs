@@ -82,8 +82,12 @@ impl<T, C: Into<DataCall>, I: Iterator<Item = (T, usize, C)>> Pipelined<'_, T, C
             let Some((item, bytes, call)) = self.held.take().or_else(next) else {
                 return;
             };
-            let is_write =
-                matches!(call, DataCall::Plain(Call::Write { .. }) | DataCall::WriteExtents { .. });
+            let is_write = matches!(
+                call,
+                DataCall::Plain(Call::Write { .. })
+                    | DataCall::WriteExtents { .. }
+                    | DataCall::WritePiece(_)
+            );
             let bytes_max = if is_write { 2 * BURST_BYTES } else { BYTES_MAX };
             if !self.in_flight.is_empty() && self.bytes + bytes > bytes_max {
                 self.held = Some((item, bytes, call));

@@ -407,6 +407,7 @@ impl Core {
                 && !cluster.return_surplus()
                 && !calls.start_due_commit(cluster)
                 && !calls.data.release_held_commits(cluster)
+                && !calls.advance_streams(cluster)
                 && !calls.send_commits(cluster)
                 && !calls.data.send_batch(cluster)
             {
@@ -516,7 +517,11 @@ impl Core {
             Timer::Call(id) => self.calls.on_timer(&mut self.cluster, id),
             Timer::Lock(id) => self.calls.data.locks.on_timer(&mut self.cluster, id),
             // `pump` starts this work.
-            Timer::Compaction | Timer::Writeback | Timer::HeldCommits | Timer::Journal => {}
+            Timer::Compaction
+            | Timer::Writeback
+            | Timer::HeldCommits
+            | Timer::Streams
+            | Timer::Journal => {}
         }
     }
 

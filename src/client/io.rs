@@ -70,6 +70,8 @@ pub(crate) enum Timer {
     Writeback,
     /// A commit has waited long enough for more chunks.
     HeldCommits,
+    /// A stream stops waiting for uploads to fill its commit.
+    Streams,
     Journal,
 }
 

@@ -57,6 +57,7 @@ pub use dfs_proto::wire::quota::{Quota, QuotaLimits};
 #[doc(hidden)]
 pub mod internal {
     use dfs_proto::status::Status;
+    use dfs_proto::time::Time;
     use dfs_proto::types::Address;
 
     pub use crate::blocking::bindings::{
@@ -66,6 +67,7 @@ pub mod internal {
     pub use crate::blocking::links::{LastLink, real_path};
     pub use crate::blocking::writer::{into_file, writer};
     use crate::blocking::{Opening, Pending};
+    pub use crate::calls::stream_queue::{StreamPiece, WriteStream};
     pub use crate::calls::whole_chunks::DataCall;
     pub use crate::core::{
         acquisitions, data_lifetime, has_lease, holds_write_delegation, inspect_attributes,
@@ -114,6 +116,11 @@ pub mod internal {
     /// Like `Client::submit`.
     pub fn submit_data(client: &Client, call: DataCall) -> Result<Pending, Status> {
         client.submit_data(call)
+    }
+
+    /// Like `Core::submit`.
+    pub fn submit_data_to(core: &mut crate::Core, now: Time, token: u64, call: DataCall) {
+        core.submit_data(now, token, call);
     }
 
     /// Sets [`Environment::inspects`] for the calls that follow.

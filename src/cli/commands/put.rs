@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 
 use dfs_client::Call;
 use dfs_client::blocking::NEW_FILE_MODE;
-use dfs_client::internal::LastLink;
+use dfs_client::internal::{DataCall, LastLink, WriteStream};
 use dfs_proto::status::Status;
 use dfs_proto::types::FileKind;
-use dfs_proto::wire::namespace::{Op, SetAttributes, SetTime, WriteAt};
+use dfs_proto::wire::namespace::{Op, SetAttributes, SetTime};
 
 use super::copy::local;
 use super::copy::local_reader::DataReader;
@@ -83,10 +83,10 @@ fn put(store: &Store, src: &Path, target: &TreePath) -> Result<(), Failure> {
     let client = store.client();
     let mut read_error = None;
     let stored = client.put_with(&target.bytes(), mode, |ino| {
+        let mut stream = WriteStream::default();
         let writes = DataReader::new(file, &stat).map_while(|piece| {
             let (offset, bytes) = piece.map_err(|error| read_error = Some(error)).ok()?;
-            let at = WriteAt::Offset(offset);
-            Some(((), bytes.len(), Call::Write { ino, at, bytes, kill_privileges: false }))
+            Some(((), bytes.len(), DataCall::WritePiece(stream.piece(ino, offset, bytes))))
         });
         pipelined(client, CtrlC::Cancels, in_bursts(writes))
             .try_for_each(|((), reply)| reply.map(drop))?;

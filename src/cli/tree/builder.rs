@@ -7,6 +7,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
+use dfs_client::internal::{DataCall, WriteStream};
 use dfs_client::{Call, Client, Reply};
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, Name};
@@ -283,15 +284,23 @@ impl<'a> TreeBuilder<'a> {
         let mut ends = vec![0; entries.len()];
         // The first read or write error of each file.
         let errors = RefCell::new(BTreeMap::new());
+        let mut streams = Vec::from_iter(entries.iter().map(|_| WriteStream::default()));
         let calls = content.filter_map(|(index, piece)| {
             let ino = entries[index].ino.filter(|_| !errors.borrow().contains_key(&index))?;
             match piece {
                 Ok((offset, bytes)) => {
                     let length = bytes.len();
-                    let at = WriteAt::Offset(offset);
                     ends[index] = ends[index].max(offset + length as u64);
-                    let call = Call::Write { ino, at, bytes, kill_privileges: false };
-                    (length > 0).then_some((index, length, call))
+                    let call = if length == 0 {
+                        return None;
+                    } else if length as u64 == entries[index].metadata.size {
+                        // A single write needs no ordering, which takes time for each stream.
+                        let at = WriteAt::Offset(offset);
+                        Call::Write { ino, at, bytes, kill_privileges: false }.into()
+                    } else {
+                        DataCall::WritePiece(streams[index].piece(ino, offset, bytes))
+                    };
+                    Some((index, length, call))
                 }
                 Err(why) => {
                     errors.borrow_mut().insert(index, why);

@@ -36,7 +36,7 @@ pub(super) enum FileUse {
 }
 
 impl FileUse {
-    pub(super) fn with(self, call: Call) -> Request {
+    pub(super) fn with(self, call: impl Into<DataCall>) -> Request {
         Request { call: call.into(), file: self }
     }
 }

@@ -40,7 +40,7 @@ use dfs_proto::wire::fsck::{Check, Checked};
 use dfs_proto::wire::internal::library::{TOO_MANY_SESSIONS, temporary_name};
 use dfs_proto::wire::message::{ClusterActivity, DebugAction, StatusReport};
 use dfs_proto::wire::namespace::{
-    NewKind, Op, OpReply, Query, QueryReply, RenameMode, Space, SyncStage, WriteAt,
+    NewKind, Op, OpReply, Query, QueryReply, RenameMode, Space, SyncStage,
 };
 use dfs_runtime::entropy;
 use dfs_runtime::secret::SecretFile;
@@ -55,6 +55,7 @@ use self::error::{Error, StreamError, context, failure, no_entropy};
 use self::lookup::{path_components, requires_directory, retry_if_stale};
 use self::machine::{FileUse, Input, Permit, Request};
 pub use self::read_dir::{ReadDir, Walk, WalkEntry};
+use crate::calls::stream_queue::WriteStream;
 use crate::calls::whole_chunks::DataCall;
 use crate::config::Config;
 use crate::driver;
@@ -111,25 +112,28 @@ struct WritePipeline {
     file: FileUse,
     /// Where the next piece starts.
     offset: u64,
+    stream: WriteStream,
     in_flight: VecDeque<Pending>,
 }
 
 impl WritePipeline {
     fn new(ino: InodeId) -> Self {
-        WritePipeline { ino, file: FileUse::None, offset: 0, in_flight: VecDeque::new() }
+        let (stream, in_flight) = Default::default();
+        WritePipeline { ino, file: FileUse::None, offset: 0, stream, in_flight }
     }
 
     /// Submits a piece, and waits until the window has room for another.
     fn push(&mut self, client: &Client, piece: Vec<u8>) -> Result<(), Status> {
         if !piece.is_empty() {
-            let at = WriteAt::Offset(self.offset);
+            let offset = self.offset;
             self.offset += piece.len() as u64;
-            let bytes = Bytes::from(piece);
-            let call = Call::Write { ino: self.ino, at, bytes, kill_privileges: false };
+            let call = DataCall::WritePiece(self.stream.piece(self.ino, offset, piece.into()));
             let permit = Some(client.permit()?);
             self.in_flight.push_back(client.connection.submit(self.file.with(call), permit)?);
         }
-        self.drain_to(PUT_WINDOW_PIECES - 1)
+        // This reports the failure, or repeats the pieces in a new session. That session refuses
+        // further pieces until it has caught up.
+        self.drain_to(if self.stream.take_failure() { 0 } else { PUT_WINDOW_PIECES - 1 })
     }
 
     /// Waits until at most `pieces` are in flight.

@@ -13,9 +13,10 @@ use super::{STREAM_PIECE_BYTES, WritePipeline};
 /// It needs no `BufWriter`. [`FileSystem::create`](crate::FileSystem::create) returns one.
 ///
 /// **Call [`flush`](Write::flush) at the end.** It returns once everything is replicated. Until
-/// then, readers may see any part of the data, and an error may be reported by a later call than
-/// the one that caused it. After an error, every call fails. Dropping the writer flushes it too,
-/// but can only log an error. In the child of a fork(2), it writes nothing, and flushing fails.
+/// then, readers see a prefix of the data, and an error may be reported by a later call than the
+/// one that caused it. After an error, every call fails, and the file remains a prefix. Dropping
+/// the writer flushes it too, but can only log an error. In the child of a fork(2), it writes
+/// nothing, and flushing fails.
 pub struct Writer {
     /// Shared only within [`into_file`].
     file: Arc<File<'static>>,

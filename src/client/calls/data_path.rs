@@ -26,6 +26,7 @@ use super::read_ahead::{ReadAhead, prefetch_chunks};
 use super::rewrite_plan::{Scope, avoid_padding};
 use super::rewrite_queue::Rewrites;
 use super::space_waits::SpaceWaits;
+use super::stream_queue::{Stage, Streams};
 use super::table::{CallTable, Changed, Compaction, Running, StagedChunk, Submitted, Work};
 use super::write::{Original, Write, WritePurpose, WriteStep, with_condition};
 use super::write_groups::HeldCommits;
@@ -68,6 +69,7 @@ pub(crate) struct DataPath {
     pub(super) read_ahead: ReadAhead,
     pub(super) table: CallTable,
     pub(super) held: HeldCommits,
+    pub(super) streams: Streams,
     pub(super) merges: Merges,
     pub(super) rewrites: Rewrites,
     pub(super) space_waits: SpaceWaits,
@@ -382,6 +384,7 @@ impl DataPath {
             _ => None,
         };
         if let Some(status) = refusal {
+            self.streams.on_finished(id, Err(status));
             cluster.complete_call(token, Err(status));
             return None;
         }
@@ -500,7 +503,7 @@ impl DataPath {
         mut write: Write,
         pieces: Vec<Piece>,
     ) -> Finished {
-        if !self.merges.contains(caller.id) {
+        if !self.merges.contains(caller.id) && self.streams.get_mut(caller.id).is_none() {
             write.join_group(&pieces);
         }
         let pieces = write.hashing.push(&mut cluster.io.jobs, caller.id, pieces);
@@ -570,6 +573,10 @@ impl DataPath {
         let now = cluster.now();
         if write.is_throttled(now, &self.planner) {
             cluster.io.arm(now + THROTTLE_INTERVAL, Timer::Call(id));
+            return None;
+        }
+        if let Some(piece) = self.streams.get_mut(id) {
+            piece.stage = if write.is_ready() { Stage::Ready(now) } else { Stage::Running };
             return None;
         }
         if let Some(group) = write.group {

@@ -88,22 +88,24 @@ impl DataPath {
                 None => requests.push((op, vec![id])),
             }
         }
-        for (op, ids) in requests {
-            let can_rewrite =
-                ids.iter().all(|id| self.table.write(*id).is_some_and(Write::can_rewrite));
-            let op = with_condition(op, WriteCondition::None, can_rewrite);
-            let purpose = match ids[..] {
-                [id] => RequestPurpose::Call(id),
-                _ => RequestPurpose::Writes(ids),
-            };
-            cluster.send_op(op, purpose);
-        }
+        requests.into_iter().for_each(|(op, ids)| self.send_shared(cluster, op, ids));
+    }
+
+    /// Sends the merged commit of these write-throughs.
+    pub(super) fn send_shared(&self, cluster: &mut Cluster, op: Op, ids: Vec<CallId>) {
+        let can_rewrite =
+            ids.iter().all(|id| self.table.write(*id).is_some_and(Write::can_rewrite));
+        let op = with_condition(op, WriteCondition::None, can_rewrite);
+        let purpose = match ids[..] {
+            [id] => RequestPurpose::Call(id),
+            _ => RequestPurpose::Writes(ids),
+        };
+        cluster.send_op(op, purpose);
     }
 }
 
-/// Moves the contents of the write `op` into another, if they fit. A commit can claim a chunk only
-/// once, so a write that repeats the other's data does not.
-fn merge(into: &mut Op, op: &mut Op) -> bool {
+/// Moves the contents of the write `op` into another, if they fit.
+pub(super) fn merge(into: &mut Op, op: &mut Op) -> bool {
     let (
         Op::Write { patches, chunks, kill_privileges, .. },
         Op::Write { patches: more, chunks: new, kill_privileges: kills, .. },
@@ -114,9 +116,10 @@ fn merge(into: &mut Op, op: &mut Op) -> bool {
     let inline = patches.iter().chain(&*more).filter(|it| matches!(it.source, Source::Inline(_)));
     let fits = inline.map(|it| it.length).sum::<u64>() <= limits::INLINE_WRITE_BYTES_MAX as u64
         && patches.len() + more.len() <= limits::WRITE_PATCHES_MAX
-        && chunks.len() + new.len() <= limits::WRITE_CHUNKS_MAX
-        && chunks.iter().all(|old| new.iter().all(|new| new.hash != old.hash));
+        && chunks.len() + new.len() <= limits::WRITE_CHUNKS_MAX;
     if fits {
+        // A commit can claim a chunk only once.
+        new.retain(|new| chunks.iter().all(|old| old.hash != new.hash));
         patches.append(more);
         chunks.append(new);
         *kill_privileges |= *kills;
@@ -139,7 +142,7 @@ impl Calls {
         );
         for id in calls {
             let finished = match self.data.table.write_mut(id) {
-                Some(write) if is_split => {
+                Some(write) if is_split || self.data.streams.is_behind(id) => {
                     write.withdraw_commit();
                     self.data.store(cluster, id, Vec::new())
                 }

@@ -28,6 +28,8 @@ mod rewrites;
 mod small_files;
 mod space_waits;
 mod splits;
+pub(crate) mod stream_queue;
+mod streams;
 pub(crate) mod suspension;
 mod table;
 mod waiting;
@@ -89,6 +91,7 @@ impl Calls {
             table: CallTable::default(),
             read_ahead: Default::default(),
             held: Default::default(),
+            streams: Default::default(),
             merges: Default::default(),
             rewrites: Default::default(),
             space_waits: Default::default(),
@@ -601,6 +604,10 @@ impl Calls {
         cluster.io.disarm(Timer::Call(id));
         let result = result.map(|reply| self.with_dirty(cluster, reply));
         let outcome = result.as_ref().map(|_| ()).map_err(|status| *status);
+        let next_piece = self.data.streams.on_finished(id, outcome);
+        if let Some(next) = next_piece.and_then(|next| self.data.table.get_mut(next)) {
+            next.deadline = cluster.io.op_deadline();
+        }
         if let (Work::Read(read), Some(_)) = (&running.work, running.token)
             && let Some(file) = &read.map.attributes
             && cluster.io.environment.counts_reads
@@ -698,6 +705,9 @@ impl Calls {
 
     /// Cleans up after a call, and resumes the calls that were waiting for it.
     fn on_finished(&mut self, cluster: &mut Cluster, id: CallId) {
+        for (later_piece, status) in std::mem::take(&mut self.data.streams.failing) {
+            self.finish(cluster, later_piece, Err(status));
+        }
         self.data.merges.remove(id);
         self.data.writeback.waited_for_all.remove(&id);
         cluster.policy.speculation.calls.remove(&id);

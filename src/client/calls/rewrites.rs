@@ -49,6 +49,10 @@ impl DataPath {
         call: CallId,
         status: Status,
     ) -> Finished {
+        // A rewrite would overtake the earlier pieces.
+        if self.streams.is_behind(call) {
+            return Some((call, Err(status)));
+        }
         let write = self.table.write_mut(call)?;
         let Some(original) = write.take_for_rewrite(status, &mut cluster.requests.session) else {
             if status == Status::NoSpace

@@ -8,6 +8,7 @@ use dfs_proto::wire::namespace::{Patch, Source};
 use super::Calls;
 use super::patches::{Content, Piece};
 use super::read::Read;
+use super::stream_queue::StreamPiece;
 use super::table::Work;
 use super::write::WritePurpose;
 use crate::cluster::Cluster;
@@ -19,6 +20,8 @@ use crate::io::Phase;
 #[derive(Clone, Debug)]
 pub enum DataCall {
     Plain(Call),
+    /// Writes a piece of a stream. The offset in the reply may be that of an earlier piece.
+    WritePiece(StreamPiece),
     /// Reads a file that is not open. Fails with `Stale` if it is unlinked, because parts of it may
     /// then have been freed, and would read as zeros.
     ReadLinked {
@@ -54,6 +57,7 @@ impl Calls {
         let caller = Caller::application(cluster.io.next_id(), token);
         match call {
             DataCall::Plain(call) => self.submit(cluster, token, call),
+            DataCall::WritePiece(piece) => self.add_piece(cluster, caller, piece),
             DataCall::ReadLinked { ino, range } => {
                 let finished = self.data.read(cluster, caller.id, token, ino, range);
                 if let Some(read) = self.data.table.read_mut(caller.id) {

@@ -237,6 +237,13 @@ impl Write {
             })
     }
 
+    /// Whether all that is left is the first attempt of one commit, which needs no grant.
+    pub(super) fn can_share_commit(&self) -> bool {
+        let is_plain =
+            |part: &WritePart| !part.was_sent && part.chunks.iter().all(|it| !it.needs_grant);
+        self.is_ready() && self.is_last_part() && self.parts.iter().all(is_plain)
+    }
+
     /// Makes the commit ready again, after the request that it shared was refused.
     pub(super) fn withdraw_commit(&mut self) {
         self.parts.iter_mut().for_each(|part| part.committing = false);
@@ -311,13 +318,17 @@ impl Write {
     /// Builds the next commit if it is ready. With `returns_right`, it also gives up the write
     /// delegation.
     pub(crate) fn next_commit(&mut self, returns_right: bool) -> Option<Op> {
-        if !self.is_ready() {
-            return None;
-        }
-        let ino = self.ino;
+        let op = self.peek_commit(returns_right)?;
         let part = self.parts.front_mut()?;
         (part.committing, part.was_sent) = (true, true);
         part.returns_right = returns_right;
+        Some(op)
+    }
+
+    /// Like [`Self::next_commit`], but does not record the commit as sent.
+    pub(super) fn peek_commit(&self, returns_right: bool) -> Option<Op> {
+        let ino = self.ino;
+        let part = self.parts.front().filter(|_| self.is_ready())?;
         let patches = part.patches.clone();
         let chunks = part.chunks.iter().filter_map(|chunk| chunk.claim.clone()).collect();
         Some(match self.purpose {

@@ -1,5 +1,6 @@
 //! Scripted client calls, which can run alongside the random workloads.
 
+use dfs_client::internal::DataCall;
 use dfs_client::{Call, Reply};
 use dfs_proto::status::Status;
 use dfs_proto::types::{Cookie, InodeId};
@@ -55,6 +56,15 @@ impl Run {
         self.sent += 1;
         let token = SCRIPT_TOKENS + self.sent;
         self.submit(client, token, call);
+        token
+    }
+
+    /// Like [`Run::send`], for a client that is not a mount.
+    pub fn send_data(&mut self, client: Pid, call: DataCall) -> u64 {
+        self.sent += 1;
+        let token = SCRIPT_TOKENS + self.sent;
+        self.started.insert((client, token), self.world.now);
+        self.world.submit_data(client, token, call);
         token
     }
 

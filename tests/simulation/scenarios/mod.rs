@@ -19,4 +19,5 @@ mod replicas;
 mod revocation;
 mod save_pins;
 mod shedding;
+mod streams;
 pub mod workers;

@@ -535,6 +535,13 @@ impl World {
         self.run_process(client, |process, now| process.submit(now, token, call));
     }
 
+    pub fn submit_data(&mut self, client: Pid, token: u64, call: dfs_client::internal::DataCall) {
+        self.run_process(client, |process, now| {
+            let Program::Client(core) = &mut process.program else { panic!("not a plain client") };
+            dfs_client::internal::submit_data_to(core, process.clock.local(now), token, call);
+        });
+    }
+
     /// Processes the next event, unless it is later than `until`. Returns whether it did.
     pub fn step(&mut self, until: u64) -> bool {
         let Some((&(at, _), _)) = self.queue.first_key_value() else {
