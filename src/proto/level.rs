@@ -115,6 +115,7 @@ impl Level {
     ///   A restore into an empty cluster may exceed the space limits, and backdate snapshots.
     ///   Reads update access times. The leader reports what holds the space, and refused writes.
     /// - 28: not released yet.
+    ///   Atomic writes stage their data in files and trees that have no name.
     pub const OWN: Level = Level(28);
 
     /// Returns the level with this number, or [`Level::FIRST`] if the number is lower.

@@ -207,6 +207,11 @@ impl Namespace {
                 self.link(*ino, to, 0, now)
                     .inspect(|_| self.revoke_directory_delegations(&[*parent]))
             }
+            Op::StageFile(Needs(new)) => self.stage_file(new, now),
+            Op::StageTree(_) => self.stage_tree(now),
+            Op::Publish(Needs(file)) => self
+                .publish(file, now)
+                .inspect(|_| self.revoke_directory_delegations(&[file.parent])),
             Op::Unlink { parent, name } => self
                 .unlink(DirName { parent: *parent, name }, now)
                 .inspect(|_| self.revoke_directory_delegations(&[*parent])),

@@ -148,7 +148,8 @@ fn operation_of_change(op: &Op) -> Operation {
         }
         Op::Unlink { .. } | Op::Rmdir { .. } | Op::RemoveTree(_) => Operation::Remove,
         Op::Measure(_) => Operation::Attributes,
-        Op::Rename { .. } => Operation::Rename,
+        Op::StageFile(_) | Op::StageTree(_) => Operation::Create,
+        Op::Rename { .. } | Op::Publish(_) => Operation::Rename,
         Op::SetAttributes { .. }
         | Op::SetXattr { .. }
         | Op::RemoveXattr { .. }

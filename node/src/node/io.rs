@@ -559,6 +559,10 @@ impl Io {
         session_link.link.replace(link) != Some(link)
     }
 
+    pub(crate) fn is_connected(&self, session: SessionId) -> bool {
+        self.session_links.contains_key(&session)
+    }
+
     pub fn is_session_link(&self, session: SessionId, link: LinkId) -> bool {
         self.session_links.get(&session).is_some_and(|session_link| session_link.link == Some(link))
     }

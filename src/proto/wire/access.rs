@@ -124,6 +124,9 @@ fn required_for_op(op: &Op) -> Access {
         op if op.is_nothing() => Access::Reader,
         Op::Create { .. }
         | Op::Link { .. }
+        | Op::StageFile(_)
+        | Op::Publish(_)
+        | Op::StageTree(_)
         | Op::Unlink { .. }
         | Op::Rmdir { .. }
         | Op::Rename { .. }

@@ -55,6 +55,9 @@ pub fn op(op: &Op) -> Result<(), Status> {
         Op::Link { name, .. } | Op::Unlink { name, .. } | Op::Rmdir { name, .. } => {
             self::name(name)
         }
+        Op::StageFile(Needs(new)) => name(&new.name),
+        Op::Publish(Needs(file)) => name(&file.name),
+        Op::StageTree(_) => Ok(()),
         Op::Rename { from_name, to_name, .. } => {
             name(from_name)?;
             name(to_name)

@@ -101,6 +101,13 @@ impl Op {
         let empty = Footprint::default();
         match self {
             Op::Create { parent, name, .. } => added(parent, name),
+            Op::StageFile(Needs(new)) => added(&new.parent, &new.name),
+            Op::Publish(Needs(file)) => {
+                let mode = if file.replaces { RenameMode::Replace } else { RenameMode::NoReplace };
+                let target = one(&file.parent, Cow::Borrowed(&file.name), NameUse::RenamedTo(mode));
+                Footprint { changed: Some(file.ino), ..target }
+            }
+            Op::StageTree(_) => empty,
             Op::Link { ino, parent, name } => {
                 Footprint { changed: Some(*ino), ..added(parent, name) }
             }

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::batch::Batch;
 use super::internal::FilePage;
 use super::internal::breakdown::Breakdown;
+use super::internal::library::{Publish, StageFile};
 use super::quota::{AdjustCredit, Quota, QuotaPolicy, QuotaUsage, SetQuota};
 use super::snapshots::{Compared, Comparison};
 use crate::level::{Needs, Since};
@@ -236,6 +237,16 @@ pub enum Op {
     /// reader saw ([`OpReply::Done`]).
     #[doc(hidden)]
     MarkRead(Needs<27, Vec<(InodeId, Timestamp)>>),
+    /// Creates and opens a file without a name, for an atomic write ([`OpReply::Entry`]).
+    #[doc(hidden)]
+    StageFile(Needs<28, StageFile>),
+    /// Gives such a file its name ([`OpReply::Done`]). It stays open.
+    #[doc(hidden)]
+    Publish(Needs<28, Publish>),
+    /// Creates and opens a directory without a name ([`OpReply::Entry`]). Entries are built in its
+    /// only subdirectory, and published by renaming them.
+    #[doc(hidden)]
+    StageTree(Needs<28, ()>),
 }
 
 /// The arguments of `Op::WriteIf`. Not offered to users.

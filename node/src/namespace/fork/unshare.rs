@@ -17,6 +17,7 @@ use dfs_proto::internal::REWRITES_SINCE;
 use dfs_proto::level::{Needs, Since};
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, Name};
+use dfs_proto::wire::internal::library::{Publish, StageFile};
 use dfs_proto::wire::namespace::{AllocateMode, Op, WriteIf};
 use dfs_proto::wire::quota::SetQuota;
 
@@ -54,9 +55,11 @@ impl Namespace {
             // Creating an existing name either opens the file or fails, and changes nothing.
             Op::Create { parent, name, .. } if self.child(*parent, name).is_some() => Ok(()),
             Op::Create { parent, name, .. }
+            | Op::StageFile(Needs(StageFile { parent, name, .. }))
             | Op::Unlink { parent, name }
             | Op::Rmdir { parent, name } => self.unshare_entry(*parent, name, purpose, &mut budget),
-            Op::Link { ino, parent, name } => {
+            Op::Link { ino, parent, name }
+            | Op::Publish(Needs(Publish { ino, parent, name, .. })) => {
                 self.unshare_for_change(*ino, purpose, &mut budget)?;
                 self.unshare_entry(*parent, name, purpose, &mut budget)
             }
@@ -92,6 +95,7 @@ impl Namespace {
             | Op::ReturnWrite { .. }
             | Op::SetReservation { .. }
             | Op::BeginSave(_)
+            | Op::StageTree(_)
             | Op::MarkRead(_)
             | Op::AdjustCredit(_)
             | Op::SetLock { .. }

@@ -20,6 +20,7 @@ mod replication_factor;
 mod saves;
 mod session;
 mod shutdown;
+mod staging;
 pub(super) mod suspension;
 pub(super) mod usage;
 pub(super) mod xattr;

@@ -11,7 +11,7 @@ use dfs_proto::posix::xattr::{
     ACCESS_ACL, CAPABILITY, DEFAULT_ACL, XattrClass, XattrCondition, XattrFlags, XattrName,
 };
 use dfs_proto::status::Status;
-use dfs_proto::types::{FileKind, InodeId, SET_GROUP_ID, Timestamp};
+use dfs_proto::types::{Attributes, FileKind, InodeId, SET_GROUP_ID, Timestamp};
 use dfs_proto::wire::namespace::{NewKind, OpReply, QueryReply};
 
 use super::acl::Acl;
@@ -245,6 +245,11 @@ impl Namespace {
             access,
             default: Some(default).filter(|_| matches!(kind, NewKind::Directory)),
         }
+    }
+
+    /// The permissions of a file that replaces `old`. They must not expose a private file's data.
+    pub(super) fn inherit_from_replaced(&self, old: &Attributes) -> Inherited {
+        Inherited { mode: old.mode & 0o777, access: self.acl(old.ino, ACCESS_ACL), default: None }
     }
 
     /// Stores the ACLs that a new inode inherits.

@@ -308,8 +308,9 @@ impl Admission {
         let Some(op) = pending.requested() else { return Decision::Wait };
         // Reject new entries in a removed subtree. The subtree is freed incrementally, and anything
         // added to it would be lost.
-        if lock_set::target_directory(op).is_some_and(|ino| namespace.is_in_removed_directory(ino))
-        {
+        let is_removed =
+            |ino| namespace.is_in_removed_directory(ino) && !namespace.is_in_staged_tree(ino);
+        if lock_set::target_directory(op).is_some_and(is_removed) {
             return Decision::Fail(Status::NotFound);
         }
         if let Err(status) = self.uncounted.admit(namespace, op) {

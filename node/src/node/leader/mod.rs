@@ -212,8 +212,7 @@ impl Leader {
         let memory = self.members.chunk_memory(io, metadata, storage);
         self.evictions.check_memory(io.now, &metadata.namespace, memory);
         let Admission { caching, open_files, .. } = &mut self.admission;
-        let victims =
-            self.evictions.take_due(io.now, &metadata.namespace, &caching.leases, open_files);
+        let victims = self.evictions.take_due(io, &metadata.namespace, &caching.leases, open_files);
         clients::sessions::expire(io, metadata, caching, &victims);
         let Admission { caching, locks, .. } = &mut self.admission;
         locks.advance(io, metadata, &mut caching.leases);
@@ -907,6 +906,10 @@ fn record_opens(
             if !created {
                 open_files.forget_close(session, attributes.ino);
             }
+            vec![(attributes.ino, 0)]
+        }
+        (Op::StageFile(_) | Op::StageTree(_), Ok(OpReply::Entry { attributes, .. })) => {
+            open_files.note_staging(session);
             vec![(attributes.ino, 0)]
         }
         (Op::Fork(_) | Op::BeginSave(_), Ok(OpReply::Entry { attributes, .. }))

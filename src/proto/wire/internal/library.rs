@@ -1,9 +1,11 @@
-//! What nodes and the client library agree on: its share of the sessions, and its temporary files.
+//! What nodes and the client library agree on: its share of the sessions, and atomic writes.
+
+use serde::{Deserialize, Serialize};
 
 use crate::level::Level;
 use crate::limits::{NAME_BYTES_MAX, SESSIONS_MAX};
 use crate::status::Status;
-use crate::types::Name;
+use crate::types::{InodeId, Name};
 
 /// First protocol level with `Request::OpenLibrarySession` and `Request::SetReconnecting`.
 pub const LIBRARY_SESSIONS_SINCE: Level = Level::new(27);
@@ -12,7 +14,38 @@ pub const LIBRARY_SESSIONS_MAX: usize = SESSIONS_MAX - SESSIONS_MAX / 8;
 /// The refusal at that limit. [`Status`] cannot grow, and the library takes no locks.
 pub const TOO_MANY_SESSIONS: Status = Status::NoLocks;
 
-/// The name under which an atomic write prepares the file `name`.
+/// First protocol level with `Op::StageFile`, `Op::Publish` and `Op::StageTree`.
+pub const STAGING_SINCE: Level = Level::new(28);
+
+/// Describes a file that is to become `name` in `parent`. It gets the directory's quota and replica
+/// count. If it is to replace a file, it takes that file's owner, permissions and ACL. Fails with
+/// `Loop` if the name is a symbolic link.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StageFile {
+    pub parent: InodeId,
+    pub name: Name,
+    pub mode: u16,
+    pub umask: u16,
+    pub uid: u32,
+    pub gid: u32,
+}
+
+/// Links a file that has no name. Fails with `Stale` if any of it has been freed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Publish {
+    pub ino: InodeId,
+    pub parent: InodeId,
+    pub name: Name,
+    /// Whether the name may exist already.
+    pub replaces: bool,
+}
+
+/// The subdirectory of a staged tree that accepts entries.
+pub fn staged_tree_name() -> Name {
+    Name::new("staged").expect("a valid name")
+}
+
+/// The name under which an atomic write prepares the file `name` before [`STAGING_SINCE`].
 pub fn temporary_name(name: &Name, unique: u64) -> Name {
     let suffix = format!(".put-{unique:016x}");
     let mut bytes = [b".", name.as_bytes()].concat();

@@ -5,6 +5,7 @@
 //! cluster is therefore no reason by itself: a request must keep being refused, and the evictions
 //! must free enough for it. Only a client with no buffers or locks, typically a killed command, is
 //! evicted as a precaution. If such a client can reconnect, it is evicted even without a shortage.
+//! So is one that has hung up during an atomic write, whose data no user can see or remove.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,6 +20,7 @@ use dfs_proto::wire::namespace::{Op, WriteIf};
 
 use super::open_files::OpenFiles;
 use crate::namespace::{Namespace, Session};
+use crate::node::io::Io;
 use crate::node::leader::coherence::leases::{LEASE_EXPIRES_AFTER, Leases};
 
 /// No session is evicted before it has been silent for this long.
@@ -103,11 +105,12 @@ impl Evictions {
     /// The sessions to evict in this round.
     pub fn take_due(
         &mut self,
-        now: Time,
+        io: &Io,
         namespace: &Namespace,
         leases: &Leases,
         open_files: &OpenFiles,
     ) -> Sessions {
+        let now = io.now;
         self.refusals.retain(|_, refusals| now.since(refusals.last) <= REFUSAL_GAP);
         let in_the_way = std::mem::take(&mut self.in_the_way);
         let is_clogged = self.clogged_since.is_some_and(|since| now.since(since) > REFUSAL_GAP);
@@ -120,10 +123,14 @@ impl Evictions {
             let is_stateless = || !record.is_caching && namespace.lock_count(*session) == 0;
             let may_hold_space = self.memory != ChunkMemory::Ample
                 || needs_garbage_freed && !open_files.has_reclaimed(*session);
+            let has_left_staged = open_files.has_staged(*session)
+                && !io.is_connected(*session)
+                && open_files.opened_by(*session).any(|ino| namespace.is_orphan(ino));
             let is_wanted = is_clogged
                 || is_crowded
                 || in_the_way.contains(session)
-                || (may_hold_space || namespace.is_reconnecting(*session)) && is_stateless();
+                || (may_hold_space || has_left_staged || namespace.is_reconnecting(*session))
+                    && is_stateless();
             is_wanted
                 && leases.silence(now, *session) > SILENCE_MIN
                 && leases.may_revoke(now, namespace, *session)

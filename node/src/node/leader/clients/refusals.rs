@@ -34,7 +34,7 @@ impl Refusals {
             }
             // A large allocation, like a fork, can fail in a cluster with plenty of space.
             Op::Allocate { range, .. } => range.length <= limits::SLOT_BYTES,
-            _ => matches!(op, Op::Create { .. } | Op::Link { .. }),
+            _ => matches!(op, Op::Create { .. } | Op::Link { .. } | Op::StageFile(_)),
         };
         if is_ordinary_write {
             self.record(now, namespace);

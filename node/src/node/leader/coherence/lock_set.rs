@@ -48,6 +48,7 @@ pub fn needs_no_recall(op: &Op) -> bool {
                 | Op::ReturnWrite { .. }
                 | Op::SetReservation { .. }
                 | Op::BeginSave(_)
+                | Op::StageTree(_)
                 | Op::MarkRead(_)
                 | Op::AdjustCredit(_)
                 | Op::Commit(_)
@@ -93,6 +94,14 @@ pub fn compute(namespace: &Namespace, op: &Op) -> LockSet {
             Some(ino) => lock_set.reads.push(ino),
             None => lock_set.change_entries(op),
         },
+        Op::StageFile(Needs(new)) => lock_set.reads.extend(child(&new.parent, &new.name)),
+        Op::Publish(Needs(file)) => {
+            lock_set.change_entries(op);
+            lock_set.change(file.ino, Delegation::NONE);
+            if let Some(ino) = child(&file.parent, &file.name) {
+                lock_set.change(ino, data(ino, 1));
+            }
+        }
         Op::Link { ino, .. } => {
             lock_set.change_entries(op);
             lock_set.change(*ino, contents(*ino));
@@ -152,6 +161,7 @@ pub fn compute(namespace: &Namespace, op: &Op) -> LockSet {
         | Op::ReturnWrite { .. }
         | Op::SetReservation { .. }
         | Op::BeginSave(_)
+        | Op::StageTree(_)
         | Op::MarkRead(_)
         | Op::AdjustCredit(_)
         | Op::Batch(_) => {}
