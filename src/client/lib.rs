@@ -61,11 +61,12 @@ pub mod internal {
     use dfs_proto::types::Address;
 
     pub use crate::blocking::bindings::{
-        Settings, connect, errno, remove_all, rename_new, temporary_path, touch,
+        Settings, connect, errno, is_responsive, needs_probe, probe, remove_all, stage, touch,
     };
     pub use crate::blocking::interruption::interruptible;
     pub use crate::blocking::links::{LastLink, real_path};
-    pub use crate::blocking::writer::{into_file, writer};
+    pub use crate::blocking::staged::Staged;
+    pub use crate::blocking::writer::{abandon, into_file, writer};
     use crate::blocking::{Opening, Pending};
     pub use crate::calls::stream_queue::{StreamPiece, WriteStream};
     pub use crate::calls::whole_chunks::DataCall;

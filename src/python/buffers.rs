@@ -12,8 +12,8 @@ use pyo3::types::PyBytes;
 
 /// A longer copy releases the GIL.
 const LOCKED_COPY_BYTES_MAX: usize = 1 << 20;
-/// Signals are checked after each such part of a copy.
-const COPY_STEP_BYTES: usize = 32 << 20;
+/// After each such part of a copy, its source is freed and signals are checked.
+const COPY_STEP_BYTES: usize = 4 << 20;
 
 /// A contiguous buffer with any item type. Its owner cannot free or resize it while this exists.
 pub struct Buffer(PyUntypedBuffer);
@@ -69,15 +69,22 @@ pub fn filled(
     Ok(if length == capacity { bytes } else { PyBytes::new(py, &contents[..length]) })
 }
 
-pub fn into_bytes(py: Python<'_>, data: Vec<u8>) -> PyResult<Bound<'_, PyBytes>> {
+pub fn into_bytes(py: Python<'_>, mut data: Vec<u8>) -> PyResult<Bound<'_, PyBytes>> {
     if data.len() <= LOCKED_COPY_BYTES_MAX {
         return Ok(PyBytes::new(py, &data));
     }
     filled(py, data.len(), |target| {
-        for (to, from) in target.chunks_mut(COPY_STEP_BYTES).zip(data.chunks(COPY_STEP_BYTES)) {
-            py.detach(|| to.copy_from_slice(from));
+        // From the end, because only that can be freed. The target's pages take no memory before
+        // they are written.
+        for to in target.rchunks_mut(COPY_STEP_BYTES) {
+            py.detach(|| {
+                let rest = data.len() - to.len();
+                to.copy_from_slice(&data[rest..]);
+                data.truncate(rest);
+                data.shrink_to_fit();
+            });
             py.check_signals()?;
         }
-        Ok(data.len())
+        Ok(target.len())
     })
 }

@@ -61,13 +61,18 @@ impl<T: Send> Held<T> {
     pub fn take(&mut self) -> io::Result<T> {
         Ok(self.0.take().ok_or(Status::BadHandle)?)
     }
+
+    /// Passes the value to `release`, unless it is gone. A destructor cannot raise
+    /// `KeyboardInterrupt`, so this gives up at the first check. No data depends on it: the package
+    /// flushes first, and the leader evicts a silent session.
+    pub fn close(&mut self, release: fn(T)) {
+        let Some(value) = self.0.take() else { return };
+        Python::try_attach(|py| py.detach(|| interruptible(|| true, || release(value))));
+    }
 }
 
 impl<T: Send> Drop for Held<T> {
-    /// A destructor cannot raise `KeyboardInterrupt`, so it gives up at the first check. No data
-    /// depends on it: the package flushes first, and the leader evicts a silent session.
     fn drop(&mut self) {
-        let value = self.0.take();
-        Python::try_attach(|py| py.detach(|| interruptible(|| true, || drop(value))));
+        self.close(drop);
     }
 }

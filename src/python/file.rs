@@ -86,6 +86,13 @@ impl Handle {
         call(py, &self.path, || Ok(self.file.get()?.set_len(size)?))
     }
 
+    /// A call may still have the handle, if it was interrupted by a signal handler or by a fork.
+    fn close(this: &Bound<'_, Self>) {
+        if let Ok(mut this) = this.try_borrow_mut() {
+            this.file.close(drop);
+        }
+    }
+
     /// Gives up this handle, whose file must be empty, for a writer.
     fn start_stream(&mut self) -> PyResult<Writer> {
         let writer = Held::new(internal::writer(self.file.take()?));
@@ -110,10 +117,35 @@ impl Writer {
         call(py, &self.path, || self.writer.get_mut()?.flush())
     }
 
+    /// Like [`Handle::close`]. It does not flush.
+    fn close(this: &Bound<'_, Self>) {
+        if let Ok(mut this) = this.try_borrow_mut() {
+            this.writer.close(internal::abandon);
+        }
+    }
+
     /// Flushes, and gives up this writer for a handle.
     fn end_stream(&mut self, py: Python<'_>) -> PyResult<Handle> {
         let file = call(py, &self.path, || internal::into_file(self.writer.take()?))?;
         Ok(Handle::new(file, self.path.clone()))
+    }
+}
+
+/// Keeps the file of an atomic write until it is published or closed.
+#[pyclass(module = "dfs._native")]
+pub struct Staged {
+    pub file: Held<internal::Staged>,
+    pub path: PathBuf,
+}
+
+#[pymethods]
+impl Staged {
+    fn publish(&mut self, py: Python<'_>, replaces: bool) -> PyResult<()> {
+        call(py, &self.path, || Ok(self.file.get_mut()?.publish(replaces)?))
+    }
+
+    fn close(&mut self) {
+        self.file.close(drop);
     }
 }
 

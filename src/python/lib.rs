@@ -15,7 +15,7 @@ mod _native {
     use pyo3::prelude::*;
 
     #[pymodule_export]
-    use crate::file::{Handle, Writer};
+    use crate::file::{Handle, Staged, Writer};
     #[pymodule_export]
     use crate::session::Session;
 

@@ -16,7 +16,7 @@ use pyo3::prelude::*;
 
 use crate::buffers::{Buffer, into_bytes};
 use crate::calls::{Held, call, exception, wait};
-use crate::file::Handle;
+use crate::file::{Handle, Staged};
 
 /// Becomes a dictionary with the keys of fsspec's `LocalFileSystem.info`.
 #[derive(IntoPyObject)]
@@ -76,6 +76,12 @@ fn outcome(py: Python<'_>, path: &Path, read: io::Result<Vec<u8>>) -> PyResult<P
     })
 }
 
+fn without_path(error: io::Error) -> PyErr {
+    // The usual text assumes that there is a cluster.
+    let text = error.to_string().replace(&Status::Unavailable.to_string(), "no cluster responds");
+    PyOSError::new_err((internal::errno(&error), text))
+}
+
 /// A connection to a cluster.
 #[pyclass(frozen, module = "dfs._native")]
 pub struct Session(Held<FileSystem>);
@@ -113,10 +119,17 @@ impl Session {
             threads: Some(0),
             file_mode: Some(0o666),
         };
-        match wait(py, || internal::connect(settings))? {
-            Ok(fs) => Ok(Session(Held::new(fs))),
-            Err(error) => Err(PyOSError::new_err((internal::errno(&error), error.to_string()))),
-        }
+        let fs = wait(py, || internal::connect(settings))?.map_err(without_path)?;
+        Ok(Session(Held::new(fs)))
+    }
+
+    fn is_responsive(&self) -> PyResult<bool> {
+        Ok(internal::is_responsive(self.0.get()?))
+    }
+
+    fn probe(&self, py: Python<'_>) -> PyResult<bool> {
+        let fs = self.0.get()?;
+        Ok(!internal::needs_probe(fs) || wait(py, || internal::probe(fs))?.map_err(without_path)?)
     }
 
     fn open(&self, py: Python<'_>, path: PathBuf, mode: &str) -> PyResult<Handle> {
@@ -126,6 +139,11 @@ impl Session {
         options.create(mode.contains(['w', 'a'])).create_new(mode.contains('x'));
         let file = self.run(py, &path, |fs| fs.open_with(&path, &options))?;
         Ok(Handle::new(file, path))
+    }
+
+    fn stage(&self, py: Python<'_>, path: PathBuf) -> PyResult<(Staged, Handle)> {
+        let (staged, file) = self.run(py, &path, |fs| internal::stage(fs, &path))?;
+        Ok((Staged { file: Held::new(staged), path: path.clone() }, Handle::new(file, path)))
     }
 
     fn read_many(&self, py: Python<'_>, paths: Vec<PathBuf>) -> PyResult<Vec<Py<PyAny>>> {
@@ -205,10 +223,6 @@ impl Session {
         self.run(py, &path, |fs| fs.rename(&path, &to))
     }
 
-    fn rename_new(&self, py: Python<'_>, path: PathBuf, to: PathBuf) -> PyResult<()> {
-        self.run(py, &to, |fs| internal::rename_new(fs, &path, &to))
-    }
-
     fn copy(&self, py: Python<'_>, path: PathBuf, to: PathBuf) -> PyResult<()> {
         self.run(py, &path, |fs| fs.copy(&path, &to)).map(drop)
     }
@@ -238,9 +252,5 @@ impl Session {
 
     fn total_bytes(&self, py: Python<'_>, path: PathBuf) -> PyResult<u64> {
         self.run(py, &path, |fs| Ok(fs.client().totals(&resolve(fs, &path, Follow)?)?.bytes))
-    }
-
-    fn temporary_path(&self, py: Python<'_>, path: PathBuf) -> PyResult<OsString> {
-        call(py, &path, || internal::temporary_path(&path)).map(Into::into)
     }
 }

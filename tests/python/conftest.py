@@ -7,6 +7,10 @@ import pytest
 import dfs
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("filterwarnings", "ignore:another LocalCluster")
+
+
 @pytest.fixture(scope="session", autouse=True)
 def shared_cluster() -> Iterator[dfs.LocalCluster]:
     """Always runs, so that no test can discover a real cluster on this machine."""

@@ -358,3 +358,50 @@ def test_transaction_with_a_failed_write_commits_nothing(cluster: dfs.LocalClust
         fs.pipe("/index", b"new")
         fs.open("/small/data", "wb").write(os.urandom(16 * MIB))
     assert fs.find("/") == []
+
+
+def test_put_and_get_trees(fs: dfs.FileSystem, tmp_path: Path) -> None:
+    sizes = [*range(150), MIB // 2 - 1, MIB // 2, MIB // 2 + 1, 5 * MIB]
+    files = {f"{size % 3}/{size}": os.urandom(size) for size in sizes}
+    local = fsspec.filesystem("file", auto_mkdir=True)
+    local.pipe({f"{tmp_path}/in/{name}": data for name, data in files.items()})
+    (tmp_path / "in/empty").mkdir()
+    up, down = fsspec.Callback(), fsspec.Callback()
+    with fs.transaction:
+        fs.put(f"{tmp_path}/in", "/tree", recursive=True)
+        assert fs.find("/") == []
+    fs.put(f"{tmp_path}/in/", "/tree", recursive=True, callback=up)
+    fs.get("/tree", f"{tmp_path}/out", recursive=True, callback=down)
+    assert up.value == up.size == down.value == down.size == len(files) + 5
+    assert {name: (tmp_path / "out" / name).read_bytes() for name in files} == files
+    assert (tmp_path / "out/empty").is_dir()
+    with pytest.raises(FileExistsError):
+        fs.put(f"{tmp_path}/in/0/0", "/tree/1/1", mode="create")
+    with pytest.raises(FileNotFoundError):
+        fs.get("/missing", f"{tmp_path}/missing")
+
+
+def test_threads_get_each_line_once(fs: dfs.FileSystem) -> None:
+    lines = [b"%06d%s\n" % (n, b"x" * (n % 50)) for n in range(100_000)]
+    fs.pipe("/lines", b"".join(lines))
+    with fs.open("/lines") as file, ThreadPoolExecutor() as pool:
+        parts = [pool.submit(file.readlines) for _ in range(3)]
+        while not parts[0].done():
+            file.tell()
+        assert sorted(line for part in parts for line in part.result()) == lines
+
+
+def test_first_mistakes_are_explained(fs: dfs.FileSystem, tmp_path: Path) -> None:
+    with pytest.warns(UserWarning, match="no host"):
+        fs.exists("dfs://host:7400/x")
+    with pytest.raises(OSError, match="LocalCluster.*DFS_NODES") as caught:
+        dfs.FileSystem(f"unix:{tmp_path}/s", timeout=0.3).ls("/")
+    assert "quorum" not in str(caught.value)
+    message = run_script("""
+        del os.environ["DFS_SECRET_FILE"]
+        try:
+            dfs.FileSystem().ls("/")
+        except OSError as error:
+            print(error)
+    """)
+    assert "secret_file=" in message and "--" not in message

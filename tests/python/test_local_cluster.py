@@ -88,3 +88,19 @@ def test_failed_start_names_the_cause() -> None:
     with pytest.raises(ValueError):
         dfs.LocalCluster("plenty")
     assert dict(os.environ) == before
+
+
+def test_second_cluster_warns() -> None:
+    with pytest.warns(UserWarning, match="close"), dfs.LocalCluster("128MiB"):
+        pass
+
+
+def test_early_file_system_follows_successive_clusters() -> None:
+    run_script("""
+        del os.environ["DFS_NODES"], os.environ["DFS_SECRET_FILE"]
+        fs = dfs.FileSystem()
+        for name in ("/first", "/second"):
+            with dfs.LocalCluster("128MiB"):
+                fs.touch(name)
+                assert fs.ls("/") == [name]
+    """)

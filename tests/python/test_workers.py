@@ -4,14 +4,13 @@ import errno
 import gzip
 import os
 import signal
-import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 import dfs
-from support import MIB, PROGRAMS, Script, in_child, run_script, sessions, stopped, wait_until
+from support import MIB, Script, in_child, run_script, sessions, stopped, wait_until
 
 
 @pytest.mark.parametrize("mode", ["wb", "ab"])
@@ -150,7 +149,4 @@ def test_killed_atomic_write_leaves_the_old_file(cluster: dfs.LocalCluster) -> N
     fs.pipe("/file", b"old")
     with Script('with fs.transaction: fs.pipe("/file", b"new"); pause()') as script:
         script.paused()
-    assert fs.cat("/file") == b"old"
-    (leftover,) = fs.glob("/.file.put-*")
-    report = subprocess.run([PROGRAMS / "dfs", "fsck"], capture_output=True, text=True)
-    assert leftover in report.stdout + report.stderr
+    assert fs.cat("/*") == {"/file": b"old"}

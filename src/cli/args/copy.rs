@@ -11,9 +11,8 @@ repeating a command does not nest a second copy inside the first. `SRC/.` copies
 of SRC. A file is skipped if its size and modification time match at the destination. Files that \
 exist only in PATH are kept unless --delete is given.
 
-A file gets its final name only when it is complete. If the command is killed or disconnected from \
-the cluster, it may leave a temporary `.NAME.put-...` file in the destination directory. Remove \
-that file with `dfs rm` to free the space.";
+A file appears only when it is complete. If the command is killed, the cluster frees the \
+unfinished data when the session ends.";
 
 pub const GET_HELP: &str = "\
 With -r: if DST is an existing directory, PATH is copied into it, as with `cp -r`. The exception \

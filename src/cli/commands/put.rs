@@ -66,7 +66,7 @@ fn refuse_directory(src: &Path) -> Result<(), Failure> {
 fn put(store: &Store, src: &Path, target: &TreePath) -> Result<(), Failure> {
     let unreadable = |error| Failure::local(format!("cannot read {}", src.display()), &error);
     let mut source = Input::open(src).map_err(unreadable)?;
-    // The upload uses a temporary name, which must be removed if a signal arrives.
+    // After a signal, end the session, which frees the staged data at once.
     interrupt::defer_exit().map_err(|error| Failure::local("cannot handle signals", &error))?;
     let regular_file = source.regular_file().map_err(unreadable)?;
     let Some((file, stat)) = regular_file.filter(|_| src != Path::new("-")) else {

@@ -206,7 +206,7 @@ impl<'a> StagedWriter<'a> {
                     entropy::draw().map_err(|error| Failure::local("random numbers", &error))?;
                 let dir_name = format!("{PUT_PREFIX}{:016x}", u64::from_ne_bytes(unique));
                 let dir_name = Name::new(dir_name)
-                    .and_then(|dir_name| StagingDir::create(self.client, dir_name));
+                    .and_then(|dir_name| StagingDir::create_unnamed(self.client, dir_name));
                 none.insert(dir_name.map_err(failed)?)
             }
         };

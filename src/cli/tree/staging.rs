@@ -1,7 +1,8 @@
-//! Staging directories: hidden directories in the cluster root where `dfs put` and `dfs restore`
-//! build their output.
+//! Staging directories, where `dfs put` and `dfs restore` build their output. From protocol level
+//! 28, that of `dfs put` is outside the namespace, and ends with its session. The others are hidden
+//! directories in the cluster root.
 //!
-//! A command holds an `flock` on its staging directory, so a directory that can be locked has been
+//! A command holds an `flock` on such a directory, so a directory that can be locked has been
 //! abandoned. A later command normally removes such a directory. But if the killed command had
 //! already started renaming the finished entries into place, the renames are rolled forward, so
 //! that the destination is not left with half a tree.
@@ -12,10 +13,12 @@ use std::time::Duration;
 
 use dfs_client::{Call, Client, ReadDir, Reply};
 use dfs_proto::cluster::replicas::Replicas;
+use dfs_proto::level::Needs;
 use dfs_proto::posix::locks::{LockKind, LockMode, LockRange};
 use dfs_proto::posix::xattr::XattrName;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId, Name, ROOT};
+use dfs_proto::wire::internal::library::staged_tree_name;
 use dfs_proto::wire::namespace::{
     DirectoryEntry, LockWait, NewKind, Op, OpReply, Query, QueryReply, RenameMode, SetAttributes,
     SetLock,
@@ -37,9 +40,10 @@ const GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Extended attribute that records the destination's inode number before the final renames start.
 const TARGET_XATTR: &[u8] = b"trusted.dfs.moves-to";
 
-/// A staging directory that this session has locked.
+/// A staging directory of this session.
 pub struct StagingDir<'a> {
     client: &'a Client,
+    parent: InodeId,
     pub name: Name,
     pub ino: InodeId,
     /// Where to stage files for each replica count: this directory or a subdirectory.
@@ -47,6 +51,21 @@ pub struct StagingDir<'a> {
 }
 
 impl<'a> StagingDir<'a> {
+    /// Creates a staging directory that no listing shows. An older cluster needs `name` instead.
+    pub fn create_unnamed(client: &'a Client, name: Name) -> Result<Self, Status> {
+        let parent = match write::created(client.call(Call::Op(Op::StageTree(Needs(()))))) {
+            Err(Status::NotSupported) => return Self::create(client, name),
+            created => created?,
+        };
+        let name = staged_tree_name();
+        let lookup = Query::Lookup { parent, name: name.clone() };
+        let QueryReply::Attributes(found) = client.query(lookup)? else {
+            return Err(Status::Malformed);
+        };
+        let by_replicas = [(found.replicas.0, found.ino)].into();
+        Ok(StagingDir { client, parent, name, ino: found.ino, by_replicas })
+    }
+
     /// Creates and locks a staging directory.
     pub fn create(client: &'a Client, name: Name) -> Result<Self, Status> {
         let call = write::create(ROOT, name.clone(), NewKind::Directory, STICKY | 0o700, (0, 0));
@@ -54,7 +73,8 @@ impl<'a> StagingDir<'a> {
             return Err(Status::Malformed);
         };
         let by_replicas = [(attributes.replicas.0, attributes.ino)].into();
-        let staging_dir = StagingDir { client, name, ino: attributes.ino, by_replicas };
+        let staging_dir =
+            StagingDir { client, parent: ROOT, name, ino: attributes.ino, by_replicas };
         let ready = lock(client, attributes.ino);
         match ready.and_then(|()| write::remove_acls(client, attributes.ino)) {
             Ok(()) => Ok(staging_dir),
@@ -83,7 +103,12 @@ impl<'a> StagingDir<'a> {
 
     /// Removes the staging directory and its remaining contents.
     pub fn clean_up(&self) -> Result<(), Status> {
-        write::remove_all(self.client, ROOT, self.name.clone(), self.ino)
+        // Garbage collection would correct the link counts of published files only later.
+        let removed = write::remove_all(self.client, self.parent, self.name.clone(), self.ino);
+        if self.parent != ROOT {
+            self.client.call(Call::Close { ino: self.parent })?;
+        }
+        removed
     }
 }
 

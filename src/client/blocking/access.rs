@@ -1,12 +1,15 @@
 //! Ownership and permissions of the file that `put` creates. A file that replaces another inherits
-//! the old file's permissions before any data is written to it.
+//! the old file's permissions before any data is written to it. From protocol level 28, the cluster
+//! does that by itself.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use dfs_proto::level::Needs;
 use dfs_proto::posix::xattr::{ACCESS_ACL, XattrCondition, XattrFlags, XattrName};
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId, Name};
+use dfs_proto::wire::internal::library::StageFile;
 use dfs_proto::wire::namespace::{NewKind, Op, SetAttributes};
 use dfs_runtime::text::read_lossy;
 
@@ -28,22 +31,19 @@ impl Access {
         Access { mode: mode & 0o777, umask: umask(), owner: effective_ids(), acl: None }
     }
 
-    /// Like [`Access::for_put`], but only if the create alone can set these permissions.
-    pub(super) fn at_creation(
-        parent: &Attributes,
-        old: Result<Attributes, Status>,
-        new: &Access,
-    ) -> Option<Access> {
-        let Ok(old) = old else { return (old == Err(Status::NotFound)).then(|| new.clone()) };
-        let has_acl =
-            old.xattrs.has(XattrFlags::ACCESS_ACL) || parent.xattrs.has(XattrFlags::DEFAULT_ACL);
-        let inherits_other_group = parent.mode & 0o2000 != 0 && parent.gid != old.gid;
-        let access = Access::for_put(Ok((old, Bytes::new())), new.clone()).ok()?;
-        (!has_acl && !inherits_other_group).then_some(Access { acl: None, ..access })
+    pub(super) fn stage(&self, parent: InodeId, name: &Name) -> Op {
+        let Access { mode, umask, owner: (uid, gid), .. } = *self;
+        Op::StageFile(Needs(StageFile { parent, name: name.clone(), mode, umask, uid, gid }))
     }
 
+    /// Creates and opens a file with a name.
     pub(super) fn create(&self, parent: InodeId, name: &Name) -> Op {
-        Op::create((parent, name.clone()), NewKind::File, self.initial_mode(), self.owner)
+        let mut op =
+            Op::create((parent, name.clone()), NewKind::File, self.initial_mode(), self.owner);
+        if let Op::Create { keep_open, .. } = &mut op {
+            *keep_open = true;
+        }
+        op
     }
 
     /// Chooses the permissions for a `put`. `old` is the result of looking up the existing file and

@@ -8,9 +8,9 @@ use std::path::Path;
 
 use bytes::Bytes;
 use dfs_proto::status::Status;
-use dfs_proto::types::{Attributes, InodeId, Name};
-use dfs_proto::wire::internal::library::{TOO_MANY_SESSIONS, temporary_name};
-use dfs_proto::wire::namespace::{Op, OpReply, Query, QueryReply, WriteAt};
+use dfs_proto::types::{Attributes, Name};
+use dfs_proto::wire::internal::library::TOO_MANY_SESSIONS;
+use dfs_proto::wire::namespace::{Query, QueryReply, WriteAt};
 
 use super::access::Access;
 use super::error::{Error, context};
@@ -19,7 +19,8 @@ use super::links::is_plain;
 use super::lookup::{path_components, requires_directory};
 use super::machine::Request;
 use super::reading::SmallRead;
-use super::{Client, Pending, STREAM_PIECE_BYTES, rename_within, unique_number};
+use super::staged::Staged;
+use super::{Client, Pending, STREAM_PIECE_BYTES};
 use crate::interface::{Call, Reply};
 
 /// The number of files that advance together.
@@ -77,8 +78,8 @@ impl FileSystem {
         let mut results = Vec::with_capacity(files.len());
         for window in files.chunks(WINDOW_FILES) {
             let window = Vec::from_iter(window.iter().map(|(to, data)| (bytes(to), data.as_ref())));
-            let puts = batch.plan_puts(&window, &access);
-            for (result, (path, data)) in batch.put(&puts).into_iter().zip(window) {
+            let puts = batch.plan_puts(&window);
+            for (result, (path, data)) in batch.put(puts, &access).into_iter().zip(window) {
                 let singly = || self.replace(path, data);
                 results.push(batch.finish(result.map(drop), context("put", path), singly));
             }
@@ -93,10 +94,7 @@ fn file_path(path: &[u8]) -> Result<Vec<Name>, Status> {
 
 /// The atomic write of a small file.
 struct Put<'a> {
-    parent: InodeId,
-    temporary: Name,
-    name: Name,
-    access: Access,
+    file: Staged,
     data: &'a [u8],
 }
 
@@ -107,7 +105,7 @@ struct Batch<'a> {
 }
 
 impl Batch<'_> {
-    fn plan_puts<'a>(&mut self, files: &[(&[u8], &'a [u8])], new: &Access) -> Window<Put<'a>> {
+    fn plan_puts<'a>(&mut self, files: &[(&[u8], &'a [u8])]) -> Window<Put<'a>> {
         let mut seen = BTreeSet::new();
         let paths = files.iter().map(|(path, data)| {
             let path = file_path(path)?;
@@ -116,40 +114,28 @@ impl Batch<'_> {
         });
         let paths: Window<_> = paths.collect();
         let parents = paths.iter().cloned().map(|it| it.map(|it| it[..it.len() - 1].to_vec()));
-        let found = self.resolve(parents.chain(paths.iter().cloned()));
-        let (parents, old) = found.split_at(files.len());
+        let parents = self.resolve(parents);
         let plan = |(index, path): (usize, Result<Vec<Name>, Status>)| {
             let (name, parent) = (path?.pop().ok_or(SINGLY)?, parents[index]?);
-            let access = Access::at_creation(&parent, old[index], new).ok_or(SINGLY)?;
-            let temporary = temporary_name(&name, unique_number()?);
-            Ok(Put { parent: parent.ino, temporary, name, access, data: files[index].1 })
+            Ok(Put { file: Staged::new(self.client, parent.ino, name), data: files[index].1 })
         };
         paths.into_iter().enumerate().map(plan).collect()
     }
 
-    fn put(&mut self, puts: &Window<Put>) -> Window<Reply> {
-        let op = |op| (Request::new(Call::Op(op)), 0);
-        let created = self.run(puts, |put| op(put.access.create(put.parent, &put.temporary)));
-        let created = with_replies(puts, created, |put, reply| match reply {
-            Reply::Op(OpReply::Entry { attributes, .. }) => Ok((attributes.ino, put.data)),
-            _ => Err(Status::Malformed),
+    fn put(&mut self, puts: Window<Put>, access: &Access) -> Window<Reply> {
+        let created = self.run(&puts, |put| (put.file.create_request(access), 0));
+        let puts = with_replies(puts, created, |put, reply| match reply {
+            // A symbolic link, or a cluster that needs temporary names.
+            Err(Status::Loop | Status::NotDirectory | Status::NotSupported) => Err(SINGLY),
+            reply => put.file.on_created(reply?).map(drop),
         });
-        let written = self.run(&created, |&(ino, data)| {
-            let (at, bytes) = (WriteAt::Offset(0), Bytes::copy_from_slice(data));
+        let written = self.run(&puts, |Put { file, data }| {
+            let (ino, at, bytes) = (file.ino, WriteAt::Offset(0), Bytes::copy_from_slice(data));
             let write = Call::Write { ino, at, bytes, kill_privileges: false };
             (Request::new(if data.is_empty() { Call::Sync { ino } } else { write }), data.len())
         });
-        let written = with_replies(puts, written, |put, _| Ok(put));
-        let renamed =
-            self.run(&written, |it| op(rename_within(it.parent, &it.temporary, &it.name)));
-        // See `Client::remove_temporary`. In an outage, the unlinks are sent but not awaited.
-        let failed = puts.iter().zip(&renamed).filter(|(_, renamed)| renamed.is_err());
-        let unlinks = Vec::from_iter(failed.flat_map(|(put, _)| put).map(|put| {
-            let unlink = Op::Unlink { parent: put.parent, name: put.temporary.clone() };
-            self.client.submit(Call::Op(unlink))
-        }));
-        unlinks.into_iter().for_each(|unlink| _ = self.wait(unlink));
-        renamed
+        let puts = with_replies(puts, written, |_, reply| reply.map(drop));
+        self.run(&puts, |put| (put.file.publish_request(true), 0))
     }
 
     /// Looks up each distinct path once.
@@ -244,11 +230,11 @@ impl Batch<'_> {
     }
 }
 
-fn with_replies<'a, T, U>(
-    files: &'a Window<T>,
+fn with_replies<T>(
+    files: Window<T>,
     replies: Window<Reply>,
-    next: impl Fn(&'a T, Reply) -> Result<U, Status>,
-) -> Window<U> {
-    let pairs = files.iter().zip(replies);
-    pairs.map(|(file, reply)| next(file.as_ref().map_err(|status| *status)?, reply?)).collect()
+    apply: impl Fn(&mut T, Result<Reply, Status>) -> Result<(), Status>,
+) -> Window<T> {
+    let pairs = files.into_iter().zip(replies);
+    pairs.map(|(file, reply)| file.and_then(|mut it| apply(&mut it, reply).map(|()| it))).collect()
 }

@@ -1,20 +1,21 @@
 //! What bindings for other languages need besides the public interface.
 
-use std::ffi::OsStr;
 use std::io;
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering::SeqCst;
 
 use dfs_proto::level::Needs;
 use dfs_proto::posix::xattr::XattrFlags;
 use dfs_proto::status::Status;
 use dfs_proto::types::Name;
-use dfs_proto::wire::internal::library::temporary_name;
-use dfs_proto::wire::namespace::{Op, RemoveTree, RenameMode, SetAttributes, SetTime};
+use dfs_proto::wire::namespace::{Op, Query, RemoveTree, SetAttributes, SetTime};
 
-use super::error::{Error, context};
+use super::error::{Error, context, failure};
+use super::file::{ClientRef, File, OpenOptions};
 use super::file_system::{FileSystem, bytes};
-use super::{Client, NEW_FILE_MODE, Opening, Options, unique_number};
+use super::links::LastLink;
+use super::staged::Staged;
+use super::{Client, NEW_FILE_MODE, Opening, Options};
 use crate::interface::Call;
 
 /// How to [`connect`]. Whatever is missing is as for [`FileSystem::discover`].
@@ -66,11 +67,6 @@ pub fn remove_all(fs: &FileSystem, path: impl AsRef<Path>) -> io::Result<()> {
     })
 }
 
-/// Like [`FileSystem::rename`], but fails if `to` exists.
-pub fn rename_new(fs: &FileSystem, from: impl AsRef<Path>, to: impl AsRef<Path>) -> io::Result<()> {
-    fs.rename_with(bytes(&from), bytes(&to), RenameMode::NoReplace)
-}
-
 /// Sets the access and modification times of an existing file to now.
 pub fn touch(fs: &FileSystem, path: impl AsRef<Path>) -> io::Result<()> {
     let (ino, now) = (fs.target_metadata(&path)?.ino, Some(SetTime::Now));
@@ -79,9 +75,35 @@ pub fn touch(fs: &FileSystem, path: impl AsRef<Path>) -> io::Result<()> {
     Ok(fs.client().call(Call::Op(op)).map(drop).map_err(context("touch", bytes(&path)))?)
 }
 
-/// A new path beside `path`, which `dfs fsck` lists if a file is left there.
-pub fn temporary_path(path: impl AsRef<Path>) -> io::Result<PathBuf> {
-    let name = Name::new(path.as_ref().file_name().ok_or(Status::IsDirectory)?.as_bytes())?;
-    let temporary = temporary_name(&name, unique_number()?);
-    Ok(path.as_ref().with_file_name(OsStr::from_bytes(temporary.as_bytes())))
+/// Begins an atomic write. The file is open for reading and writing.
+pub fn stage(fs: &FileSystem, path: impl AsRef<Path>) -> io::Result<(Staged, File<'static>)> {
+    let path = bytes(&path);
+    let stage = |real: &[u8]| fs.client.stage(real, fs.file_mode).map_err(context("put", path));
+    let (staged, _) = fs.client.following(path, LastLink::Follow, stage)?;
+    let (client, handle) = (ClientRef::Shared(fs.client.clone()), staged.handle.clone());
+    let file = OpenOptions::new().read(true).write(true).file(client, path, staged.ino, handle);
+    Ok((staged, file))
+}
+
+/// Whether the leader has replied lately. This sends nothing.
+pub fn is_responsive(fs: &FileSystem) -> bool {
+    !fs.client.is_over() && fs.client.connection.is_leader_responsive()
+}
+
+/// Whether there is any sign that the cluster has ended. Finding out from a failed change would be
+/// too late, because that cannot safely be repeated.
+pub fn needs_probe(fs: &FileSystem) -> bool {
+    !is_responsive(fs)
+        || fs.client.connection.session().is_ok_and(|it| it.state.has_lost_link.load(SeqCst))
+}
+
+/// Finds out whether the cluster still exists. Fails in an outage.
+pub fn probe(fs: &FileSystem) -> io::Result<bool> {
+    let reply = fs.client.query(Query::Space);
+    if fs.client.is_over() {
+        return Ok(false);
+    }
+    reply.map_err(failure("reach the cluster"))?;
+    fs.client.connection.session()?.state.has_lost_link.store(false, SeqCst);
+    Ok(true)
 }

@@ -206,7 +206,11 @@ impl FileHandle {
 
     /// Runs a call that opens a file.
     pub(super) fn open(&self, call: Call) -> Result<Reply, Status> {
-        self.connection.submit(FileUse::Opens(self.id).with(call), None)?.wait()
+        self.run(FileUse::Opens(self.id).with(call))
+    }
+
+    pub(super) fn run(&self, request: Request) -> Result<Reply, Status> {
+        self.connection.submit(request, None)?.wait()
     }
 }
 

@@ -132,22 +132,33 @@ impl OpenOptions {
             Ok((handle, found.ino, is_new))
         };
         let (handle, ino, is_new) = retry_if_stale(open).map_err(&context)?;
-        let file = File {
+        let file = self.file(client, path, ino, handle.into());
+        if self.truncate && !is_new {
+            file.set_len(0)?;
+        }
+        Ok(file)
+    }
+
+    /// Wraps an inode that `handle` has open.
+    pub(super) fn file<'a>(
+        &self,
+        client: ClientRef<'a>,
+        path: &[u8],
+        ino: InodeId,
+        handle: Arc<FileHandle>,
+    ) -> File<'a> {
+        File {
             client,
             ino,
             path: path.to_vec(),
             can_read: self.read,
-            can_write,
+            can_write: self.write || self.append,
             appends: self.append,
             handle,
             position: AtomicU64::new(0),
             turn: PerProcess::default(),
             timeouts: AtomicU32::new(0),
-        };
-        if self.truncate && !is_new {
-            file.set_len(0)?;
         }
-        Ok(file)
     }
 
     /// Looks up the file, or creates and opens it. Also returns whether it is new.
@@ -241,7 +252,7 @@ pub struct File<'a> {
     can_read: bool,
     can_write: bool,
     appends: bool,
-    handle: FileHandle,
+    handle: Arc<FileHandle>,
     position: AtomicU64,
     /// Held by the call that uses `position`.
     turn: PerProcess<Mutex<()>>,

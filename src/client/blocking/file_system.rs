@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering;
 
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, ByteRange, FileKind, InodeId};
-use dfs_proto::wire::namespace::{NewKind, Op, OpReply, RenameMode};
+use dfs_proto::wire::namespace::{NewKind, Op, OpReply};
 
 use super::error::{Error, context};
 use super::file::{ClientRef, File, OpenOptions};
@@ -41,7 +41,7 @@ use crate::interface::{Call, Reply};
 /// change whose outcome is unknown fails, and is never repeated. An outage is never `NotFound`.
 #[derive(Clone, Debug)]
 pub struct FileSystem {
-    client: Arc<Client>,
+    pub(super) client: Arc<Client>,
     /// The default mode of new files.
     pub(super) file_mode: u16,
 }
@@ -62,6 +62,11 @@ impl From<Client> for FileSystem {
 
 pub(super) fn bytes(path: &impl AsRef<Path>) -> &[u8] {
     path.as_ref().as_os_str().as_bytes()
+}
+
+/// Repeats an atomic write whose staged data has ended with its session.
+fn again_if_evicted<T>(put: impl Fn() -> Result<T, Error>) -> Result<T, Error> {
+    put().or_else(|error| if error.status == Status::Stale { put() } else { Err(error) })
 }
 
 impl FileSystem {
@@ -111,15 +116,15 @@ impl FileSystem {
         })
     }
 
-    /// Creates or atomically replaces a file, like [`Client::put`]. If the process is killed
-    /// meanwhile, a file `.NAME.put-…` remains, which `dfs fsck` lists.
+    /// Creates or atomically replaces a file, like [`Client::put`].
     pub fn write(&self, path: impl AsRef<Path>, contents: impl AsRef<[u8]>) -> io::Result<()> {
         Ok(self.replace(bytes(&path), contents.as_ref())?)
     }
 
     pub(super) fn replace(&self, path: &[u8], contents: &[u8]) -> Result<(), Error> {
         self.client.following(path, LastLink::Follow, |path| {
-            self.client.put_with_mode(path, &mut &*contents, self.file_mode).map(drop)
+            again_if_evicted(|| self.client.put_with_mode(path, &mut &*contents, self.file_mode))
+                .map(drop)
         })
     }
 
@@ -131,7 +136,7 @@ impl FileSystem {
         let source = self.open(from)?;
         let found = source.metadata()?;
         let fill = |target| self.copy_data(&source, found.size, target);
-        let put = |to: &[u8]| self.client.put_with(to, found.mode, fill);
+        let put = |to: &[u8]| again_if_evicted(|| self.client.put_with(to, found.mode, fill));
         Ok(self.client.following(bytes(&to), LastLink::Follow, put)?.size)
     }
 
@@ -276,14 +281,11 @@ impl FileSystem {
 
     /// Renames a file or directory. Replaces an existing target if POSIX allows it.
     pub fn rename(&self, from: impl AsRef<Path>, to: impl AsRef<Path>) -> io::Result<()> {
-        self.rename_with(bytes(&from), bytes(&to), RenameMode::Replace)
-    }
-
-    pub(super) fn rename_with(&self, from: &[u8], to: &[u8], mode: RenameMode) -> io::Result<()> {
+        let (from, to) = (bytes(&from), bytes(&to));
         self.refuse_dots("rename", from, Status::InvalidArgument)?;
         self.refuse_dots("rename to", to, Status::InvalidArgument)?;
         Ok(self.client.following(from, LastLink::Keep, |from| {
-            self.client.following(to, LastLink::Keep, |to| self.client.rename_with(from, to, mode))
+            self.client.following(to, LastLink::Keep, |to| self.client.rename(from, to))
         })?)
     }
 

@@ -66,6 +66,8 @@ pub(super) struct SessionState {
     pub(super) is_lost: AtomicBool,
     pub(super) is_over_limit: AtomicBool,
     pub(super) is_leader_responsive: AtomicBool,
+    /// Set when a connection closes, which is the first sign of a restart.
+    pub(super) has_lost_link: AtomicBool,
 }
 
 /// How later sessions find the cluster, whose seed nodes may be gone by then.
@@ -295,6 +297,9 @@ impl Machine for ClientMachine {
     }
 
     fn on_link(&mut self, now: Time, event: LinkEvent) {
+        if matches!(event, LinkEvent::Down { .. }) {
+            self.state.has_lost_link.store(true, Ordering::Release);
+        }
         self.core.on_link(now, event);
         self.handle_outputs();
     }

@@ -22,6 +22,7 @@ mod quotas;
 mod read_dir;
 mod reading;
 mod session;
+pub(crate) mod staged;
 mod subtrees;
 pub(crate) mod writer;
 
@@ -37,22 +38,21 @@ use dfs_proto::posix::xattr::{ACCESS_ACL, XattrFlags, XattrName};
 use dfs_proto::status::Status;
 use dfs_proto::types::{Address, Attributes, ByteRange, FileKind, InodeId, Name, NodeId};
 use dfs_proto::wire::fsck::{Check, Checked};
-use dfs_proto::wire::internal::library::{TOO_MANY_SESSIONS, temporary_name};
+use dfs_proto::wire::internal::library::TOO_MANY_SESSIONS;
 use dfs_proto::wire::message::{ClusterActivity, DebugAction, StatusReport};
 use dfs_proto::wire::namespace::{
     NewKind, Op, OpReply, Query, QueryReply, RenameMode, Space, SyncStage,
 };
-use dfs_runtime::entropy;
 use dfs_runtime::secret::SecretFile;
 
 pub(crate) use self::access::ACTS_AS_ROOT;
-use self::access::{Access, effective_ids, umask};
+use self::access::{effective_ids, umask};
 use self::connection::Connection;
 pub(crate) use self::connection::Opening;
 #[doc(hidden)]
 pub use self::connection::Pending;
 use self::error::{Error, StreamError, context, failure, no_entropy};
-use self::lookup::{path_components, requires_directory, retry_if_stale};
+use self::lookup::{path_components, requires_directory};
 use self::machine::{FileUse, Input, Permit, Request};
 pub use self::read_dir::{ReadDir, Walk, WalkEntry};
 use crate::calls::stream_queue::WriteStream;
@@ -246,7 +246,7 @@ impl Client {
     }
 
     /// Atomically stores a stream as the file at `path`. On return, the file is replicated and
-    /// committed.
+    /// committed. Until then it has no name, and its space is freed if the session ends.
     ///
     /// If a file already exists at `path`, the new file inherits its owner, group, mode and ACL. A
     /// symbolic link is never replaced.
@@ -287,53 +287,10 @@ impl Client {
         fill: impl FnOnce(InodeId) -> Result<u64, StreamError>,
     ) -> Result<Attributes, Error> {
         let context = context("put", path);
-        if requires_directory(path) && !path_components(path).map_err(&context)?.is_empty() {
-            return Err(context(Status::IsDirectory));
-        }
-        let (parent, name) = self.parent_of(path).map_err(&context)?;
-        let temporary = temporary_name(&name, unique_number().map_err(&context)?);
-        let old = retry_if_stale(|| {
-            let old = self.resolve(path)?;
-            Ok((old, self.acl_of(&old)?))
-        });
-        let access = Access::for_put(old, Access::of_new_file(mode)).map_err(&context)?;
-        self.write_and_rename(parent.ino, &temporary, name, &access, fill).map_err(|error| {
-            self.remove_temporary(parent.ino, temporary);
-            error.into_error(&context)
-        })
-    }
-
-    /// Creates and fills the file `temporary`, then renames it to `name`.
-    fn write_and_rename(
-        &self,
-        parent: InodeId,
-        temporary: &Name,
-        name: Name,
-        access: &Access,
-        fill: impl FnOnce(InodeId) -> Result<u64, StreamError>,
-    ) -> Result<Attributes, StreamError> {
-        let created = self.create_file(parent, temporary, access)?;
-        let size = fill(created.ino)?;
-        self.call(Call::Op(rename_within(parent, temporary, &name)))?;
-        Ok(Attributes { size, ..created })
-    }
-
-    /// Removes the temporary file of a failed `put`. The file may exist even if the create failed:
-    /// the cluster can still apply a call after Ctrl-C or a timeout. The unlink cannot overtake the
-    /// create, because the leader applies changes to one name in arrival order.
-    fn remove_temporary(&self, parent: InodeId, name: Name) {
-        let unlink = Call::Op(Op::Unlink { parent, name });
-        let removed = match self.call(unlink.clone()) {
-            // The Ctrl-C that aborted the put may have interrupted the unlink too.
-            Err(Status::Interrupted) => self.call(unlink),
-            removed => removed,
-        };
-        // `RoleTooLow` means that this client has read-only access, so nothing was created.
-        if let Err(status) = removed
-            && !matches!(status, Status::NotFound | Status::RoleTooLow)
-        {
-            tracing::warn!(%status, "could not remove the temporary file of a failed put");
-        }
+        let (mut staged, created) = self.stage(path, mode).map_err(&context)?;
+        let size = fill(created.ino).map_err(|error| error.into_error(&context))?;
+        staged.publish(true).map_err(&context)?;
+        Ok(Attributes { size, links: 1, ..created })
     }
 
     /// Creates a directory with the given permission bits.
@@ -360,10 +317,6 @@ impl Client {
 
     /// Renames a file or directory. Replaces an existing target if POSIX allows it.
     pub fn rename(&self, from: &[u8], to: &[u8]) -> Result<(), Error> {
-        self.rename_with(from, to, RenameMode::Replace)
-    }
-
-    fn rename_with(&self, from: &[u8], to: &[u8], mode: RenameMode) -> Result<(), Error> {
         let context = context("rename", from);
         if (requires_directory(from) || requires_directory(to))
             && self.resolve(from).map_err(&context)?.kind != FileKind::Directory
@@ -374,7 +327,8 @@ impl Client {
         let (to_parent, to_name) = self.parent_of(to).map_err(&context)?;
         let from_parent = from_parent.ino;
         let to_parent = to_parent.ino;
-        let op = Op::Rename { from_parent, from_name, to_parent, to_name, mode };
+        let op =
+            Op::Rename { from_parent, from_name, to_parent, to_name, mode: RenameMode::Replace };
         self.call(Call::Op(op)).map(|_| ()).map_err(&context)
     }
 
@@ -506,23 +460,6 @@ impl Client {
         }
     }
 
-    /// Creates an empty file with the given owner and permissions.
-    fn create_file(
-        &self,
-        parent: InodeId,
-        name: &Name,
-        access: &Access,
-    ) -> Result<Attributes, Status> {
-        let mut created = self.create_inode(access.create(parent, name))?;
-        for change in access.remaining_ops(&created) {
-            let Reply::Op(OpReply::Attributes(changed)) = self.call(Call::Op(change))? else {
-                return Err(Status::Malformed);
-            };
-            created = changed;
-        }
-        Ok(created)
-    }
-
     /// Returns the file's access ACL as a raw xattr value, or an empty value if it has none.
     fn acl_of(&self, file: &Attributes) -> Result<Bytes, Status> {
         if !file.xattrs.has(XattrFlags::ACCESS_ACL) {
@@ -557,16 +494,6 @@ impl Client {
             }
         }
     }
-}
-
-fn rename_within(parent: InodeId, from: &Name, to: &Name) -> Op {
-    let (from_name, to_name, mode) = (from.clone(), to.clone(), RenameMode::Replace);
-    Op::Rename { from_parent: parent, from_name, to_parent: parent, to_name, mode }
-}
-
-/// For temporary names. The children of a fork would all continue a counter in the same way.
-fn unique_number() -> Result<u64, Status> {
-    entropy::draw().map(u64::from_ne_bytes).map_err(|_| Status::Internal)
 }
 
 #[cfg(test)]

@@ -41,6 +41,11 @@ pub fn into_file(mut writer: Writer) -> io::Result<File<'static>> {
     Ok(Arc::into_inner(file).expect("the writer had the only other reference"))
 }
 
+/// Closes the file without a flush.
+pub fn abandon(mut writer: Writer) {
+    writer.failure = Some(Status::Interrupted);
+}
+
 impl Writer {
     fn submit_buffer(&mut self) -> Result<(), Status> {
         if self.file.is_inherited_writer() {

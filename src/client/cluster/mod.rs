@@ -19,6 +19,7 @@ use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, Delegation, FileKind, InodeId, ROOT};
 use dfs_proto::wire::internal::Freshness;
+use dfs_proto::wire::internal::library::STAGING_SINCE;
 use dfs_proto::wire::message::{Request, Response};
 use dfs_proto::wire::namespace::{Op, OpReply, Query, QueryReply};
 
@@ -116,10 +117,18 @@ impl Cluster {
         self.io.map.as_ref().map_or(Level::FIRST, |map| map.level.0)
     }
 
-    /// Whether the nodes are too old for this call but would still report success.
+    /// Whether the nodes are too old for this call, and cannot be relied on to say so.
     pub(crate) fn would_ignore(&self, call: &Call) -> bool {
-        matches!(call, Call::Op(Op::SetXattr { name, .. }) if name.as_bytes() == REPLICAS_ATTRIBUTE)
-            && self.level() < REPLICAS_SINCE
+        match call {
+            Call::Op(Op::SetXattr { name, .. }) => {
+                name.as_bytes() == REPLICAS_ATTRIBUTE && self.level() < REPLICAS_SINCE
+            }
+            // An upgraded leader replies `Busy` for as long as it has entries to apply.
+            Call::Op(Op::StageFile(_) | Op::StageTree(_)) => {
+                self.requests.has_latest_map(&self.io) && self.level() < STAGING_SINCE
+            }
+            _ => false,
+        }
     }
 
     /// Delivers the result of a call.

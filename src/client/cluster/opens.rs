@@ -73,7 +73,8 @@ impl Cluster {
                 // therefore counts as reported only for a new file.
                 let reported =
                     if *created { ReportedToLeader::Yes } else { ReportedToLeader::Maybe };
-                if let Op::Create { keep_open: true, .. } = op {
+                if let Op::Create { keep_open: true, .. } | Op::StageFile(_) | Op::StageTree(_) = op
+                {
                     self.open_inodes.open(attributes.ino, reported);
                 } else if *purpose == RequestPurpose::Cancel {
                     // The call was abandoned, so the application will never close the file. Report

@@ -828,6 +828,10 @@ impl Requests {
         io.needs_map_refresh |= io.map.as_ref().is_some_and(|map| map.epoch < self.latest_epoch);
     }
 
+    pub(crate) fn has_latest_map(&self, io: &Io) -> bool {
+        io.map.as_ref().is_some_and(|map| map.epoch >= self.latest_epoch)
+    }
+
     /// Suspends the call until the cluster map has been refreshed.
     pub(crate) fn await_cluster_map(&mut self, io: &mut Io, call: CallId) {
         self.awaiting_map.push(call);
@@ -951,7 +955,7 @@ impl Pending {
     fn opens_file(&self) -> bool {
         matches!(
             self.body,
-            Body::Op(Op::Create { keep_open: true, .. })
+            Body::Op(Op::Create { keep_open: true, .. } | Op::StageFile(_) | Op::StageTree(_))
                 | Body::Plain(Request::Query(Query::Open { .. }))
         )
     }

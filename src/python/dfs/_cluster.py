@@ -10,6 +10,7 @@ import signal
 import subprocess
 import tempfile
 import time
+import warnings
 from pathlib import Path
 from subprocess import DEVNULL, PIPE
 from typing import Any, Self
@@ -22,6 +23,10 @@ _START_SECONDS_MAX = 60
 # Leads the nodes' process group, which Ctrl-C does not reach, and kills it once Python's end of a
 # pipe is closed. PR_SET_PDEATHSIG would already fire when the starting *thread* ends.
 _WATCHDOG = 'trap "" HUP INT TERM; read -r _; command -p rm -rf -- "$0"; kill -KILL 0'
+_SECOND_CLUSTER = (
+    "another LocalCluster is still running, and existing workers and FileSystem objects keep using "
+    "it; call its close() first, or restart Python"
+)
 
 _running: list[LocalCluster] = []
 _outer_environment: dict[str, str | None] = {}
@@ -56,6 +61,8 @@ class LocalCluster:
         if not 1 <= count <= 64:
             raise ValueError("count must be from 1 to 64")
         share = (default_memory() if memory is None else parse_size(str(memory))) // count
+        if _running:
+            warnings.warn(_SECOND_CLUSTER, stacklevel=2)
         self.nodes = ""
         self.processes: list[subprocess.Popen[str]] = []
         self._directory = Path(tempfile.mkdtemp(prefix="dfs-")).absolute()

@@ -1,6 +1,7 @@
 """Buffered file objects.
 
 `io.BufferedWriter` does not fit: it splits appends, and repeats a write whose outcome is unknown.
+`io.BufferedReader` loses its buffer when a read fails, and its lock does not survive a fork.
 """
 
 from __future__ import annotations
@@ -14,13 +15,12 @@ import os
 import sys
 import threading
 import weakref
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import fsspec.spec
 import fsspec.transaction
 
-from ._native import Handle, Writer
+from ._native import Handle, Staged, Writer
 
 if TYPE_CHECKING:
     from typing_extensions import Buffer
@@ -28,10 +28,10 @@ if TYPE_CHECKING:
     from ._file_system import FileSystem
 
 _BLOCK_BYTES = 64 << 10
+# Sequential reads double the buffer up to this size.
+_BLOCK_BYTES_MAX = 1 << 20
 # The longest append that is atomic.
 _UNSENT_BYTES_MAX = 1 << 20
-# How long Ctrl-C waits for a transaction's files to be removed.
-_DISCARD_SECONDS_MAX = 0.3
 
 # Unlike a WeakSet, this can be copied while other threads open files.
 _files: set[weakref.ref[File]] = set()
@@ -41,16 +41,27 @@ class File(io.BufferedIOBase):
     """An open file, from `FileSystem.open`. `flush` and `close` return once it is replicated."""
 
     def __init__(
-        self, fs: FileSystem, path: str, mode: str, handle: Handle, temporary: str | None
+        self,
+        fs: FileSystem,
+        path: str,
+        mode: str,
+        handle: Handle,
+        temporary: Staged | None,
+        block_size: int | None = None,
     ) -> None:
         self.fs, self.path, self.mode = fs, path, mode
         # Libraries that reopen a file by its name would take a plain path for a local one.
         self.name = f"dfs://{path}"
         self.blocksize = _BLOCK_BYTES
-        self._temporary = temporary
+        limit = block_size if isinstance(block_size, int) else 0
+        self._block_max = limit or _BLOCK_BYTES_MAX
+        self._staged = temporary
         self._lock = threading.RLock()
         self._position = 0
         self._block, self._block_start = b"", 0
+        # The block up to its last newline, and a cursor in that for `readline`. The cursor adds to
+        # the position until `_check` ends its use.
+        self._whole_lines, self._lines = b"", io.BytesIO()
         self._unsent = bytearray()  # Ends at the position.
         self._failure: BaseException | None = None
         self._is_inherited = self._writes_through = False
@@ -77,7 +88,13 @@ class File(io.BufferedIOBase):
         with self._lock:
             return self._position if isinstance(self._target, Writer) else self._handle().size()
 
+    def _end_lines(self) -> None:
+        if self._lines.tell():
+            self._lines.truncate(0)  # This stops other threads, and does not move the cursor.
+            self._position, self._lines = self._position + self._lines.tell(), io.BytesIO()
+
     def _check(self, is_allowed: bool = True) -> Handle | Writer:
+        self._end_lines()
         if self._target is None:
             raise ValueError("I/O operation on closed file")
         if not is_allowed:
@@ -99,7 +116,7 @@ class File(io.BufferedIOBase):
         raise OSError(code, "an earlier write failed", self.path) from self._failure
 
     def _send(self, data: Buffer = b"", *, wait: bool = False) -> None:
-        """Writes the buffer and then `data`. A failure may leave a gap, so it is final."""
+        """Writes the buffer and then `data`. Nothing may follow a failure, so it is final."""
         target = self._check()
         try:
             offset = self._position - len(self._unsent)
@@ -114,6 +131,10 @@ class File(io.BufferedIOBase):
                 target.flush()
         except BaseException as failure:
             self._failure = failure
+            # Wrappers whose `flush` fails may never call `close`.
+            target.close()
+            if self._staged:
+                self._staged.close()
             raise
 
     def _handle(self, is_allowed: bool = True) -> Handle:
@@ -134,16 +155,21 @@ class File(io.BufferedIOBase):
             while left:
                 start = position - self._block_start
                 is_buffered = 0 <= start < len(self._block)
-                if not line and left > self.blocksize:
+                is_covered = is_buffered and start + left <= len(self._block)
+                if not line and left > self.blocksize and not is_covered:
                     parts.append(handle.read(position, left))
                     break
+                is_last = False
                 if not is_buffered:
-                    self._block, self._block_start = handle.read(position, self.blocksize), position
-                    start = 0
+                    grown = 2 * start if start == len(self._block) else 0
+                    length = max(min(grown, self._block_max), self.blocksize)
+                    self._whole_lines = b""
+                    self._block, self._block_start = handle.read(position, length), position
+                    start, is_last = 0, len(self._block) < length
                 line_end = self._block.find(b"\n", start, start + left) + 1 if line else 0
                 parts.append(self._block[start : line_end or start + left])
                 position, left = position + len(parts[-1]), left - len(parts[-1])
-                if line_end or (not is_buffered and len(self._block) < self.blocksize):
+                if line_end or is_last:
                     break
             data = b"".join(parts)
             self._position += len(data)
@@ -156,7 +182,17 @@ class File(io.BufferedIOBase):
         return self._read(self.blocksize if size < 0 else size)
 
     def readline(self, size: int | None = -1, /) -> bytes:
-        return self._read(size, line=True)
+        return self._lines.readline(size) or self._begin_lines(size)
+
+    def _begin_lines(self, size: int | None) -> bytes:
+        with self._lock:
+            line = self._read(size, line=True)
+            if line.endswith(b"\n"):
+                self._whole_lines = self._whole_lines or self._block[: self._block.rfind(b"\n") + 1]
+                lines = io.BytesIO(self._whole_lines)
+                lines.seek(self._position - self._block_start)
+                self._position, self._lines = self._block_start, lines
+            return line
 
     def readinto(self, buffer: Buffer, /) -> int:
         if memoryview(buffer).nbytes < self.blocksize:
@@ -186,11 +222,13 @@ class File(io.BufferedIOBase):
             return view.nbytes
 
     def tell(self) -> int:
-        self._check()
-        return self._position
+        with self._lock:
+            self._check()
+            return self._position
 
     def seek(self, offset: int, whence: int = os.SEEK_SET, /) -> int:
         with self._lock:
+            self._check()
             position = operator.index(offset)
             if whence == os.SEEK_CUR:
                 position += self._position
@@ -226,23 +264,30 @@ class File(io.BufferedIOBase):
                 if not self.closed and not self._is_inherited:
                     self.flush()
             finally:
-                self._target, self._block = None, b""
+                self._release()
+
+    def _release(self) -> None:
+        """Closes the target explicitly, because a stored traceback may still refer to it."""
+        self._end_lines()
+        target, self._target = self._target, None
+        self._block = self._whole_lines = b""
+        if target:
+            target.close()
 
     def commit(self) -> None:
         """Closes a file that was opened with `autocommit=False`, and gives it its name."""
         self.close()
         self._check_writes()
-        if self._temporary:
-            session = self.fs._session
-            rename = session.rename_new if "x" in self.mode else session.rename
-            rename(self._temporary, self.path)
-            self._temporary = None
+        if self._staged:
+            self._staged.publish("x" not in self.mode)
+            self.discard()
 
     def discard(self) -> None:
         """Closes and removes a file that was opened with `autocommit=False`."""
-        if self._temporary and not self._is_inherited:
-            temporary, self._temporary, self._target = self._temporary, None, None
-            self.fs._session.remove(temporary)
+        if self._staged and not self._is_inherited:
+            self._release()
+            self._staged.close()
+            self._staged = None
 
     def _needs_flush(self) -> bool:
         return self.writable() and not (self.closed or self._is_inherited or self._failure)
@@ -264,7 +309,11 @@ class BlockCacheFile(fsspec.spec.AbstractBufferedFile):  # type: ignore[misc]
     """A reader for `blockcache::`, which replaces its `cache` and fetches blocks by path."""
 
     def _fetch_range(self, start: int, end: int) -> Any:
-        return self.fs.cat_file(self.path, start, end)
+        # After a restart, a new session could find another file at this path.
+        (data,) = self.kwargs["session"].read_ranges([(self.path, start, end)])
+        if isinstance(data, OSError):
+            raise data
+        return data
 
     def read(self, length: int | None = -1) -> Any:
         try:
@@ -276,7 +325,7 @@ class BlockCacheFile(fsspec.spec.AbstractBufferedFile):  # type: ignore[misc]
 
 
 class Transaction(fsspec.transaction.Transaction):  # type: ignore[misc]
-    """Commits nothing if a write failed. Its cleanup neither delays nor replaces Ctrl-C."""
+    """Commits nothing if a write failed."""
 
     def complete(self, commit: bool = True) -> None:
         files = list(self.files)
@@ -290,19 +339,7 @@ class Transaction(fsspec.transaction.Transaction):  # type: ignore[misc]
                 for file in files:
                     file.commit()
         finally:
-            if isinstance(sys.exception(), KeyboardInterrupt):
-                cleanup = threading.Thread(target=_discard_all, args=[files], daemon=True)
-                cleanup.start()
-                cleanup.join(_DISCARD_SECONDS_MAX)
-            else:
-                _discard_all(files)
-
-
-def _discard_all(files: list[File]) -> None:
-    # In an outage, each further file would take another timeout.
-    with suppress(OSError):
-        for file in files:
-            with suppress(FileNotFoundError):
+            for file in files:
                 file.discard()
 
 

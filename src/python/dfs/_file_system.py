@@ -3,26 +3,32 @@
 from __future__ import annotations
 
 import errno
+import io
 import os
 import posixpath
+import re
 import sys
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import closing, contextmanager, suppress
 from datetime import UTC, datetime
 from glob import escape, has_magic
 from itertools import takewhile
 from pathlib import PurePosixPath
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
-from fsspec import AbstractFileSystem, FSMap
+from fsspec import AbstractFileSystem, Callback, FSMap
+from fsspec.callbacks import DEFAULT_CALLBACK
 from fsspec.config import apply_config
+from fsspec.core import get_compression
 from fsspec.implementations.local import make_path_posix
 from fsspec.utils import other_paths, stringify_path
 
 from . import _sessions
+from ._compression import compressed
 from ._file import BlockCacheFile, File, Transaction
 from ._native import Session, parse_size
+from ._transfers import Transfer
 
 if TYPE_CHECKING:
     from typing_extensions import Buffer
@@ -31,6 +37,8 @@ T = TypeVar("T")
 Path = str | os.PathLike[str]
 Paths = Path | Sequence[Path]
 Info = dict[str, Any]
+BinaryMode = Literal["rb", "wb", "ab", "xb", "r+b", "w+b", "a+b", "x+b", "rb+", "wb+", "ab+", "xb+"]
+TextMode = Literal["r", "w", "a", "x", "rt", "wt", "at", "xt", "r+", "w+", "a+", "x+"]
 Offsets = Iterable[int | None] | int | None
 
 # fsspec takes any error to mean "absent". In an outage, a job would conclude that it has no
@@ -40,6 +48,7 @@ _ABSENT = (errno.ENOENT, errno.ENOTDIR)
 _BAD_PATH = (*_ABSENT, errno.EISDIR, errno.ELOOP, errno.EOPNOTSUPP, errno.ENAMETOOLONG)
 # Options that libraries add by themselves.
 _IMPLICIT_OPTIONS = {"_default_secret_file", "asynchronous", "auto_mkdir", "use_listings_cache"}
+_URL_WITH_HOST = re.compile(r"dfs://([^/=]+:\d+)(/|$)")
 
 
 def _error(code: int, path: object) -> OSError:
@@ -133,13 +142,15 @@ class FileSystem(AbstractFileSystem, metaclass=_WithEnvironment):  # type: ignor
         key = os.fspath(secret_file) if secret_file else None
         cache = parse_size(str(cache))
         self._options = _sessions.Options(nodes, key, cache, float(timeout), compress)
-        self._is_used = False
+        self._is_used, self._has_nodes = False, bool(nodes)
 
     @property
     def _session(self) -> Session:
         # If a LocalCluster has started since `__init__`, its session must not become the default.
-        if not self._is_used and not self._options.nodes:
-            self._options = self._options._replace(nodes=os.environ.get("DFS_NODES") or None)
+        # Once it is closed, the next one takes its place.
+        if not self._has_nodes and not (self._is_used and _sessions.has(self._options)):
+            nodes = os.environ.get("DFS_NODES") or self._options.nodes
+            self._options = self._options._replace(nodes=nodes)
         session = _sessions.get(self._options)
         self._is_used = True
         return session
@@ -148,8 +159,13 @@ class FileSystem(AbstractFileSystem, metaclass=_WithEnvironment):  # type: ignor
     def _strip_protocol(cls, path: Any) -> Any:
         if isinstance(path, list):
             return [cls._strip_protocol(each) for each in path]
+        path = stringify_path(path)
+        if host := _URL_WITH_HOST.match(path):
+            advice = "name the cluster with nodes= or DFS_NODES, and write dfs:///path"
+            message = f"dfs URLs have no host, so {host[1]!r} is a directory; {advice}"
+            warnings.warn(message, stacklevel=1)
         # pathlib and `normpath` shorten "dfs:///a" to "dfs:/a".
-        return "/" + "/".join(filter(None, stringify_path(path).removeprefix("dfs:/").split("/")))
+        return "/" + "/".join(filter(None, path.removeprefix("dfs:/").split("/")))
 
     def _pattern(self, path: Path) -> str | None:
         """Returns None for a plain name. An existing `a[1]` never means `a1`, even as a parent."""
@@ -265,38 +281,59 @@ class FileSystem(AbstractFileSystem, metaclass=_WithEnvironment):  # type: ignor
         """The time of the last change to the inode, as with `LocalFileSystem` on Linux."""
         return datetime.fromtimestamp(self.info(path)["created"], UTC)
 
-    def open(self, *args: Any, **kwargs: Any) -> Any:
+    @overload
+    def open(
+        self,
+        path: Path,
+        mode: BinaryMode = "rb",
+        block_size: int | None = None,
+        cache_options: Info | None = None,
+        compression: None = None,
+        **kwargs: Any,
+    ) -> File: ...
+    @overload
+    def open(self, path: Path, mode: TextMode, *args: Any, **kwargs: Any) -> io.TextIOWrapper: ...
+    @overload
+    def open(self, path: Path, mode: str = "rb", *args: Any, **kwargs: Any) -> Any: ...
+    def open(
+        self,
+        path: Path,
+        mode: str = "rb",
+        block_size: int | None = None,
+        cache_options: Info | None = None,
+        compression: str | None = None,
+        **kwargs: Any,
+    ) -> Any:
+        """Opens a file. Mode `w` empties it at once, except in a `transaction`.
+
+        `block_size` limits the read buffer. Text modes take `encoding`, `errors` and `newline`.
+        """
         # Only the block cache, which calls `_open` directly, may get a file that reads by path.
         kwargs.pop("cache_type", None)
-        return super().open(*args, **kwargs)
+        if "b" in mode and (codec := get_compression(self._strip_protocol(path), compression)):
+            return compressed(super().open(path, mode, block_size, **kwargs), codec)
+        return super().open(path, mode, block_size, cache_options, compression, **kwargs)
 
     def _open(self, path: str, mode: str = "rb", autocommit: bool = True, **kwargs: Any) -> Any:
         kind = mode.replace("b", "", 1).replace("+", "", 1)
         if kind not in ("r", "w", "a", "x"):
             raise ValueError(f"invalid mode: {mode!r}")
         mode = kind + ("b+" if "+" in mode else "b")
-        session, temporary, replaced = self._session, None, None
+        session, staged, block_size = self._session, None, kwargs.get("block_size")
         if not autocommit and mode != "rb":
             if kind in "ra":
                 raise ValueError("a transaction can only write whole files, in mode w or x")
             if kind == "x" and self.lexists(path):
                 raise _error(errno.EEXIST, path)
-            # Like other writes, this follows links and keeps the mode. `stat` rejects a cycle.
-            replaced = _or_none(session.stat, path)
-            while self.islink(path):
-                path = posixpath.join(posixpath.dirname(path), session.read_link(path))
-            temporary = session.temporary_path(path)
-        if kind == "r":
+            staged, handle = self._create(path, session.stage)
+        elif kind == "r":
             handle = session.open(path, mode)
         else:
-            handle = self._create(temporary or path, lambda name: session.open(name, mode))
-        if temporary and replaced:
-            session.chmod(temporary, replaced["mode"] & 0o777)
+            handle = self._create(path, lambda name: session.open(name, mode))
         # fsspec's block cache asks for this cache type, and then installs its own.
         if mode == "rb" and kwargs.get("cache_type") == "none":
-            block_size = kwargs.get("block_size")
-            return BlockCacheFile(self, path, mode, block_size, cache_type="none")
-        return File(self, path, mode, handle, temporary)
+            return BlockCacheFile(self, path, mode, block_size, cache_type="none", session=session)
+        return File(self, path, mode, handle, staged, block_size)
 
     def cat_file(
         self, path: Path, start: int | None = None, end: int | None = None, **kwargs: Any
@@ -306,9 +343,9 @@ class FileSystem(AbstractFileSystem, metaclass=_WithEnvironment):  # type: ignor
         if (start or 0) >= 0 and (end or 0) >= 0:
             return _unwrap(self.cat_ranges([path], [start], [end])[0])
         # The size and the data must be those of one file, even if it is being replaced.
-        handle = self._session.open(self._strip_protocol(path), "rb")
-        wanted = range(handle.size())[start:end]
-        return handle.read(wanted.start, len(wanted))
+        with closing(self._session.open(self._strip_protocol(path), "rb")) as handle:
+            wanted = range(handle.size())[start:end]
+            return handle.read(wanted.start, len(wanted))
 
     def cat_ranges(
         self,
@@ -337,10 +374,21 @@ class FileSystem(AbstractFileSystem, metaclass=_WithEnvironment):  # type: ignor
                 results.append(error)
         return results
 
+    @overload
+    def cat(
+        self, path: Path, recursive: bool = False, on_error: str = "raise", **kwargs: Any
+    ) -> bytes | Any: ...
+    @overload
+    def cat(
+        self, path: Sequence[Path], recursive: bool = False, on_error: str = "raise", **kwargs: Any
+    ) -> dict[str, bytes | Any]: ...
     def cat(
         self, path: Paths, recursive: bool = False, on_error: str = "raise", **kwargs: Any
     ) -> Any:
-        """Reads files in one batch. An outage is raised whatever `on_error` says."""
+        """Reads files in one batch. Returns a dictionary, unless `path` names a single file.
+
+        An outage is raised whatever `on_error` says.
+        """
         paths = self._expand(path)
         if recursive:
             depth = kwargs.get("maxdepth")
@@ -366,7 +414,8 @@ class FileSystem(AbstractFileSystem, metaclass=_WithEnvironment):  # type: ignor
         is_exclusive = kwargs.get("mode") == "create"
         if self._intrans or is_exclusive:
             for name, data in files.items():
-                self._stage(name, data, "xb" if is_exclusive else "wb")
+                with self._staged(name, is_exclusive) as file:
+                    file.write(data)
             return
         errors = self._session.write_many(list(files.items()))
         for error in errors:
@@ -378,18 +427,56 @@ class FileSystem(AbstractFileSystem, metaclass=_WithEnvironment):  # type: ignor
             if errors := self._session.write_many([(name, files[name]) for name in missing]):
                 raise errors[0]
 
-    def _stage(self, path: str, data: Buffer, mode: str) -> None:
-        file = self._open(path, mode, autocommit=False)
+    @contextmanager
+    def _staged(self, path: Path, is_exclusive: bool) -> Iterator[File]:
+        mode = "xb" if is_exclusive else "wb"
+        file = self._open(self._strip_protocol(path), mode, autocommit=False)
         try:
-            with file:
-                file.write(data)
+            yield file
+            file.close()
             if self._intrans:
                 self.transaction.files.append(file)
             else:
                 file.commit()
-        except Exception:
+        except BaseException:
             file.discard()
             raise
+
+    def put_file(
+        self,
+        lpath: Path,
+        rpath: Path,
+        callback: Callback = DEFAULT_CALLBACK,
+        mode: str = "overwrite",
+        **kwargs: Any,
+    ) -> None:
+        """Uploads a file, which appears atomically."""
+        if mode == "create" and self.exists(rpath):
+            raise _error(errno.EEXIST, rpath)
+        if os.path.isdir(lpath):
+            return self.makedirs(rpath, exist_ok=True)
+        codec = get_compression(self._strip_protocol(rpath), kwargs.get("compression"))
+        with open(lpath, "rb") as source, self._staged(rpath, mode == "create") as file:
+            callback.set_size(os.fstat(source.fileno()).st_size)
+            target = compressed(file, codec) if codec else file
+            while data := source.read(self.blocksize):
+                target.write(data)
+                callback.relative_update(len(data))
+            target.close()
+
+    def put(
+        self,
+        lpath: Paths,
+        rpath: Paths,
+        recursive: bool = False,
+        callback: Callback = DEFAULT_CALLBACK,
+        maxdepth: int | None = None,
+        **kwargs: Any,
+    ) -> None:
+        """Uploads files in batches. Each appears atomically."""
+        transfer = Transfer(self, callback, kwargs)
+        AbstractFileSystem.put(transfer, lpath, rpath, recursive, maxdepth=maxdepth, **kwargs)
+        transfer.upload()
 
     def touch(self, path: Path, truncate: bool = True, **kwargs: Any) -> None:
         if not truncate and self.exists(path):
@@ -453,12 +540,20 @@ class FileSystem(AbstractFileSystem, metaclass=_WithEnvironment):  # type: ignor
         super().copy(*pairs, recursive, *args, **kwargs)
 
     def get(
-        self, rpath: Paths, lpath: Any, recursive: bool = False, *args: Any, **kwargs: Any
+        self,
+        rpath: Paths,
+        lpath: Any,
+        recursive: bool = False,
+        callback: Callback = DEFAULT_CALLBACK,
+        maxdepth: int | None = None,
+        **kwargs: Any,
     ) -> None:
-        depth = args[1] if args[1:] else kwargs.get("maxdepth")
+        """Downloads files in batches."""
         lpath = make_path_posix(lpath) if isinstance(lpath, str) else lpath
-        pairs = self._pairs(rpath, lpath, os.path.isdir, recursive, depth)
-        super().get(*pairs, recursive, *args, **kwargs)
+        pairs = self._pairs(rpath, lpath, os.path.isdir, recursive, maxdepth)
+        transfer = Transfer(self, callback, kwargs)
+        AbstractFileSystem.get(transfer, *pairs, recursive, maxdepth=maxdepth, **kwargs)
+        transfer.download()
 
     def cp_file(self, path1: Path, path2: Path, **kwargs: Any) -> None:
         if self.isdir(path1):

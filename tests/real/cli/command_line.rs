@@ -119,9 +119,9 @@ fn ctrl_c_cancels_command_but_not_shell() {
     let exists = |path: &str| cluster.dfs(&["stat", path]).code() == 0;
     press("mkdir /one\r");
     wait_until(Duration::from_secs(20), "the first command is done", || exists("/one"));
-    // This `put` blocks on stdin. Meanwhile, `ls` shows its partial file under a temporary name.
+    // This `put` blocks on stdin. Meanwhile, its partial file is a third inode.
     press("put - /one/file\r");
-    let is_waiting = || !cluster.dfs_ok(&["ls", "/one"]).is_empty();
+    let is_waiting = || cluster.dfs_json(&["df"])["inodes"] == 3;
     wait_until(Duration::from_secs(20), "`put` waits for input", is_waiting);
     press("\x03");
     wait_until(Duration::from_secs(20), "the partial file is removed", || !is_waiting());
@@ -168,11 +168,13 @@ fn terminated_shell_leaves_no_partial_files() {
         let (mut keys, shell_end) = terminal();
         let mut shell = start_on(&shell_end, &cluster, "shell");
         keys.write_all(line.as_bytes()).expect("a terminal");
-        let has_started = || !cluster.dfs_ok(&["ls"]).is_empty();
+        let has_started = || cluster.dfs_json(&["df"])["inodes"] == 2;
         wait_until(Duration::from_secs(20), "the command has begun", has_started);
         terminate(&mut shell.0);
         let left = text(&cluster.dfs_ok(&["ls"]));
         assert!(!left.starts_with('.'), "{line:?} leaves {left}");
+        let is_freed = || cluster.dfs_json(&["df"])["inodes"] == 1 + left.lines().count();
+        wait_until(Duration::from_secs(20), "the partial file is freed", is_freed);
     }
 }
 
@@ -417,7 +419,7 @@ fn interrupted_put_cleans_up() {
         .stdin(Stdio::piped())
         .spawn()
         .expect("dfs starts");
-    let is_waiting = || !cluster.dfs_ok(&["ls"]).is_empty();
+    let is_waiting = || cluster.dfs_json(&["df"])["inodes"] == 2;
     wait_until(Duration::from_secs(20), "`put` waits for input", is_waiting);
     // A logout sends both signals together. Avoid SIGINT, which is ignored if the tests run as a
     // shell's background job.
@@ -427,6 +429,7 @@ fn interrupted_put_cleans_up() {
     let was_signaled = matches!(status.signal(), Some(libc::SIGTERM | libc::SIGHUP));
     assert!(was_signaled, "must re-raise the signal: {status}");
     assert_eq!(text(&cluster.dfs_ok(&["ls"])), "");
+    wait_until(Duration::from_secs(20), "the partial file is freed", || !is_waiting());
 }
 
 /// With many small files, the signal often arrives while a create is in flight.

@@ -400,11 +400,12 @@ fn delete_keeps_copy_of_vanished_source() {
     cluster.dfs_ok(&put);
     fill(FILES);
     let mut child = start(&cluster, &put);
-    let has_started = || cluster.dfs_ok(&["ls", "/"]).starts_with(b".dfs-put-");
+    let has_started = || cluster.dfs_json(&["df"])["inodes"].as_u64().unwrap() > FILES + 10;
     wait_until(Duration::from_secs(60), "the copy has started", || {
         has_started() || child.try_wait().unwrap().is_some()
     });
     fs::rename(&source, &moved).unwrap();
+    assert_eq!(cluster.dfs_ok(&["ls", "/"]), b"copy\n", "staged files must be invisible");
     wait_child(&mut child, Duration::from_secs(60), "the process exits");
     assert_eq!(
         cluster.dfs_ok(&["ls", "/copy"]).split(|&byte| byte == b'\n').count() as u64 - 1,

@@ -5,7 +5,7 @@ use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::Path;
 
 use dfs::FileSystem;
-use dfs::client::internal::{Settings, connect, errno, remove_all, temporary_path};
+use dfs::client::internal::{Settings, connect, errno, remove_all};
 use dfs_proto::random::Random;
 use dfs_proto::wire::namespace::Source;
 use dfs_test_support::http::{get, http_address};
@@ -220,7 +220,7 @@ fn requests_per_file_are_few() {
 }
 
 #[test]
-fn fsck_lists_the_files_of_unfinished_writes() -> io::Result<()> {
+fn unfinished_writes_are_invisible_and_fsck_lists_those_of_older_releases() -> io::Result<()> {
     let cluster = Cluster::start(1);
     let fs = file_system(&cluster);
     fs.create_dir("/out")?;
@@ -228,13 +228,16 @@ fn fsck_lists_the_files_of_unfinished_writes() -> io::Result<()> {
     let listed = || cluster.dfs_json(&["fsck"])["temporary_files"].as_array().unwrap().clone();
     fs.client().put_with(b"/out/part", 0o644, |_| {
         cluster.dfs_ok(&["snapshot", "/out", "s"]);
-        let [file] = &listed()[..] else { panic!("{:?}", listed()) };
-        assert!(file["path"].as_str().unwrap().starts_with("/out/.part.put-"));
+        assert!(listed().is_empty());
+        for directory in ["/out", "/out/.snap/s"] {
+            assert_eq!(fs.read_dir(directory).unwrap().count(), 1);
+        }
         Ok(0)
     })?;
-    assert!(listed().is_empty());
-    let path = temporary_path("/out/part")?;
-    fs.write(&path, "")?;
-    assert!(cluster.dfs(&["fsck"]).text().contains(path.to_str().unwrap()));
+    let path = "/out/.part.put-0123456789abcdef";
+    fs.write(path, "")?;
+    cluster.dfs_ok(&["snapshot", "/out", "t"]);
+    assert!(matches!(&listed()[..], [file] if file["path"] == path));
+    assert!(cluster.dfs(&["fsck"]).text().contains(path));
     Ok(())
 }

@@ -275,7 +275,7 @@ fn get_writes_into_bind_mounted_file() {
     assert_eq!(fs::read(&host).unwrap(), b"new");
 }
 
-/// The temporary file must never be more accessible than the file it replaces.
+/// The new data must never be more accessible than the file it replaces.
 #[test]
 fn put_applies_group_and_acl_before_writing() {
     require!(Fuse);
@@ -304,13 +304,9 @@ fn put_applies_group_and_acl_before_writing() {
     let mut input = put.0.stdin.take().expect("piped");
     // `dfs` sends the first MiB, and then waits for the rest.
     io::Write::write_all(&mut input, &random_bytes(1, LENGTH)).unwrap();
-    let written = || {
-        let paths = fs::read_dir(&shared).unwrap().map(|entry| entry.unwrap().path());
-        let has_bytes = |path: &Path| fs::metadata(path).is_ok_and(|seen| seen.len() > 0);
-        paths.filter(|path| *path != report).find(|path| has_bytes(path))
-    };
-    wait_until(Duration::from_secs(20), "the upload has started", || written().is_some());
-    assert_eq!(access(&written().expect("the temporary file still exists")), before);
+    let has_started = || cluster.dfs_json(&["df"])["used"].as_u64().unwrap() >= 1 << 20;
+    wait_until(Duration::from_secs(20), "the upload has started", has_started);
+    assert_eq!(fs::read_dir(&shared).unwrap().count(), 1, "the staged file must be invisible");
     drop(input);
     assert!(put.0.wait().expect("a child").success());
     assert_eq!((access(&report), fs::metadata(&report).unwrap().len()), (before, LENGTH as u64));

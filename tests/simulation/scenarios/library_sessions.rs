@@ -1,16 +1,20 @@
 //! The sessions of clients that can reconnect are evicted soon, and those of others are not.
+//! Staged data lasts as long as its session.
 
 use bytes::Bytes;
-use dfs_client::Call;
 use dfs_client::internal::{Environment, SessionKind};
-use dfs_proto::level::Level;
+use dfs_client::{Call, Reply};
+use dfs_proto::level::{Level, Needs};
+use dfs_proto::random::Random;
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, ROOT};
-use dfs_proto::wire::namespace::NewKind;
+use dfs_proto::wire::internal::library::{Publish, StageFile};
+use dfs_proto::wire::namespace::{NewKind, Op};
 
-use crate::calls::{create, create_file, name, unlink, write};
+use crate::calls::{create, create_file, name, read, unlink, write};
 use crate::plan::{Fault, LEADER, Plan};
 use crate::run::Run;
+use crate::with_seeds;
 use crate::world::network::{Pid, Speed};
 use crate::world::{Death, SECOND};
 
@@ -18,7 +22,7 @@ fn cluster(seed: u64) -> (Run, Pid) {
     let speed = Speed { latency_ns: 20_000, jitter_ns: 30_000, ns_per_byte: 1 };
     let (nodes, drawn) = (vec![48 << 20; 3], Plan::basic(seed).without_faults());
     let plan = Plan { nodes, replicas: 2, speed, metadata_nodes: 3, clients: 0, ..drawn };
-    let mut run = Run::new(plan, None);
+    let mut run = Run::new(Plan { older_nodes: 0, ..plan }, None);
     run.form();
     (run.world.caches, run.world.revoke_after) = (false, None);
     let observer = run.start_client(0);
@@ -91,4 +95,65 @@ fn session_gone_means_that_a_change_was_not_executed() {
         assert_eq!(entries.len(), executed);
     }
     assert!(executed > 0);
+}
+
+/// Stages and fills a replacement for `/target`. Returns the call that publishes it.
+fn stage(run: &mut Run, client: Pid, data: &Bytes, fault: impl Fn(&mut Run, u64)) -> Call {
+    let (parent, name) = (ROOT, name("target"));
+    let new = StageFile { parent, name: name.clone(), mode: 0o644, umask: 0, uid: 0, gid: 0 };
+    let token = run.send(client, Call::Op(Op::StageFile(Needs(new))));
+    fault(run, 0);
+    let Ok(Reply::Op(reply)) = run.wait(token) else { panic!("cannot stage") };
+    let ino = reply.attributes().unwrap().ino;
+    let token = run.send(client, write(ino, data));
+    fault(run, 1);
+    run.wait(token).unwrap();
+    Call::Op(Op::Publish(Needs(Publish { ino, parent, name, replaces: true })))
+}
+
+#[test]
+fn an_atomic_write_survives_a_failover_and_invalidates_caches() {
+    with_seeds(12, |seed| {
+        let (ref mut run, writer) = cluster(seed);
+        run.world.caches = true;
+        let reader = run.start_client(1);
+        let [old, new] = [1, 2].map(|byte| Bytes::from(vec![byte; 50_000]));
+        let ino = create_file(run, reader, "target");
+        run.call_ok(reader, write(ino, &old));
+        let only_file = |run: &mut Run| {
+            let [entry] = &run.list(reader, ROOT).unwrap()[..] else { panic!("not one entry") };
+            read(run, reader, entry.attributes.ino)
+        };
+        let fault = |run: &mut Run, step| {
+            if step == seed % 3 {
+                run.run_for(Random::new(seed).below(200_000));
+                let death = Death::Killed;
+                run.begin(Fault::Crash { host: LEADER, death, restart_after: SECOND });
+            }
+        };
+        let publish = stage(run, writer, &new, fault);
+        run.run_for(15 * SECOND);
+        assert_eq!(only_file(run), old);
+        let token = run.send(writer, publish);
+        fault(run, 2);
+        run.wait(token).unwrap();
+        assert_eq!(only_file(run), new);
+    });
+}
+
+#[test]
+fn staged_data_ends_with_a_killed_command_but_not_with_a_paused_one() {
+    let (run, _) = &mut cluster(3);
+    let [paused, file, tree] = [1, 2, 3].map(|index| run.start_client(index));
+    let data = Bytes::from(vec![1; 50_000]);
+    let publish = stage(run, paused, &data, |_, _| {});
+    stage(run, file, &data, |_, _| {});
+    run.call_ok(tree, Call::Op(Op::StageTree(Needs(()))));
+    assert_eq!(run.namespace().usage().inodes, 5);
+    run.world.pause(paused);
+    [file, tree].into_iter().for_each(|client| run.world.kill(client, Death::Killed));
+    run.run_for(15 * SECOND);
+    assert_eq!(run.namespace().usage().inodes, 2);
+    run.world.resume(paused);
+    run.call_ok(paused, publish);
 }
