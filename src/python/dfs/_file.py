@@ -184,6 +184,9 @@ class File(io.BufferedIOBase):
     def readline(self, size: int | None = -1, /) -> bytes:
         return self._lines.readline(size) or self._begin_lines(size)
 
+    def __next__(self) -> bytes:
+        return next(self._lines, None) or io.IOBase.__next__(self)
+
     def _begin_lines(self, size: int | None) -> bytes:
         with self._lock:
             line = self._read(size, line=True)
