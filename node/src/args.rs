@@ -70,13 +70,7 @@ pub struct Args {
     pub rate: Option<Size>,
     /// File with the cluster secret, created by `dfs keygen` and identical on all nodes; reloaded
     /// when it changes
-    #[arg(
-        long,
-        value_name = "FILE",
-        env = "DFS_SECRET_FILE",
-        hide_env_values = true,
-        conflicts_with = "insecure"
-    )]
+    #[arg(long, value_name = "FILE", env = "DFS_SECRET_FILE", hide_env_values = true)]
     pub secret_file: Option<PathBuf>,
     /// Allow a non-loopback address without a secret: anyone who can reach the port can read and
     /// write all data

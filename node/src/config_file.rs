@@ -26,7 +26,7 @@ const NOT_IN_FILES: [&str; 4] = ["config", "memory-limit", "help", "version"];
 
 /// Parses the command line and the `--config` file, if any.
 pub fn parse(words: Vec<OsString>) -> Result<Args, clap::Error> {
-    Args::from_arg_matches(&matches(words)?)
+    to_args(&matches(words)?)
 }
 
 /// Like [`parse`], but also returns `--count`.
@@ -59,11 +59,21 @@ pub(crate) fn parse_with_extras(words: Vec<OsString>) -> Result<(Args, Extras), 
             keep: *matches.get_one("save-keep").expect("--save-keep has a default"),
         }),
     };
-    let mut args = Args::from_arg_matches(&matches)?;
+    Ok((to_args(&matches)?, extras))
+}
+
+/// Decides which secret applies. clap's own check for conflicts would count an inherited one.
+fn to_args(matches: &ArgMatches) -> Result<Args, clap::Error> {
+    let mut args = Args::from_arg_matches(matches)?;
     if matches.value_source("secret_file") == Some(ValueSource::EnvVariable) {
-        args.secret_file = args.secret_file.and_then(|file| secret_for(&args.join.concat(), file));
+        let inherited = args.secret_file.filter(|_| !args.insecure);
+        args.secret_file = inherited.and_then(|file| secret_for(&args.join.concat(), file));
     }
-    Ok((args, extras))
+    if args.insecure && args.secret_file.is_some() {
+        let text = "the argument '--secret-file <FILE>' cannot be used with '--insecure'";
+        return Err(definition().error(ErrorKind::ArgumentConflict, text));
+    }
+    Ok(args)
 }
 
 fn matches(mut words: Vec<OsString>) -> Result<ArgMatches, clap::Error> {

@@ -22,6 +22,11 @@ pub fn job_variables(nodes: &[Address], secret: &Path) -> [(&'static str, String
     [("DFS_NODES", nodes), (SECRET, secret.display().to_string()), (JOB, job)]
 }
 
+/// The ID of the job that the environment names.
+pub fn inherited_job() -> Option<String> {
+    Some(env::var(JOB).ok()?.split_once(';')?.0.to_string())
+}
+
 /// The secret file to use for `nodes`, given the one in the environment. A job's secret must not
 /// keep the job from using another cluster.
 pub fn secret_for(nodes: &[Address], inherited: PathBuf) -> Option<PathBuf> {

@@ -29,10 +29,13 @@ pub mod internal {
     pub use crate::discovery::fuse_server::{resolve_parent, serves};
     pub use crate::discovery::host_name::{loopback_warning, resolve_name};
     pub use crate::discovery::large_packets::drops_large_packets;
-    pub use crate::discovery::mounted::{CLUSTER_ATTRIBUTE, choose_from_here, cluster_of};
+    pub use crate::discovery::mounted::{
+        CLUSTER_ATTRIBUTE, choose_from_here, choose_mounted, cluster_of, is_unusable, listed_nodes,
+        secret_in, working_mount,
+    };
     pub use crate::discovery::published::published_by;
     pub use crate::discovery::running::may_be_running;
-    pub use crate::job_secret::{job_variables, secret_for};
+    pub use crate::job_secret::{inherited_job, job_variables, secret_for};
     pub use crate::monitor_key::{monitor_key, write_monitor_key};
     pub use crate::net::fork::{Process, close_sockets_in_children};
     pub use crate::net::inherited::known_hosts;

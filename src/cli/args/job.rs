@@ -117,7 +117,7 @@ pub struct Down {
     /// First save the files to this local directory, as with `dfs save`
     #[arg(long, value_name = "TARGET", help_heading = None)]
     pub save: Option<PathBuf>,
-    /// The directory given to `dfs up` [default: the only job on this machine]
+    /// The directory given to `dfs up` [default: the job in DFS_JOB, or the only one here]
     #[arg(value_name = "DIR", help_heading = None)]
     pub directory: Option<PathBuf>,
 }

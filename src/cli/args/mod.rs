@@ -112,7 +112,7 @@ pub struct Global {
     #[arg(long = "nodes", global = true, value_name = "ADDR,...", env = "DFS_NODES",
         value_parser = options::parse_addresses)]
     pub named: Vec<Vec<Address>>,
-    /// The seed nodes to use: `--nodes`, or the default that `main` discovers.
+    /// The seed nodes to use: `--nodes`, or the default that `route` discovers.
     #[arg(skip)]
     pub nodes: Vec<Address>,
     /// Print JSON (ls, stat, locate, df, du, quota, diff, snapshot, status, sessions, top, fsck,
@@ -150,6 +150,12 @@ pub struct Global {
     /// Whether `secret_file` comes from the environment.
     #[arg(skip)]
     pub is_secret_inherited: bool,
+}
+
+impl Global {
+    pub fn has_nodes_option(&self) -> bool {
+        !self.named.is_empty() && !self.are_nodes_inherited
+    }
 }
 
 impl Cli {
@@ -667,11 +673,6 @@ impl LocalCommand {
     /// Whether the command supports `--json`.
     pub fn supports_json(&self) -> bool {
         matches!(self, LocalCommand::Bench(_))
-    }
-
-    /// Whether the command contacts the nodes of a cluster.
-    pub fn contacts_cluster(&self) -> bool {
-        matches!(self, LocalCommand::Recover { .. } | LocalCommand::Doctor)
     }
 }
 

@@ -20,14 +20,16 @@ pub(crate) mod locate;
 pub(crate) mod ls;
 pub(crate) mod mkdir;
 pub(crate) mod mv;
-mod operands;
+pub(crate) mod operands;
 pub(crate) mod put;
 pub(crate) mod quota;
 pub(crate) mod recover;
 pub(crate) mod rm;
+pub(crate) mod route;
 pub(crate) mod save;
 pub(crate) mod sessions;
 pub(crate) mod shutdown;
+pub(crate) mod slips;
 pub(crate) mod snapshots;
 pub(crate) mod stat;
 pub(crate) mod status;
@@ -38,96 +40,62 @@ pub(crate) mod unmount;
 use std::ffi::OsString;
 use std::path::Path;
 
-use dfs_client::internal::LastLink::{Follow, FollowIfSlash, Keep};
 use dfs_client::internal::set_inspecting;
 use dfs_proto::status::Status;
 
 use self::copy::archive::pack::Holes;
+use self::operands::Operands;
+use self::route::Connection;
 use crate::args::{ClusterCommand, Global, LocalCommand};
 use crate::bench;
 use crate::failure::Failure;
-use crate::host::mounts;
 use crate::output::{print, print_either, print_text};
 use crate::shortage;
-use crate::store::{self, Store, TreePath};
+use crate::store::{Store, TreePath};
 
 /// Opens a session with the cluster, and runs one command in it.
 pub fn run(global: &Global, command: &ClusterCommand) -> Result<(), Failure> {
     check_json(global, command.supports_json())?;
-    // `dfs status` must work without a leader, so it cannot wait for a session.
-    let store = if command.works_before_restore() {
-        Store::open_early(global)?
-    } else if command.needs_leader() {
-        Store::open(global)?
-    } else {
-        // With `--watch`, keep waiting for a cluster that is not up yet.
-        if !matches!(command, ClusterCommand::Status { watch: true }) {
-            store::check_listeners(global)?;
-        }
-        Store::open_in_background(global)?
-    };
-    set_inspecting(store.client(), true); // The checks of the paths must not revoke anything.
-    check_relative_paths(global, &store, command)?;
-    run_in_session(global, &store, &TreePath::root(), command)
+    let mut operands = Operands::of(command, None)?;
+    let Connection { global, store } = route::connect(global, &mut operands)?;
+    operands.require_cluster(&store)?;
+    slips::check_variable(&global, &store, &operands)?;
+    slips::refuse_ambiguous(&store, &operands)?;
+    run_in_session(&global, &store, &operands)
 }
 
-/// Refuses relative paths that the user may have meant to start at the local working directory.
-pub fn check_relative_paths(
-    global: &Global,
-    store: &Store,
-    command: &ClusterCommand,
-) -> Result<(), Failure> {
-    let Some(here) = mounts::WorkingDirectory::current() else {
-        return operands::refuse_local_paths(store, command, Path::is_relative);
-    };
-    if global.are_nodes_inherited {
-        operands::refuse_other_cluster(store, &here, command)?;
-    }
-    operands::refuse_ambiguous(store, &here, command)
-}
-
-/// Runs a command in an open session. Relative paths are resolved against `cwd`.
-pub fn run_in_session(
-    global: &Global,
-    store: &Store,
-    cwd: &TreePath,
-    command: &ClusterCommand,
-) -> Result<(), Failure> {
+/// Runs a command in an open session.
+pub fn run_in_session(global: &Global, store: &Store, operands: &Operands) -> Result<(), Failure> {
+    let command = operands.command;
     check_json(global, command.supports_json())?;
     if let ClusterCommand::Put { options, .. } | ClusterCommand::Get { options, .. } = command {
         options.warn_if_unused();
     }
-    operands::refuse_implied_root(cwd, command)?;
-    operands::refuse_local_paths(store, command, Path::is_absolute)?;
-    operands::confirm_emptying_root(store, cwd, command)?;
+    slips::refuse_protected(operands)?;
+    slips::confirm_emptying_root(store, operands)?;
     set_inspecting(store.client(), command.inspects_files() || command.ignores_files());
-    let result = dispatch(global, store, cwd, command);
+    let result = dispatch(global, store, operands);
     // After other failures, the cluster may not answer.
     let is_answered = result.as_ref().err().is_none_or(Failure::is_finding);
     if command.inspects_files() && is_answered {
         sessions::warn_about_silent_mounts(store);
     }
-    result.map_err(|failure| name_shortage(store, cwd, command, failure))
+    result.map_err(|failure| name_shortage(store, operands, failure))
 }
 
 /// Adds the exhausted resource to a failure that is due to a full cluster or quota.
-fn name_shortage(
-    store: &Store,
-    cwd: &TreePath,
-    command: &ClusterCommand,
-    failure: Failure,
-) -> Failure {
+fn name_shortage(store: &Store, operands: &Operands, failure: Failure) -> Failure {
     let failure = shortage::name_resource(store, failure);
-    let (source, target) = match command {
+    let (source, target) = match operands.command {
         ClusterCommand::Put { path, .. } => (None, path),
         ClusterCommand::Fork { src, dst } => (Some(src), dst),
         ClusterCommand::Mv { from, to } => (Some(from), to),
         ClusterCommand::Snapshot { dir: Some(dir), .. } => (Some(dir), dir),
         _ => return failure,
     };
-    let Ok(target) = store.resolve(cwd, target, Follow) else { return failure };
+    let Ok(target) = operands.resolve(store, target) else { return failure };
     let entries_below = |source: &OsString| {
-        let found = store.lookup(&store.resolve(cwd, source, FollowIfSlash).ok()?).ok()?;
+        let found = store.lookup(&operands.resolve(store, source).ok()?).ok()?;
         Some(store.client().totals_at(found.ino).ok()?.names)
     };
     shortage::name_limit(store, failure, &target, || {
@@ -135,16 +103,12 @@ fn name_shortage(
     })
 }
 
-fn dispatch(
-    global: &Global,
-    store: &Store,
-    cwd: &TreePath,
-    command: &ClusterCommand,
-) -> Result<(), Failure> {
+fn dispatch(global: &Global, store: &Store, operands: &Operands) -> Result<(), Failure> {
     let json = global.json;
-    let resolve = |path: &OsString, last| store.resolve(cwd, path, last);
-    let each = |paths: &[OsString], last, action: &dyn Fn(&TreePath) -> Result<(), Failure>| {
-        paths.iter().try_for_each(|path| action(&resolve(path, last)?))
+    let command = operands.command;
+    let resolve = |path: &OsString| operands.resolve(store, path);
+    let each = |paths: &[OsString], action: &dyn Fn(&TreePath) -> Result<(), Failure>| {
+        paths.iter().try_for_each(|path| action(&resolve(path)?))
     };
     // Set for every command, because those of a shell share the session.
     store.client().set_compression(matches!(
@@ -153,8 +117,7 @@ fn dispatch(
     ));
     match command {
         ClusterCommand::Put { src, path, options, .. } if options.recursive => {
-            let last = if options.delete { Keep } else { FollowIfSlash };
-            let report = copy::put::run(store, src, &resolve(path, last)?, options)?;
+            let report = copy::put::run(store, src, &resolve(path)?, options)?;
             print_either(json, || report.json(), || report.text())?;
             report.verdict()
         }
@@ -162,13 +125,13 @@ fn dispatch(
             let [archive] = &src[..] else {
                 return Err(Failure::Usage("--tar takes one archive and one PATH".to_string()));
             };
-            let report = copy::archive::unpack::run(store, archive, &resolve(path, Follow)?)?;
+            let report = copy::archive::unpack::run(store, archive, &resolve(path)?)?;
             print_either(json, || report.json(), || report.text())?;
             report.verdict()
         }
-        ClusterCommand::Put { src, path, .. } => put::run(store, src, &resolve(path, Follow)?),
+        ClusterCommand::Put { src, path, .. } => put::run(store, src, &resolve(path)?),
         ClusterCommand::Get { path, dst, options, .. } if options.recursive => {
-            let report = copy::get::run(store, &resolve(path, FollowIfSlash)?, dst, options)?;
+            let report = copy::get::run(store, &resolve(path)?, dst, options)?;
             print_either(json, || report.json(), || report.text())?;
             report.verdict()
         }
@@ -178,67 +141,55 @@ fn dispatch(
                 (_, true) => Holes::Zeros,
                 _ => Holes::Auto,
             };
-            copy::archive::pack::run(store, &resolve(path, FollowIfSlash)?, dst, holes)
+            copy::archive::pack::run(store, &resolve(path)?, dst, holes)
         }
-        ClusterCommand::Get { path, dst, .. } => get::run(store, &resolve(path, Follow)?, dst),
-        ClusterCommand::Cat { paths } => {
-            each(paths, Follow, &|path| get::run(store, path, Path::new("-")))
-        }
+        ClusterCommand::Get { path, dst, .. } => get::run(store, &resolve(path)?, dst),
+        ClusterCommand::Cat { paths } => each(paths, &|path| get::run(store, path, Path::new("-"))),
         ClusterCommand::Ls { holders, long, path, .. } => {
-            let path =
-                path.as_ref().map_or(Ok(cwd.absolute()), |path| resolve(path, FollowIfSlash))?;
+            let path = path.as_ref().map_or(Ok(operands.cwd.absolute()), resolve)?;
             ls::run(store, &path, *holders, *long, json)
         }
-        ClusterCommand::Mkdir { parents, paths } => {
-            each(paths, if *parents { Follow } else { Keep }, &|path| {
-                let created = if *parents {
-                    mkdir::with_parents(store, path)
-                } else {
-                    store.make_directory(path)
-                };
-                created.map_err(|failure| shortage::name_limit(store, failure, path, || 1))
-            })
-        }
+        ClusterCommand::Mkdir { parents, paths } => each(paths, &|path| {
+            let created = if *parents {
+                mkdir::with_parents(store, path)
+            } else {
+                store.make_directory(path)
+            };
+            created.map_err(|failure| shortage::name_limit(store, failure, path, || 1))
+        }),
         ClusterCommand::Rm { recursive, force, paths, .. } => {
-            each(paths, Keep, &|path| remove(store, path, *recursive, *force))
+            each(paths, &|path| remove(store, path, *recursive, *force))
         }
-        ClusterCommand::Fork { src, dst } => {
-            fork::fork(store, &resolve(src, Follow)?, &resolve(dst, Keep)?)
-        }
+        ClusterCommand::Fork { src, dst } => fork::fork(store, &resolve(src)?, &resolve(dst)?),
         ClusterCommand::Snapshot { dir: Some(dir), name: Some(name) } => {
-            fork::snapshot(store, &resolve(dir, Follow)?, name)
+            fork::snapshot(store, &resolve(dir)?, name)
         }
         ClusterCommand::Snapshot { dir, .. } => {
-            let below = dir.as_ref().map(|dir| resolve(dir, Follow)).transpose()?;
+            let below = dir.as_ref().map(resolve).transpose()?;
             let all = snapshots::list(store, below.as_ref())?;
             print_either(json, || snapshots::json(&all), || snapshots::text(&all))
         }
         ClusterCommand::Diff { old, new } => {
-            let changes = diff::run(store, &resolve(old, Follow)?, &resolve(new, Follow)?)?;
+            let changes = diff::run(store, &resolve(old)?, &resolve(new)?)?;
             print_either(json, || diff::json(&changes), || diff::text(&changes))?;
             if changes.is_empty() { Ok(()) } else { Err(Failure::Reported(1)) }
         }
         ClusterCommand::Du { depth, allocated, by_owner, paths } => {
-            let paths: Result<Vec<TreePath>, Failure> =
-                paths.iter().map(|path| resolve(path, FollowIfSlash)).collect();
+            let paths: Result<Vec<TreePath>, Failure> = paths.iter().map(resolve).collect();
             let usage = du::usage(store, &paths?, *depth, *by_owner)?;
             print_either(json, || du::json(&usage), || du::text(&usage, *allocated, *by_owner))
         }
         ClusterCommand::Quota { dir, size: None, files: None } => {
-            let found = quota::find(store, &resolve(dir, Follow)?)?;
+            let found = quota::find(store, &resolve(dir)?)?;
             print_either(json, || quota::json(&found), || quota::text(&found))
         }
         ClusterCommand::Quota { dir, size, files } => {
-            let set = quota::set(store, &resolve(dir, Follow)?, size.as_deref(), *files)?;
+            let set = quota::set(store, &resolve(dir)?, size.as_deref(), *files)?;
             print_either(json, || quota::json(&set), || quota::text(&set))
         }
-        ClusterCommand::Mv { from, to } => {
-            mv::run(store, &resolve(from, Keep)?, &resolve(to, FollowIfSlash)?)
-        }
-        ClusterCommand::Stat { paths } => {
-            each(paths, FollowIfSlash, &|path| stat::run(store, path, json))
-        }
-        ClusterCommand::Locate { path } => locate::run(store, &resolve(path, Follow)?, json),
+        ClusterCommand::Mv { from, to } => mv::run(store, &resolve(from)?, &resolve(to)?),
+        ClusterCommand::Stat { paths } => each(paths, &|path| stat::run(store, path, json)),
+        ClusterCommand::Locate { path } => locate::run(store, &resolve(path)?, json),
         ClusterCommand::Df { breakdown } => df::run(store, *breakdown, json),
         ClusterCommand::Status { watch } => status::run(global, store, *watch),
         ClusterCommand::Sessions => sessions::run(store, json),
@@ -264,7 +215,7 @@ fn dispatch(
             path,
             ..
         } => {
-            let path = path.as_ref().map_or(Ok(TreePath::root()), |path| resolve(path, Follow))?;
+            let path = path.as_ref().map_or(Ok(TreePath::root()), resolve)?;
             let keep = keep.map(|count| count as usize);
             let options = save::create::Options {
                 target,
@@ -281,7 +232,7 @@ fn dispatch(
         }
         ClusterCommand::Restore { save, partial, check, compress, target, path } => {
             // This is a path in the save.
-            let path = path.as_ref().map(|path| cwd.resolve(path)).transpose()?;
+            let path = path.as_ref().map(|path| operands.unresolved(path)).transpose()?;
             let options = save::restore::Options {
                 target,
                 save: save.as_deref(),

@@ -1,29 +1,31 @@
-//! Refuses cluster paths that are probably a mistake, before a command does anything.
+//! Decides which file each path on a command line means.
 //!
-//! Outside `dfs shell`, a relative path starts at the cluster's root. An unset shell variable or a
-//! `.` would therefore select the whole cluster, and a name typed inside a mount would select
-//! another file than it does for `ls`. So would a path through a mount point, as from `$PWD` or tab
-//! completion.
+//! A *cluster path* starts at the cluster's root, or at the directory of `dfs shell`. A *local path*
+//! leads into a mount, and means what it means to `ls`. In a mount, paths that begin with `.` or
+//! `..` are local. Other paths into a mount are local unless the cluster has them too. Bare names
+//! are always cluster paths.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
+use std::fs;
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 
+use dfs_client::internal::LastLink;
 use dfs_proto::status::Status;
-use dfs_runtime::internal::cluster_of;
+use dfs_runtime::internal::{cluster_of, working_mount};
 use dfs_runtime::mountinfo::{self, MountEntry};
 
-use super::copy::destination::selects_contents;
+use super::copy::destination::has_same_ctime;
 use crate::args::ClusterCommand;
 use crate::failure::Failure;
-use crate::host::mounts::{Destination, MountedPath, WorkingDirectory, path_in_cluster};
+use crate::host::mounts::{MountedPath, is_bare};
 use crate::output::warn;
-use crate::prompt::confirm;
 use crate::store::{Store, TreePath};
 
 /// What a command does with a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Role {
+pub enum Role {
     /// Reads it, and changes nothing in the cluster.
     Read,
     /// Moves, clones or modifies an existing file or directory.
@@ -36,45 +38,286 @@ enum Role {
 }
 
 impl Role {
-    /// Whether the user may have meant a given path.
-    fn makes_sense(self, exists: impl Fn() -> bool, parent_exists: impl Fn() -> bool) -> bool {
+    /// Whether the command could succeed with this path.
+    pub fn fits(self, store: &Store, path: &TreePath) -> bool {
+        let may_exist = |path: &TreePath| {
+            !matches!(store.lookup(path), Err(Status::NotFound | Status::NotDirectory))
+        };
         match self {
-            Role::Read | Role::Change => exists(),
-            Role::Create => parent_exists(),
+            Role::Read | Role::Change => may_exist(path),
+            Role::Create => may_exist(&path.parent()),
             // `rm -rf build` is often run where there is nothing to remove yet.
             Role::CreateWithParents | Role::Delete => true,
         }
     }
 }
 
-/// Returns the command's cluster paths.
-fn operands(command: &ClusterCommand) -> Vec<(&OsString, Role)> {
+pub enum Meaning {
+    Cluster,
+    /// A path into a mount that may also be a cluster path, and its part that reaches the mount.
+    Either(MountedPath, PathBuf),
+    Local(MountedPath),
+}
+
+pub struct Operand<'a> {
+    pub text: &'a OsString,
+    pub role: Role,
+    pub last: LastLink,
+    pub meaning: Meaning,
+}
+
+impl Operand<'_> {
+    pub fn path(&self) -> &Path {
+        Path::new(self.text)
+    }
+
+    pub fn local(&self) -> Option<&MountedPath> {
+        if let Meaning::Local(local) = &self.meaning { Some(local) } else { None }
+    }
+
+    pub fn refusal(&self, reason: impl std::fmt::Display) -> Failure {
+        Failure::new(format!("{}: {reason}", self.text.display()))
+    }
+
+    fn make_local(&mut self, mounts: &[MountEntry]) -> Result<(), Failure> {
+        let literal = from_root(self.path())?;
+        let has_slash = TreePath::root().resolve(self.text)?.means_directory();
+        // A link outside dfs, as `$PWD` may be, cannot be what a command is to inspect.
+        let follows = |is_in_dfs: bool| match self.last {
+            LastLink::Follow => true,
+            LastLink::FollowIfSlash => has_slash || !is_in_dfs,
+            LastLink::Keep => has_slash && !is_in_dfs,
+        };
+        let found = MountedPath::resolve(mounts, self.path(), follows)
+            .map_err(|error| Failure::local(self.text.display(), &error))?;
+        self.meaning = Meaning::Local(found.ok_or_else(|| {
+            let prefix = if self.path().is_absolute() { "/." } else { "" };
+            self.refusal(format!(
+                "this is outside the cluster; write {prefix}{} to start at the cluster's root",
+                literal.display()
+            ))
+        })?);
+        Ok(())
+    }
+}
+
+/// The paths of one command.
+pub struct Operands<'a> {
+    pub command: &'a ClusterCommand,
+    pub list: Vec<Operand<'a>>,
+    /// Where relative cluster paths start.
+    pub cwd: TreePath,
+    pub mounts: Vec<MountEntry>,
+}
+
+impl<'a> Operands<'a> {
+    /// `shell_directory` is set after a `cd` in `dfs shell`. No relative path is local then.
+    pub fn of(
+        command: &'a ClusterCommand,
+        shell_directory: Option<TreePath>,
+    ) -> Result<Self, Failure> {
+        let mounts = mountinfo::read().unwrap_or_default();
+        let mut list = list(command);
+        for operand in &mut list {
+            let path = operand.path();
+            if operand.text.is_empty() && operand.role != Role::Read {
+                return Err(Failure::new("a path is empty; is a shell variable unset?"));
+            }
+            if operand.text.is_empty()
+                || operand.text.as_bytes().starts_with(b"/./")
+                || is_bare(path)
+                || path.is_relative() && shell_directory.is_some()
+            {
+                continue;
+            }
+            if path.is_relative() && working_mount() != Ok(None) {
+                operand.make_local(&mounts)?;
+            // A restore names a path in its save, which the cluster need not have yet.
+            } else if !matches!(command, ClusterCommand::Restore { .. })
+                && let Some((found, entrance)) = MountedPath::find(&mounts, path)
+                && found.mount.point != Path::new("/")
+            {
+                operand.meaning = Meaning::Either(found, entrance);
+            }
+        }
+        Ok(Operands { command, list, cwd: shell_directory.unwrap_or_else(TreePath::root), mounts })
+    }
+
+    pub fn are_all_local(&self) -> bool {
+        self.list.iter().all(|it| it.local().is_some())
+    }
+
+    /// Decides each [`Meaning::Either`]. `store` is the cluster that cluster paths would refer to.
+    pub fn settle(&mut self, store: Option<&Store>) -> Result<(), Failure> {
+        if let Some(store) = store {
+            self.keep_cluster_paths(store)?;
+        }
+        let mut open = self.list.iter_mut().filter(|it| matches!(it.meaning, Meaning::Either(..)));
+        open.try_for_each(|operand| operand.make_local(&self.mounts))
+    }
+
+    /// A cluster that is mounted at `/data` may also have a directory `/data`. A path below that is
+    /// a cluster path if it exists, or if the whole command can succeed that way.
+    fn keep_cluster_paths(&mut self, store: &Store) -> Result<(), Failure> {
+        let fits = |role: Role, path: &Path| {
+            let resolved = store.resolve(&TreePath::root(), path.as_os_str(), LastLink::Keep);
+            resolved.or_else(|_| from_root(path)).is_ok_and(|path| role.fits(store, &path))
+        };
+        let can_succeed = self.list.iter().all(|it| match &it.meaning {
+            Meaning::Either(_, entrance) => fits(Role::Read, entrance) && fits(it.role, it.path()),
+            _ => true,
+        });
+        for operand in &mut self.list {
+            let Meaning::Either(local, _) = &operand.meaning else { continue };
+            if !can_succeed && !fits(Role::Read, operand.path()) {
+                continue;
+            }
+            if operand.role != Role::Read {
+                check_namesake(store, operand, local)?;
+            }
+            operand.meaning = Meaning::Cluster;
+        }
+        Ok(())
+    }
+
+    /// Fails unless all local paths are in the cluster of `store`.
+    pub fn require_cluster(&self, store: &Store) -> Result<(), Failure> {
+        let mut locals = Vec::from_iter(self.list.iter().filter_map(|it| Some((it, it.local()?))));
+        locals.dedup_by_key(|(_, local)| local.mount.id);
+        for (operand, MountedPath { mount, .. }) in locals {
+            let point = mount.point.display();
+            if !serves(store, mount)? {
+                return Err(operand.refusal(format!(
+                    "the mount at {point} belongs to another cluster than the rest of the command"
+                )));
+            }
+            // The mount table does not follow a rename by another machine.
+            let is_in_place = || {
+                let found = store.lookup(&from_root(&mount.root).ok()?).ok()?;
+                Some(is_same_inode(&fs::metadata(&mount.point).ok()?, found.ino.0))
+            };
+            if mount.root != Path::new("/") && is_in_place() != Some(true) {
+                let advice = "write the path in the cluster";
+                return Err(operand.refusal(format!("the source of {point} has moved; {advice}")));
+            }
+        }
+        Ok(())
+    }
+
+    /// The operand for a field of the command. Two fields can have the same text.
+    fn operand(&self, field: &OsString) -> &Operand<'a> {
+        self.list.iter().find(|it| std::ptr::eq(it.text, field)).expect("`list` has every path")
+    }
+
+    /// The path in the cluster for a field of the command, as if the cluster had no links.
+    pub fn unresolved(&self, field: &OsString) -> Result<TreePath, Failure> {
+        match self.operand(field).local() {
+            Some(local) => Ok(from_root(&local.in_cluster)?.written_as(field)),
+            None => self.cwd.resolve(field),
+        }
+    }
+
+    /// The path in the cluster for a field of the command.
+    pub fn resolve(&self, store: &Store, field: &OsString) -> Result<TreePath, Failure> {
+        let operand = self.operand(field);
+        let Some(local) = operand.local() else {
+            return store.resolve(&self.cwd, field, operand.last);
+        };
+        Ok(store.resolve(&self.cwd, local.in_cluster.as_os_str(), operand.last)?.written_as(field))
+    }
+}
+
+/// Warns that a cluster path also leads into a mount. Refuses to modify it if both could be meant.
+pub fn check_namesake(
+    store: &Store,
+    operand: &Operand,
+    local: &MountedPath,
+) -> Result<(), Failure> {
+    let (literal, meant) = (from_root(operand.path())?, from_root(&local.in_cluster)?);
+    let advice = if !serves(store, &local.mount).unwrap_or(true) {
+        "which belongs to another cluster; write".to_string()
+    } else if meant != literal {
+        format!("but is also a cluster path; write {} for the mounted file, or", meant.display())
+    } else {
+        return Ok(());
+    };
+    let refusal = operand.refusal(format!(
+        "this leads into the mount at {}, {advice} /.{} to take the path literally",
+        local.mount.point.display(),
+        literal.display()
+    ));
+    let modifies = matches!(operand.role, Role::Change | Role::Delete);
+    if modifies && operand.path().symlink_metadata().is_ok() {
+        return Err(refusal);
+    }
+    warn(format!("{refusal}, as this command does"));
+    Ok(())
+}
+
+pub fn from_root(path: &Path) -> Result<TreePath, Failure> {
+    Ok(TreePath::root().resolve(path.as_os_str())?.absolute())
+}
+
+/// Ignores the upper 16 bits, which a mount changes when it switches to a restored cluster.
+pub fn is_same_inode(local: &fs::Metadata, in_cluster: u64) -> bool {
+    local.ino() << 16 == in_cluster << 16
+}
+
+/// Whether `mount` shows the cluster of `store`.
+pub fn serves(store: &Store, mount: &MountEntry) -> Result<bool, Failure> {
+    let MountEntry { point, root, .. } = mount;
+    let failed = |error| Failure::local(format!("the mount at {}", point.display()), &error);
+    Ok(match cluster_of(mount).map_err(failed)? {
+        Some(cluster) => cluster == store.map()?.cluster,
+        None => has_same_ctime(store, point, &point.metadata().map_err(failed)?, &from_root(root)?),
+    })
+}
+
+/// Returns the command's paths, except for those that never refer to a cluster.
+fn list(command: &ClusterCommand) -> Vec<Operand<'_>> {
     use ClusterCommand as C;
+    use LastLink::*;
     use Role::*;
+    fn one(text: &OsString, role: Role, last: LastLink) -> Operand<'_> {
+        Operand { text, role, last, meaning: Meaning::Cluster }
+    }
     fn all<'a>(
         paths: impl IntoIterator<Item = &'a OsString>,
         role: Role,
-    ) -> Vec<(&'a OsString, Role)> {
-        paths.into_iter().map(|path| (path, role)).collect()
+        last: LastLink,
+    ) -> Vec<Operand<'a>> {
+        paths.into_iter().map(|text| one(text, role, last)).collect()
     }
     match command {
-        C::Put { path, options, .. } => all([path], if options.delete { Delete } else { Create }),
+        C::Put { path, options, .. } => match (options.recursive, options.delete) {
+            (true, true) => all([path], Delete, Keep),
+            (true, false) => all([path], Create, FollowIfSlash),
+            (false, _) => all([path], Create, Follow),
+        },
         // The path decides which local files are deleted. `/.` is the documented way to select the
         // root's contents.
-        C::Get { path, options, .. } if options.delete && !is_absolute(path) => all([path], Delete),
-        C::Get { path, .. } | C::Locate { path } => all([path], Read),
-        C::Cat { paths } | C::Du { paths, .. } | C::Stat { paths } => all(paths, Read),
-        C::Ls { path, .. } | C::Save { path, .. } => all(path, Read),
-        C::Mkdir { parents: true, paths } => all(paths, CreateWithParents),
-        C::Mkdir { paths, .. } => all(paths, Create),
-        C::Rm { paths, .. } => all(paths, Delete),
-        C::Fork { src: from, dst: to } | C::Mv { from, to } => vec![(from, Change), (to, Create)],
-        C::Snapshot { dir, name } => all(dir, if name.is_some() { Change } else { Read }),
-        C::Diff { old, new } => all([old, new], Read),
-        C::Quota { dir, size: None, files: None } => all([dir], Read),
-        C::Quota { dir, .. } => all([dir], Change),
-        C::Restore { path, check: true, .. } => all(path, Read),
-        C::Restore { path, .. } => all(path, CreateWithParents),
+        C::Get { path, options, .. } if options.delete && Path::new(path).is_relative() => {
+            all([path], Delete, FollowIfSlash)
+        }
+        C::Get { path, options, .. } if options.recursive || options.tar => {
+            all([path], Read, FollowIfSlash)
+        }
+        C::Get { path, .. } | C::Locate { path } => all([path], Read, Follow),
+        C::Cat { paths } => all(paths, Read, Follow),
+        C::Du { paths, .. } | C::Stat { paths } => all(paths, Read, FollowIfSlash),
+        C::Ls { path, .. } => all(path, Read, FollowIfSlash),
+        C::Save { path, .. } => all(path, Read, Follow),
+        C::Mkdir { parents: true, paths } => all(paths, CreateWithParents, Follow),
+        C::Mkdir { paths, .. } => all(paths, Create, Keep),
+        C::Rm { paths, .. } => all(paths, Delete, Keep),
+        C::Fork { src, dst } => vec![one(src, Change, Follow), one(dst, Create, Keep)],
+        C::Mv { from, to } => vec![one(from, Change, Keep), one(to, Create, FollowIfSlash)],
+        C::Snapshot { dir, name } => all(dir, if name.is_some() { Change } else { Read }, Follow),
+        C::Diff { old, new } => all([old, new], Read, Follow),
+        C::Quota { dir, size: None, files: None } => all([dir], Read, Follow),
+        C::Quota { dir, .. } => all([dir], Change, Follow),
+        C::Restore { path, check: true, .. } => all(path, Read, Keep),
+        C::Restore { path, .. } => all(path, CreateWithParents, Keep),
         C::Df { .. }
         | C::Status { .. }
         | C::Sync
@@ -85,239 +328,5 @@ fn operands(command: &ClusterCommand) -> Vec<(&OsString, Role)> {
         | C::Drain { .. }
         | C::CanStop { .. }
         | C::Debug { .. } => Vec::new(),
-    }
-}
-
-fn is_absolute(text: &OsStr) -> bool {
-    text.as_bytes().starts_with(b"/")
-}
-
-/// Refuses an empty path in a command that changes something, and `.` or `..` for the root in one
-/// that deletes. Relative paths start at `cwd`.
-pub fn refuse_implied_root(cwd: &TreePath, command: &ClusterCommand) -> Result<(), Failure> {
-    for (text, role) in operands(command) {
-        if text.is_empty() && role != Role::Read {
-            return Err(Failure::new("a path is empty; is a shell variable unset?"));
-        }
-        let has_dots = text.as_bytes().contains(&b'.');
-        if role == Role::Delete && has_dots && cwd.resolve(text)?.name().is_none() {
-            return Err(Failure::new(format!(
-                "{}: this is the root of the cluster; if you mean that, write /",
-                text.display()
-            )));
-        }
-    }
-    Ok(())
-}
-
-/// Refuses a relative path that makes sense both from the cluster's root and from `here`.
-pub fn refuse_ambiguous(
-    store: &Store,
-    here: &WorkingDirectory,
-    command: &ClusterCommand,
-) -> Result<(), Failure> {
-    for (text, role) in operands(command) {
-        let from_root = TreePath::root().resolve(text)?.absolute();
-        if text.is_empty() || is_absolute(text) {
-            continue;
-        }
-        let other_meaning = match here.resolve(Path::new(text)) {
-            Destination::Cluster(path) => {
-                let path = TreePath::root().resolve(path.as_os_str())?.absolute();
-                let is_ambiguous = path != from_root
-                    && role.makes_sense(
-                        || may_exist(store, &path),
-                        || may_exist(store, &path.parent()),
-                    );
-                is_ambiguous.then(|| {
-                    format!("write {} to start at the current directory, or", path.display())
-                })
-            }
-            Destination::Outside(path) => role
-                .makes_sense(|| path.exists(), || path.parent().is_none_or(Path::exists))
-                .then(|| format!("here it is {}, outside the cluster; write", path.display())),
-        };
-        if let Some(other_meaning) = other_meaning {
-            return Err(Failure::new(format!(
-                "{}: ambiguous inside a mount; {other_meaning} {} to start at the root of the \
-                 cluster",
-                text.display(),
-                from_root.display()
-            )));
-        }
-    }
-    Ok(())
-}
-
-fn may_exist(store: &Store, path: &TreePath) -> bool {
-    !matches!(store.lookup(path), Err(Status::NotFound | Status::NotDirectory))
-}
-
-fn serves_other_cluster(store: &Store, mount: &MountEntry) -> Result<bool, Failure> {
-    let own = store.map()?.cluster;
-    Ok(cluster_of(mount).ok().flatten().is_some_and(|cluster| cluster != own))
-}
-
-/// Whether the command would change or delete a file, and `text` also names a local one.
-fn has_local_namesake(text: &OsStr, role: Role) -> bool {
-    matches!(role, Role::Change | Role::Delete) && Path::new(text).symlink_metadata().is_ok()
-}
-
-/// Refuses the name of a file in the current directory, if `DFS_NODES` selects another cluster.
-pub fn refuse_other_cluster(
-    store: &Store,
-    here: &WorkingDirectory,
-    command: &ClusterCommand,
-) -> Result<(), Failure> {
-    for (text, role) in operands(command) {
-        // Replacing a file is a change, unless the local one is the source.
-        let is_replaced = matches!(command, ClusterCommand::Put { src, .. }
-            if Path::new(text).is_file() && !src.iter().any(|source| source.ends_with(text)));
-        if !is_absolute(text)
-            && (is_replaced || has_local_namesake(text, role))
-            && serves_other_cluster(store, here.mount())?
-        {
-            return Err(Failure::new(format!(
-                "{}: this file is in another cluster than the one in DFS_NODES; unset that \
-                 variable, or write an absolute path to use its cluster",
-                text.display()
-            )));
-        }
-    }
-    Ok(())
-}
-
-/// Refuses to change a path that is a local path into a mount. Checks only the selected paths.
-///
-/// A cluster that is mounted at `/data` may also have a directory `/data`. A path below that gets
-/// only a warning, unless it would hit a file's namesake.
-pub fn refuse_local_paths(
-    store: &Store,
-    command: &ClusterCommand,
-    is_selected: fn(&Path) -> bool,
-) -> Result<(), Failure> {
-    let mut operands = operands(command);
-    operands.retain(|(text, role)| {
-        *role != Role::Read && is_selected(Path::new(text)) && !text.as_bytes().starts_with(b"/./")
-    });
-    // A restore accepts only the paths in its save.
-    if operands.is_empty() || matches!(command, ClusterCommand::Restore { .. }) {
-        return Ok(());
-    }
-    let mounts = mountinfo::read().unwrap_or_default();
-    if !mounts.iter().any(|mount| mount.is_dfs() && mount.point != Path::new("/")) {
-        return Ok(());
-    }
-    let parse = |path: &Path| TreePath::root().resolve(path.as_os_str()).map(|it| it.absolute());
-    for (text, role) in operands {
-        let Some(local) = MountedPath::find(&mounts, Path::new(text)) else { continue };
-        let literal = parse(Path::new(text))?;
-        let meant = parse(&local.in_cluster)?;
-        let advice = if serves_other_cluster(store, &local.mount)? {
-            "which belongs to another cluster; write".to_string()
-        } else if meant != literal {
-            format!(
-                "but dfs takes paths in the cluster; write {} for that file, or",
-                meant.display()
-            )
-        } else {
-            continue;
-        };
-        let message = format!(
-            "{}: this leads into the mount at {}, {advice} /.{} to take the path literally",
-            text.display(),
-            local.mount.point.display(),
-            literal.display()
-        );
-        if !may_exist(store, &parse(&local.entrance)?) || has_local_namesake(text, role) {
-            return Err(Failure::new(message));
-        }
-        warn(message + ", as this command does");
-    }
-    Ok(())
-}
-
-/// On a terminal, fails unless the user agrees to a command that can delete everything in a root.
-pub fn confirm_emptying_root(
-    store: &Store,
-    cwd: &TreePath,
-    command: &ClusterCommand,
-) -> Result<(), Failure> {
-    use ClusterCommand::{Get, Put, Rm};
-    let is_root = |path: &OsString| cwd.resolve(path).is_ok_and(|path| path.name().is_none());
-    let doomed = match command {
-        Rm { recursive: true, yes: false, paths, .. } if paths.iter().any(is_root) => {
-            format!("and snapshots of cluster {}", store.map()?.cluster)
-        }
-        Put { options, .. } | Get { options, .. }
-            if !options.delete || options.dry_run || options.yes =>
-        {
-            return Ok(());
-        }
-        Put { src, path, .. }
-            if is_root(path) && src.iter().any(|source| selects_contents(source.as_os_str())) =>
-        {
-            format!("of cluster {} that the source lacks", store.map()?.cluster)
-        }
-        Get { path, dst, .. } => {
-            let name = Path::new(path).file_name().filter(|_| !selects_contents(path));
-            let target = name.map_or(dst.clone(), |name| dst.join(name));
-            if !is_local_root(&target) {
-                return Ok(());
-            }
-            format!("in {} that the source lacks", target.display())
-        }
-        _ => return Ok(()),
-    };
-    let is_confirmed = confirm(&format!("This removes all files {doomed}."))?;
-    if is_confirmed { Ok(()) } else { Err(Failure::new("nothing was removed")) }
-}
-
-/// Whether a local directory is the root of this machine, or of a mounted cluster.
-fn is_local_root(directory: &Path) -> bool {
-    let Ok(real) = directory.canonicalize() else { return false };
-    let real = real.to_string_lossy();
-    real == "/" || path_in_cluster(&real).is_some_and(|(_, path)| path == "/")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::args::{self, Cli, Command};
-
-    fn is_refused(cwd: &str, line: &str) -> bool {
-        let words = shlex::split(&format!("dfs {line}")).unwrap();
-        let Command::Cluster(command) = args::parse::<Cli>(words).unwrap().command else {
-            panic!("{line}: not a cluster command")
-        };
-        refuse_implied_root(&TreePath::root().resolve(OsStr::new(cwd)).unwrap(), &command).is_err()
-    }
-
-    #[test]
-    fn only_reading_commands_take_an_empty_path() {
-        let changing = "rm ''|rm -rf /a ''|put f ''|put -r d ''|put --tar t ''|mkdir -p ''|\
-            mv /a ''|mv '' /a|fork '' /a|snapshot '' n|quota '' 1GiB|restore t ''|\
-            get -r --delete '' d";
-        for line in changing.split('|') {
-            assert!(is_refused("/", line) && is_refused("/a", line), "{line}");
-        }
-        for line in ["ls ''", "du ''", "quota ''", "snapshot ''", "get -r '' d", "save t ''"] {
-            assert!(!is_refused("/", line), "{line}");
-        }
-    }
-
-    #[test]
-    fn deleting_commands_need_a_slash_for_the_root() {
-        for root in [".", "./", "..", "../..", "./.", "/.", "/..", "//./"] {
-            assert!(is_refused("/", &format!("rm -r {root}")), "{root}");
-            assert!(is_refused("/", &format!("put -r --delete d/. {root}")), "{root}");
-        }
-        assert!(is_refused("/a", "rm -r ..") && is_refused("/", "get -r --delete . d"));
-        let allowed = "rm -r /|rm -r ./a|rm -r ../a|rm .hidden|put f .|mv /a/b .|\
-            get -r --delete /. d";
-        for line in allowed.split('|') {
-            assert!(!is_refused("/", line), "{line}");
-        }
-        assert!(!is_refused("/a", "rm -r ."));
     }
 }

@@ -1,7 +1,8 @@
 //! Translates a local path inside a dfs mount to the corresponding path in the cluster.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
-use std::{env, fs};
+use std::{env, fs, io};
 
 use dfs_proto::types::ClusterId;
 use dfs_runtime::internal::cluster_of;
@@ -41,98 +42,111 @@ pub fn real_path(path: &Path) -> PathBuf {
     real
 }
 
+/// Whether `path` begins with a name, and not with `/`, `.` or `..`.
+pub fn is_bare(path: &Path) -> bool {
+    matches!(path.components().next(), Some(Component::Normal(_)))
+}
+
 /// A local path that leads into a dfs mount.
 pub struct MountedPath {
     pub mount: MountEntry,
-    /// The leading components, as they were written, that reach the mount.
-    pub entrance: PathBuf,
     /// The corresponding path in the mount's cluster.
     pub in_cluster: PathBuf,
 }
 
 impl MountedPath {
     /// Follows symbolic links on the way to the mount, but makes no call to the mount itself, which
-    /// may hang.
-    pub fn find(mounts: &[MountEntry], path: &Path) -> Option<MountedPath> {
-        let mut real = if path.is_absolute() { PathBuf::new() } else { env::current_dir().ok()? };
+    /// may hang. Also returns the leading components, as they were written, that reach the mount.
+    pub fn find(mounts: &[MountEntry], path: &Path) -> Option<(MountedPath, PathBuf)> {
+        mounts.iter().find(|mount| mount.is_dfs())?;
+        let mut walk = Walk::new(mounts, path, false).ok()?;
         let mut entrance = PathBuf::new();
-        let mut parts = path.components();
-        let mut links_left = LINKS_MAX;
-        while inside(mounts, &real).is_none() {
-            let part = parts.next()?;
-            entrance.push(part);
-            descend(mounts, &mut real, part, &mut links_left)?;
+        for part in path.components() {
+            if !walk.is_in_dfs() {
+                entrance.push(part);
+            }
+            walk.descend(part, true).ok()?;
         }
-        real.extend(parts);
-        let mount = mountinfo::containing(mounts, &real)?.clone();
-        Some(MountedPath { mount, entrance, in_cluster: inside(mounts, &real)? })
-    }
-}
-
-/// Appends `part` to `real`, and resolves it if it is a symbolic link outside dfs.
-fn descend(
-    mounts: &[MountEntry],
-    real: &mut PathBuf,
-    part: Component,
-    links_left: &mut u32,
-) -> Option<()> {
-    match part {
-        Component::ParentDir => _ = real.pop(),
-        Component::CurDir => {}
-        part => real.push(part),
-    }
-    if inside(mounts, real).is_none()
-        && let Ok(target) = fs::read_link(&real)
-    {
-        *links_left = links_left.checked_sub(1)?;
-        real.pop();
-        target.components().try_for_each(|part| descend(mounts, real, part, links_left))?;
-    }
-    Some(())
-}
-
-/// A working directory inside a dfs mount.
-pub struct WorkingDirectory {
-    mounts: Vec<MountEntry>,
-    path: PathBuf,
-}
-
-/// Where a local path leads.
-#[derive(Debug, PartialEq, Eq)]
-pub enum Destination {
-    /// To this path in the cluster.
-    Cluster(PathBuf),
-    /// To this local path, which is not in the file system of the working directory.
-    Outside(PathBuf),
-}
-
-impl WorkingDirectory {
-    /// Returns `None` if this process is not in a dfs mount.
-    pub fn current() -> Option<Self> {
-        // Unlike getcwd(3), this also works in a directory that has been removed.
-        let path = fs::read_link("/proc/self/cwd").ok()?;
-        let mounts = mountinfo::read().ok()?;
-        inside(&mounts, &path).is_some().then_some(WorkingDirectory { mounts, path })
+        Some((walk.end()?, entrance))
     }
 
-    pub fn mount(&self) -> &MountEntry {
-        mountinfo::containing(&self.mounts, &self.path).expect("checked by `current`")
-    }
-
-    /// Resolves a relative path as other programs do, except that it follows no symbolic links. At
-    /// the mount point, `..` leaves the mount, whichever directory of the cluster is mounted there.
-    pub fn resolve(&self, relative: &Path) -> Destination {
-        let mut local = self.path.clone();
-        for part in relative.components() {
-            match part {
-                Component::ParentDir => _ = local.pop(),
-                Component::CurDir => {}
-                part => local.push(part),
+    /// Resolves `path` as Linux does, except that its last components need not exist. A final link
+    /// is followed if `follows` says so, which learns whether that link is in dfs. Returns `None`
+    /// if the path ends outside dfs.
+    pub fn resolve(
+        mounts: &[MountEntry],
+        path: &Path,
+        follows: impl Fn(bool) -> bool,
+    ) -> io::Result<Option<MountedPath>> {
+        let mut walk = Walk::new(mounts, path, true)?;
+        let mut written = PathBuf::new();
+        let mut parts = path.components().peekable();
+        while let Some(part) = parts.next() {
+            let is_last = parts.peek().is_none();
+            walk.descend(part, !is_last || follows(walk.is_in_dfs()))?;
+            written.push(part);
+            // The working directory may be hidden by a later mount, and a link in /proc may lead
+            // into another mount namespace. Their paths then name other files.
+            if (written.file_name().is_none() || !is_last && written.starts_with("/proc"))
+                && let (Ok(meant), Ok(found)) = (fs::metadata(&written), fs::metadata(&walk.real))
+                && (meant.dev(), meant.ino()) != (found.dev(), found.ino())
+            {
+                let real = walk.real.display();
+                return Err(io::Error::other(format!("another directory is now at {real}")));
             }
         }
-        let device = mountinfo::containing(&self.mounts, &local).map(|mount| mount.minor);
-        let path = inside(&self.mounts, &local).filter(|_| device == Some(self.mount().minor));
-        path.map_or(Destination::Outside(local), Destination::Cluster)
+        Ok(walk.end())
+    }
+}
+
+/// Path resolution, one component at a time.
+struct Walk<'a> {
+    mounts: &'a [MountEntry],
+    real: PathBuf,
+    links_left: u32,
+    /// If false, paths in dfs are taken to have no links.
+    calls_dfs: bool,
+}
+
+impl<'a> Walk<'a> {
+    fn new(mounts: &'a [MountEntry], path: &Path, calls_dfs: bool) -> io::Result<Self> {
+        let real = match (path.is_absolute(), calls_dfs) {
+            (true, _) => PathBuf::new(),
+            (false, true) => env::current_dir()?,
+            // Unlike getcwd(3), this also works in a directory that has been removed.
+            (false, false) => fs::read_link("/proc/self/cwd")?,
+        };
+        Ok(Walk { mounts, real, links_left: LINKS_MAX, calls_dfs })
+    }
+
+    fn is_in_dfs(&self) -> bool {
+        inside(self.mounts, &self.real).is_some()
+    }
+
+    fn descend(&mut self, part: Component, follows: bool) -> io::Result<()> {
+        match part {
+            Component::ParentDir if self.calls_dfs && !fs::metadata(&self.real)?.is_dir() => {
+                return Err(io::Error::from_raw_os_error(libc::ENOTDIR));
+            }
+            Component::ParentDir => _ = self.real.pop(),
+            Component::CurDir => return Ok(()),
+            part => self.real.push(part),
+        }
+        if follows
+            && (self.calls_dfs || !self.is_in_dfs())
+            && let Ok(target) = fs::read_link(&self.real)
+        {
+            let left = self.links_left.checked_sub(1);
+            self.links_left = left.ok_or(io::Error::from_raw_os_error(libc::ELOOP))?;
+            self.real.pop();
+            target.components().try_for_each(|part| self.descend(part, true))?;
+        }
+        Ok(())
+    }
+
+    fn end(self) -> Option<MountedPath> {
+        let mount = mountinfo::containing(self.mounts, &self.real)?.clone();
+        Some(MountedPath { mount, in_cluster: inside(self.mounts, &self.real)? })
     }
 }
 
@@ -170,14 +184,14 @@ mod tests {
         let mounts = mountinfo::parse(
             b"1 0 8:1 / / rw - ext4 a rw\n2 1 0:5 /project /mnt/p rw - fuse.dfs-mount dfs rw\n",
         );
-        let here = WorkingDirectory { mounts, path: "/mnt/p/src".into() };
         for (relative, expected) in [
-            ("./x", Destination::Cluster("/project/src/x".into())),
-            ("../x", Destination::Cluster("/project/x".into())),
-            ("../../x", Destination::Outside("/mnt/x".into())),
-            ("../../p/x", Destination::Cluster("/project/x".into())),
+            ("./x", Some("/project/src/x")),
+            ("../x", Some("/project/x")),
+            ("../../x", None),
+            ("../../p/x", Some("/project/x")),
         ] {
-            assert_eq!(here.resolve(Path::new(relative)), expected, "{relative}");
+            let found = MountedPath::find(&mounts, &Path::new("/mnt/p/src").join(relative));
+            assert_eq!(found.map(|it| it.0.in_cluster), expected.map(PathBuf::from), "{relative}");
         }
     }
 }

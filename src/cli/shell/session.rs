@@ -3,17 +3,18 @@
 use std::cell::{Cell, RefCell};
 use std::ffi::OsString;
 use std::io::{self, IsTerminal};
+use std::path::Path;
 use std::process;
 use std::rc::Rc;
 
 use clap::{Parser, Subcommand};
-use dfs_client::internal::LastLink;
 use dfs_proto::status::Status;
 use dfs_proto::types::FileKind;
 use dfs_runtime::options::LogFormat;
 
 use crate::args::{self, ClusterCommand, Global, LocalCommand};
-use crate::commands;
+use crate::commands::operands::Operands;
+use crate::commands::{self, slips};
 use crate::failure::Failure;
 use crate::names::shown;
 use crate::output::print;
@@ -66,6 +67,8 @@ pub struct Session {
     pub directory: RefCell<TreePath>,
     /// Whether `cd` has made clear where relative paths start.
     has_changed_directory: Cell<bool>,
+    /// Whether a `cd` to an absolute path has made clear which cluster they are in.
+    has_chosen_cluster: Cell<bool>,
 }
 
 impl Session {
@@ -76,6 +79,7 @@ impl Session {
             store: RefCell::new(Rc::new(Store::open(global)?)),
             directory: RefCell::new(TreePath::root()),
             has_changed_directory: Cell::new(false),
+            has_chosen_cluster: Cell::new(false),
         })
     }
 
@@ -127,12 +131,15 @@ impl Session {
                 }
                 let json = json || self.global.json && command.supports_json();
                 let global = Global { json, ..self.global.clone() };
-                let directory = self.directory.borrow().clone();
                 let store = self.store()?;
-                if !self.has_changed_directory.get() {
-                    commands::check_relative_paths(&global, &store, &command)?;
+                let operands = self.operands(&store, &command)?;
+                if !self.has_chosen_cluster.get() {
+                    slips::check_variable(&global, &store, &operands)?;
                 }
-                commands::run_in_session(&global, &store, &directory, &command)?
+                if !self.has_changed_directory.get() {
+                    slips::refuse_ambiguous(&store, &operands)?;
+                }
+                commands::run_in_session(&global, &store, &operands)?
             }
             ShellCommand::Local(command) => {
                 // Add `--json` only if the line lacks it, because clap rejects a repeated flag.
@@ -143,18 +150,33 @@ impl Session {
         Ok(Next::Continue)
     }
 
+    /// The shell stays with its cluster, so local paths must be in that one.
+    fn operands<'a>(
+        &self,
+        store: &Store,
+        command: &'a ClusterCommand,
+    ) -> Result<Operands<'a>, Failure> {
+        let directory = self.has_changed_directory.get().then(|| self.directory.borrow().clone());
+        let mut operands = Operands::of(command, directory)?;
+        operands.settle(Some(store))?;
+        operands.require_cluster(store)?;
+        Ok(operands)
+    }
+
     fn change_directory(&self, path: Option<OsString>) -> Result<(), Failure> {
-        let path = match path {
-            Some(path) => {
-                self.store()?.resolve(&self.directory.borrow(), &path, LastLink::Follow)?
-            }
-            None => TreePath::root(),
-        };
-        if self.store()?.find(&path)?.kind != FileKind::Directory {
+        let path = path.unwrap_or_else(|| "/".into());
+        let is_absolute = Path::new(&path).is_absolute();
+        let store = self.store()?;
+        // `cd` reads its path as this command does.
+        let command = ClusterCommand::Locate { path };
+        let operands = self.operands(&store, &command)?;
+        let path = operands.resolve(&store, operands.list[0].text)?;
+        if store.find(&path)?.kind != FileKind::Directory {
             return Err(Failure::status(path.display(), Status::NotDirectory));
         }
         *self.directory.borrow_mut() = path.absolute();
         self.has_changed_directory.set(true);
+        self.has_chosen_cluster.set(self.has_chosen_cluster.get() || is_absolute);
         Ok(())
     }
 }

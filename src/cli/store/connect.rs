@@ -82,6 +82,6 @@ pub fn check_listeners(global: &Global) -> Result<(), Failure> {
     Err(Failure::new(format!("{}; {advice}", found.why)))
 }
 
-fn list(nodes: &[Address]) -> String {
+pub fn list(nodes: &[Address]) -> String {
     nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }

@@ -26,7 +26,7 @@ use dfs_proto::wire::namespace::{
 use nix::sys::stat::{Mode, umask};
 use nix::unistd::{getegid, geteuid};
 
-pub use self::connect::{check_listeners, secret, unreachable};
+pub use self::connect::{check_listeners, list, secret, unreachable};
 pub use self::path::TreePath;
 use crate::args::Global;
 use crate::failure::Failure;
@@ -373,20 +373,13 @@ fn lookup_error(path: &TreePath, status: Status) -> Failure {
     }
 }
 
-/// Builds a "not found" error. If the user gave a local path below a mount point, suggests the
-/// corresponding cluster path.
+/// Builds a "not found" error. Suggests `./name` for a bare name that exists in a mount.
 fn not_found(path: &TreePath) -> Failure {
-    let display_path = path.display();
-    let status = Status::NotFound;
-    match mounts::path_in_cluster(display_path) {
-        Some((local_path, cluster_path)) if cluster_path != path.absolute().display() => {
-            Failure::new(format!(
-                "{display_path}: {status}; in the cluster, {} is {cluster_path}",
-                local_path.display()
-            ))
-        }
-        _ => Failure::status(display_path, status),
-    }
+    let text = path.display();
+    let is_local = mounts::is_bare(text.as_ref())
+        && mounts::path_in_cluster(text).is_some_and(|(local, _)| local.exists());
+    let advice = format!("write ./{text} to start at the current directory");
+    Failure::explained(text, Status::NotFound, is_local.then_some(&advice))
 }
 
 /// Returns the user and group of this process, and its umask.

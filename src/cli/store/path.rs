@@ -86,6 +86,12 @@ impl TreePath {
         Ok(TreePath { names, display_path, written_name: None })
     }
 
+    /// Returns the same path, displayed as the local path `text`.
+    pub fn written_as(self, text: &OsStr) -> Self {
+        let written_name = parts(text).last().and_then(|name| Name::new(name).ok());
+        TreePath { display_path: text.to_string_lossy().into_owned(), written_name, ..self }
+    }
+
     /// Returns the same path, displayed in absolute form.
     pub fn absolute(&self) -> Self {
         self.prefix(self.names.len())

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use dfs_proto::status::Status;
 use dfs_proto::types::Address;
 use dfs_runtime::discovery::probe;
-use dfs_runtime::internal::{choose_from_here, secret_for};
+use dfs_runtime::internal::{choose_from_here, secret_for, secret_in, working_mount};
 use dfs_runtime::options::parse_addresses;
 use dfs_runtime::secret::SecretFile;
 
@@ -51,7 +51,13 @@ fn search(
     let nodes = nodes.as_deref().map(parse_addresses);
     let nodes = nodes.transpose().map_err(|why| invalid(format!("{source}: {why}")))?;
     let nodes = nodes.unwrap_or_default();
-    let secret = secret.or_else(|| secret_for(&nodes, variable("DFS_SECRET_FILE")?.into()));
+    let secret = secret.or_else(|| {
+        let inherited = secret_for(&nodes, variable("DFS_SECRET_FILE")?.into())?;
+        match nodes.is_empty().then(working_mount) {
+            Some(Ok(Some(mount))) => secret_in(&mount, &nodes, inherited),
+            _ => Some(inherited),
+        }
+    });
     let (nodes, secret) = choose_from_here(nodes, secret).map_err(invalid)?;
     if options.secret.is_none() {
         options.secret = secret.as_deref().map(SecretFile::open).transpose().map_err(invalid)?;

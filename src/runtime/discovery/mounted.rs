@@ -29,26 +29,80 @@ const PROBE_ROUNDS: usize = 3;
 /// Like [`local_node::choose`], but unless `nodes` names a cluster, the mount that holds the
 /// working directory decides. Fails rather than fall back to another cluster.
 pub fn choose_from_here(nodes: Vec<Address>, secret: Option<PathBuf>) -> Result<Seeds, String> {
-    if nodes.is_empty() && is_in_detached_mount() {
-        let advice = "change the directory, or name a cluster with --nodes";
-        return Err(format!("the current directory is in a mount that has ended; {advice}"));
+    match if nodes.is_empty() { working_mount()? } else { None } {
+        Some(mount) => {
+            choose_mounted(&mount, secret).map_err(|why| format!("the current directory {why}"))
+        }
+        None => local_node::choose(nodes, secret),
     }
-    let Some(mount) = nodes.is_empty().then(current_mount).flatten() else {
-        return local_node::choose(nodes, secret);
-    };
+}
+
+/// Finds the cluster of `mount`. The error continues a sentence about a path in that mount.
+pub fn choose_mounted(mount: &MountEntry, secret: Option<PathBuf>) -> Result<Seeds, String> {
     let refusal = |reason: &str| {
         format!(
-            "the current directory is in the mount at {}, {reason}; name a cluster with --nodes \
-             and, if it has a secret, --secret-file, or leave the mount",
+            "is in the mount at {}, {reason}; name a cluster with --nodes and, if it has a secret, \
+             --secret-file",
             mount.point.display()
         )
     };
-    match cluster_of(&mount) {
-        Ok(Some(cluster)) => seeds_of(cluster, &mount, secret)
-            .ok_or_else(|| refusal("whose cluster is down, or has nodes or a key unknown to you")),
-        Ok(None) => local_node::choose(nodes, secret),
+    match cluster_of(mount) {
+        Ok(Some(cluster)) => seeds_of(cluster, mount, secret.clone()).ok_or_else(|| {
+            refusal(&match secret.and_then(|file| SecretFile::open(&file).err()) {
+                Some(error) => format!("but the key is unusable ({error})"),
+                None => "whose cluster is down, or has nodes or a key unknown to you".into(),
+            })
+        }),
+        Ok(None) => local_node::choose(Vec::new(), secret),
         Err(error) => Err(refusal(&format!("which does not answer ({})", error_text(&error)))),
     }
+}
+
+/// The secret to use in `mount`, given the one in the environment. That one stays unless the
+/// mount's cluster rejects it, or `nodes` names another cluster.
+pub fn secret_in(mount: &MountEntry, nodes: &[Address], inherited: PathBuf) -> Option<PathBuf> {
+    let own = cluster_of(mount).ok().flatten().and_then(|it| seeds_of(it, mount, None));
+    match own {
+        Some((members, own))
+            if own.as_ref() != Some(&inherited)
+                && (nodes.is_empty() || nodes.iter().any(|node| members.contains(node)))
+                && is_unusable(&members, Some(&inherited)) =>
+        {
+            own
+        }
+        _ => Some(inherited),
+    }
+}
+
+/// Whether it is certain that these nodes offer no cluster to the holder of `secret`.
+pub fn is_unusable(nodes: &[Address], secret: Option<&Path>) -> bool {
+    // A key in a pipe can be read only once.
+    if secret.is_some_and(|file| file.exists() && !file.is_file()) {
+        return false;
+    }
+    let Ok(key) = secret.map(SecretFile::open).transpose() else { return true };
+    let verdict = |_| {
+        let answers = probe::greet(nodes, key.clone());
+        match answers.values().flatten().max() {
+            Some(cluster) => Some(*cluster == ClusterId(0)),
+            None => nodes.iter().all(|node| answers.contains_key(node)).then_some(true),
+        }
+    };
+    (0..PROBE_ROUNDS).find_map(verdict).unwrap_or(false)
+}
+
+/// The nodes that the mount table lists for `mount`, if root has mounted it.
+pub fn listed_nodes(mount: &MountEntry) -> Vec<Address> {
+    local_node::mounted_by_root(slice::from_ref(mount)).pop().unwrap_or_default().nodes
+}
+
+/// The dfs mount that holds the working directory. Fails if that mount has ended.
+pub fn working_mount() -> Result<Option<MountEntry>, String> {
+    if is_in_detached_mount() {
+        let advice = "change the directory, or name a cluster with --nodes";
+        return Err(format!("the current directory is in a mount that has ended; {advice}"));
+    }
+    Ok(current_mount())
 }
 
 fn current_mount() -> Option<MountEntry> {
@@ -132,9 +186,6 @@ fn seeds_of(cluster: ClusterId, mount: &MountEntry, secret: Option<PathBuf>) -> 
         let secret = secret.clone().or_else(|| local.secret().cloned());
         Some((local.nodes, secret))
     };
-    let in_mount_table = || {
-        let nodes = local_node::mounted_by_root(slice::from_ref(mount)).pop()?.nodes;
-        confirm((nodes, secret.clone()))
-    };
+    let in_mount_table = || confirm((listed_nodes(mount), secret.clone()));
     (0..PROBE_ROUNDS).find_map(|_| installed().or_else(recorded).or_else(in_mount_table))
 }

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::Write;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
@@ -63,14 +64,12 @@ fn relative_paths_with_two_meanings_are_refused_in_a_mount() {
     }
     let project = mount.path().join("project");
     for (line, from_here, from_root) in [
-        ("rm -r build", "/project/build", "/build"),
-        ("rm -rf results", "/project/results", "/results"),
-        ("rm -r .", "/project", "/"),
-        ("du .", "/project", "/"),
-        ("mkdir new", "/project/new", "/new"),
-        ("mkdir -p new/deep", "/project/new/deep", "/new/deep"),
-        ("mv /results old", "/project/old", "/old"),
-        ("snapshot build one", "/project/build", "/build"),
+        ("rm -r build", "./build", "/build"),
+        ("rm -rf results", "./results", "/results"),
+        ("mkdir new", "./new", "/new"),
+        ("mkdir -p new/deep", "./new/deep", "/new/deep"),
+        ("mv /results old", "./old", "/old"),
+        ("snapshot build one", "./build", "/build"),
     ] {
         let error = dfs_in(&project, &cluster, &Vec::from_iter(line.split(' '))).failed();
         let shows = |path| error.contains(&format!(" {path} to start"));
@@ -78,7 +77,7 @@ fn relative_paths_with_two_meanings_are_refused_in_a_mount() {
     }
     for (directory, path) in [(mount.path(), "../build"), (project.as_path(), "../../build")] {
         let error = dfs_in(directory, &cluster, &["rm", "-r", path]).failed();
-        assert!(error.contains("/build, outside the cluster; write /build to start"), "{error}");
+        assert!(error.contains("outside the cluster; write /build to start"), "{error}");
     }
     assert_eq!(dfs_in(&project, &cluster, &["ls"]).text(), "build\nproject\nresults\n");
 
@@ -120,7 +119,7 @@ fn deleting_copies_into_a_root_need_the_same_confirmation() {
 }
 
 #[test]
-fn local_paths_into_a_mount_are_not_taken_for_cluster_paths() {
+fn paths_into_a_mount_are_local_unless_the_cluster_has_them() {
     require!(Fuse);
     let cluster = Cluster::start(1);
     let mount = Mount::new(&cluster);
@@ -129,14 +128,18 @@ fn local_paths_into_a_mount_are_not_taken_for_cluster_paths() {
     fs::create_dir(mount.path().join("old")).unwrap();
     std::os::unix::fs::symlink(mount.path(), here.join("link")).unwrap();
     let point = mount.path().to_str().unwrap();
-    for prefix in [point, here.join("link").to_str().unwrap(), "link", "./link/"] {
-        for command in ["rm -rf", "mkdir -p", "put -r .", "put --tar -", "mv /old", "fork /old"] {
-            let error = dfs(&format!("{command} {prefix}/old")).failed();
-            assert!(error.contains("write /old for that file"), "{error}");
-        }
+    for command in ["rm -rf", "mkdir -p", "put -r .", "put --tar -", "mv /old", "fork /old"] {
+        let error = dfs(&format!("{command} link/old")).failed();
+        assert!(error.contains("write ./link/old to start"), "{error}");
     }
-    let script = format!("mkdir -p {point}/new\n");
-    assert_eq!(cluster.dfs_input(&["shell"], script.as_bytes()).code(), 1);
+    for prefix in [point, here.join("link").to_str().unwrap(), "./link/"] {
+        dfs(&format!("mkdir -p {prefix}/new/deep")).ok();
+        assert_eq!(dfs(&format!("ls {prefix}")).text(), "new\nold\n");
+        dfs(&format!("rm -r {prefix}")).failed();
+        dfs(&format!("rm -r {prefix}/new")).ok();
+    }
+    let script = format!("mkdir {point}/old/new\ncd {point}/old\nrm ./new\n");
+    cluster.dfs_input(&["shell"], script.as_bytes()).ok();
     assert_eq!(dfs("ls").text(), "old\n");
 
     // Now the cluster has a directory with the path of the mount point.
@@ -145,6 +148,10 @@ fn local_paths_into_a_mount_are_not_taken_for_cluster_paths() {
     assert!(created.code() == 0 && created.stderr().contains("warning"), "{}", created.stderr());
     dfs(&format!("rm -r {point}/old")).failed();
     assert_eq!(dfs(&format!("ls {point}")).text(), "new\nold\n");
+    // Only the mount has the source, so the target is local too.
+    dfs("mkdir /a").ok();
+    dfs(&format!("mv {point}/a {point}/b")).ok();
+    assert!(mount.path().join("b").exists());
 }
 
 #[test]
@@ -198,7 +205,15 @@ fn relative_paths_are_checked_in_the_shell_and_across_mounts() {
     };
     for (script, message) in [
         ("cd sub; echo rm -r build | $0 shell", "ambiguous"),
-        ("$0 rm -r $(realpath --relative-to . $1)/build", "outside the cluster"),
+        ("$0 rm -r ./build $(realpath --relative-to . $1)/build", "another cluster"),
+        ("DFS_NODES=$2 $0 rm -rf missing", "pass --nodes"),
+        ("DFS_NODES=$2 $0 mkdir -p missing/deep", "pass --nodes"),
+        ("DFS_NODES=$2 $0 shutdown --yes", "pass --nodes"),
+        ("DFS_NODES=$2 $0 mv ./build /moved", "another cluster"),
+        ("echo mkdir missing | DFS_NODES=$2 $0 shell", "pass --nodes"),
+        ("$0 --nodes $2 mkdir ./missing", "another cluster"),
+        ("cd sub; $0 rm -r ./", "directory's name"),
+        ("$0 rm -r ./missing/../build", "no such file"),
         ("touch old new; DFS_NODES=$2 $0 put new old", "another cluster"),
         ("unshare --mount sh -c 'umount -i -l $PWD && $0 rm -r build' $0", "has ended"),
     ] {
@@ -206,6 +221,61 @@ fn relative_paths_are_checked_in_the_shell_and_across_mounts() {
         assert!(result.failed().contains(message), "{script}: {}", result.stderr());
     }
     assert!(mount.path().join("build").exists() && other.dfs_ok(&["ls"]).is_empty());
-    run("DFS_NODES=$2 $0 put new new && cd sub && printf 'cd /\nrm -r build' | $0 shell").ok();
+    assert!(run("DFS_NODES=$2 $0 put new /new").stderr().contains("from DFS_NODES"));
+    run("DFS_NODES=$2 $0 mkdir ./here $PWD/there && $0 mkdir $1/beside").ok();
+    run("test -d here -a -d there -a -d $1/beside").ok();
+    run("cd sub && printf 'cd /\nrm -r build' | $0 shell").ok();
     assert!(!mount.path().join("build").exists() && neighbor.path().join("new").exists());
+}
+
+/// Runs a script in a mount namespace of its own, with `dfs` as `$0`.
+fn isolated(directory: &Path, script: &str) -> CommandResult {
+    let mut shell = Command::new("unshare");
+    shell.args(["--mount", "sh", "-ec", script]).arg(program("dfs")).env_remove("DFS_NODES");
+    CommandResult { line: script.into(), output: shell.current_dir(directory).output().unwrap() }
+}
+
+#[test]
+fn local_paths_mean_what_they_mean_to_linux() {
+    require!(Fuse, UtilLinux);
+    let cluster = Cluster::start(1);
+    let mount = Mount::with(&[&cluster.addresses()]);
+    let script = format!(
+        r#"M={} T=$PWD
+        mkdir -p $M/p/a/b $M/a bind
+        for d in . p p/a p/a/b a; do echo $d >$M/$d/f; done
+        ln -s a/b $M/p/deep; ln -s $M/a $M/p/absolute; ln -s ../a $M/p/up; ln -s $M/p link
+        mount --bind $M/p bind
+        for d in $M $M/p $T/bind $T/link/a; do
+            cd $d
+            for f in ./f ../f ./a/f ./deep/../f ./absolute/f ./up/f $PWD/f $T/link/deep/f; do
+                [ "$(cat $f)" = "$($0 cat $f)" ] || echo "$f differs in $d"
+            done
+        done
+        cd $T/link; $0 --json du . | grep -qF '"path":"."'
+        $0 get -r $PWD $T/bind/a/b/copy 2>&1 | grep -q itself
+        $0 get -r ./a/. $T/copy >&2; test -f $T/copy/b/f
+        $0 rm ./absolute; test -d $M/a -a ! -L absolute
+        cd $T; $0 rm -r ./bind 2>&1 | grep -q 'mount point'
+        mount -i -o remount,bind,ro bind; $0 rm ./bind/f 2>&1 | grep -q read-only"#,
+        mount.path().display()
+    );
+    assert_eq!(isolated(cluster.temp.path(), &script).text(), "");
+}
+
+#[test]
+fn an_inherited_secret_yields_to_the_mount_and_to_insecure() {
+    require!(Fuse);
+    let cluster = Cluster::start(1);
+    let mount = Mount::new(&cluster);
+    let key = cluster.temp.file("key", &cluster.dfs_ok(&["keygen", "-"]));
+    fs::set_permissions(&key, fs::Permissions::from_mode(0o600)).unwrap();
+    let node = "--insecure --listen 127.0.0.1:0 --bootstrap --memory-limit";
+    for (name, line, refusal) in [("dfs", "ls /", 1), ("dfs", "ls .", 1), ("dfs-node", node, 2)] {
+        let mut program = command(name);
+        program.args(line.split(' ')).env("DFS_SECRET_FILE", &key).current_dir(mount.path());
+        assert!(program.output().unwrap().status.success(), "{line}");
+        let explicit = program.arg("--secret-file").arg(&key).output().unwrap();
+        assert_eq!(explicit.status.code(), Some(refusal), "{line}");
+    }
 }

@@ -162,7 +162,7 @@ pub fn reject_copy_into_itself(
 
 /// Recognizes a directory in a mount that does not tell its cluster. Inode numbers would not do,
 /// because a mount alters them once it has switched to a restored cluster.
-fn has_same_ctime(store: &Store, local: &Path, before: &Metadata, path: &TreePath) -> bool {
+pub fn has_same_ctime(store: &Store, local: &Path, before: &Metadata, path: &TreePath) -> bool {
     let (Ok(found), Ok(after)) = (store.lookup(path), fs::symlink_metadata(local)) else {
         return false;
     };

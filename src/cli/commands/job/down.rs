@@ -8,6 +8,8 @@
 
 use std::path::{Path, PathBuf};
 
+use dfs_runtime::internal::{inherited_job, working_mount};
+
 use super::allocation;
 use super::binaries::{Binaries, Purpose};
 use super::hosts::Host;
@@ -31,7 +33,7 @@ pub fn run(options: &Down) -> Result<(), Failure> {
     let records = state_dir::records();
     let directory = match &options.directory {
         Some(directory) => Some(absolute(directory)?),
-        None => sole_job_directory(&records)?,
+        None => default_job_directory(&records)?,
     };
     let Some(directory) = directory else {
         if state_dir::running_job_ids().next().is_some() {
@@ -106,9 +108,16 @@ fn remote_hosts(record: &Record) -> Vec<Host> {
     hosts.filter(|(index, _)| Some(*index) != local_index).map(|(_, host)| host.clone()).collect()
 }
 
-/// Returns the mount point of the only job on this machine, or `None` if there is no job. Fails if
-/// there are several.
-fn sole_job_directory(records: &[Record]) -> Result<Option<PathBuf>, Failure> {
+/// Returns the mount point of the job in the environment, or else of the only job on this machine.
+/// `None` if there is no job. Fails if the choice is ambiguous.
+fn default_job_directory(records: &[Record]) -> Result<Option<PathBuf>, Failure> {
+    let is_inherited = |it: &&Record| inherited_job() == Some(state_dir::job_id(&it.job.directory));
+    // In another mount, the user may mean that one.
+    if let Some(record) = records.iter().find(is_inherited)
+        && working_mount().is_ok_and(|mount| mount.is_none_or(|it| it.point == record.point))
+    {
+        return Ok(Some(record.job.directory.clone()));
+    }
     let mut directories = records.iter().map(|record| &record.job.directory);
     let first = directories.next().cloned();
     if directories.next().is_none() {

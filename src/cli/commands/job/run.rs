@@ -40,6 +40,10 @@ pub fn run(options: &Run) -> Result<(), Failure> {
 /// Runs the command, forwarding signals to it.
 #[expect(unsafe_code, reason = "runs code between fork and exec")]
 fn execute(options: &Run, directory: &Path) -> io::Result<ExitStatus> {
+    if let Some(nodes) = std::env::var_os("DFS_NODES").filter(|nodes| !nodes.is_empty()) {
+        let advice = format!("use `dfs --nodes {}` for that cluster", nodes.display());
+        crate::output::warn(format!("in the command, the job replaces your DFS_NODES; {advice}"));
+    }
     let mut command = Command::new(&options.command[0]);
     environment::export(&mut command, directory)
         .ok_or_else(|| io::Error::other("the job's state directory is missing"))?;
