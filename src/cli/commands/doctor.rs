@@ -81,6 +81,7 @@ pub fn run(global: &Global) -> (String, usize) {
         findings.extend(store.report().ok().as_ref().map(check_levels));
         findings.extend(check_clock(&store));
     }
+    findings.extend(super::mount_states::check());
     let problems = findings.iter().filter(|found| found.is_problem()).count();
     let mut report = format!("dfs {}\n", version_text());
     report += &kernel_text(read_lossy(KERNEL_RELEASE).unwrap_or_default().trim());

@@ -19,6 +19,7 @@ pub(crate) mod keygen;
 pub(crate) mod locate;
 pub(crate) mod ls;
 pub(crate) mod mkdir;
+mod mount_states;
 pub(crate) mod mv;
 pub(crate) mod operands;
 pub(crate) mod put;

@@ -134,12 +134,17 @@ fn is_in_detached_mount() -> bool {
         }
 }
 
+/// The process that serves a mount, and its cluster, if the current user can see them.
+pub fn own_process_of(mount: &MountEntry) -> Option<(u32, ClusterId)> {
+    let pids = own_dfs_processes().filter_map(|path| path.file_name()?.to_str()?.parse().ok());
+    pids.filter(|pid| serves(*pid, mount)).find_map(|pid| Some((pid, published_by(pid)?.0)))
+}
+
 /// The cluster that a mount serves. `None` if its process is out of sight, and of a release without
 /// [`CLUSTER_ATTRIBUTE`].
 pub fn cluster_of(mount: &MountEntry) -> io::Result<Option<ClusterId>> {
     // The record can be read even while the process is stopped.
-    let pids = own_dfs_processes().filter_map(|path| path.file_name()?.to_str()?.parse().ok());
-    if let Some((cluster, _)) = pids.filter(|pid| serves(*pid, mount)).find_map(published_by) {
+    if let Some((_, cluster)) = own_process_of(mount) {
         return Ok(Some(cluster));
     }
     // A call to a stopped mount has no timeout.

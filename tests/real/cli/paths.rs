@@ -279,3 +279,22 @@ fn an_inherited_secret_yields_to_the_mount_and_to_insecure() {
         assert_eq!(explicit.status.code(), Some(refusal), "{line}");
     }
 }
+
+#[test]
+fn diagnosis_runs_in_a_crashed_mount() {
+    require!(Fuse);
+    let cluster = Cluster::start(1);
+    let mount = Mount::with(&[&cluster.addresses()]);
+    let script = r#"$0 doctor; kill -STOP $1
+        until grep -q '^State:.T' /proc/$1/status; do sleep 0.05; done
+        $0 doctor; kill -KILL $1
+        while stat -f . >/dev/null; do sleep 0.05; done
+        $0 doctor; $0 status && $0 sessions"#;
+    let mut shell = Command::new("sh");
+    shell.args(["-c", script]).arg(program("dfs")).arg(mount.pid().to_string());
+    let output = shell.env_remove("DFS_NODES").current_dir(mount.path()).output().unwrap();
+    let shown = CommandResult { line: script.into(), output }.text();
+    for state in ["is running", "is suspended", "has crashed"] {
+        assert!(shown.contains(&format!("{} {state}", mount.path().display())), "{shown}");
+    }
+}
