@@ -1,10 +1,15 @@
 //! `dfs mv`: renames a file or directory, or moves it into an existing directory.
 
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+
+use dfs_client::internal::LastLink;
 use dfs_proto::status::Status;
 use dfs_proto::types::FileKind;
 
 use super::mkdir::missing_directory;
 use crate::failure::Failure;
+use crate::output::warn;
 use crate::store::{Store, TreePath};
 
 pub fn run(store: &Store, from: &TreePath, to: &TreePath) -> Result<(), Failure> {
@@ -24,6 +29,24 @@ pub fn run(store: &Store, from: &TreePath, to: &TreePath) -> Result<(), Failure>
         Some(name) if is_directory && from.absolute() != to.absolute() => {
             store.rename(from, &to.join(name))
         }
-        _ => store.rename(from, to),
+        _ => {
+            // Replacing one link with another is the usual way to switch it.
+            let surprises =
+                source.kind != FileKind::Symlink && !is_directory && leads_to_directory(store, to);
+            store.rename(from, to)?;
+            if surprises {
+                let to = to.display();
+                warn(format!("replaced the link {to}; to move into its directory, write {to}/"));
+            }
+            Ok(())
+        }
+    }
+}
+
+fn leads_to_directory(store: &Store, link: &TreePath) -> bool {
+    match store.resolve(&TreePath::root(), OsStr::from_bytes(&link.bytes()), LastLink::Follow) {
+        Ok(target) => store.lookup(&target).is_ok_and(|found| found.is_dir()),
+        // Only a mount can follow an absolute link.
+        Err(_) => std::path::Path::new(link.display()).is_dir(),
     }
 }

@@ -298,3 +298,17 @@ fn diagnosis_runs_in_a_crashed_mount() {
         assert!(shown.contains(&format!("{} {state}", mount.path().display())), "{shown}");
     }
 }
+
+#[test]
+fn mv_warns_when_a_file_replaces_a_link_to_a_directory() {
+    require!(Fuse);
+    let cluster = Cluster::start(1);
+    let mount = Mount::new(&cluster);
+    fs::create_dir(mount.path().join("run")).unwrap();
+    std::os::unix::fs::symlink("run", mount.path().join("latest")).unwrap();
+    for (target, warns) in [("/latest/", false), ("/latest", true), ("/latest", false)] {
+        fs::write(mount.path().join("file"), "").unwrap();
+        let moved = cluster.dfs(&["mv", "/file", target]);
+        assert_eq!((moved.code(), moved.stderr().contains("write /latest/")), (0, warns));
+    }
+}
