@@ -45,6 +45,8 @@ pub fn json(cluster: &ClusterActivity) -> Value {
             "seconds_left": repair.seconds_left,
         },
         "used": status.space.used,
+        "available": status.space.available,
+        "capacity": status.space.capacity,
         "breakdown": parts.collect::<Value>(),
         "compression_saving": status.findings.0.compression_saving.0,
         "sample_seconds": limits::ACTIVITY_SAMPLE_TIME.as_secs(),
@@ -111,6 +113,14 @@ mod tests {
     use super::*;
     use dfs_proto::types::NodeId;
     use dfs_proto::wire::message::StatusReport;
+
+    #[test]
+    fn reports_free_space() {
+        let mut status = StatusReport::default();
+        (status.space.available, status.space.capacity) = (3, 5);
+        let page = json(&ClusterActivity { nodes: Vec::new(), status });
+        assert_eq!([&page["available"], &page["capacity"]], [3, 5]);
+    }
 
     #[test]
     fn node_without_cluster_reports_its_id() {
