@@ -1,6 +1,7 @@
 //! Definition and parsing of the `dfs` command line. clap uses the doc comments as `--help` text.
 
 pub(crate) mod copy;
+mod examples;
 pub mod job;
 
 use std::ffi::OsString;
@@ -90,7 +91,7 @@ command's exit code, like `sh -e`.";
 /// Store, fetch and inspect files in a dfs cluster, and manage the cluster.
 #[derive(Debug, Parser)]
 #[command(name = "dfs", about, max_term_width = 100, subcommand_required = true)]
-#[command(version = dfs_runtime::internal::version_text())]
+#[command(version = dfs_runtime::internal::version_text(), mut_subcommands = examples::append)]
 pub struct Cli {
     #[command(flatten)]
     pub global: Global,
