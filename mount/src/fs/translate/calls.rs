@@ -196,6 +196,12 @@ pub(super) enum Continuation {
         creation: Box<PendingCreate>,
         found: Box<Attributes>,
     },
+    /// Likewise for its ACL.
+    CheckAcl {
+        token: Token,
+        creation: Box<PendingCreate>,
+        found: Box<Attributes>,
+    },
     /// Reply to an owner-only change, or check privileges if it was rejected.
     ChangeAsOwner {
         token: Token,

@@ -9,13 +9,13 @@
 //!
 //! Linux retries only once: if the retry also fails with `ESTALE`, the application gets that error.
 //! The mount therefore tracks which threads have already received `ESTALE`. If such a thread loses
-//! the race again, the mount checks the permissions itself, without evaluating ACLs, and truncates
-//! the file if requested.
+//! the race again, the mount checks the mode and the ACL itself, and truncates the file if
+//! requested.
 
 use std::collections::VecDeque;
 
 use dfs_proto::status::Status;
-use dfs_proto::types::{Attributes, FileKind};
+use dfs_proto::types::{Attributes, FileKind, XattrFlags};
 
 use crate::fs::requests::{Context, OpenMode, Request};
 
@@ -38,10 +38,45 @@ impl Default for MayOpen {
     }
 }
 
+impl MayOpen {
+    /// Whether the file's access ACL allows the open to a caller other than the owner; see acl(5).
+    pub(super) fn by_acl(
+        self,
+        acl: &[u8],
+        context: &Context,
+        file: &Attributes,
+        mode: OpenMode,
+    ) -> bool {
+        // The Linux encoding: a version, and then a tag, permissions and an ID for each entry.
+        const USER: u8 = 2;
+        const OWNING_GROUP: u8 = 4;
+        const GROUP: u8 = 8;
+        let allows = |gid, bits| {
+            let plain = Attributes { gid, mode: bits, xattrs: XattrFlags::default(), ..*file };
+            (self.0)(context, &plain, mode)
+        };
+        let mut is_other = true;
+        for &[tag, _, permissions, _, id @ ..] in
+            acl.get(4..).unwrap_or_default().as_chunks::<8>().0
+        {
+            let id = if tag == OWNING_GROUP { file.gid } else { u32::from_le_bytes(id) };
+            // The mode's group bits are the ACL's mask.
+            let granted = u16::from(permissions) << 3 & file.mode & 0o070;
+            match tag {
+                USER if id == context.uid => return allows(context.gid, granted),
+                OWNING_GROUP | GROUP if allows(id, granted) => return true,
+                // The bits for others apply only to a caller who is in none of the groups.
+                OWNING_GROUP | GROUP => is_other = is_other && allows(id, file.mode & 0o007),
+                _ => {}
+            }
+        }
+        is_other && allows(file.gid, file.mode & 0o007)
+    }
+}
+
 /// Threads that received `ESTALE` and may be retrying their open. A thread is removed on its first
 /// request that cannot be part of an open. If the thread starts a new open before then, that open
-/// is mistaken for a retry. A create race is then decided without evaluating ACLs, which may deny
-/// an open that an ACL allows.
+/// is mistaken for a retry. The mount then decides a create race itself.
 #[derive(Debug, Default)]
 pub(super) struct StaleRetries(VecDeque<u32>);
 
@@ -84,7 +119,7 @@ pub(super) enum Decision {
     Reject(Status),
 }
 
-/// Decides how to handle an existing file. `allowed` is whether its mode bits permit the open, and
+/// Decides how to handle an existing file. `allowed` is whether its permissions allow the open, and
 /// `retried` whether the thread already received `ESTALE`.
 pub(super) fn decide(
     found: &Attributes,
@@ -187,6 +222,38 @@ mod tests {
         let token = harness.submit(create(false));
         find(&mut harness, file(0, 0o600));
         expect_rejected(&mut harness, token, Status::Stale);
+    }
+
+    #[test]
+    fn second_lost_race_evaluates_the_acl() {
+        // The caller is `OWNER`, in group 100.
+        for (user, group, mode, is_allowed) in [
+            ((6, OWNER), (0, 9), 0o660, true),
+            ((0, 9), (6, 100), 0o660, true),
+            ((4, OWNER), (6, 100), 0o666, false),
+            ((6, OWNER), (6, 100), 0o646, false),
+            ((6, 9), (4, 100), 0o666, false),
+            ((6, 9), (6, 9), 0o660, false),
+        ] {
+            let mut harness = Harness::new();
+            let found = Attributes { gid: 5, xattrs: XattrFlags::ACCESS_ACL, ..file(5, mode) };
+            let token = harness.submit(create(false));
+            find(&mut harness, found);
+            expect_rejected(&mut harness, token, Status::Stale);
+            let token = harness.submit(create(false));
+            find(&mut harness, found);
+            let entries = [(1, 6, 0), (2, user.0, user.1), (4, 6, 0), (8, group.0, group.1)];
+            let (id, _) = harness.expect_call();
+            harness.complete_query(
+                id,
+                QueryReply::Xattr(dfs_test_support::posix::acl(&entries).into()),
+            );
+            if is_allowed {
+                expect_opened(&mut harness, token);
+            } else {
+                expect_rejected(&mut harness, token, Status::AccessDenied);
+            }
+        }
     }
 
     #[test]

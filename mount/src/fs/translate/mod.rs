@@ -196,6 +196,9 @@ impl Translator {
                 let directory = result.and_then(attributes_of);
                 opens.on_directory(calls, set_id, token, creation, *found, directory)
             }
+            Continuation::CheckAcl { token, creation, found } => {
+                opens.on_acl(calls, set_id, token, creation, *found, result)
+            }
             Continuation::ChangeAsOwner { token, kind, change } => match result {
                 Err(Status::NotPermitted) => owner_only::find_owner(calls, token, kind, change),
                 result => self.send_result(token, kind, result),

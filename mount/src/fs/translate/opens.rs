@@ -6,9 +6,10 @@
 use std::collections::BTreeSet;
 
 use dfs_client::Call;
+use dfs_proto::posix::xattr::{ACCESS_ACL, XattrFlags, XattrName};
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, InodeId, Name};
-use dfs_proto::wire::namespace::{NewKind, Op, OpReply, Query, SetAttributes};
+use dfs_proto::wire::namespace::{NewKind, Op, OpReply, Query, QueryReply, SetAttributes};
 
 use super::calls::{Calls, Continuation, PendingCreate, PendingOpen};
 use super::create_race::{Decision, MayOpen, StaleRetries, decide, is_protected};
@@ -216,6 +217,55 @@ impl Opens {
     ) {
         let PendingCreate { context, mode, .. } = *creation;
         let allowed = (self.may_open.0)(&context, &found, mode);
+        let has_acl = found.xattrs.has(XattrFlags::ACCESS_ACL) && found.uid != context.uid;
+        if !allowed && has_acl && self.stale_retries.has_retried(context.pid) {
+            let name = XattrName::new(ACCESS_ACL).expect("a valid name");
+            let query = Call::Query(Query::Xattr { ino: found.ino, name });
+            calls.call(Continuation::CheckAcl { token, creation, found: Box::new(found) }, query);
+        } else {
+            self.on_checked(calls, set_id, token, creation, found, allowed);
+        }
+    }
+
+    /// Called with the access ACL of the existing file.
+    pub fn on_acl(
+        &mut self,
+        calls: &mut Calls,
+        set_id: &SetIdBits,
+        token: Token,
+        mut creation: Box<PendingCreate>,
+        found: Attributes,
+        result: Result<dfs_client::Reply, Status>,
+    ) {
+        match result {
+            Ok(dfs_client::Reply::Query(QueryReply::Xattr(acl))) => {
+                let allowed = self.may_open.by_acl(&acl, &creation.context, &found, creation.mode);
+                self.on_checked(calls, set_id, token, creation, found, allowed)
+            }
+            // The file or its ACL was removed in the meantime.
+            Err(Status::Stale | Status::NoData) if creation.attempts < CREATE_ATTEMPTS_MAX => {
+                self.handles.add_ref(found.ino);
+                self.drop_ref(calls, found.ino);
+                creation.attempts += 1;
+                self.create(calls, token, creation)
+            }
+            other => {
+                let status = other.err().unwrap_or(Status::Internal);
+                self.reject_existing(calls, token, &creation, found, status)
+            }
+        }
+    }
+
+    fn on_checked(
+        &mut self,
+        calls: &mut Calls,
+        set_id: &SetIdBits,
+        token: Token,
+        creation: Box<PendingCreate>,
+        found: Attributes,
+        allowed: bool,
+    ) {
+        let PendingCreate { context, mode, .. } = *creation;
         let retried = self.stale_retries.has_retried(context.pid);
         match decide(&found, context, mode, allowed, retried) {
             Decision::Open => self.open_existing(calls, set_id, token, creation, found),
