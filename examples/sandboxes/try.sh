@@ -18,14 +18,9 @@ mount_of() {
     printf %b "${value%/}"
 }
 
-# Prints the path in the cluster. A bind mount shows only the subtree at its FSROOT.
-cluster_path() {
-    printf %s "$(mount_of "$1" FSROOT)${1#"$(mount_of "$1" TARGET)"}"
-}
-
 # The copies go next to DIR. If DIR is a mount point, that takes another mount of the same file
 # system that shows its parent. Without one, they can only go inside DIR.
-in_cluster=$(cluster_path "$dir")
+in_cluster=$(mount_of "$dir" FSROOT)
 prefix=$dir
 if [[ $dir == "$(mount_of "$dir" TARGET)" ]]; then
     prefix=$dir/all
@@ -39,21 +34,20 @@ if [[ $dir == "$(mount_of "$dir" TARGET)" ]]; then
         fi
     done < <(findmnt -nro MAJ:MIN,FSROOT,TARGET)
 fi
-cluster_prefix=$(cluster_path "${prefix%/*}")/${prefix##*/}
 
-dfs snapshot "${in_cluster:-/}" "${base#.snap/}"
-trap 'dfs rm -r "$in_cluster/$base"' EXIT
+dfs snapshot "$dir" "${base#.snap/}"
+trap 'dfs rm -r "$dir/$base"' EXIT
 
 try() {
-    local copy=$cluster_prefix.try-$id-$1 here=$prefix.try-$id-$1 status=0
+    local here=$prefix.try-$id-$1 status=0
     shift
-    dfs fork "$in_cluster/$base" "$copy"
+    dfs fork "$dir/$base" "$here"
     (cd "$here" && TRY=${here##*-} "$@") || status=$?
     diff -qr --no-dereference "$dir/$base" "$here" || true
     if [[ $status == 0 ]]; then
         echo "$here"
     else
-        dfs rm -r "$copy"
+        dfs rm -r "$here"
     fi
     return "$status"
 }

@@ -20,6 +20,10 @@ use crate::wire::handshake::SessionToken;
 use crate::wire::message::Request;
 pub use crate::wire::namespace::{ChunkExtents, WriteCondition};
 
+pub mod mount_commands {
+    pub use crate::mount_commands::*;
+}
+
 /// The inverse of [`SessionToken::new`].
 pub fn token_bits(token: SessionToken) -> u128 {
     token.0

@@ -116,6 +116,7 @@ impl Level {
     ///   Reads update access times. The leader reports what holds the space, and refused writes.
     /// - 28: not released yet.
     ///   Atomic writes stage their data in files and trees that have no name.
+    ///   Snapshots by root in a container count against quotas.
     pub const OWN: Level = Level(28);
 
     /// Returns the level with this number, or [`Level::FIRST`] if the number is lower.

@@ -21,6 +21,7 @@ pub mod limits;
 pub mod link;
 mod machine;
 mod metadata;
+mod mount_commands;
 pub mod peers;
 pub mod posix;
 pub mod random;

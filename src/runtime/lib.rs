@@ -30,7 +30,7 @@ pub mod internal {
     pub use crate::discovery::host_name::{loopback_warning, resolve_name};
     pub use crate::discovery::large_packets::drops_large_packets;
     pub use crate::discovery::mounted::{
-        CLUSTER_ATTRIBUTE, choose_from_here, choose_mounted, cluster_of, is_unusable, listed_nodes,
+        CLUSTER_ATTRIBUTE, admits, choose_from_here, choose_mounted, cluster_of, listed_nodes,
         own_process_of, secret_in, working_mount,
     };
     pub use crate::discovery::published::published_by;

@@ -193,6 +193,11 @@ impl Fs {
         Fs { max_replicas, ..self }
     }
 
+    pub(crate) fn with_identify(mut self, identify: translate::Identify) -> Self {
+        self.translator.set_identify(identify);
+        self
+    }
+
     pub(crate) fn with_read_only_probe(mut self, probe: ReadOnlyProbe) -> Self {
         self.translator.set_read_only_probe(probe);
         self

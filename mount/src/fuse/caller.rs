@@ -2,8 +2,8 @@
 //! carry neither, so both are read from /proc.
 //!
 //! Reading /proc is slow, so it is limited to rare cases: modifying a setgid file, setting the
-//! setgid bit, listing `trusted.*` xattrs, changing another user's inode, and losing a create race
-//! against another mount.
+//! setgid bit, listing `trusted.*` xattrs, changing another user's inode, losing a create race
+//! against another mount, and subtree operations.
 
 use std::time::Duration;
 use std::{fs, thread};
@@ -11,10 +11,11 @@ use std::{fs, thread};
 use crossbeam_channel::bounded;
 use dfs_proto::posix::xattr::XattrFlags;
 use dfs_proto::types::Attributes;
-use dfs_runtime::text::read_lossy;
 use dfs_runtime::timeout::Timeout;
 
 use crate::fs::requests::{Context, OpenMode, Privilege};
+use crate::fs::translate::Caller;
+use crate::fuse::mount_points;
 
 const CAP_CHOWN: u32 = 0;
 const CAP_DAC_OVERRIDE: u32 = 1;
@@ -84,6 +85,22 @@ impl Context {
             return grants(GROUP_SHIFT);
         }
         grants(OTHERS_SHIFT) && (groups.is_some() || grants(GROUP_SHIFT))
+    }
+
+    /// Describes the caller of a subtree operation. Unlike the other checks, this never guesses.
+    pub(crate) fn identify(&self) -> Option<Caller> {
+        let status = self.status()?;
+        let has = |capability| status.has_capability(capability);
+        // Unlike the namespace itself, its map is visible without the right to trace the caller.
+        let has_own_user_namespace =
+            read(self.pid, "uid_map") != fs::read("/proc/self/uid_map").ok();
+        Some(Caller {
+            is_privileged: [CAP_CHOWN, CAP_DAC_OVERRIDE, CAP_FOWNER].into_iter().all(has)
+                && !has_own_user_namespace
+                && self.is_in_our_user_namespace(),
+            has_own_user_namespace,
+            above_mount_points: mount_points::directories_above(&read(self.pid, "mountinfo")?)?,
+        })
     }
 
     /// Whether the process may see extended attributes named `trusted.*`.
@@ -159,15 +176,19 @@ impl Context {
     }
 }
 
-/// Reads /proc/PID/status on a separate thread, to avoid a deadlock.
+fn read_status(process: u32) -> Option<String> {
+    read(process, "status").map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// Reads a file in /proc/PID on a separate thread, to avoid a deadlock.
 ///
 /// The kernel pins the target's address space during the read. If the target exits at that moment
 /// with an asynchronous write pending, the reading thread has to tear down the address space. That
 /// blocks until this mount has completed the write and written back mapped pages, and the calling
 /// thread may be the only one that can do so.
-fn read_status(process: u32) -> Option<String> {
+fn read(process: u32, file: &'static str) -> Option<Vec<u8>> {
     let (sender, result) = bounded(1);
-    let read = move || sender.send(read_lossy(format!("/proc/{process}/status")));
+    let read = move || sender.send(fs::read(format!("/proc/{process}/{file}")));
     thread::Builder::new().name("dfs-proc".into()).spawn(read).ok()?;
     Timeout::new(STATUS_TIMEOUT).receive(&result)?.ok()
 }

@@ -22,6 +22,7 @@ pub(crate) mod ledger_file;
 #[expect(unsafe_code, reason = "reads fuser's raw request buffer")]
 pub mod lock_request;
 pub mod metrics;
+pub(crate) mod mount_points;
 pub(crate) mod node_ids;
 pub mod notifier;
 #[expect(unsafe_code, reason = "system calls")]

@@ -296,6 +296,7 @@ impl Attachment<'_> {
         };
         let mut notifier = Notifier::start(device.try_clone()?.into(), on_invalidated)?;
         notifier.features = session.features.clone();
+        crate::fuse::mount_points::set_device(number);
         notifier.own_mount = Some(OwnMount::new(self.args.point.clone(), number.into())?.into());
         let _ = self.remote.server.send_blocking(Input::Notifier(notifier));
         Ok(())

@@ -42,7 +42,7 @@ use nix::unistd::{getegid, geteuid};
 use crate::fs::Fs;
 use crate::fs::mmap::reservations::UsesMapping;
 use crate::fs::requests::Context;
-use crate::fs::translate::{HasPrivilege, KeepsSetgid, MayOpen, Options, ReadOnlyProbe};
+use crate::fs::translate::{HasPrivilege, Identify, KeepsSetgid, MayOpen, Options, ReadOnlyProbe};
 use crate::fuse::cluster_attribute;
 use crate::fuse::remote::Remote;
 use crate::fuse::server::{CallResult, Input, Server};
@@ -406,6 +406,10 @@ fn new_fs(
     };
     let mut fs = Fs::new(config, options, clock::now(), random.next())
         .with_max_replicas(extra.max_replicas)
+        .with_identify(Identify {
+            caller: Context::identify,
+            controls_quotas: Context::sees_trusted,
+        })
         .with_read_only_probe(ReadOnlyProbe {
             point: args.point.clone(),
             is_read_only: remount::is_read_only,

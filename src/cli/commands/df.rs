@@ -25,14 +25,18 @@ pub fn run(store: &Store, with_breakdown: bool, json: bool) -> Result<(), Failur
     let space = store.space()?;
     let report = store.report().map_err(|error| Failure::status("df", error.status))?;
     if !with_breakdown {
-        return print_either(json, || space_json(&space, &report), || space_text(&space, &report));
+        return print_either(
+            json,
+            || space_json(&space, Some(&report)),
+            || space_text(&space, Some(&report)),
+        );
     }
     let breakdown = breakdown(store, report.applied).map_err(|status| match status {
         Status::NotSupported => Failure::new("--breakdown needs a newer release on the nodes"),
         status => Failure::status("df", status),
     })?;
     let space = Space { used: breakdown.used(), ..store.space()? };
-    let mut value = space_json(&space, &report);
+    let mut value = space_json(&space, Some(&report));
     value["reserved_for_writes"] = breakdown.write_buffers.into();
     let mut rows = vec![vec!["USED".to_string(), "HELD BY".to_string()]];
     for (key, text, bytes) in breakdown.parts() {
@@ -41,7 +45,7 @@ pub fn run(store: &Store, with_breakdown: bool, json: bool) -> Result<(), Failur
     }
     let text = format!(
         "{}\n{}\nMounts have reserved {} of the available space for writes.\n",
-        space_text(&space, &report),
+        space_text(&space, Some(&report)),
         table(&rows),
         size_text(breakdown.write_buffers)
     );
@@ -62,8 +66,9 @@ fn breakdown(store: &Store, applied: u64) -> Result<Breakdown, Status> {
 }
 
 /// Sizes are logical: each chunk counts once, regardless of replication. `SAVED` appears only if
-/// some data is compressed.
-fn space_text(space: &Space, report: &StatusReport) -> String {
+/// some data is compressed. Without a key, there is no `report`.
+pub fn space_text(space: &Space, report: Option<&StatusReport>) -> String {
+    let known = |cell: Option<String>| cell.unwrap_or("-".into());
     let columns = [
         ("SIZE", size_text(space.capacity)),
         ("USED", size_text(space.used)),
@@ -71,27 +76,27 @@ fn space_text(space: &Space, report: &StatusReport) -> String {
         ("USE%", format!("{}%", percent_used(space))),
         ("INODES", space.inodes.to_string()),
         ("IFREE", space.inodes_available.to_string()),
-        ("METADATA", size_text(report.namespace_bytes)),
-        ("MLIMIT", metadata_limit(report).map_or("-".to_string(), size_text)),
-        ("MUSE%", format!("{}%", percent_of_metadata(report))),
+        ("METADATA", known(report.map(|report| size_text(report.namespace_bytes)))),
+        ("MLIMIT", known(report.and_then(metadata_limit).map(size_text))),
+        ("MUSE%", known(report.map(|report| format!("{}%", percent_of_metadata(report))))),
     ];
-    let saving = report.findings.0.compression_saving.0;
+    let saving = report.map_or(0, |report| report.findings.0.compression_saving.0);
     let columns = columns.into_iter().chain((saving > 0).then(|| ("SAVED", size_text(saving))));
     let (head, row) = columns.map(|(head, cell)| (head.to_string(), cell)).unzip();
     table(&[head, row])
 }
 
 /// Sizes are in bytes.
-fn space_json(space: &Space, report: &StatusReport) -> Value {
+pub fn space_json(space: &Space, report: Option<&StatusReport>) -> Value {
     json!({
         "capacity": space.capacity,
         "used": space.used,
         "available": space.available,
         "inodes": space.inodes,
         "inodes_available": space.inodes_available,
-        "metadata_used": report.namespace_bytes,
-        "metadata_limit": metadata_limit(report),
-        "compression_saving": report.findings.0.compression_saving.0,
+        "metadata_used": report.map(|report| report.namespace_bytes),
+        "metadata_limit": report.and_then(metadata_limit),
+        "compression_saving": report.map(|report| report.findings.0.compression_saving.0),
     })
 }
 

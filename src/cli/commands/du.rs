@@ -23,7 +23,7 @@ pub struct Usage {
 }
 
 /// Totals by user ID, or under `None` for all users.
-type Groups = BTreeMap<Option<u32>, Totals>;
+pub type Groups = BTreeMap<Option<u32>, Totals>;
 
 /// Measures each path, which may be a directory or a file. A directory is followed by its
 /// subdirectories down to `depth` levels, sorted by name.
@@ -40,7 +40,7 @@ pub fn usage(
     while let Some((path, level)) = unvisited.pop() {
         let measured = store.find_source(&path).and_then(|found| {
             let is_listed = found.kind == FileKind::Directory && level < depth;
-            let groups = Vec::from_iter(measure(store, &path, &found, by_owner)?);
+            let groups = measure(store, &path, &found, by_owner)?;
             let entries = if is_listed { store.entries(found.ino) } else { Ok(Vec::new()) };
             Ok((groups, entries.map_err(|status| Failure::status(path.display(), status))?))
         });
@@ -48,17 +48,24 @@ pub fn usage(
         if measured.is_err() && level > 0 && is_gone() {
             continue;
         }
-        let (mut groups, mut entries) = measured?;
-        groups.sort_by_key(|(_, totals)| Reverse(totals.blocks));
-        for (uid, totals) in groups {
-            let owner = uid.map(|uid| (uid, accounts.user(uid)));
-            rows.push(Usage { path: path.display().to_string(), owner, totals });
-        }
+        let (groups, mut entries) = measured?;
+        rows.extend(self::rows(path.display(), groups, &mut accounts));
         entries.retain(|entry| entry.attributes.kind == FileKind::Directory);
         entries.sort_by(|a, b| a.name.cmp(&b.name));
         unvisited.extend(entries.iter().rev().map(|entry| (path.join(&entry.name), level + 1)));
     }
     Ok(rows)
+}
+
+/// The rows for one path, with the largest owner first.
+pub fn rows(path: &str, groups: Groups, accounts: &mut Accounts) -> Vec<Usage> {
+    let mut rows = Vec::from_iter(groups.into_iter().map(|(uid, totals)| Usage {
+        path: path.into(),
+        owner: uid.map(|uid| (uid, accounts.user(uid))),
+        totals,
+    }));
+    rows.sort_by_key(|row| Reverse(row.totals.blocks));
+    rows
 }
 
 fn measure(

@@ -64,9 +64,13 @@ pub fn snapshot(store: &Store, directory: &TreePath, name: &OsStr) -> Result<(),
 
 fn warn_if_partial(display_path: &str, copy: &Attributes) {
     if copy.xattrs.has(XattrFlags::PARTIAL) {
-        let why = "a mount is unreachable, so its unflushed changes are missing";
-        output::note(format!("{display_path}: {why}; try again when it reconnects"));
+        warn_of_partial(display_path);
     }
+}
+
+pub fn warn_of_partial(display_path: &str) {
+    let why = "a mount is unreachable, so its unflushed changes are missing";
+    output::note(format!("{display_path}: {why}; try again when it reconnects"));
 }
 
 fn has_snapshot_directory(store: &Store, directory: &TreePath) -> bool {

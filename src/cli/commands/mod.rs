@@ -16,6 +16,7 @@ pub(crate) mod fsck;
 pub(crate) mod get;
 pub(crate) mod job;
 pub(crate) mod keygen;
+mod keyless;
 pub(crate) mod locate;
 pub(crate) mod ls;
 pub(crate) mod mkdir;
@@ -46,7 +47,7 @@ use dfs_proto::status::Status;
 
 use self::copy::archive::pack::Holes;
 use self::operands::Operands;
-use self::route::Connection;
+use self::route::{Connection, Route};
 use crate::args::{ClusterCommand, Global, LocalCommand};
 use crate::bench;
 use crate::failure::Failure;
@@ -54,11 +55,14 @@ use crate::output::{print, print_either, print_text};
 use crate::shortage;
 use crate::store::{Store, TreePath};
 
-/// Opens a session with the cluster, and runs one command in it.
+/// Runs one command, in a session of its own or through a mount.
 pub fn run(global: &Global, command: &ClusterCommand) -> Result<(), Failure> {
     check_json(global, command.supports_json())?;
     let mut operands = Operands::of(command, None)?;
-    let Connection { global, store } = route::connect(global, &mut operands)?;
+    let Connection { global, store } = match route::choose(global, &mut operands)? {
+        Route::Direct(connection) => connection,
+        Route::Mount(mount) => return keyless::run(mount.as_ref(), &operands, global.json),
+    };
     operands.require_cluster(&store)?;
     slips::check_variable(&global, &store, &operands)?;
     slips::refuse_ambiguous(&store, &operands)?;

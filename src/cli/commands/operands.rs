@@ -1,9 +1,9 @@
 //! Decides which file each path on a command line means.
 //!
-//! A *cluster path* starts at the cluster's root, or at the directory of `dfs shell`. A *local path*
-//! leads into a mount, and means what it means to `ls`. In a mount, paths that begin with `.` or
-//! `..` are local. Other paths into a mount are local unless the cluster has them too. Bare names
-//! are always cluster paths.
+//! A *cluster path* starts at the cluster's root, or at the directory of `dfs shell`. A *local
+//! path* leads into a mount, and means what it means to `ls`. In a mount, paths that begin with `.`
+//! or `..` are local. Other paths into a mount are local unless the cluster has them too. Bare
+//! names are always cluster paths.
 
 use std::ffi::OsString;
 use std::fs;

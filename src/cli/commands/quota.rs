@@ -16,12 +16,13 @@ use crate::output::{self, format};
 use crate::store::{Store, TreePath, subtrees};
 
 /// The quota that applies to a directory.
+#[derive(Default)]
 pub struct QuotaInfo {
-    path: String,
+    pub path: String,
     /// The directory on which the quota is set: `path` or an ancestor.
-    quota_root: String,
-    quota: Option<Quota>,
-    is_set_here: bool,
+    pub quota_root: String,
+    pub quota: Option<Quota>,
+    pub is_set_here: bool,
 }
 
 /// Sets a quota, or removes it if `size` is `none`. Returns the quota that applies afterwards.

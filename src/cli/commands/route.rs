@@ -4,17 +4,19 @@
 //! mount, and last what runs on this machine.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use dfs_client::internal::set_inspecting;
 use dfs_proto::types::Address;
-use dfs_runtime::discovery::local_node;
+use dfs_runtime::discovery::{local_node, probe};
 use dfs_runtime::internal::{
-    choose_from_here, choose_mounted, is_unusable, listed_nodes, secret_for, secret_in,
+    admits, choose_from_here, choose_mounted, cluster_of, listed_nodes, secret_for, secret_in,
     working_mount,
 };
 use dfs_runtime::mountinfo::MountEntry;
 
-use super::operands::{Meaning, Operands, serves};
+use super::keyless;
+use super::operands::{Meaning, Operands, Role, serves};
 use crate::args::{ClusterCommand, Global, LocalCommand};
 use crate::failure::Failure;
 use crate::output::warn;
@@ -26,20 +28,34 @@ pub struct Connection {
     pub store: Store,
 }
 
-/// Connects to the cluster of the command's paths, and settles their meaning.
-pub fn connect(global: &Global, operands: &mut Operands) -> Result<Connection, Failure> {
+pub enum Route {
+    Direct(Connection),
+    /// See [`keyless::run`].
+    Mount(Option<MountEntry>),
+}
+
+/// Finds a way to the cluster of the command's paths, and settles their meaning.
+pub fn choose(global: &Global, operands: &mut Operands) -> Result<Route, Failure> {
     use ClusterCommand::{Df, Sessions, Status, Top};
     let command = operands.command;
     let found = discover(global);
-    if operands.list.iter().all(|it| matches!(it.meaning, Meaning::Cluster)) {
-        return match found {
+    let entered = operands.list.iter().find_map(|it| match &it.meaning {
+        Meaning::Local(path) | Meaning::Either(path, _) => Some(&path.mount),
+        Meaning::Cluster => None,
+    });
+    if entered.is_none() {
+        if let Some(route) = through_mount(global, found.as_ref().ok(), operands) {
+            return Ok(route);
+        }
+        let found = match found {
             Err(why) if matches!(command, Status { .. } | Sessions | Top | Df { .. }) => {
-                open(for_diagnosis(global, why)?, command)
+                for_diagnosis(global, why)?
             }
-            found => open(found?, command),
+            found => found?,
         };
+        return open(found, command).map(Route::Direct);
     }
-    let usable = found.ok().filter(|found| global.has_nodes_option() || is_usable(found));
+    let usable = found.ok().filter(|found| global.has_nodes_option() || is_usable(found, entered));
     let default = match usable.map(|found| open(found, command)).transpose() {
         // The variable's cluster has no say in paths that are certainly local.
         Err(_) if global.are_nodes_inherited && operands.are_all_local() => None,
@@ -47,12 +63,14 @@ pub fn connect(global: &Global, operands: &mut Operands) -> Result<Connection, F
     };
     operands.settle(default.as_ref().map(|it| &it.store))?;
     let Some((operand, local)) = operands.list.iter().find_map(|it| Some((it, it.local()?))) else {
-        return Ok(default.expect("only a cluster can claim a path"));
+        return Ok(Route::Direct(default.expect("only a cluster can claim a path")));
     };
     let mount = &local.mount;
     let is_bound = global.has_nodes_option() || !operands.are_all_local();
     match default {
-        Some(default) if is_bound || serves(&default.store, mount)? => return Ok(default),
+        Some(default) if is_bound || serves(&default.store, mount)? => {
+            return Ok(Route::Direct(default));
+        }
         None if is_bound && !may_mean(global, mount) => {
             let advice = "write all paths as local ones, or pass --nodes";
             return Err(
@@ -63,9 +81,45 @@ pub fn connect(global: &Global, operands: &mut Operands) -> Result<Connection, F
     }
     let unnamed = Global { named: Vec::new(), are_nodes_inherited: false, ..global.clone() };
     match choose_mounted(mount, secret(&unnamed, Some(mount))) {
-        Ok(seeds) => open(with_seeds(&unnamed, seeds), command),
+        Ok(seeds) => open(with_seeds(&unnamed, seeds), command).map(Route::Direct),
+        Err(_) if may_use_mount(global, command) => Ok(Route::Mount(Some(mount.clone()))),
         Err(why) => Err(Failure::new(format!("{} {why}", operand.text.display()))),
     }
+}
+
+/// Whoever names nodes or a key on the command line wants to know if they do not work.
+fn may_use_mount(global: &Global, command: &ClusterCommand) -> bool {
+    let has_key_option = global.secret_file.is_some() && !global.is_secret_inherited;
+    keyless::supports(command) && !global.has_nodes_option() && !has_key_option
+}
+
+/// The mount for a command without local paths, if the cluster that was `found` is of no use.
+fn through_mount(global: &Global, found: Option<&Global>, operands: &Operands) -> Option<Route> {
+    if !may_use_mount(global, operands.command) {
+        return None;
+    }
+    if operands.mounts.is_empty() {
+        let is_inside =
+            keyless::is_in_dfs(operands) && !found.is_some_and(|it| is_usable(it, None));
+        return is_inside.then_some(Route::Mount(None));
+    }
+    let mount = working_mount().ok()?.or_else(|| {
+        // As in discovery, only root's mounts are trusted.
+        let mut all = operands.mounts.iter().filter(|it| it.is_dfs() && it.user() == Some(0));
+        let first = all.next()?;
+        let is_meant = operands.list.iter().all(|it| it.role == Role::Read)
+            || found.is_some_and(|found| lists_any(first, &found.nodes));
+        (is_meant && all.all(|other| other.minor == first.minor)).then(|| first.clone())
+    })?;
+    // Without a key, nodes do not say which cluster they form. `status` and `df` name their source.
+    let is_locked_out = |found: &Global| {
+        found.secret_file.is_none() && !probe::all_refuse(&found.nodes, Duration::ZERO)
+    };
+    let is_needed = (may_mean(global, &mount)
+        || operands.list.is_empty() && found.is_some_and(is_locked_out))
+        && found
+            .is_none_or(|it| !is_usable(it, Some(&mount)) && choose_mounted(&mount, None).is_err());
+    (is_needed && cluster_of(&mount).is_ok()).then_some(Route::Mount(Some(mount)))
 }
 
 /// Whether neither `DFS_NODES` nor the working directory suggests another cluster than `mount`.
@@ -79,8 +133,12 @@ fn lists_any(mount: &MountEntry, nodes: &[Address]) -> bool {
     listed_nodes(mount).iter().any(|node| nodes.contains(node))
 }
 
-fn is_usable(found: &Global) -> bool {
-    !is_unusable(&found.nodes, found.secret_file.as_deref())
+/// Silent nodes may only be slow. But a user who has no key, and no other way to the cluster of
+/// `mount`, is more likely cut off from them, as in a container.
+fn is_usable(found: &Global, mount: Option<&MountEntry>) -> bool {
+    admits(&found.nodes, found.secret_file.as_deref()).unwrap_or_else(|| {
+        found.secret_file.is_some() || mount.is_some_and(|it| choose_mounted(it, None).is_ok())
+    })
 }
 
 fn open(global: Global, command: &ClusterCommand) -> Result<Connection, Failure> {
@@ -128,7 +186,7 @@ fn for_diagnosis(global: &Global, why: Failure) -> Result<Global, Failure> {
     let seeds = match local_node::choose(Vec::new(), given.clone()) {
         Ok(seeds) if listed.is_empty() => seeds,
         Err(_) if listed.is_empty() => return Err(why),
-        Ok((_, secret)) if !is_unusable(&listed, secret.as_deref()) => (listed, secret),
+        Ok((_, secret)) if admits(&listed, secret.as_deref()) == Some(true) => (listed, secret),
         _ => (listed, given),
     };
     warn(format!("trying {}, because {why}", store::list(&seeds.0)));

@@ -25,7 +25,7 @@ use crate::shortage;
 use crate::store::{self, Store};
 
 /// Refresh interval of `--watch`.
-const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+pub const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Prints one report, or with `watch` refreshes it until Ctrl-C.
 pub fn run(global: &Global, store: &Store, watch: bool) -> Result<(), Failure> {

@@ -47,6 +47,11 @@ pub fn is_bare(path: &Path) -> bool {
     matches!(path.components().next(), Some(Component::Normal(_)))
 }
 
+/// The directory that holds the last component of `path`.
+pub fn directory_of(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
 /// A local path that leads into a dfs mount.
 pub struct MountedPath {
     pub mount: MountEntry,

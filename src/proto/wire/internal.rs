@@ -22,6 +22,11 @@ pub const DATA_DELEGATION: Delegation = Delegation::DATA;
 /// First protocol level with [`DATA_DELEGATION`].
 pub const DATA_DELEGATION_SINCE: Level = Level::new(26);
 
+/// As the `required_owner` of a snapshot, stands for a root user who is subject to quotas, as in a
+/// container. It is no valid user ID. Earlier levels therefore refuse it with `NotPermitted`.
+pub const CONFINED_ROOT: u32 = u32::MAX;
+pub const CONFINED_ROOT_SINCE: Level = Level::new(28);
+
 /// First protocol level with [`AddressClaim`].
 pub const CLAIMS_SINCE: Level = Level::new(25);
 /// First protocol level with [`LOCK_DELEGATION_KEY`].

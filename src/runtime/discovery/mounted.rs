@@ -66,7 +66,7 @@ pub fn secret_in(mount: &MountEntry, nodes: &[Address], inherited: PathBuf) -> O
         Some((members, own))
             if own.as_ref() != Some(&inherited)
                 && (nodes.is_empty() || nodes.iter().any(|node| members.contains(node)))
-                && is_unusable(&members, Some(&inherited)) =>
+                && admits(&members, Some(&inherited)) == Some(false) =>
         {
             own
         }
@@ -74,21 +74,21 @@ pub fn secret_in(mount: &MountEntry, nodes: &[Address], inherited: PathBuf) -> O
     }
 }
 
-/// Whether it is certain that these nodes offer no cluster to the holder of `secret`.
-pub fn is_unusable(nodes: &[Address], secret: Option<&Path>) -> bool {
+/// Whether these nodes offer a cluster to the holder of `secret`. `None` if they do not answer.
+pub fn admits(nodes: &[Address], secret: Option<&Path>) -> Option<bool> {
     // A key in a pipe can be read only once.
     if secret.is_some_and(|file| file.exists() && !file.is_file()) {
-        return false;
+        return None;
     }
-    let Ok(key) = secret.map(SecretFile::open).transpose() else { return true };
+    let Ok(key) = secret.map(SecretFile::open).transpose() else { return Some(false) };
     let verdict = |_| {
         let answers = probe::greet(nodes, key.clone());
         match answers.values().flatten().max() {
-            Some(cluster) => Some(*cluster == ClusterId(0)),
-            None => nodes.iter().all(|node| answers.contains_key(node)).then_some(true),
+            Some(cluster) => Some(*cluster != ClusterId(0)),
+            None => nodes.iter().all(|node| answers.contains_key(node)).then_some(false),
         }
     };
-    (0..PROBE_ROUNDS).find_map(verdict).unwrap_or(false)
+    (0..PROBE_ROUNDS).find_map(verdict)
 }
 
 /// The nodes that the mount table lists for `mount`, if root has mounted it.

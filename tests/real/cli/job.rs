@@ -366,6 +366,8 @@ fn jobs_work_without_fuse() {
     let second = format!("{UP} b --no-mount second");
     let switch = format!("true; {exports}; first=$DFS_NODES; eval \"$({second})\"");
     assert_eq!(hosts.ok(0, &format!("{switch}; dfs --nodes $first cat /input")), "1");
+    // Of several jobs, a plain `dfs down` stops the one in the environment.
+    hosts.ok(0, &format!("true; eval \"$({UP} b --no-mount)\"; dfs down"));
     hosts.ok(0, "dfs down second");
     let job = "dfs run --no-mount --memory 64MiB --hosts b";
     assert_eq!(hosts.ok(0, &format!("{job} -- dfs ls /")), "");

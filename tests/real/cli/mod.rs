@@ -20,3 +20,8 @@ mod space_holders;
 mod subtrees;
 mod tar_archives;
 mod tar_differential;
+
+/// A script for a new mount namespace, which would keep other tests' mounts alive. It spares `$M`.
+pub const DETACH_OTHER_MOUNTS: &str = r#"findmnt -nro FSTYPE,TARGET | while read -r kind point; do
+    [[ $kind != fuse* || $point == "$M" ]] || umount -ilc "$(printf %b "$point")" || true
+done"#;

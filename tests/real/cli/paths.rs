@@ -8,6 +8,7 @@ use std::process::Command;
 
 use dfs_test_support::{Cluster, CommandResult, Mount, command, program, require};
 
+use super::DETACH_OTHER_MOUNTS;
 use super::fixtures::terminal;
 
 fn dfs_in(directory: &Path, cluster: &Cluster, arguments: &[&str]) -> CommandResult {
@@ -177,7 +178,9 @@ fn the_mount_of_the_working_directory_selects_the_cluster() {
         unshare
     };
     remove(isolated(), &mount).ok();
-    assert!(remove(isolated(), &unlisted).failed().contains("name a cluster with --nodes"));
+    remove(isolated(), &unlisted).ok();
+    let listing = isolated().arg("ls").current_dir(unlisted.path()).output().unwrap();
+    assert!(String::from_utf8_lossy(&listing.stderr).contains("name a cluster with --nodes"));
 
     let mut with_variable = command("dfs");
     with_variable.env("DFS_NODES", other.addresses());
@@ -231,7 +234,7 @@ fn relative_paths_are_checked_in_the_shell_and_across_mounts() {
 /// Runs a script in a mount namespace of its own, with `dfs` as `$0`.
 fn isolated(directory: &Path, script: &str) -> CommandResult {
     let mut shell = Command::new("unshare");
-    shell.args(["--mount", "sh", "-ec", script]).arg(program("dfs")).env_remove("DFS_NODES");
+    shell.args(["--mount", "bash", "-ec", script]).arg(program("dfs")).env_remove("DFS_NODES");
     CommandResult { line: script.into(), output: shell.current_dir(directory).output().unwrap() }
 }
 
@@ -242,6 +245,7 @@ fn local_paths_mean_what_they_mean_to_linux() {
     let mount = Mount::with(&[&cluster.addresses()]);
     let script = format!(
         r#"M={} T=$PWD
+        {DETACH_OTHER_MOUNTS}
         mkdir -p $M/p/a/b $M/a bind
         for d in . p p/a p/a/b a; do echo $d >$M/$d/f; done
         ln -s a/b $M/p/deep; ln -s $M/a $M/p/absolute; ln -s ../a $M/p/up; ln -s $M/p link

@@ -2,5 +2,6 @@
 
 mod attacks;
 mod flood;
+mod keyless;
 mod secrets;
 mod users;

@@ -116,6 +116,27 @@ pub(super) struct Promotion {
     pub rename: Op,
 }
 
+/// A fork or a measurement in progress; see `subtrees`.
+#[derive(Debug)]
+pub(super) struct SubtreeCall {
+    pub token: Token,
+    pub context: Context,
+    pub op: Op,
+    pub source: InodeId,
+    /// The user who must own the source.
+    pub owner: Option<u32>,
+    /// The remaining paths that must not lead to the source.
+    pub unchecked: Vec<Vec<Name>>,
+    pub step: SubtreeStep,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum SubtreeStep {
+    Owner,
+    MountPoints,
+    Op,
+}
+
 /// A request that waits for the attributes of `ino`; see `inheritance`.
 #[derive(Debug)]
 pub(super) struct Deferred {
@@ -218,6 +239,12 @@ pub(super) enum Continuation {
     Whiteout {
         token: Token,
         whiteout: Whiteout,
+    },
+    Subtree(Box<SubtreeCall>),
+    /// Reply with a snapshot, or take it `uncharged` if the cluster lacks `CONFINED_ROOT`.
+    ChargeSnapshot {
+        token: Token,
+        uncharged: Box<Op>,
     },
     Inspect(Box<Deferred>),
     LookUpSnapdir(SnapdirLookup),

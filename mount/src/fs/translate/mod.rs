@@ -23,12 +23,14 @@ mod read_only;
 mod replies;
 mod set_id;
 mod snapshots;
+mod subtrees;
 mod whiteout;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use dfs_client::{Call, LossScope};
+use dfs_proto::internal::mount_commands;
 use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::posix::locks::LockKind;
@@ -52,6 +54,7 @@ use replies::{
 };
 use set_id::{SetIdBits, parse_xattr_name};
 use snapshots::Snapshots;
+use subtrees::Subtrees;
 
 pub use calls::Effect;
 pub use create_race::MayOpen;
@@ -59,6 +62,7 @@ pub use owner_only::HasPrivilege;
 pub(crate) use partial_writes::Writeback;
 pub use set_id::KeepsSetgid;
 pub(crate) use snapshots::ReadOnlyProbe;
+pub(crate) use subtrees::{Caller, Identify};
 
 /// The file system's mount options, and callbacks that inspect the calling process.
 #[derive(Clone, Debug, Default)]
@@ -95,6 +99,7 @@ pub struct Translator {
     parts: PartialWrites,
     set_id: SetIdBits,
     snapshots: Snapshots,
+    subtrees: Subtrees,
     has_privilege: HasPrivilege,
     /// Inodes whose changes were lost with a session. The next fsync of each reports the error.
     lost: BTreeSet<InodeId>,
@@ -114,6 +119,7 @@ impl Translator {
             parts: PartialWrites::default(),
             set_id: SetIdBits::new(options.keeps_setgid),
             snapshots: Snapshots::new(options.snapdir, options.read_only),
+            subtrees: Subtrees::default(),
             has_privilege: options.has_privilege,
             lost: BTreeSet::new(),
             lost_stores: BTreeSet::new(),
@@ -123,6 +129,10 @@ impl Translator {
 
     pub(crate) fn set_read_only_probe(&mut self, probe: ReadOnlyProbe) {
         self.snapshots.read_only_probe = Some(probe);
+    }
+
+    pub(crate) fn set_identify(&mut self, identify: Identify) {
+        self.subtrees.identify = identify;
     }
 
     /// Starts a kernel request. Its reply carries the same `token`.
@@ -210,6 +220,16 @@ impl Translator {
             Continuation::Whiteout { token, whiteout } => {
                 whiteout::on_step(calls, token, whiteout, result)
             }
+            Continuation::Subtree(call) => {
+                let token = call.token;
+                if let Some(result) = self.subtrees.on_step(calls, call, result).transpose() {
+                    self.send_result(token, ReplyKind::Entry, result);
+                }
+            }
+            Continuation::ChargeSnapshot { token, uncharged } => match result {
+                Err(Status::NotPermitted) => calls.op(token, ReplyKind::Snapshot, *uncharged),
+                result => self.send_result(token, ReplyKind::Snapshot, result),
+            },
             Continuation::Inspect(deferred) => self.on_inspected(*deferred, result),
             Continuation::LookUpSnapdir(lookup) => {
                 if let Some(found) = snapshots::on_step(&self.snapshots, calls, lookup, result) {
@@ -424,6 +444,9 @@ impl Translator {
     }
 
     fn start(&mut self, token: Token, context: Context, request: Request) -> Result<(), Status> {
+        if self.subtrees.handle(&mut self.calls, &self.snapshots, token, context, &request)? {
+            return Ok(());
+        }
         match request {
             _ if quotas::handle_xattr(&mut self.calls, token, &request)? => {}
             Request::Lookup { parent, name } => {
@@ -473,7 +496,7 @@ impl Translator {
                 kind.check()?;
                 let name = Name::new(name)?;
                 if let Some(fork) = self.snapshots.fork_op(parent, &name, &kind, context) {
-                    self.calls.op(token, ReplyKind::Snapshot, fork);
+                    self.subtrees.snapshot(&mut self.calls, token, context, fork);
                     return Ok(());
                 }
                 let op = create_op(parent, name, kind, mode, umask, context, CreateOrigin::Node);
@@ -531,6 +554,13 @@ impl Translator {
                 );
                 let creation = Box::new(PendingCreate { context, mode, op, attempts: 0 });
                 self.opens.create(&mut self.calls, token, creation);
+            }
+            Request::Xattr { name, .. } if name == mount_commands::HEALTH.as_bytes() => {
+                let reply = Continuation::Reply { token, kind: ReplyKind::Health };
+                self.calls.call(reply, Call::Status(None));
+            }
+            Request::Xattr { ino, name } if name == mount_commands::QUOTA.as_bytes() => {
+                self.calls.query(token, ReplyKind::QuotaUsage, Query::Quota(Needs(ino)))
             }
             Request::Xattr { ino, name } => {
                 let is_usage = name == USAGE_XATTR;

@@ -1,10 +1,12 @@
 //! Converts the results of client calls into kernel replies.
 
+use dfs_proto::health::{self, Code, Severity};
 use dfs_proto::level::Needs;
 use dfs_proto::status::Status;
 use dfs_proto::types::Attributes;
+use dfs_proto::wire::message::StatusReport;
 use dfs_proto::wire::namespace::{OpReply, QueryReply, Totals};
-use dfs_proto::wire::quota::QuotaLimits;
+use dfs_proto::wire::quota::{Quota, QuotaLimits};
 
 use crate::fs::requests::Reply;
 
@@ -33,6 +35,10 @@ pub(super) enum ReplyKind {
     Usage,
     /// The quota xattr.
     Quota,
+    /// `mount_commands::QUOTA`. statfs(2) shows the same to everybody, less precisely.
+    QuotaUsage,
+    /// `mount_commands::HEALTH`.
+    Health,
     Done,
     Lock,
     /// The length from copy_file_range, or the offset from lseek.
@@ -73,6 +79,17 @@ pub(super) fn to_reply(kind: ReplyKind, reply: dfs_client::Reply) -> Result<Repl
         (ReplyKind::Quota, dfs_client::Reply::Query(QueryReply::Quota(Needs(quota)))) => {
             Reply::Xattr(format_quota(&quota.ok_or(Status::NoData)?.limits).into())
         }
+        (ReplyKind::QuotaUsage, dfs_client::Reply::Query(QueryReply::Quota(Needs(quota)))) => {
+            let Quota { directory, limits, counted, .. } = quota.ok_or(Status::NoData)?;
+            let [files, bytes] =
+                [limits.files, limits.bytes].map(|it| it.map_or("-".into(), |it| it.to_string()));
+            let text =
+                format!("{} {} {} {files} {bytes}", directory.0, counted.names, counted.blocks);
+            Reply::Xattr(text.into())
+        }
+        (ReplyKind::Health, dfs_client::Reply::Status(report)) => {
+            Reply::Xattr(format_health(&report).into())
+        }
         (ReplyKind::Done | ReplyKind::CrossSnapshotRename, _) => Reply::Done,
         (ReplyKind::Lock, dfs_client::Reply::Query(QueryReply::Lock(found))) => Reply::Lock(found),
         (ReplyKind::Range, dfs_client::Reply::Op(OpReply::AllocatedOrCopied { done, .. })) => {
@@ -84,6 +101,21 @@ pub(super) fn to_reply(kind: ReplyKind, reply: dfs_client::Reply) -> Result<Repl
         ) => Reply::Sought(offset),
         _ => return Err(Status::Internal),
     })
+}
+
+fn format_health(report: &StatusReport) -> String {
+    let mut problems = health::problems(report, None);
+    let (verdict, code) = match problems.first_mut() {
+        Some(worst) if worst.code.severity() > Severity::Note => {
+            // A saver's messages can name other users' files.
+            if matches!(worst.code, Code::SaveLate | Code::SaveFailed | Code::RestoreFailed) {
+                worst.text = "there is a problem with saves; the details need a key".into();
+            }
+            (worst.code.severity().name(), worst.code.name())
+        }
+        _ => ("healthy", ""),
+    };
+    format!("{verdict}\n{code}\n{}", health::sentence(report, &problems))
 }
 
 /// Formats the value of the quota xattr.

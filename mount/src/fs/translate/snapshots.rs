@@ -71,6 +71,11 @@ impl Snapshots {
         }
     }
 
+    /// The directory whose snapshots `ino` holds, if it is a snapshot directory.
+    pub fn directory_of(&self, ino: InodeId) -> Option<InodeId> {
+        self.snapdir_parents.get(&ino).copied()
+    }
+
     /// Called when the kernel evicts the inode.
     pub fn forget(&mut self, ino: InodeId) {
         self.snapdir_parents.remove(&ino);

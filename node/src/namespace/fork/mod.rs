@@ -23,6 +23,7 @@ use std::ops::RangeInclusive;
 use dfs_proto::level::Since;
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, Timestamp};
+use dfs_proto::wire::internal::{CONFINED_ROOT, CONFINED_ROOT_SINCE};
 use dfs_proto::wire::names::LINKS_MAX;
 use dfs_proto::wire::namespace::{Fork, OpReply, Origin};
 
@@ -46,7 +47,8 @@ impl Namespace {
         if self.live_directory(*source)?.is_snap_dir() {
             return Err(Status::InvalidArgument);
         }
-        if is_snapshot {
+        let is_root = *required_owner == Some(CONFINED_ROOT) && self.level() >= CONFINED_ROOT_SINCE;
+        if is_snapshot && !is_root {
             self.check_owner(*source, *required_owner)?;
         }
         #[cfg(test)]

@@ -2,6 +2,7 @@
 //! tests how extended attributes, symlinks, snapshots and removed files count against a quota.
 
 use dfs_proto::posix::xattr::XattrName;
+use dfs_proto::wire::internal::CONFINED_ROOT;
 use dfs_proto::wire::namespace::RemoveTree;
 use dfs_proto::wire::quota::{AdjustCredit, QuotaLimits, QuotaUsage};
 
@@ -87,6 +88,18 @@ fn metadata_counts_in_forks_too() {
     label(&mut world, file, 0).unwrap();
     world.remove_tree(top, "fork").unwrap();
     assert_eq!(world.quota_usage(top), (5, 8 + 10));
+}
+
+#[test]
+fn snapshots_of_confined_root_count() {
+    let mut world = world();
+    let (top, _) = limited(&mut world, 16);
+    snapshot(&mut world, top, "first", Some(CONFINED_ROOT)).unwrap();
+    assert_eq!(
+        snapshot(&mut world, top, "second", Some(CONFINED_ROOT)),
+        Err(Status::QuotaExceeded)
+    );
+    world.namespace.check_invariants();
 }
 
 #[test]

@@ -1,0 +1,376 @@
+//! Subtree operations for users without a key; [`mount_commands`] describes the calls.
+//!
+//! A request names no user, path or inode. The operation rides on a `mkdir` or `rmdir`, and its
+//! source on an `opendir`. So Linux has already checked that the caller can reach them, and their
+//! modes, ACLs, sticky bits, read-only mounts and security modules. It also updates its caches.
+//!
+//! That leaves the inside of the subtree. The cluster checks that the caller owns all of it, and so
+//! could grant itself any access. A snapshot keeps all permissions and is read-only, so owning its
+//! root is enough. Mount points in the subtree may hide or protect files, and are checked here.
+
+use std::collections::VecDeque;
+
+use dfs_client::Call;
+use dfs_proto::internal::mount_commands;
+use dfs_proto::level::Needs;
+use dfs_proto::status::Status;
+use dfs_proto::types::{InodeId, Name, XattrFlags};
+use dfs_proto::wire::internal::CONFINED_ROOT;
+use dfs_proto::wire::namespace::{Fork, NewKind, Op, OpReply, Query, RemoveTree, Totals};
+
+use super::calls::{Calls, Continuation, SubtreeCall, SubtreeStep};
+use super::replies::{ReplyKind, attributes_of, stale_to_not_found};
+use super::snapshots::Snapshots;
+use crate::fs::requests::{Context, Reply, Request, Token};
+
+/// The oldest announcement is dropped beyond this. Its call then has its ordinary effect.
+const ANNOUNCEMENTS_MAX: usize = 1024;
+/// These have the error numbers that `mount_commands` specifies.
+const UNKNOWN_CALLER: Status = Status::NoSuchDeviceAddress;
+const HAS_MOUNT_POINT: Status = Status::Deadlock;
+
+/// What /proc says about the caller.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Caller {
+    /// Whether its capabilities override the owners and modes of all files.
+    pub is_privileged: bool,
+    /// If so, it may have rearranged its mount table to hide mount points from us.
+    pub has_own_user_namespace: bool,
+    /// The paths in the cluster of all directories below which it has a mount point.
+    pub above_mount_points: Vec<Vec<Name>>,
+}
+
+/// Callbacks that inspect the calling process.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Identify {
+    /// Returns `None` if the caller cannot be identified.
+    pub caller: fn(&Context) -> Option<Caller>,
+    /// Whether the caller could lift a quota. Root in an ordinary container cannot.
+    pub controls_quotas: fn(&Context) -> bool,
+}
+
+impl Default for Identify {
+    fn default() -> Self {
+        Identify { caller: |_| None, controls_quotas: |context| context.uid == 0 }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Verb {
+    Fork,
+    Snapdir,
+    Snapshot,
+    Remove,
+}
+
+#[derive(Debug)]
+struct Announcement {
+    verb: Verb,
+    parent: InodeId,
+    name: Name,
+    source: Option<InodeId>,
+}
+
+#[derive(Debug)]
+enum State {
+    Announced(Announcement),
+    Done { is_partial: bool },
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Subtrees {
+    pub identify: Identify,
+    threads: VecDeque<(Context, State)>,
+}
+
+impl Subtrees {
+    /// Handles a request, or returns `false` if it has its ordinary meaning.
+    pub fn handle(
+        &mut self,
+        calls: &mut Calls,
+        snapshots: &Snapshots,
+        token: Token,
+        context: Context,
+        request: &Request,
+    ) -> Result<bool, Status> {
+        let op = match request {
+            Request::SetXattr { ino, new } => {
+                let verb = match str::from_utf8(&new.name) {
+                    Ok(mount_commands::FORK) => Verb::Fork,
+                    Ok(mount_commands::SNAPDIR) => Verb::Snapdir,
+                    Ok(mount_commands::SNAPSHOT) => Verb::Snapshot,
+                    Ok(mount_commands::REMOVE) => Verb::Remove,
+                    _ => return Ok(false),
+                };
+                check_is_named(context)?;
+                let name = Name::new(&new.value[..])?;
+                let announcement = Announcement { verb, parent: *ino, name, source: None };
+                self.set(context, State::Announced(announcement));
+                calls.reply(token, Reply::Done);
+                return Ok(true);
+            }
+            Request::OpenDirectory { ino } => {
+                if let Some(State::Announced(announcement)) = self.state(context) {
+                    announcement.source = Some(*ino);
+                }
+                return Ok(false);
+            }
+            Request::Xattr { name, .. } if name == mount_commands::OUTCOME.as_bytes() => {
+                let Some(State::Done { is_partial }) = self.state(context) else {
+                    return Err(Status::NoData);
+                };
+                let outcome = if *is_partial { "partial" } else { "complete" };
+                calls.reply(token, Reply::Xattr(outcome.into()));
+                return Ok(true);
+            }
+            Request::Xattr { ino, name } if name == mount_commands::TOTALS.as_bytes() => {
+                Op::Measure(Needs(*ino))
+            }
+            Request::MakeNode { parent, name, kind: NewKind::Directory, .. }
+            | Request::RemoveDirectory { parent, name } => {
+                let removes = matches!(request, Request::RemoveDirectory { .. });
+                match self.take(context) {
+                    Some(State::Announced(it))
+                        if (it.parent, it.name.as_bytes()) == (*parent, name)
+                            && removes == (it.verb == Verb::Remove) =>
+                    {
+                        it.into_op(snapshots)?
+                    }
+                    _ => return Ok(false),
+                }
+            }
+            _ => return Ok(false),
+        };
+        self.begin(calls, snapshots, token, context, op).map(|()| true)
+    }
+
+    fn begin(
+        &self,
+        calls: &mut Calls,
+        snapshots: &Snapshots,
+        token: Token,
+        context: Context,
+        mut op: Op,
+    ) -> Result<(), Status> {
+        check_is_named(context)?;
+        let caller = (self.identify.caller)(&context).ok_or(UNKNOWN_CALLER)?;
+        let owner = (!caller.is_privileged).then_some(context.uid);
+        // The cluster exempts root's snapshots and removed trees from quotas.
+        let is_confined_root =
+            owner.unwrap_or(0) == 0 && !(self.identify.controls_quotas)(&context);
+        let source = match &mut op {
+            // Comparing paths can race with renames. A removal does not take that risk, because
+            // the caller can always remove the entries one by one.
+            Op::RemoveTree(Needs(removal)) => {
+                if caller.has_own_user_namespace || !caller.above_mount_points.is_empty() {
+                    return Err(HAS_MOUNT_POINT);
+                }
+                removal.required_owner = if is_confined_root { Some(context.uid) } else { owner };
+                calls.entry_op(token, ReplyKind::Done, op);
+                return Ok(());
+            }
+            Op::Fork(Needs(fork)) => {
+                let is_charged = is_confined_root && snapshots.directory_of(fork.parent).is_some();
+                fork.required_owner = if is_charged { Some(CONFINED_ROOT) } else { owner };
+                fork.source
+            }
+            Op::Measure(Needs(source)) | Op::OpenSnapshots(Needs(source)) => *source,
+            _ => unreachable!("not a subtree operation"),
+        };
+        let (unchecked, step) = (caller.above_mount_points, SubtreeStep::Owner);
+        let call = Box::new(SubtreeCall { token, context, op, source, owner, unchecked, step });
+        calls.call(Continuation::Subtree(call), Call::Query(Query::Attributes { ino: source }));
+        Ok(())
+    }
+
+    /// Takes the snapshot for a `mkdir` that was not announced. Since root in a container can
+    /// create a snapshot directory, these must count against its quota too.
+    pub fn snapshot(&self, calls: &mut Calls, token: Token, context: Context, op: Op) {
+        match &op {
+            Op::Fork(Needs(fork))
+                if context.uid == 0 && !(self.identify.controls_quotas)(&context) =>
+            {
+                let charged =
+                    Op::Fork(Needs(Fork { required_owner: Some(CONFINED_ROOT), ..fork.clone() }));
+                let continuation = Continuation::ChargeSnapshot { token, uncharged: Box::new(op) };
+                calls.call(continuation, Call::Op(charged));
+            }
+            _ => calls.op(token, ReplyKind::Snapshot, op),
+        }
+    }
+
+    /// Continues with the result of a call. Returns the new entry, if that is to be the reply.
+    pub fn on_step(
+        &mut self,
+        calls: &mut Calls,
+        mut call: Box<SubtreeCall>,
+        result: Result<dfs_client::Reply, Status>,
+    ) -> Result<Option<dfs_client::Reply>, Status> {
+        let require = |owner| match call.owner {
+            Some(required) if owner != Some(required) => Err(Status::NotPermitted),
+            _ => Ok(()),
+        };
+        // On ESTALE, Linux would repeat the `mkdir`, which is no longer announced.
+        match (call.step, result.map_err(stale_to_not_found)) {
+            // The mount table has an outdated path, so the mount point may be anywhere.
+            (SubtreeStep::MountPoints, Err(Status::NotFound)) => return Err(HAS_MOUNT_POINT),
+            (_, Err(status)) => return Err(status),
+            (SubtreeStep::Owner, Ok(found)) => require(Some(attributes_of(found)?.uid))?,
+            (SubtreeStep::MountPoints, Ok(found)) => {
+                if attributes_of(found)?.ino == call.source {
+                    return Err(HAS_MOUNT_POINT);
+                }
+            }
+            (SubtreeStep::Op, Ok(dfs_client::Reply::Op(OpReply::Totals(Needs(totals))))) => {
+                let Totals { names, directories, bytes, blocks, owner } = totals;
+                require(owner)?;
+                let text = format!("{names} {directories} {bytes} {blocks}");
+                calls.reply(call.token, Reply::Xattr(text.into()));
+                return Ok(None);
+            }
+            (SubtreeStep::Op, Ok(entry)) => {
+                let is_partial = attributes_of(entry.clone())?.xattrs.has(XattrFlags::PARTIAL);
+                self.set(call.context, State::Done { is_partial });
+                return Ok(Some(entry));
+            }
+        }
+        let (step, next) = match call.unchecked.pop() {
+            Some(path) => (SubtreeStep::MountPoints, Call::Query(Query::Resolve { path })),
+            None => (SubtreeStep::Op, Call::Op(call.op.clone())),
+        };
+        call.step = step;
+        calls.call(Continuation::Subtree(call), next);
+        Ok(None)
+    }
+
+    fn state(&mut self, context: Context) -> Option<&mut State> {
+        self.threads.iter_mut().find(|(thread, _)| *thread == context).map(|(_, state)| state)
+    }
+
+    fn take(&mut self, context: Context) -> Option<State> {
+        let index = self.threads.iter().position(|(thread, _)| *thread == context)?;
+        self.threads.remove(index).map(|(_, state)| state)
+    }
+
+    fn set(&mut self, context: Context, state: State) {
+        self.take(context);
+        self.threads.truncate(ANNOUNCEMENTS_MAX - 1);
+        self.threads.push_front((context, state));
+    }
+}
+
+/// Linux names no user on a mount with `idmap`, and no thread outside our PID namespace.
+fn check_is_named(context: Context) -> Result<(), Status> {
+    if context.uid == Context::UNKNOWN_ID || context.pid == 0 {
+        Err(UNKNOWN_CALLER)
+    } else {
+        Ok(())
+    }
+}
+
+impl Announcement {
+    /// The operation, still without its required owner.
+    fn into_op(self, snapshots: &Snapshots) -> Result<Op, Status> {
+        let Announcement { verb, parent, name, source } = self;
+        let fork = |source| Op::Fork(Needs(Fork::new(source, (parent, name.clone()), None)));
+        Ok(match (verb, source, snapshots.directory_of(parent)) {
+            (Verb::Remove, ..) => {
+                Op::RemoveTree(Needs(RemoveTree { parent, name, required_owner: None }))
+            }
+            // The source was opened on another mount. This status stands for EXDEV.
+            (_, None, _) => return Err(Status::OtherQuota),
+            (Verb::Fork, Some(source), None) => fork(source),
+            (Verb::Snapshot, Some(source), Some(directory)) if source == directory => fork(source),
+            (Verb::Snapdir, Some(source), _) if source == parent && name == Name::snapshots() => {
+                Op::OpenSnapshots(Needs(source))
+            }
+            _ => return Err(Status::InvalidArgument),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dfs_proto::types::ROOT;
+
+    use super::*;
+    use crate::fs::requests::NewXattr;
+    use crate::fs::translate::tests::Harness;
+
+    const ANN: Context = Context { uid: 7, gid: 7, pid: 1 };
+
+    fn harness() -> Harness {
+        let mut harness = Harness::new();
+        harness.translator.set_identify(Identify {
+            caller: |_| Some(Caller::default()),
+            controls_quotas: |_| false,
+        });
+        harness
+    }
+
+    fn announce(harness: &mut Harness, context: Context) -> Reply {
+        let name = mount_commands::REMOVE.into();
+        let new = NewXattr { name, value: "tree".into(), condition: Default::default() };
+        harness.translator.on_request(0, context, Request::SetXattr { ino: ROOT, new });
+        harness.expect_reply().1
+    }
+
+    fn is_recursive(harness: &mut Harness, context: Context, parent: InodeId, name: &str) -> bool {
+        let request = Request::RemoveDirectory { parent, name: name.into() };
+        harness.translator.on_request(0, context, request);
+        let Call::Op(Op::RemoveTree(Needs(removal))) = harness.expect_call().1 else {
+            return false;
+        };
+        assert_eq!(removal.required_owner, Some(context.uid));
+        true
+    }
+
+    #[test]
+    fn an_announcement_affects_one_call_of_one_thread() {
+        for (context, parent, name, expected) in [
+            (ANN, ROOT, "tree", true),
+            (Context { pid: 2, ..ANN }, ROOT, "tree", false),
+            (Context { uid: 8, ..ANN }, ROOT, "tree", false),
+            (ANN, InodeId(9), "tree", false),
+            (ANN, ROOT, "other", false),
+        ] {
+            let mut harness = harness();
+            announce(&mut harness, ANN);
+            assert_eq!(is_recursive(&mut harness, context, parent, name), expected);
+            assert!(!is_recursive(&mut harness, context, ROOT, "tree"));
+        }
+    }
+
+    #[test]
+    fn an_older_cluster_still_takes_the_snapshots_of_confined_root() {
+        let mut harness = harness();
+        let found = crate::fs::translate::test_attributes();
+        let snapdir = dfs_proto::types::Attributes { xattrs: XattrFlags::SNAPSHOTS, ..found };
+        harness.translator.snapshots.record(&snapdir);
+        let (parent, kind) = (found.ino, NewKind::Directory);
+        let mkdir = Request::MakeNode { parent, name: "one".into(), kind, mode: 0o755, umask: 0 };
+        harness.translator.on_request(0, Context { uid: 0, ..ANN }, mkdir);
+        for owner in [Some(CONFINED_ROOT), None] {
+            let (id, call) = harness.expect_call();
+            assert!(matches!(call, Call::Op(Op::Fork(Needs(it))) if it.required_owner == owner));
+            harness.complete(id, Err(Status::NotPermitted));
+        }
+    }
+
+    #[test]
+    fn unnamed_callers_are_refused() {
+        for context in [Context { pid: 0, ..ANN }, Context { uid: Context::UNKNOWN_ID, ..ANN }] {
+            assert_eq!(announce(&mut harness(), context), Reply::Error(UNKNOWN_CALLER));
+        }
+    }
+
+    #[test]
+    fn the_oldest_announcement_is_dropped() {
+        let mut harness = harness();
+        for pid in 1..=ANNOUNCEMENTS_MAX as u32 + 1 {
+            announce(&mut harness, Context { pid, ..ANN });
+        }
+        assert!(!is_recursive(&mut harness, ANN, ROOT, "tree"));
+        assert!(is_recursive(&mut harness, Context { pid: 2, ..ANN }, ROOT, "tree"));
+    }
+}

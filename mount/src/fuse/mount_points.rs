@@ -1,0 +1,42 @@
+//! Finds the mount points that a caller has inside this file system.
+//!
+//! The state is global, because a process serves one mount.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::sync::Mutex;
+
+use dfs_proto::types::Name;
+use dfs_runtime::mountinfo;
+
+/// Each directory costs a query.
+const DIRECTORIES_MAX: usize = 1024;
+
+/// The superblock's `major:minor`.
+static DEVICE: Mutex<String> = Mutex::new(String::new());
+
+pub(crate) fn set_device(device: &str) {
+    *DEVICE.lock().expect("no holder panics") = device.into();
+}
+
+/// The paths in the cluster of the visible directories that have a mount point below them. `None`
+/// if they are too many, or if the mount table lacks this file system, as after a chroot into it.
+pub(super) fn directories_above(table: &[u8]) -> Option<Vec<Vec<Name>>> {
+    let device = DEVICE.lock().expect("no holder panics").clone();
+    let table = mountinfo::parse(table);
+    let own =
+        BTreeMap::from_iter(table.iter().filter(|it| it.device() == device).map(|it| (it.id, it)));
+    let mut directories = BTreeSet::new();
+    for inner in &table {
+        let Some(outer) = own.get(&inner.parent) else { continue };
+        for directory in inner.point.strip_prefix(&outer.point).ok()?.ancestors().skip(1) {
+            directories.insert(outer.root.join(directory));
+            if directories.len() > DIRECTORIES_MAX {
+                return None;
+            }
+        }
+    }
+    let names = |path: &Path| path.iter().skip(1).map(|it| Name::new(it.as_bytes()).ok()).collect();
+    if own.is_empty() { None } else { directories.iter().map(|path| names(path)).collect() }
+}

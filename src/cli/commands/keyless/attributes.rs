@@ -1,0 +1,41 @@
+//! Reads and sets the attributes of `mount_commands`, and explains their errors.
+
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::{fmt, io};
+
+use crate::failure::Failure;
+use crate::host::mounts::directory_of;
+
+pub fn read(path: &Path, attribute: &str) -> io::Result<Option<String>> {
+    Ok(xattr::get_deref(path, attribute)?.map(|value| String::from_utf8_lossy(&value).into()))
+}
+
+/// The first `N` fields of a value. A field that is no number is `None`.
+pub fn numbers<const N: usize>(value: &str) -> [Option<u64>; N] {
+    let mut fields = value.split(' ');
+    [(); N].map(|()| fields.next()?.parse().ok())
+}
+
+/// Gives this thread's next `mkdir` or `rmdir` of `path` the meaning of `attribute`.
+pub fn announce(attribute: &str, path: &Path) -> io::Result<()> {
+    let name = path.file_name().ok_or(io::Error::from_raw_os_error(libc::EEXIST))?;
+    xattr::set_deref(directory_of(path), attribute, name.as_bytes())
+}
+
+pub fn explain(what: impl fmt::Display, error: &io::Error) -> Failure {
+    let cause = match error.raw_os_error().unwrap_or_default() {
+        libc::EOPNOTSUPP => "this needs a key, or a newer release of the mount and the nodes",
+        libc::ENXIO => {
+            "this needs a key, because the mount cannot identify you: it has the option idmap, or \
+             cannot see your process or its mounts"
+        }
+        libc::EDEADLK => "this needs a key, because the directory may contain a mount point",
+        libc::EXDEV => "the paths are on different mounts, or their quotas would be nested",
+        libc::EPERM => {
+            "operation not permitted; you must own the directory, and for a fork all its contents"
+        }
+        _ => return Failure::local(what, error),
+    };
+    Failure::new(format!("{what}: {cause}"))
+}

@@ -1,0 +1,113 @@
+//! Runs commands through a mount, for users who have no key or cannot reach the nodes.
+//!
+//! Nothing here is trusted: Linux and the mount check each call. Where the mount refuses to handle
+//! a whole subtree at once, `du` and `rm` use ordinary calls.
+
+mod attributes;
+mod clone;
+mod remove;
+mod reports;
+mod usage;
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use dfs_client::internal::LastLink;
+use dfs_runtime::internal::CLUSTER_ATTRIBUTE;
+use dfs_runtime::mountinfo::MountEntry;
+
+use super::operands::{Operand, Operands};
+use super::slips;
+use crate::args::ClusterCommand;
+use crate::failure::Failure;
+use crate::host::mounts::{MountedPath, directory_of, is_bare};
+
+pub fn supports(command: &ClusterCommand) -> bool {
+    use ClusterCommand::*;
+    matches!(
+        command,
+        Du { .. }
+            | Df { breakdown: false }
+            | Fork { .. }
+            | Snapshot { name: Some(_), .. }
+            | Rm { .. }
+            | Quota { size: None, files: None, .. }
+            | Status { .. }
+    )
+}
+
+/// Whether the command's paths, or else the working directory, are in dfs. For containers without
+/// /proc, which have no mount table.
+pub fn is_in_dfs(operands: &Operands) -> bool {
+    let name = OsStr::from_bytes(CLUSTER_ATTRIBUTE.to_bytes());
+    let answers = |path: &Path| xattr::get_deref(path, name).is_ok_and(|it| it.is_some());
+    let is_inside = |it: &Operand| {
+        !is_bare(it.path())
+            && answers(if it.last == LastLink::Keep { directory_of(it.path()) } else { it.path() })
+    };
+    if operands.list.is_empty() {
+        answers(Path::new("."))
+    } else {
+        operands.list.iter().all(is_inside)
+    }
+}
+
+/// Runs a command that [`supports`] accepts. `mount` is `None` if there is no mount table.
+pub fn run(mount: Option<&MountEntry>, operands: &Operands, json: bool) -> Result<(), Failure> {
+    slips::refuse_protected(operands)?;
+    let locate = |it: &Operand| mount.map_or(Ok(it.path().into()), |at| locate(at, operands, it));
+    let paths = operands.list.iter().map(locate).collect::<Result<Vec<_>, _>>()?;
+    let shown = Vec::from_iter(operands.list.iter().map(Operand::path));
+    let point = mount.map_or(Path::new("."), |mount| &mount.point);
+    match operands.command {
+        ClusterCommand::Du { depth, allocated, by_owner, .. } => {
+            let mut report = usage::Report::new(*depth, *by_owner);
+            paths.iter().zip(shown).for_each(|(path, shown)| report.add(path, shown));
+            report.print(json, *allocated)
+        }
+        ClusterCommand::Fork { .. } => clone::fork(&paths[0], &paths[1]),
+        ClusterCommand::Snapshot { name: Some(name), .. } => clone::snapshot(&paths[0], name),
+        ClusterCommand::Rm { recursive, force, .. } => {
+            paths.iter().try_for_each(|path| remove::run(path, *recursive, *force))
+        }
+        ClusterCommand::Quota { .. } => reports::quota(&paths[0], shown[0], json),
+        ClusterCommand::Df { .. } => reports::df(point, json),
+        ClusterCommand::Status { watch } => reports::status(point, *watch, json),
+        _ => unreachable!("checked by `supports`"),
+    }
+}
+
+/// The local path for an operand.
+fn locate(mount: &MountEntry, operands: &Operands, operand: &Operand) -> Result<PathBuf, Failure> {
+    let through = |mount: &MountEntry, path: &Path| {
+        Some(mount.point.join(Path::new("/").join(path).strip_prefix(&mount.root).ok()?))
+    };
+    let path = operand.path();
+    let is_at_root = || {
+        MountedPath::find(&operands.mounts, Path::new("."))
+            .is_some_and(|(here, _)| here.in_cluster == Path::new("/"))
+    };
+    let found = match operand.local() {
+        Some(local) if operand.last != LastLink::Keep && path.is_symlink() => {
+            through(&local.mount, &local.in_cluster)
+        }
+        Some(_) => Some(path.into()),
+        None if is_bare(path) && !is_at_root() => {
+            let advice = format!("write ./{} to start at the current directory", path.display());
+            return Err(operand.refusal(format!("ambiguous; {advice}")));
+        }
+        None => {
+            let has_slash = operands.unresolved(operand.text)?.means_directory();
+            let follows = |_| operand.last == LastLink::Follow || has_slash;
+            let local = through(mount, path).map(|it| if has_slash { it.join("") } else { it });
+            // A link or `..` must not lead a cluster path out of the cluster.
+            local.filter(|local| {
+                let end = MountedPath::resolve(&operands.mounts, local, follows);
+                end.is_ok_and(|end| end.is_some_and(|end| end.mount.minor == mount.minor))
+            })
+        }
+    };
+    let point = mount.point.display();
+    found.ok_or_else(|| operand.refusal(format!("paths outside the mount at {point} need a key")))
+}

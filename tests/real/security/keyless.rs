@@ -1,0 +1,272 @@
+//! Commands of users without a key, which go through the mount.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown, symlink};
+use std::path::Path;
+use std::process::Command;
+
+use dfs_proto::internal::mount_commands;
+use dfs_proto::random::Random;
+use dfs_test_support::posix::{ACCESS_ACL, User, acl, as_user, errno, set_xattr, xattr};
+use dfs_test_support::{
+    Cluster, CommandResult, Mount, Options, TempDir, install, names, program, require, run,
+    seed_count, seeds,
+};
+
+use crate::cli::DETACH_OTHER_MOUNTS;
+
+const ANN: User = User { uid: 1001, gid: 2001, groups: &[2002], umask: 0o022 };
+/// Defines `ann COMMAND`, and `refuses TEXT COMMAND`.
+const PRELUDE: &str = r#"
+    ann() { setpriv --reuid=1001 --regid=2001 --groups=2002 "$@"; }
+    refuses() {
+        if said=$("${@:2}" 2>&1); then return 1; fi
+        [[ $said == *"$1"* ]]
+    }
+"#;
+
+/// A secured cluster with the directory `team`, which belongs to Ann.
+struct Site {
+    mount: Mount,
+    cluster: Cluster,
+    temp: TempDir,
+    key: &'static str,
+}
+
+impl Site {
+    fn start(mount: fn(&[&str]) -> Mount, options: &str) -> Site {
+        let temp = TempDir::new();
+        fs::set_permissions(temp.path(), Permissions::from_mode(0o755)).unwrap();
+        install(&program("dfs"), &temp.path().join("dfs"));
+        let key: &str = temp.path().join("key").display().to_string().leak();
+        run("dfs", &["keygen", key], None).ok();
+        let extra = vec!["--secret-file", key];
+        let cluster = Cluster::start_with(1, Options { extra, ..Options::default() });
+        let mount = mount(&["--secret-file", key, "-o", options, &cluster.addresses()]);
+        let site = Site { mount, cluster, temp, key };
+        site.run("chmod 755 .; install -d -o 1001 -g 2001 team").ok();
+        site
+    }
+
+    /// Runs a script as root in the mount `$M`. `$ADMIN` has the key.
+    fn run(&self, script: &str) -> CommandResult {
+        self.run_with(Command::new("bash"), script)
+    }
+
+    /// Likewise in a new mount namespace, without the mounts of other tests.
+    fn run_isolated(&self, script: &str) {
+        let mut unshare = Command::new("unshare");
+        unshare.args(["--mount", "bash"]);
+        self.run_with(unshare, &format!("{DETACH_OTHER_MOUNTS}\n{script}")).ok();
+    }
+
+    fn run_with(&self, mut bash: Command, script: &str) -> CommandResult {
+        let (temp, nodes) = (self.temp.path(), self.cluster.addresses());
+        bash.args(["-exc", &format!("{PRELUDE}{script}")]).current_dir(self.mount.path());
+        bash.env_clear().env("PATH", format!("{}:/usr/bin:/usr/sbin:/bin", temp.display()));
+        bash.env("ADMIN", format!("dfs --nodes {nodes} --secret-file {}", self.key));
+        let output = bash.env("M", self.mount.path()).env("T", temp).output().unwrap();
+        CommandResult { line: script.into(), output }
+    }
+}
+
+#[test]
+fn commands_work_where_the_user_stands() {
+    require!(Fuse, UtilLinux);
+    let site = Site::start(Mount::with, "allow_other");
+    let other = Mount::with(&["--secret-file", site.key, &site.cluster.addresses()]);
+    site.run_isolated(
+        r#"cd team; $ADMIN quota . 10MiB --files 100
+        ann sh -c 'mkdir -p p/sub; echo old >p/sub/f; touch p/sub/g; ln p/sub/g outside'
+        test ! -e copy -a ! -e p/.snap
+        ann dfs snapshot ./p v1; ann dfs fork ./p ./copy; ann dfs fork $PWD/p ./p/inner
+        ann sh -c 'echo new >p/sub/f'; ann dfs fork /team/p/.snap/v1 /team/kept
+        [[ $(cat {copy,kept,p/inner,p/.snap/v1}/sub/f | uniq) == old ]]
+        for line in 'du -d2 .' 'du --by-owner ./p ./outside' 'quota ./p' 'quota ..'; do
+            [[ $(ann dfs --json $line) == "$($ADMIN --json $line)" ]]
+        done
+        [[ $(ann dfs status) == "$($ADMIN status | head -1)" ]]
+        ann dfs --json df | grep '"available":[1-9]'; (cd /; ann dfs du $M/team)
+        DFS_NODES=$(findmnt -no SOURCE $M | sed s/127.0.0.1/localhost/) ann dfs status
+        refuses exists ann dfs fork ./p ./copy
+        refuses exists ann dfs snapshot ./p v1
+        refuses ./copy ann dfs rm -r copy
+        refuses key ann dfs quota . none
+        refuses 'not empty' ann dfs rm ./copy
+        ann mkdir copy/.snap; refuses 'not a snapshot' ann dfs snapshot ./copy v1
+        ann touch copy/{1..50}; refuses quota ann dfs fork ./copy ./large
+        ann ln -s kept link; refuses 'not a directory' ann dfs rm -r ./link/
+        ann dfs snapshot ./p v2; ann dfs rm -r ./p/.snap/v1; [[ $(ls p/.snap) == v2 ]]
+        ann dfs rm -rf ./p ./copy ./link ./missing; test ! -e p/sub/f"#,
+    );
+    assert_eq!(site.mount.report().get("unlink"), Some(&1), "each tree takes one call");
+    assert_eq!(names(&other.path().join("team")), ["kept", "outside"]);
+}
+
+#[test]
+fn a_container_stays_within_its_bind_mounts() {
+    require!(Fuse, UtilLinux);
+    Site::start(Mount::with, "allow_other").run_isolated(
+        r#"ann mkdir -p team/{volume/{tree/sub,free},shared/tree,hidden/tree}
+        ann touch team/volume/tree/sub/f; ann ln -s ../hidden team/volume/up
+        cd $T; mkdir rw ro; mount --bind $M/team/volume rw; mount --bind -o ro $M/team/shared ro
+        umount -il $M
+        pod() { unshare --net --pid --fork --mount-proc setpriv --reuid=1001 "$@"; }
+        pod dfs fork $T/ro/tree $T/rw/copy; pod dfs status; pod dfs df
+        cd rw; pod dfs snapshot . v1; pod dfs du .; pod dfs rm -r ./copy
+        for path in /team/hidden ../hidden ./up/tree /team/volume/../hidden; do
+            refuses outside pod dfs fork $path ./copy
+            refuses outside pod dfs rm -r $path
+        done
+        without_capabilities() { setpriv --bounding-set=-all "$@"; }
+        mkdir admin; cp -a tree admin
+        refuses 'must own' without_capabilities dfs fork ./tree ./admin/copy
+        refuses denied without_capabilities dfs rm -r ./admin/tree
+        dfs fork ./admin ./all
+
+        mount --bind -o ro tree/sub tree/sub
+        refuses 'mount point' pod dfs rm -r ./tree; test -e tree/sub/f
+        refuses 'mount point' pod dfs fork ./tree ./copy
+        refuses 'mount point' pod dfs snapshot . v2
+        pod dfs snapshot ./free v1; pod dfs rm -r ./free; test ! -e free
+
+        # Without /proc, the command cannot see that a mount is read-only.
+        bare() {
+            unshare -nm sh -c 'mount -t tmpfs none /proc; exec setpriv --reuid=1001 "$@"' sh "$@"
+        }
+        umount -i tree/sub; bare dfs fork ./tree ./copy; bare dfs rm -r $PWD/copy
+        for line in 'rm -r ../ro/tree' 'snapshot ../ro/tree v1' 'fork ./tree ../ro/copy'; do
+            refuses read-only pod dfs $line; refuses read-only bare dfs $line
+        done"#,
+    );
+}
+
+#[test]
+fn snapshots_by_root_in_a_container_count_against_the_quota() {
+    require!(Fuse, UtilLinux);
+    Site::start(Mount::with, "allow_other").run_isolated(
+        r#"cd team; $ADMIN quota . --files 25; touch {1..10}
+        pod() { setpriv --bounding-set=-sys_admin "$@"; }
+        pod dfs snapshot . first
+        refuses quota pod dfs snapshot . second; refuses quota pod mkdir .snap/second
+        mkdir .snap/second; dfs snapshot . third"#,
+    );
+}
+
+const UNKNOWN_CALLER: &str = "cd team; ann mkdir -p tree/sub
+    refuses 'cannot identify' ann dfs fork ./tree ./copy
+    refuses 'cannot identify' ann dfs snapshot ./tree v1
+    mkdir tree/sub/{root,root/file}; refuses denied ann dfs rm -r ./tree; [[ $(ls) == tree ]]";
+
+#[test]
+fn a_mount_with_idmap_refuses_subtree_operations() {
+    require!(Fuse, Idmap, UtilLinux);
+    Site::start(Mount::with, "allow_other,idmap").run(UNKNOWN_CALLER).ok();
+}
+
+#[test]
+fn a_mount_that_cannot_see_the_caller_refuses_subtree_operations() {
+    require!(Fuse, UtilLinux);
+    Site::start(Mount::blind, "allow_other").run(UNKNOWN_CALLER).ok();
+}
+
+#[test]
+fn the_mount_does_not_rely_on_the_command() {
+    require!(Fuse, UtilLinux);
+    let site = Site::start(Mount::with, "allow_other");
+    site.run("ann mkdir team/tree; mkdir -m 700 team/tree/private; touch team/tree/private/f").ok();
+    let team = site.mount.path().join("team");
+    as_user(ANN, || {
+        let tree = team.join("tree");
+        assert_eq!(errno(xattr(&tree, mount_commands::TOTALS)), libc::EPERM);
+        set_xattr(&team, mount_commands::REMOVE, b"tree", 0).unwrap();
+        assert_eq!(errno(fs::remove_dir(&tree)), libc::EPERM);
+        assert_eq!(errno(set_xattr(&team, mount_commands::REMOVE, b"../x", 0)), libc::EINVAL);
+        set_xattr(&team, mount_commands::FORK, b"copy", 0).unwrap();
+        assert_eq!(errno(fs::read_dir(tree.join("private"))), libc::EACCES);
+        assert_eq!(errno(fs::create_dir(team.join("copy"))), libc::EXDEV);
+    });
+}
+
+/// One in `rarity` of the owners, modes and ACLs is random.
+fn populate(path: &Path, depth: u32, rarity: u64, random: &mut Random) {
+    if depth > 1 || depth > 0 && random.chance(2, 3) {
+        fs::create_dir(path).unwrap();
+        for name in ["a", "b"] {
+            populate(&path.join(name), depth - 1, rarity, random);
+        }
+    } else if random.chance(1, 5) {
+        symlink("../../b", path).unwrap();
+    } else {
+        fs::write(path, vec![1; random.below(100) as usize]).unwrap();
+    }
+    let owner = if random.chance(1, rarity) { 1002 } else { ANN.uid };
+    lchown(path, Some(owner), Some(2001 + random.below(3) as u32)).unwrap();
+    if !path.is_symlink() && random.chance(1, rarity) {
+        fs::set_permissions(path, Permissions::from_mode(random.below(0o2000) as u32)).unwrap();
+    }
+    if !path.is_symlink() && random.chance(1, rarity) {
+        let entries = [(1, !0), (2, ANN.uid), (4, !0), (8, 2002), (16, !0), (32, !0)];
+        let entries =
+            entries.map(|(tag, id)| (tag, (random.below(8) | random.below(8)) as u16, id));
+        set_xattr(path, ACCESS_ACL, &acl(&entries), 0).unwrap();
+    }
+}
+
+/// Each file's owner, and a line with its path, permissions and size.
+fn describe(root: &Path, path: &Path) -> Vec<(u32, String)> {
+    let full = root.join(path).components().as_path().to_owned();
+    let found = full.symlink_metadata().unwrap();
+    let (acl, size) = (xattr(&full, ACCESS_ACL).ok(), found.is_file().then_some(found.len()));
+    let mut all = vec![(found.uid(), format!("{path:?} {:o} {acl:?} {size:?}", found.mode()))];
+    if found.is_dir() {
+        all.extend(names(&full).iter().flat_map(|name| describe(root, &path.join(name))));
+    }
+    all
+}
+
+#[test]
+fn random_permissions_allow_no_more_than_ordinary_tools() {
+    require!(Fuse, UtilLinux);
+    let site = Site::start(Mount::with, "allow_other");
+    for seed in seeds(0..seed_count(40).max(12)) {
+        let [ours, theirs] = ["ours", "theirs"].map(|side| format!("./{side}{seed}"));
+        let list = |path: &str| describe(&site.mount.path().join(path), Path::new(""));
+        for side in [&ours, &theirs] {
+            let rarity = [3, 8, 30][seed as usize % 3];
+            populate(&site.mount.path().join(side), 3, rarity, &mut Random::new(seed));
+        }
+        let ann = |line: String| site.run(&format!("ann {line}"));
+        let source = list(&format!("{ours}/a"));
+        let owns_all = source.iter().all(|(owner, _)| *owner == ANN.uid);
+
+        let (usage, du) =
+            (ann(format!("dfs --json du {ours}/a")), ann(format!("du -a {theirs}/a")));
+        // An owner who cannot read a subdirectory could change its mode.
+        assert!(usage.code() == du.code() || owns_all && usage.code() == 0, "seed {seed}");
+        if let Ok(rows) = serde_json::from_str::<serde_json::Value>(&usage.stdout()) {
+            let count = |key| rows[0][key].as_u64().unwrap() as usize;
+            let visible =
+                if usage.code() == 0 { source.len() } else { du.stdout().lines().count() };
+            assert_eq!(1 + count("files") + count("directories"), visible, "seed {seed}");
+        }
+
+        let removed = [format!("dfs rm -r {ours}/b/a"), format!("rm -r {theirs}/b/a")].map(ann);
+        assert_eq!(removed[0].code(), removed[1].code(), "seed {seed}: {}", removed[0].stderr());
+        assert_eq!(list(&ours), list(&theirs), "seed {seed}");
+
+        let is_forked = ann(format!("dfs fork {ours}/a {ours}/b/new")).code() == 0;
+        let is_copied = ann(format!("cp -a {theirs}/a {theirs}/b/new")).code() == 0;
+        assert!(is_forked || !(is_copied && owns_all), "seed {seed}");
+        assert_eq!(site.mount.path().join(&ours).join("b/new").exists(), is_forked);
+        if is_forked {
+            assert!(owns_all && !list(&format!("{theirs}/b/new")).is_empty(), "seed {seed}");
+            assert_eq!(list(&format!("{ours}/b/new")), source, "seed {seed}");
+        }
+        site.run(&format!("rm -rf {ours}/b/new {theirs}/b/new")).ok();
+
+        let removed = [format!("dfs rm -r {ours}/a"), format!("rm -r {theirs}/a")].map(ann);
+        assert_eq!(removed[0].code(), removed[1].code(), "seed {seed}: {}", removed[0].stderr());
+        assert_eq!(list(&ours), list(&theirs), "seed {seed}");
+    }
+}
