@@ -5,7 +5,7 @@
 /// The major and minor number of a release.
 type Version = (u32, u32);
 
-/// Each limit, and the first release without it. Keep this in sync with `node/install.md`.
+/// Each limit, and the first release without it.
 const LIMITS: [(Version, &str); 8] = [
     ((4, 18), "dfs is not supported"),
     ((5, 10), "dfs is not tested"),
