@@ -40,8 +40,8 @@ use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Address, ByteRange, ClusterId, Delegation, InodeId, Name};
 use dfs_proto::wire::check;
-use dfs_proto::wire::internal::Freshness;
 use dfs_proto::wire::internal::library::TOO_MANY_SESSIONS;
+use dfs_proto::wire::internal::{Freshness, PROGRESS_NOTICE};
 use dfs_proto::wire::message::{Failure, Notice, Response};
 use dfs_proto::wire::namespace::{Op, Query, QueryReply};
 
@@ -469,6 +469,9 @@ impl Core {
             }
             PeersOutput::NoticeReceived { from, notice, .. } => match notice {
                 Notice::Map(map) => self.install_map(map),
+                Notice::Recall { number: PROGRESS_NOTICE, .. } => {
+                    self.calls.data.on_recall_progress(&mut self.cluster)
+                }
                 Notice::Recall { term, number, items } => {
                     io.counters.recalls += 1;
                     self.cluster.on_recall(term, number, items)
@@ -832,6 +835,25 @@ pub fn data_lifetime(core: &Core, ino: InodeId) -> Option<Time> {
 /// Whether the unacknowledged [`Output::Invalidate`] with this ID may spare the file's data.
 pub fn surviving_data(core: &Core, id: u64) -> Option<SurvivingData> {
     core.cluster.revocations.surviving_data.get(&InvalidationId(id)).copied()
+}
+
+/// Reports progress on the unacknowledged [`Output::Invalidate`] with this ID.
+pub fn note_invalidation_progress(core: &mut Core, id: u64) {
+    core.cluster.revocations.on_progress(InvalidationId(id));
+}
+
+/// Increases when an upload, the journal or an awaited recall advances.
+pub fn progress_count(core: &Core) -> u64 {
+    core.calls.data.progress_count
+}
+
+/// How many entries each cache has evicted, for the simulator's coverage.
+pub fn evictions(core: &Core) -> [(&'static str, u64); 3] {
+    [
+        ("chunks", core.calls.data.chunks.cache.evictions()),
+        ("directories", core.cluster.cache.dentries.evictions()),
+        ("layouts", core.cluster.layouts.evictions()),
+    ]
 }
 
 /// Announces a read whose result the kernel will cache, so that the client need not.

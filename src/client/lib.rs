@@ -71,9 +71,9 @@ pub mod internal {
     pub use crate::calls::stream_queue::{StreamPiece, WriteStream};
     pub use crate::calls::whole_chunks::DataCall;
     pub use crate::core::{
-        acquisitions, data_lifetime, has_lease, holds_write_delegation, inspect_attributes,
-        note_read, on_paged_read, request_write_if_unshared, submit_merge, submit_with_next,
-        surviving_data,
+        acquisitions, data_lifetime, evictions, has_lease, holds_write_delegation,
+        inspect_attributes, note_invalidation_progress, note_read, on_paged_read, progress_count,
+        request_write_if_unshared, submit_merge, submit_with_next, surviving_data,
     };
     pub use crate::environment::{Environment, Placement, SessionKind};
     pub use crate::metadata::revocations::SurvivingData;

@@ -24,11 +24,13 @@ pub(crate) struct Lru<K, V, S = BuildHasherDefault<IdHasher>> {
     by_use: BTreeMap<i64, K>,
     /// Number of uses so far.
     clock: i64,
+    /// Number of entries that [`Lru::pop_oldest`] has removed.
+    pub(crate) evictions: u64,
 }
 
 impl<K, V, S: Default> Default for Lru<K, V, S> {
     fn default() -> Self {
-        Lru { entries: IdMap::default(), by_use: BTreeMap::new(), clock: 0 }
+        Lru { entries: IdMap::default(), by_use: BTreeMap::new(), clock: 0, evictions: 0 }
     }
 }
 
@@ -101,6 +103,7 @@ impl<K: Ord + Copy + Hash, V, S: BuildHasher> Lru<K, V, S> {
     /// Removes and returns the least recently used entry.
     pub(crate) fn pop_oldest(&mut self) -> Option<(K, V)> {
         let (_, key) = self.by_use.pop_first()?;
+        self.evictions += 1;
         self.entries.remove(&key).map(|entry| (key, entry.value))
     }
 

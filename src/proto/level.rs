@@ -117,6 +117,7 @@ impl Level {
     /// - 28: not released yet.
     ///   Atomic writes stage their data in files and trees that have no name.
     ///   Snapshots by root in a container count against quotas.
+    ///   The progress of a recall extends the timeouts of the requests that wait for it.
     pub const OWN: Level = Level(28);
 
     /// Returns the level with this number, or [`Level::FIRST`] if the number is lower.

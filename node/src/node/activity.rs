@@ -129,6 +129,7 @@ pub fn operation_of(request: &Request) -> Operation {
         | Request::OpenEarlySession(_)
         | Request::OpenLibrarySession(_)
         | Request::SetReconnecting(_)
+        | Request::RecallProgress(_)
         | Request::Renew { .. }
         | Request::RenewAfter(_)
         | Request::EndSession

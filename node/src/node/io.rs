@@ -25,6 +25,7 @@ use dfs_proto::types::{
 };
 use dfs_proto::wire::activity::{ClientActivity, Operation};
 use dfs_proto::wire::fsck::Upload;
+use dfs_proto::wire::internal::{PROGRESS_NOTICE, RECALL_PROGRESS_SINCE};
 use dfs_proto::wire::message::{
     Body, Failure, HeldReplica, LEADER_ANNOUNCED_SINCE, Notice, RaftKind, RaftMessage, Request,
     Response,
@@ -616,6 +617,17 @@ impl Io {
             self.session_links.get(&session).and_then(|session_link| session_link.link)
         {
             self.send_notice(link, notice);
+        }
+    }
+
+    /// Sends a [`PROGRESS_NOTICE`], if the client knows it.
+    pub(crate) fn report_recall_progress(&mut self, session: SessionId, term: Term) {
+        let link = self.session_links.get(&session).and_then(|session_link| session_link.link);
+        if let Some(link) = link.filter(|link| self.level_of(*link) >= RECALL_PROGRESS_SINCE) {
+            self.send_notice(
+                link,
+                Notice::Recall { term, number: PROGRESS_NOTICE, items: Vec::new() },
+            );
         }
     }
 

@@ -83,6 +83,10 @@ pub(crate) struct DataPath {
     /// Time of the last application call. `table` does not show whether the client is busy, because
     /// most calls of a mount complete immediately and are never added to it.
     pub(super) last_call: Time,
+    /// Whether a chunk was stored or the journal has advanced since the last renewal.
+    pub(super) has_flushed: bool,
+    /// See [`crate::core::progress_count`].
+    pub(crate) progress_count: u64,
 }
 
 impl DataPath {
@@ -835,6 +839,8 @@ impl DataPath {
     /// A call whose commit has failed gets no extension. That commit may keep failing while other
     /// uploads succeed, and the call must then time out.
     pub(super) fn extend_waits(&mut self, cluster: &mut Cluster) {
+        self.has_flushed = true;
+        self.progress_count += 1;
         let now = cluster.now();
         let timeout = cluster.io.config.op_timeout;
         for call in self.writeback.waits.calls() {

@@ -19,6 +19,7 @@ mod merges;
 mod overwrites;
 pub(crate) mod patches;
 pub(crate) mod prefetch;
+mod progress;
 mod range;
 pub(crate) mod read;
 mod read_ahead;
@@ -99,6 +100,8 @@ impl Calls {
             restoring: Default::default(),
             session_end: None,
             last_call: Time(0),
+            has_flushed: false,
+            progress_count: 0,
         };
         Calls { data, batch_reply: None }
     }
@@ -932,6 +935,7 @@ impl Calls {
     /// Gives up idle write delegations after each renewal.
     pub(crate) fn on_renewed(&mut self, cluster: &mut Cluster) {
         self.data.locks.publish_long_held(cluster);
+        self.data.report_recall_progress(cluster);
         for ino in self.data.return_idle_delegations(cluster) {
             self.return_write_delegation(cluster, ino);
         }

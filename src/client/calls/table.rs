@@ -164,6 +164,10 @@ impl CallTable {
         self.running.values_mut().for_each(|running| running.deadline = running.deadline + pause);
     }
 
+    pub(super) fn extend_deadlines(&mut self, deadline: Time) {
+        self.running.values_mut().for_each(|it| it.deadline = it.deadline.max(deadline));
+    }
+
     pub(crate) fn get_mut(&mut self, id: CallId) -> Option<&mut Running> {
         self.running.get_mut(&id)
     }

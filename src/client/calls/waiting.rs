@@ -15,7 +15,7 @@
 //!   delegation, any lock may first wait for the session's lock requests in flight on the file.
 //! - A request to the leader may wait for the session to open, for journal entries on the same
 //!   inodes, for one of 1,024 request numbers, and for its reply. It times out after 10 s, unless
-//!   the journal is making progress.
+//!   the journal or [a recall](super::progress) is making progress.
 //! - Reads, writes and commits may wait for [jobs](crate::jobs) such as hashing. Jobs never wait.
 //! - A journal batch waits only for the previous batch.
 //! - A commit may wait for its chunks, for the batch that creates the file or sets its attributes,

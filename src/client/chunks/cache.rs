@@ -40,6 +40,10 @@ impl ChunkCache {
         ChunkCache { bytes_max, lent: 0, bytes: 0, entries: Lru::default() }
     }
 
+    pub(crate) fn evictions(&self) -> u64 {
+        self.entries.evictions
+    }
+
     /// Returns the data if a single cached range contains all of it.
     pub(crate) fn find(&mut self, hash: &ChunkHash, range: ByteRange) -> Option<Bytes> {
         self.entries.use_if(hash, |entry| {

@@ -351,7 +351,7 @@ mod tests {
 
     #[test]
     fn hashed_directories_match_listed_ones() {
-        for seed in 0..20 {
+        for seed in dfs_test_support::seeds(0..20) {
             let mut random = dfs_proto::random::Random::new(seed);
             let mut tables = [usize::MAX, 8 << 10].map(DelegatedDirectories::new);
             for table in &mut tables {

@@ -106,6 +106,10 @@ impl DentryCache {
         DentryCache { directories: Lru::default(), bytes: 0, bytes_max }
     }
 
+    pub(crate) fn evictions(&self) -> u64 {
+        self.directories.evictions
+    }
+
     pub(crate) fn entry(&mut self, directory: InodeId, name: &Name) -> Entry {
         let Some(cached) = self.directories.use_mut(&directory) else { return Entry::Unknown };
         let entry = cached.entry(name);

@@ -131,6 +131,10 @@ impl Layouts {
         Layouts { files: Lru::default(), bytes: 0, bytes_max }
     }
 
+    pub(crate) fn evictions(&self) -> u64 {
+        self.files.evictions
+    }
+
     /// The newest layout of the file that covers the range.
     pub(crate) fn find(&self, ino: InodeId, range: ByteRange) -> Option<Arc<Layout>> {
         let cached = self.files.get(&ino)?;

@@ -66,6 +66,8 @@ struct Revocation {
     write_returns: BTreeSet<InodeId>,
     /// Whether the revocation has reached the step [`Next::ReturnWrite`].
     returning: bool,
+    /// Whether an invalidation has made progress since the last report.
+    has_progress: bool,
 }
 
 /// The revocations in progress.
@@ -120,6 +122,7 @@ impl Revocations {
             open_reports: BTreeSet::new(),
             write_returns: BTreeSet::new(),
             returning: false,
+            has_progress: false,
         };
         self.in_progress.insert(id, revocation);
     }
@@ -292,6 +295,31 @@ impl Revocations {
         let failed = self.failed.range(all).filter(|(_, ino)| is_dirty(**ino));
         let recalls = running.map(|(recall, _)| recall).chain(failed.map(|(recall, _)| recall));
         recalls.map(|(_, number)| *number).take(limits::CLIENT_RECALLS_MAX).collect()
+    }
+
+    pub(crate) fn on_progress(&mut self, invalidation: InvalidationId) {
+        let id = self.invalidations.get(&invalidation).and_then(|(id, _)| *id);
+        if let Some(revocation) = self.get(id) {
+            revocation.has_progress = true;
+        }
+    }
+
+    /// The numbers of the recalls in `term` that have made progress since the last call.
+    pub(crate) fn take_progress(
+        &mut self,
+        term: Term,
+        is_advancing: impl Fn(InodeId) -> bool,
+    ) -> Vec<u64> {
+        let mut numbers = Vec::new();
+        for (&(_, number), id) in self.recalls.range((term, 0)..=(term, u64::MAX)) {
+            let Some(recall) = self.in_progress.get_mut(id) else { continue };
+            if std::mem::take(&mut recall.has_progress)
+                || recall.write_returns.iter().any(|ino| is_advancing(*ino))
+            {
+                numbers.push(number);
+            }
+        }
+        numbers
     }
 
     fn get(&mut self, id: Option<RevocationId>) -> Option<&mut Revocation> {

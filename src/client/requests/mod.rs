@@ -390,6 +390,13 @@ impl Requests {
         }
     }
 
+    /// Extends the timeouts of all requests to the leader to at least `deadline`.
+    pub(crate) fn extend_waits_for_leader(&mut self, deadline: Time) {
+        for pending in self.pending.values_mut().filter(|it| matches!(it.target, Target::Leader)) {
+            pending.deadline = pending.deadline.max(deadline);
+        }
+    }
+
     /// The last pending journal entry that a commit of the file must not overtake.
     pub(crate) fn commit_dependency(&self, io: &Io, ino: InodeId) -> Option<u64> {
         let step = self.journal.last_before_write(ino);

@@ -291,7 +291,7 @@ mod tests {
 
     #[test]
     fn matches_per_byte_model() {
-        for seed in 0..300 {
+        for seed in dfs_test_support::seeds(0..300) {
             let mut random = Random::new(seed);
             let owners: Vec<LockOwner> = [
                 (LockKind::Fcntl, 1, 1),

@@ -72,7 +72,7 @@ pub fn needed(request: &Request) -> Access {
         | Request::SlowNode(_)
         | Request::Crowded(_)
         | Request::Suspect { .. } => Access::Reader,
-        Request::WriteRefused(_) => Access::Client,
+        Request::WriteRefused(_) | Request::RecallProgress(_) => Access::Client,
         Request::Namespace { op, .. } => required_for_op(op),
         Request::Put { .. }
         | Request::PutExisting { .. }

@@ -233,6 +233,7 @@ fn request(request: &Request) -> Result<(), Status> {
         Request::Ping { low_on_space, .. } => require(low_on_space.len() <= limits::NODES_MAX),
         Request::ReturnRights { rights } => self::delegations(rights),
         Request::Renew { committing_recalls, .. }
+        | Request::RecallProgress(Needs((_, committing_recalls)))
         | Request::RenewAfter(Needs(RenewAfter { committing_recalls, .. })) => {
             require(committing_recalls.len() <= limits::CLIENT_RECALLS_MAX)
         }

@@ -49,6 +49,12 @@ pub const COMPACT_FILES_SINCE: Level = Level::new(26);
 /// First protocol level with `Request::Inspect`.
 pub const INSPECTIONS_SINCE: Level = Level::new(27);
 
+/// First protocol level with `Request::RecallProgress` and [`PROGRESS_NOTICE`].
+pub const RECALL_PROGRESS_SINCE: Level = Level::new(28);
+/// A `Notice::Recall` with this number recalls nothing. It tells a client that a recall for which
+/// its requests wait is making progress. `Notice` was released without room for more variants.
+pub const PROGRESS_NOTICE: u64 = 0;
+
 /// Which of a responsive session's buffered changes a `Request::Inspect` must show.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Freshness {

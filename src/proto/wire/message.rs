@@ -294,6 +294,9 @@ pub enum Request {
     /// lack nothing but receipts. A full node keeps some memory for these.
     #[doc(hidden)]
     PutGranted(Needs<27, CompressedUpload>),
+    /// Reports that the sender has come closer to completing these recalls of a term.
+    #[doc(hidden)]
+    RecallProgress(Needs<28, (Term, Vec<u64>)>),
 }
 
 /// An instruction to a data node to create a replica.

@@ -292,6 +292,12 @@ impl Node {
             Request::SetRevokeDelay(Needs(millis)) => {
                 self.propose_for(reply_to, Command::SetRevokeDelay(Needs((session, millis))))
             }
+            Request::RecallProgress(Needs((term, numbers))) => {
+                if let Some(leader) = &mut self.leading {
+                    leader.on_recall_progress(self.io.now, session, term, &numbers);
+                }
+                self.io.reply_done(reply_to);
+            }
             Request::Recalled { term, number } => {
                 if let Some(leader) = &mut self.leading {
                     let namespace = &self.metadata.namespace;

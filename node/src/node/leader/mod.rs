@@ -521,6 +521,16 @@ impl Leader {
         self.admission.caching.on_recall_acknowledged(namespace, session, term, number);
     }
 
+    pub fn on_recall_progress(
+        &mut self,
+        now: Time,
+        session: SessionId,
+        term: Term,
+        numbers: &[u64],
+    ) {
+        self.admission.caching.on_recall_progress(now, session, term, numbers);
+    }
+
     /// Called when the session returns delegations voluntarily.
     pub fn on_delegations_returned(
         &mut self,

@@ -78,7 +78,7 @@ mod tests {
 
     #[test]
     fn pages_are_counted_once() {
-        for seed in 0..50 {
+        for seed in dfs_test_support::seeds(0..50) {
             let mut random = Random::new(seed);
             let mut dirty = DirtyPages::default();
             let mut model = vec![false; 3 * PER_SLOT as usize];

@@ -222,7 +222,7 @@ fn attributes_reflect_dirty_data() {
 
 #[test]
 fn random_writes_match_array_model() {
-    for seed in 0..40 {
+    for seed in dfs_test_support::seeds(0..40) {
         let mut random = Random::new(seed);
         let mut dirty_files = files();
         let length = 3 * limits::SLOT_BYTES as usize;

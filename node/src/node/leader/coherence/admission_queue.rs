@@ -468,6 +468,28 @@ impl AdmissionQueue {
         Some(recall)
     }
 
+    /// Returns the sessions that should now be told of progress on a recall. Their requests wait
+    /// for it, or are queued behind an operation that does.
+    pub fn take_progress(&mut self, now: Time) -> BTreeSet<SessionId> {
+        let mut sessions = BTreeSet::new();
+        for waiter in self.recalls.take_progress(now) {
+            match waiter {
+                Waiter::Read(number) | Waiter::NonEvictingRead(number) => {
+                    sessions.extend(self.blocked_reads.get(&number).map(|read| read.session))
+                }
+                Waiter::Op(id) | Waiter::NonEvictingOp(id) => {
+                    let Some(op) = self.ops.get(&id) else { continue };
+                    let same_names = op.names.iter().filter_map(|name| self.names.get(name));
+                    let acquired = op.lock_set.iter().flat_map(|lock_set| &lock_set.acquires);
+                    let same_inodes = acquired.filter_map(|ino| self.waiting_for_acquire.get(ino));
+                    let ops = same_names.flatten().chain(same_inodes.flatten()).chain([&id]);
+                    sessions.extend(ops.map(|id| id.session));
+                }
+            }
+        }
+        sessions
+    }
+
     /// Called when the session's lease expires. A pending recall would now get the session evicted,
     /// so this ends the recalls whose waiters must never cause an eviction. Of those waiters, forks
     /// (copy-on-write directory copies) and `Find` queries proceed without the session's unflushed

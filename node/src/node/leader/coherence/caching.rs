@@ -302,6 +302,9 @@ impl Caching {
         for read in self.queue.take_expired_reads(now) {
             metadata.fail(io, read.reply_to, Status::Unavailable);
         }
+        for session in self.queue.take_progress(now) {
+            io.report_recall_progress(session, self.term);
+        }
         self.queue.subtrees.requeue_waiting();
         self.send_recalls(io);
         self.revoke_from_silent_sessions(io, metadata);
@@ -394,6 +397,18 @@ impl Caching {
             if recalls.get(number).is_some_and(writes) {
                 recalls.on_writeback_running(received, session, number);
             }
+        }
+    }
+
+    pub fn on_recall_progress(
+        &mut self,
+        now: Time,
+        session: SessionId,
+        term: Term,
+        numbers: &[u64],
+    ) {
+        if term == self.term {
+            numbers.iter().for_each(|number| self.queue.recalls.on_progress(now, session, *number));
         }
     }
 

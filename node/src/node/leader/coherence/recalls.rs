@@ -6,8 +6,9 @@
 //! commit of the recalled file restarts the deadline. For a write delegation, a lease renewal that
 //! reports writeback in progress also restarts the deadline, for up to two minutes after the last
 //! commit. The reason is that the session may have to commit all its other files first, which takes
-//! almost that long at 10 Mbit/s. Other clients may thus wait up to two minutes for a file, unless
-//! their calls time out first.
+//! almost that long at 10 Mbit/s. A session that reports actual progress, such as uploads, gets the
+//! same time for any recall. The waiting clients are told of commits and of such progress, and
+//! their calls time out only without either.
 //!
 //! **Non-evicting waiters** never cause a revocation, or the eviction that replaces it at older
 //! protocol levels. `dfs sync` fails instead if a writing mount is partitioned or killed, because
@@ -73,6 +74,9 @@ pub struct PendingRecall {
     committed_at: Time,
     /// When to send the recall, for the first time or again.
     send_at: Time,
+    /// Whether there is progress that the waiters do not know of, and when they may be told.
+    has_progress: bool,
+    report_at: Time,
     pub waiters: BTreeSet<Waiter>,
     /// Whether only [`Waiter::NonEvictingOp`] waiters requested this recall, which then has no
     /// deadline.
@@ -161,6 +165,8 @@ impl Recalls {
                     progress_at: now,
                     committed_at: now,
                     send_at: now,
+                    has_progress: false,
+                    report_at: now + limits::ATTEMPT_TIMEOUT,
                     waiters: BTreeSet::from([waiter]),
                     has_no_deadline,
                 };
@@ -368,8 +374,29 @@ impl Recalls {
         for (_, number) in self.by_item.range(recall(0)..=recall(u8::MAX)) {
             if let Some(recall) = self.pending.get_mut(number) {
                 (recall.progress_at, recall.committed_at) = (now, now);
+                recall.has_progress = true;
             }
         }
+    }
+
+    /// Like [`Self::on_writeback_running`], for progress that also counts for the waiters.
+    pub fn on_progress(&mut self, now: Time, session: SessionId, number: u64) {
+        self.on_writeback_running(now, session, number);
+        if let Some(recall) = self.pending.get_mut(&number).filter(|it| it.session == session) {
+            recall.has_progress = true;
+        }
+    }
+
+    /// Returns the waiters that should now be told of progress.
+    pub fn take_progress(&mut self, now: Time) -> BTreeSet<Waiter> {
+        let mut waiters = BTreeSet::new();
+        for recall in self.pending.values_mut().filter(|it| it.has_progress && it.report_at <= now)
+        {
+            recall.has_progress = false;
+            recall.report_at = now + limits::ATTEMPT_TIMEOUT;
+            waiters.extend(&recall.waiters);
+        }
+        waiters
     }
 
     /// Called after this process was paused. No session could show progress meanwhile, so the
