@@ -70,6 +70,11 @@ impl mapped_pages::MappedPages {
         self.has_unshadowed(ino)
     }
 
+    /// No file needs an invalidation any more to get rid of its shadow copies.
+    pub fn take_obsolete(&mut self, _: impl Fn(InodeId) -> bool) -> Option<InodeId> {
+        None
+    }
+
     pub fn take_outlived(&mut self, exclusive: impl Fn(InodeId) -> bool) -> Option<InodeId> {
         self.take_obsolete(exclusive)
     }

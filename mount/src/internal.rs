@@ -53,3 +53,8 @@ pub fn write_ledger(fs: &mut Fs, file: &mut Vec<u8>) {
 pub fn recover(fs: &mut Fs, now: Time, file: &[u8]) {
     _ = fs.inherit(now, Ledger::load(file), Predecessor::Dead);
 }
+
+/// The current session's client.
+pub fn client(fs: &Fs) -> &dfs_client::Core {
+    fs.client()
+}

@@ -19,6 +19,8 @@ pub(super) enum CallOwner {
     NameCheck { request: u64 },
     /// The poll for a size that a grant could not learn.
     LateSize,
+    /// The writeback that reads its twins from the file.
+    Twins { request: u64 },
 }
 
 impl CallOwner {
@@ -32,6 +34,7 @@ impl CallOwner {
             CallOwner::Grant { request } => (4, request),
             CallOwner::NameCheck { request } => (5, request),
             CallOwner::LateSize => (6, 0),
+            CallOwner::Twins { request } => (7, request),
         };
         assert!(number >> NUMBER_BITS == 0, "the upper bits of the token are reserved");
         kind << NUMBER_BITS | number
@@ -47,6 +50,7 @@ impl CallOwner {
             4 => CallOwner::Grant { request: number },
             5 => CallOwner::NameCheck { request: number },
             6 => CallOwner::LateSize,
+            7 => CallOwner::Twins { request: number },
             _ => unreachable!("the client returns only the tokens that it was given"),
         }
     }
@@ -64,6 +68,7 @@ mod tests {
                 CallOwner::Process { token: number },
                 CallOwner::Probe,
                 CallOwner::LateSize,
+                CallOwner::Twins { request: number },
                 CallOwner::Reservation { request: number },
                 CallOwner::Grant { request: number },
                 CallOwner::NameCheck { request: number },

@@ -10,7 +10,7 @@
 //!
 //! A grant has three steps, and skips the files that have had a lease since an earlier grant:
 //!
-//! 1. Drop the pages that have no shadow copy, because they would be written back in full.
+//! 1. Drop the pages that have no shadow copy, because they are safe only under a delegation.
 //! 2. Fetch the attributes, which shows whether the file has changed.
 //! 3. Refresh the files that have.
 //!

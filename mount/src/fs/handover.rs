@@ -111,7 +111,10 @@ impl Fs {
 
     /// Makes this new file system succeed `old`, whose cluster is gone. Must precede all inputs.
     pub(crate) fn succeed(&mut self, now: Time, old: Fs) {
-        if old.lost_changes().is_some() || !old.core.unflushed_scopes().is_empty() {
+        if old.lost_changes().is_some()
+            || !old.core.unflushed_scopes().is_empty()
+            || !old.writebacks.is_empty()
+        {
             tracing::error!("changes that were not synced are lost with the old cluster");
             self.translator.inherit_loss(LossScope::Unknown, false);
         }
@@ -199,12 +202,16 @@ impl Fs {
     }
 
     pub(crate) fn is_writing_back_stores(&self) -> bool {
-        self.kernel_cache.has_drains()
+        self.kernel_cache.has_drains() || self.writebacks.detached_bytes() > 0
     }
 
     /// Whether nothing is in progress that a successor would have to finish.
     pub(crate) fn is_idle(&self) -> bool {
-        self.translator.in_flight() == 0 && self.kernel_cache.is_idle() && self.grants.is_empty()
+        self.translator.in_flight() == 0
+            && self.writebacks.is_empty()
+            && self.barriers.requests().next().is_none()
+            && self.kernel_cache.is_idle()
+            && self.grants.is_empty()
     }
 
     /// Brings the ledger up to date, and returns whether all changes are committed.
@@ -239,7 +246,7 @@ impl Fs {
         let Recorder { ledger, outdated, touched, journal_seen, next_sweep, .. } = &mut *recorder;
         let core = &self.core;
         let changes = new_changes(core, journal_seen);
-        let writes = touched.chunks(1).filter(|file| is_unflushed(core, file[0]));
+        let writes = touched.chunks(1).filter(|file| self.is_unflushed(file[0]));
         for inos in writes.chain(changes.map(|inos| inos as &[_])) {
             for &ino in inos {
                 if !matches!(ledger.get(Key::Inode(ino)), Some(Record::Unflushed(..))) {
@@ -287,12 +294,16 @@ impl Fs {
         }
     }
 
+    fn is_unflushed(&self, ino: InodeId) -> bool {
+        is_unflushed(&self.core, ino) || self.writebacks.has_detached(ino)
+    }
+
     fn current_record(&self, key: Key, old: Option<Record>) -> Option<Record> {
         match (key, old) {
             (Key::Session(_), _) => old,
             (Key::Handle(handle), _) => self.describe(handle).map(Record::Handle),
             (Key::Loss(scope), _) => self.translator.describe_loss(scope),
-            (Key::Inode(ino), Some(Record::Unflushed(..))) if is_unflushed(&self.core, ino) => old,
+            (Key::Inode(ino), Some(Record::Unflushed(..))) if self.is_unflushed(ino) => old,
             (Key::Inode(ino), _) => (has_lost_data(&self.core, ino)
                 || self.translator.has_lost(ino))
             .then_some(Record::Lost(ino)),

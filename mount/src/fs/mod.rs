@@ -12,6 +12,7 @@
 //! - The `ledger` lets another process take over the mount; see `handover`.
 
 mod call_owner;
+mod evictions;
 mod failed_writes;
 mod grant_state;
 mod grants;
@@ -31,6 +32,7 @@ mod rename_race;
 pub(crate) mod request_state;
 pub mod requests;
 mod routing;
+pub(crate) mod stores;
 pub mod translate;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -53,13 +55,15 @@ use crate::fs::mmap::reservations::{Hold, MappedSpace, SpaceOutcome};
 use crate::fs::mmap::shadow_pages::ShadowPages;
 use crate::fs::request_state::{PageChange, RequestState, RequestStates, Reread};
 use crate::fs::requests::{
-    CachePolicy, Context, KernelInvalidation, Listing, Reply, Request, Token, WriteKind,
+    CachePolicy, Context, KernelInvalidation, Listing, Reply, Request, WriteKind,
 };
-use crate::fs::translate::{Options, ReadOnlyProbe, Translator, Writeback};
+use crate::fs::translate::{Options, ReadOnlyProbe, Translator};
 use call_owner::CallOwner;
 use failed_writes::FailedWrites;
 use grant_state::Grants;
 use mmap::barriers::{Barriers, Blocked, Pending};
+use mmap::diff::Diff;
+use mmap::writeback_queue::WritebackQueue;
 use name_check_state::NameCheck;
 use recorder::Recorder;
 use rename_race::RenameRaces;
@@ -94,6 +98,15 @@ pub struct Fs {
     safeguard_actions: BTreeMap<&'static str, u64>,
     shadow_pages: ShadowPages,
     mapped_space: MappedSpace,
+    writebacks: WritebackQueue,
+    /// For reads in flight, by token: their offset, and the detached stores that they must show.
+    overlays: BTreeMap<u64, (u64, Vec<Diff>)>,
+    /// The files of the running recalls that may have to wait for twins, by the recall's ID.
+    recalled_files: BTreeMap<u64, InodeId>,
+    /// The client's last known [`progress_count`](dfs_client::internal::progress_count).
+    progress_seen: u64,
+    /// The large direct reads in flight.
+    direct_reads: BTreeSet<u64>,
     barriers: Barriers,
     grants: Grants,
     /// The barriers of requests that wait for another's reply, by its token.
@@ -146,6 +159,11 @@ impl Fs {
             safeguard_actions: BTreeMap::new(),
             shadow_pages: ShadowPages::default(),
             mapped_space: MappedSpace::new(options.uses_mapping),
+            writebacks: WritebackQueue::default(),
+            overlays: BTreeMap::new(),
+            recalled_files: BTreeMap::new(),
+            progress_seen: 0,
+            direct_reads: BTreeSet::new(),
             translator: Translator::new(options),
             barriers: Barriers::default(),
             grants: Grants::default(),
@@ -371,8 +389,10 @@ impl Fs {
     pub fn submit(&mut self, now: Time, token: u64, call: Call) {
         if matches!(call, Call::Flush) {
             self.core.prepare_final_flush(now);
+            self.resume(now, Blocked::Flush { token });
+        } else {
+            self.call(now, CallOwner::Process { token }, call);
         }
-        self.call(now, CallOwner::Process { token }, call);
         self.drain(now);
     }
 
@@ -445,6 +465,10 @@ impl Fs {
         }
         self.readers.sweep_if_due(&mut self.core, now);
         self.poll_late_size(now);
+        self.check_progress(now);
+        while let Some(read) = self.barriers.take_due(now) {
+            self.resume(now, read);
+        }
         self.mapped_space.on_deadline(now);
         while let Some((token, probed)) = self.mapped_space.poll_probe(now) {
             match probed {
@@ -473,6 +497,7 @@ impl Fs {
     pub fn next_deadline(&self) -> Time {
         let probe = self.mapped_space.next_probe().min(self.grants.late_sizes.next_deadline());
         let others = self.core.next_deadline().min(self.kernel_cache.next_deadline()).min(probe);
+        let others = others.min(self.writebacks.next_deadline()).min(self.barriers.next_deadline());
         self.name_checks.values().map(|check| check.deadline).fold(others, Time::min)
     }
 
@@ -496,12 +521,13 @@ impl Fs {
 
     /// Number of files with uncommitted data.
     pub fn dirty_files(&self) -> usize {
-        self.core.dirty_files().len()
+        let buffered = self.core.dirty_files().into_iter();
+        BTreeSet::from_iter(buffered.chain(self.writebacks.files_with_detached())).len()
     }
 
     /// Number of buffered bytes that are not committed yet.
     pub fn dirty_bytes(&self) -> usize {
-        self.core.dirty_bytes()
+        self.core.dirty_bytes() + self.writebacks.detached_bytes() as usize
     }
 
     /// The cause of any data loss that a directory fsync has not reported yet.
@@ -538,14 +564,19 @@ impl Fs {
         self.kernel_cache.check_invariants();
         self.shadow_pages.check_invariants();
         self.mapped_space.check_invariants();
+        self.writebacks.check_invariants();
         self.check_ledger();
     }
 
     fn start_request(&mut self, now: Time, token: u64, context: Context, request: Request) {
-        if let Request::Write { ino, kind: WriteKind::Mapped, .. } = &request
-            && self.barriers.is_fenced(*ino)
+        if let Request::Write { ino, handle, offset, ref bytes, kind: WriteKind::Mapped, sync } =
+            request
         {
-            return self.finish_request(now, token, Reply::Error(Status::SessionGone));
+            if self.barriers.is_fenced(ino) {
+                return self.finish_request(now, token, Reply::Error(Status::SessionGone));
+            }
+            let pages = Diff::plain((offset, bytes.clone()));
+            return self.queue_writeback(now, token, (ino, handle), pages, sync);
         }
         if let Some(decoy) = self.rename_races.decoy_in(&request) {
             tracing::debug!(ino = %decoy.real, "a call other than a rename has met a decoy");
@@ -564,14 +595,14 @@ impl Fs {
     }
 
     fn finish_request(&mut self, now: Time, token: u64, reply: Reply) {
+        if let Reply::Error(status) = reply
+            && let Some(ino) = self.request_states.get(&token).and_then(|state| state.written_back)
+        {
+            self.on_stores_lost(ino, status);
+        }
         let Some(state) = self.request_states.get_mut(&token) else {
             return self.send_reply(now, token, reply);
         };
-        if let (Some(ino), Reply::Error(status)) = (state.written_back, &reply) {
-            let is_writable = |handle| self.shadow_pages.is_open_for_writing(handle);
-            self.translator.on_stores_lost(ino, *status, is_writable);
-            self.recorder.iter_mut().for_each(|it| it.sweep_now());
-        }
         if let Some(ino) = state.locked.take()
             && !matches!(reply, Reply::Error(_))
         {
@@ -626,39 +657,13 @@ impl Fs {
                 let id = self.barriers.add(Blocked::Space { token });
                 self.kernel_cache.drop_parts(now, id, parts, timeout);
             }
-            // The writeback stalls when it reaches the pages that this read has locked, so the
-            // timeout is what ends the wait.
-            Some(SpaceOutcome::WriteBack { ino }) => {
-                let id = self.barriers.add(Blocked::Space { token });
-                self.kernel_cache.write_back(now, id, ino, timeout);
-            }
-            None => {}
+            Some(SpaceOutcome::WriteBack { .. }) | None => {}
         }
     }
 
-    /// Passes a request to the translator. A writeback of mapped pages is reduced to the modified
-    /// bytes, and split so that ranges with reserved space are written separately.
     fn translate_request(&mut self, token: u64, context: Context, request: Request) {
-        if let Request::Write { ino, handle, offset, bytes, kind: WriteKind::Mapped, sync } =
-            &request
-        {
-            let level = self.core.map().map(|map| map.level.0).unwrap_or_default();
-            let parts = self.shadow_pages.diffs(*ino, *offset, bytes, level);
-            let parts = self.mapped_space.divide_diffs(*ino, parts);
-            let whole = matches!(&parts[..], [part]
-                if part.twin.is_none() && part.bytes.len() == bytes.len());
-            if !whole {
-                self.count_safeguard("mapped_pages");
-                let length = bytes.len() as u32;
-                let writeback = Writeback {
-                    ino: *ino,
-                    offset: *offset,
-                    length,
-                    sync: *sync,
-                    parts: parts.into(),
-                };
-                return self.translator.write_back(Token(token), *handle, writeback);
-            }
+        if let Request::Read { ino, range, .. } = request {
+            self.prepare_overlay(token, ino, range);
         }
         self.shadow_pages.locks.on_request(token, &request);
         self.translator.on_request(token, context, request);
@@ -667,23 +672,38 @@ impl Fs {
     fn send_checked_reply(&mut self, now: Time, token: u64, reply: Reply) {
         self.readers.on_reply(&mut self.core, now, token, &reply);
         self.shadow_pages.locks.on_reply(token, &reply);
+        self.direct_reads.remove(&token);
+        let mut shadowed = None;
         if let Some(state) = self.request_states.remove(&token) {
+            if let Some(PageChange::Read(ino, _) | PageChange::Written { ino, .. }) = state.pages {
+                shadowed = Some(ino);
+            }
             self.failed_writes.on_reply(&state, &reply);
             let (read, opened) = match state.pages {
                 Some(PageChange::Read(ino, range)) => (Some((ino, range.end())), None),
-                Some(PageChange::Opened(ino, _)) => (None, ino),
+                Some(PageChange::Opened(ino, _)) => match &reply {
+                    Reply::Created(_, file) => (None, Some(file.ino)),
+                    reply => (None, ino.filter(|_| matches!(reply, Reply::Opened(_)))),
+                },
                 _ => (None, None),
             };
             self.shadow_pages.on_reply(state.pages, &reply);
             read.into_iter().for_each(|(ino, end)| self.mark_beyond_size(now, ino, end));
             // Unless there are pages now, all will have shadow copies.
-            opened.into_iter().for_each(|ino| _ = self.has_unshadowed(ino));
+            if let Some(ino) = opened
+                && self.has_unshadowed(ino)
+            {
+                self.shadow_pages.on_opened_with(ino, self.kernel_cache.cached_bytes(ino));
+            }
         }
         let translator = &self.translator;
         let lookups = |ino| translator.lookups(ino);
         with_leases(&self.core, now, |leases| {
             self.kernel_cache.on_reply(now, token, reply, lookups, leases)
         });
+        if let Some(ino) = shadowed {
+            self.evict_shadows(now, ino);
+        }
     }
 
     /// Tells the shadow pages up to `end` where the kernel's size is.
@@ -748,6 +768,10 @@ impl Fs {
         self.mapped_space.on_session_lost();
         self.translator.on_new_session();
         self.recorder.iter_mut().for_each(|it| it.on_new_session(self.config.token));
+        self.recalled_files.clear();
+        for token in self.writebacks.waiting() {
+            self.on_writeback_result(now, token, Reply::Error(Status::SessionGone));
+        }
         for id in self.barriers.on_session_lost() {
             self.barriers.take(id).into_iter().for_each(|blocked| self.resume(now, blocked));
         }
@@ -755,6 +779,7 @@ impl Fs {
         // Reject writebacks of these files' dirty mapped pages, which could overwrite data that
         // other mounts wrote after the session expired; see `mmap/barriers.rs`.
         for ino in files_to_fence {
+            self.shadow_pages.on_changed_elsewhere(ino);
             if self.may_be_dirty(ino) {
                 self.drain_first(now, ino, DrainScope::File, Blocked::StaleWritebacks { ino });
             }

@@ -15,10 +15,25 @@ use super::mmap::barriers::{Blocked, Pending};
 use super::request_state::RequestState;
 use super::requests::{Reply, Request};
 
+/// Asynchronous I/O can submit any number of reads. This many of at least this size run at a time.
+const LARGE_READS_MAX: usize = 64;
+const LARGE_READ_BYTES: u64 = 64 << 10;
+
 impl Fs {
     pub(super) fn start_in_order(&mut self, now: Time, mut pending: Pending) {
+        if let Request::Read { range, paged: false, .. } = pending.request
+            && range.length >= LARGE_READ_BYTES
+            && self.direct_reads.insert(pending.token)
+            && let Some(&earlier) = self.direct_reads.iter().nth_back(LARGE_READS_MAX)
+        {
+            return self.start_after(earlier, pending);
+        }
         if let Some(earlier) = self.preceding_request(&pending) {
             return self.start_after(earlier, pending);
+        }
+        if let Some(delay) = self.read_delay(&pending) {
+            self.count_safeguard("delayed_reads");
+            return self.barriers.add_timed(Blocked::Request(pending), now + delay);
         }
         if self.config.sabotage == Some(InjectedBug::StoresLeftBehind) {
             return self.resume(now, Blocked::Request(pending));
@@ -112,7 +127,9 @@ impl Fs {
             Request::Write { ino, offset, ref bytes, .. }
                 if self.kernel_cache.bypasses_pages(request) =>
             {
-                if self.shadow_pages.is_mappable(ino) && self.has_unshadowed(ino) {
+                if self.shadow_pages.is_mappable(ino)
+                    && (self.has_unshadowed(ino) || self.shadow_pages.may_have_unshadowed(ino))
+                {
                     return Some((ino, DrainScope::LockedFile));
                 }
                 (ino, offset, bytes.len() as u64)
@@ -146,24 +163,36 @@ impl Fs {
     ) {
         self.count_safeguard("lock_barriers");
         tracing::debug!(%ino, ?scope, "draining mapped pages");
-        if matches!(scope, DrainScope::File | DrainScope::LockedFile) {
-            self.shadow_pages.on_write_back(ino);
-        }
-        let is_recall = matches!(blocked, Blocked::Recall { .. });
+        let is_recall = matches!(blocked, Blocked::Recall { .. } | Blocked::ReadRecall { .. });
         let id = self.barriers.add(blocked);
+        if is_recall || scope.drops_all_pages() {
+            self.shadow_pages.on_drain(id, ino);
+        }
         self.kernel_cache.drain(now, id, ino, scope);
         if is_recall {
             self.kernel_cache.on_recall_delayed(now, id, ino);
         }
     }
 
-    pub(super) fn resume(&mut self, now: Time, blocked: Blocked) {
+    /// Continues work that has stopped waiting for the kernel.
+    pub(super) fn resume(&mut self, now: Time, mut blocked: Blocked) {
+        if let Blocked::Request(pending) = &mut blocked
+            && let Some((ino, scope)) = pending.undrained.pop()
+        {
+            return self.drain_first(now, ino, scope, blocked);
+        }
+        let Some(awaited) = self.awaited_stores(&blocked) else {
+            return self.proceed(now, blocked);
+        };
+        if let Blocked::Request(pending) = &blocked {
+            self.newly_blocked.push(pending.token);
+        }
+        self.barriers.add_awaiting(blocked, awaited);
+    }
+
+    pub(super) fn proceed(&mut self, now: Time, blocked: Blocked) {
         match blocked {
-            Blocked::Request(mut pending) => {
-                if let Some((ino, scope)) = pending.undrained.pop() {
-                    return self.drain_first(now, ino, scope, Blocked::Request(pending));
-                }
-                let Pending { token, context, request, interrupted, .. } = pending;
+            Blocked::Request(Pending { token, context, request, interrupted, .. }) => {
                 self.translate_request(token, context, request);
                 if interrupted {
                     self.translator.on_interrupt(token);
@@ -171,6 +200,9 @@ impl Fs {
             }
             Blocked::Grant { token } => self.drain_for_grant(now, token),
             Blocked::Recall { id, ino } => self.recall(now, id, Invalidation::Inode { ino }),
+            Blocked::ReadRecall { id, .. } => self.core.on_invalidated(now, id),
+            Blocked::Eviction(eviction) => self.shadow_pages.on_evicted(eviction),
+            Blocked::Flush { token } => self.call(now, CallOwner::Process { token }, Call::Flush),
             Blocked::Space { token } => {
                 let freed = self.mapped_space.on_dropped(now, token);
                 self.core.free_mapped(freed);
@@ -210,19 +242,12 @@ impl Fs {
                 Some(Blocked::Grant { token }) => {
                     self.end_grant(now, token, Some(Status::TimedOut))
                 }
-                Some(Blocked::Recall { id, ino }) => {
-                    tracing::error!(
-                        ino = ino.0,
-                        "writeback has stalled; discarding dirty mapped pages"
-                    );
-                    self.barriers.fence(barrier, ino);
-                    self.recall(now, id, Invalidation::Inode { ino });
-                }
-                Some(Blocked::StaleWritebacks { ino }) => self.barriers.fence(barrier, ino),
                 Some(Blocked::Space { .. }) | None => {}
+                Some(other) => self.barriers.insert(barrier, other),
             },
             // The remaining dirty pages are written back once the write is answered.
-            Timeout::QuotaDeadlock { id } => {
+            Timeout::Deadlock { id } => {
+                self.shadow_pages.on_drained(id);
                 if let Some(recall) = self.barriers.take(id) {
                     self.resume(now, recall);
                 }
@@ -231,6 +256,11 @@ impl Fs {
                 let mut locked = self.barriers.locked_pages(ino);
                 let grants = self.grants.by_token.values().filter(|grant| grant.locked == ino);
                 locked.extend(grants.filter_map(|grant| grant.pages));
+                if self.barriers.delays_read_recall(ino) {
+                    // Without a write delegation, any request may be waiting for another mount.
+                    locked.extend(self.kernel_cache.pages_locked_by_write(ino));
+                    locked.extend(self.mapped_space.locked_pages(ino));
+                }
                 self.kernel_cache.skip_pages(now, id, locked);
             }
             // The kernel will never release the handle or the lookup that it was to get.

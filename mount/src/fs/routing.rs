@@ -43,7 +43,7 @@ impl Fs {
             while let Some(effect) = self.translator.poll_effect() {
                 self.on_effect(now, effect);
             }
-            let mut has_work = false;
+            let mut has_work = self.advance_writebacks(now);
             while let Some((ino, page)) = self.shadow_pages.take_zeroed() {
                 self.kernel_cache.mark_stale(now, ino, page);
             }
@@ -89,7 +89,13 @@ impl Fs {
                 });
             }
             Effect::SetIdCleared { ino } => self.kernel_cache.on_set_id_cleared(now, ino),
-            Effect::Reply { token, reply } => self.finish_request(now, token, reply),
+            Effect::Reply { token, reply } if self.writebacks.get(token).is_some() => {
+                self.on_writeback_result(now, token, reply)
+            }
+            Effect::Reply { token, mut reply } => {
+                self.apply_overlay(token, &mut reply);
+                self.finish_request(now, token, reply)
+            }
             Effect::Interrupt { id } => {
                 self.core.interrupt(now, CallOwner::Translator { id }.token())
             }
@@ -126,13 +132,14 @@ impl Fs {
                 false
             }
             CacheOutput::RecallDone { id } => {
+                self.shadow_pages.on_drained(id);
                 match self.barriers.take(id) {
                     Some(blocked) => self.resume(now, blocked),
                     // Nothing waits for this writeback: it timed out, or the session ended.
                     None if Barriers::is_barrier(id) => {}
                     None => {
                         tracing::debug!(recall = id, "the recall is complete");
-                        self.core.on_invalidated(now, id)
+                        self.acknowledge_recall(now, id)
                     }
                 }
                 true
@@ -177,6 +184,7 @@ impl Fs {
             }
             CallOwner::Reservation { request } => self.on_reservation(now, request, result),
             CallOwner::Grant { request } => self.on_grant_attributes(now, request, result),
+            CallOwner::Twins { request } => self.on_twins_read(now, request, result),
             CallOwner::LateSize => self.on_late_size(now, result),
             CallOwner::NameCheck { request } => self.on_name_verified(now, request, result),
         }
@@ -202,7 +210,7 @@ impl Fs {
         self.grants.on_recall(ino);
         // The client also returns delegations that it only might have. Writebacks without one can
         // wait for another mount's recall, so waiting for them here could deadlock.
-        let flushes = self.may_be_dirty(ino)
+        let flushes = (self.may_be_dirty(ino) || self.writebacks.has_detached(ino))
             && self.core.is_write_recalled(ino)
             && holds_write_delegation(&self.core, ino);
         tracing::debug!(recall = id, ?what, flushes, "recalling from the kernel");
@@ -214,6 +222,12 @@ impl Fs {
     }
 
     pub(super) fn recall(&mut self, now: Time, id: u64, what: Invalidation) {
+        if let Invalidation::Inode { ino } = what
+            && (self.shadow_pages.is_writable(ino) || self.writebacks.lacks_twins(ino))
+        {
+            self.shadow_pages.on_changed_elsewhere(ino);
+            self.recalled_files.insert(id, ino);
+        }
         self.kernel_cache.on_recall(now, id, what, |ino| self.translator.lookups(ino));
     }
 
@@ -221,7 +235,8 @@ impl Fs {
     fn recall_attributes(&mut self, now: Time, id: u64, ino: InodeId) -> bool {
         // Pages that were cached under a write delegation may lack shadow copies.
         let is_written = self.shadow_pages.is_writable(ino) && self.core.is_write_recalled(ino);
-        let data = surviving_data(&self.core, id).filter(|_| !is_written);
+        let data = surviving_data(&self.core, id)
+            .filter(|_| !is_written && !self.writebacks.lacks_twins(ino));
         data.is_some_and(|data| self.kernel_cache.recall_attributes(now, id, ino, data))
     }
 }

@@ -41,7 +41,7 @@ use dfs_proto::wire::namespace::{
 };
 use fuser::*;
 
-use crate::fs::kernel_cache::BACKGROUND_MAX;
+use crate::fs::kernel_cache::{BACKGROUND_MAX, CONGESTION_THRESHOLD};
 use crate::fs::requests::{Context, Handle, NewXattr, OpenMode, Request as FsRequest, WriteKind};
 use crate::fuse::convert::{
     allocate_mode, inode, new_kind, permissions, set_time, timestamp_of_request,
@@ -163,6 +163,12 @@ const CAPABILITIES: [InitFlags; 15] = [
     InitFlags::FUSE_DONT_MASK,
 ];
 
+/// Linux silently applies this limit on background requests to a mount without privileges.
+fn unprivileged_background_max() -> u16 {
+    let limit = std::fs::read_to_string("/sys/module/fuse/parameters/max_user_bgreq");
+    limit.ok().and_then(|text| text.trim().parse().ok()).unwrap_or(CONGESTION_THRESHOLD)
+}
+
 #[allow(unused_variables)]
 impl Filesystem for FuseHandler {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
@@ -189,7 +195,7 @@ impl Filesystem for FuseHandler {
         let needs_markers = config.kernel_abi() < AWAITED_WRITEBACK_MIN_VERSION;
         let _ = self.features.set(Features {
             queue: needs_markers.then(|| self.queue.clone()),
-            background_max,
+            background_max: background_max.min(unprivileged_background_max()),
             is_old: config.kernel_abi() < LINUX_5_17_VERSION,
             can_expire: config.capabilities().contains(InitFlags::FUSE_HAS_EXPIRE_ONLY),
         });
@@ -206,7 +212,7 @@ impl Filesystem for FuseHandler {
             let _ = config.set_max_readahead(nearest);
         }
         let _ = config.set_max_background(BACKGROUND_MAX);
-        let _ = config.set_congestion_threshold(BACKGROUND_MAX);
+        let _ = config.set_congestion_threshold(CONGESTION_THRESHOLD);
         Ok(())
     }
 
@@ -455,7 +461,7 @@ impl Filesystem for FuseHandler {
         } else {
             WriteKind::At
         };
-        self.queue.begin_write();
+        self.queue.begin_write(kind);
         let permit = Permit::acquire(&self.limit, data.len());
         let submit = || {
             // Copy the data, because fuser reuses its buffer for the next request. Later stages

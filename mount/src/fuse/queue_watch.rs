@@ -17,7 +17,8 @@ use std::time::Duration;
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
-use crate::fs::kernel_cache::BACKGROUND_MAX;
+use crate::fs::kernel_cache::{BACKGROUND_MAX, TRANSFERS_IN_A_ROW};
+use crate::fs::requests::WriteKind;
 
 const POLL_INTERVAL: Duration = Duration::from_micros(50);
 /// Assumed if /proc does not show the number of threads on the machine.
@@ -32,6 +33,8 @@ pub(crate) struct QueueWatch {
     /// /proc/TID/stat of the threads that read requests.
     readers: Mutex<Vec<File>>,
     received: AtomicU64,
+    /// How many of those were writebacks.
+    writebacks: AtomicU64,
     /// Number of writes that a reader is passing to the server, which may block.
     writes: AtomicU64,
 }
@@ -46,7 +49,8 @@ impl QueueWatch {
         self.received.fetch_add(1, SeqCst);
     }
 
-    pub fn begin_write(&self) {
+    pub fn begin_write(&self, kind: WriteKind) {
+        self.writebacks.fetch_add(u64::from(kind == WriteKind::Mapped), SeqCst);
         self.writes.fetch_add(1, SeqCst);
     }
 
@@ -57,11 +61,15 @@ impl QueueWatch {
     /// Blocks until all writes that are now in the queue have been passed to the server.
     pub fn wait(&self, device: &File) {
         let start = self.received.load(SeqCst);
+        let writebacks_before = self.writebacks.load(SeqCst);
         let mut capacity = None;
         while !self.is_idle(device) {
-            // Apart from background requests, each thread has at most one in the queue.
-            let capacity = capacity.get_or_insert_with(|| threads() + u64::from(BACKGROUND_MAX));
-            if self.received.load(SeqCst) - start > *capacity {
+            // Apart from background requests, each thread has at most one in the queue. Of the
+            // background requests, only writebacks come in large numbers.
+            let capacity = capacity.get_or_insert_with(|| threads() + TRANSFERS_IN_A_ROW as u64);
+            let received = self.received.load(SeqCst) - start;
+            let writebacks = self.writebacks.load(SeqCst) - writebacks_before;
+            if received > *capacity + writebacks.min(BACKGROUND_MAX.into()) {
                 return;
             }
             std::thread::sleep(POLL_INTERVAL);

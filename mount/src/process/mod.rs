@@ -11,6 +11,7 @@ pub mod daemonize;
 #[expect(unsafe_code, reason = "system calls")]
 pub mod dead_mount;
 mod dependencies;
+mod dirty_limit;
 mod earlier_sessions;
 pub mod embedded;
 pub mod flush_record;

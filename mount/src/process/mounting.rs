@@ -375,6 +375,12 @@ impl Mount {
         }
     }
 
+    pub(super) fn set_dirty_limit(&self, bytes: u64) {
+        if let Err(error) = super::dirty_limit::set(&self.device.to_string(), bytes) {
+            tracing::debug!(%error, "could not set the limit on dirty pages");
+        }
+    }
+
     fn unmount_by_helper(&self, top_path: &Path) -> Result<Unmounted, String> {
         if run_helper(&["-u", "-q"], top_path)? {
             return Ok(Unmounted::Gone);

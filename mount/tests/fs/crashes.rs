@@ -32,7 +32,7 @@ struct File {
 #[test]
 fn successful_fsync_after_a_crash_means_that_nothing_was_lost() {
     let (mut losses, mut survivors) = (0, 0);
-    for seed in 0..100 {
+    for seed in dfs_test_support::seeds(0..100) {
         let mut random = Random::new(seed);
         let world = &mut caching_world(1);
         let parent = make(world, ROOT, "d", NewKind::Directory);

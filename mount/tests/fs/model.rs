@@ -13,7 +13,6 @@ use dfs_client::Config;
 use dfs_mount::fs::requests::{Context, Handle, OpenMode, Reply, Request, WriteKind};
 use dfs_proto::types::{Attributes, ByteRange, FileKind, InodeId, ROOT, SessionId, Timestamp};
 use dfs_proto::wire::namespace::{NewKind, RenameMode, SetAttributes, SetTime};
-use dfs_test_support::env_number;
 use dfs_test_support::fsx::model::{Body, Model, Mtime, Outcome, Output};
 use dfs_test_support::fsx::ops::{FDS_MAX, Op, RenameKind, Step, draw, pattern};
 use dfs_test_support::fsx::shrink;
@@ -567,11 +566,7 @@ fn run(seed: u64, steps: &[Step]) -> Result<(), (usize, String)> {
 
 #[test]
 fn replies_match_model() {
-    let seeds = match env_number("DFS_SEED") {
-        Some(seed) => seed..seed + 1,
-        None => 0..env_number("DFS_SEEDS").unwrap_or(SEEDS),
-    };
-    for seed in seeds {
+    for seed in dfs_test_support::seeds(0..SEEDS) {
         let mut steps = draw(seed, STEPS);
         steps.retain(|step| is_supported(&step.op));
         let Err((index, _)) = run(seed, &steps) else { continue };

@@ -155,7 +155,7 @@ impl Kernel {
 
 #[test]
 fn faults_show_writes_in_order() {
-    for seed in 0..100 {
+    for seed in dfs_test_support::seeds(0..100) {
         let (mut kernel, mut random) = (Kernel::new(seed), Random::new(seed));
         let mut number = PAGES;
         let mut write = kernel.write(number);

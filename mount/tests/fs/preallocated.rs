@@ -72,6 +72,8 @@ fn stores_wait_until_nodes_have_space() {
             mapping.fault(slot);
             let reply = mapping.write(slot, slot as u8 + 1, WriteKind::Mapped);
             assert_eq!(reply, Reply::Written(MIB as u32), "slot {slot}");
+            // The reply does not wait for all of a long stall.
+            mapping.world.run_for(Duration::from_secs(4));
         }
         let Mapping { mut world, ino, handle, .. } = mapping;
         let sync = Request::Sync { ino, handle: Some(handle), directory: false };

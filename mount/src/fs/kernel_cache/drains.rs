@@ -25,11 +25,13 @@ use super::span::Span;
 use crate::fs::requests::Token;
 
 /// Maximum number of background requests (read-ahead, writeback, asynchronous I/O and RELEASE) in
-/// flight.
-pub(crate) const BACKGROUND_MAX: u16 = 64;
+/// flight. It is the most that Linux allows, so that reads do not queue behind writebacks.
+pub(crate) const BACKGROUND_MAX: u16 = u16::MAX;
+/// With this many, Linux omits read-ahead and writeback that nothing waits for.
+pub(crate) const CONGESTION_THRESHOLD: u16 = 64;
 /// The background queue is FIFO, and only writebacks and RELEASE can pile up in it. So if this many
 /// other transfers arrive in a row, it has no old writebacks even though it never became empty.
-const TRANSFERS_IN_A_ROW: usize = 4096;
+pub(crate) const TRANSFERS_IN_A_ROW: usize = 4096;
 /// How often to check whether the background queue is empty.
 const RETRY_DELAY: Duration = Duration::from_millis(1);
 /// How often to check who has the inode lock. A link, unlink, rename or copy can hold it while it
@@ -38,6 +40,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(1);
 const LOCK_CHECK_DELAY: Duration = Duration::from_millis(50);
 /// How long a write under a quota may be in flight before it is taken to wait for a recall.
 const QUOTA_WAIT: Duration = Duration::from_millis(200);
+/// The same for a truncation, during which Linux sends no writebacks.
+const TRUNCATION_WAIT: Duration = Duration::from_secs(1);
 /// How long a recall's invalidation may write nothing back before it is checked for a deadlock.
 const LOCKED_PAGE_WAIT: Duration = Duration::from_millis(100);
 /// How long the writebacks of other files count as progress. They may never end.
@@ -61,6 +65,32 @@ pub(crate) enum DrainScope {
     File,
     /// Like `File`, but the pages may stay cached.
     Stores,
+    /// Like `Evicted`, for the recall of a read delegation. This mount's changes to the file may be
+    /// waiting for another mount's drain, and that mount's changes for this one.
+    Recalled {
+        start: u64,
+        end: u64,
+    },
+    /// Like `File`, for the pages in the bytes `start..end`.
+    Evicted {
+        start: u64,
+        end: u64,
+    },
+}
+
+impl DrainScope {
+    pub fn drops_all_pages(self) -> bool {
+        matches!(self, DrainScope::File | DrainScope::LockedFile)
+    }
+
+    fn pages(self) -> Span {
+        match self {
+            DrainScope::Bytes { start, end }
+            | DrainScope::Evicted { start, end }
+            | DrainScope::Recalled { start, end } => Span::of_bytes(start, end),
+            _ => Span::ALL,
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -100,8 +130,8 @@ pub(super) struct Drain {
     queued_since: Option<Time>,
     /// `None` once the stall was reported.
     countdown: Option<Countdown>,
-    /// See [`Drains::watch_quota`]: when to check next, and the oldest write at the last check.
-    quota_check: Option<(Time, Option<Token>)>,
+    /// See [`Drains::watch`]: when to check next, and the oldest write at the last check.
+    write_check: Option<(Time, Option<Token>)>,
     /// See [`Drains::skip_pages`]: when to check next, the ranges that are skipped, and those that
     /// are still to be invalidated.
     page_check: Option<Time>,
@@ -129,13 +159,9 @@ impl Drains {
         countdown: Countdown,
         notifications: &mut Notifications,
     ) {
-        let span = match scope {
-            DrainScope::Bytes { start, end } => Span::of_bytes(start, end),
-            _ => Span::ALL,
-        };
         let wait = match scope {
             DrainScope::Stores => Wait::Start,
-            _ => Wait::Pages(notifications.send(Notification::drop_pages(ino, span))),
+            _ => Wait::Pages(notifications.send(Notification::drop_pages(ino, scope.pages()))),
         };
         let drain = Drain {
             ino,
@@ -148,7 +174,7 @@ impl Drains {
             has_written: false,
             queued_since: None,
             countdown: Some(countdown),
-            quota_check: None,
+            write_check: None,
             page_check: None,
             skipped: BTreeSet::new(),
             spans: Vec::new(),
@@ -156,28 +182,32 @@ impl Drains {
         self.drains.insert(id, drain);
     }
 
-    /// Marks the drain as one that delays the recall of a file under a quota. Near the limit, the
-    /// leader holds a write until all delegations there are returned, this mount's too. That write
-    /// may have locked a page or the inode, or be a writeback, so the drain would wait for it.
-    pub fn watch_quota(&mut self, now: Time, id: u64) {
-        self.drains.entry(id).and_modify(|drain| drain.quota_check = Some((now, None)));
+    /// Marks the drain as one that delays a recall, and watches it for deadlocks.
+    ///
+    /// Near the limit of a quota, the leader holds a write until all delegations there are
+    /// returned, this mount's too. That write may have locked a page or the inode, or be a
+    /// writeback, so the drain would wait for it.
+    pub fn watch(&mut self, now: Time, id: u64, is_under_quota: bool) {
+        let Some(drain) = self.drains.get_mut(&id) else { return };
+        drain.page_check = Some(now + LOCKED_PAGE_WAIT);
+        if is_under_quota || matches!(drain.scope, DrainScope::Recalled { .. }) {
+            drain.write_check = Some((now, None));
+        }
     }
 
-    /// Returns the watched drains whose file has had the same write in flight for `QUOTA_WAIT`.
+    /// Returns the watched drains that the same write has blocked since the last check.
     pub fn take_deadlocked(&mut self, now: Time, requests: &InFlightRequests) -> Vec<u64> {
         let check = |(id, drain): (&u64, &mut Drain)| {
-            let (_, previous) = drain.quota_check.take_if(|(at, _)| *at <= now)?;
-            let write = requests.oldest_write(drain.ino);
+            let (_, previous) = drain.write_check.take_if(|(at, _)| *at <= now)?;
+            let (write, wait) = match drain.scope {
+                DrainScope::Recalled { .. } => (requests.truncation(drain.ino), TRUNCATION_WAIT),
+                _ => (requests.oldest_write(drain.ino), QUOTA_WAIT),
+            };
             let is_deadlocked = write.is_some() && write == previous;
-            drain.quota_check = (!is_deadlocked).then_some((now + QUOTA_WAIT, write));
+            drain.write_check = (!is_deadlocked).then_some((now + wait, write));
             is_deadlocked.then_some(*id)
         };
         self.drains.iter_mut().filter_map(check).collect()
-    }
-
-    /// Makes [`Drains::take_blocked`] report the drain.
-    pub fn watch_pages(&mut self, now: Time, id: u64) {
-        self.drains.entry(id).and_modify(|drain| drain.page_check = Some(now + LOCKED_PAGE_WAIT));
     }
 
     /// Returns the watched drains whose invalidation makes no progress, and their files.
@@ -204,12 +234,14 @@ impl Drains {
         }
         tracing::debug!(ino = %drain.ino, ?locked, "a drain skips locked pages");
         drain.spans.clear();
+        let all = drain.scope.pages();
         let mut first = 0;
         for &(end, next) in &locked {
-            drain.spans.push(Span { first, end });
+            drain.spans.push(Span { first, end }.intersection(all));
             first = first.max(next);
         }
-        let last = Notification::drop_pages(drain.ino, Span { first, ..Span::ALL });
+        let last =
+            Notification::drop_pages(drain.ino, Span { first, ..Span::ALL }.intersection(all));
         (drain.wait, drain.skipped) = (Wait::Pages(notifications.send(last)), locked);
     }
 
@@ -217,9 +249,12 @@ impl Drains {
         self.drains.is_empty()
     }
 
-    /// Whether a drain is dropping pages of the file.
+    /// Whether a drain other than an eviction is dropping pages of the file.
     pub fn is_draining(&self, ino: InodeId) -> bool {
-        self.drains.values().any(|drain| drain.ino == ino && drain.scope != DrainScope::Stores)
+        self.drains.values().any(|drain| {
+            drain.ino == ino
+                && !matches!(drain.scope, DrainScope::Stores | DrainScope::Evicted { .. })
+        })
     }
 
     pub fn is_visiting(&self, ino: InodeId) -> bool {
@@ -265,6 +300,12 @@ impl Drains {
         }
     }
 
+    pub fn restart_timeouts(&mut self, ino: InodeId, countdown: Countdown) {
+        for drain in self.drains.values_mut().filter(|drain| drain.ino == ino) {
+            drain.countdown = drain.countdown.and(Some(countdown));
+        }
+    }
+
     /// Advances the drains. `notified` is the notification that has just completed, if any.
     pub fn advance(
         &mut self,
@@ -294,7 +335,13 @@ impl Drains {
                 Wait::InodeLock { sent, check_at, holder: previous } if check_at <= now => {
                     // A sync may be waiting for these writebacks, and holding back others.
                     let is_idle = requests.writebacks(drain.ino).next().is_none();
-                    let holder = requests.possible_lock_holder(drain.ino).filter(|_| is_idle);
+                    let holder = match drain.scope {
+                        _ if !is_idle || requests.truncation(drain.ino).is_some() => None,
+                        DrainScope::Recalled { .. } => requests
+                            .oldest_change(drain.ino)
+                            .or(requests.possible_lock_holder(drain.ino)),
+                        _ => requests.possible_lock_holder(drain.ino),
+                    };
                     drain.wait = Wait::InodeLock { sent, check_at: now + LOCK_CHECK_DELAY, holder };
                     notified == Some(sent) || holder.is_some() && holder == previous
                 }
@@ -346,8 +393,8 @@ impl Drains {
             | Wait::InodeLock { check_at: at, .. } => Some(at),
             _ => drain.countdown.map(|countdown| countdown.next_check()),
         };
-        let quota_checks = self.drains.values().filter_map(|drain| Some(drain.quota_check?.0));
-        let checks = quota_checks.chain(self.drains.values().filter_map(|drain| drain.page_check));
+        let write_checks = self.drains.values().filter_map(|drain| Some(drain.write_check?.0));
+        let checks = write_checks.chain(self.drains.values().filter_map(|drain| drain.page_check));
         self.drains.values().filter_map(deadline).chain(checks).min().unwrap_or(Time::NEVER)
     }
 }
@@ -362,7 +409,7 @@ impl Drain {
         background_max: u16,
     ) -> Option<Wait> {
         match self.wait {
-            Wait::Pages(_) if self.scope == DrainScope::File => {
+            Wait::Pages(_) if self.scope != DrainScope::LockedFile => {
                 let sent = notifications.send(Notification::wait_for_inode_lock(self.ino));
                 let check_at = now + LOCK_CHECK_DELAY;
                 return Some(Wait::InodeLock { sent, check_at, holder: None });
@@ -374,7 +421,7 @@ impl Drain {
                     return Some(Wait::Retry(now + RETRY_DELAY));
                 }
                 self.rounds += 1;
-                match requests.writebacks(self.ino).last() {
+                match requests.writebacks(self.ino).next_back() {
                     Some(last) => return Some(Wait::Writebacks(last)),
                     None if !self.has_written => return None,
                     None => {}

@@ -1,6 +1,8 @@
 //! Tracks in-flight kernel requests and the page locks that the kernel holds for
 //! them. An invalidation that needs one of these locks blocks until the request completes.
 
+use std::collections::BTreeSet;
+
 use dfs_proto::internal::IdMap;
 use dfs_proto::types::{ByteRange, InodeId, Name};
 use dfs_proto::wire::namespace::{AllocateMode, DirectoryEntry};
@@ -68,7 +70,7 @@ pub(super) enum InFlight {
     Lock {
         ino: InodeId,
     },
-    /// Unlocks, syncs or closes a file.
+    /// Unlocks, syncs, searches or closes a file.
     Finish {
         ino: InodeId,
     },
@@ -144,6 +146,7 @@ impl InFlight {
             }
             Request::SetLock { ino, .. }
             | Request::Sync { ino, .. }
+            | Request::Seek { ino, .. }
             | Request::Flush { ino, .. } => InFlight::Finish { ino: *ino },
             Request::Release { .. } | Request::ReleaseDirectory { .. } => InFlight::Release,
             _ => return None,
@@ -190,6 +193,8 @@ pub(super) struct InFlightRequests {
     /// Number of requests that hold page locks, per inode.
     locked_pages: IdMap<InodeId, usize>,
     background: usize,
+    /// Index of `requests`, which may hold tens of thousands of writebacks.
+    writebacks: BTreeSet<(InodeId, Token)>,
 }
 
 impl InFlightRequests {
@@ -198,6 +203,9 @@ impl InFlightRequests {
             .into_iter()
             .for_each(|ino| *self.locked_pages.entry(ino).or_default() += 1);
         self.background += usize::from(request.may_be_background());
+        if let InFlight::Write { ino, mapped: true, .. } = request {
+            self.writebacks.insert((ino, token));
+        }
         self.requests.insert(token, (thread, request));
     }
 
@@ -209,7 +217,11 @@ impl InFlightRequests {
     /// Removes a completed request. Its pages count as locked until the call to
     /// [`InFlightRequests::unlock_pages`].
     pub fn end(&mut self, token: Token) -> Option<(u32, InFlight)> {
-        self.requests.remove(&token)
+        let ended = self.requests.remove(&token)?;
+        if let InFlight::Write { ino, mapped: true, .. } = ended.1 {
+            self.writebacks.remove(&(ino, token));
+        }
+        Some(ended)
     }
 
     /// Releases the page locks of a completed request. Returns the inode if none of its pages
@@ -242,43 +254,49 @@ impl InFlightRequests {
         self.background
     }
 
-    /// Whether at least this many writebacks of mapped pages are in flight.
-    pub fn has_writebacks(&self, count: usize) -> bool {
-        let is_writeback =
-            |it: &&(u32, InFlight)| matches!(it.1, InFlight::Write { mapped: true, .. });
-        self.background >= count && self.requests.values().filter(is_writeback).count() >= count
+    pub fn files_with_locked_pages(&self) -> impl Iterator<Item = InodeId> {
+        self.locked_pages.keys().copied()
     }
 
     /// The writebacks of the file's mapped pages, oldest first.
-    pub fn writebacks(&self, file: InodeId) -> impl Iterator<Item = Token> {
-        let writebacks = self.requests.select(move |_, (_, request)| {
-            matches!(*request, InFlight::Write { ino, mapped: true, .. } if ino == file)
-        });
-        writebacks.map(|(token, _)| *token)
+    pub fn writebacks(&self, ino: InodeId) -> impl DoubleEndedIterator<Item = Token> {
+        self.writebacks.range((ino, Token::MIN)..=(ino, Token::MAX)).map(|(_, token)| *token)
     }
 
     /// The oldest request that writes to the file, including writebacks.
     pub fn oldest_write(&self, file: InodeId) -> Option<Token> {
-        let writes = |request: &InFlight| {
+        self.oldest(|request| {
             matches!(*request, InFlight::Write { ino, .. } | InFlight::ModifyRange { ino, .. }
                 if ino == file)
-        };
-        self.requests.select(|_, (_, request)| writes(request)).next().map(|(token, _)| *token)
+        })
+    }
+
+    /// The oldest request that changes the file, or that may wait for its changes.
+    pub fn oldest_change(&self, file: InodeId) -> Option<Token> {
+        self.oldest(|request| {
+            matches!(*request, InFlight::Write { ino, .. } | InFlight::SetAttributes { ino, .. }
+                | InFlight::Finish { ino } if ino == file)
+        })
+    }
+
+    pub fn truncation(&self, file: InodeId) -> Option<Token> {
+        self.oldest(|request| {
+            matches!(*request, InFlight::SetAttributes { ino, truncates: true } if ino == file)
+        })
     }
 
     /// The oldest link, unlink, rename or copy, which may hold the file's inode lock while it waits
-    /// for other mounts. `None` if a truncation has that lock.
+    /// for other mounts.
     pub fn possible_lock_holder(&self, file: InodeId) -> Option<Token> {
-        let mut oldest = None;
-        for (token, (_, request)) in self.requests.iter().rev() {
-            match *request {
-                InFlight::SetAttributes { ino, truncates: true } if ino == file => return None,
-                InFlight::ModifyRange { ino, .. } if ino == file => oldest = Some(*token),
-                InFlight::Name { cacheable: false, .. } => oldest = Some(*token),
-                _ => {}
-            }
-        }
-        oldest
+        self.oldest(|request| match *request {
+            InFlight::ModifyRange { ino, .. } => ino == file,
+            InFlight::Name { cacheable, .. } => !cacheable,
+            _ => false,
+        })
+    }
+
+    fn oldest(&self, matches: impl Fn(&InFlight) -> bool) -> Option<Token> {
+        self.requests.select(|_, (_, request)| matches(request)).next().map(|(token, _)| *token)
     }
 
     /// Returns how many leading entries of a READDIRPLUS reply the kernel can cache without

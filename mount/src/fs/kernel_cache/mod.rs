@@ -52,6 +52,7 @@ use dfs_client::Invalidation;
 use dfs_client::internal::SurvivingData;
 use dfs_proto::countdown::Countdown;
 use dfs_proto::limits;
+use dfs_proto::posix::pages::PAGE_BYTES;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, InodeId, ROOT};
 
@@ -73,7 +74,7 @@ use snap_dirs::SnapDirs;
 use span::Span;
 use ttl::Ttls;
 
-pub(crate) use drains::{BACKGROUND_MAX, DrainScope};
+pub(crate) use drains::{BACKGROUND_MAX, CONGESTION_THRESHOLD, DrainScope, TRANSFERS_IN_A_ROW};
 pub(crate) use names::{DentryId, REMOVAL_MARKER_WAIT_MAX, Unleased};
 pub use notifications::SizeExtension;
 pub(crate) use notifications::Visit;
@@ -85,7 +86,7 @@ pub(super) enum Timeout {
     /// The drain continues nevertheless.
     Drain { id: u64 },
     /// The drain waits for a write that waits for the recall. It continues nevertheless.
-    QuotaDeadlock { id: u64 },
+    Deadlock { id: u64 },
     /// The drain for a recall may be waiting for a page that a read has locked.
     BlockedDrain { id: u64, ino: InodeId },
     /// `thread` was sent an error instead of `reply`.
@@ -449,12 +450,26 @@ impl KernelCache {
         self.advance(now);
     }
 
-    /// Declares that the drain `id` delays a recall. See [`Drains::watch_quota`].
+    /// Declares that the drain `id` delays a recall. See [`Drains::watch`].
     pub(super) fn on_recall_delayed(&mut self, now: Time, id: u64, ino: InodeId) {
-        self.drains.watch_pages(now, id);
-        if self.files.get(ino).is_some_and(|file| file.is_under_quota) {
-            self.drains.watch_quota(now, id);
-        }
+        self.drains.watch(now, id, self.files.get(ino).is_some_and(|file| file.is_under_quota));
+    }
+
+    /// Has the kernel write dirty pages back without dropping them.
+    pub(super) fn start_writeback(&mut self, now: Time, ino: InodeId) {
+        self.notifications.send(Notification::Visit(ino, Visit::WriteBack));
+        self.advance(now);
+    }
+
+    /// The pages that a cached write may have locked, unless writebacks can explain a wait for
+    /// pages. Newer kernels lock only the last one, and only if it has no data.
+    pub(super) fn pages_locked_by_write(&self, ino: InodeId) -> Option<(u64, u64)> {
+        let write = self.files.cached_write(ino, Span::ALL)?;
+        let &(_, InFlight::Write { offset, end, .. }) = self.requests.get(write)? else {
+            return None;
+        };
+        let span = Span::of_bytes(if self.files.is_old_kernel { offset } else { end - 1 }, end);
+        self.requests.writebacks(ino).next().is_none().then_some((span.first, span.end))
     }
 
     /// See [`Drains::skip_pages`].
@@ -524,6 +539,12 @@ impl KernelCache {
     /// Whether the kernel may have cached pages of the file.
     pub fn has_pages(&self, ino: InodeId) -> bool {
         !self.files.pages(ino).is_empty()
+    }
+
+    /// A range that encloses those pages.
+    pub(super) fn cached_bytes(&self, ino: InodeId) -> Range<u64> {
+        let Span { first, end } = self.files.pages(ino);
+        first.saturating_mul(PAGE_BYTES)..end.saturating_mul(PAGE_BYTES)
     }
 
     /// Whether the kernel may have stale pages of the file. `leased` is whether the lease under
@@ -599,7 +620,7 @@ impl KernelCache {
         let blocked = self.drains.take_blocked(now);
         self.timeouts.extend(blocked.map(|(id, ino)| Timeout::BlockedDrain { id, ino }));
         let deadlocked = self.drains.take_deadlocked(now, &self.requests);
-        self.timeouts.extend(deadlocked.into_iter().map(|id| Timeout::QuotaDeadlock { id }));
+        self.timeouts.extend(deadlocked.into_iter().map(|id| Timeout::Deadlock { id }));
         self.expire_held_replies(now);
         self.advance(now);
     }
@@ -671,7 +692,7 @@ impl KernelCache {
             } else if let Some((id, notification)) = self.notifications.poll() {
                 self.notify(id, notification);
             } else if let Some((id, drain)) = self.drains.poll_finished() {
-                if matches!(drain.scope, DrainScope::File | DrainScope::LockedFile) {
+                if drain.scope.drops_all_pages() {
                     self.files.on_drained(drain.ino, drain.began);
                 }
                 self.outputs.push_back(CacheOutput::RecallDone { id });

@@ -130,16 +130,7 @@ impl KernelCache {
         let is_current = self.files.is_leased(now, ino)
             && !self.files.has_stale_pages(ino)
             && (is_visit || !self.files.may_have_stores_in_holes(ino));
-        // Reads into the page cache would wait behind all queued writebacks, which a full cluster
-        // may take minutes to store.
-        let is_congested = !mode.write
-            && !is_visit
-            && self.requests.has_writebacks(usize::from(super::drains::BACKGROUND_MAX) / 4)
-            && self.requests.writebacks(ino).next().is_none();
-        let content = if mode.direct
-            || self.is_disabled
-            || (is_changing || is_congested) && self.can_map_uncached
-        {
+        let content = if mode.direct || self.is_disabled || is_changing && self.can_map_uncached {
             ContentCache::Bypass
         } else if is_current && self.has_pages(ino) && !mode.truncate {
             ContentCache::Keep
@@ -302,6 +293,20 @@ impl KernelCache {
         let countdown = self.countdown(now);
         self.drains.on_written_back(now, ino, self.requests.background(), countdown);
         self.files.on_written_back(ino, &mut self.notifications);
+        self.restart_held_replies(ino, countdown);
+    }
+
+    /// Restarts the timeouts of whatever waits for the locked pages of a file that `progresses`.
+    pub(crate) fn on_progress(&mut self, now: Time, progresses: impl Fn(InodeId) -> bool) {
+        let countdown = self.countdown(now);
+        let files = self.requests.files_with_locked_pages().filter(|ino| progresses(*ino));
+        for ino in Vec::from_iter(files) {
+            self.drains.restart_timeouts(ino, countdown);
+            self.restart_held_replies(ino, countdown);
+        }
+    }
+
+    fn restart_held_replies(&mut self, ino: InodeId, countdown: Countdown) {
         for (token, held) in self.held.iter_mut() {
             let file = match self.requests.get(*token) {
                 // A grant can wait for any file.

@@ -17,14 +17,16 @@
 //! another client, even a lock request, recalls the delegation, and the recall writes the pages
 //! back. The session therefore must not return that delegation voluntarily.
 //!
-//! If the writeback stalls, a request fails. A recall cannot fail, so the file is fenced instead.
+//! If the writeback stalls, a request fails. A recall waits until the leader revokes it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::limits::FILE_BYTES_MAX;
 use dfs_proto::posix::pages::{PAGE_BYTES, touched};
+use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
 
+use super::shadow_pages::Eviction;
 use crate::fs::kernel_cache::DrainScope;
 use crate::fs::requests::{Context, KernelInvalidation, Request};
 
@@ -59,11 +61,26 @@ pub enum Blocked {
     Grant { token: u64 },
     /// The recall of a write delegation.
     Recall { id: u64, ino: InodeId },
+    /// The acknowledgment of a recall, for which the file's pages need twins.
+    ReadRecall { id: u64, ino: InodeId },
+    /// The discarding of shadow copies.
+    Eviction(Eviction),
+    /// A flush for the mount process.
+    Flush { token: u64 },
     /// The reply to a page fault for which no space could be reserved yet.
     Space { token: u64 },
     /// Writebacks of pages dirtied before the session was lost. All of them are rejected, because
     /// the kernel may use the handle of any process that maps the file, so the writer is unknown.
     StaleWritebacks { ino: InodeId },
+}
+
+/// The queued writebacks that a barrier waits for.
+#[derive(Debug)]
+pub enum AwaitedStores {
+    /// Until all of this file's have read their twins.
+    Twins(InodeId),
+    /// Until each file's detached ones are done, up to this token.
+    Detached(Vec<(InodeId, u64)>),
 }
 
 /// Invalidations for all of a file but the `locked` ranges of pages, on which they would block.
@@ -91,6 +108,9 @@ pub(crate) fn pages_of_read(request: &Request, file: InodeId) -> Option<(u64, u6
 pub struct Barriers {
     /// By barrier ID. At most one per kernel request, plus one per file.
     blocked: BTreeMap<u64, Blocked>,
+    /// The barriers that wait for the writeback queue or for a time, instead of the kernel.
+    awaiting: BTreeMap<u64, AwaitedStores>,
+    timed: BTreeSet<(Time, u64)>,
     /// Number of barrier IDs allocated.
     count: u64,
 }
@@ -102,6 +122,62 @@ impl Barriers {
             Blocked::StaleWritebacks { ino: fenced } => *fenced == ino,
             _ => false,
         })
+    }
+
+    pub fn delays_write_recall(&self, file: InodeId) -> bool {
+        self.blocked.values().any(|it| matches!(it, Blocked::Recall { ino, .. } if *ino == file))
+    }
+
+    pub fn delays_read_recall(&self, file: InodeId) -> bool {
+        let mut all = self.blocked.values();
+        all.any(|it| matches!(it, Blocked::ReadRecall { ino, .. } if *ino == file))
+    }
+
+    /// The IDs of the file's delayed recalls.
+    pub fn recalls_of(&self, file: InodeId) -> impl Iterator<Item = u64> {
+        self.blocked.values().filter_map(move |blocked| match *blocked {
+            Blocked::Recall { id, ino } | Blocked::ReadRecall { id, ino } if ino == file => {
+                Some(id)
+            }
+            _ => None,
+        })
+    }
+
+    pub fn is_evicting(&self, ino: InodeId) -> bool {
+        self.blocked.values().any(|it| matches!(it, Blocked::Eviction(it) if it.ino == ino))
+    }
+
+    pub fn add_awaiting(&mut self, blocked: Blocked, awaited: AwaitedStores) {
+        let id = self.add(blocked);
+        self.awaiting.insert(id, awaited);
+    }
+
+    /// Removes the first matching barrier from [`Barriers::add_awaiting`].
+    pub fn take_awaiting(
+        &mut self,
+        matches: impl Fn(&Blocked, &AwaitedStores) -> bool,
+    ) -> Option<Blocked> {
+        let (&id, _) = self.awaiting.iter().find(|(id, it)| matches(&self.blocked[id], it))?;
+        self.awaiting.remove(&id);
+        self.take(id)
+    }
+
+    pub fn add_timed(&mut self, blocked: Blocked, until: Time) {
+        let id = self.add(blocked);
+        self.timed.insert((until, id));
+    }
+
+    pub fn next_deadline(&self) -> Time {
+        self.timed.first().map_or(Time::NEVER, |(until, _)| *until)
+    }
+
+    /// Removes a barrier from [`Barriers::add_timed`] whose time has come.
+    pub fn take_due(&mut self, now: Time) -> Option<Blocked> {
+        if now < self.next_deadline() {
+            return None;
+        }
+        let (_, id) = self.timed.pop_first()?;
+        self.take(id)
     }
 
     /// Adds a barrier and returns its ID.
@@ -127,11 +203,6 @@ impl Barriers {
     /// The ranges of a file's pages that held reads keep locked.
     pub fn locked_pages(&self, file: InodeId) -> BTreeSet<(u64, u64)> {
         self.requests().filter_map(|pending| pages_of_read(&pending.request, file)).collect()
-    }
-
-    /// Rejects the file's writebacks until the barrier `id` completes.
-    pub fn fence(&mut self, id: u64, ino: InodeId) {
-        self.blocked.insert(id, Blocked::StaleWritebacks { ino });
     }
 
     /// Allocates a barrier ID without blocking anything on it.
@@ -165,7 +236,10 @@ impl Barriers {
 
     /// Discards the recalls of a lost session. Returns the barriers that were waiting for space.
     pub fn on_session_lost(&mut self) -> Vec<u64> {
-        self.blocked.retain(|_, blocked| !matches!(blocked, Blocked::Recall { .. }));
+        self.blocked.retain(|_, blocked| {
+            !matches!(blocked, Blocked::Recall { .. } | Blocked::ReadRecall { .. })
+        });
+        self.awaiting.retain(|id, _| self.blocked.contains_key(id));
         let space =
             self.blocked.iter().filter(|(_, blocked)| matches!(blocked, Blocked::Space { .. }));
         space.map(|(id, _)| *id).collect()

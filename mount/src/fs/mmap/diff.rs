@@ -1,9 +1,16 @@
 //! The changes in written-back pages, and the ways to write them.
 
 use std::ops::Range;
+use std::sync::LazyLock;
 
 use bytes::Bytes;
+use dfs_proto::internal::WRITE_IF_SINCE;
+use dfs_proto::level::Level;
+use dfs_proto::limits::{SLOT_BYTES, WRITE_PATCHES_MAX};
 use dfs_proto::posix::pages::{PAGE_BYTES, touched};
+
+/// Up to this many runs in adjacent pages are written one by one, which needs no read.
+const PLAIN_RUNS_MAX: usize = 4;
 
 /// New data for a range of a file.
 #[derive(Clone, Debug, PartialEq)]
@@ -17,6 +24,67 @@ pub(crate) struct Diff {
 impl Diff {
     pub fn plain((offset, bytes): (u64, Bytes)) -> Self {
         Diff { offset, bytes, twin: None }
+    }
+
+    pub fn range(&self) -> Range<u64> {
+        self.offset..self.offset + self.bytes.len() as u64
+    }
+
+    /// Splits the range at page boundaries. Yields each part's offset, and its range of `bytes`.
+    pub fn pages(&self) -> impl Iterator<Item = (u64, Range<usize>)> + use<> {
+        let Range { start, end } = self.range();
+        (start / PAGE_BYTES..end.div_ceil(PAGE_BYTES)).map(move |page| {
+            let from = start.max(page * PAGE_BYTES);
+            (from, (from - start) as usize..(end.min((page + 1) * PAGE_BYTES) - start) as usize)
+        })
+    }
+
+    /// The ranges of adjacent changed pages. Each has no twin, or lies within one slot. `twin_of`
+    /// gets the offset and the new bytes of each page.
+    pub fn changed_pages(&self, twin_of: impl Fn(u64, &[u8]) -> Option<Vec<u8>>) -> Vec<Diff> {
+        let mut ranges: Vec<(Range<usize>, Option<Vec<u8>>)> = Vec::new();
+        for (offset, part) in self.pages() {
+            let new = &self.bytes[part.clone()];
+            let previous = ranges.last_mut().filter(|(last, _)| last.end == part.start);
+            match (previous, twin_of(offset, new)) {
+                (_, Some(twin)) if twin == new => {}
+                (Some((last, None)), None) => last.end = part.end,
+                (Some((last, Some(twins))), Some(twin)) if !offset.is_multiple_of(SLOT_BYTES) => {
+                    last.end = part.end;
+                    twins.extend(twin);
+                }
+                (_, twin) => ranges.push((part, twin)),
+            }
+        }
+        let diff = |(range, twin): (_, Option<Vec<u8>>)| Diff {
+            twin: twin.map(compact),
+            ..self.slice(range)
+        };
+        ranges.into_iter().map(diff).collect()
+    }
+
+    /// Takes a missing twin from `file`, which is the file's data from `start` on.
+    pub fn against(&self, start: u64, file: &[u8]) -> Vec<Diff> {
+        if self.twin.is_some() {
+            return vec![self.clone()];
+        }
+        self.changed_pages(|offset, new| {
+            let rest = file.get((offset - start) as usize..).unwrap_or_default();
+            let mut twin = rest[..rest.len().min(new.len())].to_vec();
+            twin.resize(new.len(), 0);
+            Some(twin)
+        })
+    }
+
+    /// The writes for a cluster at this level: plain runs if they are few, and otherwise a merge.
+    pub fn writes(&self, level: Level) -> Vec<Diff> {
+        // An older cluster merges only under the write delegation. One commit is not worth that.
+        let runs_max = if level < WRITE_IF_SINCE { WRITE_PATCHES_MAX } else { PLAIN_RUNS_MAX };
+        if self.twin.is_none() || self.has_more_runs_than(runs_max) {
+            vec![self.clone()]
+        } else {
+            self.runs().collect()
+        }
     }
 
     pub fn slice(&self, range: Range<usize>) -> Diff {
@@ -51,4 +119,30 @@ impl Diff {
             [self.slice(0..middle), self.slice(middle..self.bytes.len())]
         })
     }
+}
+
+/// Frees what a queued twin does not need. In a new file, that is all of it.
+fn compact(twin: Vec<u8>) -> Bytes {
+    static ZEROS: LazyLock<Vec<u8>> = LazyLock::new(|| vec![0; SLOT_BYTES as usize]);
+    let zeros = &ZEROS[..twin.len()];
+    if twin == zeros { Bytes::from_static(zeros) } else { twin.into_boxed_slice().into() }
+}
+
+/// Applies `diffs` to the file's `data` from `offset` on. Stores never extend a file.
+pub(crate) fn overlaid(offset: u64, data: Bytes, diffs: &[Diff]) -> Bytes {
+    if diffs.is_empty() {
+        return data;
+    }
+    let mut data = data.to_vec();
+    for diff in diffs {
+        let start = diff.offset.max(offset);
+        let end = diff.range().end.min(offset + data.len() as u64);
+        if start < end {
+            let part = diff.slice((start - diff.offset) as usize..(end - diff.offset) as usize);
+            for Diff { offset: at, bytes, .. } in part.runs() {
+                data[(at - offset) as usize..][..bytes.len()].copy_from_slice(&bytes);
+            }
+        }
+    }
+    data.into()
 }

@@ -85,7 +85,7 @@ impl LockEdges {
     }
 
     /// The offsets at which a lock begins, or before which it ends.
-    pub fn edges(&self, ino: InodeId) -> impl Iterator<Item = u64> {
+    fn edges(&self, ino: InodeId) -> impl Iterator<Item = u64> {
         let locks = self.tables.range(handles_of(ino)).flat_map(|(_, table)| table.iter());
         locks.flat_map(|lock| [lock.range.first, lock.range.last + 1])
     }

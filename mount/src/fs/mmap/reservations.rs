@@ -71,8 +71,6 @@ enum Attempt {
     /// Allocate the range in the file, like fallocate(2). Always succeeds if the range was
     /// preallocated.
     File,
-    /// Retry [`Attempt::Session`] after writing back the file's dirty pages.
-    AfterWriteback,
 }
 
 /// Why the reply to a read is held.
@@ -93,9 +91,7 @@ pub enum SpaceOutcome {
     Drop { parts: Vec<KernelInvalidation> },
     /// Allocate the holes in this range.
     Allocate { ino: InodeId, range: ByteRange },
-    /// Write back the file's pages, then retry. That may free space: data counts for less against
-    /// the cluster's capacity once it is committed, and other clients may release unused
-    /// reservations in the meantime.
+    /// No longer returned.
     WriteBack { ino: InodeId },
 }
 
@@ -125,10 +121,6 @@ pub struct MappedSpace {
     probes: VecDeque<(Time, u64, u32)>,
     /// For each file, the thread and the end of the last read of holes that was not a page fault.
     plain_reads: BTreeMap<InodeId, (u32, u64)>,
-    /// Until this time, skip [`Attempt::AfterWriteback`], because a reservation just failed. Linux
-    /// retries a failed read several times before it raises SIGBUS, and each retry would wait for
-    /// another writeback.
-    full_until: Time,
     /// Number of failed writebacks.
     lost: u64,
 }
@@ -307,7 +299,7 @@ impl MappedSpace {
         self.probes.front().map_or(Time::NEVER, |(due, ..)| *due)
     }
 
-    fn on_lost(&mut self, ino: InodeId, status: Status) {
+    pub(crate) fn on_lost(&mut self, ino: InodeId, status: Status) {
         self.lost += 1;
         let was_lost = self.mapped.insert(ino, true);
         if was_lost != Some(true) {
@@ -339,26 +331,14 @@ impl MappedSpace {
                 return Some(SpaceOutcome::Drop { parts });
             }
         }
-        let delayed = self.delayed.get_mut(&token)?;
-        match last {
-            _ if !must_reserve => {}
-            Attempt::AfterInvalidation if failed => {
-                delayed.attempt = Attempt::File;
-                return Some(SpaceOutcome::Allocate { ino, range });
-            }
-            Attempt::File if failed && now >= self.full_until => {
-                delayed.attempt = Attempt::AfterWriteback;
-                return Some(SpaceOutcome::WriteBack { ino });
-            }
-            _ => {}
+        if last == Attempt::AfterInvalidation && failed && must_reserve {
+            self.delayed.get_mut(&token)?.attempt = Attempt::File;
+            return Some(SpaceOutcome::Allocate { ino, range });
         }
         let Delayed { pages, reply, attempt, .. } = self.delayed.remove(&token)?;
         let mut unused = 0;
         let reply = match result {
-            Err(status) if must_reserve => {
-                self.full_until = now + limits::RESERVE_PAUSE;
-                Reply::Error(status)
-            }
+            Err(status) if must_reserve => Reply::Error(status),
             Ok(_) if attempt != Attempt::File => {
                 let before = self.count;
                 self.mapped.entry(ino).or_default();
@@ -426,6 +406,12 @@ impl MappedSpace {
             }
         }
         (before - self.count) * PAGE_BYTES
+    }
+
+    /// The ranges of a file's pages that delayed reads keep locked.
+    pub(crate) fn locked_pages(&self, ino: InodeId) -> impl Iterator<Item = (u64, u64)> {
+        let reads = self.delayed.values().filter(move |read| read.ino == ino);
+        reads.map(|read| touched(read.range.offset, read.range.end()))
     }
 
     /// The number of bytes to reserve for the read `token`.

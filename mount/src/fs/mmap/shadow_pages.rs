@@ -12,14 +12,13 @@
 //!   a direct write, but in between a page fault can reread the old data.
 //!
 //! In both cases, while the file is open for writing, the mount stores a shadow copy of each page
-//! that the kernel reads. To bound memory, the oldest shadow copies are evicted, except for pages
-//! that a lock covers in part. A page without a shadow copy is written in full, so such pages must
-//! be dropped before a lock is granted or a direct write begins; see
-//! [`ShadowPages::has_unshadowed`].
+//! that the kernel reads. Under a delegation a page may lack one; see `fs/evictions.rs`. Such pages
+//! are dropped before a direct write begins, and before a lock is granted, so that locked bytes are
+//! safe even if the delegation expires; see [`ShadowPages::has_unshadowed`].
 //!
 //! Storing small integers changes only some bytes of each, which leaves hundreds of runs per page.
 //! Such pages go to the client together with their shadow copies, and it merges the changes into
-//! the file in one write; see `ShadowPages::diffs`.
+//! the file in one write; see `Diff::writes`.
 //!
 //! # Bytes beyond the kernel's size
 //!
@@ -30,59 +29,19 @@
 //! not written back as zero. A page that has data in such bytes is stale, so it is dropped before a
 //! lock or the new size lets an application use them.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use bytes::Bytes;
-use dfs_proto::internal::WRITE_IF_SINCE;
-use dfs_proto::level::Level;
-use dfs_proto::limits::{SLOT_BYTES, WRITE_PATCHES_MAX};
 use dfs_proto::types::InodeId;
 use dfs_proto::wire::namespace::{AllocateMode, SetAttributes};
 
 use super::diff::Diff;
 use super::lock_edges::LockEdges;
+use super::shadow_table::{PAGE_BYTES, PageKey, ShadowTable};
 use crate::fs::request_state::PageChange;
 use crate::fs::requests::{Handle, OpenMode, Reply, Request, WriteKind};
-
-const PAGE_BYTES: usize = 4096;
-/// Maximum number of shadow pages (32 MiB), besides those at the edges of locks.
-const SHADOW_PAGES_MAX: usize = (32 << 20) / PAGE_BYTES;
-/// Up to this many runs in adjacent pages are written one by one, which needs no read.
-const PLAIN_RUNS_MAX: usize = 4;
-/// [`ShadowPages::changed`] joins two runs if fewer than this many unchanged bytes separate them,
-/// because new bytes often match old ones by chance. It never does so at the edge of a lock, or in
-/// a file with a direct writer.
-const WORD_BYTES: usize = 4;
-
-/// A page as the kernel last read or wrote it. Bytes beyond the end of `bytes` are zeros.
-#[derive(Debug)]
-struct ShadowPage {
-    /// Newer copies have higher values.
-    sequence: u64,
-    bytes: Vec<u8>,
-    /// Which bytes have been beyond the kernel's size since they last changed. Empty if none has.
-    beyond_size: Vec<bool>,
-}
-
-impl ShadowPage {
-    /// The bytes from `start` on, to compare with `new`. Zeroed padding does not count as a change.
-    fn twin(&self, start: usize, new: &[u8]) -> Vec<u8> {
-        let mut twin = self.bytes.get(start..).unwrap_or_default().to_vec();
-        twin.resize(new.len(), 0);
-        for (at, is_beyond) in self.beyond_size.iter().skip(start).take(new.len()).enumerate() {
-            if *is_beyond && new[at] == 0 {
-                twin[at] = 0;
-            }
-        }
-        twin
-    }
-
-    /// Whether the kernel may have replaced data with zeros.
-    fn may_be_zeroed(&self) -> bool {
-        self.bytes.iter().zip(&self.beyond_size).any(|(byte, is_beyond)| *is_beyond && *byte != 0)
-    }
-}
 
 /// The file and open flags of a handle that is open for writing.
 #[derive(Debug)]
@@ -91,12 +50,21 @@ struct WritableFile {
     mode: OpenMode,
 }
 
-/// The state of the kernel's pages of a shadowed file.
-#[derive(Debug, PartialEq, Eq)]
-enum KernelPages {
-    Cached,
-    /// [`ShadowPages::take_obsolete`] has already requested their invalidation.
-    Invalidated,
+/// Shadow copies that can be discarded once the kernel has dropped their pages.
+#[derive(Debug)]
+pub(crate) struct Eviction {
+    pub ino: InodeId,
+    pub bytes: Range<u64>,
+    /// Later copies may belong to pages that the kernel has read again.
+    last_sequence: u64,
+}
+
+/// The result of [`ShadowPages::evict`].
+#[derive(Debug, Default)]
+pub(crate) struct Evictions {
+    /// The files whose copies were discarded at once, and how often that has happened to each.
+    pub discarded: BTreeMap<InodeId, u64>,
+    pub to_drop: BTreeMap<InodeId, Eviction>,
 }
 
 /// The shadow pages, and the open files that may need them.
@@ -110,9 +78,14 @@ pub struct ShadowPages {
     /// those pages either before the file was opened for writing or under a write delegation, or
     /// their copies were evicted.
     unshadowed: BTreeSet<InodeId>,
-    /// Files with shadow copies whose mapped pages have been written back. A file is removed from
-    /// this map when a read creates new shadow copies for it.
-    modified: BTreeMap<InodeId, KernelPages>,
+    /// The files whose pages without a shadow copy are being dropped, by the ID of the drain.
+    dropping: BTreeMap<u64, InodeId>,
+    /// For the files in either of those, a range that encloses these pages.
+    unshadowed_bytes: BTreeMap<InodeId, Range<u64>>,
+    /// For each file, the last copy that may differ from the file's data.
+    outdated: BTreeMap<InodeId, u64>,
+    /// See [`Evictions::discarded`].
+    discards: BTreeMap<InodeId, u64>,
     /// Files open for writing whose pages have been used since [`Self::on_clean`].
     used: BTreeSet<InodeId>,
     /// Files open for writing that have had no pages before this offset since they were punched or
@@ -120,13 +93,7 @@ pub struct ShadowPages {
     emptied: BTreeMap<InodeId, u64>,
     /// The pages for [`Self::take_zeroed`].
     zeroed: BTreeSet<(InodeId, u64)>,
-    /// By inode and page index.
-    shadows: BTreeMap<(InodeId, u64), ShadowPage>,
-    /// Eviction order: the same pages by [`ShadowPage::sequence`], oldest first.
-    by_sequence: BTreeMap<u64, (InodeId, u64)>,
-    /// Pages that were spared from eviction until the next change of a lock.
-    pinned: BTreeMap<u64, (InodeId, u64)>,
-    last_sequence: u64,
+    shadows: ShadowTable,
     pub(crate) locks: LockEdges,
 }
 
@@ -158,11 +125,92 @@ impl ShadowPages {
         self.writable.get(&handle).map(|file| file.mode)
     }
 
-    /// Whether the file may have cached pages without a shadow copy. These must be dropped before a
-    /// lock is granted, or their full-page writeback would overwrite bytes that other mounts have
-    /// locked.
+    /// Whether the file may have cached pages without a shadow copy that no drain is dropping.
     pub fn has_unshadowed(&self, ino: InodeId) -> bool {
         self.unshadowed.contains(&ino)
+    }
+
+    /// Like [`Self::has_unshadowed`], including the pages that are being dropped.
+    pub(crate) fn may_have_unshadowed(&self, ino: InodeId) -> bool {
+        self.has_unshadowed(ino) || self.dropping.values().any(|file| *file == ino)
+    }
+
+    /// A range that encloses the pages of [`Self::may_have_unshadowed`].
+    pub(crate) fn unshadowed_bytes(&self, ino: InodeId) -> Option<Range<u64>> {
+        self.unshadowed_bytes.get(&ino).cloned().filter(|_| self.may_have_unshadowed(ino))
+    }
+
+    /// Called after an open, when the kernel has no pages outside these bytes.
+    pub(crate) fn on_opened_with(&mut self, ino: InodeId, cached: Range<u64>) {
+        if self.files.get(&ino).is_some_and(|handles| handles.len() == 1) {
+            self.unshadowed_bytes.insert(ino, cached);
+        }
+    }
+
+    fn add_unshadowed(&mut self, ino: InodeId, bytes: Range<u64>) {
+        let known = self.unshadowed_bytes(ino).unwrap_or(bytes.clone());
+        self.unshadowed_bytes.insert(ino, hull(&known, &bytes));
+        self.unshadowed.insert(ino);
+    }
+
+    /// Called when the drain `id` begins to drop all pages of the file that lack a shadow copy.
+    pub(crate) fn on_drain(&mut self, id: u64, ino: InodeId) {
+        if self.unshadowed.remove(&ino) {
+            self.dropping.insert(id, ino);
+        }
+    }
+
+    pub(crate) fn on_drained(&mut self, id: u64) {
+        self.dropping.remove(&id);
+    }
+
+    /// Records that the file may have changed underneath the pages that the kernel has now.
+    pub(crate) fn on_changed_elsewhere(&mut self, ino: InodeId) {
+        if self.is_writable(ino) {
+            self.outdated.insert(ino, self.shadows.last_sequence());
+        }
+    }
+
+    pub(crate) fn memory(&self) -> usize {
+        self.shadows.memory()
+    }
+
+    /// If the copies exceed `budget`, evicts the oldest quarter.
+    pub(crate) fn evict(&mut self, budget: usize) -> Evictions {
+        let mut evictions = Evictions::default();
+        if self.shadows.kept_memory() <= budget {
+            return evictions;
+        }
+        let last_sequence = self.shadows.last_sequence();
+        while self.shadows.kept_memory() > budget / 4 * 3
+            && let Some(((ino, page), shadow)) = self.shadows.choose_oldest()
+        {
+            let matches_file = self.outdated.get(&ino).is_none_or(|last| shadow.sequence > *last)
+                && !shadow.may_be_zeroed()
+                && !self.has_mapping_and_direct_writer(ino);
+            let bytes = page * PAGE_BYTES as u64..(page + 1) * PAGE_BYTES as u64;
+            if matches_file && !self.locks.is_near_edge(ino, page) {
+                self.shadows.remove((ino, page));
+                self.add_unshadowed(ino, bytes);
+                evictions.discarded.insert(ino, 0);
+            } else {
+                let new = Eviction { ino, bytes: bytes.clone(), last_sequence };
+                let eviction = evictions.to_drop.entry(ino).or_insert(new);
+                eviction.bytes = hull(&eviction.bytes, &bytes);
+            }
+        }
+        for (ino, count) in &mut evictions.discarded {
+            *count = *self.discards.entry(*ino).and_modify(|count| *count += 1).or_insert(1);
+        }
+        evictions
+    }
+
+    /// Called when the kernel has dropped the pages, and their writebacks have arrived.
+    pub(crate) fn on_evicted(&mut self, Eviction { ino, bytes, last_sequence }: Eviction) {
+        let old = self.shadows.range(ino, bytes).filter(|(_, it)| it.sequence <= last_sequence);
+        for key in Vec::from_iter(old.map(|(key, _)| *key)) {
+            self.shadows.remove(key);
+        }
     }
 
     /// Called for a write that bypasses the page cache, which it may do without `O_DIRECT`.
@@ -170,7 +218,7 @@ impl ShadowPages {
         self.writable.entry(handle).and_modify(|file| file.mode.direct = true);
     }
 
-    /// Called when the mount makes the kernel write back and drop all pages of the file.
+    /// Called when the kernel has written back and dropped all pages of the file.
     pub fn on_write_back(&mut self, ino: InodeId) {
         self.unshadowed.remove(&ino);
     }
@@ -196,21 +244,6 @@ impl ShadowPages {
         Some((ino, page * PAGE_BYTES as u64..(page + 1) * PAGE_BYTES as u64))
     }
 
-    /// Returns a file whose writebacks are still being diffed although it no longer needs
-    /// shadowing, typically because the mount has gained a write delegation. The caller must
-    /// invalidate the file's pages. The shadow copies stay in use until the kernel rereads those
-    /// pages.
-    pub fn take_obsolete(
-        &mut self,
-        has_write_delegation: impl Fn(InodeId) -> bool,
-    ) -> Option<InodeId> {
-        let mut candidates =
-            self.modified.iter().filter(|(_, pages)| **pages == KernelPages::Cached);
-        let ino = *candidates.find(|(ino, _)| !self.needs_shadows(**ino, &has_write_delegation))?.0;
-        self.modified.insert(ino, KernelPages::Invalidated);
-        Some(ino)
-    }
-
     /// Observes a kernel request. `has_write_delegation` returns whether the session holds a write
     /// delegation for a file. Pass the result to [`Self::on_reply`].
     pub fn on_request(
@@ -228,18 +261,13 @@ impl ShadowPages {
                 self.close(*handle);
                 return None;
             }
-            Request::SetLock { .. } => {
-                self.by_sequence.extend(std::mem::take(&mut self.pinned));
-                self.evict();
-                return None;
-            }
             Request::Read { ino, range, paged: true, .. } if self.is_writable(*ino) => {
                 self.used.insert(*ino);
                 // The kernel is rereading these pages, so the pages' existing shadow copies are
                 // obsolete.
                 self.discard_shadows(*ino, range.offset..range.end());
                 if !self.needs_shadows(*ino, has_write_delegation) {
-                    self.unshadowed.insert(*ino);
+                    self.add_unshadowed(*ino, range.offset..range.end());
                     return None;
                 }
                 PageChange::Read(*ino, *range)
@@ -256,26 +284,26 @@ impl ShadowPages {
                 // READ, so the shadow copy has to come from the written data.
                 let mut cached = *kind == WriteKind::At && bytes.len() >= PAGE_BYTES;
                 if cached && !self.needs_shadows(*ino, has_write_delegation) {
-                    self.unshadowed.insert(*ino);
+                    self.add_unshadowed(*ino, *offset..offset + bytes.len() as u64);
                     cached = false;
                 }
                 if !cached && !self.has_shadows(*ino) {
                     return None;
                 }
                 if *kind == WriteKind::Mapped {
-                    self.modified.entry(*ino).or_insert(KernelPages::Cached);
                     // Only the size can end a writeback inside a page.
                     let end = offset + bytes.len() as u64;
                     self.mark_beyond_size(*ino, end..end.next_multiple_of(PAGE_BYTES as u64));
                 }
                 // Not at the reply: until then, a writeback can zero the bytes of a write again.
                 for (key, start, part) in split_into_pages(*ino, *offset, bytes) {
-                    let Some(shadow) = self.shadows.get_mut(&key) else { continue };
-                    let marks = shadow.beyond_size.iter_mut().enumerate().skip(start);
-                    for ((index, is_beyond), new) in marks.zip(&bytes[part]) {
-                        let is_same = shadow.bytes.get(index).unwrap_or(&0) == new;
-                        *is_beyond &= *kind == WriteKind::Mapped && (is_same || *new == 0);
-                    }
+                    self.shadows.change(key, |shadow| {
+                        let marks = shadow.beyond_size.iter_mut().enumerate().skip(start);
+                        for ((index, is_beyond), new) in marks.zip(&bytes[part]) {
+                            let is_same = shadow.bytes.get(index).unwrap_or(&0) == new;
+                            *is_beyond &= *kind == WriteKind::Mapped && (is_same || *new == 0);
+                        }
+                    });
                 }
                 PageChange::Written { ino: *ino, offset: *offset, bytes: bytes.clone(), cached }
             }
@@ -296,8 +324,7 @@ impl ShadowPages {
 
     /// The shadow copies in the range, one after another.
     pub(crate) fn contents(&self, ino: InodeId, bytes: Range<u64>) -> Vec<u8> {
-        let pages = bytes.start / PAGE_BYTES as u64..bytes.end.div_ceil(PAGE_BYTES as u64);
-        let shadows = self.shadows.range((ino, pages.start)..(ino, pages.end));
+        let shadows = self.shadows.range(ino, bytes);
         Vec::from_iter(shadows.map(|(_, shadow)| &shadow.bytes[..])).concat()
     }
 
@@ -306,13 +333,13 @@ impl ShadowPages {
         if bytes.is_empty() {
             return;
         }
-        let pages =
-            (ino, bytes.start / PAGE_BYTES as u64)..(ino, bytes.end.div_ceil(PAGE_BYTES as u64));
-        for (key, shadow) in self.shadows.range_mut(pages) {
-            let start = bytes.start.saturating_sub(key.1 * PAGE_BYTES as u64) as usize;
-            shadow.beyond_size.resize(PAGE_BYTES, false);
-            shadow.beyond_size[start..].fill(true);
-            self.zeroed.extend(shadow.may_be_zeroed().then_some(*key));
+        for key in self.shadows.keys(ino, bytes.clone()) {
+            self.shadows.change(key, |shadow| {
+                let start = bytes.start.saturating_sub(key.1 * PAGE_BYTES as u64) as usize;
+                shadow.beyond_size.resize(PAGE_BYTES, false);
+                shadow.beyond_size[start..].fill(true);
+                self.zeroed.extend(shadow.may_be_zeroed().then_some(key));
+            });
         }
     }
 
@@ -326,13 +353,12 @@ impl ShadowPages {
                 self.open(*handle, Some(attributes.ino), mode)
             }
             (Some(PageChange::Read(ino, range)), Reply::Bytes(bytes)) if self.is_writable(ino) => {
-                self.modified.remove(&ino);
                 let pages = range.length.div_ceil(PAGE_BYTES as u64) as usize;
                 for page in 0..pages {
                     let from = (page * PAGE_BYTES).min(bytes.len());
                     let to = (from + PAGE_BYTES).min(bytes.len());
                     let page_index = range.offset / PAGE_BYTES as u64 + page as u64;
-                    self.insert((ino, page_index), bytes[from..to].to_vec());
+                    self.shadows.insert((ino, page_index), &bytes[from..to]);
                 }
             }
             (Some(PageChange::Zeroed(ino, range)), Reply::Done | Reply::Attributes(_)) => {
@@ -345,107 +371,52 @@ impl ShadowPages {
                 if self.is_writable(ino) =>
             {
                 for (key, offset_in_page, part) in split_into_pages(ino, offset, &bytes) {
-                    if let Some(shadow) = self.shadows.get_mut(&key) {
-                        let end = offset_in_page + part.len();
-                        shadow.bytes.resize(shadow.bytes.len().max(end), 0);
-                        shadow.bytes[offset_in_page..end].copy_from_slice(&bytes[part]);
-                        self.zeroed.extend(shadow.may_be_zeroed().then_some(key));
-                    } else if cached && part.len() == PAGE_BYTES {
-                        self.insert(key, bytes[part].to_vec());
+                    if cached && part.len() == PAGE_BYTES {
+                        if self.shadows.get(key).is_none() {
+                            self.shadows.insert(key, &bytes[part]);
+                            continue;
+                        }
+                        // The write may have replaced a page that an eviction has dropped.
+                        self.shadows.renew(key);
                     }
+                    self.shadows.change(key, |shadow| {
+                        let end = offset_in_page + part.len();
+                        let copy = shadow.bytes.to_mut();
+                        copy.resize(copy.len().max(end), 0);
+                        copy[offset_in_page..end].copy_from_slice(&bytes[part]);
+                        self.zeroed.extend(shadow.may_be_zeroed().then_some(key));
+                    });
                 }
             }
             _ => {}
         }
     }
 
-    /// Turns written-back data into the writes for a cluster at this level.
-    pub(crate) fn diffs(
-        &self,
-        ino: InodeId,
-        offset: u64,
-        bytes: &Bytes,
-        level: Level,
-    ) -> Vec<Diff> {
-        let mut diffs = Vec::new();
-        for diff in self.changed_pages(ino, offset, bytes) {
-            if diff.twin.is_none() {
-                diffs.push(diff);
-            } else if !diff.has_more_runs_than(PLAIN_RUNS_MAX) {
-                diffs.extend(diff.runs());
-            } else if level < WRITE_IF_SINCE
-                // A merge would need the write delegation, which is not worth it for one commit.
-                && let runs = self.changed(ino, diff.offset, &diff.bytes)
-                && runs.len() <= WRITE_PATCHES_MAX
-            {
-                diffs.extend(runs.into_iter().map(Diff::plain));
-            } else {
-                diffs.push(diff);
-            }
-        }
-        diffs
-    }
-
-    /// The ranges of adjacent changed pages. Each has no shadow copies, or lies within one slot.
-    fn changed_pages(&self, ino: InodeId, offset: u64, bytes: &Bytes) -> Vec<Diff> {
-        let mut ranges: Vec<(Range<usize>, Option<Vec<u8>>)> = Vec::new();
-        for (key, start, part) in split_into_pages(ino, offset, bytes) {
-            let new = &bytes[part.clone()];
-            let twin = self.shadows.get(&key).map(|shadow| shadow.twin(start, new));
-            let begins_slot = (offset + part.start as u64).is_multiple_of(SLOT_BYTES);
-            match (ranges.last_mut().filter(|(last, _)| last.end == part.start), twin) {
-                (_, Some(twin)) if twin == new => {}
-                (Some((last, None)), None) => last.end = part.end,
-                (Some((last, Some(twins))), Some(twin)) if !begins_slot => {
-                    last.end = part.end;
-                    twins.extend(twin);
-                }
-                (_, twin) => ranges.push((part, twin)),
-            }
-        }
-        let whole = Diff::plain((offset, bytes.clone()));
-        let diff = |(range, twin): (_, Option<Vec<u8>>)| Diff {
-            twin: twin.map(Bytes::from),
-            ..whole.slice(range)
-        };
-        ranges.into_iter().map(diff).collect()
+    /// Compares written-back data with the shadow copies; see [`Diff::changed_pages`].
+    pub(crate) fn changed_pages(&self, ino: InodeId, offset: u64, bytes: &Bytes) -> Vec<Diff> {
+        Diff::plain((offset, bytes.clone())).changed_pages(|offset, new| {
+            let shadow = self.shadows.get((ino, offset / PAGE_BYTES as u64))?;
+            Some(shadow.twin(offset as usize % PAGE_BYTES, new))
+        })
     }
 
     /// Diffs written-back data against the shadow pages, and returns the modified ranges with their
     /// file offsets. Pages without a shadow copy are returned in full.
     pub fn changed(&self, ino: InodeId, offset: u64, bytes: &Bytes) -> Vec<(u64, Bytes)> {
-        let mut parts: Vec<Range<usize>> = Vec::new();
-        let is_exact = self.has_mapping_and_direct_writer(ino);
-        let edges: BTreeSet<u64> = self.locks.edges(ino).collect();
-        let may_merge = |gap: Range<usize>| {
-            let around = offset + gap.start as u64..=offset + gap.end as u64;
-            gap.is_empty()
-                || gap.len() < WORD_BYTES && !is_exact && edges.range(around).next().is_none()
-        };
-        let mut push = |part: Range<usize>| match parts.last_mut() {
-            Some(last) if may_merge(last.end..part.start) => last.end = part.end,
-            _ => parts.push(part),
-        };
-        for run in self.changed_pages(ino, offset, bytes).iter().flat_map(Diff::runs) {
-            let start = (run.offset - offset) as usize;
-            push(start..start + run.bytes.len());
-        }
-        parts.into_iter().map(|part| (offset + part.start as u64, bytes.slice(part))).collect()
+        let pages = self.changed_pages(ino, offset, bytes);
+        pages.iter().flat_map(Diff::runs).map(|run| (run.offset, run.bytes)).collect()
     }
 
     /// Panics if an invariant is violated.
     pub fn check_invariants(&self) {
-        assert_eq!(self.shadows.len(), self.by_sequence.len() + self.pinned.len());
-        assert!(self.by_sequence.len() <= SHADOW_PAGES_MAX);
-        assert!(self.shadows.keys().all(|(ino, _)| self.is_writable(*ino)));
+        self.shadows.check_invariants(|ino| self.is_writable(ino));
         assert_eq!(self.writable.len(), self.files.values().map(BTreeSet::len).sum::<usize>());
-        assert!(
-            self.unshadowed.iter().chain(self.modified.keys()).all(|ino| self.is_writable(*ino))
-        );
+        let files = self.unshadowed.iter().chain(self.outdated.keys());
+        assert!(files.chain(self.discards.keys()).all(|ino| self.is_writable(*ino)));
     }
 
     fn has_shadows(&self, ino: InodeId) -> bool {
-        self.shadows.range((ino, 0)..=(ino, u64::MAX)).next().is_some()
+        self.shadows.range(ino, 0..u64::MAX).next().is_some()
     }
 
     /// Whether the file can change underneath the page cache, through another mount or local direct
@@ -463,77 +434,56 @@ impl ShadowPages {
     pub(crate) fn open(&mut self, handle: Handle, ino: Option<InodeId>, mode: OpenMode) {
         let Some(ino) = ino else { return };
         self.writable.insert(handle, WritableFile { ino, mode });
-        let handles = self.files.entry(ino).or_default();
-        if handles.is_empty() {
-            self.unshadowed.insert(ino);
+        if !self.is_writable(ino) {
+            self.add_unshadowed(ino, 0..u64::MAX);
         }
         self.used.insert(ino);
-        handles.insert(handle);
+        self.files.entry(ino).or_default().insert(handle);
     }
 
     /// Removes a released handle, and discards the file's shadow copies if this was the last
     /// writable handle. No writeback can still need the shadow copies, because the kernel releases
     /// a handle only after all its mappings are gone.
     fn close(&mut self, handle: Handle) {
-        let Some(WritableFile { ino, .. }) = self.writable.remove(&handle) else { return };
+        let Some(WritableFile { ino, mode }) = self.writable.remove(&handle) else { return };
+        if mode.direct && self.has_shadows(ino) {
+            self.on_changed_elsewhere(ino);
+        }
         let Some(handles) = self.files.get_mut(&ino) else { return };
         handles.remove(&handle);
         if handles.is_empty() {
             self.files.remove(&ino);
             self.unshadowed.remove(&ino);
-            self.modified.remove(&ino);
+            self.outdated.remove(&ino);
+            self.unshadowed_bytes.remove(&ino);
+            self.discards.remove(&ino);
             self.used.remove(&ino);
             self.emptied.remove(&ino);
             self.discard_shadows(ino, 0..u64::MAX);
         }
     }
 
-    fn insert(&mut self, key: (InodeId, u64), bytes: Vec<u8>) {
-        self.last_sequence += 1;
-        let sequence = self.last_sequence;
-        let shadow = ShadowPage { sequence, bytes, beyond_size: Vec::new() };
-        if let Some(old) = self.shadows.insert(key, shadow) {
-            self.by_sequence.remove(&old.sequence);
-            self.pinned.remove(&old.sequence);
-        }
-        self.by_sequence.insert(sequence, key);
-        self.evict();
-    }
-
-    fn evict(&mut self) {
-        while self.by_sequence.len() > SHADOW_PAGES_MAX
-            && let Some((sequence, (ino, page))) = self.by_sequence.pop_first()
-        {
-            if self.locks.is_near_edge(ino, page) || self.shadows[&(ino, page)].may_be_zeroed() {
-                self.pinned.insert(sequence, (ino, page));
-            } else {
-                self.shadows.remove(&(ino, page));
-                self.unshadowed.insert(ino);
-            }
-        }
-    }
-
     fn zero(&mut self, ino: InodeId, range: Range<u64>) {
-        let pages = range.start / PAGE_BYTES as u64..range.end.div_ceil(PAGE_BYTES as u64);
-        for ((_, page), shadow) in self.shadows.range_mut((ino, pages.start)..(ino, pages.end)) {
-            let clamp_to_page = |offset: u64| {
-                (offset.saturating_sub(page * PAGE_BYTES as u64)).min(shadow.bytes.len() as u64)
-                    as usize
-            };
-            let part = clamp_to_page(range.start)..clamp_to_page(range.end);
-            shadow.bytes[part].fill(0);
+        for key in self.shadows.keys(ino, range.clone()) {
+            self.shadows.change(key, |shadow| {
+                let (start, length) = (key.1 * PAGE_BYTES as u64, shadow.bytes.len() as u64);
+                let clamp = |offset: u64| offset.saturating_sub(start).min(length) as usize;
+                if let Cow::Owned(bytes) = &mut shadow.bytes {
+                    bytes[clamp(range.start)..clamp(range.end)].fill(0);
+                }
+            });
         }
     }
 
     fn discard_shadows(&mut self, ino: InodeId, bytes: Range<u64>) {
-        let pages = bytes.start / PAGE_BYTES as u64..bytes.end.div_ceil(PAGE_BYTES as u64);
-        let keys = self.shadows.range((ino, pages.start)..(ino, pages.end)).map(|(key, _)| *key);
-        for key in keys.collect::<Vec<_>>() {
-            let shadow = self.shadows.remove(&key).expect("the key was found in the same table");
-            self.by_sequence.remove(&shadow.sequence);
-            self.pinned.remove(&shadow.sequence);
+        for key in self.shadows.keys(ino, bytes) {
+            self.shadows.remove(key);
         }
     }
+}
+
+fn hull(a: &Range<u64>, b: &Range<u64>) -> Range<u64> {
+    a.start.min(b.start)..a.end.max(b.end)
 }
 
 /// Splits data at page boundaries. Yields the page key, the offset within the page, and the
@@ -542,17 +492,9 @@ fn split_into_pages(
     ino: InodeId,
     offset: u64,
     bytes: &Bytes,
-) -> impl Iterator<Item = ((InodeId, u64), usize, Range<usize>)> + use<> {
-    let length = bytes.len();
-    let mut next = 0;
-    std::iter::from_fn(move || {
-        let offset_in_page = (offset + next as u64) as usize % PAGE_BYTES;
-        let part = next..(next + PAGE_BYTES - offset_in_page).min(length);
-        next = part.end;
-        (!part.is_empty()).then(|| {
-            ((ino, (offset + part.start as u64) / PAGE_BYTES as u64), offset_in_page, part)
-        })
-    })
+) -> impl Iterator<Item = (PageKey, usize, Range<usize>)> + use<> {
+    let pages = Diff::plain((offset, bytes.clone())).pages();
+    pages.map(move |(at, part)| ((ino, at / PAGE_BYTES as u64), at as usize % PAGE_BYTES, part))
 }
 
 #[cfg(test)]
@@ -673,29 +615,6 @@ mod tests {
     }
 
     #[test]
-    fn write_delegation_invalidates_shadowed_pages_once() {
-        let mut shadows = opened();
-        read(&mut shadows, 0, 8192, vec![0; 8192], false);
-        assert_eq!(shadows.take_obsolete(|_| true), None, "no page was modified");
-        let mut page = vec![0; 4096];
-        page[6] = 1;
-        assert_eq!(changed(&mut shadows, 0, page.clone()), [(6, vec![1])]);
-        assert_eq!(shadows.take_obsolete(|_| false), None);
-        assert_eq!(shadows.take_obsolete(|_| true), Some(INO));
-        // Until the page is reread it must still be diffed, since another mount may have changed
-        // it.
-        page[8] = 1;
-        assert_eq!(changed(&mut shadows, 0, page.clone()), [(8, vec![1])]);
-        assert_eq!(shadows.take_obsolete(|_| true), None, "the file is returned only once");
-        read(&mut shadows, 0, 4096, page.clone(), true);
-        assert_eq!(changed(&mut shadows, 0, page.clone()).len(), 1, "written in full");
-        read(&mut shadows, 0, 4096, page.clone(), false);
-        page[16] = 1;
-        assert_eq!(changed(&mut shadows, 0, page), [(16, vec![1])]);
-        assert_eq!(shadows.take_obsolete(|_| true), Some(INO));
-    }
-
-    #[test]
     fn writeback_preserves_direct_writes() {
         let mut shadows = ShadowPages::default();
         for (token, read, direct) in [(7, true, false), (8, false, true)] {
@@ -736,16 +655,6 @@ mod tests {
     }
 
     #[test]
-    fn nearby_changes_are_merged() {
-        let new: Vec<u8> = (0..4096)
-            .map(|offset_in_page| u8::from(offset_in_page % 4 == 0 && offset_in_page < 2048))
-            .collect();
-        let mut shadows = opened();
-        read(&mut shadows, 0, 4096, vec![0; 4096], false);
-        assert_eq!(changed(&mut shadows, 0, new.clone()), [(0, new[..2045].to_vec())]);
-    }
-
-    #[test]
     fn bytes_between_locks_are_never_written() {
         let mut shadows = opened();
         shadows.on_write_back(INO);
@@ -762,18 +671,32 @@ mod tests {
             shadows.locks.on_request(1, &Request::SetLock { ino: INO, handle: HANDLE, lock });
             shadows.locks.on_reply(1, &Reply::Done);
         }
-        read(&mut shadows, 0, (2 * SHADOW_PAGES_MAX * PAGE_BYTES) as u64, Vec::new(), false);
+        read(&mut shadows, 0, 1 << 20, Vec::new(), false);
+        assert_eq!(shadows.evict(0).to_drop[&INO].bytes, 0..64 << 10);
         assert_eq!(changed(&mut shadows, 0, vec![1, 0, 1, 0]), [(0, vec![1]), (2, vec![1])]);
-        assert!(shadows.has_unshadowed(INO), "the next lock must drop the evicted pages");
+        assert!(shadows.has_unshadowed(INO), "the next lock must drop the other pages");
     }
 
     #[test]
-    fn oldest_shadow_pages_are_evicted() {
+    fn a_copy_that_may_differ_from_the_file_lives_as_long_as_its_page() {
         let mut shadows = opened();
-        for page in 0..SHADOW_PAGES_MAX as u64 + 10 {
-            read(&mut shadows, page * 4096, 4096, Vec::new(), false);
-        }
-        assert_eq!(changed(&mut shadows, 0, vec![0; 1]).len(), 1, "the oldest copy was dropped");
-        assert_eq!(changed(&mut shadows, 10 * 4096, vec![0; 1]), []);
+        shadows.on_write_back(INO);
+        read(&mut shadows, 0, 4 * 4096, vec![7; 4 * 4096], false);
+        shadows.on_changed_elsewhere(INO);
+        assert!(shadows.evict(shadows.memory()).to_drop.is_empty());
+        let eviction = shadows.evict(shadows.memory() - 1).to_drop.remove(&INO).unwrap();
+        assert_eq!(eviction.bytes, 0..2 * 4096);
+        assert_eq!(changed(&mut shadows, 0, vec![7; 4 * 4096]), []);
+        read(&mut shadows, 4096, 4096, vec![7; 4096], false);
+        shadows.on_evicted(eviction);
+        assert_eq!(changed(&mut shadows, 0, vec![7; 4 * 4096]), [(0, vec![7; 4096])]);
+        assert!(!shadows.may_have_unshadowed(INO));
+    }
+
+    #[test]
+    fn zeros_take_little_memory() {
+        let mut shadows = opened();
+        read(&mut shadows, 0, 1 << 20, vec![0; 1 << 20], false);
+        assert!(shadows.memory() < 64 << 10);
     }
 }

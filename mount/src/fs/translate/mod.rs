@@ -38,6 +38,7 @@ use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, ByteRange, Cookie, FileKind, InodeId, Name};
 use dfs_proto::wire::namespace::{NewKind, Op, OpReply, Query, QueryReply, WriteAt};
 
+use crate::fs::mmap::diff::Diff;
 use crate::fs::mmap::reservations::UsesMapping;
 use crate::fs::requests::{
     Context, DOT_ENTRIES, Handle, Listing, Reply, Request, Token, WriteKind,
@@ -325,6 +326,17 @@ impl Translator {
         self.locks.close_errors.extend(handles.map(|(handle, _)| (handle, status)));
     }
 
+    /// The kernel takes these stores for written, so the next `fsync` must report their loss.
+    pub(crate) fn on_detached_stores_lost(&mut self, ino: InodeId, status: Status) {
+        self.lost.insert(ino);
+        self.losses.record(LossScope::Unknown, status);
+    }
+
+    /// The rest of a writeback whose reply is an error.
+    pub(crate) fn take_unwritten(&mut self, token: Token) -> Option<Vec<Diff>> {
+        self.parts.unwritten.remove(&token)
+    }
+
     /// Records a loss of buffered changes, so that the next directory fsync in its scope fails.
     pub(crate) fn on_loss_in(&mut self, scope: LossScope, status: Status) {
         self.losses.record(scope, status);
@@ -592,9 +604,14 @@ impl Translator {
                 return self.write(token, context, request);
             }
             Request::Sync { ino, handle, directory: false } => {
-                // Linux has reported any lost stores before it sends this.
+                // Linux has reported any lost stores before it sends this, except detached ones.
                 self.lost_stores.remove(&ino);
-                handle.inspect(|handle| _ = self.locks.close_errors.remove(handle));
+                let cause = handle.and_then(|handle| self.locks.close_errors.remove(&handle));
+                if let Some(cause) = cause
+                    && self.lost.remove(&ino)
+                {
+                    return Err(cause);
+                }
                 // fsync must fail if this handle's data was lost with a session.
                 let checked = handle.map_or(Ok(()), |handle| self.check_handle(handle, ino));
                 checked.inspect_err(|_| _ = self.lost.remove(&ino))?;

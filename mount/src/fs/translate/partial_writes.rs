@@ -68,7 +68,7 @@ impl Progress {
             }
             _ => {
                 self.failed.get_or_insert(status);
-                parts.clear();
+                parts.push_front(diff);
             }
         }
     }
@@ -76,18 +76,22 @@ impl Progress {
 
 /// The writebacks in progress, by token.
 #[derive(Debug, Default)]
-pub(super) struct PartialWrites(BTreeMap<Token, Progress>);
+pub(super) struct PartialWrites {
+    running: BTreeMap<Token, Progress>,
+    /// What the writebacks that have just failed may not have written.
+    pub unwritten: BTreeMap<Token, Vec<Diff>>,
+}
 
 impl PartialWrites {
     pub fn begin(&mut self, calls: &mut Calls, token: Token, writeback: Writeback) {
         let (in_flight, conflicts) = Default::default();
-        self.0.insert(token, Progress { writeback, in_flight, conflicts, failed: None });
+        self.running.insert(token, Progress { writeback, in_flight, conflicts, failed: None });
         self.advance(calls, token);
     }
 
     /// The twin of a call that is a merge.
     pub fn twin(&self, id: CallId) -> Option<Bytes> {
-        self.0.values().find_map(|progress| progress.in_flight.get(&id))?.twin.clone()
+        self.running.values().find_map(|progress| progress.in_flight.get(&id))?.twin.clone()
     }
 
     /// Handles the result of writing one range.
@@ -98,7 +102,7 @@ impl PartialWrites {
         id: CallId,
         result: Result<dfs_client::Reply, Status>,
     ) {
-        let Some(progress) = self.0.get_mut(&token) else { return };
+        let Some(progress) = self.running.get_mut(&token) else { return };
         let Some(diff) = progress.in_flight.remove(&id) else { return };
         match result {
             Ok(dfs_client::Reply::Op(OpReply::Written { attributes, .. })) => {
@@ -111,8 +115,9 @@ impl PartialWrites {
     }
 
     fn advance(&mut self, calls: &mut Calls, token: Token) {
-        let progress = self.0.get_mut(&token).expect("the writeback is in progress");
+        let progress = self.running.get_mut(&token).expect("the writeback is in progress");
         while progress.in_flight.len() < IN_FLIGHT_MAX
+            && progress.failed.is_none()
             && let Some(diff) = progress.writeback.parts.pop_front()
         {
             let ino = progress.writeback.ino;
@@ -124,10 +129,14 @@ impl PartialWrites {
         if !progress.in_flight.is_empty() {
             return;
         }
-        let Progress { writeback, failed, .. } = self.0.remove(&token).expect("looked up above");
-        let Writeback { ino, length, sync, .. } = writeback;
+        let Progress { writeback, failed, .. } =
+            self.running.remove(&token).expect("looked up above");
+        let Writeback { ino, length, sync, parts, .. } = writeback;
         match failed {
-            Some(status) => calls.reply(token, Reply::Error(status)),
+            Some(status) => {
+                self.unwritten.insert(token, parts.into());
+                calls.reply(token, Reply::Error(status))
+            }
             None if sync => {
                 calls.call(Continuation::SyncWrite { token, length }, Call::Sync { ino });
             }

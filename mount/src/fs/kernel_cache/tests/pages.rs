@@ -478,11 +478,12 @@ fn drain_waits_for_queued_writebacks_beyond_its_timeout() {
 
 #[test]
 fn drain_waits_while_the_background_queue_may_hold_writebacks() {
-    for count in [BACKGROUND_MAX - 1, BACKGROUND_MAX] {
+    for count in [63, 64] {
         let mut harness = draining();
+        harness.kernel_cache.drains.background_max = Some(64);
         (0..count).for_each(|_| harness.read());
         harness.pass_marker();
-        if count == BACKGROUND_MAX {
+        if count == 64 {
             harness.wait_for_deadline();
             harness.pass_marker();
         }
@@ -491,14 +492,12 @@ fn drain_waits_while_the_background_queue_may_hold_writebacks() {
 }
 
 #[test]
-fn new_readers_bypass_the_writebacks_of_other_files() {
-    for (count, expected) in [(15, ContentCache::Refill), (16, ContentCache::Bypass)] {
-        let mut harness = Harness::new();
-        harness.kernel_cache.can_map_uncached = true;
-        (0..count).for_each(|page| _ = harness.submit(&write(page << 12, WriteKind::Mapped)));
-        let open = Request::Open { ino: InodeId(10), mode: OpenMode::default() };
-        assert_eq!(harness.cache_policy(&open, Reply::Opened(Handle(2))).content, expected);
-    }
+fn writebacks_do_not_affect_the_readers_of_other_files() {
+    let mut harness = Harness::new();
+    harness.kernel_cache.can_map_uncached = true;
+    (0..100).for_each(|page| _ = harness.submit(&write(page << 12, WriteKind::Mapped)));
+    let open = Request::Open { ino: InodeId(10), mode: OpenMode::default() };
+    assert_eq!(harness.cache_policy(&open, Reply::Opened(Handle(2))).content, ContentCache::Refill);
 }
 
 #[test]
@@ -523,7 +522,8 @@ fn drain_for_a_recall_goes_around_the_pages_of_delayed_reads() {
 fn writebacks_in_a_full_queue_extend_other_drains_for_a_while() {
     let mut harness = Harness::new();
     harness.with(|kernel_cache, now, _| kernel_cache.drain(now, 7, InodeId(10), DrainScope::File));
-    (1..BACKGROUND_MAX).for_each(|_| _ = harness.submit(&write(0, WriteKind::Mapped)));
+    harness.kernel_cache.drains.background_max = Some(64);
+    (1..64).for_each(|_| _ = harness.submit(&write(0, WriteKind::Mapped)));
     let waited = (1..120).find(|_| {
         let writeback = harness.submit(&write(0, WriteKind::Mapped));
         harness.complete(writeback, Reply::Written(3));

@@ -1,0 +1,155 @@
+//! Stores the [shadow copies](super::shadow_pages) of pages, and chooses which to evict.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use dfs_proto::types::InodeId;
+
+pub(super) const PAGE_BYTES: usize = 4096;
+/// The memory that a copy takes in the tables. A page of zeros takes no more.
+const ENTRY_BYTES: usize = 192;
+static ZEROS: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
+
+/// An inode and a page index.
+pub(super) type PageKey = (InodeId, u64);
+
+/// A page as the kernel last read or wrote it. Bytes beyond the end of `bytes` are zeros.
+#[derive(Debug)]
+pub(super) struct ShadowPage {
+    /// Newer copies have higher values.
+    pub sequence: u64,
+    pub bytes: Cow<'static, [u8]>,
+    /// Which bytes have been beyond the kernel's size since they last changed. Empty if none has.
+    pub beyond_size: Vec<bool>,
+}
+
+impl ShadowPage {
+    /// The bytes from `start` on, to compare with `new`. Zeroed padding does not count as a change.
+    pub fn twin(&self, start: usize, new: &[u8]) -> Vec<u8> {
+        let mut twin = self.bytes.get(start..).unwrap_or_default().to_vec();
+        twin.resize(new.len(), 0);
+        for (at, is_beyond) in self.beyond_size.iter().skip(start).take(new.len()).enumerate() {
+            if *is_beyond && new[at] == 0 {
+                twin[at] = 0;
+            }
+        }
+        twin
+    }
+
+    /// Whether the kernel may have replaced data with zeros.
+    pub fn may_be_zeroed(&self) -> bool {
+        self.bytes.iter().zip(&self.beyond_size).any(|(byte, is_beyond)| *is_beyond && *byte != 0)
+    }
+
+    fn memory(&self) -> usize {
+        let data = if let Cow::Owned(bytes) = &self.bytes { bytes.capacity() } else { 0 };
+        ENTRY_BYTES + data + self.beyond_size.len()
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct ShadowTable {
+    pages: BTreeMap<PageKey, ShadowPage>,
+    /// The pages that have not been chosen for eviction, by [`ShadowPage::sequence`].
+    kept: BTreeMap<u64, PageKey>,
+    /// The memory of `pages`, and of those in `kept`.
+    memory: usize,
+    kept_memory: usize,
+    last_sequence: u64,
+}
+
+impl ShadowTable {
+    pub fn memory(&self) -> usize {
+        self.memory
+    }
+
+    pub fn kept_memory(&self) -> usize {
+        self.kept_memory
+    }
+
+    pub fn last_sequence(&self) -> u64 {
+        self.last_sequence
+    }
+
+    pub fn get(&self, key: PageKey) -> Option<&ShadowPage> {
+        self.pages.get(&key)
+    }
+
+    /// The copies that contain any of these bytes.
+    pub fn range(
+        &self,
+        ino: InodeId,
+        bytes: Range<u64>,
+    ) -> impl Iterator<Item = (&PageKey, &ShadowPage)> {
+        let page = PAGE_BYTES as u64;
+        self.pages.range((ino, bytes.start / page)..(ino, bytes.end.div_ceil(page)))
+    }
+
+    pub fn keys(&self, ino: InodeId, bytes: Range<u64>) -> Vec<PageKey> {
+        self.range(ino, bytes).map(|(key, _)| *key).collect()
+    }
+
+    pub fn insert(&mut self, key: PageKey, bytes: &[u8]) {
+        let zeros = &ZEROS[..bytes.len()];
+        let bytes = if bytes == zeros { Cow::Borrowed(zeros) } else { Cow::Owned(bytes.to_vec()) };
+        self.add(key, ShadowPage { sequence: 0, bytes, beyond_size: Vec::new() });
+    }
+
+    /// Makes the copy the newest, which cancels its eviction.
+    pub fn renew(&mut self, key: PageKey) {
+        if let Some(page) = self.remove(key) {
+            self.add(key, page);
+        }
+    }
+
+    pub fn change(&mut self, key: PageKey, change: impl FnOnce(&mut ShadowPage)) {
+        let Some(page) = self.pages.get_mut(&key) else { return };
+        let before = page.memory();
+        change(page);
+        let after = page.memory();
+        self.memory = self.memory + after - before;
+        if after != before && self.kept.contains_key(&page.sequence) {
+            self.kept_memory = self.kept_memory + after - before;
+        }
+    }
+
+    pub fn remove(&mut self, key: PageKey) -> Option<ShadowPage> {
+        let page = self.pages.remove(&key)?;
+        self.uncount(&page);
+        Some(page)
+    }
+
+    /// Chooses the oldest copy for eviction. It stays in the table until it is removed.
+    pub fn choose_oldest(&mut self) -> Option<(PageKey, &ShadowPage)> {
+        let (_, key) = self.kept.pop_first()?;
+        let page = &self.pages[&key];
+        self.kept_memory -= page.memory();
+        Some((key, page))
+    }
+
+    pub fn check_invariants(&self, is_writable: impl Fn(InodeId) -> bool) {
+        assert!(self.pages.keys().all(|(ino, _)| is_writable(*ino)));
+        assert_eq!(self.memory, self.pages.values().map(ShadowPage::memory).sum::<usize>());
+        assert!(self.kept.len() <= self.pages.len());
+        assert_eq!(self.kept.len() == self.pages.len(), self.kept_memory == self.memory);
+    }
+
+    fn add(&mut self, key: PageKey, mut page: ShadowPage) {
+        self.last_sequence += 1;
+        page.sequence = self.last_sequence;
+        self.memory += page.memory();
+        self.kept_memory += page.memory();
+        self.kept.insert(page.sequence, key);
+        if let Some(old) = self.pages.insert(key, page) {
+            self.uncount(&old);
+        }
+    }
+
+    fn uncount(&mut self, page: &ShadowPage) {
+        self.memory -= page.memory();
+        if self.kept.remove(&page.sequence).is_some() {
+            self.kept_memory -= page.memory();
+        }
+    }
+}

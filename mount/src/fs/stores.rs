@@ -1,0 +1,291 @@
+//! Takes stores from the kernel's writebacks to the client, through the
+//! [queue](super::mmap::writeback_queue), and orders other requests after those that were detached.
+//!
+//! Writebacks are detached in two cases. If they make no progress, `msync` must fail rather than
+//! hang. And they must not block the recall of a read delegation, since they may be waiting for
+//! another mount that is in the same position; see `evictions.rs`.
+
+use bytes::Bytes;
+use dfs_client::Call;
+use dfs_client::internal::{has_lease, note_invalidation_progress, progress_count};
+use dfs_proto::countdown::Countdown;
+use dfs_proto::limits;
+use dfs_proto::posix::locks::LockMode;
+use dfs_proto::status::Status;
+use dfs_proto::time::Time;
+use dfs_proto::types::{ByteRange, InodeId};
+
+use super::call_owner::CallOwner;
+use super::mmap::barriers::{AwaitedStores, Blocked, Pending};
+use super::mmap::diff::{Diff, overlaid};
+use super::mmap::writeback_queue::{QueuedWriteback, Step};
+use super::request_state::RequestState;
+use super::requests::{Handle, Reply, Request, Token};
+use super::translate::Writeback;
+use super::{Fs, FsOutput};
+
+/// A mount may have this much in dirty mapped pages even if its cache is smaller.
+const DIRTY_BYTES_MIN: u64 = 64 << 20;
+
+/// The limit on a mount's dirty mapped pages.
+pub(crate) fn dirty_limit(cache_bytes: u64) -> u64 {
+    cache_bytes.max(DIRTY_BYTES_MIN)
+}
+
+impl Fs {
+    pub(super) fn queue_writeback(
+        &mut self,
+        now: Time,
+        token: u64,
+        (ino, handle): (InodeId, Handle),
+        pages: Diff,
+        sync: bool,
+    ) {
+        let parts = self.shadow_pages.changed_pages(ino, pages.offset, &pages.bytes);
+        let lacks_twins = self.shadow_pages.may_have_unshadowed(ino)
+            && parts.iter().any(|part| part.twin.is_none())
+            && !self.may_write_whole_pages(now, ino);
+        let (bytes, session) = (pages.range(), self.sessions_lost);
+        let new = QueuedWriteback { ino, handle, bytes, sync, parts, session };
+        self.writebacks.add(token, new, lacks_twins, self.stall_countdown(now));
+        self.newly_blocked.push(token);
+    }
+
+    /// Whether no other mount can change the file before its queued writebacks are done.
+    fn may_write_whole_pages(&mut self, now: Time, ino: InodeId) -> bool {
+        self.core.keep_exclusive_write(now, ino) || self.barriers.delays_write_recall(ino)
+    }
+
+    /// Ends shortly before an attempt times out, so that a waiting `msync` fails with that attempt.
+    fn stall_countdown(&self, now: Time) -> Countdown {
+        Countdown::new(now, self.config.op_timeout / 5 * 4)
+    }
+
+    /// Takes the steps that are due. Returns whether there were any.
+    pub(super) fn advance_writebacks(&mut self, now: Time) -> bool {
+        let limit = dirty_limit(self.config.cache_bytes as u64);
+        let mut has_work = false;
+        while let Some((token, step)) =
+            self.writebacks.poll(limit, |ino| self.barriers.delays_read_recall(ino))
+        {
+            has_work = true;
+            match step {
+                Step::ReadTwins => self.read_twins(now, token),
+                Step::Write => self.start_writeback(token),
+                Step::Detach => self.detach(now, token),
+            }
+        }
+        while let Some(blocked) = self.barriers.take_awaiting(|_, awaited| match awaited {
+            AwaitedStores::Twins(ino) => !self.writebacks.lacks_twins(*ino),
+            AwaitedStores::Detached(files) => files.iter().all(|(ino, last)| {
+                self.writebacks.detached(*ino).next().is_none_or(|first| first > *last)
+            }),
+        }) {
+            has_work = true;
+            self.proceed(now, blocked);
+        }
+        has_work
+    }
+
+    fn read_twins(&mut self, now: Time, token: u64) {
+        let ino = self.queued(token).ino;
+        if self.may_write_whole_pages(now, ino) {
+            return self.writebacks.set_parts(token, self.queued(token).parts.clone());
+        }
+        self.count_safeguard("twin_reads");
+        let writeback = self.queued(token);
+        let range = ByteRange { offset: writeback.bytes.start, length: writeback.length() };
+        self.prepare_overlay(token, ino, range);
+        self.call(now, CallOwner::Twins { request: token }, Call::Read { ino, range });
+    }
+
+    pub(super) fn on_twins_read(
+        &mut self,
+        now: Time,
+        token: u64,
+        result: Result<dfs_client::Reply, Status>,
+    ) {
+        let overlay = self.overlays.remove(&token).unwrap_or_default().1;
+        let Some(QueuedWriteback { bytes, parts, .. }) = self.writebacks.get(token) else { return };
+        let parts = match result {
+            Ok(dfs_client::Reply::Bytes(data)) => {
+                let data = overlaid(bytes.start, data, &overlay);
+                parts.iter().flat_map(|part| part.against(bytes.start, &data)).collect()
+            }
+            // The old data is lost, so these pages are its best copy.
+            Err(Status::Unavailable) if has_lease(&self.core, now) => parts.clone(),
+            result => {
+                let status = result.err().unwrap_or(Status::Internal);
+                return self.on_writeback_result(now, token, Reply::Error(status));
+            }
+        };
+        self.writebacks.set_parts(token, parts);
+    }
+
+    fn start_writeback(&mut self, token: u64) {
+        let queued = self.queued(token);
+        let QueuedWriteback { ino, handle, sync, .. } = *queued;
+        let (offset, length) = (queued.bytes.start, queued.length() as u32);
+        let level = self.core.map().map(|map| map.level.0).unwrap_or_default();
+        let parts = queued.parts.iter().flat_map(|part| part.writes(level)).collect();
+        let parts = self.mapped_space.divide_diffs(ino, parts);
+        if !matches!(&parts[..], [part] if part.twin.is_none() && part.range() == queued.bytes) {
+            self.count_safeguard("mapped_pages");
+        }
+        let writeback = Writeback { ino, offset, length, sync, parts: parts.into() };
+        self.translator.write_back(Token(token), handle, writeback);
+    }
+
+    fn detach(&mut self, now: Time, token: u64) {
+        let writeback = self.queued(token);
+        let (ino, end, length) = (writeback.ino, writeback.bytes.end, writeback.length());
+        tracing::debug!(%ino, token, "answering a writeback before its data is written");
+        self.count_safeguard("detached_writebacks");
+        self.recorder.iter_mut().for_each(|it| it.touched.push(ino));
+        self.send_reply(now, token, Reply::Written(length as u32));
+        let state = RequestState { written_back: Some(ino), ..RequestState::default() };
+        self.request_states.insert(token, state);
+        if self.barriers.delays_read_recall(ino) {
+            self.note_recall_progress(ino);
+            self.drop_pages_ahead(now, ino, end, length);
+        }
+    }
+
+    /// Handles the result of an attempt.
+    pub(super) fn on_writeback_result(&mut self, now: Time, token: u64, reply: Reply) {
+        if let Some(rest) = self.translator.take_unwritten(Token(token)) {
+            self.writebacks.set_parts(token, rest);
+        }
+        let QueuedWriteback { ino, session, .. } = *self.queued(token);
+        if let Reply::Error(status) = reply
+            && is_transient(status)
+            && session == self.sessions_lost
+        {
+            tracing::debug!(%ino, token, %status, "retrying a writeback of mapped pages");
+            self.writebacks.retry(token, now + limits::CLIENT_BACKOFF_MAX);
+            if self.writebacks.is_stalled(ino) {
+                self.fail_waits_for_stores(now, ino, status);
+            } else if status == Status::TimedOut {
+                self.writebacks.stall(ino);
+            }
+            return;
+        }
+        let is_detached = self.writebacks.is_detached(token);
+        let writeback = self.writebacks.remove(token);
+        self.writebacks.on_progress(self.stall_countdown(now));
+        self.note_recall_progress(ino);
+        if !is_detached {
+            return self.finish_request(now, token, reply);
+        }
+        self.request_states.remove(&token);
+        self.kernel_cache.on_progress(now, |file| file == ino);
+        if let Reply::Error(status) = reply {
+            self.on_stores_lost(ino, status);
+            self.mapped_space.on_lost(ino, status);
+            self.translator.on_detached_stores_lost(ino, status);
+            self.kernel_cache.mark_stale(now, ino, writeback.bytes);
+        }
+    }
+
+    pub(super) fn on_stores_lost(&mut self, ino: InodeId, status: Status) {
+        let is_writable = |handle| self.shadow_pages.is_open_for_writing(handle);
+        self.translator.on_stores_lost(ino, status, is_writable);
+        self.recorder.iter_mut().for_each(|it| it.sweep_now());
+    }
+
+    fn note_recall_progress(&mut self, ino: InodeId) {
+        for id in self.barriers.recalls_of(ino) {
+            note_invalidation_progress(&mut self.core, id);
+        }
+    }
+
+    /// Restarts the timeouts of waits for the kernel, which may itself be waiting for the client.
+    pub(super) fn check_progress(&mut self, now: Time) {
+        let count = progress_count(&self.core);
+        if std::mem::replace(&mut self.progress_seen, count) != count {
+            self.writebacks.on_progress(self.stall_countdown(now));
+            self.kernel_cache.on_progress(now, |ino| !self.writebacks.is_stalled(ino));
+        }
+        self.writebacks.on_deadline(now);
+    }
+
+    /// Remembers the detached stores that a read must show. They may be written while it runs.
+    pub(super) fn prepare_overlay(&mut self, token: u64, ino: InodeId, range: ByteRange) {
+        let diffs = self.writebacks.overlay(ino, range.offset..range.end(), token);
+        if !diffs.is_empty() {
+            self.overlays.insert(token, (range.offset, diffs));
+        }
+    }
+
+    pub(super) fn apply_overlay(&mut self, token: u64, reply: &mut Reply) {
+        if let (Some((offset, diffs)), Reply::Bytes(data)) = (self.overlays.remove(&token), reply) {
+            *data = overlaid(offset, Bytes::clone(data), &diffs);
+        }
+    }
+
+    /// The queued writebacks that the work must wait for, because the kernel has not.
+    pub(super) fn awaited_stores(&self, blocked: &Blocked) -> Option<AwaitedStores> {
+        if let Blocked::ReadRecall { ino, .. } = *blocked {
+            return self.writebacks.lacks_twins(ino).then_some(AwaitedStores::Twins(ino));
+        }
+        let files = self.writebacks.files_with_detached().filter(|file| match blocked {
+            Blocked::Request(pending) => self.follows_stores(&pending.request, *file),
+            Blocked::Recall { ino, .. } => ino == file,
+            other => matches!(other, Blocked::Flush { .. }),
+        });
+        let newest = |ino| Some((ino, self.writebacks.detached(ino).next_back()?));
+        let files = Vec::from_iter(files.filter_map(newest));
+        (!files.is_empty()).then_some(AwaitedStores::Detached(files))
+    }
+
+    fn follows_stores(&self, request: &Request, file: InodeId) -> bool {
+        match *request {
+            _ if self.shadow_pages.locks.released_by(request).is_some() => true,
+            Request::Sync { ino, directory, .. } => directory || ino == file,
+            Request::Flush { ino, handle, .. } => {
+                ino == file && self.shadow_pages.is_open_for_writing(handle)
+            }
+            Request::Release { handle } => {
+                self.writebacks.detached(file).any(|token| self.queued(token).handle == handle)
+            }
+            Request::SetLock { ino, lock, .. } => {
+                ino == file && lock.mode != Some(LockMode::Exclusive)
+            }
+            Request::Copy { from, to, .. } => from.0 == file || to.0 == file,
+            Request::Write { ino, .. }
+            | Request::SetAttributes { ino, .. }
+            | Request::Truncate { ino, .. }
+            | Request::Allocate { ino, .. }
+            | Request::Seek { ino, .. } => ino == file,
+            _ => false,
+        }
+    }
+
+    /// Fails the calls that wait for the file's detached stores. A release or recall cannot fail.
+    fn fail_waits_for_stores(&mut self, now: Time, ino: InodeId, status: Status) {
+        while let Some(blocked) = self.barriers.take_awaiting(|blocked, awaited| {
+            let can_fail = match blocked {
+                Blocked::Request(pending) => !matches!(pending.request, Request::Release { .. }),
+                other => matches!(other, Blocked::Flush { .. }),
+            };
+            can_fail
+                && matches!(awaited, AwaitedStores::Detached(files)
+                    if files.iter().any(|(file, _)| *file == ino))
+        }) {
+            if let Blocked::Request(Pending { token, .. }) = blocked {
+                self.send_reply(now, token, Reply::Error(status));
+            } else if let Blocked::Flush { token } = blocked {
+                self.outputs.push_back(FsOutput::Done { token, result: Err(status) });
+            }
+        }
+    }
+
+    fn queued(&self, token: u64) -> &QueuedWriteback {
+        self.writebacks.get(token).expect("the writeback is queued")
+    }
+}
+
+fn is_transient(status: Status) -> bool {
+    use Status::{Busy, Disconnected, MissingReceipts, StaleMap, TimedOut, Unavailable};
+    matches!(status, TimedOut | Unavailable | Disconnected | Busy | MissingReceipts | StaleMap)
+}
