@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use dfs_proto::level::Level;
 use dfs_proto::limits;
-use dfs_test_support::{env_number, is_sweep, seed_count};
+use dfs_test_support::{env_number, is_sweep, seed_count, seeds};
 
 use crate::plan::Plan;
 use crate::run::Run;
@@ -126,6 +126,9 @@ fn check_coverage(coverage: &Coverage) {
     {
         assert!(coverage.percent(topic, true) >= 5.0, "too few {topic}");
     }
+    for cache in ["chunks", "directories", "layouts"] {
+        assert!(coverage.percent("clients with evictions", cache) > 0.0, "no {cache} were evicted");
+    }
     for case in ["fork", "snapshot", "quota exceeded", "removal", "large directory"] {
         assert!(coverage.percent("subtree operations", case) > 0.0, "no {case}");
     }
@@ -164,10 +167,6 @@ fn basic_plans_regressions() {
 /// Runs up to `count` plans of one kind. `DFS_SEED=n` replays one of them, `DFS_SEEDS=n` runs n of
 /// them from `DFS_SEEDS_FROM` on.
 fn check_plans(count: u64, draw: fn(u64) -> Plan) {
-    let (from, count) = match env_number("DFS_SEED") {
-        Some(seed) => (seed, 1),
-        None => (env_number("DFS_SEEDS_FROM").unwrap_or(0), seed_count(count)),
-    };
     let failed = |seed: &u64| match catch_panic(|| Run::new(draw(*seed), None).run_all_phases()) {
         Ok(_) => false,
         Err(why) => {
@@ -175,7 +174,7 @@ fn check_plans(count: u64, draw: fn(u64) -> Plan) {
             true
         }
     };
-    let failures: Vec<u64> = (from..from + count).filter(failed).collect();
+    let failures: Vec<u64> = seeds(0..seed_count(count)).filter(failed).collect();
     assert!(failures.is_empty(), "seeds {failures:?} failed");
 }
 
@@ -202,11 +201,11 @@ fn large_clusters_survive_rack_loss() {
 #[test]
 fn soak() {
     let Some(count) = env_number("DFS_SEEDS") else { return };
-    let from = env_number("DFS_SEEDS_FROM").unwrap_or(1000);
     let traces = std::env::var("DFS_TRACES")
         .ok()
         .map(|path| File::create(path).expect("create the trace file"));
-    let coverage = check_seeds("one_seed", Plan::realistic, from..from + count, traces.as_ref());
+    let coverage =
+        check_seeds("one_seed", Plan::realistic, seeds(1000..1000 + count), traces.as_ref());
     // Fewer seeds may miss a case by chance.
     if count >= 300 {
         check_coverage(&coverage);
@@ -215,9 +214,10 @@ fn soak() {
 
 /// Runs a scenario with [`seed_count`] seeds. The seed determines network speed and timing.
 fn with_seeds(count: u64, mut script: impl FnMut(u64)) {
-    for seed in dfs_test_support::seeds(0..seed_count(count)) {
-        catch_panic(|| script(seed)).unwrap_or_else(|why| panic!("seed {seed}: {why}"));
-    }
+    let failure =
+        |seed| catch_panic(|| script(seed)).err().map(|why| format!("seed {seed}: {why}"));
+    let failures = Vec::from_iter(seeds(0..seed_count(count)).filter_map(failure));
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
 #[test]
@@ -235,14 +235,12 @@ fn no_failures_without_faults() {
 /// write back its mapped pages.
 #[test]
 fn byzantine_client_only_causes_delays() {
-    let from = env_number("DFS_SEEDS_FROM").unwrap_or(1);
-    let seeds = from..from + env_number("DFS_SEEDS").unwrap_or(7);
     // Also cover clusters with data nodes. A data node stores no metadata, so it cannot check there
     // what a client claims about a chunk's length and replica holders.
     let with_data_nodes = (1..4).map(|seed| Plan::with_data_nodes(5 * seed));
     // Regression seed 41: a directory's link count was too low while its delegation was being
     // returned.
-    for plan in seeds.chain([41]).map(Plan::basic).chain(with_data_nodes) {
+    for plan in seeds(1..8).chain([41]).map(Plan::basic).chain(with_data_nodes) {
         let seed = plan.seed;
         let report =
             run_byzantine_plan(plan, None).unwrap_or_else(|why| panic!("seed {seed}: {why}"));

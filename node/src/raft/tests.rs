@@ -593,7 +593,7 @@ fn groups_stay_consistent_through_faults_and_heal() {
     let mut delayed = 0;
     let mut snapshots = 0;
     let mut replaced = 0;
-    let seeds = seeds(120);
+    let seeds = seeds(0..120);
     for seed in seeds.clone() {
         let _replay = Replay("raft::tests::groups", seed);
         let world = run_with_faults(seed);

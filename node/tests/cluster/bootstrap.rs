@@ -15,7 +15,7 @@ fn in_same_cluster(world: &World) -> bool {
 
 #[test]
 fn rolling_restart_loses_nothing() {
-    for seed in 80..84 {
+    for seed in dfs_test_support::seeds(80..84) {
         let mut world = World::three_nodes(seed);
         let ino = world.create("kept", false);
         for port in [1, 2, 3, 1] {

@@ -13,7 +13,7 @@ fn group(world: &World, port: u16) -> &RaftGroup {
 
 #[test]
 fn halted_voters_elect_leader_during_membership_change() {
-    for seed in 330..333 {
+    for seed in dfs_test_support::seeds(330..333) {
         let mut world = upgraded_world(seed);
         (1..=3).for_each(|port| world.node_mut(port).permit_faults());
         let leader = world.leader().unwrap();

@@ -123,7 +123,7 @@ fn node_resyncs_after_local_panic() {
 
 #[test]
 fn diverged_node_resyncs() {
-    for seed in 305..309 {
+    for seed in dfs_test_support::seeds(305..309) {
         let mut world = upgraded_world(seed);
         let corrupted = if seed % 2 == 0 { world.leader().unwrap() } else { followers(&world)[0] };
         world.node_mut(corrupted).corrupt_namespace_for_test();

@@ -88,7 +88,7 @@ fn four_of_five_leave_in_sequence() {
 /// were removed from the voter set.
 #[test]
 fn voter_set_shrinks_as_nodes_leave() {
-    for seed in 97..100 {
+    for seed in dfs_test_support::seeds(97..100) {
         let mut world = world_with_nodes(seed, 5);
         for port in [4, 5] {
             leave(&mut world, port);
@@ -123,7 +123,7 @@ fn draining_nodes_do_not_trade_leadership() {
 
 #[test]
 fn two_of_three_voters_leave_concurrently() {
-    for seed in 73..77 {
+    for seed in dfs_test_support::seeds(73..77) {
         let mut world = world_with_nodes(seed, 1);
         [0, 1].into_iter().for_each(|index| world.join(world::PORTS_PER_HOST + index, &[1]));
         world.run_until("three voters", |world| world.all_ready() && has_voters(world, 3));
@@ -254,7 +254,7 @@ fn draining_node_can_recover_cluster() {
 /// they wait a while in case the others return.
 #[test]
 fn stopping_all_nodes_is_fast() {
-    for seed in 90..96 {
+    for seed in dfs_test_support::seeds(90..96) {
         let mut world = World::three_nodes(seed);
         if seed % 2 == 0 {
             world.create("lost", false);
@@ -273,7 +273,7 @@ fn stopping_all_nodes_is_fast() {
 /// Simulates `systemctl restart` on all machines.
 #[test]
 fn restarting_all_nodes_loses_nothing() {
-    for seed in 96..102 {
+    for seed in dfs_test_support::seeds(96..102) {
         let mut world = World::three_nodes(seed);
         // Odd seeds make the handoff slow.
         let count = if seed % 2 == 0 { 1 } else { 12 };

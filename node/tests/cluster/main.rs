@@ -140,7 +140,7 @@ fn followers(world: &World) -> Vec<u16> {
 
 #[test]
 fn five_voters_survive_two_failures_then_a_third() {
-    for seed in 0..6 {
+    for seed in dfs_test_support::seeds(0..6) {
         let mut world = world_with_nodes(40 + seed, 5);
         let ino = world.create("kept", false);
         let leader = world.leader().unwrap();
@@ -551,7 +551,7 @@ fn drain_resumes_after_being_marked_dead() {
 
 #[test]
 fn ready_cluster_tolerates_immediate_failure() {
-    for seed in 0..20 {
+    for seed in dfs_test_support::seeds(0..20) {
         let mut world = world_with_nodes(100 + seed, 2);
         world.join(3, &[1, 2]);
         world.run_until("node 3 is ready", World::all_ready);

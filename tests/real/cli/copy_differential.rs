@@ -132,7 +132,7 @@ fn contents(root: &Path) -> String {
 }
 
 fn compare_with_rsync(user: u32) {
-    let seed = env_number("DFS_SEED").unwrap_or(1);
+    let seed = dfs_test_support::seeds(1..2).start;
     let cluster = Cluster::start(1);
     let mount = Mount::new(&cluster);
     let local = tmpfs();

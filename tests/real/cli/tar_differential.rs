@@ -11,7 +11,7 @@ use std::process::{Command, Output};
 
 use dfs_proto::random::Random;
 use dfs_test_support::posix::*;
-use dfs_test_support::{Cluster, Mount, env_number, install, program, require};
+use dfs_test_support::{Cluster, Mount, install, program, require};
 use nix::fcntl::AT_FDCWD;
 use nix::sys::stat::{UtimensatFlags, utimensat};
 use nix::sys::time::TimeSpec;
@@ -158,7 +158,7 @@ fn pick<T: Clone>(random: &mut Random, choices: &[T]) -> T {
 }
 
 fn seeds() -> std::ops::Range<u64> {
-    0..env_number("DFS_SEEDS").unwrap_or(1)
+    dfs_test_support::seeds(0..1)
 }
 
 /// What a random tree may contain. Each level includes those before it.

@@ -317,8 +317,7 @@ fn forks_match_plain_copies() {
     let mounts = &[(); 2].map(|()| Mount::with(&["--nodes", &nodes, "-o", "snapdir"]));
     fs::set_permissions(mounts[0].path(), Permissions::from_mode(0o777)).unwrap();
     let client = &Client::connect(&[nodes.parse().unwrap()], Default::default()).unwrap();
-    let first = env_number("DFS_SEEDS_FROM").unwrap_or(0);
-    for seed in first..first + env_number("DFS_SEEDS").unwrap_or(3) {
+    for seed in dfs_test_support::seeds(0..3) {
         println!("to replay: DFS_SEEDS_FROM={seed} DFS_SEEDS=1");
         let mut run = Run {
             cluster,

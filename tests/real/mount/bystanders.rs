@@ -179,8 +179,7 @@ fn run(mounts: [&Path; 2], seed: u64) {
 
 fn run_on_dfs(mount: fn(&[&str]) -> Mount) {
     let cluster = Cluster::start(1);
-    let first = env_number("DFS_SEEDS_FROM").unwrap_or(0);
-    for seed in first..first + seed_count(6) {
+    for seed in dfs_test_support::seeds(0..seed_count(6)) {
         // A mount that has seen conflicts caches less.
         let mounts = [(); 2].map(|()| mount(&["--nodes", &cluster.addresses()]));
         run(mounts.each_ref().map(Mount::path), seed);

@@ -114,7 +114,7 @@ impl Progress {
 #[ignore = "subprocess of the deadlock test"]
 fn worker_process() {
     let Some(root) = std::env::var_os(WORKER_ENV).map(PathBuf::from) else { return };
-    let mut random = Random::new(env_number("DFS_SEED").unwrap_or(0));
+    let mut random = Random::new(dfs_test_support::seeds(0..1).start);
     let done = Arc::new(std::sync::atomic::AtomicBool::new(false));
     let stop = done.clone();
     std::thread::spawn(move || {
@@ -339,7 +339,7 @@ fn collect_files(root: &Path, below: &Path, found: &mut BTreeMap<PathBuf, String
 fn p4_no_deadlock_under_random_suspensions() {
     require!(Fuse);
     let duration = env_number("DFS_SECONDS").map_or(DEFAULT_DURATION, Duration::from_secs);
-    let seed = env_number("DFS_SEED").unwrap_or(1);
+    let seed = dfs_test_support::seeds(1..2).start;
     let mut random = Random::new(seed);
     let cluster = Cluster::start(3);
     let mounts = [Mount::new(&cluster), Mount::new(&cluster)];

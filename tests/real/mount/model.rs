@@ -18,7 +18,7 @@ use dfs_test_support::posix::tmpfs;
 use dfs_test_support::{Cluster, Mount, env_number, require};
 
 /// Default seeds. Keep any seed that has found a bug.
-const SEEDS: [u64; 6] = [1, 2, 3, 4, 5, 6];
+const SEEDS: std::ops::Range<u64> = 1..7;
 const STEPS: usize = 150;
 /// Tolerance for [`Mtime::Recent`].
 const RECENT: Duration = Duration::from_secs(120);
@@ -360,10 +360,10 @@ fn p2_two_mounts_match_model() {
         return run_seed(&mut world, seed, steps);
     }
     let Some(seconds) = env_number("DFS_SECONDS") else {
-        return SEEDS.iter().for_each(|&seed| run_seed(&mut world, seed, steps));
+        return dfs_test_support::seeds(SEEDS).for_each(|seed| run_seed(&mut world, seed, steps));
     };
     let end = Instant::now() + Duration::from_secs(seconds);
-    let mut seed = env_number("DFS_SEEDS_FROM").unwrap_or(1000);
+    let mut seed = dfs_test_support::seeds(1000..1001).start;
     while Instant::now() < end {
         run_seed(&mut world, seed, steps);
         seed += 1;
@@ -375,7 +375,7 @@ fn p2_two_mounts_match_model() {
 fn mounts_with_workers_match_model() {
     require!(Fuse);
     let mut world = World::new(&["--threads", "3"]);
-    SEEDS[..3].iter().for_each(|&seed| run_seed(&mut world, seed, STEPS));
+    dfs_test_support::seeds(1..4).for_each(|seed| run_seed(&mut world, seed, STEPS));
 }
 
 /// Validates the model itself, using one tmpfs directory in place of both mounts.
@@ -383,7 +383,7 @@ fn mounts_with_workers_match_model() {
 fn model_matches_tmpfs() {
     require!(Root);
     let directory = tmpfs();
-    for seed in 0..env_number("DFS_SEEDS").unwrap_or(40) {
+    for seed in dfs_test_support::seeds(0..40) {
         let root = directory.path().join(format!("run{seed}"));
         fs::create_dir(&root).expect("a directory");
         let mut run = Run { model: Model::new(), real: Real::new([root.clone(), root]) };

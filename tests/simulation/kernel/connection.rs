@@ -10,7 +10,6 @@ use dfs_proto::types::InodeId;
 use super::Kernel;
 use super::state::State;
 use super::threads::Load;
-use super::version::BACKGROUND_MAX;
 
 /// A request that the daemon has not read yet.
 pub struct Queued {
@@ -34,7 +33,7 @@ struct Background {
 #[derive(Default)]
 pub struct Connection {
     pending: VecDeque<Queued>,
-    /// Background requests beyond [`BACKGROUND_MAX`]. Other requests overtake them.
+    /// Background requests beyond `max_background`. Other requests overtake them.
     throttled: VecDeque<Queued>,
     background: BTreeMap<u64, Background>,
     /// The IDs of the requests that the daemon is processing, by its tokens.
@@ -92,7 +91,7 @@ impl State {
         let queued = self.new_request(user(0), request);
         let connection = &mut self.connection;
         connection.background.insert(queued.id, Background { handle, complete });
-        match connection.background.len() > BACKGROUND_MAX {
+        match connection.background.len() > self.linux.background_max().into() {
             true => connection.throttled.push_back(queued),
             false => connection.pending.push_back(queued),
         }

@@ -189,6 +189,15 @@ impl Mount {
         internal::configure(&mut self.fs, self.kernel.linux().profile());
     }
 
+    pub fn client(&self) -> &dfs_client::Core {
+        internal::client(&self.fs)
+    }
+
+    /// The safeguards that have intervened.
+    pub fn safeguards(&self) -> Vec<&'static str> {
+        self.fs.safeguard_actions().keys().copied().collect()
+    }
+
     pub fn kernel(&self) -> Kernel {
         self.kernel.clone()
     }

@@ -2,9 +2,6 @@
 
 use dfs_mount::internal::KernelProfile;
 
-/// `max_background`, as the mount sets it.
-pub const BACKGROUND_MAX: usize = 64;
-
 /// A kernel generation. The order is that of the releases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Linux {
@@ -33,9 +30,15 @@ impl Linux {
             can_map_uncached: self.maps_direct_files(),
             copies_raise_size: self > Linux::V4_18,
             queues_writebacks: self.has_temporary_pages(),
-            background_max: BACKGROUND_MAX as u16,
+            background_max: self.background_max(),
             can_visit: true,
         }
+    }
+
+    /// `max_background`. The oldest kernel also stands for a connection that release 0.4.0 or an
+    /// earlier one has negotiated.
+    pub(super) fn background_max(self) -> u16 {
+        if self == Linux::V4_18 { 64 } else { u16::MAX }
     }
 
     /// Whether a cached write keeps all of its pages locked until the reply. Later kernels unlock

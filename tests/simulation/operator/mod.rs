@@ -44,11 +44,10 @@ fn routine_operations_lose_no_data() {
         tracing::subscriber::with_default(log, || operator(seed, true).run());
         return;
     }
-    let from = env_number("DFS_SEEDS_FROM").unwrap_or(0);
-    let count = env_number("DFS_SEEDS").unwrap_or(DEFAULT_SEEDS);
+    let seeds = dfs_test_support::seeds(0..DEFAULT_SEEDS);
     let mut coverage = Coverage::default();
     let mut failures = Vec::new();
-    for seed in (from..from + count).chain(REGRESSION_SEEDS).chain(QUICK_REGRESSION_SEEDS) {
+    for seed in seeds.clone().chain(REGRESSION_SEEDS).chain(QUICK_REGRESSION_SEEDS) {
         match catch_panic(|| operator(seed, false).run()) {
             Ok(covered) => coverage.add(covered),
             Err(why) => {
@@ -61,7 +60,7 @@ fn routine_operations_lose_no_data() {
     }
     println!("{coverage}");
     assert!(failures.is_empty(), "seeds {failures:?} failed");
-    if count >= DEFAULT_SEEDS && std::env::var_os("DFS_OPERATIONS").is_none() {
+    if seeds.end - seeds.start >= DEFAULT_SEEDS && std::env::var_os("DFS_OPERATIONS").is_none() {
         for (name, _) in OPERATIONS {
             assert!(coverage.percent("operations", name) > 0.0, "no seed has run \"{name}\"");
         }

@@ -10,6 +10,7 @@ use dfs_node::namespace::Namespace;
 use dfs_node::node::{InjectedBug, NodeConfig, Start};
 use dfs_proto::cluster::map::ClusterMap;
 use dfs_proto::level::Level;
+use dfs_proto::random::Random;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Address, InodeId, NodeId, ROOT, SessionId};
 use dfs_proto::wire::fsck::{Check, Checked};
@@ -22,6 +23,7 @@ use crate::workloads::shared::{REGISTERS, SharedFiles, Stats, Workload};
 use crate::workloads::subtrees::Subtrees;
 use crate::workloads::trees::{self, Trees};
 use crate::world::network::{Host, Pid};
+use crate::world::process::Program;
 use crate::world::{Death, MILLISECOND, Notification, SECOND, World};
 use checks::{Checks, Expected, corrupt_replica, unplaceable_chunks, why_not_converged};
 use coverage::Coverage;
@@ -147,6 +149,9 @@ impl Run {
         world.batches = plan.batches;
         if plan.scenario.is_some() {
             world.compression = crate::world::Compression::Half;
+            // The workloads are small, so a third of the seeds have caches of 8 KiB to 8 MiB.
+            let draw = Random::new(!plan.seed).below(18);
+            world.cache_bytes = (draw < 6).then(|| 8 << 10 << (2 * draw));
             // Three of four clients share a machine with a node.
             for client in (0..plan.clients).filter(|client| client % 4 != 3) {
                 let node = plan.address(client % plan.nodes.len());
@@ -246,6 +251,21 @@ impl Run {
         }
         self.process_notifications();
         moved
+    }
+
+    fn count_evictions(&mut self) {
+        for process in self.world.processes.values() {
+            let client = match &process.program {
+                Program::Client(client) => client,
+                Program::Mount(mount) => mount.client(),
+                _ => continue,
+            };
+            for (cache, count) in dfs_client::internal::evictions(client) {
+                if count > 0 {
+                    self.coverage.count("clients with evictions", cache);
+                }
+            }
+        }
     }
 
     fn process_notifications(&mut self) {
@@ -694,6 +714,7 @@ impl Run {
             self.subtrees = Some(subtrees);
         }
         self.work();
+        self.count_evictions();
         self.heal();
         self.audit();
         let has_asked = self.world.traffic.keys().any(|(_, kind)| *kind == "Crowded");

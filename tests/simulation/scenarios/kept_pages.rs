@@ -114,5 +114,5 @@ pub fn change_metadata_of_cached_file(seed: u64, bug: Option<InjectedBug>) {
 
 #[test]
 fn pages_survive_changes_to_metadata() {
-    (0..8).for_each(|seed| change_metadata_of_cached_file(seed, None));
+    dfs_test_support::seeds(0..8).for_each(|seed| change_metadata_of_cached_file(seed, None));
 }

@@ -11,7 +11,7 @@ use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, Name, ROOT};
 use dfs_proto::wire::namespace::{NewKind, RenameMode};
 use dfs_test_support::posix::acl_with_user;
-use dfs_test_support::{env_number, seed_count};
+use dfs_test_support::seed_count;
 
 use crate::calls::name;
 use crate::kernel::{Kernel, Linux};
@@ -48,7 +48,7 @@ impl Site {
 /// Any ten consecutive seeds cover all kernels, with and without thread IDs.
 fn for_sites(test: impl Fn(Site)) {
     let all = 0..seed_count(40).max(10);
-    for seed in env_number("DFS_SEED").map_or(all, |seed| seed..seed + 1) {
+    for seed in dfs_test_support::seeds(all) {
         println!("DFS_SEED={seed}");
         let speed = Speed { latency_ns: 20_000, jitter_ns: 100_000, ns_per_byte: 1 };
         let (nodes, zones) = (vec![256 << 20; 3], vec![""; 3]);

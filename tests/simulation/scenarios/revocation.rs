@@ -34,7 +34,7 @@ enum Session {
 }
 
 fn scenes() -> impl Iterator<Item = Scene> {
-    (0..4).map(|seed| {
+    dfs_test_support::seeds(0..4).map(|seed| {
         let drawn = Plan::basic(seed).without_faults();
         let nodes = vec![256 << 20; 3];
         let plan = Plan { nodes, replicas: 2, clients: 0, mounts: false, older_nodes: 0, ..drawn };

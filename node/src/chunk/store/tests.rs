@@ -253,7 +253,7 @@ fn all_uploads_are_audited_each_cycle_and_after_restart() {
 
 #[test]
 fn random_operations_preserve_invariants() {
-    for seed in 0..20 {
+    for seed in dfs_test_support::seeds(0..20) {
         let mut random = Random::new(seed);
         let mut store = ChunkStore::new(60_000);
         let chunks: Vec<_> =

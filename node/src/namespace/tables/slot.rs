@@ -530,7 +530,7 @@ mod tests {
     /// Compares a slot after many changes with an array of (chunk, offset) per byte.
     #[test]
     fn matches_byte_array_model() {
-        for seed in 0..200 {
+        for seed in dfs_test_support::seeds(0..200) {
             let mut random = Random::new(seed);
             let mut slot = Slot::new(1);
             let mut model: Vec<Option<(u8, u32)>> = vec![None; 600];

@@ -16,7 +16,7 @@ const OP_BYTES_MAX: usize = 160;
 
 #[test]
 fn arbitrary_operations_preserve_invariants() {
-    for seed in 0..5 {
+    for seed in dfs_test_support::seeds(0..5) {
         let mut world = World::new();
         let mut random = Random::new(seed);
         let directory = world.directory(ROOT, "a");

@@ -621,7 +621,7 @@ fn forks_behave_like_deep_copies() {
     let mut open_in_removed_fork = 0;
     let mut quotas = 0;
     let mut linked = 0;
-    for seed in 0..SEEDS {
+    for seed in dfs_test_support::seeds(0..SEEDS) {
         println!("seed {seed}");
         let mut pair = Pair::new(seed);
         for step in 0..240 {

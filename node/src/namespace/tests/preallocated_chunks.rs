@@ -112,7 +112,7 @@ struct ModelFile {
 fn savings_match_model() {
     const CONTENTS: u8 = 3;
     const STEPS: u64 = 80;
-    for seed in seeds(40) {
+    for seed in seeds(0..40) {
         let _replay = Replay("namespace::tests::preallocated_chunks::savings", seed);
         let mut random = Random::new(seed);
         let mut world = world_at(25);

@@ -28,7 +28,7 @@ fn retained(world: &World, snapshots: &[InodeId], live: InodeId) -> Vec<i64> {
 
 #[test]
 fn retained_blocks_match_a_model() {
-    for seed in 0..10 {
+    for seed in dfs_test_support::seeds(0..10) {
         let mut random = Random::new(seed);
         let mut world = world();
         let top = world.directory(ROOT, "top");

@@ -187,7 +187,7 @@ fn send_forged(seed: u64, messages: usize) -> usize {
 #[test]
 fn forged_messages_cannot_make_the_library_panic() {
     let mut accepted = 0;
-    let seeds = seeds(150);
+    let seeds = seeds(0..150);
     for seed in seeds.clone() {
         let _replay = Replay("raft::tests::forged", seed);
         accepted += send_forged(seed, 200);

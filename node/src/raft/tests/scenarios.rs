@@ -114,7 +114,7 @@ fn partitioned_leader_loses_lease_before_failover() {
 
 #[test]
 fn closed_links_trigger_election_after_lease() {
-    for seed in 0..30 {
+    for seed in dfs_test_support::seeds(0..30) {
         let (mut world, [old, ..]) = three_voters(seed);
         world.partitioned = BTreeSet::from([old]);
         // Nothing arrives over a link after it has closed.
@@ -208,7 +208,7 @@ fn failed_pre_vote_is_retried_soon() {
 
 #[test]
 fn split_vote_retries_are_staggered() {
-    for seed in 0..20 {
+    for seed in dfs_test_support::seeds(0..20) {
         let (mut world, [old, first, second]) = three_voters(seed);
         world.has_stragglers = false;
         // Let both followers receive the whole log.
@@ -281,7 +281,7 @@ fn leader_keeps_only_the_entries_that_a_member_lacks() {
 
 #[test]
 fn late_leader_triggers_hold_off() {
-    for seed in 0..30 {
+    for seed in dfs_test_support::seeds(0..30) {
         let mut world = World::new(seed, 3);
         // If a delayed message arrived during the first partition, the follower would see no long
         // gap between heartbeats and would not start a hold-off.

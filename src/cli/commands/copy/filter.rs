@@ -244,7 +244,7 @@ mod tests {
     fn random_patterns_match_git() {
         require!(Git);
         const NAME: &[u8] = b"a|a|a|a|b|b|B|1|-|!|^|:|[|]|\\|*| |\t|\n|{a,b}|{|\xff|\xc3\xa9";
-        let mut random = Random::new(env_number("DFS_SEED").unwrap_or(1));
+        let mut random = Random::new(dfs_test_support::seeds(1..2).start);
         let root = tempfile::tempdir().unwrap();
         let git = |arguments: &[&str]| {
             let mut git = Command::new("git");

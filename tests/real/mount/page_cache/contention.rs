@@ -21,7 +21,7 @@ const BUSY_THREADS_MAX: u64 = 6;
 /// Rounds should be short and use a new file, because mounts stop caching a contended one.
 pub fn rounds<V: std::fmt::Debug>(variants: &[V], round: impl Fn(&V, &mut Random)) {
     let end = Instant::now() + Duration::from_secs(env_number("DFS_SECONDS").unwrap_or(SECONDS));
-    let mut random = Random::new(env_number("DFS_SEED").unwrap_or(0));
+    let mut random = Random::new(dfs_test_support::seeds(0..1).start);
     for (number, variant) in variants.iter().cycle().enumerate() {
         if number >= variants.len() && Instant::now() > end {
             break;

@@ -212,8 +212,7 @@ fn check(mounts: &Mounts, sharings: &[Sharing]) {
         let lines: String = steps.iter().map(|step| format!("  {step:?}\n")).collect();
         Some(format!("DFS_SEEDS_FROM={seed} DFS_SEEDS=1 ({sharing:?})\n{lines}  {message}\n"))
     };
-    let first = env_number("DFS_SEEDS_FROM").unwrap_or(0);
-    let seeds = first..first + env_number("DFS_SEEDS").unwrap_or(SEEDS);
+    let seeds = dfs_test_support::seeds(0..SEEDS);
     let failures: Vec<String> = seeds.filter_map(failure).take(FAILURES_SHOWN).collect();
     assert!(failures.is_empty(), "dfs differs from tmpfs:\n{}", failures.concat());
 }

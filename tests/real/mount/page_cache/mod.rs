@@ -1,6 +1,7 @@
 //! File data stays correct in the kernel's page cache, whichever descriptors and mappings are used.
 //! Kernels differ here, so `tests/kernels/run` repeats these tests on older ones.
 
+mod arrays;
 mod calls;
 mod contention;
 mod differential;

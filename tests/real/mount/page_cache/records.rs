@@ -10,7 +10,7 @@ use std::time::Duration;
 use dfs_proto::random::Random;
 use dfs_test_support::mapping::{MapMode, Mapping};
 use dfs_test_support::posix::{copy_range, fallocate, tmpfs};
-use dfs_test_support::{env_number, require};
+use dfs_test_support::require;
 use nix::fcntl::OFlag;
 
 use super::locks::{Held, Locking};
@@ -134,9 +134,8 @@ fn share_records(mounts: &Mounts, locking: Locking, seed: u64) {
 
 fn check(lockings: &[Locking]) {
     let mounts = Mounts::new();
-    let first = env_number("DFS_SEEDS_FROM").unwrap_or(0);
     for &locking in lockings {
-        for seed in first..first + env_number("DFS_SEEDS").unwrap_or(SEEDS) {
+        for seed in dfs_test_support::seeds(0..SEEDS) {
             share_records(&mounts, locking, seed);
         }
     }

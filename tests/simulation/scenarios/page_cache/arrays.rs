@@ -11,7 +11,7 @@ use libc::{O_DIRECT, O_RDONLY, O_RDWR, O_WRONLY};
 
 use super::jobs::{Job, create_with, locked, log_entries, open, run_job};
 use super::verdict::Verdict;
-use super::{for_seeds, start_at};
+use super::{cache_bytes, for_seeds, start_with};
 use crate::calls::create_file;
 use crate::kernel::{Kernel, Linux, Load, Mapping, PAGE};
 use crate::run::Run;
@@ -54,7 +54,7 @@ fn noise(random: &mut Random, size: u64) -> Vec<u8> {
     (0..size).map(|_| random.next() as u8).collect()
 }
 
-fn check_content(run: &mut Run, mount: Pid, expected: &[u8]) {
+pub fn check_content(run: &mut Run, mount: Pid, expected: &[u8]) {
     let found = run_job(run, mount, async |kernel| {
         let file = open(&kernel, "array", O_RDONLY | O_DIRECT).await?;
         Ok(kernel.read(file, 0..1 << 30).await?.bytes)
@@ -67,7 +67,7 @@ fn check_content(run: &mut Run, mount: Pid, expected: &[u8]) {
 /// The log entries that it takes `writers` mounts to update equal slices of 300 pages.
 fn entries_to_update(level: Level, writers: u64, stride: usize) -> u64 {
     const SIZE: u64 = 300 * PAGE - 800;
-    let (mut run, mounts) = start_at(1, Linux::V6_18, level);
+    let (mut run, mounts) = start_with(1, Linux::V6_18, level, None);
     let mut expected = noise(&mut Random::new(1), SIZE);
     create_with(&mut run, mounts[1], "array", &expected);
     let before = log_entries(&run);
@@ -101,10 +101,10 @@ fn cost_does_not_depend_on_the_bytes_stored() {
 /// changes the bytes in between with write(2).
 fn interleave(seed: u64, linux: Linux, load: Load, level: Level) -> Verdict {
     const ROUNDS: usize = 5;
-    let (mut run, mounts) = start_at(seed, linux, level);
+    let (mut run, mounts) = start_with(seed, linux, level, cache_bytes(seed));
     let mut random = Random::new(seed);
     let size = PAGE + random.below(4 * PAGE);
-    let stride = [if level == OLD_LEVEL { 32 } else { 4 }, 48, 400][random.below(3) as usize];
+    let stride = [4, 48, 400][random.below(3) as usize];
     let gap = stride as u64 / 4;
     let mut expected = noise(&mut random, size);
     create_with(&mut run, mounts[0], "array", &expected);
@@ -148,6 +148,6 @@ fn interleaved_bytes_survive() {
 }
 
 #[test]
-fn interleaved_words_survive_in_an_older_cluster() {
+fn interleaved_bytes_survive_in_an_older_cluster() {
     for_seeds(10, |seed, linux, load| interleave(seed, linux, load, OLD_LEVEL));
 }

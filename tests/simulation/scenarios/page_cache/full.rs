@@ -11,6 +11,7 @@ use dfs_proto::types::{ByteRange, ROOT};
 use dfs_proto::wire::namespace::WriteAt;
 use libc::{O_DIRECT, O_RDONLY, O_RDWR};
 
+use super::cache_bytes;
 use super::jobs::{Job, create_with, locked, open, run_job};
 use crate::calls::{create_file, name};
 use crate::kernel::{Kernel, Linux, PAGE};
@@ -122,6 +123,7 @@ fn start(seed: u64, count: usize) -> (Run, [Pid; 2]) {
         Plan { nodes, zones, replicas: 2, clients: 2, mounts: true, older_nodes: 0, speed, ..plan };
     let mut run = Run::new(if seed % 3 == 1 { plan.with_workers() } else { plan }, None);
     run.world.compression = Compression::Half;
+    run.world.cache_bytes = cache_bytes(seed).map(|bytes| 64 * bytes);
     run.form();
     let mounts = [run.start_client(0), run.start_client(1)];
     let linux = Linux::ALL[(seed / 2) as usize % Linux::ALL.len()];
@@ -239,12 +241,9 @@ fn reader_does_not_revoke_a_mount_that_is_writing_back() {
             take_all_space(&kernel, &mut random).await
         });
         run.world.network.speed.ns_per_byte = 600;
-        let ino = file.ino;
-        // The reader itself may time out.
-        run.send(
-            mounts[1],
-            dfs_client::Call::Read { ino, range: ByteRange { offset: 0, length: 1 } },
-        );
+        let reader = Job::start(&mut run, mounts[1], async |kernel| {
+            kernel.read(open(&kernel, "data", O_RDONLY).await?, 0..1).await
+        });
         let found = run_job(&mut run, mounts[0], async move |kernel| {
             kernel.sleep(Duration::from_secs(1)).await;
             kernel.sync(file).await?;
@@ -252,5 +251,6 @@ fn reader_does_not_revoke_a_mount_that_is_writing_back() {
             Ok(kernel.read(file, 0..LENGTH).await?.bytes)
         });
         assert!(found == data);
+        reader.join(&mut run);
     });
 }

@@ -7,6 +7,7 @@ mod full;
 mod history;
 mod jobs;
 mod processes;
+mod ranks;
 mod records;
 mod verdict;
 
@@ -19,7 +20,7 @@ use dfs_proto::level::Level;
 use dfs_proto::random::Random;
 use dfs_proto::types::ROOT;
 use dfs_proto::wire::namespace::{Query, SetAttributes, WriteAt};
-use dfs_test_support::env_number;
+use dfs_test_support::seeds;
 
 use crate::calls::{create_file, name, write};
 use crate::kernel::{Linux, Load, PAGE};
@@ -39,11 +40,22 @@ const LOADS: [Load; 4] = [Load::Light, Load::Heavy, Load::Heavy, Load::Stalling]
 const SEEDS_PER_EXCUSE: usize = 20;
 
 fn start(seed: u64, linux: Linux) -> (Run, [Pid; 2]) {
-    start_at(seed, linux, Level::OWN)
+    start_with(seed, linux, Level::OWN, None)
+}
+
+/// In half of the seeds, the caches have room for the shadow copies of only 1 to 16 pages.
+fn cache_bytes(seed: u64) -> Option<usize> {
+    let draw = Random::new(!seed).below(10);
+    (draw < 5).then(|| 40 << 10 << draw)
 }
 
 /// Starts a cluster in which one node and the first mount have this protocol level.
-fn start_at(seed: u64, linux: Linux, older_level: Level) -> (Run, [Pid; 2]) {
+fn start_with(
+    seed: u64,
+    linux: Linux,
+    older_level: Level,
+    cache_bytes: Option<usize>,
+) -> (Run, [Pid; 2]) {
     let older_nodes = usize::from(older_level < Level::OWN);
     let speed = Speed { latency_ns: 20_000, jitter_ns: 100_000, ns_per_byte: 1 };
     let (nodes, zones) = (vec![256 << 20; 3], vec![""; 3]);
@@ -51,6 +63,7 @@ fn start_at(seed: u64, linux: Linux, older_level: Level) -> (Run, [Pid; 2]) {
     let plan =
         Plan { nodes, zones, clients: 2, mounts: true, older_nodes, older_level, speed, ..plan };
     let mut run = Run::new(if seed % 7 == 4 { plan.with_workers() } else { plan }, None);
+    run.world.cache_bytes = cache_bytes;
     run.form();
     let mounts = [run.start_client(0), run.start_client(1)];
     mounts.iter().for_each(|mount| run.world.mount(*mount).set_linux(linux));
@@ -58,7 +71,7 @@ fn start_at(seed: u64, linux: Linux, older_level: Level) -> (Run, [Pid; 2]) {
 }
 
 fn share_file(seed: u64, linux: Linux, load: Load, workload: Workload) -> Verdict {
-    let (mut run, mounts) = start(seed, linux);
+    let (mut run, mounts) = start_with(seed, linux, Level::OWN, cache_bytes(seed));
     if !workload.uses_caches {
         mounts.iter().for_each(|mount| run.world.mount(*mount).disable_caches());
     }
@@ -112,9 +125,7 @@ fn check(count: u64, workload: Workload) {
 
 /// Runs `count` seeds. Any 20 consecutive seeds cover all kernels and loads.
 fn for_seeds(count: u64, test: impl Fn(u64, Linux, Load) -> Verdict) {
-    let first = env_number("DFS_SEEDS_FROM").unwrap_or(0);
-    let all = first..first + env_number("DFS_SEEDS").unwrap_or(count);
-    let seeds = env_number("DFS_SEED").map_or(all, |seed| seed..seed + 1);
+    let seeds = seeds(0..count);
     let (mut failures, mut excused) = (Vec::new(), Vec::new());
     for seed in seeds.clone() {
         let (linux, load) = (Linux::ALL[seed as usize % 5], LOADS[seed as usize % 4]);

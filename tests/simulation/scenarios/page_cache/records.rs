@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use dfs_client::Call;
+use dfs_proto::level::Level;
 use dfs_proto::posix::locks::{LockKind, LockMode, LockRange};
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
@@ -15,7 +16,7 @@ use dfs_proto::wire::namespace::{LockWait, Query, SetAttributes, SetLock, WriteA
 use libc::{O_APPEND, O_DIRECT, O_RDONLY, O_RDWR, O_WRONLY};
 
 use super::verdict::{Verdict, Violation};
-use super::{for_seeds, start};
+use super::{cache_bytes, for_seeds, start_with};
 use crate::calls::{create_file, name, write};
 use crate::kernel::{Kernel, Linux, Load, Mapping, OpenFile, Race};
 use crate::world::SECOND;
@@ -228,7 +229,7 @@ impl Process {
 }
 
 fn share_records(seed: u64, linux: Linux, load: Load, locking: Locking) -> Verdict {
-    let (mut run, mounts) = start(seed, linux);
+    let (mut run, mounts) = start_with(seed, linux, Level::OWN, cache_bytes(seed));
     let inodes = NAMES.map(|name| create_file(&mut run, mounts[0], name));
     let header = vec![0; RECORD_BYTES as usize];
     run.call(mounts[0], write(inodes[0], &header.into())).expect("a write");

@@ -62,7 +62,7 @@ impl Probe for BusyProbe<'_> {
 fn fsck_has_no_false_positives_under_concurrent_changes() {
     let mut slices = 0;
     let mut uncounted = 0;
-    for seed in 0..60 {
+    for seed in dfs_test_support::seeds(0..60) {
         let mut test = ModelTest::new(seed);
         (0..80).for_each(|_| test.step());
         for (busy, steps) in [(10, 120), (3, 50)] {

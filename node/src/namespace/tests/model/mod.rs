@@ -458,7 +458,7 @@ impl ModelTest {
 #[test]
 fn matches_reference_model() {
     let mut counts = [0u64; 7];
-    let seeds = seeds(120);
+    let seeds = seeds(0..120);
     for seed in seeds.clone() {
         let _replay = Replay("namespace::tests::model::matches", seed);
         let mut test = ModelTest::new(seed);

@@ -1,0 +1,233 @@
+//! Ranks that store into one mapped array without locks. The array outgrows the shadow copies, and
+//! its writeback can take much longer than a call's timeout.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use dfs_proto::level::Level;
+use dfs_proto::random::Random;
+use dfs_proto::status::Status;
+use dfs_proto::wire::namespace::WriteAt;
+use libc::{O_DIRECT, O_RDONLY, O_RDWR};
+
+use super::arrays::check_content;
+use super::jobs::{Job, create_with, open, run_job};
+use super::verdict::Verdict;
+use super::{for_seeds, start, start_with};
+use crate::calls::create_file;
+use crate::kernel::{Kernel, Linux, Load, Mapping, OpenFile, PAGE};
+use crate::run::Run;
+use crate::world::SECOND;
+use crate::world::links::Links;
+use crate::world::network::Pid;
+
+const MIB: u64 = 1 << 20;
+
+async fn map_array(kernel: &Kernel) -> Result<(OpenFile, Mapping), Status> {
+    let file = open(kernel, "array", O_RDWR).await?;
+    Ok((file, kernel.map(file).await.expect("a mapping")))
+}
+
+/// One of three ranks, which take turns by batches.
+struct Rank {
+    number: u64,
+    batch: u64,
+    expected: Rc<RefCell<Vec<u8>>>,
+    random: Random,
+}
+
+impl Rank {
+    async fn update(mut self, kernel: Kernel, file: OpenFile, map: Mapping) -> Result<(), Status> {
+        let size = self.expected.borrow().len() as u64;
+        let starts = (self.number * self.batch..size).step_by(3 * self.batch as usize);
+        let mut starts = Vec::from_iter(starts);
+        for _ in 0..2 {
+            if self.random.below(2) == 0 {
+                starts.sort_by_cached_key(|_| self.random.next());
+            }
+            for &start in &starts {
+                let end = size.min(start + self.batch);
+                let old = kernel.load(map, start..end).await?;
+                let own = start as usize..end as usize;
+                assert!(old == self.expected.borrow()[own.clone()], "{own:?} was overwritten");
+                // The second pass restores most bytes, which a stale twin would take for unchanged.
+                let new =
+                    Vec::from_iter(old.iter().map(|it| it ^ u8::from(self.random.below(200) > 0)));
+                self.expected.borrow_mut()[own].copy_from_slice(&new);
+                // A write can race with another process's store, so only the lone rank makes any.
+                if self.number == 1 && self.random.below(16) == 0 {
+                    kernel.write(file, WriteAt::Offset(start), new.into()).await?;
+                } else {
+                    kernel.store(map, start, &new).await?;
+                }
+            }
+        }
+        kernel.sync(file).await
+    }
+}
+
+/// Returns the safeguards that the mounts have needed.
+fn update_array(seed: u64, linux: Linux, load: Load) -> Vec<&'static str> {
+    let mut random = Random::new(seed);
+    let level = if random.below(5) == 0 { Level::new(26) } else { Level::OWN };
+    let (mut run, mounts) = start_with(seed, linux, level, Some(128 << 10 << random.below(4)));
+    let size = 20 * PAGE + random.below(60 * PAGE);
+    let mut content = random.bytes(size as usize);
+    content[..random.below(size / 2) as usize].fill(0);
+    create_with(&mut run, mounts[0], "array", &content);
+    let expected = Rc::new(RefCell::new(content));
+    let batch = [700, 3000, 20_000][random.below(3) as usize];
+    let users = [0, 1, 0].map(|index| {
+        let preparation = random.below(3);
+        let (file, mapping) = run_job(&mut run, mounts[index], async move |kernel| {
+            if preparation == 1 {
+                kernel.read(open(&kernel, "array", O_RDONLY).await?, 0..size).await?;
+            }
+            let (file, mapping) = map_array(&kernel).await?;
+            if preparation == 2 {
+                kernel.load(mapping, 0..size).await?;
+            }
+            Ok((file, mapping))
+        });
+        (mounts[index], file, mapping)
+    });
+    let load = if load == Load::Stalling { Load::Light } else { load };
+    let jobs = Vec::from_iter((0..).zip(users).map(|(number, (mount, file, mapping))| {
+        run.world.mount(mount).set_load(load);
+        let rank = Rank { number, batch, expected: expected.clone(), random: random.fork() };
+        Job::start(&mut run, mount, async move |kernel| rank.update(kernel, file, mapping).await)
+    }));
+    jobs.into_iter().for_each(|job| job.join(&mut run));
+    check_content(&mut run, mounts[1], &expected.borrow());
+    mounts.map(|mount| run.world.mount(mount).safeguards()).concat()
+}
+
+#[test]
+fn stores_to_different_bytes_survive_evictions() {
+    let (seen, seeds) = (RefCell::new(BTreeSet::new()), RefCell::new(0));
+    for_seeds(20, |seed, linux, load| {
+        seen.borrow_mut().extend(update_array(seed, linux, load));
+        *seeds.borrow_mut() += 1;
+        Verdict::Correct
+    });
+    for case in ["discarded_shadows", "evicted_pages", "twin_reads", "detached_writebacks"] {
+        assert!(seen.borrow().contains(case) || *seeds.borrow() < 20, "no {case}");
+    }
+}
+
+#[test]
+fn an_array_that_nobody_changes_stays_cached() {
+    for linux in Linux::ALL {
+        let (mut run, mounts) = start_with(1, linux, Level::OWN, Some(256 << 10));
+        let ino = create_with(&mut run, mounts[0], "array", &Random::new(1).bytes(MIB as usize));
+        // End the creator's write delegation.
+        run_job(&mut run, mounts[1], async |kernel| open(&kernel, "array", O_RDONLY).await);
+        for mount in mounts {
+            run_job(&mut run, mount, async |kernel| {
+                kernel.load(map_array(&kernel).await?.1, 0..MIB).await
+            });
+        }
+        run.run_for(10 * SECOND);
+        for mount in mounts {
+            assert!(run.world.mount(mount).kernel().first_page(ino).is_some());
+            assert!(run.world.mount(mount).safeguards().contains(&"discarded_shadows"));
+        }
+    }
+}
+
+/// Stores into every second page, and returns the file with its expected content.
+fn store_into_array(run: &mut Run, mount: Pid, size: u64) -> (OpenFile, Vec<u8>) {
+    let mut content = Random::new(size).bytes(size as usize);
+    create_with(run, mount, "array", &content);
+    run_job(run, mount, async move |kernel| {
+        let (file, mapping) = map_array(&kernel).await?;
+        for at in (0..size).step_by(2 * PAGE as usize) {
+            let page = &mut content[at as usize..][..PAGE as usize];
+            page.iter_mut().for_each(|byte| *byte = !*byte);
+            kernel.store(mapping, at, page).await?;
+        }
+        Ok((file, content))
+    })
+}
+
+#[test]
+fn calls_wait_for_a_holder_that_makes_progress() {
+    const LENGTH: u64 = 24 * MIB;
+    for_seeds(2, |seed, linux, _| {
+        // These seeds let mounts buffer.
+        let (mut run, [holder, waiter]) = start(1 + 6 * seed, linux);
+        create_file(&mut run, holder, "array");
+        let mut expected = Random::new(seed).bytes(LENGTH as usize);
+        let own = run_job(&mut run, holder, async |kernel| {
+            let file = open(&kernel, "array", O_RDWR | O_DIRECT).await?;
+            for _ in 0..8 {
+                kernel.write(file, WriteAt::Offset(0), "warm".into()).await?;
+            }
+            Ok(file)
+        });
+        run.world.network.shared = Some(Links { ns_per_byte: 330, ..Links::default() });
+        let data = expected.clone();
+        run_job(&mut run, holder, async move |kernel| {
+            for (at, piece) in (0..).step_by(MIB as usize).zip(data.chunks(MIB as usize)) {
+                kernel.write(own, WriteAt::Offset(at), piece.to_vec().into()).await?;
+            }
+            Ok(())
+        });
+        let began = run.world.now;
+        let (file, mapping) = run_job(&mut run, waiter, async |kernel| map_array(&kernel).await);
+        assert!(run.world.now - began > 12 * SECOND, "the flush was too short for this test");
+        run.world.network.shared = None;
+        expected[..4].copy_from_slice(b"last");
+        run_job(&mut run, waiter, async move |kernel| {
+            kernel.store(mapping, 0, b"last").await?;
+            kernel.sync(file).await
+        });
+        check_content(&mut run, holder, &expected);
+        Verdict::Correct
+    });
+}
+
+#[test]
+fn stores_outlast_an_outage_that_fails_their_sync() {
+    for_seeds(10, |seed, linux, _| {
+        let cache_bytes = Some(128 << 10 << (seed % 6));
+        let (mut run, mounts) = start_with(seed, linux, Level::OWN, cache_bytes);
+        let (file, expected) = store_into_array(&mut run, mounts[0], 40 * PAGE);
+        let host = run.plan.client_host(0);
+        let sync = Job::start(&mut run, mounts[0], async move |kernel| {
+            kernel.sleep(std::time::Duration::from_millis(100)).await;
+            Ok(kernel.sync(file).await)
+        });
+        let began = run.world.now;
+        (0..3).for_each(|node| run.world.block(host, node));
+        assert!(sync.join(&mut run).is_err());
+        assert!(run.world.now - began < 11 * SECOND, "{} ns", run.world.now - began);
+        run.run_for(40 * SECOND);
+        (0..3).for_each(|node| run.world.unblock(host, node));
+        run.run_for(15 * SECOND);
+        check_content(&mut run, mounts[1], &expected);
+        run_job(&mut run, mounts[0], async move |kernel| kernel.sync(file).await);
+        Verdict::Correct
+    });
+}
+
+#[test]
+fn a_slow_writeback_does_not_delay_reads_of_other_files() {
+    for linux in [Linux::V6_1, Linux::V6_18] {
+        // With this seed, all writes go through to the cluster.
+        let (mut run, [mount, _]) = start(3, linux);
+        create_with(&mut run, mount, "index", &[1; 100]);
+        let (file, _) = store_into_array(&mut run, mount, 4 * MIB);
+        run.world.network.speed.latency_ns = 50_000_000;
+        let sync = Job::start(&mut run, mount, async move |kernel| kernel.sync(file).await);
+        let began = run.world.now;
+        run_job(&mut run, mount, async |kernel| {
+            let index = open(&kernel, "index", O_RDONLY).await?;
+            assert!(!index.direct);
+            kernel.read(index, 0..100).await
+        });
+        assert!(sync.is_running() && run.world.now - began < SECOND * 7 / 10);
+        sync.join(&mut run);
+    }
+}
