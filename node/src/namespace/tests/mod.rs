@@ -42,6 +42,7 @@ mod sessions;
 mod snap_dir;
 mod snapshot_usage;
 mod space;
+mod staging;
 mod xattrs;
 
 pub(super) const SESSION: SessionId = SessionId(7);
