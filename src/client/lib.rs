@@ -61,7 +61,8 @@ pub mod internal {
     use dfs_proto::types::Address;
 
     pub use crate::blocking::bindings::{
-        Settings, connect, errno, is_responsive, needs_probe, probe, remove_all, stage, touch,
+        Settings, connect, errno, is_responsive, may_replace, needs_probe, probe, remove_all,
+        stage, touch,
     };
     pub use crate::blocking::interruption::interruptible;
     pub use crate::blocking::links::{LastLink, real_path};

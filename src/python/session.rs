@@ -127,6 +127,10 @@ impl Session {
         Ok(internal::is_responsive(self.0.get()?))
     }
 
+    fn may_replace(&self, old: &Session) -> PyResult<bool> {
+        Ok(internal::may_replace(old.0.get()?, self.0.get()?))
+    }
+
     fn probe(&self, py: Python<'_>) -> PyResult<bool> {
         let fs = self.0.get()?;
         Ok(!internal::needs_probe(fs) || wait(py, || internal::probe(fs))?.map_err(without_path)?)

@@ -1,6 +1,7 @@
 """Jobs are killed and repeated, clusters fill up and restart, and Python keeps running."""
 
 import errno
+import gc
 import gzip
 import json
 import os
@@ -204,3 +205,13 @@ def test_failed_line_can_be_read_again(cluster: dfs.LocalCluster) -> None:
         with stopped(*cluster.processes), suppress(OSError):
             seen.extend(file)
         assert len(seen) < len(lines) and seen + list(file) == lines
+
+
+def test_text_file_in_a_reference_cycle_is_flushed(cluster: dfs.LocalCluster) -> None:
+    fs = dfs.FileSystem()
+    cycle: list[Any] = [fs.open("/text", "w")]
+    cycle.append(cycle)
+    cycle[0].write("hello")
+    del cycle
+    gc.collect()
+    assert fs.cat("/text") == b"hello"

@@ -90,6 +90,12 @@ pub fn is_responsive(fs: &FileSystem) -> bool {
     !fs.client.is_over() && fs.client.connection.is_leader_responsive()
 }
 
+/// Whether `new` may take the place of `old`. In an outage, discovery can find an unrelated
+/// cluster.
+pub fn may_replace(old: &FileSystem, new: &FileSystem) -> bool {
+    old.client.is_over() || old.client.connection.shares_seeds_with(&new.client.connection)
+}
+
 /// Whether there is any sign that the cluster has ended. Finding out from a failed change would be
 /// too late, because that cannot safely be repeated.
 pub fn needs_probe(fs: &FileSystem) -> bool {

@@ -120,6 +120,10 @@ impl Connection {
         self.start(config)
     }
 
+    pub(super) fn shares_seeds_with(&self, other: &Connection) -> bool {
+        self.config.nodes.iter().any(|seed| other.config.nodes.contains(seed))
+    }
+
     fn current(&self) -> MutexGuard<'_, Option<Arc<Session>>> {
         self.session.get().lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -37,6 +37,11 @@ _UNSENT_BYTES_MAX = 1 << 20
 _files: set[weakref.ref[File]] = set()
 
 
+class _Lines(io.BytesIO):
+    def __del__(self) -> None:
+        """Stays open, because the garbage collector may finalize a wrapper of the file later."""
+
+
 class File(io.BufferedIOBase):
     """An open file, from `FileSystem.open`. `flush` and `close` return once it is replicated."""
 
@@ -61,7 +66,7 @@ class File(io.BufferedIOBase):
         self._block, self._block_start = b"", 0
         # The block up to its last newline, and a cursor in that for `readline`. The cursor adds to
         # the position until `_check` ends its use.
-        self._whole_lines, self._lines = b"", io.BytesIO()
+        self._whole_lines, self._lines = b"", _Lines()
         self._unsent = bytearray()  # Ends at the position.
         self._failure: BaseException | None = None
         self._is_inherited = self._writes_through = False
@@ -91,7 +96,7 @@ class File(io.BufferedIOBase):
     def _end_lines(self) -> None:
         if self._lines.tell():
             self._lines.truncate(0)  # This stops other threads, and does not move the cursor.
-            self._position, self._lines = self._position + self._lines.tell(), io.BytesIO()
+            self._position, self._lines = self._position + self._lines.tell(), _Lines()
 
     def _check(self, is_allowed: bool = True) -> Handle | Writer:
         self._end_lines()
@@ -192,7 +197,7 @@ class File(io.BufferedIOBase):
             line = self._read(size, line=True)
             if line.endswith(b"\n"):
                 self._whole_lines = self._whole_lines or self._block[: self._block.rfind(b"\n") + 1]
-                lines = io.BytesIO(self._whole_lines)
+                lines = _Lines(self._whole_lines)
                 lines.seek(self._position - self._block_start)
                 self._position, self._lines = self._block_start, lines
             return line

@@ -419,9 +419,12 @@ class FileSystem(AbstractFileSystem, metaclass=_WithEnvironment):  # type: ignor
             return
         errors = self._session.write_many(list(files.items()))
         for error in errors:
-            if error.errno != errno.ENOENT:
+            if error.errno in (errno.ENOSPC, errno.EDQUOT) and len(files) > 1:
+                # A batch needs room for both versions of all its files at once.
+                self.pipe_file(error.filename, files[error.filename])
+            elif error.errno != errno.ENOENT:
                 raise error
-        if missing := [error.filename for error in errors]:
+        if missing := [error.filename for error in errors if error.errno == errno.ENOENT]:
             for parent in set(map(self._parent, missing)):
                 self._session.makedirs(parent)
             if errors := self._session.write_many([(name, files[name]) for name in missing]):

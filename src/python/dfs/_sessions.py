@@ -64,6 +64,8 @@ def get(options: Options) -> Session:
     try:
         if _sessions.get(options) in (old, None):
             new = _connect(options)
+            if old and not new.may_replace(old):
+                raise OSError(errno.EIO, "the cluster does not respond; name another with nodes=")
             if _sessions.get(options) in (old, None):
                 _sessions[options] = new
         return _sessions[options]
