@@ -8,16 +8,24 @@
 //!   if that falls behind.
 //! - A recall is acknowledged only when the pages without copies are gone, and the dirty ones have
 //!   read their twins. Their writebacks are [detached](super::stores) meanwhile.
+//! - Linux sends no writebacks during a truncation, which may be waiting for a mount in the same
+//!   position. The recall then restores all missing copies instead, beyond the budget.
 
 use std::ops::Range;
 use std::time::Duration;
 
+use dfs_client::{Call, Reply};
+use dfs_proto::posix::pages::PAGE_BYTES;
+use dfs_proto::status::Status;
 use dfs_proto::time::Time;
-use dfs_proto::types::InodeId;
+use dfs_proto::types::{ByteRange, InodeId};
 
 use super::Fs;
+use super::call_owner::CallOwner;
 use super::kernel_cache::DrainScope;
 use super::mmap::barriers::{Blocked, Pending};
+use super::mmap::diff::{Diff, overlaid};
+use super::mmap::shadow_pages::ShadowRestore;
 use super::request_state::PageChange;
 
 /// Shadow copies may use this fraction of the cache size.
@@ -28,6 +36,9 @@ const BACKLOG_BYTES_MIN: usize = 1 << 20;
 /// deadlock if it waited for the eviction itself.
 const READ_DELAY: Duration = Duration::from_millis(100);
 const READ_DELAY_MAX: Duration = Duration::from_secs(1);
+/// The size of a read that restores shadow copies, and the most memory that they may then take.
+const RESTORE_READ_BYTES: u64 = 1 << 20;
+const RESTORED_BYTES_MAX: usize = 2 << 30;
 /// The shortest distance for [`Fs::drop_pages_ahead`].
 const AHEAD_BYTES_MIN: u64 = 1 << 20;
 
@@ -91,6 +102,57 @@ impl Fs {
         } else {
             self.resume(now, blocked);
         }
+    }
+
+    /// Called when a truncation blocks the drain of a recall.
+    pub(super) fn begin_restore(&mut self, now: Time, drain: u64, ino: InodeId) {
+        match self.kernel_cache.truncation(ino).filter(|it| !self.restores.contains_key(it)) {
+            Some(token) => {
+                let Range { start, end } = self.shadow_pages.unshadowed_bytes(ino).unwrap_or(0..0);
+                tracing::debug!(%ino, start, end, "restoring shadow copies during a truncation");
+                self.count_safeguard("restored_shadows");
+                let bytes = start - start % PAGE_BYTES..end;
+                self.read_for_restore(now, token, ShadowRestore { ino, drain, bytes });
+            }
+            None => self.kernel_cache.on_recall_delayed(now, drain, ino),
+        }
+    }
+
+    fn read_for_restore(&mut self, now: Time, token: u64, restore: ShadowRestore) {
+        let ino = restore.ino;
+        let range = ByteRange { offset: restore.bytes.start, length: RESTORE_READ_BYTES };
+        self.restores.insert(token, restore);
+        self.prepare_overlay(token, ino, range);
+        self.call(now, CallOwner::Twins { request: token }, Call::Read { ino, range });
+    }
+
+    pub(super) fn on_restore_read(
+        &mut self,
+        now: Time,
+        token: u64,
+        restore: ShadowRestore,
+        result: Result<Reply, Status>,
+        overlay: &[Diff],
+    ) {
+        let ShadowRestore { ino, drain, bytes } = restore;
+        let is_blocked = self.kernel_cache.truncation(ino) == Some(token);
+        let (Ok(Reply::Bytes(data)), true) = (result, is_blocked) else {
+            return self.kernel_cache.on_recall_delayed(now, drain, ino);
+        };
+        let rest = bytes.start + RESTORE_READ_BYTES..bytes.end;
+        let is_complete = rest.is_empty() || (data.len() as u64) < RESTORE_READ_BYTES;
+        self.shadow_pages.restore(ino, bytes.start, &overlaid(bytes.start, data, overlay));
+        self.note_recall_progress(ino);
+        if !is_complete && self.shadow_pages.memory() < RESTORED_BYTES_MAX {
+            return self.read_for_restore(now, token, ShadowRestore { ino, drain, bytes: rest });
+        }
+        let Some(recall) = self.barriers.take(drain) else { return };
+        if !is_complete {
+            tracing::error!(ino = ino.0, "discarding a truncated file's dirty mapped pages");
+            self.barriers.insert(drain, Blocked::StaleWritebacks { ino });
+        }
+        self.shadow_pages.on_drained(drain);
+        self.resume(now, recall);
     }
 
     /// Called when a recall has detached a writeback that ends at `end`. An application that stays

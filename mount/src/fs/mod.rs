@@ -52,7 +52,7 @@ use dfs_proto::wire::namespace::{AllocateMode, Query, WriteAt};
 
 use crate::fs::kernel_cache::{DrainScope, KernelCache, Leases, SizeExtension};
 use crate::fs::mmap::reservations::{Hold, MappedSpace, SpaceOutcome};
-use crate::fs::mmap::shadow_pages::ShadowPages;
+use crate::fs::mmap::shadow_pages::{ShadowPages, ShadowRestore};
 use crate::fs::request_state::{PageChange, RequestState, RequestStates, Reread};
 use crate::fs::requests::{
     CachePolicy, Context, KernelInvalidation, Listing, Reply, Request, WriteKind,
@@ -103,6 +103,8 @@ pub struct Fs {
     overlays: BTreeMap<u64, (u64, Vec<Diff>)>,
     /// The files of the running recalls that may have to wait for twins, by the recall's ID.
     recalled_files: BTreeMap<u64, InodeId>,
+    /// By the token of the truncation that has made each necessary.
+    restores: BTreeMap<u64, ShadowRestore>,
     /// The client's last known [`progress_count`](dfs_client::internal::progress_count).
     progress_seen: u64,
     /// The large direct reads in flight.
@@ -162,6 +164,7 @@ impl Fs {
             writebacks: WritebackQueue::default(),
             overlays: BTreeMap::new(),
             recalled_files: BTreeMap::new(),
+            restores: BTreeMap::new(),
             progress_seen: 0,
             direct_reads: BTreeSet::new(),
             translator: Translator::new(options),

@@ -245,13 +245,22 @@ impl Fs {
                 Some(Blocked::Space { .. }) | None => {}
                 Some(other) => self.barriers.insert(barrier, other),
             },
-            // The remaining dirty pages are written back once the write is answered.
-            Timeout::Deadlock { id } => {
-                self.shadow_pages.on_drained(id);
-                if let Some(recall) = self.barriers.take(id) {
-                    self.resume(now, recall);
+            Timeout::Deadlock { id } => match self.barriers.take(id) {
+                // The write may only be waiting for the file's commits, which no quota delays.
+                Some(recall @ Blocked::Recall { ino, .. })
+                    if self.core.dirty_files().contains(&ino) =>
+                {
+                    self.barriers.insert(id, recall);
+                    self.kernel_cache.on_recall_delayed(now, id, ino);
                 }
-            }
+                // The remaining dirty pages get twins, and are written once the write is answered.
+                Some(recall @ Blocked::Recall { .. }) => self.proceed(now, recall),
+                Some(recall @ Blocked::ReadRecall { ino, .. }) => {
+                    self.barriers.insert(id, recall);
+                    self.begin_restore(now, id, ino);
+                }
+                _ => {}
+            },
             Timeout::BlockedDrain { id, ino } => {
                 let mut locked = self.barriers.locked_pages(ino);
                 let grants = self.grants.by_token.values().filter(|grant| grant.locked == ino);

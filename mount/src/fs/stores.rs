@@ -43,8 +43,7 @@ impl Fs {
     ) {
         let parts = self.shadow_pages.changed_pages(ino, pages.offset, &pages.bytes);
         let lacks_twins = self.shadow_pages.may_have_unshadowed(ino)
-            && parts.iter().any(|part| part.twin.is_none())
-            && !self.may_write_whole_pages(now, ino);
+            && parts.iter().any(|part| part.twin.is_none());
         let (bytes, session) = (pages.range(), self.sessions_lost);
         let new = QueuedWriteback { ino, handle, bytes, sync, parts, session };
         self.writebacks.add(token, new, lacks_twins, self.stall_countdown(now));
@@ -106,6 +105,9 @@ impl Fs {
         result: Result<dfs_client::Reply, Status>,
     ) {
         let overlay = self.overlays.remove(&token).unwrap_or_default().1;
+        if let Some(restore) = self.restores.remove(&token) {
+            return self.on_restore_read(now, token, restore, result, &overlay);
+        }
         let Some(QueuedWriteback { bytes, parts, .. }) = self.writebacks.get(token) else { return };
         let parts = match result {
             Ok(dfs_client::Reply::Bytes(data)) => {
@@ -193,7 +195,7 @@ impl Fs {
         self.recorder.iter_mut().for_each(|it| it.sweep_now());
     }
 
-    fn note_recall_progress(&mut self, ino: InodeId) {
+    pub(super) fn note_recall_progress(&mut self, ino: InodeId) {
         for id in self.barriers.recalls_of(ino) {
             note_invalidation_progress(&mut self.core, id);
         }

@@ -455,6 +455,11 @@ impl KernelCache {
         self.drains.watch(now, id, self.files.get(ino).is_some_and(|file| file.is_under_quota));
     }
 
+    /// The file's truncation in flight.
+    pub(super) fn truncation(&self, ino: InodeId) -> Option<u64> {
+        self.requests.truncation(ino).map(|token| token.0)
+    }
+
     /// Has the kernel write dirty pages back without dropping them.
     pub(super) fn start_writeback(&mut self, now: Time, ino: InodeId) {
         self.notifications.send(Notification::Visit(ino, Visit::WriteBack));

@@ -59,6 +59,16 @@ pub(crate) struct Eviction {
     last_sequence: u64,
 }
 
+/// Shadow copies that are being read from the file, because the kernel cannot drop their pages.
+#[derive(Debug)]
+pub(crate) struct ShadowRestore {
+    pub ino: InodeId,
+    /// The ID of the blocked drain.
+    pub drain: u64,
+    /// What is left to read.
+    pub bytes: Range<u64>,
+}
+
 /// The result of [`ShadowPages::evict`].
 #[derive(Debug, Default)]
 pub(crate) struct Evictions {
@@ -169,6 +179,16 @@ impl ShadowPages {
         if self.is_writable(ino) {
             self.outdated.insert(ino, self.shadows.last_sequence());
         }
+    }
+
+    /// Adds the missing copies from the file's `data`, which begins at a page boundary.
+    pub(crate) fn restore(&mut self, ino: InodeId, offset: u64, data: &Bytes) {
+        for (key, _, part) in split_into_pages(ino, offset, data) {
+            if self.is_writable(ino) && self.shadows.get(key).is_none() {
+                self.shadows.insert(key, &data[part]);
+            }
+        }
+        self.on_changed_elsewhere(ino);
     }
 
     pub(crate) fn memory(&self) -> usize {

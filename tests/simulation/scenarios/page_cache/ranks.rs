@@ -8,7 +8,7 @@ use std::rc::Rc;
 use dfs_proto::level::Level;
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
-use dfs_proto::wire::namespace::WriteAt;
+use dfs_proto::wire::namespace::{SetAttributes, WriteAt};
 use libc::{O_DIRECT, O_RDONLY, O_RDWR};
 
 use super::arrays::check_content;
@@ -133,6 +133,42 @@ fn an_array_that_nobody_changes_stays_cached() {
             assert!(run.world.mount(mount).kernel().first_page(ino).is_some());
             assert!(run.world.mount(mount).safeguards().contains(&"discarded_shadows"));
         }
+    }
+}
+
+#[test]
+fn stores_survive_simultaneous_truncations() {
+    const SIZE: u64 = 30 * PAGE;
+    for linux in Linux::ALL {
+        let (mut run, mounts) = start_with(3, linux, Level::OWN, Some(128 << 10));
+        let mut expected = Random::new(1).bytes(SIZE as usize);
+        create_with(&mut run, mounts[0], "array", &expected);
+        let users = mounts.map(|mount| {
+            run_job(&mut run, mount, async |kernel| {
+                let (file, mapping) = map_array(&kernel).await?;
+                kernel.load(mapping, 0..SIZE).await.map(|_| (file, mapping))
+            })
+        });
+        let jobs = [0, 1].map(|rank| {
+            let (file, mapping) = users[rank];
+            let offsets = (4 * rank as u64..SIZE).step_by(PAGE as usize);
+            offsets.clone().for_each(|at| expected[at as usize..][..4].copy_from_slice(b"rank"));
+            // The ranks start within one round trip.
+            run.world.network.speed.latency_ns = if rank == 0 { 20_000 } else { 20_000_000 };
+            Job::start(&mut run, mounts[rank], async move |kernel| {
+                kernel.sleep(std::time::Duration::from_millis(100)).await;
+                for at in offsets {
+                    kernel.store(mapping, at, b"rank").await?;
+                }
+                let set = SetAttributes { size: Some(SIZE), ..SetAttributes::default() };
+                kernel.setattr(file.ino, set).await?;
+                kernel.sync(file).await
+            })
+        });
+        jobs.into_iter().for_each(|job| job.join(&mut run));
+        check_content(&mut run, mounts[1], &expected);
+        let safeguards = mounts.map(|mount| run.world.mount(mount).safeguards()).concat();
+        assert!(safeguards.contains(&"restored_shadows"), "{linux:?}");
     }
 }
 
