@@ -748,8 +748,6 @@ impl Core {
     fn install_map(&mut self, map: ClusterMap) {
         let Cluster { io, requests, .. } = &mut self.cluster;
         if requests.install_map(io, map) {
-            let members = io.map.as_ref().map_or(&[][..], |map| &map.members);
-            requests.inline_budget.on_map(&io.environment, members);
             self.calls.data.chunks.on_map(io);
         }
     }

@@ -12,6 +12,10 @@ pub use crate::id_map::{IdHasher, IdMap};
 pub use crate::machine::MachineKey;
 pub use crate::peers::channel::Channel;
 use crate::peers::{Peer, Peers, Ticket};
+pub use crate::posix::xattr_rules::{
+    Inherited, XATTR_RECORD_BYTES, XattrOutcome, XattrRequest, acl_with_mode, record_bytes,
+    replace_presence,
+};
 use crate::time::Time;
 pub use crate::wire::conditional_write::{
     REWRITES_SINCE, WRITE_IF_SINCE, extents_digest, replaced_range, scattered_digest,

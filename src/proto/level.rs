@@ -118,6 +118,8 @@ impl Level {
     ///   Atomic writes stage their data in files and trees that have no name.
     ///   Snapshots by root in a container count against quotas.
     ///   The progress of a recall extends the timeouts of the requests that wait for it.
+    ///   Sessions journal extended attributes and the extension of files, and apply default ACLs.
+    ///   The leader reports a backlog to the senders of inline data.
     pub const OWN: Level = Level(28);
 
     /// Returns the level with this number, or [`Level::FIRST`] if the number is lower.

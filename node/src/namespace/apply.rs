@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use dfs_proto::internal::REWRITES_SINCE;
+use dfs_proto::internal::{REWRITES_SINCE, XattrRequest};
 use dfs_proto::level::{Needs, Since};
 use dfs_proto::limits;
 use dfs_proto::status::Status;
@@ -14,7 +14,6 @@ use super::command::{Command, LogEntry};
 use super::ops::data::{CopyRange, Purpose, SlotVersion, WriteContext};
 use super::ops::directory::NewInode;
 use super::ops::suspension::SUSPENDED;
-use super::ops::xattr::NewXattr;
 use super::state::{DirName, Namespace};
 use super::tables::Outcome;
 
@@ -151,7 +150,10 @@ impl Namespace {
             self.change_session(id, |session| session.outcomes += 1);
         }
         // Only batches and the removal of a tree can fail after they have changed something.
-        if outdates_save && (outcome.is_ok() || matches!(op, Op::Batch(_) | Op::RemoveTree(_))) {
+        if outdates_save
+            && (outcome.is_ok()
+                || matches!(op, Op::Batch(_) | Op::XattrBatch(_) | Op::RemoveTree(_)))
+        {
             self.header.last_change = Since(self.header.applied);
         }
         if let Ok(reply) = &outcome {
@@ -162,7 +164,7 @@ impl Namespace {
 
     /// Dispatches one client operation.
     fn execute(&mut self, session: SessionId, op: &Op, now: Timestamp) -> Result<OpReply, Status> {
-        if !matches!(op, Op::Commit(_) | Op::Batch(_) | Op::CompactFiles(_)) {
+        if !matches!(op, Op::Commit(_) | Op::Batch(_) | Op::XattrBatch(_) | Op::CompactFiles(_)) {
             self.begin_part()?;
         }
         if let Some((ino, time)) = self.as_backdating(op) {
@@ -283,15 +285,25 @@ impl Namespace {
             }
             Op::SetXattr { ino, name, value, condition, kill_setgid, required_owner } => {
                 self.check_owner(*ino, *required_owner)?;
-                let new =
-                    NewXattr { name, value, condition: *condition, kill_setgid: *kill_setgid };
-                self.set_xattr(*ino, new, now).inspect(|_| self.sync_snap_dir(op, now))
+                let new = XattrRequest {
+                    name,
+                    value: Some(value),
+                    condition: *condition,
+                    kill_setgid: *kill_setgid,
+                };
+                self.change_xattr(*ino, new, None, now).inspect(|_| self.sync_snap_dir(op, now))
             }
             Op::RemoveXattr { ino, name, required_owner } => {
                 self.check_owner(*ino, *required_owner)?;
-                self.remove_xattr(*ino, name, now).inspect(|_| self.sync_snap_dir(op, now))
+                let removal = XattrRequest::new(name, None);
+                self.change_xattr(*ino, removal, None, now).inspect(|_| self.sync_snap_dir(op, now))
             }
-            Op::Batch(batch) => self.spend_credit(session, |this| this.apply_batch(session, batch)),
+            Op::Batch(batch) => {
+                self.spend_credit(session, |this| this.apply_batch(session, batch, &[]))
+            }
+            Op::XattrBatch(Needs((batch, xattrs))) => {
+                self.spend_credit(session, |this| this.apply_batch(session, batch, xattrs))
+            }
             Op::Fork(Needs(fork)) => {
                 self.fork(fork, now).inspect(|_| self.revoke_directory_delegations(&[fork.parent]))
             }

@@ -163,7 +163,7 @@ fn operation_of_change(op: &Op) -> Operation {
         | Op::CompactFiles(_)
         | Op::Allocate { .. }
         | Op::Copy { .. } => Operation::Write,
-        Op::Batch(_) => Operation::Batch,
+        Op::Batch(_) | Op::XattrBatch(_) => Operation::Batch,
         Op::SetLock { .. } => Operation::Lock,
         Op::AcquireWrite { .. }
         | Op::AcquireWrites(_)

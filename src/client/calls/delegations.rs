@@ -12,6 +12,7 @@ use dfs_proto::wire::namespace::{Op, QueryReply};
 
 use crate::calls::Calls;
 use crate::calls::local::may_change;
+use crate::calls::local_attributes::{can_journal_attributes, can_journal_xattr};
 use crate::cluster::Cluster;
 use crate::config::InjectedBug;
 use crate::delegation_policy::directories::{DirectoryAcquisitions, Listing, Page};
@@ -56,9 +57,9 @@ impl Calls {
             op.footprint().directories().find(|parent| cache.delegated_dirs.has_file(*parent, ino))
         };
         let first = *missing.first()?;
-        let (changes_entries, needs_newer_level) = match op {
-            Op::SetAttributes { set, .. } => (false, set.size.is_some()),
-            _ => (true, matches!(op, Op::Link { .. })),
+        let needs_newer_level = match op {
+            Op::SetAttributes { set, .. } => set.size.is_some(),
+            _ => matches!(op, Op::Link { .. }),
         };
         let is_old_cluster = cluster.level() < JOURNALED_LINKS_SINCE;
         if needs_newer_level && is_old_cluster {
@@ -72,9 +73,13 @@ impl Calls {
                 continue;
             };
             let is_directory = attrs.kind == FileKind::Directory;
-            let is_suitable = match changes_entries {
-                true => is_directory || attrs.links == 1 || !is_old_cluster,
-                false => attrs.xattrs.is_plain(),
+            let is_suitable = match op {
+                Op::SetAttributes { .. } => can_journal_attributes(attrs),
+                Op::SetXattr { name, value, .. } => {
+                    attrs.xattrs.is_plain()
+                        && can_journal_xattr(cluster, attrs, name.as_bytes(), value)
+                }
+                _ => is_directory || attrs.links == 1 || !is_old_cluster,
             };
             if !is_suitable {
                 return None;

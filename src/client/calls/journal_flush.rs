@@ -7,7 +7,7 @@ use dfs_proto::status::Status;
 use dfs_proto::types::{FileKind, InodeId};
 use dfs_proto::wire::batch::Change;
 use dfs_proto::wire::message::Response;
-use dfs_proto::wire::namespace::{Op, OpReply};
+use dfs_proto::wire::namespace::OpReply;
 
 use super::data_path::DataPath;
 use crate::cluster::Cluster;
@@ -32,7 +32,7 @@ impl DataPath {
         requests.journal.keep_within(requests.inline_budget.window());
         match requests.journal.take(io.now, level) {
             Some(batch) => {
-                requests.send_op(io, Op::Batch(batch), None, RequestPurpose::Journal);
+                requests.send_op(io, batch, None, RequestPurpose::Journal);
                 self.release_commits(cluster);
                 true
             }

@@ -8,20 +8,21 @@
 //! makes the same checks as the leader in advance.
 //!
 //! Operations that are rare or need global knowledge always go to the leader: `RENAME_EXCHANGE`,
-//! moving a directory to another parent, truncation to a nonzero size, and attribute changes on
-//! inodes with extended attributes.
+//! moving a directory to another parent, and some [attribute changes](super::local_attributes).
 //!
 //! The kernel may cache a locally created inode right away, because no other session knows of it
 //! yet. [`Cluster::on_batch_applied`] describes what happens once the leader has the inode.
 
+use dfs_proto::internal::{Inherited, XattrRequest};
 use dfs_proto::level::Needs;
 use dfs_proto::limits;
-use dfs_proto::posix::xattr::XattrFlags;
+use dfs_proto::posix::xattr::{DEFAULT_ACL, XattrFlags};
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId, MODE_BITS, Name, Timestamp};
 use dfs_proto::wire::batch::{Change, JournalEntry, NewName};
+use dfs_proto::wire::internal::journal::JOURNALED_XATTRS_SINCE;
 use dfs_proto::wire::names::{DIRECTORY_BYTES, JOURNALED_LINKS_SINCE, LINKS_MAX, check_removed};
-use dfs_proto::wire::namespace::{NewKind, Op, OpReply, RenameMode, SetAttributes, SetTime};
+use dfs_proto::wire::namespace::{NewKind, Op, OpReply, RenameMode};
 use dfs_proto::wire::quota::{CREDIT_SINCE, QuotaUsage};
 
 use super::data_path::DataPath;
@@ -47,6 +48,8 @@ pub(super) enum WaitReason {
     Commit(InodeId),
     /// The operation waits until this file's dirty data is uploaded as a chunk.
     Chunk(InodeId),
+    /// The operation waits for this directory's default ACL.
+    DefaultAcl(InodeId),
     /// The operation must be sent to the leader.
     Leader,
 }
@@ -57,10 +60,10 @@ impl From<Status> for WaitReason {
     }
 }
 
-type Outcome = Result<OpReply, WaitReason>;
+pub(super) type Outcome = Result<OpReply, WaitReason>;
 
 /// Falls back to the leader unless the condition holds.
-fn require(condition: bool) -> Result<(), WaitReason> {
+pub(super) fn require(condition: bool) -> Result<(), WaitReason> {
     if condition { Ok(()) } else { Err(WaitReason::Leader) }
 }
 
@@ -90,6 +93,13 @@ impl DataPath {
             Op::Link { ino, parent, name } => self.link(cluster, *ino, *parent, name),
             Op::SetAttributes { ino, set, required_owner } => {
                 self.set_attributes(cluster, *ino, set, *required_owner)
+            }
+            &Op::SetXattr { ino, ref name, ref value, condition, kill_setgid, required_owner } => {
+                let request = XattrRequest { name, value: Some(value), condition, kill_setgid };
+                self.change_xattr(cluster, ino, request, required_owner)
+            }
+            Op::RemoveXattr { ino, name, required_owner } => {
+                self.change_xattr(cluster, *ino, XattrRequest::new(name, None), *required_owner)
             }
             _ => Err(WaitReason::Leader),
         }
@@ -122,8 +132,13 @@ impl DataPath {
         let target = kind.target();
         let is_directory = file_kind == FileKind::Directory;
         require(!is_directory || directory.links < LINKS_MAX)?;
-        let umask = if file_kind == FileKind::Symlink { 0 } else { umask & 0o777 };
-        let mode = mode & !umask & MODE_BITS;
+        let cached = cluster.cache.delegations.xattrs(parent);
+        let default_acl = cached.and_then(|xattrs| xattrs.get(DEFAULT_ACL)).map(|acl| &acl[..]);
+        if default_acl.is_none() && directory.xattrs.has(XattrFlags::DEFAULT_ACL) {
+            return Err(WaitReason::DefaultAcl(parent));
+        }
+        let inherited = Inherited::new(default_acl, file_kind, mode & MODE_BITS, umask);
+        let (mode, acl_charge) = (inherited.mode, inherited.memory_bytes());
         let mut change = Change::Create {
             ino: InodeId(0),
             parent,
@@ -133,9 +148,10 @@ impl DataPath {
             uid,
             gid,
         };
-        let time = self.admit(cluster, &change)?;
+        let time = self.admit_with(cluster, &change, acl_charge)?;
         if let Some(quota) = directory.quota() {
-            self.charge_quota_for_entry(cluster, quota, target.len() as u64 / 512)?;
+            let blocks = (target.len() + inherited.record_bytes()) as u64 / 512;
+            self.charge_quota(cluster, quota, QuotaUsage { names: 1, blocks })?;
         }
         let ino = cluster.requests.journal.next_inode().ok_or(WaitReason::Leader)?;
         if let Change::Create { ino: placeholder, .. } = &mut change {
@@ -166,6 +182,10 @@ impl DataPath {
         attributes.set_quota(directory.quota());
         let cache = &mut cluster.cache;
         cache.delegations.add_new(ino);
+        for (name, acl) in inherited.acls {
+            let xattrs = cache.delegations.xattrs_mut(ino).expect("a new inode is delegated");
+            attributes.xattrs = xattrs.change(attributes.xattrs, name, Some(acl));
+        }
         cache.delegations.store_attributes(&attributes);
         match file_kind {
             FileKind::Symlink => cache.delegations.store_target(ino, target),
@@ -178,6 +198,7 @@ impl DataPath {
             cluster.open_inodes.open(ino, ReportedToLeader::No);
         }
         cluster.requests.journal.push(cluster.now(), JournalEntry { at: time, change }, &[], None);
+        cluster.requests.journal.add_charge(acl_charge);
         note_links(cluster, parent);
         Ok(OpReply::Entry { attributes, created: true, write_granted: true })
     }
@@ -379,97 +400,27 @@ impl DataPath {
         true
     }
 
-    // --- attributes
-
-    fn set_attributes(
-        &mut self,
-        cluster: &mut Cluster,
-        ino: InodeId,
-        set: &SetAttributes,
-        expected_owner: Option<u32>,
-    ) -> Outcome {
-        let truncates = set.size == Some(0) && cluster.level() >= JOURNALED_LINKS_SINCE;
-        // Leave the change to the leader in two cases:
-        //
-        // - A commit is in flight, and could be applied after this change and overwrite it. Data
-        //   carried by a journal entry does not count, because the journal is applied in order.
-        // - The change is a truncation, and would discard dirty data that is in flight (even in the
-        //   journal) or that a call or a recall is waiting for.
-        let is_blocked = match self.writeback.dirty.is_committing(ino) {
-            true => truncates || !self.writeback.is_in_journal(ino),
-            false => truncates && self.writeback.must_become_clean(cluster, ino),
-        };
-        require((set.size.is_none() || truncates) && !is_blocked)?;
-        require(cluster.has_write_delegation(ino))?;
-        require(!self.writeback.waits.blocks_writes(ino))?;
-        let committed = cluster.attributes(ino).ok_or(WaitReason::Leader)?;
-        // No other session can change the owner while this one holds the write delegation.
-        if expected_owner.is_some_and(|expected_owner| expected_owner != committed.uid) {
-            return Err(Status::NotPermitted.into());
-        }
-        let is_invalid =
-            |update| matches!(update, Some(SetTime::At(time)) if time.nanos >= 1_000_000_000);
-        require(committed.links > 0 && committed.xattrs.is_plain())?;
-        require(![set.atime, set.mtime, set.ctime].into_iter().any(is_invalid))?;
-        require(*set != SetAttributes::default())?;
-        // Buffered writes have changed the timestamps, and possibly the mode.
-        let mut new_attrs = committed;
-        self.writeback.dirty.overlay(&mut new_attrs);
-        let time =
-            self.admit(cluster, &Change::SetAttributes { ino, set: *set })?.max(new_attrs.ctime);
-        set.apply_to(&mut new_attrs, time);
-        let Attributes { mut size, mut blocks, mut data_version, .. } = committed;
-        if truncates {
-            // A new data version keeps reads from using the cached extents of the old contents.
-            data_version += u64::from(size > 0 || blocks > 0);
-            size = 0;
-            blocks = 0;
-            new_attrs.size = 0;
-            new_attrs.blocks = 0;
-            self.writeback.dirty.forget(ino);
-            self.planner.cancel_file(ino);
-        }
-        // Normally the commit of buffered writes updates the timestamps and clears setuid. Those
-        // updates would overwrite the values set here, so `on_attributes_set` below removes them
-        // from the commit. The journal entry must make the updates instead, and therefore carries
-        // all attributes. The exception is the access time, which readers update without a recall.
-        let full_update = SetAttributes {
-            mode: Some(new_attrs.mode),
-            uid: Some(new_attrs.uid),
-            gid: Some(new_attrs.gid),
-            size: set.size,
-            atime: set.atime.and(Some(SetTime::At(new_attrs.atime))),
-            mtime: Some(SetTime::At(new_attrs.mtime)),
-            ctime: Some(SetTime::At(new_attrs.ctime)),
-            ..SetAttributes::default()
-        };
-        let journal_entry =
-            JournalEntry { at: time, change: Change::SetAttributes { ino, set: full_update } };
-        self.writeback.dirty.on_attributes_set(ino);
-        cluster.cache.delegations.update_attributes(ino, |attributes| {
-            *attributes = Attributes {
-                size,
-                blocks,
-                data_version,
-                version: attributes.version + 1,
-                ..new_attrs
-            };
-        });
-        cluster.requests.journal.push(cluster.now(), journal_entry, &[], None);
-        Ok(OpReply::Attributes(new_attrs))
-    }
-
     // --- limits
 
     /// Checks that the journal is not full, and that cluster space and (for a create) an inode
     /// number are reserved for the change. Returns the timestamp to give the change.
     fn admit(&mut self, cluster: &mut Cluster, change: &Change) -> Result<Timestamp, WaitReason> {
+        self.admit_with(cluster, change, 0)
+    }
+
+    /// Like [`Self::admit`], for a change that also needs space for extended attributes.
+    pub(super) fn admit_with(
+        &mut self,
+        cluster: &mut Cluster,
+        change: &Change,
+        xattr_charge: u64,
+    ) -> Result<Timestamp, WaitReason> {
         let time = cluster.requests.cluster_now(cluster.now()).ok_or(WaitReason::Leader)?;
         if cluster.requests.journal.is_full() {
             return Err(WaitReason::Journal);
         }
         let creates = matches!(change, Change::Create { .. });
-        let charge = Journal::charge_of(change);
+        let charge = Journal::charge_of(change) + xattr_charge;
         if charge > 0 {
             // Each new inode adds a write delegation, and their number is limited.
             require(
@@ -492,15 +443,15 @@ impl DataPath {
         Ok(cluster.requests.journal.next_timestamp(time))
     }
 
-    /// Spends quota credit on a new directory entry for an inode with this many blocks. Credit is
-    /// the part of a quota that the cluster has granted to this session in advance.
-    fn charge_quota_for_entry(
+    /// Spends quota credit on the next journal entry. Credit is the part of a quota that the
+    /// cluster has granted to this session in advance.
+    pub(super) fn charge_quota(
         &mut self,
         cluster: &mut Cluster,
         quota: InodeId,
-        blocks: u64,
+        cost: QuotaUsage,
     ) -> Result<(), WaitReason> {
-        match self.writeback.spend_on_entry(cluster, quota, QuotaUsage { names: 1, blocks }) {
+        match self.writeback.spend_on_entry(cluster, quota, cost) {
             ReserveOutcome::Reserved => Ok(()),
             ReserveOutcome::Requested => Err(WaitReason::Space),
             ReserveOutcome::Refused => Err(WaitReason::Leader),
@@ -530,7 +481,7 @@ impl DataPath {
         require(file.xattrs.is_plain() && file.quota().is_none_or(|old| old == quota))?;
         self.writeback.dirty.overlay(&mut file);
         let blocks = if file.kind == FileKind::Symlink { file.size / 512 } else { file.blocks };
-        self.charge_quota_for_entry(cluster, quota, blocks)?;
+        self.charge_quota(cluster, quota, QuotaUsage { names: 1, blocks })?;
         cluster.cache.delegations.update_attributes(ino, |file| file.set_quota(Some(quota)));
         Ok(())
     }
@@ -582,7 +533,11 @@ pub(super) fn directories_to_return(cluster: &Cluster, op: &Op) -> Vec<InodeId> 
     }
     match op {
         Op::Link { ino, .. } => directories.extend(cache.delegated_dirs.parent(*ino)),
-        Op::SetXattr { ino, .. } | Op::RemoveXattr { ino, .. } => directories.push(*ino),
+        Op::SetXattr { ino, .. } | Op::RemoveXattr { ino, .. }
+            if cluster.level() < JOURNALED_XATTRS_SINCE =>
+        {
+            directories.push(*ino)
+        }
         _ => {}
     }
     directories.retain(|ino| cache.delegated_dirs.contains(*ino));

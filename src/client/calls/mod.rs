@@ -15,6 +15,7 @@ mod held_commits;
 mod journal_flush;
 mod journaled_data;
 mod local;
+mod local_attributes;
 mod merges;
 mod overwrites;
 pub(crate) mod patches;
@@ -224,7 +225,11 @@ impl Calls {
             }
             Err(WaitReason::Commit(ino)) => return self.await_commit(cluster, new, ino),
             Err(WaitReason::Chunk(ino)) => return self.await_chunk(cluster, new, ino),
-            Err(WaitReason::Leader) => {
+            // Ask only once, because a large ACL is not cached.
+            Err(WaitReason::DefaultAcl(ino)) if cluster.policy.speculation.calls.insert(new.id) => {
+                return self.await_default_acl(cluster, new, ino);
+            }
+            Err(WaitReason::Leader | WaitReason::DefaultAcl(_)) => {
                 if let Some(directory) = op.footprint().directories().next() {
                     self.data.writeback.announce_credit(cluster, directory);
                 }
@@ -488,7 +493,13 @@ impl Calls {
                 self.finish(cluster, id, result.map(|_| Reply::Done));
                 return true;
             }
-            Work::Deferred(_, Resume::WithAttributes) => self.resume(cluster, id),
+            Work::Deferred(call, Resume::WithAttributes) => match (&**call, result) {
+                // Sending the operation to the leader would double its timeout.
+                (Call::Op(_), Err(status @ (Status::TimedOut | Status::Unavailable))) => {
+                    self.finish(cluster, id, Err(status))
+                }
+                _ => self.resume(cluster, id),
+            },
             Work::Flush
             | Work::Deferred(..)
             | Work::Lock

@@ -41,6 +41,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use dfs_proto::posix::xattr::{DEFAULT_ACL, XattrName};
 use dfs_proto::types::InodeId;
 use dfs_proto::wire::namespace::Query;
 
@@ -129,6 +130,18 @@ impl Calls {
         let id = new.id;
         self.postpone(cluster, new);
         self.data.table.await_calls(id, [chunk].into());
+    }
+
+    /// Defers a create until the directory's default ACL is fetched.
+    pub(super) fn await_default_acl(
+        &mut self,
+        cluster: &mut Cluster,
+        new: Submitted,
+        ino: InodeId,
+    ) {
+        let name = XattrName::new(DEFAULT_ACL).expect("a valid name");
+        cluster.query(Query::Xattr { ino, name }, RequestPurpose::Call(new.id));
+        self.defer(cluster, new, BTreeMap::new(), Resume::WithAttributes);
     }
 
     /// Resumes the rename or link that was waiting for this upload, whether or not it succeeded.

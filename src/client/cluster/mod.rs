@@ -253,7 +253,9 @@ impl Cluster {
                 }
                 self.lease_extended = *era != 0; // `era` is 0 if the lease was not extended.
             }
-            Ok(response) if completed.is_current => {
+            Ok(response)
+                if completed.is_current && !self.may_be_outdated_xattr(&completed.body) =>
+            {
                 self.cache.on_reply(&completed.body, response, self.retention(&completed.purpose))
             }
             _ => {}
@@ -288,6 +290,12 @@ impl Cluster {
             self.on_written_through(*parent, FileKind::Directory);
         }
         unlinked
+    }
+
+    /// Whether this is a query for an extended attribute that a local change may have overtaken.
+    fn may_be_outdated_xattr(&self, body: &Body) -> bool {
+        let Body::Plain(Request::Query(Query::Xattr { ino, .. })) = body else { return false };
+        self.requests.journal.last_before_write(*ino).is_some()
     }
 
     /// The cache priority of a reply. To use a directory's write delegation, the session must list

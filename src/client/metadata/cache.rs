@@ -23,7 +23,7 @@ use dfs_proto::types::{Attributes, Cookie, Delegation, FileKind, InodeId, Name, 
 use dfs_proto::wire::footprint::{AffectedEntry, NameUse};
 use dfs_proto::wire::message::{Grant, Request, Response};
 use dfs_proto::wire::namespace::{
-    DirectoryEntry, LockOutcome, NewKind, Op, OpReply, Query, QueryReply, RenameMode,
+    DirectoryEntry, LockOutcome, NewKind, Op, OpReply, Query, QueryReply, RenameMode, SetAttributes,
 };
 
 use super::allowance::{Allowance, ITEM_BYTES, QUERY_BYTES};
@@ -146,14 +146,15 @@ impl MetadataCache {
                 {
                     return Some(Ok(QueryReply::Xattr(count.to_string().into())));
                 }
-                if !attrs.xattrs.has(XattrFlags::of_name(name.as_bytes())) {
+                if !self.delegations.has_xattr(&attrs, name.as_bytes())? {
                     return Some(Err(Status::NoData));
                 }
-                QueryReply::Xattr(self.delegations.acl(*ino, name.as_bytes())?)
+                QueryReply::Xattr(self.delegations.xattrs(*ino)?.get(name.as_bytes())?.clone())
             }
-            Query::Xattrs { ino } if !self.attributes(now, *ino)?.xattrs.has(XattrFlags::ANY) => {
-                QueryReply::Xattrs(Bytes::new())
-            }
+            Query::Xattrs { ino } => match self.attributes(now, *ino)?.xattrs {
+                flags if !flags.has(XattrFlags::ANY) => QueryReply::Xattrs(Bytes::new()),
+                flags => QueryReply::Xattrs(self.delegations.xattrs(*ino)?.list(flags)?),
+            },
             _ => return None,
         };
         Some(Ok(answer))
@@ -197,6 +198,7 @@ impl MetadataCache {
         let is_local = match op {
             Op::Rename { mode, .. } => *mode != RenameMode::Exchange,
             Op::SetAttributes { set, .. } => set.size.is_none_or(|size| size == 0),
+            Op::SetXattr { .. } => true,
             op => matches!(op, Op::Unlink { .. } | Op::Rmdir { .. } | Op::Link { .. }),
         };
         let footprint = is_local.then(|| op.footprint())?;
@@ -484,6 +486,12 @@ impl MetadataCache {
                 Entry::Present(ino) => Some(ino),
                 _ => None,
             });
+        if let Op::SetXattr { ino, .. }
+        | Op::RemoveXattr { ino, .. }
+        | Op::SetAttributes { ino, set: SetAttributes { mode: Some(_), .. }, .. } = op
+        {
+            self.delegations.invalidate_xattrs(*ino);
+        }
         self.in_flight.begin(&write_set);
         write_set
     }
@@ -611,6 +619,12 @@ impl MetadataCache {
         // delegation, in a journal entry that has not reached the leader yet.
         if let OpReply::Entry { attributes, created: true, write_granted: true } = replied {
             self.delegations.grant_write(attributes.ino);
+            // A new inode has no extended attributes other than inherited ACLs.
+            if attributes.xattrs.has(XattrFlags::ANY)
+                && let Some(xattrs) = self.delegations.xattrs_mut(attributes.ino)
+            {
+                xattrs.is_complete = true;
+            }
         }
         for (index, &ino) in op.footprint().acquired.iter().enumerate() {
             let is_granted = match replied {

@@ -30,7 +30,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use dfs_proto::internal::IdMap;
 use dfs_proto::limits;
-use dfs_proto::posix::xattr::{ACCESS_ACL, DEFAULT_ACL, XattrFlags};
+use dfs_proto::posix::xattr::XattrFlags;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, Delegation, FileKind, InodeId, Term};
 use dfs_proto::wire::internal::{CACHED_ACL_BYTES_MAX, DATA_DELEGATION};
@@ -39,6 +39,7 @@ use dfs_proto::wire::message::Grant;
 use super::covering::Cover;
 use super::delegated_directories::DelegatedDirectories;
 use super::write_state::WriteState;
+use super::xattrs::{ACL_NAMES, CachedXattrs};
 use crate::interface::LossScope;
 use crate::lru::Lru;
 
@@ -63,8 +64,6 @@ const DELETED_MIN: usize = 64;
 /// Maximum number of deleted inodes whose delegations are returned per lease renewal, so that mass
 /// deletion is not slowed down. The rest are left to LRU eviction.
 const DELETED_MAX: usize = 1024;
-/// The extended attributes whose values are cached.
-const ACL_NAMES: [&[u8]; 2] = [ACCESS_ACL, DEFAULT_ACL];
 
 /// How the contents of a reply compete for space in the cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,9 +84,9 @@ struct InodeDelegations {
     /// Cached only under [`CONTENT`].
     attributes: Option<Attributes>,
     target: Option<Vec<u8>>,
-    /// By [`ACL_NAMES`]. They belong to `attributes`: they are unusable without them, and are
-    /// dropped when others are stored. No locally executed change affects an ACL.
-    acls: Option<Box<[Option<Bytes>; 2]>>,
+    /// They belong to `attributes`: they are unusable without them, and are dropped when others are
+    /// stored. Under `WRITE` they are kept, because only this session can change them.
+    xattrs: Option<Box<CachedXattrs>>,
     /// The scope to report if buffered changes to this inode are lost. Derived from `attributes`,
     /// but kept when they are invalidated.
     loss_scope: LossScope,
@@ -312,7 +311,10 @@ impl DelegationTable {
     fn add_write(&mut self, ino: InodeId) -> &mut InodeDelegations {
         self.unused.remove(&ino);
         let held = self.held.use_or_insert(ino, InodeDelegations::default);
-        self.write_delegation_count += usize::from(!held.rights.contains(Delegation::WRITE));
+        if !held.rights.contains(Delegation::WRITE) {
+            self.write_delegation_count += 1;
+            held.xattrs = None;
+        }
         held.rights = held.rights.with(Delegation::WRITE);
         held
     }
@@ -546,29 +548,54 @@ impl DelegationTable {
             && held.attributes.is_none_or(|cached| cached.version <= attributes.version)
         {
             let is_same = held.attributes.is_some_and(|old| old.version == attributes.version);
-            held.acls.take_if(|_| !is_same && !self.keeps_old_acls);
+            let is_exclusive = || {
+                held.rights.contains(Delegation::WRITE)
+                    && self.writes.get(&attributes.ino).is_none_or(|state| !state.is_ending())
+            };
+            held.xattrs.take_if(|_| !is_same && !is_exclusive() && !self.keeps_old_acls);
             held.attributes = Some(*attributes);
             held.loss_scope = LossScope::of(attributes);
         }
     }
 
-    /// The value of an extended attribute, if it is a cached ACL. It is valid while the attributes
-    /// are.
-    pub(crate) fn acl(&self, ino: InodeId, name: &[u8]) -> Option<Bytes> {
-        let index = ACL_NAMES.iter().position(|acl| *acl == name)?;
-        self.held.get(&ino)?.acls.as_ref()?[index].clone()
+    /// The cached extended attributes. They are valid while the attributes are.
+    pub(crate) fn xattrs(&self, ino: InodeId) -> Option<&CachedXattrs> {
+        self.held.get(&ino)?.xattrs.as_deref()
+    }
+
+    /// For local changes. `None` without the write delegation.
+    pub(crate) fn xattrs_mut(&mut self, ino: InodeId) -> Option<&mut CachedXattrs> {
+        let held =
+            self.held.get_mut(&ino).filter(|held| held.rights.contains(Delegation::WRITE))?;
+        Some(held.xattrs.get_or_insert_default())
+    }
+
+    /// Whether the inode has the extended attribute, if that is known.
+    pub(crate) fn has_xattr(&self, of: &Attributes, name: &[u8]) -> Option<bool> {
+        let may_exist = of.xattrs.has(XattrFlags::of_name(name));
+        if !may_exist || ACL_NAMES.contains(&name) {
+            return Some(may_exist);
+        }
+        Some(self.xattrs(of.ino).filter(|cached| cached.is_complete)?.get(name).is_some())
+    }
+
+    /// Called before this session asks the leader to change the inode's extended attributes.
+    pub(crate) fn invalidate_xattrs(&mut self, ino: InodeId) {
+        if let Some(held) = self.held.get_mut(&ino) {
+            held.xattrs = None;
+        }
     }
 
     /// Caches an extended attribute that the inode had along with the attributes `of`, if it is an
     /// ACL. That of `.snap` is not cached, because it follows changes to another inode.
     pub(crate) fn store_acl(&mut self, of: &Attributes, name: &[u8], value: &Bytes) {
-        if let Some(index) = ACL_NAMES.iter().position(|acl| *acl == name)
+        if ACL_NAMES.contains(&name)
             && value.len() <= CACHED_ACL_BYTES_MAX
             && !of.xattrs.has(XattrFlags::SNAPSHOTS)
             && let Some(held) = self.held.get_mut(&of.ino)
             && held.attributes.is_some_and(|cached| cached.version == of.version)
         {
-            held.acls.get_or_insert_default()[index] = Some(value.clone());
+            held.xattrs.get_or_insert_default().put(name, Some(value.clone()));
         }
     }
 
@@ -614,7 +641,7 @@ impl DelegationTable {
     }
 
     pub(crate) fn invalidate_all_attributes(&mut self) {
-        self.held.values_mut().for_each(|held| held.attributes = None);
+        self.held.values_mut().for_each(|held| (held.attributes, held.xattrs) = (None, None));
     }
 
     pub(crate) fn target(&mut self, now: Time, ino: InodeId) -> Option<Vec<u8>> {

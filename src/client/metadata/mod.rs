@@ -23,3 +23,4 @@ pub(crate) mod scans;
 pub(crate) mod shuffle;
 pub(crate) mod waste;
 pub(crate) mod write_state;
+pub(crate) mod xattrs;

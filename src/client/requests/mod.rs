@@ -35,6 +35,7 @@ use dfs_proto::types::{
     Address, Attributes, Epoch, InodeId, RequestNumber, SessionId, Term, Timestamp,
 };
 use dfs_proto::wire::internal::access_times::{AccessUpdates, RenewedLease};
+use dfs_proto::wire::internal::backlog::{BackloggedReply, avoidable_bytes};
 use dfs_proto::wire::internal::{Freshness, INSPECTIONS_SINCE};
 use dfs_proto::wire::message::{Failure, Request, Response};
 use dfs_proto::wire::namespace::{Op, Query};
@@ -449,6 +450,13 @@ impl Requests {
             response = Response::Renewed { term, epoch, time, era, rights_max };
             access_updates = Some(updates);
         }
+        if let Response::Backlogged(Needs(reply)) = response {
+            let BackloggedReply { replied, grants, term, epoch } = reply;
+            response = Response::OpReply { replied, directories: Vec::new(), grants, term, epoch };
+            self.inline_budget.on_backlog(io.now, sent);
+        } else if let Body::Op(op) = &pending.body {
+            self.inline_budget.on_committed(avoidable_bytes(op));
+        }
         let mut is_outdated = false;
         let mut is_current = match &pending.body {
             // Do not cache a commit's attributes while the journal entry that it depends on is
@@ -465,10 +473,6 @@ impl Requests {
         {
             is_outdated = *term < self.session.term;
             is_current &= !is_outdated && self.router.is_current(pending.route);
-            if *term > self.session.term {
-                // The new leader may be farther away.
-                self.inline_budget.reset();
-            }
             self.session.term = self.session.term.max(*term);
             if let Response::Renewed { time, .. } = &response
                 && is_current
@@ -491,8 +495,6 @@ impl Requests {
         }
         let completed = self.complete(io, id, Ok(response))?;
         if is_for_leader {
-            let op = if let Body::Op(op) = &completed.body { Some(op) } else { None };
-            self.inline_budget.on_reply(io.now, sent, op);
             io.round_trip = io.now.since(sent);
         }
         Some(Completed { sent, is_current, access_updates, ..completed })

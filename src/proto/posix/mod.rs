@@ -1,5 +1,7 @@
 //! POSIX rules that nodes and clients apply identically: locks, extended attributes and pages.
 
+mod acl;
 pub mod locks;
 pub mod pages;
 pub mod xattr;
+pub(crate) mod xattr_rules;

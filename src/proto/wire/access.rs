@@ -150,6 +150,7 @@ fn required_for_op(op: &Op) -> Access {
         | Op::OpenSnapshots(_)
         | Op::SetQuota(_)
         | Op::MarkRead(_)
-        | Op::Batch(_) => Access::Client,
+        | Op::Batch(_)
+        | Op::XattrBatch(_) => Access::Client,
     }
 }

@@ -42,8 +42,8 @@ pub enum Change {
         to_name: Name,
         mode: RenameMode,
     },
-    /// Changes the inode's attributes. `set.size` must be `None` or `Some(0)`. Truncation to 0
-    /// requires protocol level 16.
+    /// Changes the inode's attributes. Truncation to 0 requires protocol level 16, and extending
+    /// a file level 28. No other change of size is allowed.
     SetAttributes {
         ino: InodeId,
         set: SetAttributes,

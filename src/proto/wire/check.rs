@@ -11,7 +11,7 @@ use crate::posix::xattr::XattrName;
 use crate::status::Status;
 use crate::types::{Address, ByteRange, Delegation, InodeId, Name, Timestamp};
 use crate::wire::activity::{NodeActivity, Operation};
-use crate::wire::batch::{Change, JournalEntry, NewContent, NewName, StoredName};
+use crate::wire::batch::{Batch, Change, JournalEntry, NewContent, NewName, StoredName};
 use crate::wire::conditional_write::replaced_range;
 use crate::wire::fsck::{Check, Checked, Position};
 use crate::wire::internal::CompressedPart;
@@ -106,15 +106,11 @@ pub fn op(op: &Op) -> Result<(), Status> {
             self::name(name)
         }
         Op::Measure(_) | Op::OpenSnapshots(_) | Op::SetQuota(_) => Ok(()),
-        Op::Batch(batch) => {
-            let places: usize =
-                batch.steps.iter().map(|journal_entry| journal_entry.change.places()).sum();
-            require(
-                places <= limits::BATCH_ENTRIES_MAX
-                    && batch.open_orphans.len() <= limits::BATCH_ENTRIES_MAX
-                    && batch.first.checked_add(limits::BATCH_ENTRIES_MAX as u64).is_some(),
-            )?;
-            batch.steps.iter().try_for_each(journal_entry)
+        Op::Batch(batch) => self::batch(batch),
+        Op::XattrBatch(Needs((batch, xattrs))) => {
+            require(xattrs.len() <= batch.steps.len())?;
+            xattrs.iter().flatten().try_for_each(|xattr| xattr_name(&xattr.name))?;
+            self::batch(batch)
         }
         Op::SetLock { lock, .. } => require(lock.range.is_well_formed()),
         Op::Allocate { range, .. } => no_overflow(range.offset, range.length),
@@ -123,6 +119,16 @@ pub fn op(op: &Op) -> Result<(), Status> {
             no_overflow(*to_offset, *length)
         }
     }
+}
+
+fn batch(batch: &Batch) -> Result<(), Status> {
+    let places: usize = batch.steps.iter().map(|journal_entry| journal_entry.change.places()).sum();
+    require(
+        places <= limits::BATCH_ENTRIES_MAX
+            && batch.open_orphans.len() <= limits::BATCH_ENTRIES_MAX
+            && batch.first.checked_add(limits::BATCH_ENTRIES_MAX as u64).is_some(),
+    )?;
+    batch.steps.iter().try_for_each(journal_entry)
 }
 
 fn commits(commits: &[WritebackCommit]) -> Result<(), Status> {
@@ -350,6 +356,7 @@ fn response(response: &Response) -> Result<(), Status> {
             require(directories.len() <= CHANGED_DIRECTORIES_MAX)?;
             self::grants(grants)
         }
+        Response::Backlogged(Needs(reply)) => grants(&reply.grants),
         Response::Renewed { time, .. } => timestamp(time),
         Response::RenewedWith(Needs((lease, updates))) => {
             timestamp(&lease.time)?;

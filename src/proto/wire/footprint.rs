@@ -149,7 +149,11 @@ impl Op {
             // `Commit` and `Batch` need no footprint, because they flush changes made under write
             // delegations. The session already knows the result, and no other session has those
             // inodes cached.
-            Op::Commit(_) | Op::Batch(_) | Op::SetReservation { .. } | Op::AdjustCredit(_) => empty,
+            Op::Commit(_)
+            | Op::Batch(_)
+            | Op::XattrBatch(_)
+            | Op::SetReservation { .. }
+            | Op::AdjustCredit(_) => empty,
         }
     }
 }

@@ -2,7 +2,9 @@
 //! names may change in any release.
 
 pub mod access_times;
+pub mod backlog;
 pub mod breakdown;
+pub mod journal;
 pub mod library;
 pub mod saves;
 pub mod sessions;

@@ -21,6 +21,7 @@ use crate::types::{
 use crate::wire::activity::{DirectoryActivity, NodeActivity};
 use crate::wire::fsck::{Check, Checked};
 use crate::wire::internal::access_times::{AccessUpdates, RenewAfter, RenewedLease};
+use crate::wire::internal::backlog::BackloggedReply;
 use crate::wire::internal::breakdown::Breakdown;
 use crate::wire::internal::saves::{Order, SaverReport, SavesReport};
 use crate::wire::internal::sessions::{ClientDescription, SessionReport};
@@ -490,6 +491,9 @@ pub enum Response {
     RenewedWith(Needs<27, (RenewedLease, AccessUpdates)>),
     #[doc(hidden)]
     Crowded(Needs<27, Vec<NodeId>>),
+    /// Replaces `OpReply` if the client should send less inline data.
+    #[doc(hidden)]
+    Backlogged(Needs<28, BackloggedReply>),
 }
 
 /// The state of a member's namespace replica, as reported to the leader.

@@ -11,6 +11,7 @@ use super::batch::Batch;
 use super::internal::FilePage;
 use super::internal::breakdown::Breakdown;
 use super::internal::library::{Publish, StageFile};
+use super::internal::journal::XattrChange;
 use super::quota::{AdjustCredit, Quota, QuotaPolicy, QuotaUsage, SetQuota};
 use super::snapshots::{Compared, Comparison};
 use crate::level::{Needs, Since};
@@ -247,6 +248,9 @@ pub enum Op {
     /// only subdirectory, and published by renaming them.
     #[doc(hidden)]
     StageTree(Needs<28, ()>),
+    /// Like `Batch`, with the extended attribute that each entry changes, if any.
+    #[doc(hidden)]
+    XattrBatch(Needs<28, (Batch, Vec<Option<XattrChange>>)>),
 }
 
 /// The arguments of `Op::WriteIf`. Not offered to users.

@@ -1,14 +1,14 @@
 //! The hidden `.snap` directory that holds a directory's snapshots, as in CephFS. It is created on
 //! demand, and is excluded from listings, forks and quotas.
 
+use dfs_proto::internal::XattrRequest;
 use dfs_proto::level::{Level, Since};
-use dfs_proto::posix::xattr::{ACCESS_ACL, XattrCondition, XattrFlags, XattrName};
+use dfs_proto::posix::xattr::{ACCESS_ACL, XattrFlags, XattrName};
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, Cookie, FileKind, InodeId, SNAPSHOTS, Timestamp};
 use dfs_proto::wire::namespace::{NewKind, Op, OpReply, SetAttributes, WithSnapshots};
 
 use crate::namespace::ops::directory::NAME_CHARGE;
-use crate::namespace::ops::xattr::NewXattr;
 use crate::namespace::state::Namespace;
 use crate::namespace::tables::{Entry, Inode, Sharing};
 
@@ -162,16 +162,15 @@ impl Namespace {
             return;
         }
         let name = &XattrName::new(ACCESS_ACL).expect("a valid name");
-        let _ = self.remove_xattr(snapshots, name, now);
+        let _ = self.change_xattr(snapshots, XattrRequest::new(name, None), None, now);
         let Some(value) = &self.store.xattr(directory, ACCESS_ACL).map(<[u8]>::to_vec) else {
             return;
         };
         let mode = self.store.directory(snapshots).map(|inode| inode.mode);
         let mask = SetAttributes { mode, ..SetAttributes::default() };
-        let acl =
-            NewXattr { name, value, condition: XattrCondition::default(), kill_setgid: false };
+        let acl = XattrRequest::new(name, Some(value));
         let _ = self
-            .set_xattr(snapshots, acl, now)
+            .change_xattr(snapshots, acl, None, now)
             .and_then(|_| self.set_attributes(snapshots, &mask, now));
     }
 

@@ -89,7 +89,7 @@ impl Namespace {
             Op::CompactFiles(_) => Ok(()),
             // Nothing to unshare: these operations require a write delegation, which is granted
             // only on unshared inodes.
-            Op::Commit(_) | Op::Batch(_) => Ok(()),
+            Op::Commit(_) | Op::Batch(_) | Op::XattrBatch(_) => Ok(()),
             Op::AcquireWrite { .. }
             | Op::AcquireWrites(_)
             | Op::ReturnWrite { .. }

@@ -8,6 +8,7 @@ use dfs_proto::limits;
 use dfs_proto::posix::xattr::XattrFlags;
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, SessionId};
+use dfs_proto::wire::internal::journal::JOURNALED_XATTRS_SINCE;
 use dfs_proto::wire::namespace::{OpReply, WritebackCommit};
 
 use crate::namespace::state::Namespace;
@@ -176,13 +177,13 @@ impl Namespace {
         self.store.inode(ino).as_deref().is_some_and(is_suitable) && self.can_delegate(session, ino)
     }
 
-    /// Whether the inode may be delegated to the session. A directory with a default ACL is never
-    /// delegated. Nor is a directory whose `.snap` has held snapshots: listings omit `.snap`, so
-    /// the holder could mistake the directory for empty and remove it.
+    /// Whether the inode may be delegated to the session. A directory whose `.snap` has held
+    /// snapshots never is: listings omit `.snap`, so the holder could mistake the directory for
+    /// empty and remove it. The leader keeps directories with a default ACL from older clients.
     fn can_delegate(&self, session: SessionId, ino: InodeId) -> bool {
         let is_suitable = |inode: &Inode| {
             let inherits = inode.is_directory() && inode.xattrs.has(XattrFlags::DEFAULT_ACL);
-            !inherits && !inode.is_snap_dir()
+            (!inherits || self.level() >= JOURNALED_XATTRS_SINCE) && !inode.is_snap_dir()
         };
         self.store.inode(ino).as_deref().is_some_and(is_suitable)
             && !self.keeps_snap_dir(ino)

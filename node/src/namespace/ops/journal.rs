@@ -7,12 +7,14 @@
 //! - every inode that it links, or whose attributes it sets;
 //! - every file with several hard links that it renames, replaces or unlinks.
 
+use dfs_proto::internal::XattrRequest;
 use dfs_proto::level::Needs;
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, Name, SessionId, Timestamp};
 use dfs_proto::wire::batch::{
     Batch, Change, Coalesced, JournalEntry, NewContent, NewName, StoredName,
 };
+use dfs_proto::wire::internal::journal::{JOURNALED_GROWTH_SINCE, XattrChange};
 use dfs_proto::wire::names::JOURNALED_LINKS_SINCE;
 use dfs_proto::wire::namespace::{
     ChunkClaim, OpReply, Patch, RenameMode, SetAttributes, SetTime, Source, WriteAt,
@@ -35,6 +37,7 @@ impl Namespace {
         &mut self,
         session: SessionId,
         batch: &Batch,
+        xattrs: &[Option<XattrChange>],
     ) -> Result<OpReply, Status> {
         let session_record = self.store.session(session).ok_or(Status::SessionGone)?;
         let mut last_applied = session_record.last_step;
@@ -50,7 +53,7 @@ impl Namespace {
         let mut chunk_charge: u64 = 0;
         let mut refused = None;
         let mut next = batch.first;
-        for journal_entry in &batch.steps {
+        for (index, journal_entry) in batch.steps.iter().enumerate() {
             let number = next.saturating_add(journal_entry.change.numbers().saturating_sub(1));
             next = number.saturating_add(1);
             if number <= last_applied {
@@ -58,10 +61,11 @@ impl Namespace {
             }
             let used = self.usage().namespace_bytes.saturating_sub(before);
             let left = reserved.saturating_sub(used + chunk_charge);
-            let begun = self.begin_part();
-            match begun
-                .and_then(|()| self.apply_journal_entry(session, journal_entry, &mut numbers, left))
-            {
+            let xattr = xattrs.get(index).and_then(Option::as_ref);
+            let result = self.begin_part().and_then(|()| {
+                self.apply_journal_entry(session, journal_entry, xattr, &mut numbers, left)
+            });
+            match result {
                 Ok(charge) => chunk_charge += charge,
                 Err(status) => {
                     refused = Some(status);
@@ -96,6 +100,7 @@ impl Namespace {
         &mut self,
         session: SessionId,
         JournalEntry { at, change }: &JournalEntry,
+        xattr: Option<&XattrChange>,
         numbers: &mut SessionInodeNumbers,
         reserved: u64,
     ) -> Result<u64, Status> {
@@ -160,7 +165,15 @@ impl Namespace {
                     ctime: set.ctime.map(clamp),
                     ..*set
                 };
-                self.set_delegated_attributes(session, *ino, &set, at)?
+                self.require_delegation(session, *ino)?;
+                if set.size.is_some_and(|size| !self.may_journal_size(*ino, size)) {
+                    return Err(Status::NotSupported);
+                }
+                if let Some(XattrChange { name, value }) = xattr {
+                    let request = XattrRequest::new(name, value.as_deref());
+                    self.change_xattr(*ino, request, Some(reserved), at)?;
+                }
+                self.set_attributes(*ino, &set, at)?;
             }
             Change::ReturnWrite { ino } => _ = self.return_delegation(session, *ino)?,
             Change::Name(Needs(new)) => {
@@ -293,19 +306,12 @@ impl Namespace {
         written.map(|_| if chunk.is_some() { used.saturating_sub(added) } else { 0 })
     }
 
-    /// Sets attributes of an inode that is delegated to this session.
-    fn set_delegated_attributes(
-        &mut self,
-        session: SessionId,
-        ino: InodeId,
-        set: &SetAttributes,
-        at: Timestamp,
-    ) -> Result<(), Status> {
-        self.require_delegation(session, ino)?;
-        if set.size.is_some_and(|size| size > 0 || self.level() < JOURNALED_LINKS_SINCE) {
-            return Err(Status::NotSupported);
+    fn may_journal_size(&self, ino: InodeId, size: u64) -> bool {
+        let grows = || self.attributes(ino).is_ok_and(|file| size > file.size);
+        match size {
+            0 => self.level() >= JOURNALED_LINKS_SINCE,
+            _ => self.level() >= JOURNALED_GROWTH_SINCE && grows(),
         }
-        self.set_attributes(ino, set, at).map(|_| ())
     }
 
     /// Errors: `Busy`, on which the client keeps the entry and all later ones in its journal.

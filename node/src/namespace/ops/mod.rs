@@ -2,7 +2,6 @@
 //! to `Namespace`, which `apply` and `query` dispatch to.
 
 mod access_times;
-pub(super) mod acl;
 mod ancestry;
 mod chunks;
 pub(super) mod cluster;

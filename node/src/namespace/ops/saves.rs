@@ -158,7 +158,7 @@ impl Namespace {
             | Op::MarkRead(_)
             | Op::CompactFiles(_)
             | Op::Compact { .. } => false,
-            Op::Batch(batch) => {
+            Op::Batch(batch) | Op::XattrBatch(Needs((batch, _))) => {
                 batch.steps.iter().any(|step| !matches!(step.change, Change::ReturnWrite { .. }))
             }
             _ => !op.is_nothing() && !self.is_part_of_saving(op),

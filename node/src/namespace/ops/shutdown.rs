@@ -29,9 +29,11 @@ impl Namespace {
     pub(in crate::namespace) fn shutdown_blocks_op(&self, op: &Op) -> bool {
         let is_flush = match op {
             Op::Commit(commits) => commits.iter().all(|commit| self.writer(commit.ino).is_some()),
-            Op::Batch(_) | Op::Compact { .. } | Op::CompactFiles(_) | Op::ReturnWrite { .. } => {
-                true
-            }
+            Op::Batch(_)
+            | Op::XattrBatch(_)
+            | Op::Compact { .. }
+            | Op::CompactFiles(_)
+            | Op::ReturnWrite { .. } => true,
             _ => false,
         };
         self.shutdown().is_some_and(|shutdown| {

@@ -99,7 +99,7 @@ impl Namespace {
     pub(in crate::namespace) fn suspension_blocks_op(&self, session: SessionId, op: &Op) -> bool {
         match op {
             // These are checked for each file and journal entry.
-            Op::Commit(_) | Op::Batch(_) => false,
+            Op::Commit(_) | Op::Batch(_) | Op::XattrBatch(_) => false,
             Op::Compact { ino, .. } | Op::ReturnWrite { ino } => {
                 self.store.is_revoked(session, *ino)
             }

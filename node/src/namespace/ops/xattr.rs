@@ -1,128 +1,48 @@
-//! Extended attributes: get, set, list and remove, the rules for each class (`user.`, `trusted.`,
-//! ...), and ACLs, which must stay consistent with the inode's mode.
+//! Stores extended attributes and ACLs. The rules for changing them are shared with clients; see
+//! [`XattrRequest`].
 //!
 //! Only the total size is limited, so an inode may have thousands of attributes. To avoid scanning
 //! them, the store tracks their total size, and the inode's flags record which kinds exist.
 
 use bytes::Bytes;
 use dfs_proto::cluster::replicas::Replicas;
+use dfs_proto::internal::{Inherited, XattrOutcome, XattrRequest, acl_with_mode, record_bytes};
 use dfs_proto::limits;
-use dfs_proto::posix::xattr::{
-    ACCESS_ACL, CAPABILITY, DEFAULT_ACL, XattrClass, XattrCondition, XattrFlags, XattrName,
-};
+use dfs_proto::posix::xattr::{ACCESS_ACL, CAPABILITY, DEFAULT_ACL, XattrFlags, XattrName};
 use dfs_proto::status::Status;
-use dfs_proto::types::{Attributes, FileKind, InodeId, SET_GROUP_ID, Timestamp};
+use dfs_proto::types::{Attributes, InodeId, Timestamp};
 use dfs_proto::wire::namespace::{NewKind, OpReply, QueryReply};
 
-use super::acl::Acl;
 use crate::namespace::state::Namespace;
-use crate::namespace::tables::{Inode, XATTR_RECORD_BYTES};
-
-/// The mode and ACLs of a new inode, from its directory and the caller's umask.
-pub(super) struct Inherited {
-    pub mode: u16,
-    access: Option<Acl>,
-    default: Option<Acl>,
-}
-
-impl Inherited {
-    /// The size of the ACLs' records.
-    pub fn record_bytes(&self) -> usize {
-        let bytes = |name: &[u8], acl: &Option<Acl>| {
-            acl.as_ref().map_or(0, |acl| XATTR_RECORD_BYTES + name.len() + acl.to_bytes().len())
-        };
-        bytes(ACCESS_ACL, &self.access) + bytes(DEFAULT_ACL, &self.default)
-    }
-
-    /// The memory that the ACLs take, as an approximate upper bound.
-    pub fn memory_bytes(&self) -> u64 {
-        let acls = self.access.iter().chain(&self.default);
-        acls.map(|acl| (2 * XATTR_RECORD_BYTES + acl.to_bytes().len()) as u64).sum()
-    }
-}
-
-/// An attribute to be set.
-#[derive(Clone, Copy)]
-pub(in crate::namespace) struct NewXattr<'a> {
-    pub name: &'a XattrName,
-    pub value: &'a [u8],
-    pub condition: XattrCondition,
-    /// Whether setting an access ACL removes the setgid bit.
-    pub kill_setgid: bool,
-}
-
-/// Checks whether inodes of that kind can have attributes of that class.
-fn check_kind(class: XattrClass, kind: FileKind) -> Result<(), Status> {
-    match class {
-        XattrClass::User if !matches!(kind, FileKind::File | FileKind::Directory) => {
-            Err(Status::NotPermitted)
-        }
-        XattrClass::AccessAcl | XattrClass::DefaultAcl if kind == FileKind::Symlink => {
-            Err(Status::NotSupported)
-        }
-        _ => Ok(()),
-    }
-}
 
 impl Namespace {
-    pub(in crate::namespace) fn set_xattr(
+    /// Sets or removes an attribute. For a journaled change, `reserved` is what is left of the
+    /// session's reservation.
+    pub(in crate::namespace) fn change_xattr(
         &mut self,
         ino: InodeId,
-        new: NewXattr,
+        request: XattrRequest,
+        reserved: Option<u64>,
         now: Timestamp,
     ) -> Result<OpReply, Status> {
         let inode = self.store.inode(ino).ok_or(Status::Stale)?;
-        new.name.check()?;
-        let class = new.name.class()?;
-        check_kind(class, inode.kind())?;
-        match class {
-            XattrClass::AccessAcl => self.set_access_acl(ino, new, now)?,
-            XattrClass::DefaultAcl => self.set_default_acl(ino, new, now)?,
-            _ if self.is_replicas_attribute(new.name) => {
-                self.set_replicas(ino, Replicas::parse(new.value)?, new.condition, now)?
+        request.check(inode.kind())?;
+        let name = request.name.as_bytes();
+        let exists = self.store.xattr(ino, name).is_some();
+        if self.is_replicas_attribute(request.name)
+            && (request.value.is_some() || inode.replicas.0.chosen().is_some())
+        {
+            let replicas = request.value.map_or(Ok(Replicas::default()), Replicas::parse)?;
+            self.set_replicas(ino, replicas, request.condition, now)?;
+        } else if let Some(XattrOutcome { value, mode }) =
+            request.outcome(inode.kind(), inode.mode, exists)?
+        {
+            if let Some(value) = &value {
+                self.check_xattr_space(ino, name, value, reserved)?;
             }
-            _ => {
-                let exists = self.store.xattr(ino, new.name.as_bytes()).is_some();
-                if exists && new.condition.create {
-                    return Err(Status::Exists);
-                }
-                if !exists && new.condition.replace {
-                    return Err(Status::NoData);
-                }
-                self.check_xattr_space(ino, new.name.as_bytes(), new.value.len())?;
-                self.store.put_xattr(ino, new.name.as_bytes(), Some(new.value));
-                self.on_xattrs_changed(ino, now, |_| {});
-            }
+            self.store.put_xattr(ino, name, value.as_deref());
+            self.on_xattrs_changed(ino, mode, now);
         }
-        Ok(OpReply::Attributes(self.attributes(ino)?))
-    }
-
-    pub(in crate::namespace) fn remove_xattr(
-        &mut self,
-        ino: InodeId,
-        name: &XattrName,
-        now: Timestamp,
-    ) -> Result<OpReply, Status> {
-        let inode = self.store.inode(ino).ok_or(Status::Stale)?;
-        name.check()?;
-        let class = name.class()?;
-        check_kind(class, inode.kind())?;
-        if self.is_replicas_attribute(name) && inode.replicas.0.chosen().is_some() {
-            self.set_replicas(ino, Replicas::default(), XattrCondition::default(), now)?;
-            return Ok(OpReply::Attributes(self.attributes(ino)?));
-        }
-        if self.store.xattr(ino, name.as_bytes()).is_none() {
-            // Removing an ACL that does not exist succeeds. The kernel leaves that to the file
-            // system.
-            let is_acl = matches!(class, XattrClass::AccessAcl | XattrClass::DefaultAcl);
-            return if is_acl {
-                Ok(OpReply::Attributes(self.attributes(ino)?))
-            } else {
-                Err(Status::NoData)
-            };
-        }
-        self.store.put_xattr(ino, name.as_bytes(), None);
-        self.on_xattrs_changed(ino, now, |_| {});
         Ok(OpReply::Attributes(self.attributes(ino)?))
     }
 
@@ -153,49 +73,6 @@ impl Namespace {
         Ok(QueryReply::Xattrs(names.into()))
     }
 
-    /// Sets the access ACL and copies its permission bits to the mode. The ACL is stored only if
-    /// the mode cannot express it.
-    fn set_access_acl(
-        &mut self,
-        ino: InodeId,
-        new: NewXattr,
-        now: Timestamp,
-    ) -> Result<(), Status> {
-        let acl = Acl::parse(new.value)?;
-        let stored = acl.as_ref().filter(|acl| !acl.is_minimal()).map(Acl::to_bytes);
-        if let Some(value) = &stored {
-            self.check_xattr_space(ino, ACCESS_ACL, value.len())?;
-        }
-        self.store.put_xattr(ino, ACCESS_ACL, stored.as_deref());
-        self.on_xattrs_changed(ino, now, |inode| {
-            let Some(acl) = &acl else { return };
-            inode.mode = acl.apply_to_mode(inode.mode);
-            if new.kill_setgid {
-                inode.mode &= !SET_GROUP_ID;
-            }
-        });
-        Ok(())
-    }
-
-    fn set_default_acl(
-        &mut self,
-        ino: InodeId,
-        new: NewXattr,
-        now: Timestamp,
-    ) -> Result<(), Status> {
-        let acl = Acl::parse(new.value)?;
-        if !self.is_directory(ino) {
-            return if acl.is_some() { Err(Status::AccessDenied) } else { Ok(()) };
-        }
-        let stored = acl.as_ref().map(Acl::to_bytes);
-        if let Some(value) = &stored {
-            self.check_xattr_space(ino, DEFAULT_ACL, value.len())?;
-        }
-        self.store.put_xattr(ino, DEFAULT_ACL, stored.as_deref());
-        self.on_xattrs_changed(ino, now, |_| {});
-        Ok(())
-    }
-
     /// Adjusts the access ACL after the permission bits of the mode were set.
     pub(super) fn change_acl_mode(&mut self, ino: InodeId) {
         let Some(inode) =
@@ -203,10 +80,10 @@ impl Namespace {
         else {
             return;
         };
-        let mode = inode.mode;
-        let Some(mut acl) = self.acl(ino, ACCESS_ACL) else { return };
-        acl.change_mode(mode);
-        self.store.put_xattr(ino, ACCESS_ACL, Some(&acl.to_bytes()));
+        let old = self.store.xattr(ino, ACCESS_ACL);
+        if let Some(acl) = old.and_then(|old| acl_with_mode(old, inode.mode)) {
+            self.store.put_xattr(ino, ACCESS_ACL, Some(&acl));
+        }
     }
 
     /// Removes file capabilities after a change of content or owner, regardless of the user.
@@ -229,37 +106,26 @@ impl Namespace {
         mode: u16,
         umask: u16,
     ) -> Inherited {
-        let without_acls = |mode| Inherited { mode, access: None, default: None };
-        if matches!(kind, NewKind::Symlink { .. }) {
-            return without_acls(mode);
-        }
-        let has_default =
-            self.store.inode(parent).is_some_and(|inode| inode.xattrs.has(XattrFlags::DEFAULT_ACL));
-        let Some(default) = has_default.then(|| self.acl(parent, DEFAULT_ACL)).flatten() else {
-            return without_acls(mode & !(umask & 0o777));
-        };
-        let (access, mode) = default.inherit(mode);
-        let access = Some(access).filter(|access| !access.is_minimal());
-        Inherited {
-            mode,
-            access,
-            default: Some(default).filter(|_| matches!(kind, NewKind::Directory)),
-        }
+        let default = self.has_default_acl(parent).then(|| self.store.xattr(parent, DEFAULT_ACL));
+        Inherited::new(default.flatten(), kind.file_kind(), mode, umask)
+    }
+
+    pub(crate) fn has_default_acl(&self, ino: InodeId) -> bool {
+        self.store.inode(ino).is_some_and(|inode| inode.xattrs.has(XattrFlags::DEFAULT_ACL))
     }
 
     /// The permissions of a file that replaces `old`. They must not expose a private file's data.
     pub(super) fn inherit_from_replaced(&self, old: &Attributes) -> Inherited {
-        Inherited { mode: old.mode & 0o777, access: self.acl(old.ino, ACCESS_ACL), default: None }
+        let acl = self.store.xattr(old.ino, ACCESS_ACL).map(Bytes::copy_from_slice);
+        Inherited { mode: old.mode & 0o777, acls: Vec::from_iter(acl.map(|acl| (ACCESS_ACL, acl))) }
     }
 
     /// Stores the ACLs that a new inode inherits.
     pub(super) fn store_inherited(&mut self, ino: InodeId, inherited: &Inherited) {
-        for (name, acl) in [(ACCESS_ACL, &inherited.access), (DEFAULT_ACL, &inherited.default)] {
-            if let Some(acl) = acl {
-                self.store.put_xattr(ino, name, Some(&acl.to_bytes()));
-            }
+        for (name, acl) in &inherited.acls {
+            self.store.put_xattr(ino, name, Some(acl));
         }
-        if inherited.access.is_some() || inherited.default.is_some() {
+        if !inherited.acls.is_empty() {
             self.update_xattr_flags(ino);
         }
     }
@@ -279,13 +145,16 @@ impl Namespace {
         self.store.xattrs(ino).next().is_none()
     }
 
-    fn acl(&self, ino: InodeId, name: &[u8]) -> Option<Acl> {
-        Acl::parse(self.store.xattr(ino, name)?).ok().flatten()
-    }
-
-    /// Checks whether there is space for a value of that length. An old value of the same name does
-    /// not count, because it is replaced.
-    fn check_xattr_space(&self, ino: InodeId, name: &[u8], length: usize) -> Result<(), Status> {
+    /// Checks whether there is space for the value. An old value of the same name does not count,
+    /// because it is replaced.
+    fn check_xattr_space(
+        &self,
+        ino: InodeId,
+        name: &[u8],
+        value: &[u8],
+        reserved: Option<u64>,
+    ) -> Result<(), Status> {
+        let length = value.len();
         if length > limits::XATTR_VALUE_BYTES_MAX {
             return Err(Status::TooLong);
         }
@@ -299,21 +168,27 @@ impl Namespace {
         {
             return Err(Status::TooManyAttributes);
         }
-        let old = old.map_or(0, |value| XATTR_RECORD_BYTES + name.len() + value.len());
-        let bytes = self.metadata_bytes(ino) - old + XATTR_RECORD_BYTES + name.len() + length;
-        self.check_metadata_quota(ino, bytes)?;
-        self.check_space((XATTR_RECORD_BYTES + name.len() + length).saturating_sub(old) as u64)
+        let old = old.map_or(0, |old| record_bytes(name, old));
+        let new = record_bytes(name, value);
+        let growth = new.saturating_sub(old) as u64;
+        match reserved {
+            // The application has seen a journaled change succeed, so a quota must not reject it.
+            Some(reserved) if growth <= reserved => return Ok(()),
+            Some(_) => {}
+            None => self.check_metadata_quota(ino, self.metadata_bytes(ino) - old + new)?,
+        }
+        self.check_space(growth)
     }
 
-    /// Updates the inode after a change of its extended attributes. `change` makes further changes.
-    fn on_xattrs_changed(&mut self, ino: InodeId, now: Timestamp, change: impl FnOnce(&mut Inode)) {
+    /// Updates the inode after a change of its extended attributes.
+    fn on_xattrs_changed(&mut self, ino: InodeId, mode: u16, now: Timestamp) {
         self.update_xattr_flags(ino);
         let blocks = self.metadata_blocks(self.metadata_bytes(ino));
         self.store.update_inode(ino, |inode| {
             inode.version += 1;
             inode.ctime = now.into();
             inode.metadata_blocks.0 = blocks;
-            change(inode);
+            inode.mode = mode;
         });
     }
 

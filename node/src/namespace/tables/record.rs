@@ -19,8 +19,7 @@ use super::packed::{self, PackedFile, PackedSlot, is_packed};
 use super::packed_map::Packed;
 use super::slot::Slot;
 
-/// Memory of an extended attribute in addition to its name and value.
-pub const XATTR_RECORD_BYTES: usize = 128;
+pub use dfs_proto::internal::XATTR_RECORD_BYTES;
 
 /// Memory charged for a lock. A constant, because all builds must agree on whether an operation
 /// fits.

@@ -3,7 +3,14 @@
 use dfs_proto::posix::xattr::{XattrCondition, XattrFlags, XattrName};
 
 use super::*;
-use crate::namespace::ops::acl::bytes_for_test;
+
+/// Encodes an ACL from `(tag, permissions, id)` entries.
+fn bytes_for_test(entries: &[(u16, u16, u32)]) -> Vec<u8> {
+    let entries = entries.iter().flat_map(|(tag, permissions, id)| {
+        [&tag.to_le_bytes()[..], &permissions.to_le_bytes(), &id.to_le_bytes()].concat()
+    });
+    2u32.to_le_bytes().into_iter().chain(entries).collect()
+}
 
 fn xattr_name(text: &str) -> XattrName {
     XattrName::new(text).unwrap()

@@ -762,7 +762,9 @@ pub(crate) fn claims_of(command: &Command) -> Vec<&ChunkClaim> {
         | Op::Compact { chunks, .. } => chunks.iter().collect(),
         Op::Commit(commits) => commits.iter().flat_map(|commit| &commit.chunks).collect(),
         Op::CompactFiles(files) => files.0.iter().flat_map(|file| &file.chunks).collect(),
-        Op::Batch(batch) => batch.steps.iter().filter_map(|step| step.change.chunk()).collect(),
+        Op::Batch(batch) | Op::XattrBatch(Needs((batch, _))) => {
+            batch.steps.iter().filter_map(|step| step.change.chunk()).collect()
+        }
         _ => Vec::new(),
     }
 }

@@ -3,9 +3,11 @@
 
 use bytes::Bytes;
 use dfs_proto::cluster::map::{ClusterMap, MemberState};
+use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{NodeId, SessionId, Term};
+use dfs_proto::wire::internal::backlog::{BACKLOG_SINCE, BackloggedReply, avoidable_bytes};
 use dfs_proto::wire::message::{Failure, Response};
 use dfs_proto::wire::namespace::{Op, OpReply};
 
@@ -157,6 +159,15 @@ impl Node {
             }
             *grants = leader.grant(&self.io, namespace, reply_to, applied, replied);
             *directories = leader.changed_directories(namespace, applied, grants);
+        }
+        let reports_backlog = self.metadata.has_backlog()
+            && self.io.level_of(reply_to.link) >= BACKLOG_SINCE
+            && matches!(applied.command, Command::Request { op, .. } if avoidable_bytes(op) > 0);
+        if reports_backlog
+            && let Ok(Response::OpReply { replied, grants, term, epoch, .. }) = response
+        {
+            let reply = BackloggedReply { replied, grants, term, epoch };
+            response = Ok(Response::Backlogged(Needs(reply)));
         }
         self.io.reply(reply_to, response, Bytes::new());
     }

@@ -21,9 +21,10 @@ use dfs_proto::posix::locks::LockOwner;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Delegation, InodeId, SessionId, Term};
+use dfs_proto::wire::internal::journal::JOURNALED_XATTRS_SINCE;
 use dfs_proto::wire::internal::{DATA_DELEGATION, Freshness};
 use dfs_proto::wire::message::{Recall, Response};
-use dfs_proto::wire::namespace::{Op, OpReply, Query, QueryReply, SyncStage};
+use dfs_proto::wire::namespace::{NewKind, Op, OpReply, Query, QueryReply, SyncStage};
 
 use super::IfDelegated;
 use super::clients::locks::LockQueues;
@@ -387,13 +388,30 @@ impl Admission {
     /// inside the target of a subtree operation, or if an operation is waiting for the directory's
     /// quota.
     fn withhold_write_delegation(&self, io: &Io, namespace: &Namespace, command: &mut Command) {
-        if let Command::Request { op: Op::Create { parent, acquire_write, .. }, .. } = command
+        if let Command::Request { session, op, .. } = command
+            && let Op::Create { parent, kind, acquire_write, .. } = op
             && *acquire_write
         {
             *acquire_write = !self.is_in_busy_subtree(io, namespace, *parent)
                 && !self.is_quota_awaited(namespace, *parent)
-                && !self.uncounted.denies_delegation(namespace, *parent);
+                && !self.uncounted.denies_delegation(namespace, *parent)
+                && !(*kind == NewKind::Directory
+                    && self.may_ignore_default_acl(io, namespace, *session, *parent));
         }
+    }
+
+    /// Whether the session's client is too old to apply a default ACL, and the directory has one or
+    /// may be getting one.
+    fn may_ignore_default_acl(
+        &self,
+        io: &Io,
+        namespace: &Namespace,
+        session: SessionId,
+        directory: InodeId,
+    ) -> bool {
+        io.session_level(session) < JOURNALED_XATTRS_SINCE
+            && (namespace.has_default_acl(directory)
+                || self.caching.queue.is_setting_default_acl(directory))
     }
 
     /// Called when a log entry has completed part of an operation. Requeues the operation for the
@@ -446,6 +464,7 @@ impl Admission {
             || queue.recalls.contention.has_alternating_writers(ino)
             || self.is_in_busy_subtree(io, namespace, ino)
             || !namespace.quota_allows_delegation(session, ino)
+            || self.may_ignore_default_acl(io, namespace, session, ino)
             || self.is_quota_awaited(namespace, ino)
             || self.uncounted.denies_delegation(namespace, ino)
             || self.caching.reaping.denies_delegation(namespace, ino)

@@ -745,7 +745,7 @@ impl Leader {
                 if is_recalled { BTreeSet::from([*ino]) } else { BTreeSet::new() }
             }
             // The session committed changes to its delegated directories.
-            (Op::Batch(batch), Ok(_)) => {
+            (Op::Batch(batch) | Op::XattrBatch(Needs((batch, _))), Ok(_)) => {
                 let changes = batch.steps.iter().map(|step| &step.change);
                 changes.flat_map(|change| change.directories().chain(change.inode())).collect()
             }
@@ -931,7 +931,7 @@ fn record_opens(
         // The batch unlinked these inodes while the session has them open. Each comes with the
         // sequence number of its latest open, so that a delayed close from before that open is
         // ignored. The number is 0 if the session opened the file only by creating it.
-        (Op::Batch(batch), Ok(_)) => batch.open_orphans.clone(),
+        (Op::Batch(batch) | Op::XattrBatch(Needs((batch, _))), Ok(_)) => batch.open_orphans.clone(),
         _ => return,
     };
     // Skip inodes that no longer exist. A duplicate request may refer to an inode that has since

@@ -29,6 +29,9 @@ const LEADER_HINT_TTL: Duration = limits::HEARTBEAT_INTERVAL.saturating_mul(4);
 const PROPOSALS_MAX: usize = 1 << 16;
 /// Maximum number of proposed entries that the leader caches in decoded form.
 const DECODED_CACHE_MAX: usize = 16;
+/// The log has a backlog if this much has yet to reach the other voters, all copies counted. A link
+/// of 1 Gbit/s needs 2 ms for that, which is more than an upload adds to a commit.
+const BACKLOG_BYTES: usize = 256 << 10;
 
 /// Identifies a command whose result a peer is waiting for. A retry over another link has the same
 /// key, and replaces the first attempt.
@@ -111,6 +114,8 @@ pub(crate) struct MetadataStore {
     /// Some of the entries that this leader proposed but has not applied, in order, with their
     /// encoding. Decoding them again would copy all their inline data.
     proposed: VecDeque<(Bytes, LogEntry)>,
+    /// The size of the entries that this leader has proposed and not yet applied.
+    unapplied_bytes: usize,
 }
 
 impl MetadataStore {
@@ -125,6 +130,7 @@ impl MetadataStore {
             checkpoints: Checkpoints::default(),
             replies: BTreeMap::new(),
             proposed: VecDeque::new(),
+            unapplied_bytes: 0,
         }
     }
 
@@ -203,10 +209,13 @@ impl MetadataStore {
         }
         let data = Bytes::from(entry.encode().map_err(|status| encoding_error(group, status))?);
         group.propose(io.now, data.clone())?;
+        self.unapplied_bytes += data.len();
         // Cache only the large commands. They were decoded from a client's request, so the cached
         // value equals what the followers will decode from the log.
-        let is_worth_caching =
-            matches!(entry.command, Command::Request { op: Op::Batch(_) | Op::Commit(_), .. });
+        let is_worth_caching = matches!(
+            entry.command,
+            Command::Request { op: Op::Batch(_) | Op::XattrBatch(_) | Op::Commit(_), .. }
+        );
         if is_worth_caching && self.proposed.len() < DECODED_CACHE_MAX && entry.has_plain_time() {
             self.proposed.push_back((data, entry));
         }
@@ -215,6 +224,7 @@ impl MetadataStore {
 
     /// Decodes a committed entry, or takes it from the cache. Fails like [`LogEntry::decode`].
     pub fn decode(&mut self, data: &[u8], own_level: Level) -> Result<LogEntry, Status> {
+        self.unapplied_bytes = self.unapplied_bytes.saturating_sub(data.len());
         // Comparing addresses is safe, because the cache keeps its buffers alive.
         let is_cached =
             self.proposed.front().is_some_and(|(cached, _)| std::ptr::eq(&**cached, data));
@@ -223,6 +233,12 @@ impl MetadataStore {
         };
         debug_assert_eq!(LogEntry::decode(data, own_level).as_ref(), Ok(&entry));
         Ok(entry)
+    }
+
+    /// Whether so much is queued behind the last applied entry that inline data delays others.
+    pub fn has_backlog(&self) -> bool {
+        let followers = self.namespace.map().voters.len().saturating_sub(1);
+        self.unapplied_bytes * followers >= BACKLOG_BYTES
     }
 
     /// The encoded size of a command. Fails if `propose` could not encode it.
@@ -326,6 +342,7 @@ impl MetadataStore {
     /// Removes and returns all waiting requests, at the end of the term.
     pub fn take_replies(&mut self) -> Vec<ReplyTo> {
         self.proposed.clear();
+        self.unapplied_bytes = 0;
         std::mem::take(&mut self.replies).into_values().collect()
     }
 

@@ -15,14 +15,17 @@ use std::borrow::Cow;
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
-use dfs_proto::internal::IdMap;
+use dfs_proto::internal::{IdMap, record_bytes, replace_presence};
 use dfs_proto::level::{Level, Needs};
 use dfs_proto::limits;
 use dfs_proto::posix::pages;
+use dfs_proto::posix::xattr::XattrFlags;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, FileKind, InodeId, Timestamp};
 use dfs_proto::wire::batch::{Batch, Change, JournalEntry, NewContent, NewName, StoredName};
+use dfs_proto::wire::internal::backlog::avoidable_bytes_in;
+use dfs_proto::wire::internal::journal::XattrChange;
 use dfs_proto::wire::message::{Grant, Request};
 use dfs_proto::wire::namespace::{
     ChunkClaim, InodeBlock, Op, Query, SetAttributes, SetTime, WriteIf,
@@ -74,6 +77,8 @@ const ENTRY_BYTES: usize = 128;
 #[derive(Debug)]
 pub(crate) struct Entry {
     pub(crate) step: JournalEntry,
+    /// The extended attribute that a `Change::SetAttributes` also changes.
+    xattr: Option<Box<XattrChange>>,
     /// All inodes that the entry changes.
     pub(crate) inos: Vec<InodeId>,
     /// The space that the cluster may need to apply the entry, excluding file data.
@@ -119,12 +124,6 @@ fn data_of(change: &Change) -> Option<(InodeId, &NewContent, u64)> {
     Some((name.ino, content, change.chunk().map_or(inline, |chunk| u64::from(chunk.length))))
 }
 
-/// The entry's inline data, unless it is too small for a chunk.
-pub(super) fn inline_bytes_of(change: &Change) -> usize {
-    let bytes = data_of(change).map(|(_, content, _)| content.bytes.len());
-    bytes.filter(|bytes| *bytes > limits::INLINE_KEPT_BYTES_MAX).unwrap_or(0)
-}
-
 /// An inode that loses its last link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Removed {
@@ -156,7 +155,11 @@ struct UnflushedAttributes {
     set: SetAttributes,
     /// The file size set by an entry. Later writes are not committed until that entry is applied.
     size: Option<u64>,
-    /// The last entry reflected in `set` and `size`. Both fields are obsolete once that entry is
+    /// The block count that goes with `size`.
+    blocks: u64,
+    /// Which extended attributes the inode has, if an entry changes one.
+    xattrs: Option<XattrFlags>,
+    /// The last entry reflected in the fields above. They are obsolete once that entry is
     /// applied, because a later write may have changed the attributes.
     set_by: u64,
     /// When the inode was last linked, renamed or unlinked.
@@ -175,7 +178,7 @@ pub(crate) struct Journal {
     in_flight: usize,
     by_inode: IdMap<InodeId, InodeEntries>,
     charge: u64,
-    /// The sum of [`inline_bytes_of`] over all entries.
+    /// The sum of [`avoidable_bytes_in`] over all entries.
     pub(crate) inline_bytes: usize,
     /// Entries that may increase quota usage, as (entry number, bytes). `quota_growth` is their
     /// sum.
@@ -328,7 +331,7 @@ impl Journal {
         }
         self.record_unflushed(&step, number, link_changes);
         self.charge += charge;
-        self.inline_bytes += inline_bytes_of(&step.change);
+        self.inline_bytes += avoidable_bytes_in(&step.change);
         let is_holding = now < self.holds_until;
         // Some entries must not be held for coalescing. A removal or truncation frees space that
         // other sessions may need. If an entry references a chunk, the cluster does not replace
@@ -347,11 +350,25 @@ impl Journal {
         self.send_by(due);
         self.entries.push_back(Entry {
             step,
+            xattr: None,
             inos,
             charge,
             removed,
             disposition: Disposition::Sent,
         });
+    }
+
+    /// Adds the space for extended attributes to the entry just appended.
+    pub(crate) fn add_charge(&mut self, bytes: u64) {
+        self.entries.back_mut().expect("an entry was appended").charge += bytes;
+        self.charge += bytes;
+    }
+
+    /// Attaches an extended attribute to the `Change::SetAttributes` just appended, which results
+    /// in the attributes `after`.
+    pub(crate) fn attach_xattr(&mut self, xattr: XattrChange, after: &Attributes) {
+        self.entries.back_mut().expect("an entry was appended").xattr = Some(Box::new(xattr));
+        self.by_inode.entry(after.ino).and_modify(|it| it.unflushed.xattrs = Some(after.xattrs));
     }
 
     /// Records a directory's link count after an entry that changes the directory was appended.
@@ -416,6 +433,12 @@ impl Journal {
             if unflushed.set_by < self.first {
                 unflushed.set = SetAttributes::default();
                 unflushed.size = None;
+                unflushed.xattrs = None;
+            }
+            if set.size.is_some() {
+                // An entry without data truncates the file to zero, or extends one without blocks.
+                unflushed.blocks =
+                    data_of(change).map_or(0, |(.., length)| pages::blocks_of(length));
             }
             unflushed.size = set.size.or(unflushed.size);
             unflushed.set = unflushed.set.then(&SetAttributes { size: None, ..set });
@@ -438,7 +461,10 @@ impl Journal {
             unflushed.set.apply_to(attributes, attributes.ctime);
             if let Some(size) = unflushed.size {
                 attributes.size = size;
-                attributes.blocks = pages::blocks_of(size);
+                attributes.blocks = unflushed.blocks;
+            }
+            if let Some(present) = unflushed.xattrs {
+                attributes.xattrs = replace_presence(attributes.xattrs, present);
             }
         }
         attributes.ctime = attributes.ctime.max(unflushed.ctime);
@@ -522,7 +548,7 @@ impl Journal {
     }
 
     /// The last pending entry that a write to the file must not overtake.
-    pub(super) fn last_before_write(&self, ino: InodeId) -> Option<u64> {
+    pub(crate) fn last_before_write(&self, ino: InodeId) -> Option<u64> {
         let last = self.by_inode.get(&ino).map(|last| last.before_write);
         last.filter(|number| *number >= self.first)
     }
@@ -623,7 +649,7 @@ impl Journal {
     }
 
     /// Returns the next batch if it is due.
-    pub(crate) fn take(&mut self, now: Time, cluster: Level) -> Option<Batch> {
+    pub(crate) fn take(&mut self, now: Time, cluster: Level) -> Option<Op> {
         self.due().filter(|due| *due <= now)?;
         if cluster >= COALESCING_SINCE && self.sealed_until < self.first {
             self.coalesce();
@@ -669,7 +695,8 @@ impl Journal {
     }
 
     /// Builds a batch from the head of the queue. Also returns the number of entries it covers.
-    fn next_batch(&self) -> (Batch, usize) {
+    fn next_batch(&self) -> (Op, usize) {
+        let mut xattrs = Vec::new();
         let mut batch = Batch { first: self.first, ..Batch::default() };
         let mut count = 0;
         let mut places = 0;
@@ -687,9 +714,20 @@ impl Journal {
                 bytes += data_of(&entry.step.change).map_or(0, |(_, data, _)| data.bytes.len());
                 let open = |removed: Removed| Some((removed.ino, removed.open?));
                 batch.open_orphans.extend(entry.removed.and_then(open));
+                if let Some(xattr) = entry.xattr.as_deref() {
+                    bytes += record_bytes(
+                        xattr.name.as_bytes(),
+                        xattr.value.as_deref().unwrap_or_default(),
+                    );
+                    xattrs.resize(batch.steps.len() - 1, None);
+                    xattrs.push(Some(xattr.clone()));
+                }
             }
         }
-        (batch, count)
+        match xattrs.is_empty() {
+            true => (Op::Batch(batch), count),
+            false => (Op::XattrBatch(Needs((batch, xattrs))), count),
+        }
     }
 
     /// The inodes created by the entries up to `number`.
@@ -816,7 +854,7 @@ impl Journal {
         }
         self.first += 1;
         self.charge -= entry.charge;
-        self.inline_bytes -= inline_bytes_of(&entry.step.change);
+        self.inline_bytes -= avoidable_bytes_in(&entry.step.change);
         Some(entry)
     }
 

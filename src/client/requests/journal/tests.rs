@@ -29,6 +29,11 @@ fn journal(steps: u64) -> Journal {
     journal
 }
 
+fn take(journal: &mut Journal, now: Time) -> Option<Batch> {
+    let Op::Batch(batch) = journal.take(now, Level::OWN)? else { panic!("not a plain batch") };
+    Some(batch)
+}
+
 #[test]
 fn timestamps_follow_clock_that_was_set_back() {
     let at = |seconds| Timestamp { seconds, nanos: 0 };
@@ -90,19 +95,19 @@ fn early_protocol_levels_use_one_inode_range() {
 fn batches_are_sent_in_order_and_retried() {
     let mut journal = journal(300);
     let later = NOW + BATCH_DELAY;
-    let first = journal.take(later, Level::OWN).unwrap();
+    let first = take(&mut journal, later).unwrap();
     assert_eq!((first.first, first.steps.len()), (1, limits::BATCH_ENTRIES_MAX));
-    assert!(journal.take(later, Level::OWN).is_none(), "one batch at a time");
+    assert!(take(&mut journal, later).is_none(), "one batch at a time");
     assert!(journal.is_sent(256) && !journal.is_sent(257) && !journal.is_applied(256));
     assert!(journal.on_reply(later, Err(Status::TimedOut)).is_empty());
     let later = later + BATCH_RETRY;
-    assert_eq!(journal.take(later, Level::OWN), Some(first));
+    assert_eq!(take(&mut journal, later), Some(first));
     assert_eq!(journal.on_reply(later, Ok((10, Some(Status::NoSpace)))).len(), 10);
     let later = later + BATCH_RETRY;
-    assert_eq!(journal.take(later, Level::OWN).unwrap().first, 11);
+    assert_eq!(take(&mut journal, later).unwrap().first, 11);
     journal.check_invariants();
     assert_eq!(journal.on_reply(later, Ok((266, None))).len(), 256);
-    assert_eq!(journal.take(later, Level::OWN).unwrap().steps.len(), 34);
+    assert_eq!(take(&mut journal, later).unwrap().steps.len(), 34);
     assert_eq!(journal.on_reply(later, Ok((300, None))).len(), 34);
     assert!(journal.due().is_none() && journal.charge() == 0 && journal.by_inode.is_empty());
 }
@@ -111,7 +116,7 @@ fn batches_are_sent_in_order_and_retried() {
 fn batching_delay_applies_while_batch_is_in_flight() {
     let mut journal = journal(1);
     let sent = NOW + BATCH_DELAY;
-    assert_eq!(journal.take(sent, Level::OWN).unwrap().steps.len(), 1);
+    assert_eq!(take(&mut journal, sent).unwrap().steps.len(), 1);
     journal.push(sent, create(200), &[], None);
     journal.on_reply(sent, Ok((1, None)));
     assert_eq!(journal.due(), Some((sent + BATCH_DELAY).next_multiple_of(limits::FLUSH_ALIGNMENT)));
@@ -159,11 +164,11 @@ fn full_batches_are_sent_immediately_and_remainder_waits() {
     let full = limits::BATCH_ENTRIES_MAX as u64;
     let mut journal = journal(HELD_ENTRIES_MAX as u64 + 3);
     for last in (full..=HELD_ENTRIES_MAX as u64).step_by(full as usize) {
-        assert_eq!(journal.take(NOW, Level::OWN).unwrap().steps.len() as u64, full);
+        assert_eq!(take(&mut journal, NOW).unwrap().steps.len() as u64, full);
         journal.on_reply(NOW, Ok((last, None)));
     }
-    assert_eq!(journal.take(NOW, Level::OWN), None);
-    assert_eq!(journal.take(NOW + BATCH_DELAY, Level::OWN).unwrap().steps.len(), 3);
+    assert_eq!(take(&mut journal, NOW), None);
+    assert_eq!(take(&mut journal, NOW + BATCH_DELAY).unwrap().steps.len(), 3);
 }
 
 #[test]

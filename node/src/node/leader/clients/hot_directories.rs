@@ -20,7 +20,7 @@ pub struct HotDirectories(HotInodes);
 impl HotDirectories {
     pub fn on_op(&mut self, now: Time, op: &Op) {
         op.footprint().directories().for_each(|ino| self.0.count(now, ino));
-        if let Op::Batch(batch) = op {
+        if let Op::Batch(batch) | Op::XattrBatch(Needs((batch, _))) = op {
             let directories = batch.steps.iter().map(|step| &step.change);
             directories.flat_map(Change::directories).for_each(|ino| self.0.count(now, ino));
         }

@@ -286,6 +286,14 @@ impl AdmissionQueue {
             .is_some_and(|sessions| sessions.iter().any(|other| *other != session))
     }
 
+    /// Whether a pending operation sets the directory's default ACL.
+    pub fn is_setting_default_acl(&self, directory: InodeId) -> bool {
+        let sessions = BTreeSet::from_iter(self.changing.get(&directory).into_iter().flatten());
+        let ops = sessions.into_iter().flat_map(|session| self.ops.range(OpId::all_of(*session)));
+        let mut lock_sets = ops.filter_map(|(_, op)| op.lock_set.as_ref());
+        lock_sets.any(|lock_set| lock_set.sets_default_acl == Some(directory))
+    }
+
     /// Whether the operation requests write delegations.
     pub fn acquires(&self, id: OpId) -> bool {
         let lock_set = self.ops.get(&id).and_then(|op| op.lock_set.as_ref());

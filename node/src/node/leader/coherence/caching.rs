@@ -632,7 +632,7 @@ impl Caching {
             return Vec::new();
         }
         let mut grants = Vec::new();
-        if let Op::Batch(batch) = op {
+        if let Op::Batch(batch) | Op::XattrBatch(Needs((batch, _))) = op {
             for step in &batch.steps {
                 if let Change::Create { ino, kind, .. } = &step.change
                     && namespace.exists(*ino)

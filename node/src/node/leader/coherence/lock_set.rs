@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 
 use dfs_proto::level::Needs;
 use dfs_proto::limits;
+use dfs_proto::posix::xattr::DEFAULT_ACL;
 use dfs_proto::types::{Delegation, FileKind, InodeId, Name, ROOT, SessionId};
 use dfs_proto::wire::footprint::AffectedEntry;
 use dfs_proto::wire::internal::{DATA_DELEGATION, DATA_DELEGATION_SINCE};
@@ -32,6 +33,8 @@ pub struct LockSet {
     pub names: Vec<EntryKey>,
     /// Inodes on which the operation requests a write delegation.
     pub acquires: Vec<InodeId>,
+    /// The directory whose default ACL the operation changes.
+    pub sets_default_acl: Option<InodeId>,
 }
 
 /// Whether the operation needs no recall, because it changes nothing that other sessions may cache.
@@ -53,6 +56,7 @@ pub fn needs_no_recall(op: &Op) -> bool {
                 | Op::AdjustCredit(_)
                 | Op::Commit(_)
                 | Op::Batch(_)
+                | Op::XattrBatch(_)
         )
 }
 
@@ -130,7 +134,8 @@ pub fn compute(namespace: &Namespace, op: &Op) -> LockSet {
         Op::SetAttributes { ino, set, .. } if set.size.is_none() => {
             lock_set.change(*ino, contents(*ino))
         }
-        Op::SetXattr { ino, .. } | Op::RemoveXattr { ino, .. } => {
+        Op::SetXattr { ino, name, .. } | Op::RemoveXattr { ino, name, .. } => {
+            lock_set.sets_default_acl = (name.as_bytes() == DEFAULT_ACL).then_some(*ino);
             lock_set.change(*ino, contents(*ino))
         }
         Op::SetAttributes { ino, .. }
@@ -164,7 +169,8 @@ pub fn compute(namespace: &Namespace, op: &Op) -> LockSet {
         | Op::StageTree(_)
         | Op::MarkRead(_)
         | Op::AdjustCredit(_)
-        | Op::Batch(_) => {}
+        | Op::Batch(_)
+        | Op::XattrBatch(_) => {}
     }
     if let Some(ino) = op.updates_snap_dir_of().and_then(|ino| child(&ino, &Name::snapshots())) {
         lock_set.change(ino, Delegation::NAMES);

@@ -64,7 +64,7 @@ impl Releases {
                     self.on_returned(session, commit.ino);
                 }
             }
-            Op::Batch(batch) => {
+            Op::Batch(batch) | Op::XattrBatch(Needs((batch, _))) => {
                 for step in &batch.steps {
                     if let Change::ReturnWrite { ino } = step.change {
                         self.on_returned(session, ino);

@@ -77,7 +77,7 @@ impl WasteLimits {
             Op::Commit(commits) => {
                 commits.iter().for_each(|commit| count(commit.ino, length(&commit.chunks)))
             }
-            Op::Batch(batch) => {
+            Op::Batch(batch) | Op::XattrBatch(Needs((batch, _))) => {
                 for step in &batch.steps {
                     if let Change::StoredName(Needs(stored)) = &step.change {
                         count(stored.name.ino, stored.chunk.length.into());

@@ -3,7 +3,7 @@
 //!
 //! Nothing here enforces access. The kernel decides who may set an ACL and what an ACL permits.
 
-use dfs_proto::status::Status;
+use crate::status::Status;
 
 /// Maximum size of an ACL: the kernel reads it into a single page.
 const ACL_BYTES_MAX: usize = 4096;
@@ -191,7 +191,7 @@ fn parse_entry(bytes: &[u8; ENTRY_BYTES]) -> Option<Entry> {
 
 /// Encodes `(tag, permissions, id)` entries without validating them.
 #[cfg(test)]
-pub(in crate::namespace) fn bytes_for_test(entries: &[(u16, u16, u32)]) -> Vec<u8> {
+fn bytes_for_test(entries: &[(u16, u16, u32)]) -> Vec<u8> {
     let mut bytes = VERSION.to_le_bytes().to_vec();
     for (tag, permissions, id) in entries {
         bytes.extend_from_slice(&tag.to_le_bytes());
