@@ -95,8 +95,7 @@ impl Calls {
     /// Handles the reply to a request for write delegations, or its timeout.
     pub(crate) fn on_acquired(&mut self, cluster: &mut Cluster, op: &Op) {
         let now = cluster.now();
-        let is_speculative = matches!(op, Op::AcquireWrites(_));
-        if is_speculative {
+        if matches!(op, Op::AcquireWrites(_)) {
             cluster.cache.delegation_prefetch.requests_in_flight -= 1;
         }
         self.data.return_oldest_acquired(cluster);
@@ -111,7 +110,7 @@ impl Calls {
             if is_granted || !cluster.policy.siblings.unused.remove(&ino) {
                 cluster.policy.backoff.on_reply(now, ino, is_granted);
             }
-            if is_granted && is_speculative {
+            if is_granted {
                 cluster.policy.speculation.add(now, ino);
             }
             if is_granted && cluster.policy.directories.contains(ino) {
@@ -150,15 +149,21 @@ impl Calls {
         if self.data.writeback.is_new_and_closed(cluster, ino) {
             cluster.policy.speculation.return_on_close_until = cluster.now() + WINDOW;
         }
-        // Also give up the speculatively acquired delegations on other idle files.
-        // `return_children` may have missed them, because they need not be in a delegated
-        // directory.
-        if cluster.cache.delegations.is_acquired(ino) {
+        let is_acquired = cluster.cache.delegations.is_acquired(ino);
+        if is_acquired {
             cluster.policy.siblings.on_recalled(cluster.io.now);
+        }
+        // Also give up the delegations on other idle files. `return_children` may have missed
+        // them, because they need not be in a delegated directory.
+        let is_file = |cluster: &Cluster, ino| !cluster.cache.delegated_dirs.contains(ino);
+        if is_acquired || is_file(cluster, ino) && self.data.is_delegation_idle(cluster, ino) {
             let mut granted = std::mem::take(&mut cluster.policy.speculation.granted);
             granted.retain(|&(_, other)| {
-                let is_file = !cluster.cache.delegated_dirs.contains(other);
-                other != ino && !(is_file && self.data.return_if_idle(cluster, other))
+                other != ino
+                    && cluster.cache.delegations.holds_write(other)
+                    && !(is_file(cluster, other)
+                        && !cluster.policy.speculation.was_locked(other)
+                        && self.data.return_if_idle(cluster, other))
             });
             cluster.policy.speculation.granted = granted;
         }

@@ -159,7 +159,7 @@ impl DataPath {
         }
     }
 
-    /// Gives up unused speculative delegations, and idle write delegations beyond the limit. Called
+    /// Gives up write delegations that have gone unused, and idle ones beyond the limit. Called
     /// after each renewal. Most are given up through the journal. The result lists the remaining
     /// inodes, such as open files, for which the caller must send separate requests.
     pub(super) fn return_idle_delegations(&mut self, cluster: &mut Cluster) -> Vec<InodeId> {
@@ -170,12 +170,17 @@ impl DataPath {
         let due = if is_listing { Vec::new() } else { cluster.policy.speculation.take_due(now) };
         for ino in due {
             cluster.policy.siblings.unused.remove(&ino);
-            let is_used = cluster.is_in_use(now, ino);
-            let is_returned = !is_used && self.return_if_idle(cluster, ino);
-            if !is_returned && cluster.cache.delegations.holds_write(ino) {
+            if !cluster.cache.delegations.holds_write(ino) {
+                continue;
+            }
+            let is_used = cluster.is_in_use(now, ino)
+                || self.locks.has_any(ino)
+                || cluster.policy.speculation.was_locked(ino);
+            if is_used || !self.return_if_idle(cluster, ino) {
                 cluster.policy.speculation.add(now, ino);
             }
         }
+        cluster.policy.speculation.forget_old_locks(now);
         let locks = &self.locks;
         let mut idle = self.writeback.on_renewed(cluster, |ino| locks.has_any(ino));
         idle.retain(|ino| !cluster.policy.siblings.unused.contains(ino));
@@ -184,7 +189,7 @@ impl DataPath {
         idle
     }
 
-    /// If the session is close to `WRITERS_MAX` write delegations, gives up the oldest speculative
+    /// If the session is close to `WRITERS_MAX` write delegations, gives up the oldest
     /// ones on idle files. A fast `chmod -R` reaches that limit long before its delegations would
     /// be returned as unused.
     pub(super) fn return_oldest_acquired(&mut self, cluster: &mut Cluster) {

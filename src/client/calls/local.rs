@@ -182,6 +182,7 @@ impl DataPath {
         attributes.set_quota(directory.quota());
         let cache = &mut cluster.cache;
         cache.delegations.add_new(ino);
+        cluster.policy.speculation.add(cluster.io.now, ino);
         for (name, acl) in inherited.acls {
             let xattrs = cache.delegations.xattrs_mut(ino).expect("a new inode is delegated");
             attributes.xattrs = xattrs.change(attributes.xattrs, name, Some(acl));

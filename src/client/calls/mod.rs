@@ -268,6 +268,9 @@ impl Calls {
                     Call::Op(Op::Rename { .. }) => WaitPurpose::Rename,
                     _ => WaitPurpose::for_deferred(&call),
                 };
+                if purpose == WaitPurpose::Rename {
+                    self.data.writeback.on_rename_delayed(cluster, files.keys());
+                }
                 let new = Submitted { id, token, call };
                 return self.defer_for(cluster, new, files, Resume::Begin, purpose);
             }

@@ -65,6 +65,7 @@ pub(crate) enum Resume {
     WriteThrough,
     /// As a write that was waiting for the file's attributes. If the attributes are still not
     /// cached and no other call is changing the file, the write bypasses the write buffer.
+    /// A create that was waiting for the default ACL begins again.
     WithAttributes,
 }
 

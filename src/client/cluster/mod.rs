@@ -277,8 +277,11 @@ impl Cluster {
         self.cache.end_change(op, write_set, completed);
         self.return_if_uncertain(op.footprint().acquired, completed);
         if let Ok(Response::OpReply { replied, .. }) = &completed.result
-            && let OpReply::Entry { attributes, write_granted: true, .. } = replied
+            && let OpReply::Entry { attributes, created, write_granted: true } = replied
         {
+            if *created {
+                self.policy.speculation.add(self.io.now, attributes.ino);
+            }
             self.return_if_uncertain(&[attributes.ino], completed);
         }
         self.release_unlinked(&unlinked, has_unknown);

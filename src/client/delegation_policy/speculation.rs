@@ -9,16 +9,16 @@
 //! **Returning.** Another session that needs a delegated inode must wait for a recall, so some
 //! delegations are returned early:
 //!
-//! - A delegation that has gone unused for a while is returned.
-//! - When one speculative delegation is recalled, those on all idle files are returned too, because
+//! - A delegation that has gone unused for a while is returned, however it was obtained.
+//! - When an acquired inode or an idle file is recalled, all idle files are returned too, because
 //!   a process that lists a directory usually stats every file in it.
 //! - Directory recalls in quick succession suggest that another session is traversing a new
 //!   subtree. With each recall, this session then also returns the delegations on a growing number
 //!   of idle subdirectories.
-//! - If another session just had to wait for a new file in a shared directory, this session commits
-//!   further such files and returns their delegations as soon as they are closed.
+//! - If another session or a rename just had to wait for a new file in a shared directory, this
+//!   session commits further such files and returns their delegations as soon as they are closed.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use dfs_proto::limits;
@@ -39,7 +39,7 @@ pub(crate) const WRITERS_MAX: usize = limits::CLIENT_WRITERS_MAX / 2;
 /// Directory recalls at most this far apart count as one traversal.
 const TRAVERSAL_GAP_MAX: Duration = Duration::from_millis(250);
 
-/// Tracks speculatively acquired delegations, and the recall patterns that trigger early returns.
+/// Tracks the use of write delegations, and the recall patterns that trigger early returns.
 #[derive(Debug, Default)]
 pub(crate) struct Speculation {
     /// When a change last went to the leader for lack of delegations.
@@ -49,6 +49,8 @@ pub(crate) struct Speculation {
     pub(crate) calls: BTreeSet<CallId>,
     /// Granted delegations with the time of their last known use, oldest first.
     pub(crate) granted: VecDeque<(Time, InodeId)>,
+    /// When files were last locked under their write delegation, which their times do not show.
+    locked: BTreeMap<InodeId, Time>,
     /// The time of the last directory recall.
     last_recall: Time,
     /// How many other directory delegations the last recall allowed the session to return early.
@@ -84,7 +86,23 @@ impl Speculation {
     pub(crate) fn take_due(&mut self, now: Time) -> Vec<InodeId> {
         let due = self.granted.iter().take_while(|(since, _)| now.since(*since) >= UNUSED_FILE);
         let count = due.count();
-        self.granted.drain(..count).map(|(_, ino)| ino).collect()
+        let mut due = Vec::from_iter(self.granted.drain(..count).map(|(_, ino)| ino));
+        // An inode appears twice if it was returned and acquired again between two checks.
+        due.sort_unstable();
+        due.dedup();
+        due
+    }
+
+    pub(crate) fn on_locked(&mut self, now: Time, ino: InodeId) {
+        self.locked.insert(ino, now);
+    }
+
+    pub(crate) fn was_locked(&self, ino: InodeId) -> bool {
+        self.locked.contains_key(&ino)
+    }
+
+    pub(crate) fn forget_old_locks(&mut self, now: Time) {
+        self.locked.retain(|_, at| now.since(*at) < UNUSED_FILE);
     }
 
     /// Schedules an idle check for a delegation that was just granted or is still in use.

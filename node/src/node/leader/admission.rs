@@ -574,6 +574,11 @@ impl Admission {
         };
         match result {
             Ok((answer, grants)) => {
+                if let QueryReply::Attributes(found) = &answer
+                    && grants.iter().any(|grant| grant.ino == found.ino)
+                {
+                    self.caching.pass_turn(io, session, found.ino);
+                }
                 let term = metadata.leader_term().unwrap_or_default();
                 let epoch = io.map.epoch;
                 let response = Response::QueryReply { answer, grants, term, epoch };

@@ -196,6 +196,23 @@ impl Caching {
         true
     }
 
+    /// Called when the session gets a directory's attributes. If writers take turns there, recalls
+    /// them from the last one, so that this session's change need not wait for that.
+    pub fn pass_turn(&mut self, io: &mut Io, session: SessionId, ino: InodeId) {
+        let recalls = &mut self.queue.recalls;
+        let item = Recall::Inode { ino, keep: Delegation::NONE };
+        if let Some(last) = recalls.contention.last_turn(session, ino)
+            && last != session
+            && self.delegations.held(last, ino) == Delegation::READ
+            && !recalls.contains(last, &item)
+        {
+            // No read has this number, so nothing waits for the recall.
+            let nobody = Waiter::Read(recalls.next_number());
+            recalls.request(io.now, nobody, vec![(last, item)]);
+            self.send_recalls(io);
+        }
+    }
+
     /// Whether a session has yet to acknowledge a recall of the inode, and to report its open.
     pub fn is_being_recalled(&self, ino: InodeId) -> bool {
         let mut holders = self.delegations.sessions_with(ino);
@@ -504,7 +521,11 @@ impl Caching {
             && match namespace.writer(ino) {
                 Some(writer) => writer == session,
                 None if self.reaping.denies_delegation(namespace, ino) => false,
-                None => !recalls.contention.is_contended(ino),
+                None if !recalls.contention.is_contended(ino) => true,
+                None => {
+                    rights == Delegation::READ
+                        && recalls.contention.last_turn(session, ino).is_some()
+                }
             };
         (accepts_grants && self.delegations.grant(session, ino, rights))
             .then_some(Grant { ino, rights })

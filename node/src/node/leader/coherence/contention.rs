@@ -11,6 +11,10 @@
 //! change, because its recalls are slow: they find the directory locked in its kernel. For the
 //! same reason, recalling a single entry counts only if its holder made the previous change.
 //!
+//! While their changes do not overlap, such writers may still cache the directory's attributes,
+//! which Linux asks for at every permission check. That recall needs no lock. It starts at the next
+//! writer's first query, and so is over before that writer's change arrives.
+//!
 //! A file takes two, such as a lookup and an open. A mount decides at the open whether a descriptor
 //! ever uses the page cache.
 //!
@@ -50,6 +54,8 @@ struct History {
     last_writer: Option<SessionId>,
     /// How many more changes that session must make before the sessions no longer alternate.
     alternation: u8,
+    /// How many more changes must run undisturbed before the writers count as taking turns.
+    overlap: u8,
 }
 
 impl History {
@@ -126,6 +132,9 @@ impl Contention {
         };
         let price = if is_directory { DIRECTORY_QUERIES } else { FILE_QUERIES };
         let count = self.queries.remove(&(ino, session)).unwrap_or(0).saturating_add(1);
+        if is_changing && count <= 0 {
+            history.overlap = UNDISTURBED_CHANGES;
+        }
         let has_space = self.queries.len() < QUERY_COUNTS_MAX;
         if !is_changing && (count >= price || !has_space) {
             history.recalls = limits::CONTENDED_RECALLS - 1;
@@ -138,6 +147,7 @@ impl Contention {
     pub fn on_entries_changed(&mut self, session: SessionId, directory: InodeId) {
         let Some(history) = self.inodes.get_mut(&directory) else { return };
         history.alternation = history.alternation.saturating_sub(1);
+        history.overlap = history.overlap.saturating_sub(1);
         let last_writer = history.last_writer.replace(session);
         if history.is_contended() && last_writer.is_some_and(|last| last != session) {
             history.alternation = UNDISTURBED_CHANGES;
@@ -151,6 +161,15 @@ impl Contention {
     /// list thousands of entries, only to lose it immediately.
     pub fn has_alternating_writers(&self, directory: InodeId) -> bool {
         self.inodes.get(&directory).is_some_and(|history| history.alternation > 0)
+    }
+
+    /// If the session is one of several that change the directory one after another, returns the one
+    /// that had the last turn.
+    pub fn last_turn(&self, session: SessionId, directory: InodeId) -> Option<SessionId> {
+        let history =
+            self.inodes.get(&directory).filter(|it| it.is_contended() && it.overlap == 0)?;
+        let is_writer = self.queries.get(&(directory, session)).is_some_and(|count| *count < 0);
+        history.last_writer.filter(|_| is_writer)
     }
 
     pub fn is_contended(&self, ino: InodeId) -> bool {
