@@ -102,13 +102,22 @@ pub fn acl(mode: u16, user: u32) -> Bytes {
     bytes.into()
 }
 
+/// An ACL that says no more than the mode.
+pub fn minimal_acl(mode: u16) -> Bytes {
+    dfs_test_support::posix::acl_minimal(mode >> 6 & 7, mode >> 3 & 7, mode & 7).into()
+}
+
+pub fn get_xattr(ino: InodeId, name: &[u8]) -> Call {
+    Call::Query(Query::Xattr { ino, name: XattrName::new(name).unwrap() })
+}
+
 pub fn set_xattr(ino: InodeId, name: &[u8], value: Bytes) -> Call {
     let (name, condition) = (XattrName::new(name).unwrap(), XattrCondition::default());
     Call::Op(Op::SetXattr { ino, name, value, condition, kill_setgid: false, required_owner: None })
 }
 
 pub fn get_acl(ino: InodeId) -> Call {
-    Call::Query(Query::Xattr { ino, name: XattrName::new(ACCESS_ACL).unwrap() })
+    get_xattr(ino, ACCESS_ACL)
 }
 
 pub fn remove_tree(parent: InodeId, name: Name) -> Call {

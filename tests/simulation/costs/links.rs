@@ -121,33 +121,40 @@ fn small_writes_stay_inline_in_an_idle_cluster() {
 }
 
 #[test]
-fn slow_commits_within_one_machine_stay_inline() {
+fn delay_is_not_congestion() {
     for is_local in [true, false] {
-        let mut cluster = Cluster::new(2, 1).linked(1000);
+        let mut cluster = Cluster::new(2, 3).linked(1000);
         let client = if is_local { cluster.beside(0).client() } else { cluster.client() };
         let (ino, _) = cluster.create(client);
         cluster.run.world.network.speed.latency_ns = 8 * MILLISECOND;
         let (_, uploads, _) = cluster.costs(client, |cluster| {
             (0..8).for_each(|at| cluster.write(client, ino, at * 16_000, &content(at, 16_000)))
         });
-        assert_eq!(uploads == 0, is_local);
+        assert_eq!(uploads, 0);
     }
 }
 
 #[test]
-fn write_throughs_become_chunks_when_commits_are_slow() {
-    let mut cluster = Cluster::new(3, 3).linked(10);
-    let client = cluster.client();
-    let (ino, _) = cluster.create(client);
-    let mut uploads_of_pass = |pass: u64| {
-        let write_all = |cluster: &mut Cluster| {
-            (0..8)
-                .for_each(|at| cluster.write(client, ino, at * 16_000, &content(pass + at, 16_000)))
-        };
-        cluster.costs(client, write_all).1
+fn write_throughs_become_chunks_while_the_leader_has_a_backlog() {
+    let mut cluster = Cluster::new(3, 5).linked(100);
+    let clients = Vec::from_iter((0..10).map(|_| cluster.client()));
+    let files = Vec::from_iter(clients.iter().map(|&client| (client, cluster.create(client).0)));
+    let mut uploads_of_pass = |pass: u64, writers: usize| {
+        cluster.run.run_for(10 * SECOND);
+        let before = cluster.sent_by_all("Put").frames;
+        for number in 0..4 {
+            let writes = Vec::from_iter(files[..writers].iter().map(|&(client, ino)| {
+                let (at, bytes) =
+                    (WriteAt::Offset(number * 16_000), content(pass * ino.0 + number, 16_000));
+                cluster.run.send(client, Call::Write { ino, at, bytes, kill_privileges: false })
+            }));
+            writes.into_iter().for_each(|call| _ = cluster.run.wait(call).expect("a write"));
+        }
+        cluster.sent_by_all("Put").frames - before
     };
-    assert!(uploads_of_pass(100) > 0, "appends become chunks");
-    assert!(uploads_of_pass(200) > 0, "so do overwrites");
+    assert!(uploads_of_pass(100, 10) >= 20, "appends become chunks");
+    assert!(uploads_of_pass(201, 10) >= 20, "so do overwrites");
+    assert_eq!(uploads_of_pass(302, 1), 0, "one writer alone causes no backlog");
 }
 
 #[test]

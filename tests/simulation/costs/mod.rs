@@ -22,6 +22,7 @@ mod ranges;
 mod read_ahead;
 mod reserved_space;
 mod rewrites;
+mod round_trips;
 mod scale;
 mod scattered_changes;
 mod shared_reads;

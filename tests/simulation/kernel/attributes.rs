@@ -162,6 +162,10 @@ impl Kernel {
             self.drop_pages(ino, ALL_PAGES).await;
         }
         self.state(|state| state.inode(ino).is_size_unstable = false);
+        // `fuse_setattr` expects that the ACL has followed the mode.
+        if change.is_ok() {
+            self.state(|state| state.acls.remove(&ino));
+        }
         change.map(|(_, new)| new)
     }
 }

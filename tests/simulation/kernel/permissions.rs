@@ -43,10 +43,27 @@ impl Kernel {
 
     /// `fuse_set_acl`.
     pub async fn set_acl(&self, ino: InodeId, value: Bytes) -> Result<(), Status> {
-        let _lock = self.lock(ino, Mode::Exclusive).await;
         let new =
             NewXattr { name: ACCESS_ACL.to_vec(), value, condition: XattrCondition::default() };
-        let reply = self.reply_to(Request::SetXattr { ino, new }).await;
+        self.change_xattr(ino, Request::SetXattr { ino, new }).await
+    }
+
+    /// getxattr(2). For the access ACL, returns the one that a permission check would use.
+    pub(super) async fn get_xattr(&self, ino: InodeId, name: &[u8]) -> Result<Bytes, Status> {
+        if name == ACCESS_ACL {
+            let acl = self.effective_acl(ino).await?;
+            return if acl.is_empty() { Err(Status::NoData) } else { Ok(acl) };
+        }
+        match self.reply_to(Request::Xattr { ino, name: name.to_vec() }).await? {
+            Reply::Xattr(value) => Ok(value),
+            other => panic!("getxattr returned {other:?}"),
+        }
+    }
+
+    /// Sets or removes an extended attribute, which is treated like an ACL.
+    pub(super) async fn change_xattr(&self, ino: InodeId, request: Request) -> Result<(), Status> {
+        let _lock = self.lock(ino, Mode::Exclusive).await;
+        let reply = self.reply_to(request).await;
         self.state(|state| {
             state.acls.remove(&ino);
             state.inode(ino).keep_only(Fields::None);

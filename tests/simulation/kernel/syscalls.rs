@@ -2,7 +2,7 @@
 //! Linux would send.
 
 use dfs_client::{Call, Reply};
-use dfs_mount::fs::requests::{Handle, OpenMode, Reply as Fuse, Request};
+use dfs_mount::fs::requests::{Handle, NewXattr, OpenMode, Reply as Fuse, Request};
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, InodeId, Name};
 use dfs_proto::wire::namespace::{DirectoryEntry, NewKind, Op, OpReply, Query, QueryReply};
@@ -20,13 +20,19 @@ const STALE_TRIES: usize = 4;
 fn inodes_of(call: &Call) -> [Option<InodeId>; 2] {
     match *call {
         Call::Query(
-            Query::Attributes { ino } | Query::ReadLink { ino } | Query::ReadDirectory { ino, .. },
+            Query::Attributes { ino }
+            | Query::ReadLink { ino }
+            | Query::Xattr { ino, .. }
+            | Query::Xattrs { ino }
+            | Query::ReadDirectory { ino, .. },
         )
         | Call::Read { ino, .. }
         | Call::Lock { ino, .. }
         | Call::Write { ino, .. }
         | Call::Sync { ino }
-        | Call::Op(Op::SetAttributes { ino, .. }) => [Some(ino), None],
+        | Call::Op(
+            Op::SetAttributes { ino, .. } | Op::SetXattr { ino, .. } | Op::RemoveXattr { ino, .. },
+        ) => [Some(ino), None],
         Call::Query(Query::Lookup { parent, .. })
         | Call::Op(
             Op::Create { parent, .. } | Op::Unlink { parent, .. } | Op::Rmdir { parent, .. },
@@ -69,6 +75,15 @@ impl Kernel {
                 Ok(Reply::Query(QueryReply::Attributes(self.getattr(ino).await?)))
             }
             Call::Query(Query::ReadDirectory { ino, .. }) => self.list(ino).await,
+            Call::Query(Query::Xattr { ino, name }) => {
+                Ok(Reply::Query(QueryReply::Xattr(self.get_xattr(ino, name.as_bytes()).await?)))
+            }
+            Call::Query(Query::Xattrs { ino }) => {
+                match self.reply_to(Request::Xattrs { ino }).await? {
+                    Fuse::Xattrs(names) => Ok(Reply::Query(QueryReply::Xattrs(names))),
+                    other => panic!("listxattr returned {other:?}"),
+                }
+            }
             Call::Query(Query::ReadLink { ino }) => {
                 match self.reply_to(Request::ReadLink { ino }).await? {
                     Fuse::Target(target) => Ok(Reply::Query(QueryReply::LinkTarget(target))),
@@ -106,6 +121,14 @@ impl Kernel {
             Op::Rmdir { parent, name } => {
                 let request = Request::RemoveDirectory { parent, name: name.as_bytes().to_vec() };
                 self.remove(parent, &name, request).await
+            }
+            Op::SetXattr { ino, name, value, condition, .. } => {
+                let new = NewXattr { name: name.as_bytes().to_vec(), value, condition };
+                self.change_xattr(ino, Request::SetXattr { ino, new }).await.map(|()| Reply::Done)
+            }
+            Op::RemoveXattr { ino, name, .. } => {
+                let request = Request::RemoveXattr { ino, name: name.as_bytes().to_vec() };
+                self.change_xattr(ino, request).await.map(|()| Reply::Done)
             }
             Op::Link { ino, parent, name } => self.link(ino, parent, &name).await,
             Op::SetAttributes { ino, set, .. } => {

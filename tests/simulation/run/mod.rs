@@ -553,7 +553,9 @@ impl Run {
         self.workload = Some(Workload::new(plan, shared));
         let mounts: Vec<bool> = (0..plan.clients).map(|client| plan.is_mount(client)).collect();
         let may_own = self.world.writeback && (self.world.caches || plan.mounts);
-        self.trees = Some(Trees::new(plan.seed, &mounts, may_own, plan.may_lack_space()));
+        let trees = Trees::new(plan.seed, &mounts, may_own, plan.may_lack_space());
+        // Basic plans keep the calls with which their seeds once found bugs.
+        self.trees.insert(trees).has_xattrs = plan.scenario.is_some();
         (1..self.plan.clients).for_each(|other| _ = self.start_client(other));
         client
     }

@@ -395,8 +395,8 @@ impl Admission {
             *acquire_write = !self.is_in_busy_subtree(io, namespace, *parent)
                 && !self.is_quota_awaited(namespace, *parent)
                 && !self.uncounted.denies_delegation(namespace, *parent)
-                && !(*kind == NewKind::Directory
-                    && self.may_ignore_default_acl(io, namespace, *session, *parent));
+                && (*kind != NewKind::Directory
+                    || !self.may_ignore_default_acl(io, namespace, *session, *parent));
         }
     }
 

@@ -1,6 +1,7 @@
 //! Final check of the directory tree workload: reads each tree and compares it with its history.
 
 use dfs_client::{Call, Reply};
+use dfs_proto::posix::xattr::XattrFlags;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Cookie, FileKind, InodeId, ROOT};
 use dfs_proto::wire::namespace::{Query, QueryReply};
@@ -24,6 +25,7 @@ impl Trees {
                 observed.inodes.insert(*ino, root);
                 observed.walk(*ino, &mut call);
             }
+            observed.read_xattrs(&mut call);
             let is_explained = tree.explain(&observed).unwrap_or_else(|why| panic!("{why}"));
             self.counts.gave_up += u64::from(!is_explained);
         }
@@ -31,6 +33,18 @@ impl Trees {
 }
 
 impl Observed {
+    fn read_xattrs(&mut self, call: &mut impl FnMut(Call) -> Result<Reply, Status>) {
+        for (&ino, attributes) in &self.inodes {
+            for name in super::xattrs::NAMES {
+                if attributes.xattrs.has(XattrFlags::of_name(name)) {
+                    let read = TreeRead::Xattr { ino, name };
+                    let result = call(read.call());
+                    self.xattrs.push((read, result));
+                }
+            }
+        }
+    }
+
     /// Reads everything below a directory.
     fn walk(&mut self, root: InodeId, call: &mut impl FnMut(Call) -> Result<Reply, Status>) {
         let mut directories = vec![root];

@@ -6,10 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use dfs_client::Reply;
+use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, InodeId, Name};
 use dfs_proto::wire::namespace::Op;
 
 use super::model::{Change, State};
+use super::reads::TreeRead;
 
 /// A client number that represents the leader, or no client.
 const NO_CLIENT: usize = usize::MAX;
@@ -37,6 +40,7 @@ pub struct Observed {
     pub inodes: BTreeMap<InodeId, Attributes>,
     pub entries: BTreeMap<InodeId, BTreeMap<Name, InodeId>>,
     pub contents: BTreeMap<InodeId, Vec<u8>>,
+    pub xattrs: Vec<(TreeRead, Result<Reply, Status>)>,
 }
 
 /// One tree, with all its states and changes.
@@ -382,6 +386,9 @@ impl Search<'_> {
             if let Some(inode) = state.inodes.get_mut(ino) {
                 Rc::make_mut(inode).content = version.clone();
             }
+        }
+        for (read, result) in &self.observed.xattrs {
+            read.check(&state, result, true).map_err(|why| format!("{read:?} is not {why}"))?;
         }
         self.observed.inodes.values().try_for_each(|attributes| state.check(attributes))
     }

@@ -26,6 +26,7 @@ mod audit;
 mod history;
 mod model;
 mod reads;
+mod xattrs;
 
 /// Tokens of this workload's calls start here.
 pub const TOKENS: u64 = 1 << 59;
@@ -105,6 +106,8 @@ pub struct Counts {
     pub changes: u64,
     /// Changes made locally under a delegation.
     pub local: u64,
+    /// Those of them that changed an extended attribute or ACL.
+    pub local_xattrs: u64,
     pub reads: u64,
     pub visits: u64,
     pub losses: u64,
@@ -116,6 +119,7 @@ impl Counts {
     pub fn add(&mut self, other: &Counts) {
         self.changes += other.changes;
         self.local += other.local;
+        self.local_xattrs += other.local_xattrs;
         self.reads += other.reads;
         self.visits += other.visits;
         self.losses += other.losses;
@@ -135,6 +139,8 @@ pub struct Trees {
     may_delegate: bool,
     /// The nodes have little memory, so changes may be refused.
     may_lack_space: bool,
+    /// Whether clients also use extended attributes and ACLs.
+    pub has_xattrs: bool,
     pub counts: Counts,
 }
 
@@ -162,6 +168,7 @@ impl Trees {
             next_name: 0,
             may_delegate,
             may_lack_space,
+            has_xattrs: false,
             counts: Counts::default(),
         }
     }
@@ -294,7 +301,12 @@ impl Trees {
 
     fn read(&mut self, client: usize, tree: usize) -> Option<(PendingCall, Call)> {
         let directory = self.random_inode(client, tree, |kind| kind == FileKind::Directory)?;
-        let read = match self.random.below(8) {
+        let read = match self.random.below(if self.has_xattrs { 13 } else { 8 }) {
+            choice @ 8.. => {
+                let ino = self.random_inode(client, tree, |kind| kind != FileKind::Symlink)?;
+                let name = xattrs::NAMES.get(choice as usize - 8);
+                name.map_or(TreeRead::Xattrs { ino }, |name| TreeRead::Xattr { ino, name })
+            }
             0..=2 => {
                 TreeRead::Name { parent: directory, name: self.random_name(tree, directory, 6) }
             }
@@ -336,7 +348,13 @@ impl Trees {
         let directory =
             |trees: &mut Self| trees.random_inode(client, tree, |kind| kind == FileKind::Directory);
         let parent = directory(self)?;
-        let (change, call) = match self.random.below(32) {
+        let (change, call) = match self.random.below(if self.has_xattrs { 38 } else { 32 }) {
+            32.. => {
+                let ino = self.random_inode(client, tree, |kind| kind != FileKind::Symlink)?;
+                let inode = &state.inodes[&ino];
+                let op = inode.xattrs.random_change(&mut self.random, ino, inode.kind);
+                (Change::Op(op.clone()), Call::Op(op))
+            }
             0..=9 if !is_large => self.create(client, tree, parent),
             0..=14 => {
                 let name = self.random_name(tree, parent, 7);
@@ -608,6 +626,9 @@ impl Trees {
                 }
                 let is_local = !changed_inodes(&change).iter().any(|ino| sent.contains(ino));
                 self.counts.local += u64::from(is_local);
+                let is_xattr =
+                    matches!(change, Change::Op(Op::SetXattr { .. } | Op::RemoveXattr { .. }));
+                self.counts.local_xattrs += u64::from(is_local && is_xattr);
                 tree.known.extend((new_ino.0 != 0).then_some((client, new_ino)));
                 // A create that only opened an existing file changed nothing.
                 if !matches!(result, Ok(Reply::Op(OpReply::Entry { created: false, .. }))) {
@@ -701,7 +722,10 @@ pub fn inodes_of(op: &Op) -> Vec<InodeId> {
         | Op::Unlink { parent, .. }
         | Op::Rmdir { parent, .. } => vec![*parent],
         Op::Rename { from_parent, to_parent, .. } => vec![*from_parent, *to_parent],
-        Op::SetAttributes { ino, .. } | Op::Write { ino, .. } => vec![*ino],
+        Op::SetAttributes { ino, .. }
+        | Op::SetXattr { ino, .. }
+        | Op::RemoveXattr { ino, .. }
+        | Op::Write { ino, .. } => vec![*ino],
         _ => Vec::new(),
     }
 }

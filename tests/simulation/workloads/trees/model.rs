@@ -9,6 +9,8 @@ use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId, Name, Timestamp};
 use dfs_proto::wire::namespace::{NewKind, Op, RenameMode, SetAttributes, SetTime};
 
+use super::xattrs::Xattrs;
+
 /// An inode. A timestamp is known only if it was set explicitly and has not changed since.
 #[derive(Clone, Debug)]
 pub struct Inode {
@@ -20,6 +22,7 @@ pub struct Inode {
     atime: Option<Timestamp>,
     mtime: Option<Timestamp>,
     pub target: Vec<u8>,
+    pub xattrs: Xattrs,
     pub content: Rc<Vec<u8>>,
     pub entries: BTreeMap<Name, InodeId>,
     /// Only set for directories.
@@ -74,7 +77,9 @@ impl State {
                 Op::Rename { from_parent, from_name, to_parent, to_name, .. } => {
                     [place(from_parent, from_name), place(to_parent, to_name)].concat()
                 }
-                Op::SetAttributes { ino, .. } => vec![Some(*ino)],
+                Op::SetXattr { ino, .. }
+                | Op::RemoveXattr { ino, .. }
+                | Op::SetAttributes { ino, .. } => vec![Some(*ino)],
                 other => panic!("unsupported operation {other:?}"),
             },
             Change::Write { .. } | Change::Open { .. } | Change::Close { .. } => Vec::new(),
@@ -130,12 +135,12 @@ impl State {
     fn apply_op(&mut self, op: &Op, new_ino: InodeId) -> Result<(), Status> {
         match op {
             Op::Create { parent, name, kind, mode, uid, gid, exclusive, keep_open, .. } => {
-                let new = new_inode(kind, *mode, *uid, *gid, *parent);
+                let mut new = new_inode(kind, *mode, *uid, *gid, *parent);
                 if self.child(*parent, name).is_some() {
                     let opens = !exclusive && *kind == NewKind::File;
                     return if opens { Ok(()) } else { Err(Status::Exists) };
                 }
-                self.directory(*parent)?;
+                new.xattrs = self.directory(*parent)?.xattrs.inherited(new.kind, &mut new.mode);
                 self.inodes.insert(new_ino, Rc::new(new));
                 self.insert_entry(*parent, name, new_ino);
                 if *keep_open {
@@ -171,6 +176,11 @@ impl State {
                 return self.rename((*from_parent, from_name), (*to_parent, to_name), *mode);
             }
             Op::SetAttributes { ino, set, .. } => self.change(*ino, |inode| inode.set(set)),
+            Op::SetXattr { ino, .. } | Op::RemoveXattr { ino, .. } => {
+                let mut result = Ok(());
+                self.change(*ino, |inode| result = inode.xattrs.apply(op, &mut inode.mode));
+                return result;
+            }
             other => panic!("unsupported operation {other:?}"),
         }
         Ok(())
@@ -282,6 +292,9 @@ impl State {
         let Some(inode) = self.inodes.get(&actual.ino) else {
             return Err(format!("{} does not exist", actual.ino));
         };
+        if !inode.xattrs.agree_with(actual.xattrs) {
+            return Err(format!("{actual:?} with {:?}", inode.xattrs));
+        }
         let size = match inode.kind {
             FileKind::File => inode.content.len() as u64,
             FileKind::Symlink => inode.target.len() as u64,
@@ -316,6 +329,7 @@ fn new_inode(kind: &NewKind, mode: u16, uid: u32, gid: u32, parent: InodeId) -> 
         atime: None,
         mtime: None,
         target: if let NewKind::Symlink { target } = kind { target.clone() } else { Vec::new() },
+        xattrs: Xattrs::default(),
         content: Rc::default(),
         entries: BTreeMap::new(),
         parent,
@@ -325,6 +339,7 @@ fn new_inode(kind: &NewKind, mode: u16, uid: u32, gid: u32, parent: InodeId) -> 
 impl Inode {
     fn set(&mut self, set: &SetAttributes) {
         self.mode = set.mode.unwrap_or(self.mode);
+        self.xattrs.on_chmod(self.mode);
         self.uid = set.uid.unwrap_or(self.uid);
         self.gid = set.gid.unwrap_or(self.gid);
         if let Some(size) = set.size {

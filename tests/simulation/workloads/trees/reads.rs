@@ -24,6 +24,13 @@ pub enum TreeRead {
     Content {
         ino: InodeId,
     },
+    Xattr {
+        ino: InodeId,
+        name: &'static [u8],
+    },
+    Xattrs {
+        ino: InodeId,
+    },
     /// A directory listing, in one or more parts.
     Directory {
         ino: InodeId,
@@ -45,6 +52,8 @@ impl TreeRead {
                 Call::Query(Query::Lookup { parent: *parent, name: name.clone() })
             }
             Self::Attributes { ino } => Call::Query(Query::Attributes { ino: *ino }),
+            Self::Xattr { ino, name } => crate::calls::get_xattr(*ino, name),
+            Self::Xattrs { ino } => Call::Query(Query::Xattrs { ino: *ino }),
             Self::Target { ino } => Call::Query(Query::ReadLink { ino: *ino }),
             Self::Content { ino } => {
                 Call::Read { ino: *ino, range: ByteRange { offset: 0, length: 1 << 20 } }
@@ -77,7 +86,11 @@ impl TreeRead {
     pub fn seen(&self, result: &Result<Reply, Status>) -> Vec<InodeId> {
         let mut seen = match self {
             Self::Name { parent, .. } => vec![*parent],
-            Self::Attributes { ino } | Self::Target { ino } | Self::Content { ino } => {
+            Self::Attributes { ino }
+            | Self::Target { ino }
+            | Self::Xattr { ino, .. }
+            | Self::Xattrs { ino }
+            | Self::Content { ino } => {
                 vec![*ino]
             }
             Self::Directory { ino, listed, .. } => {
@@ -118,6 +131,22 @@ impl TreeRead {
                 let expected = state.inodes.get(ino).map(|inode| &inode.target);
                 if expected == Some(target) { Ok(()) } else { Err(format!("{expected:?}")) }
             }
+            (Self::Xattr { ino, name }, Ok(_) | Err(Status::NoData)) => {
+                let expected = state.inodes.get(ino).map(|inode| inode.xattrs.get(name));
+                match (expected, result) {
+                    (Some(Some(value)), Ok(Reply::Query(QueryReply::Xattr(actual))))
+                        if value == actual =>
+                    {
+                        Ok(())
+                    }
+                    (Some(None), Err(_)) => Ok(()),
+                    _ => Err(format!("{expected:?}")),
+                }
+            }
+            (Self::Xattrs { ino }, Ok(Reply::Query(QueryReply::Xattrs(names)))) => {
+                let expected = state.inodes.get(ino).map(|inode| inode.xattrs.list());
+                if expected.as_ref() == Some(names) { Ok(()) } else { Err(format!("{expected:?}")) }
+            }
             (Self::Content { ino }, Ok(Reply::Bytes(bytes))) => {
                 let expected = state.inodes.get(ino).map(|inode| &inode.content[..]);
                 match expected {
@@ -133,6 +162,8 @@ impl TreeRead {
             (
                 Self::Attributes { ino }
                 | Self::Target { ino }
+                | Self::Xattr { ino, .. }
+                | Self::Xattrs { ino }
                 | Self::Content { ino }
                 | Self::Directory { ino, .. },
                 Err(status),
