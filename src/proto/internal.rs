@@ -17,6 +17,7 @@ pub use crate::posix::xattr_rules::{
     replace_presence,
 };
 use crate::time::Time;
+pub use crate::wire::backlog::{BACKLOG_SINCE, avoidable_bytes, avoidable_bytes_in};
 pub use crate::wire::conditional_write::{
     REWRITES_SINCE, WRITE_IF_SINCE, extents_digest, replaced_range, scattered_digest,
 };

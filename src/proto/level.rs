@@ -119,7 +119,8 @@ impl Level {
     ///   Snapshots by root in a container count against quotas.
     ///   The progress of a recall extends the timeouts of the requests that wait for it.
     ///   Sessions journal extended attributes and the extension of files, and apply default ACLs.
-    ///   The leader reports a backlog to the senders of inline data.
+    ///   The leader reports a backlog to the senders of inline data, and serves extended
+    ///   attributes in bulk.
     pub const OWN: Level = Level(28);
 
     /// Returns the level with this number, or [`Level::FIRST`] if the number is lower.

@@ -111,6 +111,10 @@ impl Namespace {
             Query::Seek { ino, offset, what } => self.seek(*ino, *offset, *what),
             Query::Xattr { ino, name } => self.xattr(*ino, name),
             Query::Xattrs { ino } => self.xattrs(*ino),
+            Query::XattrSets(Needs(inos)) => {
+                let sets = inos.iter().filter_map(|ino| self.small_xattr_set(*ino));
+                Ok(QueryReply::XattrSets(Needs(sets.collect())))
+            }
             Query::Origins(Needs(inos)) => {
                 let origins = inos.iter().map(|ino| self.origin(*ino)).collect();
                 Ok(QueryReply::Origins(Needs(origins)))

@@ -188,6 +188,7 @@ fn operation_of_query(query: &Query) -> Operation {
         | Query::SpaceIn(_)
         | Query::Xattr { .. }
         | Query::Xattrs { .. }
+        | Query::XattrSets(_)
         | Query::Quota(_) => Operation::Attributes,
         Query::ReadDirectory { .. } | Query::Files(_) | Query::Snapshots(_) | Query::Compare(_) => {
             Operation::List

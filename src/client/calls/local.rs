@@ -42,7 +42,7 @@ pub(super) enum WaitReason {
     Refused(Status),
     /// The operation waits for the cluster to grant space, inode numbers or quota credit.
     Space,
-    /// The operation waits for a journal flush, because too many changes are pending.
+    /// The operation waits for a journal flush, usually because too many changes are pending.
     Journal,
     /// The operation waits until this file's dirty data is committed.
     Commit(InodeId),
@@ -288,8 +288,15 @@ impl DataPath {
             cluster.cache.delegated_dirs.child(from.parent, from.name).ok_or(Status::NotFound)?;
         let target = cluster.cache.delegated_dirs.child(to.parent, to.name);
         let is_directory = source.kind == FileKind::Directory;
+        let moves_directory = is_directory && from.parent != to.parent;
+        // A directory's entries stay cached after its return only if the leader knew it. Without
+        // them, the rename would invalidate all files' attributes. It follows the journal anyway.
+        let journal = &cluster.requests.journal;
+        if moves_directory && (journal.creates(from.parent) || journal.creates(to.parent)) {
+            return Err(WaitReason::Journal);
+        }
         // A directory must not be moved into itself. Only the leader can rule that out.
-        require(mode != RenameMode::Exchange && (!is_directory || from.parent == to.parent))?;
+        require(mode != RenameMode::Exchange && !moves_directory)?;
         require(target.into_iter().chain([source]).all(|child| may_unlink(cluster, child)))?;
         match target {
             Some(_) if mode == RenameMode::NoReplace => return Err(Status::Exists.into()),

@@ -60,7 +60,7 @@ use self::overwrites::Attempt;
 use self::range::RangeWork;
 use self::table::{CallTable, Changed, Resume, Submitted, Work, reply_of};
 use self::write::WritePurpose;
-use crate::calls::prefetch::prefetch_listings;
+use crate::calls::prefetch::{prefetch_listings, prefetch_xattrs};
 use crate::chunks::{Chunks, Transfer};
 use crate::cluster::Cluster;
 use crate::config::InjectedBug;
@@ -411,6 +411,7 @@ impl Calls {
         }
         self.data.register_call(cluster, Caller::application(id, token), Work::Request);
         cluster.io.counters.metadata_misses += 1;
+        prefetch_xattrs(cluster, &query);
         cluster.query(query.clone(), RequestPurpose::Call(id));
         prefetch_listings(cluster, &query, false);
     }
@@ -981,7 +982,11 @@ impl Calls {
         // their caches. An uncached inode is skipped because it could be a directory.
         let attrs = cluster.cache.delegations.cached_attributes(ino);
         let is_file = attrs.is_some_and(|attrs| attrs.kind == FileKind::File);
-        if lock.mode == Some(LockMode::Exclusive) && is_file {
+        if lock.mode == Some(LockMode::Exclusive)
+            && is_file
+            && !cluster.cache.delegations.holds_write(ino)
+            && cluster.policy.backoff.on_remote_lock(cluster.io.now, ino)
+        {
             cluster.on_written_through(ino, FileKind::File);
         }
         match self.data.locks.begin(cluster, id, ino, &lock, route) {

@@ -5,6 +5,7 @@
 //!   data of the next ones, up to 64 at a time.
 //! - While it reads listed files in random order, each miss fetches a batch of the unread ones; see
 //!   [`crate::metadata::shuffle`].
+//! - A miss on a listed inode's extended attributes fetches those of the next 63 too.
 //! - While it lists directories, the client stays up to 32 listings ahead.
 //! - After several lookup misses in one directory, the client lists that directory. If that
 //!   happens in many directories with one parent, it lists their siblings too.
@@ -12,9 +13,11 @@
 //! These predictors only choose what to prefetch; the [allowance](crate::metadata::allowance)
 //! limits the cost. Nothing that another client is writing is prefetched.
 
+use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{ByteRange, Cookie, Delegation, FileKind, InodeId};
+use dfs_proto::wire::internal::XATTR_SETS_SINCE;
 use dfs_proto::wire::message::Response;
 use dfs_proto::wire::namespace::{Query, QueryReply};
 
@@ -74,6 +77,22 @@ fn prefetch_following(cluster: &mut Cluster, ino: InodeId) {
         cache.file_prefetch.on_requested(&files);
         cache.shuffle_prefetch.exclude(&files);
         cluster.send_prefetch(Query::Layouts { files }, RequestPurpose::PrefetchLayouts);
+    }
+}
+
+/// Called before a query is sent. `ls -l` and permission checks ask for the ACL of every file.
+pub(super) fn prefetch_xattrs(cluster: &mut Cluster, query: &Query) {
+    let (Query::Xattr { ino, .. } | Query::Xattrs { ino }) = *query else { return };
+    let cache = &cluster.cache;
+    let is_wanted = |ino: &InodeId| cache.delegations.lacks_xattrs(*ino);
+    if cluster.level() < XATTR_SETS_SINCE || !cache.allowance.is_available() || !is_wanted(&ino) {
+        return;
+    }
+    let following = cache.listings.after(ino, None).filter(is_wanted);
+    let inos = Vec::from_iter([ino].into_iter().chain(following).take(limits::LAYOUTS_ANSWER_MAX));
+    if inos.len() > 1 {
+        cluster.cache.allowance.spend(inos.len() as u64 * QUERY_BYTES);
+        cluster.send_prefetch(Query::XattrSets(Needs(inos)), RequestPurpose::Ignored);
     }
 }
 

@@ -8,6 +8,7 @@
 //!   reservation, quota credit, or requested delegations. A rename or link of a new file may wait
 //!   for the upload of its data. A link, rename or unlink may wait until the kernel has dropped its
 //!   files, if a directory's delegation covers them. Calls time out after 10 s without progress.
+//! - A create may wait for its directory's default ACL.
 //! - While memory mappings are being written, a write to a delegated file may also wait for calls
 //!   of this session that change only that file. It must not wait for directory changes or
 //!   `copy_file_range`, which may be blocked at the leader behind sessions that want this file.

@@ -20,6 +20,8 @@ const DELAY_MIN: Duration = Duration::from_millis(100);
 const DELAY_MAX: Duration = Duration::from_secs(10);
 /// This many buffered writes save far more than a recall and the next request cost.
 const PAID_OFF_WRITES: u64 = 64;
+/// How many locks do not count toward a request, after a delegation that locks have not used.
+const IGNORED_LOCKS: u32 = 32;
 /// Maximum number of files in the table.
 const FILES_MAX: usize = 4096;
 
@@ -37,6 +39,10 @@ struct History {
     granted: Option<Time>,
     /// Number of writes that were buffered under it.
     buffered: u64,
+    /// Whether a lock went to the leader, and none has been granted locally since.
+    locks_remotely: bool,
+    /// How many more locks do not count toward a request.
+    ignored_locks: u32,
 }
 
 /// Write history and backoff state of inodes that were written without a delegation.
@@ -57,6 +63,18 @@ impl AcquisitionBackoff {
         request_now
     }
 
+    /// Records an exclusive lock that goes to the leader. Returns whether it counts like a write.
+    pub(crate) fn on_remote_lock(&mut self, now: Time, ino: InodeId) -> bool {
+        let history = self.history(now, ino);
+        history.locks_remotely = true;
+        history.ignored_locks = history.ignored_locks.saturating_sub(1);
+        history.ignored_locks == 0
+    }
+
+    pub(crate) fn on_local_lock(&mut self, ino: InodeId) {
+        self.0.entry(ino).and_modify(|history| history.locks_remotely = false);
+    }
+
     /// Whether the backoff delay has passed.
     pub(crate) fn may_request(&self, now: Time, ino: InodeId) -> bool {
         self.0.get(&ino).is_none_or(|history| now >= history.not_before)
@@ -66,6 +84,10 @@ impl AcquisitionBackoff {
     /// leader could change the directory.
     pub(crate) fn on_lost(&mut self, now: Time, ino: InodeId) {
         let history = self.history(now, ino);
+        // Clients that take turns locking a file may do so more slowly than any delay.
+        if history.granted.is_some() && history.locks_remotely && history.buffered == 0 {
+            history.ignored_locks = IGNORED_LOCKS;
+        }
         let held = history.granted.take().map_or(Duration::ZERO, |since| now.since(since));
         let is_contended = held < history.delay;
         let delay = if is_contended { DELAY_MAX.min(2 * history.delay) } else { DELAY_MIN };
@@ -104,7 +126,9 @@ impl AcquisitionBackoff {
             return self.on_lost(now, ino);
         }
         match self.0.get_mut(&ino) {
-            Some(history) if history.delay > Duration::ZERO => history.granted = Some(now),
+            Some(history) if history.delay > Duration::ZERO || history.locks_remotely => {
+                history.granted = Some(now)
+            }
             _ => _ = self.0.remove(&ino),
         }
     }

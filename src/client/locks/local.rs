@@ -45,6 +45,7 @@ impl Locks {
             Attempt::Granted => {
                 cluster.cache.delegations.mark_used(ino);
                 cluster.policy.speculation.on_locked(cluster.io.now, ino);
+                cluster.policy.backoff.on_local_lock(ino);
                 self.on_granted_locally(ino, lock.kind);
                 return LocalOutcome::Done(Ok(()));
             }

@@ -98,6 +98,11 @@ impl MetadataCache {
         if self.in_flight.has_overflowed() {
             return None;
         }
+        if let Query::Xattr { ino, .. } | Query::Xattrs { ino } = query
+            && self.delegations.take_unused_xattrs(*ino)
+        {
+            self.allowance.on_hit(QUERY_BYTES);
+        }
         let answer = match query {
             Query::Lookup { parent, name } => match self.entry(now, *parent, name) {
                 Entry::Present(ino) => QueryReply::Attributes(self.attributes(now, ino)?),
@@ -399,6 +404,11 @@ impl MetadataCache {
                 if let Some(&attributes) = self.delegations.cached_attributes(*ino) {
                     self.delegations.store_acl(&attributes, name.as_bytes(), value);
                 }
+            }
+            (_, QueryReply::XattrSets(sets)) => {
+                let settled =
+                    sets.0.iter().filter(|set| !self.in_flight.is_changing_inode(set.ino));
+                settled.for_each(|set| self.delegations.store_xattrs(set));
             }
             (
                 Query::ReadDirectory { ino, after, .. },

@@ -10,8 +10,8 @@
 //! by the same rules as the leader's namespace, so the cookies stay valid when the leader applies
 //! the journal. Attributes are kept in [`super::delegations`].
 //!
-//! The costs: the most recent changes are lost if the client crashes, another session's first
-//! access takes a recall per directory, and the session has to allocate inode numbers itself.
+//! The costs: the most recent changes are lost if the client crashes, another session's access
+//! takes a recall until the directory has become idle, and the session allocates inode numbers.
 
 use std::collections::BTreeMap;
 

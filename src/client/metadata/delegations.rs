@@ -33,7 +33,7 @@ use dfs_proto::limits;
 use dfs_proto::posix::xattr::XattrFlags;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, Delegation, FileKind, InodeId, Term};
-use dfs_proto::wire::internal::{CACHED_ACL_BYTES_MAX, DATA_DELEGATION};
+use dfs_proto::wire::internal::{CACHED_ACL_BYTES_MAX, DATA_DELEGATION, XattrSet};
 use dfs_proto::wire::message::Grant;
 
 use super::covering::Cover;
@@ -568,6 +568,31 @@ impl DelegationTable {
         let held =
             self.held.get_mut(&ino).filter(|held| held.rights.contains(Delegation::WRITE))?;
         Some(held.xattrs.get_or_insert_default())
+    }
+
+    /// Whether the inode has extended attributes that [`Self::store_xattrs`] could cache. Under a
+    /// write delegation, they could lack local changes.
+    pub(crate) fn lacks_xattrs(&self, ino: InodeId) -> bool {
+        let flags = self.cached_attributes(ino).map(|cached| cached.xattrs).unwrap_or_default();
+        flags.has(XattrFlags::ANY)
+            && !flags.has(XattrFlags::SNAPSHOTS)
+            && !self.holds_write(ino)
+            && self.xattrs(ino).is_none_or(|cached| !cached.is_complete)
+    }
+
+    pub(crate) fn store_xattrs(&mut self, set: &XattrSet) {
+        if self.lacks_xattrs(set.ino)
+            && let Some(held) = self.held.get_mut(&set.ino)
+            && held.attributes.is_some_and(|cached| cached.version == set.version)
+        {
+            held.xattrs = Some(Box::new(CachedXattrs::prefetched(&set.values)));
+        }
+    }
+
+    /// Like [`Self::take_unused`], for the extended attributes.
+    pub(crate) fn take_unused_xattrs(&mut self, ino: InodeId) -> bool {
+        let cached = self.held.get_mut(&ino).and_then(|held| held.xattrs.as_mut());
+        cached.is_some_and(|cached| std::mem::take(&mut cached.is_unused))
     }
 
     /// Whether the inode has the extended attribute, if that is known.

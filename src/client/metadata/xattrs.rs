@@ -1,5 +1,5 @@
 //! The cached extended attributes of one inode: ACLs that were read, and attributes that this
-//! session has set locally. The inode's [`XattrFlags`] say which ACLs exist.
+//! session has prefetched or set locally. The inode's [`XattrFlags`] say which ACLs exist.
 
 use bytes::Bytes;
 use dfs_proto::internal::{acl_with_mode, record_bytes, replace_presence};
@@ -13,9 +13,16 @@ pub(crate) struct CachedXattrs {
     values: Vec<(Box<[u8]>, Bytes)>,
     /// Whether the inode has no other attributes, except perhaps ACLs.
     pub(crate) is_complete: bool,
+    /// Whether they were prefetched, and have not been used.
+    pub(crate) is_unused: bool,
 }
 
 impl CachedXattrs {
+    pub(crate) fn prefetched(all: &[(Bytes, Bytes)]) -> Self {
+        let values = all.iter().map(|(name, value)| (name[..].into(), value.clone())).collect();
+        CachedXattrs { values, is_complete: true, is_unused: true }
+    }
+
     pub(crate) fn get(&self, name: &[u8]) -> Option<&Bytes> {
         self.values.iter().find(|(other, _)| **other == *name).map(|(_, value)| value)
     }

@@ -26,6 +26,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_proto::cluster::map::ClusterMap;
+use dfs_proto::internal::avoidable_bytes;
 use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::peers::{Peer, Ticket};
@@ -35,7 +36,6 @@ use dfs_proto::types::{
     Address, Attributes, Epoch, InodeId, RequestNumber, SessionId, Term, Timestamp,
 };
 use dfs_proto::wire::internal::access_times::{AccessUpdates, RenewedLease};
-use dfs_proto::wire::internal::backlog::{BackloggedReply, avoidable_bytes};
 use dfs_proto::wire::internal::{Freshness, INSPECTIONS_SINCE};
 use dfs_proto::wire::message::{Failure, Request, Response};
 use dfs_proto::wire::namespace::{Op, Query};
@@ -450,8 +450,7 @@ impl Requests {
             response = Response::Renewed { term, epoch, time, era, rights_max };
             access_updates = Some(updates);
         }
-        if let Response::Backlogged(Needs(reply)) = response {
-            let BackloggedReply { replied, grants, term, epoch } = reply;
+        if let Response::Backlogged(Needs((replied, grants, term, epoch))) = response {
             response = Response::OpReply { replied, directories: Vec::new(), grants, term, epoch };
             self.inline_budget.on_backlog(io.now, sent);
         } else if let Body::Op(op) = &pending.body {

@@ -3,7 +3,7 @@
 //!
 //! Linux reads ACLs on permission checks and `security.capability` before writes, but few files
 //! have either. A client with cached flags can report their absence without a round trip.
-//! It also caches ACLs, and the attributes that it has set locally. Others come from the leader.
+//! It also caches ACLs, and small attributes that it has prefetched or set locally.
 //!
 //! The kernel checks who may read or set an attribute, and the nodes interpret the values.
 

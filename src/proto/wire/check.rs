@@ -288,7 +288,9 @@ pub fn query(query: &Query) -> Result<(), Status> {
             path.iter().try_for_each(name)
         }
         Query::Extents { range, .. } => no_overflow(range.offset, range.length),
-        Query::Layouts { files } => require(files.len() <= limits::LAYOUTS_ANSWER_MAX),
+        Query::Layouts { files } | Query::XattrSets(Needs(files)) => {
+            require(files.len() <= limits::LAYOUTS_ANSWER_MAX)
+        }
         Query::Xattr { name, .. } => xattr_name(name),
         Query::SnapshotSizes(Needs(inos)) => require(inos.len() <= SNAPSHOT_BATCH_MAX),
         Query::Compare(Needs(pending)) => {
@@ -356,7 +358,7 @@ fn response(response: &Response) -> Result<(), Status> {
             require(directories.len() <= CHANGED_DIRECTORIES_MAX)?;
             self::grants(grants)
         }
-        Response::Backlogged(Needs(reply)) => grants(&reply.grants),
+        Response::Backlogged(Needs((_, granted, ..))) => grants(granted),
         Response::Renewed { time, .. } => timestamp(time),
         Response::RenewedWith(Needs((lease, updates))) => {
             timestamp(&lease.time)?;
@@ -491,6 +493,7 @@ fn query_reply(answer: &QueryReply) -> Result<(), Status> {
             require(page.extents.len() <= 2 * limits::SLOT_EXTENTS_MAX)?;
             page.extents.iter().try_for_each(extent)
         }
+        QueryReply::XattrSets(Needs(sets)) => require(sets.len() <= limits::LAYOUTS_ANSWER_MAX),
         QueryReply::Layouts(files) => {
             require(files.len() <= limits::LAYOUTS_ANSWER_MAX)?;
             files.iter().try_for_each(file_layout)

@@ -2,7 +2,6 @@
 //! names may change in any release.
 
 pub mod access_times;
-pub mod backlog;
 pub mod breakdown;
 pub mod journal;
 pub mod library;
@@ -68,6 +67,17 @@ pub enum Freshness {
 
 /// Clients cache ACLs of up to this size, which is 63 entries.
 pub const CACHED_ACL_BYTES_MAX: usize = 512;
+/// First protocol level with `Query::XattrSets`.
+pub const XATTR_SETS_SINCE: Level = Level::new(28);
+
+/// All extended attributes that an inode has at this version.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct XattrSet {
+    pub ino: InodeId,
+    pub version: u64,
+    /// Names and values.
+    pub values: Vec<(Bytes, Bytes)>,
+}
 
 /// A member's description of its cluster, for a node that the cluster expects to be a member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -21,7 +21,6 @@ use crate::types::{
 use crate::wire::activity::{DirectoryActivity, NodeActivity};
 use crate::wire::fsck::{Check, Checked};
 use crate::wire::internal::access_times::{AccessUpdates, RenewAfter, RenewedLease};
-use crate::wire::internal::backlog::BackloggedReply;
 use crate::wire::internal::breakdown::Breakdown;
 use crate::wire::internal::saves::{Order, SaverReport, SavesReport};
 use crate::wire::internal::sessions::{ClientDescription, SessionReport};
@@ -491,9 +490,10 @@ pub enum Response {
     RenewedWith(Needs<27, (RenewedLease, AccessUpdates)>),
     #[doc(hidden)]
     Crowded(Needs<27, Vec<NodeId>>),
-    /// Replaces `OpReply` if the client should send less inline data.
+    /// Replaces `OpReply` if the client should send less inline data. Such operations list no
+    /// directories.
     #[doc(hidden)]
-    Backlogged(Needs<28, BackloggedReply>),
+    Backlogged(Needs<28, (OpReply, Vec<Grant>, Term, Epoch)>),
 }
 
 /// The state of a member's namespace replica, as reported to the leader.

@@ -2,6 +2,7 @@
 
 pub mod access;
 pub mod activity;
+pub(crate) mod backlog;
 pub mod batch;
 pub mod check;
 pub mod codec;

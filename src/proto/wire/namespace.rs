@@ -8,10 +8,10 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::batch::Batch;
-use super::internal::FilePage;
 use super::internal::breakdown::Breakdown;
 use super::internal::library::{Publish, StageFile};
 use super::internal::journal::XattrChange;
+use super::internal::{FilePage, XattrSet};
 use super::quota::{AdjustCredit, Quota, QuotaPolicy, QuotaUsage, SetQuota};
 use super::snapshots::{Compared, Comparison};
 use crate::level::{Needs, Since};
@@ -687,6 +687,10 @@ pub enum Query {
     /// Finds the file's extents that use this chunk, from this slot on. Recalls nothing.
     #[doc(hidden)]
     ChunkExtents(Needs<27, (InodeId, ChunkHash, u64)>),
+    /// Prefetches the extended attributes of these inodes, skipping those with large ones. Like
+    /// `Layouts`, this neither recalls nor grants delegations.
+    #[doc(hidden)]
+    XattrSets(Needs<28, Vec<InodeId>>),
 }
 
 /// An identity that allows comparing forks with each other and with their source without reading
@@ -864,4 +868,6 @@ pub enum QueryReply {
     Breakdown(Needs<27, Breakdown>),
     #[doc(hidden)]
     ChunkExtents(Needs<27, ChunkExtents>),
+    #[doc(hidden)]
+    XattrSets(Needs<28, Vec<XattrSet>>),
 }

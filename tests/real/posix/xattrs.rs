@@ -262,3 +262,34 @@ fn tar_and_cp_preserve_xattrs_and_acls() {
     run("cp", &["-a", &at(&a, "tree"), &at(&a, "copy")]);
     check(&b.path().join("copy"));
 }
+
+/// The first mount computes the results itself, and the second gets those of the leader.
+#[test]
+fn tools_under_a_default_acl_match_tmpfs() {
+    require!(Fuse, Tar);
+    let (_cluster, a, b) = two_mounts();
+    let local = tempfile::tempdir_in("/dev/shm").unwrap();
+    let script = "umask 077; mkdir -p tree/sub; echo a >tree/sub/f; mkfifo tree/fifo
+        chmod 2750 tree/sub; cp -a tree copy; cp -r tree plain; install -D tree/sub/f bin/f
+        mkdir tar; tar c tree | tar xC tar; chmod g-w copy/sub/f; sed -i s/a/b/ copy/sub/f
+        truncate -s 1M sparse; mv plain/sub bin; find . | sort";
+    let describe = |top: &Path, paths: &str| {
+        Vec::from_iter(paths.lines().map(|line| {
+            let path = top.join("team").join(line);
+            let acls = [ACCESS_ACL, DEFAULT_ACL].map(|name| xattr(&path, name).ok());
+            (line.to_string(), fs::metadata(&path).unwrap().mode(), acls)
+        }))
+    };
+    let [expected, actual] = [local.path(), a.path()].map(|top| {
+        let team = top.join("team");
+        fs::create_dir(&team).unwrap();
+        set_xattr(&team, DEFAULT_ACL, &acl_with_user(7, BOB.uid, 7, 5, 7, 1), 0).unwrap();
+        let mut shell = std::process::Command::new("sh");
+        let output = shell.args(["-ec", script]).current_dir(team).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        let paths = String::from_utf8(output.stdout).unwrap();
+        (describe(top, &paths), paths)
+    });
+    assert_eq!(actual, expected);
+    assert_eq!(describe(b.path(), &expected.1), expected.0);
+}

@@ -11,6 +11,7 @@ use dfs_proto::limits;
 use dfs_proto::posix::xattr::{ACCESS_ACL, CAPABILITY, DEFAULT_ACL, XattrFlags, XattrName};
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, InodeId, Timestamp};
+use dfs_proto::wire::internal::{CACHED_ACL_BYTES_MAX, XattrSet};
 use dfs_proto::wire::namespace::{NewKind, OpReply, QueryReply};
 
 use crate::namespace::state::Namespace;
@@ -71,6 +72,17 @@ impl Namespace {
             names.push(0);
         }
         Ok(QueryReply::Xattrs(names.into()))
+    }
+
+    /// The inode's attributes, if they take no more of a client's cache than two ACLs may.
+    pub(in crate::namespace) fn small_xattr_set(&self, ino: InodeId) -> Option<XattrSet> {
+        let version = self.attributes(ino).ok()?.version;
+        let values = self
+            .store
+            .xattrs(ino)
+            .map(|(name, value)| (Bytes::copy_from_slice(name), Bytes::copy_from_slice(value)));
+        let is_small = self.metadata_bytes(ino) <= 2 * CACHED_ACL_BYTES_MAX;
+        is_small.then(|| XattrSet { ino, version, values: values.collect() })
     }
 
     /// Adjusts the access ACL after the permission bits of the mode were set.

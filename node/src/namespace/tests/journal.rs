@@ -39,7 +39,7 @@ fn changing_hard_link_requires_file_delegation() {
 }
 
 #[test]
-fn journal_can_truncate_only_to_zero() {
+fn journal_can_only_empty_or_extend_a_file() {
     let (mut world, _, ino) = with_two_names();
     let size = |size| {
         let set = SetAttributes { size: Some(size), ..SetAttributes::default() };
@@ -58,6 +58,8 @@ fn journal_can_truncate_only_to_zero() {
     assert_eq!(world.attributes(ino).size, 5);
     assert_eq!(world.batch(1, size(0)), (1, None));
     assert_eq!((world.attributes(ino).size, world.attributes(ino).blocks), (0, 0));
+    assert_eq!(world.batch(2, size(9)), (2, None));
+    assert_eq!((world.attributes(ino).size, world.attributes(ino).blocks), (9, 0));
     world.namespace.check_invariants();
 }
 

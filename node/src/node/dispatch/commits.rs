@@ -3,11 +3,11 @@
 
 use bytes::Bytes;
 use dfs_proto::cluster::map::{ClusterMap, MemberState};
+use dfs_proto::internal::{BACKLOG_SINCE, avoidable_bytes};
 use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{NodeId, SessionId, Term};
-use dfs_proto::wire::internal::backlog::{BACKLOG_SINCE, BackloggedReply, avoidable_bytes};
 use dfs_proto::wire::message::{Failure, Response};
 use dfs_proto::wire::namespace::{Op, OpReply};
 
@@ -166,8 +166,7 @@ impl Node {
         if reports_backlog
             && let Ok(Response::OpReply { replied, grants, term, epoch, .. }) = response
         {
-            let reply = BackloggedReply { replied, grants, term, epoch };
-            response = Ok(Response::Backlogged(Needs(reply)));
+            response = Ok(Response::Backlogged(Needs((replied, grants, term, epoch))));
         }
         self.io.reply(reply_to, response, Bytes::new());
     }

@@ -89,7 +89,10 @@ impl Read {
                 query: Query::ReadDirectory { .. } | Query::Extents { .. } | Query::ChunkExtents(_),
                 ..
             } => 100,
-            Read::Query { query: Query::Layouts { files }, .. } => 5 + 2 * files.len() as u32,
+            Read::Query {
+                query: Query::Layouts { files } | Query::XattrSets(Needs(files)),
+                ..
+            } => 5 + 2 * files.len() as u32,
             Read::Query {
                 query:
                     Query::Origins(Needs(inos))

@@ -15,7 +15,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
-use dfs_proto::internal::{IdMap, record_bytes, replace_presence};
+use dfs_proto::internal::{IdMap, avoidable_bytes_in, record_bytes, replace_presence};
 use dfs_proto::level::{Level, Needs};
 use dfs_proto::limits;
 use dfs_proto::posix::pages;
@@ -24,7 +24,6 @@ use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, FileKind, InodeId, Timestamp};
 use dfs_proto::wire::batch::{Batch, Change, JournalEntry, NewContent, NewName, StoredName};
-use dfs_proto::wire::internal::backlog::avoidable_bytes_in;
 use dfs_proto::wire::internal::journal::XattrChange;
 use dfs_proto::wire::message::{Grant, Request};
 use dfs_proto::wire::namespace::{
@@ -523,6 +522,11 @@ impl Journal {
         Some(self.first + position? as u64)
     }
 
+    /// Whether a pending entry creates the inode.
+    pub(crate) fn creates(&self, ino: InodeId) -> bool {
+        self.by_inode.get(&ino).is_some_and(|last| last.creation >= self.first)
+    }
+
     /// Whether a pending entry renames or removes the inode.
     pub(crate) fn changes_name_of(&self, ino: InodeId) -> bool {
         self.by_inode.get(&ino).is_some_and(|last| last.last_entry > last.before_write)
@@ -615,6 +619,7 @@ impl Journal {
                 | Query::LeaveLockQueue { .. }
                 | Query::SaveNow(_)
                 | Query::Breakdown(_)
+                | Query::XattrSets(_)
                 | Query::Layouts { .. } => None,
             },
             Request::EndSession => self.last_entry(),

@@ -523,7 +523,8 @@ impl Caching {
                 None if self.reaping.denies_delegation(namespace, ino) => false,
                 None if !recalls.contention.is_contended(ino) => true,
                 None => {
-                    rights == Delegation::READ
+                    // A holder of entries would keep them, and have them recalled one by one.
+                    rights.with(self.delegations.held(session, ino)) == Delegation::READ
                         && recalls.contention.last_turn(session, ino).is_some()
                 }
             };

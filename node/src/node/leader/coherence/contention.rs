@@ -11,9 +11,9 @@
 //! change, because its recalls are slow: they find the directory locked in its kernel. For the
 //! same reason, recalling a single entry counts only if its holder made the previous change.
 //!
-//! While their changes do not overlap, such writers may still cache the directory's attributes,
-//! which Linux asks for at every permission check. That recall needs no lock. It starts at the next
-//! writer's first query, and so is over before that writer's change arrives.
+//! If such writers make several changes per turn and do not overlap, they may still cache the
+//! directory's attributes, which Linux asks for at every permission check. That recall needs no
+//! lock. It starts at the next writer's first query, and so ends before that writer's change.
 //!
 //! A file takes two, such as a lookup and an open. A mount decides at the open whether a descriptor
 //! ever uses the page cache.
@@ -56,6 +56,8 @@ struct History {
     alternation: u8,
     /// How many more changes must run undisturbed before the writers count as taking turns.
     overlap: u8,
+    /// Whether the previous turn had several changes. A single one saves too few queries.
+    has_long_turns: bool,
 }
 
 impl History {
@@ -150,6 +152,7 @@ impl Contention {
         history.overlap = history.overlap.saturating_sub(1);
         let last_writer = history.last_writer.replace(session);
         if history.is_contended() && last_writer.is_some_and(|last| last != session) {
+            history.has_long_turns = history.alternation < UNDISTURBED_CHANGES - 1;
             history.alternation = UNDISTURBED_CHANGES;
         }
         if history.alternation > 0 && self.queries.len() < QUERY_COUNTS_MAX {
@@ -163,13 +166,13 @@ impl Contention {
         self.inodes.get(&directory).is_some_and(|history| history.alternation > 0)
     }
 
-    /// If the session is one of several that change the directory one after another, returns the one
-    /// that had the last turn.
+    /// If the session is one of several that change the directory one after another, returns the
+    /// one that had the last turn.
     pub fn last_turn(&self, session: SessionId, directory: InodeId) -> Option<SessionId> {
         let history =
             self.inodes.get(&directory).filter(|it| it.is_contended() && it.overlap == 0)?;
         let is_writer = self.queries.get(&(directory, session)).is_some_and(|count| *count < 0);
-        history.last_writer.filter(|_| is_writer)
+        history.last_writer.filter(|_| is_writer && history.has_long_turns)
     }
 
     pub fn is_contended(&self, ino: InodeId) -> bool {

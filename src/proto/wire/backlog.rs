@@ -1,26 +1,13 @@
 //! Congestion notification for inline data, like ECN in TCP. The leader must pass inline data on to
 //! other nodes. While its log has a backlog, it marks its replies to operations with such data.
 
-use serde::{Deserialize, Serialize};
-
 use crate::level::{Level, Needs};
 use crate::limits;
-use crate::types::{Epoch, Term};
 use crate::wire::batch::{Change, NewName};
-use crate::wire::message::Grant;
-use crate::wire::namespace::{Op, OpReply, Patch, Source, WriteIf};
+use crate::wire::namespace::{Op, Patch, Source, WriteIf};
 
 /// First protocol level with `Response::Backlogged`.
 pub const BACKLOG_SINCE: Level = Level::new(28);
-
-/// Like the fields of `Response::OpReply`, which lists no directories for these operations.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BackloggedReply {
-    pub replied: OpReply,
-    pub grants: Vec<Grant>,
-    pub term: Term,
-    pub epoch: Epoch,
-}
 
 /// The operation's inline data that could have been uploaded as chunks instead.
 pub fn avoidable_bytes(op: &Op) -> usize {
