@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use super::batch::Batch;
 use super::internal::breakdown::Breakdown;
-use super::internal::library::{Publish, StageFile};
 use super::internal::journal::XattrChange;
+use super::internal::library::{Publish, StageFile};
 use super::internal::{FilePage, XattrSet};
 use super::quota::{AdjustCredit, Quota, QuotaPolicy, QuotaUsage, SetQuota};
 use super::snapshots::{Compared, Comparison};
