@@ -273,3 +273,46 @@ pub fn fork_busy_directory(plan: Plan, bug: Option<InjectedBug>) {
 fn fork_of_busy_directory_is_atomic() {
     with_seeds(12, |seed| fork_busy_directory(Plan::basic(seed), None));
 }
+
+/// Each change would discard the work on its directory's image.
+#[test]
+fn fork_of_busy_directories_at_most_doubles_the_inodes() {
+    const FILES: usize = 12_000;
+    with_seeds(2, |seed| {
+        let speed = Speed { latency_ns: 100_000, jitter_ns: 100_000, ns_per_byte: 1 };
+        let drawn = Plan::basic(seed).without_faults();
+        let (nodes, zones) = (vec![256 << 20; 3], vec![""; 3]);
+        let plan = Plan { nodes, zones, clients: 2, mounts: false, older_nodes: 0, speed, ..drawn };
+        let run = &mut Run::new(plan, None);
+        run.world.caches = false;
+        run.form();
+        let [writer, forker] = [0, 1].map(|client| run.start_client(client));
+        run.run_for(14 * SECOND);
+        let source = run.create(writer, ROOT, "source", NewKind::Directory);
+        // One large directory, or many small ones.
+        let directories = (0..[1, 24][seed as usize % 2])
+            .map(|number| run.create(writer, source, &format!("{number}"), NewKind::Directory));
+        let mut files = Vec::from_iter(directories).into_iter().cycle().enumerate();
+        let mut add_file = |run: &mut Run| {
+            let (number, parent) = files.next().expect("an endless cycle");
+            run.send(writer, create(parent, &number.to_string(), NewKind::File, 0))
+        };
+        for _ in 0..FILES / 200 {
+            for token in [(); 200].map(|()| add_file(run)) {
+                run.wait(token).expect("a new file");
+            }
+        }
+        let fork = run.send(forker, crate::calls::fork(source, ROOT, name("copy")));
+        let (mut changes, mut peak) = (Vec::new(), 0);
+        while !run.is_complete(fork) {
+            changes.push(add_file(run));
+            run.run_for(MILLISECOND / 10);
+            peak = peak.max(run.namespace().usage().inodes as usize - changes.len());
+        }
+        for token in changes.into_iter().chain([fork]) {
+            run.wait(token).expect("every call succeeds");
+        }
+        // The first rounds are wasted before the leader reacts, whatever the size.
+        assert!(peak <= 2 * FILES + 4096, "{peak} inodes");
+    });
+}

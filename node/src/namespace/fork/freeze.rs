@@ -109,6 +109,20 @@ impl Namespace {
         self.store.image(directory)
     }
 
+    /// Whether the directory's own entries take more than one log entry to freeze.
+    pub(crate) fn is_slow_to_freeze(&self, directory: InodeId) -> bool {
+        self.entry_count(directory) > FROZEN_MAX as u64
+    }
+
+    /// The number of entries in each discarded image that has yet to be freed.
+    pub(crate) fn discarded_images(&self) -> impl Iterator<Item = u64> {
+        self.orphans_after(Some(frozen_inode(0))).map(|image| self.entry_count(image))
+    }
+
+    fn entry_count(&self, directory: InodeId) -> u64 {
+        self.store.directory(directory).and_then(Inode::directory).map_or(0, |it| it.entries)
+    }
+
     /// Unshares all entries of the directory `fork` if two conditions hold: the directory has both
     /// shared and private entries, and the frozen subtree that it shares had hard links.
     ///

@@ -338,6 +338,7 @@ impl Admission {
         if let Err(status) = namespace.check_pinned_trees(op, is_open) {
             return Decision::Fail(status);
         }
+        let is_fork = matches!(op, Op::Fork(_));
         let is_usage_sum = matches!(op, Op::Measure(_));
         // A removal must not silently discard other sessions' writes, so it evicts unresponsive
         // writers.
@@ -356,7 +357,7 @@ impl Admission {
         let now = io.now;
         let leases = &self.caching.leases;
         let is_silent = |session| !is_removal && leases.is_expired(now, session);
-        let subtree = SubtreeOp { id, directory, is_usage_sum, frees_quota };
+        let subtree = SubtreeOp { id, directory, is_fork, is_usage_sum, frees_quota };
         let log = log_state(metadata);
         match queue.subtrees.advance(namespace, subtree, log, is_awaiting, is_silent) {
             SubtreeAction::Wait => Decision::Wait,

@@ -62,8 +62,12 @@ const ROUND_MAX: u32 = 64;
 /// A fork needs this because it builds an immutable *image* of each source directory. A change
 /// between rounds invalidates the directory's partial image, which wastes work and memory. Without
 /// quiescing, a busy directory that is too large for one round could never be forked. Quiescing
-/// lasts at most three seconds, and occurs only with hundreds of thousands of directory entries.
+/// lasts at most three seconds. Two cases start it sooner, to bound the wasted memory: a large
+/// directory is quiesced by itself from the second round on, and the whole subtree once the
+/// discarded images exceed [`WASTE_DIVISOR`].
 const QUIESCED_ROUNDS: Range<u32> = 4..32;
+/// Discarded images may have this part of the cluster's inodes.
+const WASTE_DIVISOR: u64 = 16;
 /// Number of times that step 3 of the module documentation runs.
 const FENCES: u32 = 2;
 
@@ -89,16 +93,25 @@ pub struct LogState {
 pub struct SubtreeOp {
     pub id: OpId,
     pub directory: InodeId,
+    pub is_fork: bool,
     pub is_usage_sum: bool,
     /// Whether it removes a subtree under a quota. Changes in the subtree wait while such a removal
     /// is in the log, because they would be applied under no quota.
     pub frees_quota: bool,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Guard {
+    None,
+    LargeDirectories,
+    Subtree,
+}
+
 /// The progress of a subtree operation that is waiting or in the log.
 #[derive(Debug)]
 struct Pending {
     directory: InodeId,
+    is_fork: bool,
     is_usage_sum: bool,
     frees_quota: bool,
     /// Sessions that have yet to be scanned.
@@ -113,9 +126,11 @@ struct Pending {
     /// to `fenced_at`.
     fences: u32,
     needs_rescan: bool,
-    /// The frozen image under construction, and whether a change has ever invalidated it.
+    /// The frozen image under construction, and whether a change has invalidated or awaited it.
     image: Option<InodeId>,
     is_disturbed: bool,
+    /// Which changes wait for a fork before [`QUIESCED_ROUNDS`] begin.
+    guard: Guard,
     /// Number of rounds since the image was first invalidated.
     rounds: u32,
     /// Number of log entries in the latest round.
@@ -130,6 +145,7 @@ impl Pending {
     fn new(subtree: SubtreeOp, namespace: &Namespace) -> Self {
         Pending {
             directory: subtree.directory,
+            is_fork: subtree.is_fork,
             is_usage_sum: subtree.is_usage_sum,
             frees_quota: subtree.frees_quota,
             unchecked: namespace.writing_sessions(),
@@ -140,6 +156,7 @@ impl Pending {
             needs_rescan: false,
             image: None,
             is_disturbed: false,
+            guard: Guard::None,
             rounds: 0,
             round_entries: 0,
             in_log: 0,
@@ -155,6 +172,7 @@ impl Pending {
     /// Whether all changes in the subtree are blocked.
     fn is_quiesced(&self) -> bool {
         !self.is_usage_sum && QUIESCED_ROUNDS.contains(&self.full_rounds)
+            || self.guard == Guard::Subtree
             || self.frees_quota && self.in_log > 0
     }
 }
@@ -210,9 +228,16 @@ impl SubtreeOps {
             namespace.is_in(to, |directory| is_fenced(directory) && is_outside(directory))
         };
         let is_quiesced = |directory| self.ops_on(directory).any(Pending::is_quiesced);
+        let guards = |pending: &Pending| pending.guard == Guard::LargeDirectories;
+        let is_guarded = |directory| {
+            namespace.is_slow_to_freeze(directory)
+                && namespace.is_in(directory, |top| self.ops_on(top).any(guards))
+        };
         let waits = !self.pending.is_empty() && moves.iter().any(moves_in)
             || self.pending.values().any(Pending::is_quiesced)
-                && changed.iter().any(|ino| namespace.is_in(*ino, is_quiesced));
+                && changed.iter().any(|ino| namespace.is_in(*ino, is_quiesced))
+            || self.pending.values().any(guards)
+                && changed.iter().any(|ino| namespace.is_in(*ino, is_guarded));
         if waits {
             self.blocked.insert(id);
         }
@@ -278,6 +303,10 @@ impl SubtreeOps {
                 self.unfinished.insert(id);
             }
             if !recalls.is_empty() {
+                // A session that has reconnected must be able to flush.
+                if std::mem::replace(&mut pending.guard, Guard::None) != Guard::None {
+                    self.unfinished.append(&mut self.blocked);
+                }
                 return SubtreeAction::Recall(recalls);
             }
             if !pending.unchecked.is_empty() || !pending.recalled.is_empty() {
@@ -319,6 +348,13 @@ impl SubtreeOps {
             pending.is_disturbed |=
                 image.is_none() || pending.image.is_some_and(|old| image != Some(old));
             pending.image = image;
+            if pending.is_fork && pending.guard != Guard::Subtree {
+                let waste: u64 = namespace.discarded_images().take(VISITS_PER_ITERATION).sum();
+                let is_wasteful =
+                    pending.is_disturbed && waste > namespace.usage().inodes / WASTE_DIVISOR;
+                pending.guard = if is_wasteful { Guard::Subtree } else { Guard::LargeDirectories };
+                pending.is_disturbed |= !self.blocked.is_empty();
+            }
         }
         let limit = match pending.rounds {
             _ if !pending.is_disturbed => 1,
@@ -329,7 +365,8 @@ impl SubtreeOps {
         pending.rounds += u32::from(pending.is_disturbed);
         pending.in_log = pending.round_entries;
         pending.full_rounds += u32::from(pending.round_entries == ROUND_MAX);
-        if pending.full_rounds == QUIESCED_ROUNDS.end {
+        if pending.full_rounds >= QUIESCED_ROUNDS.end {
+            pending.guard = Guard::None;
             self.unfinished.append(&mut self.blocked);
         }
         pending.round_entries
