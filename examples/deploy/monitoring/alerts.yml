@@ -40,6 +40,15 @@ groups:
           description: >-
             `dfs status` names the cause. Do not reboot all machines until it is fixed.
 
+      - alert: DfsSaveLate
+        expr: max(dfs_cluster_problems{code="SAVE_LATE"}) > 0
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: A save is missing, flawed or too large, or was never restored
+          description: >-
+            A restart of all machines may not bring every file back. `dfs status` names the cause.
+
       - alert: DfsDataLost
         expr: max(dfs_cluster_problems{code="DATA_LOST"}) > 0
         for: 30s
