@@ -8,6 +8,8 @@ mod bench;
 mod commands;
 mod failure;
 mod host;
+#[doc(hidden)]
+pub mod internal;
 mod interrupt;
 mod names;
 mod output;

@@ -7,6 +7,7 @@
 
 use dfs_proto::level::Level;
 use dfs_proto::types::{InodeId, ROOT, SessionId, Timestamp};
+use dfs_proto::wire::internal::saves;
 use dfs_proto::wire::namespace::{Op, SetAttributes, SetTime};
 
 use super::state::Namespace;
@@ -14,9 +15,9 @@ use super::tables::Inode;
 
 const RESTORE_RULES_SINCE: Level = Level::new(27);
 /// The directory in which `dfs restore` builds the tree.
-const STAGING_NAME: &[u8] = b".dfs-restore";
+const STAGING_NAME: &str = saves::RESTORE_DIRECTORY;
 /// The directory that a saver creates and locks while it puts lost chunks back.
-const HEALING_NAME: &[u8] = b".dfs-put-heal";
+const HEALING_NAME: &str = saves::HEALING_DIRECTORY;
 /// Covers what operations demand beyond their final size: a compressed chunk is first charged in
 /// full, and a fork needs room for a whole log entry's work.
 const MARGIN_BYTES: u64 = 2 << 20;
@@ -26,7 +27,8 @@ impl Namespace {
     pub(super) fn is_restoring(&self) -> bool {
         let is_by_hand = || {
             let root = self.store.directory(ROOT).and_then(Inode::directory)?;
-            let staging = (root.entries == 1).then(|| self.store.entry(ROOT, STAGING_NAME))??;
+            let staging =
+                (root.entries == 1).then(|| self.store.entry(ROOT, STAGING_NAME.as_bytes()))??;
             Some(self.store.directory(staging.ino)?.uid == 0)
         };
         self.level() >= RESTORE_RULES_SINCE
@@ -41,8 +43,10 @@ impl Namespace {
         {
             return false;
         }
-        match (self.store.entry(ROOT, HEALING_NAME), op) {
-            (None, Op::Create { parent: ROOT, name, .. }) => name.as_bytes() == HEALING_NAME,
+        match (self.store.entry(ROOT, HEALING_NAME.as_bytes()), op) {
+            (None, Op::Create { parent: ROOT, name, .. }) => {
+                name.as_bytes() == HEALING_NAME.as_bytes()
+            }
             (None, _) => false,
             (Some(entry), Op::SetLock { ino, .. }) => *ino == entry.ino,
             // No session has the ID 0.

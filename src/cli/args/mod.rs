@@ -374,6 +374,9 @@ pub enum ClusterCommand {
         /// save from an earlier cluster is preferred]
         #[arg(long, value_name = "NAME")]
         save: Option<String>,
+        /// Restore to this path in the cluster instead of the original one
+        #[arg(long, value_name = "NEW_PATH", conflicts_with = "check")]
+        to: Option<OsString>,
         /// Skip damaged or missing files
         #[arg(long)]
         partial: bool,

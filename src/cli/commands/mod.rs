@@ -235,12 +235,14 @@ fn dispatch(global: &Global, store: &Store, operands: &Operands) -> Result<(), F
             let saved = save::create::run(store, &path, &options)?;
             print_either(json, || saved.json(), || saved.text())
         }
-        ClusterCommand::Restore { save, partial, check, compress, target, path } => {
+        ClusterCommand::Restore { save, to, partial, check, compress, target, path } => {
             // This is a path in the save.
             let path = path.as_ref().map(|path| operands.unresolved(path)).transpose()?;
+            let to = to.as_ref().map(resolve).transpose()?;
             let options = save::restore::Options {
                 target,
                 save: save.as_deref(),
+                to: to.as_ref(),
                 partial: *partial,
                 check: *check,
                 compress: *compress,

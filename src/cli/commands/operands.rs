@@ -133,7 +133,8 @@ impl<'a> Operands<'a> {
             if path.is_relative() && working_mount() != Ok(None) {
                 operand.make_local(&mounts)?;
             // A restore names a path in its save, which the cluster need not have yet.
-            } else if !matches!(command, ClusterCommand::Restore { .. })
+            } else if !matches!(command, ClusterCommand::Restore { path: Some(saved), .. }
+                if std::ptr::eq(saved, operand.text))
                 && let Some((found, entrance)) = MountedPath::find(&mounts, path)
                 && found.mount.point != Path::new("/")
             {
@@ -317,6 +318,11 @@ fn list(command: &ClusterCommand) -> Vec<Operand<'_>> {
         C::Quota { dir, size: None, files: None } => all([dir], Read, Follow),
         C::Quota { dir, .. } => all([dir], Change, Follow),
         C::Restore { path, check: true, .. } => all(path, Read, Keep),
+        C::Restore { path, to: Some(to), .. } => {
+            let mut operands = all(path, Read, Keep);
+            operands.push(one(to, CreateWithParents, Follow));
+            operands
+        }
         C::Restore { path, .. } => all(path, CreateWithParents, Keep),
         C::Df { .. }
         | C::Status { .. }

@@ -68,7 +68,7 @@ pub fn refuse_ambiguous(store: &Store, operands: &Operands) -> Result<(), Failur
                 Role::CreateWithParents | Role::Delete => true,
             },
             _ if role == Role::Read => false,
-            _ if matches!(operands.command, ClusterCommand::Restore { .. }) => false,
+            _ if matches!(operands.command, ClusterCommand::Restore { to: None, .. }) => false,
             (None, Some((local, entrance))) if Role::Read.fits(store, &from_root(&entrance)?) => {
                 check_namesake(store, operand, &local)?;
                 false

@@ -30,7 +30,7 @@ use crate::pipelined::{CtrlC, pipelined};
 /// Name prefix of the staging directories of `dfs put`.
 pub const PUT_PREFIX: &str = ".dfs-put-";
 /// Name of the staging directory of `dfs restore`.
-pub const RESTORE: &str = ".dfs-restore";
+pub const RESTORE: &str = dfs_proto::wire::internal::saves::RESTORE_DIRECTORY;
 /// The sticky bit marks a staging directory whose creator holds an `flock` on it while running.
 /// Older releases set neither the bit nor the lock, so their directories may be in use even though
 /// they are unlocked.

@@ -112,7 +112,10 @@ fn change(root: &Path, random: &mut Random) {
 #[test]
 fn incremental_save_captures_every_change() {
     require!(Fuse);
-    let seed = dfs_test_support::env_number("DFS_SEED").unwrap_or(1);
+    dfs_test_support::seeds(1..2).for_each(save_random_changes);
+}
+
+fn save_random_changes(seed: u64) {
     let rounds = dfs_test_support::env_number("DFS_STEPS").unwrap_or(12);
     let saves = TempDir::new();
     let mut random = Random::new(seed);
@@ -249,10 +252,14 @@ fn files_replaced_during_save_are_included() {
     let mount = Mount::new(&cluster);
     let target = text(saves.path());
     let at = |name: &str| mount.path().join(name);
+    // Each version starts with its number.
+    let version = |round: u64, size: usize| {
+        [&round.to_le_bytes()[..], &random_bytes(round, size - 8)].concat()
+    };
     let fill = |directory: &str, seed: u64| {
         fs::create_dir(at(directory)).unwrap();
         for size in SIZES {
-            fs::write(at(&format!("{directory}/{size}")), random_bytes(seed, size)).unwrap();
+            fs::write(at(&format!("{directory}/{size}")), version(seed, size)).unwrap();
         }
     };
     // The save lists the later directories while it is still reading this one.
@@ -274,7 +281,7 @@ fn files_replaced_during_save_are_included() {
                     let from = format!("new/{size}");
                     let to = format!("files/{size}");
                     fs::rename(at(&from), at(&to)).unwrap();
-                    fs::write(at(&from), random_bytes(round, size)).unwrap();
+                    fs::write(at(&from), version(round, size)).unwrap();
                 }
                 rename2(&at("new"), &at("directory"), libc::RENAME_EXCHANGE).unwrap();
                 fs::remove_dir_all(at("new")).unwrap();
@@ -299,8 +306,9 @@ fn files_replaced_during_save_are_included() {
             let path = format!("/{directory}/{size}");
             let bytes = other.dfs_ok(&["cat", &path]);
             assert_eq!(bytes.len(), size, "{path}");
-            let has_zeros = bytes.chunks_exact(500).any(|part| part.iter().all(|byte| *byte == 0));
-            assert!(!has_zeros, "{path}");
+            let round = u64::from_le_bytes(bytes[..8].try_into().unwrap());
+            assert!((100..=rounds.load(Ordering::Relaxed)).contains(&round), "{path}: {round}");
+            assert!(bytes == version(round, size), "{path} is a mixture of versions");
         }
     }
 }
@@ -481,7 +489,9 @@ fn full_disk_is_freed_by_the_next_save() {
     }
     put(3);
     fs::write(disk.path().join(".other"), vec![1; 4 << 20]).unwrap_err();
-    cluster.dfs(&["save", target, "--keep", "3"]).failed();
+    let refused = cluster.dfs(&["save", target, "--keep", "3"]).failed();
+    let is_named = |save: &String| refused.contains(save);
+    assert!(names(&disk.path().join("saves")).iter().all(is_named), "{refused}");
     assert_eq!(names(&disk.path().join("saves")).len(), 3);
     cluster.dfs_ok(&["save", target, "--keep", "1"]);
     cluster.dfs_ok(&["rm", "/file"]);

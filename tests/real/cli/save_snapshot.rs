@@ -297,3 +297,74 @@ fn snapshots_across_renames_fit_into_a_full_cluster_again() {
     assert!(!cluster.dfs(&["save", text(saves.path())]).text().contains("may not fit"));
     other.dfs_ok(&["restore", text(saves.path())]);
 }
+
+#[test]
+fn a_removed_snapshot_comes_back_by_any_path_into_it() {
+    let saves = TempDir::new();
+    let cluster = Cluster::start_with(1, Options { unix: true, ..Options::default() });
+    let dfs =
+        |line: &str| cluster.dfs(&Vec::from_iter(line.replace('$', text(saves.path())).split(' ')));
+    dfs("mkdir -p /p/sub").ok();
+    for day in ["monday", "tuesday"] {
+        cluster.dfs_input(&["put", "-", "/p/sub/file"], day.as_bytes()).ok();
+        dfs(&format!("snapshot /p {day}")).ok();
+    }
+    dfs("mv /p/sub /p/live").ok();
+    dfs("save $").ok();
+    let file = "/p/.snap/monday/sub/file";
+    assert!(dfs(&format!("restore $ {file}")).failed().contains("--to"));
+    for path in ["/p/.snap/monday", file, "/p/.snap"] {
+        dfs("rm -r /p/.snap/monday").ok();
+        assert!(dfs(&format!("restore --check $ {path}")).text().starts_with("whole"));
+        assert!(dfs(&format!("restore $ {path}")).text().contains(" at /p/.snap/monday from"));
+        assert_eq!(dfs(&format!("cat {file} /p/live/file")).text(), "mondaytuesday");
+        dfs(&format!("rm {file}")).failed();
+    }
+    // The newest save lacks it, and the cluster lacks its directory.
+    dfs("mv /p /q").ok();
+    dfs("save $").ok();
+    dfs("restore $ /p/.snap/monday").ok();
+    assert_eq!(dfs(&format!("cat {file}")).text(), "monday");
+    assert_eq!(dfs("ls /p").text(), "");
+    for path in ["/p/.snap/friday", "/p/.snap/monday/other", "/p/live/.snap"] {
+        assert!(dfs(&format!("restore $ {path}")).failed().contains("is not in save"));
+    }
+
+    for (arguments, copy) in [
+        (&format!("{file} --to /new/name")[..], "/new/name"),
+        (&format!("{file} --to /new"), "/new/file"),
+        ("/p/.snap/monday --to /writable", "/writable/sub/file"),
+        ("/q --to /q.old", "/q.old/.snap/monday/sub/file"),
+        ("--to /all", "/all/q/.snap/monday/sub/file"),
+    ] {
+        dfs(&format!("restore $ {arguments}")).ok();
+        assert_eq!(dfs(&format!("cat {copy}")).text(), "monday");
+        assert!(dfs(&format!("restore $ {arguments}")).failed().contains("not be overwritten"));
+    }
+    dfs("rm /writable/sub/file").ok();
+    assert!(dfs("restore $ /q --to /new/.snap/q").failed().contains("read-only"));
+    dfs("fsck").ok();
+}
+
+#[test]
+fn an_emptied_snap_directory_comes_back() {
+    require!(Fuse);
+    let saves = TempDir::new();
+    let options = || Options { unix: true, ..Options::default() };
+    let [cluster, other] = [(); 2].map(|()| Cluster::start_with(1, options()));
+    cluster.dfs_ok(&["mkdir", "-p", "/d/d"]);
+    for directory in ["/", "/d/"] {
+        cluster.dfs_ok(&["snapshot", directory, "old"]);
+        cluster.dfs_ok(&["rm", "-r", &format!("{directory}.snap/old")]);
+    }
+    cluster.dfs_ok(&["save", text(saves.path())]);
+    other.dfs_ok(&["restore", text(saves.path())]);
+    assert_eq!(other.dfs_json(&["snapshot"]), serde_json::json!([]));
+    let mount = Mount::new(&other);
+    for directory in ["", "d"].map(|name| mount.path().join(name)) {
+        // A delegation would remove a `.snap` that has never held a snapshot.
+        (0..50).for_each(|name| fs::write(directory.join(name.to_string()), "").unwrap());
+        fs::create_dir_all(directory.join(".snap/new")).unwrap();
+        assert!(directory.join(".snap/new/d").is_dir());
+    }
+}

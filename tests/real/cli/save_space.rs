@@ -1,12 +1,15 @@
-//! The space that `dfs save` keeps from writers, and the metadata that a restore needs.
+//! The space that `dfs save` keeps from writers, and the metadata and reads of a restore.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
+use std::process::Command;
 use std::time::Duration;
 
 use dfs_client::{Call, Client, Reply};
 use dfs_proto::level::Level;
-use dfs_test_support::{Cluster, Mount, Options, TempDir, random_bytes, require, wait_until};
+use dfs_test_support::{
+    Cluster, Mount, Options, TempDir, program, random_bytes, require, wait_until,
+};
 use nix::sys::stat::Mode;
 use nix::unistd::mkfifo;
 
@@ -131,4 +134,31 @@ fn save_that_may_not_fit_again_warns() {
         |seed| cluster.dfs_input(&["put", "-", &format!("/f{seed}")], &random_bytes(seed, 1 << 20));
     assert!((0..32).any(|seed| put(seed).code() != 0));
     assert!(warns());
+}
+
+#[test]
+fn untouched_forks_and_snapshots_add_few_reads() {
+    let (files, (cluster, _)) = (TempDir::new(), start("64MiB"));
+    (0..1000).for_each(|name| _ = files.file(&name.to_string(), &[b'x'; 200]));
+    cluster.dfs_ok(&["put", "-r", text(files.path()), "/source"]);
+    let bytes_read = || {
+        let (saves, (other, _)) = (TempDir::new(), start("64MiB"));
+        [(&cluster, "save"), (&cluster, "save"), (&other, "restore")].map(|(cluster, command)| {
+            // The shell's counters include its finished children.
+            let mut shell = Command::new("sh");
+            shell.args(["-ec", r#""$@" >&2; cat /proc/$$/io"#, "sh"]).arg(program("dfs"));
+            shell.args(["--nodes", &cluster.addresses(), command, text(saves.path())]);
+            let output = shell.output().unwrap();
+            assert!(output.status.success(), "{output:?}");
+            let counters = String::from_utf8(output.stdout).unwrap();
+            counters.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap()
+        })
+    };
+    let alone = bytes_read();
+    for name in (0..24).map(|number| number.to_string()) {
+        cluster.dfs_ok(&["fork", "/source", &name]);
+        cluster.dfs_ok(&["snapshot", "/source", &name]);
+    }
+    let shared = bytes_read();
+    assert!((0..3).all(|at| shared[at] <= 2 * alone[at] + 48 * 1024), "{alone:?}, {shared:?}");
 }

@@ -718,6 +718,7 @@ fn the_last_complete_save_outlives_the_restore_of_a_flawed_one() {
         fleet.boot(&ALL);
         fleet.assert_files(&[]);
         (0..3).for_each(|_| _ = fleet.dfs("save --now").ok());
+        assert_eq!(names(&fleet.path("a/saves")).len(), 3, "only that one stays");
         fleet.dfs("restore $/a /missed").ok();
     }
 }

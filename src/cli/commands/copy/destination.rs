@@ -82,13 +82,13 @@ impl Origin {
 
     /// Whether the local directory is a copy of this source, possibly from before a restart that
     /// lost none of the copied changes.
-    pub fn is_source_of(&self, store: &Store, directory: &Path) -> bool {
-        let Some(marker) = attribute(directory, MARKER_XATTR) else { return false };
+    pub fn is_source_of(&self, store: &Store, directory: &Path) -> Result<bool, Failure> {
+        let Some(marker) = attribute(directory, MARKER_XATTR) else { return Ok(false) };
         let version =
             || serde_json::from_slice::<Version>(&attribute(directory, VERSION_XATTR)?).ok();
-        marker == self.marker
+        Ok(marker == self.marker
             || path_in(&marker) == path_in(&self.marker)
-                && version().is_some_and(|it| it.is_inherited(store))
+                && version().map_or(Ok(false), |it| it.is_inherited(store))?)
     }
 
     /// Whether the local directory is a copy of the same path from a cluster that the current one

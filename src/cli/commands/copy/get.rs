@@ -155,7 +155,7 @@ fn choose_destination(
     }
     let Some(name) = name else { return Ok((target.to_path_buf(), false)) };
     match origin {
-        Some(origin) if origin.is_source_of(store, target) => Ok((target.to_path_buf(), true)),
+        Some(origin) if origin.is_source_of(store, target)? => Ok((target.to_path_buf(), true)),
         // The target was downloaded from a cluster that this one has replaced. It may be the only
         // remaining copy of that cluster's files.
         Some(origin) if origin.is_lost_source_of(target) => Err(Failure::new(format!(

@@ -45,6 +45,7 @@ impl Plan {
         let mut pending = Vec::from_iter(frozen_tops.chain([(path.into(), top.clone(), true)]));
         let (mut visited, mut bases, mut members) = (HashSet::new(), HashSet::new(), Vec::new());
         let (mut live, mut links, mut frozen) = (1, BTreeSet::new(), BTreeSet::new());
+        let mut frozen_lists = HashSet::new();
         while let Some((path, directory, is_live)) = pending.pop() {
             if !visited.insert((forks::key(&directory), is_live)) {
                 continue;
@@ -62,7 +63,9 @@ impl Plan {
             }
             let shared: HashSet<&Digest> = shared.iter().collect();
             let mut time = Timestamp::default();
-            let lists = directory.names.iter().map(|list| read_list(packs, *list));
+            // Without a base, a snapshot's entries only lead to its subdirectories.
+            let is_needed = |list: &&_| is_live || base.is_some() || frozen_lists.insert(**list);
+            let lists = directory.names.iter().filter(is_needed).map(|it| read_list(packs, *it));
             for entry in lists.flat_map(Result::unwrap_or_default) {
                 let is_shared = base.is_some() && shared.contains(&forks.digest(&entry));
                 if is_shared {

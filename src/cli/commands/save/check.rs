@@ -2,7 +2,7 @@
 //! the space that a restore needs, and finds missing or corrupt objects. [`format`](mod@format)
 //! describes how a save is stored.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use dfs_proto::types::{Name, Replicas};
 
@@ -39,9 +39,9 @@ pub fn read_list(packs: &mut Packs, list: ObjectName) -> Result<Vec<Entry>, Stri
     packs.read(list).and_then(|bytes| format::parse_entries(&bytes))
 }
 
-/// Looks up a path relative to the root of the save.
-pub fn find(packs: &mut Packs, save: &Manifest, names: &[Name]) -> Result<Option<Entry>, String> {
-    let mut current = save.top.clone();
+/// Looks up a path relative to the directory `top`.
+pub fn find(packs: &mut Packs, top: &Entry, names: &[Name]) -> Result<Option<Entry>, String> {
+    let mut current = top.clone();
     for name in names {
         let mut next = None;
         for list in std::mem::take(&mut current.names) {
@@ -68,23 +68,29 @@ pub fn names_in(packs: &mut Packs, directory: &Entry) -> BTreeSet<Vec<u8>> {
 #[derive(Default)]
 pub struct Snapshots {
     pub entries: Vec<Entry>,
-    damaged: Vec<String>,
+    /// See [`Manifest::emptied`].
+    pub emptied: Vec<Entry>,
+    pub damaged: Vec<String>,
 }
 
 /// Reads the snapshots of the subtree at `top`, and makes their paths relative to it.
 pub fn snapshots(packs: &mut Packs, save: &Manifest, top: &[Name]) -> Snapshots {
     let mut found = Snapshots::default();
-    for &list in &save.snapshots {
-        let read = read_list(packs, list).and_then(|entries| {
-            for mut entry in entries {
-                if let Some(relative) = entry.snapshot_of()?.strip_prefix(top) {
-                    entry.set_snapshot_of(relative);
-                    found.entries.push(entry);
+    for (lists, selected) in
+        [(&save.snapshots, &mut found.entries), (&save.emptied, &mut found.emptied)]
+    {
+        for &list in lists {
+            let read = read_list(packs, list).and_then(|entries| {
+                for mut entry in entries {
+                    if let Some(relative) = entry.snapshot_of()?.strip_prefix(top) {
+                        entry.set_snapshot_of(relative);
+                        selected.push(entry);
+                    }
                 }
-            }
-            Ok(())
-        });
-        found.damaged.extend(read.err().map(|reason| format!("snapshots ({reason})")));
+                Ok(())
+            });
+            found.damaged.extend(read.err().map(|reason| format!("snapshots ({reason})")));
+        }
     }
     found
 }
@@ -98,17 +104,10 @@ pub fn check(
     depth: Depth<'_>,
 ) -> Summary {
     let summary = Summary { damaged: snapshots.damaged.clone(), ..Summary::default() };
-    let mut checker = Checker {
-        depth,
-        summary,
-        errors: HashMap::new(),
-        lists: HashSet::new(),
-        skips_repeats: false,
-    };
+    let mut checker = Checker { depth, summary, errors: HashMap::new(), intact: HashMap::new() };
     packs.clear_used();
     checker.add_tree(packs, root, display_path.to_string());
     let Summary { files, bytes, .. } = checker.summary;
-    checker.skips_repeats = true;
     for snapshot in &snapshots.entries {
         let path = snapshot_path(&snapshot_directory(display_path, snapshot), snapshot);
         checker.add_tree(packs, snapshot, path);
@@ -122,9 +121,30 @@ struct Checker<'a> {
     summary: Summary,
     /// Why objects could not be read. Those that were checked are marked as used.
     errors: HashMap<ObjectName, String>,
-    /// The list objects so far, and whether to skip them if they occur again.
-    lists: HashSet<ObjectName>,
-    skips_repeats: bool,
+    /// The files and bytes below each list object without damage. Others are read wherever they
+    /// occur, so that every affected path is named.
+    intact: HashMap<ObjectName, (u64, u64)>,
+}
+
+/// A step of the depth-first walk.
+enum Step {
+    Enter {
+        list: ObjectName,
+        path: String,
+    },
+    /// Has the counts of the summary from before the list.
+    Leave {
+        list: ObjectName,
+        files: u64,
+        bytes: u64,
+        damaged: usize,
+    },
+}
+
+impl Step {
+    fn entering(directory: &Entry, path: String) -> impl Iterator<Item = Step> {
+        directory.names.iter().rev().map(move |&list| Step::Enter { list, path: path.clone() })
+    }
 }
 
 impl Checker<'_> {
@@ -132,24 +152,37 @@ impl Checker<'_> {
         if root.kind != Kind::Directory {
             return self.add_file(packs, root, &display_path);
         }
-        let mut pending = vec![(root.names.clone(), display_path)];
-        while let Some((lists, display_path)) = pending.pop() {
-            for list in lists {
-                if !self.lists.insert(list) && self.skips_repeats {
-                    continue;
+        let mut pending = Vec::from_iter(Step::entering(root, display_path));
+        while let Some(step) = pending.pop() {
+            let summary = &self.summary;
+            match step {
+                Step::Enter { list, path } => self.add_list(packs, list, &path, &mut pending),
+                Step::Leave { list, files, bytes, damaged } if damaged == summary.damaged.len() => {
+                    self.intact.insert(list, (summary.files - files, summary.bytes - bytes));
                 }
-                let entries = read_list(packs, list).unwrap_or_else(|reason| {
-                    self.summary.damaged.push(format!("entries of {display_path} ({reason})"));
-                    Vec::new()
-                });
-                for entry in entries {
-                    self.summary.has_policy |= entry.has_policy();
-                    let display_path = child_path(&display_path, &entry);
-                    match entry.kind {
-                        Kind::Directory => pending.push((entry.names, display_path)),
-                        _ => self.add_file(packs, &entry, &display_path),
-                    }
-                }
+                Step::Leave { .. } => {}
+            }
+        }
+    }
+
+    fn add_list(&mut self, packs: &mut Packs, list: ObjectName, path: &str, next: &mut Vec<Step>) {
+        let Summary { files, bytes, .. } = self.summary;
+        if let Some(&(more_files, more_bytes)) = self.intact.get(&list) {
+            self.summary.files = files.saturating_add(more_files);
+            self.summary.bytes = bytes.saturating_add(more_bytes);
+            return;
+        }
+        next.push(Step::Leave { list, files, bytes, damaged: self.summary.damaged.len() });
+        let entries = read_list(packs, list).unwrap_or_else(|reason| {
+            self.summary.damaged.push(format!("entries of {path} ({reason})"));
+            Vec::new()
+        });
+        for entry in entries {
+            self.summary.has_policy |= entry.has_policy();
+            let path = child_path(path, &entry);
+            match entry.kind {
+                Kind::Directory => next.extend(Step::entering(&entry, path)),
+                _ => self.add_file(packs, &entry, &path),
             }
         }
     }
@@ -159,7 +192,7 @@ impl Checker<'_> {
         if let Depth::Bytes(progress) = &mut self.depth {
             progress.add(1, 0);
         }
-        self.summary.bytes += entry.size.unwrap_or(0);
+        self.summary.bytes = self.summary.bytes.saturating_add(entry.size.unwrap_or(0));
         for extent in &entry.data {
             let object = extent.object;
             let length = packs.length(object).unwrap_or(0);

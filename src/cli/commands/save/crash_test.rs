@@ -19,7 +19,9 @@ use dfs_proto::random::Random;
 use super::disk::{Disk, Step};
 use super::format::{Entry, Kind, Manifest};
 use super::packs::{PackWriter, Packs, SMALL_PACKS_MAX};
+use super::prune;
 use super::repository::{self, Repository, WorkDir};
+use super::rules::retention::Keep;
 
 /// The unsynced state that is lost when the save stops.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -129,8 +131,7 @@ fn save_of(root: &Path, disk: Disk, cluster: &str, objects: &[Vec<u8>]) -> Resul
     let mut save = Manifest::new(repository::now(), cluster.into(), b"", top);
     save.packs = writer.finish_repacked().map_err(describe)?;
     repository.publish(&writer.disk, &work, &save).map_err(describe)?;
-    repository.remove_saves(&writer.disk, b"", |_| 1).map_err(describe)?;
-    repository.remove_packs(&writer.disk, &work).map_err(describe)
+    prune::run(&repository, &writer.disk, Some(&work), b"", Keep::newest(1)).map_err(describe)
 }
 
 /// Reads the newest save.
@@ -256,7 +257,7 @@ fn worse_saves_do_not_displace_better_ones() {
         let mut save = Manifest::new(repository::now(), "cluster".into(), b"", Entry::default());
         (save.flaw, save.left_out) = (flaw.map(String::from), left_out);
         let name = repository.publish(&disk, &work, &save).unwrap();
-        repository.remove_saves(&disk, b"", |_| 1).unwrap();
+        prune::run(&repository, &disk, Some(&work), b"", Keep::newest(1)).unwrap();
         name
     };
     let last_of_each =

@@ -6,11 +6,9 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
-use dfs_proto::types::ClusterId;
-use dfs_proto::wire::internal::saves::{SaveId, SaveNotes};
-
 use super::format::Manifest;
 use super::repository::{Repository, SAVES};
+use super::rules::tasks::Newest;
 use super::scrub::scrub;
 use crate::failure::Failure;
 use crate::output::format::duration_text;
@@ -18,27 +16,6 @@ use crate::output::format::duration_text;
 /// One scrub reads this part of a save, which covers it in a week at the default interval.
 const SCRUB_DIVISOR: u64 = 1000;
 const SCRUB_BYTES_MIN: u64 = 64 << 20;
-
-/// The newest save in a directory. The default stands for none.
-#[derive(Default)]
-pub struct Newest {
-    pub id: SaveId,
-    pub notes: SaveNotes,
-}
-
-impl Newest {
-    pub fn of(name: &str, save: &Manifest) -> Newest {
-        let parse = |text| ClusterId(u128::from_str_radix(text, 16).unwrap_or(0));
-        let id = SaveId {
-            name: name.into(),
-            cluster: parse(&save.cluster),
-            series: parse(save.series()),
-        };
-        let notes =
-            SaveNotes { warning: save.flaw.clone(), is_copy: save.copy, ..Default::default() };
-        Newest { id, notes }
-    }
-}
 
 /// How much of a save an inspection reads.
 #[derive(PartialEq)]
@@ -60,20 +37,20 @@ pub fn inspect(directory: &Path, depth: Depth) -> Result<Newest, Failure> {
     newest.id.name = name;
     let checked = save.map_err(|failure| failure.to_string()).and_then(|save| {
         newest = Newest::of(&newest.id.name, &save);
-        let share = SCRUB_BYTES_MIN.max(save.top.bytes.unwrap_or(0) / SCRUB_DIVISOR);
+        let share = SCRUB_BYTES_MIN.max(repository.size_of(&save.packs) / SCRUB_DIVISOR);
         scrub(&repository, &save, if depth == Depth::Scrub { share } else { 0 })
     });
     if let Err(why) = checked {
         newest.notes.is_damaged = true;
         newest.notes.warning = Some(format!("cannot be restored: {why}"));
-    } else if let Some(name) = repository.bypassed_saves().unwrap_or_default().first() {
-        newest.notes.warning.get_or_insert(warn_of_bypassed(name));
+    } else if let Some(name) = repository.unrestored_saves().unwrap_or_default().first() {
+        newest.notes.warning.get_or_insert(warn_of_unrestored(name));
     }
     Ok(newest)
 }
 
 /// What to say of a later save, if a restore has passed over the save `name`.
-pub fn warn_of_bypassed(name: &str) -> String {
+pub fn warn_of_unrestored(name: &str) -> String {
     format!(
         "may lack files of save {name}, which was never restored; get them with `dfs restore \
          --save`, then delete or rename that save"

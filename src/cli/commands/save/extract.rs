@@ -342,6 +342,10 @@ impl<'a> Extractor<'a> {
         &all[..version.only.map_or(all.len(), |base| base.length)]
     }
 
+    fn is_whole(&self, version: &Version) -> bool {
+        self.digests(version).len() == self.forks.entries(&version.entry).len()
+    }
+
     /// Starts changing an existing directory. Leaves it alone if possible, which keeps it shared.
     fn enter(
         &mut self,
@@ -394,7 +398,18 @@ impl<'a> Extractor<'a> {
         };
         let (present, wanted) = (set(old.as_ref()), set(Some(&new).filter(|_| !is_plain)));
         let mut changed_directories = BTreeMap::new();
-        for &list in old.iter().flat_map(|old| &old.entry.names) {
+        // Versions of a large directory share most of their list objects.
+        let mut unchanged = HashSet::<ObjectName>::new();
+        if let Some(old) = &old
+            && self.is_whole(old)
+            && self.is_whole(&new)
+            && !self.needs_visit(&path, &new.entry)
+        {
+            let lists: HashSet<_> = old.entry.names.iter().collect();
+            unchanged.extend(new.entry.names.iter().filter(|list| lists.contains(list)));
+        }
+        let is_changed = |list: &&ObjectName| !unchanged.contains(*list);
+        for &list in old.iter().flat_map(|old| &old.entry.names).filter(is_changed) {
             for entry in self.read_list(list, &path) {
                 let digest = self.forks.digest(&entry);
                 if present.contains(&digest) && !wanted.contains(&digest) {
@@ -408,7 +423,7 @@ impl<'a> Extractor<'a> {
                 }
             }
         }
-        for &list in &new.entry.names {
+        for &list in new.entry.names.iter().filter(is_changed) {
             for entry in self.read_list(list, &path) {
                 let place = Place::of(ino, child_path(&path, &entry), &entry)?;
                 let new = Version::from(entry);

@@ -9,6 +9,7 @@ use super::bases::Plan;
 use super::check::{self, Depth, Summary};
 use super::forks::Forks;
 use super::format::Manifest;
+use super::incremental::ListTotals;
 use super::repository::Repository;
 use crate::output::format::size_text;
 
@@ -27,37 +28,40 @@ pub fn data_bytes(summary: &Summary, replicas: Replicas, map: &ClusterMap) -> u6
 pub fn warning(
     repository: &Repository,
     save: &Manifest,
+    distinct: ListTotals,
     space: Space,
     saving: u64,
     map: &ClusterMap,
 ) -> Option<String> {
     let (mut packs, _) = repository.packs_of(save);
     let snapshots = check::snapshots(&mut packs, save, &[]);
-    let files = snapshots.entries.iter().chain([&save.top]).filter_map(|top| top.files);
-    if save.flaw.is_none() && files.sum::<u64>() <= space.inodes {
-        return None; // It fits even without shared metadata.
+    let warn = |needed: String, room: String| {
+        format!(
+            "may not fit into this cluster again: it needs {needed}, and there is room for \
+             {room}; remove files, forks or snapshots, or add memory"
+        )
+    };
+    if save.flaw.is_some() {
+        let summary = check::check(&mut packs, &save.top, &snapshots, "", Depth::Existence);
+        let bytes = data_bytes(&summary, Replicas::default(), map).saturating_sub(saving);
+        if bytes > space.capacity {
+            return Some(warn(size_text(bytes), size_text(space.capacity)));
+        }
+    }
+    // Metadata usually has three replicas, and capacity is counted for two.
+    let inode_bytes = |payload: u64| INODE_BYTES + payload * 3 / 2;
+    let free = space.available.min(space.inodes_available.saturating_mul(INODE_BYTES));
+    // Planning a restore costs more than an incremental save, so try an upper bound first: each
+    // distinct entry is restored once as a live inode and once as a frozen one.
+    let paths = snapshots.entries.iter().chain([&save.top]).filter_map(|top| top.files);
+    let growth = paths.sum::<u64>().min(2 * distinct.entries).saturating_sub(space.inodes);
+    if growth <= free / inode_bytes(distinct.bytes / distinct.entries.max(1)) {
+        return None;
     }
     let forks = Forks::find(&mut packs, &save.top, &snapshots.entries);
     let inodes = Plan::new(&mut packs, &forks, "", &save.top, &snapshots.entries).inodes;
-    // Metadata usually has three replicas, and capacity is counted for two.
-    let inode_bytes = INODE_BYTES + forks.repeated_payload() * 3 / 2;
-    let free = space.available.min(space.inodes_available.saturating_mul(INODE_BYTES));
+    let inode_bytes = inode_bytes(forks.repeated_payload());
     let inodes_max = space.inodes + free / inode_bytes;
-    let summary = save
-        .flaw
-        .as_ref()
-        .map(|_| check::check(&mut packs, &save.top, &snapshots, "", Depth::Existence));
-    let bytes =
-        data_bytes(&summary.unwrap_or_default(), Replicas::default(), map).saturating_sub(saving);
-    let (needed, room) = if bytes > space.capacity {
-        (size_text(bytes), size_text(space.capacity))
-    } else if inodes > inodes_max + overwrite_headroom(space.capacity) / inode_bytes {
-        (format!("{inodes} inodes"), inodes_max.to_string())
-    } else {
-        return None;
-    };
-    Some(format!(
-        "may not fit into this cluster again: it needs {needed}, and there is room for {room}; \
-         remove files, forks or snapshots, or add memory"
-    ))
+    let fits = inodes <= inodes_max + overwrite_headroom(space.capacity) / inode_bytes;
+    (!fits).then(|| warn(format!("{inodes} inodes"), inodes_max.to_string()))
 }

@@ -66,24 +66,33 @@ impl Places {
     }
 }
 
+/// What one list object adds to its directory.
+#[derive(Clone, Default)]
+struct Part {
+    entries: Vec<(Timestamp, Digest)>,
+    payload: u64,
+    /// The name and contents of each subdirectory.
+    children: Vec<(Vec<u8>, Listing)>,
+    has_links: bool,
+}
+
 /// A directory that is being read.
 #[derive(Default)]
 struct Visit {
     key: Digest,
     path: Digest,
     lists: Vec<ObjectName>,
+    /// One for each list so far. The last still lacks the `unread` entries.
+    parts: Vec<Part>,
     unread: Vec<Entry>,
-    entries: Vec<(Timestamp, Digest)>,
-    payload: u64,
-    /// The contents and path of each subdirectory.
-    children: Vec<(Digest, Digest)>,
-    listing: Listing,
 }
 
 #[derive(Default)]
 pub struct Forks {
     listings: HashMap<Digest, Listing>,
     contents: HashMap<Digest, Contents>,
+    /// The parts of large directories, whose versions share most of them. Emptied after reading.
+    parts: HashMap<ObjectName, Part>,
 }
 
 impl Forks {
@@ -97,6 +106,7 @@ impl Forks {
                 names.iter().fold(Digest::default(), |path, name| join(path, name.as_bytes()));
             forks.read(packs, snapshot, path);
         }
+        forks.parts = HashMap::new();
         forks.choose_bases();
         forks.add_versions();
         forks
@@ -174,23 +184,25 @@ impl Forks {
     fn read(&mut self, packs: &mut Packs, top: &Entry, path: Digest) {
         let mut stack = Vec::from_iter(self.visit(top, path));
         while let Some(visit) = stack.last_mut() {
-            if let Some(entry) = visit.unread.last() {
+            if let Some((entry, part)) = visit.unread.last().zip(visit.parts.last_mut()) {
                 if entry.kind == Kind::Directory {
-                    let path = join(visit.path, &entry.name().unwrap_or_default());
-                    if let Some(child) = self.visit(entry, path) {
+                    let name = entry.name().unwrap_or_default();
+                    if let Some(child) = self.visit(entry, join(visit.path, &name)) {
                         stack.push(child);
                         continue;
                     }
-                    let child = self.listing(entry);
-                    visit.listing.height = visit.listing.height.max(child.height + 1);
-                    visit.children.push((child.digest, path));
+                    part.children.push((name, self.listing(entry)));
                 }
-                visit.payload += payload(entry);
-                visit.listing.has_links |= self.has_links(entry);
-                visit.entries.push((entry.ctime.0, self.digest(entry)));
+                part.payload += payload(entry);
+                part.has_links |= self.has_links(entry);
+                part.entries.push((entry.ctime.0, self.digest(entry)));
                 visit.unread.pop();
-            } else if let Some(list) = visit.lists.pop() {
-                visit.unread = read_list(packs, list).unwrap_or_default();
+            } else if let Some(list) = visit.lists.get(visit.parts.len()) {
+                let known = self.parts.get(list).cloned();
+                if known.is_none() {
+                    visit.unread = read_list(packs, *list).unwrap_or_default();
+                }
+                visit.parts.push(known.unwrap_or_default());
             } else if let Some(visit) = stack.pop() {
                 self.finish(visit);
             }
@@ -198,19 +210,24 @@ impl Forks {
         self.add_place(self.listing(top).digest, path);
     }
 
-    fn finish(&mut self, mut visit: Visit) {
-        visit.entries.sort_unstable();
-        let entries: Vec<Digest> = visit.entries.iter().map(|(_, digest)| *digest).collect();
+    fn finish(&mut self, Visit { key, path, lists, parts, .. }: Visit) {
+        let mut entries = Vec::from_iter(parts.iter().flat_map(|part| &part.entries));
+        entries.sort_unstable();
+        let entries: Vec<Digest> = entries.iter().map(|(_, digest)| *digest).collect();
         let digest = hash(entries.as_flattened());
-        self.listings.insert(visit.key, Listing { digest, ..visit.listing });
+        let children = parts.iter().flat_map(|part| &part.children);
+        let height = children.clone().map(|(_, child)| child.height + 1).max().unwrap_or(0);
+        let has_links = parts.iter().any(|part| part.has_links);
+        self.listings.insert(key, Listing { digest, height, has_links });
         // The subdirectories of a repeated directory come with its fork, and need none of their
         // own.
         if !self.contents.contains_key(&digest) {
-            visit.children.into_iter().for_each(|(child, path)| self.add_place(child, path));
-            self.contents.insert(
-                digest,
-                Contents { entries, payload: visit.payload, ..Contents::default() },
-            );
+            children.for_each(|(name, child)| self.add_place(child.digest, join(path, name)));
+            let payload = parts.iter().map(|part| part.payload).sum();
+            self.contents.insert(digest, Contents { entries, payload, ..Contents::default() });
+        }
+        if lists.len() > 1 {
+            self.parts.extend(lists.into_iter().zip(parts));
         }
     }
 

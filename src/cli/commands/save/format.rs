@@ -7,6 +7,8 @@
 //! `README.txt` specifies the format. It is stable: every release must read the saves of all
 //! earlier releases. Field names are JSON keys, so they cannot change.
 
+use std::num::NonZeroU64;
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use dfs_proto::types::{Attributes, ChunkHash, FileKind, Name, Replicas, Timestamp};
@@ -144,6 +146,42 @@ fn decode(text: &Option<String>, base64_text: &Option<String>) -> Result<Vec<u8>
     }
 }
 
+/// Changes whenever an entry or its inode does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(from = "[u64; 4]", into = "[u64; 4]")]
+pub enum Fingerprint {
+    Live {
+        cookie: u64,
+        ino: u64,
+        versions: [u64; 2],
+    },
+    /// Without an origin, it matches no later entry.
+    Snapshot {
+        origin: Option<NonZeroU64>,
+        versions: [u64; 2],
+    },
+}
+
+impl From<[u64; 4]> for Fingerprint {
+    fn from([cookie, ino, versions @ ..]: [u64; 4]) -> Self {
+        match cookie {
+            0 => Fingerprint::Snapshot { origin: NonZeroU64::new(ino), versions },
+            _ => Fingerprint::Live { cookie, ino, versions },
+        }
+    }
+}
+
+impl From<Fingerprint> for [u64; 4] {
+    fn from(fingerprint: Fingerprint) -> Self {
+        match fingerprint {
+            Fingerprint::Live { cookie, ino, versions: [a, b] } => [cookie, ino, a, b],
+            Fingerprint::Snapshot { origin, versions: [a, b] } => {
+                [0, origin.map_or(0, NonZeroU64::get), a, b]
+            }
+        }
+    }
+}
+
 /// An extended attribute.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -229,7 +267,7 @@ pub struct Entry {
     /// A fingerprint that the next save compares to detect changes; see
     /// [`super::incremental::EntryKey::fingerprint`].
     #[serde(skip_serializing_if = "is_default")]
-    pub seen: Option<[u64; 4]>,
+    pub seen: Option<Fingerprint>,
     /// For a snapshot, the path of its directory, relative to the root of the save.
     #[serde(skip_serializing_if = "is_default")]
     of: Option<String>,
@@ -374,6 +412,21 @@ pub struct Version {
     pub index: u64,
 }
 
+impl Version {
+    /// Whether the version vector has all changes of this version.
+    pub fn is_in(&self, vector: &[Version]) -> bool {
+        vector.iter().any(|it| it.cluster == self.cluster && it.index >= self.index)
+    }
+}
+
+/// A save that a cluster has restored in full.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Base {
+    pub name: String,
+    pub cluster: String,
+    pub quality: Quality,
+}
+
 /// The manifest of one save.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Manifest {
@@ -407,12 +460,21 @@ pub struct Manifest {
     /// List objects with an entry for each snapshot, oldest first within a directory.
     #[serde(default, skip_serializing_if = "is_default")]
     pub snapshots: Vec<ObjectName>,
-    /// Why this is not a complete point-in-time copy, as a phrase that follows "save NAME".
+    /// List objects with an entry for each `.snap` that has no snapshots.
     #[serde(default, skip_serializing_if = "is_default")]
+    pub emptied: Vec<ObjectName>,
+    /// In an automatic save, what its cluster has started from.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub base: Option<Base>,
+    /// Why this is not a complete point-in-time copy, as a phrase that follows "save NAME".
+    #[serde(default, skip_serializing_if = "is_default", deserialize_with = "read_flaw")]
     pub flaw: Option<String>,
     /// In a complete save of the root, the states of this and earlier clusters that it includes.
     #[serde(default, skip_serializing_if = "is_default")]
     pub includes: Vec<Version>,
+    /// The IDs that the cluster had before `dfs recover`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub lineage: Vec<String>,
     /// The number of unreadable files, which the save lacks or has in an earlier version.
     #[serde(default, skip_serializing_if = "is_default")]
     pub left_out: u64,
@@ -421,8 +483,15 @@ pub struct Manifest {
     pub copy: bool,
 }
 
+/// Release 0.4.0 recorded a dead mount as a flaw, although the save had every synced byte.
+fn read_flaw<'de, D: serde::Deserializer<'de>>(input: D) -> Result<Option<String>, D::Error> {
+    let flaw = Option::<String>::deserialize(input)?;
+    Ok(flaw.filter(|flaw| flaw != "lacks the unflushed changes of an unreachable mount"))
+}
+
 /// Ranks saves from worst to best.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum Quality {
     LacksFiles,
     Inconsistent,
@@ -454,7 +523,11 @@ impl Manifest {
         }
     }
 
-    /// Names the saves that `--keep` counts together.
+    pub fn is_of_root(&self) -> bool {
+        self.path().is_ok_and(|path| path.is_empty())
+    }
+
+    /// Names the saves between which no restore has lost files; see [`super::rules`].
     pub fn series(&self) -> &str {
         self.series.as_ref().unwrap_or(&self.cluster)
     }
@@ -508,6 +581,26 @@ mod tests {
             assert_eq!(read.inline_data().unwrap().unwrap(), bytes);
             assert_eq!(read.attributes[0].bytes().unwrap(), (b"user.a".to_vec(), bytes.to_vec()));
         }
+    }
+
+    #[test]
+    fn fingerprints_keep_their_json() {
+        for json in ["[3,4,5,6]", "[0,4,5,6]", "[0,0,1,2]"] {
+            let fingerprint: Fingerprint = serde_json::from_str(json).unwrap();
+            assert_eq!(serde_json::to_string(&fingerprint).unwrap(), json);
+        }
+    }
+
+    #[test]
+    fn a_dead_mount_is_no_flaw_in_an_old_manifest() {
+        let quality = |flaw: &str| {
+            let save = Manifest { flaw: Some(flaw.into()), ..Manifest::default() };
+            let json = serde_json::to_string(&save).unwrap();
+            serde_json::from_str::<Manifest>(&json).unwrap().quality()
+        };
+        let dead = "lacks the unflushed changes of an unreachable mount";
+        assert_eq!(quality(dead), Quality::Complete);
+        assert_eq!(quality(&format!("has torn files; it {dead}")), Quality::Inconsistent);
     }
 
     #[test]

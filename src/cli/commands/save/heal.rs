@@ -12,6 +12,7 @@ use dfs_proto::limits::CHUNK_BYTES_MAX;
 use dfs_proto::status::Status;
 use dfs_proto::types::{ChunkHash, Name, Replicas};
 use dfs_proto::wire::fsck::{Check, Checked, Position};
+use dfs_proto::wire::internal::saves::HEALING_DIRECTORY;
 use dfs_proto::wire::namespace::{NewKind, OpReply, Patch, Source, WriteAt};
 
 use super::format::ObjectName;
@@ -67,7 +68,7 @@ fn lost_chunks(client: &Client) -> Result<Vec<ChunkHash>, Status> {
 fn upload(client: &Client, chunks: impl Iterator<Item = Bytes>) -> Result<(), Status> {
     staging::remove_abandoned(client, PUT_PREFIX.as_bytes())?;
     // Nodes know this name, and admit the writes even if the cluster is full.
-    let mut staging = StagingDir::create(client, Name::new(format!("{PUT_PREFIX}heal"))?)?;
+    let mut staging = StagingDir::create(client, Name::new(HEALING_DIRECTORY)?)?;
     // A chunk keeps the highest replica count of any file that has referred to it.
     let written = staging.directory_for(Replicas::parse(b"1")?).and_then(|parent| {
         let create = write::create(parent, Name::new("chunks")?, NewKind::File, 0o600, (0, 0));

@@ -1,6 +1,6 @@
 //! Records when each path was last saved and how often saves are expected, so that `dfs status` can
-//! warn about overdue backups. The history is an extended attribute of the cluster root, and is not
-//! itself saved.
+//! warn about overdue backups, and what the cluster has restored. The history is an extended
+//! attribute of the cluster root, and is not itself saved.
 
 use std::path::Path;
 use std::time::Duration;
@@ -14,6 +14,9 @@ use dfs_proto::wire::namespace::{Query, QueryReply};
 use serde::{Deserialize, Serialize};
 
 use super::format::Version;
+use super::rules::Ancestry;
+use super::rules::tasks::Cluster;
+use crate::failure::Failure;
 use crate::host::identity;
 use crate::output::format::duration_text;
 use crate::store::Store;
@@ -39,9 +42,8 @@ pub struct LastSave {
     /// Whether this records a completed restore instead.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_restore: bool,
-    /// See [`ancestors`].
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    includes: Vec<Version>,
+    #[serde(flatten)]
+    ancestry: Ancestry,
 }
 
 impl LastSave {
@@ -78,27 +80,29 @@ pub fn record(
             seconds,
             every,
             is_restore: false,
-            includes: Vec::new(),
+            ancestry: Ancestry::default(),
         },
     )
 }
 
 /// Records that a restore from the repository `target` has put all its files in place.
-pub fn record_restore(store: &Store, target: String, includes: Vec<Version>) -> Result<(), Status> {
+pub fn record_restore(store: &Store, target: String, ancestry: Ancestry) -> Result<(), Status> {
     let seconds = store.cluster_time()?.seconds;
     add(
         store,
-        LastSave { path: "/".into(), target, seconds, every: None, is_restore: true, includes },
+        LastSave { path: "/".into(), target, seconds, every: None, is_restore: true, ancestry },
     )
 }
 
 fn add(store: &Store, mut new: LastSave) -> Result<(), Status> {
     let mut history = read_all(store)?;
-    // The newest record carries the list, because older ones may be dropped.
-    let inherited = history.first_mut().map(|old| std::mem::take(&mut old.includes));
-    if new.includes.is_empty() {
-        new.includes = inherited.unwrap_or_default();
+    // The newest record carries this, because older ones may be dropped.
+    let inherited = history.first_mut().map(|old| std::mem::take(&mut old.ancestry));
+    let Ancestry { includes, base } = inherited.unwrap_or_default();
+    if new.ancestry.includes.is_empty() {
+        new.ancestry.includes = includes;
     }
+    new.ancestry.base = new.ancestry.base.or(base);
     history.retain(|old| {
         (&old.path, &old.target, old.is_restore) != (&new.path, &new.target, new.is_restore)
     });
@@ -113,15 +117,34 @@ pub fn read(store: &Store) -> Result<Vec<LastSave>, Status> {
     Ok(read_all(store)?.into_iter().filter(|record| !record.is_restore).collect())
 }
 
-/// Returns the repositories that the cluster has restored from.
-pub fn restores(store: &Store) -> Result<Vec<String>, Status> {
-    let restores = read_all(store)?.into_iter().filter(|record| record.is_restore);
-    Ok(restores.map(|record| record.target).collect())
+/// Gathers the cluster's status and what it has restored.
+pub fn cluster(store: &Store) -> Result<Cluster, Failure> {
+    let report = store.report().map_err(|error| Failure::status("status", error.status))?;
+    let failed = |status| Failure::status("cannot read the history of saves", status);
+    let history = read_all(store).map_err(failed)?;
+    let ancestry = history.first().map(|newest| newest.ancestry.clone()).unwrap_or_default();
+    let restores = history.into_iter().filter(|record| record.is_restore);
+    Ok(Cluster { report, ancestry, sources: restores.map(|record| record.target).collect() })
 }
 
-/// What the last complete restore has brought back, or nothing if that is unknown.
-pub(super) fn ancestors(store: &Store) -> Vec<Version> {
-    read_all(store).into_iter().flatten().flat_map(|record| record.includes).collect()
+impl Version {
+    /// A version with all changes so far, if one is known. If they are saved, it is that save's,
+    /// because the log also grows without changes, and no further save would follow.
+    pub fn current(store: &Store) -> Option<Version> {
+        let report = store.report().ok().filter(|report| report.from_leader)?;
+        let saves = report.findings.0.saves.0.filter(|saves| !saves.has_unsaved_changes);
+        let index = match saves.map(|saves| saves.state) {
+            Some(state) if state.newest.cluster == report.cluster => state.saved?,
+            Some(_) => return cluster(store).ok()?.ancestry.includes.into_iter().next(),
+            None => report.applied,
+        };
+        Some(Version { cluster: report.cluster.to_string(), index })
+    }
+
+    /// Whether the cluster descends from this version, with no change lost on the way.
+    pub fn is_inherited(&self, store: &Store) -> Result<bool, Failure> {
+        Ok(self.is_in(&cluster(store)?.ancestry.includes))
+    }
 }
 
 /// An unparsable value counts as empty, because any client could have written it.
@@ -174,7 +197,7 @@ mod tests {
             seconds: 1000,
             every,
             is_restore: false,
-            includes: Vec::new(),
+            ancestry: Ancestry::default(),
         };
         assert!(!save(Some(600)).is_late(at(2200)) && save(Some(600)).is_late(at(2201)));
         assert!(!save(None).is_late(at(1_000_000)), "a save without an interval is never late");

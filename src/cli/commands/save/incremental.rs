@@ -8,12 +8,13 @@
 use std::cmp::Ordering;
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::io;
+use std::num::NonZeroU64;
 
 use dfs_proto::limits::SLOT_BYTES;
 use dfs_proto::types::{Attributes, ChunkHash, Cookie, FileKind};
 use dfs_proto::wire::namespace::Origin;
 
-use super::format::{self, Entry, ObjectName};
+use super::format::{self, Entry, Extent, Fingerprint, ObjectName};
 use super::packs::{PackWriter, Packs};
 
 /// Version of the rules by which entries are saved. It is part of each snapshot directory's
@@ -32,25 +33,22 @@ pub enum EntryKey {
 
 impl EntryKey {
     /// Returns a fingerprint that changes whenever the entry or its inode does, or `None` if the
-    /// origin is unknown. It is stored in [`Entry::seen`]. Its first element is the cookie in the
-    /// live tree, and 0 in a snapshot.
+    /// origin is unknown. It is stored in [`Entry::seen`].
     ///
     /// For a directory in a snapshot, an unchanged origin number means that all descendants are
     /// unchanged too. The fingerprint also includes `had_links`: forking turns hard links into
     /// separate files, but can leave the origin number unchanged.
-    pub fn fingerprint(self, attributes: &Attributes) -> Option<[u64; 4]> {
+    pub fn fingerprint(self, attributes: &Attributes) -> Option<Fingerprint> {
+        let mut versions = [attributes.version, attributes.data_version];
         match self {
-            EntryKey::Live(cookie) => {
-                Some([cookie.0, attributes.ino.0, attributes.version, attributes.data_version])
+            EntryKey::Live(Cookie(cookie)) => {
+                Some(Fingerprint::Live { cookie, ino: attributes.ino.0, versions })
             }
-            EntryKey::Snapshot(Origin { number: 0, .. }) => None,
-            EntryKey::Snapshot(Origin { number, had_links })
-                if attributes.kind == FileKind::Directory =>
-            {
-                Some([0, number, u64::from(had_links), ENTRY_VERSION])
-            }
-            EntryKey::Snapshot(Origin { number, .. }) => {
-                Some([0, number, attributes.version, attributes.data_version])
+            EntryKey::Snapshot(Origin { number, had_links }) => {
+                if attributes.kind == FileKind::Directory {
+                    versions = [u64::from(had_links), ENTRY_VERSION];
+                }
+                Some(Fingerprint::Snapshot { origin: Some(NonZeroU64::new(number)?), versions })
             }
         }
     }
@@ -154,10 +152,10 @@ impl EarlierVersions {
 /// or snapshot) compare as less, so that they are skipped.
 fn order(entry: &Entry, key: EntryKey, name: &[u8]) -> Ordering {
     match (key, entry.seen) {
-        (EntryKey::Live(cookie), Some([saved_key, ..])) if saved_key > 0 => {
-            saved_key.cmp(&cookie.0)
+        (EntryKey::Live(cookie), Some(Fingerprint::Live { cookie: saved, .. })) => {
+            saved.cmp(&cookie.0)
         }
-        (EntryKey::Snapshot(_), Some([0, ..])) => {
+        (EntryKey::Snapshot(_), Some(Fingerprint::Snapshot { .. })) => {
             entry.name().map_or(Ordering::Less, |saved_key| saved_key[..].cmp(name))
         }
         _ => Ordering::Less,
@@ -171,32 +169,68 @@ pub fn is_compact(entry: &Entry, packs: &Packs) -> bool {
         && entry.data.is_sorted_by(|a, b| a.at / SLOT_BYTES < b.at / SLOT_BYTES)
 }
 
-/// Marks every object reachable from `lists` as used by the new save. Returns false if any is
-/// missing. `on_list` is called before each list and can abort the traversal. `marked` holds
-/// the lists for which this has succeeded before, because snapshots share most of theirs.
-pub fn mark_all_used(
-    writer: &mut PackWriter,
-    marked: &mut HashSet<ObjectName>,
-    lists: &[ObjectName],
-    on_list: impl Fn() -> io::Result<()>,
-) -> io::Result<bool> {
-    let mut pending = lists.to_vec();
-    let mut visited = HashSet::new();
-    while let Some(list) = pending.pop() {
-        if marked.contains(&list) || !visited.insert(list) {
-            continue;
-        }
-        on_list()?;
-        let lines = writer.read(list).and_then(|list| format::parse_references(&list));
-        let Ok(lines) = lines else { return Ok(false) };
-        for line in lines {
-            if !line.data.iter().all(|extent| writer.mark_used(extent.object)) {
-                return Ok(false);
-            }
-            pending.extend(line.names);
-        }
-        writer.mark_used(list);
+/// The size of some list objects.
+#[derive(Clone, Copy, Default)]
+pub struct ListTotals {
+    pub entries: u64,
+    /// Their length, and that of the inline data that they refer to.
+    pub bytes: u64,
+}
+
+impl ListTotals {
+    pub fn add_entry(&mut self, data: &[Extent]) {
+        self.entries += 1;
+        self.bytes += data.iter().filter(|it| it.inline).map(|it| it.length).sum::<u64>();
     }
-    marked.extend(visited);
-    Ok(true)
+}
+
+/// The distinct list objects of the new save. Forks and snapshots share most of theirs.
+#[derive(Default)]
+pub struct UsedLists {
+    names: HashSet<ObjectName>,
+    pub totals: ListTotals,
+}
+
+impl UsedLists {
+    /// Adds a list. The save must have taken care of every object that is reachable from it.
+    pub fn insert(&mut self, list: ObjectName, totals: ListTotals) {
+        if self.names.insert(list) {
+            self.totals.entries += totals.entries;
+            self.totals.bytes += totals.bytes;
+        }
+    }
+
+    /// Marks every object reachable from `lists` as used by the new save. Returns false if any is
+    /// missing. `on_list` is called before each list and can abort the traversal.
+    pub fn mark_all(
+        &mut self,
+        writer: &mut PackWriter,
+        lists: &[ObjectName],
+        on_list: impl Fn() -> io::Result<()>,
+    ) -> io::Result<bool> {
+        let mut pending = lists.to_vec();
+        let mut visited = HashMap::new();
+        while let Some(list) = pending.pop() {
+            if self.names.contains(&list) || visited.contains_key(&list) {
+                continue;
+            }
+            on_list()?;
+            let Ok(bytes) = writer.read(list) else { return Ok(false) };
+            let Ok(lines) = format::parse_references(&bytes) else { return Ok(false) };
+            let mut totals = ListTotals { entries: 0, bytes: bytes.len() as u64 };
+            for line in lines {
+                if !line.data.iter().all(|extent| writer.mark_used(extent.object)) {
+                    return Ok(false);
+                }
+                totals.add_entry(&line.data);
+                pending.extend(line.names);
+            }
+            writer.mark_used(list);
+            visited.insert(list, totals);
+        }
+        for (list, totals) in visited {
+            self.insert(list, totals);
+        }
+        Ok(true)
+    }
 }

@@ -6,7 +6,7 @@
 //! root directory. The format, described in `README.txt`, can be read by any later release or by a
 //! short script.
 
-mod ancestry;
+mod attempt;
 mod bases;
 mod check;
 #[cfg(test)]
@@ -24,13 +24,16 @@ pub mod history;
 mod incremental;
 mod packs;
 mod pins;
+mod prune;
 mod quotas;
-mod report;
+pub mod report;
 pub mod repository;
 pub mod request;
 pub mod restore;
+pub mod rules;
 mod safeguards;
 mod scrub;
+mod selection;
 mod snapshot;
 pub mod task;
 mod user_snapshots;

@@ -22,7 +22,8 @@ pub struct Saved {
     pub outdated: Vec<String>,
     /// Problems other than flaws of this save, as phrases that follow "save NAME".
     pub warnings: Vec<String>,
-    /// Whether the unflushed changes of an unresponsive mount are missing.
+    /// Whether the unflushed changes of an unresponsive mount are missing. That is no flaw: the
+    /// save has every synced byte, so an earlier one is no better.
     pub is_partial: bool,
     /// If the live tree was saved, the reason why no snapshot could be taken.
     pub snapshot_error: Option<Status>,
@@ -56,9 +57,6 @@ impl Saved {
                 "was read from the live tree, and may lack files that were moved meanwhile \
                  (no snapshot: {why})"
             ));
-        }
-        if self.is_partial {
-            flaws.push("lacks the unflushed changes of an unreachable mount".into());
         }
         (!flaws.is_empty()).then(|| flaws.join("; it "))
     }
@@ -98,7 +96,7 @@ impl Saved {
             "bytes_written": self.bytes_written,
             "written_meanwhile": self.torn,
             "left_out": self.unreadable,
-            "complete": !self.is_partial && self.unreadable.is_empty(),
+            "complete": self.unreadable.is_empty(),
             "instant": self.snapshot_error.is_none(),
             "warning": self.warning(),
         })

@@ -1,6 +1,6 @@
 //! The repository, a local directory that holds the backups ("saves") of `dfs save`. Each save is a
 //! manifest file that refers to shared pack files. This module initializes the repository,
-//! publishes a save, and prunes old saves and packs.
+//! publishes a save, and removes saves and packs.
 //!
 //! Several commands can save to one repository concurrently. Each has its own directory under
 //! `work/`, where it regularly rewrites a heartbeat file. Packs are pruned only if no other command
@@ -11,10 +11,11 @@
 #![allow(clippy::disallowed_methods)] // Uses real time for heartbeats and polling.
 
 use std::cell::Cell;
-use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
+use std::collections::BTreeSet;
+use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::PermissionsExt;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, SystemTime};
@@ -25,13 +26,15 @@ use dfs_runtime::entropy;
 use jiff::civil::DateTime;
 use jiff::{SignedDuration, Timestamp};
 use nix::errno::Errno;
-use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
+use nix::fcntl::{AT_FDCWD, FlockArg, RenameFlags, renameat2};
 use nix::unistd::{AccessFlags, access};
 
 use super::disk::{self, Disk};
-use super::format::{FORMAT, Manifest, ObjectName, Quality, README};
+use super::format::{FORMAT, Manifest, ObjectName, README};
 use super::packs::{self, Packs};
+use super::rules::{Listing, REPLACED, Save, UNRESTORED, original_name, retention};
 use crate::failure::Failure;
+use crate::host::identity;
 use crate::interrupt;
 
 /// A save is named after its start time.
@@ -41,8 +44,6 @@ const SECOND: SignedDuration = SignedDuration::from_secs(1);
 const README_NAME: &str = "README.txt";
 /// The subdirectory with one manifest per save.
 pub const SAVES: &str = "saves";
-/// Ends the name of the copy that [`Repository::mark_as_bypassed`] makes of a manifest.
-const BYPASSED_SUFFIX: &str = ".unrestored";
 /// Our own entries, which a partly initialized repository may contain without [`SAVES`].
 const OWN_ENTRIES: [&str; 3] = [README_NAME, "packs", "work"];
 /// Names of entries that operating systems create automatically.
@@ -165,7 +166,7 @@ impl Repository {
         disk.sync_directory(&self.root)
     }
 
-    fn saves_path(&self) -> PathBuf {
+    pub fn saves_path(&self) -> PathBuf {
         self.root.join(SAVES)
     }
 
@@ -185,9 +186,8 @@ impl Repository {
         self.files_in_saves(is_save_name)
     }
 
-    /// Returns the names of manifests that a user has renamed or copied, followed by
-    /// [`Self::saves`]. Renamed and copied manifests can be restored, and pruning removes neither
-    /// them nor their packs.
+    /// Returns the names of manifests that were renamed, copied or set aside, followed by
+    /// [`Self::saves`]. All of them can be restored, and keep their packs.
     pub fn restorable_saves(&self) -> io::Result<Vec<String>> {
         let mut names =
             self.files_in_saves(|name| !is_save_name(name) && !name.starts_with('.'))?;
@@ -258,7 +258,9 @@ impl Repository {
         let mut time = self.next_time(&save.time)?;
         let name = loop {
             if let Some(name) = name.filter(|name| is_save_name(name)) {
-                self.preserve(disk, work, name, save)?;
+                if retention::displaced_by(&self.list(b"")?, name, save).is_some() {
+                    self.set_aside(disk, name, REPLACED)?;
+                }
                 disk.rename(&file.path, &self.saves_path().join(name))?;
                 break name.to_string();
             }
@@ -280,46 +282,27 @@ impl Repository {
         Ok(name)
     }
 
-    /// Gives the save `name` an earlier name too, if it may have files that `replacement` lacks.
-    /// Even a damaged save can be the only source of what a partial restore has left out.
-    fn preserve(
-        &self,
-        disk: &Disk,
-        work: &WorkDir,
-        name: &str,
-        replacement: &Manifest,
-    ) -> io::Result<()> {
-        let Ok(old) = self.read(name) else { return Ok(()) };
-        if old.series() == replacement.series() && old.quality() <= replacement.quality() {
-            return Ok(());
-        }
-        let file = self.copy_manifest(disk, work, name)?;
-        let mut time = DateTime::strptime(NAME_FORMAT, name).map_err(io::Error::other)?;
-        loop {
-            time = time.checked_sub(SECOND).map_err(io::Error::other)?;
-            let path = self.saves_path().join(time.strftime(NAME_FORMAT).to_string());
-            match move_no_replace(disk, &file, &path) {
-                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-                moved => return moved.and_then(|()| disk.sync_directory(&self.saves_path())),
+    /// Gathers what the rules need to know about the saves of `path`.
+    pub fn list(&self, path: &[u8]) -> io::Result<Listing> {
+        let mut listing = Listing::default();
+        for file_name in self.restorable_saves()? {
+            match self.read(&file_name) {
+                Ok(_) if !is_save_name(original_name(&file_name)) => {}
+                Ok(manifest) if manifest.path().is_ok_and(|saved| saved == path) => {
+                    let is_intact = self.seems_intact(&manifest);
+                    listing.saves.push(Save { file_name, manifest, is_intact });
+                }
+                Ok(_) => {}
+                Err(failure) => listing.unreadable = Some(failure.to_string()),
             }
         }
+        Ok(listing)
     }
 
-    /// Copies a manifest into the work directory.
-    fn copy_manifest(&self, disk: &Disk, work: &WorkDir, name: &str) -> io::Result<PathBuf> {
-        let text = fs::read(self.saves_path().join(name))?;
-        let file = disk.write_file(work.path.join("copy"), &text)?;
-        let _ = fs::set_permissions(&file.path, fs::Permissions::from_mode(0o644));
-        Ok(file.path)
-    }
-
-    /// Whether another save of its series may have files that this one lacks.
-    pub fn has_better(&self, save: &Manifest) -> bool {
-        let is_no_better = |name: &String| {
-            let other = self.read(name);
-            other.is_ok_and(|it| it.series() != save.series() || it.quality() <= save.quality())
-        };
-        save.flaw.is_some() && !self.saves().is_ok_and(|names| names.iter().all(is_no_better))
+    /// The disk space that these packs take.
+    pub fn size_of(&self, packs: &[ObjectName]) -> u64 {
+        let paths = packs.iter().map(|&pack| packs::path_in(&self.packs_path(), pack, "pack"));
+        paths.filter_map(|path| path.metadata().ok()).map(|file| file.len()).sum()
     }
 
     /// Whether none of the save's packs is missing or marked as damaged.
@@ -355,80 +338,40 @@ impl Repository {
 
     /// Explains why nothing can be pruned, if a manifest cannot be read. It could use any pack.
     pub fn pruning_obstacle(&self) -> Option<String> {
-        let failure = self.restorable_saves().ok()?.iter().find_map(|it| self.read(it).err())?;
+        let failure = self.list(b"").ok()?.unreadable?;
         Some(format!("no old saves are removed until this file is readable or gone: {failure}"))
     }
 
-    /// Adds a save to [`Self::bypassed_saves`], under a name that no release prunes.
-    pub fn mark_as_bypassed(&self, name: &str) -> io::Result<()> {
-        let disk = Disk::new(|_| Ok(()));
-        let marked = self.saves_path().join(format!("{name}{BYPASSED_SUFFIX}"));
+    /// Gives a save of the root a second name, which ends with `suffix`.
+    pub fn set_aside(&self, disk: &Disk, name: &str, suffix: &str) -> io::Result<()> {
+        let listing = self.list(b"")?;
+        let save = listing.find(name).ok_or(io::ErrorKind::NotFound)?;
+        let Some(second_name) = listing.second_name(save, suffix) else { return Ok(()) };
+        tracing::debug!(name, second_name, "setting a save aside");
+        let [from, to] = [name, &second_name].map(|name| self.saves_path().join(name));
         // A link fits on a full disk, but some file systems have none.
-        if !marked.exists() && fs::hard_link(self.saves_path().join(name), &marked).is_err() {
-            let work = WorkDir::create(self, &disk)?;
-            disk.rename(&self.copy_manifest(&disk, &work, name)?, &marked)?;
+        if fs::hard_link(&from, &to).is_err() {
+            let work = WorkDir::create(self, disk)?;
+            let file = disk.write_file(work.path.join("copy"), &fs::read(from)?)?;
+            let _ = fs::set_permissions(&file.path, fs::Permissions::from_mode(0o644));
+            disk.rename(&file.path, &to)?;
         }
         disk.sync_directory(&self.saves_path())
     }
 
-    /// Returns the saves whose changes no later save has, for example because this disk was absent
-    /// at a restore: the marked ones, and the last of each cluster whose series went on from an
-    /// earlier save.
-    pub fn bypassed_saves(&self) -> io::Result<Vec<String>> {
-        let mut inherited = BTreeMap::new();
-        let mut bypassed = self.files_in_saves(|name| name.ends_with(BYPASSED_SUFFIX))?;
-        for name in self.saves()?.into_iter().rev() {
-            let Ok(save) = self.read(&name) else { continue };
-            let Some(own) = save.includes.first() else { continue };
-            let versions = inherited
-                .entry(save.series().to_string())
-                .or_insert_with(|| save.includes[1..].to_vec());
-            // A copy is always a little ahead of its original.
-            if !save.copy
-                && let Some(version) = versions.iter_mut().find(|it| it.cluster == own.cluster)
-                && version.index < own.index
-            {
-                version.index = own.index;
-                bypassed.push(name);
-            }
-        }
-        Ok(bypassed)
+    /// Returns the saves that a restore has passed over, for example because this disk was absent.
+    pub fn unrestored_saves(&self) -> io::Result<Vec<String>> {
+        self.files_in_saves(|name| name.ends_with(UNRESTORED))
     }
 
-    /// Removes the manifests of older saves of `path`. `count` gives the number to keep in a
-    /// series. Series are counted apart, so that a new, nearly empty cluster cannot displace the
-    /// saves of a lost one. A save also stays if it is better than all later ones, and a damaged
-    /// one is no substitute for an intact one.
-    pub fn remove_saves(
-        &self,
-        disk: &Disk,
-        path: &[u8],
-        count: impl Fn(&str) -> usize,
-    ) -> io::Result<()> {
-        if self.pruning_obstacle().is_some() {
-            return Ok(());
-        }
-        let mut later = BTreeMap::<String, Vec<(Quality, bool)>>::new();
-        let bypassed = self.bypassed_saves()?;
-        for name in self.saves()?.iter().rev().filter(|name| !bypassed.contains(name)) {
-            let Ok(save) = self.read(name) else { continue }; // Pruned concurrently.
-            if save.path().is_ok_and(|saved| saved == path) {
-                let later = later.entry(save.series().into()).or_default();
-                let (quality, is_intact) = (save.quality(), self.seems_intact(&save));
-                let is_superseded = later.iter().any(|&(other, is_other_intact)| {
-                    other >= quality && (is_other_intact || !is_intact)
-                });
-                if later.len() >= count(save.series()) && is_superseded {
-                    disk.remove(&self.saves_path().join(name))?;
-                }
-                later.push((quality, is_intact));
-            }
-        }
-        disk.sync_directory(&self.saves_path())
+    pub fn remove_save(&self, disk: &Disk, name: &str) -> io::Result<()> {
+        disk.remove(&self.saves_path().join(name))
     }
 
     /// Removes unreferenced packs, unless another command is active.
     pub fn remove_packs(&self, disk: &Disk, work: &WorkDir) -> io::Result<()> {
+        // A removed manifest must not return without its packs after a power failure.
+        disk.sync_directory(&self.saves_path())?;
         // A concurrent save may depend on packs that no manifest lists yet. To protect them, we
         // list the packs, create the marker, check for heartbeats and read the manifests, in that
         // order. At the heartbeat check, any other save is in one of three states:
@@ -463,7 +406,7 @@ fn is_user_file(name: &str) -> bool {
         && !SYSTEM_ENTRIES.iter().any(|system| system.eq_ignore_ascii_case(name))
 }
 
-fn is_save_name(name: &str) -> bool {
+pub fn is_save_name(name: &str) -> bool {
     DateTime::strptime(NAME_FORMAT, name).is_ok()
 }
 
@@ -519,6 +462,8 @@ pub struct WorkDir {
     pub path: PathBuf,
     /// Not an `Instant`, which ignores a suspend. Other commands count that time.
     last_heartbeat: Cell<Time>,
+    /// See [`lock_path`].
+    lock: Option<File>,
 }
 
 impl WorkDir {
@@ -527,7 +472,7 @@ impl WorkDir {
     pub fn create(repository: &Repository, disk: &Disk) -> io::Result<Self> {
         let name = format!("{:016x}", u64::from_ne_bytes(entropy::draw()?));
         let path = repository.root.join("work").join(name);
-        let work = WorkDir { path, last_heartbeat: Cell::new(clock::now()) };
+        let mut work = WorkDir { path, last_heartbeat: Cell::new(clock::now()), lock: None };
         let begin = || disk.make_directory(&work.path).and_then(|()| work.write_heartbeat());
         let begun = begin();
         for (path, is_active) in work.others(repository)? {
@@ -536,6 +481,7 @@ impl WorkDir {
             }
         }
         begun.or_else(|_| begin())?; // Their files may have filled the disk.
+        work.lock = take_lock(&work.path).ok(); // Otherwise only the heartbeat counts.
         let is_pruning =
             |(path, is_active): &(PathBuf, bool)| *is_active && path.join(PRUNING_MARKER).exists();
         while work.others(repository)?.iter().any(is_pruning) {
@@ -579,12 +525,37 @@ impl WorkDir {
             let path = entry?.path();
             if path != self.path && packs::is_hex_directory(&path, 16) {
                 let changed = last_change(&path);
-                let is_active = changed.is_some_and(|changed| changed + HEARTBEAT_TIMEOUT > now);
+                let is_active = changed.is_some_and(|changed| changed + HEARTBEAT_TIMEOUT > now)
+                    && lock_path(&path).and_then(|lock| open_locked(&lock)).is_err();
                 others.push((path, is_active));
             }
         }
         Ok(others)
     }
+}
+
+/// The file that a command keeps locked. If it is killed, the next one can then free a full disk at
+/// once. The name is specific to this kernel and mount, because locks may not reach any further.
+fn lock_path(work: &Path) -> io::Result<PathBuf> {
+    Ok(work.join(format!("lock-{}-{}", identity::boot_id(), work.metadata()?.dev())))
+}
+
+fn take_lock(work: &Path) -> io::Result<File> {
+    let path = work.join("lock");
+    File::create(&path)?;
+    let file = open_locked(&path)?;
+    if open_locked(&path).is_ok() {
+        return Err(io::ErrorKind::Unsupported.into()); // This file system ignores locks.
+    }
+    fs::rename(path, lock_path(work)?)?;
+    Ok(file)
+}
+
+fn open_locked(path: &Path) -> io::Result<File> {
+    let file = File::options().write(true).open(path)?;
+    #[expect(deprecated, reason = "its successor panics if a failing disk cannot unlock")]
+    nix::fcntl::flock(file.as_raw_fd(), FlockArg::LockExclusiveNonblock)?;
+    Ok(file)
 }
 
 /// Returns the latest mtime of the directory and its entries.
@@ -596,6 +567,7 @@ fn last_change(directory: &Path) -> Option<SystemTime> {
 
 impl Drop for WorkDir {
     fn drop(&mut self) {
+        self.lock = None; // NFS cannot remove a directory with an open file.
         // If this fails, a later save removes the directory.
         let _ = fs::remove_dir_all(&self.path);
     }
@@ -612,6 +584,20 @@ mod tests {
         assert!(Repository::prepare_existing(&root, &disk).is_err() && !root.exists());
         fs::create_dir(&root).unwrap();
         assert!(Repository::prepare_existing(&root, &disk).unwrap().packs_path().is_dir());
+    }
+
+    #[test]
+    fn a_killed_command_does_not_hold_up_pruning() {
+        let (root, disk) = (tempfile::tempdir().unwrap(), Disk::new(|_| Ok(())));
+        let repository = Repository::prepare(root.path(), &disk).unwrap();
+        let [own, mut other] = [(); 2].map(|()| WorkDir::create(&repository, &disk).unwrap());
+        let is_active = || own.is_another_active(&repository).unwrap();
+        assert!(is_active());
+        other.lock = None;
+        // Another test's child process may share the descriptor for a moment.
+        dfs_test_support::wait_until(HEARTBEAT_INTERVAL, "the lock is free", || !is_active());
+        fs::rename(lock_path(&other.path).unwrap(), other.path.join("lock-elsewhere")).unwrap();
+        assert!(is_active(), "only the heartbeat tells of a command on another machine");
     }
 
     #[test]

@@ -23,11 +23,13 @@ use super::bases::Plan;
 use super::check::{self, Depth, Summary};
 use super::extract::{self, Extracted, Extractor, Target};
 use super::forks::Forks;
-use super::format::{Entry, Kind, Manifest, Version};
+use super::format::{Entry, Kind, Manifest};
 use super::packs::Packs;
 use super::quotas::PendingQuota;
 use super::report::Restored;
-use super::repository::Repository;
+use super::repository::{Repository, is_save_name};
+use super::rules::{Ancestry, original_name};
+use super::selection::{self, Selection};
 use super::user_snapshots::{self, components};
 use super::{fit, history, snapshot};
 use crate::failure::{Failure, short_list};
@@ -49,6 +51,8 @@ pub struct Options<'a> {
     pub target: &'a Path,
     /// The name of the save to restore. By default, [`choose_save`] picks one.
     pub save: Option<&'a str>,
+    /// Where to restore to, instead of the saved path.
+    pub to: Option<&'a TreePath>,
     /// Skip damaged or missing entries instead of failing.
     pub partial: bool,
     /// Verify the save without restoring it.
@@ -74,7 +78,20 @@ enum Destination {
     /// The path does not exist.
     New,
     /// An existing directory. If it is empty, it also gets the saved directory's metadata.
-    Into { directory: Attributes, is_empty: bool },
+    Into { directory: Attributes, takes_metadata: bool },
+}
+
+impl Destination {
+    /// The directory at which a snapshot's path starts. An existing destination gets its own
+    /// snapshots directly, because a `.snap` cannot be moved.
+    fn top_for(&self, snapshot: &Entry, staged: InodeId) -> InodeId {
+        let names = snapshot.snapshot_of().unwrap_or_default();
+        let is_of_top = names.first().is_none_or(|name| *name == Name::snapshots());
+        match self {
+            Destination::Into { directory, .. } if is_of_top => directory.ino,
+            _ => staged,
+        }
+    }
 }
 
 /// Restores `path`, or the whole save if it is `None`.
@@ -104,21 +121,22 @@ fn restore(
 ) -> Result<Restored, Failure> {
     let malformed = |reason: String| Failure::new(format!("save {name}: {reason}"));
     let root = TreePath::root().resolve(OsStr::from_bytes(&save.path().map_err(malformed)?))?;
-    let path = path.unwrap_or(&root).absolute();
+    let wanted = path.unwrap_or(&root).absolute();
     let (mut packs, missing) = repository.packs_of(save);
-    let relative: Vec<Name> = components(&path).split_off(components(&root).len());
-    let found = check::find(&mut packs, save, &relative).map_err(malformed)?;
-    let Some(saved_entry) = found else {
-        let display_path = path.display();
-        let advice = match mounts::path_in_cluster(display_path) {
-            Some((_, cluster_path)) if cluster_path != display_path => {
-                format!("in the cluster, it is {cluster_path}")
-            }
-            _ => "use --save to choose another".to_string(),
-        };
-        return Err(Failure::new(format!("{display_path}: is not in save {name}; {advice}")));
-    };
-    let snapshots = check::snapshots(&mut packs, save, &relative);
+    let relative: Vec<Name> = components(&wanted).split_off(components(&root).len());
+    let found = Selection::find(&mut packs, save, &relative).map_err(malformed)?;
+    let mut selection = found.ok_or_else(|| not_found_error(&wanted, &name))?;
+    if options.to.is_none() && !options.check {
+        let whole = Selection::whole_snapshots(&mut packs, save, &relative).map_err(malformed)?;
+        selection = whole.unwrap_or(selection);
+    }
+    let source = selection.names.iter().fold(root, |path, name| path.join(name)).absolute();
+    let path = choose_path(store, source, &selection.entry, options.to)?;
+    let Selection { names: relative, entry: saved_entry, mut snapshots, is_only_snapshots } =
+        selection;
+    if is_only_snapshots && !options.check {
+        drop_existing_snapshots(store, &path, &mut snapshots.entries)?;
+    }
     let mut check =
         |depth: Depth| check::check(&mut packs, &saved_entry, &snapshots, path.display(), depth);
     let mut summary = check(Depth::Existence);
@@ -126,12 +144,27 @@ fn restore(
     if options.check || options.partial {
         summary = check(Depth::Bytes(&mut Progress::on_terminal(Some(summary.stored))));
     }
+    let mut shown_path = path.display().to_string();
+    if is_only_snapshots {
+        summary.files = snapshots.entries.iter().filter_map(|it| it.files).sum();
+        summary.bytes = snapshots.entries.iter().filter_map(|it| it.bytes).sum();
+        shown_path = match &snapshots.entries[..] {
+            [snapshot] => check::snapshot_path(path.display(), snapshot),
+            _ => path.join(&Name::snapshots()).display().into(),
+        };
+    }
     if options.check {
-        return check_result(name, &path, summary);
+        return check_result(name, &wanted, summary);
     }
     recover_killed_restore(store)?;
-    let destination = inspect_destination(store, &path, &saved_entry, &mut packs)?;
-    let ancestors = saved_ancestors(&mut packs, save, &relative).map_err(malformed)?;
+    let mut destination = inspect_destination(store, &path, &saved_entry, &mut packs)?;
+    if let Destination::Into { takes_metadata, .. } = &mut destination {
+        *takes_metadata &= !is_only_snapshots;
+    }
+    let ancestors = match options.to {
+        Some(_) => Vec::new(),
+        None => saved_ancestors(&mut packs, save, &relative).map_err(malformed)?,
+    };
     let parents = missing_ancestors(store, &path, ancestors);
     if !summary.damaged.is_empty() && !options.partial {
         return Err(damaged_error(&name, &summary.damaged, &missing));
@@ -142,7 +175,10 @@ fn restore(
         wait_for_policy_support(store)?;
     }
     // Forks, and the extra space for a restore, come with a new cluster's final protocol level.
-    if forks.has_bases() || summary.stored > store.space()?.available / 2 {
+    if forks.has_bases()
+        || !snapshots.emptied.is_empty()
+        || summary.stored > store.space()?.available / 2
+    {
         let _ = wait_for_policy_support(store);
     }
     if store.map()?.level.0 < FORKS_SINCE {
@@ -181,38 +217,99 @@ fn restore(
             return Err(damaged_error(&name, &extracted.damaged, &[]));
         }
         attach_snapshots(client, &mut extracted, &destination, &path)?;
+        for entry in &snapshots.emptied {
+            let top = destination.top_for(entry, extracted.top);
+            let attached = user_snapshots::attach_none(client, ino, top, entry);
+            attached.map_err(|status| Failure::status("cannot restore an empty .snap", status))?;
+        }
         notes.extend(extracted.notes);
         let path = parents.first().map_or(&path, |(path, _)| path);
-        let is_complete =
-            relative.is_empty() && summary.damaged.is_empty() && extracted.damaged.is_empty();
-        let includes = if is_complete { save.includes.clone() } else { Vec::new() };
-        publish(store, ino, path, &saved_entry, &destination, options.target, includes)?;
+        let is_everything = wanted.name().is_none() && options.to.is_none();
+        let mut ancestry = Ancestry::default();
+        if is_everything && summary.damaged.is_empty() && extracted.damaged.is_empty() {
+            ancestry = Ancestry::after_restoring(&name, save);
+            // A user's name for a save does not tell which saves came before it.
+            ancestry.base.take_if(|base| !is_save_name(&base.name));
+        }
+        publish(store, ino, path, &saved_entry, &destination, options.target, ancestry)?;
         Ok(extracted.damaged)
     });
     match restored {
         Ok(damaged) => {
             match destination {
-                Destination::Into { directory, is_empty: true } => {
+                Destination::Into { directory, takes_metadata: true } => {
                     notes.extend(set_policy(client, directory.ino, path.display(), &saved_entry)?)
                 }
-                Destination::Into { .. } if saved_entry.has_policy() => notes.push(format!(
-                    "{}: was not empty, so its quota and replica count were left unchanged",
-                    path.display()
-                )),
+                Destination::Into { .. } if saved_entry.has_policy() && !is_only_snapshots => notes
+                    .push(format!(
+                        "{}: was not empty, so its quota and replica count were left unchanged",
+                        path.display()
+                    )),
                 _ => {}
             }
             let damaged = summary.damaged.into_iter().chain(damaged).collect::<BTreeSet<_>>();
             let files = summary.files;
             let bytes = summary.bytes;
-            let path = path.display().to_string();
             let damaged = damaged.into_iter().collect();
-            Ok(Restored { save: name, path, files, bytes, damaged, is_check: false })
+            Ok(Restored { save: name, path: shown_path, files, bytes, damaged, is_check: false })
         }
         Err(failure) => {
             let failure = shortage::name_limit(store, failure, &path, || inodes);
             Err(clean_up(client, ino, shortage::name_resource(store, failure)))
         }
     }
+}
+
+fn not_found_error(path: &TreePath, save: &str) -> Failure {
+    let path = path.display();
+    let advice = match mounts::path_in_cluster(path) {
+        Some((_, cluster_path)) if cluster_path != path => {
+            format!("in the cluster, it is {cluster_path}")
+        }
+        _ => "use --save to choose another".to_string(),
+    };
+    Failure::new(format!("{path}: is not in save {save}; {advice}"))
+}
+
+fn exists_error(path: &str) -> Failure {
+    let advice = "restore to another path (--to), move it away, or restore a more specific path";
+    Failure::new(format!("{path}: exists and will not be overwritten; {advice}"))
+}
+
+/// Returns the path that the saved entry at `source` gets. As with `cp`, a file goes into a
+/// directory under its own name.
+fn choose_path(
+    store: &Store,
+    source: TreePath,
+    entry: &Entry,
+    to: Option<&TreePath>,
+) -> Result<TreePath, Failure> {
+    let Some(to) = to else { return Ok(source) };
+    if components(&to.absolute()).contains(&Name::snapshots()) {
+        let reason = "snapshots are read-only; choose a path outside .snap";
+        return Err(Failure::new(format!("{}: {reason}", to.display())));
+    }
+    let is_directory =
+        to.means_directory() || store.lookup(to).is_ok_and(|it| it.kind == FileKind::Directory);
+    Ok(match source.name() {
+        Some(name) if is_directory && entry.kind != Kind::Directory => to.join(name).absolute(),
+        _ => to.absolute(),
+    })
+}
+
+/// Leaves out the snapshots that the directory has already. Fails if it has all of them.
+fn drop_existing_snapshots(
+    store: &Store,
+    directory: &TreePath,
+    snapshots: &mut Vec<Entry>,
+) -> Result<(), Failure> {
+    let path_of = |snapshot: &Entry| {
+        let names = selection::path_of(snapshot).unwrap_or_default();
+        names.iter().fold(directory.absolute(), |path, name| path.join(name))
+    };
+    let Some(first) = snapshots.first().map(path_of) else { return Ok(()) };
+    snapshots.retain(|snapshot| store.lookup(&path_of(snapshot)).is_err());
+    if snapshots.is_empty() { Err(exists_error(first.display())) } else { Ok(()) }
 }
 
 /// Waits until the cluster supports quotas and replica counts. A cluster that was just started for
@@ -285,7 +382,7 @@ fn choose_save(
     let failed = |error: io::Error| Failure::local(&display_path, &error);
     let mut saves = repository.restorable_saves().map_err(failed)?;
     if let Some(save_name) = options.save {
-        saves.retain(|name| name == save_name);
+        saves.retain(|name| name == save_name || original_name(name) == save_name);
         if saves.is_empty() {
             return Err(Failure::new(format!(
                 "{display_path}: has no save {save_name}; see {display_path}/saves"
@@ -307,7 +404,7 @@ fn choose_save(
     let checks_next_boot = options.check && found.iter().any(|(_, save)| save.series.is_some());
     let chosen = found.iter().position(|(_, save)| match path {
         Some(path) => contains(repository, save, &path.absolute()),
-        None if checks_next_boot => save.path().is_ok_and(|path| path.is_empty()),
+        None if checks_next_boot => save.is_of_root(),
         None => save.cluster != cluster,
     });
     let chosen = chosen.unwrap_or(0);
@@ -330,7 +427,7 @@ fn contains(repository: &Repository, save: &Manifest, path: &TreePath) -> bool {
     let Ok(root) = TreePath::root().resolve(OsStr::from_bytes(&root)) else { return false };
     let (mut packs, _) = repository.packs_of(save);
     let relative = components(path).split_off(components(&root).len());
-    matches!(check::find(&mut packs, save, &relative), Ok(Some(_)))
+    matches!(Selection::find(&mut packs, save, &relative), Ok(Some(_)))
 }
 
 /// Describes the newest save of every other combination of cluster and path, if there are any.
@@ -373,22 +470,18 @@ fn inspect_destination(
         Err(Status::NotFound) => return Ok(Destination::New),
         found => found.map_err(failed)?,
     };
-    let exists = |what: &str| {
-        let advice = "move it away (`dfs mv`), or restore a more specific path";
-        Failure::new(format!("{what}: exists and will not be overwritten; {advice}"))
-    };
     if directory.kind != FileKind::Directory || saved_entry.kind != Kind::Directory {
-        return Err(exists(path.display()));
+        return Err(exists_error(path.display()));
     }
     let existing = store.entries(directory.ino).map_err(failed)?;
     if !existing.is_empty() {
         let saved = check::names_in(packs, saved_entry);
         if let Some(conflict) = existing.iter().find(|entry| saved.contains(entry.name.as_bytes()))
         {
-            return Err(exists(path.join(&conflict.name).display()));
+            return Err(exists_error(path.join(&conflict.name).display()));
         }
     }
-    Ok(Destination::Into { directory, is_empty: existing.is_empty() })
+    Ok(Destination::Into { directory, takes_metadata: existing.is_empty() })
 }
 
 /// Returns the saved ancestors of the relative path `relative`, outermost first, without their
@@ -399,7 +492,7 @@ fn saved_ancestors(
     relative: &[Name],
 ) -> Result<Vec<Entry>, String> {
     let found = (0..relative.len()).filter_map(|count| {
-        let found = check::find(packs, save, &relative[..count]).transpose()?;
+        let found = check::find(packs, &save.top, &relative[..count]).transpose()?;
         Some(found.map(|mut directory| {
             directory.names.clear();
             directory
@@ -528,12 +621,7 @@ fn attach_snapshots(
     path: &TreePath,
 ) -> Result<(), Failure> {
     for (source, snapshot) in &extracted.snapshots {
-        let names = snapshot.snapshot_of().unwrap_or_default();
-        let is_of_top = names.first().is_none_or(|name| *name == Name::snapshots());
-        let top = match destination {
-            Destination::Into { directory, .. } if is_of_top => directory.ino,
-            _ => extracted.top,
-        };
+        let top = destination.top_for(snapshot, extracted.top);
         let path =
             check::snapshot_path(&check::snapshot_directory(path.display(), snapshot), snapshot);
         match user_snapshots::attach(client, *source, top, snapshot) {
@@ -556,7 +644,7 @@ fn publish(
     saved_entry: &Entry,
     destination: &Destination,
     repository: &Path,
-    includes: Vec<Version>,
+    ancestry: Ancestry,
 ) -> Result<(), Failure> {
     let client = store.client();
     let into = match destination {
@@ -564,7 +652,7 @@ fn publish(
         Destination::Into { directory, .. } => directory.ino,
     };
     let empty_directory = match destination {
-        Destination::Into { directory, is_empty: true } => Some(directory),
+        Destination::Into { directory, takes_metadata: true } => Some(directory),
         _ => None,
     };
     // Set the directory's permissions first, so that its contents are never exposed.
@@ -577,7 +665,7 @@ fn publish(
         Failure::status(format!("cannot create {name}"), status)
     })?;
     // Do this while the staging directory still keeps an automatic restore from starting over.
-    if let Err(status) = history::record_restore(store, history::location(repository), includes) {
+    if let Err(status) = history::record_restore(store, history::location(repository), ancestry) {
         tracing::warn!(%status, "cannot record this restore in the cluster");
     }
     remove_staging_dir(client, staging_dir)?;
@@ -643,6 +731,7 @@ mod tests {
             let options = Options {
                 target: &root,
                 save,
+                to: None,
                 partial: false,
                 check: false,
                 compress: false,

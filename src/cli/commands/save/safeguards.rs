@@ -13,6 +13,7 @@ use super::format::Manifest;
 use super::history::{self, LastSave};
 use super::repository::SAVES;
 use super::restore::{self, STAGING_PATH};
+use super::rules::tasks::Cluster;
 use crate::failure::{Failure, network_advice, short_list};
 use crate::store::{Store, TreePath};
 use crate::tree::staging;
@@ -29,7 +30,7 @@ pub fn check_repository_present(
     location: &str,
 ) -> Result<(), Failure> {
     let saves_dir = target.join(SAVES);
-    let past_saves = history::read(store).unwrap_or_default();
+    let past_saves = history::read(store).map_err(|status| Failure::status("/", status))?;
     let is_same_backup =
         |save: &LastSave| save.path == path.absolute().display() && save.target == location;
     if !past_saves.iter().any(is_same_backup) || saves_dir.is_dir() {
@@ -109,15 +110,14 @@ pub fn check_empty_save(
 /// applications may have created them since the power failure. Fails if the cluster has fewer files
 /// than the `last` save, and was neither restored nor recovered.
 pub fn check_scheduled_save(
-    store: &Store,
+    cluster: &Cluster,
     target: &Path,
     last: &Manifest,
     files: u64,
 ) -> Result<(), Failure> {
     let saved_files = last.top.files.unwrap_or(0);
-    let was_restored = || history::restores(store).is_ok_and(|sources| !sources.is_empty());
-    let was_recovered = || store.report().is_ok_and(|it| !it.recovery.lineage.is_empty());
-    if files >= saved_files || was_restored() || was_recovered() {
+    let was_recovered = !cluster.report.recovery.lineage.is_empty();
+    if files >= saved_files || !cluster.sources.is_empty() || was_recovered {
         return Ok(());
     }
     let target = target.display();

@@ -7,17 +7,18 @@ use dfs_proto::health;
 use dfs_proto::level::{Level, Needs};
 use dfs_proto::types::ClusterId;
 use dfs_proto::wire::internal::saves::{
-    Order, SETTINGS_VARIABLE, SaveId, SaveNotes, SavesState, Task, TaskOutput, TaskSettings,
+    Order, SETTINGS_VARIABLE, SaveId, SaveNotes, Task, TaskOutput, TaskSettings,
 };
 use nix::sys::prctl;
 use nix::sys::signal::Signal;
 
 use super::directory::{
-    Depth, Newest, advise, check_no_save_is_missing, find_or_create, inspect, mark_as_used,
-    newest_save,
+    Depth, advise, check_no_save_is_missing, find_or_create, inspect, mark_as_used, newest_save,
 };
-use super::format::{Manifest, Version};
+use super::disk::Disk;
 use super::repository::Repository;
+use super::rules::tasks::{Cluster, Newest, RestorePlan, SavePlan};
+use super::rules::{Listing, UNRESTORED};
 use super::{create, heal, history, restore};
 use crate::args::Global;
 use crate::failure::{Failure, error_text};
@@ -71,51 +72,41 @@ pub fn run(global: &Global, directory: &Path, order: &str) -> Result<(), Failure
     Ok(())
 }
 
-/// The IDs that the cluster has had, and the state of its saves. Fails if another cluster has
-/// replaced the `expected` one.
-fn identify(store: &Store, expected: ClusterId) -> Result<(Vec<ClusterId>, SavesState), Failure> {
-    let report = store.report().map_err(|error| Failure::status("status", error.status))?;
-    if report.cluster != expected || !report.from_leader {
+/// Fails if another cluster has replaced the `expected` one.
+fn identify(store: &Store, expected: ClusterId) -> Result<Cluster, Failure> {
+    let cluster = history::cluster(store)?;
+    if cluster.report.cluster != expected || !cluster.report.from_leader {
         return Err(Failure::new("the cluster or its leader has changed"));
     }
-    let state = report.findings.0.saves.0.unwrap_or_default().state;
-    Ok(([report.recovery.lineage, vec![expected]].concat(), state))
+    Ok(cluster)
 }
 
 fn restore(store: &Store, directory: &Path, order: &Order) -> Result<Newest, Failure> {
-    let (own, SavesState { is_closed, version, .. }) = identify(store, order.cluster)?;
-    if version != order.version {
-        return Err(Failure::new("the order to restore is out of date"));
-    }
+    identify(store, order.cluster)?;
+    // The history is final only once no other restore is running.
     restore::recover_killed_restore(store)?;
-    let newest = newest_save(directory);
+    let found = newest_save(directory);
+    let readable = found.as_ref().ok().and_then(Option::as_ref);
     let location = history::location(directory);
-    let sources = history::restores(store).map_err(|status| Failure::status("/", status))?;
-    if sources.iter().any(|source| is_closed || *source == location) {
-        // A restore by hand may have left files out. Start a new series, which keeps the old saves.
-        let newest = newest.ok().flatten();
-        // In an open cluster, that restore may have read what was beneath this disk's mount point.
-        if let Some((name, save)) = newest.as_ref().filter(|_| !is_closed)
-            && save.includes.first().is_some_and(|it| !is_own(it, &own) && !it.is_inherited(store))
-        {
-            mark_as_bypassed(directory, name)?;
+    let plan = identify(store, order.cluster)?.plan_restore(order, &location, readable);
+    tracing::debug!(?plan, "planned the restore");
+    let (newest, is_closed) = match plan {
+        RestorePlan::OrderIsOutdated => {
+            return Err(Failure::new("the order to restore is out of date"));
         }
-        let newest = newest.map(|(name, save)| Newest::of(&name, &save));
-        let id = SaveId { series: order.cluster, ..newest.unwrap_or_default().id };
-        let warning = Some("may differ from the files that `dfs restore` has put in place".into());
-        return Ok(Newest { id, notes: SaveNotes { warning, ..SaveNotes::default() } });
-    }
-    let Some((name, save)) = newest? else {
-        return check_no_save_is_missing(directory).map(|()| Newest::default());
+        RestorePlan::NoSave => {
+            found?;
+            return check_no_save_is_missing(directory).map(|()| Newest::default());
+        }
+        RestorePlan::RestoredByHand { newest, is_passed_over: true } => {
+            return mark_as_unrestored(directory, &newest.id.name).map(|()| newest);
+        }
+        RestorePlan::RestoredByHand { newest, .. } | RestorePlan::OwnSave(newest) => {
+            return Ok(newest);
+        }
+        RestorePlan::Restore { newest, is_closed } => (newest, is_closed),
     };
-    let mut newest = Newest::of(&name, &save);
-    if own.contains(&newest.id.cluster) {
-        return Ok(newest);
-    }
-    if save.left_out > 0 || Repository::open(directory)?.has_better(&save) {
-        // Likewise, or the last save that has those files would be pruned.
-        newest.id.series = order.cluster;
-    }
+    let (name, save) = found?.expect("the plan is to restore it");
     if is_closed {
         restore::remove_leftovers(store)?;
     }
@@ -123,6 +114,7 @@ fn restore(store: &Store, directory: &Path, order: &Order) -> Result<Newest, Fai
     let options = restore::Options {
         target: directory,
         save: Some(&name),
+        to: None,
         partial: false,
         check: false,
         compress: save.compressed,
@@ -138,28 +130,9 @@ fn restore(store: &Store, directory: &Path, order: &Order) -> Result<Newest, Fai
     }
 }
 
-fn is_own(version: &Version, own: &[ClusterId]) -> bool {
-    own.iter().any(|id| id.to_string() == version.cluster)
-}
-
-fn mark_as_bypassed(directory: &Path, name: &str) -> Result<(), Failure> {
-    let marked = Repository::open(directory)?.mark_as_bypassed(name);
+fn mark_as_unrestored(directory: &Path, name: &str) -> Result<(), Failure> {
+    let marked = Repository::open(directory)?.set_aside(&Disk::new(|_| Ok(())), name, UNRESTORED);
     marked.map_err(|error| Failure::local(directory.display(), &error))
-}
-
-/// Whether the cluster has the files of another cluster's save, or else the repository can tell
-/// from the next manifest that it does not.
-fn is_accounted_for(store: &Store, state: &SavesState, name: &str, save: &Manifest) -> bool {
-    let base = state.base.as_deref().unwrap_or_default();
-    let is_inherited = |index| Version { cluster: save.cluster.clone(), index }.is_inherited(store);
-    let is_in_series = save.series() == state.newest.series.to_string();
-    match save.includes.first() {
-        _ if name == base => true,
-        Some(version) if !is_in_series => is_inherited(version.index),
-        Some(_) if !save.copy => is_inherited(0),
-        // A copy is ahead of its original, and earlier releases recorded no versions.
-        _ => is_in_series && name < base && (save.copy || !save.chunks),
-    }
 }
 
 fn report(notes: SaveNotes) {
@@ -176,10 +149,8 @@ fn save(
 ) -> Result<Newest, Failure> {
     let is_copy = matches!(order.task, Task::Copy(_));
     // An unreadable save is a reason to write another.
-    let newest = inspect(directory, Depth::Scrub).ok().filter(|it| it.id.cluster.0 != 0);
-    let newest = newest.unwrap_or_default();
-    let has_previous = newest.id.name == previous.name && !newest.notes.is_damaged;
-    if is_copy && (has_previous || newest.id.name > previous.name) {
+    let newest = inspect(directory, Depth::Scrub).unwrap_or_default();
+    if newest.fulfills(&order.task) {
         return Ok(newest);
     }
     if newest.notes.is_damaged {
@@ -188,27 +159,28 @@ fn save(
     let cluster = order.cluster;
     let open = Store::early_opener(global)?;
     let mut store = open()?;
-    let (own, state) = identify(&store, cluster)?;
-    if state.base.is_none() {
-        return Err(Failure::new("another save has to be restored first"));
-    }
-    if !own.contains(&newest.id.cluster) && state.has_missed(&newest.id, &newest.notes) {
-        if is_copy || state.came_too_late(&newest.id) {
-            return Ok(newest); // The leader has it restored.
+    let failed = |error| Failure::local(directory.display(), &error);
+    let listing = match newest.id.name.is_empty() {
+        true => Listing::default(),
+        false => Repository::open(directory)?.list(b"").map_err(failed)?,
+    };
+    let plan = identify(&store, cluster)?.plan_save(&order.task, previous, &newest, &listing);
+    tracing::debug!(?plan, "planned the save");
+    let series = match plan {
+        SavePlan::AwaitRestore => {
+            return Err(Failure::new("another save has to be restored first"));
         }
-        return Err(Failure::new(newest.id.describe_as_missed(&directory.to_string_lossy())));
-    }
-    // This disk may have been absent while the cluster, or one before it, was restored.
-    if !own.contains(&newest.id.cluster)
-        && let Ok(Some((name, last))) = newest_save(directory)
-        && !last.includes.iter().any(|version| is_own(version, &own))
-        && !is_accounted_for(&store, &state, &name, &last)
-    {
-        mark_as_bypassed(directory, &name)?;
-    }
+        SavePlan::ReportMissed => return Ok(newest),
+        SavePlan::RefuseToBuryMissed => {
+            return Err(Failure::new(newest.id.describe_as_missed(&directory.to_string_lossy())));
+        }
+        SavePlan::Write { passed_over, series } => {
+            passed_over.iter().try_for_each(|name| mark_as_unrestored(directory, name))?;
+            series
+        }
+    };
     // The files that are intact must be saved in any case.
     let heal_failure = heal::run(&store, directory).err();
-    let series = if previous.series.0 == 0 { cluster } else { previous.series };
     let mut options = create::Options {
         target: directory,
         keep: Some(keep as usize),

@@ -11,7 +11,7 @@ use dfs_proto::wire::namespace::{
     NewKind, Op, Query, QueryReply, SetAttributes, SetTime, WithSnapshots,
 };
 
-use super::format::Entry;
+use super::format::{Entry, Kind};
 use super::snapshot::is_temporary;
 use crate::failure::Failure;
 use crate::store::{Store, TreePath, subtrees};
@@ -28,14 +28,21 @@ pub struct UserSnapshot {
     pub top: Attributes,
 }
 
+#[derive(Default)]
+pub struct Found {
+    pub snapshots: Vec<UserSnapshot>,
+    /// See [`super::format::Manifest::emptied`].
+    pub emptied: Vec<Entry>,
+}
+
 pub fn components(path: &TreePath) -> Vec<Name> {
     path.with_parents().filter_map(|part| part.name().cloned()).collect()
 }
 
 /// Lists the snapshots of `top` and the directories below it, by directory and then by age.
-pub fn list(store: &Store, top: &TreePath) -> Result<Vec<UserSnapshot>, Failure> {
+pub fn list(store: &Store, top: &TreePath) -> Result<Found, Failure> {
     let failed = |status| Failure::status("cannot list snapshots", status);
-    let mut all = Vec::new();
+    let mut all = Found::default();
     let mut after = subtrees::are_supported(store)?.then_some(InodeId(0));
     while let Some(ino) = after {
         let reply = store.client().query(Query::Snapshots(Needs(ino))).map_err(failed)?;
@@ -44,13 +51,13 @@ pub fn list(store: &Store, top: &TreePath) -> Result<Vec<UserSnapshot>, Failure>
         };
         after = page.last().map(|last| last.snapshots);
         for item in page {
-            match list_directory(store, &item, top) {
+            match list_directory(store, &item, top, &mut all) {
                 Err(Status::NotFound | Status::Stale) => {} // Removed concurrently.
-                found => all.extend(found.map_err(failed)?),
+                listed => listed.map_err(failed)?,
             }
         }
     }
-    all.sort_by(|a, b| (&a.of, a.top.ctime).cmp(&(&b.of, b.top.ctime)));
+    all.snapshots.sort_by(|a, b| (&a.of, a.top.ctime).cmp(&(&b.of, b.top.ctime)));
     Ok(all)
 }
 
@@ -58,24 +65,32 @@ fn list_directory(
     store: &Store,
     item: &WithSnapshots,
     top: &TreePath,
-) -> Result<Vec<UserSnapshot>, Status> {
+    found: &mut Found,
+) -> Result<(), Status> {
     let directory = path_of(store.client(), item)?;
     let names = components(&directory);
     let is_staged =
         directory.bytes().get(1..).is_some_and(|it| it.starts_with(staging::PUT_PREFIX.as_bytes()));
     let Some(of) = names.strip_prefix(&components(&top.absolute())[..]).filter(|_| !is_staged)
     else {
-        return Ok(Vec::new());
+        return Ok(());
     };
     let mut entries = store.entries(item.snapshots)?;
     entries.retain(|entry| !is_temporary(&entry.name));
+    if entries.is_empty() {
+        let mut entry = Entry::default();
+        entry.kind = Kind::Directory;
+        entry.set_snapshot_of(of);
+        found.emptied.push(entry);
+    }
     let snapshots = entries.into_iter().map(|entry| UserSnapshot {
         path: directory.join(&Name::snapshots()).join(&entry.name),
         of: of.to_vec(),
         name: entry.name,
         top: entry.attributes,
     });
-    Ok(snapshots.collect())
+    found.snapshots.extend(snapshots);
+    Ok(())
 }
 
 /// The exact path of the directory. The leader's may be abbreviated, or have lost odd characters.
@@ -142,5 +157,32 @@ pub fn attach(
         // Only a cluster without other files lets a snapshot keep its age.
         Ok(_) | Err(Status::ReadOnly) => Ok(()),
         Err(status) => Err(status),
+    }
+}
+
+/// Restores an `emptied` `.snap`, whose path starts at the directory `top`. The cluster keeps only
+/// one that has held a snapshot, so this briefly adds one, of an empty directory in `staging`.
+pub fn attach_none(
+    client: &Client,
+    staging: InodeId,
+    top: InodeId,
+    emptied: &Entry,
+) -> Result<(), Status> {
+    let names = emptied.snapshot_of().map_err(|_| Status::Malformed)?;
+    let name = Name::new(format!("{}-{}", staging::RESTORE, staging.0))?;
+    let create = write::create(staging, name.clone(), NewKind::Directory, 0o700, (0, 0));
+    let empty = write::created(client.call(create))?;
+    let directory = names.iter().try_fold(top, |ino, name| read::look_up(client, ino, name));
+    let attached = directory.and_then(|directory| {
+        write::snapshot_into(client, empty, directory, name.clone())?;
+        client.remove_tree_at(read::look_up(client, directory, &Name::snapshots())?, name.clone())
+    });
+    client.call(Call::Op(Op::Rmdir { parent: staging, name }))?;
+    match attached {
+        // The directory was moved while the save began, the name is taken, or the cluster is old.
+        Err(Status::NotFound | Status::NotDirectory | Status::Exists | Status::NotSupported) => {
+            Ok(())
+        }
+        attached => attached,
     }
 }

@@ -11,8 +11,7 @@
 //! even if its file is replaced. A file that changes while it is read is read again. A file that
 //! keeps changing may be saved in an inconsistent state.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
-use std::io;
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
 use dfs_client::internal::DataCall;
 use dfs_client::{Call, Client, ReadDir, Reply};
@@ -20,8 +19,11 @@ use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, ByteRange, Cookie, FileKind, InodeId, Name, ROOT};
 use dfs_proto::wire::namespace::{DirectoryEntry, Query, QueryReply};
 
-use super::format::{Entry, Extent, ObjectName, Xattr};
-use super::incremental::{EarlierVersions, EntryKey, PreviousEntries, is_compact, mark_all_used};
+use super::attempt::AttemptError;
+use super::format::{Entry, Extent, Fingerprint, ObjectName, Xattr};
+use super::incremental::{
+    EarlierVersions, EntryKey, ListTotals, PreviousEntries, UsedLists, is_compact,
+};
 use super::packs::PackWriter;
 use super::pins::Pins;
 use super::report::Saved;
@@ -48,8 +50,6 @@ const LOOKUPS_MAX: u32 = 8;
 /// Number of failed lookups after which an entry counts as deleted. Some applications replace a
 /// file by unlinking it first.
 const ABSENCES_MAX: u32 = 4;
-/// Minimum number of files for a subtree to be cached in [`Saver::saved_subtrees`].
-const CACHED_SUBTREE_FILES_MIN: u64 = 64;
 const SNAPSHOTS_PER_LIST: usize = 512;
 /// Number of directory listings to prefetch.
 const LISTINGS_PREFETCHED: usize = 16;
@@ -59,17 +59,14 @@ pub struct Saver<'a> {
     writer: &'a mut PackWriter,
     work: &'a WorkDir,
     progress: &'a mut Progress,
-    /// Adds context to an I/O error from the repository.
-    failed: &'a dyn Fn(io::Error) -> Failure,
     /// Collects the files that could not be saved as they are.
     pub report: Saved,
     /// The number of retries for each path.
     lookups: BTreeMap<String, u32>,
-    /// Large snapshot directories saved so far, by fingerprint. Unmodified forks share a
-    /// fingerprint, so only one of them is walked.
-    saved_subtrees: HashMap<[u64; 4], Entry>,
-    /// See [`mark_all_used`].
-    marked: HashSet<ObjectName>,
+    /// The snapshot directories saved so far. Unmodified forks share a fingerprint, so only one of
+    /// them is walked.
+    saved_subtrees: HashMap<Fingerprint, Subtree>,
+    pub used_lists: UsedLists,
     /// Whether the source is a snapshot rather than the live tree.
     pub is_snapshot: bool,
     /// Whether live files are held open, which keeps the space of replaced ones from writers.
@@ -83,6 +80,13 @@ pub struct Saver<'a> {
     /// The inode of the cluster root, or of its snapshot. It may contain the staging directories of
     /// `dfs put` and `dfs restore`, which are not saved.
     pub root: InodeId,
+}
+
+/// The fields of a directory's [`Entry`] that describe its contents.
+struct Subtree {
+    names: Vec<ObjectName>,
+    files: u64,
+    bytes: u64,
 }
 
 /// An entry that could not be read.
@@ -112,6 +116,7 @@ struct Directory<'a> {
     items: VecDeque<Item<'a>>,
     /// The list object being built, as JSON lines.
     list: Vec<u8>,
+    list_totals: ListTotals,
     files: u64,
     bytes: u64,
     /// Whether listed entries vanished before they were read. The whole directory may have been
@@ -137,6 +142,7 @@ impl<'a> Directory<'a> {
             previous,
             items: VecDeque::new(),
             list: Vec::new(),
+            list_totals: ListTotals::default(),
             files: 0,
             bytes: 0,
             entries_vanished: false,
@@ -150,13 +156,26 @@ impl<'a> Directory<'a> {
         let entry = &mut self.item.entry;
         (entry.files, entry.bytes) = (Some(self.files), Some(self.bytes));
         if problem_count > self.problem_count
-            && let Some([0, origin_number, ..]) = &mut entry.seen
+            && let Some(Fingerprint::Snapshot { origin, .. }) = &mut entry.seen
         {
             // A file in this subtree was unreadable or kept changing. Invalidate the snapshot
-            // fingerprint (which starts with 0), so that the next save rescans the subtree.
-            *origin_number = 0;
+            // fingerprint, so that the next save rescans the subtree.
+            *origin = None;
         }
         self.item
+    }
+
+    /// Prefetches the listings of the next subdirectories, except for forks of earlier ones.
+    fn prefetch_after(&mut self, current: &Entry) {
+        let mut earlier = vec![current.seen];
+        let next =
+            self.items.iter_mut().filter_map(|it| Some((it.entry.seen, it.children.as_mut()?)));
+        for (seen, (listing, _)) in next.take(LISTINGS_PREFETCHED) {
+            if !earlier.contains(&seen) {
+                listing.prefetch();
+                earlier.push(seen);
+            }
+        }
     }
 
     fn child_path(&self, name: &str) -> String {
@@ -183,18 +202,16 @@ impl<'a> Saver<'a> {
         writer: &'a mut PackWriter,
         work: &'a WorkDir,
         progress: &'a mut Progress,
-        failed: &'a dyn Fn(io::Error) -> Failure,
     ) -> Self {
         Saver {
             store,
             writer,
             work,
             progress,
-            failed,
             report: Saved::default(),
             lookups: BTreeMap::new(),
             saved_subtrees: HashMap::new(),
-            marked: HashSet::new(),
+            used_lists: UsedLists::default(),
             is_snapshot: false,
             holds_files: true,
             pins: None,
@@ -209,7 +226,7 @@ impl<'a> Saver<'a> {
     pub fn copy_deferred(
         &mut self,
         snapshot: Option<TempSnapshot>,
-    ) -> Result<Result<(), Status>, Failure> {
+    ) -> Result<Result<(), Status>, AttemptError> {
         let Some(mut pins) = self.pins.take() else { return Ok(Ok(())) };
         if let Err(status) = pins.pin() {
             return Ok(Err(status));
@@ -217,9 +234,9 @@ impl<'a> Saver<'a> {
         drop(snapshot);
         for read in pins.take() {
             let Ok((chunk, bytes)) = read else { return Ok(read.map(drop)) };
-            self.work.heartbeat().map_err(self.failed)?;
+            self.work.heartbeat()?;
             self.progress.add(0, bytes.len() as u64);
-            if self.writer.put(&bytes).map_err(self.failed)? != chunk {
+            if self.writer.put(&bytes)? != chunk {
                 return Ok(Err(Status::Damaged));
             }
         }
@@ -232,23 +249,23 @@ impl<'a> Saver<'a> {
         &mut self,
         snapshots: Vec<UserSnapshot>,
         previous: Vec<Entry>,
-    ) -> Result<Vec<ObjectName>, Failure> {
+    ) -> Result<Vec<ObjectName>, AttemptError> {
         (self.is_snapshot, self.root) = (true, ROOT);
         let key = |entry: &Entry| Some((entry.snapshot_of().ok()?, entry.name().ok()?));
         let mut previous: BTreeMap<_, _> =
             previous.into_iter().filter_map(|entry| Some((key(&entry)?, entry))).collect();
         self.earlier = None;
-        let mut lines = Vec::new();
-        let mut older = None;
+        let mut entries = Vec::new();
         for UserSnapshot { path, of, name, top } in snapshots {
-            let similar = previous.remove(&(of.clone(), name.as_bytes().to_vec())).or(older.take());
+            let similar = previous.remove(&(of.clone(), name.as_bytes().to_vec()));
+            let similar = similar.or_else(|| entries.last().cloned());
             let unreadable = self.report.unreadable.len();
             let saved = self.save_root(&path, top, similar);
             // The snapshot is not held open, because its user may need the space back.
             match self.client().query(Query::Attributes { ino: top.ino }) {
                 Ok(QueryReply::Attributes(now)) if now.links > 0 && now.parent == top.parent => {}
                 Err(status) if !is_gone(status) => {
-                    return Err(Failure::status(path.display(), status));
+                    return Err(Failure::status(path.display(), status).into());
                 }
                 _ => {
                     self.saved_subtrees.clear(); // Some may have been cut short.
@@ -259,12 +276,16 @@ impl<'a> Saver<'a> {
             let mut entry = saved?.with_name(name.as_bytes());
             entry.set_snapshot_of(&of);
             entry.ctime.0 = top.ctime;
-            lines.push(entry.to_json_line());
-            older = Some(entry);
+            entries.push(entry);
         }
-        let put =
-            |lines: &[String]| self.writer.put(lines.concat().as_bytes()).map_err(self.failed);
-        lines.chunks(SNAPSHOTS_PER_LIST).map(put).collect()
+        self.put_entries(&entries)
+    }
+
+    /// Stores entries that belong to no directory.
+    pub fn put_entries(&mut self, entries: &[Entry]) -> Result<Vec<ObjectName>, AttemptError> {
+        let lists = entries.chunks(SNAPSHOTS_PER_LIST);
+        let lists = lists.map(|list| String::from_iter(list.iter().map(Entry::to_json_line)));
+        lists.map(|list| Ok(self.writer.put(list.as_bytes())?)).collect()
     }
 
     fn client(&self) -> &'a Client {
@@ -277,7 +298,7 @@ impl<'a> Saver<'a> {
         path: &TreePath,
         attributes: Attributes,
         previous: Option<Entry>,
-    ) -> Result<Entry, Failure> {
+    ) -> Result<Entry, AttemptError> {
         let details = read::details_of(self.client(), attributes);
         let details = details.map_err(|status| Failure::status(path.display(), status))?;
         let key = self.keys(&[(Cookie(0), attributes)])?.remove(0);
@@ -291,7 +312,11 @@ impl<'a> Saver<'a> {
             && previous.seen == item.entry.seen
             && self.mark_all_used(&previous.names)?
         {
+            self.cache_subtree(&previous);
             return Ok(previous);
+        }
+        if self.reuse_subtree(&mut item) {
+            return Ok(item.entry);
         }
         let listing = match self.is_snapshot {
             true => ReadDir::new(self.client(), attributes.ino).allow_unlinked(),
@@ -309,9 +334,11 @@ impl<'a> Saver<'a> {
         let still_exists = || self.store.lookup(path).is_ok_and(|now| now.ino == attributes.ino);
         if top.entries_vanished && !still_exists() {
             let reason = "was replaced or removed during the save; save it again";
-            return Err(Failure::new(format!("{} {reason}", path.display())));
+            return Err(Failure::new(format!("{} {reason}", path.display())).into());
         }
-        Ok(top.finish(self.problem_count()).entry)
+        let entry = top.finish(self.problem_count()).entry;
+        self.cache_subtree(&entry);
+        Ok(entry)
     }
 
     /// Returns the number of unreadable or inconsistently read files so far.
@@ -321,16 +348,19 @@ impl<'a> Saver<'a> {
 
     /// Walks the tree depth-first, with an explicit stack because recursion could overflow on a
     /// deep tree.
-    fn walk(&mut self, top: Directory<'a>) -> Result<Directory<'a>, Failure> {
+    fn walk(&mut self, top: Directory<'a>) -> Result<Directory<'a>, AttemptError> {
         let mut stack = vec![top];
         while let Some(directory) = stack.last_mut() {
             if let Some(mut item) = directory.items.pop_front() {
+                if item.children.is_some() {
+                    // An identical directory may have been saved since this one was listed.
+                    self.reuse_subtree(&mut item);
+                }
                 let Some((listing, previous)) = item.children.take() else {
                     self.add(directory, &item)?;
                     continue;
                 };
-                let next = directory.items.iter_mut().filter_map(|item| item.children.as_mut());
-                next.take(LISTINGS_PREFETCHED).for_each(|(listing, _)| listing.prefetch());
+                directory.prefetch_after(&item.entry);
                 let display_path = directory.child_path(&item.entry.display());
                 self.position.push(item.entry.name().unwrap_or_default());
                 stack.push(Directory::new(
@@ -344,7 +374,7 @@ impl<'a> Saver<'a> {
             }
             interrupt::check()
                 .map_err(|status| Failure::status(&directory.display_path, status))?;
-            self.work.heartbeat().map_err(self.failed)?;
+            self.work.heartbeat()?;
             let error = match directory.listing.next_page() {
                 Ok(Some(mut entries)) => {
                     if directory.listing.ino() == self.root {
@@ -352,7 +382,7 @@ impl<'a> Saver<'a> {
                         let mut names = entries.iter().map(|entry| entry.name.as_bytes());
                         if self.is_snapshot && names.any(|name| name == restores) {
                             // A restore started just before the snapshot was taken.
-                            return Err(restore::in_progress_error());
+                            return Err(restore::in_progress_error().into());
                         }
                         entries.retain(|entry| !staging::is_staging_dir(entry));
                     }
@@ -369,11 +399,11 @@ impl<'a> Saver<'a> {
                 (None, None) => return Ok(directory),
                 (None, Some(status)) if is_gone(status) => break,
                 (None, Some(status)) => {
-                    return Err(Failure::status(directory.display_path, status));
+                    return Err(Failure::status(directory.display_path, status).into());
                 }
             }
         }
-        Err(Failure::new("the directory was removed during the save"))
+        Err(Failure::new("the directory was removed during the save").into())
     }
 
     /// Adds a finished directory to its parent or, if it was replaced concurrently, queues the
@@ -383,7 +413,7 @@ impl<'a> Saver<'a> {
         parent: &mut Directory<'a>,
         directory: Directory<'a>,
         error: Option<Status>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), AttemptError> {
         if error.is_some() || directory.entries_vanished {
             let cookie = directory.item.cookie;
             let ino = directory.listing.ino();
@@ -402,11 +432,12 @@ impl<'a> Saver<'a> {
     }
 
     /// Appends an entry to the directory's current list object.
-    fn add(&mut self, directory: &mut Directory<'a>, item: &Item) -> Result<(), Failure> {
+    fn add(&mut self, directory: &mut Directory<'a>, item: &Item) -> Result<(), AttemptError> {
         self.progress.add(u64::from(item.entry.files.is_none()), 0);
         directory.files += item.entry.files.unwrap_or(1);
         directory.bytes += item.entry.bytes.or(item.entry.size).unwrap_or(0);
         directory.list.extend_from_slice(item.entry.to_json_line().as_bytes());
+        directory.list_totals.add_entry(&item.entry.data);
         let name = item.entry.name().unwrap_or_default();
         if item.key.ends_list(&name) || directory.list.len() >= LIST_BYTES_MAX {
             self.end_list(directory)?;
@@ -414,10 +445,12 @@ impl<'a> Saver<'a> {
         Ok(())
     }
 
-    fn end_list(&mut self, directory: &mut Directory<'a>) -> Result<(), Failure> {
+    fn end_list(&mut self, directory: &mut Directory<'a>) -> Result<(), AttemptError> {
         if !directory.list.is_empty() {
-            let list = self.writer.put(&directory.list).map_err(self.failed)?;
+            let list = self.writer.put(&directory.list)?;
             directory.item.entry.names.push(list);
+            directory.list_totals.bytes += directory.list.len() as u64;
+            self.used_lists.insert(list, std::mem::take(&mut directory.list_totals));
             directory.list.clear();
         }
         Ok(())
@@ -429,7 +462,7 @@ impl<'a> Saver<'a> {
         &mut self,
         directory: &mut Directory<'a>,
         mut entries: Vec<DirectoryEntry>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), AttemptError> {
         while !entries.is_empty() {
             let failures = self.save_entries(directory, entries)?;
             entries = self.look_up(directory, failures)?;
@@ -497,7 +530,7 @@ impl<'a> Saver<'a> {
         &mut self,
         directory: &mut Directory<'a>,
         entries: Vec<DirectoryEntry>,
-    ) -> Result<Vec<FailedEntry>, Failure> {
+    ) -> Result<Vec<FailedEntry>, AttemptError> {
         let mut items = Vec::new();
         let mut changed = Vec::new();
         // Unchanged files whose layout is read again. If that fails, the saved one is as good.
@@ -509,7 +542,7 @@ impl<'a> Saver<'a> {
             let attributes = dir_entry.attributes;
             let previous = directory.previous.find(self.writer, key, dir_entry.name.as_bytes());
             let is_same_inode =
-                |fingerprint: [u64; 4]| self.is_snapshot || fingerprint[1] == attributes.ino.0;
+                |seen| !matches!(seen, Fingerprint::Live { ino, .. } if ino != attributes.ino.0);
             let previous = previous.filter(|previous| previous.seen.is_some_and(is_same_inode));
             let lists =
                 previous.as_ref().map(|previous| previous.names.clone()).unwrap_or_default();
@@ -525,9 +558,10 @@ impl<'a> Saver<'a> {
             let is_directory = attributes.kind == FileKind::Directory;
             if self.is_snapshot
                 && is_directory
-                && let Some(entry) =
-                    self.reusable_subtree(dir_entry, key, unchanged_entry.as_ref())?
+                && let Some(entry) = unchanged_entry.clone()
+                && self.mark_all_used(&entry.names)?
             {
+                self.cache_subtree(&entry);
                 self.progress.add(entry.files.unwrap_or(0), entry.bytes.unwrap_or(0));
                 items.push(Ok(Item { cookie, key, entry, children: None }));
                 continue;
@@ -564,7 +598,11 @@ impl<'a> Saver<'a> {
                 Ok(details) => {
                     let item =
                         self.item(dir_entry.cookie, key, dir_entry.name.as_bytes(), &details);
-                    items[index] = Ok(Item { children, ..item });
+                    let mut item = Item { children, ..item };
+                    if item.children.is_some() {
+                        self.reuse_subtree(&mut item);
+                    }
+                    items[index] = Ok(item);
                     if details.attributes.kind == FileKind::File {
                         files.push((index, details.attributes.ino));
                     }
@@ -626,45 +664,34 @@ impl<'a> Saver<'a> {
         Ok(origins?.into_iter().map(EntryKey::Snapshot).collect())
     }
 
-    /// Returns a saved entry to reuse instead of walking this directory. Prefers an identical
-    /// directory in the current save. Falls back to `last`, the directory's entry in the previous
-    /// save, which the caller passes only if it is unchanged.
-    fn reusable_subtree(
-        &mut self,
-        dir_entry: &DirectoryEntry,
-        key: EntryKey,
-        last: Option<&Entry>,
-    ) -> Result<Option<Entry>, Failure> {
-        let identical_subtree = key
-            .fingerprint(&dir_entry.attributes)
-            .and_then(|fingerprint| self.saved_subtrees.get(&fingerprint));
-        if let Some(identical_subtree) = identical_subtree {
-            return Ok(Some(identical_subtree.clone().with_name(dir_entry.name.as_bytes())));
-        }
-        let Some(last) = last else { return Ok(None) };
-        if !self.mark_all_used(&last.names)? {
-            return Ok(None);
-        }
-        self.cache_subtree(last);
-        Ok(Some(last.clone()))
+    /// Gives a directory the contents of an identical one in this save, if there is one.
+    fn reuse_subtree(&mut self, Item { entry, children, .. }: &mut Item) -> bool {
+        let known = entry.seen.and_then(|fingerprint| self.saved_subtrees.get(&fingerprint));
+        let Some(Subtree { names, files, bytes }) = known else { return false };
+        entry.names = names.clone();
+        entry.files = Some(*files);
+        entry.bytes = Some(*bytes);
+        *children = None;
+        self.progress.add(*files, *bytes);
+        true
     }
 
-    /// Caches a large, completely saved directory in [`Saver::saved_subtrees`].
+    /// Adds a completely saved directory to [`Saver::saved_subtrees`].
     fn cache_subtree(&mut self, entry: &Entry) {
-        if let Some(fingerprint @ [0, origin_number, ..]) = entry.seen
-            && origin_number > 0
-            && entry.files >= Some(CACHED_SUBTREE_FILES_MIN)
+        if let Some(fingerprint @ Fingerprint::Snapshot { origin: Some(_), .. }) = entry.seen
+            && let Some((files, bytes)) = entry.files.zip(entry.bytes)
         {
-            self.saved_subtrees.insert(fingerprint, entry.clone());
+            let subtree = Subtree { names: entry.names.clone(), files, bytes };
+            self.saved_subtrees.insert(fingerprint, subtree);
         }
     }
 
     /// Marks a subtree of the previous save as used. Returns false if any of its objects is
     /// missing.
-    fn mark_all_used(&mut self, lists: &[ObjectName]) -> Result<bool, Failure> {
+    fn mark_all_used(&mut self, lists: &[ObjectName]) -> Result<bool, AttemptError> {
         let work = &self.work;
         let on_list = || interrupt::check_io().and_then(|()| work.heartbeat());
-        mark_all_used(self.writer, &mut self.marked, lists, on_list).map_err(self.failed)
+        Ok(self.used_lists.mark_all(self.writer, lists, on_list)?)
     }
 
     fn item(
@@ -694,7 +721,7 @@ impl<'a> Saver<'a> {
         directory: &Directory,
         items: &mut [Result<Item<'a>, Status>],
         mut files: Vec<(usize, InodeId)>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), AttemptError> {
         for attempt in 1..=ATTEMPTS_MAX {
             if files.is_empty() {
                 return Ok(());
@@ -715,7 +742,7 @@ impl<'a> Saver<'a> {
         items: &mut [Result<Item<'a>, Status>],
         files: &[(usize, InodeId)],
         attempt: u32,
-    ) -> Result<BTreeSet<usize>, Failure> {
+    ) -> Result<BTreeSet<usize>, AttemptError> {
         let ReadPlan { mut changed, incomplete, mut chunks, calls } =
             self.plan_reads(directory, items, files)?;
         let is_last = attempt == ATTEMPTS_MAX;
@@ -725,7 +752,7 @@ impl<'a> Saver<'a> {
             match bytes_of(read) {
                 Ok(bytes) => {
                     self.progress.add(0, bytes.len() as u64);
-                    self.writer.put(&bytes).map_err(self.failed)?;
+                    self.writer.put(&bytes)?;
                 }
                 Err(status) => {
                     self.check_cluster(directory, status)?;
@@ -759,7 +786,7 @@ impl<'a> Saver<'a> {
         &mut self,
         ino: InodeId,
         extents: Vec<&mut Extent>,
-    ) -> Result<Option<Status>, Failure> {
+    ) -> Result<Option<Status>, AttemptError> {
         let calls = extents.into_iter().map(|extent| {
             let range = ByteRange { offset: extent.at, length: extent.length };
             (extent, range.length as usize, Call::Read { ino, range })
@@ -769,7 +796,7 @@ impl<'a> Saver<'a> {
                 Ok(bytes) => bytes,
                 Err(status) => return Ok(Some(status)),
             };
-            extent.object = self.writer.put(&bytes).map_err(self.failed)?;
+            extent.object = self.writer.put(&bytes)?;
             (extent.skip, extent.length) = (0, bytes.len() as u64);
         }
         Ok(None)
@@ -811,7 +838,7 @@ impl<'a> Saver<'a> {
         directory: &Directory,
         items: &mut [Result<Item<'a>, Status>],
         files: &[(usize, InodeId)],
-    ) -> Result<ReadPlan, Failure> {
+    ) -> Result<ReadPlan, AttemptError> {
         let mut plan = ReadPlan::default();
         let requests: Vec<_> = files.iter().map(|&(index, ino)| ((index, ino), ino)).collect();
         for ((index, ino), layout) in read::layouts(self.client(), requests.into_iter()) {
@@ -859,13 +886,13 @@ impl<'a> Saver<'a> {
     }
 
     /// Stores inline data that arrived with the file's layout.
-    fn put(&mut self, entry: &mut Entry, at: u64, bytes: &[u8]) -> Result<(), Failure> {
+    fn put(&mut self, entry: &mut Entry, at: u64, bytes: &[u8]) -> Result<(), AttemptError> {
         let length = bytes.len() as u64;
         self.progress.add(0, length);
         if entry.size == Some(length) && length <= INLINE_BYTES_MAX {
             entry.set_inline_data(bytes);
         } else {
-            let object = self.writer.put(bytes).map_err(self.failed)?;
+            let object = self.writer.put(bytes)?;
             entry.data.push(Extent { at, length, object, skip: 0, inline: true });
         }
         Ok(())

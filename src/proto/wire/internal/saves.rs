@@ -18,6 +18,10 @@ pub const SAVES_SINCE: Level = Level::new(26);
 pub const COPIES_SINCE: Level = Level::new(27);
 /// Name prefix of the temporary snapshots from which saves read.
 pub const SNAPSHOT_PREFIX: &str = ".dfs-save-";
+/// The directories in the root in which a restore builds the tree, and a saver puts lost chunks
+/// back. Nodes recognize these names, and lift space limits for them.
+pub const RESTORE_DIRECTORY: &str = ".dfs-restore";
+pub const HEALING_DIRECTORY: &str = ".dfs-put-heal";
 /// The environment variable in which the child gets its [`TaskSettings`].
 pub const SETTINGS_VARIABLE: &str = "DFS_SAVE_SETTINGS";
 /// The extended attribute of the root in which `dfs save` keeps its history.

@@ -3,19 +3,21 @@
 //!
 //! `DFS_SEEDS=n` runs more seeds, starting at `DFS_SEEDS_FROM`.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
+use std::process::Command;
 
 use dfs_proto::random::Random;
-use dfs_test_support::{Cluster, Mount, Options, TempDir, env_number, names, require, wait_until};
+use dfs_test_support::{
+    Cluster, Mount, Options, TempDir, env_number, names, random_bytes, require, wait_until,
+};
 
 use super::random_tree::{EXEMPT, assert_same, change, describe_all, fill};
 use super::{ALL, Fleet, TIMEOUT, largest_pack};
 
 fn seeds() -> impl Iterator<Item = Random> {
-    let first = env_number("DFS_SEEDS_FROM").unwrap_or(1);
-    let seeds = first..first + env_number("DFS_SEEDS").unwrap_or(1);
-    seeds.inspect(|seed| println!("DFS_SEEDS_FROM={seed}")).map(Random::new)
+    dfs_test_support::seeds(1..2).inspect(|seed| println!("DFS_SEED={seed}")).map(Random::new)
 }
 
 /// Each round continues in the cluster that the one before has restored. A single node has no
@@ -98,6 +100,56 @@ fn savers_bring_everything_back() {
             assert_same(&expected, &describe_all(mount(&fleet, "").path()));
             fleet.dfs("rm -rf /filler").ok();
         }
+    }
+}
+
+/// Work, snapshots, killed mounts and restarts, with a disk of three times the capacity.
+/// `DFS_STEPS` sets the number of cycles.
+#[test]
+fn no_save_fails_on_a_disk_of_the_advised_size() {
+    require!(Fuse, Root);
+    for mut random in seeds() {
+        let mut fleet = Fleet::start(["--memory 48MiB"; 3]);
+        let space: serde_json::Value =
+            serde_json::from_str(&fleet.dfs("--json df").text()).unwrap();
+        let capacity = space["capacity"].as_u64().unwrap() as usize;
+        let disk = TempDir::new();
+        let options = ["-t", "tmpfs", "-o", &format!("size={}", 3 * capacity), "tmpfs"];
+        assert!(Command::new("mount").args(options).arg(disk.path()).status().unwrap().success());
+        let directory = disk.path().join("dfs");
+        fleet.options[0] += &format!(" --saves {}", directory.display());
+        fleet.reboot();
+        fleet.dfs("mkdir -p /results /jobs").ok();
+        for cycle in 0..env_number("DFS_STEPS").unwrap_or(2) {
+            let mut worker = mount(&fleet, "");
+            let mut files = BTreeMap::new();
+            let mut write = |path: String, length| {
+                let bytes = random_bytes(random.next(), length);
+                fs::write(worker.path().join(&path), &bytes).unwrap();
+                File::open(worker.path().join(&path)).unwrap().sync_all().unwrap();
+                files.insert(path, bytes);
+            };
+            for _ in 0..4 {
+                (0..4).for_each(|part| write(format!("results/{part}"), capacity / 8));
+                fleet.dfs("save --now").ok();
+            }
+            fleet.dfs(&format!("rm -rf /jobs/{0} /jobs/.snap/{0}", cycle % 3)).ok();
+            fleet.dfs(&format!("snapshot /jobs {}", cycle % 3)).ok();
+            fs::create_dir(worker.path().join(format!("jobs/{}", cycle % 3))).unwrap();
+            (0..4).for_each(|part| write(format!("jobs/{}/{part}", cycle % 3), 30_000));
+            worker.signal(libc::SIGKILL);
+            worker.wait(TIMEOUT);
+            let saved = fleet.dfs("save --now").text();
+            assert!(!saved.contains("which"), "cycle {cycle}: {saved}");
+            assert!(!fleet.node(0).log_text().contains("cannot save"), "cycle {cycle}");
+            let saves = names(&directory.join("saves"));
+            assert!(saves.len() <= 6, "cycle {cycle}: {saves:?}");
+            fleet.reboot();
+            for (path, bytes) in files {
+                assert!(fleet.dfs(&format!("cat /{path}")).ok() == bytes, "cycle {cycle}: {path}");
+            }
+        }
+        fleet.cut_power();
     }
 }
 

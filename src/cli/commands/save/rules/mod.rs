@@ -1,0 +1,117 @@
+//! What to restore, keep and prune. These are pure functions that return a plan and its reason.
+//! The commands gather the facts, log the plan and execute it, and so does the simulator.
+//!
+//! A cluster's ID ends with its last node, but its files live on through saves. Three records in a
+//! manifest tell which earlier saves it *continues*, with no file lost on the way:
+//!
+//! - Its *series*. A cluster stays in the series of the save that it has restored, unless that was
+//!   flawed or restored by hand.
+//! - Its *base*, the last save that its cluster has restored in full.
+//! - The versions of its own and earlier clusters that it includes, as a version vector.
+//!
+//! A *copy* is what a standby saver writes under the name of a save that it lacks. It is read from
+//! the cluster, so it is a little ahead of its original.
+
+pub mod retention;
+pub mod tasks;
+
+use serde::{Deserialize, Serialize};
+
+use super::format::{Base, Manifest, Version};
+
+/// Ends the name of a save that a restore has passed over. No release prunes such a name.
+pub const UNRESTORED: &str = ".unrestored";
+/// Ends the name of a save that has made way for a copy, but may have files that the copy lacks.
+pub const REPLACED: &str = ".replaced";
+
+/// A manifest in a save directory.
+#[derive(Clone, Debug)]
+pub struct Save {
+    pub file_name: String,
+    pub manifest: Manifest,
+    /// Whether none of its packs is missing or known to be damaged.
+    pub is_intact: bool,
+}
+
+/// The saves of one path in a directory, except for those that a user has renamed.
+#[derive(Debug, Default)]
+pub struct Listing {
+    pub saves: Vec<Save>,
+    /// The error of a manifest that cannot be read.
+    pub unreadable: Option<String>,
+}
+
+/// What the last full restore has brought back. The cluster keeps it for its next manifests.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Ancestry {
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub includes: Vec<Version>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub base: Option<Base>,
+}
+
+/// The name under which a save was written.
+pub fn original_name(file_name: &str) -> &str {
+    let is_set_aside = file_name.ends_with(UNRESTORED) || file_name.ends_with(REPLACED);
+    match file_name.split_once('.') {
+        Some((name, _)) if is_set_aside => name,
+        _ => file_name,
+    }
+}
+
+impl Save {
+    fn name(&self) -> &str {
+        original_name(&self.file_name)
+    }
+
+    fn is_set_aside(&self) -> bool {
+        self.name() != self.file_name
+    }
+
+    fn is_unrestored(&self) -> bool {
+        self.file_name.ends_with(UNRESTORED)
+    }
+
+    /// Whether this is the base, or an earlier save of the same cluster.
+    fn leads_to(&self, base: &Base) -> bool {
+        self.manifest.cluster == base.cluster && self.name() <= base.name.as_str()
+    }
+}
+
+impl Listing {
+    fn newest_first(&self) -> Vec<&Save> {
+        let mut saves = Vec::from_iter(&self.saves);
+        saves.sort_by_key(|save| (save.name(), !save.is_set_aside(), &save.file_name));
+        saves.reverse();
+        saves
+    }
+
+    pub fn find(&self, file_name: &str) -> Option<&Save> {
+        self.saves.iter().find(|save| save.file_name == file_name)
+    }
+
+    /// A second name for a save, which ends with `suffix`. `None` if it has one already.
+    pub fn second_name(&self, save: &Save, suffix: &str) -> Option<String> {
+        let mut name = format!("{}{suffix}", save.name());
+        let mut number = 1;
+        while let Some(other) = self.find(&name) {
+            if other.manifest == save.manifest {
+                return None;
+            }
+            number += 1;
+            name = format!("{}.{number}{suffix}", save.name());
+        }
+        Some(name)
+    }
+}
+
+impl Ancestry {
+    /// That of a cluster that has restored all of this save.
+    pub fn after_restoring(name: &str, save: &Manifest) -> Ancestry {
+        let cluster = save.cluster.clone();
+        let base = Base { name: original_name(name).into(), cluster, quality: save.quality() };
+        let includes = if save.flaw.is_none() { save.includes.clone() } else { Vec::new() };
+        Ancestry { includes, base: Some(base) }
+    }
+}

@@ -1,0 +1,8 @@
+//! For this project's tests. Not offered to users: it may change in any release.
+
+/// The rules of saves, which the simulator runs too.
+pub mod saves {
+    pub use crate::commands::save::format::Manifest;
+    pub use crate::commands::save::report::Saved;
+    pub use crate::commands::save::rules::*;
+}
