@@ -12,7 +12,7 @@ use dfs_proto::wire::namespace::{Query, QueryReply};
 
 use super::machine::{self, Machine};
 use super::properties::Properties;
-use super::saves::Savers;
+use super::saves::{Savers, open_early};
 use super::writer::{File, Writer};
 use crate::run::checks::Checks;
 use crate::run::coverage::Coverage;
@@ -268,6 +268,13 @@ impl Site {
         let caches = std::mem::take(&mut self.world.caches);
         self.open_caching_console();
         self.world.caches = caches;
+    }
+
+    /// Like [`Self::open_console`], for `dfs restore`.
+    pub fn open_early_console(&mut self) {
+        self.open_console();
+        let console = self.world.pid_on(CONSOLE).expect("the console is open");
+        open_early(&mut self.world, console);
     }
 
     /// Replaces the console's client with one that caches if the writers do.

@@ -11,6 +11,7 @@ use dfs_proto::wire::namespace::{NewKind, Op, OpReply, Patch, Source, WriteAt};
 use crate::calls::{fork, name, unlink, write};
 use crate::plan::{Fault, LEADER, Plan};
 use crate::run::Run;
+use crate::with_seeds;
 use crate::world::network::{Pid, Speed};
 use crate::world::{Death, SECOND};
 
@@ -34,9 +35,9 @@ fn created(run: &mut Run, client: Pid, call: Call) -> InodeId {
     }
 }
 
-fn replace_files_after(step: Step, fails_over: bool) {
+fn replace_files_after(seed: u64, step: Step, fails_over: bool) {
     let speed = Speed { latency_ns: 20_000, jitter_ns: 30_000, ns_per_byte: 1 };
-    let (nodes, drawn) = (vec![48 << 20; 3], Plan::basic(step as u64).without_faults());
+    let (nodes, drawn) = (vec![48 << 20; 3], Plan::basic(3 * seed + step as u64).without_faults());
     let plan = Plan { nodes, replicas: 2, speed, metadata_nodes: 3, clients: 0, ..drawn };
     let run = &mut Run::new(plan, None);
     run.form();
@@ -91,7 +92,11 @@ fn replace_files_after(step: Step, fails_over: bool) {
 
 #[test]
 fn a_hung_save_holds_only_space_that_nobody_needs() {
-    for step in [Step::Snapshot, Step::Pinned, Step::Released] {
-        [false, true].into_iter().for_each(|fails_over| replace_files_after(step, fails_over));
-    }
+    with_seeds(1, |seed| {
+        for step in [Step::Snapshot, Step::Pinned, Step::Released] {
+            for fails_over in [false, true] {
+                replace_files_after(seed, step, fails_over);
+            }
+        }
+    });
 }

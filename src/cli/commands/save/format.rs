@@ -527,7 +527,7 @@ impl Manifest {
         self.path().is_ok_and(|path| path.is_empty())
     }
 
-    /// Names the saves between which no restore has lost files; see [`super::rules`].
+    /// Names the saves between which no restore has lost files; see `rules/mod.rs`.
     pub fn series(&self) -> &str {
         self.series.as_ref().unwrap_or(&self.cluster)
     }

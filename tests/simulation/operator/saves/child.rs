@@ -1,5 +1,5 @@
-//! A model of a saver's child. It makes the real one's decisions and uses a real client, but saves
-//! to a [`Disk`]. It is written as a future, which the simulation polls.
+//! A saver's child. It executes the product's plans with a real client, but saves to a [`Disk`]. It
+//! is written as a future, which the simulation polls.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -7,22 +7,48 @@ use std::rc::Rc;
 use std::task::Poll;
 
 use bytes::Bytes;
+use dfs_cli::internal::saves::tasks::{Cluster, Newest, RestorePlan, SavePlan};
+use dfs_cli::internal::saves::{Ancestry, Manifest, Saved, UNRESTORED};
 use dfs_client::{Call, Reply};
 use dfs_proto::health;
 use dfs_proto::level::Needs;
 use dfs_proto::posix::locks::{LockKind, LockMode, LockRange};
+use dfs_proto::posix::xattr::{XattrCondition, XattrFlags, XattrName};
 use dfs_proto::status::Status;
 use dfs_proto::types::{ByteRange, ChunkHash, Cookie, InodeId, ROOT};
 use dfs_proto::wire::fsck::{Check, Checked};
-use dfs_proto::wire::internal::saves::{Order, SNAPSHOT_PREFIX, SaveId, SavesState, Task};
-use dfs_proto::wire::message::StatusReport;
+use dfs_proto::wire::internal::saves::{
+    HEALING_DIRECTORY, HISTORY_ATTRIBUTE, Order, SNAPSHOT_PREFIX, SaveId, Task,
+};
 use dfs_proto::wire::namespace::{LockWait, NewKind, Op, OpReply, Query, QueryReply, SetLock};
 
 use super::disk::{Condition, Disk, Save};
+use super::ledger::Ledger;
 use crate::calls::{create, fork, name, remove_tree, unlink, write};
 use crate::world::SECOND;
 
+/// Why a save misses a file.
+#[derive(Clone, Copy)]
+pub enum Flaw {
+    /// It was moved while the live tree was read.
+    Live,
+    Unreadable,
+}
+
+/// What the operator and all children have in common.
+#[derive(Default)]
+pub struct Shared {
+    pub ledger: RefCell<Ledger>,
+    /// The file that all saves miss.
+    pub flaw: RefCell<Option<(String, Flaw)>>,
+    /// Whether automatic restores fail, as if the save were too large.
+    pub refuses_restores: Cell<bool>,
+}
+
 pub struct Child {
+    pub shared: Rc<Shared>,
+    /// Names the directory in the cluster's history.
+    pub location: String,
     pub order: Order,
     pub scrubs: bool,
     pub heals: bool,
@@ -61,43 +87,39 @@ pub fn created(reply: Reply) -> InodeId {
     attributes.ino
 }
 
+fn history_attribute() -> XattrName {
+    XattrName::new(HISTORY_ATTRIBUTE).expect("a valid name")
+}
+
+pub fn record_restore(ancestry: Ancestry, sources: Vec<String>) -> Call {
+    Call::Op(Op::SetXattr {
+        ino: ROOT,
+        name: history_attribute(),
+        value: serde_json::to_vec(&(ancestry, sources)).expect("JSON").into(),
+        condition: XattrCondition::default(),
+        kill_setgid: false,
+        required_owner: None,
+    })
+}
+
 async fn until(condition: impl Fn() -> bool) {
     poll_fn(|_| if condition() { Poll::Ready(()) } else { Poll::Pending }).await
 }
 
 impl Child {
-    pub async fn run(self: Rc<Self>) -> Result<Save, String> {
+    pub async fn run(self: Rc<Self>) -> Result<Newest, String> {
         if self.scrubs {
             self.disk.borrow_mut().scrub();
         }
-        let mut newest = self.disk.borrow().newest()?;
-        match &self.order.task {
-            Task::Inspect if self.heals => {
-                newest.notes.needs_healing = self.heal(&newest).await.is_err();
-                _ = self.call(Call::EndSession).await;
-                return Ok(newest);
-            }
-            Task::Save(_) | Task::Copy(_) if newest.id.cluster.0 == 0 => newest = Save::default(),
-            Task::Inspect => return Ok(newest),
-            Task::Copy(Needs(save)) if newest.id.name > save.name => return Ok(newest),
-            Task::Copy(Needs(save)) if newest.id.name == save.name && !newest.notes.is_damaged => {
-                return Ok(newest);
-            }
-            _ => {}
-        }
-        self.call(list(ROOT)).await?;
-        let report = self.status().await?;
-        let state = &report.findings.0.saves.0.as_ref().ok_or("no saver")?.state;
-        let writer = newest.id.cluster;
-        let is_own = writer == report.cluster || report.recovery.lineage.contains(&writer);
+        let mut newest = self.disk.borrow().inspect()?;
         let result = match &self.order.task {
-            Task::Inspect | Task::Restore if is_own => Ok(newest),
-            Task::Inspect | Task::Restore => self.restore(state, newest).await,
-            _ if state.base.is_none() => Err("a restore comes first".into()),
-            task if !is_own && state.has_missed(&newest.id, &newest.notes) => {
-                let may_restore = matches!(task, Task::Copy(_)) || state.came_too_late(&newest.id);
-                if may_restore { Ok(newest) } else { Err("another cluster saves here".into()) }
+            Task::Inspect if self.heals => {
+                newest.notes.needs_healing = self.heal().await.is_err();
+                Ok(newest)
             }
+            Task::Inspect => return Ok(newest),
+            task if newest.fulfills(task) => return Ok(newest),
+            Task::Restore => self.restore().await,
             Task::Save(previous) | Task::Copy(Needs(previous)) => self.save(previous, newest).await,
         };
         _ = self.call(Call::EndSession).await;
@@ -110,9 +132,17 @@ impl Child {
         reply.map_err(|status| status.to_string())
     }
 
-    async fn status(&self) -> Result<Box<StatusReport>, String> {
+    async fn cluster(&self) -> Result<Cluster, String> {
+        let history = Query::Xattr { ino: ROOT, name: history_attribute() };
+        let (ancestry, sources) = match self.call(Call::Query(history)).await {
+            Ok(Reply::Query(QueryReply::Xattr(it))) => serde_json::from_slice(&it).expect("JSON"),
+            Err(why) if why == Status::NoData.to_string() => Default::default(),
+            other => return Err(format!("cannot read the history: {other:?}")),
+        };
         match self.call(Call::Status(None)).await? {
-            Reply::Status(it) if it.cluster == self.order.cluster && it.from_leader => Ok(it),
+            Reply::Status(it) if it.cluster == self.order.cluster && it.from_leader => {
+                Ok(Cluster { report: *it, ancestry, sources })
+            }
             _ => Err("the cluster or its leader has changed".into()),
         }
     }
@@ -125,24 +155,52 @@ impl Child {
         Ok(())
     }
 
-    async fn restore(&self, state: &SavesState, save: Save) -> Result<Save, String> {
-        if state.version != self.order.version || save.has_rotted {
-            return Err("the order is outdated, or the save is damaged".into());
+    async fn restore(&self) -> Result<Newest, String> {
+        let mut cluster = self.cluster().await?;
+        let found = self.disk.borrow().newest()?;
+        let readable = found.clone().and_then(|(name, save)| Some((name, save.manifest?)));
+        let plan = cluster.plan_restore(&self.order, &self.location, readable.as_ref());
+        tracing::info!(?plan);
+        let (newest, is_closed) = match plan {
+            RestorePlan::OrderIsOutdated => return Err("the order is outdated".into()),
+            RestorePlan::NoSave if found.is_some() || self.disk.borrow().has_marker => {
+                return Err("the save is unreadable or missing".into());
+            }
+            RestorePlan::NoSave => return Ok(Newest::default()),
+            RestorePlan::RestoredByHand { newest, is_passed_over: true } => {
+                self.disk.borrow_mut().set_aside(&newest.id.name, UNRESTORED);
+                return Ok(newest);
+            }
+            RestorePlan::RestoredByHand { newest, .. } | RestorePlan::OwnSave(newest) => {
+                return Ok(newest);
+            }
+            RestorePlan::Restore { newest, is_closed } => (newest, is_closed),
+        };
+        let ((_, save), (_, manifest)) = found.zip(readable).expect("the plan is to restore it");
+        if save.has_rotted || self.shared.refuses_restores.get() {
+            return Err("the save is damaged or too large".into());
         }
         for (name, _) in listed(self.call(list(ROOT)).await?) {
             // The real restore stages its files, so a failed one leaves none in an open cluster.
-            if state.is_closed || save.files.contains_key(&name) {
+            if is_closed || save.files.contains_key(&name) {
                 self.call(unlink(&name)).await?;
             }
         }
         for (name, bytes) in &save.files {
             self.put(ROOT, name, bytes).await?;
         }
-        Ok(save)
+        // The operator counts the flaws that it causes.
+        if !save.is_complete && self.shared.flaw.borrow().is_none() {
+            self.shared.ledger.borrow_mut().losses += 1;
+        }
+        cluster.sources.push(self.location.clone());
+        let ancestry = Ancestry::after_restoring(&newest.id.name, &manifest);
+        self.call(record_restore(ancestry, cluster.sources)).await?;
+        Ok(newest)
     }
 
-    async fn heal(&self, save: &Save) -> Result<(), String> {
-        const SCRATCH: &str = ".dfs-put-heal";
+    async fn heal(&self) -> Result<(), String> {
+        let (_, save) = self.disk.borrow().newest()?.unwrap_or_default();
         let files = &save.files;
         let check = Check::Weak { hashes: files.values().map(|it| ChunkHash::of(it)).collect() };
         let reply = self.call(Call::Fsck { node: None, check }).await?;
@@ -153,10 +211,13 @@ impl Child {
         if self.disk.borrow().condition == Condition::Flaky {
             return Err("cannot read a pack".into());
         }
-        let left = entries(self.call(list(ROOT)).await?).into_iter().find(|it| it.0 == SCRATCH);
+        let left =
+            entries(self.call(list(ROOT)).await?).into_iter().find(|it| it.0 == HEALING_DIRECTORY);
         let ino = match left {
             Some((_, ino)) => ino,
-            None => created(self.call(create(ROOT, SCRATCH, NewKind::Directory, 0)).await?),
+            None => {
+                created(self.call(create(ROOT, HEALING_DIRECTORY, NewKind::Directory, 0)).await?)
+            }
         };
         let (kind, range, mode) = (LockKind::Flock, LockRange::WHOLE, Some(LockMode::Exclusive));
         let lock = SetLock { kind, key: 1, range, mode, wait: LockWait::Never, pid: 1 };
@@ -168,10 +229,12 @@ impl Child {
         for (file, _) in entries(self.call(list(ino)).await?) {
             self.call(Call::Op(Op::Unlink { parent: ino, name: name(&file) })).await?;
         }
-        self.call(Call::Op(Op::Rmdir { parent: ROOT, name: name(SCRATCH) })).await.and(result)
+        self.call(Call::Op(Op::Rmdir { parent: ROOT, name: name(HEALING_DIRECTORY) }))
+            .await
+            .and(result)
     }
 
-    async fn take_snapshot(&self, started: u64) -> Result<InodeId, String> {
+    async fn take_snapshot(&self, started: u64, saved: &mut Saved) -> Result<InodeId, String> {
         let ino = created(self.call(Call::Op(Op::BeginSave(Needs(())))).await?);
         self.call(Call::Open { ino }).await?;
         let snapshots = created(self.call(Call::Op(Op::OpenSnapshots(Needs(ROOT)))).await?);
@@ -184,7 +247,10 @@ impl Child {
             }
         }
         let temporary = name(&format!("{SNAPSHOT_PREFIX}{started}"));
-        let root = created(self.call(fork(ROOT, snapshots, temporary.clone())).await?);
+        let reply = self.call(fork(ROOT, snapshots, temporary.clone())).await?;
+        saved.is_partial = matches!(&reply, Reply::Op(OpReply::Entry { attributes, .. })
+            if attributes.xattrs.has(XattrFlags::PARTIAL));
+        let root = created(reply);
         // Some children hang before they have opened and unlinked the snapshot.
         let hangs_early = (started / SECOND).is_multiple_of(2);
         until(|| !hangs_early || self.disk.borrow().condition != Condition::Hung).await;
@@ -194,14 +260,35 @@ impl Child {
         Ok(root)
     }
 
-    async fn save(&self, previous: &SaveId, newest: Save) -> Result<Save, String> {
+    async fn save(&self, previous: &SaveId, newest: Newest) -> Result<Newest, String> {
+        let listing = self.disk.borrow().list();
+        match self.cluster().await?.plan_save(&self.order.task, previous, &newest, &listing) {
+            SavePlan::AwaitRestore => Err("a restore comes first".into()),
+            SavePlan::ReportMissed => Ok(newest),
+            SavePlan::RefuseToBuryMissed => Err("another cluster saves here".into()),
+            SavePlan::Write { passed_over, series } => {
+                for name in passed_over {
+                    self.disk.borrow_mut().set_aside(&name, UNRESTORED);
+                }
+                self.write(&SaveId { series, ..previous.clone() }).await
+            }
+        }
+    }
+
+    async fn write(&self, previous: &SaveId) -> Result<Newest, String> {
         let started = self.now.get();
-        let has_healed = self.heal(&newest).await.is_ok();
-        let is_partial = health::lost_chunks(&*self.status().await?) > 0;
-        let mut save = Save::default();
-        let root = match self.take_snapshot(started).await {
+        let written = self.disk.borrow().written;
+        let has_healed = self.heal().await.is_ok();
+        let cluster = self.cluster().await?;
+        let is_partial = health::lost_chunks(&cluster.report) > 0;
+        let (_, mut last) = self.disk.borrow().newest()?.unwrap_or_default();
+        if !last.manifest.is_some_and(|last| cluster.may_fill_in(previous, &last)) {
+            last.files.clear();
+        }
+        let (mut save, mut saved) = (Save::default(), Saved::default());
+        let root = match self.take_snapshot(started, &mut saved).await {
             Err(why) if why == Status::NoSpace.to_string() => {
-                save.notes.warning = Some("was read from the live tree".into());
+                saved.snapshot_error = Some(Status::NoSpace);
                 ROOT
             }
             root => root?,
@@ -215,8 +302,8 @@ impl Child {
             match self.call(read(ino)).await {
                 Ok(Reply::Bytes(bytes)) => _ = save.files.insert(name, bytes),
                 Err(_) if is_partial => {
-                    save.notes.warning = Some("lacks files".into());
-                    save.files.extend(newest.files.get(&name).map(|old| (name, old.clone())));
+                    saved.unreadable.push(name.clone());
+                    save.files.extend(last.files.get(&name).map(|old| (name, old.clone())));
                 }
                 other => return Err(format!("cannot read {name}: {other:?}")),
             }
@@ -225,16 +312,30 @@ impl Child {
         if disk.mounts != self.mounts {
             return Err("the work directory is gone".into());
         }
-        let after = previous.name.clone().max(disk.newest()?.id.name).parse().unwrap_or(0);
-        let cluster = self.order.cluster;
-        let series = if previous.series.0 == 0 { cluster } else { previous.series };
-        save.id =
-            SaveId { name: format!("{:08}", (started / SECOND).max(after + 1)), cluster, series };
-        if let Task::Copy(_) = self.order.task {
-            (save.id.name, save.notes.is_copy) = (previous.name.clone(), true);
+        if let Some((name, flaw)) = self.shared.flaw.borrow().clone() {
+            save.files.remove(&name);
+            match flaw {
+                Flaw::Live => saved.snapshot_error = Some(Status::NoSpace),
+                Flaw::Unreadable => saved.unreadable.push(name),
+            }
         }
-        disk.publish(save.clone())?;
-        save.notes.needs_healing = is_partial && !has_healed;
-        Ok(save)
+        save.is_complete = saved.snapshot_error.is_none() && saved.unreadable.is_empty();
+        save.overtaken_by = (disk.written - written) as usize;
+        save.is_partial = saved.is_partial;
+        let id = self.order.cluster.to_string();
+        let mut manifest = Manifest::new(started.to_string(), id, b"", Default::default());
+        cluster.describe(&mut manifest, &saved, Some(previous.series));
+        manifest.copy = matches!(self.order.task, Task::Copy(_));
+        let after = previous.name.clone().max(disk.inspect()?.id.name).parse().unwrap_or(0);
+        let name = match manifest.copy {
+            true => previous.name.clone(),
+            false => format!("{:08}", (started / SECOND).max(after + 1)),
+        };
+        let mut newest = Newest::of(&name, &manifest);
+        save.manifest = Some(manifest);
+        disk.publish(&name, save, &mut self.shared.ledger.borrow_mut())?;
+        newest.notes.warning = newest.notes.warning.or(disk.inspect()?.notes.warning);
+        newest.notes.needs_healing = is_partial && !has_healed;
+        Ok(newest)
     }
 }

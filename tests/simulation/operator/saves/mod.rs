@@ -7,18 +7,23 @@
 //! - Both hold for a full cluster too.
 //! - No write fails because of a save.
 //! - Saves go on while one listed saver has a working disk.
+//! - No disk loses its last copy of a file to pruning, unless a user has changed that file since.
+//! - A disk has `--save-keep` saves, and at most one more for each restore that has left files out.
 
 mod child;
 mod disk;
+mod ledger;
 mod operations;
 mod savers;
 
-use dfs_test_support::env_number;
+use std::ops::Range;
+
+use dfs_test_support::{env_number, seeds};
 
 use crate::run::coverage::Coverage;
 use crate::run::panics::catch_panic;
 use operations::{OPERATIONS, Operator};
-pub use savers::Savers;
+pub use savers::{Savers, open_early};
 
 const DEFAULT_SEEDS: u64 = 32;
 
@@ -30,11 +35,9 @@ fn saved_files_come_back() {
         tracing::subscriber::with_default(log, || Operator::new(seed, true).run());
         return;
     }
-    let from = env_number("DFS_SEEDS_FROM").unwrap_or(0);
-    let count = env_number("DFS_SEEDS").unwrap_or(DEFAULT_SEEDS);
     let mut coverage = Coverage::default();
     let mut failures = Vec::new();
-    for seed in from..from + count {
+    for seed in seeds(0..DEFAULT_SEEDS) {
         match catch_panic(|| Operator::new(seed, false).run()) {
             Ok(covered) => coverage.add(covered),
             Err(why) => {
@@ -48,7 +51,10 @@ fn saved_files_come_back() {
     }
     println!("{coverage}");
     assert!(failures.is_empty(), "seeds {failures:?} failed");
-    for (name, _) in OPERATIONS.iter().filter(|_| count >= DEFAULT_SEEDS) {
+    // A small sample of other seeds may miss an operation.
+    let Range { start, end } = seeds(0..DEFAULT_SEEDS);
+    let is_wide = start == 0 && end >= DEFAULT_SEEDS || end - start >= 300;
+    for (name, _) in OPERATIONS.iter().filter(|_| is_wide) {
         assert!(coverage.percent("operations", name) > 0.0, "no seed has run \"{name}\"");
     }
 }

@@ -6,6 +6,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
+use dfs_cli::internal::saves::tasks::Newest;
 use dfs_client::Reply;
 use dfs_node::internal;
 use dfs_node::node::Node;
@@ -13,8 +14,8 @@ use dfs_proto::health::{self, Severity};
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 
-use super::child::Child;
-use super::disk::{Condition, Disk, Files, Save};
+use super::child::{Child, Shared};
+use super::disk::{Condition, Disk, Files};
 use crate::operator::machine::{address, client_host, hosts};
 use crate::world::network::Pid;
 use crate::world::process::Program;
@@ -27,6 +28,7 @@ pub struct Savers {
     pub every: u64,
     /// The files that the cluster should have.
     pub files: Files,
+    pub shared: Rc<Shared>,
 }
 
 pub struct Saver {
@@ -44,7 +46,7 @@ struct Running {
     node: Pid,
     client: Option<Pid>,
     child: Rc<Child>,
-    future: Pin<Box<dyn Future<Output = Result<Save, String>>>>,
+    future: Pin<Box<dyn Future<Output = Result<Newest, String>>>>,
 }
 
 pub fn is_healthy(leader: &Node) -> bool {
@@ -53,14 +55,14 @@ pub fn is_healthy(leader: &Node) -> bool {
 
 impl Savers {
     pub fn advance(&mut self, world: &mut World) {
-        self.by_machine.values_mut().for_each(|saver| _ = saver.advance(world));
+        self.by_machine.values_mut().for_each(|saver| _ = saver.advance(world, &self.shared));
     }
 
     pub fn on_reply(&mut self, world: &mut World, client: Pid, result: Result<Reply, Status>) {
         for saver in self.by_machine.values_mut() {
             if let Some(running) = saver.running.as_ref().filter(|it| it.client == Some(client)) {
                 running.child.reply.set(Some(result));
-                saver.advance(world);
+                saver.advance(world, &self.shared);
                 return;
             }
         }
@@ -113,7 +115,7 @@ impl Saver {
         Saver { machine, disk, skew, running: None, due: 0, written: 0 }
     }
 
-    fn advance(&mut self, world: &mut World) -> Option<()> {
+    fn advance(&mut self, world: &mut World, shared: &Rc<Shared>) -> Option<()> {
         let node = world.pid_on(hosts(self.machine).start);
         if self.running.as_ref().is_some_and(|running| Some(running.node) != node) {
             self.end_child(world);
@@ -122,6 +124,8 @@ impl Saver {
         let (tasks, now) = tasks_of(world, node)?;
         if let Some(order) = tasks.poll_task(now) {
             let child = Rc::new(Child {
+                shared: shared.clone(),
+                location: self.machine.to_string(),
                 order,
                 scrubs: tasks.should_scrub(),
                 heals: tasks.should_heal(),
@@ -160,8 +164,13 @@ impl Saver {
 
 fn connect(world: &mut World, machine: usize) -> Pid {
     let pid = world.start_client(client_host(machine), vec![address(machine, 0)]);
+    open_early(world, pid);
+    pid
+}
+
+/// Lets a new client into a cluster that is closed for a restore.
+pub fn open_early(world: &mut World, pid: Pid) {
     if let Some(Program::Client(core)) = world.processes.get_mut(&pid).map(|it| &mut it.program) {
         dfs_client::internal::open_early(core);
     }
-    pid
 }

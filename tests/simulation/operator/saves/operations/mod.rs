@@ -1,5 +1,7 @@
 //! What happens to a cluster with savers, and what its operator may expect afterwards.
 
+mod retention;
+
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
@@ -35,7 +37,7 @@ const MEMORY: u64 = 8 << 20;
 /// Returns `None` if the operation does not apply to the cluster.
 type Operation = fn(&mut Operator) -> Option<()>;
 
-pub const OPERATIONS: [(&str, Operation); 13] = [
+pub const OPERATIONS: [(&str, Operation); 18] = [
     ("cut all power", Operator::cut_all_power),
     ("lose a disk with the power", Operator::lose_disk_with_power),
     ("mount the disks late", Operator::mount_late),
@@ -49,6 +51,11 @@ pub const OPERATIONS: [(&str, Operation); 13] = [
     ("break a disk", Operator::break_disk),
     ("rewrite during a save", Operator::rewrite_during_save),
     ("save now", Operator::save_now),
+    ("kill a mount", Operator::kill_mount),
+    ("restore a flawed save", Operator::restore_flawed_save),
+    ("restore by hand", Operator::restore_by_hand),
+    ("pass over a save", Operator::pass_over_save),
+    ("shrink a disk", Operator::shrink_disk),
 ];
 
 pub struct Operator {
@@ -80,6 +87,7 @@ impl Operator {
         let speed = Speed { latency_ns, jitter_ns: latency_ns, ns_per_byte: 8 };
         let mut site = Site::new(World::new(seed, speed), is_verbose);
         site.savers.every = [1, 3, 10][random.below(3) as usize] * SECOND;
+        site.savers.shared.ledger.borrow_mut().keep = [1, 2, 3, 6][random.below(4) as usize];
         let shared = random.chance(1, 4).then(Rc::default);
         let first = random.below(LISTED as u64) as usize;
         for number in 0..[3, 3, 4, 5][random.below(4) as usize] {
@@ -185,7 +193,7 @@ impl Operator {
     fn boot_without_disks(&mut self) -> Option<()> {
         self.settle();
         self.cut_power(usize::MAX);
-        let disks = Vec::from_iter(self.site.savers.by_machine.values().map(|it| it.disk.clone()));
+        let disks = self.disks();
         let saves = Vec::from_iter(disks.iter().map(|disk| disk.borrow().saves.clone()));
         disks.iter().for_each(|disk| disk.borrow_mut().saves.clear());
         disks[0].borrow_mut().has_marker = true;
@@ -323,6 +331,10 @@ impl Operator {
     fn lose_saves(&mut self) -> Option<()> {
         let disk = self.any_disk();
         self.destroy_saves(&disk);
+        if disk.borrow().list().unreadable.is_some() {
+            self.site.expect("a new save", |site| disk.borrow().has(&site.savers.files));
+            (0..6).for_each(|_| self.save_everywhere());
+        }
         self.settle();
         Some(())
     }
@@ -391,6 +403,10 @@ impl Operator {
         numbers.sort_by_cached_key(|_| self.random.next());
         numbers.truncate(count);
         numbers
+    }
+
+    fn disks(&self) -> Vec<Rc<RefCell<Disk>>> {
+        self.site.savers.by_machine.values().map(|saver| saver.disk.clone()).collect()
     }
 
     fn any_disk(&mut self) -> Rc<RefCell<Disk>> {
@@ -469,10 +485,14 @@ impl Operator {
             let newest = status(site).unwrap_or_default().state.newest.name;
             let mut disks = site.savers.by_machine.values().map(|saver| saver.disk.borrow());
             disks.all(|disk| {
-                disk.has(&site.savers.files) && disk.saves.keys().last() == Some(&newest)
+                disk.has(&site.savers.files) && disk.last().is_some_and(|it| *it.0 == newest)
             }) && is_saved(site)
                 && site.leader().is_some_and(is_ready)
         });
+        // A real saver asks for this, because it cannot prune otherwise.
+        for disk in self.disks() {
+            disk.borrow_mut().saves.retain(|_, save| save.manifest.is_some());
+        }
         self.history = vec![self.site.savers.files.clone()];
     }
 
@@ -481,9 +501,8 @@ impl Operator {
         let base = status(&self.site).and_then(|saves| saves.state.base).expect("an open cluster");
         let files = self.read_files();
         assert!(self.history.contains(&files), "save {base} has old files{}", self.site.describe());
-        let is_source =
-            |it: &Saver| it.disk.borrow().saves.get(&base).is_some_and(|it| it.files == files);
-        let is_named = self.site.savers.by_machine.values().any(is_source);
+        let ledger = self.site.savers.shared.ledger.borrow();
+        let is_named = ledger.written.iter().any(|it| it.0 == base && it.1.files == files);
         assert!(
             is_named || base.is_empty() && files.is_empty(),
             "these are not the files of {base}"
@@ -525,6 +544,7 @@ impl Operator {
                 created(reply)
             }
         };
+        self.site.savers.shared.ledger.borrow_mut().give_up(&self.site.savers.files, name);
         self.site.call(write(ino, &bytes))?;
         self.expect_content(name, bytes);
         Ok(())
@@ -537,6 +557,7 @@ impl Operator {
     }
 
     fn remove(&mut self, name: &str) {
+        self.site.savers.shared.ledger.borrow_mut().give_up(&self.site.savers.files, name);
         self.call(unlink(name));
         self.past.push((self.site.world.now, self.site.savers.files.clone()));
         self.site.savers.files.remove(name);
