@@ -84,6 +84,7 @@ compare_files() { on "$1" "md5sum --check --quiet /host/expected-$serial"; }
 
 # Waits until the cluster can lose another machine. Each guest must then have every synced file.
 check() {
+    await on 1 'dfs status | grep -q Healthy'
     in_parallel await_redundancy 1 2 3
     # A new name, because the guests cache the host's files.
     serial=$((serial + 1))
