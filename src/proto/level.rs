@@ -114,8 +114,7 @@ impl Level {
     ///   A save announces itself, and pins only the chunks that it has yet to write.
     ///   A restore into an empty cluster may exceed the space limits, and backdate snapshots.
     ///   Reads update access times. The leader reports what holds the space, and refused writes.
-    /// - 28: not released yet.
-    ///   Atomic writes stage their data in files and trees that have no name.
+    /// - 28: atomic writes stage their data in files and trees that have no name.
     ///   Snapshots by root in a container count against quotas.
     ///   The progress of a recall extends the timeouts of the requests that wait for it.
     ///   Sessions journal extended attributes and the extension of files, and apply default ACLs.

@@ -31,7 +31,7 @@ use super::repository::{Repository, is_save_name};
 use super::rules::{Ancestry, original_name};
 use super::selection::{self, Selection};
 use super::user_snapshots::{self, components};
-use super::{fit, history, snapshot};
+use super::{fit, history, scrub, snapshot};
 use crate::failure::{Failure, short_list};
 use crate::host::mounts;
 use crate::interrupt;
@@ -213,6 +213,10 @@ fn restore(
         Destination::Into { .. } => extractor.extract_contents(path.display(), saved_entry.clone()),
     });
     let restored = staged.and_then(|mut extracted| {
+        if !extracted.damaged.is_empty() || !summary.damaged.is_empty() {
+            // Mark the damaged packs, or this save would supersede the intact ones before it.
+            let _ = scrub::scrub(repository, save, u64::MAX);
+        }
         if !extracted.damaged.is_empty() && !options.partial {
             return Err(damaged_error(&name, &extracted.damaged, &[]));
         }
