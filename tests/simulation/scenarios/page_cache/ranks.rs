@@ -143,12 +143,11 @@ fn stores_survive_simultaneous_truncations() {
         let (mut run, mounts) = start_with(3, linux, Level::OWN, Some(128 << 10));
         let mut expected = Random::new(1).bytes(SIZE as usize);
         create_with(&mut run, mounts[0], "array", &expected);
-        let users = mounts.map(|mount| {
-            run_job(&mut run, mount, async |kernel| {
-                let (file, mapping) = map_array(&kernel).await?;
-                kernel.load(mapping, 0..SIZE).await.map(|_| (file, mapping))
-            })
-        });
+        let users = mounts.map(|it| run_job(&mut run, it, async |kernel| map_array(&kernel).await));
+        // Only now, because the recall of the creator's write delegation drops its pages.
+        for (mount, (_, mapping)) in mounts.into_iter().zip(users) {
+            run_job(&mut run, mount, async move |kernel| kernel.load(mapping, 0..SIZE).await);
+        }
         let jobs = [0, 1].map(|rank| {
             let (file, mapping) = users[rank];
             let offsets = (4 * rank as u64..SIZE).step_by(PAGE as usize);
