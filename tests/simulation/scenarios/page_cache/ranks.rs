@@ -192,6 +192,9 @@ fn calls_wait_for_a_holder_that_makes_progress() {
     for_seeds(2, |seed, linux, _| {
         // These seeds let mounts buffer.
         let (mut run, [holder, waiter]) = start(1 + 6 * seed, linux);
+        // Connect to all nodes. A new connection sends its whole backlog at once, and the modeled
+        // link, unlike TCP, would starve the other connections meanwhile.
+        create_with(&mut run, holder, "other", &Random::new(!seed).bytes(12 * MIB as usize));
         create_file(&mut run, holder, "array");
         let mut expected = Random::new(seed).bytes(LENGTH as usize);
         let own = run_job(&mut run, holder, async |kernel| {
