@@ -381,10 +381,11 @@ impl Mount {
             moved = true;
             self.kernel.trace(format_args!("request {token} of T{}: {request:?}", context.pid));
             // Later requests can overtake only these; see `mount/src/fuse/read_turns.rs`.
-            if let (Request::Write { bytes, kind, .. }, Some(options)) =
+            if let (Request::Write { ino, bytes, kind, .. }, Some(options)) =
                 (&request, self.workers.options)
                 && bytes.len() >= options.bytes_min
                 && *kind == WriteKind::At
+                && !self.kernel.0.borrow().inodes.get(ino).is_some_and(|it| it.has_cached_write)
             {
                 self.workers.start(now, Work::Request(token, context, request));
             } else {
