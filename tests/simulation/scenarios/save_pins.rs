@@ -39,7 +39,7 @@ fn replace_files_after(seed: u64, step: Step, fails_over: bool) {
     let speed = Speed { latency_ns: 20_000, jitter_ns: 30_000, ns_per_byte: 1 };
     let (nodes, drawn) = (vec![48 << 20; 3], Plan::basic(3 * seed + step as u64).without_faults());
     let plan = Plan { nodes, replicas: 2, speed, metadata_nodes: 3, clients: 0, ..drawn };
-    let run = &mut Run::new(plan, None);
+    let run = &mut Run::new(Plan { older_nodes: 0, ..plan }, None);
     run.form();
     let writer = run.start_client(0);
     run.world.caches = false;
